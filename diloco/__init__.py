@@ -8,8 +8,9 @@ Use in training code::
 from diloco import logs
 from diloco._native import __version__
 from diloco.collective import CollectiveDiLoCoOptimizer, CollectiveLearner
+from diloco.ctl import ctl
 from diloco.explain import Explanation, explain
-from diloco.learner import Learner, StepResult
+from diloco.learner import Drained, Learner, StepResult
 from diloco.optimizer import DiLoCoOptimizer
 from diloco.parameters import shard_seed
 from diloco.sigterm import leave_on_sigterm
@@ -20,11 +21,13 @@ __all__ = [
     "CollectiveDiLoCoOptimizer",
     "CollectiveLearner",
     "DiLoCoOptimizer",
+    "Drained",
     "Explanation",
     "Learner",
     "StepResult",
     "Syncer",
     "__version__",
+    "ctl",
     "explain",
     "leave_on_sigterm",
     "logs",

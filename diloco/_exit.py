@@ -17,8 +17,10 @@ class Closeable(Protocol):
 
 class ClosesInChild(Closeable, Protocol):
     def _after_fork(self) -> None: ...
-    def close(self, flush_s: float) -> None: ...
+    def close(self, flush_s: float, *, finish: bool) -> None: ...
 
+
+after_step: Callable[[], None] | None = None  # called by learners at the end of a step
 
 _learners: WeakSet[ClosesInChild] = WeakSet()
 _syncers: WeakSet[Closeable] = WeakSet()
@@ -43,10 +45,10 @@ os.register_at_fork(after_in_child=_after_fork)
 
 
 def close_learners(flush_s: Callable[[], float]) -> None:
-    """Closes every open learner; `flush_s` says how long the next one may take."""
+    """Closes every open learner, with the rest of its work; `flush_s` says how long the next one may take."""
     for learner in list(_learners):
         with _carefully():
-            learner.close(flush_s())
+            learner.close(flush_s(), finish=True)
 
 
 @atexit.register

@@ -23,6 +23,7 @@ import json
 import os
 import struct
 import sys
+import zlib
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -109,7 +110,8 @@ def read_ledgers(directory: Path) -> list[Ledger]:
 
 
 def read_events(paths: Iterable[Path]) -> tuple[list[dict[str, Any]], list[str]]:
-    """Events of all files in order, and notes. A torn last line of a file is tolerated; any other bad line is not."""
+    """Events of all files in order, and notes. A torn last line of a file is tolerated; any other bad line is not, nor
+    one with a wrong checksum."""
     events: list[dict[str, Any]] = []
     notes: list[str] = []
     for path in paths:
@@ -122,6 +124,8 @@ def read_events(paths: Iterable[Path]) -> tuple[list[dict[str, Any]], list[str]]
                 continue
             event = parse_event(line)
             if event is not None:
+                if not sum_holds(line):
+                    raise AuditError(f"{path.name} line {number} was changed or damaged: its checksum is another one")
                 events.append(event)
                 continue
             # A killed syncer leaves half a line; the next one goes on behind it.
@@ -133,6 +137,12 @@ def read_events(paths: Iterable[Path]) -> tuple[list[dict[str, Any]], list[str]]
                 raise AuditError(f"{path.name} line {number}: not an event: {line[:60]!r}")
             notes.append(f"{path.name} line {number} is torn and was left out")
     return events, notes
+
+
+def sum_holds(line: bytes) -> bool:
+    """Whether the CRC-32 at the end of a whole line is that of what stands before it. Older logs have none."""
+    before, found, rest = line.rpartition(b',"crc":"')
+    return not found or rest.rstrip() == b'%08x"}' % zlib.crc32(before)
 
 
 def parse_event(line: bytes) -> dict[str, Any] | None:

@@ -117,6 +117,9 @@ class CollectiveLearner(Learner):
         """The rank's account: state, steps, tokens, merges, versions, bytes, and time spent in here and waiting."""
         return {"learner_id": self.learner_id, "rank": self.rank, "ranks": self.ranks, **self._counts()}
 
+    def _finish(self, within_s: float) -> None:
+        """Nothing: the other ranks would have to take part."""
+
     def _cannot_grow(self) -> str:
         return "in collective mode the ranks cannot add parameters"
 

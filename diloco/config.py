@@ -17,6 +17,8 @@ DEFAULT_SYNCER = "127.0.0.1:29400"
 # Variables that are no settings: the arguments of a learner, and what the build and the tests read.
 _OTHER_VARIABLES = (
     "DILOCO_SYNCER",
+    "DILOCO_SYNCER_KEY_FILE",
+    "DILOCO_KEY_FILE",
     "DILOCO_LEARNER_ID",
     "DILOCO_LEDGER_DIR",
     "DILOCO_LOG_LEVEL",
@@ -50,6 +52,15 @@ def environment_settings() -> dict[str, str]:
 
 def argument(value: str | None, variable: str, default: str) -> str:
     return value if value is not None else os.environ.get(variable, default)
+
+
+def key_files(
+    key_file: str | os.PathLike[str] | None, syncer_key_file: str | os.PathLike[str] | None
+) -> tuple[str, str]:
+    """The .secret file of whoever connects and the syncer's .public file, "" for none."""
+    own = os.fspath(key_file) if key_file is not None else os.environ.get("DILOCO_KEY_FILE", "")
+    syncers = os.fspath(syncer_key_file) if syncer_key_file is not None else None
+    return own, argument(syncers, "DILOCO_SYNCER_KEY_FILE", "")
 
 
 def default_learner_id() -> str:

@@ -24,9 +24,13 @@ from diloco.parameters import Named, Parameter, collect, notice_buffers, repeata
 
 _T = TypeVar("_T")
 _EXIT_FLUSH_S = 1.0
+_GOODBYE_S = 0.5  # kept for it, however long finishing took
 _CALLS_KEPT = 1 << 16
 _STEPS_KEPT = 1 << 12  # whose token counts a saved state can name
-_ARGUMENTS = ("syncer", "learner_id", "run_id", "ledger_dir", "give_up_after_s", "join_timeout_s", "island")
+_ARGUMENTS = (
+    *("syncer", "learner_id", "run_id", "ledger_dir", "key_file", "syncer_key_file"),
+    *("give_up_after_s", "join_timeout_s", "island"),
+)
 
 
 class StepResult(NamedTuple):
@@ -34,6 +38,18 @@ class StepResult(NamedTuple):
 
     adopted: int  # fragments taken over from the syncer
     reset: list[Tensor]  # parameters whose inner optimizer state must be reset: their last delta was not finite
+
+
+class Drained(SystemExit):
+    """An operator has sent this learner home (`diloco ctl drain`): its work is delivered, it is closed, and the step at
+    which that happened raises this. Unless it is caught, the program ends with status 0."""
+
+    def __init__(self, learner_id: str) -> None:
+        super().__init__(0)
+        self.learner_id = learner_id
+
+    def __str__(self) -> str:
+        return f"learner '{self.learner_id}' was asked to leave the run by `diloco ctl drain`"
 
 
 class Learner:
@@ -48,6 +64,8 @@ class Learner:
         run_id: must equal the syncer's, if that has one; default DILOCO_RUN_ID.
         ledger_dir: folder for the exact account of tokens, a small file that survives SIGKILL; default
             DILOCO_LEDGER_DIR, then none.
+        key_file: where the syncer wants keys, this learner's .secret file of `diloco keygen`, and
+        syncer_key_file: the syncer's .public file; default DILOCO_KEY_FILE and DILOCO_SYNCER_KEY_FILE, then no keys.
         give_up_after_s: raise ConnectionError after so long without a syncer; 0 = never, train on alone.
         join_timeout_s: how long the constructor waits for the global weights; an unreachable syncer ends the wait.
         island: the process group, or one dimension of a device mesh, whose ranks train one copy of the model together
@@ -70,6 +88,8 @@ class Learner:
         learner_id: str | None = None,
         run_id: str | None = None,
         ledger_dir: str | os.PathLike[str] | None = None,
+        key_file: str | os.PathLike[str] | None = None,
+        syncer_key_file: str | os.PathLike[str] | None = None,
         give_up_after_s: float = 0.0,
         join_timeout_s: float = 10.0,
         island: Ranks = None,
@@ -84,6 +104,7 @@ class Learner:
             learner_id=learner_id,
             run_id=run_id,
             ledger_dir=ledger_dir,
+            keys=config.key_files(key_file, syncer_key_file),
             give_up_after_s=give_up_after_s,
             join_timeout_s=join_timeout_s,
             island=island,
@@ -105,6 +126,7 @@ class Learner:
         learner_id: str | None,
         run_id: str | None,
         ledger_dir: str | os.PathLike[str] | None,
+        keys: tuple[str, str],
         give_up_after_s: float,
         join_timeout_s: float,
         island: Ranks,
@@ -133,6 +155,7 @@ class Learner:
             staging_threads=staging_threads,
             ledger_dir=os.fspath(ledger_dir) if ledger_dir is not None else os.environ.get("DILOCO_LEDGER_DIR", ""),
             linger_s=_EXIT_FLUSH_S,
+            keys=keys,
             island=member.native if member else None,
         )
         self.learner_id = self._c.learner_id()
@@ -248,7 +271,7 @@ class Learner:
         if self._island is None:
             self._recent.append(tokens)
         try:
-            adopted, reset, logged, counted = self._c.boundary(tokens, lr, self._write_log)
+            adopted, reset, logged, counted, leave_within_s = self._c.boundary(tokens, lr, self._write_log)
             if self._island is not None:
                 self._recent.append(counted)
         finally:
@@ -258,6 +281,11 @@ class Learner:
         self._came_round = adopted > 0 and self._comes_round(adopted)
         if self._came_round:
             self._watch.look_at_all()
+        if leave_within_s > 0.0:
+            self.close(leave_within_s, finish=True)
+            raise Drained(self.learner_id)
+        if _exit.after_step is not None:
+            _exit.after_step()
         carried, self._carried = self._carried, []
         return StepResult(adopted, carried + [self._parameters[index].tensor for index in reset])
 
@@ -376,10 +404,18 @@ class Learner:
             return holds
         return [all(each) for each in zip(*self._island.gather(holds), strict=True)]
 
-    def close(self, flush_s: float = 5.0) -> None:
-        """Waits at most `flush_s` until what was sent has arrived, says goodbye, ends the thread. Idempotent."""
+    def close(self, flush_s: float = 5.0, *, finish: bool = False) -> None:
+        """Waits at most `flush_s` until what was sent has arrived, says goodbye, ends the thread. Idempotent.
+
+        The steps since the syncer last asked are left out, or with `finish` delivered within that time, to be merged
+        with the next round; the model takes over what arrives meanwhile. Not in an island, and only on the training
+        thread.
+        """
         first, self.closed = not self.closed, True
         start = time.perf_counter()
+        if finish and first:
+            self._finish(float(flush_s))
+            flush_s = max(_GOODBYE_S, flush_s - (time.perf_counter() - start))
         self._c.close(float(flush_s))
         if first:
             self._ended = time.perf_counter()
@@ -398,6 +434,9 @@ class Learner:
                 )
             logger.info("[%s] closed; the last %d tokens (summed over fragments) are not merged", self.learner_id, tail)
             logger.info("[%s] %s", self.learner_id, describe(self._goodput(stats)))
+
+    def _finish(self, within_s: float) -> None:
+        self._c.finish(within_s, self._write_log)
 
     def __enter__(self) -> Learner:
         return self
@@ -456,7 +495,7 @@ def _token_count(tokens: Any) -> int:
 
 def disconnected_stats(steps: int, tokens: int) -> dict[str, Any]:
     """What stats() gives for a copy that takes no part in a run: every key, nothing done."""
-    texts = dict.fromkeys(("learner_id", "incarnation", "syncer"), "")
+    texts = dict.fromkeys(("learner_id", "incarnation", "syncer", "trouble"), "")
     counts = dict.fromkeys(
         [
             *("epoch", "steps", "tokens", "clock", "run_clock", "run_tokens", "adoptions", "contributions_sent"),

@@ -58,6 +58,8 @@ class DiLoCoOptimizer(Optimizer):
         run_id: str | None = None,
         tokens: Callable[[], int] | None = None,
         ledger_dir: str | os.PathLike[str] | None = None,
+        key_file: str | os.PathLike[str] | None = None,
+        syncer_key_file: str | os.PathLike[str] | None = None,
         give_up_after_s: float = 0.0,
         join_timeout_s: float = 10.0,
         island: Ranks = None,
@@ -74,6 +76,7 @@ class DiLoCoOptimizer(Optimizer):
                 learner_id=learner_id,
                 run_id=run_id,
                 ledger_dir=ledger_dir,
+                keys=config.key_files(key_file, syncer_key_file),
                 give_up_after_s=give_up_after_s,
                 join_timeout_s=join_timeout_s,
                 island=island,
@@ -233,7 +236,7 @@ class DiLoCoOptimizer(Optimizer):
         if result.reset:
             reset_inner_state(self._inner, result.reset)
             logger.warning(
-                "[%s] a contribution was refused because it was not finite; the global values are back and the inner "
+                "[%s] a contribution was refused; the global values are back and the inner "
                 "optimizer's state is reset for %s",
                 self._learner.learner_id,
                 name_list(self._names[id(tensor)] for tensor in result.reset),
@@ -295,10 +298,11 @@ class DiLoCoOptimizer(Optimizer):
         stats = disconnected_stats(**self._earlier) if self._learner is None else self._learner.stats()
         return stats | {"stepped_directly": self._stepped_directly}
 
-    def close(self, flush_s: float = 5.0) -> None:
-        """Leaves the run: waits at most `flush_s` until what was sent has arrived. Idempotent. No step() after it."""
+    def close(self, flush_s: float = 5.0, *, finish: bool = False) -> None:
+        """Leaves the run: waits at most `flush_s` until what was sent has arrived. Idempotent. No step() after it. With
+        `finish` the steps that nobody has asked for yet are delivered, too (Learner.close())."""
         if self._learner is not None:
-            self._learner.close(flush_s)
+            self._learner.close(flush_s, finish=finish)
             for handle in self._handles:
                 handle.remove()
             for one in inner_ones(self._inner):
@@ -409,6 +413,11 @@ def _was_stepped(wrapper: weakref.ref[DiLoCoOptimizer]) -> None:
             "counted, and nothing is sent or adopted at them. Give the DiLoCoOptimizer to whatever calls step()",
             opt._learner.learner_id,
         )
+
+
+def in_a_step() -> bool:
+    """Whether an inner optimizer is changing weights at this moment."""
+    return any(opt is not None and opt._stepping for opt in [wrapper() for wrapper in list(_wrapped.values())])
 
 
 def _checked_inner(optimizer: Any) -> Optimizer:

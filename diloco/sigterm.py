@@ -6,14 +6,17 @@ import os
 import signal
 import threading
 import time
+from functools import partial
 from types import FrameType
 
 from diloco import _exit
+from diloco.optimizer import in_a_step
 
 
 def leave_on_sigterm(flush_s: float = 2.0) -> None:
-    """From now on SIGTERM closes the open learners of this process, in at most `flush_s` seconds together, and then
-    ends the process as SIGTERM does. A second SIGTERM ends it at once.
+    """From now on SIGTERM ends the open learners of this process in good order: the work that is not merged yet is
+    delivered, in at most `flush_s` seconds together, the learners say goodbye, and then the process ends as SIGTERM
+    does. A second SIGTERM ends it at once. What does not arrive in time is lost, and counted. Islands only say goodbye.
 
     Without this call SIGTERM is left alone: the process is gone without a goodbye, the syncer sees the connection
     break, and what was not delivered whole is lost. For programs; call it once, in the main thread. The handler runs
@@ -39,6 +42,12 @@ class _Leave:
 
     def __call__(self, number: int, _: FrameType | None) -> None:
         signal.signal(number, signal.SIG_DFL)
+        if in_a_step():  # half-changed weights are nobody's work
+            _exit.after_step = partial(self._leave, number)
+        else:
+            self._leave(number)
+
+    def _leave(self, number: int) -> None:
         deadline = time.monotonic() + self._flush_s
         _exit.close_learners(lambda: max(0.0, deadline - time.monotonic()))
         os.kill(os.getpid(), number)

@@ -12,7 +12,10 @@ from torch import Tensor
 from diloco import _exit, config
 from diloco._native import _C
 
-_ARGUMENTS = ("bind", "insecure", "event_log", "endpoint_file", "merge_threads", "merge_device", "shutdown_s")
+_ARGUMENTS = (
+    *("bind", "insecure", "key_file", "allow_list", "event_log", "capture", "state_dir", "endpoint_file"),
+    *("merge_threads", "merge_device", "shutdown_s"),
+)
 
 
 class Syncer:
@@ -20,8 +23,12 @@ class Syncer:
 
     Args:
         bind: "host:port"; port 0 lets the kernel choose, `endpoint` tells which.
-        insecure: allow an address other than loopback. Anyone who reaches the port may then take part.
+        insecure: allow an address other than loopback without keys. Anyone who reaches the port may then take part.
+        key_file: this syncer's .secret file of `diloco keygen`; connections are then encrypted, and only who is on the
+        allow_list may connect: a file with the learners' .public files, one line each.
         event_log: file that gets one JSON line per event, appended.
+        state_dir: folder where the global weights are stored; a syncer that is given it again goes on from there.
+        capture: with event_log: folder that keeps what is merged, for `diloco replay`.
         endpoint_file: file that gets the real endpoint once bound.
         merge_threads: threads that check and merge contributions.
         merge_device: device that merges, like "cuda"; default: host memory. The same weights; worth it where the bus is
@@ -29,7 +36,8 @@ class Syncer:
         shutdown_s: how long stop() lets open rounds finish.
         settings: names of the settings table; DILOCO_<NAME> variables count where no argument is given.
 
-    Raises ValueError (wrong setting), TypeError (unknown setting), ConnectionError (port in use).
+    Raises ValueError (wrong setting, state of another run), TypeError (unknown setting), ConnectionError (port in use),
+    OSError (state_dir is in use by another syncer, damaged, or cannot be written).
     """
 
     def __init__(
@@ -37,7 +45,11 @@ class Syncer:
         bind: str = "127.0.0.1:0",
         *,
         insecure: bool = False,
+        key_file: str | os.PathLike[str] | None = None,
+        allow_list: str | os.PathLike[str] | None = None,
         event_log: str | os.PathLike[str] | None = None,
+        state_dir: str | os.PathLike[str] | None = None,
+        capture: str | os.PathLike[str] | None = None,
         endpoint_file: str | os.PathLike[str] | None = None,
         merge_threads: int = 1,
         merge_device: str | torch.device | None = None,
@@ -49,11 +61,15 @@ class Syncer:
             settings=config.environment_settings() | config.setting_texts(settings, "diloco.Syncer", _ARGUMENTS),
             bind=bind,
             insecure=insecure,
+            key_file=os.fspath(key_file) if key_file is not None else "",
+            allow_list=os.fspath(allow_list) if allow_list is not None else "",
             merge_threads=merge_threads,
             event_log=os.fspath(event_log) if event_log is not None else "",
+            state_dir=os.fspath(state_dir) if state_dir is not None else "",
             endpoint_file=os.fspath(endpoint_file) if endpoint_file is not None else "",
             shutdown_s=self._shutdown_s,
             merge_device="" if merge_device is None else str(merge_device),
+            capture=os.fspath(capture) if capture is not None else "",
         )
         _exit.close_syncer_at_exit(self)
 
@@ -74,7 +90,7 @@ class Syncer:
     def weights(self) -> dict[str, Tensor]:
         """A float32 copy of the global weights by name, tied names included; empty until a learner has joined."""
         out: dict[str, Tensor] = {}
-        for name, tensor, aliases in self._c.weights():
+        for name, tensor, aliases, _ in self._c.weights():
             out |= dict.fromkeys((name, *aliases), tensor)
         return out
 

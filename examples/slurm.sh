@@ -6,7 +6,7 @@
 # Every learner is a job step of its own, so the end of one is nobody else's business: it is started again under its old
 # name and takes up the global weights, while the others train on. --no-kill keeps the job when a node fails.
 #
-# The port of the syncer is open to the cluster's network, unencrypted (--insecure): use it where everybody is trusted.
+# The port of the syncer is open to the cluster's network, to who has this job's keys: they are made anew and lie in RUN_DIR.
 # --signal: SIGTERM 60 s before the time is up; with diloco.leave_on_sigterm() in the script learners then say goodbye.
 #
 # Environment (sbatch passes yours on):
@@ -15,7 +15,7 @@
 #   STEPS           steps of each learner (200)
 #   RESTARTS        how often a learner is started again (3)
 #   SYNCER_ADDRESS  IPv4 address of the first node on the network to use (the first of `hostname -I`)
-#   RUN_DIR         folder for event log and output (diloco-<job id>)
+#   RUN_DIR         folder for event log, output and keys, the same on all nodes (diloco-<job id>)
 #SBATCH --job-name=diloco
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=1
@@ -34,10 +34,17 @@ SYNCER_ADDRESS=${SYNCER_ADDRESS:-$(hostname -I | cut -d ' ' -f 1)}
 RUN_DIR=${RUN_DIR:-diloco-$SLURM_JOB_ID}
 mkdir -p "$RUN_DIR"
 
+# ---- keys: one pair for the syncer and one for all learners of this job ----
+keys=$(cd "$RUN_DIR" && pwd)/keys
+mkdir -m 700 "$keys"
+"$PYTHON" -m diloco keygen --folder "$keys" syncer learner
+(umask 077 && sed 's/ learner$/ */' "$keys/learner.public" >"$keys/allowed")
+export DILOCO_KEY_FILE=$keys/learner.secret DILOCO_SYNCER_KEY_FILE=$keys/syncer.public
+
 # ---- the syncer: on this node, beside the first learner; it needs no GPU. A free port, told by a file ----
 syncer=diloco/bin/diloco-syncer
 [ -x "$syncer" ] || syncer=diloco-syncer # installed by pip
-"$syncer" --bind "$SYNCER_ADDRESS:0" --insecure --endpoint-file "$RUN_DIR/endpoint" \
+"$syncer" --bind "$SYNCER_ADDRESS:0" --key-file "$keys/syncer.secret" --allow-list "$keys/allowed" --endpoint-file "$RUN_DIR/endpoint" \
   --event-log "$RUN_DIR/events.jsonl" --min-quorum 2 --sync-every 8 --num-fragments 4 --shutdown-s 1 \
   2>"$RUN_DIR/syncer.log" &
 syncer_pid=$!

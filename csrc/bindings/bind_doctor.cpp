@@ -4,6 +4,7 @@
 #include "bindings.h"
 #include "diloco/core/memory_budget.h"
 #include "diloco/syncer/link_probe.h"
+#include "diloco/transport/allow_list.h"
 
 namespace diloco::bindings {
 namespace {
@@ -34,8 +35,8 @@ Budgets memory_budget(const std::vector<PySpec>& tensors, const TextMap& given, 
 }
 
 // Tensors of the run, or nothing if it has none yet.
-std::optional<std::vector<PySpec>> run_layout(const std::string& endpoint, double timeout_s) {
-  const auto run = ask_run(endpoint, timeout_s);
+std::optional<std::vector<PySpec>> run_layout(const std::string& endpoint, double timeout_s, const PyKeys& keys) {
+  const auto run = ask_run(endpoint, timeout_s, key_files(keys));
   if (!run) return std::nullopt;
   return specs_of(run->layout);
 }
@@ -88,12 +89,18 @@ void bind_doctor(py::module_& m) {
     Budgets both = memory_budget(tensors, settings, staging_bytes, learners);
     return std::make_pair(both.learner, both.syncer);
   }, py::arg("tensors"), py::arg("settings"), py::arg("staging_bytes"), py::arg("learners"));
-  m.def("probe_link", &probe_link, py::arg("endpoint"), py::arg("timeout_s"), GilFree());
-  m.def("run_layout", &run_layout, py::arg("endpoint"), py::arg("timeout_s"), GilFree());
-  m.def("ask_protocol", [](const std::string& endpoint, double timeout_s) {
-    const ProtocolAnswer answer = ask_protocol(endpoint, timeout_s);
+  m.def("allowed_keys", [](const std::string& key_file, const std::string& allow_list) {
+    const auto keys = read_server_keys(key_file, allow_list);
+    return keys ? AllowList(keys->allow_list).size() : 0;
+  }, py::arg("key_file"), py::arg("allow_list"));
+  m.def("probe_link", [](const std::string& endpoint, double timeout_s, const PyKeys& keys) {
+    return probe_link(endpoint, timeout_s, key_files(keys));
+  }, py::arg("endpoint"), py::arg("timeout_s"), py::arg("keys"), GilFree());
+  m.def("run_layout", &run_layout, py::arg("endpoint"), py::arg("timeout_s"), py::arg("keys"), GilFree());
+  m.def("ask_protocol", [](const std::string& endpoint, double timeout_s, const PyKeys& keys) {
+    const ProtocolAnswer answer = ask_protocol(endpoint, timeout_s, key_files(keys));
     return std::make_tuple(answer.protocol, answer.reject.code, answer.reject.text);
-  }, py::arg("endpoint"), py::arg("timeout_s"), GilFree());
+  }, py::arg("endpoint"), py::arg("timeout_s"), py::arg("keys"), GilFree());
   m.def("layout_difference", &layout_difference, py::arg("learners"), py::arg("runs"));
   m.def("complete_settings", &complete_settings, py::arg("given"));
   m.def("settings_from_file", &settings_from_file, py::arg("path"));

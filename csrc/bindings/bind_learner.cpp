@@ -88,8 +88,7 @@ std::unique_ptr<PyLearner> make_learner(const std::vector<PyParameter>& paramete
                                         std::string learner_id, std::string run_id,
                                         std::map<std::string, std::string> settings, double give_up_after_s,
                                         std::uint64_t staging_bytes, std::uint32_t staging_threads, std::string ledger_dir,
-                                        double linger_s,
-                                        const PyIsland* island) {
+                                        double linger_s, const PyKeys& keys, const PyIsland* island) {
   LearnerOptions options;
   options.syncer = std::move(syncer);
   options.learner_id = std::move(learner_id);
@@ -100,6 +99,7 @@ std::unique_ptr<PyLearner> make_learner(const std::vector<PyParameter>& paramete
   options.staging_threads = staging_threads;
   options.ledger_dir = std::move(ledger_dir);
   options.linger_s = linger_s;
+  options.keys = key_files(keys);
   return std::make_unique<PyLearner>(parameters, std::move(options), island);
 }
 
@@ -115,16 +115,24 @@ at::Tensor anchor(PyLearner& self, std::uint32_t index, const at::Tensor& like) 
   return out;
 }
 
-// Fragments adopted, parameters whose inner state must be reset, whether log lines wait to be taken, tokens counted.
-std::tuple<std::uint32_t, std::vector<std::uint32_t>, bool, std::uint64_t> boundary(PyLearner& self, std::uint64_t tokens,
-                                                                                    double lr,
-                                                                                    const py::object& while_waiting) {
+// Fragments adopted, parameters whose inner state must be reset, whether log lines wait to be taken, tokens counted, and how
+// long finish() may take if this learner is to leave.
+std::tuple<std::uint32_t, std::vector<std::uint32_t>, bool, std::uint64_t, double> boundary(PyLearner& self,
+                                                                                            std::uint64_t tokens, double lr,
+                                                                                            const py::object& while_waiting) {
   ProfilerRanges profiler;
   profiler.begin("diloco::boundary");
   const auto interrupted = callback_with_gil(while_waiting);
   const py::gil_scoped_release release;
   BoundaryResult result = self.get().boundary({tokens, lr}, interrupted);
-  return {result.adopted, std::move(result.reset_inner_state), !self.log().empty(), result.tokens};
+  return {result.adopted, std::move(result.reset_inner_state), !self.log().empty(), result.tokens,
+          result.asked_to_finish};
+}
+
+void finish(PyLearner& self, double within_s, const py::object& while_waiting) {
+  const auto interrupted = callback_with_gil(while_waiting);
+  const py::gil_scoped_release release;
+  self.get().finish(within_s, interrupted);
 }
 
 std::uint64_t tokens_under_way(PyLearner& self, const py::object& while_waiting) {
@@ -168,6 +176,7 @@ py::dict to_dict(const LearnerStats& stats) {
   for (const Version& version : stats.versions) versions.append(py::make_tuple(version.epoch, version.n));
   py::dict out;
   out["state"] = stats.state;
+  out["trouble"] = stats.trouble;
   out["epoch"] = stats.epoch;
   out["steps"] = stats.steps;
   out["tokens"] = stats.tokens;
@@ -197,12 +206,13 @@ void bind_learner(py::module_& m) {
   py::class_<PyLearner>(m, "Learner")
       .def(py::init(&make_learner), py::arg("parameters"), py::arg("syncer"), py::arg("learner_id"), py::arg("run_id"),
            py::arg("settings"), py::arg("give_up_after_s"), py::arg("staging_bytes"), py::arg("staging_threads"),
-           py::arg("ledger_dir"), py::arg("linger_s"), py::arg("island"))
+           py::arg("ledger_dir"), py::arg("linger_s"), py::arg("keys"), py::arg("island"))
       .def("join", &join, py::arg("timeout_s"), py::arg("while_waiting"))
       .def("boundary", &boundary, py::arg("tokens"), py::arg("lr"), py::arg("while_waiting"))
       .def("grow", &PyLearner::grow, py::arg("parameters"))
       .def("beyond_run", [](PyLearner& self) { return self.get().beyond_run(); })
       .def("tokens_under_way", &tokens_under_way, py::arg("while_waiting"))
+      .def("finish", &finish, py::arg("within_s"), py::arg("while_waiting"))
       .def("close", [](PyLearner& self, double flush_s) { self.get().close(flush_s); }, py::arg("flush_s"), GilFree())
       .def("stats", &stats_dict)
       .def("learner_id", [](PyLearner& self) { return self.get().learner_id(); })

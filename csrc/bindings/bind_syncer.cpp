@@ -1,13 +1,15 @@
 // diloco._C.Syncer over the syncer shell, the whole command-line program, and the status query.
-#include <ATen/ops/empty.h>
 #include <pybind11/stl.h>
 #include <torch/csrc/utils/pybind.h>
 #include <unistd.h>
 
-#include <cstring>
 #include <utility>
 
 #include "bindings.h"
+#include "diloco/base/errors.h"
+#include "diloco/storage/state_directory.h"
+#include "diloco/syncer/link_probe.h"
+#include "named_weights.h"
 #include "diloco/syncer/status_query.h"
 #include "diloco/syncer/syncer.h"
 #include "diloco/torch/device_merge.h"
@@ -41,16 +43,21 @@ class PySyncer {
 };
 
 std::unique_ptr<PySyncer> make_syncer(const std::map<std::string, std::string>& settings, std::string bind,
-                                      bool insecure, unsigned merge_threads, std::string event_log,
-                                      std::string endpoint_file, double shutdown_s, const std::string& merge_device) {
+                                      bool insecure, std::string key_file, std::string allow_list, unsigned merge_threads,
+                                      std::string event_log, std::string state_dir, std::string endpoint_file, double shutdown_s,
+                                      const std::string& merge_device, std::string capture) {
   SyncerOptions options;
   for (const auto& [name, value] : settings) options.settings.set(name, value);
   options.settings.validate();
   options.bind = std::move(bind);
   options.insecure = insecure;
+  options.key_file = std::move(key_file);
+  options.allow_list = std::move(allow_list);
   options.merge_threads = merge_threads;
   options.event_log = std::move(event_log);
+  options.state_dir = std::move(state_dir);
   options.endpoint_file = std::move(endpoint_file);
+  options.capture.folder = std::move(capture);
   options.shutdown_s = shutdown_s;
   if (!merge_device.empty()) options.merge = device_merger(merge_device, options.settings);
   return std::make_unique<PySyncer>(std::move(options));
@@ -60,19 +67,30 @@ void stop(PySyncer& self, double shutdown_s) {
   if (!self.forked()) self.get().stop(shutdown_s);  // a child's exit handlers end up here
 }
 
-using Weights = std::vector<std::tuple<std::string, at::Tensor, std::vector<std::string>>>;
+NamedWeights weights(PySyncer& self) { return named_weights(self.get().layout(), self.get().weights()); }
 
-Weights weights(PySyncer& self) {
-  Weights out;
-  const Layout layout = self.get().layout();
-  const auto values = self.get().weights();
-  for (std::size_t i = 0; i < values.size(); ++i) {
-    const TensorSpec& spec = layout.tensors.at(i);
-    at::Tensor tensor = at::empty(spec.shape, at::TensorOptions().dtype(at::kFloat));
-    if (!values[i].empty()) std::memcpy(tensor.data_ptr(), values[i].data(), values[i].size() * sizeof(float));
-    out.emplace_back(spec.name, std::move(tensor), spec.aliases);
+using Versions = std::vector<std::pair<std::uint64_t, std::uint64_t>>;  // by fragment
+
+std::pair<NamedWeights, Versions> ask_run_weights(const std::string& endpoint, double timeout_s, const PyKeys& keys) {
+  const RunWeights run = ask_weights(endpoint, timeout_s, key_files(keys));
+  Versions versions;
+  for (const Version& version : run.versions) versions.emplace_back(version.epoch, version.n);
+  return {named_weights(run.layout, run.tensors), versions};
+}
+
+// And what had to be left out as damaged.
+std::tuple<NamedWeights, Versions, std::vector<std::string>> read_stored_weights(const std::string& directory) {
+  const auto state = read_state(directory);
+  if (!state || !state->run) throw StorageError("'" + directory + "' holds no weights");
+  std::vector<std::shared_ptr<const FragmentState>> fragments;
+  Versions versions;
+  for (const auto& saved : state->run->fragments) {
+    if (!saved) throw StorageError("'" + directory + "' does not hold all fragments yet");
+    fragments.push_back(saved->state);
+    versions.emplace_back(saved->state->version.epoch, saved->state->version.n);
   }
-  return out;
+  const RunModel& model = state->run->model;
+  return {named_weights(model.layout, weights_by_tensor(model.layout, model.plan, fragments)), versions, state->damage};
 }
 
 int run_program(std::vector<std::string> arguments) {
@@ -82,19 +100,38 @@ int run_program(std::vector<std::string> arguments) {
   return run_syncer_program(static_cast<int>(arguments.size()), argv.data());
 }
 
+std::string order(const std::string& endpoint, const std::string& name, std::map<std::string, std::string> settings,
+                  std::string learner, double within_s, std::string id, double timeout_s, const PyKeys& keys) {
+  Ctl ctl{std::move(id), Order::kSet, std::move(settings), std::move(learner), within_s};
+  while (order_name(ctl.order) != name) {
+    if (ctl.order == Order::kReadmit) throw ConfigError("unknown order '" + name + "'");
+    ctl.order = static_cast<Order>(static_cast<int>(ctl.order) + 1);
+  }
+  return give_order(endpoint, std::move(ctl), timeout_s, key_files(keys));
+}
+
 }  // namespace
 
 void bind_syncer(py::module_& m) {
   py::class_<PySyncer>(m, "Syncer")
-      .def(py::init(&make_syncer), py::arg("settings"), py::arg("bind"), py::arg("insecure"), py::arg("merge_threads"),
-           py::arg("event_log"), py::arg("endpoint_file"), py::arg("shutdown_s"), py::arg("merge_device"))
+      .def(py::init(&make_syncer), py::arg("settings"), py::arg("bind"), py::arg("insecure"), py::arg("key_file"),
+           py::arg("allow_list"), py::arg("merge_threads"), py::arg("event_log"), py::arg("state_dir"),
+           py::arg("endpoint_file"), py::arg("shutdown_s"), py::arg("merge_device"),
+           py::arg("capture"))
       .def("endpoint", [](PySyncer& self) { return self.get().endpoint(); })
       .def("status_json", [](PySyncer& self) { return self.get().status_json(); }, GilFree())
       .def("stop", &stop, py::arg("shutdown_s"), GilFree())
       .def("running", [](PySyncer& self) { return self.get().running(); })
       .def("weights", &weights, GilFree());
   m.def("run_syncer_program", &run_program, py::arg("arguments"), GilFree());
-  m.def("query_status", &query_status, py::arg("endpoint"), py::arg("timeout_s"), GilFree());
+  m.def("query_status", [](const std::string& endpoint, double timeout_s, const PyKeys& keys) {
+    return query_status(endpoint, timeout_s, key_files(keys));
+  }, py::arg("endpoint"), py::arg("timeout_s"), py::arg("keys"), GilFree());
+  m.def("write_key_files", &write_key_files, py::arg("folder"), py::arg("name"));
+  m.def("ask_weights", &ask_run_weights, py::arg("endpoint"), py::arg("timeout_s"), py::arg("keys"), GilFree());
+  m.def("read_stored_weights", &read_stored_weights, py::arg("directory"), GilFree());
+  m.def("give_order", &order, py::arg("endpoint"), py::arg("order"), py::arg("settings"), py::arg("learner"),
+        py::arg("within_s"), py::arg("id"), py::arg("timeout_s"), py::arg("keys"), GilFree());
 }
 
 }  // namespace diloco::bindings

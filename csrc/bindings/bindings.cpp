@@ -1,5 +1,6 @@
 // diloco._C: module, versions, and the one place where C++ errors become Python types:
-//   ConfigError -> ValueError, TransportError -> ConnectionError, any other std::exception -> RuntimeError.
+//   ConfigError -> ValueError, TransportError -> ConnectionError, StorageError -> OSError, any other std::exception ->
+//   RuntimeError.
 #include "bindings.h"
 
 #include <torch/csrc/distributed/c10d/ProcessGroup.hpp>
@@ -23,6 +24,8 @@ void translate_errors(std::exception_ptr thrown) {
     py::set_error(PyExc_ValueError, error.what());
   } catch (const TransportError& error) {
     py::set_error(PyExc_ConnectionError, error.what());
+  } catch (const StorageError& error) {
+    py::set_error(PyExc_OSError, error.what());
   }
 }
 
@@ -59,4 +62,5 @@ PYBIND11_MODULE(_C, m) {
   bindings::bind_lab(m);
   bindings::bind_bench(m);
   bindings::bind_wire(m);
+  bindings::bind_replay(m);
 }

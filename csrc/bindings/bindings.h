@@ -6,10 +6,12 @@
 
 #include <string>
 #include <tuple>
+#include <utility>
 #include <vector>
 
 #include "diloco/core/learner_core.h"
 #include "diloco/fragment/layout.h"
+#include "diloco/transport/keys.h"
 
 namespace diloco::bindings {
 
@@ -18,6 +20,9 @@ namespace py = pybind11;
 py::dict to_dict(const LearnerStats& stats);
 // A tensor as Python names it: name, shape, dtype, aliases.
 using PySpec = std::tuple<std::string, std::vector<std::int64_t>, std::string, std::vector<std::string>>;
+// A .secret file and the syncer's .public file, both "" without keys.
+using PyKeys = std::pair<std::string, std::string>;
+inline KeyFiles key_files(const PyKeys& keys) { return {keys.first, keys.second}; }
 Layout layout_of(const std::vector<PySpec>& tensors);  // ConfigError for a dtype that does not travel
 std::vector<PySpec> specs_of(const Layout& layout);
 using GilFree = py::call_guard<py::gil_scoped_release>;
@@ -33,5 +38,6 @@ void bind_simulate(py::module_& m);
 void bind_lab(py::module_& m);
 void bind_bench(py::module_& m);
 void bind_wire(py::module_& m);
+void bind_replay(py::module_& m);
 
 }  // namespace diloco::bindings

@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from diloco.cli.bench import app as bench_app
+from diloco.cli.ctl import give
 from diloco.cli.simulate import app as simulate_app
 from diloco.cli.status import show_status
 
@@ -20,6 +21,15 @@ app = typer.Typer(
 )
 app.add_typer(simulate_app, name="simulate")
 app.add_typer(bench_app, name="bench")
+_KeyFile = Annotated[
+    str | None,
+    typer.Option(
+        metavar="FILE", help="The .secret file of who asks, as `diloco keygen` made it; default DILOCO_KEY_FILE."
+    ),
+]
+_SyncerKeyFile = Annotated[
+    str | None, typer.Option(metavar="FILE", help="The syncer's .public file; default DILOCO_SYNCER_KEY_FILE.")
+]
 _UNPARSED = {"allow_extra_args": True, "ignore_unknown_options": True, "help_option_names": []}
 
 
@@ -58,9 +68,68 @@ def _status(
     timeout_s: Annotated[
         float, typer.Option("--timeout-s", min=0.1, help="How long to wait for the answer, in s.")
     ] = 5.0,
+    key_file: _KeyFile = None,
+    syncer_key_file: _SyncerKeyFile = None,
 ) -> None:
     """Print how a running syncer is: learners, fragments, rounds and what they wait for, ledger, memory."""
-    raise typer.Exit(show_status(syncer, json_file, timeout_s))
+    raise typer.Exit(show_status(syncer, json_file, timeout_s, key_file, syncer_key_file))
+
+
+@app.command("keygen")
+def _keygen(
+    names: Annotated[list[str], typer.Argument(metavar="NAME", help="Learner ids, and a name for the syncer.")],
+    folder: Annotated[Path, typer.Option(metavar="FOLDER", help="Where the files go; it must exist.")] = Path("."),
+) -> None:
+    """Make keys for encrypted connections: NAME.secret, for its owner alone, and NAME.public, to give away."""
+    from diloco.cli.keygen import make_keys
+
+    raise typer.Exit(make_keys(names, folder))
+
+
+@app.command("export")
+def _export(
+    source: Annotated[
+        str,
+        typer.Argument(metavar="HOST:PORT|FOLDER", help="A running syncer, or a --state-dir."),
+    ],
+    file: Annotated[
+        Path, typer.Argument(metavar="FILE.safetensors", help="Where the model goes; replaced as a whole.")
+    ],
+    timeout_s: Annotated[
+        float, typer.Option("--timeout-s", min=1.0, help="From a syncer: how long it may take, in s; about 8 MiB/s.")
+    ] = 3600.0,
+    key_file: _KeyFile = None,
+    syncer_key_file: _SyncerKeyFile = None,
+) -> None:
+    """Write the global model as safetensors, with the names and dtypes of your parameters. The run goes on."""
+    from diloco.cli.export import run_export
+
+    raise typer.Exit(run_export(source, file, timeout_s, key_file, syncer_key_file))
+
+
+@app.command("ctl")
+def _ctl(
+    order: Annotated[str, typer.Argument(metavar="ORDER", help="set, pause, resume, drain or readmit.")],
+    what: Annotated[
+        list[str] | None, typer.Argument(metavar="WHAT", help="set: NAME=VALUE ...; drain, readmit: a learner's id.")
+    ] = None,
+    syncer: Annotated[str, typer.Option(metavar="HOST:PORT", help="Address of the syncer.")] = "127.0.0.1:29400",
+    within_s: Annotated[
+        float, typer.Option("--within-s", min=0.0, help="drain: how long the rest of its work may take, in s.")
+    ] = 30.0,
+    order_id: Annotated[
+        str, typer.Option("--id", metavar="TEXT", help="Of this order; given again it does nothing twice.")
+    ] = "",
+    timeout_s: Annotated[
+        float, typer.Option("--timeout-s", min=0.1, help="How long to wait for the answer, in s.")
+    ] = 5.0,
+    key_file: _KeyFile = None,
+    syncer_key_file: _SyncerKeyFile = None,
+) -> None:
+    """Change a running syncer, from its own machine or with the operator's key: settings, merging paused and resumed, a
+    learner sent home."""
+    keys = {"key_file": key_file, "syncer_key_file": syncer_key_file}
+    raise typer.Exit(give(syncer, order, what or [], within_s, order_id, timeout_s, keys))
 
 
 @app.command("doctor")
@@ -85,6 +154,12 @@ def _doctor(
         ),
     ] = None,
     insecure: Annotated[bool, typer.Option("--insecure", help="As diloco-syncer will be given it.")] = False,
+    key_file: Annotated[
+        str | None,
+        typer.Option(metavar="FILE", help="The .secret file of this machine: the learner's, or the syncer's."),
+    ] = None,
+    syncer_key_file: _SyncerKeyFile = None,
+    allow_list: Annotated[str | None, typer.Option(metavar="FILE", help="As diloco-syncer will be given it.")] = None,
     learners: Annotated[
         int, typer.Option(min=0, metavar="N", help="Learners expected at a time; default min_quorum.")
     ] = 0,
@@ -107,6 +182,9 @@ def _doctor(
             syncer=syncer,
             bind=bind,
             insecure=insecure,
+            key_file=key_file,
+            syncer_key_file=syncer_key_file,
+            allow_list=allow_list,
             model=model or "",
             step_s=step_s,
             learners=learners,
@@ -116,6 +194,36 @@ def _doctor(
             json_file=json_file,
         )
     )
+
+
+@app.command("replay")
+def _replay(
+    logs: Annotated[
+        list[Path], typer.Argument(metavar="EVENTS", help="Event log of the syncer; of several lives, oldest first.")
+    ],
+    capture: Annotated[
+        Path | None, typer.Option(metavar="FOLDER", help="What diloco-syncer --capture kept; --explain does without.")
+    ] = None,
+    threads: Annotated[int, typer.Option(min=1, max=256, metavar="N", help="Threads that merge; the same bits.")] = 1,
+    until: Annotated[
+        str | None,
+        typer.Option(metavar="ROUND", help="Stop after this one: 17, or 2.17 for the one of epoch 2; default the end."),
+    ] = None,
+    explain: Annotated[
+        str | None,
+        typer.Option(metavar="ROUND", help="Say who was in with which weight, norm, cosine, and how late others were."),
+    ] = None,
+    json_file: Annotated[
+        str | None, typer.Option("--json", metavar="FILE", help="Write the report as JSON; - for stdout.")
+    ] = None,
+    out: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="Write the weights at the end, as .safetensors or a torch file.")
+    ] = None,
+) -> None:
+    """Make every version of a run again from its event log and what was captured, and compare it bit for bit."""
+    from diloco.cli.replay import run
+
+    raise typer.Exit(run(logs, capture, threads, until, explain, json_file, out))
 
 
 @app.command("demo")

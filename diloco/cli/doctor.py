@@ -12,6 +12,9 @@ def run_doctor(
     syncer: str | None,
     bind: str | None,
     insecure: bool,
+    key_file: str | None,
+    syncer_key_file: str | None,
+    allow_list: str | None,
     model: str,
     step_s: float,
     learners: int,
@@ -22,25 +25,27 @@ def run_doctor(
 ) -> int:
     """Exit status: 0 ready; 1 not; 2 bad arguments or a FILE that cannot be written."""
     from diloco._report import common, why_unwritable
+    from diloco.config import key_files
     from diloco.doctor import LearnerSide, SyncerSide, check_learner, check_syncer
     from diloco.doctor.report import SCHEMA
 
     if json_file and json_file != "-" and (reason := why_unwritable(json_file)):
         return _fail(f"cannot write --json {json_file}: {reason}; choose a file in a folder you may write")
-    if syncer is not None and (bind is not None or insecure or setting or config or learners):
+    if syncer is not None and (bind is not None or insecure or allow_list or setting or config or learners):
         return _fail(
-            "--syncer looks at a learner's machine; --bind, --insecure, --setting, --config and --learners belong to "
-            "the syncer's machine: give either"
+            "--syncer looks at a learner's machine; --bind, --insecure, --allow-list, --setting, --config and "
+            "--learners belong to the syncer's machine: give either"
         )
-    if syncer is None and step_s:
-        return _fail("--step-s is about a learner: give --syncer HOST:PORT too")
+    if syncer is None and (step_s or syncer_key_file):
+        return _fail("--step-s and --syncer-key-file are about a learner: give --syncer HOST:PORT too")
     try:
         pairs = dict(_pair(text) for text in setting)
         if syncer is not None:
-            report = check_learner(LearnerSide(syncer, model, step_s, timeout_s))
+            report = check_learner(LearnerSide(syncer, model, step_s, timeout_s, key_files(key_file, syncer_key_file)))
         else:
             side = SyncerSide(settings=pairs, config_file=str(config or ""), model=model, learners=learners)
             side.bind, side.insecure = bind or side.bind, insecure
+            side.key_file, side.allow_list = key_file or "", allow_list or ""
             report = check_syncer(side)
     except ValueError as error:
         return _fail(str(error))

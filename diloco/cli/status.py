@@ -13,8 +13,10 @@ from rich.table import Table
 from diloco.cli import units
 
 
-def show_status(syncer: str, json_file: Path | None, timeout_s: float) -> int:
-    """Exit status: 0; 1 if nobody answers; 2 for a malformed address or a FILE that cannot be written."""
+def show_status(
+    syncer: str, json_file: Path | None, timeout_s: float, key_file: str | None, syncer_key_file: str | None
+) -> int:
+    """Exit status: 0; 1 if nobody answers; 2 for a malformed address, or a file that cannot be used."""
     to_stdout = json_file is not None and str(json_file) == "-"
     import diloco
     from diloco._report import why_unwritable
@@ -24,7 +26,7 @@ def show_status(syncer: str, json_file: Path | None, timeout_s: float) -> int:
         return _fail(f"cannot write --json {json_file}: {reason}; choose a file in a folder you may write", 2)
 
     try:
-        status = diloco.status(syncer, timeout_s)
+        status = diloco.status(syncer, timeout_s, key_file=key_file, syncer_key_file=syncer_key_file)
     except ValueError as error:
         return _fail(str(error), 2)
     except ConnectionError as error:
@@ -80,6 +82,15 @@ def headlines(syncer: str, status: dict[str, Any]) -> list[str]:
         f"memory: {units.size(memory['payload_bytes'])} of {units.size(memory['payload_limit_bytes'])} for "
         f"contributions, {units.size(memory['rss_bytes'])} in all",
     ]
+    if kept := status.get("capture"):
+        ended = f"; ended: {kept['ended']}" if kept["ended"] else ""
+        lines.append(
+            f"capture: {units.size(kept['bytes'])} of {units.size(kept['limit_bytes'])} in {kept['folder']}{ended}"
+        )
+    if refused := ", ".join(f"{cause} {count}" for cause, count in status["refused"].items()):
+        lines.append(f"contributions refused: {refused}")
+    if away := ", ".join(f"{learner} for {units.duration(left)}" for learner, left in status["sent_away"].items()):
+        lines.append(f"sent away: {away}")
     if status.get("waiting"):
         lines.append(f"waiting: {status['waiting']}")
     return lines

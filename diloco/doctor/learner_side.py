@@ -26,12 +26,14 @@ _ASSUMED_STEP_S = 1.0
 
 @dataclass
 class LearnerSide:
-    """What to look at. `model`: see diloco.doctor.model; `step_s`: of one optimizer step, 0 = not known."""
+    """What to look at. `model`: see diloco.doctor.model; `step_s`: of one optimizer step, 0 = not known; `keys`: as
+    config.key_files() gives them."""
 
     syncer: str
     model: str = ""
     step_s: float = 0.0
     timeout_s: float = 60.0
+    keys: tuple[str, str] = ("", "")
     memory: Callable[[], machine.Memory] = field(default=machine.memory)
 
 
@@ -128,8 +130,8 @@ class _Learner:
                 )
             return (
                 f"{where}'connection refused': the host is there and nothing listens on the port (or only on its "
-                "loopback); start diloco-syncer there, off loopback with --bind and --insecure",
-                f"diloco doctor --bind 0.0.0.0:{self.port} --insecure   # on the syncer's machine",
+                "loopback); start diloco-syncer there, off loopback with --bind and keys",
+                f"diloco doctor --bind 0.0.0.0:{self.port}   # on the syncer's machine",
             )
         if isinstance(error, TimeoutError) or error.errno == errno.ETIMEDOUT:
             return (
@@ -145,7 +147,9 @@ class _Learner:
 
     def check_syncer(self) -> None:
         try:
-            self.status = json.loads(_C.query_status(self.address, min(10.0, self.left_s())))
+            self.status = json.loads(_C.query_status(self.address, min(10.0, self.left_s()), self.asked.keys))
+        except ValueError as error:  # a key file
+            raise Wrong(str(error), next="diloco keygen --help") from None
         except ConnectionError as error:
             raise self._why_no_status(str(error)) from None
         learners = self.status["learners"]
@@ -163,9 +167,11 @@ class _Learner:
         self.report.add("syncer", "ok", text + (f"; it waits: {self.status['waiting']}" if here else ""), **values)
 
     def _why_no_status(self, said: str) -> Wrong:
+        if not said.startswith("no "):  # somebody answers, and the keys do not fit
+            return Wrong(said)
         if "was closed by the other side" in said:  # a syncer of another protocol understands only a HELLO
             try:
-                protocol, _, text = _C.ask_protocol(self.address, min(10.0, self.left_s()))
+                protocol, _, text = _C.ask_protocol(self.address, min(10.0, self.left_s()), self.asked.keys)
             except ConnectionError:
                 pass
             else:
@@ -183,7 +189,7 @@ class _Learner:
     def check_clock(self) -> None:
         before = time.time()
         try:
-            now = json.loads(_C.query_status(self.address, min(10.0, self.left_s()))).get("time")
+            now = json.loads(_C.query_status(self.address, min(10.0, self.left_s()), self.asked.keys)).get("time")
         except ConnectionError as error:
             raise Wrong(str(error)) from None
         after = time.time()
@@ -220,7 +226,7 @@ class _Learner:
 
     def check_link(self) -> None:
         try:
-            link = self.link = _C.probe_link(self.address, self.left_s())
+            link = self.link = _C.probe_link(self.address, self.left_s(), self.asked.keys)
         except ConnectionError as error:
             raise Wrong(
                 f"expected to measure the link, got: {error}. A syncer of an older version cannot be measured",
@@ -242,7 +248,7 @@ class _Learner:
         runs: list[Spec] | None = None
         if self.status:
             try:
-                runs = _C.run_layout(self.address, self.left_s())
+                runs = _C.run_layout(self.address, self.left_s(), self.asked.keys)
             except ConnectionError as error:
                 raise Wrong(f"expected the run's parameters from {self.address}, got: {error}") from None
         if not self.asked.model:

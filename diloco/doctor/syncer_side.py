@@ -31,6 +31,8 @@ class SyncerSide:
 
     bind: str = "127.0.0.1:29400"
     insecure: bool = False
+    key_file: str = ""
+    allow_list: str = ""
     settings: Mapping[str, str] = field(default_factory=dict)
     config_file: str = ""
     model: str = ""
@@ -52,18 +54,23 @@ class _Syncer:
         self.everywhere = host in ("*", "0.0.0.0")
         self.addresses: list[str] = []  # it would listen on
         self.settings: dict[str, str] = {}
+        self.allowed = 0  # keys that may connect
         self.report = Report("syncer", self.command())
 
     def command(self) -> str:
         """As it is going to be started."""
         words = ["diloco-syncer", "--bind", f"{self.host}:{self.port}"]
         words += ["--insecure"] if self.asked.insecure else []
+        words += ["--key-file", self.asked.key_file] if self.asked.key_file else []
+        words += ["--allow-list", self.asked.allow_list] if self.asked.allow_list else []
         words += ["--config", self.asked.config_file] if self.asked.config_file else []
         for name, value in self.asked.settings.items():
             words += [f"--{name.replace('_', '-')}", value]
         return " ".join(words)
 
     def run(self) -> Report:
+        if self.asked.key_file or self.asked.allow_list:
+            self.report.check("keys", self.check_keys)
         if self.report.check("address", self.check_address):
             self.report.check("reach", self.check_reach)
             self.report.check("port", self.check_port)
@@ -78,6 +85,15 @@ class _Syncer:
             time=time.time(),
         )
         return self.report
+
+    def check_keys(self) -> None:
+        try:
+            self.allowed = _C.allowed_keys(self.asked.key_file, self.asked.allow_list)
+        except ValueError as error:
+            raise Wrong(str(error), next="diloco keygen --help") from None
+        self.report.add(
+            "keys", "ok", f"{self.allowed} may connect, and connections are encrypted", allowed=self.allowed
+        )
 
     def check_address(self) -> None:
         ours = machine.interfaces()
@@ -110,7 +126,7 @@ class _Syncer:
         if all(machine.is_loopback(address) for address in self.addresses):
             text = (
                 "loopback: only processes of this machine get there; learners on other hosts need an SSH tunnel, or "
-                f"--bind 0.0.0.0:{self.port} --insecure"
+                f"--bind 0.0.0.0:{self.port} and keys"
             )
             if not self.host.startswith(("127.", "localhost")):
                 text = (
@@ -119,11 +135,14 @@ class _Syncer:
             return self.report.add("reach", "note", text, loopback=True)
         others = [address for address in self.addresses if not machine.is_loopback(address)]
         where = ", ".join(f"{address}:{self.port}" for address in others)
+        if self.allowed:
+            text = f"learners dial {where}: open that TCP port, and no other, in the firewall"
+            return self.report.add("reach", "ok", text, loopback=False)
         if not self.asked.insecure:
             raise Wrong(
-                f"{where} can be reached from other machines, and connections carry no keys yet: expected a loopback "
+                f"{where} can be reached from other machines: expected keys (--key-file and --allow-list), a loopback "
                 "address, or --insecure if everybody who can reach that port is trusted",
-                next=f"diloco doctor --bind {self.host}:{self.port} --insecure",
+                next="diloco keygen syncer learner-1 learner-2",
             )
         self.report.add(
             "reach",
@@ -152,7 +171,7 @@ class _Syncer:
             return Wrong(expected)
         try:
             host = "127.0.0.1" if self.everywhere else self.addresses[0]
-            status = json.loads(_C.query_status(f"{host}:{self.port}", _QUESTION_S))
+            status = json.loads(_C.query_status(f"{host}:{self.port}", _QUESTION_S, config.key_files(None, None)))
             whose = f"a diloco syncer with {len(status['learners'])} learners already listens there"
         except ConnectionError:
             whose = "another program listens there"

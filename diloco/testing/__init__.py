@@ -3,6 +3,7 @@ for yours. Nothing here is imported by `import diloco`."""
 
 from diloco.testing.child import Process, ProcessError, child_environment, describe_exit
 from diloco.testing.hosts import Host, HostError, missing
+from diloco.testing.keys import Keys
 from diloco.testing.link import Link, Shape, connect
 from diloco.testing.processes import LearnerProcess, SyncerProcess, TinyLearner, syncer_program
 from diloco.testing.tap import Tap, TapConnection
@@ -10,6 +11,7 @@ from diloco.testing.tap import Tap, TapConnection
 __all__ = [
     "Host",
     "HostError",
+    "Keys",
     "LearnerProcess",
     "Link",
     "Process",

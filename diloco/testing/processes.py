@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from diloco.testing.child import DEADLINE_S, Event, Place, Process, ProcessError, describe_exit
+from diloco.testing.keys import Keys
 
 _PACKAGE_ROOT = Path(__file__).resolve().parents[2]
 
@@ -28,6 +29,7 @@ class SyncerProcess(Process):
     """A real `diloco-syncer`. `events` are the lines of its event log, as they are written.
 
     settings: names of Settings, for example min_quorum=2. `program`: another command line in front of the options.
+    `keys`: connections are encrypted, and only these learners may join.
     """
 
     def __init__(
@@ -35,6 +37,7 @@ class SyncerProcess(Process):
         *,
         bind: str = "127.0.0.1:0",
         insecure: bool = False,
+        keys: Keys | None = None,
         event_log: str | os.PathLike[str] | None = None,
         options: Sequence[str] = (),
         program: Sequence[str] | None = None,
@@ -45,15 +48,17 @@ class SyncerProcess(Process):
         **settings: object,
     ) -> None:
         self.place = place
+        self.keys = keys
         argv = [*(program or [syncer_program()]), "--bind", bind, "--event-log", "{event_pipe}"]
         if insecure:
             argv.append("--insecure")
+        argv += keys.syncer_options() if keys else []
         for setting, value in settings.items():
             argv += ["--" + setting.replace("_", "-"), str(value)]
         argv += options
         super().__init__(argv, name=name, env=env, place=place, event_copy=event_log)
-        self._again: dict[str, Any] = {"insecure": insecure, "event_log": event_log, "options": options}
-        self._again |= {"program": program, "name": name, "env": env, "place": place}
+        self._again: dict[str, Any] = {"insecure": insecure, "keys": keys, "event_log": event_log}
+        self._again |= {"options": options, "program": program, "name": name, "env": env, "place": place}
         self._again |= {"timeout_s": timeout_s, **settings}
         try:
             line = self.wait_line("listening on ", stream="stdout", timeout_s=timeout_s)
@@ -72,7 +77,8 @@ class SyncerProcess(Process):
 
         # From inside its host: the address may mean nothing outside.
         call: Callable[..., Any] = getattr(self.place, "call", lambda function: function())
-        status: Event = call(lambda: diloco.status(self.endpoint, timeout_s=timeout_s))
+        files = self.keys.files() if self.keys else {}
+        status: Event = call(lambda: diloco.status(self.endpoint, timeout_s=timeout_s, **files))
         return status
 
     def wait_merges(

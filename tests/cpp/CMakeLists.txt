@@ -9,14 +9,14 @@ add_executable(diloco_core_tests)
 target_compile_options(diloco_core_tests PRIVATE -Og)
 # Every test of these layers reads the same large headers: compiled as one source, in half the time.
 set_target_properties(diloco_core_tests PROPERTIES UNITY_BUILD ON UNITY_BUILD_MODE GROUP)
-set(one_source merge core sim lab syncer learner)
+set(one_source merge core storage sim lab syncer learner)
 target_link_libraries(diloco_core_tests PRIVATE
   diloco_flags GTest::gtest GTest::gtest_main fmt::fmt nlohmann_json::nlohmann_json diloco::zmq diloco::xxhash)
 target_include_directories(diloco_core_tests PRIVATE ${CMAKE_CURRENT_SOURCE_DIR})
 # The virtual cluster is one thread, which cannot race.
 set(one_thread sim lab)
 # The cores are mostly tested from sim: their inputs are what the virtual cluster makes.
-foreach(layer IN ITEMS base kernels fragment codec outer wire merge quorum core transport sim lab syncer learner)
+foreach(layer IN ITEMS base kernels fragment codec outer wire merge quorum core storage transport sim lab syncer replay learner)
   target_link_libraries(diloco_core_tests PRIVATE diloco::${layer})
   if(DILOCO_SANITIZE STREQUAL "thread" AND layer IN_LIST one_thread)
     continue()

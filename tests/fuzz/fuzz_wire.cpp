@@ -38,7 +38,7 @@ void header(Bytes bytes) {
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   if (size == 0) return 0;
   const Bytes bytes = std::as_bytes(std::span(data + 1, size - 1));
-  switch (data[0] % 11) {
+  switch (data[0] % 13) {
     case 0: header(bytes); break;
     case 1: round_trip(diloco::decode_hello, bytes); break;
     case 2: round_trip(diloco::decode_welcome, bytes); break;
@@ -49,6 +49,8 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
     case 7: round_trip(diloco::decode_pull, bytes); break;
     case 8: round_trip(diloco::decode_begin, bytes); break;
     case 9: round_trip(diloco::decode_verdict, bytes); break;
+    case 10: round_trip(diloco::decode_ctl, bytes); break;
+    case 11: round_trip(diloco::decode_ctl_reply, bytes); break;
     default: round_trip(diloco::decode_goodbye, bytes); break;
   }
   return 0;

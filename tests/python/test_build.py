@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import importlib.util
 import os
 import re
@@ -206,3 +207,21 @@ def test_version_is_written_once() -> None:
     assert version("diloco") == text
     for file in ("pyproject.toml", "setup.py", "CMakeLists.txt"):
         assert text not in (ROOT / file).read_text()
+
+
+def test_nothing_in_the_package_runs_what_it_reads() -> None:
+    """F133: no pickle in any dress, neither from the network nor from a checkpoint."""
+    modules = {"pickle", "cPickle", "dill", "cloudpickle", "marshal", "shelve", "yaml", "joblib"}
+    methods = {"recv_pyobj", "all_gather_object", "broadcast_object_list", "scatter_object_list"}
+    for path in sorted((ROOT / "diloco").rglob("*.py")):
+        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+            where = f"{path.relative_to(ROOT)}:{getattr(node, 'lineno', 0)}"
+            if isinstance(node, ast.Import | ast.ImportFrom):
+                names = {alias.name.split(".")[0] for alias in node.names} | {str(getattr(node, "module", ""))}
+                assert not names & modules, where
+            if not isinstance(node, ast.Call):
+                continue
+            name = ast.unparse(node.func)
+            assert name not in ("eval", "exec") and name.rsplit(".", 1)[-1] not in methods, where
+            if name == "torch.load":
+                assert "weights_only=True" in ast.unparse(node), where

@@ -178,7 +178,7 @@ def test_hello_cut_at_many_places_is_no_hello(cluster: Cluster, sized: Any) -> N
 # ---- D1, D3: messages a learner does not send ----
 
 RESERVED = {
-    32: "MARKER", 33: "DONOR_OFFER", 34: "DONOR_REQUEST", 35: "DONOR_CHUNK", 36: "FINISH", 37: "FINISH_ACK", 38: "CTL",
+    32: "MARKER", 33: "DONOR_OFFER", 34: "DONOR_REQUEST", 35: "DONOR_CHUNK",
 }  # fmt: skip
 
 

@@ -252,7 +252,7 @@ def test_a_link_that_is_too_slow(running: diloco.Syncer, monkeypatch: pytest.Mon
     slow = SimpleNamespace(
         up_bytes_per_s=100.0, down_bytes_per_s=1e6, round_trip_s=0.01, up_bytes=1, down_bytes=1, waited_s=0.0
     )
-    monkeypatch.setattr(_C, "probe_link", lambda endpoint, timeout_s: slow)
+    monkeypatch.setattr(_C, "probe_link", lambda endpoint, timeout_s, keys: slow)
     plan = diloco.explain(small_model(), **QUICK)
     up = sum(f.up_bytes for f in plan.fragments)
     said = wrong(learner(running, step_s=0.1), "bandwidth")
@@ -269,7 +269,7 @@ def test_a_window_that_is_too_small_for_the_round_trip(monkeypatch: pytest.Monke
     far = SimpleNamespace(
         up_bytes_per_s=1e9, down_bytes_per_s=1e9, round_trip_s=0.5, up_bytes=1, down_bytes=1, waited_s=0.0
     )
-    monkeypatch.setattr(_C, "probe_link", lambda endpoint, timeout_s: far)
+    monkeypatch.setattr(_C, "probe_link", lambda endpoint, timeout_s, keys: far)
     with diloco.Syncer(chunk_bytes=64, credit_window_bytes=64, **QUICK) as syncer:
         said = wrong(learner(syncer, model=MODEL, step_s=0.1), "bandwidth")
     assert "give the syncer credit_window_bytes of at least" in said
@@ -308,7 +308,7 @@ def test_off_loopback_needs_insecure_and_says_what_it_means() -> None:
         pytest.skip("this machine has loopback only")
     report = check_syncer(SyncerSide(bind=bind))
     assert "can be reached from other machines" in wrong(report, "reach")
-    assert report.next == f"diloco doctor --bind {bind} --insecure"
+    assert report.next == "diloco keygen syncer learner-1 learner-2"
     allowed = check_syncer(SyncerSide(bind=bind, insecure=True))
     assert allowed.ready
     assert "no encryption and no keys" in found(allowed, "reach").text

@@ -2,6 +2,7 @@
 //
 // ConfigError: a wrong argument or setting; the message says what was expected, what came, and what to do.
 // TransportError: the transport cannot do what was asked (port in use, name does not resolve).
+// StorageError: the state directory cannot be used or written (in use, full, damaged).
 // Everything recoverable is a value, never an exception.
 #pragma once
 
@@ -14,6 +15,10 @@ struct ConfigError : std::invalid_argument {
 };
 
 struct TransportError : std::runtime_error {
+  using std::runtime_error::runtime_error;
+};
+
+struct StorageError : std::runtime_error {
   using std::runtime_error::runtime_error;
 };
 

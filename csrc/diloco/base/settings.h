@@ -25,6 +25,7 @@ enum class OuterKind { kSgd, kNesterov, kAdam, kDelayedNesterov };
 enum class Anchor { kLearner, kSyncer };
 enum class Trigger { kDue, kArrival };
 enum class StepCounts { kFixed, kDylu };
+enum class Durability { kAsync, kMerge };
 enum class Preset { kNone, kDecoupled, kStreaming, kDiloco, kAsync, kFinetune };
 enum class Adopt { kRebase, kOverwrite, kBlend };
 enum class Rounding { kNearest, kStochastic };
@@ -80,12 +81,19 @@ struct Settings {
   std::uint64_t credit_window_bytes = 8 << 20;  // of one lane
   std::uint32_t lanes = 1;                 // bulk connections of a learner, over which the chunks of a transfer are spread
   std::uint64_t payload_memory_bytes = 0;  // syncer: bound on contributions held; 0 = half of the machine's memory
+  std::uint64_t bandwidth_cap_bytes_per_s = 0;  // syncer: to all learners together, and from them; 0 = none
   std::uint64_t staging_bytes = 0;         // learner: bound on armed copies; 0 = what the schedule asks for
   std::uint32_t staging_threads = 1;       // learner: that stage and adopt, the training thread among them
+
+  // Storage, with a state directory.
+  Durability durability = Durability::kAsync;  // merge: a version is stored before anybody has it
+  std::uint32_t keep_versions = 2;             // of each fragment
 
   // People and patience.
   std::uint32_t max_learners = 256;
   std::uint32_t max_bad_payloads = 3;
+  double max_norm_ratio = 1e4;      // of a contribution to what is usual; 0 = any norm will do
+  Seconds readmit_after_s = 0.0;    // how long the id of a learner that was sent away is refused
   Seconds heartbeat_interval_s = 1.0;
   Seconds heartbeat_timeout_s = 5.0;
   std::string run_id;  // if given, learners' must match
@@ -122,6 +130,7 @@ struct SettingInfo {
   std::vector<std::string> choices;
   std::string help;   // one or two sentences
   std::string range;  // of numbers: "at least 1", "above 0 and below 1"; "" = any
+  bool live = false;  // `diloco ctl` may change it while the run goes on
 };
 
 const std::vector<SettingInfo>& settings_table();

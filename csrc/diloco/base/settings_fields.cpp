@@ -2,8 +2,10 @@
 
 #include <fmt/format.h>
 
+#include <algorithm>
 #include <charconv>
 #include <cmath>
+#include <string_view>
 #include <type_traits>
 
 namespace diloco::detail {
@@ -34,6 +36,7 @@ const Names<OuterKind> kOuters = {{OuterKind::kSgd, "sgd"},
 const Names<Anchor> kAnchors = {{Anchor::kLearner, "learner"}, {Anchor::kSyncer, "syncer"}};
 const Names<Trigger> kTriggers = {{Trigger::kDue, "due"}, {Trigger::kArrival, "arrival"}};
 const Names<StepCounts> kStepCounts = {{StepCounts::kFixed, "fixed"}, {StepCounts::kDylu, "dylu"}};
+const Names<Durability> kDurabilities = {{Durability::kAsync, "async"}, {Durability::kMerge, "merge"}};
 const Names<Preset> kPresets = {{Preset::kNone, "none"},           {Preset::kDecoupled, "decoupled"},
                                 {Preset::kStreaming, "streaming"}, {Preset::kDiloco, "diloco"},
                                 {Preset::kAsync, "async"},         {Preset::kFinetune, "finetune"}};
@@ -106,6 +109,10 @@ Field text(const char* name, std::string Settings::*member, const char* help) {
   f.get = [member](const Settings& s) { return s.*member; };
   return f;
 }
+
+// Read by the syncer alone, and each time anew.
+constexpr std::string_view kLive[] = {"min_quorum", "grace", "grace_gamma", "grace_s", "grace_cap_s", "outer_lr",
+                                      "bandwidth_cap_bytes_per_s", "max_norm_ratio"};
 
 Range at_least(double low) { return {.low = low}; }
 Range between(double low, double high) { return {.low = low, .high = high}; }
@@ -208,13 +215,25 @@ std::vector<Field> make_fields() {
              "long, fast and lossy; not for islands whose ranks hold parts of the model."),
       number("payload_memory_bytes", &S::payload_memory_bytes, "bytes", at_least(0),
              "Syncer: bound on the contributions held in memory. 0: half of the machine's memory."),
+      number("bandwidth_cap_bytes_per_s", &S::bandwidth_cap_bytes_per_s, "bytes/s", at_least(0),
+             "Syncer: what it sends to all learners together, and as much what it lets them send. 0: no bound."),
       number("staging_bytes", &S::staging_bytes, "bytes", at_least(0),
              "Learner: bound on the copies kept ready to be sent. 0: what the schedule asks for."),
       number("staging_threads", &S::staging_threads, "threads", between(1, 256),
              "Learner: threads that copy and adopt at a step boundary, the training thread among them."),
+      choice("durability", &S::durability, kDurabilities,
+             "With --state-dir. async: versions are stored while training goes on; what a killed syncer had not stored comes back "
+             "from the learners. merge: a version is stored before any learner has it, and rounds wait for the disk."),
+      number("keep_versions", &S::keep_versions, "versions", between(1, 1000),
+             "With --state-dir: versions kept of each fragment. The one before is there in case the disk damages the newest."),
       number("max_learners", &S::max_learners, "learners", between(1, 65536), "Learners beyond this number are refused."),
       number("max_bad_payloads", &S::max_bad_payloads, "", at_least(1),
-             "Contributions with NaN or infinity after which a learner is sent away."),
+             "Contributions that make no sense (NaN, infinity, max_norm_ratio) after which a learner is sent away."),
+      number("max_norm_ratio", &S::max_norm_ratio, "", at_least(0),
+             "A contribution is refused if its norm is more than this times the median of the last ones merged into its "
+             "fragment. 0: any finite norm will do."),
+      number("readmit_after_s", &S::readmit_after_s, "s", at_least(0),
+             "How long nobody may join under the name of a learner that was sent away. 0: its next life may at once."),
       number("heartbeat_interval_s", &S::heartbeat_interval_s, "s", {.low = 0, .high = 3600, .low_open = true},
              "Time between two heartbeats."),
       number("heartbeat_timeout_s", &S::heartbeat_timeout_s, "s", {.low = 0, .high = 86400, .low_open = true},
@@ -223,6 +242,7 @@ std::vector<Field> make_fields() {
   };
   const Settings defaults;
   for (auto& f : all) f.info.default_value = f.get(defaults);
+  for (auto& f : all) f.info.live = std::find(std::begin(kLive), std::end(kLive), f.info.name) != std::end(kLive);
   return all;
 }
 

@@ -67,6 +67,7 @@ class LightLearner {
     mine.syncer = options.syncer;
     mine.learner_id = id_;
     mine.ledger_dir = options.ledger_dir;
+    mine.keys = options.keys;
     mine.log = [id = id_](LogLevel level, const std::string& text) {
       if (level >= LogLevel::kWarning) write_stderr(log_line(level_name(level), id, text));
     };

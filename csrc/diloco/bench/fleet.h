@@ -8,6 +8,7 @@
 #include <string>
 
 #include "diloco/base/types.h"
+#include "diloco/transport/keys.h"
 
 namespace diloco::bench {
 
@@ -23,6 +24,7 @@ struct FleetOptions {
   Seconds step_s = 0.5;              // of learner 0
   double spread = 0.0;               // the last learner's step takes (1 + spread) * step_s, those between accordingly
   std::string ledger_dir;            // "" = no ledger files
+  KeyFiles keys;                     // of all of them
 };
 
 // Bytes one learner takes of this process's memory, at most about.

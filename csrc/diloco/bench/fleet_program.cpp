@@ -32,6 +32,8 @@ void describe(CLI::App& app, Arguments& arguments) {
   app.add_option("--step-s", fleet.step_s, "Length of a step of learner 0 [default 0.5]")->type_name("s");
   app.add_option("--spread", fleet.spread, "The last learner's step takes 1 + this as long [default 0]");
   app.add_option("--ledger-dir", fleet.ledger_dir, "Write a ledger file for each learner here [default none]")->type_name("DIR");
+  app.add_option("--key-file", fleet.keys.own, "Their .secret file, allowed for light-* [default none]")->type_name("FILE");
+  app.add_option("--syncer-key-file", fleet.keys.syncer, "The syncer's .public file [default none]")->type_name("FILE");
   app.add_option("--join-s", arguments.join_s, "How long joining may take [default 60]")->type_name("s");
   app.set_version_flag("--version", fmt::format("diloco {}", kVersion));
 }

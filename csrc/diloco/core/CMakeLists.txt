@@ -12,7 +12,10 @@ diloco_layer(core
     outbox.cpp
     part_core.cpp
     reassembly.cpp
+    saved_run.cpp
     syncer_core.cpp
+    syncer_ctl.cpp
+    syncer_finish.cpp
     syncer_growth.cpp
     syncer_init.cpp
     syncer_island.cpp

@@ -170,7 +170,7 @@ bool LearnerCore::Impl::must_hold(FragmentId p) const {
   const LearnerFragment& fragment = fragments[p];
   const bool here = fragment.ready && !island();  // in an island it is here when all ranks have it
   return settings.mode == Mode::kLockstep && serves(link_of(p), p) && adopts_on_schedule(fragment) && !here &&
-         !fragment.readopt && !rejected && !gave_up && !closing;
+         !fragment.readopt && !rejected && !gave_up && !closing && !finish_by && asked_to_finish == 0.0;
 }
 
 std::string LearnerCore::Impl::holding_for() const {
@@ -195,7 +195,7 @@ void LearnerCore::Impl::on_recheck() {
   const bool owes_a_step = std::any_of(fragments.begin(), fragments.end(), [this](const LearnerFragment& fragment) {
     return fragment.pull && fragment.pull->clock <= clock && tokens <= fragment.from;
   });
-  holding = false;
+  holding = must_finish();
   for (FragmentId p = 0; p < fragments.size() && !owes_a_step; ++p) holding = holding || must_hold(p);
   say_holding();
   if (island()) return;  // orders() tells all ranks
@@ -204,6 +204,7 @@ void LearnerCore::Impl::on_recheck() {
   // those waited for may not open before them.
   for (FragmentId p = 0; p < fragments.size(); ++p) {
     LearnerFragment& fragment = fragments[p];
+    if (finish_by && fragment.pull && tokens <= fragment.from) miss(p);  // no step will come that it could wait for
     if (fragment.pull && !fragment.staging) stage(p);
     if (!fragment.staging && !fragment.adopting && wants_adoption(p)) adopt(p);
   }
@@ -211,7 +212,7 @@ void LearnerCore::Impl::on_recheck() {
 
 // What training stands still for, once it has lasted, and then every so often.
 void LearnerCore::Impl::say_holding() {
-  if (!stands_still.due(holding, now)) return;
+  if (!stands_still.due(holding && !finish_by, now)) return;
   const auto away = std::find_if(links.begin(), links.end(), [](const ShardLink& link) { return !link.up(); });
   log(LogLevel::kWarning,
       fmt::format("in lockstep, waiting for {}: {}", holding_for(),

@@ -28,6 +28,7 @@ bool LearnerCore::joined() const {
   }
   return true;
 }
+Seconds LearnerCore::asked_to_finish() const { return impl_->asked_to_finish; }
 std::string LearnerCore::holding_for() const { return impl_->holding_for(); }
 const Plan* LearnerCore::plan() const { return impl_->plan ? &*impl_->plan : nullptr; }
 const Layout& LearnerCore::layout() const { return impl_->layout; }
@@ -55,7 +56,7 @@ std::vector<LearnerAction> LearnerCore::Impl::handle(const LearnerEvent& event, 
       [this](const auto& e) {
         using E = std::decay_t<decltype(e)>;
         if constexpr (std::is_same_v<E, ChannelUp>) on_channel_up(links.at(e.shard), e.channel);
-        if constexpr (std::is_same_v<E, ChannelDown>) lose(links.at(e.shard), e.why, false);
+        if constexpr (std::is_same_v<E, ChannelDown>) on_channel_down(links.at(e.shard), e);
         if constexpr (std::is_same_v<E, ChannelFrame>) on_frame(e);
         if constexpr (std::is_same_v<E, Boundary>) on_boundary(e);
         if constexpr (std::is_same_v<E, IslandPlanned>) on_island_planned(e);
@@ -65,6 +66,7 @@ std::vector<LearnerAction> LearnerCore::Impl::handle(const LearnerEvent& event, 
         if constexpr (std::is_same_v<E, CopiesDone>) on_copies_done();
         if constexpr (std::is_same_v<E, AdoptsDone>) on_adopts_done();
         if constexpr (std::is_same_v<E, JoinAdopt>) adopt_ready();
+        if constexpr (std::is_same_v<E, FinishEvent>) on_finish(e.within_s);
         if constexpr (std::is_same_v<E, CloseEvent>) {
           if (!closing) closing = now + e.flush_s;
           if (e.tokens > 0) {
@@ -84,6 +86,25 @@ void LearnerCore::Impl::on_time() {
   if (closing) return leave_politely();
   if (rejected || gave_up || give_up()) return;
   for (auto& link : links) on_time(link);
+}
+
+// The syncer asks for all that it has not got. Copies of earlier steps do not do: nothing newer will follow them.
+void LearnerCore::Impl::on_finish(Seconds within_s) {
+  if (finish_by || island()) return;
+  finish_by = now + within_s;
+  for (auto& fragment : fragments) {
+    if (fragment.staged && fragment.staged->to < tokens) fragment.staged.reset();
+  }
+  for (auto& link : links) {
+    if (link.up()) send(link, Channel::kControl, MessageType::kFinish, {});
+  }
+  on_recheck();
+}
+
+// As long as a syncer is there that may still ask. One that is away is not waited for: it would have to recover first.
+bool LearnerCore::Impl::must_finish() const {
+  return finish_by && now < *finish_by && !closing && !rejected && !gave_up &&
+         std::any_of(links.begin(), links.end(), [](const ShardLink& link) { return link.up() && !link.let_go; });
 }
 
 // Everything that was sent goes out, then GOODBYE; then the syncer closes the connections. If this side did, the end of the
@@ -149,7 +170,7 @@ TimePoint LearnerCore::Impl::next_deadline() const {
   if (closed) return kNever;
   if (closing) return *closing;
   if (rejected || gave_up) return kNever;
-  TimePoint at = kNever;
+  TimePoint at = finish_by && *finish_by > now ? *finish_by : kNever;
   for (const auto& link : links) {
     if (link.welcomed()) at = std::min(at, link.liveness.deadline());
     if (!link.up()) at = std::min(at, link.down() ? link.retry_at : link.attempt_deadline);
@@ -183,6 +204,7 @@ LearnerStats LearnerCore::Impl::stats() const {
   out.tokens_merged = tokens_merged;
   for (const auto& link : links) {
     if (!link.up()) out.shards_away.push_back(link.shard);
+    if (!link.up() && out.trouble.empty()) out.trouble = link.trouble;
     out.epoch = std::max(out.epoch, link.epoch);
     out.reconnects += link.reconnects;
     out.arriving_bytes += link.downlink.bytes_held();

@@ -47,6 +47,7 @@ struct ChannelDown {
   Channel channel = Channel::kControl;
   std::string why;
   std::uint32_t shard = 0;
+  bool refused = false;  // the two sides' keys do not fit
 };
 struct ChannelFrame {
   Channel channel = Channel::kControl;
@@ -69,12 +70,17 @@ struct Recheck {};  // lockstep, while holding()
 struct CopiesDone {};  // of a boundary that went on to Recheck while its copies were still being made; before the next Boundary
 struct AdoptsDone {};
 struct JoinAdopt {};  // before the first step: adopt whatever has arrived (no step is counted); ends with AdoptsDone
+// No more steps: whatever is not merged yet is to reach the syncer, at most within `within_s`. The training thread stages and
+// adopts for it as in lockstep, as long as holding(). CloseEvent follows. Not in an island.
+struct FinishEvent {
+  Seconds within_s = 0.0;
+};
 struct CloseEvent {
   Seconds flush_s = 0.0;
   std::uint64_t tokens = 0;  // of the last step, where they come late (islands)
 };
 using LearnerEvent = std::variant<ChannelUp, ChannelDown, ChannelFrame, Boundary, IslandPlanned, Grow, StagesDone, Recheck,
-                                  CopiesDone, AdoptsDone, JoinAdopt, Tick, CloseEvent>;
+                                  CopiesDone, AdoptsDone, JoinAdopt, Tick, FinishEvent, CloseEvent>;
 
 // ---- actions ----
 struct ConnectChannel {
@@ -169,6 +175,7 @@ struct LearnerStats {
   // no longer. "rejected", "closed".
   std::string state;
   std::vector<std::uint32_t> shards_away;   // not connected
+  std::string trouble;                      // why the first of them is not; "" if all are
   std::uint64_t epoch = 0;                  // the highest of any shard
   std::uint64_t steps = 0, tokens = 0;
   Clock clock = 0;
@@ -190,7 +197,9 @@ class LearnerCore {
   std::vector<LearnerAction> handle(const LearnerEvent& event, TimePoint now);
   TimePoint next_deadline() const;
 
-  bool holding() const;          // lockstep: the training thread must wait
+  bool holding() const;          // lockstep, or finishing: the training thread must wait
+  // An operator wants this learner to leave after the present step, and to take at most so long; 0: nobody does.
+  Seconds asked_to_finish() const;
   bool joined() const;           // WELCOMEd by every shard, and every fragment adopted or (not in islands) ready to adopt
   std::string holding_for() const;
   const Plan* plan() const;      // null before the first WELCOME

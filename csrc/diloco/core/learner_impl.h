@@ -103,7 +103,8 @@ struct ShardLink {
   TimePoint retry_at = 0.0;          // when kDown
   TimePoint attempt_deadline = 0.0;  // when neither down nor up
   TimePoint away_since = 0.0;        // when not up
-  unsigned failures = 0;
+  unsigned failures = 0, refusals = 0;  // in a row
+  std::string trouble;               // why it is not up
   bool told_away = false;
   bool ever_joined = false;
   std::uint64_t reconnects = 0;
@@ -113,6 +114,7 @@ struct ShardLink {
   std::uint64_t lane_token = 0;
   std::uint16_t lanes = 1;           // of the last WELCOME
   std::uint16_t lanes_up = 0;
+  bool let_go = false;               // FINISH_ACK has come
   std::uint64_t epoch = 0;           // of this shard, the highest seen
   std::uint64_t session_epoch = 0;   // of the last WELCOME
   Liveness liveness;
@@ -144,6 +146,7 @@ struct LearnerCore::Impl {
   bool serves(const ShardLink& link, FragmentId fragment) const;  // and knows of it in this session
   std::string name_of(const ShardLink& link) const;
   void on_channel_up(ShardLink& link, Channel channel);
+  void on_channel_down(ShardLink& link, const ChannelDown& down);
   void lose(ShardLink& link, const std::string& why, bool at_once);
   void refuse(Reject reject);
   void drop(ShardLink& link);
@@ -168,12 +171,15 @@ struct LearnerCore::Impl {
   void on_verdict(const Verdict& verdict);
   void answer(FragmentId fragment);
   void miss_if_in_limbo(FragmentId fragment);
+  void miss(FragmentId fragment);
   void send_anchor(FragmentId fragment);
   void pump(ShardLink& link);
 
   // learner_core.cpp
   void on_time();
   void on_time(ShardLink& link);
+  void on_finish(Seconds within_s);
+  bool must_finish() const;
   void leave_politely();
   bool give_up();
   const char* state() const;
@@ -263,6 +269,8 @@ struct LearnerCore::Impl {
   Clock run_clock = 0;
   std::uint64_t run_tokens = 0;
   bool holding = false;
+  std::optional<TimePoint> finish_by;  // no more steps are made
+  Seconds asked_to_finish = 0.0;
   bool poisoned = false;  // a copy was not finite, and nothing has been taken again since
   Reminder stands_still;  // training, in lockstep
   std::optional<TimePoint> closing;

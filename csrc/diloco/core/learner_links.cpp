@@ -50,14 +50,26 @@ void LearnerCore::Impl::on_channel_up(ShardLink& link, Channel channel) {
     send(link, channel, MessageType::kLane, {}, 0, 0, 0, link.lane_token);
     if (++link.lanes_up < link.lanes) return;
     link.state = ShardLink::State::kUp;
-    link.failures = 0;
+    link.failures = link.refusals = 0;
+    link.trouble.clear();
     if (link.told_away) log(LogLevel::kWarning, fmt::format("the {} is back", name_of(link)));
     if (link.ever_joined) ++link.reconnects;
     link.told_away = false;
     link.ever_joined = true;
     link.liveness.start(now, settings.heartbeat_interval_s, settings.heartbeat_timeout_s);
     if (steps > 0) report(link);
+    if (finish_by) send(link, Channel::kControl, MessageType::kFinish, {});
   }
+}
+
+// Keys that do not fit will not by themselves. Still, one such handshake may have been of a syncer that was just ending; and a
+// learner that has been in the run with its keys trains on, as they may be right again.
+void LearnerCore::Impl::on_channel_down(ShardLink& link, const ChannelDown& down) {
+  constexpr unsigned kEnough = 3;
+  link.refusals = down.refused ? link.refusals + 1 : 0;
+  if (link.refusals == kEnough && !link.ever_joined) return refuse(Reject{"key", down.why});
+  if (down.refused && down.why != link.trouble) link.told_away = false;  // worth another line
+  lose(link, down.why, false);
 }
 
 void LearnerCore::Impl::say_hello(ShardLink& link) {
@@ -75,6 +87,7 @@ void LearnerCore::Impl::say_hello(ShardLink& link) {
   hello.steps = steps;
   hello.clock = clock;
   hello.downlink_credit = settings.transfer_window_bytes();
+  hello.can_finish = !island();
   if (island()) {
     hello.ranks = options.island->ranks;
     hello.parts = options.island->parts;
@@ -103,6 +116,7 @@ void LearnerCore::Impl::drop(ShardLink& link) {
 void LearnerCore::Impl::lose(ShardLink& link, const std::string& why, bool at_once) {
   if (link.down() || rejected || closed) return;
   if (link.up()) link.away_since = now;
+  link.trouble = why;
   drop(link);
   link.uplink.reset(0);
   link.downlink.reset();
@@ -223,6 +237,12 @@ void LearnerCore::Impl::on_message(ShardLink& link, const ChannelFrame& frame) {
       else if (!serves(link, verdict->fragment)) bad(foreign(verdict->fragment));
       else on_verdict(*verdict);
       break;
+    case MessageType::kFinish:
+      asked_to_finish = static_cast<double>(std::max<std::uint64_t>(header.offset, 1)) / 1000.0;
+      break;
+    case MessageType::kFinishAck:
+      link.let_go = true;
+      break;
     case MessageType::kGoodbye:
       lose(link, "it is shutting down", false);
       break;
@@ -310,6 +330,7 @@ void LearnerCore::Impl::on_welcome(ShardLink& link, const Header& header, Bytes 
   say_versions(link, *welcome);
   link.lanes = static_cast<std::uint16_t>(settings.lanes);
   link.lanes_up = 0;
+  link.let_go = false;
   link.uplink.reset(settings.transfer_window_bytes());
   link.downlink.reset(link.lanes, settings.chunk_bytes);
   link.downlink_credit.set_window(settings.transfer_window_bytes());

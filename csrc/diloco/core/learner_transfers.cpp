@@ -33,11 +33,12 @@ void LearnerCore::Impl::on_pull(ShardLink& link, const Header& header, const Pul
 // Work that the syncer holds has been given up here. A newer copy would not contain it, so none is made until it is
 // settled; a round that waited for one would wait for ever.
 void LearnerCore::Impl::miss_if_in_limbo(FragmentId p) {
-  LearnerFragment& fragment = fragments[p];
-  ShardLink& link = link_of(p);
-  if (!fragment.pull || !fragment.in_limbo() || !link.up()) return;
-  fragment.pull.reset();
-  send(link, Channel::kControl, MessageType::kMiss, {}, p);
+  if (fragments[p].pull && fragments[p].in_limbo() && link_of(p).up()) miss(p);
+}
+
+void LearnerCore::Impl::miss(FragmentId p) {
+  fragments[p].pull.reset();
+  send(link_of(p), Channel::kControl, MessageType::kMiss, {}, p);
 }
 
 // A waiting pull and a staged copy make an upload.

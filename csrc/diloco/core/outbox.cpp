@@ -32,9 +32,10 @@ bool Outbox::drop(FragmentId fragment) {
   return std::erase_if(waiting_, [&](const Transfer& waiting) { return waiting.fragment == fragment; }) > 0;
 }
 
-Outbox::Batch Outbox::take(const Header& header, std::uint64_t chunk_bytes, std::uint32_t lanes) {
+Outbox::Batch Outbox::take(const Header& header, std::uint64_t chunk_bytes, std::uint32_t lanes, std::uint64_t at_most) {
   Batch batch;
-  while (true) {
+  const std::uint64_t before = credit_.sent();
+  while (credit_.sent() - before < at_most) {
     if (!sending_) {
       if (waiting_.empty()) return batch;
       sending_ = std::move(waiting_.front());
@@ -57,7 +58,7 @@ Outbox::Batch Outbox::take(const Header& header, std::uint64_t chunk_bytes, std:
     }
     while (offset_ < sending_->total) {
       const std::uint64_t size = std::min(chunk_bytes, sending_->total - offset_);
-      if (!credit_.allows(size)) return batch;
+      if (!credit_.allows(size) || credit_.sent() - before >= at_most) return batch;
       OutFrame chunk;
       chunk.header = header;
       chunk.header.type = MessageType::kChunk;
@@ -86,6 +87,7 @@ Outbox::Batch Outbox::take(const Header& header, std::uint64_t chunk_bytes, std:
     sending_.reset();
     ++next_id_;
   }
+  return batch;
 }
 
 }  // namespace diloco

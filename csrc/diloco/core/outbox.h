@@ -49,7 +49,9 @@ class Outbox {
   // Frames that the credit lets out now, each for the lane its header names: BEGIN on every lane that will have a chunk of
   // the transfer (the first one if it has none), then CHUNKs, the lanes in turn. `header` is the template (session, epoch,
   // incarnation).
-  Batch take(const Header& header, std::uint64_t chunk_bytes, std::uint32_t lanes = 1);
+  // Stops after `at_most` bytes of chunks, with the chunk that reaches them.
+  Batch take(const Header& header, std::uint64_t chunk_bytes, std::uint32_t lanes = 1,
+             std::uint64_t at_most = std::numeric_limits<std::uint64_t>::max());
 
   bool waits(FragmentId fragment) const;  // something of it that has not begun
   bool idle() const { return !sending_ && waiting_.empty(); }

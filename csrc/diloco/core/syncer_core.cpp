@@ -20,6 +20,7 @@ TimePoint SyncerCore::next_deadline() const { return impl_->next_deadline(); }
 std::shared_ptr<const FragmentState> SyncerCore::fragment(FragmentId fragment) const {
   return fragment < impl_->slots.size() ? impl_->slots[fragment].state : nullptr;
 }
+std::shared_ptr<const FragmentState> SyncerCore::newest(FragmentId fragment) const { return impl_->newest(fragment); }
 const Plan& SyncerCore::plan() const { return impl_->plan; }
 const Layout& SyncerCore::layout() const {
   static const Layout none;
@@ -39,10 +40,16 @@ SyncerCore::Impl::Impl(SyncerCoreOptions given) : options(std::move(given)), set
     throw ConfigError(fmt::format("shard: expected 0 to {} (shards = {}), got {}", options.shards - 1, options.shards,
                                   options.shard));
   }
+  if (options.saved) take_up(std::exchange(options.saved, nullptr));
 }
 
 bool SyncerCore::Impl::owns(FragmentId p) const {
   return p < plan.size() && plan.fragments[p].shard == options.shard;
+}
+
+std::shared_ptr<const FragmentState> SyncerCore::Impl::newest(FragmentId p) const {
+  if (p >= slots.size()) return nullptr;
+  return !slots[p].state && slots[p].saved ? slots[p].saved->state : slots[p].state;
 }
 
 std::uint32_t SyncerCore::Impl::owned_fragments(std::uint32_t of_first) const {
@@ -79,6 +86,7 @@ std::vector<SyncerAction> SyncerCore::Impl::handle(const SyncerEvent& event, Tim
     started = now;
     record(nlohmann::json{{"event", "start"}, {"epoch", epoch}, {"settings", settings.to_map()}});
     say_gains();
+    if (layout) announce_layout();  // that of an earlier life
   }
   std::visit(
       [this](const auto& e) {
@@ -86,6 +94,7 @@ std::vector<SyncerAction> SyncerCore::Impl::handle(const SyncerEvent& event, Tim
         if constexpr (std::is_same_v<E, FrameEvent>) on_frame(e);
         if constexpr (std::is_same_v<E, PeerGoneEvent>) {
           probes.gone(e.peer);
+          if (shown.peer == e.peer) shown = {};
           on_peer_gone(e.peer, e.why);
         }
         if constexpr (std::is_same_v<E, ScreenDone>) on_screen_done(e);
@@ -132,7 +141,8 @@ void SyncerCore::Impl::on_frame(const FrameEvent& frame) {
     return;
   }
   if (header.type == MessageType::kProbe) return on_probe(frame);
-  if (header.type == MessageType::kHello) return on_hello(frame.peer, header, frame.payload);
+  if (header.type == MessageType::kCtl) return on_ctl(frame);
+  if (header.type == MessageType::kHello) return on_hello(frame);
   if (is_reserved(header.type)) {
     return reject(frame.peer, "malformed",
                   fmt::format("message type {} is reserved and not spoken yet", message_name(header.type)));
@@ -143,7 +153,7 @@ void SyncerCore::Impl::on_frame(const FrameEvent& frame) {
     if (Session* session = session_of(frame.peer)) return violation(*session, text);
     return reject(frame.peer, "shard", text);
   }
-  if (header.type == MessageType::kLane) return on_lane(frame.peer, header, frame.payload);
+  if (header.type == MessageType::kLane) return on_lane(frame);
   Session* session = session_of(frame.peer);
   if (!session || header.session != session->id) {
     // Frames queued by a DEALER reach a restarted syncer before any HELLO does.
@@ -156,7 +166,8 @@ void SyncerCore::Impl::on_frame(const FrameEvent& frame) {
   BulkLane* own = lane_of(*session, frame.peer);
   if (own) own->liveness.heard(now);
   BulkLane& lane = own ? *own : session->lanes.front();
-  const bool control_only = header.type == MessageType::kStep || header.type == MessageType::kGoodbye;
+  const bool control_only = header.type == MessageType::kStep || header.type == MessageType::kFinish ||
+                            header.type == MessageType::kGoodbye;
   if (own && own != &session->lanes.front() && control_only) {
     return violation(*session, fmt::format("{} on the bulk connection of part {}", message_name(header.type),
                                            own - session->lanes.data()));
@@ -194,6 +205,9 @@ void SyncerCore::Impl::on_frame(const FrameEvent& frame) {
     case MessageType::kMiss:
       on_miss(*session, lane, header.fragment);
       break;
+    case MessageType::kFinish:
+      on_finish(*session);
+      break;
     case MessageType::kGoodbye:
       end_session(session->id, "said goodbye", true);
       break;
@@ -228,6 +242,7 @@ void SyncerCore::Impl::on_tick() {
     if (now >= pending.deadline) expired.push_back(pending);
   }
   for (const auto& pending : expired) resolve_pending(pending.probed, false);
+  if (settings.bandwidth_cap_bytes_per_s > 0) serve_cap();
   grow_if_agreed(0);
   if (elect_at && now >= *elect_at) elect_anchors();
 
@@ -240,6 +255,8 @@ void SyncerCore::Impl::on_tick() {
     open_rounds(clock, step);
     pull_contributors();
   }
+  collect_rest();
+  open_last_rounds();
   check_rounds();
   update_armed(clock, step);
   say_waiting();
@@ -258,6 +275,16 @@ void SyncerCore::Impl::on_tick() {
     log(LogLevel::kInfo, text);
     actions.push_back(Stopped{text});
   }
+}
+
+// What bandwidth_cap_bytes_per_s has held up, as far as there is room again.
+void SyncerCore::Impl::serve_cap() {
+  for (auto& [id, session] : sessions) {
+    for (BulkLane& lane : session.lanes) {
+      if (session.control != 0) grant(session, lane);
+    }
+  }
+  pump_by_turns();
 }
 
 // How far outer steps go, before the first one is made.
@@ -297,6 +324,9 @@ TimePoint SyncerCore::Impl::next_deadline() const {
     if (round.phase == RoundPhase::kCollecting && round.deadline && *round.deadline > now) at = std::min(at, *round.deadline);
   }
   if (elect_at) at = std::min(at, *elect_at);
+  for (const TokenBucket* cap : {&up_cap, &down_cap}) {
+    if (!cap->open(now)) at = std::min(at, cap->opens_at());
+  }
   at = std::min(at, stuck.next());
   if (shutdown_at) at = std::min(at, *shutdown_at);
   return at;

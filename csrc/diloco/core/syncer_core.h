@@ -18,6 +18,7 @@
 #include "diloco/base/log_level.h"
 #include "diloco/base/settings.h"
 #include "diloco/base/types.h"
+#include "diloco/core/saved_run.h"
 #include "diloco/merge/arrival_screen.h"
 #include "diloco/merge/init_fragment.h"
 #include "diloco/merge/merge.h"
@@ -31,6 +32,8 @@ struct FrameEvent {  // a frame from a peer; payload valid during handle() only
   PeerId peer = 0;
   Header header;
   std::span<const std::byte> payload;
+  std::string_view admitted_as = {};  // learner ids that the peer's key may use (core/admission.h); "" = no keys
+  bool may_order = false;  // the shell's word that this peer may give orders (CTL)
 };
 struct PeerGoneEvent {
   PeerId peer = 0;
@@ -81,9 +84,9 @@ struct RunMerge {
   JobId job = 0;
   MergeJob merge;
 };
-struct Persist {  // before Publish; answered by Persisted. The store is a no-op until durable storage exists.
+struct Persist : SavedFragment {  // before Publish; answered by Persisted. All but the state only with `keeps_state`
   FragmentId fragment = 0;
-  std::shared_ptr<const FragmentState> state;
+  std::shared_ptr<const RunModel> model;
 };
 struct Log {
   LogLevel level = LogLevel::kInfo;
@@ -102,6 +105,8 @@ struct SyncerCoreOptions {
   std::uint32_t shard = 0, shards = 1;        // this one, of so many
   std::uint64_t payload_memory_bytes = 1ull << 30;
   std::uint64_t epoch_floor = 0;              // highest epoch an earlier life is known to have used; 0 = none known
+  bool keeps_state = false;                   // somebody stores what is persisted: then first weights are, too
+  std::shared_ptr<const SavedRun> saved;      // what an earlier life has stored; its plan is kept
   std::function<std::uint64_t()> random;      // session ids and lane tokens
 };
 
@@ -119,6 +124,8 @@ class SyncerCore {
   // For tests, the virtual cluster and the embedding program.
   // Null until initialised, and if it is another shard's.
   std::shared_ptr<const FragmentState> fragment(FragmentId fragment) const;
+  // The same, or what was stored and no learner has been sent yet.
+  std::shared_ptr<const FragmentState> newest(FragmentId fragment) const;
   const Plan& plan() const;  // of all shards
   const Layout& layout() const;
   std::uint64_t epoch() const;

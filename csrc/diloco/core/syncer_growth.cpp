@@ -180,11 +180,7 @@ bool SyncerCore::Impl::enough_have(FragmentId p) const {
 void SyncerCore::Impl::fill_slots() {
   for (FragmentId p = static_cast<FragmentId>(slots.size()); p < plan.size(); ++p) {
     FragmentSlot& slot = slots.emplace_back();
-    slot.contribution = payload_layout(*layout, plan, p, PayloadKind::kContribution, settings);
-    slot.anchor = payload_layout(*layout, plan, p, PayloadKind::kAnchor, settings);
-    slot.image_layout = payload_layout(*layout, plan, p, PayloadKind::kImage, settings);
-    slot.change_layout = payload_layout(*layout, plan, p, PayloadKind::kChange, settings);
-    slot.use_rda = rda_segments(*layout, slot.contribution, settings);
+    static_cast<FragmentFormat&>(slot) = fragment_format(*layout, plan, p, settings);
     slot.due = first_due_clock(p);
   }
 }

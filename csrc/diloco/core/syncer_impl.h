@@ -9,13 +9,18 @@
 //   syncer_rounds.cpp     due clocks, opening, quorum and grace, merge
 //   syncer_publish.cpp    persist, publish, transfers to learners
 //   syncer_lives.cpp      lives of learners: what is kept of one that is over, and what comes back of it
+//   syncer_finish.cpp     learners that leave in order, and what they have left
+//   syncer_ctl.cpp        orders of an operator
 //   syncer_status.cpp     what `diloco status` shows
 //   syncer_probe.cpp      what `diloco doctor` measures
 #pragma once
 
 #include <algorithm>
 #include <array>
+#include <cmath>
+#include <deque>
 #include <map>
+#include <numeric>
 #include <set>
 #include <unordered_map>
 
@@ -25,7 +30,10 @@
 #include "diloco/core/reassembly.h"
 #include "diloco/core/reminder.h"
 #include "diloco/core/syncer_core.h"
+#include "diloco/core/token_bucket.h"
+#include "diloco/core/usual_norm.h"
 #include "diloco/fragment/part.h"
+#include "diloco/merge/merge_job.h"
 #include "diloco/quorum/ema.h"
 #include "diloco/quorum/quorum.h"
 
@@ -40,8 +48,10 @@ struct Contribution {
   ConstBufferPtr payload;
   std::vector<double> norms;
   TimePoint asked = 0.0, arrived = 0.0;  // the PULL it answers was sent; its last byte was here
+  Version asked_from;     // what the learner had adopted when it was asked
   bool given_up = false;  // its learner has said MISS: no newer copy of its work contains this one
   std::uint64_t bytes() const { return payload ? payload->size() : 0; }
+  double norm() const { return std::sqrt(std::inner_product(norms.begin(), norms.end(), norms.begin(), 0.0)); }
 };
 
 // What one life (incarnation) of a learner leaves behind, beside merged_to: all that decides how it is treated if it
@@ -73,6 +83,7 @@ struct Account : Life {
   TimePoint last_contact = 0.0;
   std::vector<Version> adopted;          // last known
   unsigned unheard = 0;                  // sessions that ended for silence without a word after the WELCOME
+  bool finished = false;                 // has said FINISH: no more steps come
 };
 
 // Parts of one upload of an island, put together as they arrive.
@@ -134,6 +145,9 @@ struct Session {
   std::vector<std::shared_ptr<ArrivalScreen>> screens;  // of what is arriving, by fragment
   std::vector<unsigned> missed;                      // rounds in a row that closed without the answer
   std::set<FragmentId> armed;
+  bool can_finish = false;                           // as in HELLO
+  std::optional<std::set<FragmentId>> rest;          // it has said FINISH: fragments of which it still owes work
+  bool let_go = false;                               // FINISH_ACK is out
 
   std::uint64_t reserved = 0;  // payload memory of outstanding pulls and the transfers under way
   std::map<FragmentId, std::uint64_t> delivered_at_byte;  // first lane: downlink byte at which the fragment's last image ends
@@ -174,10 +188,11 @@ struct Round {
   std::string reason;
   std::vector<Contribution> members;  // while merging
   std::vector<double> weights;
+  float outer_lr = 0.0f;              // that it is merged with: an order may change the setting meanwhile
   MergeResult result;
 };
 
-struct FragmentSlot {
+struct FragmentSlot : FragmentFormat {
   std::shared_ptr<const FragmentState> state;
   Image image;                                   // of state; with a compressed downlink the shadow, what its holders hold
   std::shared_ptr<const std::string> begin;      // encoded Begin of the image
@@ -201,9 +216,10 @@ struct FragmentSlot {
   SessionId init_from = 0;                       // session asked for its anchor
   JobId init_job = 0;
   std::optional<Begin> init_begin;
-  std::string init_learner;
-  PayloadLayout contribution, anchor, image_layout, change_layout;
-  std::vector<bool> use_rda;
+  std::string init_learner;                      // empty: what was stored
+  std::optional<InitResult> init_result;         // until it is persisted
+  std::optional<SavedFragment> saved;            // of an earlier life, until this one has weights
+  UsualNorm usual;                               // of what was merged
 };
 
 struct JobInfo {
@@ -216,6 +232,7 @@ struct SyncerCore::Impl {
   explicit Impl(SyncerCoreOptions options);
 
   // syncer_core.cpp
+  std::shared_ptr<const FragmentState> newest(FragmentId fragment) const;
   bool owns(FragmentId fragment) const;  // the plan gives it to this shard; false for numbers not in the plan
   std::uint32_t owned_fragments(std::uint32_t of_first) const;
   std::uint32_t owned_fragments() const { return owned_fragments(plan.size()); }
@@ -224,6 +241,7 @@ struct SyncerCore::Impl {
   void on_frame(const FrameEvent& frame);
   static bool changes_nothing(const FrameEvent& frame);
   void on_tick();
+  void serve_cap();
   void say_waiting();
   void say_gains();
   TimePoint next_deadline() const;
@@ -233,7 +251,7 @@ struct SyncerCore::Impl {
             std::uint64_t offset = 0);
 
   // syncer_sessions.cpp
-  void on_hello(PeerId peer, const Header& header, Bytes payload);
+  void on_hello(const FrameEvent& frame);
   void admit(PeerId peer, const Header& header, const Hello& hello);
   void reject(PeerId peer, const std::string& code, const std::string& text);
   void violation(Session& session, const std::string& text);
@@ -275,7 +293,10 @@ struct SyncerCore::Impl {
   Version before_this_life(FragmentId p, Version held) const;
   void elect_anchors();
   void on_anchor(Session& session, const Begin& begin, BufferPtr bytes);
+  void take_up(std::shared_ptr<const SavedRun> run);
+  void decode_first(const Begin& begin, std::string learner, BufferPtr bytes);
   void on_init_done(const InitDone& done);
+  void begin_with(FragmentId p, const InitResult& first);
   void maybe_recover(Session& session);
 
   // syncer_lives.cpp
@@ -290,7 +311,7 @@ struct SyncerCore::Impl {
   bool room_for_newcomer();
 
   // syncer_island.cpp
-  void on_lane(PeerId peer, const Header& header, Bytes payload);
+  void on_lane(const FrameEvent& frame);
   BulkLane* lane_of(Session& session, PeerId peer);
   void bind_part(Session& session, BulkLane& lane, const Part& part);
   void complete_lanes(Session& session);
@@ -311,8 +332,14 @@ struct SyncerCore::Impl {
   void pull_due();
   bool pull(Session& session, FragmentId fragment, std::uint64_t round, Clock clock);
   bool too_stale(const Version& base, FragmentId fragment) const;
+  void grant(Session& session, BulkLane& lane);
+  struct Implausible {
+    std::string cause, text;
+  };
+  Implausible implausible(const Contribution& contribution) const;
+  std::string largest_tensor(const Contribution& contribution) const;
   void refuse(const std::string& learner, Incarnation incarnation, const Begin& begin, DiscardReason reason,
-              bool readopt, const std::string& text);
+              bool readopt, const std::string& text, std::string cause = {});
   void refuse_held(Account& account, FragmentId fragment, const std::string& text);
   void update_armed(std::optional<Clock> clock, Seconds step);
   Clock steps_between_syncs(const Session& session) const;
@@ -366,12 +393,15 @@ struct SyncerCore::Impl {
   Clock next_due_clock(FragmentId fragment, Clock opened_at) const;
 
   // syncer_publish.cpp
+  void persist(FragmentId fragment, SavedFragment saved);
   void on_persisted(const Persisted& persisted);
   void publish(FragmentId fragment, std::uint64_t round, Clock clock, Incarnation only = 0);
   void prune_retained(FragmentId fragment);
   std::uint64_t retained_bytes() const;
   void queue_image(Session& session, FragmentId fragment);
   void pump(Session& session);
+  std::uint64_t send_images(Session& session, std::uint64_t at_most);
+  void pump_by_turns();
   void send_held_back(Session& session, FragmentId fragment);
   void note_delivery(Session& session, std::uint64_t received);
   MergedTable merged_table(FragmentId fragment) const;
@@ -379,13 +409,27 @@ struct SyncerCore::Impl {
   std::string status_json() const;
   std::string waiting_text() const;
 
+  // syncer_finish.cpp
+  void on_finish(Session& session);
+  bool owes(const Session& session, FragmentId fragment) const;
+  void collect_rest();
+  void open_last_rounds();
+
+  // syncer_ctl.cpp
+  void on_ctl(const FrameEvent& frame);
+  CtlReply obey(const Ctl& order);
+  std::string carry_out(const Ctl& order);
+  std::string change_settings(const std::map<std::string, std::string>& wanted);
+  std::string drain(const std::string& learner, Seconds within_s);
+
   // syncer_probe.cpp
   void on_probe(const FrameEvent& frame);
   std::string run_outline() const;
+  std::string show_weights(const FrameEvent& frame, OutFrame* reply);
   std::string probe_disturbs() const;
 
   SyncerCoreOptions options;
-  const Settings& settings;
+  const Settings& settings;  // in `options`; only an order changes them
   TimePoint now = 0.0;
   TimePoint started = -1.0;
   std::vector<SyncerAction> actions;
@@ -393,11 +437,9 @@ struct SyncerCore::Impl {
   std::uint64_t epoch = 0;
   std::optional<Layout> layout;
   Plan plan;
-  struct Extent {
-    std::size_t tensors = 0;
-    std::uint32_t fragments = 0;
-  };
+  using Extent = RunModel::Extent;
   std::vector<Extent> extents;              // of layout and plan: as the run began, and after each growth
+  std::shared_ptr<const RunModel> model;    // these three, for who stores them
   std::vector<FragmentSlot> slots;          // by number in the plan; those of other shards stay empty
   BufferPool arrivals;                      // contributions
   std::map<SessionId, Session> sessions;
@@ -409,6 +451,11 @@ struct SyncerCore::Impl {
   std::map<Incarnation, Life> past;         // of those of them that said HELLO here; a merged table names the others
   std::map<PeerId, PendingHello> pending_hellos;
   ProbeTurns probes;
+  struct Shown {  // to who reads the weights; held until the last byte has been asked for
+    PeerId peer = 0;
+    FragmentId fragment = 0;
+    std::shared_ptr<const FragmentState> state;
+  } shown;
   std::map<std::uint64_t, Round> rounds;
   std::unordered_map<JobId, JobInfo> jobs;
   JobId next_job = 1;
@@ -420,6 +467,13 @@ struct SyncerCore::Impl {
   std::map<FragmentId, TimePoint> undelivered;  // published, not yet at any learner: closed_at
   std::optional<TimePoint> shutdown_at;
   bool stopped = false;
+  bool paused = false;                      // by an order: no round is opened
+  std::deque<std::pair<Ctl, CtlReply>> orders;     // the last ones
+  std::map<std::string, std::string> began_with;   // settings that an order has changed, as they were at first
+  std::map<std::string, TimePoint> sent_away;      // learner ids that nobody may join under yet, and until when
+  std::map<std::string, std::uint64_t> refusals;   // of contributions, by reason
+  TokenBucket up_cap, down_cap;             // bandwidth_cap_bytes_per_s
+  SessionId served = 0;                     // by the last turn under it
   Reminder stuck;  // that nothing can be merged
   bool same_data_warned = false;
   bool slow_warned = false;                 // syncs have become rarer than sync_every asks for

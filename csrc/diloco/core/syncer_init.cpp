@@ -1,5 +1,5 @@
-// Where the first weights come from: the learners' anchors. A fresh run takes them from its first learner; a syncer
-// that lost its state takes each fragment from whoever adopted the newest version of it.
+// Where the first weights come from: the learners' anchors, or what an earlier life has stored. A fresh run takes them from
+// its first learner; after a restart each fragment is taken from whoever has the newest version of it, learner or store.
 #include <algorithm>
 
 #include <fmt/format.h>
@@ -12,6 +12,19 @@ namespace diloco {
 
 // Longer than a learner's longest back-off: those that trained on while the syncer was away are all here by then.
 constexpr Seconds kGatherS = 3.0;
+
+// Model and plan hold at once; weights, when learners have had the time to report newer ones.
+void SyncerCore::Impl::take_up(std::shared_ptr<const SavedRun> run) {
+  layout = run->model.layout;
+  plan = run->model.plan;
+  extents = run->model.extents;
+  options.epoch_floor = std::max(options.epoch_floor, run->epoch);
+  fill_slots();
+  for (FragmentId p = 0; p < slots.size(); ++p) {
+    slots[p].saved = run->fragments.at(p);
+    if (slots[p].saved) next_round = std::max(next_round, slots[p].saved->round + 1);
+  }
+}
 
 // A learner that reports versions of an earlier epoch: the state was lost, so give the others a moment to report
 // theirs before electing. Weights taken from a fresh learner meanwhile give way as long as no outer step has been made
@@ -46,7 +59,8 @@ void SyncerCore::Impl::maybe_recover(Session& session) {
   for (FragmentId p = 0; p < slots.size(); ++p) {
     missing = missing || (owns(p) && !slots[p].state && slots[p].init_from == 0);
   }
-  if (has_versions && missing && !elect_at) {
+  const bool stored = std::any_of(slots.begin(), slots.end(), [](const FragmentSlot& slot) { return slot.saved.has_value(); });
+  if ((has_versions || stored) && missing && !elect_at) {
     elect_at = now + kGatherS;
   }
 }
@@ -69,6 +83,16 @@ void SyncerCore::Impl::elect_anchors() {
       if (!best || holds(session) > holds(*best)) best = &session;
     }
     if (!best) continue;
+    if (slot.saved && slot.saved->state->version >= holds(*best)) {
+      Begin begin;
+      begin.kind = PayloadKind::kAnchor;
+      begin.fragment = p;
+      begin.base = slot.saved->state->version;
+      begin.clock = slot.saved->clock;
+      begin.merged = slot.saved->merged;
+      decode_first(begin, {}, nullptr);
+      continue;
+    }
     slot.init_from = best->id;
     Pull pull;
     pull.kind = PayloadKind::kAnchor;
@@ -85,8 +109,14 @@ void SyncerCore::Impl::on_anchor(Session& session, const Begin& begin, BufferPtr
                                           "incarnations, at most {} are allowed", begin.fragment, all,
                                           kMaxIncarnations));
   }
+  decode_first(begin, session.account->learner, std::move(bytes));
+}
+
+// `bytes`: of a learner's anchor; null: what was stored.
+void SyncerCore::Impl::decode_first(const Begin& begin, std::string learner, BufferPtr bytes) {
+  FragmentSlot& slot = slots[begin.fragment];
   slot.init_begin = begin;
-  slot.init_learner = session.account->learner;
+  slot.init_learner = std::move(learner);
   slot.init_job = next_job++;
   jobs[slot.init_job] = {begin.fragment, 0, {}};
   InitJob job;
@@ -94,6 +124,7 @@ void SyncerCore::Impl::on_anchor(Session& session, const Begin& begin, BufferPtr
   job.out = slot.image_layout;
   job.outer = outer_options(settings);
   job.payload = std::move(bytes);
+  if (slot.saved) job.saved = slot.saved->state;
   // Other weights never go by a version that somebody has adopted already.
   job.version = {epoch, std::max(begin.base.n, slot.gave_way.none() ? 0 : slot.gave_way.n + 1)};
   job.chunk_bytes = settings.chunk_bytes;
@@ -105,11 +136,24 @@ void SyncerCore::Impl::on_init_done(const InitDone& done) {
   if (it == jobs.end()) return;
   const FragmentId p = it->second.fragment;
   jobs.erase(it);
+  if (!options.keeps_state || !done.result.finite) return begin_with(p, done.result);
+  slots[p].init_result = done.result;  // stored before anybody has it, like every version
+  persist(p, {done.result.state, slots[p].init_begin->merged, slots[p].init_begin->clock, 0});
+}
+
+void SyncerCore::Impl::begin_with(FragmentId p, const InitResult& first) {
   FragmentSlot& slot = slots[p];
   const SessionId from = std::exchange(slot.init_from, 0);
   slot.init_job = 0;
   const Begin begin = *std::exchange(slot.init_begin, std::nullopt);
-  if (!done.result.finite) {
+  const bool stored = slot.init_learner.empty();
+  if (!first.finite && stored) {
+    log(LogLevel::kError, fmt::format("fragment {}: the stored weights do not fit into downlink_dtype = {}; they are taken from "
+                                      "a learner", p, settings.get("downlink_dtype")));
+    slot.saved.reset();
+    return elect_anchors();
+  }
+  if (!first.finite) {
     log(LogLevel::kError, fmt::format("fragment {}: the weights of learner '{}' are not finite; it is ejected", p,
                                       slot.init_learner));
     if (const auto at = sessions.find(from); at != sessions.end() && at->second.control != 0) {
@@ -126,10 +170,10 @@ void SyncerCore::Impl::on_init_done(const InitDone& done) {
     if (session.control == 0 || reported.epoch == epoch || reported <= base) continue;
     return elect_anchors();  // somebody newer came while these weights were on their way; nobody has seen them
   }
-  auto state = std::make_shared<FragmentState>(*done.result.state);
+  auto state = std::make_shared<FragmentState>(*first.state);
   state->version.epoch = epoch;
   slot.state = std::move(state);
-  slot.image = done.result.image;
+  slot.image = first.image;
   slot.origin = base;
   slot.clock = std::max(slot.clock, begin.clock);
   slot.due = std::max(slot.due, begin.clock > 0 ? next_due_clock(p, begin.clock) : Clock{0});
@@ -138,16 +182,26 @@ void SyncerCore::Impl::on_init_done(const InitDone& done) {
     settle(incarnation, p, to);
   }
   const bool recovered = !base.none();
+  const Version kept = slot.saved ? slot.saved->state->version : Version{};
+  slot.saved.reset();
   if (recovered) {
     // Merges of later versions, as far as the log shows any, went down with the old state.
     record(nlohmann::json{{"event", "recover"}, {"fragment", p}, {"from_version", to_json(base)},
-                          {"version", to_json(slot.state->version)}, {"from", slot.init_learner}});
+                          {"version", to_json(slot.state->version)}, {"from", stored ? "storage" : slot.init_learner}});
   }
-  record(nlohmann::json{{"event", "init"}, {"fragment", p}, {"version", to_json(slot.state->version)},
-                        {"from", recovered ? "recovered" : slot.init_learner}});
+  nlohmann::json line{{"event", "init"}, {"fragment", p}, {"version", to_json(slot.state->version)},
+                      {"from", recovered ? "recovered" : slot.init_learner}};
+  if (slot.state->outer_steps > 0) line["outer_steps"] = slot.state->outer_steps;
+  add_sums(line, first.sums);
+  record(line);
   publish(p, 0, slot.clock);
+  if (!stored && !kept.none()) {
+    log(LogLevel::kInfo, fmt::format("fragment {}: learner '{}' has version {}, newer than the stored {}; outer state from there",
+                                     p, slot.init_learner, to_string(base), to_string(kept)));
+  }
   if (fragments_without_weights() > 0) return;
-  log(LogLevel::kInfo, recovered ? "the global weights are recovered from the learners' anchors"
+  log(LogLevel::kInfo, stored || !kept.none() ? "the global weights are recovered from storage"
+                       : recovered            ? "the global weights are recovered from the learners' anchors"
                                  : "the global weights are initialised from learner '" + slot.init_learner + "'");
 }
 

@@ -4,6 +4,7 @@
 
 #include <fmt/format.h>
 
+#include "diloco/core/admission.h"
 #include "diloco/core/syncer_impl.h"
 
 namespace diloco {
@@ -15,9 +16,12 @@ BulkLane* SyncerCore::Impl::lane_of(Session& session, PeerId peer) {
   return nullptr;
 }
 
-void SyncerCore::Impl::on_lane(PeerId peer, const Header& header, Bytes payload) {
+void SyncerCore::Impl::on_lane(const FrameEvent& frame) {
+  const PeerId peer = frame.peer;
+  const Header& header = frame.header;
   const auto it = sessions.find(header.session);
   const bool known = it != sessions.end() && it->second.control != 0 && it->second.lane_token == header.transfer &&
+                     may_be(frame.admitted_as, it->second.account->learner) &&
                      it->second.lanes.size() == header.parts && header.lane < it->second.lanes[header.part].peers.size();
   BulkLane* lane = known ? &it->second.lanes[header.part] : nullptr;
   if (!lane || lane->peers[header.lane] != 0) {
@@ -34,7 +38,7 @@ void SyncerCore::Impl::on_lane(PeerId peer, const Header& header, Bytes payload)
     lane->liveness.start(now, settings.heartbeat_interval_s, settings.heartbeat_timeout_s);
     lane->downlink.reset(header.offset, sender_window(settings));
     std::string why;
-    const auto body = decode_lane(payload, &why);
+    const auto body = decode_lane(frame.payload, &why);
     if (!body) return violation(session, "LANE: " + why);
     bind_part(session, *lane, body->part);
   }

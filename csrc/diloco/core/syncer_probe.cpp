@@ -44,7 +44,10 @@ void SyncerCore::Impl::on_probe(const FrameEvent& frame) {
     reply.body = text;
     actions.push_back(SendTo{frame.peer, std::move(reply)});
   };
-  if (asked.flags != 0 && !run) return refuse(fmt::format("PROBE: flags 0 or 1 are known, got {}", asked.flags), 0);
+  const bool weights = asked.flags == kProbeWeights;
+  if (asked.flags != 0 && !run && !weights) {
+    return refuse(fmt::format("PROBE: flags 0, 1 or 4 are known, got {}", asked.flags), 0);
+  }
   if (asked.total > kProbeFrameBytes) {
     return refuse(fmt::format("PROBE may ask for at most {} bytes, got {}", kProbeFrameBytes, asked.total), 0);
   }
@@ -65,10 +68,29 @@ void SyncerCore::Impl::on_probe(const FrameEvent& frame) {
     reply.header.flags = kProbeRun;
     if (layout) reply.body = run_outline();
     probes.owe(reply.body.size() - std::min<std::uint64_t>(reply.body.size(), kRunBytes));
+  } else if (weights) {
+    if (const auto text = show_weights(frame, &reply); !text.empty()) return refuse(text, 0.1);
   } else if (asked.total > 0) {
     reply.slice = {probe_bytes(), 0, asked.total};
   }
   actions.push_back(SendTo{frame.peer, std::move(reply)});
+}
+
+// "" or why there are none now. All pieces of a fragment are of one version, that of the first.
+std::string SyncerCore::Impl::show_weights(const FrameEvent& frame, OutFrame* reply) {
+  const Header& asked = frame.header;
+  const auto state = shown.peer == frame.peer && shown.fragment == asked.fragment && asked.offset > 0
+                         ? shown.state : newest(asked.fragment);
+  if (!state) return fmt::format("fragment {} has no weights yet", asked.fragment);
+  const std::uint64_t size = state->theta->size();
+  reply->header.flags = kProbeWeights;
+  reply->header.fragment = asked.fragment;
+  reply->header.version = state->version;
+  if (asked.offset >= size) return {};
+  const std::uint64_t bytes = std::min(asked.total, size - asked.offset);
+  reply->slice = {state->theta, asked.offset, bytes};
+  shown = asked.offset + bytes < size ? Shown{frame.peer, asked.fragment, state} : Shown{};
+  return {};
 }
 
 // What a WELCOME says to everybody. No token, no session: nothing can be done with it.

@@ -1,4 +1,6 @@
 // Persist before publish, then the new version to everybody: newest wins, nobody waits for a slow reader.
+#include <limits>
+
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
@@ -9,9 +11,20 @@ namespace diloco {
 
 constexpr std::uint64_t kChangeTag = 1ull << 63;  // | fragment: tag of a change's transfer
 
+void SyncerCore::Impl::persist(FragmentId p, SavedFragment saved) {
+  Persist action{std::move(saved), p, nullptr};
+  if (options.keeps_state) {
+    if (!model || model->plan.size() != plan.size()) model = std::make_shared<RunModel>(RunModel{*layout, plan, extents});
+    if (action.merged.empty()) action.merged = merged_table(p);
+    action.model = model;
+  }
+  actions.push_back(std::move(action));
+}
+
 void SyncerCore::Impl::on_persisted(const Persisted& persisted) {
   const FragmentId p = persisted.fragment;
   FragmentSlot& slot = slots.at(p);
+  if (slot.init_result) return begin_with(p, *std::exchange(slot.init_result, std::nullopt));
   const auto it = rounds.find(slot.open_round);
   if (it == rounds.end() || it->second.phase != RoundPhase::kPersisting) return;
   Round& round = it->second;
@@ -153,7 +166,26 @@ void SyncerCore::Impl::send_held_back(Session& session, FragmentId p) {
 }
 
 void SyncerCore::Impl::pump(Session& session) {
-  if (session.control == 0 || !session.whole) return;
+  if (settings.bandwidth_cap_bytes_per_s > 0) return pump_by_turns();
+  send_images(session, std::numeric_limits<std::uint64_t>::max());
+}
+
+// Under bandwidth_cap_bytes_per_s: a chunk to each learner that can take one, in turn, until there have been enough for now.
+void SyncerCore::Impl::pump_by_turns() {
+  for (std::size_t idle = 0; idle < sessions.size() && down_cap.open(now);) {
+    auto next = sessions.upper_bound(served);
+    if (next == sessions.end()) next = sessions.begin();
+    served = next->first;
+    const std::uint64_t bytes = send_images(next->second, 1);
+    down_cap.pass(bytes, settings.bandwidth_cap_bytes_per_s, now);
+    idle = bytes > 0 ? 0 : idle + 1;
+  }
+}
+
+// Bytes of the chunks sent: as many as the learner's credit allows, and no more once there are `at_most`.
+std::uint64_t SyncerCore::Impl::send_images(Session& session, std::uint64_t at_most) {
+  if (session.control == 0 || !session.whole) return 0;
+  std::uint64_t bytes = 0;
   Header header;
   header.session = session.id;
   header.epoch = epoch;
@@ -163,8 +195,9 @@ void SyncerCore::Impl::pump(Session& session) {
   for (std::size_t part = 0; part < session.lanes.size(); ++part) {
     BulkLane& lane = session.lanes[part];
     header.part = static_cast<std::uint16_t>(part);
-    auto batch = lane.downlink.take(header, settings.chunk_bytes, static_cast<std::uint32_t>(lane.peers.size()));
+    auto batch = lane.downlink.take(header, settings.chunk_bytes, static_cast<std::uint32_t>(lane.peers.size()), at_most);
     for (auto& frame : batch.frames) {
+      bytes += frame.slice.size;
       const PeerId peer = lane.peers[frame.header.lane];
       actions.push_back(SendTo{peer, std::move(frame)});
     }
@@ -174,6 +207,7 @@ void SyncerCore::Impl::pump(Session& session) {
       ++(tag & kChangeTag ? changes_sent : images_sent);
     }
   }
+  return bytes;
 }
 
 // CREDIT tells how far the receiver has read: the first learner that has a version ends xi_sync.

@@ -57,7 +57,7 @@ std::size_t SyncerCore::Impl::under_way() const {
 }
 
 void SyncerCore::Impl::open_rounds(std::optional<Clock> clock, Seconds step) {
-  if (shutdown_at || !layout) return;
+  if (shutdown_at || paused || !layout) return;
   const std::uint32_t limit = inflight_limit(settings, owned_fragments(), round_s.value_or(0.0), step);
   while (true) {
     FragmentSlot* earliest = nullptr;
@@ -91,6 +91,7 @@ void SyncerCore::Impl::open_rounds(std::optional<Clock> clock, Seconds step) {
 
 // trigger = arrival: each contribution is a round of its own, first come, first merged.
 void SyncerCore::Impl::open_on_arrival() {
+  if (paused) return;
   for (FragmentId p = 0; p < slots.size(); ++p) {
     if (!slots[p].state || slots[p].open_round != 0) continue;
     const Contribution* first = nullptr;
@@ -201,33 +202,19 @@ void SyncerCore::Impl::close_round(Round& round, const std::string& reason) {
     return std::tie(a.learner, a.incarnation) < std::tie(b.learner, b.incarnation);
   });
 
-  MergeJob job;
-  job.in = slot.contribution;
-  job.out = slot.image_layout;
-  job.use_rda = slot.use_rda;
-  job.outer = outer_options(settings);
-  job.previous = slot.state;
+  MergeJob job = merge_job(settings, slot, slot.state, slot.image.bytes);
   job.next_version = {epoch, slot.state->version.n + 1};
-  job.chunk_bytes = settings.chunk_bytes;
-  if (settings.sends_changes()) {
-    job.shadow = slot.image.bytes;
-    job.change = slot.change_layout;
-  }
-  double sum = 0.0;
   round.weights.clear();
   for (const auto& member : round.members) {
-    const std::uint64_t behind =
-        member.begin.base.epoch == slot.state->version.epoch ? slot.state->version.n - member.begin.base.n : 0;
-    const double weight = contribution_weight(settings.weights, member.begin.to - member.begin.from,
-                                              member.begin.c_steps, settings.staleness_discount, behind);
+    const double weight = member_weight(settings, member.begin.to - member.begin.from, member.begin.c_steps,
+                                        member.begin.base, slot.state->version);
     const auto base = slot.retained.find(member.begin.base);
     job.members.push_back({member.learner, member.payload, weight, member.norms,
                            base == slot.retained.end() ? nullptr : base->second});
     round.weights.push_back(weight);
-    sum += weight;
     accounts.at(member.incarnation).merged_in[p] = job.next_version;  // not pulled again before it has adopted this
   }
-  for (auto& weight : round.weights) weight = sum > 0.0 ? weight / sum : 0.0;
+  normalise(round.weights);
   for (std::size_t i = 1; i < round.members.size() && !same_data_warned; ++i) {
     double norm = 0.0;
     for (const double value : round.members[i].norms) norm += value;
@@ -240,6 +227,7 @@ void SyncerCore::Impl::close_round(Round& round, const std::string& reason) {
   }
   const JobId id = next_job++;
   jobs[id] = {p, round.id, {}};
+  round.outer_lr = job.outer.lr;
   actions.push_back(RunMerge{id, std::move(job)});
 }
 
@@ -295,20 +283,24 @@ void SyncerCore::Impl::on_merge_done(const MergeDone& done) {
     account.merged_to[p] = member.begin.to;
     account.merged_in[p] = round.result.next->version;
     account.merged_tokens += member.begin.to - member.begin.from;
+    slots[p].usual.merged(member.norm(), member.begin.c_steps);
     const auto& held = account.mailbox[p];
     if (held && held->begin.from < account.merged_to[p]) refuse_held(account, p, "part of it has just been merged");
     members.push_back({{"learner", member.learner}, {"incarnation", hex(member.incarnation)},
                        {"from", member.begin.from}, {"to", member.begin.to}, {"steps", member.begin.c_steps},
-                       {"clock", member.begin.clock}, {"weight", round.weights[i]},
-                       {"answer_s", member.arrived - member.asked}});
+                       {"clock", member.begin.clock}, {"base", to_json(member.begin.base)}, {"weight", round.weights[i]},
+                       {"norm", total_norm(member.norms)}, {"answer_s", member.arrived - member.asked}});
+    if (done.result.sums) members.back()["payload"] = hex(done.result.sums->payloads[i]);
   }
-  record(nlohmann::json{{"event", "merge"}, {"round", round.id}, {"fragment", p}, {"clock", round.clock},
-                        {"version", to_json(round.result.next->version)}, {"members", members},
-                        {"reason", round.reason}, {"quorum_s", *round.quorum_at - round.opened},
-                        {"wait_s", round.closed_at - *round.quorum_at}, {"grace_s", round.deadline.value_or(*round.quorum_at) - *round.quorum_at},
-                        {"merge_s", now - round.closed_at},
-                        {"delta_norm", round.result.delta_norm}});
-  actions.push_back(Persist{p, round.result.next});
+  nlohmann::json line{{"event", "merge"}, {"round", round.id}, {"fragment", p}, {"clock", round.clock},
+                      {"version", to_json(round.result.next->version)}, {"members", members}, {"pulled", round.pulled},
+                      {"reason", round.reason}, {"quorum_s", *round.quorum_at - round.opened},
+                      {"wait_s", round.closed_at - *round.quorum_at}, {"grace_s", round.deadline.value_or(*round.quorum_at) - *round.quorum_at},
+                      {"merge_s", now - round.closed_at}, {"outer_lr", round.outer_lr},
+                      {"delta_norm", round.result.delta_norm}};
+  add_sums(line, done.result.sums);
+  record(line);
+  persist(p, {round.result.next, {}, round.clock, round.id});
 }
 
 }  // namespace diloco

@@ -4,6 +4,7 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
+#include "diloco/core/admission.h"
 #include "diloco/core/syncer_impl.h"
 #include "diloco/core/syncer_record.h"
 
@@ -63,7 +64,8 @@ std::string SyncerCore::Impl::settings_difference(const std::map<std::string, st
     try {
       Settings copy = settings;
       copy.set(name, value);
-      if (copy.get(name) != settings.get(name)) {
+      const auto began = began_with.find(name);  // an order since then is nothing a learner could know of
+      if (copy.get(name) != settings.get(name) && (began == began_with.end() || copy.get(name) != began->second)) {
         return fmt::format("setting '{}': this learner asks for {}, the run has {}; settings live on the syncer, so "
                            "change it there or leave it out here", name, copy.get(name), settings.get(name));
       }
@@ -74,7 +76,9 @@ std::string SyncerCore::Impl::settings_difference(const std::map<std::string, st
   return {};
 }
 
-void SyncerCore::Impl::on_hello(PeerId peer, const Header& header, Bytes payload) {
+void SyncerCore::Impl::on_hello(const FrameEvent& frame) {
+  const PeerId peer = frame.peer;
+  const Header& header = frame.header;
   if (header.protocol != kProtocolVersion) {
     return reject(peer, "protocol",
                   fmt::format("this syncer speaks protocol {}, the learner speaks {}; install the same diloco version "
@@ -86,10 +90,14 @@ void SyncerCore::Impl::on_hello(PeerId peer, const Header& header, Bytes payload
                                              options.shards, header.shard));
   }
   std::string why;
-  const auto hello = decode_hello(payload, &why);
+  const auto hello = decode_hello(frame.payload, &why);
   if (!hello) return reject(peer, "malformed", "HELLO: " + why);
   if (hello->role != Role::kLearner) {
     return reject(peer, "role", "only the role 'learner' is spoken; 'operator' and 'monitor' are reserved");
+  }
+  if (!may_be(frame.admitted_as, hello->learner_id)) {
+    return reject(peer, "key", fmt::format("learner_id: the key of '{}' is for '{}'; use that id, or have the line of this "
+                                           "key in the syncer's allow-list changed", hello->learner_id, frame.admitted_as));
   }
   if (header.incarnation == 0) return reject(peer, "malformed", "HELLO: the incarnation is 0");
   if (!settings.run_id.empty() && hello->run_id != settings.run_id) {
@@ -114,6 +122,11 @@ void SyncerCore::Impl::on_hello(PeerId peer, const Header& header, Bytes payload
                                                     hex(header.incarnation), life->learner, hello->learner_id));
     }
     if (life->tombstoned) return reject(peer, "superseded", life->tombstone);
+  }
+  std::erase_if(sent_away, [this](const auto& entry) { return now >= entry.second; });
+  if (const auto away = sent_away.find(hello->learner_id); away != sent_away.end()) {
+    return reject(peer, "ejected", fmt::format("learner '{}' was sent away and may join again in {:.0f} s (readmit_after_s), or "
+                                               "after `diloco ctl readmit {}`", away->first, away->second - now, away->first));
   }
   // Who comes back is alive: a newcomer of its name that waits for the end of its session is refused first.
   if (const Session* before = session_of(peer)) {
@@ -182,7 +195,12 @@ void SyncerCore::Impl::announce_layout() {
     for (const auto tensor : fragment.tensors) names.push_back(layout->tensors[tensor].name);
     fragments.push_back({{"tensors", names}, {"numel", fragment.numel}, {"shard", fragment.shard}});
   }
-  record(nlohmann::json{{"event", "plan"}, {"fragments", fragments}});
+  nlohmann::json tensors = nlohmann::json::array();
+  for (const auto& tensor : layout->tensors) {
+    tensors.push_back({{"name", tensor.name}, {"shape", tensor.shape}, {"dtype", dtype_name(tensor.dtype)},
+                       {"aliases", tensor.aliases}});
+  }
+  record(nlohmann::json{{"event", "plan"}, {"fragments", fragments}, {"layout", tensors}});
   std::string text = fmt::format("layout: {} tensors, {} elements in {} fragments", layout->tensors.size(),
                                  layout->numel(), plan.size());
   if (options.shards > 1) {
@@ -295,6 +313,7 @@ void SyncerCore::Impl::admit(PeerId peer, const Header& header, const Hello& hel
   }
   account.adopted = session.adopted;
   session.ranks = hello.ranks;
+  session.can_finish = hello.can_finish;
   session.lanes.resize(hello.parts);
   if (hello.parts > 1) session.tensors = indices_in(*layout, hello.layout);
   for (BulkLane& lane : session.lanes) {

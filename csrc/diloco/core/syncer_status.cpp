@@ -43,6 +43,7 @@ struct Sums {
 
 std::string SyncerCore::Impl::waiting_text() const {
   const std::size_t live = live_sessions();
+  if (paused) return "merging is paused by an order; `diloco ctl resume` lets it go on";
   if (!layout) return "no learner has joined yet";
   if (const auto missing = fragments_without_weights(); missing > 0) {
     return fmt::format("{} of {} fragments have no weights yet", missing, owned_fragments());
@@ -150,6 +151,13 @@ std::string SyncerCore::Impl::status_json() const {
                    {"discarded", all.discarded},
                    {"outstanding", all.processed > accounted ? all.processed - accounted : 0}};
   out["rounds_merged"] = rounds_merged;
+  out["paused"] = paused;
+  out["refused"] = refusals;
+  json away = json::object();
+  for (const auto& [learner, until] : sent_away) {
+    if (until > now) away[learner] = until - now;
+  }
+  out["sent_away"] = away;
   out["downlink"] = {{"images", images_sent}, {"changes", changes_sent}};
   out["memory"] = {{"payload_bytes", payload_bytes_held()}, {"payload_limit_bytes", options.payload_memory_bytes},
                    {"retained_bytes", retained_bytes()}};

@@ -16,6 +16,7 @@ namespace diloco {
 // than the K-th fastest for ever.
 bool SyncerCore::Impl::eligible(const Session& session, FragmentId p, Clock clock) const {
   if (session.control == 0 || !session.whole || !session.has(p) || session.pulled[p]) return false;
+  if (session.rest && !session.rest->contains(p)) return false;  // it makes no more steps, and has brought everything
   const Account& account = *session.account;
   const Version adopted = session.adopted[p];
   if (adopted.epoch != epoch || adopted < account.merged_in[p] || too_stale(adopted, p)) return false;
@@ -127,7 +128,9 @@ bool SyncerCore::Impl::pull(Session& session, FragmentId p, std::uint64_t round,
   pull.clock = clock;
   pull.merged_to = session.account->merged_to[p];
   pull.held_to = held ? held->begin.to : 0;
-  send(session.control, MessageType::kPull, &session, encode(pull), p, session.uplink_credit().grant_now());
+  ReceiverCredit& credit = session.uplink_credit();
+  const std::uint64_t total = up_cap.open(now) ? credit.grant_now() : credit.received() + credit.left();
+  send(session.control, MessageType::kPull, &session, encode(pull), p, total);
   return true;
 }
 
@@ -190,6 +193,7 @@ void SyncerCore::Impl::on_miss(Session& session, const BulkLane& lane, FragmentI
   }
   session.pulled[p].reset();
   session.reserved -= slots[p].contribution.bytes;
+  if (session.rest) session.rest->erase(p);
   auto& held = session.account->mailbox[p];
   if (held) held->given_up = true;
   for (auto& [number, round] : rounds) {
@@ -201,10 +205,16 @@ void SyncerCore::Impl::on_miss(Session& session, const BulkLane& lane, FragmentI
 
 void SyncerCore::Impl::on_chunk(Session& session, BulkLane& lane, const Header& header, Bytes payload) {
   lane.uplink_credit.receive(payload.size());
+  up_cap.pass(payload.size(), settings.bandwidth_cap_bytes_per_s, now);
   Reassembly::Outcome outcome = lane.uplink.chunk(header, payload);
   nothing_new = outcome.error.empty() && !outcome.complete;
   on_transfer(session, lane, std::move(outcome));
-  if (session.control == 0) return;
+  if (session.control != 0) grant(session, lane);
+}
+
+// Under bandwidth_cap_bytes_per_s a learner gets more credit when what has come would have been through.
+void SyncerCore::Impl::grant(Session& session, BulkLane& lane) {
+  if (!up_cap.open(now)) return;
   // With a window below two chunks, half a window may still be too little for the next chunk: both would wait.
   ReceiverCredit& credit = lane.uplink_credit;
   const bool dry = credit.left() < settings.chunk_bytes;
@@ -233,7 +243,8 @@ void SyncerCore::Impl::on_transfer(Session& session, BulkLane& lane, Reassembly:
   const JobId job = next_job++;
   JobInfo& info = jobs[job];
   info.fragment = p;
-  info.contribution = {account.learner, account.incarnation, begin, std::move(outcome.bytes), {}, session.pulled_at[p], now};
+  info.contribution = {account.learner, account.incarnation, begin, std::move(outcome.bytes), {}, session.pulled_at[p], now,
+                       session.pulled_from[p]};
   std::shared_ptr<ArrivalScreen> screen = std::exchange(session.screens[p], nullptr);
   if (!screen) screen = std::make_shared<ArrivalScreen>(slots[p].contribution);  // gathered from parts
   actions.push_back(RunScreen{job, std::move(screen), info.contribution.payload});
@@ -252,11 +263,11 @@ void SyncerCore::Impl::on_screen_done(const ScreenDone& done) {
       if (round.fragment == p) round.waiting.erase(id);
     }
   }
+  contribution.norms = done.result.norms;
   if (!done.result.finite) {
     return refuse(account.learner, account.incarnation, contribution.begin, DiscardReason::kNonfinite, true,
-                  "the contribution holds NaN or Inf");
+                  "the contribution holds NaN or Inf" + largest_tensor(contribution));
   }
-  contribution.norms = done.result.norms;
   if (account.tombstoned) return;
   if (contribution.begin.base.epoch != epoch) {
     return refuse(account.learner, account.incarnation, contribution.begin, DiscardReason::kStale, false,
@@ -268,6 +279,9 @@ void SyncerCore::Impl::on_screen_done(const ScreenDone& done) {
                   fmt::format("its base version {} is too far behind {} (max_staleness)",
                               to_string(contribution.begin.base),
                               slots[p].state ? to_string(slots[p].state->version) : "what is coming"));
+  }
+  if (const Implausible what = implausible(contribution); !what.text.empty()) {
+    return refuse(account.learner, account.incarnation, contribution.begin, DiscardReason::kRefused, true, what.text, what.cause);
   }
   // What a merge under way takes with it counts as merged: it is, unless the merge fails.
   std::uint64_t merged_to = account.merged_to[p];
@@ -286,20 +300,51 @@ void SyncerCore::Impl::on_screen_done(const ScreenDone& done) {
     return refuse(account.learner, account.incarnation, contribution.begin, DiscardReason::kStale, false,
                   "it does not contain the contribution that is held already");
   }
+  const std::uint64_t asked_in = contribution.begin.round;
+  const auto round = rounds.find(asked_in);
+  if (asked_in != 0 && (round == rounds.end() || round->second.phase != RoundPhase::kCollecting)) {
+    record(nlohmann::json{{"event", "late"}, {"learner", account.learner}, {"fragment", p}, {"round", asked_in}});
+  }
   held = std::move(contribution);
 }
 
-void SyncerCore::Impl::refuse(const std::string& learner, Incarnation incarnation, const Begin& begin,
-                              DiscardReason reason, bool readopt, const std::string& text) {
+// ", most of all in 'NAME'"; the first tensor that is not finite, if one is not.
+std::string SyncerCore::Impl::largest_tensor(const Contribution& contribution) const {
+  const auto& norms = contribution.norms;
+  const auto less = [](double a, double b) { return std::isfinite(a) && !(b <= a); };
+  const auto worst = std::max_element(norms.begin(), norms.end(), less);
+  if (worst == norms.end()) return {};
+  const Segment& segment = slots[contribution.begin.fragment].contribution.segments[static_cast<std::size_t>(worst - norms.begin())];
+  return fmt::format(", in '{}'", layout->tensors[segment.tensor].name);
+}
+
+// Finite, and still nothing that a learner of this run would send.
+SyncerCore::Impl::Implausible SyncerCore::Impl::implausible(const Contribution& contribution) const {
+  const Begin& begin = contribution.begin;
+  if (begin.base < contribution.asked_from) {
+    return {"anchor", fmt::format("it is a change to version {}; the learner had adopted {} when it was asked",
+                                  to_string(begin.base), to_string(contribution.asked_from))};
+  }
+  const double norm = contribution.norm(), most = slots[begin.fragment].usual.most(settings.max_norm_ratio, begin.c_steps);
+  if (norm <= most) return {};
+  return {"norm", fmt::format("its norm is {:.3g}{}; after {} steps at most {:.3g} is plausible here, {:g} times what is usual "
+                              "(max_norm_ratio)", norm, largest_tensor(contribution), begin.c_steps, most,
+                              settings.max_norm_ratio)};
+}
+
+void SyncerCore::Impl::refuse(const std::string& learner, Incarnation incarnation, const Begin& begin, DiscardReason reason,
+                              bool readopt, const std::string& text, std::string cause) {
   Account& account = accounts.at(incarnation);
-  if (reason == DiscardReason::kNonfinite && begin.clock > account.bad_until) {
+  if (cause.empty()) cause = reason_name(reason);
+  ++refusals[cause];
+  if (reason != DiscardReason::kStale && begin.clock > account.bad_until) {
     // What was staged before the learner heard of it is the same accident, not a further one.
     ++account.bad_payloads;
     account.bad_until = std::max(account.clock, begin.clock);
   }
   record(nlohmann::json{{"event", "refuse"}, {"learner", learner}, {"incarnation", hex(incarnation)},
                         {"fragment", begin.fragment}, {"from", begin.from}, {"to", begin.to},
-                        {"reason", reason_name(reason)}, {"text", text}});
+                        {"reason", reason_name(reason)}, {"cause", cause}, {"text", text}});
   log(reason == DiscardReason::kStale ? LogLevel::kDebug : LogLevel::kWarning,
       fmt::format("refused learner '{}' on fragment {}, tokens [{}, {}): {}", learner, begin.fragment, begin.from,
                   begin.to, text));
@@ -310,9 +355,12 @@ void SyncerCore::Impl::refuse(const std::string& learner, Incarnation incarnatio
     if (session.control == 0 || session.account != &account) continue;
     Verdict verdict{begin.fragment, begin.from, begin.to, reason, readopt, text};
     send(session.control, MessageType::kVerdict, &session, encode(verdict), begin.fragment);
+    if (readopt && session.rest) session.rest->clear();  // it has nothing else
     if (account.bad_payloads >= settings.max_bad_payloads) {
-      bury(account, fmt::format("learner '{}' sent {} contributions that were not finite (max_bad_payloads); "
-                                "look at its loss, then start it again", learner, account.bad_payloads));
+      bury(account, fmt::format("learner '{}' sent {} contributions that {} (max_bad_payloads); "
+                                "look at its loss, then start it again", learner, account.bad_payloads,
+                                reason == DiscardReason::kNonfinite ? "were not finite" : "made no sense"));
+      if (settings.readmit_after_s > 0.0) sent_away[learner] = now + settings.readmit_after_s;
       send(session.control, MessageType::kReject, &session, encode(Reject{"ejected", account.tombstone}));
       end_session(id, "ejected: too many bad contributions", true);
     }

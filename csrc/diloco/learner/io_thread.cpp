@@ -66,7 +66,7 @@ void Learner::Impl::take(TransportEvent& event) {
   } else if (auto* up = std::get_if<Connected>(&event)) {
     deliver(ChannelUp{up->channel});
   } else if (auto* down = std::get_if<Disconnected>(&event)) {
-    deliver(ChannelDown{down->channel, down->why});
+    deliver(ChannelDown{down->channel, down->why, 0, down->refused});
   }
 }
 
@@ -75,7 +75,8 @@ void Learner::Impl::deliver(const E& event) {
   {
     const std::lock_guard lock(mutex);
     if constexpr (std::is_same_v<E, ChannelUp>) ever_up = true;
-    if constexpr (std::is_same_v<E, ChannelDown>) first_attempt_failed = first_attempt_failed || !ever_up;
+    // Who refuses us is there: join() waits until that is certain.
+    if constexpr (std::is_same_v<E, ChannelDown>) first_attempt_failed = first_attempt_failed || (!ever_up && !event.refused);
     guarded("event", [&] { feed_any(event); });
     ++io_events;
   }

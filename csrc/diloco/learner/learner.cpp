@@ -56,7 +56,7 @@ Learner::Impl::Impl(LearnerOptions given, std::shared_ptr<ParameterStore> store,
   TransportLimits limits;
   limits.chunk_bytes = kLargestChunk;
   limits.linger_s = options.linger_s;
-  transport = given_transport ? std::move(given_transport) : make_zmq_client(parse_endpoint(options.syncer), limits);
+  transport = given_transport ? std::move(given_transport) : make_zmq_client(parse_endpoint(options.syncer), limits, read_client_keys(options.keys));
   if (!options.ledger_dir.empty() && (!options.island || options.island->group->rank() == 0)) {
     ledger = LedgerFile::create(options.ledger_dir, id, incarnation, static_cast<std::uint64_t>(pid));
   }
@@ -205,6 +205,12 @@ BoundaryResult Learner::boundary(const Boundary& event, const std::function<void
 void Learner::grow(const std::function<void()>& append) {
   impl_->check_process("grow()");
   impl_->grow(append);
+  impl_->deliver_logs();
+}
+
+void Learner::finish(Seconds within_s, const std::function<void()>& interrupted) {
+  impl_->check_process("finish()");
+  if (!impl_->options.island) impl_->finish(within_s, interrupted);
   impl_->deliver_logs();
 }
 

@@ -34,6 +34,7 @@ struct LearnerOptions {
   std::string syncer;                // "host:port"
   std::string learner_id;            // "" = random, with a notice
   std::string run_id;
+  KeyFiles keys;                     // none: the connection is neither encrypted nor authenticated
   std::map<std::string, std::string> settings;  // insisted on
   Seconds give_up_after_s = 0.0;     // 0 = never
   std::uint64_t staging_bytes = 0;   // 0 = what the schedule asks for
@@ -48,6 +49,7 @@ struct LearnerOptions {
 struct BoundaryResult {
   std::vector<std::uint32_t> reset_inner_state;  // tensors (index in the store's layout) whose inner state must be reset
   std::uint32_t adopted = 0;                     // fragments adopted
+  Seconds asked_to_finish = 0.0;                 // an operator wants finish(), which may take so long, and close(); 0: nobody does
   std::uint64_t tokens = 0;                      // counted at this boundary: in an island those of all ranks, of the last step
 };
 
@@ -75,6 +77,10 @@ class Learner {
   // run has them (core/syncer_growth.cpp). Training thread, between boundaries. Throws ConfigError for an island, and what
   // `append` throws; then nothing has changed.
   void grow(const std::function<void()>& append);
+  // After the last step: has the syncer take what is not merged yet, and adopts what that needs, at most `within_s`. close()
+  // follows. Does nothing on another thread than the training thread, in an island, or without a syncer. `interrupted` as for
+  // boundary().
+  void finish(Seconds within_s, const std::function<void()>& interrupted = {});
   // Waits (bounded) until everything sent so far has reached the syncer and tells it goodbye. Idempotent.
   void close(Seconds flush_s);
   bool closed() const;

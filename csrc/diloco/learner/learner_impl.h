@@ -82,6 +82,7 @@ struct Learner::Impl {
   void boundary(const Boundary& event, const std::function<void()>& interrupted, BoundaryResult* result);
   bool join(Seconds timeout_s, const std::function<void()>& interrupted);
   void grow(const std::function<void()>& append);
+  void finish(Seconds within_s, const std::function<void()>& interrupted);
   void close(Seconds flush_s);
   // The callback may be Python: it is called on the caller's thread and without the mutex.
   void deliver_logs();
@@ -155,6 +156,7 @@ struct Learner::Impl {
   std::unique_ptr<ClientTransport> transport;  // I/O thread, but for wake()
 
   // Training thread.
+  std::thread::id trains;  // makes the steps
   std::vector<std::uint32_t> pending_resets;
   PhaseClock phases;
 

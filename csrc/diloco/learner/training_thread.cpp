@@ -101,6 +101,7 @@ void Learner::Impl::boundary(const Boundary& event, const std::function<void()>&
     const std::lock_guard lock(mutex);
     if (closed) throw std::logic_error("boundary(): this learner is closed; create a new one to train on");
     throw_if_failed();
+    trains = std::this_thread::get_id();
     feed(event);
     may_be_late = settings().mode == Mode::kDecoupled;
   }
@@ -124,6 +125,7 @@ void Learner::Impl::boundary(const Boundary& event, const std::function<void()>&
     const std::lock_guard lock(mutex);
     feed(AdoptsDone{});
     wake_if_needed();
+    result->asked_to_finish = core->asked_to_finish();
   }
   if (interruption) std::rethrow_exception(interruption);
   result->reset_inner_state.swap(pending_resets);
@@ -178,6 +180,24 @@ void Learner::Impl::deliver_logs() {
     taken.swap(logs);
   }
   for (const Log& line : taken) options.log(line.level, line.text);
+}
+
+void Learner::Impl::finish(Seconds within_s, const std::function<void()>& interrupted) {
+  {
+    const std::lock_guard lock(mutex);
+    if (closed || refused || gave_up || trains != std::this_thread::get_id()) return;  // another may be in a step
+  }
+  finish_copies();
+  {
+    std::unique_lock lock(mutex);
+    feed(FinishEvent{within_s});
+    wake_if_needed();
+    hold(lock, interrupted);
+  }
+  adopt_all();
+  const std::lock_guard lock(mutex);
+  feed(AdoptsDone{});
+  wake_if_needed();
 }
 
 void Learner::Impl::close(Seconds flush_s) {

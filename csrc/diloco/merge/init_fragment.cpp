@@ -13,17 +13,20 @@ InitResult run_init(const InitJob& job) {
 
 InitResult run_init(const InitJob& job, BufferPool& pool) {
   InitResult result;
-  result.finite = screen(job.in, job.payload->data()).finite;
-  if (!result.finite) return result;
-
   auto state = std::make_shared<FragmentState>();
+  if (job.saved) *state = *job.saved;
   state->version = job.version;
-  state->theta = pool.make(job.in.numel * sizeof(float));
-  decode_payload(job.in, job.payload->data(), state->theta->f32());
-  if (const auto floats = outer_state_floats(job.outer); floats > 0) {
+  if (job.payload) {
+    result.finite = screen(job.in, job.payload->data()).finite;
+    if (!result.finite) return result;
+    state->theta = pool.make(job.in.numel * sizeof(float));
+    decode_payload(job.in, job.payload->data(), state->theta->f32());
+  }
+  if (const auto floats = outer_state_floats(job.outer); floats > 0 && !state->outer_state) {
     state->outer_state = pool.make(floats * job.in.numel * sizeof(float));
     std::fill_n(state->outer_state->data(), state->outer_state->size(), std::byte{0});
   }
+  result.finite = true;
   BufferPtr bytes = state->theta;
   if (!is_dense(job.out)) {
     bytes = pool.make(job.out.bytes);

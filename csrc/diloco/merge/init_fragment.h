@@ -1,4 +1,4 @@
-// The first state of a fragment, from an uploaded anchor. Called on worker threads.
+// The first state of a fragment, from an uploaded anchor or from what an earlier life of the syncer has stored. Called on worker threads.
 #pragma once
 
 #include <memory>
@@ -11,15 +11,17 @@ struct InitJob {
   PayloadLayout in;   // of the anchor (all f32)
   PayloadLayout out;  // of the image
   OuterOptions outer;
-  ConstBufferPtr payload;
+  ConstBufferPtr payload;                      // null: the weights are those of `saved`
+  std::shared_ptr<const FragmentState> saved;  // its outer state goes on; null: begins with zeros
   Version version;
   std::uint64_t chunk_bytes = 1 << 20;
 };
 
 struct InitResult {
   bool finite = false;                         // of the anchor and of its image
-  std::shared_ptr<const FragmentState> state;  // outer state zero; valid if finite
+  std::shared_ptr<const FragmentState> state;  // valid if finite
   Image image;                                 // valid if finite; without checksums
+  std::optional<ContentSums> sums;             // taken by who keeps an event log
 };
 
 // State and image come from the pool.

@@ -7,6 +7,7 @@
 
 #include <cstdint>
 #include <memory>
+#include <optional>
 #include <span>
 #include <string>
 #include <vector>
@@ -17,6 +18,7 @@
 #include "diloco/base/settings.h"
 #include "diloco/base/types.h"
 #include "diloco/fragment/plan.h"
+#include "diloco/merge/content_sums.h"
 #include "diloco/outer/outer.h"
 
 namespace diloco {
@@ -43,6 +45,8 @@ struct ScreenResult {
   std::vector<double> norms;  // l2 per segment, in f64 (fixed-order block sums)
 };
 ScreenResult screen(const PayloadLayout& layout, const std::byte* payload);
+// Of all segments; infinite if one is no number.
+double total_norm(const std::vector<double>& norms);
 
 // w = c_tokens^2 / c_steps (tokens_per_step), c_tokens, or 1; c_steps = 0 gives 0. Times 1/(1 + lambda*staleness).
 double contribution_weight(Weights kind, std::uint64_t c_tokens, std::uint64_t c_steps, double discount,
@@ -88,6 +92,7 @@ struct MergeResult {
   Image change;                               // valid if ok, of a job with a shadow: added to that it is `image`, to the bit
   Version previous;                           // of that shadow
   double delta_norm = 0.0;                    // l2 of the merged outer gradient
+  std::optional<ContentSums> sums;            // taken by who keeps an event log
 };
 // If every weight is 0 there is no outer step: theta and outer state are copied bit for bit, momentum does not move.
 // Not ok if theta, the outer state or the image (bf16 rounds large values to Inf) would not be finite.

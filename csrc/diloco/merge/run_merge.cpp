@@ -71,13 +71,6 @@ void check_job(const MergeJob& job) {
 
 bool has_weight(const MergeMember& member) { return std::isfinite(member.weight) && member.weight > 0.0; }
 
-// Total norm; a member whose norm is no number is the first one to drop.
-double total_norm(const std::vector<double>& norms) {
-  double squared = 0.0;
-  for (const double norm : norms) squared += norm * norm;
-  return std::isnan(squared) ? std::numeric_limits<double>::infinity() : std::sqrt(squared);
-}
-
 std::size_t largest_member(const MergeJob& job) {
   std::size_t largest = 0;
   double most = -1.0;
@@ -252,6 +245,12 @@ void merge_tensors(NextState& next, const MergeJob& job, std::size_t from, std::
 }
 
 }  // namespace
+
+double total_norm(const std::vector<double>& norms) {
+  double squared = 0.0;
+  for (const double norm : norms) squared += norm * norm;
+  return std::isnan(squared) ? std::numeric_limits<double>::infinity() : std::sqrt(squared);
+}
 
 bool image_apart(const MergeJob& job) { return job.shadow || !is_dense(job.out); }
 

@@ -14,7 +14,7 @@ namespace diloco::sim {
 
 namespace {
 
-constexpr std::size_t kFirstKind = 32;  // below: message types
+constexpr std::size_t kFirstKind = 64;  // below: message types
 
 const char* kind_name(EventKind kind) {
   switch (kind) {
@@ -133,7 +133,7 @@ void Cluster::Impl::release(std::vector<Event>& held) {
 
 void Cluster::Impl::update_well(std::size_t i) {
   const LearnerNode& node = nodes[i];
-  invariants.set_well(i, node.core && !node.paused && !node.frozen && !node.cut_off && !node.rejected && node.line == LineFault{});
+  invariants.set_well(i, node.core && !node.paused && !node.frozen && !node.cut_off && !node.rejected && !node.finishing && node.line == LineFault{});
 }
 
 // It needs its time again until it is merged.
@@ -282,6 +282,14 @@ void Cluster::at(TimePoint time, std::function<void()> what) { impl_->call_at(ti
 
 SyncerCore* Cluster::syncer(std::uint32_t shard) { return impl_->syncers.at(shard).core.get(); }
 LearnerCore* Cluster::learner(std::size_t i) { return impl_->nodes[i].core.get(); }
+void Cluster::finish_learner(std::size_t i, Seconds within_s) { impl_->finish_learner(i, within_s); }
+CtlReply Cluster::give_order(const Ctl& order, std::uint32_t shard) {
+  const std::string body = encode(order);
+  Header header;
+  header.type = MessageType::kCtl;
+  impl_->feed_syncer(shard, FrameEvent{0, header, std::as_bytes(std::span(body.data(), body.size())), {}, true});
+  return impl_->answer;
+}
 const std::vector<MergeRecord>& Cluster::merges() const { return impl_->merges; }
 const std::vector<float>& Cluster::parameters(std::size_t i, std::size_t tensor) const {
   return impl_->nodes[i].local.at(tensor);

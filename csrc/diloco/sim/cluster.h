@@ -75,6 +75,7 @@ struct ClusterOptions {
   double bytes_per_s = 0.0;         // per connection and direction; 0 = unlimited
   Seconds merge_s = 0.01;
   Seconds persist_s = 0.0;
+  bool keeps_state = false;         // every shard stores its versions, and is started again with them
   std::uint64_t seed = 1;
   std::uint64_t payload_memory_bytes = 1ull << 30;  // of each shard
   double learning_rate = 0.05;
@@ -139,7 +140,7 @@ class Cluster {
   void freeze_learner(std::size_t learner, bool frozen);  // SIGSTOP / SIGCONT: silent, connections stay open
   void partition_learner(std::size_t learner, bool cut_off);  // frames are held, nobody is told
   void kill_syncer(std::uint32_t shard = 0);
-  void start_syncer(std::uint32_t shard = 0);       // without state
+  void start_syncer(std::uint32_t shard = 0);       // without state, unless it keeps some
   void poison(std::size_t learner);                 // its parameters become NaN at the next step
   void poison_huge(std::size_t learner);            // finite, and larger than any sum can be
   void stop_syncer(Seconds give_up_after_s, std::uint32_t shard = 0);  // SIGTERM
@@ -151,6 +152,9 @@ class Cluster {
   void plant(Plant plant);
   // Called inside run_until() when its time has come.
   void at(TimePoint time, std::function<void()> what);
+
+  void finish_learner(std::size_t learner, Seconds within_s);  // delivers the rest of its work, and leaves
+  CtlReply give_order(const Ctl& order, std::uint32_t shard = 0);  // `diloco ctl`
 
   // Views.
   SyncerCore* syncer(std::uint32_t shard = 0);      // null while dead

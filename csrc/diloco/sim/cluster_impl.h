@@ -67,6 +67,7 @@ struct LearnerNode {
   LineFault line;
   bool frozen = false, cut_off = false, rejected = false;
   bool copying = false;  // since the last boundary
+  bool finishing = false;  // makes no more steps
   TimePoint frozen_at = 0.0;
   enum class Poison { kNone, kNan, kHuge } poison = Poison::kNone;
   bool holding = false;
@@ -90,6 +91,7 @@ struct SyncerNode {
   TimePoint frozen_at = 0.0;
   Seconds clock_ahead = 0.0;
   std::uint64_t epoch_floor = 0;  // as its event log on disk tells the next life
+  std::optional<SavedRun> stored;
   Alarm alarm;
   std::vector<Event> held;
 };
@@ -127,6 +129,7 @@ struct Cluster::Impl {
 
   // cluster_syncer.cpp
   void start_syncer(std::uint32_t shard);
+  void store(std::uint32_t shard, const Persist& version);
   void kill_syncer(std::uint32_t shard);
   void freeze_syncer(std::uint32_t shard, bool frozen);
   void jump_syncer_clock(std::uint32_t shard, Seconds by);
@@ -150,6 +153,7 @@ struct Cluster::Impl {
   std::uint64_t train(std::size_t i);
   void walk(std::size_t i);
   void finish_boundary(std::size_t i);
+  void finish_learner(std::size_t i, Seconds within_s);
   void feed_learner(std::size_t i, const LearnerEvent& event);
   bool run(std::size_t i, LearnerAction& action);
   void stage(std::size_t i, const Stage& stage);
@@ -171,7 +175,8 @@ struct Cluster::Impl {
 
   std::uint64_t events = 0;
   std::uint64_t hash = 0;
-  std::array<std::uint64_t, 64> counts{};  // by message type; above 32 by EventKind
+  std::array<std::uint64_t, 96> counts{};  // by message type; from 64 by EventKind
+  CtlReply answer;                         // to the last order
 };
 
 }  // namespace diloco::sim

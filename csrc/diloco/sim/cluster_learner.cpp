@@ -45,7 +45,7 @@ void Cluster::Impl::start_learner(std::size_t i) {
   ++node.life;
   node.incarnation = draw(options.seed, Purpose::kIncarnation, i, node.life) | 1;
   node.steps = 0;
-  node.holding = node.frozen = node.rejected = node.copying = false;
+  node.holding = node.frozen = node.rejected = node.copying = node.finishing = false;
   node.poison = LearnerNode::Poison::kNone;
   node.clock_ahead = 0.0;
   node.held.clear();
@@ -129,6 +129,7 @@ void Cluster::Impl::push_step(std::size_t i) {
 
 void Cluster::Impl::step(std::size_t i) {
   LearnerNode& node = nodes[i];
+  if (node.finishing) return;
   std::uint64_t tokens = train(i);
   ++node.steps;
   node.tokens += tokens;
@@ -178,7 +179,7 @@ void Cluster::Impl::finish_boundary(std::size_t i) {
   LearnerNode& node = nodes[i];
   if (!node.core) return;
   if (node.core->holding()) {
-    if (options.settings.mode == Mode::kDecoupled) {
+    if (options.settings.mode == Mode::kDecoupled && !node.finishing) {
       invariants.fail("never_waits", node.spec.id + " holds at a boundary for " + node.core->holding_for());
     }
     if (!node.holding) node.hold_since = now;
@@ -189,7 +190,19 @@ void Cluster::Impl::finish_boundary(std::size_t i) {
   if (node.holding) node.longest_hold = std::max(node.longest_hold, now - node.hold_since);
   node.holding = false;
   feed_learner(i, AdoptsDone{});
-  push_step(i);
+  if (!node.finishing) return push_step(i);
+  constexpr Seconds kGoodbyeS = 5.0;
+  feed_learner(i, CloseEvent{kGoodbyeS, 0});
+}
+
+void Cluster::Impl::finish_learner(std::size_t i, Seconds within_s) {
+  LearnerNode& node = nodes[i];
+  if (!node.core || node.finishing) return;
+  node.finishing = true;
+  update_well(i);
+  if (std::exchange(node.copying, false)) feed_learner(i, CopiesDone{});
+  feed_learner(i, FinishEvent{within_s});
+  finish_boundary(i);
 }
 
 void Cluster::Impl::feed_learner(std::size_t i, const LearnerEvent& event) {
@@ -198,7 +211,8 @@ void Cluster::Impl::feed_learner(std::size_t i, const LearnerEvent& event) {
   auto actions = node.core->handle(event, learner_now(node));
   bool staged = false;
   for (auto& action : actions) staged = run(i, action) || staged;
-  if (staged && std::holds_alternative<Recheck>(event)) feed_learner(i, StagesDone{});
+  const bool in_hold = std::holds_alternative<Recheck>(event) || std::holds_alternative<FinishEvent>(event);
+  if (staged && in_hold) feed_learner(i, StagesDone{});
   if (!node.core) return;
   invariants.after_learner();
   set_alarm(node.alarm, seen_from_outside(node.core->next_deadline(), node.clock_ahead), EventKind::kLearnerTick,

@@ -18,6 +18,8 @@ void Cluster::Impl::start_syncer(std::uint32_t shard) {
   core.shards = options.shards;
   core.payload_memory_bytes = options.payload_memory_bytes;
   core.epoch_floor = node.epoch_floor;
+  core.keeps_state = options.keeps_state;
+  if (node.stored) core.saved = std::make_shared<SavedRun>(*node.stored);
   ++node.life;
   core.random = Stream(draw(options.seed, Purpose::kSyncerCore, (std::uint64_t{shard} << 32) + node.life));
   node.core = std::make_unique<SyncerCore>(std::move(core));
@@ -96,6 +98,7 @@ void Cluster::Impl::run_later(std::uint32_t shard, Seconds delay, EventKind kind
 void Cluster::Impl::run(std::uint32_t shard, SyncerAction& action) {
   ShardInvariants& watch = invariants.shard(shard);
   if (auto* send = std::get_if<SendTo>(&action)) {
+    if (send->frame.header.type == MessageType::kCtlReply) answer = *decode_ctl_reply(send->frame.payload(), nullptr);
     watch.from_syncer(send->peer, send->frame);
     send_down(send->peer, std::move(send->frame));
   } else if (auto* cut = std::get_if<CutPeer>(&action)) {
@@ -106,7 +109,7 @@ void Cluster::Impl::run(std::uint32_t shard, SyncerAction& action) {
               ScreenDone{screen_job->job, screen_job->screen->finish(screen_job->payload->data())});
   } else if (auto* init = std::get_if<RunInit>(&action)) {
     InitDone done{init->job, run_init(init->init)};
-    watch.runs_init(done.result);
+    watch.runs_init(init->init, done.result);
     run_later(shard, kScreenS, EventKind::kInit, std::move(done));
   } else if (auto* merge = std::get_if<RunMerge>(&action)) {
     MergeDone done{merge->job, run_merge(merge->merge)};
@@ -114,6 +117,7 @@ void Cluster::Impl::run(std::uint32_t shard, SyncerAction& action) {
     run_later(shard, options.merge_s, EventKind::kMerge, std::move(done));
   } else if (auto* persist = std::get_if<Persist>(&action)) {
     watch.persists(*persist);
+    if (options.keeps_state) store(shard, *persist);
     run_later(shard, options.persist_s, EventKind::kPersist, Persisted{persist->fragment, persist->state->version});
   } else if (auto* text = std::get_if<Log>(&action)) {
     if (options.keep_lines) {
@@ -131,6 +135,15 @@ void Cluster::Impl::run(std::uint32_t shard, SyncerAction& action) {
   }
 }
 
+// On the disk at once, however long the answer takes.
+void Cluster::Impl::store(std::uint32_t shard, const Persist& version) {
+  SavedRun& run = syncers[shard].stored ? *syncers[shard].stored : syncers[shard].stored.emplace();
+  run.epoch = std::max(run.epoch, version.state->version.epoch);
+  run.model = *version.model;
+  run.fragments.resize(run.model.plan.size());
+  run.fragments[version.fragment] = version;
+}
+
 void Cluster::Impl::on_record(std::uint32_t shard, const std::string& line) {
   if (options.keep_lines) records.push_back(line);
   const auto json = nlohmann::json::parse(line);
@@ -145,6 +158,9 @@ void Cluster::Impl::on_record(std::uint32_t shard, const std::string& line) {
     void_merges(shard, json["fragment"], {}, false);
   } else if (event == "recover") {
     void_merges(shard, json["fragment"], {json["from_version"][0], json["from_version"][1]}, true);
+  } else if (event == "ctl") {  // the invariants go by the settings there are
+    for (const auto& [name, value] : json["settings"].items()) options.settings.set(name, value);
+    if (json["order"] == "pause" || json["order"] == "resume") invariants.shard(shard).set_well(json["order"] == "resume");
   }
   invariants.shard(shard).record(json, nullptr);
 }

@@ -70,6 +70,7 @@ void ShardInvariants::starts() {
   at.undelivered.clear();
   at.paces.clear();
   at.payloads.clear();
+  at.first_images.clear();
   at.reached.clear();
   at.opened.clear();
   at.quorum_s = at.sync_s = -1.0;

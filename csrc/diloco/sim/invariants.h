@@ -40,7 +40,7 @@ class ShardInvariants {
   void before_actions(TimePoint now);
   void from_syncer(PeerId peer, const OutFrame& frame);
   void runs_screen(const RunScreen& screen);
-  void runs_init(const InitResult& result);
+  void runs_init(const InitJob& job, const InitResult& result);
   void runs_merge(const RunMerge& merge, const MergeResult& result, const SyncerCore& syncer);
   void persists(const Persist& persist);
   void record(const nlohmann::json& line, const MergeRecord* merge);

@@ -88,6 +88,7 @@ struct SessionBooks {
   std::uint64_t steps = 0, tokens = 0;
   TimePoint last_step = 0.0, heard = 0.0;
   bool heard_once = false;  // since its WELCOME
+  bool finished = false;    // has said FINISH
   double step_s = -1.0;                  // moving average; < 0: none yet
   std::vector<Version> adopted;          // as reported
   // By fragment: a contribution is on order; the open round waits for it; the last ARM has it.
@@ -124,6 +125,7 @@ struct FragmentBooks {
   struct OpenRound {
     std::uint64_t id = 0;
     Clock clock = 0;
+    std::uint32_t quorum = 1;
     TimePoint opened = 0.0;
     bool disturbed = false;              // times say nothing
     // Since when K contributions are complete, and the moving average of the time that took, with this round's.
@@ -219,6 +221,7 @@ struct ShardInvariants::Impl {
   std::set<Incarnation> tombs;                 // sent away in this life of the shard
   std::uint64_t highest_epoch = 0, epoch = 0;
   std::size_t open_rounds = 0;
+  std::map<const FragmentState*, std::uint64_t> first_images;  // hashes, until the state is persisted; with keeps_state
 
   bool on_arrival() const { return settings.trigger == Trigger::kArrival; }  // every contribution is a round of its own
   std::uint32_t quorum() const { return on_arrival() ? 1 : settings.min_quorum; }
@@ -268,6 +271,7 @@ struct ShardInvariants::Impl {
   void on_plan(const nlohmann::json& line);
   void on_epoch(const nlohmann::json& line);
   void on_refuse(const nlohmann::json& line);
+  void on_order();
   void take_members(FragmentBooks::Closing& closing, FragmentId p);
   void check_close(FragmentId fragment, const nlohmann::json& line);
   void check_window(FragmentId fragment, double window_s, bool capped);
@@ -280,6 +284,7 @@ struct ShardInvariants::Impl {
   void check_untouched(const SyncerCore& syncer);
   Clock due_after(FragmentId fragment, Clock opened) const;
   Clock phase(FragmentId fragment) const;
+  bool somebody_trains() const;
   std::map<std::uint64_t, FragmentId> reached;   // round -> fragment: got their quorum in this event
   double quorum_s = -1.0, sync_s = -1.0;         // moving averages; < 0: none yet
   std::map<FragmentId, TimePoint> undelivered;   // published, at no learner yet: when it was closed

@@ -53,7 +53,9 @@ void ShardInvariants::Impl::on_open(const nlohmann::json& line) {
   const Clock at = line["clock"];
   if (books.round) fail("one_round", fmt::format("a round of fragment {} opens while one is open", p));
   if (books.newest.none()) fail("one_round", fmt::format("a round of fragment {} opens before it has weights", p));
-  if (settings.mode == Mode::kDecoupled && !on_arrival()) {
+  if (!somebody_trains()) {  // what those who finished have left needs no clock
+    books.due = due_after(p, at);
+  } else if (settings.mode == Mode::kDecoupled && !on_arrival()) {
     const auto clock = quorum_clock();
     if (!clock || at != *clock || books.due > at) {
       fail("schedule", fmt::format("fragment {} opens at clock {}; the {}-th largest clock is {}, due is {}", p, at,
@@ -67,8 +69,12 @@ void ShardInvariants::Impl::on_open(const nlohmann::json& line) {
   }
   if (line["quorum"] != quorum()) fail("quorum", fmt::format("a round of fragment {} opens with another K", p));
   ++open_rounds;
-  books.round = FragmentBooks::OpenRound{line["round"], at, syncer_now, false, std::nullopt, 0.0};
+  books.round = FragmentBooks::OpenRound{line["round"], at, quorum(), syncer_now, false, std::nullopt, 0.0};
   for (auto& [id, session] : sessions) session.waited_for[p] = session.ordered[p];
+}
+
+bool ShardInvariants::Impl::somebody_trains() const {
+  return std::any_of(sessions.begin(), sessions.end(), [](const auto& entry) { return !entry.second.finished; });
 }
 
 // Earliest due first.
@@ -114,8 +120,8 @@ void ShardInvariants::runs_merge(const RunMerge& merge, const MergeResult& resul
   at.note_quorum(p);
   at.take_members(closing, p);
   const auto& members = merge.merge.members;
-  if (members.size() < at.quorum()) {
-    at.fail("quorum", fmt::format("fragment {} is merged from {} contributions, K is {}", p, members.size(), at.quorum()));
+  if (members.size() < books.round->quorum) {
+    at.fail("quorum", fmt::format("fragment {} is merged from {} contributions, K is {}", p, members.size(), books.round->quorum));
   }
   bool same = members.size() == closing.members.size();
   for (std::size_t i = 0; same && i < members.size(); ++i) {
@@ -289,8 +295,8 @@ void ShardInvariants::Impl::note_quorum(FragmentId p) {
     ++complete;
     fresh += settings.mode == Mode::kLockstep || life->shares[p].mailbox->arrived > round->opened;
   }
-  if (complete < quorum()) return;
-  if (!on_arrival() && fresh < quorum() && asked(p) > 0) return;
+  if (complete < round->quorum) return;
+  if (!on_arrival() && fresh < round->quorum && asked(p) > 0) return;
   round->quorum_at = syncer_now;
   reached[round->id] = p;
 }
@@ -342,6 +348,11 @@ void ShardInvariants::Impl::check_window(FragmentId p, double window_s, bool cap
 void ShardInvariants::persists(const Persist& persist) {
   if (!impl_->check_own(persist.fragment, "persists")) return;
   FragmentBooks& books = impl_->fragments[persist.fragment];
+  if (const auto first = impl_->first_images.extract(persist.state.get())) {
+    books.anchor_clock = persist.clock;
+    books.anchor_image_hash = first.mapped();
+    return;
+  }
   if (!books.closing) return impl_->fail("persisted_first", "a version is persisted that no round has made");
   books.closing->persisted = checksum(persist.state->theta->bytes()) == books.closing->theta_hash;
 }
@@ -382,8 +393,12 @@ void ShardInvariants::Impl::on_published(const nlohmann::json& line) {
   books.closing.reset();
 }
 
-void ShardInvariants::runs_init(const InitResult& result) {
+void ShardInvariants::runs_init(const InitJob& job, const InitResult& result) {
   Impl& at = *impl_;
+  if (at.run.options.keeps_state && result.finite) {  // which fragment's it is, persists() tells
+    at.first_images[result.state.get()] = checksum(result.image.bytes->bytes());
+  }
+  if (!job.payload) return;
   const auto begin = at.take_arrived(PayloadKind::kAnchor);
   if (!begin) return at.fail("payload_intact", "weights are taken over that nobody has sent");
   FragmentBooks& books = at.fragments.at(begin->fragment);
@@ -448,7 +463,15 @@ void ShardInvariants::record(const nlohmann::json& line, const MergeRecord* merg
   else if (event == "epoch") at.on_epoch(line);
   else if (event == "leave") at.close_session(incarnation_of(line), line["why"]);
   else if (event == "plan") at.on_plan(line);
+  else if (event == "ctl") at.on_order();
   else if (event == "stop") at.stopped = true;
+}
+
+// Fewer may do now for a round that is open, and never more than when it was opened.
+void ShardInvariants::Impl::on_order() {
+  for (const FragmentId p : own) {
+    if (auto& round = fragments[p].round) round->quorum = std::min(round->quorum, quorum());
+  }
 }
 
 // The same of every shard and in every life.

@@ -149,6 +149,9 @@ void ShardInvariants::at_syncer(PeerId peer, const Header& header, Bytes payload
       if (const auto begin = decode_begin(payload, &why)) session->arriving[header.transfer] = {*begin, header.total};
       at.check_memory();
       break;
+    case MessageType::kFinish:
+      session->finished = true;
+      break;
     case MessageType::kChunk:
       session->up.received += payload.size();
       break;

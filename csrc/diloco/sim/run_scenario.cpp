@@ -112,6 +112,7 @@ ClusterOptions cluster_options(const Scenario& s) {
   options.shards = s.shards;
   options.merge_s = s.merge_s;
   options.persist_s = s.persist_s;
+  options.keeps_state = s.keeps_state;
   options.payload_memory_bytes = s.payload_memory_bytes;
   options.seed = s.seed;
   options.light = !s.values;

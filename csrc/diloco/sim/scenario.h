@@ -51,6 +51,7 @@ struct Scenario {
   std::vector<LearnerSpec> learners;
   std::uint32_t shards = 1;                     // of the syncer
   Seconds merge_s = 0.01, persist_s = 0.0;
+  bool keeps_state = false;                     // the shards store their versions
   std::uint64_t payload_memory_bytes = 1ull << 30;
   Seconds script_s = 100.0;  // faults end then; whoever is dead or was sent away is started again
   Seconds heal_s = 0.0;      // undisturbed after that

@@ -69,7 +69,7 @@ const char* fault_name(FaultKind kind) { return kFaultNames.at(static_cast<std::
 std::string to_json(const Scenario& s) {
   json out = {{"schema", kSchema}, {"seed", s.seed}, {"values", s.values}, {"settings", s.settings},
               {"matrices", s.matrices}, {"rows", s.rows}, {"cols", s.cols}, {"shards", s.shards}, {"merge_s", s.merge_s},
-              {"persist_s", s.persist_s}, {"payload_memory_bytes", s.payload_memory_bytes}, {"script_s", s.script_s},
+              {"persist_s", s.persist_s}, {"keeps_state", s.keeps_state}, {"payload_memory_bytes", s.payload_memory_bytes}, {"script_s", s.script_s},
               {"heal_s", s.heal_s}, {"plant", kPlantNames.at(static_cast<std::size_t>(s.plant))}};
   out["learners"] = json::array();
   for (const auto& spec : s.learners) out["learners"].push_back(learner_json(spec));
@@ -95,6 +95,7 @@ Scenario scenario_from_json(const std::string& text) {
     s.shards = in.value("shards", 1u);  // older texts do not say
     s.merge_s = in.at("merge_s");
     s.persist_s = in.at("persist_s");
+    s.keeps_state = in.value("keeps_state", false);
     s.payload_memory_bytes = in.at("payload_memory_bytes");
     s.script_s = in.at("script_s");
     s.heal_s = in.at("heal_s");

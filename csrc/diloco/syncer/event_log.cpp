@@ -16,19 +16,40 @@
 
 namespace diloco {
 
-std::uint64_t highest_epoch(const std::string& path) {
-  std::uint64_t highest = 0;
+namespace {
+
+// Every whole line of this event that a file has already.
+template <class F>
+void for_each_earlier(const std::string& path, const std::string& event, F&& visit) {
   std::error_code none;
-  if (!std::filesystem::is_regular_file(path, none)) return 0;  // a pipe would be waited on for ever
+  if (!std::filesystem::is_regular_file(path, none)) return;  // a pipe would be waited on for ever
   std::ifstream file(path);
   for (std::string line; std::getline(file, line);) {
-    if (line.find("\"event\":\"epoch\"") == std::string::npos) continue;
+    if (line.find("\"event\":\"" + event + "\"") == std::string::npos) continue;
     const auto json = nlohmann::json::parse(line, nullptr, /*allow_exceptions=*/false);
-    if (json.is_discarded()) continue;
-    const auto epoch = json.find("epoch");
-    if (epoch != json.end() && epoch->is_number_unsigned()) highest = std::max(highest, epoch->get<std::uint64_t>());
+    if (json.is_object()) visit(json);
   }
+}
+
+}  // namespace
+
+std::uint64_t highest_epoch(const std::string& path) {
+  std::uint64_t highest = 0;
+  for_each_earlier(path, "epoch", [&](const nlohmann::json& line) {
+    const auto epoch = line.find("epoch");
+    if (epoch != line.end() && epoch->is_number_unsigned()) highest = std::max(highest, epoch->get<std::uint64_t>());
+  });
   return highest;
+}
+
+void expect_log_of_run(const std::string& path, const std::string& run_id) {
+  if (run_id.empty()) return;
+  for_each_earlier(path, "start", [&](const nlohmann::json& line) {
+    const auto settings = line.find("settings");
+    const std::string other = settings == line.end() || !settings->is_object() ? "" : settings->value("run_id", "");
+    if (other.empty() || other == run_id) return;
+    throw ConfigError("event log '" + path + "' is of run '" + other + "', and this is run '" + run_id + "'; name another file");
+  });
 }
 
 EventLog::EventLog(const std::string& path) {

@@ -11,6 +11,9 @@ namespace diloco {
 // skipped. Epochs that only the log remembers must not be used again, or two lives' versions could not be told apart.
 std::uint64_t highest_epoch(const std::string& path);
 
+// Throws ConfigError if an earlier life that wrote this log had another run_id; one that is empty goes with any.
+void expect_log_of_run(const std::string& path, const std::string& run_id);
+
 class EventLog {
  public:
   EventLog() = default;                       // writes nothing

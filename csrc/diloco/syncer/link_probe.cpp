@@ -4,6 +4,8 @@
 
 #include <algorithm>
 #include <array>
+#include <cstring>
+#include <functional>
 #include <string>
 #include <vector>
 
@@ -11,6 +13,7 @@
 #include "diloco/base/errors.h"
 #include "diloco/base/version.h"
 #include "diloco/core/probe_turns.h"
+#include "diloco/core/saved_run.h"
 #include "diloco/syncer/monitor_line.h"
 #include "diloco/wire/header.h"
 
@@ -27,7 +30,30 @@ constexpr int kRoundTrips = 5;
 
 class Prober {
  public:
-  Prober(const std::string& endpoint, TimePoint deadline) : line_(endpoint, deadline), deadline_(deadline) {}
+  Prober(const std::string& endpoint, TimePoint deadline, const KeyFiles& keys)
+      : line_(endpoint, deadline, keys), deadline_(deadline) {}
+
+  // Asks until it is granted. A refusal that lasts is a TransportError.
+  InFrame insist(const std::function<std::uint64_t()>& ask) {
+    InFrame reply;
+    for (std::vector<TimePoint> came; came.empty();) {
+      if (!answers(ask(), 1, 0, &came, &reply)) came.clear();
+    }
+    return reply;
+  }
+
+  // Sends a PROBE for a piece of a fragment's weights; its number.
+  std::uint64_t ask_weights(FragmentId fragment, std::uint64_t offset, std::uint64_t bytes) {
+    OutFrame frame;
+    frame.header.type = MessageType::kProbe;
+    frame.header.flags = kProbeWeights;
+    frame.header.transfer = ++number_;
+    frame.header.fragment = fragment;
+    frame.header.offset = offset;
+    frame.header.total = bytes;
+    line_.send(std::move(frame));
+    return number_;
+  }
 
   // Sends a PROBE; its number.
   std::uint64_t ask(std::uint64_t up, std::uint64_t down, std::uint8_t flags = 0) {
@@ -123,10 +149,19 @@ class Prober {
   Seconds waited_ = 0.0;
 };
 
+std::optional<Welcome> run_of(Prober& prober, const std::string& endpoint) {
+  const InFrame reply = prober.insist([&] { return prober.ask(0, 0, kProbeRun); });
+  if (reply.payload.empty()) return std::nullopt;
+  std::string why;
+  auto run = decode_welcome(reply.payload, &why);
+  if (!run) throw TransportError(fmt::format("{} describes its run in a way that cannot be read: {}", endpoint, why));
+  return run;
+}
+
 }  // namespace
 
-LinkProbe probe_link(const std::string& endpoint, Seconds timeout) {
-  Prober prober(endpoint, monotonic_now() + timeout);
+LinkProbe probe_link(const std::string& endpoint, Seconds timeout, const KeyFiles& keys) {
+  Prober prober(endpoint, monotonic_now() + timeout, keys);
   LinkProbe out;
   out.round_trip_s = prober.round_trip();
   out.up_bytes_per_s = prober.rate(true, &out.up_bytes);
@@ -135,22 +170,44 @@ LinkProbe probe_link(const std::string& endpoint, Seconds timeout) {
   return out;
 }
 
-std::optional<Welcome> ask_run(const std::string& endpoint, Seconds timeout) {
-  Prober prober(endpoint, monotonic_now() + timeout);
-  InFrame reply;
-  for (std::vector<TimePoint> came; came.empty();) {
-    if (!prober.answers(prober.ask(0, 0, kProbeRun), 1, 0, &came, &reply)) came.clear();
-  }
-  if (reply.payload.empty()) return std::nullopt;
-  std::string why;
-  auto run = decode_welcome(reply.payload, &why);
-  if (!run) throw TransportError(fmt::format("{} describes its run in a way that cannot be read: {}", endpoint, why));
-  return run;
+std::optional<Welcome> ask_run(const std::string& endpoint, Seconds timeout, const KeyFiles& keys) {
+  Prober prober(endpoint, monotonic_now() + timeout, keys);
+  return run_of(prober, endpoint);
 }
 
-ProtocolAnswer ask_protocol(const std::string& endpoint, Seconds timeout) {
+RunWeights ask_weights(const std::string& endpoint, Seconds timeout, const KeyFiles& keys) {
+  Prober prober(endpoint, monotonic_now() + timeout, keys);
+  const auto run = run_of(prober, endpoint);
+  if (!run) throw TransportError(fmt::format("{} has no weights yet: no learner has joined", endpoint));
+  std::vector<std::shared_ptr<const FragmentState>> fragments;
+  RunWeights out{run->layout, {}, {}};
+  for (FragmentId p = 0; p < run->plan.size(); ++p) {
+    auto state = std::make_shared<FragmentState>();
+    state->theta = Buffer::make(run->plan.fragments[p].numel * sizeof(float));
+    for (std::uint64_t at = 0; at < state->theta->size();) {
+      const std::uint64_t bytes = std::min(kProbeFrameBytes, state->theta->size() - at);
+      const InFrame piece = prober.insist([&] { return prober.ask_weights(p, at, bytes); });
+      if (piece.payload.size() != bytes) {
+        throw TransportError(fmt::format("{} sent {} bytes of fragment {} instead of {}", endpoint, piece.payload.size(), p, bytes));
+      }
+      if (at > 0 && piece.header.version != state->version) {  // it held them for somebody else meanwhile
+        at = 0;
+        continue;
+      }
+      state->version = piece.header.version;
+      std::memcpy(state->theta->data() + at, piece.payload.data(), bytes);
+      at += bytes;
+    }
+    out.versions.push_back(state->version);
+    fragments.push_back(std::move(state));
+  }
+  out.tensors = weights_by_tensor(run->layout, run->plan, fragments);
+  return out;
+}
+
+ProtocolAnswer ask_protocol(const std::string& endpoint, Seconds timeout, const KeyFiles& keys) {
   const TimePoint deadline = monotonic_now() + timeout;
-  MonitorLine line(endpoint, deadline);
+  MonitorLine line(endpoint, deadline, keys);
   Hello hello;
   hello.learner_id = "doctor";
   hello.role = Role::kMonitor;

@@ -1,6 +1,6 @@
-// What `diloco doctor` asks a running syncer before a learner joins. Blocking; any thread.
+// What `diloco doctor` asks a running syncer before a learner joins, and `diloco export` of its weights. Blocking; any thread.
 //
-// All throw ConfigError for a malformed endpoint, TransportError if the name does not resolve, nobody listens, the
+// All throw ConfigError for a malformed endpoint or key file, TransportError if the name does not resolve, nobody listens, the
 // connection ends, or no answer comes within `timeout`.
 #pragma once
 
@@ -8,6 +8,7 @@
 #include <string>
 
 #include "diloco/base/types.h"
+#include "diloco/transport/keys.h"
 #include "diloco/wire/messages.h"
 
 namespace diloco {
@@ -22,10 +23,19 @@ struct LinkProbe {
 
 // Measures the way to the syncer and back over a connection like a learner's. Both rates are what one connection really
 // moved, so at least so much can be had. At most 14 MiB each way, at most a second or so each.
-LinkProbe probe_link(const std::string& endpoint, Seconds timeout);
+LinkProbe probe_link(const std::string& endpoint, Seconds timeout, const KeyFiles& keys = {});
 
 // Layout, plan, settings and versions of the run; nullopt if no learner has joined yet. Nothing is joined.
-std::optional<Welcome> ask_run(const std::string& endpoint, Seconds timeout);
+std::optional<Welcome> ask_run(const std::string& endpoint, Seconds timeout, const KeyFiles& keys = {});
+
+// The global weights as they are now: each fragment of one version, whole or not at all. As slow as a measurement may be
+// (core/probe_turns.h). TransportError also if there are none yet.
+struct RunWeights {
+  Layout layout;
+  std::vector<std::vector<float>> tensors;  // f32, by tensor of the layout
+  std::vector<Version> versions;            // by fragment
+};
+RunWeights ask_weights(const std::string& endpoint, Seconds timeout, const KeyFiles& keys = {});
 
 struct ProtocolAnswer {
   std::uint16_t protocol = 0;  // of the syncer
@@ -33,6 +43,6 @@ struct ProtocolAnswer {
 };
 // Asks in the one way that every protocol version understands, a HELLO, of the reserved role monitor: it is refused. For
 // when nothing else is answered; the refusal is in the syncer's log.
-ProtocolAnswer ask_protocol(const std::string& endpoint, Seconds timeout);
+ProtocolAnswer ask_protocol(const std::string& endpoint, Seconds timeout, const KeyFiles& keys = {});
 
 }  // namespace diloco

@@ -13,9 +13,9 @@ namespace diloco {
 
 class MonitorLine {
  public:
-  // Connects. Throws ConfigError for a malformed endpoint, TransportError if the name does not resolve, nobody listens,
+  // Connects. Throws ConfigError for a malformed endpoint or key file, TransportError if the name does not resolve, nobody listens,
   // or the connection does not stand before `deadline`.
-  MonitorLine(const std::string& endpoint, TimePoint deadline);
+  MonitorLine(const std::string& endpoint, TimePoint deadline, const KeyFiles& keys = {});
   ~MonitorLine();
   MonitorLine(const MonitorLine&) = delete;
 

@@ -30,8 +30,8 @@ constexpr int kTroubleAtStart = 1;
 
 // Variables of this project that are no settings.
 const std::vector<std::string> kOtherVariables = {
-    "DILOCO_BUILD_DIR", "DILOCO_LEARNER_ID", "DILOCO_LEDGER_DIR", "DILOCO_LOG_LEVEL",
-    "DILOCO_SANITIZE",  "DILOCO_SOAK",       "DILOCO_SYNCER"};
+    "DILOCO_BUILD_DIR", "DILOCO_KEY_FILE", "DILOCO_LEARNER_ID", "DILOCO_LEDGER_DIR", "DILOCO_LOG_LEVEL",
+    "DILOCO_SANITIZE",  "DILOCO_SOAK",     "DILOCO_SYNCER",     "DILOCO_SYNCER_KEY_FILE"};
 const std::vector<std::string> kLevels = {"debug", "info", "warning", "error"};
 
 struct Arguments {
@@ -122,8 +122,22 @@ void describe(CLI::App& app, Arguments& arguments) {
   app.add_option("--bind", syncer.bind, "Address to listen on; port 0 lets the kernel choose [default 127.0.0.1:29400]")
       ->type_name("HOST:PORT");
   app.add_flag("--insecure", syncer.insecure, "Allow an address that other machines can reach, without keys");
+  app.add_option("--key-file", syncer.key_file, "This syncer's .secret file of `diloco keygen`; connections are then encrypted "
+                                                "[default none]")
+      ->type_name("FILE");
+  app.add_option("--allow-list", syncer.allow_list, "Who may connect: the learners' .public files, one line each [default none]")
+      ->type_name("FILE");
   app.add_option("--event-log", syncer.event_log, "Append one JSON line per decision to this file [default none]")
       ->type_name("FILE");
+  app.add_option("--state-dir", syncer.state_dir,
+                 "Store the global weights here, and go on from what is there; made if missing [default none]")
+      ->type_name("FOLDER");
+  app.add_option("--capture", syncer.capture.folder,
+                 "With --event-log: keep what is merged in this folder, for `diloco replay` [default none]")
+      ->type_name("FOLDER");
+  app.add_option("--capture-bytes", syncer.capture.limit_bytes,
+                 "Most that --capture may take; then it ends and the run goes on [default half of what is free]")
+      ->type_name("bytes");
   app.add_option("--endpoint-file", syncer.endpoint_file, "Write the real endpoint here once bound [default none]")
       ->type_name("FILE");
   app.add_option("--merge-threads", syncer.merge_threads, "Threads that screen and merge [default 1]")

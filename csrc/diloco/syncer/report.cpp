@@ -34,15 +34,22 @@ double wall_time() {
 
 }  // namespace
 
-std::string complete_status(const std::string& json, const TransportCounters& counters) {
+std::string complete_status(const std::string& json, const TransportCounters& counters, const std::string& storage,
+                            const std::string& capture) {
   nlohmann::json status = nlohmann::json::parse(json, nullptr, false);
   if (!status.is_object()) return json;
   status["bytes"] = {{"in", counters.bytes_in}, {"out", counters.bytes_out}};
   status["frames"] = {{"in", counters.frames_in}, {"out", counters.frames_out}};
-  status["cut"] = {{"malformed", counters.malformed}, {"endless", counters.endless}, {"unread", counters.unread}};
+  status["cut"] = {{"malformed", counters.malformed}, {"endless", counters.endless}, {"unread", counters.unread},
+                   {"turned_away", counters.turned_away}};
   if (!status["memory"].is_object()) status["memory"] = nlohmann::json::object();
   status["memory"]["rss_bytes"] = resident_bytes();
+  const auto& stored = status["storage"] = nlohmann::json::parse(storage, nullptr, false);
+  if (stored.is_object() && stored["rounds_wait"].get<bool>()) {
+    status["waiting"] = "versions cannot be stored (durability = merge): " + stored["error"].get<std::string>();
+  }
   status["time"] = wall_time();
+  if (!capture.empty()) status["capture"] = nlohmann::json::parse(capture);
   return status.dump();
 }
 

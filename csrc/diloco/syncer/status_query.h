@@ -1,14 +1,20 @@
-// Asks a running syncer for its status, as `diloco status` does. Blocking; any thread.
+// What an operator says to a running syncer: `diloco status` asks, `diloco ctl` gives orders. Blocking; any thread.
 #pragma once
 
 #include <string>
 
 #include "diloco/base/types.h"
+#include "diloco/transport/keys.h"
+#include "diloco/wire/messages.h"
 
 namespace diloco {
 
-// JSON text. Throws ConfigError for a malformed endpoint, TransportError if the name does not resolve, nobody listens,
+// JSON text. Throws ConfigError for a malformed endpoint or key file, TransportError if the name does not resolve, nobody listens,
 // or no answer comes within `timeout`.
-std::string query_status(const std::string& endpoint, Seconds timeout);
+std::string query_status(const std::string& endpoint, Seconds timeout, const KeyFiles& keys = {});
+
+// Gives an order and returns what holds now. Without an id it gets a random one; where no answer came, the same id again does
+// nothing twice. Throws as query_status(), and ConfigError with the syncer's reason if it refuses.
+std::string give_order(const std::string& endpoint, Ctl order, Seconds timeout, const KeyFiles& keys = {});
 
 }  // namespace diloco

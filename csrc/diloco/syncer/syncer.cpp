@@ -22,10 +22,13 @@
 #include "diloco/base/core_clock.h"
 #include "diloco/base/errors.h"
 #include "diloco/base/log_line.h"
+#include "diloco/core/admission.h"
 #include "diloco/core/credit.h"
 #include "diloco/syncer/event_log.h"
+#include "diloco/syncer/line_sum.h"
 #include "diloco/syncer/report.h"
 #include "diloco/syncer/workers.h"
+#include "diloco/storage/keeper.h"
 
 namespace diloco {
 namespace {
@@ -35,14 +38,21 @@ constexpr std::uint64_t kControlBytes = 16 << 20;  // unsent beside chunks: a WE
 
 std::string checked_bind(const SyncerOptions& options) {
   const std::string canonical = parse_endpoint(options.bind);
-  if (!options.insecure && !is_loopback_endpoint(canonical)) {
+  const bool keys = !options.key_file.empty() || !options.allow_list.empty();
+  if (keys && options.insecure) throw ConfigError("--insecure is for connections without keys, and keys are given: leave out either");
+  if (!keys && !options.insecure && !is_loopback_endpoint(canonical)) {
     throw ConfigError(fmt::format(
-        "bind '{}' can be reached from other machines, and connections carry no keys yet: bind a loopback address such "
-        "as 127.0.0.1:29400 (and reach it through an SSH tunnel), or say --insecure (insecure=True) if everybody who "
-        "can reach that port is trusted",
+        "bind '{}' can be reached from other machines: expected keys (`diloco keygen`, then --key-file and --allow-list), or a "
+        "loopback address such as 127.0.0.1:29400 (reached through an SSH tunnel), or --insecure (insecure=True) if everybody "
+        "who can reach that port is trusted",
         options.bind));
   }
   return canonical;
+}
+
+CaptureOptions checked_capture(const SyncerOptions& options) {
+  if (options.capture.folder.empty() || !options.event_log.empty()) return options.capture;
+  throw ConfigError("capture: payloads are of use only with the event log that names them; give --event-log FILE (event_log=) too");
 }
 
 Settings checked_settings(Settings settings) {
@@ -54,22 +64,28 @@ Settings checked_settings(Settings settings) {
 
 struct Syncer::Impl {
   Impl(SyncerOptions given, std::unique_ptr<ServerTransport> given_transport)
-      : options(std::move(given)), event_log(options.event_log), workers(options.merge_threads) {
+      : options(std::move(given)),
+        event_log(options.event_log),
+        capture(checked_capture(options), [this](const std::string& why) { post([this, why] { say_capture_ended(why); }); }),
+        workers(options.merge_threads) {
     const Settings& settings = options.settings;
     const std::string bind = checked_bind(options);
+    SyncerCoreOptions core_options;
+    if (!options.state_dir.empty()) open_state(core_options);
     TransportLimits limits;
     limits.chunk_bytes = settings.chunk_bytes;
     limits.max_peers = (1 + settings.lanes) * settings.max_learners + 64;  // and a few that only look
     limits.max_unsent_bytes = sender_window(settings) + kControlBytes;
-    transport = given_transport ? std::move(given_transport) : make_zmq_server(limits);
+    const auto keys = read_server_keys(options.key_file, options.allow_list);
+    transport = given_transport ? std::move(given_transport) : make_zmq_server(limits, keys);
     endpoint = transport->bind(bind);
 
     std::random_device device;
     random.seed((std::uint64_t{device()} << 32) ^ device());
-    SyncerCoreOptions core_options;
     core_options.settings = settings;
     core_options.payload_memory_bytes =
         settings.payload_memory_bytes ? settings.payload_memory_bytes : machine_memory_bytes() / 2;
+    expect_log_of_run(options.event_log, settings.run_id);
     core_options.epoch_floor = options.event_log.empty() ? 0 : highest_epoch(options.event_log);
     core_options.random = [this] { return random(); };
     core = std::make_unique<SyncerCore>(std::move(core_options));
@@ -77,11 +93,33 @@ struct Syncer::Impl {
     io = std::thread([this] { run(); });
   }
 
+  void open_state(SyncerCoreOptions& core_options) {
+    auto directory = std::make_unique<StateDirectory>(options.state_dir, options.settings, disk);
+    for (const auto& text : directory->damage()) log(LogLevel::kError, "storage: " + text);
+    core_options.keeps_state = true;
+    core_options.saved = directory->take_run();
+    if (core_options.saved) {
+      log(LogLevel::kInfo, fmt::format("storage: '{}' has the weights of {} fragments, of epochs up to {}; learners that hold newer "
+                                       "ones bring them back", options.state_dir, core_options.saved->fragments.size(),
+                                       core_options.saved->epoch));
+    }
+    keeper = std::make_unique<Keeper>(
+        std::move(directory), options.settings,
+        Keeper::Told{[this](Persisted persisted) { answer(persisted); },
+                     [this](LogLevel level, std::string text) {
+                       post([this, level, text = std::move(text)] { log(level, text); });
+                     }});
+  }
+
   // ---- the I/O thread ----
 
   void run() {
     ::pthread_setname_np(::pthread_self(), "diloco-io");
     say_loopback_name();
+    if (capture.on()) {
+      log(LogLevel::kInfo, fmt::format("what is merged is kept for `diloco replay` in '{}', at most {:.3g} GB there",
+                                       options.capture.folder, 1e-9 * static_cast<double>(capture.limit_bytes())));
+    }
     handle(Tick{});
     std::vector<TransportEvent> events;
     bool tick_served = true;
@@ -102,6 +140,7 @@ struct Syncer::Impl {
     }
     guarded("close", [&] { transport->close(); });
     workers.stop();
+    if (keeper) keeper->stop();
     const std::lock_guard lock(mutex);
     ended = true;
     for (auto& task : posted) task();
@@ -115,15 +154,26 @@ struct Syncer::Impl {
     const bool address = host.find_first_not_of("0123456789.") == std::string::npos;
     if (address || host == "localhost" || !is_loopback_endpoint(bind)) return;
     log(LogLevel::kWarning, fmt::format("bind '{}' leads to a loopback address, {} (a line in /etc/hosts?): learners on other "
-                                        "machines do not get there; bind an address of this machine, or 0.0.0.0, with "
-                                        "--insecure", options.bind, endpoint));
+                                        "machines do not get there; bind an address of this machine, or 0.0.0.0",
+                                        options.bind, endpoint));
   }
+
+  void say_capture_ended(const std::string& why) {
+    log(LogLevel::kError, fmt::format("nothing more is kept in '{}': {}; the run goes on, and `diloco replay` reaches as far as "
+                                      "this", options.capture.folder, why));
+  }
+
+  // Whether its sender may give orders (`diloco ctl`): whoever is on this machine, or has the operator's key.
+  bool may_order(const InFrame& frame) const { return transport->is_local(frame.peer) || frame.admitted_as == kOperator; }
 
   void take(TransportEvent& event) {
     if (auto* frame = std::get_if<InFrame>(&event)) {
-      handle(FrameEvent{frame->peer, frame->header, frame->payload});
+      const bool order = frame->header.type == MessageType::kCtl;
+      handle(FrameEvent{frame->peer, frame->header, frame->payload, frame->admitted_as, order && may_order(*frame)});
     } else if (auto* gone = std::get_if<PeerGone>(&event)) {
       handle(PeerGoneEvent{gone->peer, gone->why});
+    } else if (auto* stranger = std::get_if<TurnedAway>(&event)) {
+      log(LogLevel::kWarning, "turned away " + stranger->text);
     }
   }
 
@@ -156,7 +206,7 @@ struct Syncer::Impl {
 
   void execute(SendTo& action, std::deque<SyncerEvent>&) {
     if (action.frame.header.type == MessageType::kStatusReply) {
-      action.frame.body = complete_status(action.frame.body, transport->counters());
+      action.frame.body = status_of(std::move(action.frame.body));
     }
     // If the peer is gone, the transport's own event tells, and why.
     static_cast<void>(transport->send(action.peer, std::move(action.frame)));
@@ -181,6 +231,10 @@ struct Syncer::Impl {
         // Most learners are sent the change, if there is one.
         if (result.ok) add_checksums(result.change.bytes ? &result.change : &result.image, parallel);
         done.result = std::move(result);
+        if (!done.result.ok || options.event_log.empty()) return;
+        std::vector<ConstBufferPtr> payloads;
+        for (const MergeMember& member : work->merge.members) payloads.push_back(member.payload);
+        done.result.sums = keep(payloads, *done.result.next, parallel);
       });
       answer(std::move(done));
     });
@@ -192,17 +246,32 @@ struct Syncer::Impl {
         InitResult result = run_init(work.init, buffers);
         if (result.finite) add_checksums(&result.image, serially);
         done.result = std::move(result);
+        if (done.result.finite && !options.event_log.empty()) {
+          // Whatever they come from: these are what a replay begins with.
+          const FragmentState& first = *done.result.state;
+          done.result.sums = content_sums({}, first, serially);
+          capture.keep(first.theta->bytes(), done.result.sums->theta);
+          if (first.outer_state) capture.keep(first.outer_state->bytes(), *done.result.sums->outer_state);
+        }
       });
       answer(std::move(done));
     });
   }
-  // The store is a no-op: what is asked to be durable counts as durable at once.
+  // Of what the event log is about to tell. Whatever it names is there before it does.
+  ContentSums keep(const std::vector<ConstBufferPtr>& payloads, const FragmentState& state, const Parallel& parallel) {
+    ContentSums sums = content_sums(payloads, state, parallel);
+    parallel(payloads.size(), [&](std::size_t i) { capture.keep(payloads[i]->bytes(), sums.payloads[i]); });
+    return sums;
+  }
   void execute(Persist& action, std::deque<SyncerEvent>& queue) {
-    queue.push_back(Persisted{action.fragment, action.state->version});
+    if (!keeper || options.settings.durability == Durability::kAsync) {
+      queue.push_back(Persisted{action.fragment, action.state->version});
+    }
+    if (keeper) keeper->put(std::move(action));
   }
   void execute(Record& action, std::deque<SyncerEvent>&) {
     if (!std::exchange(start_recorded, true)) action.line = with_wall_time(action.line);
-    if (!event_log.append(action.line) && event_log.failures() == 1) {
+    if (!event_log.append(with_line_sum(action.line)) && event_log.failures() == 1) {
       log(LogLevel::kError, fmt::format("event log '{}' cannot be written: {}; lines are being lost and the audit will "
                                         "not add up; free space or move the file",
                                         options.event_log, event_log.last_error()));
@@ -217,6 +286,10 @@ struct Syncer::Impl {
     if (event_log.failures() > 0) {
       log(LogLevel::kError, fmt::format("{} lines of the event log were lost", event_log.failures()));
     }
+  }
+
+  std::string status_of(const std::string& core_json) {
+    return complete_status(core_json, transport->counters(), keeper ? keeper->status_json() : "null", capture.status_json());
   }
 
   // ---- any thread ----
@@ -277,6 +350,9 @@ struct Syncer::Impl {
   const pid_t pid = ::getpid();
   CoreClock clock;  // I/O thread until `ended`
   EventLog event_log;
+  Disk disk;
+  std::unique_ptr<Keeper> keeper;              // null without a state directory
+  Capture capture;
   std::unique_ptr<ServerTransport> transport;  // I/O thread, but for wake(), until `ended`
   std::unique_ptr<SyncerCore> core;            // I/O thread until `ended`, then whoever holds `mutex`
   std::string endpoint;
@@ -315,7 +391,7 @@ std::string Syncer::endpoint() const { return impl_->endpoint; }
 
 std::string Syncer::status_json() {
   return impl_->ask([this] {
-    return complete_status(impl_->core->status_json(impl_->clock.now()), impl_->transport->counters());
+    return impl_->status_of(impl_->core->status_json(impl_->clock.now()));
   });
 }
 
@@ -348,20 +424,10 @@ std::vector<std::vector<float>> Syncer::weights() {
   // The I/O thread only takes references; published states never change, so copying happens here.
   const Held held = impl_->ask([this] {
     Held h{impl_->core->layout(), impl_->core->plan(), {}};
-    for (FragmentId p = 0; p < h.plan.size(); ++p) h.fragments.push_back(impl_->core->fragment(p));
+    for (FragmentId p = 0; p < h.plan.size(); ++p) h.fragments.push_back(impl_->core->newest(p));
     return h;
   });
-  std::vector<std::vector<float>> result(held.layout.tensors.size());
-  for (FragmentId p = 0; p < held.plan.size(); ++p) {
-    if (!held.fragments[p]) return {};
-    const float* next = held.fragments[p]->theta->f32();
-    for (const std::uint32_t tensor : held.plan.fragments[p].tensors) {
-      const std::uint64_t n = held.layout.tensors[tensor].numel();
-      result[tensor].assign(next, next + n);
-      next += n;
-    }
-  }
-  return result;
+  return weights_by_tensor(held.layout, held.plan, held.fragments);
 }
 
 Layout Syncer::layout() {

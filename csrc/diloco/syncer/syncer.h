@@ -13,6 +13,7 @@
 #include "diloco/base/settings.h"
 #include "diloco/core/syncer_core.h"
 #include "diloco/merge/merge.h"
+#include "diloco/syncer/capture.h"
 #include "diloco/transport/transport.h"
 
 namespace diloco {
@@ -21,10 +22,13 @@ struct SyncerOptions {
   Settings settings;
   std::string bind = "127.0.0.1:0";  // kernel-chosen port; endpoint() tells
   bool insecure = false;             // allow a bind off loopback without keys
+  std::string key_file, allow_list;  // the syncer's .secret file, and who may connect; both or neither
   unsigned merge_threads = 1;
   // Does the rounds' arithmetic with the result of run_merge(), on the workers; null = run_merge().
   std::function<MergeResult(const MergeJob&, BufferPool&, const Parallel&)> merge;
   std::string event_log;             // file, appended; "" = none
+  std::string state_dir;             // where the global weights are stored; "" = nowhere
+  CaptureOptions capture;            // payloads of what the event log tells of, for `diloco replay`
   std::string endpoint_file;         // written with the real endpoint once bound; "" = none
   Seconds shutdown_s = 10.0;         // how long stop() lets open rounds finish
   // Given every log line (level, text), on the I/O thread; null = stderr in one line format.
@@ -33,7 +37,7 @@ struct SyncerOptions {
 
 class Syncer {
  public:
-  // Binds at once. Throws ConfigError / TransportError.
+  // Takes up what state_dir has, and binds at once. Throws ConfigError / TransportError / StorageError.
   explicit Syncer(SyncerOptions options, std::unique_ptr<ServerTransport> transport = nullptr);
   ~Syncer();  // stop(0)
   Syncer(const Syncer&) = delete;

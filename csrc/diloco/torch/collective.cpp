@@ -280,7 +280,7 @@ std::string CollectiveLearner::Impl::unfit(const CollectiveState& state) const {
   }
   const std::uint64_t arrays = outer_state_floats(outer_options(plan.settings));
   for (FragmentId p = 0; p < plan.size(); ++p) {
-    const SavedFragment& saved = state.fragments[p];
+    const SavedNumbers& saved = state.fragments[p];
     const std::uint64_t numel = plan.messages[p].contribution.numel;
     const auto fits = [](const at::Tensor& tensor, std::uint64_t wanted) {
       return tensor.defined() && tensor.scalar_type() == at::kFloat && tensor.is_cpu() && tensor.is_contiguous() &&

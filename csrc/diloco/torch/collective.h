@@ -53,7 +53,7 @@ struct CollectiveState {
   Clock clock = 0;
   std::vector<std::vector<std::string>> plan;  // names of the tensors of each fragment
   std::string outer_optimizer;
-  std::vector<SavedFragment> fragments;
+  std::vector<SavedNumbers> fragments;
 
   int rank = 0, ranks = 1;
   std::uint64_t tokens = 0, merges = 0, contributions_sent = 0, contributions_merged = 0, tokens_merged = 0;

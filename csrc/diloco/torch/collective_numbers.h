@@ -22,7 +22,7 @@ namespace diloco {
 
 // One fragment of the global weights as a state keeps it, f32. `outer`: the arrays of the outer optimizer one after the
 // other; undefined if it has none.
-struct SavedFragment {
+struct SavedNumbers {
   at::Tensor theta, outer;
   std::uint64_t n = 0, outer_steps = 0;
 };
@@ -56,9 +56,9 @@ class CollectiveNumbers {
   virtual void restore(FragmentId fragment) = 0;
 
   virtual Version version(FragmentId fragment) const = 0;
-  virtual SavedFragment save(FragmentId fragment) const = 0;
+  virtual SavedNumbers save(FragmentId fragment) const = 0;
   // Replaces the global weights and puts them into the parameters. The sizes have been checked.
-  virtual void load(FragmentId fragment, const SavedFragment& saved) = 0;
+  virtual void load(FragmentId fragment, const SavedNumbers& saved) = 0;
 
   virtual void read_anchor(std::uint32_t tensor, float* out) = 0;
   virtual const char* place() const = 0;  // "in host memory", "on cuda:0"

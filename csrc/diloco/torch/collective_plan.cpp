@@ -29,6 +29,8 @@ const std::vector<std::pair<const char*, const char*>> kOfASyncer = {
     {"max_carry_steps", kUpToDate},    {"chunk_bytes", kNoWire},
     {"credit_window_bytes", kNoWire},  {"lanes", kNoWire},
     {"payload_memory_bytes", kNoWire}, {"staging_bytes", kNoWire},
+    {"bandwidth_cap_bytes_per_s", kNoWire},
+    {"max_norm_ratio", kEverybody},    {"readmit_after_s", kEverybody},
     {"heartbeat_interval_s", kTimeout}, {"heartbeat_timeout_s", kTimeout},
     {"run_id", "the launcher names the run"},
 };

@@ -182,15 +182,15 @@ class DeviceNumbers final : public CollectiveNumbers {
 
   Version version(FragmentId p) const override { return {kEpoch, fragments_[p].n}; }
 
-  SavedFragment save(FragmentId p) const override {
+  SavedNumbers save(FragmentId p) const override {
     const Scope scope(device_);
     const Fragment& fragment = fragments_[p];
-    SavedFragment saved{fragment.state.theta.cpu().clone(), {}, fragment.n, fragment.state.outer_steps};
+    SavedNumbers saved{fragment.state.theta.cpu().clone(), {}, fragment.n, fragment.state.outer_steps};
     if (fragment.state.outer.defined()) saved.outer = fragment.state.outer.cpu().clone();
     return saved;
   }
 
-  void load(FragmentId p, const SavedFragment& saved) override {
+  void load(FragmentId p, const SavedNumbers& saved) override {
     const Scope scope(device_);
     Fragment& fragment = fragments_[p];
     fragment.state.theta = saved.theta.to(device_).clone();

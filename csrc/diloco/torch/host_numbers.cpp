@@ -53,7 +53,7 @@ class HostNumbers final : public CollectiveNumbers {
 
   void begin(FragmentId p, const at::Tensor&) override {
     InitJob job{message(p).anchor, message(p).image, outer_options(plan_.settings),
-                std::exchange(fragments_[p].first, nullptr), {kEpoch, 0}, plan_.settings.chunk_bytes};
+                std::exchange(fragments_[p].first, nullptr), nullptr, {kEpoch, 0}, plan_.settings.chunk_bytes};
     InitResult result = run_init(job, buffers_);
     if (!result.finite) throw ConfigError("the weights of rank 0 are not finite; start from finite ones");
     take(p, std::move(result.state), result.image.bytes);
@@ -113,14 +113,14 @@ class HostNumbers final : public CollectiveNumbers {
 
   Version version(FragmentId p) const override { return fragments_[p].state->version; }
 
-  SavedFragment save(FragmentId p) const override {
+  SavedNumbers save(FragmentId p) const override {
     const FragmentState& state = *fragments_[p].state;
-    SavedFragment saved{tensor_over(state.theta, state.theta->size(), at::kFloat), {}, state.version.n, state.outer_steps};
+    SavedNumbers saved{tensor_over(state.theta, state.theta->size(), at::kFloat), {}, state.version.n, state.outer_steps};
     if (state.outer_state) saved.outer = tensor_over(state.outer_state, state.outer_state->size(), at::kFloat);
     return saved;
   }
 
-  void load(FragmentId p, const SavedFragment& saved) override {
+  void load(FragmentId p, const SavedNumbers& saved) override {
     auto state = std::make_shared<FragmentState>();
     state->version = {kEpoch, saved.n};
     state->theta = copy_of(saved.theta);

@@ -76,6 +76,8 @@ class Server : public ServerTransport {
     forget(*found->second, why, monotonic_now() + kCutGrace);
   }
 
+  bool is_local(PeerId) const override { return true; }  // nobody else is in this process
+
   void wake() override {
     const std::lock_guard lock(network_->mutex);
     state_.woken = true;

@@ -18,6 +18,7 @@
 #include <vector>
 
 #include "diloco/base/types.h"
+#include "diloco/transport/keys.h"
 #include "diloco/wire/frame.h"
 
 namespace diloco {
@@ -30,6 +31,7 @@ struct InFrame {
   Header header;
   std::span<const std::byte> payload;
   std::shared_ptr<void> keep_alive;
+  std::string admitted_as = {};  // server with keys: the learner ids that the peer's key may use, as in the allow-list
 };
 
 // Server: the connection ended by itself, or was cut for a malformed frame, an endless message or for not reading. Only
@@ -38,14 +40,20 @@ struct PeerGone {
   PeerId peer = 0;
   std::string why;
 };
+// Server: a connection that ended before its first frame, because of keys, or trouble with the allow-list. For people; at most
+// one a second.
+struct TurnedAway {
+  std::string text;
+};
 struct Connected {      // client
   Channel channel = Channel::kControl;
 };
 struct Disconnected {   // client
   Channel channel = Channel::kControl;
   std::string why;
+  bool refused = false;  // for the keys: it will go on like that until somebody changes them
 };
-using TransportEvent = std::variant<InFrame, PeerGone, Connected, Disconnected>;
+using TransportEvent = std::variant<InFrame, PeerGone, TurnedAway, Connected, Disconnected>;
 
 struct TransportLimits {
   std::uint64_t chunk_bytes = 1 << 20;  // payload bound of kChunk; other types: max_payload_bytes()
@@ -64,6 +72,7 @@ struct TransportCounters {
   std::uint64_t endless = 0;        // server: peers cut because their message did not end within the largest size
   std::uint64_t unread = 0;         // server: peers cut because they did not read what was sent to them
   std::uint64_t undeliverable = 0;  // sends to peers that were gone
+  std::uint64_t turned_away = 0;    // server: connections that ended before their first frame, because of keys
 };
 
 class ServerTransport {
@@ -78,6 +87,8 @@ class ServerTransport {
   // Ends the connection of one peer and ignores whatever still comes from it; no PeerGone follows. A frame sent just
   // before (REJECT) is given up to 1 s to go out.
   virtual void cut(PeerId peer, const std::string& why) = 0;
+  // Whether the peer's connection comes from a loopback address. False for one that is gone, or cannot be told.
+  virtual bool is_local(PeerId peer) const = 0;
   virtual void wake() = 0;
   virtual void close() = 0;  // idempotent; lingers up to limits.linger_s
   virtual TransportCounters counters() const = 0;
@@ -97,9 +108,11 @@ class ClientTransport {
   virtual TransportCounters counters() const = 0;
 };
 
-// ZeroMQ (zmq_server.cpp, zmq_client.cpp). Endpoints: "tcp://host:port" or "host:port"; checked and resolved before use.
-std::unique_ptr<ServerTransport> make_zmq_server(const TransportLimits& limits);
-std::unique_ptr<ClientTransport> make_zmq_client(const std::string& endpoint, const TransportLimits& limits);
+// ZeroMQ (zmq_server.cpp, zmq_client.cpp). Endpoints: "tcp://host:port" or "host:port"; checked and resolved before use. With
+// keys every connection is encrypted, and a server lets in only who is on its allow-list.
+std::unique_ptr<ServerTransport> make_zmq_server(const TransportLimits& limits, const std::optional<ServerKeys>& keys = {});
+std::unique_ptr<ClientTransport> make_zmq_client(const std::string& endpoint, const TransportLimits& limits,
+                                                 const std::optional<ClientKeys>& keys = {});
 // Canonical "tcp://host:port" (host may be "*", port 0: for bind only), or ConfigError that suggests the right form ("expected HOST:PORT, for example
 // 127.0.0.1:29400; got 'localhost'").
 std::string parse_endpoint(const std::string& text);

@@ -4,6 +4,7 @@
 #include "diloco/base/clock.h"
 #include "diloco/base/errors.h"
 #include "diloco/transport/endpoint.h"
+#include "diloco/transport/greeting.h"
 #include "diloco/transport/zmq_common.h"
 
 namespace diloco {
@@ -12,24 +13,29 @@ namespace {
 using namespace zmq_detail;
 
 constexpr Seconds kConnectTimeout = 5.0;
+constexpr Seconds kProbeLimit = 1.0;  // what the other side speaks, once a handshake has failed
 
 // One connection: a DEALER that connects once and is thrown away when that ends.
 struct Line {
   Socket socket;
   Monitor monitor;
   TimePoint started = 0;
-  bool tcp = false;        // the TCP connection stands
+  std::optional<TimePoint> tcp;  // since when the TCP connection stands
   bool connected = false;  // so does ZeroMQ's own handshake, and the owner knows
   bool ended = false;
   std::string why;
+  bool refused = false;  // for the keys
+  std::unique_ptr<GreetingProbe> probe;  // looks why the handshake has failed; `ended` waits for it
 };
 
 class Client {
  public:
-  Client(const std::string& endpoint, const TransportLimits& limits)
-      : endpoint_(split_remote_endpoint(endpoint).canonical()), limits_(limits) {
-    require_ipv4(split_remote_endpoint(endpoint).host);
-  }
+  Client(const std::string& endpoint, const TransportLimits& limits, const std::optional<ClientKeys>& keys)
+      : remote_(split_remote_endpoint(endpoint)),
+        endpoint_(remote_.canonical()),
+        address_(require_ipv4(remote_.host).front()),
+        limits_(limits),
+        keys_(keys) {}
 
   void connect(Channel channel);
   void disconnect(Channel channel) { line(channel) = close_line(std::move(line(channel)), limits_.linger_s); }
@@ -51,10 +57,14 @@ class Client {
   void open(Line& fresh);
   void serve(Channel channel, TimePoint now, std::vector<TransportEvent>* events);
   void drain_monitor(Line& line, Channel channel, std::vector<TransportEvent>* events);
+  void ask_why(Line& line);
+  void explain(Line& line, const std::string& mechanism) const;
   bool drain_frames(Line& line, Channel channel, std::vector<TransportEvent>* events);
 
-  const std::string endpoint_;
+  const Endpoint remote_;
+  const std::string endpoint_, address_;
   const TransportLimits limits_;
+  const std::optional<ClientKeys> keys_;
   Context context_;
   std::array<Line, kChannels> lines_;  // by channel
   Waker waker_;
@@ -82,6 +92,11 @@ void Client::open(Line& fresh) {
                                           limits_.chunk_bytes});
   set_common_options(fresh.socket, largest, limits_.first_frame_deadline_s);
   fresh.socket.set(ZMQ_CONNECT_TIMEOUT, static_cast<int>(kConnectTimeout * 1000));
+  if (keys_) {
+    fresh.socket.set_text(ZMQ_CURVE_SERVERKEY, keys_->syncer);
+    fresh.socket.set_text(ZMQ_CURVE_PUBLICKEY, keys_->own.open);
+    fresh.socket.set_text(ZMQ_CURVE_SECRETKEY, keys_->own.secret);
+  }
   // Nothing may reconnect behind our back: the socket is closed as soon as its connection ends. The documented ways to
   // say so, RECONNECT_IVL -1 and IMMEDIATE 1, make libzmq throw away frames that have arrived and not been read yet,
   // such as the REJECT before a cut; so the delay is 24 days instead.
@@ -104,6 +119,12 @@ void Client::poll(Seconds timeout, std::vector<TransportEvent>* events) {
     std::vector<zmq_pollitem_t> items = {{nullptr, waker_.fd(), ZMQ_POLLIN, 0}};
     TimePoint next = until;
     for (const Line& line : lines_) {
+      if (line.probe) {
+        const short news = line.probe->asking() ? ZMQ_POLLOUT : ZMQ_POLLIN;
+        items.push_back({nullptr, line.probe->fd(), news, 0});
+        next = std::min(next, line.probe->deadline());
+        continue;
+      }
       if (!line.socket) continue;
       items.push_back({line.socket.get(), 0, ZMQ_POLLIN, 0});
       items.push_back({line.monitor.get(), 0, ZMQ_POLLIN, 0});
@@ -116,7 +137,13 @@ void Client::poll(Seconds timeout, std::vector<TransportEvent>* events) {
 void Client::serve(Channel channel, TimePoint now, std::vector<TransportEvent>* events) {
   Line& one = line(channel);
   if (!one.socket && !one.ended) return;
+  if (one.probe) {
+    if (!one.probe->done(now)) return;
+    explain(one, one.probe->mechanism());
+    one.probe.reset();
+  }
   drain_monitor(one, channel, events);
+  if (one.probe) return;
   // Frames that came before the end are delivered before the end is told.
   if (one.connected && !drain_frames(one, channel, events)) return;
   if (!one.connected && !one.ended && now >= one.started + connect_limit()) {
@@ -124,7 +151,7 @@ void Client::serve(Channel channel, TimePoint now, std::vector<TransportEvent>* 
     one.why = "no answer from " + endpoint_;
   }
   if (!one.ended) return;
-  events->emplace_back(Disconnected{channel, one.why});
+  events->emplace_back(Disconnected{channel, one.why, one.refused});
   one = close_line(std::move(one), 0);
 }
 
@@ -135,11 +162,16 @@ void Client::drain_monitor(Line& line, Channel channel, std::vector<TransportEve
   };
   while (const auto event = line.monitor.next()) {
     if (event->event == ZMQ_EVENT_CONNECTED) {
-      line.tcp = true;
+      line.tcp = monotonic_now();
     } else if (event->event == ZMQ_EVENT_HANDSHAKE_SUCCEEDED) {
       line.connected = true;
       events->emplace_back(Connected{channel});
+    } else if (event->event == ZMQ_EVENT_HANDSHAKE_FAILED_AUTH) {
+      line.refused = true;
+      end("the key " + (keys_ ? keys_->own.open : "") + " is not on the allow-list of the syncer at " + endpoint_ +
+          "; have its .public file added there");
     } else if (is_handshake_failure(event->event)) {
+      if (!line.ended) ask_why(line);
       end("the handshake with " + endpoint_ + " failed: not a syncer, or one that is overloaded");
     } else if (event->event == ZMQ_EVENT_CLOSED && !line.tcp) {
       const bool quick = monotonic_now() < line.started + kConnectTimeout;
@@ -149,6 +181,32 @@ void Client::drain_monitor(Line& line, Channel channel, std::vector<TransportEve
       end(line.connected ? "connection to " + endpoint_ + " was closed by the other side or lost"
                          : endpoint_ + " closed the connection during the handshake");
     }
+  }
+}
+
+// libzmq does not tell a wrong key from a peer without keys, nor from no syncer at all. Keys are refused at once; what takes as
+// long as a handshake may take is a syncer that is too busy.
+void Client::ask_why(Line& line) {
+  const TimePoint now = monotonic_now();
+  if (!line.tcp || now >= *line.tcp + 0.9 * limits_.first_frame_deadline_s) return;
+  const TimePoint deadline = std::min(now + kProbeLimit, line.started + connect_limit());
+  line.probe = std::make_unique<GreetingProbe>(address_, remote_.port, deadline);
+  if (line.probe->fd() < 0) line.probe.reset();
+}
+
+void Client::explain(Line& line, const std::string& mechanism) const {
+  const bool with_keys = mechanism == "CURVE";
+  line.refused = with_keys || (keys_ && mechanism == "NULL");
+  if (!line.refused) return;
+  if (!keys_) {
+    line.why = "the syncer at " + endpoint_ + " wants keys, and none were given here: expected key_file and syncer_key_file "
+               "(DILOCO_KEY_FILE, DILOCO_SYNCER_KEY_FILE)";
+  } else if (with_keys) {
+    line.why = "wrong server key: the syncer at " + endpoint_ + " has another one than " + keys_->syncer + "; expected its .public "
+               "file as syncer_key_file";
+  } else {
+    line.why = "keys were given here, and the syncer at " + endpoint_ + " speaks without: start it with --key-file and "
+               "--allow-list, or leave the keys out where everybody on the way is trusted";
   }
 }
 
@@ -195,8 +253,8 @@ void Client::close() {
 
 class ZmqClient : public ClientTransport {
  public:
-  ZmqClient(const std::string& endpoint, const TransportLimits& limits)
-      : client_(std::make_unique<Client>(endpoint, limits)) {}
+  ZmqClient(const std::string& endpoint, const TransportLimits& limits, const std::optional<ClientKeys>& keys)
+      : client_(std::make_unique<Client>(endpoint, limits, keys)) {}
   ~ZmqClient() override { close(); }
   void connect(Channel channel) override { client_->connect(channel); }
   void disconnect(Channel channel) override { client_->disconnect(channel); }
@@ -214,8 +272,9 @@ class ZmqClient : public ClientTransport {
 
 }  // namespace
 
-std::unique_ptr<ClientTransport> make_zmq_client(const std::string& endpoint, const TransportLimits& limits) {
-  return std::make_unique<ZmqClient>(endpoint, limits);
+std::unique_ptr<ClientTransport> make_zmq_client(const std::string& endpoint, const TransportLimits& limits,
+                                                 const std::optional<ClientKeys>& keys) {
+  return std::make_unique<ZmqClient>(endpoint, limits, keys);
 }
 
 }  // namespace diloco

@@ -40,6 +40,8 @@ void keep_freed_chunks() {
   static_cast<void>(once);
 }
 
+constexpr std::uint64_t kCurveBytes = 33;  // that an encrypted frame is longer: name, nonce, authenticator, flags
+
 // What libzmq holds of a frame of ours until it has sent it.
 struct Hold {
   OutFrame frame;
@@ -75,7 +77,20 @@ bool send_copy(void* socket, const void* data, std::size_t size, bool more) {
 
 }  // namespace
 
-Context::Context() : handle_(zmq_ctx_new()) { keep_freed_chunks(); }
+void check_zmq_version(int major, int minor, int patch) {
+  if (std::array{major, minor, patch} >= std::array{4, 3, 3}) return;
+  throw ConfigError("libzmq " + std::to_string(major) + "." + std::to_string(minor) + "." + std::to_string(patch) +
+                    " lets whoever reaches a port write to this process's memory, with keys too (CVE-2019-13132, CVE-2021-20235): "
+                    "expected 4.3.3 or newer; update the library");
+}
+
+Context::Context() {
+  int major, minor, patch;
+  zmq_version(&major, &minor, &patch);
+  check_zmq_version(major, minor, patch);
+  handle_ = zmq_ctx_new();
+  keep_freed_chunks();
+}
 
 void Context::terminate() {
   if (!handle_) return;
@@ -108,6 +123,12 @@ void Socket::set64(int option, std::int64_t value) {
   }
 }
 
+void Socket::set_text(int option, const std::string& value) {
+  if (zmq_setsockopt(handle_, option, value.data(), value.size()) != 0) {
+    throw TransportError("cannot set socket option " + std::to_string(option) + ": " + error_text());
+  }
+}
+
 std::string Socket::last_endpoint() const {
   char text[256] = {};
   std::size_t size = sizeof text;
@@ -135,7 +156,12 @@ void set_common_options(Socket& socket, std::uint64_t max_frame_bytes, Seconds h
   socket.set(ZMQ_TCP_KEEPALIVE_IDLE, 10);
   socket.set(ZMQ_TCP_KEEPALIVE_INTVL, 5);
   socket.set(ZMQ_TCP_KEEPALIVE_CNT, 3);
-  socket.set64(ZMQ_MAXMSGSIZE, static_cast<std::int64_t>(std::max<std::uint64_t>(max_frame_bytes, kHeaderBytes)));
+  socket.set64(ZMQ_MAXMSGSIZE, static_cast<std::int64_t>(std::max<std::uint64_t>(max_frame_bytes, kHeaderBytes) + kCurveBytes));
+}
+
+std::string Message::user_id() const {
+  const char* text = zmq_msg_gets(&message_, "User-Id");
+  return text ? text : "";
 }
 
 std::span<const std::byte> Message::bytes() const {

@@ -49,8 +49,12 @@ class ForkSafe {
   std::unique_ptr<T> object_;
 };
 
+// ConfigError for one with holes that keys do not close.
+void check_zmq_version(int major, int minor, int patch);
+
 class Context {
  public:
+  // One I/O thread of libzmq's: with several a server would see frames of connections before it hears that they are there.
   Context();
   ~Context() { terminate(); }
   Context(const Context&) = delete;
@@ -59,7 +63,7 @@ class Context {
   void terminate();  // waits for closed sockets to linger
 
  private:
-  void* handle_;
+  void* handle_ = nullptr;
 };
 
 class Socket {
@@ -73,6 +77,7 @@ class Socket {
   explicit operator bool() const { return handle_ != nullptr; }
   void set(int option, int value);
   void set64(int option, std::int64_t value);
+  void set_text(int option, const std::string& value);
   std::string last_endpoint() const;
   void close(Seconds linger);
 
@@ -81,7 +86,7 @@ class Socket {
 };
 
 // Options both ends share: no high-water mark (credit bounds memory, nothing is ever dropped), keepalive, limits of
-// frame size and of ZeroMQ's handshake.
+// frame size (with what CURVE adds to one) and of ZeroMQ's handshake.
 void set_common_options(Socket& socket, std::uint64_t max_frame_bytes, Seconds handshake_limit);
 
 // Received frame. Movable through shared_ptr only; closing is safe on any thread.
@@ -94,6 +99,7 @@ class Message {
   bool receive(void* socket) { return zmq_msg_recv(&message_, socket, ZMQ_DONTWAIT) >= 0; }
   bool more() const { return zmq_msg_more(&message_) != 0; }
   int source_fd() const { return zmq_msg_get(&message_, ZMQ_SRCFD); }
+  std::string user_id() const;  // the sender's key, as the ZapHandler has checked it; "" without keys
   std::span<const std::byte> bytes() const;
 
  private:

@@ -1,6 +1,6 @@
 #include <fcntl.h>
+#include <netinet/in.h>
 #include <sys/socket.h>
-#include <sys/stat.h>
 #include <unistd.h>
 
 #include <algorithm>
@@ -13,7 +13,10 @@
 #include "diloco/transport/endpoint.h"
 #include "diloco/transport/frame_check.h"
 #include "diloco/transport/tcp_bytes.h"
+#include "diloco/transport/turned_away.h"
+#include "diloco/transport/zap_handler.h"
 #include "diloco/transport/zmq_common.h"
+#include "diloco/transport/zmq_connection.h"
 
 namespace diloco {
 namespace {
@@ -28,78 +31,16 @@ constexpr Seconds kLookEvery = 0.1;   // at how much has come without making a m
 constexpr std::uint64_t kFramingBytes = 1 << 16;  // greeting, ZMTP's headers and commands, libzmq's read buffer
 constexpr int kQueuedMessages = 16;  // of one peer: then TCP makes it wait. Nothing is dropped on this side of a ROUTER
 
-// Tells sockets on one descriptor apart, also one whose peer has reset it.
-struct SocketId {
-  std::uint32_t major = 0, minor = 0;
-  std::uint64_t number = 0;  // 0: not open
-  bool open() const { return number != 0; }
-  bool operator==(const SocketId&) const = default;
-};
-
-// Descriptors here are libzmq's: by now one may be closed, or belong to anything that another thread has opened, and the
-// question is harmless. fstat() asks the same, but ThreadSanitizer takes it for a use of what that thread has there.
-SocketId socket_of(int fd) {
-  struct statx info {};
-  if (::statx(fd, "", AT_EMPTY_PATH, STATX_INO, &info) != 0) return {};
-  return {info.stx_dev_major, info.stx_dev_minor, info.stx_ino};
-}
-
-// A ROUTER's own routing ids are a zero byte and a counter: of two on one descriptor the higher is the newer.
-std::optional<std::uint32_t> serial_of(const std::string& routing_id) {
-  if (routing_id.size() != 5 || routing_id[0] != '\0') return std::nullopt;
-  std::uint32_t serial = 0;
-  for (std::size_t i = 1; i < 5; ++i) serial = serial << 8 | static_cast<unsigned char>(routing_id[i]);
-  return serial;
-}
-
-// Of two routing ids on one descriptor. One that a peer has chosen itself, which no learner does, gives way.
-bool is_older(const std::string& a, const std::string& b) {
-  const auto x = serial_of(a), y = serial_of(b);
-  return !x || (y && static_cast<std::int32_t>(*x - *y) < 0);
-}
-
-// A TCP connection that libzmq has accepted, known by its descriptor until libzmq says it is closed.
-struct Connection {
-  SocketId socket;
-  TimePoint accepted_at = 0;
-  std::string routing_id;  // of its peer, "" before the first frame
-  bool doubtful = false;   // that frame may still have been of the connection that had the descriptor before
-  bool shut = false;
-  bool excess = false;     // accepted above max_peers
-  std::optional<std::uint64_t> read;  // bytes libzmq had read when last looked at
-  std::uint64_t read_before = 0;      // the same when last a message had come of them
-};
-
-// A connection that libzmq has reported the end of. It does so before it hands over the last frames and closes the
-// descriptor, so only once it is seen closed are those frames there to be read.
-struct Ended {
-  SocketId socket;
-  std::string routing_id;  // "" if that cannot be told: a frame of one not heard yet may still come
-  bool closed = false;
-};
-
-struct Peer {
-  PeerId id = 0;
-  int fd = -1;  // -1: its connection has ended, or cannot be told
-  bool announced = false;  // has delivered a valid frame
-  bool spoke = false;      // has delivered something since its connection was last looked at
-  bool ignored = false;    // cut: nothing it sends counts
-  bool ended = false;
-  std::string why;
-  TimePoint ended_at = 0;
-  std::shared_ptr<Outstanding> outstanding = std::make_shared<Outstanding>(0);
-};
-
-struct Cut {
-  int fd = -1;
-  std::shared_ptr<Outstanding> outstanding;
-  TimePoint at = 0;  // at the latest; brought forward when everything is out
-  bool settling = false;
-};
-
 class Server {
  public:
-  explicit Server(const TransportLimits& limits) : limits_(limits), router_(context_, ZMQ_ROUTER) {
+  Server(const TransportLimits& limits, const std::optional<ServerKeys>& keys)
+      : limits_(limits), router_(context_, ZMQ_ROUTER) {
+    if (keys) {
+      zap_ = std::make_unique<ZapHandler>(context_, AllowList(keys->allow_list));
+      router_.set(ZMQ_CURVE_SERVER, 1);
+      router_.set_text(ZMQ_CURVE_SECRETKEY, keys->own.secret);
+      router_.set_text(ZMQ_ZAP_DOMAIN, "diloco");
+    }
     set_common_options(router_, largest_message(false), limits.first_frame_deadline_s);
     router_.set(ZMQ_RCVHWM, kQueuedMessages);
     router_.set(ZMQ_ROUTER_MANDATORY, 1);
@@ -113,9 +54,14 @@ class Server {
   void poll(Seconds timeout, std::vector<TransportEvent>* events);
   bool send(PeerId peer, OutFrame frame);
   void cut(PeerId peer);
+  bool is_local(PeerId peer) const;
   void wake() { waker_.wake(); }
   void close();
-  TransportCounters counters() const { return counters_; }
+  TransportCounters counters() const {
+    TransportCounters counters = counters_;
+    counters.turned_away = turned_away_.count();
+    return counters;
+  }
 
  private:
   using Peers = std::unordered_map<std::string, Peer>;
@@ -123,6 +69,8 @@ class Server {
   void drain_monitor();
   void on_accepted(int fd);
   void on_disconnected(int fd);
+  void check_key(const std::string& routing_id, Peer& peer);
+  void check_keys();
   bool drain_router(std::vector<TransportEvent>* events);
   void on_message(const Received& received, std::vector<TransportEvent>* events);
   Peer& introduce(const std::string& routing_id, int fd);
@@ -140,9 +88,13 @@ class Server {
   const TransportLimits limits_;
   Context context_;
   Socket router_;
+  std::unique_ptr<ZapHandler> zap_;  // null without keys
+  TurnedAwayLines turned_away_;
+  const ZapHandler::Say say_ = [this](const std::string& text) { turned_away_.say(text); };
   Monitor monitor_;
   Waker waker_;
   TransportCounters counters_;
+  std::uint64_t keys_checked_ = 0;  // with this edition of the allow-list
 
   std::unordered_map<int, Connection> connections_;  // by descriptor
   std::set<int> silent_;                             // descriptors that have not sent a frame
@@ -186,26 +138,31 @@ void Server::poll(Seconds timeout, std::vector<TransportEvent>* events) {
   for (;;) {
     const TimePoint now = monotonic_now();
     serve_deadlines(now);
+    if (zap_) zap_->answer(say_);
     drain_monitor();
     const bool looking = now >= next_look_;
     if (looking) look();
+    if (looking && zap_) check_keys();
     const bool drained = drain_router(events);
     if (drained) last_drained_ = now;
     if (looking && (drained || now >= last_drained_ + kGoneLimit)) cut_endless(drained);
     report_gone(now, drained, events);
     for (PeerGone& gone : cut_off_) events->emplace_back(std::move(gone));
     cut_off_.clear();
+    turned_away_.take(events);
     if (events->size() > before || waker_.take() || now >= until) return;
     zmq_pollitem_t items[] = {{router_.get(), 0, ZMQ_POLLIN, 0},
                               {monitor_.get(), 0, ZMQ_POLLIN, 0},
-                              {nullptr, waker_.fd(), ZMQ_POLLIN, 0}};
-    if (!wait(items, 3, std::min(until, next_deadline()))) return;
+                              {nullptr, waker_.fd(), ZMQ_POLLIN, 0},
+                              {zap_ ? zap_->get() : nullptr, 0, ZMQ_POLLIN, 0}};
+    if (!wait(items, zap_ ? 4 : 3, std::min(until, next_deadline()))) return;
   }
 }
 
 void Server::drain_monitor() {
   while (const auto event = monitor_.next()) {
     if (event->event == ZMQ_EVENT_ACCEPTED) on_accepted(event->value);
+    if (event->event == ZMQ_EVENT_HANDSHAKE_FAILED_PROTOCOL) turned_away_.handshake_failed(event->value, zap_ != nullptr);
     if (event->event == ZMQ_EVENT_DISCONNECTED) on_disconnected(event->value);
   }
   // Only now: one whose end has not been reported by here was open when its socket was looked at.
@@ -223,6 +180,7 @@ void Server::on_accepted(int fd) {
   if (connections_.contains(fd)) on_disconnected(fd);
   Connection connection;
   connection.socket = socket_of(fd);
+  connection.address = address_of(fd);
   connection.accepted_at = monotonic_now();
   if (const auto before = just_ended_.find(fd); before != just_ended_.end()) before->second.closed = true;
   connection.excess = connections_.size() >= limits_.max_peers;
@@ -234,6 +192,7 @@ void Server::on_accepted(int fd) {
 void Server::on_disconnected(int fd) {
   const auto found = connections_.find(fd);
   if (found == connections_.end()) return;
+  turned_away_.connection_ended(found->second.address);
   const bool told = !found->second.doubtful && serial_of(found->second.routing_id);
   const auto before = just_ended_.find(fd);
   const bool told_before = before == just_ended_.end() || !before->second.routing_id.empty();
@@ -245,6 +204,23 @@ void Server::on_disconnected(int fd) {
     ended_.insert(peer->first);
   }
   connections_.erase(found);
+}
+
+void Server::check_key(const std::string& routing_id, Peer& peer) {
+  const std::string* ids = zap_->allowed(say_).ids_of(peer.key);
+  if (ids) {
+    peer.admitted_as = *ids;
+  } else if (!peer.ignored) {
+    if (peer.announced) cut_off_.push_back({peer.id, "its key has been taken off the allow-list"});
+    hang_up(routing_id, peer);
+  }
+}
+
+// Of those who are here already, when the allow-list has changed.
+void Server::check_keys() {
+  const std::uint64_t edition = zap_->allowed(say_).edition();
+  if (std::exchange(keys_checked_, edition) == edition) return;
+  for (auto& [routing_id, peer] : peers_) check_key(routing_id, peer);
 }
 
 // Reads what has arrived; true if there was nothing more, false if the share of one poll was used up.
@@ -263,9 +239,14 @@ void Server::on_message(const Received& received, std::vector<TransportEvent>* e
   if (found == peers_.end()) {
     introduce(received.routing_id, received.header ? received.header->source_fd() : -1);
     found = peers_.find(received.routing_id);
+    if (zap_ && received.header) {
+      found->second.key = received.header->user_id();
+      check_key(received.routing_id, found->second);
+    }
   }
   Peer& peer = found->second;
   peer.spoke = true;
+  peer.heard += (received.header ? received.header->bytes().size() : 0) + received.payload_bytes().size();
   if (const auto connection = connections_.find(peer.fd); connection != connections_.end()) {
     connection->second.doubtful = connection->second.doubtful && just_ended_.contains(peer.fd);
   }
@@ -282,7 +263,7 @@ void Server::on_message(const Received& received, std::vector<TransportEvent>* e
   const auto payload = received.payload_bytes();
   ++counters_.frames_in;
   counters_.bytes_in += received.header->bytes().size() + payload.size();
-  events->emplace_back(InFrame{peer.id, Channel::kControl, *header, payload, received.payload});
+  events->emplace_back(InFrame{peer.id, Channel::kControl, *header, payload, received.payload, peer.admitted_as});
 }
 
 // First frame under this routing id: finds the connection it came by. libzmq tells descriptors only, and reuses them;
@@ -364,8 +345,8 @@ void Server::disown(const std::string& routing_id, Peer& peer, Connection& conne
 
 // The most one message of a peer may have. HELLO is the first of its connection.
 std::uint64_t Server::largest_message(bool announced) const {
-  const std::uint64_t later =
-      std::max(max_payload_bytes(MessageType::kBegin, limits_.chunk_bytes), limits_.chunk_bytes);
+  std::uint64_t later = limits_.chunk_bytes;
+  for (const MessageType type : {MessageType::kBegin, MessageType::kLane}) later = std::max(later, max_payload_bytes(type, later));
   return announced ? later : std::max(later, max_payload_bytes(MessageType::kHello, limits_.chunk_bytes));
 }
 
@@ -377,6 +358,7 @@ void Server::look() {
   for (auto& [fd, connection] : connections_) {
     const bool same = !connection.shut && connection.socket.open() && socket_of(fd) == connection.socket;
     connection.read = same ? tcp_bytes_read(fd) : std::nullopt;
+    if (const auto peer = peers_.find(connection.routing_id); peer != peers_.end()) peer->second.heard = 0;
   }
 }
 
@@ -388,10 +370,13 @@ void Server::cut_endless(bool drained) {
     if (!connection.read) continue;
     const auto peer = peers_.find(connection.routing_id);
     const bool known = peer != peers_.end();
-    if (known && std::exchange(peer->second.spoke, false)) connection.read_before = *connection.read;
+    if (known && std::exchange(peer->second.spoke, false)) {
+      connection.read_before = *connection.read;
+      connection.heard_since = peer->second.heard;
+    }
     const std::uint64_t largest = largest_message(known && peer->second.announced) + kHeaderBytes;
     const std::uint64_t limit = largest * (waiting + 1) + kFramingBytes;
-    if (*connection.read > connection.read_before + limit) endless.push_back(fd);
+    if (*connection.read > connection.read_before + connection.heard_since + limit) endless.push_back(fd);
   }
   for (const int fd : endless) {
     ++counters_.endless;
@@ -448,6 +433,22 @@ void Server::cut(PeerId peer_id) {
   routing_ids_.erase(routing_id);
 }
 
+// Asked of a duplicate, as in shut(): the descriptor may be somebody else's by now.
+bool Server::is_local(PeerId peer_id) const {
+  const auto routing_id = routing_ids_.find(peer_id);
+  if (routing_id == routing_ids_.end()) return false;
+  const auto connection = connections_.find(peers_.at(routing_id->second).fd);
+  if (connection == connections_.end() || connection->second.doubtful || !connection->second.socket.open()) return false;
+  const int own = ::fcntl(connection->first, F_DUPFD_CLOEXEC, 0);
+  if (own < 0) return false;
+  sockaddr_in address{};
+  socklen_t size = sizeof address;
+  const bool told = socket_of(own) == connection->second.socket &&
+                    ::getpeername(own, reinterpret_cast<sockaddr*>(&address), &size) == 0 && address.sin_family == AF_INET;
+  ::close(own);
+  return told && ntohl(address.sin_addr.s_addr) >> 24 == IN_LOOPBACKNET;
+}
+
 void Server::serve_deadlines(TimePoint now) {
   std::vector<int> due;
   for (Cut& cut : cuts_) {
@@ -489,17 +490,20 @@ void Server::close() {
   if (!router_) return;
   monitor_.stop();
   router_.close(limits_.linger_s);
+  if (zap_) zap_->close();  // after the router: nobody connects unasked
   context_.terminate();
 }
 
 class ZmqServer : public ServerTransport {
  public:
-  explicit ZmqServer(const TransportLimits& limits) : server_(std::make_unique<Server>(limits)) {}
+  ZmqServer(const TransportLimits& limits, const std::optional<ServerKeys>& keys)
+      : server_(std::make_unique<Server>(limits, keys)) {}
   ~ZmqServer() override { close(); }
   std::string bind(const std::string& endpoint) override { return server_->bind(endpoint); }
   void poll(Seconds timeout, std::vector<TransportEvent>* events) override { server_->poll(timeout, events); }
   bool send(PeerId peer, OutFrame frame) override { return server_->send(peer, std::move(frame)); }
   void cut(PeerId peer, const std::string&) override { server_->cut(peer); }
+  bool is_local(PeerId peer) const override { return server_->is_local(peer); }
   void wake() override { server_->wake(); }
   void close() override {
     if (!server_.in_child()) server_->close();
@@ -512,8 +516,8 @@ class ZmqServer : public ServerTransport {
 
 }  // namespace
 
-std::unique_ptr<ServerTransport> make_zmq_server(const TransportLimits& limits) {
-  return std::make_unique<ZmqServer>(limits);
+std::unique_ptr<ServerTransport> make_zmq_server(const TransportLimits& limits, const std::optional<ServerKeys>& keys) {
+  return std::make_unique<ZmqServer>(limits, keys);
 }
 
 }  // namespace diloco

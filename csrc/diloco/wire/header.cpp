@@ -86,6 +86,7 @@ const char* message_name(MessageType type) {
     case MessageType::kMiss: return "MISS";
     case MessageType::kProbe: return "PROBE";
     case MessageType::kProbeReply: return "PROBE_REPLY";
+    case MessageType::kCtlReply: return "CTL_REPLY";
     case MessageType::kMarker: return "MARKER";
     case MessageType::kDonorOffer: return "DONOR_OFFER";
     case MessageType::kDonorRequest: return "DONOR_REQUEST";
@@ -97,7 +98,7 @@ const char* message_name(MessageType type) {
   return "unknown";
 }
 
-bool is_reserved(MessageType type) { return type >= MessageType::kMarker && type <= MessageType::kCtl; }
+bool is_reserved(MessageType type) { return type >= MessageType::kMarker && type <= MessageType::kDonorChunk; }
 
 std::array<std::byte, kHeaderBytes> encode_header(const Header& h) {
   std::array<std::byte, kHeaderBytes> out{};
@@ -175,21 +176,22 @@ std::uint64_t max_payload_bytes(MessageType type, std::uint64_t chunk_bytes) {
     case MessageType::kReject:
     case MessageType::kHeartbeat:
     case MessageType::kVerdict:
+    case MessageType::kCtl:
+    case MessageType::kCtlReply:
     case MessageType::kGoodbye: return 64 * kKiB;
     case MessageType::kPull:
     case MessageType::kStatus: return 4 * kKiB;
     case MessageType::kLane: return 4 * kMiB;      // a box of every tensor
     case MessageType::kRehello:
     case MessageType::kCredit:
+    case MessageType::kFinish:
+    case MessageType::kFinishAck:
     case MessageType::kMiss: return 0;
     case MessageType::kChunk: return chunk_bytes;
     case MessageType::kMarker:
     case MessageType::kDonorOffer:
     case MessageType::kDonorRequest:
-    case MessageType::kDonorChunk:
-    case MessageType::kFinish:
-    case MessageType::kFinishAck:
-    case MessageType::kCtl: return 4 * kKiB;  // refused anyway: enough to be read and named
+    case MessageType::kDonorChunk: return 4 * kKiB;  // refused anyway: enough to be read and named
   }
   return 0;
 }

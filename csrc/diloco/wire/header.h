@@ -39,18 +39,21 @@ enum class MessageType : std::uint8_t {
   kMiss = 17,      // learner -> syncer, control, header only: nothing will come for the PULL of `fragment`
   kProbe = 18,     // monitor -> syncer, control, any bytes: asks for `total` bytes back; needs no HELLO
   kProbeReply = 19,  // syncer -> monitor, control: the bytes; or by its flags something else
+  kCtlReply = 20,    // syncer -> operator, control, msgpack CtlReply
+  kFinish = 36,      // control, header only. learner -> syncer: it makes no more steps, and has the rest of its work ready;
+                     // syncer -> learner: do so after the present step, and take at most `offset` ms
+  kFinishAck = 37,   // syncer -> learner, control, header only: nothing more will be asked for
+  kCtl = 38,         // operator -> syncer, control, msgpack Ctl: an order; needs no HELLO
   // Reserved; refused until built.
   kMarker = 32,
   kDonorOffer = 33,
   kDonorRequest = 34,
   kDonorChunk = 35,
-  kFinish = 36,
-  kFinishAck = 37,
-  kCtl = 38,
 };
 // Header::flags of kProbe and kProbeReply.
 constexpr std::uint8_t kProbeRun = 1;      // the body asked for, or sent, is that of a WELCOME: layout, plan, settings
 constexpr std::uint8_t kProbeRefused = 2;  // reply: the body is a text, why; `offset` = ms until asking again makes sense
+constexpr std::uint8_t kProbeWeights = 4;  // `total` bytes from `offset` on of the f32 weights of `fragment`; `version` if begun
 constexpr std::uint64_t kProbeFrameBytes = 256 << 10;  // payload of a kProbe, and what it may ask for
 const char* message_name(MessageType type);
 bool is_reserved(MessageType type);

@@ -386,6 +386,7 @@ std::string encode(const Hello& m) {
                {"downlink_credit", m.downlink_credit},
                {"codecs", m.codecs}});
   if (!m.grown_from.empty()) body["grown_from"] = m.grown_from;
+  if (m.can_finish) body["can_finish"] = true;
   if (m.ranks > 1) {
     body["ranks"] = m.ranks;
     body["parts"] = m.parts;
@@ -417,6 +418,7 @@ std::optional<Hello> decode_hello(Bytes bytes, std::string* why) {
     m.downlink_credit = map.uint("downlink_credit");
     if (map.has("codecs")) m.codecs = map.text("codecs", kMaxShort);
     if (map.has("grown_from")) m.grown_from = read_growth(map, "grown_from", m.layout);
+    if (map.has("can_finish")) m.can_finish = map.boolean("can_finish");
     if (!map.has("ranks")) return;
     m.ranks = map.u32("ranks");
     m.parts = map.u32("parts");
@@ -661,6 +663,44 @@ std::string encode(const Goodbye& m) { return pack({{"reason", m.reason}}); }
 std::optional<Goodbye> decode_goodbye(Bytes bytes, std::string* why) {
   return decode_map<Goodbye>(bytes, why, "GOODBYE", [](const Map& map, Goodbye& m) {
     m.reason = map.text("reason", kMaxLong, true);
+  });
+}
+
+// ---- CTL ----
+
+const char* order_name(Order order) {
+  switch (order) {
+    case Order::kSet: return "set";
+    case Order::kPause: return "pause";
+    case Order::kResume: return "resume";
+    case Order::kDrain: return "drain";
+    case Order::kReadmit: return "readmit";
+  }
+  return "unknown";
+}
+
+std::string encode(const Ctl& m) {
+  return pack({{"id", m.id}, {"order", static_cast<std::uint64_t>(m.order)}, {"settings", m.settings}, {"learner", m.learner},
+               {"within_s", m.within_s}});
+}
+
+std::optional<Ctl> decode_ctl(Bytes bytes, std::string* why) {
+  return decode_map<Ctl>(bytes, why, "CTL", [](const Map& map, Ctl& m) {
+    m.id = map.text("id", kMaxLearnerId);
+    if (m.id.empty()) throw Refused("id is empty");
+    m.order = map.choice("order", Order::kReadmit);
+    m.settings = read_settings(map, "settings");
+    m.learner = map.text("learner", kMaxLearnerId);
+    m.within_s = map.number("within_s");
+  });
+}
+
+std::string encode(const CtlReply& m) { return pack({{"done", m.done}, {"text", m.text}}); }
+
+std::optional<CtlReply> decode_ctl_reply(Bytes bytes, std::string* why) {
+  return decode_map<CtlReply>(bytes, why, "CTL_REPLY", [](const Map& map, CtlReply& m) {
+    m.done = map.boolean("done");
+    m.text = map.text("text", kMaxLong, true);
   });
 }
 

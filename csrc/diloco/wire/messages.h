@@ -50,6 +50,7 @@ struct Hello {
   Clock clock = 0;
   std::uint64_t downlink_credit = 0;             // bytes the syncer may send before the first CREDIT
   std::string codecs = "f32 bf16";               // names of those it knows, with spaces between; what it is without the key
+  bool can_finish = false;                       // may be sent FINISH; without the key it does not know it
   // An island: processes that train one copy of the model together. Its leader says HELLO for all; part 0 is the leader's.
   // Not on the wire for a learner of one process.
   std::uint32_t ranks = 1;                       // processes
@@ -152,6 +153,23 @@ struct Goodbye {
   std::string reason;
 };
 
+// An operator's order to a running syncer. Each is complete by itself, so their sequence has no numbers; one that is repeated
+// because no answer came does nothing twice.
+enum class Order : std::uint8_t { kSet = 0, kPause, kResume, kDrain, kReadmit };
+const char* order_name(Order order);
+struct Ctl {
+  std::string id;  // of this order, 1..64 bytes of text; random from `diloco ctl`
+  Order order = Order::kSet;
+  std::map<std::string, std::string> settings;  // set: all of them or none
+  std::string learner;                          // drain, readmit
+  Seconds within_s = 0.0;                       // drain: how long it may take to bring the rest of its work
+  bool operator==(const Ctl&) const = default;
+};
+struct CtlReply {
+  bool done = false;
+  std::string text;  // what holds now; or expected, got, what to do
+};
+
 std::string encode(const Hello&);
 std::string encode(const Lane&);
 std::string encode(const Welcome&);
@@ -163,6 +181,8 @@ std::string encode(const Pull&);
 std::string encode(const Begin&);
 std::string encode(const Verdict&);
 std::string encode(const Goodbye&);
+std::string encode(const Ctl&);
+std::string encode(const CtlReply&);
 
 using Bytes = std::span<const std::byte>;
 std::optional<Hello> decode_hello(Bytes, std::string* why);
@@ -176,5 +196,7 @@ std::optional<Pull> decode_pull(Bytes, std::string* why);
 std::optional<Begin> decode_begin(Bytes, std::string* why);
 std::optional<Verdict> decode_verdict(Bytes, std::string* why);
 std::optional<Goodbye> decode_goodbye(Bytes, std::string* why);
+std::optional<Ctl> decode_ctl(Bytes, std::string* why);
+std::optional<CtlReply> decode_ctl_reply(Bytes, std::string* why);
 
 }  // namespace diloco

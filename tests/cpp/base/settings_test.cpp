@@ -37,7 +37,7 @@ TEST(Settings, TableDescribesEverySetting) {
     EXPECT_EQ(map.at(info.name), info.default_value) << info.name;
     const bool number = info.type == "integer" || info.type == "number";
     EXPECT_EQ(info.range.empty(), !number) << info.name;
-    EXPECT_EQ(info.unit == "s", info.name.ends_with("_s")) << info.name;
+    EXPECT_EQ(info.unit == "s", info.name.ends_with("_s") && !info.name.ends_with("_per_s")) << info.name;
     EXPECT_EQ(info.unit == "bytes", info.name.ends_with("_bytes")) << info.name;
   }
   EXPECT_EQ(names.size(), map.size());

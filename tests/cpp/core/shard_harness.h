@@ -51,6 +51,8 @@ class ShardHarness {
   std::function<void(std::size_t learner, LearnerCoreOptions& options)> change_learner;
   // What happens to a frame on its way; to_syncer says in which direction.
   std::function<void(bool to_syncer, std::uint32_t shard, Header& header, std::string& body)> tamper;
+  // What is to be stored; false: it is not done yet, and never will be.
+  std::function<bool(std::uint32_t shard, const Persist& version)> store;
   std::vector<testing::NamedShape> shapes;
   Settings settings;
 
@@ -68,6 +70,8 @@ class ShardHarness {
     }
     now_ = t;
   }
+
+  TimePoint now() const { return now_; }
 
   void start_shard(std::uint32_t s) {
     SyncerCoreOptions options;
@@ -256,7 +260,7 @@ class ShardHarness {
     }
     if (auto* job = std::get_if<RunInit>(&action)) feed_later(s, now_, InitDone{job->job, run_init(job->init)});
     if (auto* job = std::get_if<RunMerge>(&action)) feed_later(s, now_, MergeDone{job->job, run_merge(job->merge)});
-    if (auto* state = std::get_if<Persist>(&action)) {
+    if (auto* state = std::get_if<Persist>(&action); state && (!store || store(s, *state))) {
       feed_later(s, now_, Persisted{state->fragment, state->state->version});
     }
     if (auto* line = std::get_if<Log>(&action)) log_.push_back("shard " + std::to_string(s) + ": " + line->text);

@@ -146,7 +146,7 @@ TEST(RunMerge, AnImageThatWouldBeThetaAgainIsNotKeptTwice) {
           ASSERT_EQ(result.image.bytes->size(), expected->size());
           EXPECT_EQ(std::memcmp(result.image.bytes->data(), expected->data(), expected->size()), 0);
           const InitResult init = run_init({builder.job.in, builder.job.out, builder.job.outer, builder.job.members[0].payload,
-                                            {1, 1}, builder.job.chunk_bytes});
+                                            nullptr, {1, 1}, builder.job.chunk_bytes});
           ASSERT_TRUE(init.finite);
           EXPECT_EQ(init.image.bytes == init.state->theta, same);
         }

@@ -2,6 +2,7 @@ target_sources(diloco_core_tests PRIVATE
   anchor_test.cpp
   arrival_test.cpp
   changes_test.cpp
+  ctl_test.cpp
   faults_test.cpp
   feedback_test.cpp
   hostile_test.cpp growth_hostile_test.cpp

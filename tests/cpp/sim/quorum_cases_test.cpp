@@ -53,6 +53,10 @@ TEST(QuorumCases, WhoIsAlwaysLateIsMergedLaterAndItIsSaid) {
   expect_sound(slow);
   EXPECT_GE(lines_with(slow, "was too late for 3 rounds of fragment"), 1u);
   EXPECT_GT(slow.merged_fraction("learner-2"), 0.8);
+  const auto& records = slow.records();
+  EXPECT_GE(std::count_if(records.begin(), records.end(), [](const std::string& line) {
+    return line.find(R"("event":"late")") != std::string::npos && line.find("learner-2") != std::string::npos;
+  }), 50);
   const auto learners = status(slow)["learners"];
   for (const auto& learner : learners) {
     EXPECT_GT(learner["merged_fraction"].get<double>(), 0.8);

@@ -65,6 +65,21 @@ TEST_P(RandomScenarios, WithSmallTensors) {
   }
 }
 
+// The same with shards that store their versions, and are started again with them.
+TEST_P(RandomScenarios, WithStoredVersions) {
+  const auto schedules = static_cast<std::uint64_t>(testing::sized("schedules", 200 / kParts, 10'000 / kParts)) / kSlower;
+  for (std::uint64_t i = 0; i < schedules; ++i) {
+    Scenario scenario = random_scenario(1 + GetParam() * kSeedsApart + i, i % 2 == 0);
+    scenario.keeps_state = true;
+    const Outcome outcome = run_scenario(scenario, 20'000);
+    for (const auto& violation : outcome.violations) {
+      ADD_FAILURE() << "seed " << scenario.seed << ", event " << violation.event << ": " << violation.invariant << ": "
+                    << violation.text;
+    }
+    if (HasFailure()) return;
+  }
+}
+
 INSTANTIATE_TEST_SUITE_P(Parts, RandomScenarios, ::testing::Range<std::uint64_t>(0, kParts));
 
 // Each of these once violated an invariant.

@@ -45,6 +45,17 @@ TEST(EventLog, TellsTheHighestEpochOfEarlierLives) {
   EXPECT_EQ(highest_epoch(path), 3u);
 }
 
+TEST(EventLog, OfAnotherRunIsRefused) {
+  const testing::ScratchDir dir;
+  const std::string path = dir.path() + "/events.jsonl";
+  EXPECT_NO_THROW(expect_log_of_run(path, "a"));
+  std::ofstream(path) << "{\"event\":\"start\",\"settings\":{\"run_id\":\"\"}}\n"
+                      << "{\"event\":\"start\",\"settings\":{\"run_id\":\"a\"}}\n";
+  EXPECT_NO_THROW(expect_log_of_run(path, "a"));
+  EXPECT_NO_THROW(expect_log_of_run(path, ""));
+  EXPECT_THROW(expect_log_of_run(path, "b"), ConfigError);
+}
+
 TEST(EventLog, NoneWritesNothing) {
   EventLog log;
   EXPECT_TRUE(log.append("x"));

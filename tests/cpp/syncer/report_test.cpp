@@ -27,6 +27,11 @@ TEST(Report, StatusGetsBytesAndResidentMemory) {
   EXPECT_GT(status["memory"]["rss_bytes"].get<std::uint64_t>(), 1u << 20);
 }
 
+TEST(Report, RoundsThatWaitForTheDiskAreSaid) {
+  const auto status = nlohmann::json::parse(complete_status("{}", {}, R"({"error":"no space","rounds_wait":true})"));
+  EXPECT_EQ(status["waiting"], "versions cannot be stored (durability = merge): no space");
+}
+
 TEST(Report, TextThatIsNoObjectComesBack) { EXPECT_EQ(complete_status("oops", {}), "oops"); }
 
 TEST(Report, EndpointFileIsWholeAndLeavesNoDraft) {

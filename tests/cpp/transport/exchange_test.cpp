@@ -296,7 +296,7 @@ TEST_P(Transport, TrafficFromTwoThreads) {
 
 }  // namespace
 
-INSTANTIATE_TEST_SUITE_P(Over, Transport, ::testing::Values(Kind::kInproc, Kind::kZmq),
+INSTANTIATE_TEST_SUITE_P(Over, Transport, ::testing::Values(Kind::kInproc, Kind::kZmq, Kind::kCurve),
                          [](const auto& info) { return kind_name(info.param); });
 
 }  // namespace diloco::transport_test

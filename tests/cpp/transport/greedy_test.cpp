@@ -30,6 +30,7 @@ TEST_P(Transport, PeerThatDoesNotReadIsCutAtTheBound) {
   ServerNode server(world, unsent_limit(kBound));
   ClientNode deaf(world, server.endpoint), witness(world, server.endpoint);
   // libzmq's client reads whatever its owner does; not to read takes a peer below it.
+  if (GetParam() == Kind::kCurve) GTEST_SKIP() << "the peer below libzmq of these tests cannot encrypt";
   RawTcp raw(zmq() ? server.endpoint : "127.0.0.1:1");
   if (zmq()) {
     ASSERT_TRUE(raw.handshake() && raw.send(heartbeat(1)));

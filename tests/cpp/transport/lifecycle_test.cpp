@@ -118,6 +118,7 @@ TEST_P(Transport, CutReachesAClientThatKeepsSending) {
 // A server that was busy elsewhere finds the end of one connection, the next one on the same descriptor and its first
 // frame all at once.
 TEST_P(Transport, CutReachesWhoCameWhileTheServerWasAway) {
+  if (GetParam() == Kind::kCurve) GTEST_SKIP() << "keys are looked at by the server: nobody comes while it is away";
   ServerNode server(world);
   auto before = std::make_unique<ClientNode>(world, server.endpoint);
   join(server, *before, Channel::kControl, 1000);

@@ -24,7 +24,9 @@ TEST_P(Transport, LargestFrameOfATypePassesAndOneByteMoreIsCut) {
     const PeerId peer = server.peer(1);
     const std::size_t limit = max_payload_bytes(type, small().chunk_bytes);
     ASSERT_TRUE(client->send(Channel::kControl, frame(type, std::string(limit, 'x'))));
-    ASSERT_TRUE(run_until({&server, &client}, [&] { return server.frames.size() == 3; }));
+    ASSERT_TRUE(run_until({&server, &client}, [&] { return server.frames.size() == 3; }))
+        << message_name(type) << (server.gone.empty() ? "" : ": " + server.gone[0].why)
+        << (client.disconnected.empty() ? "" : "; " + client.disconnected[0].why);
     EXPECT_EQ(server.frames.back().payload.size(), limit);
     ASSERT_TRUE(client->send(Channel::kControl, frame(type, std::string(limit + 1, 'x'))));
     ASSERT_TRUE(run_until({&server, &client}, [&] { return server.lost(peer) && !client.disconnected.empty(); }))

@@ -1,4 +1,4 @@
-// One world per test: servers and clients of either transport, and loops that poll all of them until something holds.
+// One world per test: servers and clients of one transport, and loops that poll all of them until something holds.
 // Nothing here sleeps; a condition that never comes true ends at a deadline.
 #pragma once
 
@@ -12,21 +12,38 @@
 #include "diloco/base/clock.h"
 #include "diloco/transport/inproc.h"
 #include "diloco/transport/transport.h"
+#include "scratch_dir.h"
 
 namespace diloco::transport_test {
 
-enum class Kind { kInproc, kZmq };
-inline std::string kind_name(Kind kind) { return kind == Kind::kInproc ? "inproc" : "zmq"; }
+enum class Kind { kInproc, kZmq, kCurve };  // kCurve: ZeroMQ with keys
+inline std::string kind_name(Kind kind) { return kind == Kind::kInproc ? "inproc" : kind == Kind::kZmq ? "zmq" : "curve"; }
+
+// A syncer's keys and a learner's, as `diloco keygen` makes them.
+struct Keys {
+  Keys() {
+    write_key_files(folder.path(), "syncer");
+    write_key_files(folder.path(), "learner");
+  }
+  std::string file(const std::string& name) const { return folder.path() + "/" + name; }
+  ServerKeys server() const { return *read_server_keys(file("syncer.secret"), file("learner.public")); }
+  ClientKeys client() const { return *read_client_keys({file("learner.secret"), file("syncer.public")}); }
+  diloco::testing::ScratchDir folder;
+};
 
 // Makes {server, client} pairs of one transport.
 class World {
  public:
-  explicit World(Kind kind) : inproc_(kind == Kind::kInproc ? InprocNetwork::make() : nullptr) {}
+  explicit World(Kind kind) : inproc_(kind == Kind::kInproc ? InprocNetwork::make() : nullptr) {
+    if (kind == Kind::kCurve) keys_ = std::make_unique<Keys>();
+  }
   std::unique_ptr<ServerTransport> server(const TransportLimits& limits = {}) {
+    if (keys_) return make_zmq_server(limits, keys_->server());
     return inproc_ ? inproc_->server(limits) : make_zmq_server(limits);
   }
   std::unique_ptr<ClientTransport> client(const std::string& endpoint, const TransportLimits& limits = {},
                                           const std::string& name = "") {
+    if (keys_) return make_zmq_client(endpoint, limits, keys_->client());
     if (!inproc_) return make_zmq_client(endpoint, limits);
     inproc_->name_next_client(name);
     return inproc_->client(endpoint, limits);
@@ -35,6 +52,7 @@ class World {
 
  private:
   std::shared_ptr<InprocNetwork> inproc_;
+  std::unique_ptr<Keys> keys_;
 };
 
 // One side and everything it has seen.
@@ -45,6 +63,7 @@ class Node {
 
   std::vector<InFrame> frames;
   std::vector<PeerGone> gone;
+  std::vector<TurnedAway> turned_away;
   std::vector<Channel> connected;
   std::vector<Disconnected> disconnected;
   std::vector<std::string> order;  // "frame", "gone", "connected", "disconnected" as they came
@@ -58,6 +77,8 @@ class Node {
       } else if (auto* peer = std::get_if<PeerGone>(&event)) {
         gone.push_back(*peer);
         order.push_back("gone");
+      } else if (auto* stranger = std::get_if<TurnedAway>(&event)) {
+        turned_away.push_back(*stranger);
       } else if (auto* up = std::get_if<Connected>(&event)) {
         connected.push_back(up->channel);
         order.push_back("connected");
@@ -73,7 +94,9 @@ class Node {
 class ServerNode : public Node {
  public:
   explicit ServerNode(World& world, const TransportLimits& limits = {}, const std::string& bind = "127.0.0.1:0")
-      : transport(world.server(limits)), endpoint(transport->bind(bind)) {}
+      : ServerNode(world.server(limits), bind) {}
+  explicit ServerNode(std::unique_ptr<ServerTransport> made, const std::string& bind = "127.0.0.1:0")
+      : transport(std::move(made)), endpoint(transport->bind(bind)) {}
   bool poll(Seconds timeout) override {
     std::vector<TransportEvent> events;
     transport->poll(timeout, &events);
@@ -101,7 +124,8 @@ class ClientNode : public Node {
  public:
   ClientNode(World& world, const std::string& endpoint, const TransportLimits& limits = {},
              const std::string& name = "")
-      : transport(world.client(endpoint, limits, name)) {}
+      : ClientNode(world.client(endpoint, limits, name)) {}
+  explicit ClientNode(std::unique_ptr<ClientTransport> made) : transport(std::move(made)) {}
   bool poll(Seconds timeout) override {
     std::vector<TransportEvent> events;
     transport->poll(timeout, &events);
@@ -154,11 +178,11 @@ inline BufferPtr pattern(std::size_t bytes, unsigned seed = 1) {
   return buffer;
 }
 
-// Parameterised over both transports.
+// Parameterised over all transports.
 class Transport : public ::testing::TestWithParam<Kind> {
  protected:
   World world{GetParam()};
-  bool zmq() const { return GetParam() == Kind::kZmq; }
+  bool zmq() const { return GetParam() != Kind::kInproc; }
 
   // Connects one channel and, with `incarnation`, says HELLO (LANE on bulk) and waits until the server has it.
   void join(ServerNode& server, ClientNode& client, Channel channel, Incarnation incarnation) {

@@ -101,6 +101,7 @@ inline Hello any_hello(Random& random) {
   m.steps = any_uint(random);
   m.clock = any_uint(random);
   m.downlink_credit = any_uint(random);
+  m.can_finish = below(random, 2) == 1;
   m.codecs = below(random, 2) ? "f32 bf16" : "f32 bf16 int4 topk";
   for (std::uint32_t size = 1; size < m.layout.tensors.size(); ++size) {
     if (below(random, 4) == 0) m.grown_from.push_back(size);
@@ -194,9 +195,14 @@ inline Verdict any_verdict(Random& random) {
   return m;
 }
 
+inline Ctl any_ctl(Random& random) {
+  return {"o" + any_text(random, 40), static_cast<Order>(below(random, 5)), any_settings(random), any_text(random, 40),
+          static_cast<double>(below(random, 1000)) / 8.0};
+}
+
 inline Header any_header(Random& random) {
   Header h;
-  h.type = static_cast<MessageType>(1 + below(random, 19));
+  h.type = static_cast<MessageType>(1 + below(random, 20));
   h.flags = static_cast<std::uint8_t>(random());
   h.session = random();
   h.epoch = any_uint(random);
@@ -245,6 +251,8 @@ inline const std::vector<Kind>& kinds() {
       kind("BEGIN", any_begin, decode_begin),
       kind("VERDICT", any_verdict, decode_verdict),
       kind("GOODBYE", [](Random& r) { return Goodbye{any_text(r, 90)}; }, decode_goodbye),
+      kind("CTL", any_ctl, decode_ctl),
+      kind("CTL_REPLY", [](Random& r) { return CtlReply{below(r, 2) == 1, any_text(r, 90)}; }, decode_ctl_reply),
   };
   return all;
 }

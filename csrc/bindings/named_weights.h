@@ -1,0 +1,17 @@
+// Global weights as Python gets them: a tensor of its own for each parameter, with its name, aliases, and the parameter's own dtype.
+#pragma once
+
+#include <string>
+#include <tuple>
+#include <vector>
+
+#include <ATen/core/Tensor.h>
+
+#include "diloco/fragment/layout.h"
+
+namespace diloco::bindings {
+
+using NamedWeights = std::vector<std::tuple<std::string, at::Tensor, std::vector<std::string>, std::string>>;
+NamedWeights named_weights(const Layout& layout, const std::vector<std::vector<float>>& values);
+
+}  // namespace diloco::bindings

@@ -1,0 +1,50 @@
+// What outlives a syncer: values that its core gives away to be stored (Persist), and takes up again at the next start.
+// Any combination of fragments' versions is a state a run can go on from, because learners adopt what they are sent.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <memory>
+#include <optional>
+#include <vector>
+
+#include "diloco/base/types.h"
+#include "diloco/fragment/layout.h"
+#include "diloco/fragment/plan.h"
+#include "diloco/fragment/schedule.h"
+#include "diloco/merge/merge.h"
+#include "diloco/wire/messages.h"
+
+namespace diloco {
+
+// The model as the run has it: what it began with, and after each growth.
+struct RunModel {
+  struct Extent {
+    std::size_t tensors = 0;
+    std::uint32_t fragments = 0;
+    bool operator==(const Extent&) const = default;
+  };
+  Layout layout;
+  Plan plan;
+  std::vector<Extent> extents;
+  bool operator==(const RunModel&) const = default;
+};
+
+struct SavedFragment {
+  std::shared_ptr<const FragmentState> state;
+  MergedTable merged;  // whose tokens are in it
+  Clock clock = 0;     // of the round that made it
+  std::uint64_t round = 0;
+};
+
+struct SavedRun {
+  std::uint64_t epoch = 0;  // the highest that any version may have been given
+  RunModel model;
+  std::vector<std::optional<SavedFragment>> fragments;  // by number in the plan
+};
+
+// A dense f32 copy of the weights, by tensor of the layout; empty unless every fragment has a state.
+std::vector<std::vector<float>> weights_by_tensor(const Layout& layout, const Plan& plan,
+                                                  const std::vector<std::shared_ptr<const FragmentState>>& fragments);
+
+}  // namespace diloco

@@ -1,0 +1,138 @@
+// Orders of an operator while the run goes on (`diloco ctl`): other settings, merging paused and resumed, a learner sent home in
+// order, or let in again. Each is done or refused at once, is a line of the event log, and is done once however often it comes.
+#include <algorithm>
+
+#include <fmt/format.h>
+#include <nlohmann/json.hpp>
+
+#include "diloco/base/errors.h"
+#include "diloco/core/syncer_impl.h"
+#include "diloco/core/syncer_record.h"
+
+namespace diloco {
+namespace {
+
+constexpr std::size_t kOrdersKept = 256;  // an order that is repeated later is a new one
+
+void check_live(const std::string& name) {
+  std::vector<std::string> live;
+  for (const SettingInfo& info : settings_table()) {
+    if (info.live) live.push_back(info.name);
+  }
+  if (std::find(live.begin(), live.end(), name) != live.end()) return;
+  const std::string near = suggest(name, live);
+  throw ConfigError(fmt::format("{} cannot be changed while the run goes on; expected {}{}", name, fmt::join(live, ", "),
+                                near.empty() ? "" : fmt::format("; did you mean {}?", near)));
+}
+
+}  // namespace
+
+void SyncerCore::Impl::on_ctl(const FrameEvent& frame) {
+  std::string why;
+  const auto order = decode_ctl(frame.payload, &why);
+  CtlReply reply{false, why};
+  if (!frame.may_order) {
+    reply.text = "this syncer takes orders from its own machine only: run `diloco ctl` there, on a loopback address";
+  } else if (order) {
+    const auto before = std::find_if(orders.begin(), orders.end(), [&](const auto& known) { return known.first.id == order->id; });
+    if (before == orders.end()) {
+      reply = obey(*order);
+    } else if (before->first == *order) {
+      reply = before->second;
+    } else {
+      reply.text = fmt::format("order '{}' was given before and said something else; give this one an id of its own", order->id);
+    }
+  }
+  if (!reply.done) log(LogLevel::kWarning, "refused an order: " + reply.text);
+  send(frame.peer, MessageType::kCtlReply, nullptr, encode(reply));
+}
+
+CtlReply SyncerCore::Impl::obey(const Ctl& order) {
+  CtlReply reply;
+  try {
+    reply.text = carry_out(order);
+    reply.done = true;
+  } catch (const ConfigError& error) {
+    return {false, error.what()};
+  }
+  if (orders.size() == kOrdersKept) orders.pop_front();
+  orders.emplace_back(order, reply);
+  log(LogLevel::kInfo, fmt::format("order '{}': {}", order.id, reply.text));
+  record(nlohmann::json{{"event", "ctl"}, {"id", order.id}, {"order", order_name(order.order)}, {"settings", order.settings},
+                        {"learner", order.learner}, {"text", reply.text}});
+  return reply;
+}
+
+// What holds now, as a sentence. Throws ConfigError, and then nothing has changed.
+std::string SyncerCore::Impl::carry_out(const Ctl& order) {
+  switch (order.order) {
+    case Order::kSet: return change_settings(order.settings);
+    case Order::kPause:
+      paused = true;
+      return fmt::format("merging is paused: no round is opened; {} that are open end first, learners train on{}", rounds.size(),
+                         settings.mode == Mode::kLockstep ? " to the next step at which they wait" : "");
+    case Order::kResume:
+      paused = false;
+      for (auto& slot : slots) slot.opened_at = 0;  // how long it was says nothing about the network
+      return "merging goes on";
+    case Order::kDrain: return drain(order.learner, order.within_s);
+    case Order::kReadmit: {
+      if (sent_away.erase(order.learner) == 0) {
+        throw ConfigError(fmt::format("nobody named '{}' is kept out; `diloco status` has the list", order.learner));
+      }
+      return fmt::format("learner '{}' may join again", order.learner);
+    }
+  }
+  throw ConfigError("unknown order");
+}
+
+// All of them or none. The values that the run began with are remembered: a learner that insists on them may still join.
+std::string SyncerCore::Impl::change_settings(const std::map<std::string, std::string>& wanted) {
+  if (wanted.empty()) throw ConfigError("no setting was named; expected NAME=VALUE");
+  Settings next = settings;
+  next.given.clear();  // what is left over from the start and no longer read is no mistake of this order
+  for (const auto& [name, value] : wanted) {
+    check_live(name);
+    next.set(name, value);
+  }
+  if (next.grace != settings.grace) {  // what belongs to the old kind goes with it
+    if (!wanted.contains("grace_s")) next.grace_s = 0.0;
+    if (!wanted.contains("grace_cap_s")) next.grace_cap_s = 0.0;
+  }
+  next.validate();
+  next.given.insert(settings.given.begin(), settings.given.end());
+  const Settings before = std::exchange(options.settings, next);
+  if (const std::string text = layout ? memory_short(live_sessions()) : ""; !text.empty()) {
+    options.settings = before;
+    throw ConfigError(text);
+  }
+  std::vector<std::string> changes;
+  for (const SettingInfo& info : settings_table()) {
+    const std::string old = before.get(info.name), now_is = settings.get(info.name);
+    if (old == now_is) continue;
+    began_with.try_emplace(info.name, old);
+    changes.push_back(fmt::format("{} = {} (was {})", info.name, now_is, old));
+  }
+  // A round keeps the quorum it was opened with, unless fewer will do now: it may wait for somebody who will not come.
+  for (auto& [number, round] : rounds) round.quorum = std::min(round.quorum, quorum_of(round.fragment));
+  up_cap = down_cap = {};
+  if (changes.empty()) return "nothing has changed: that is what the run has";
+  return fmt::format("{}", fmt::join(changes, ", "));
+}
+
+std::string SyncerCore::Impl::drain(const std::string& learner, Seconds within_s) {
+  for (auto& [id, session] : sessions) {
+    if (session.control == 0 || session.account->learner != learner) continue;
+    if (!session.can_finish) {
+      throw ConfigError(fmt::format("learner '{}' cannot be asked to leave: it is {}; end it with SIGTERM (host {}, pid {})",
+                                    learner, session.island() ? "an island of several processes" : "of an older version",
+                                    session.account->host, session.account->pid));
+    }
+    send(session.control, MessageType::kFinish, &session, {}, 0, static_cast<std::uint64_t>(1000.0 * within_s));
+    return fmt::format("learner '{}' leaves after its present step; it may take {:g} s to bring the rest of its work", learner,
+                       within_s);
+  }
+  throw ConfigError(fmt::format("no learner named '{}' is here; `diloco status` has the list", learner));
+}
+
+}  // namespace diloco

@@ -1,0 +1,31 @@
+// What a round merges, and how: made by the syncer's core of what came, and by `diloco replay` of what the event log says.
+#pragma once
+
+#include <cstdint>
+#include <memory>
+#include <vector>
+
+#include "diloco/base/settings.h"
+#include "diloco/fragment/plan.h"
+#include "diloco/merge/merge.h"
+
+namespace diloco {
+
+// How one fragment's payloads look, and which of its tensors are merged by RDA.
+struct FragmentFormat {
+  PayloadLayout contribution, anchor, image_layout, change_layout;
+  std::vector<bool> use_rda;
+};
+FragmentFormat fragment_format(const Layout& layout, const Plan& plan, FragmentId fragment, const Settings& settings);
+
+// Without members, and without the version it makes. `image`: of the previous state.
+MergeJob merge_job(const Settings& settings, const FragmentFormat& format, std::shared_ptr<const FragmentState> previous,
+                   const ConstBufferPtr& image);
+
+// The raw weight of a contribution of so many tokens and steps that started from `base`, when `current` is the newest version.
+double member_weight(const Settings& settings, std::uint64_t tokens, std::uint64_t steps, const Version& base,
+                     const Version& current);
+// As shares of their sum; all 0 if that is 0.
+void normalise(std::vector<double>& weights);
+
+}  // namespace diloco

@@ -1,0 +1,3 @@
+diloco_layer(replay SOURCES replay.cpp captured.cpp
+  DEPENDS base fragment codec merge syncer
+  LIBS fmt::fmt nlohmann_json::nlohmann_json)

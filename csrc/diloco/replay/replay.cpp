@@ -1,0 +1,255 @@
+#include "diloco/replay/replay.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <cmath>
+#include <nlohmann/json.hpp>
+#include <tuple>
+#include <utility>
+
+#include "diloco/base/errors.h"
+#include "diloco/codec/codec.h"
+#include "diloco/merge/init_fragment.h"
+#include "diloco/replay/captured.h"
+
+namespace diloco {
+
+struct Replay::Line {
+  nlohmann::json json;
+
+  template <class T>
+  T get(const char* key) const { return json.at(key).get<T>(); }
+  Version version(const char* key = "version") const { return version_of(json.at(key)); }
+  static Version version_of(const nlohmann::json& pair) { return {pair.at(0).get<std::uint64_t>(), pair.at(1).get<std::uint64_t>()}; }
+};
+
+namespace {
+
+using Kind = Replayed::Kind;
+
+std::string hex(std::uint64_t checksum) { return fmt::format("{:016x}", checksum); }
+std::uint64_t from_hex(const std::string& text) { return std::stoull(text, nullptr, 16); }
+
+Replayed differs(const std::string& what, const std::string& expected, const std::string& got) {
+  return {Kind::kDiffers, fmt::format("{}: the log says {}, the replay has {}", what, expected, got), {}};
+}
+
+// Of the state that a line tells of, against this one's.
+Replayed compare(const nlohmann::json& line, const FragmentState& state) {
+  if (const auto theta = hex(checksum(state.theta->bytes())); line.at("theta") != theta) {
+    return differs("checksum of the weights", line.at("theta"), theta);
+  }
+  const std::string outer = state.outer_state ? hex(checksum(state.outer_state->bytes())) : "none";
+  if (const auto said = line.value("outer_state", "none"); said != outer) return differs("checksum of the outer state", said, outer);
+  return {Kind::kSame, "", {}};
+}
+
+Dtype dtype_of(const std::string& name) {
+  for (const Dtype dtype : {Dtype::kF32, Dtype::kBf16, Dtype::kF16, Dtype::kF64}) {
+    if (name == dtype_name(dtype)) return dtype;
+  }
+  throw ConfigError("unknown dtype '" + name + "'");
+}
+
+double dot(const std::vector<float>& a, const std::vector<float>& b) {
+  double sum = 0.0;
+  for (std::size_t i = 0; i < a.size(); ++i) sum += static_cast<double>(a[i]) * b[i];
+  return sum;
+}
+
+}  // namespace
+
+Replay::Replay(std::string capture, unsigned threads)
+    : capture_(std::move(capture)), workers_(threads > 1 ? std::make_unique<Workers>(threads) : nullptr) {}
+
+Replayed Replay::take(const std::string& text, bool cosines) {
+  std::string event = "unknown";
+  try {
+    const Line line{nlohmann::json::parse(text)};
+    event = line.get<std::string>("event");
+    if (event == "start") begin_life(line);
+    if (event == "epoch") begin_epoch(line.get<std::uint64_t>("epoch"));
+    if (event == "plan") take_plan(line);
+    if (event == "init") return take_init(line);
+    if (event == "merge") return take_merge(line, cosines);
+    return {};
+  } catch (const std::exception& error) {
+    throw ConfigError(fmt::format("a line of event '{}' is not as this version's syncer writes it: {}", event, error.what()));
+  }
+}
+
+// Of the syncer: whatever the one before had is gone.
+void Replay::begin_life(const Line& line) {
+  settings_ = {};
+  for (const auto& [name, value] : line.get<std::map<std::string, std::string>>("settings")) settings_.set(name, value);
+  layout_ = {};
+  plan_ = {};
+  fragments_.clear();
+}
+
+// As the core does it: versions go on under another name, and nothing that started from earlier ones is merged any more.
+void Replay::begin_epoch(std::uint64_t epoch) {
+  epoch_ = epoch;
+  for (Held& fragment : fragments_) {
+    fragment.retained.clear();
+    if (!fragment.state) continue;
+    auto renamed = std::make_shared<FragmentState>(*fragment.state);
+    renamed->version.epoch = epoch;
+    fragment.state = std::move(renamed);
+  }
+}
+
+// The first one of a life, or that of a model that has grown: what was there stays.
+void Replay::take_plan(const Line& line) {
+  Layout layout;
+  std::map<std::string, std::uint32_t> index;
+  for (const auto& tensor : line.json.at("layout")) {
+    index[tensor.at("name")] = static_cast<std::uint32_t>(layout.tensors.size());
+    layout.tensors.push_back({tensor.at("name"), tensor.at("shape"), dtype_of(tensor.at("dtype")), tensor.at("aliases")});
+  }
+  check_layout(layout);
+  Plan plan;
+  std::uint32_t shards = 1;
+  for (const auto& fragment : line.json.at("fragments")) {
+    Fragment& next = plan.fragments.emplace_back();
+    for (const auto& name : fragment.at("tensors")) next.tensors.push_back(index.at(name));
+    next.numel = fragment.at("numel");
+    next.shard = fragment.at("shard");
+    shards = std::max(shards, next.shard + 1);
+  }
+  check_plan(plan, layout, shards);
+  layout_ = std::move(layout);
+  plan_ = std::move(plan);
+  for (auto p = static_cast<FragmentId>(fragments_.size()); p < plan_.size(); ++p) {
+    fragments_.push_back({fragment_format(layout_, plan_, p, settings_), nullptr, nullptr, {}});
+  }
+}
+
+Replay::Held& Replay::held_of(const Line& line) {
+  const auto p = line.get<FragmentId>("fragment");
+  if (p >= fragments_.size()) throw ConfigError(fmt::format("fragment {} of a plan of {}", p, fragments_.size()));
+  return fragments_[p];
+}
+
+void Replay::start_from(FragmentId p, std::shared_ptr<const FragmentState> state, ConstBufferPtr image) {
+  Held& fragment = fragments_.at(p);
+  fragment.state = std::move(state);
+  fragment.image = std::move(image);
+}
+
+Replayed Replay::take_init(const Line& line) {
+  Held& fragment = held_of(line);
+  fragment.state = nullptr;
+  auto first = std::make_shared<FragmentState>();
+  first->outer_steps = line.json.value("outer_steps", std::uint64_t{0});
+  InitJob job;
+  job.in = fragment.format.anchor;
+  job.out = fragment.format.image_layout;
+  job.outer = outer_options(settings_);
+  job.version = line.version();
+  for (const auto& [name, values, floats] : {std::tuple{"theta", &first->theta, std::uint64_t{1}},
+                                             std::tuple{"outer_state", &first->outer_state, outer_state_floats(job.outer)}}) {
+    if (floats == 0) continue;
+    const Captured captured = read_captured(capture_, from_hex(line.get<std::string>(name)));
+    if (!captured.bytes) return {Kind::kNotCaptured, captured.trouble, {}};
+    if (const std::uint64_t bytes = floats * job.in.numel * sizeof(float); captured.bytes->size() != bytes) {
+      return differs(fmt::format("bytes of the first {}", name), std::to_string(bytes), std::to_string(captured.bytes->size()));
+    }
+    *values = captured.bytes;
+  }
+  job.saved = std::move(first);
+  InitResult result = run_init(job, buffers_);
+  if (!result.finite) return differs("first weights", "finite ones", "NaN or Inf");
+  start_from(line.get<FragmentId>("fragment"), result.state, result.image.bytes);
+  return compare(line.json, *fragment.state);
+}
+
+Replayed Replay::take_merge(const Line& line, bool cosines) {
+  Held& fragment = held_of(line);
+  if (!fragment.state) return {Kind::kNotCaptured, "the version before it is not known", {}};
+  const Version before = fragment.state->version;
+  MergeJob job = merge_job(settings_, fragment.format, fragment.state, fragment.image);
+  job.next_version = {epoch_, before.n + 1};
+  job.outer.lr = line.json.value("outer_lr", job.outer.lr);
+  if (const Version said = line.version(); said != job.next_version) {
+    return differs("version (lines are missing if the log's is later)", to_string(said), to_string(job.next_version));
+  }
+  std::vector<double> weights;
+  for (const auto& member : line.json.at("members")) {
+    Captured payload = read_captured(capture_, from_hex(member.at("payload")));
+    if (!payload.bytes) {
+      fragment.state = nullptr;
+      return {Kind::kNotCaptured, payload.trouble, {}};
+    }
+    if (payload.bytes->size() != job.in.bytes) {
+      return differs("bytes of a contribution", std::to_string(job.in.bytes), std::to_string(payload.bytes->size()));
+    }
+    const Version base = Line::version_of(member.at("base"));
+    weights.push_back(member_weight(settings_, member.at("to").get<std::uint64_t>() - member.at("from").get<std::uint64_t>(),
+                                    member.at("steps"), base, before));
+    const auto image = fragment.retained.find(base);
+    std::vector<double> norms = screen(job.in, payload.bytes->data()).norms;
+    job.members.push_back({member.at("learner"), std::move(payload.bytes), weights.back(), std::move(norms),
+                           image == fragment.retained.end() ? nullptr : image->second});
+  }
+  if (job.members.empty()) throw ConfigError("a merge without members");
+  normalise(weights);
+  for (std::size_t i = 0; i < weights.size(); ++i) {
+    const double said = line.json["members"][i].at("weight");
+    if (said != weights[i]) {
+      return differs(fmt::format("weight of learner '{}'", job.members[i].learner), fmt::format("{}", said), fmt::format("{}", weights[i]));
+    }
+  }
+  MergeResult result = run_merge(job, buffers_, parallel());
+  if (!result.ok) return differs("weights", "finite ones", "NaN or Inf");
+  Replayed out = compare(line.json, *result.next);
+  if (cosines) out.cosines = cosines_of(std::move(job));
+  if (settings_.anchor == Anchor::kSyncer) {
+    fragment.retained[before] = fragment.image;
+    // What came just in time may still have waited for a merge that was under way.
+    const std::uint64_t most_behind = settings_.staleness_limit() + 2;
+    std::erase_if(fragment.retained, [&](const auto& entry) { return entry.first.n + most_behind < before.n + 1; });
+  }
+  start_from(line.get<FragmentId>("fragment"), result.next, result.image.bytes);
+  return out;
+}
+
+// With the merged gradient, which is what an outer step of length 1 without momentum takes away.
+std::vector<double> Replay::cosines_of(MergeJob job) const {
+  job.outer = {};
+  job.shadow = nullptr;
+  const MergeResult result = run_merge(job);
+  if (!result.ok) return std::vector<double>(job.members.size(), 0.0);
+  const float *before = job.previous->theta->f32(), *after = result.next->theta->f32();
+  std::vector<float> merged(job.in.numel), one(job.in.numel);
+  std::transform(before, before + job.in.numel, after, merged.begin(), std::minus<>());
+  std::vector<double> cosines;
+  for (const MergeMember& member : job.members) {
+    decode_payload(job.in, member.payload->data(), one.data());
+    const double norms = std::sqrt(dot(one, one) * dot(merged, merged));
+    cosines.push_back(norms > 0.0 ? dot(one, merged) / norms : 0.0);
+  }
+  return cosines;
+}
+
+Parallel Replay::parallel() {
+  if (!workers_) return serially;
+  return [this](std::size_t count, const std::function<void(std::size_t)>& body) { workers_->parallel(count, body); };
+}
+
+std::vector<std::vector<float>> Replay::weights() const {
+  std::vector<std::vector<float>> out(layout_.tensors.size());
+  for (FragmentId p = 0; p < plan_.size(); ++p) {
+    if (!fragments_[p].state) continue;
+    const float* next = fragments_[p].state->theta->f32();
+    for (const std::uint32_t tensor : plan_.fragments[p].tensors) {
+      const std::uint64_t numel = layout_.tensors[tensor].numel();
+      out[tensor].assign(next, next + numel);
+      next += numel;
+    }
+  }
+  return out;
+}
+
+}  // namespace diloco

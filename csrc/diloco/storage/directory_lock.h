@@ -1,0 +1,23 @@
+// One process at a time owns a directory. The lock goes with the process, however it ends; the file says who has it.
+#pragma once
+
+#include <string>
+
+namespace diloco {
+
+class DirectoryLock {
+ public:
+  // Throws StorageError: held by another process, which is named, or the directory cannot be written.
+  explicit DirectoryLock(const std::string& directory);
+  ~DirectoryLock();
+  DirectoryLock(const DirectoryLock&) = delete;
+  // Throws StorageError if the file is no longer the one that was locked: somebody removed it, and another process may have
+  // taken the directory.
+  void check() const;
+
+ private:
+  const std::string path_;
+  int file_ = -1;
+};
+
+}  // namespace diloco

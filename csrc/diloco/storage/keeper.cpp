@@ -1,0 +1,114 @@
+#include "diloco/storage/keeper.h"
+
+#include <pthread.h>
+
+#include <algorithm>
+#include <chrono>
+#include <utility>
+
+#include <fmt/format.h>
+#include <nlohmann/json.hpp>
+
+#include "diloco/base/clock.h"
+#include "diloco/base/errors.h"
+
+namespace diloco {
+namespace {
+
+constexpr Seconds kFirstPause = 0.1, kLongestPause = 5.0;  // between two tries
+constexpr Seconds kSayAgain = 60.0;
+
+}  // namespace
+
+Keeper::Keeper(std::unique_ptr<StateDirectory> directory, const Settings& settings, Told told)
+    : directory_(std::move(directory)), durability_(settings.durability), told_(std::move(told)),
+      thread_([this] { run(); }) {}
+
+Keeper::~Keeper() { stop(); }
+
+void Keeper::put(Persist version) {
+  {
+    const std::lock_guard lock(mutex_);
+    const FragmentId fragment = version.fragment;
+    replaced_ += !waiting_.insert_or_assign(fragment, std::move(version)).second;
+  }
+  changed_.notify_all();
+}
+
+void Keeper::stop() {
+  {
+    const std::lock_guard lock(mutex_);
+    stopping_ = true;
+  }
+  changed_.notify_all();
+  if (thread_.joinable()) thread_.join();
+  directory_->release();
+}
+
+void Keeper::run() {
+  ::pthread_setname_np(::pthread_self(), "diloco-keeper");
+  Seconds pause = 0.0;
+  TimePoint say_at = 0.0;
+  FragmentId next = 0;  // in turn: a fragment that is merged often does not keep others from the disk
+  bool budget_said = false;
+  std::unique_lock lock(mutex_);
+  while (true) {
+    changed_.wait(lock, [this] { return stopping_ || !waiting_.empty(); });
+    if (pause > 0.0) changed_.wait_for(lock, std::chrono::duration<double>(pause), [this] { return stopping_; });
+    if (waiting_.empty()) return;
+    auto at = waiting_.lower_bound(next);
+    if (at == waiting_.end()) at = waiting_.begin();
+    Persist version = std::move(at->second);
+    waiting_.erase(at);
+    next = version.fragment + 1;
+    const bool last_try = stopping_;
+    lock.unlock();
+
+    if (!std::exchange(budget_said, true)) say_budget(*version.model);
+    std::string error;
+    try {
+      directory_->save(version.model, version.fragment, version);
+      if (durability_ == Durability::kMerge) told_.persisted({version.fragment, version.state->version});
+    } catch (const std::exception& failed) {
+      error = failed.what();
+    }
+    if (!error.empty() && (last_try || monotonic_now() >= say_at)) {
+      say_at = monotonic_now() + kSayAgain;
+      const char* means = last_try ? "; the syncer is stopping: this version is lost"
+                          : durability_ == Durability::kMerge
+                              ? "; no new weights are sent until it can be stored (durability = merge)"
+                              : "; training goes on, and what is merged from now on would be lost with this syncer";
+      told_.log(LogLevel::kError, fmt::format("storage: {}{}", error, means));
+    }
+    if (error.empty() && pause > 0.0) told_.log(LogLevel::kInfo, "storage: versions are stored again");
+
+    lock.lock();
+    if (error.empty()) {
+      ++stored_;
+      pause = say_at = 0.0;
+    } else {
+      ++failures_;
+      pause = std::clamp(2 * pause, kFirstPause, kLongestPause);
+      if (!last_try) waiting_.try_emplace(version.fragment, std::move(version));  // unless there is a newer one
+    }
+    error_ = std::move(error);
+  }
+}
+
+void Keeper::say_budget(const RunModel& model) {
+  const std::uint64_t budget = directory_->budget_bytes(model), free = directory_->free_bytes();
+  const bool short_of = free > 0 && free < budget;
+  told_.log(short_of ? LogLevel::kWarning : LogLevel::kInfo,
+            fmt::format("storage: '{}' takes at most {} bytes, with free space of {} now{}", directory_->path(), budget, free,
+                        short_of ? ": not enough; make room, or lower keep_versions" : ""));
+}
+
+std::string Keeper::status_json() const {
+  const std::lock_guard lock(mutex_);
+  return nlohmann::json{{"state_dir", directory_->path()}, {"stored", stored_}, {"replaced", replaced_},
+                        {"waiting", waiting_.size()}, {"failures", failures_}, {"error", error_},
+                        {"rounds_wait", durability_ == Durability::kMerge && !error_.empty()}}
+      .dump();
+}
+
+}  // namespace diloco

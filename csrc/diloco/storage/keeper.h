@@ -1,0 +1,53 @@
+// Stores what the core persists, on a thread of its own: nobody waits for a disk but who asked to (durability = merge). Of each
+// fragment the newest version is waiting and one is being written, so a slow disk costs the memory of one fragment.
+#pragma once
+
+#include <condition_variable>
+#include <functional>
+#include <map>
+#include <memory>
+#include <mutex>
+#include <string>
+#include <thread>
+
+#include "diloco/base/log_level.h"
+#include "diloco/base/settings.h"
+#include "diloco/core/syncer_core.h"
+#include "diloco/storage/state_directory.h"
+
+namespace diloco {
+
+class Keeper {
+ public:
+  struct Told {  // called on the keeper's thread
+    std::function<void(Persisted)> persisted;  // durability = merge: it is on the disk
+    std::function<void(LogLevel, std::string)> log;
+  };
+  Keeper(std::unique_ptr<StateDirectory> directory, const Settings& settings, Told told);
+  ~Keeper();  // stop()
+
+  // Never waits.
+  void put(Persist version);
+  // Writes what is waiting, once; what fails now is lost, and said. Idempotent.
+  void stop();
+  // `storage` of `diloco status`, as JSON text.
+  std::string status_json() const;
+
+ private:
+  void run();
+  void say_budget(const RunModel& model);
+
+  const std::unique_ptr<StateDirectory> directory_;
+  const Durability durability_;
+  const Told told_;
+
+  mutable std::mutex mutex_;  // guards the rest, but for the thread
+  std::condition_variable changed_;
+  std::map<FragmentId, Persist> waiting_;
+  bool stopping_ = false;
+  std::uint64_t stored_ = 0, replaced_ = 0, failures_ = 0;  // versions; the second never written, as a newer one came
+  std::string error_;                                      // "" = the last write succeeded
+  std::thread thread_;
+};
+
+}  // namespace diloco

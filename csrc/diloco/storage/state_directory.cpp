@@ -1,0 +1,210 @@
+#include "diloco/storage/state_directory.h"
+
+#include <algorithm>
+#include <cerrno>
+#include <filesystem>
+#include <fstream>
+#include <sstream>
+#include <utility>
+
+#include <fmt/format.h>
+
+#include "diloco/base/errors.h"
+#include "diloco/outer/outer.h"
+
+namespace diloco {
+namespace {
+
+namespace fs = std::filesystem;
+
+constexpr const char* kManifest = "manifest.json";
+constexpr const char* kBefore = "manifest.before.json";
+constexpr const char* kNext = "manifest.next.json";
+constexpr const char* kFragment = "fragment-";
+
+std::optional<std::string> text_of(const std::string& path) {
+  std::ifstream file(path, std::ios::binary);
+  if (!file) return std::nullopt;
+  std::ostringstream text;
+  text << file.rdbuf();
+  return text.str();
+}
+
+// Of each fragment the newest version that verifies; the manifest then no longer names newer ones.
+std::shared_ptr<const SavedRun> read_run(const std::string& directory, Manifest& manifest, std::vector<std::string>* damage) {
+  if (!manifest.model) return nullptr;
+  auto run = std::make_shared<SavedRun>();
+  run->epoch = manifest.epoch;
+  run->model = *manifest.model;
+  run->fragments.resize(manifest.fragments.size());
+  for (FragmentId p = 0; p < run->fragments.size(); ++p) {
+    auto& versions = manifest.fragments[p];
+    std::string why;
+    while (!versions.empty() && !run->fragments[p]) {
+      try {
+        run->fragments[p] = read_fragment(directory, versions.front(), run->model, p);
+      } catch (const StorageError& error) {
+        why += fmt::format("{}version {}: {}", why.empty() ? "" : ", ", to_string(versions.front().version), error.what());
+        versions.erase(versions.begin());
+      }
+    }
+    if (why.empty()) continue;
+    if (!run->fragments[p]) throw StorageError(why);
+    damage->push_back(fmt::format("fragment {} goes on from version {}, as newer ones are lost ({})", p,
+                                  to_string(versions.front().version), why));
+  }
+  return run;
+}
+
+bool holds_anything(const std::string& directory) {
+  std::error_code error;
+  for (const auto& entry : fs::directory_iterator(directory, error)) {
+    if (entry.path().filename().string().starts_with(kFragment)) return true;
+  }
+  return false;
+}
+
+// Settings that what is stored was made with, and that it makes no sense without.
+void check_same_run(const std::string& path, const Manifest& manifest, const Settings& settings) {
+  if (!manifest.model) return;
+  for (const char* name : {"run_id", "num_fragments", "fragmenter", "outer_optimizer"}) {
+    const auto stored = manifest.settings.find(name);
+    if (stored == manifest.settings.end() || stored->second == settings.get(name)) continue;
+    throw ConfigError(fmt::format("state directory '{}' holds a run with {} = {}, this syncer has {}: give the same, or another "
+                                  "directory to a new run", path, name, stored->second.empty() ? "none" : stored->second,
+                                  settings.get(name).empty() ? "none" : settings.get(name)));
+  }
+}
+
+std::optional<ReadState> read_once(const std::string& directory) {
+  std::vector<std::string> damage;
+  bool found = false;
+  for (const char* name : {kManifest, kBefore}) {
+    const auto text = text_of(directory + "/" + name);
+    if (!text) continue;
+    found = true;
+    try {
+      ReadState state{decode_manifest(*text), nullptr, damage, name == kBefore};
+      state.run = read_run(directory, state.manifest, &state.damage);
+      return state;
+    } catch (const StorageError& error) {
+      damage.push_back(fmt::format("'{}/{}': {}", directory, name, error.what()));
+    } catch (const ConfigError& error) {
+      throw ConfigError(fmt::format("state directory '{}' {}", directory, error.what()));
+    }
+  }
+  if (!found && !holds_anything(directory)) return std::nullopt;
+  throw StorageError(fmt::format("state directory '{}' holds no state that is whole ({}): restore it from a copy, or start with an "
+                                 "empty directory; learners that still run bring their weights back", directory,
+                                 found ? fmt::format("{}", fmt::join(damage, "; ")) : "it has no manifest"));
+}
+
+}  // namespace
+
+std::optional<ReadState> read_state(const std::string& directory) {
+  while (true) {
+    const auto manifest = text_of(directory + "/" + kManifest);
+    // A file that was removed under our eyes is no damage: whoever owns the directory has newer ones.
+    const auto unchanged = [&] { return text_of(directory + "/" + kManifest) == manifest; };
+    try {
+      auto state = read_once(directory);
+      if (!state || state->damage.empty() || unchanged()) return state;
+    } catch (const StorageError&) {
+      if (unchanged()) throw;
+    }
+  }
+}
+
+StateDirectory::StateDirectory(std::string path, const Settings& settings, Disk& disk)
+    : path_(std::move(path)), settings_(settings), disk_(disk) {
+  std::error_code error;
+  fs::create_directories(path_, error);
+  if (error) throw StorageError(fmt::format("state directory '{}' cannot be made: {}", path_, error.message()));
+  lock_ = std::make_unique<DirectoryLock>(path_);
+  if (auto state = read_state(path_)) {
+    check_same_run(path_, state->manifest, settings);
+    run_ = std::move(state->run);
+    damage_ = std::move(state->damage);
+    current_ = std::move(state->manifest);
+    number_ = current_.number;
+    if (current_.model) model_ = std::make_shared<RunModel>(*current_.model);
+    // A damaged one must not take the place of the one before.
+    if (state->before) static_cast<void>(disk_.remove(path_ + "/" + kManifest));
+  }
+  before_ = current_;
+  Manifest next = current_;
+  next.settings = settings.to_map();
+  ++next.epoch;  // nobody else may use it
+  try {
+    commit(std::move(next));
+  } catch (const StorageError& failed) {
+    throw StorageError(fmt::format("state directory '{}' cannot be used: {}; free some space, or name another one", path_,
+                                   failed.what()));
+  }
+}
+
+void StateDirectory::save(const std::shared_ptr<const RunModel>& model, FragmentId fragment, const SavedFragment& saved) {
+  lock_->check();
+  const std::string name = fmt::format("{}{:04}-{}-{:06}.safetensors", kFragment, fragment, to_string(saved.state->version),
+                                       ++number_);
+  Manifest next = current_;
+  if (model != model_) next.model = *model;
+  next.epoch = std::max(next.epoch, saved.state->version.epoch);
+  next.fragments.resize(model->plan.size());
+  auto& files = next.fragments.at(fragment);
+  std::erase_if(files, [&](const StoredFile& file) { return file.version >= saved.state->version; });  // of a write that failed late
+  files.insert(files.begin(), write_fragment(disk_, path_, name, *model, fragment, saved));
+  if (files.size() > settings_.keep_versions) files.resize(settings_.keep_versions);
+  commit(std::move(next));
+  model_ = model;
+}
+
+void StateDirectory::commit(Manifest next) {
+  next.number = ++number_;
+  const std::string text = encode_manifest(next);
+  const std::string fresh = path_ + "/" + kNext, current = path_ + "/" + kManifest, before = path_ + "/" + kBefore;
+  write_file(disk_, fresh, {std::as_bytes(std::span(text))});
+  check_disk(disk_.sync_directory(path_), path_, "cannot be synced");  // the files that the manifest names are there
+  if (const int error = disk_.rename(current, before); error != ENOENT) {
+    check_disk(error, current, "cannot be renamed");
+    before_ = current_;
+  }
+  check_disk(disk_.rename(fresh, current), fresh, "cannot be renamed");
+  current_ = std::move(next);
+  check_disk(disk_.sync_directory(path_), path_, "cannot be synced");
+  remove_unnamed();
+}
+
+// Files of versions that neither manifest names, and what earlier lives have left half-written. What cannot be removed now is
+// found again the next time.
+void StateDirectory::remove_unnamed() {
+  std::set<std::string> named;
+  for (const Manifest* manifest : {&current_, &before_}) {
+    for (const auto& versions : manifest->fragments) {
+      for (const auto& file : versions) named.insert(file.name);
+    }
+  }
+  std::error_code error;
+  std::vector<std::string> unnamed;
+  for (const auto& entry : fs::directory_iterator(path_, error)) {
+    const std::string name = entry.path().filename().string();
+    if (name == kNext || (name.starts_with(kFragment) && !named.contains(name))) unnamed.push_back(name);
+  }
+  for (const auto& name : unnamed) static_cast<void>(disk_.remove(path_ + "/" + name));
+}
+
+std::uint64_t StateDirectory::budget_bytes(const RunModel& model) const {
+  const std::uint64_t per_parameter = sizeof(float) * (1 + outer_state_floats(outer_options(settings_)));
+  std::uint64_t largest = 0;
+  for (const auto& fragment : model.plan.fragments) largest = std::max(largest, fragment.numel);
+  // Beside what is kept: the one being written, and the one that only the manifest before names.
+  return per_parameter * (settings_.keep_versions * model.layout.numel() + 2 * largest);
+}
+
+std::uint64_t StateDirectory::free_bytes() const {
+  std::error_code error;
+  const auto space = fs::space(path_, error);
+  return error ? 0 : space.available;
+}
+
+}  // namespace diloco

@@ -1,0 +1,67 @@
+// A directory with the state of one run: `lock`, `manifest.json`, the manifest before it, and a file for each version of a
+// fragment that one of the two names. A file is written and synced before a manifest names it, and removed after no manifest
+// does, so whenever the process or the machine ends there is a whole state. docs/operations.md has it for people.
+#pragma once
+
+#include <cstdint>
+#include <memory>
+#include <optional>
+#include <set>
+#include <string>
+#include <vector>
+
+#include "diloco/base/settings.h"
+#include "diloco/core/saved_run.h"
+#include "diloco/storage/directory_lock.h"
+#include "diloco/storage/disk.h"
+#include "diloco/storage/manifest.h"
+
+namespace diloco {
+
+// What a directory holds. Reading takes no lock: also while a syncer writes there.
+struct ReadState {
+  Manifest manifest;
+  std::shared_ptr<const SavedRun> run;  // null: no weights yet
+  std::vector<std::string> damage;      // what did not verify, and what was taken instead
+  bool before = false;                  // it is the manifest before the newest
+};
+// The newest manifest, and of each fragment the newest version, that verify. nullopt: nothing was ever stored here. Throws
+// StorageError if files are missing or damaged beyond that, ConfigError if they are of a newer format.
+std::optional<ReadState> read_state(const std::string& directory);
+
+// One thread at a time.
+class StateDirectory {
+ public:
+  // Makes the directory if there is none, takes its lock, reads what is there and writes a first manifest: what cannot be
+  // written is found at once. Throws StorageError, or ConfigError if it holds another run than these settings make.
+  StateDirectory(std::string path, const Settings& settings, Disk& disk);
+
+  const std::string& path() const { return path_; }
+  // From an earlier life of the syncer; the caller's to keep.
+  std::shared_ptr<const SavedRun> take_run() { return std::move(run_); }
+  const std::vector<std::string>& damage() const { return damage_; }
+
+  // On the disk when it returns. Throws StorageError; then what was stored before still is, and the next call may succeed.
+  void save(const std::shared_ptr<const RunModel>& model, FragmentId fragment, const SavedFragment& saved);
+  // Others may have the directory from now on; nothing is saved any more.
+  void release() { lock_.reset(); }
+  // Most that the directory takes for such a model, and what the disk has left. 0: not known.
+  std::uint64_t budget_bytes(const RunModel& model) const;
+  std::uint64_t free_bytes() const;
+
+ private:
+  void commit(Manifest next);
+  void remove_unnamed();
+
+  const std::string path_;
+  const Settings settings_;
+  Disk& disk_;
+  std::unique_ptr<DirectoryLock> lock_;
+  std::shared_ptr<const SavedRun> run_;
+  std::vector<std::string> damage_;
+  std::uint64_t number_ = 0;           // of the last write that was tried
+  Manifest current_, before_;          // as manifest.json and the one before it have them
+  std::shared_ptr<const RunModel> model_;  // of current_
+};
+
+}  // namespace diloco

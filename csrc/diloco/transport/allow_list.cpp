@@ -1,0 +1,71 @@
+#include "diloco/transport/allow_list.h"
+
+#include <sys/stat.h>
+
+#include <exception>
+#include <sstream>
+
+#include "diloco/base/errors.h"
+#include "diloco/transport/keys.h"
+
+namespace diloco {
+
+AllowList::AllowList(std::string path) : path_(std::move(path)) {
+  read();
+  if (!ids_.empty()) return;
+  throw ConfigError("allow-list '" + path_ + "' names no key, so nobody could connect: add the .public files of the learners");
+}
+
+const std::string* AllowList::ids_of(const std::string& key) const {
+  const auto found = ids_.find(key);
+  return found == ids_.end() ? nullptr : &found->second;
+}
+
+std::string AllowList::refresh() {
+  const Stamp now = stamp();
+  if (now.file == read_at_.file && now.size == read_at_.size && now.changed.tv_sec == read_at_.changed.tv_sec &&
+      now.changed.tv_nsec == read_at_.changed.tv_nsec) {
+    return {};
+  }
+  try {
+    read();
+    return {};
+  } catch (const std::exception& error) {
+    read_at_ = now;  // said once
+    return error.what();
+  }
+}
+
+AllowList::Stamp AllowList::stamp() const {
+  struct stat info {};
+  if (::lstat(path_.c_str(), &info) != 0) return {};
+  return {info.st_ino, info.st_size, info.st_ctim};
+}
+
+void AllowList::read() {
+  const Stamp before = stamp();  // a change while it is read is seen by the next refresh()
+  std::istringstream text(read_guarded_file(path_, false));
+  std::unordered_map<std::string, std::string> ids;
+  std::string line;
+  for (int number = 1; std::getline(text, line); ++number) {
+    const auto end = line.find_last_not_of(" \t\r");
+    if (end == std::string::npos || line == "#" || line.starts_with("# ")) continue;
+    line.resize(end + 1);
+    const auto space = line.find_first_of(" \t");
+    const std::string key = line.substr(0, space);
+    const auto refuse = [&](const std::string& problem) {
+      throw ConfigError("allow-list '" + path_ + "' line " + std::to_string(number) +
+                        ": expected `KEY LEARNER_ID`, as in the .public files of `diloco keygen`; " + problem);
+    };
+    if (!is_key(key)) refuse("its first word is not a key");
+    if (space == std::string::npos) refuse("the learner id is missing");
+    if (!ids.emplace(key, line.substr(line.find_first_not_of(" \t", space))).second) {
+      refuse("the key is on an earlier line; a * at the end of an id stands for any rest");
+    }
+  }
+  ids_ = std::move(ids);
+  read_at_ = before;
+  ++edition_;
+}
+
+}  // namespace diloco

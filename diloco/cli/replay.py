@@ -1,0 +1,78 @@
+"""`diloco replay`: a run once more, from its event log and the payloads that the syncer kept."""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+from typing import Any
+
+import typer
+
+from diloco import audit
+
+SCHEMA = "diloco.replay.1"
+
+
+def run(
+    logs: list[Path],
+    capture: Path | None,
+    threads: int,
+    until: str | None,
+    explain: str | None,
+    json_file: str | None,
+    out: Path | None,
+) -> int:
+    """The command. 0: all the same; 1: something is not, or an input cannot be read; 2: bad arguments."""
+    from diloco._report import why_unwritable
+    from diloco.tape import replay, rounds
+
+    try:
+        for option, path in (("--json", json_file), ("--out", out and str(out))):
+            if path and path != "-" and (reason := why_unwritable(path)):
+                raise ValueError(f"{option} {path} cannot be written: {reason}; choose another file")
+        if capture is None and (explain is None or out):
+            raise ValueError("expected --capture FOLDER, as diloco-syncer was given it; only --explain does without")
+        if capture is not None and not capture.is_dir():
+            raise ValueError(f"--capture {capture} is no folder; give the one that diloco-syncer was given")
+        events, notes = audit.read_events(logs)
+        last = rounds.find(events, until) if until else None
+        explained = rounds.find(events, explain) if explain else None
+        report: dict[str, Any] = {"logs": [str(log) for log in logs], "notes": notes}
+        lines = [f"note: {note}" for note in notes]
+        cosines = None
+        if capture is not None:
+            ends = [at for at in (last, explained) if at is not None]
+            made, machine = replay.replay(events, str(capture), threads, max(ends, default=None), explained)
+            cosines = made.pop("cosines")
+            report |= {"capture": str(capture), "threads": threads, **made}
+            lines.append(replay.text(made, str(capture)))
+            if out:
+                replay.save_weights(machine, out)
+        if explained is not None:
+            report["round"] = rounds.explain(events, explained, cosines)
+            lines.append(rounds.text(report["round"]))
+    except audit.AuditError as error:
+        typer.echo(f"diloco replay: {error}", err=True)
+        return 1
+    except (OSError, ValueError) as error:
+        typer.echo(f"diloco replay: {error}", err=True)
+        return 2
+    except KeyboardInterrupt:
+        typer.echo("interrupted", err=True)
+        return 130
+    typer.echo("\n".join(lines), err=json_file == "-")
+    write(report, json_file)
+    return 1 if report.get("trouble") else 0
+
+
+def write(report: dict[str, Any], json_file: str | None) -> None:
+    from diloco._report import common
+
+    if not json_file:
+        return
+    text = json.dumps({**common(SCHEMA, " ".join(["diloco", *sys.argv[1:]]), 0), **report}, indent=2)
+    if json_file == "-":
+        typer.echo(text)
+    else:
+        Path(json_file).write_text(text + "\n")

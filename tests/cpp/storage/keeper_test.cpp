@@ -1,0 +1,100 @@
+#include "diloco/storage/keeper.h"
+
+#include <gtest/gtest.h>
+
+#include <algorithm>
+#include <atomic>
+#include <cerrno>
+#include <nlohmann/json.hpp>
+
+#include "scratch_dir.h"
+#include "storage/stored_run.h"
+
+namespace diloco::test {
+namespace {
+
+// Full until there is room; says when it has been asked.
+class FullDisk : public Disk {
+ public:
+  std::atomic<bool> full{false};
+  std::atomic<std::uint64_t> refused{0};
+  int write(int file, std::span<const std::byte> bytes, std::size_t* written) override {
+    if (!full) return Disk::write(file, bytes, written);
+    ++refused;
+    refused.notify_all();
+    return ENOSPC;
+  }
+};
+
+struct Kept {
+  testing::ScratchDir folder;
+  FullDisk disk;
+  const std::shared_ptr<const RunModel> model = stored_model();
+  std::mutex mutex;
+  std::condition_variable changed;
+  std::vector<Version> persisted;
+  std::vector<std::string> lines;
+  std::unique_ptr<Keeper> keeper;
+
+  explicit Kept(Durability durability) {
+    Settings settings = stored_settings();
+    settings.durability = durability;
+    const auto add = [this](auto& list, auto value) {
+      const std::lock_guard lock(mutex);
+      list.push_back(std::move(value));
+      changed.notify_all();
+    };
+    keeper = std::make_unique<Keeper>(std::make_unique<StateDirectory>(folder.path(), settings, disk), settings,
+                                      Keeper::Told{[=, this](Persisted done) { add(persisted, done.version); },
+                                                   [=, this](LogLevel, std::string text) { add(lines, std::move(text)); }});
+  }
+  void put(FragmentId p, std::uint64_t n) { keeper->put({stored_version(*model, p, {1, n}), p, model}); }
+  template <class C> void wait(C condition) {
+    std::unique_lock lock(mutex);
+    changed.wait(lock, condition);
+  }
+  std::size_t lines_with(const std::string& text) const {
+    return static_cast<std::size_t>(std::count_if(lines.begin(), lines.end(), [&](const std::string& line) {
+      return line.find(text) != std::string::npos;
+    }));
+  }
+};
+
+TEST(Keeper, StoresWhatIsWaitingBeforeItEnds) {
+  Kept t(Durability::kAsync);
+  for (std::uint64_t n = 1; n <= 50; ++n) {
+    for (FragmentId p = 0; p < 2; ++p) t.put(p, n);
+  }
+  t.keeper->stop();
+  const auto status = nlohmann::json::parse(t.keeper->status_json());
+  EXPECT_EQ(status["stored"].get<int>() + status["replaced"].get<int>(), 100);
+  EXPECT_TRUE(t.persisted.empty());  // async: nobody waits for it
+  for (FragmentId p = 0; p < 2; ++p) {
+    EXPECT_TRUE(same(*read_state(t.folder.path())->run->fragments[p], stored_version(*t.model, p, {1, 50})));
+  }
+  EXPECT_EQ(t.lines_with("takes at most"), 1u);
+}
+
+TEST(Keeper, ADiskThatIsFullIsSaidAndTriedAgainAndNewerVersionsReplaceOlderOnes) {
+  for (const Durability durability : {Durability::kAsync, Durability::kMerge}) {
+    Kept t(durability);
+    t.disk.full = true;
+    t.put(0, 1);
+    t.disk.refused.wait(0);
+    t.put(0, 2);
+    t.wait([&] { return t.lines_with("No space left on device") == 1; });
+    EXPECT_EQ(t.lines_with(durability == Durability::kMerge ? "no new weights are sent" : "training goes on"), 1u);
+    EXPECT_TRUE(t.persisted.empty());
+    t.disk.full = false;
+    t.wait([&] { return t.lines_with("stored again") == 1; });
+    if (durability == Durability::kMerge) t.wait([&] { return t.persisted.size() == 1; });
+    t.keeper->stop();
+    EXPECT_TRUE(same(*read_state(t.folder.path())->run->fragments[0], stored_version(*t.model, 0, {1, 2})));
+    const auto status = nlohmann::json::parse(t.keeper->status_json());
+    EXPECT_GT(status["failures"], 0);
+    EXPECT_EQ(status["error"], "");
+  }
+}
+
+}  // namespace
+}  // namespace diloco::test

@@ -1,0 +1,153 @@
+"""Orders to a running syncer (`diloco ctl`), and learners that leave in order, on real processes."""
+
+from __future__ import annotations
+
+import signal
+import socket
+import subprocess
+import sys
+from typing import Any
+
+import pytest
+
+import diloco
+from diloco.cli.ctl import give
+from diloco.testing import SyncerProcess
+
+
+def command(syncer: SyncerProcess, order: str, *what: str) -> int:
+    """`diloco ctl`, without the time that a program takes to start."""
+    return give(syncer.endpoint, order, list(what), within_s=30.0, order_id="", timeout_s=30.0, keys={})
+
+
+def orders(syncer: SyncerProcess) -> list[dict[str, Any]]:
+    return [event for event in syncer.events if event["event"] == "ctl"]
+
+
+def test_settings_change_while_the_run_goes_on(run, capsys):
+    syncer = run.syncer()
+    learners = [run.learner(syncer, name, seed=i) for i, name in enumerate("ab")]
+    syncer.wait_merges("a", 2, start=0)
+    argv = [sys.executable, "-m", "diloco", "ctl", "set", "outer_lr=0.5", "grace=none", "--syncer", syncer.endpoint]
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=90, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert done.stdout == "grace = none (was adaptive), outer_lr = 0.5 (was 1)\n"
+    told = diloco.status(syncer.endpoint)["settings"]
+    assert (told["outer_lr"], told["grace"]) == ("0.5", "none")
+    start = syncer.mark()
+    syncer.wait_merges("a", 4, start=start)
+    reasons = {event["reason"] for event in syncer.events[start:] if event["event"] == "merge"}
+    assert reasons <= {"all_present", "no_grace"}
+
+    assert command(syncer, "set", "min_quorum=1000") == 2
+    assert "min_quorum must be at most max_learners (256), got 1000" in capsys.readouterr().err
+    assert command(syncer, "set", "outer_lr") == 2
+    assert command(syncer, "faster") == 2
+    assert [event["settings"] for event in orders(syncer)] == [{"grace": "none", "outer_lr": "0.5"}]
+    run.end(syncer, *learners)
+
+
+def test_merging_is_paused_and_goes_on(run):
+    syncer = run.syncer()
+    one = run.learner(syncer, "a")
+    syncer.wait_merges("a", 2, start=0)
+    assert "paused" in diloco.ctl(syncer.endpoint, "pause")
+    while syncer.status()["rounds"]:
+        one.steps(1)
+    merged = syncer.status()["rounds_merged"]
+    one.steps(40)
+    status = syncer.status()
+    assert (status["rounds_merged"], status["paused"]) == (merged, True)
+    assert "paused" in status["waiting"]
+    diloco.ctl(syncer.endpoint, "resume")
+    syncer.wait_merges("a", 4)
+    run.end(syncer, one)
+
+
+def test_an_order_is_done_once_and_its_id_is_its_own(run):
+    """Wire case 73."""
+    syncer = run.syncer()
+    assert diloco.ctl(syncer.endpoint, outer_lr=0.5, order_id="x") == "outer_lr = 0.5 (was 1)"
+    diloco.ctl(syncer.endpoint, outer_lr=0.7)
+    assert diloco.ctl(syncer.endpoint, outer_lr=0.5, order_id="x") == "outer_lr = 0.5 (was 1)"
+    assert syncer.status()["settings"]["outer_lr"] == "0.7"
+    with pytest.raises(ValueError, match="order 'x' was given before and said something else"):
+        diloco.ctl(syncer.endpoint, outer_lr=0.9, order_id="x")
+    assert len(orders(syncer)) == 2
+    with pytest.raises(TypeError, match="did you mean outer_lr"):
+        diloco.ctl(syncer.endpoint, outer_lrr=0.9)
+
+
+def test_a_drained_learner_brings_all_its_work_and_ends(run):
+    """`diloco ctl drain`: every token of it is merged, and the program ends with status 0."""
+    syncer = run.syncer(sync_every=30)
+    stays, leaves = (run.learner(syncer, name, seed=i) for i, name in enumerate("ab"))
+    syncer.wait_merges("b", 2, start=0)
+    leaves.steps(7)
+    assert command(syncer, "drain", "b") == 0
+    assert leaves.wait() == 0, leaves.tail()
+    assert syncer.wait_for("leave")["why"] == "said goodbye"
+    assert command(syncer, "drain", "b") == 2
+    syncer.wait_merges("a", 8)  # each fragment at least once more
+    lives = run.end(syncer, stays)["learners"]["b"]["incarnations"]
+    assert lives[0]["merged"] == lives[0]["processed"] > 0, lives
+
+
+def test_sigterm_in_mid_window_loses_no_token(run, program):
+    """F082, F099: the last windows of two learners that end at different steps; nobody is left to open a round."""
+    syncer = run.syncer(sync_every=30)
+    code = """
+import sys, diloco, torch
+from diloco.testing.tiny_learner import Task, make_model, loss_of, say
+diloco.leave_on_sigterm(10.0)
+model, task = make_model(32, 2, 0), Task(int(sys.argv[3]), 8)
+opt = diloco.DiLoCoOptimizer(torch.optim.SGD(model.parameters(), lr=0.05), model, syncer=sys.argv[1],
+                             learner_id=sys.argv[2], ledger_dir=sys.argv[4], tokens=lambda: 8)
+for step in range(1, 10**9):
+    opt.zero_grad(); loss_of(model, task.sample()).backward(); opt.step()
+    if step % 5 == 0: say("step", step=step)
+"""
+    learners = [
+        program(syncer.endpoint, name, seed, run.ledgers, code=code, name=name) for seed, name in enumerate("ab")
+    ]
+    for name in "ab":
+        syncer.wait_merges(name, 2, start=0)
+    for one in learners:
+        one.terminate()
+        assert one.wait() == -signal.SIGTERM, one.tail()
+    ledger = run.end(syncer)["ledger"]
+    assert ledger["merged"] + sum(ledger["discarded"].values()) == ledger["processed"] > 0, ledger
+    assert ledger["merged"] == ledger["processed"], ledger
+
+
+def test_who_does_not_know_how_to_finish_is_not_asked(run, capsys):
+    from raw_learner import RawLearner, layout_of
+    from toys import small_model
+
+    syncer = run.syncer()
+    with RawLearner(syncer.endpoint, layout_of(small_model()), "old"):
+        assert command(syncer, "drain", "old") == 2
+        assert "of an older version; end it with SIGTERM" in capsys.readouterr().err
+
+
+def own_address() -> str:
+    """An address of this machine that is not loopback, or "". Nothing is sent."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        try:
+            probe.connect(("192.0.2.1", 9))
+        except OSError:
+            return ""
+        found: str = probe.getsockname()[0]
+        return found
+
+
+def test_orders_are_taken_from_loopback_only(run):
+    address = own_address()
+    if not address:
+        pytest.skip("this machine has no address but loopback")
+    syncer = run.syncer(bind="0.0.0.0:0", insecure=True)
+    port = syncer.endpoint.rsplit(":", 1)[1]
+    with pytest.raises(ValueError, match="takes orders from its own machine only"):
+        diloco.ctl(f"{address}:{port}", outer_lr=0.5)
+    assert diloco.ctl(f"127.0.0.1:{port}", outer_lr=0.5)
+    assert len(orders(syncer)) == 1
