@@ -13,6 +13,8 @@ from diloco.explain import Explanation, explain
 from diloco.learner import Drained, Learner, StepResult
 from diloco.optimizer import DiLoCoOptimizer
 from diloco.parameters import shard_seed
+from diloco.recovery.snapshot import snapshot
+from diloco.recovery.state import Recovery
 from diloco.sigterm import leave_on_sigterm
 from diloco.status import status
 from diloco.syncer import Syncer
@@ -24,6 +26,7 @@ __all__ = [
     "Drained",
     "Explanation",
     "Learner",
+    "Recovery",
     "StepResult",
     "Syncer",
     "__version__",
@@ -32,5 +35,6 @@ __all__ = [
     "leave_on_sigterm",
     "logs",
     "shard_seed",
+    "snapshot",
     "status",
 ]

@@ -17,7 +17,6 @@ import torch
 
 from diloco._errors import logger, name_list
 from diloco._saved import check, part_of
-from diloco.status import status
 
 if TYPE_CHECKING:
     from diloco.learner import Learner
@@ -34,7 +33,7 @@ def load(learner: Learner, state: dict[str, Any]) -> None:
     replayed: list[int] = []
     if "weights" not in state:
         pass
-    elif stats["state"] == "training" and stats["versions"] and all(epoch > 0 for epoch, _ in stats["versions"]):
+    elif learner._of_leader(learner._has_global_weights):
         replayed = _take_up(learner, state, stats)
     else:
         logger.warning(
@@ -43,6 +42,20 @@ def load(learner: Learner, state: dict[str, Any]) -> None:
             learner.learner_id,
             stats["state"],
         )
+    count_again(learner, state, replayed)
+
+
+def steps_again(state: dict[str, Any], stats: dict[str, Any], mode: str | None) -> list[int]:
+    """Token counts of the steps that the work which was put back stands for."""
+    window = [int(tokens) for tokens in state["window"]]
+    if mode != "lockstep":
+        return window
+    steps = max(0, int(state["clock"]) - int(stats["clock"]))  # the clock says which step comes next
+    return ([0] * steps + window)[-steps:] if steps else []
+
+
+def count_again(learner: Learner, state: dict[str, Any], replayed: list[int]) -> None:
+    """These steps are this life's; the totals go on from those of `state`."""
     for tokens in replayed:
         learner._carried = learner._step(tokens if learner.rank == 0 else 0, 0.0).reset
     uncounted = learner._c.tokens_under_way(learner._write_log)
@@ -65,11 +78,7 @@ def _take_up(learner: Learner, state: dict[str, Any], stats: dict[str, Any]) -> 
         return []
     nothing_merged = known is not None and known[0] == state["merged"]
     dropped = _put_back(learner, state, certain=certain, nothing_merged=nothing_merged)
-    window = [int(tokens) for tokens in state["window"]]
-    if seen.get("mode") == "lockstep":  # the clock says which step comes next
-        steps = max(0, int(state["clock"]) - int(stats["clock"]))
-    else:  # the work counts with the steps it took
-        steps = 0 if dropped else len(window)
+    again = steps_again(state, stats, seen.get("mode"))
     if dropped:
         logger.warning(
             "[%s] resumed: the work that was not merged when the state was saved is dropped for %d of %d tensors (%s): "
@@ -79,8 +88,7 @@ def _take_up(learner: Learner, state: dict[str, Any], stats: dict[str, Any]) -> 
             len(learner._parameters),
             name_list(dropped),
         )
-        return [0] * steps
-    again = ([0] * steps + window)[-steps:] if steps else []
+        return [0] * len(again) if seen.get("mode") == "lockstep" else []
     logger.info(
         "[%s] resumed: the work of the last %d steps (%d tokens), not merged when the state was saved, is on top of "
         "the global weights and counts again in this life",
@@ -112,7 +120,7 @@ class _Settling:
         """None: not known yet."""
         if not self._seen or not self._behind():
             try:
-                self._seen = status(self._learner._syncer, _SETTLE_S)
+                self._seen = self._learner._status(_SETTLE_S)
             except ConnectionError:
                 return self._seen, False
             known = _account(self._seen, self._learner, self._state)

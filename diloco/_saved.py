@@ -37,9 +37,12 @@ class Counters:
 
 def save(learner: Learner) -> dict[str, Any]:
     """This rank's."""
-    account = _account(learner) if learner.rank == 0 else _counters(learner)
     own = {"format": FORMAT, "rank": learner.rank, "ranks": learner.ranks}
-    return own | account | {"anchors": _anchors(learner, short=True), "weights": _weights(learner)}
+    return own | account_of_rank(learner) | {"anchors": _anchors(learner, short=True), "weights": _weights(learner)}
+
+
+def account_of_rank(learner: Learner) -> dict[str, Any]:
+    return _account(learner) if learner.rank == 0 else _counters(learner)
 
 
 def save_together(learner: Learner, pending_tokens: int, *, full: bool) -> dict[str, Any]:

@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from typing import Any, Literal, TypeAlias
 
+import torch
 import torch.distributed as dist
 from torch.distributed import ProcessGroup
 
@@ -46,6 +47,14 @@ class Island:
         """Every rank's value, by rank, on all ranks: what JSON can say, tuples as lists. Collective."""
         with _all_come("save and load its state"):
             return gather(self.talk, value)
+
+    def broadcast(self, data: torch.Tensor | None) -> torch.Tensor:
+        """Rank 0's bytes (uint8, flat, on the CPU), on all ranks. Collective."""
+        size = self.from_leader(None if data is None else len(data))
+        data = torch.empty(size, dtype=torch.uint8) if data is None else data
+        with _all_come("recover"):
+            self.talk.broadcast([data]).wait()
+        return data
 
 
 @contextmanager

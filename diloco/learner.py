@@ -6,14 +6,16 @@ import logging
 import os
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from diloco import _exit, _resume, _saved, config
-from diloco._errors import logger
+from diloco._errors import logger, name_list
 from diloco._goodput import describe, goodput, lost_share
 from diloco._late_load import warn_of_late_loads
 from diloco._native import _C
@@ -21,6 +23,10 @@ from diloco._replaced import Watch
 from diloco._sharded import whole
 from diloco.island import Island, Ranks, make_island
 from diloco.parameters import Named, Parameter, collect, notice_buffers, repeatable
+from diloco.recovery.giver import Giver
+from diloco.recovery.recover import recover
+from diloco.recovery.state import Recovery, State, Stateful
+from diloco.status import status
 
 _T = TypeVar("_T")
 _EXIT_FLUSH_S = 1.0
@@ -79,6 +85,7 @@ class Learner:
     """
 
     _island: Island | None = None
+    _giver: Giver | None = None  # none without a syncer
 
     def __init__(
         self,
@@ -159,6 +166,8 @@ class Learner:
             island=member.native if member else None,
         )
         self.learner_id = self._c.learner_id()
+        self._keys = keys
+        self._giver = Giver(self._c, self._state, member)
         _exit.close_learner_at_exit(self)
         try:
             self._join(join_timeout_s)
@@ -170,6 +179,7 @@ class Learner:
     def _prepare(self, model: Named, parameters: list[Parameter]) -> None:
         """All there is but the native learner."""
         self._parameters = parameters
+        self._state = State(parameters)
         self._views = [parameter for parameter in parameters if parameter.real is not parameter.tensor]
         self._watch = Watch(model, parameters)
         self._before = _saved.Counters()
@@ -206,7 +216,8 @@ class Learner:
             if any(n > 0 for _, n in stats["versions"]):
                 logger.info(
                     "[%s] the run is under way: the model has its global weights now, in place of those it had. To go "
-                    "on with work of an earlier life, load that learner's saved state",
+                    "on with work of an earlier life, load that learner's saved state; recover() takes moments and "
+                    "schedule from a learner that is training",
                     self.learner_id,
                 )
         elif stats["state"] == "joining":  # the core itself says when nobody is there
@@ -224,6 +235,66 @@ class Learner:
         for index, parameter in enumerate(self._parameters):
             if not torch.isfinite(parameter.real).all():
                 parameter.real.copy_(self._c.anchor(index, parameter.real))
+
+    def recover(
+        self,
+        optimizer: Optimizer | None = None,
+        *,
+        shared: Mapping[str, Stateful] | None = None,
+        own: Mapping[str, Stateful] | None = None,
+        snapshot: str | os.PathLike[str] | None = None,
+        patience_s: float = 30.0,
+    ) -> Recovery:
+        """Takes the state that the global weights do not have from a snapshot, else from learners that are training
+        (Decoupled DiLoCo, App. E.3); with neither it stays fresh, and the log says why. In a new run it returns at
+        once. From then on this learner gives the same things to others and to snapshots.
+
+        Call it in every life, before the first step, on all ranks of an island. It waits for the state: a donor copies
+        one fragment's worth at each of its steps.
+
+        Args:
+            optimizer: whose moments are taken, and given.
+            shared: by name, objects with state_dict() and load_state_dict() that are alike on all learners and follow
+                the optimizer's step: schedulers, a GradScaler. With any, the learning rates are taken, too.
+            own: the same for what is this process's alone, like its position in the data. Only snapshots have it.
+            snapshot: folder of `diloco snapshot`; used in this learner's first life under a syncer that began from it.
+            patience_s: a donor that sends nothing for so long is replaced by the next. More than a step takes.
+
+        Raises RuntimeError (after a step), TypeError (a state that cannot travel), ValueError (collective mode; a
+        snapshot that is damaged or does not fit, or no syncer for it).
+        """
+        if self._giver is None:
+            raise ValueError("recover: in collective mode all ranks start together; load a checkpoint on each")
+        if self.closed or self._c.stats()["steps"] > 0:
+            raise RuntimeError("recover: expected an open learner before its first step, and no state loaded into it")
+        if not patience_s > 0:
+            raise ValueError(f"patience_s: expected more than 0 s, got {patience_s}")
+        self._state.optimizer = optimizer or self._state.optimizer
+        self._state.shared, self._state.own = dict(shared or {}), dict(own or {})
+        start = time.perf_counter() - self._blocked_s
+        result = recover(self, None if snapshot is None else Path(snapshot), float(patience_s))
+        self._catching_up_s += time.perf_counter() - self._blocked_s - start
+        if result.source != "fresh":
+            self._before.steps = result.step - self._c.stats()["steps"]
+            whose = name_list(result.learners)
+            logger.info("[%s] recovered at step %d (%s: %s)", self.learner_id, result.step, result.source, whose)
+        return result
+
+    def _has_global_weights(self) -> bool:
+        stats = self._c.stats()
+        return stats["state"] == "training" and all(epoch > 0 for epoch, _ in stats["versions"])
+
+    def _status(self, timeout_s: float = 5.0) -> dict[str, Any]:
+        return status(self._syncer, timeout_s, key_file=self._keys[0], syncer_key_file=self._keys[1])
+
+    def _total_steps(self) -> int:
+        return int(self._c.stats()["steps"]) + self._before.steps
+
+    def _while_held(self) -> None:
+        """In lockstep, who asks for state may be who is waited for."""
+        self._write_log()
+        if self._giver is not None and self._c.wanted_parcels():
+            self._giver.answer(self._total_steps())
 
     def step(self, tokens: int = 1, *, lr: float = 0.0) -> StepResult:
         """After each real optimizer step, with the number of tokens (or samples) it trained on.
@@ -263,7 +334,7 @@ class Learner:
 
     def _step(self, tokens: int, lr: float) -> StepResult:
         start = time.perf_counter()
-        logged = True
+        news = True  # log lines, or somebody wants state
         # All of this runs with a cold cache, after a step of training: it costs ten times what it seems to.
         self._watch.look()
         for parameter in self._views:
@@ -271,11 +342,13 @@ class Learner:
         if self._island is None:
             self._recent.append(tokens)
         try:
-            adopted, reset, logged, counted, leave_within_s = self._c.boundary(tokens, lr, self._write_log)
+            adopted, reset, news, counted, leave_within_s = self._c.boundary(tokens, lr, self._while_held)
             if self._island is not None:
                 self._recent.append(counted)
+            if self._giver is not None and (news or self._giver.kept):
+                self._giver.after_step(self._total_steps(), lambda: _saved.account_of_rank(self))
         finally:
-            if logged:
+            if news:
                 self._write_log()
             self._account(time.perf_counter() - start)
         self._came_round = adopted > 0 and self._comes_round(adopted)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NoReturn
 
 import torch
@@ -20,6 +20,7 @@ from diloco._several import Several, inner_ones
 from diloco.island import Ranks
 from diloco.learner import Learner, _token_count, disconnected_stats
 from diloco.parameters import Named, Parameter, added, notice_buffers, of_optimizer, repeatable
+from diloco.recovery.state import Recovery, Stateful
 
 # Optimizers that are wrapped right now.
 _wrapped: weakref.WeakKeyDictionary[Optimizer, weakref.ref[DiLoCoOptimizer]] = weakref.WeakKeyDictionary()
@@ -101,6 +102,7 @@ class DiLoCoOptimizer(Optimizer):
         self._model = model
         self._tokens = tokens
         self._learner = make_learner(model, parameters)
+        self._learner._state.optimizer = optimizer
         self._names = {id(parameter.tensor): parameter.name for parameter in parameters}
         me = weakref.ref(self)
         for one in inner_ones(optimizer):
@@ -292,6 +294,18 @@ class DiLoCoOptimizer(Optimizer):
                 "this DiLoCoOptimizer is a copy and takes no part in a run; wrap an optimizer to join one"
             )
         return self._learner
+
+    def recover(
+        self,
+        *,
+        shared: Mapping[str, Stateful] | None = None,
+        own: Mapping[str, Stateful] | None = None,
+        snapshot: str | os.PathLike[str] | None = None,
+        patience_s: float = 30.0,
+    ) -> Recovery:
+        """Before the first step: moments, schedulers and the step count, from a snapshot or from a learner that is
+        training. `first = opt.recover(shared={"scheduler": scheduler}).step`; see Learner.recover()."""
+        return self.learner.recover(shared=shared, own=own, snapshot=snapshot, patience_s=patience_s)
 
     def stats(self) -> dict[str, Any]:
         """See Learner.stats(), and `stepped_directly`: steps of an inner optimizer that were not this one's."""

@@ -14,7 +14,7 @@ from diloco._native import _C
 
 _ARGUMENTS = (
     *("bind", "insecure", "key_file", "allow_list", "event_log", "capture", "state_dir", "endpoint_file"),
-    *("merge_threads", "merge_device", "shutdown_s"),
+    *("merge_threads", "merge_device", "shutdown_s", "from_snapshot"),
 )
 
 
@@ -28,6 +28,7 @@ class Syncer:
         allow_list may connect: a file with the learners' .public files, one line each.
         event_log: file that gets one JSON line per event, appended.
         state_dir: folder where the global weights are stored; a syncer that is given it again goes on from there.
+        from_snapshot: folder of diloco.snapshot() to begin from, unless state_dir has a run.
         capture: with event_log: folder that keeps what is merged, for `diloco replay`.
         endpoint_file: file that gets the real endpoint once bound.
         merge_threads: threads that check and merge contributions.
@@ -49,6 +50,7 @@ class Syncer:
         allow_list: str | os.PathLike[str] | None = None,
         event_log: str | os.PathLike[str] | None = None,
         state_dir: str | os.PathLike[str] | None = None,
+        from_snapshot: str | os.PathLike[str] | None = None,
         capture: str | os.PathLike[str] | None = None,
         endpoint_file: str | os.PathLike[str] | None = None,
         merge_threads: int = 1,
@@ -69,6 +71,7 @@ class Syncer:
             endpoint_file=os.fspath(endpoint_file) if endpoint_file is not None else "",
             shutdown_s=self._shutdown_s,
             merge_device="" if merge_device is None else str(merge_device),
+            from_snapshot=os.fspath(from_snapshot) if from_snapshot is not None else "",
             capture=os.fspath(capture) if capture is not None else "",
         )
         _exit.close_syncer_at_exit(self)

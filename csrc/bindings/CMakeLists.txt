@@ -1,7 +1,7 @@
 # diloco._C: the only target that includes Python. Not pybind11_add_module: torch bundles the pybind11 that must be used.
 Python3_add_library(_C MODULE WITH_SOABI bindings.cpp bind_learner.cpp bind_syncer.cpp bind_settings.cpp bind_plan.cpp
   bind_doctor.cpp bind_cluster.cpp bind_simulate.cpp bind_lab.cpp bind_collective.cpp bind_bench.cpp bind_wire.cpp
-  bind_replay.cpp named_weights.cpp)
+  bind_replay.cpp bind_parcels.cpp named_weights.cpp)
 target_include_directories(_C PRIVATE ${PROJECT_SOURCE_DIR}/csrc)
 target_link_libraries(_C PRIVATE torch_python diloco_flags diloco::torch diloco::syncer diloco::replay diloco::learner diloco::sim diloco::lab diloco::bench)
 # For the installed wheel; in an editable install `import torch` first makes the libraries resolve by name.

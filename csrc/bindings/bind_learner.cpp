@@ -99,6 +99,7 @@ std::unique_ptr<PyLearner> make_learner(const std::vector<PyParameter>& paramete
   options.staging_threads = staging_threads;
   options.ledger_dir = std::move(ledger_dir);
   options.linger_s = linger_s;
+  options.gives_state = true;
   options.keys = key_files(keys);
   return std::make_unique<PyLearner>(parameters, std::move(options), island);
 }
@@ -115,8 +116,8 @@ at::Tensor anchor(PyLearner& self, std::uint32_t index, const at::Tensor& like) 
   return out;
 }
 
-// Fragments adopted, parameters whose inner state must be reset, whether log lines wait to be taken, tokens counted, and how
-// long finish() may take if this learner is to leave.
+// Fragments adopted, parameters whose inner state must be reset, whether log lines, a cut or requests wait to be taken, tokens
+// counted, and how long finish() may take if this learner is to leave.
 std::tuple<std::uint32_t, std::vector<std::uint32_t>, bool, std::uint64_t, double> boundary(PyLearner& self,
                                                                                             std::uint64_t tokens, double lr,
                                                                                             const py::object& while_waiting) {
@@ -125,7 +126,7 @@ std::tuple<std::uint32_t, std::vector<std::uint32_t>, bool, std::uint64_t, doubl
   const auto interrupted = callback_with_gil(while_waiting);
   const py::gil_scoped_release release;
   BoundaryResult result = self.get().boundary({tokens, lr}, interrupted);
-  return {result.adopted, std::move(result.reset_inner_state), !self.log().empty(), result.tokens,
+  return {result.adopted, std::move(result.reset_inner_state), result.state_wanted || !self.log().empty(), result.tokens,
           result.asked_to_finish};
 }
 
@@ -139,6 +140,26 @@ std::uint64_t tokens_under_way(PyLearner& self, const py::object& while_waiting)
   const auto interrupted = callback_with_gil(while_waiting);
   const py::gil_scoped_release release;
   return self.get().tokens_under_way(interrupted);
+}
+
+// (colour, [(from, {to: step})] by fragment, [(parameter, fragment, step, values)]) or None.
+py::object take_cut(PyLearner& self) {
+  const auto recorded = self.get().take_cut();
+  if (!recorded) return py::none();
+  py::list fragments, tensors;
+  for (const Cut::Work& work : recorded->cut.fragments) {
+    std::map<std::uint64_t, std::uint64_t> steps;
+    for (const Cut::Sent& sent : work.sent) steps[sent.to] = sent.step;
+    fragments.append(py::make_tuple(work.from, steps));
+  }
+  for (const auto& one : recorded->tensors) tensors.append(py::make_tuple(one.index, one.fragment, one.step, one.values));
+  return py::make_tuple(recorded->cut.colour, fragments, tensors);
+}
+
+py::list wanted_parcels(PyLearner& self) {
+  py::list out;
+  for (const auto& one : self.get().wanted_parcels()) out.append(py::make_tuple(one.ticket, py::bytes(one.name), one.snapshot));
+  return out;
 }
 
 py::dict stats_dict(PyLearner& self) {
@@ -214,6 +235,16 @@ void bind_learner(py::module_& m) {
       .def("tokens_under_way", &tokens_under_way, py::arg("while_waiting"))
       .def("finish", &finish, py::arg("within_s"), py::arg("while_waiting"))
       .def("close", [](PyLearner& self, double flush_s) { self.get().close(flush_s); }, py::arg("flush_s"), GilFree())
+      .def("take_cut", &take_cut)
+      .def("snapshot_goes_on", [](PyLearner& self, std::uint32_t colour) { return self.get().snapshot_goes_on(colour); },
+           py::arg("colour"))
+      .def("wanted_parcels", &wanted_parcels)
+      .def("give_parcel", [](PyLearner& self, std::uint64_t ticket, BufferPtr parcel) { self.get().give_parcel(ticket, parcel); },
+           py::arg("ticket"), py::arg("parcel"))
+      .def("decline_parcel", [](PyLearner& self, std::uint64_t ticket, const std::string& why) {
+        self.get().decline_parcel(ticket, why);
+      }, py::arg("ticket"), py::arg("why"))
+      .def("largest_fragment", [](PyLearner& self) { return self.get().largest_fragment(); })
       .def("stats", &stats_dict)
       .def("learner_id", [](PyLearner& self) { return self.get().learner_id(); })
       .def("incarnation", [](PyLearner& self) { return self.get().incarnation(); })

@@ -45,7 +45,7 @@ class PySyncer {
 std::unique_ptr<PySyncer> make_syncer(const std::map<std::string, std::string>& settings, std::string bind,
                                       bool insecure, std::string key_file, std::string allow_list, unsigned merge_threads,
                                       std::string event_log, std::string state_dir, std::string endpoint_file, double shutdown_s,
-                                      const std::string& merge_device, std::string capture) {
+                                      const std::string& merge_device, std::string capture, std::string from_snapshot) {
   SyncerOptions options;
   for (const auto& [name, value] : settings) options.settings.set(name, value);
   options.settings.validate();
@@ -56,6 +56,7 @@ std::unique_ptr<PySyncer> make_syncer(const std::map<std::string, std::string>& 
   options.merge_threads = merge_threads;
   options.event_log = std::move(event_log);
   options.state_dir = std::move(state_dir);
+  options.from_snapshot = std::move(from_snapshot);
   options.endpoint_file = std::move(endpoint_file);
   options.capture.folder = std::move(capture);
   options.shutdown_s = shutdown_s;
@@ -117,7 +118,7 @@ void bind_syncer(py::module_& m) {
       .def(py::init(&make_syncer), py::arg("settings"), py::arg("bind"), py::arg("insecure"), py::arg("key_file"),
            py::arg("allow_list"), py::arg("merge_threads"), py::arg("event_log"), py::arg("state_dir"),
            py::arg("endpoint_file"), py::arg("shutdown_s"), py::arg("merge_device"),
-           py::arg("capture"))
+           py::arg("capture"), py::arg("from_snapshot"))
       .def("endpoint", [](PySyncer& self) { return self.get().endpoint(); })
       .def("status_json", [](PySyncer& self) { return self.get().status_json(); }, GilFree())
       .def("stop", &stop, py::arg("shutdown_s"), GilFree())

@@ -90,7 +90,7 @@ def _keygen(
 def _export(
     source: Annotated[
         str,
-        typer.Argument(metavar="HOST:PORT|FOLDER", help="A running syncer, or a --state-dir."),
+        typer.Argument(metavar="HOST:PORT|FOLDER", help="A running syncer, a --state-dir or a snapshot."),
     ],
     file: Annotated[
         Path, typer.Argument(metavar="FILE.safetensors", help="Where the model goes; replaced as a whole.")
@@ -105,6 +105,22 @@ def _export(
     from diloco.cli.export import run_export
 
     raise typer.Exit(run_export(source, file, timeout_s, key_file, syncer_key_file))
+
+
+@app.command("snapshot")
+def _snapshot(
+    syncer: Annotated[str, typer.Argument(metavar="HOST:PORT", help="Address of the syncer.")],
+    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="Where the snapshot goes; it must not exist.")],
+    patience_s: Annotated[
+        float, typer.Option("--patience-s", min=0.1, help="A learner that sends nothing for so long is left out, in s.")
+    ] = 60.0,
+    key_file: _KeyFile = None,
+    syncer_key_file: _SyncerKeyFile = None,
+) -> None:
+    """Write the state of the syncer and of all learners, consistent with each other. The run goes on."""
+    from diloco.cli.snapshot import run_snapshot
+
+    raise typer.Exit(run_snapshot(syncer, folder, patience_s, key_file, syncer_key_file))
 
 
 @app.command("ctl")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import sys
 from collections.abc import Iterable
@@ -12,15 +11,9 @@ import torch
 from torch import Tensor
 
 from diloco._native import _C
+from diloco._safetensors import lay_out
 from diloco.config import key_files
 
-# dtype as the layout has it: torch's, and that of the format.
-_DTYPES = {
-    "float32": (torch.float32, "F32"),
-    "bfloat16": (torch.bfloat16, "BF16"),
-    "float16": (torch.float16, "F16"),
-    "float64": (torch.float64, "F64"),
-}
 Named = tuple[str, Tensor, list[str], str]  # name, f32 values, other names of the same tensor, dtype of the parameter
 
 
@@ -61,23 +54,17 @@ def _fail(text: str, code: int) -> int:
 def write_safetensors(path: Path, weights: Iterable[Named]) -> None:
     """Each tensor once, in its parameter's dtype. Other names of a tied one are in the metadata, as
     `safetensors.torch.save_model` has them and `load_model` wants them. One tensor at a time is in memory twice."""
-    header: dict[str, object] = {}
-    metadata = {"format": "pt"}
-    end = 0
-    ordered = sorted(weights, key=lambda one: -_DTYPES[one[3]][0].itemsize)  # aligned, as the format recommends
-    for name, tensor, aliases, dtype in ordered:
-        size = tensor.numel() * _DTYPES[dtype][0].itemsize
-        header[name] = {"dtype": _DTYPES[dtype][1], "shape": list(tensor.shape), "data_offsets": [end, end + size]}
-        metadata |= dict.fromkeys(aliases, name)
-        end += size
-    text = json.dumps({"__metadata__": metadata, **header}, separators=(",", ":")).encode()
-    text += b" " * (-len(text) % 8)
+    by_name = {name: (tensor, getattr(torch, dtype), aliases) for name, tensor, aliases, dtype in weights}
+    head, places = lay_out(
+        {name: (dtype, tensor.shape) for name, (tensor, dtype, _) in by_name.items()},
+        {alias: name for name, (_, _, aliases) in by_name.items() for alias in aliases},
+    )
     draft = path.with_name(f"{path.name}.tmp.{os.getpid()}")
     try:
         with draft.open("wb") as out:
-            out.write(len(text).to_bytes(8, "little") + text)
-            for _, tensor, _, dtype in ordered:
-                out.write(tensor.to(_DTYPES[dtype][0]).reshape(-1).view(torch.uint8).numpy().data)
+            out.write(head)
+            for tensor, dtype, _ in (by_name[name] for name in places):
+                out.write(tensor.to(dtype).reshape(-1).view(torch.uint8).numpy().data)
             out.flush()
             os.fsync(out.fileno())
         draft.replace(path)

@@ -26,6 +26,7 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 import pytest
 import torch
+from recovering import Trainer
 from toys import dead_address
 
 import diloco.testing
@@ -169,6 +170,18 @@ def learner(process: Callable[..., Any]) -> Callable[..., TinyLearner]:
 def program(process: Callable[..., Any]) -> Callable[..., LearnerProcess]:
     """program(code="...") or program(script=path) or program(module=name): any Python program."""
     return functools.partial(process, LearnerProcess)
+
+
+@pytest.fixture
+def trainer(cleanup: ExitStack) -> Callable[..., Trainer]:
+    """trainer(syncer, "a"): a learner in this process, with AdamW, a scheduler and a position in its data."""
+
+    def start(*arguments: Any, **options: Any) -> Trainer:
+        new = Trainer(*arguments, **options)
+        cleanup.callback(new.opt.close, 0.5)
+        return new
+
+    return start
 
 
 @pytest.fixture

@@ -17,6 +17,7 @@ from typing import Any, NoReturn
 
 import island_checkpoints  # noqa: F401  # its programs
 import island_programs  # noqa: F401
+import island_recovery  # noqa: F401
 import torch
 import torch._dynamo  # which the first optimizer step would load
 import torch.distributed as dist

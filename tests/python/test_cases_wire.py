@@ -177,27 +177,6 @@ def test_hello_cut_at_many_places_is_no_hello(cluster: Cluster, sized: Any) -> N
 
 # ---- D1, D3: messages a learner does not send ----
 
-RESERVED = {
-    32: "MARKER", 33: "DONOR_OFFER", 34: "DONOR_REQUEST", 35: "DONOR_CHUNK",
-}  # fmt: skip
-
-
-@pytest.mark.parametrize("joined", [False, True], ids=["stranger", "joined"])
-@pytest.mark.parametrize("kind", RESERVED)
-def test_reserved_types_are_refused_by_name(cluster: Cluster, kind: int, joined: bool) -> None:
-    with ExitStack() as stack:
-        if joined:
-            raw = stack.enter_context(cluster.join())
-            raw.say(kind)
-            messages = raw.control.rest()
-        else:
-            peer = stack.enter_context(cluster.peer())
-            peer.send(kind)
-            messages = peer.rest()
-        refused = refusal(messages)
-    assert refused["code"] == "malformed"
-    assert f"message type {RESERVED[kind]} is reserved and not spoken yet" in refused["text"]
-
 
 @pytest.mark.parametrize(
     "kind", ["welcome", "reject", "rehello", "arm", "pull", "verdict", "status_reply", "probe_reply"]

@@ -10,6 +10,7 @@ diloco_layer(core
     learner_versions.cpp
     memory_budget.cpp
     outbox.cpp
+    parcel_desk.cpp
     part_core.cpp
     reassembly.cpp
     saved_run.cpp
@@ -23,8 +24,10 @@ diloco_layer(core
     syncer_memory.cpp
     syncer_probe.cpp
     syncer_publish.cpp
+    syncer_relay.cpp
     syncer_rounds.cpp
     syncer_sessions.cpp
+    syncer_snapshot.cpp
     syncer_status.cpp
     syncer_uplink.cpp
   DEPENDS base fragment merge outer quorum wire

@@ -7,7 +7,7 @@ namespace {
 
 constexpr std::int64_t kNothing = std::numeric_limits<std::int64_t>::max();  // leaves the minimum to the others
 constexpr unsigned kStepBits = 42;
-constexpr std::size_t kHead = 8, kEach = 10 + kCopiesKept;
+constexpr std::size_t kHead = 10, kEach = 10 + kCopiesKept;
 
 std::int64_t number(const Version& version) {
   return static_cast<std::int64_t>(version.epoch << kStepBits | version.n);
@@ -55,6 +55,8 @@ std::vector<std::int64_t> encode_exchange(const IslandReport& report, const Isla
   put_wide(&out, mine ? orders->lane_token : 0, mine);
   out.push_back(mine ? orders->more + 2 * orders->failed : kNothing);
   out.push_back(mine ? static_cast<std::int64_t>(orders->fragments.size()) : kNothing);
+  out.push_back(mine ? orders->colour : kNothing);
+  out.push_back(mine ? orders->leave_within_ms : kNothing);
   for (std::size_t p = 0; p < fragments; ++p) {
     put_version(&out, report.ready[p]);
     put_version(&out, report.arrived[p]);
@@ -82,6 +84,8 @@ IslandPlan decode_exchange(const std::vector<std::int64_t>& minimum, std::uint64
   plan.orders.more = (at[6] & 1) != 0;
   plan.orders.failed = (at[6] & 2) != 0;
   plan.orders.fragments.resize(static_cast<std::size_t>(at[7]));
+  plan.orders.colour = static_cast<std::uint32_t>(at[8]);
+  plan.orders.leave_within_ms = static_cast<std::uint32_t>(at[9]);
   at += kHead;
   for (FragmentOrder& order : plan.orders.fragments) {
     plan.ready.push_back(common_version(at));

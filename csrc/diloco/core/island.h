@@ -37,6 +37,8 @@ struct IslandOrders {
   std::uint64_t lane_token = 0;
   bool more = false;              // another exchange follows at this boundary (joining, lockstep)
   bool failed = false;            // the leader cannot go on (refused, gave up); the exchange's blob says why
+  std::uint32_t colour = 0;       // of the newest snapshot: who has not recorded it does, before anything else
+  std::uint32_t leave_within_ms = 0;  // an operator sends the island home; 0: nobody does
   std::vector<FragmentOrder> fragments;  // empty until every rank knows the plan
 };
 

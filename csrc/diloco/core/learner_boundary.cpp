@@ -23,12 +23,29 @@ void LearnerCore::Impl::on_boundary(const Boundary& boundary) {
   tokens += boundary.tokens;
   lr = boundary.lr;
   actions.push_back(Progress{tokens});
+  if (!island()) cut_at(colour_met);
   for (FragmentId p = 0; p < fragments.size(); ++p) {
     // Without weights yet it expects nothing: it would hold for who waits for it.
     LearnerFragment& fragment = fragments[p];
     if (!fragment.adopted.none() && serves(link_of(p), p) && stages_on_schedule(p)) fragment.expecting = clock;
     if (!island()) stage(p);
   }
+}
+
+// Who has met a newer colour records first, then acts; and a learner acts on what it is sent only when it adopts. Before its first
+// step it has nothing to record.
+void LearnerCore::Impl::cut_at(std::uint32_t wanted) {
+  if (wanted <= colour) return;
+  colour = wanted;
+  if (steps == 0) return;
+  Cut cut{colour, tokens, {}};
+  for (const LearnerFragment& fragment : fragments) {
+    Cut::Work& work = cut.fragments.emplace_back(Cut::Work{fragment.adopted, fragment.from, {}});
+    for (const SentImage& sent : fragment.sent) {
+      if (sent.staged.from == fragment.from) work.sent.push_back({sent.steps_at_to, sent.staged.to, sent.staged.image->bytes});
+    }
+  }
+  actions.push_back(std::move(cut));
 }
 
 bool LearnerCore::Impl::stages_on_schedule(FragmentId p) const {
@@ -316,6 +333,7 @@ AdoptPlan LearnerCore::Impl::adoption_of(FragmentId p, const ReadyImage& image) 
 }
 
 void LearnerCore::Impl::adopt(FragmentId p) {
+  cut_at(colour_met);  // the version may have come since this boundary began
   const ReadyImage image = *std::exchange(fragments[p].ready, std::nullopt);
   adopt(p, image, adoption_of(p, image));
 }

@@ -144,8 +144,29 @@ struct GaveUp {
   std::string text;
 };
 struct Closed {};
+// Training thread, in its place among the AdoptFragments: record anchor - local for the snapshot of this colour. No anchor is newer
+// than the snapshot's weights; of the work since `from` these contain nothing, or exactly one of the `sent` copies.
+struct Cut {
+  struct Sent {
+    std::uint64_t step = 0;  // after which it was staged
+    std::uint64_t to = 0;
+    ConstBufferPtr payload;
+  };
+  struct Work {
+    Version adopted;
+    std::uint64_t from = 0;
+    std::vector<Sent> sent;
+  };
+  std::uint32_t colour = 0;
+  std::uint64_t tokens = 0;  // this, `from` and `to` are known to the leader of an island only
+  std::vector<Work> fragments;
+};
+struct ParcelAsked {  // a DONOR_REQUEST, for the shell's ParcelDesk; `name` lives as long as the event's payload
+  Header header;
+  std::span<const std::byte> name;
+};
 using LearnerAction = std::variant<ConnectChannel, DropChannel, SendOn, Stage, AdoptFragment, Discard, Progress,
-                                   Rejected, GaveUp, Closed, Log>;
+                                   Rejected, GaveUp, Closed, Cut, ParcelAsked, Log>;
 
 // Processes that train one copy of the model together.
 struct IslandOptions {
@@ -164,6 +185,7 @@ struct LearnerCoreOptions {
   std::uint32_t shards = 1;          // of the syncer
   Seconds give_up_after_s = 0.0;     // 0 = never
   std::uint64_t staging_bytes = 0;   // 0 = no bound but the schedule
+  bool gives_state = false;          // the shell answers ParcelAsked
   std::optional<IslandOptions> island;  // with one shard
   std::function<std::uint64_t()> random;  // jitter of the back-off
   // Copies bytes [offset, offset + out.size()) of the anchor payload of `fragment` (called inside handle()).

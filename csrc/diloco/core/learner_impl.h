@@ -186,6 +186,7 @@ struct LearnerCore::Impl {
 
   // learner_boundary.cpp
   void on_boundary(const Boundary& boundary);
+  void cut_at(std::uint32_t wanted);
   bool wants_staging(FragmentId fragment) const;
   void stage(FragmentId fragment);
   void on_copies_done();
@@ -268,6 +269,7 @@ struct LearnerCore::Impl {
   double lr = 0.0;
   Clock run_clock = 0;
   std::uint64_t run_tokens = 0;
+  std::uint32_t colour = 0, colour_met = 0;  // of snapshots: the last one recorded, the newest heard of
   bool holding = false;
   std::optional<TimePoint> finish_by;  // no more steps are made
   Seconds asked_to_finish = 0.0;

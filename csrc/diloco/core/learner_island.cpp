@@ -1,5 +1,6 @@
 // The leader of an island: what all ranks are to do at the next boundary, and its own part of doing it.
 #include <algorithm>
+#include <cmath>
 
 #include "diloco/core/learner_impl.h"
 
@@ -14,6 +15,7 @@ void LearnerCore::Impl::make_payloads() {
 
 void LearnerCore::Impl::on_island_planned(const IslandPlanned& event) {
   planned = event.plan;
+  cut_at(planned->orders.colour);
   for (FragmentId p = 0; p < planned->orders.fragments.size(); ++p) {
     if (!planned->orders.fragments[p].stage) continue;
     stage(p);
@@ -44,6 +46,8 @@ IslandOrders LearnerCore::Impl::orders(bool plan_known) {
   out.session = link.session;
   out.lane_token = link.session == 0 ? 0 : link.lane_token;
   if (!plan_known || !plan) return out;
+  out.colour = colour_met;
+  out.leave_within_ms = static_cast<std::uint32_t>(std::min(std::ceil(1000.0 * asked_to_finish), 1e9));
   out.fragments.resize(fragments.size());
   for (FragmentId p = 0; p < fragments.size(); ++p) {
     LearnerFragment& fragment = fragments[p];

@@ -24,6 +24,7 @@ Header LearnerCore::Impl::header_template(const ShardLink& link) const {
   header.epoch = link.epoch;
   header.incarnation = options.incarnation;
   header.shard = link.shard;
+  header.colour = colour;
   header.parts = static_cast<std::uint16_t>(island() ? options.island->parts : 1);
   return header;
 }
@@ -87,7 +88,8 @@ void LearnerCore::Impl::say_hello(ShardLink& link) {
   hello.steps = steps;
   hello.clock = clock;
   hello.downlink_credit = settings.transfer_window_bytes();
-  hello.can_finish = !island();
+  hello.can_finish = true;
+  hello.gives_state = options.gives_state;
   if (island()) {
     hello.ranks = options.island->ranks;
     hello.parts = options.island->parts;
@@ -185,6 +187,7 @@ void LearnerCore::Impl::on_frame(const ChannelFrame& frame) {
   }
   if (header.session != link.session || link.session == 0) return;  // of an earlier session
   link.epoch = std::max(link.epoch, header.epoch);  // another learner may have forced a later one
+  colour_met = std::max(colour_met, header.colour);
   on_message(link, frame);
 }
 
@@ -236,6 +239,9 @@ void LearnerCore::Impl::on_message(ShardLink& link, const ChannelFrame& frame) {
       if (const auto verdict = decode_verdict(frame.payload, &why); !verdict) bad(why);
       else if (!serves(link, verdict->fragment)) bad(foreign(verdict->fragment));
       else on_verdict(*verdict);
+      break;
+    case MessageType::kDonorRequest:
+      actions.push_back(ParcelAsked{header, frame.payload});
       break;
     case MessageType::kFinish:
       asked_to_finish = static_cast<double>(std::max<std::uint64_t>(header.offset, 1)) / 1000.0;

@@ -148,6 +148,7 @@ struct PartCore::Impl {
     };
     switch (header.type) {
       case MessageType::kHeartbeat: break;
+      case MessageType::kDonorRequest: actions.push_back(ParcelAsked{header, frame.payload}); break;
       case MessageType::kCredit:
         uplink.grant(header.offset);
         pump();
@@ -295,6 +296,7 @@ struct PartCore::Impl {
     planned = event.plan;
     const IslandOrders& orders = planned->orders;
     incarnation = orders.incarnation;
+    cut_at(orders.colour);
     if (orders.session != session) {
       session = orders.session;
       lane_token = orders.lane_token;
@@ -318,6 +320,21 @@ struct PartCore::Impl {
       fragment.staging = Copy{made, made - fragment.from_steps, fragment.adopted, image(fragment, p)};
       actions.push_back(Stage{p, fragment.staging->image, nullptr, nullptr, rounding_seed(settings, incarnation, p, made)});
     }
+  }
+
+  // At the same step as the leader, which knows which of the copies were sent.
+  void cut_at(std::uint32_t wanted) {
+    if (wanted <= colour) return;
+    colour = wanted;
+    if (made == 0) return;
+    Cut cut{colour, 0, {}};
+    for (const PartFragment& fragment : fragments) {
+      Cut::Work& work = cut.fragments.emplace_back(Cut::Work{fragment.adopted, 0, {}});
+      for (const Copy& copy : fragment.copies) {
+        if (copy.step > fragment.from_steps) work.sent.push_back({copy.step, 0, copy.image->bytes});
+      }
+    }
+    actions.push_back(std::move(cut));
   }
 
   StagedImagePtr image(PartFragment& fragment, FragmentId p) {
@@ -423,6 +440,7 @@ struct PartCore::Impl {
   PayloadLayouts payloads;
   std::vector<PartFragment> fragments;
   std::shared_ptr<const IslandPlan> planned;
+  std::uint32_t colour = 0;  // of the last snapshot recorded
   std::uint64_t made = 0;  // steps
   std::optional<TimePoint> closing;
   bool closed = false;

@@ -2,6 +2,7 @@
 // Any combination of fragments' versions is a state a run can go on from, because learners adopt what they are sent.
 #pragma once
 
+#include <algorithm>
 #include <cstddef>
 #include <cstdint>
 #include <memory>
@@ -41,6 +42,11 @@ struct SavedRun {
   std::uint64_t epoch = 0;  // the highest that any version may have been given
   RunModel model;
   std::vector<std::optional<SavedFragment>> fragments;  // by number in the plan
+
+  // It has every fragment that the run began with.
+  bool whole() const {
+    return std::all_of(fragments.begin(), fragments.begin() + model.plan.cycle(), [](const auto& one) { return one.has_value(); });
+  }
 };
 
 // A dense f32 copy of the weights, by tensor of the layout; empty unless every fragment has a state.

@@ -95,6 +95,7 @@ std::vector<SyncerAction> SyncerCore::Impl::handle(const SyncerEvent& event, Tim
         if constexpr (std::is_same_v<E, PeerGoneEvent>) {
           probes.gone(e.peer);
           if (shown.peer == e.peer) shown = {};
+          on_reader_gone(e.peer);
           on_peer_gone(e.peer, e.why);
         }
         if constexpr (std::is_same_v<E, ScreenDone>) on_screen_done(e);
@@ -119,6 +120,9 @@ std::vector<SyncerAction> SyncerCore::Impl::handle(const SyncerEvent& event, Tim
   for (const SessionId id : dead) sessions.erase(id);
   dead.clear();
   settle_superseded();
+  for (SyncerAction& action : actions) {
+    if (auto* out = std::get_if<SendTo>(&action)) out->frame.header.colour = cut ? cut->colour : 0;
+  }
   return std::exchange(actions, {});
 }
 
@@ -129,6 +133,7 @@ bool SyncerCore::Impl::changes_nothing(const FrameEvent& frame) {
     case MessageType::kCredit:
     case MessageType::kHeartbeat:
     case MessageType::kStatus:
+    case MessageType::kDonorRequest:
     case MessageType::kProbe: return true;
     default: return false;
   }
@@ -142,11 +147,10 @@ void SyncerCore::Impl::on_frame(const FrameEvent& frame) {
   }
   if (header.type == MessageType::kProbe) return on_probe(frame);
   if (header.type == MessageType::kCtl) return on_ctl(frame);
+  if (header.type == MessageType::kMarker) return on_marker(frame);
+  if (header.type == MessageType::kDonorOffer) return on_donor_offer(frame);
+  if (header.type == MessageType::kDonorRequest) return on_donor_request(frame);
   if (header.type == MessageType::kHello) return on_hello(frame);
-  if (is_reserved(header.type)) {
-    return reject(frame.peer, "malformed",
-                  fmt::format("message type {} is reserved and not spoken yet", message_name(header.type)));
-  }
   if (header.shard != options.shard) {
     const std::string text = fmt::format("{} for syncer shard {}; this is shard {} of {}", message_name(header.type),
                                          header.shard, options.shard, options.shards);
@@ -160,6 +164,7 @@ void SyncerCore::Impl::on_frame(const FrameEvent& frame) {
     send(frame.peer, MessageType::kRehello, nullptr, {});
     return;
   }
+  meet_colour(header.colour);
   // The control connection alone shows life: it has the heartbeats, and may be dead while bulk is not.
   if (frame.peer == session->control) session->liveness.heard(now);
   // Of the first part CREDIT and MISS come on the control connection, of the others on their own.
@@ -202,6 +207,9 @@ void SyncerCore::Impl::on_frame(const FrameEvent& frame) {
     case MessageType::kChunk:
       on_chunk(*session, lane, header, frame.payload);
       break;
+    case MessageType::kDonorChunk:
+      on_donor_chunk(*session, frame);
+      break;
     case MessageType::kMiss:
       on_miss(*session, lane, header.fragment);
       break;
@@ -243,6 +251,8 @@ void SyncerCore::Impl::on_tick() {
   }
   for (const auto& pending : expired) resolve_pending(pending.probed, false);
   if (settings.bandwidth_cap_bytes_per_s > 0) serve_cap();
+  for (auto& [reader, relay] : relays) pass_credit(relay);
+  drop_idle_cut();
   grow_if_agreed(0);
   if (elect_at && now >= *elect_at) elect_anchors();
 

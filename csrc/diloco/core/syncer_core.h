@@ -33,7 +33,7 @@ struct FrameEvent {  // a frame from a peer; payload valid during handle() only
   Header header;
   std::span<const std::byte> payload;
   std::string_view admitted_as = {};  // learner ids that the peer's key may use (core/admission.h); "" = no keys
-  bool may_order = false;  // the shell's word that this peer may give orders (CTL)
+  bool may_order = false;  // the shell's word that this peer may give orders (CTL, MARKER)
 };
 struct PeerGoneEvent {
   PeerId peer = 0;
@@ -107,6 +107,7 @@ struct SyncerCoreOptions {
   std::uint64_t epoch_floor = 0;              // highest epoch an earlier life is known to have used; 0 = none known
   bool keeps_state = false;                   // somebody stores what is persisted: then first weights are, too
   std::shared_ptr<const SavedRun> saved;      // what an earlier life has stored; its plan is kept
+  std::string from_snapshot;                  // id of the snapshot that `saved` is, for the status; "" = it is none
   std::function<std::uint64_t()> random;      // session ids and lane tokens
 };
 

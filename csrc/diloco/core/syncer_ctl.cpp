@@ -124,11 +124,13 @@ std::string SyncerCore::Impl::drain(const std::string& learner, Seconds within_s
   for (auto& [id, session] : sessions) {
     if (session.control == 0 || session.account->learner != learner) continue;
     if (!session.can_finish) {
-      throw ConfigError(fmt::format("learner '{}' cannot be asked to leave: it is {}; end it with SIGTERM (host {}, pid {})",
-                                    learner, session.island() ? "an island of several processes" : "of an older version",
-                                    session.account->host, session.account->pid));
+      throw ConfigError(fmt::format("learner '{}' cannot be asked to leave: it is of an older version; end it with SIGTERM "
+                                    "(host {}, pid {})", learner, session.account->host, session.account->pid));
     }
     send(session.control, MessageType::kFinish, &session, {}, 0, static_cast<std::uint64_t>(1000.0 * within_s));
+    if (session.island()) {
+      return fmt::format("all ranks of island '{}' leave within two steps; work that has not been asked for is left out", learner);
+    }
     return fmt::format("learner '{}' leaves after its present step; it may take {:g} s to bring the rest of its work", learner,
                        within_s);
   }

@@ -11,6 +11,8 @@
 //   syncer_lives.cpp      lives of learners: what is kept of one that is over, and what comes back of it
 //   syncer_finish.cpp     learners that leave in order, and what they have left
 //   syncer_ctl.cpp        orders of an operator
+//   syncer_relay.cpp      state of learners on its way to one that returns, or into a snapshot
+//   syncer_snapshot.cpp   the coloured cut
 //   syncer_status.cpp     what `diloco status` shows
 //   syncer_probe.cpp      what `diloco doctor` measures
 #pragma once
@@ -26,6 +28,7 @@
 
 #include "diloco/core/liveness.h"
 #include "diloco/core/outbox.h"
+#include "diloco/core/parcel_desk.h"
 #include "diloco/core/probe_turns.h"
 #include "diloco/core/reassembly.h"
 #include "diloco/core/reminder.h"
@@ -139,13 +142,14 @@ struct Session {
 
   // Per fragment of the plan, whether its model has it or not.
   std::vector<Version> adopted;
+  std::vector<Version> welcomed_at;                  // as in its WELCOME
   std::vector<std::optional<std::uint64_t>> pulled;  // round of the outstanding PULL (trigger = arrival: 0)
   std::vector<Version> pulled_from;                  // version the answer to it may be a change against
   std::vector<TimePoint> pulled_at;
   std::vector<std::shared_ptr<ArrivalScreen>> screens;  // of what is arriving, by fragment
   std::vector<unsigned> missed;                      // rounds in a row that closed without the answer
   std::set<FragmentId> armed;
-  bool can_finish = false;                           // as in HELLO
+  bool can_finish = false, gives_state = false;      // as in HELLO
   std::optional<std::set<FragmentId>> rest;          // it has said FINISH: fragments of which it still owes work
   bool let_go = false;                               // FINISH_ACK is out
 
@@ -153,6 +157,7 @@ struct Session {
   std::map<FragmentId, std::uint64_t> delivered_at_byte;  // first lane: downlink byte at which the fragment's last image ends
 
   bool island() const { return ranks > 1; }
+  bool has_state_to_give() const { return control != 0 && gives_state && steps > 0 && !account->finished; }
   std::uint32_t fragments() const { return account->fragments; }
   bool has(FragmentId fragment) const { return fragment < fragments(); }
   std::size_t lanes_bound() const {
@@ -220,6 +225,24 @@ struct FragmentSlot : FragmentFormat {
   std::optional<InitResult> init_result;         // until it is persisted
   std::optional<SavedFragment> saved;            // of an earlier life, until this one has weights
   UsualNorm usual;                               // of what was merged
+};
+
+// Of one reader: the parcel that is on its way to it.
+struct Relay {
+  Header asked;         // `offset`: the reader's credit
+  SessionId donor = 0;  // 0: none is
+  std::uint64_t ticket = 0;
+  std::uint64_t granted = 0, passed = 0;  // bytes
+};
+
+// This shard as it was when it took a colour.
+struct HeldCut {
+  std::uint32_t colour = 0;
+  std::string contents;  // body of MARKER
+  std::map<std::string, ConstBufferPtr> parcels;
+  ParcelDesk desk;
+  std::optional<PeerId> reader;
+  TimePoint used_at = 0.0;
 };
 
 struct JobInfo {
@@ -422,6 +445,26 @@ struct SyncerCore::Impl {
   std::string change_settings(const std::map<std::string, std::string>& wanted);
   std::string drain(const std::string& learner, Seconds within_s);
 
+  // syncer_relay.cpp
+  Session* session_with(Incarnation incarnation);
+  std::string unfit_donor(const Session& donor, const Session& recipient) const;
+  void on_donor_offer(const FrameEvent& frame);
+  void on_donor_request(const FrameEvent& frame);
+  void on_donor_chunk(Session& session, const FrameEvent& frame);
+  void pass_credit(Relay& relay);
+  void tell_donor(const Relay& relay, std::uint8_t flags, std::string name);
+  void decline(PeerId reader, const Header& asked, const std::string& why);
+  void withdraw(Relay& relay);
+  void on_reader_gone(PeerId peer);
+  void on_donor_gone(SessionId donor, const std::string& why);
+
+  // syncer_snapshot.cpp
+  void meet_colour(std::uint32_t met);
+  void take_cut();
+  void on_marker(const FrameEvent& frame);
+  void give_own_parcel(const FrameEvent& frame);
+  void drop_idle_cut();
+
   // syncer_probe.cpp
   void on_probe(const FrameEvent& frame);
   std::string run_outline() const;
@@ -450,6 +493,10 @@ struct SyncerCore::Impl {
   std::map<Incarnation, std::vector<std::uint64_t>> settled;
   std::map<Incarnation, Life> past;         // of those of them that said HELLO here; a merged table names the others
   std::map<PeerId, PendingHello> pending_hellos;
+  std::map<PeerId, Relay> relays;           // of all who may ask for parcels
+  std::uint64_t next_ticket = 1;
+  std::uint32_t colour = 0;                 // the highest that is known to have been used
+  std::optional<HeldCut> cut;
   ProbeTurns probes;
   struct Shown {  // to who reads the weights; held until the last byte has been asked for
     PeerId peer = 0;

@@ -181,6 +181,7 @@ void SyncerCore::Impl::begin_with(FragmentId p, const InitResult& first) {
     // The bytes contain these intervals; nothing before `to` may be merged again, nothing after it has been.
     settle(incarnation, p, to);
   }
+  if (!stored && slot.saved) options.from_snapshot.clear();  // a learner has brought newer weights
   const bool recovered = !base.none();
   const Version kept = slot.saved ? slot.saved->state->version : Version{};
   slot.saved.reset();

@@ -98,6 +98,7 @@ std::string SyncerCore::Impl::run_outline() const {
   Welcome outline;
   outline.layout = *layout;
   outline.plan = plan;
+  for (std::size_t i = 0; i + 1 < extents.size(); ++i) outline.grown_from.push_back(static_cast<std::uint32_t>(extents[i].tensors));
   outline.settings = settings.to_map();
   for (const auto& slot : slots) outline.versions.push_back(slot.state ? slot.state->version : Version{});
   outline.merged_to.resize(plan.size());

@@ -314,6 +314,7 @@ void SyncerCore::Impl::admit(PeerId peer, const Header& header, const Hello& hel
   account.adopted = session.adopted;
   session.ranks = hello.ranks;
   session.can_finish = hello.can_finish;
+  session.gives_state = hello.gives_state;
   session.lanes.resize(hello.parts);
   if (hello.parts > 1) session.tensors = indices_in(*layout, hello.layout);
   for (BulkLane& lane : session.lanes) {
@@ -344,6 +345,7 @@ void SyncerCore::Impl::admit(PeerId peer, const Header& header, const Hello& hel
     welcome.versions.push_back(slots[p].state ? slots[p].state->version : Version{});
     welcome.merged_to.push_back(account.merged_to[p]);
   }
+  session.welcomed_at = welcome.versions;
   for_each_held([&](const Contribution& held) {
     if (held.incarnation == account.incarnation && session.has(held.begin.fragment)) {
       welcome.held.emplace_back(held.begin.fragment, held.begin.to);
@@ -380,6 +382,7 @@ void SyncerCore::Impl::end_session(SessionId id, const std::string& why, bool cu
   for (BulkLane& lane : session.lanes) std::for_each(lane.peers.begin(), lane.peers.end(), end);
   session.whole = false;
   dead.push_back(id);
+  on_donor_gone(id, why);
   for (auto& [number, round] : rounds) {
     // What was not delivered is gone with the connection; if the learner returns in time it is asked again.
     if (round.waiting.erase(id) > 0) round.pulled.erase(session.account->learner);

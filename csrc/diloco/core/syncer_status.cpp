@@ -152,6 +152,7 @@ std::string SyncerCore::Impl::status_json() const {
                    {"outstanding", all.processed > accounted ? all.processed - accounted : 0}};
   out["rounds_merged"] = rounds_merged;
   out["paused"] = paused;
+  out["snapshot"] = {{"began_from", options.from_snapshot}, {"held", cut ? cut->colour : 0}};
   out["refused"] = refusals;
   json away = json::object();
   for (const auto& [learner, until] : sent_away) {

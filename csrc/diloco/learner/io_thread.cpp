@@ -77,6 +77,9 @@ void Learner::Impl::deliver(const E& event) {
     if constexpr (std::is_same_v<E, ChannelUp>) ever_up = true;
     // Who refuses us is there: join() waits until that is certain.
     if constexpr (std::is_same_v<E, ChannelDown>) first_attempt_failed = first_attempt_failed || (!ever_up && !event.refused);
+    if constexpr (std::is_same_v<E, ChannelFrame>) {
+      if (event.header.colour != 0) colour_heard = {event.header.colour, clock.now()};
+    }
     guarded("event", [&] { feed_any(event); });
     ++io_events;
   }

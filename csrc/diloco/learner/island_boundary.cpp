@@ -96,6 +96,8 @@ void Learner::Impl::carry_out(const std::shared_ptr<const IslandPlan>& plan_now,
   result->adopted += adopted;
   const std::lock_guard lock(mutex);
   adopted_count += adopted;
+  result->state_wanted = recorded || !desk.wanted().empty();
+  result->asked_to_finish = plan_now->orders.leave_within_ms / 1000.0;
   feed_any(AdoptsDone{});
   wake_if_needed();
 }
@@ -197,6 +199,7 @@ void Learner::Impl::island_boundary(const Boundary& event, const std::function<v
       const auto plan_now = end_exchange(interrupted);
       carry_out(plan_now, false, 0.0, result);
       if (!plan_now->orders.more) break;
+      if (result->state_wanted && interrupted) interrupted();  // who asks may be who is waited for
       if (!core || first) continue;
       deliver_logs();
       wait_for_news(kNewsS);

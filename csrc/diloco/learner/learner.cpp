@@ -81,6 +81,7 @@ LearnerCoreOptions Learner::Impl::core_options() {
   result.endpoint_text = options.syncer;
   result.give_up_after_s = options.give_up_after_s;
   result.staging_bytes = options.staging_bytes;
+  result.gives_state = options.gives_state;
   result.random = [this] { return random(); };
   result.read_anchor = read_anchor();
   if (options.island) {

@@ -14,6 +14,7 @@
 #include <vector>
 
 #include "diloco/core/learner_core.h"
+#include "diloco/core/parcel_desk.h"
 #include "diloco/learner/parameter_store.h"
 #include "diloco/learner/phases.h"
 #include "diloco/learner/rank_group.h"
@@ -41,6 +42,7 @@ struct LearnerOptions {
   std::uint32_t staging_threads = 1;  // that stage and adopt at a boundary, the training thread among them
   std::string ledger_dir;            // "" = no ledger file
   Seconds linger_s = 2.0;            // close(): bound on sending what is queued
+  bool gives_state = false;          // the caller looks after take_cut() and wanted_parcels()
   std::optional<IslandMember> island;
   std::function<void(LogLevel, const std::string&)> log;  // called on the training thread only (from boundary() etc.)
   std::shared_ptr<PhaseObserver> phases;                  // may be null
@@ -50,7 +52,20 @@ struct BoundaryResult {
   std::vector<std::uint32_t> reset_inner_state;  // tensors (index in the store's layout) whose inner state must be reset
   std::uint32_t adopted = 0;                     // fragments adopted
   Seconds asked_to_finish = 0.0;                 // an operator wants finish(), which may take so long, and close(); 0: nobody does
+  bool state_wanted = false;                     // take_cut() or wanted_parcels() has something
   std::uint64_t tokens = 0;                      // counted at this boundary: in an island those of all ranks, of the last step
+};
+
+// This process at the cut of a snapshot.
+struct RecordedCut {
+  struct Tensor {
+    std::uint32_t index = 0;  // in the store's layout
+    FragmentId fragment = 0;
+    std::uint64_t step = 0;   // 0: anchor - local; else what was sent of it after that step, as the syncer decodes it
+    BufferPtr values;         // dense f32
+  };
+  Cut cut;
+  std::vector<Tensor> tensors;  // none of a replica
 };
 
 // Of an island's rank: how long boundaries waited for the other ranks. They wait if the exchange that began one step ago
@@ -84,6 +99,14 @@ class Learner {
   // Waits (bounded) until everything sent so far has reached the syncer and tells it goodbye. Idempotent.
   void close(Seconds flush_s);
   bool closed() const;
+
+  // For snapshots and learners that return (docs/recovery.md). Training thread; none of them waits.
+  std::optional<RecordedCut> take_cut();               // once; in an island after the same boundary on all ranks
+  bool snapshot_goes_on(std::uint32_t colour) const;  // false: nobody will ask for that record any more
+  std::vector<ParcelRequest> wanted_parcels() const;  // each until it is given or declined, or its reader has gone
+  void give_parcel(std::uint64_t ticket, ConstBufferPtr parcel);
+  void decline_parcel(std::uint64_t ticket, const std::string& why);
+  std::uint64_t largest_fragment() const;              // elements, unsharded; 0 before the first WELCOME
 
   LearnerStats stats() const;  // ranks behind a leader count steps, tokens, adoptions and bytes only
   // Tokens of the island's last step if no boundary has counted them yet. Waits until all ranks have made that step.

@@ -56,7 +56,10 @@ struct Learner::Impl {
   TimePoint next_deadline() const { return part ? part->next_deadline() : core->next_deadline(); }
   // Sockets belong to the I/O thread; the queue keeps the core's order whichever thread fed it.
   void route(ConnectChannel& action) { outbox.emplace_back(action); }
-  void route(DropChannel& action) { outbox.emplace_back(action); }
+  void route(DropChannel& action) {
+    desk.clear();
+    outbox.emplace_back(action);
+  }
   void route(SendOn& action) { outbox.emplace_back(std::move(action)); }
   void route(Stage& action);
   void route(AdoptFragment& action);
@@ -95,6 +98,13 @@ struct Learner::Impl {
   // Lockstep only. Returns when the due fragments are here, with the number adopted meanwhile; `interrupted` may throw.
   std::uint32_t hold(std::unique_lock<std::mutex>& lock, const std::function<void()>& interrupted);
   void wake_if_needed();
+
+  // ---- snapshots and parcels (giving.cpp) ----
+
+  void route(Cut& action);
+  void route(ParcelAsked& action);
+  void send_chunks(std::vector<OutFrame> chunks);
+  void record_cut(std::size_t adopted);  // if its place is after so many of `adoptions`
 
   // ---- islands, also the training thread (island_boundary.cpp) ----
 
@@ -145,6 +155,11 @@ struct Learner::Impl {
     AdoptFragment action;
     Range image, sent;
   };
+  struct Cutting {
+    Cut action;
+    std::vector<Range> pieces;  // by fragment
+    std::size_t after_adoptions = 0;
+  };
   using Outgoing = std::variant<ConnectChannel, DropChannel, SendOn>;
 
   const LearnerOptions options;
@@ -158,6 +173,7 @@ struct Learner::Impl {
   // Training thread.
   std::thread::id trains;  // makes the steps
   std::vector<std::uint32_t> pending_resets;
+  std::optional<RecordedCut> recorded;
   PhaseClock phases;
 
   // Training thread, of an island's rank.
@@ -173,6 +189,7 @@ struct Learner::Impl {
   std::vector<StageInto> into;  // kept for its memory
   std::vector<StagedImagePtr> copying;  // what a device writes
   std::vector<Adoption> adoptions;
+  std::optional<Cutting> cutting;
   std::vector<Piece> pieces;
 
   mutable std::mutex mutex;  // guards all that follows but `io`
@@ -182,6 +199,8 @@ struct Learner::Impl {
   std::unique_ptr<PartCore> part;     // a rank's behind the leader
   std::mt19937_64 random;
   std::unique_ptr<LedgerFile> ledger;
+  ParcelDesk desk;
+  std::pair<std::uint32_t, TimePoint> colour_heard;  // last, and when
   std::deque<Outgoing> outbox;
   std::deque<Log> logs;
   TransportCounters counters;

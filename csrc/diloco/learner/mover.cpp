@@ -4,6 +4,7 @@
 
 #include <algorithm>
 #include <cstring>
+#include <functional>
 #include <stdexcept>
 #include <utility>
 
@@ -84,6 +85,12 @@ void Mover::copy_anchor(std::uint32_t tensor, float* out) {
   const std::lock_guard lock(anchor_mutex_);
   const Anchor& anchor = anchor_of_.at(tensor);
   std::copy_n(anchor.values, anchor.numel, out);
+}
+
+void Mover::copy_displacement(std::uint32_t tensor, float* out) {
+  store_->read(tensor, out);
+  const Anchor& anchor = anchor_of_.at(tensor);
+  std::transform(anchor.values, anchor.values + anchor.numel, out, out, std::minus<>());
 }
 
 }  // namespace diloco

@@ -62,6 +62,8 @@ class Mover {
 
   // One tensor's anchor, dense. Any thread.
   void copy_anchor(std::uint32_t tensor, float* out);
+  // Its anchor - local, dense. Training thread.
+  void copy_displacement(std::uint32_t tensor, float* out);
 
   // Training thread. Returns the bytes that had to be read and written. Of tensors on a device it only begins the copies, as the
   // values are now: until finish() `out` and `image` must live, and are not to be looked at.

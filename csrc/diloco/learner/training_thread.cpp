@@ -48,12 +48,15 @@ std::uint32_t Learner::Impl::adopt_all() {
   const auto count = static_cast<std::uint32_t>(adoptions.size());
   if (count > 0) {
     PhaseClock::Range range(phases, Phase::kAdopt);
-    for (const Adoption& adoption : adoptions) {
+    for (std::size_t i = 0; i < count; ++i) {
+      record_cut(i);
+      const Adoption& adoption = adoptions[i];
       range.add_bytes(mover.adopt(adoption.action, at(adoption.image), at(adoption.sent)));
       if (!adoption.action.reset_inner_state) continue;
       for (const Piece& piece : at(adoption.image)) pending_resets.push_back(piece.tensor);
     }
   }
+  record_cut(count);
   adoptions.clear();
   pieces.clear();
   return count;
@@ -126,6 +129,7 @@ void Learner::Impl::boundary(const Boundary& event, const std::function<void()>&
     feed(AdoptsDone{});
     wake_if_needed();
     result->asked_to_finish = core->asked_to_finish();
+    result->state_wanted = recorded || !desk.wanted().empty();
   }
   if (interruption) std::rethrow_exception(interruption);
   result->reset_inner_state.swap(pending_resets);

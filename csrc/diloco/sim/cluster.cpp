@@ -284,12 +284,18 @@ SyncerCore* Cluster::syncer(std::uint32_t shard) { return impl_->syncers.at(shar
 LearnerCore* Cluster::learner(std::size_t i) { return impl_->nodes[i].core.get(); }
 void Cluster::finish_learner(std::size_t i, Seconds within_s) { impl_->finish_learner(i, within_s); }
 CtlReply Cluster::give_order(const Ctl& order, std::uint32_t shard) {
-  const std::string body = encode(order);
-  Header header;
-  header.type = MessageType::kCtl;
-  impl_->feed_syncer(shard, FrameEvent{0, header, std::as_bytes(std::span(body.data(), body.size())), {}, true});
-  return impl_->answer;
+  OutFrame frame;
+  frame.header.type = MessageType::kCtl;
+  frame.body = encode(order);
+  const auto answers = ask(frame, shard);
+  return answers.empty() ? CtlReply{false, "the syncer is dead"} : *decode_ctl_reply(answers.front().payload(), nullptr);
 }
+std::vector<OutFrame> Cluster::ask(const OutFrame& frame, std::uint32_t shard) {
+  impl_->answers.clear();
+  impl_->feed_syncer(shard, FrameEvent{0, frame.header, frame.payload(), {}, true});
+  return std::exchange(impl_->answers, {});
+}
+const std::vector<LearnerCut>& Cluster::cuts() const { return impl_->cuts; }
 const std::vector<MergeRecord>& Cluster::merges() const { return impl_->merges; }
 const std::vector<float>& Cluster::parameters(std::size_t i, std::size_t tensor) const {
   return impl_->nodes[i].local.at(tensor);

@@ -125,6 +125,14 @@ struct MergeRecord {
   std::vector<Member> members;
 };
 
+// A learner at the cut of a snapshot.
+struct LearnerCut {
+  std::size_t learner = 0;
+  Incarnation incarnation = 0;
+  Cut cut;
+  Tensors local, anchor;
+};
+
 class Cluster {
  public:
   // Throws ConfigError for times that are negative or without end, and for pauses that are not one after the other.
@@ -155,11 +163,14 @@ class Cluster {
 
   void finish_learner(std::size_t learner, Seconds within_s);  // delivers the rest of its work, and leaves
   CtlReply give_order(const Ctl& order, std::uint32_t shard = 0);  // `diloco ctl`
+  // Any frame of an operator, who is peer 0, and what the shard answers at once.
+  std::vector<OutFrame> ask(const OutFrame& frame, std::uint32_t shard = 0);
 
   // Views.
   SyncerCore* syncer(std::uint32_t shard = 0);      // null while dead
   LearnerCore* learner(std::size_t learner);        // null while dead
   const std::vector<MergeRecord>& merges() const;   // of all shards, in order of time
+  const std::vector<LearnerCut>& cuts() const;      // the same
   const std::vector<float>& parameters(std::size_t learner, std::size_t tensor) const;
   // The syncer's weights, by tensor; empty unless every fragment has some.
   Tensors global_parameters() const;

@@ -168,6 +168,7 @@ struct Cluster::Impl {
   std::vector<LearnerNode> nodes;
   std::deque<Connection> connections;  // by peer, from 1
   std::vector<MergeRecord> merges;
+  std::vector<LearnerCut> cuts;
   std::vector<std::string> logs, records;
   std::uint64_t peak_payload = 0;
   Plant plant = Plant::kNone;
@@ -176,7 +177,7 @@ struct Cluster::Impl {
   std::uint64_t events = 0;
   std::uint64_t hash = 0;
   std::array<std::uint64_t, 96> counts{};  // by message type; from 64 by EventKind
-  CtlReply answer;                         // to the last order
+  std::vector<OutFrame> answers;           // to the operator's last frame
 };
 
 }  // namespace diloco::sim

@@ -234,6 +234,8 @@ bool Cluster::Impl::run(std::size_t i, LearnerAction& action) {
     return true;
   } else if (auto* adopt = std::get_if<AdoptFragment>(&action)) {
     apply(i, *adopt);
+  } else if (auto* cut = std::get_if<Cut>(&action)) {
+    cuts.push_back({i, node.incarnation, std::move(*cut), node.local, node.anchor});
   } else if (auto* progress = std::get_if<Progress>(&action)) {
     invariants.progress(i, progress->tokens);
   } else if (auto* discard = std::get_if<Discard>(&action)) {

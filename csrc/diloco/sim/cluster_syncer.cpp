@@ -98,7 +98,7 @@ void Cluster::Impl::run_later(std::uint32_t shard, Seconds delay, EventKind kind
 void Cluster::Impl::run(std::uint32_t shard, SyncerAction& action) {
   ShardInvariants& watch = invariants.shard(shard);
   if (auto* send = std::get_if<SendTo>(&action)) {
-    if (send->frame.header.type == MessageType::kCtlReply) answer = *decode_ctl_reply(send->frame.payload(), nullptr);
+    if (send->peer == 0) answers.push_back(send->frame);
     watch.from_syncer(send->peer, send->frame);
     send_down(send->peer, std::move(send->frame));
   } else if (auto* cut = std::get_if<CutPeer>(&action)) {

@@ -8,6 +8,7 @@
 #include <utility>
 
 #include <fmt/format.h>
+#include <nlohmann/json.hpp>
 
 #include "diloco/base/errors.h"
 #include "diloco/outer/outer.h"
@@ -20,6 +21,7 @@ namespace fs = std::filesystem;
 constexpr const char* kManifest = "manifest.json";
 constexpr const char* kBefore = "manifest.before.json";
 constexpr const char* kNext = "manifest.next.json";
+constexpr const char* kSnapshot = "snapshot.json";
 constexpr const char* kFragment = "fragment-";
 
 std::optional<std::string> text_of(const std::string& path) {
@@ -115,9 +117,28 @@ std::optional<ReadState> read_state(const std::string& directory) {
   }
 }
 
+Snapshot read_snapshot(const std::string& directory, const Settings& settings) {
+  const auto index = nlohmann::json::parse(text_of(directory + "/" + kSnapshot).value_or(""), nullptr, false);
+  const auto state = index.contains("id") && index["id"].is_string() ? read_state(directory) : std::nullopt;
+  if (!state) {
+    throw StorageError(fmt::format("'{}' is no snapshot: expected a folder that `diloco snapshot` wrote, with {} and {}",
+                                   directory, kSnapshot, kManifest));
+  }
+  if (!state->damage.empty() || state->before || !state->run || !state->run->whole()) {
+    throw StorageError(fmt::format("snapshot '{}' is damaged ({}): restore it from a copy, or take an older one", directory,
+                                   state->damage.empty() ? "files are missing" : state->damage.front()));
+  }
+  check_same_run(directory, state->manifest, settings);
+  return {index["id"], *state->run};
+}
+
 StateDirectory::StateDirectory(std::string path, const Settings& settings, Disk& disk)
     : path_(std::move(path)), settings_(settings), disk_(disk) {
   std::error_code error;
+  if (fs::exists(path_ + "/" + kSnapshot, error)) {
+    throw ConfigError(fmt::format("'{}' is a snapshot, which a run would overwrite: give it as --from-snapshot (from_snapshot=), "
+                                  "and another folder as the state directory", path_));
+  }
   fs::create_directories(path_, error);
   if (error) throw StorageError(fmt::format("state directory '{}' cannot be made: {}", path_, error.message()));
   lock_ = std::make_unique<DirectoryLock>(path_);

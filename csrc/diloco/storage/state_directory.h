@@ -29,6 +29,14 @@ struct ReadState {
 // StorageError if files are missing or damaged beyond that, ConfigError if they are of a newer format.
 std::optional<ReadState> read_state(const std::string& directory);
 
+// The syncer's part of what `diloco snapshot` wrote: such a directory with `snapshot.json` in it, which nobody writes to again.
+struct Snapshot {
+  std::string id;
+  SavedRun run;
+};
+// Throws StorageError if it is none or anything is damaged, ConfigError if it is of another run than these settings make.
+Snapshot read_snapshot(const std::string& directory, const Settings& settings);
+
 // One thread at a time.
 class StateDirectory {
  public:

@@ -132,6 +132,9 @@ void describe(CLI::App& app, Arguments& arguments) {
   app.add_option("--state-dir", syncer.state_dir,
                  "Store the global weights here, and go on from what is there; made if missing [default none]")
       ->type_name("FOLDER");
+  app.add_option("--from-snapshot", syncer.from_snapshot,
+                 "Begin from what `diloco snapshot` wrote, unless --state-dir has a run; only read [default none]")
+      ->type_name("FOLDER");
   app.add_option("--capture", syncer.capture.folder,
                  "With --event-log: keep what is merged in this folder, for `diloco replay` [default none]")
       ->type_name("FOLDER");

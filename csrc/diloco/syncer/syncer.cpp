@@ -72,6 +72,7 @@ struct Syncer::Impl {
     const std::string bind = checked_bind(options);
     SyncerCoreOptions core_options;
     if (!options.state_dir.empty()) open_state(core_options);
+    if (!options.from_snapshot.empty()) open_snapshot(core_options);
     TransportLimits limits;
     limits.chunk_bytes = settings.chunk_bytes;
     limits.max_peers = (1 + settings.lanes) * settings.max_learners + 64;  // and a few that only look
@@ -109,6 +110,20 @@ struct Syncer::Impl {
                      [this](LogLevel level, std::string text) {
                        post([this, level, text = std::move(text)] { log(level, text); });
                      }});
+  }
+
+  // The command line that began a run from a snapshot also starts its syncer again, later.
+  void open_snapshot(SyncerCoreOptions& core_options) {
+    const auto stored = core_options.saved;
+    if (stored && stored->whole()) {
+      return log(LogLevel::kWarning, fmt::format("snapshot '{}' is not used: the run in '{}' goes on. To go back to the snapshot, "
+                                                 "give an empty state directory", options.from_snapshot, options.state_dir));
+    }
+    Snapshot snapshot = read_snapshot(options.from_snapshot, options.settings);
+    if (stored) snapshot.run.epoch = std::max(snapshot.run.epoch, stored->epoch);
+    core_options.saved = std::make_shared<SavedRun>(std::move(snapshot.run));
+    core_options.from_snapshot = snapshot.id;
+    log(LogLevel::kInfo, fmt::format("the run begins from snapshot '{}'", options.from_snapshot));
   }
 
   // ---- the I/O thread ----
@@ -168,7 +183,7 @@ struct Syncer::Impl {
 
   void take(TransportEvent& event) {
     if (auto* frame = std::get_if<InFrame>(&event)) {
-      const bool order = frame->header.type == MessageType::kCtl;
+      const bool order = frame->header.type == MessageType::kCtl || frame->header.type == MessageType::kMarker;
       handle(FrameEvent{frame->peer, frame->header, frame->payload, frame->admitted_as, order && may_order(*frame)});
     } else if (auto* gone = std::get_if<PeerGone>(&event)) {
       handle(PeerGoneEvent{gone->peer, gone->why});

@@ -28,6 +28,7 @@ struct SyncerOptions {
   std::function<MergeResult(const MergeJob&, BufferPool&, const Parallel&)> merge;
   std::string event_log;             // file, appended; "" = none
   std::string state_dir;             // where the global weights are stored; "" = nowhere
+  std::string from_snapshot;         // folder of `diloco snapshot` to begin from, unless state_dir has a run; "" = none
   CaptureOptions capture;            // payloads of what the event log tells of, for `diloco replay`
   std::string endpoint_file;         // written with the real endpoint once bound; "" = none
   Seconds shutdown_s = 10.0;         // how long stop() lets open rounds finish

@@ -98,8 +98,6 @@ const char* message_name(MessageType type) {
   return "unknown";
 }
 
-bool is_reserved(MessageType type) { return type >= MessageType::kMarker && type <= MessageType::kDonorChunk; }
-
 std::array<std::byte, kHeaderBytes> encode_header(const Header& h) {
   std::array<std::byte, kHeaderBytes> out{};
   put(out, at::kMagicAt, kMagic);
@@ -190,8 +188,8 @@ std::uint64_t max_payload_bytes(MessageType type, std::uint64_t chunk_bytes) {
     case MessageType::kChunk: return chunk_bytes;
     case MessageType::kMarker:
     case MessageType::kDonorOffer:
-    case MessageType::kDonorRequest:
-    case MessageType::kDonorChunk: return 4 * kKiB;  // refused anyway: enough to be read and named
+    case MessageType::kDonorRequest: return kMiB;  // a line per learner, or per tensor of a fragment
+    case MessageType::kDonorChunk: return kParcelChunkBytes;
   }
   return 0;
 }

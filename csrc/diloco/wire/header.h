@@ -40,23 +40,25 @@ enum class MessageType : std::uint8_t {
   kProbe = 18,     // monitor -> syncer, control, any bytes: asks for `total` bytes back; needs no HELLO
   kProbeReply = 19,  // syncer -> monitor, control: the bytes; or by its flags something else
   kCtlReply = 20,    // syncer -> operator, control, msgpack CtlReply
+  kMarker = 32,      // operator -> syncer: take a snapshot; back: JSON, what is in it. Needs no HELLO
+  kDonorOffer = 33,  // learner -> syncer, on a connection of its own: who has state to give to `incarnation`? Back: JSON
+  kDonorRequest = 34,  // reader -> syncer -> `part` of `incarnation`: the name of a parcel, or none; `offset` = credit in bytes
+  kDonorChunk = 35,    // the way back, bulk: bytes from `offset` on of a parcel of `total`; `transfer` is the request's
   kFinish = 36,      // control, header only. learner -> syncer: it makes no more steps, and has the rest of its work ready;
                      // syncer -> learner: do so after the present step, and take at most `offset` ms
   kFinishAck = 37,   // syncer -> learner, control, header only: nothing more will be asked for
   kCtl = 38,         // operator -> syncer, control, msgpack Ctl: an order; needs no HELLO
-  // Reserved; refused until built.
-  kMarker = 32,
-  kDonorOffer = 33,
-  kDonorRequest = 34,
-  kDonorChunk = 35,
 };
 // Header::flags of kProbe and kProbeReply.
 constexpr std::uint8_t kProbeRun = 1;      // the body asked for, or sent, is that of a WELCOME: layout, plan, settings
 constexpr std::uint8_t kProbeRefused = 2;  // reply: the body is a text, why; `offset` = ms until asking again makes sense
 constexpr std::uint8_t kProbeWeights = 4;  // `total` bytes from `offset` on of the f32 weights of `fragment`; `version` if begun
 constexpr std::uint64_t kProbeFrameBytes = 256 << 10;  // payload of a kProbe, and what it may ask for
+// Header::flags of kDonorRequest and kDonorChunk.
+constexpr std::uint8_t kDonorEnd = 1;       // request: the reader has gone; chunk: no more comes, and the body is a text, why
+constexpr std::uint8_t kDonorSnapshot = 2;  // request, set by the syncer alone: for the snapshot of `colour`
+constexpr std::uint64_t kParcelChunkBytes = 256 << 10, kParcelWindowBytes = 4 << 20;
 const char* message_name(MessageType type);
-bool is_reserved(MessageType type);
 
 struct Header {
   MessageType type = MessageType::kHeartbeat;
@@ -72,7 +74,7 @@ struct Header {
   std::uint16_t part = 0;   // of an island: of the rank this message comes from or goes to
   std::uint16_t parts = 1;
   std::uint8_t codec = 0;
-  std::uint32_t colour = 0;    // snapshot colour
+  std::uint32_t colour = 0;    // of the snapshot that the syncer holds, or that the learner recorded last; 0 = none
   std::uint64_t transfer = 0;  // id of a transfer within the session and direction; the lane token for kLane
   std::uint64_t offset = 0;    // first byte of a chunk; the granted total for kCredit
   std::uint64_t total = 0;     // bytes of the whole transfer
@@ -96,7 +98,6 @@ std::array<std::byte, kHeaderBytes> encode_header(const Header& header);
 // nullopt with the reason in `why`: wrong size, magic, unknown type, parts/part out of range, header checksum.
 // A header of another protocol version decodes as long as its magic, size and HELLO/REJECT type hold, so that the
 // refusal can name both versions; of its other fields nothing is checked and nothing may be believed.
-// Reserved types decode (is_reserved), so that the refusal can name them.
 std::optional<Header> decode_header(std::span<const std::byte> bytes, std::string* why);
 
 // xxh3-64: Header::checksum of this payload.

@@ -387,6 +387,7 @@ std::string encode(const Hello& m) {
                {"codecs", m.codecs}});
   if (!m.grown_from.empty()) body["grown_from"] = m.grown_from;
   if (m.can_finish) body["can_finish"] = true;
+  if (m.gives_state) body["gives_state"] = true;
   if (m.ranks > 1) {
     body["ranks"] = m.ranks;
     body["parts"] = m.parts;
@@ -419,6 +420,7 @@ std::optional<Hello> decode_hello(Bytes bytes, std::string* why) {
     if (map.has("codecs")) m.codecs = map.text("codecs", kMaxShort);
     if (map.has("grown_from")) m.grown_from = read_growth(map, "grown_from", m.layout);
     if (map.has("can_finish")) m.can_finish = map.boolean("can_finish");
+    if (map.has("gives_state")) m.gives_state = map.boolean("gives_state");
     if (!map.has("ranks")) return;
     m.ranks = map.u32("ranks");
     m.parts = map.u32("parts");

@@ -51,6 +51,7 @@ struct Hello {
   std::uint64_t downlink_credit = 0;             // bytes the syncer may send before the first CREDIT
   std::string codecs = "f32 bf16";               // names of those it knows, with spaces between; what it is without the key
   bool can_finish = false;                       // may be sent FINISH; without the key it does not know it
+  bool gives_state = false;                      // may be sent DONOR_REQUEST; the same
   // An island: processes that train one copy of the model together. Its leader says HELLO for all; part 0 is the leader's.
   // Not on the wire for a learner of one process.
   std::uint32_t ranks = 1;                       // processes

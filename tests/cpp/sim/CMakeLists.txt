@@ -9,9 +9,11 @@ target_sources(diloco_core_tests PRIVATE
   joins_test.cpp
   lives_test.cpp
   quorum_cases_test.cpp
+  relay_test.cpp
   resume_test.cpp
   shards_test.cpp
   simulate_test.cpp
+  snapshot_test.cpp
   steady_test.cpp
   timeouts_test.cpp)
 set_source_files_properties(simulate_test.cpp TARGET_DIRECTORY diloco_core_tests PROPERTIES

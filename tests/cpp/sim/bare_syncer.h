@@ -60,6 +60,7 @@ struct BareSyncer : ::testing::Test {
                  const std::vector<Version>& adopted = {}) {
     Hello hello;
     hello.learner_id = id;
+    hello.gives_state = true;
     hello.layout = layout;
     hello.downlink_credit = credit;
     hello.adopted = adopted;

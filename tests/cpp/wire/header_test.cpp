@@ -118,7 +118,6 @@ TEST(WireHeader, EveryUnknownTypeIsRefusedByNumber) {
     } else {
       EXPECT_NE(refusal(bytes).find("unknown message type " + std::to_string(type)), std::string::npos);
     }
-    EXPECT_EQ(is_reserved(static_cast<MessageType>(type)), type >= 32 && type <= 35) << type;
   }
 }
 

@@ -49,7 +49,8 @@ TEST(WireRefusal, EveryMissingKeyIsNamed) {
     for (const auto& [key, value] : whole.items()) {
       // Said by islands only, or of what has grown, or not by old learners.
       const std::string name = kind.name + "." + key;
-      if (name == "HELLO.grown_from" || name == "WELCOME.grown_from" || name == "HELLO.codecs" || name == "HELLO.can_finish") continue;
+      if (name == "HELLO.grown_from" || name == "WELCOME.grown_from" || name == "HELLO.codecs") continue;
+      if (name == "HELLO.can_finish" || name == "HELLO.gives_state") continue;
       if (name == "HELLO.ranks" || name == "PULL.step" || name == "PULL.base" || name == "BEGIN.step") continue;
       json without = whole;
       without.erase(key);

@@ -102,6 +102,7 @@ inline Hello any_hello(Random& random) {
   m.clock = any_uint(random);
   m.downlink_credit = any_uint(random);
   m.can_finish = below(random, 2) == 1;
+  m.gives_state = m.can_finish;
   m.codecs = below(random, 2) ? "f32 bf16" : "f32 bf16 int4 topk";
   for (std::uint32_t size = 1; size < m.layout.tensors.size(); ++size) {
     if (below(random, 4) == 0) m.grown_from.push_back(size);

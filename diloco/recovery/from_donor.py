@@ -1,0 +1,144 @@
+"""The receiving side of learner recovery (Decoupled DiLoCo, App. E.3): moments from healthy learners, parameter by
+parameter, then their schedule. Runs on rank 0, before its first step."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from typing import TYPE_CHECKING, Any
+
+from diloco._errors import logger
+from diloco._native import _C
+from diloco._report import machine
+from diloco.recovery.line import chunks
+from diloco.recovery.parcel import joined, unpack
+from diloco.recovery.state import Moments
+
+if TYPE_CHECKING:
+    from diloco.learner import Learner
+
+Item = tuple[str, list[str], int]  # a parameter, keys of its state, their bytes
+
+_BESIDE_BYTES = 64 << 20  # a parcel may have so many more than its tensors were said to have
+_LOOK_AGAIN_S = 0.05
+_PROGRESS_S = 10.0
+
+
+class Donations:
+    """Gives {"learner", "moments"} whenever parameters are complete and verified, and last {"learner", "schedule"}; or,
+    when no donor is left, {"trouble"}. All moments of one parameter come from one donor."""
+
+    def __init__(self, learner: Learner, patience_s: float) -> None:
+        self._learner, self._state, self._patience_s = learner, learner._state, patience_s
+        self._missing = {parameter.name for parameter in self._state.parameters}
+        self._failed: dict[int, tuple[int, int]] = {}  # by incarnation: how things stood when it was asked
+        self._trouble: dict[str, str] = {}  # by learner
+        self._at_first = self._standing()
+
+    def __iter__(self) -> Iterator[dict[str, Any]]:
+        while donor := self._next_donor():
+            name = donor["learner"]
+            self._failed[donor["incarnation"]] = self._standing()
+            try:
+                with ExitStack() as stack:
+                    lines = [stack.enter_context(closing(self._connect()[0])) for _ in range(donor["parts"])]
+                    yield from self._receive(donor, lines)
+                return
+            except Exception as error:  # lost, silent, or whatever a peer's bytes make of the checks
+                self._trouble[name] = str(error)
+                self._say(f"donor '{name}' is given up with {len(self._missing)} parameter(s) to go: {error}")
+        trouble = "; ".join(f"'{name}': {why}" for name, why in self._trouble.items())
+        yield {"trouble": trouble or "no other learner is training"}
+
+    def _standing(self) -> tuple[int, int]:
+        """Who has failed gets another turn in a new session, where it may have been the syncer's fault."""
+        stats = self._learner._c.stats()
+        return stats["epoch"], stats["reconnects"]
+
+    def _connect(self) -> tuple[_C.ParcelLine, list[dict[str, Any]]]:
+        line = _C.ParcelLine(self._learner._syncer, self._patience_s, self._learner._keys)
+        return line, json.loads(line.donors_for(self._learner._c.incarnation()))
+
+    def _next_donor(self) -> dict[str, Any] | None:
+        """The fit one that has trained longest. Waits for unfit ones, and for all to be back after a lost syncer."""
+        deadline = time.monotonic() + self._patience_s
+        while time.monotonic() < deadline:
+            try:
+                line, offers = self._connect()
+                line.close()
+            except ConnectionError as error:
+                self._trouble["the syncer"] = str(error)
+            else:
+                offers = [one for one in offers if self._failed.get(one["incarnation"]) != self._standing()]
+                self._trouble |= {one["learner"]: one["unfit"] for one in offers}
+                fit = [one for one in offers if not one["unfit"]]
+                if fit or (not offers and self._standing() == self._at_first):
+                    return max(fit, key=lambda one: one["steps"], default=None)
+            time.sleep(_LOOK_AGAIN_S)
+        return None
+
+    def _receive(self, donor: dict[str, Any], lines: list[_C.ParcelLine]) -> Iterator[dict[str, Any]]:
+        index = self._read(donor, lines[:1], "index")
+        if self._state.optimizer is None:
+            index["items"] = []
+        elif index["kind"] != self._state.kind():
+            raise ValueError(f"it trains with {index['kind']}, this learner with {self._state.kind()}")
+        items: list[Item] = [item for item in index["items"] if item[0] in self._missing]
+        if max((size for _, _, size in items), default=0) > machine()["memory_bytes"] // 4:
+            raise ValueError("one of its moments is more than a quarter of this machine's memory")
+        left = Counter(name for name, _, _ in items)
+        begun: Moments = {}
+        for batch in self._with_progress(_batches(items, 4 * self._learner._c.largest_fragment())):
+            request = json.dumps([(name, keys) for name, keys, _ in batch])
+            answers = self._read(donor, lines, request, sum(size for _, _, size in batch))
+            for (name, keys, _), values in zip(batch, answers, strict=True):
+                begun.setdefault(name, {}).update({key: values[key] for key in keys})
+                left[name] -= 1
+            complete = {name: begun.pop(name) for name in list(begun) if left[name] == 0}
+            self._state.check(complete)
+            self._missing -= complete.keys()
+            yield {"learner": donor["learner"], "moments": complete}
+        schedule = self._read(donor, lines[:1], "schedule")
+        self._state.check_schedule(schedule)
+        yield {"learner": donor["learner"], "schedule": schedule | {"step": max(0, int(schedule["step"]))}}
+
+    def _read(self, donor: dict[str, Any], lines: list[_C.ParcelLine], name: str, size: int = 0) -> Any:
+        """The ranks of an island are asked together, so that they answer at one step."""
+        for part, line in enumerate(lines):
+            line.ask(donor["incarnation"], part, name)
+        parts = []
+        for line in lines:
+            parcel = bytearray()
+            for chunk in chunks(line, self._patience_s):
+                parcel += chunk
+                if len(parcel) > size + _BESIDE_BYTES:
+                    raise ValueError(f"it sends more than the {size} bytes that it announced")
+            parts.append(unpack(bytes(parcel)))
+        return joined(parts)
+
+    def _with_progress(self, batches: list[list[Item]]) -> Iterator[list[Item]]:
+        began = said = time.monotonic()
+        for done, batch in enumerate(batches, 1):
+            yield batch
+            if (now := time.monotonic()) >= said + _PROGRESS_S:
+                said, rest_s = now, (now - began) * (len(batches) / done - 1)
+                self._say(f"moments: {done} of {len(batches)} parcels are here, about {rest_s:.0f} s to go")
+
+    def _say(self, text: str) -> None:
+        logger.warning("[%s] %s", self._learner.learner_id, text)
+
+
+def _batches(items: list[Item], budget: int) -> list[list[Item]]:
+    """In order, each of at most `budget` bytes or of one item."""
+    batches: list[list[Item]] = []
+    room = -1
+    for item in items:
+        if item[2] > room:
+            batches.append([])
+            room = budget
+        batches[-1].append(item)
+        room -= item[2]
+    return batches

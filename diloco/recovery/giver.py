@@ -1,0 +1,129 @@
+"""The giving side, on the training thread at a step boundary: answers to learners that return, and this process's part
+of a snapshot. It only copies; the I/O thread sends."""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from diloco._errors import logger
+from diloco._native import _C
+from diloco._sharded import is_sharded
+from diloco.island import Island, box_of
+from diloco.recovery.parcel import Shard, as_bytes, as_tensor, pack, tensors_in
+from diloco.recovery.state import State, states_of
+
+
+@dataclass
+class _Kept:
+    """For a snapshot, until it is collected."""
+
+    colour: int
+    parcels: dict[bytes, _C.Buffer | str]  # text: why there is none
+
+
+class Giver:
+    def __init__(self, native: _C.Learner, state: State, island: Island | None) -> None:
+        self._c, self._state, self._island = native, state, island
+        self.kept: _Kept | None = None  # while there is one, after_step() is due at every step
+
+    def after_step(self, step: int, account: Callable[[], dict[str, Any]]) -> None:
+        """`step`: number of the one that is ending, from 1. `account`: what a snapshot keeps of the counters."""
+        if self.kept and b"schedule" not in self.kept.parcels:  # a step after the cut: schedulers have followed it
+            self.kept.parcels[b"schedule"] = _packed(self._state.schedule)
+        if self.kept and not self._c.snapshot_goes_on(self.kept.colour):
+            self.kept = None
+        if cut := self._c.take_cut():
+            self._keep(cut, account())
+        self.answer(step)
+
+    def answer(self, step: int) -> None:
+        """Moments for one request at most: their copy is all that a step pays."""
+        for ticket, name, colour in self._c.wanted_parcels():
+            if colour == 0:
+                return self._give(ticket, _packed(self._donation, name, step))
+            if self.kept and self.kept.colour == colour and name in self.kept.parcels:
+                self._give(ticket, self.kept.parcels[name])
+        return None
+
+    def _give(self, ticket: int, parcel: _C.Buffer | str) -> None:
+        if isinstance(parcel, str):
+            logger.warning("[%s] cannot give the state that it is asked for: %s", self._c.learner_id(), parcel)
+            self._c.decline_parcel(ticket, parcel)
+        else:
+            self._c.give_parcel(ticket, parcel)
+
+    # ---- to a learner that returns ----
+
+    def _donation(self, name: bytes, step: int) -> Any:
+        if name == b"schedule":
+            return self._state.schedule() | {"step": step - 1}
+        moments, budget = self._state.moments(), 4 * self._c.largest_fragment()
+        if name == b"index":
+            items = [
+                (parameter, keys, _bytes([values[key] for key in keys]))
+                for parameter, values in moments.items()
+                for keys in _together(values, budget)
+            ]
+            return {"kind": self._state.kind(), "items": items}
+        batch = [{key: moments[parameter][key] for key in keys} for parameter, keys in json.loads(name)]
+        if len(batch) > 1 and _bytes(batch) > budget:
+            raise ValueError(f"{_bytes(batch)} bytes are asked for at once, at most {budget} may be")
+        return batch
+
+    # ---- into a snapshot ----
+
+    def _keep(self, cut: Any, account: dict[str, Any]) -> None:
+        colour, fragments, tensors = cut
+        own = self._own_of_all_ranks()
+        if not tensors:
+            return  # a replica
+        work: dict[str, dict[str, Any]] = {}
+        for index, fragment, sent_at, buffer in tensors:
+            parameter = self._state.parameters[index]
+            values: Any = as_tensor(buffer, torch.float32).view(parameter.real.shape)
+            if is_sharded(parameter.tensor):
+                values = Shard(values, box_of(parameter)[0], parameter.tensor.shape)
+            work.setdefault(parameter.name, {"fragment": fragment, "copies": {}})["copies"][sent_at] = values
+        state = {
+            "account": account,
+            "fragments": fragments,
+            "work": work,
+            "kind": self._state.kind(),
+            "moments": self._state.moments(),
+            "own": own,
+        }
+        self.kept = _Kept(colour, {b"state": own if isinstance(own, str) else _packed(lambda: state)})
+
+    def _own_of_all_ranks(self) -> list[bytes] | str:
+        """Replicas have no connection, so these go with the leader's part. All ranks are here at the same step."""
+        mine = _packed(states_of, self._state.own)
+        told = (mine, "") if isinstance(mine, str) else ("", base64.b64encode(as_bytes(mine)).decode())
+        ranks = self._island.gather(told) if self._island else [told]
+        faults: list[str] = [fault for fault, _ in ranks if fault]
+        return faults[0] if faults else [base64.b64decode(text) for _, text in ranks]
+
+
+def _packed(make: Callable[..., Any], *arguments: Any) -> _C.Buffer | str:
+    """Or why not: neither what a peer asks for nor a state_dict() that fails may end the training."""
+    try:
+        return pack(make(*arguments))
+    except Exception as error:
+        return ascii(f"{type(error).__name__}: {error}")[1:-1][:500]
+
+
+def _bytes(tree: Any) -> int:
+    """Unsharded, and without counters."""
+    return sum(tensor.numel() * tensor.element_size() for tensor in tensors_in(tree) if tensor.dim() > 0)
+
+
+def _together(values: dict[str, Any], budget: int) -> list[list[str]]:
+    """Keys that are copied at one step: all of a parameter if they fit, or are histories that refer to each other."""
+    if _bytes(values) <= budget or any(isinstance(value, list) for value in values.values()):
+        return [list(values)]
+    return [[key] for key in values]

@@ -1,0 +1,79 @@
+"""Learner.recover(): a snapshot, else donors, else fresh moments."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from diloco._errors import logger
+from diloco.recovery.from_donor import Donations
+from diloco.recovery.from_snapshot import restore
+from diloco.recovery.parcel import as_tensor, pack, unpack
+from diloco.recovery.state import Moments, Recovery
+
+if TYPE_CHECKING:
+    from diloco.learner import Learner
+
+
+def recover(learner: Learner, snapshot: Path | None, patience_s: float) -> Recovery:
+    for name, holder in [*learner._state.shared.items(), *learner._state.own.items()]:
+        _check_travels(name, holder)
+    if snapshot is not None and (restored := restore(learner, snapshot)):
+        return restored
+    if learner._of_leader(lambda: _run_is_new(learner)):
+        return Recovery("fresh", 0, ())
+    moments: Moments = {}
+    donors: list[str] = []
+    for news in _on_all_ranks(learner, patience_s):
+        moments |= learner._state.fitted(news.get("moments", {}))
+        if (news.get("moments") or "schedule" in news) and news["learner"] not in donors:
+            donors.append(news["learner"])
+    learner._state.load_moments(moments)
+    learner._c.join(0.0, learner._write_log)  # the versions that have come meanwhile
+    if "schedule" in news:
+        learner._state.load_schedule(news["schedule"])
+        return Recovery("donor", news["schedule"]["step"], tuple(donors))
+    logger.warning(
+        "[%s] no donor (%s): training begins with fresh moments for %d of %d parameters, and its schedule at step 0",
+        learner.learner_id,
+        news["trouble"],
+        len(learner._parameters) - len(moments),
+        len(learner._parameters),
+    )
+    return Recovery("fresh", 0, tuple(donors))
+
+
+def _check_travels(name: str, holder: Any) -> None:
+    """Now, and not when somebody needs it."""
+    if not (hasattr(holder, "state_dict") and hasattr(holder, "load_state_dict")):
+        raise TypeError(f"recover: expected state_dict() and load_state_dict() of '{name}', a {type(holder).__name__}")
+    try:
+        pack(holder.state_dict())
+    except TypeError as error:
+        raise TypeError(f"recover: the state_dict() of '{name}' cannot travel: {error}") from None
+
+
+def _run_is_new(learner: Learner) -> bool:
+    return learner._has_global_weights() and not any(n for _, n in learner._c.stats()["versions"])
+
+
+def _on_all_ranks(learner: Learner, patience_s: float) -> Iterator[dict[str, Any]]:
+    """What Donations gives to rank 0: replicas must have the same moments to the bit."""
+    island = learner._island
+    if island is None or island.rank == 0:
+        for news in _donations(learner, patience_s):
+            if island is not None:
+                island.broadcast(as_tensor(pack(news)))
+            yield news
+        return
+    while True:
+        yield (news := unpack(island.broadcast(None).numpy().tobytes()))
+        if "moments" not in news:
+            return
+
+
+def _donations(learner: Learner, patience_s: float) -> Iterator[dict[str, Any]]:
+    if learner._c.stats()["state"] == "connecting":
+        return iter([{"trouble": f"no syncer at {learner._syncer}"}])
+    return iter(Donations(learner, patience_s))

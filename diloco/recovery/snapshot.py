@@ -1,0 +1,140 @@
+"""diloco.snapshot(): collects a coloured cut of a running system into a folder, and the index of such a folder.
+
+    FOLDER/manifest.json, fragment-*.safetensors      the syncer, as in a state directory
+           learner-N-part-R.safetensors               unmerged work, moments, own state
+           learner-N-schedule.safetensors             shared state
+           snapshot.json                              who is in it, and the SHA-256 of their files and of itself
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import shutil
+import uuid
+from collections.abc import Callable, Iterable
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+from diloco import config
+from diloco._native import _C
+from diloco.recovery.line import chunks
+
+FORMAT = 1
+_INDEX = "snapshot.json"
+
+
+def snapshot(
+    syncer: str,
+    folder: str | os.PathLike[str],
+    *,
+    patience_s: float = 60.0,
+    key_file: str | os.PathLike[str] | None = None,
+    syncer_key_file: str | os.PathLike[str] | None = None,
+    progress: Callable[[str], None] = lambda _: None,
+) -> dict[str, Any]:
+    """What `diloco snapshot` does, from the syncer's own machine or with the operator's key. The run goes on.
+
+    `folder` must not exist, and appears whole or not at all. Returns what its snapshot.json says: `versions` of the
+    fragments, `learners` by id, and under `missing` by id why a learner is not in it: it died meanwhile, or sent
+    nothing for `patience_s` seconds. Learners answer at their steps, so do not call this on a training thread.
+
+    Raises ConnectionError (no syncer, it refuses or is lost), OSError (the folder), ValueError (address, key files).
+    """
+    target = Path(folder)
+    if target.exists():
+        raise FileExistsError(f"'{target}' exists; a snapshot replaces nothing, so name a new folder")
+    draft = target.with_name(f"{target.name}.partial-{os.getpid()}")
+    draft.mkdir(parents=True)
+    try:
+        with closing(_C.ParcelLine(syncer, patience_s, config.key_files(key_file, syncer_key_file))) as line:
+            index = _collect(line, draft, patience_s, progress)
+        for name in ("lock", "manifest.before.json"):
+            (draft / name).unlink(missing_ok=True)
+        _write(draft / _INDEX, [json.dumps(index | {"sha256": _digest(index)}, indent=1).encode()])
+        _sync(draft)
+        draft.rename(target)
+        _sync(target.parent)
+    finally:
+        shutil.rmtree(draft, ignore_errors=True)
+    return index
+
+
+def read_index(folder: Path) -> dict[str, Any]:
+    """ValueError if it is no snapshot, of a newer format, or damaged."""
+    try:
+        index: dict[str, Any] = dict(json.loads((folder / _INDEX).read_bytes()))
+    except (OSError, ValueError, TypeError) as error:
+        raise ValueError(f"'{folder}' is no snapshot: expected a folder of `diloco snapshot` ({error})") from error
+    if index.pop("sha256", None) != _digest(index):
+        raise ValueError(f"'{folder / _INDEX}' is damaged; restore it from a copy, or take an older snapshot")
+    if index["format"] != FORMAT:
+        raise ValueError(f"snapshot '{folder}' has format {index['format']}, expected {FORMAT}; use a newer diloco")
+    return index
+
+
+def verify(folder: Path, files: dict[str, str]) -> None:
+    """ValueError naming the first file that is missing or not as it was written."""
+    for name, written in files.items():
+        try:
+            with (folder / name).open("rb") as file:
+                fault = "" if hashlib.file_digest(file, "sha256").hexdigest() == written else "is damaged"
+        except OSError as error:
+            fault = f"cannot be read ({error.strerror})"
+        if fault:
+            raise ValueError(f"'{folder / name}' {fault}; restore it from a copy, or take an older snapshot")
+
+
+def _collect(line: _C.ParcelLine, draft: Path, patience_s: float, progress: Callable[[str], None]) -> dict[str, Any]:
+    contents = line.begin_snapshot()
+    cut = json.loads(contents)
+    merged: list[dict[int, int]] = []  # by fragment and incarnation
+
+    def stored(table: list[tuple[int, int]]) -> None:
+        merged.append(dict(table))
+        progress(f"fragment {len(merged)} of {len(cut['versions'])}")
+
+    line.collect_weights(contents, str(draft), stored)
+    learners, missing = {}, {}
+    for number, one in enumerate(sorted(cut["learners"], key=lambda one: one["learner"])):
+        name, incarnation = one["learner"], one["incarnation"]
+        progress(f"learner {number + 1} of {len(cut['learners'])}, '{name}'")
+        wanted = {f"part-{part}": (part, "state") for part in range(one["parts"])} | {"schedule": (0, "schedule")}
+        files = {}
+        try:
+            for stem, (part, parcel) in wanted.items():
+                line.ask(incarnation, part, parcel)
+                file = draft / f"learner-{number}-{stem}.safetensors"
+                files[file.name] = _write(file, chunks(line, patience_s))
+            learners[name] = {"files": files, "merged_to": [table.get(incarnation, 0) for table in merged]}
+        except ConnectionError as error:
+            missing[name] = str(error)
+            for file in draft.glob(f"learner-{number}-*"):
+                file.unlink()
+    index = {"format": FORMAT, "id": uuid.uuid4().hex, "colour": cut["colour"], "versions": cut["versions"]}
+    return index | {"learners": learners, "missing": missing}
+
+
+def _digest(index: dict[str, Any]) -> str:
+    return hashlib.sha256(json.dumps(index).encode()).hexdigest()
+
+
+def _write(path: Path, pieces: Iterable[bytes]) -> str:
+    """On the disk when it returns their SHA-256."""
+    digest = hashlib.sha256()
+    with path.open("wb") as file:
+        for piece in pieces:
+            file.write(piece)
+            digest.update(piece)
+    _sync(path)
+    return digest.hexdigest()
+
+
+def _sync(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

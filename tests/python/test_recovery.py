@@ -1,0 +1,208 @@
+"""A learner that returns takes moments, schedule and step from a donor, through the syncer."""
+
+from __future__ import annotations
+
+import itertools
+import json
+from contextlib import closing
+
+import pytest
+import torch
+from recovering import Position, Trainer, assert_equal, meanwhile
+from torch import nn
+from toys import LOCKSTEP, small_model
+
+import diloco
+from diloco._native import _C
+from diloco.recovery import giver
+from diloco.recovery.line import chunks
+from diloco.testing import Keys
+
+
+@pytest.fixture
+def live(syncer):
+    return syncer(sync_every=4, num_fragments=2)
+
+
+@pytest.fixture
+def donor(trainer):
+    def make(*arguments, **options):
+        new = trainer(*arguments, **options)
+        assert new.recover() == ("fresh", 0, ())
+        new.train_until_merged()
+        return new
+
+    return make
+
+
+OPTIMIZERS = {
+    "adamw": lambda p: torch.optim.AdamW(p, lr=0.01, amsgrad=True),
+    "fused": lambda p: torch.optim.AdamW(p, lr=0.01, fused=True),
+    "sgd": lambda p: torch.optim.SGD(p, lr=0.01, momentum=0.9),
+    "stateless": lambda p: torch.optim.SGD(p, lr=0.01),
+    "adagrad": lambda p: torch.optim.Adagrad(p, lr=0.01),
+    "adafactor": lambda p: torch.optim.Adafactor(p, lr=0.01),
+    "muon and adam": lambda p: [torch.optim.Muon(p[::2], lr=0.01), torch.optim.Adam(p[1::2], lr=0.01)],
+}
+
+
+@pytest.mark.parametrize("kind", OPTIMIZERS)
+def test_moments_schedule_and_step_are_the_donors_and_the_weights_the_runs(live, donor, trainer, kind):
+    a = donor(live, "a", OPTIMIZERS[kind])
+    trained = a.opt.stats()["steps"]
+    b = trainer(live, "b", OPTIMIZERS[kind], small_model(seed=9))
+    found = meanwhile(b.recover, a.idle)
+    assert (found.source, found.learners) == ("donor", ("a",))
+    assert_equal(b.moments(), a.moments())
+    assert trained <= found.step == b.scheduler.last_epoch == b.opt.stats()["total_steps"] < a.opt.stats()["steps"]
+    assert b.opt.param_groups[-1]["lr"] == pytest.approx(0.01 * Trainer.DECAY**found.step)
+    assert b.data.at == 0
+    assert_equal(dict(b.model.state_dict()), b.opt.learner.anchor_state_dict())
+    b.train_until_merged()
+
+
+def test_a_donor_copies_one_fragments_worth_at_a_step_however_many_ask(syncer, donor, trainer, monkeypatch):
+    def wide():
+        return nn.Sequential(nn.Linear(6, 1100), nn.Linear(1100, 1100), nn.Linear(1100, 2))
+
+    live = syncer(sync_every=4, num_fragments=2)
+    a = donor(live, "a", model=wide())
+    b, c = trainer(live, "b", model=wide()), trainer(live, "c", model=wide())
+    copied, pack = [0], giver.pack
+
+    def counting(tree):
+        copied[-1] += len(parcel := pack(tree))
+        return parcel
+
+    monkeypatch.setattr(giver, "pack", counting)
+    meanwhile(lambda: meanwhile(b.recover, c.recover), a.idle, lambda: copied.append(0))
+    fragment = 4 * 1100 * 1100  # more than a window of credit
+    assert fragment <= max(copied) <= fragment + 4096
+    assert_equal(b.moments(), a.moments())
+    assert_equal(c.moments(), a.moments())
+
+
+def two_donors(live, trainer):
+    """The first is asked first."""
+    pair = trainer(live, "a"), trainer(live, "b")
+    for one in pair:
+        one.recover()
+    pair[1].train_until_merged()
+    for _ in range(pair[1].opt.stats()["steps"] + 20):
+        pair[0].step()
+    diloco.ctl(live.endpoint, "pause")
+    while (seen := live.status())["rounds"] or any(
+        one.opt.stats()["versions"] != [tuple(fragment["version"]) for fragment in seen["fragments"]] for one in pair
+    ):
+        for one in pair:
+            one.idle()
+    return pair
+
+
+def test_a_silent_donor_is_replaced_after_the_deadline(live, trainer, caplog, monkeypatch):
+    a, b = two_donors(live, trainer)
+    monkeypatch.setattr(a.opt.learner._giver, "answer", lambda _: None)
+    c = trainer(live, "c")
+    assert meanwhile(lambda: c.recover(patience_s=2.0), a.idle, b.idle).learners == ("b",)
+    assert "donor 'a' is given up with 4 parameter(s) to go: it has sent nothing for 2 s" in caplog.text
+    assert_equal(c.moments(), b.moments())
+
+
+@pytest.mark.parametrize(
+    ("poison", "text"), [(torch.full((8, 6), torch.nan), "is not finite"), (torch.ones(3), "has shape [3]")]
+)
+def test_moments_are_verified(live, trainer, caplog, poison, text):
+    a, b = two_donors(live, trainer)
+    a.opt.state[a.model[0].weight]["exp_avg"] = poison
+    c = trainer(live, "c")
+    assert meanwhile(c.recover, a.idle, b.idle).learners == ("b",)
+    assert f"its exp_avg of '0.weight' {text}" in caplog.text
+    assert_equal(c.moments(), b.moments())
+
+
+def test_fresh_moments_are_the_last_resort_and_said_aloud(live, donor, trainer, caplog):
+    a = donor(live, "a")
+    assert "no donor" not in caplog.text  # a new run
+    b = trainer(live, "b", OPTIMIZERS["sgd"])
+    assert meanwhile(b.recover, a.idle) == ("fresh", 0, ())
+    assert "no donor ('a': it trains with AdamW, this learner with SGD momentum)" in caplog.text
+    a.opt.close()
+    assert b.recover() == ("fresh", 0, ())
+    assert "(no other learner is training): training begins with fresh moments for 4 of 4 parameters" in caplog.text
+    b.train_until_merged()
+
+
+def test_the_syncer_is_killed_in_mid_transfer(run, donor, trainer, monkeypatch):
+    old = run.syncer()
+    a = donor(old, "a")
+    b = trainer(old, "b")
+    parcels, pack = itertools.count(), giver.pack
+
+    def killing(tree):
+        if next(parcels) == 2:
+            old.kill()
+            run.restart(old)
+        return pack(tree)
+
+    monkeypatch.setattr(giver, "pack", killing)
+    assert meanwhile(b.recover, a.idle).source == "donor"
+    assert b.opt.stats()["epoch"] > 1
+    assert_equal(b.moments(), a.moments())
+
+
+def test_in_lockstep_a_donor_gives_while_it_waits_for_the_recipient(syncer, donor, trainer):
+    live = syncer(**LOCKSTEP | {"min_quorum": 1})
+    a = donor(live, "a")
+    b = trainer(live, "b")
+    diloco.ctl(live.endpoint, "pause")
+
+    def recover():
+        try:
+            return b.recover()
+        finally:
+            b.opt.close()
+            diloco.ctl(live.endpoint, "resume")
+
+    assert meanwhile(recover, a.idle).source == "donor"
+    assert_equal(b.moments(), a.moments())
+
+
+def test_with_keys_only_a_learner_under_its_own_key_gets_state(run, donor, trainer, tmp_path):
+    keys = Keys(tmp_path, "a", "b")
+    live = run.syncer(keys=keys)
+    a = donor(live, "a", **keys.files("a"))
+    b = trainer(live, "b", **keys.files("b"))
+    assert meanwhile(b.recover, a.idle).source == "donor"
+    assert len(b.opt.learner._status()["learners"]) == 2  # as load_state_dict() asks
+    with closing(_C.ParcelLine(live.endpoint, 30.0, tuple(keys.files().values()))) as line:
+        with pytest.raises(ConnectionError, match="with its own key"):
+            line.donors_for(b.opt.learner._c.incarnation())
+        line.ask(a.opt.learner._c.incarnation(), 0, "index")
+        with pytest.raises(ConnectionError, match="expected DONOR_OFFER or MARKER before"):
+            list(chunks(line, 30.0))
+
+
+@pytest.mark.parametrize("name", ["state", "[" * 5000, '[["nothing", ["x"]]]', json.dumps([["0.weight", ["exp_avg"]]] * 9)], ids=len)
+def test_no_request_harms_the_donor(live, donor, trainer, name):
+    a, b = donor(live, "a"), trainer(live, "b")
+    with closing(_C.ParcelLine(live.endpoint, 30.0, ("", ""))) as line:
+        line.donors_for(b.opt.learner._c.incarnation())
+        line.ask(a.opt.learner._c.incarnation(), 0, name)
+        with pytest.raises(ConnectionError, match="Error: "):
+            meanwhile(lambda: list(chunks(line, 30.0)), a.step)
+    assert meanwhile(b.recover, a.step).source == "donor"
+
+
+def test_bad_calls(nobody, caplog):
+    with diloco.Learner(small_model(), nobody) as learner:
+        with pytest.raises(TypeError, match=r"expected state_dict\(\) and load_state_dict\(\) of 'step', a int"):
+            learner.recover(shared={"step": 3})
+        with pytest.raises(TypeError, match="of 'data' cannot travel"):
+            learner.recover(own={"data": Position(print)})
+        with pytest.raises(ValueError, match="patience_s: expected more than 0"):
+            learner.recover(patience_s=0)
+        assert learner.recover().source == "fresh"
+        assert f"no donor (no syncer at {nobody})" in caplog.text
+        learner.step()
+        with pytest.raises(RuntimeError, match="before its first step"):
+            learner.recover()
