@@ -5,15 +5,18 @@ from __future__ import annotations
 import functools
 import shutil
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 import torch
 from recovering import Trainer, assert_equal, meanwhile
 from safetensors.torch import load_file
 from toys import LOCKSTEP, snapshot
+from typer.testing import CliRunner
 
 import diloco
 from diloco._native import _C
+from diloco.cli import app
 from diloco.cli.export import run_export
 from diloco.cli.replay import run as replay
 from diloco.cli.snapshot import run_snapshot
@@ -200,3 +203,18 @@ def test_a_syncer_refuses_what_is_no_snapshot_of_its_run(of_four, tmp_path):
         diloco.Syncer(from_snapshot=of_four[0], **SETTINGS | {"num_fragments": 3})
     with pytest.raises(ValueError, match="is a snapshot, which a run would overwrite"):
         diloco.Syncer(state_dir=of_four[0], **SETTINGS)
+
+
+def test_the_example_as_its_docstring_runs_it(syncer, program, tmp_path):
+    def start(live, *arguments):
+        script = Path(__file__).parents[2] / "examples" / "recover.py"
+        return program(*arguments, script=script, env={"DILOCO_SYNCER": live.endpoint})
+
+    live = syncer()
+    a = start(live, "a")
+    live.wait_merges("a", 2, start=0)
+    assert "source='donor'" in start(live, "b").wait_line("Recovery", stream="stdout")
+    assert CliRunner().invoke(app, ["snapshot", live.endpoint, str(tmp_path / "snap")]).exit_code == 0
+    a.kill()
+    live = syncer(options=["--from-snapshot", str(tmp_path / "snap")])
+    assert "source='snapshot'" in start(live, "a", tmp_path / "snap").wait_line("Recovery", stream="stdout")

@@ -59,7 +59,7 @@ void snapshot_at(Cluster& cluster, TimePoint when, std::uint32_t first, const st
 
 TEST(Snapshot, NothingIsReceivedBeforeTheCutThatWasSentAfterIt) {
   std::size_t going_up = 0, going_down = 0;
-  for (std::uint32_t seed = 1, seeds = sized("seeds", 12, 600); seed <= seeds; ++seed) {
+  for (std::uint32_t seed = 1, seeds = testing::sized("seeds", 12, 600); seed <= seeds; ++seed) {
     SCOPED_TRACE(seed);
     auto options = unsteady({1.0, 1.2, 3.0, 1.0}, seed);
     if (seed % 4 == 1) options.settings.mode = Mode::kLockstep;
@@ -90,7 +90,7 @@ TEST(Snapshot, NothingIsReceivedBeforeTheCutThatWasSentAfterIt) {
 
 // Alone and with outer SGD of lr 1, weights and unmerged work add up to the learner's own parameters.
 TEST(Snapshot, HasAllWorkExactlyOnce) {
-  for (std::uint32_t seed = 1, seeds = sized("seeds", 12, 600); seed <= seeds; ++seed) {
+  for (std::uint32_t seed = 1, seeds = testing::sized("seeds", 12, 600); seed <= seeds; ++seed) {
     auto options = unsteady({1.0}, seed);
     options.settings.set("outer_optimizer", "sgd");
     options.settings.set("wire_dtype", "int4");
