@@ -1,10 +1,10 @@
 """A learner that can be killed at any time, and a run that can begin again from a snapshot (docs/recovery.md).
 
-    diloco-syncer &
-    python examples/recover.py a & python examples/recover.py b &   # kill one, start it again: the other is its donor
-    diloco snapshot 127.0.0.1:29400 snap                            # then end all three, and:
-    diloco-syncer --from-snapshot snap &
-    python examples/recover.py a snap
+diloco-syncer &
+python examples/recover.py a & python examples/recover.py b &   # kill one, start it again: the other is its donor
+diloco snapshot 127.0.0.1:29400 snap                            # then end all three, and:
+diloco-syncer --from-snapshot snap &
+python examples/recover.py a snap
 """
 
 import sys

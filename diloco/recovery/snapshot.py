@@ -1,9 +1,9 @@
 """diloco.snapshot(): collects a coloured cut of a running system into a folder, and the index of such a folder.
 
-    FOLDER/manifest.json, fragment-*.safetensors      the syncer, as in a state directory
-           learner-N-part-R.safetensors               unmerged work, moments, own state
-           learner-N-schedule.safetensors             shared state
-           snapshot.json                              who is in it, and the SHA-256 of their files and of itself
+FOLDER/manifest.json, fragment-*.safetensors      the syncer, as in a state directory
+       learner-N-part-R.safetensors               unmerged work, moments, own state
+       learner-N-schedule.safetensors             shared state
+       snapshot.json                              who is in it, and the SHA-256 of their files and of itself
 """
 
 from __future__ import annotations

@@ -182,7 +182,9 @@ def test_with_keys_only_a_learner_under_its_own_key_gets_state(run, donor, train
             list(chunks(line, 30.0))
 
 
-@pytest.mark.parametrize("name", ["state", "[" * 5000, '[["nothing", ["x"]]]', json.dumps([["0.weight", ["exp_avg"]]] * 9)], ids=len)
+@pytest.mark.parametrize(
+    "name", ["state", "[" * 5000, '[["nothing", ["x"]]]', json.dumps([["0.weight", ["exp_avg"]]] * 9)], ids=len
+)
 def test_no_request_harms_the_donor(live, donor, trainer, name):
     a, b = donor(live, "a"), trainer(live, "b")
     with closing(_C.ParcelLine(live.endpoint, 30.0, ("", ""))) as line:

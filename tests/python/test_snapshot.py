@@ -134,7 +134,8 @@ def test_the_same_command_lines_later_do_not_go_back_to_it(of_four, run, trainer
     a.recover(snapshot=folder)
     a.train_until_merged()
     a.opt.close()
-    assert (a := trainer(old, "a")).recover(snapshot=folder).source == "fresh"
+    a = trainer(old, "a")
+    assert a.recover(snapshot=folder).source == "fresh"
     assert "is not used: this learner has trained since" in caplog.text
     a.opt.close()
     old.kill()
