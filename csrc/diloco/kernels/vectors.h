@@ -14,7 +14,7 @@ constexpr std::uint64_t kWidth = 8;
 typedef float Floats __attribute__((vector_size(4 * kWidth)));
 typedef std::uint32_t Words __attribute__((vector_size(4 * kWidth)));
 typedef std::int32_t Magnitudes __attribute__((vector_size(4 * kWidth)));  // of values without their sign, which order like these
-typedef std::uint16_t Halves __attribute__((vector_size(2 * kWidth)));
+typedef std::uint16_t Halves __attribute__((vector_size(4 * kWidth)));  // twice as many
 
 constexpr std::uint32_t kMagnitude = 0x7fffffffu;
 constexpr std::uint32_t kF32Inf = 0x7f800000u;
@@ -39,10 +39,12 @@ DILOCO_INLINE std::uint32_t largest_of(Magnitudes lanes) {
   return static_cast<std::uint32_t>(largest);
 }
 
-// bf16_bits() of each.
-DILOCO_INLINE Halves halves_of(Words bits) {
-  const Words rounded = (bits + 0x7fffu + ((bits >> 16) & 1u)) >> 16, nan = (bits >> 16) | 0x40u;
-  return __builtin_convertvector(magnitudes(bits) > static_cast<std::int32_t>(kF32Inf) ? nan : rounded, Halves);
+// bf16_bits() of each value of two vectors, none of which is NaN: callers find that out by the largest magnitude.
+DILOCO_INLINE Halves halves_of(Floats first, Floats second) {
+  const Words a = reinterpret_cast<Words>(first), b = reinterpret_cast<Words>(second);
+  return __builtin_shufflevector(reinterpret_cast<Halves>(a + 0x7fffu + ((a >> 16) & 1u)),
+                                 reinterpret_cast<Halves>(b + 0x7fffu + ((b >> 16) & 1u)),
+                                 1, 3, 5, 7, 9, 11, 13, 15, 17, 19, 21, 23, 25, 27, 29, 31);
 }
 
 // bf16 in pairs, as they lie in the words of memory: those with even numbers, and those with odd ones.

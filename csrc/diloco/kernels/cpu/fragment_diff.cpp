@@ -14,15 +14,21 @@ template <typename Element>
 DILOCO_INLINE bool fragment_diff(const float* anchor, const float* local, std::uint64_t n, std::byte* out) {
   Magnitudes worst = {};
   std::uint64_t i = 0;
-  for (; n - i >= kWidth; i += kWidth) {
+  for (; n - i >= 2 * kWidth; i += 2 * kWidth) {
     look_ahead(anchor + i, kFarAhead);
     look_ahead(local + i, kFarAhead);
-    const Words bits = reinterpret_cast<Words>(load<Floats>(anchor + i) - load<Floats>(local + i));
-    worst = larger(worst, magnitudes(bits));
-    if constexpr (Element::kBytes == 2) store(halves_of(bits), out + i * 2);
-    else store(bits, out + i * 4);
+    const Floats a = load<Floats>(anchor + i) - load<Floats>(local + i);
+    const Floats b = load<Floats>(anchor + i + kWidth) - load<Floats>(local + i + kWidth);
+    worst = larger(worst, larger(magnitudes(reinterpret_cast<Words>(a)), magnitudes(reinterpret_cast<Words>(b))));
+    if constexpr (Element::kBytes == 2) {
+      store(halves_of(a, b), out + i * 2);
+    } else {
+      store(a, out + i * 4);
+      store(b, out + (i + kWidth) * 4);
+    }
   }
   std::uint32_t largest = largest_of(worst);
+  if (Element::kBytes == 2 && largest > kF32Inf) i = 0;  // once more, so that a NaN stays one
   for (; i < n; ++i) {
     const float difference = anchor[i] - local[i];
     Element::store(out, i, difference);

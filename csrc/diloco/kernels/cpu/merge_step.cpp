@@ -50,9 +50,10 @@ DILOCO_INLINE void step(const StepIn& in, const StepOut& out, Ways ways, std::ui
       for (std::uint64_t k = 0; k < kVectors; ++k) put(momentum[k], out.momentum + i + k * kWidth, ways.momentum);
     }
     if (out.image == nullptr) continue;
-    for (std::uint64_t k = 0; k < kVectors; ++k) {
-      if (kBf16) put(halves_of(reinterpret_cast<Words>(theta[k])), out.image + (i + k * kWidth) * Bf16Element::kBytes, ways.image);
-      else put(theta[k], out.image + (i + k * kWidth) * F32Element::kBytes, ways.image);
+    if (kBf16) {
+      put(halves_of(theta[0], theta[1]), out.image + i * Bf16Element::kBytes, ways.image);
+    } else {
+      for (std::uint64_t k = 0; k < kVectors; ++k) put(theta[k], out.image + (i + k * kWidth) * F32Element::kBytes, ways.image);
     }
   }
 }

@@ -26,12 +26,18 @@ struct PairedLanes {
 
   Doubles even[2] = {}, odd[2] = {};
 
+  // One instruction; of __builtin_convertvector g++ 12 makes four.
+  DILOCO_INLINE static Doubles widened(Words bits) {
+    const Floats x = reinterpret_cast<Floats>(bits);
+    return Doubles{x[0], x[1], x[2], x[3]};
+  }
+
   // The elements of pairs [at, at + kPairs) of the block.
   DILOCO_INLINE void add(const std::byte* payload, std::uint64_t at) {
     for (std::uint64_t half = 0; half < 2; ++half) {
       const Words words = load<Words>(payload + (at + half * kHalf) * 4);
-      const Doubles a = __builtin_convertvector(reinterpret_cast<Floats>(words << 16), Doubles);
-      const Doubles b = __builtin_convertvector(reinterpret_cast<Floats>(words & 0xffff0000u), Doubles);
+      const Doubles a = widened(words << 16);
+      const Doubles b = widened(words & 0xffff0000u);
       even[half] += a * a;
       odd[half] += b * b;
     }
