@@ -150,7 +150,7 @@ def links(folder: Path, *options: str) -> Part:
     for found in json.loads(file.read_text()) if file.exists() else []:
         cell = found["cell"]
         link = f"{cell['round_trip_ms']:g} ms, {cell['mbit']:g} Mbit/s, {cell['loss_percent']:g} % loss"
-        measured = {name: f"{found[name]:.4g}" for name in ("up_mbit", "down_mbit", "merges", "longest_call_s")}
+        measured = {name: f"{found[name]:.4g}" for name in found if name not in ("cell", "never_blocked")}
         result = "passed" if found["never_blocked"] else "training was blocked"
         rows.append(Row(f"{link}, lanes {cell['lanes']}", 0.0, result, measured))
     seconds = (time.monotonic() - began) / max(1, len(rows))

@@ -3,9 +3,9 @@
     python benchmarks/python/link_throughput.py [--seconds 15] [--cell RTT_MS,MBIT,LOSS_PERCENT,LANES]... [--json FILE]
 
 Each cell is two hosts (network namespaces; needs root) joined by a link with that round trip, rate and loss, and a run
-whose fragments are due all the time, so that the link is never idle. Measured at the syncer once the first weights are
-there: bytes in and out over so many seconds, and the training thread's longest call into the package meanwhile. Exit
-status 1 if that was above LONGEST_CALL_S in any cell: the network is not the training thread's business.
+whose fragments are due all the time. Measured once the first weights are there: the bytes that arrive each way (f32
+down, which fills the link; bf16 up), beside as many raw TCP connections over the same link, and the training thread's
+longest call into the package. Exit status 1 if in any cell that was above LONGEST_CALL_S, or merges stopped.
 
 Delay comes from a forwarder process on this machine (diloco/testing/tun_forwarder.py) that shares the cores with the
 run and bounds what 1 Gbit/s can give.
@@ -15,6 +15,8 @@ from __future__ import annotations
 
 import argparse
 import json
+import select
+import socket
 import sys
 import time
 from contextlib import ExitStack
@@ -22,10 +24,23 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 import diloco
-from diloco.testing import Host, SyncerProcess, TinyLearner, connect, missing
+from diloco.testing import Host, LearnerProcess, SyncerProcess, connect, missing
 
-LONGEST_CALL_S = 0.25  # in steps of 20 ms on a machine that also forwards every packet
-WIDTH = 2048  # 2 layers of 4 M: 32 MiB down, 16 MiB up (bf16)
+LONGEST_CALL_S = 0.25  # in steps of 0.1 s on a machine that also forwards every packet
+FRAGMENTS = 16  # of 4 MiB
+LEARNER = f"""
+import sys, time, torch, diloco
+from diloco.testing.tiny_learner import say
+torch.set_num_threads(1)
+tensors = {{str(i): torch.zeros(1024, 1024, requires_grad=True) for i in range({FRAGMENTS})}}
+learner = diloco.Learner(tensors, sys.argv[1], learner_id="a", join_timeout_s=120)
+while True:
+    for tensor in tensors.values():
+        tensor.data[0] += 1e-3
+    learner.step()
+    say("step", call_s=learner.take_blocked()[-1], bytes_in=learner.stats()["bytes_in"], t=time.monotonic())
+    time.sleep(0.1)
+"""
 
 
 @dataclass(frozen=True)
@@ -58,6 +73,7 @@ class Found:
     cell: Cell
     up_mbit: float
     down_mbit: float
+    raw_mbit: float
     merges: int
     longest_call_s: float
 
@@ -66,15 +82,34 @@ class Found:
         return self.longest_call_s <= LONGEST_CALL_S
 
 
+def raw_tcp_mbit(sender: Host, receiver: Host, address: str, connections: int, seconds: float) -> float:
+    """One way, over the second half of the time: the first is for TCP to find its rate."""
+    with ExitStack() as stack:
+        listener = stack.enter_context(sender.call(lambda: socket.create_server((address, 0))))
+        readers = [stack.enter_context(receiver.socket(socket.SOCK_STREAM)) for _ in range(connections)]
+        for reader in readers:
+            reader.connect(listener.getsockname())
+        writers = [stack.enter_context(listener.accept()[0]) for _ in readers]
+        data = bytearray(1 << 20)
+        for _ in range(2):
+            received, end = 0, time.monotonic() + seconds / 2
+            while time.monotonic() < end:
+                readable, writable, _ = select.select(readers, writers, [], 0.01)
+                received += sum(reader.recv_into(data) for reader in readable)
+                for writer in writable:
+                    writer.send(data, socket.MSG_DONTWAIT)
+        return 8e-6 * received / (seconds / 2)
+
+
 def measure(cell: Cell, seconds: float) -> Found:
     with ExitStack() as stack:
         here, there = (stack.enter_context(Host(name)) for name in ("syncer", "learner"))
         shape = {"rate_mbit": cell.mbit, "delay_ms": cell.round_trip_ms / 2, "loss": cell.loss_percent / 100}
         link = stack.enter_context(connect(there, here, **shape))
-        # Two fragments under way at any time, so that one goes up while another comes down.
+        raw_mbit = raw_tcp_mbit(here, there, link.address(here), cell.lanes, seconds / 2)
         syncer = stack.enter_context(
             SyncerProcess(bind="0.0.0.0:0", insecure=True, place=here, lanes=cell.lanes, sync_every=4, overlap_steps=2,
-                          num_fragments=4, max_inflight=4, heartbeat_timeout_s=20)
+                          num_fragments=FRAGMENTS, max_inflight=FRAGMENTS, heartbeat_timeout_s=20)
         )  # fmt: skip
         address = f"{link.address(here)}:{syncer.port}"
 
@@ -82,33 +117,33 @@ def measure(cell: Cell, seconds: float) -> Found:
             counted: dict[str, int] = here.call(lambda: diloco.status(address))["bytes"]
             return counted
 
-        learner = stack.enter_context(
-            TinyLearner(address, "a", place=there, width=WIDTH, depth=2, batch=4, step_time_s=0.02, join_timeout_s=120)
-        )
+        learner = stack.enter_context(LearnerProcess(address, code=LEARNER, place=there))
         syncer.wait_merges("a", 2, start=0, timeout_s=120)
         before, mark, began = moved(), syncer.mark(), time.monotonic()
         start = learner.mark()
         time.sleep(seconds)
         after, took = moved(), time.monotonic() - began
         steps = [event for event in learner.events[start:] if event.get("event") == "step"]
+        syncer.wait_merges("a", timeout_s=60)  # it has not stopped
         merges = [event for event in syncer.events[mark:] if event.get("event") == "merge"]
         return Found(
             cell,
             8e-6 * (after["in"] - before["in"]) / took,
-            8e-6 * (after["out"] - before["out"]) / took,
+            8e-6 * (steps[-1]["bytes_in"] - steps[0]["bytes_in"]) / (steps[-1]["t"] - steps[0]["t"]),
+            raw_mbit,
             len(merges),
-            max(event["in_diloco_s"] for event in steps),
+            max(event["call_s"] for event in steps),
         )
 
 
-HEAD = f"{'round trip':>10}{'Mbit/s':>8}{'loss':>6}{'lanes':>6}{'up':>9}{'down':>9}{'merges':>8}{'longest call':>14}"
+HEAD = "round trip  Mbit/s  loss lanes       up     down  raw TCP  merges  longest call"
 
 
 def line(found: Found) -> str:
     cell = found.cell
     return (
         f"{cell.round_trip_ms:>7g} ms{cell.mbit:>8g}{cell.loss_percent:>5g}%{cell.lanes:>6}{found.up_mbit:>9.1f}"
-        f"{found.down_mbit:>9.1f}{found.merges:>8}{1e3 * found.longest_call_s:>11.1f} ms"
+        f"{found.down_mbit:>9.1f}{found.raw_mbit:>9.1f}{found.merges:>8}{1e3 * found.longest_call_s:>11.1f} ms"
         f"{'' if found.never_blocked else '  BLOCKED'}"
     )
 
@@ -120,7 +155,7 @@ def parse_cell(text: str) -> Cell:
 
 def main(argv: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seconds", type=float, default=15.0)
+    parser.add_argument("--seconds", type=float, default=10.0)
     parser.add_argument("--cell", type=parse_cell, action="append", metavar="RTT_MS,MBIT,LOSS_PERCENT,LANES")
     parser.add_argument("--json", metavar="FILE")
     arguments = parser.parse_args(argv)

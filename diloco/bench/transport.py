@@ -39,7 +39,7 @@ def _loopback(options: Options, say: Callable[[str], None]) -> Row:
     runs = _C.WireRuns()
     runs.add_transport(options.bytes)
     seconds = in_turn({name: partial(runs.run, name) for name in runs.names()}, options.turns)
-    beside = _Beside(seconds["raw tcp"], "raw TCP, copied out")
+    beside = _Beside(seconds["raw tcp"], "raw TCP into place")
     return _row(options, "transport_loopback", "transport over loopback", seconds["transport"], beside, 0.95)
 
 
@@ -53,7 +53,9 @@ def _curve(options: Options, say: Callable[[str], None]) -> Row:
     seconds = in_turn({name: partial(runs.run, name) for name in runs.names()}, options.turns)
     _, one, _ = ratios(seconds["plain"], seconds["curve 1"])
     beside = _Beside(seconds["plain"], f"not encrypted, 1 lane (encrypted, 1 lane: {one:.2f})")
-    return _row(options, "transport_curve", f"CURVE on {LANES} lanes", seconds[f"curve {LANES}"], beside, 0.35)
+    return _row(
+        options, "transport_curve", f"CURVE, libzmq alone, {LANES} threads", seconds[f"curve {LANES}"], beside, 0.35
+    )
 
 
 @dataclass(frozen=True)
