@@ -1,7 +1,7 @@
-"""`make soak`: tests that are larger with DILOCO_SOAK=1, the demo's margin, long links, mutations, evidence; with a
-report, docs/soak/<date>-<commit>.md.
+"""`make soak`: tests that are larger with DILOCO_SOAK=1, the demo's margin, long links, mutations, evidence,
+fuzzing; with a report, docs/soak/<date>-<commit>.md.
 
-    tools/soak.py [cpp] [python] [margin] [links] [mutations] [evidence] [fleet]      without a name: all of them
+    tools/soak.py [cpp] [python] [margin] [links] [mutations] [evidence] [fleet] [fuzz]      without a name: all of them
 
 mutations writes docs/mutations.md as well, evidence docs/evidence.md and docs/evidence.json.
 
@@ -9,6 +9,7 @@ Exit status 0 only if each part ran something and nothing failed.
 """
 
 import argparse
+import csv
 import datetime
 import json
 import os
@@ -28,6 +29,7 @@ ROOT = Path(__file__).resolve().parent.parent
 BUILD = ROOT / os.environ.get("DILOCO_BUILD_DIR", f"build/{sys.implementation.cache_tag}")
 PART_LIMIT_S = 2 * 3600
 MARGIN_SEEDS = 5
+FUZZ_S = 30 * 60
 MESSAGE_SIZE = 300
 
 
@@ -196,6 +198,16 @@ def fleet(folder: Path) -> Part:
     return Part("fleet", rows, status)
 
 
+def fuzz(folder: Path) -> Part:
+    """`tools/fuzz.sh`: all fuzzers side by side. They share the cores, so each row says how much CPU time it got."""
+    table = ROOT / "build" / "fuzz" / "results.tsv"
+    table.unlink(missing_ok=True)
+    status = call("env", "JOBS=0", "tools/fuzz.sh", str(FUZZ_S), soak=False)
+    found = csv.DictReader(table.read_text().splitlines() if table.exists() else [], delimiter="\t")
+    rows = [Row(f"fuzz_{one.pop('name')}", float(one.pop("seconds")), one.pop("outcome"), one) for one in found]
+    return Part("fuzz", sorted(rows, key=lambda row: row.name), status)
+
+
 PARTS: dict[str, Callable[[Path], Part]] = {
     "cpp": cpp,
     "python": python,
@@ -204,6 +216,7 @@ PARTS: dict[str, Callable[[Path], Part]] = {
     "mutations": mutations,
     "evidence": evidence,
     "fleet": fleet,
+    "fuzz": fuzz,
 }
 
 

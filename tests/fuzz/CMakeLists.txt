@@ -1,6 +1,37 @@
-# libFuzzer programs over what reads bytes from outside. Run one with: build/fuzz_wire -max_total_time=60
-foreach(name fuzz_wire fuzz_settings)
-  add_executable(${name} ${name}.cpp)
-  target_link_libraries(${name} PRIVATE diloco_flags diloco::wire diloco::base)
-  target_link_options(${name} PRIVATE -fsanitize=fuzzer)
+# libFuzzer programs for everything that reads bytes from outside. tools/fuzz.sh builds and runs them.
+#
+# They do not link the layers, which would compile both cores and the transports once more: only what the parsers need is
+# built, and each group as one source.
+add_library(fuzzed STATIC)
+set_target_properties(fuzzed PROPERTIES UNITY_BUILD ON UNITY_BUILD_MODE GROUP)
+target_include_directories(fuzzed PUBLIC ${PROJECT_SOURCE_DIR}/csrc ${PROJECT_SOURCE_DIR}/tests/cpp)
+target_compile_definitions(fuzzed PUBLIC DILOCO_NO_CLONES _GLIBCXX_ASSERTIONS)
+target_compile_options(fuzzed PRIVATE -Wno-psabi)
+target_link_libraries(fuzzed PUBLIC diloco_flags fmt::fmt nlohmann_json::nlohmann_json diloco::xxhash Threads::Threads)
+
+function(fuzzed_sources group folder)
+  list(TRANSFORM ARGN REPLACE "(.+)" "${PROJECT_SOURCE_DIR}/csrc/diloco/${folder}/\\1.cpp" OUTPUT_VARIABLE files)
+  target_sources(fuzzed PRIVATE ${files})
+  set_source_files_properties(${files} PROPERTIES UNITY_GROUP ${group})
+endfunction()
+fuzzed_sources(base base types checksum buffer_pool settings settings_fields settings_validate merge_rules presets suggest)
+fuzzed_sources(fragment fragment layout natural_order plan payload_layout)
+fuzzed_sources(kernels kernels/cpu bf16 quantise topk adopt fragment_diff merge merge_step norm stream)
+fuzzed_sources(codec codec codec)
+fuzzed_sources(codec outer outer)
+fuzzed_sources(merge merge arrival_screen weights mean_merge rda_merge next_state run_merge image init_fragment merge_job)
+fuzzed_sources(frame wire header)
+fuzzed_sources(frame transport frame_check)
+fuzzed_sources(frame core reassembly)
+fuzzed_sources(message wire messages msgpack)
+fuzzed_sources(storage storage disk fragment_file manifest)
+fuzzed_sources(replay replay replay)
+fuzzed_sources(replay syncer event_log workers)
+
+add_custom_target(fuzzers)
+foreach(name frame message reassembly manifest fragment_file replay settings)
+  add_executable(fuzz_${name} fuzz_${name}.cpp)
+  target_link_libraries(fuzz_${name} PRIVATE fuzzed)
+  target_link_options(fuzz_${name} PRIVATE -fsanitize=fuzzer)
+  add_dependencies(fuzzers fuzz_${name})
 endforeach()

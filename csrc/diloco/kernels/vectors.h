@@ -49,8 +49,8 @@ DILOCO_INLINE Halves halves_of(Words bits) {
 DILOCO_INLINE Floats evens(Words pairs) { return reinterpret_cast<Floats>(pairs << 16); }
 DILOCO_INLINE Floats odds(Words pairs) { return reinterpret_cast<Floats>(pairs & 0xffff0000u); }
 // One behind the other again: the first and the second half of them.
-DILOCO_INLINE Floats first_half(Floats even, Floats odd) { return __builtin_shuffle(even, odd, Words{0, 8, 1, 9, 2, 10, 3, 11}); }
-DILOCO_INLINE Floats second_half(Floats even, Floats odd) { return __builtin_shuffle(even, odd, Words{4, 12, 5, 13, 6, 14, 7, 15}); }
+DILOCO_INLINE Floats first_half(Floats even, Floats odd) { return __builtin_shufflevector(even, odd, 0, 8, 1, 9, 2, 10, 3, 11); }
+DILOCO_INLINE Floats second_half(Floats even, Floats odd) { return __builtin_shufflevector(even, odd, 4, 12, 5, 13, 6, 14, 7, 15); }
 
 // Asks for `bytes` that come `ahead` bytes later than `at`; an address that is nobody's does no harm. The machine looks ahead by
 // itself, but within a page only, and in fewer arrays side by side than a merge reads.
