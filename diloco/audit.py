@@ -20,11 +20,13 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import os
 import struct
 import sys
 import zlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -33,6 +35,26 @@ MAGIC = b"DLCOLED1"
 HEADER = struct.Struct("<8sQQQQQQQ64s")
 ENTRY = struct.Struct("<QQQQ")
 REASONS = ("overwritten", "blended", "carry_limit", "lost", "stale", "nonfinite", "refused", "in_flight", "absent")
+
+# The fields of events that are read here or by `diloco replay`, and their forms: see has_form().
+VERSION = (int, int)
+MEMBER = {
+    "learner": str, "incarnation": str, "from": int, "to": int, "steps": int, "base": VERSION, "weight": float,
+    "norm": float, "answer_s": float,
+}  # fmt: skip
+FIELDS: dict[str, dict[str, object]] = {
+    "plan": {"fragments": [{}]},
+    "join": {"learner": str, "incarnation": str},
+    "leave": {"learner": str, "incarnation": str, "why": str},
+    "init": {"fragment": int, "version": VERSION},
+    "recover": {"fragment": int, "version": VERSION, "from_version": VERSION},
+    "open": {"pulled": [str]},
+    "refuse": {"text": str},
+    "merge": {
+        "round": int, "fragment": int, "clock": int, "version": VERSION, "members": [MEMBER], "pulled": [str],
+        "reason": str, "quorum_s": float, "wait_s": float, "grace_s": float, "merge_s": float,
+    },
+}  # fmt: skip
 
 
 class AuditError(Exception):
@@ -124,19 +146,53 @@ def read_events(paths: Iterable[Path]) -> tuple[list[dict[str, Any]], list[str]]
                 continue
             event = parse_event(line)
             if event is not None:
-                if not sum_holds(line):
-                    raise AuditError(f"{path.name} line {number} was changed or damaged: its checksum is another one")
+                check_event(event, line, f"{path.name} line {number}")
                 events.append(event)
                 continue
             # A killed syncer leaves half a line; the next one goes on behind it.
-            restart = parse_event(line[max(line.rfind(b'{"event"'), 0) :])
+            rest = line[max(line.rfind(b'{"event"'), 0) :]
+            restart = parse_event(rest)
             last = not any(later.strip() for later in lines[number:])
             if restart is not None:
+                check_event(restart, rest, f"{path.name} line {number}")
                 events.append(restart)
             elif not last and not any(b'"start"' in later for later in lines[number : number + 1]):
                 raise AuditError(f"{path.name} line {number}: not an event: {line[:60]!r}")
             notes.append(f"{path.name} line {number} is torn and was left out")
     return events, notes
+
+
+def check_event(event: dict[str, Any], line: bytes, where: str) -> None:
+    if not sum_holds(line):
+        raise AuditError(f"{where} was changed or damaged: its checksum is another one")
+    for name, form in {"t": float, **FIELDS.get(event["event"], {})}.items():
+        if name in event and not has_form(event[name], form):
+            raise AuditError(f"{where}: '{name}' is not as a syncer writes it: {event[name]!a:.60}")
+
+
+def has_form(value: Any, form: object) -> bool:
+    """A form is int (a count), float (finite), str, a tuple of forms, [form] for any number of them, or a dictionary
+    of forms, whose fields may be missing."""
+    if isinstance(form, dict):
+        return isinstance(value, dict) and all(has_form(value[name], form[name]) for name in form if name in value)
+    if isinstance(form, list):
+        return isinstance(value, list) and all(has_form(one, form[0]) for one in value)
+    if isinstance(form, tuple):
+        return isinstance(value, list) and len(value) == len(form) and all(map(has_form, value, form))
+    if form is str:
+        return isinstance(value, str) and value.encode(errors="replace").decode() == value
+    if isinstance(value, float):
+        return form is float and math.isfinite(value)
+    return type(value) is int and 0 <= value < 2**64
+
+
+@contextmanager
+def fields_required() -> Iterator[None]:
+    """Around code that reads events. Older logs have fewer fields, so one is missed only where it is needed."""
+    try:
+        yield
+    except KeyError as error:
+        raise AuditError(f"an event has no field {error}: the log was changed, or is of another version") from error
 
 
 def sum_holds(line: bytes) -> bool:
@@ -145,10 +201,17 @@ def sum_holds(line: bytes) -> bool:
     return not found or rest.rstrip() == b'%08x"}' % zlib.crc32(before)
 
 
+def distinct(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    fields = dict(pairs)
+    if len(fields) < len(pairs):
+        raise ValueError("a key is repeated")
+    return fields
+
+
 def parse_event(line: bytes) -> dict[str, Any] | None:
     try:
-        event = json.loads(line)
-    except ValueError:
+        event = json.loads(line, object_pairs_hook=distinct)
+    except (ValueError, RecursionError):
         return None
     return event if isinstance(event, dict) and isinstance(event.get("event"), str) else None
 
@@ -271,6 +334,7 @@ def is_lost(ledger: Ledger, log: Log) -> bool:
     return replaced or log.life.get(ledger.incarnation) == "leave"
 
 
+@fields_required()
 def audit(events: list[dict[str, Any]], ledgers: list[Ledger], notes: Iterable[str] = ()) -> dict[str, Any]:
     """The whole audit as a report: ok, errors, ledger (summed over fragments), learners, rounds."""
     log = digest(events, list(notes))

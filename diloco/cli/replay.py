@@ -36,22 +36,23 @@ def run(
         if capture is not None and not capture.is_dir():
             raise ValueError(f"--capture {capture} is no folder; give the one that diloco-syncer was given")
         events, notes = audit.read_events(logs)
-        last = rounds.find(events, until) if until else None
-        explained = rounds.find(events, explain) if explain else None
-        report: dict[str, Any] = {"logs": [str(log) for log in logs], "notes": notes}
-        lines = [f"note: {note}" for note in notes]
-        cosines = None
-        if capture is not None:
-            ends = [at for at in (last, explained) if at is not None]
-            made, machine = replay.replay(events, str(capture), threads, max(ends, default=None), explained)
-            cosines = made.pop("cosines")
-            report |= {"capture": str(capture), "threads": threads, **made}
-            lines.append(replay.text(made, str(capture)))
-            if out:
-                replay.save_weights(machine, out)
-        if explained is not None:
-            report["round"] = rounds.explain(events, explained, cosines)
-            lines.append(rounds.text(report["round"]))
+        with audit.fields_required():
+            last = rounds.find(events, until) if until else None
+            explained = rounds.find(events, explain) if explain else None
+            report: dict[str, Any] = {"logs": [str(log) for log in logs], "notes": notes}
+            lines = [f"note: {note}" for note in notes]
+            cosines = None
+            if capture is not None:
+                ends = [at for at in (last, explained) if at is not None]
+                made, machine = replay.replay(events, str(capture), threads, max(ends, default=None), explained)
+                cosines = made.pop("cosines")
+                report |= {"capture": str(capture), "threads": threads, **made}
+                lines.append(replay.text(made, str(capture)))
+                if out:
+                    replay.save_weights(machine, out)
+            if explained is not None:
+                report["round"] = rounds.explain(events, explained, cosines)
+                lines.append(rounds.text(report["round"]))
     except audit.AuditError as error:
         typer.echo(f"diloco replay: {error}", err=True)
         return 1

@@ -524,7 +524,7 @@ def test_a_contribution_that_is_not_finite_is_refused_and_told(cluster: Cluster,
             raw.contribute(raw.pulled(), value)
             verdict = raw.control.expect("verdict").body()
             assert (verdict["reason"], verdict["readopt"]) == (5, True)  # nonfinite
-            assert "NaN or Inf" in verdict["text"]
+            assert "NaN or Inf, in '" in verdict["text"]
             raw.step()
             assert number <= 3
         refused = refusal(raw.control.rest())
@@ -620,7 +620,7 @@ def test_a_monitor_measures_without_joining(cluster: Cluster) -> None:
         assert (reply.header["transfer"], reply.header["flags"], reply.payload) == (7, 0, b"")
         peer.send("probe", total=limit)
         assert len(peer.expect("probe_reply").payload) == limit
-        for wrong, words in (({"total": limit + 1}, b"at most 262144 bytes"), ({"flags": 4}, b"flags")):
+        for wrong, words in (({"total": limit + 1}, b"at most 262144 bytes"), ({"flags": 128}, b"flags")):
             peer.send("probe", **wrong)
             reply = peer.expect("probe_reply")
             assert reply.header["flags"] == 2

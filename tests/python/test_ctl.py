@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import signal
-import socket
 import subprocess
 import sys
 from typing import Any
@@ -12,7 +11,7 @@ import pytest
 
 import diloco
 from diloco.cli.ctl import give
-from diloco.testing import SyncerProcess
+from diloco.testing import Keys, SyncerProcess
 
 
 def command(syncer: SyncerProcess, order: str, *what: str) -> int:
@@ -34,6 +33,8 @@ def test_settings_change_while_the_run_goes_on(run, capsys):
     assert done.stdout == "grace = none (was adaptive), outer_lr = 0.5 (was 1)\n"
     told = diloco.status(syncer.endpoint)["settings"]
     assert (told["outer_lr"], told["grace"]) == ("0.5", "none")
+    syncer.wait_for("ctl")
+    syncer.wait_merges("a", 8)  # rounds that had their window already
     start = syncer.mark()
     syncer.wait_merges("a", 4, start=start)
     reasons = {event["reason"] for event in syncer.events[start:] if event["event"] == "merge"}
@@ -73,9 +74,10 @@ def test_an_order_is_done_once_and_its_id_is_its_own(run):
     assert syncer.status()["settings"]["outer_lr"] == "0.7"
     with pytest.raises(ValueError, match="order 'x' was given before and said something else"):
         diloco.ctl(syncer.endpoint, outer_lr=0.9, order_id="x")
-    assert len(orders(syncer)) == 2
     with pytest.raises(TypeError, match="did you mean outer_lr"):
         diloco.ctl(syncer.endpoint, outer_lrr=0.9)
+    syncer.stop()  # all its events have been read
+    assert len(orders(syncer)) == 2
 
 
 def test_a_drained_learner_brings_all_its_work_and_ends(run):
@@ -130,24 +132,24 @@ def test_who_does_not_know_how_to_finish_is_not_asked(run, capsys):
         assert "of an older version; end it with SIGTERM" in capsys.readouterr().err
 
 
-def own_address() -> str:
-    """An address of this machine that is not loopback, or "". Nothing is sent."""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        try:
-            probe.connect(("192.0.2.1", 9))
-        except OSError:
-            return ""
-        found: str = probe.getsockname()[0]
-        return found
-
-
-def test_orders_are_taken_from_loopback_only(run):
-    address = own_address()
-    if not address:
-        pytest.skip("this machine has no address but loopback")
-    syncer = run.syncer(bind="0.0.0.0:0", insecure=True)
-    port = syncer.endpoint.rsplit(":", 1)[1]
+@pytest.mark.netns
+def test_orders_are_taken_from_loopback_only(run, host, link):
+    here, there = host("syncer"), host("other")
+    syncer = run.syncer(bind="0.0.0.0:0", insecure=True, place=here)
+    address = f"{link(there, here).address(here)}:{syncer.port}"
     with pytest.raises(ValueError, match="takes orders from its own machine only"):
-        diloco.ctl(f"{address}:{port}", outer_lr=0.5)
-    assert diloco.ctl(f"127.0.0.1:{port}", outer_lr=0.5)
-    assert len(orders(syncer)) == 1
+        there.call(lambda: diloco.ctl(address, outer_lr=0.7, timeout_s=30))
+    told = here.call(lambda: diloco.ctl(f"127.0.0.1:{syncer.port}", outer_lr=0.5, timeout_s=30))
+    assert told == "outer_lr = 0.5 (was 1)"
+
+
+@pytest.mark.netns
+def test_from_another_host_orders_need_the_operators_key(run, host, link, tmp_path):
+    keys, here, there = Keys(tmp_path, "a", "boss"), host("syncer"), host("other")
+    keys.allow_list.write_text(keys.allow_list.read_text().replace(" boss", " @operator"))
+    syncer = run.syncer(bind="0.0.0.0:0", keys=keys, place=here)
+    address = f"{link(there, here).address(here)}:{syncer.port}"
+    with pytest.raises(ValueError, match="takes orders from"):
+        there.call(lambda: diloco.ctl(address, outer_lr=0.7, timeout_s=30, **keys.files("a")))
+    told = there.call(lambda: diloco.ctl(address, outer_lr=0.5, timeout_s=30, **keys.files("boss")))
+    assert told == "outer_lr = 0.5 (was 1)"

@@ -181,10 +181,13 @@ def test_payload_that_is_missing_or_damaged_is_named(tape: Tape, tmp_path: Path)
     other = Tape(tmp_path)
     other.capture, other.logs = tmp_path / "capture", tape.logs
     shutil.copytree(tape.capture, other.capture)
-    with (other.capture / payload).open("r+b") as file:
-        file.write(b"\x7f")
+    data = bytearray((other.capture / payload).read_bytes())
+    data[0] ^= 1
+    (other.capture / payload).write_bytes(data)
     assert f"{payload} is damaged" in other.replay(status=1)
     (other.capture / payload).unlink()
+    assert f"{payload} is not there" in other.replay(status=1)
+    os.mkfifo(other.capture / payload)
     assert f"{payload} is not there" in other.replay(status=1)
 
 

@@ -5,18 +5,22 @@ from __future__ import annotations
 import random
 import signal
 import subprocess
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 import torch
+from light import end_light, events_of, start_light, wait_all_merged
 from safetensors import safe_open
 from safetensors.torch import load_file, load_model
 from toys import QUICK, small_model
 
 import diloco
 from diloco._native import _C
+from diloco.audit import read_events
 from diloco.cli.export import run_export, write_safetensors
+from diloco.tape.replay import replay
 from diloco.testing import ProcessError
 from diloco.testing.tiny_learner import make_model
 
@@ -72,26 +76,40 @@ def test_a_run_outlives_all_its_processes(run, tmp_path):
     run.end(new, late)
 
 
-def test_killed_at_random_moments_of_storing_nothing_published_is_lost(run, tmp_path, sized):
-    """With durability = merge (F117). The learners train on and come back by themselves."""
-    folder = tmp_path / "state"
-    syncer = run.syncer(options=["--state-dir", str(folder)], durability="merge", sync_every=4)
-    learners = [run.learner(syncer, name, seed=i, step_time_s=0.002) for i, name in enumerate("ab")]
-    dice = random.Random(7)
+def half_written(folder: Path) -> bool:
+    """Whether there is a file that no manifest names."""
+    named = "".join(file.read_text() for file in folder.glob("manifest*.json") if "next" not in file.name)
+    return any(file.name not in named for file in folder.glob("fragment-*"))
+
+
+def test_killed_at_random_moments_of_storing_nothing_published_is_lost(run, process, tmp_path, sized, record_property):
+    """With durability = merge (F117). The learners come back by themselves, no token is merged twice (wire case 71),
+    and the tape of all lives replays."""
+    folder, capture = tmp_path / "state", str(tmp_path / "capture")
+    settings = {"sync_every": 4, "outer_optimizer": "nesterov", "outer_momentum": 0.5, "heartbeat_timeout_s": 60}
+    syncer = run.syncer(options=["--state-dir", str(folder), "--capture", capture], durability="merge", **settings)
+    fleets = start_light(process, syncer.endpoint, 4, step_s=0.001, ledger_dir=run.ledgers)
+    wait_all_merged(syncer, 4)
+    dice, in_a_write = random.Random(7), 0
     for _ in range(sized("kills", 3, 100)):
-        for one in learners:
-            syncer.wait_merges(one.learner_id, 2, start=0)
-        learners[0].steps(dice.randint(1, 30))
+        time.sleep(dice.uniform(0.0, 0.05))  # the random moment
         assert syncer.kill() == -signal.SIGKILL
+        in_a_write += half_written(folder)
+        stored(folder)  # nothing is damaged
         versions = stored_versions(folder)
         for fragment, n in published(syncer).items():
             assert versions[fragment][1] >= n, f"fragment {fragment}: {n} was published, {versions[fragment]} is stored"
         syncer = run.restart(syncer)
-    for one in learners:
-        syncer.wait_merges(one.learner_id, 2, start=0)
-    lines = "\n".join(syncer.stderr_lines)
-    assert "recovered from storage" in lines and "progress is lost" not in lines
-    run.end(syncer, *learners)
+        syncer.wait_line("recovered from storage")
+        wait_all_merged(syncer, 4)
+        assert {event["from"] for event in events_of(syncer, "recover")} == {"storage"}  # no learner had anything newer
+    end_light(fleets)
+    rounds = run.end(syncer)["rounds"]
+    assert not half_written(folder)
+    report, _ = replay(read_events(run.logs)[0], capture)
+    assert report["trouble"] is None and report["versions"] > rounds
+    record_property("kills in the middle of a save", in_a_write)
+    record_property("versions replayed", report["versions"])
 
 
 def test_what_was_not_stored_comes_back_from_the_learners(run, tmp_path):

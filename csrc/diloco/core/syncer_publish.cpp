@@ -33,6 +33,11 @@ void SyncerCore::Impl::on_persisted(const Persisted& persisted) {
   const bool follows = round.result.change.bytes && round.result.previous.epoch == epoch;
   if (follows) slot.change = {round.result.previous, round.result.change, nullptr};
   slot.state = round.result.next;
+  if (slot.state->version.epoch != epoch) {  // it was raised while this version was being stored
+    auto renamed = std::make_shared<FragmentState>(*slot.state);
+    renamed->version.epoch = epoch;
+    slot.state = std::move(renamed);
+  }
   slot.image = round.result.image;
   slot.merged_here = true;
   slot.open_round = 0;

@@ -15,7 +15,7 @@ namespace diloco {
 namespace {
 
 constexpr std::uint64_t kTooMany = std::numeric_limits<std::uint64_t>::max();
-constexpr std::uint64_t kMaxElements = std::uint64_t{1} << 62;
+constexpr std::uint64_t kMaxElements = std::uint64_t{1} << 48;  // so that no size in bytes wraps
 constexpr std::size_t kNamesListed = 4;
 
 std::vector<std::string> sorted_aliases(const TensorSpec& tensor) {
@@ -190,7 +190,7 @@ void check_layout(const Layout& layout) {
     }
   }
   if (layout.numel() > kMaxElements) {
-    throw ConfigError(fmt::format("the layout has {} elements or more, at most {} (2^62) can be addressed", layout.numel(),
+    throw ConfigError(fmt::format("the layout has {} elements or more, at most {} (2^48) can be addressed", layout.numel(),
                                   kMaxElements));
   }
 }

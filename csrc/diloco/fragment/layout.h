@@ -38,7 +38,7 @@ std::string shape_text(const std::vector<std::int64_t>& shape);
 // further differing parameters if there are any. Insensitive to the order of tensors and of aliases.
 std::string first_difference(const Layout& ours_of_learner, const Layout& of_run);
 // Throws ConfigError: no tensors, empty or duplicate names (aliases included), unknown dtypes, negative dims, more than
-// 2^62 elements.
+// 2^48 elements.
 void check_layout(const Layout& layout);
 
 }  // namespace diloco

@@ -152,14 +152,15 @@ void assign_shards(Plan& plan, std::uint32_t shards) {
 }
 
 void check_shards(const Plan& plan, std::uint32_t shards) {
-  std::vector<bool> owns(shards, false);
+  // Among one more than there are fragments one is idle, whatever number a file claims.
+  std::vector<bool> owns(std::min(shards, plan.size() + 1), false);
   for (std::uint32_t index = 0; index < plan.size(); ++index) {
     const std::uint32_t shard = plan.fragments[index].shard;
     if (shard >= shards) {
       throw ConfigError(fmt::format("plan: fragment {} is of syncer shard {}; {} shard(s) are known here, numbered from 0",
                                     index, shard, shards));
     }
-    owns[shard] = true;
+    if (shard < owns.size()) owns[shard] = true;
   }
   const auto idle = std::find(owns.begin(), owns.end(), false);
   if (idle != owns.end()) {

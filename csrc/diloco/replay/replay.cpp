@@ -15,13 +15,27 @@
 
 namespace diloco {
 
+namespace {
+
+// The library would convert any number, also one that does not fit.
+template <class T = std::uint64_t>
+T count_of(const nlohmann::json& number) {
+  if (number.is_number_unsigned() && std::in_range<T>(number.get<std::uint64_t>())) return number.get<T>();
+  throw ConfigError("expected a count, got " + (number.is_number() ? number.dump() : number.type_name()));
+}
+
+}  // namespace
+
 struct Replay::Line {
   nlohmann::json json;
 
   template <class T>
-  T get(const char* key) const { return json.at(key).get<T>(); }
+  T get(const char* key) const {
+    if constexpr (std::is_integral_v<T>) return count_of<T>(json.at(key));
+    else return json.at(key).get<T>();
+  }
   Version version(const char* key = "version") const { return version_of(json.at(key)); }
-  static Version version_of(const nlohmann::json& pair) { return {pair.at(0).get<std::uint64_t>(), pair.at(1).get<std::uint64_t>()}; }
+  static Version version_of(const nlohmann::json& pair) { return {count_of(pair.at(0)), count_of(pair.at(1))}; }
 };
 
 namespace {
@@ -83,6 +97,7 @@ Replayed Replay::take(const std::string& text, bool cosines) {
 void Replay::begin_life(const Line& line) {
   settings_ = {};
   for (const auto& [name, value] : line.get<std::map<std::string, std::string>>("settings")) settings_.set(name, value);
+  settings_.validate();
   layout_ = {};
   plan_ = {};
   fragments_.clear();
@@ -106,7 +121,9 @@ void Replay::take_plan(const Line& line) {
   std::map<std::string, std::uint32_t> index;
   for (const auto& tensor : line.json.at("layout")) {
     index[tensor.at("name")] = static_cast<std::uint32_t>(layout.tensors.size());
-    layout.tensors.push_back({tensor.at("name"), tensor.at("shape"), dtype_of(tensor.at("dtype")), tensor.at("aliases")});
+    std::vector<std::int64_t> shape;
+    for (const auto& size : tensor.at("shape")) shape.push_back(count_of<std::int64_t>(size));
+    layout.tensors.push_back({tensor.at("name"), shape, dtype_of(tensor.at("dtype")), tensor.at("aliases")});
   }
   check_layout(layout);
   Plan plan;
@@ -114,15 +131,20 @@ void Replay::take_plan(const Line& line) {
   for (const auto& fragment : line.json.at("fragments")) {
     Fragment& next = plan.fragments.emplace_back();
     for (const auto& name : fragment.at("tensors")) next.tensors.push_back(index.at(name));
-    next.numel = fragment.at("numel");
-    next.shard = fragment.at("shard");
+    next.numel = count_of(fragment.at("numel"));
+    next.shard = count_of<std::uint32_t>(fragment.at("shard"));
     shards = std::max(shards, next.shard + 1);
   }
   check_plan(plan, layout, shards);
+  for (FragmentId p = 0; p < plan_.size(); ++p) {
+    if (!fragments_[p].state || (p < plan.size() && plan.fragments[p] == plan_.fragments[p])) continue;
+    throw ConfigError(fmt::format("it changes fragment {}, which has weights", p));
+  }
   layout_ = std::move(layout);
   plan_ = std::move(plan);
-  for (auto p = static_cast<FragmentId>(fragments_.size()); p < plan_.size(); ++p) {
-    fragments_.push_back({fragment_format(layout_, plan_, p, settings_), nullptr, nullptr, {}});
+  fragments_.resize(plan_.size());
+  for (FragmentId p = 0; p < plan_.size(); ++p) {
+    if (!fragments_[p].state) fragments_[p] = {fragment_format(layout_, plan_, p, settings_), nullptr, nullptr, {}};
   }
 }
 
@@ -142,7 +164,7 @@ Replayed Replay::take_init(const Line& line) {
   Held& fragment = held_of(line);
   fragment.state = nullptr;
   auto first = std::make_shared<FragmentState>();
-  first->outer_steps = line.json.value("outer_steps", std::uint64_t{0});
+  if (line.json.contains("outer_steps")) first->outer_steps = line.get<std::uint64_t>("outer_steps");
   InitJob job;
   job.in = fragment.format.anchor;
   job.out = fragment.format.image_layout;
@@ -186,8 +208,8 @@ Replayed Replay::take_merge(const Line& line, bool cosines) {
       return differs("bytes of a contribution", std::to_string(job.in.bytes), std::to_string(payload.bytes->size()));
     }
     const Version base = Line::version_of(member.at("base"));
-    weights.push_back(member_weight(settings_, member.at("to").get<std::uint64_t>() - member.at("from").get<std::uint64_t>(),
-                                    member.at("steps"), base, before));
+    weights.push_back(member_weight(settings_, count_of(member.at("to")) - count_of(member.at("from")),
+                                    count_of(member.at("steps")), base, before));
     const auto image = fragment.retained.find(base);
     std::vector<double> norms = screen(job.in, payload.bytes->data()).norms;
     job.members.push_back({member.at("learner"), std::move(payload.bytes), weights.back(), std::move(norms),

@@ -34,7 +34,8 @@ bool same_file(int file, const std::string& path) {
 DirectoryLock::DirectoryLock(const std::string& directory) : path_(directory + "/lock") {
   do {
     if (file_ >= 0) ::close(file_);  // it was removed between the next two calls
-    file_ = ::open(path_.c_str(), O_RDWR | O_CREAT | O_CLOEXEC, 0644);
+    file_ = ::open(path_.c_str(), O_RDWR | O_CREAT | O_NOFOLLOW | O_CLOEXEC, 0644);
+    if (file_ < 0 && errno == ELOOP) throw StorageError(fmt::format("'{}' is a symbolic link; remove it", path_));
     if (file_ < 0) {
       throw StorageError(fmt::format("state directory '{}' cannot be written: {}; name one that can", directory,
                                      std::strerror(errno)));

@@ -20,7 +20,8 @@ int answer(std::int64_t result) { return result < 0 ? errno : 0; }
 }  // namespace
 
 int Disk::create(const std::string& path, int* file) {
-  *file = ::open(path.c_str(), O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0644);
+  ::unlink(path.c_str());  // a link of that name would be followed, a pipe waited for
+  *file = ::open(path.c_str(), O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0644);
   return answer(*file);
 }
 

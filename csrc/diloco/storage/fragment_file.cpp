@@ -2,7 +2,9 @@
 
 #include <algorithm>
 #include <cstring>
+#include <filesystem>
 #include <fstream>
+#include <set>
 #include <utility>
 
 #include <fmt/format.h>
@@ -52,7 +54,9 @@ std::string header_of(const RunModel& model, FragmentId p, const SavedFragment& 
 
 class Reader {
  public:
-  Reader(const std::string& path, std::uint64_t expected) : path_(path), file_(path, std::ios::binary | std::ios::ate) {
+  Reader(const std::string& path, std::uint64_t expected) : path_(path) {
+    if (std::error_code none; std::filesystem::is_other(path, none)) fail("is not a regular file");  // a pipe would block
+    file_.open(path, std::ios::binary | std::ios::ate);
     if (!file_) fail("cannot be opened");
     left_ = static_cast<std::uint64_t>(file_.tellg());
     if (left_ != expected) fail(fmt::format("has {} bytes, {} were written", left_, expected));
@@ -116,7 +120,7 @@ SavedFragment read_fragment(const std::string& directory, const StoredFile& file
     saved.clock = number("clock");
     saved.round = number("round");
     state->outer_steps = number("outer_steps");
-    rows = header.at("merged_to").at("shape").at(0);
+    rows = header.at("merged_to").at("shape").at(0).get_ref<const std::uint64_t&>();  // converts nothing
   } catch (const std::exception& error) {
     reader.fail(fmt::format("is damaged: {}", error.what()));
   }
@@ -133,6 +137,10 @@ SavedFragment read_fragment(const std::string& directory, const StoredFile& file
   reader.read(saved.merged.data(), rows * sizeof(Row));
   saved.state = std::move(state);
   if (reader.digest() != file.checksum) reader.fail("is damaged: its checksum is not the one in the manifest");
+  std::set<Incarnation> seen;
+  for (const Row& row : saved.merged) {
+    if (!seen.insert(row.first).second) reader.fail("is damaged: merged_to repeats an incarnation");
+  }
   return saved;
 }
 

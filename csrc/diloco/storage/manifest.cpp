@@ -1,5 +1,8 @@
 #include "diloco/storage/manifest.h"
 
+#include <charconv>
+#include <set>
+
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
@@ -12,6 +15,8 @@ namespace {
 using nlohmann::json;
 
 constexpr int kFormat = 1;
+constexpr int kMostLevels = 16;
+constexpr std::uint64_t kMostCount = std::uint64_t{1} << 62;  // as on the wire: counting on from it never wraps
 // Around the manifest's own object. Every byte of the file is either compared or in the checksum.
 constexpr const char* kBegin = "{\"format\":";
 constexpr const char* kEnd = "}\n";
@@ -40,6 +45,40 @@ Dtype dtype_of(const std::string& name) {
   throw ConfigError("unknown dtype '" + name + "'");
 }
 
+// The library would convert any number to any other, and let the last of two equal keys win.
+json parse_strictly(const std::string& text) {
+  using Event = json::parse_event_t;
+  std::vector<std::set<std::string>> keys;  // of the objects that are open
+  return json::parse(text, [&](int depth, Event event, json& value) {
+    if (depth > kMostLevels) throw ConfigError("it is nested too deeply");
+    if (event == Event::object_start) keys.emplace_back();
+    if (event == Event::object_end) keys.pop_back();
+    if (event == Event::key && !keys.back().insert(value.get<std::string>()).second) {
+      throw ConfigError("key " + value.dump() + " is repeated");
+    }
+    if (value.is_number() && !value.is_number_unsigned()) throw ConfigError("expected a count, got " + value.dump());
+    return true;
+  });
+}
+
+std::uint64_t count_of(const json& number) {
+  if (number.get<std::uint64_t>() > kMostCount) throw ConfigError("expected a count of at most 2^62, got " + number.dump());
+  return number;
+}
+
+// The syncer indexes layout and plan by them.
+void check_extents(const RunModel& model) {
+  std::size_t tensors = 0;
+  bool fit = true;
+  for (const auto& extent : model.extents) {
+    fit = fit && extent.tensors > tensors && extent.fragments == fragments_within(model.plan, extent.tensors);
+    tensors = extent.tensors;
+  }
+  if (!fit || tensors != model.layout.tensors.size() || model.plan.cycle() != model.extents.front().fragments) {
+    throw ConfigError("its extents are not those of its model");
+  }
+}
+
 RunModel model_of(const json& from) {
   RunModel model;
   for (const auto& tensor : from.at("tensors")) {
@@ -56,6 +95,7 @@ RunModel model_of(const json& from) {
   model.plan.began_with = from.at("began_with");
   check_plan(model.plan, model.layout, shards);
   for (const auto& extent : from.at("extents")) model.extents.push_back({extent.at(0), extent.at(1)});
+  check_extents(model);
   return model;
 }
 
@@ -79,7 +119,7 @@ std::string encode_manifest(const Manifest& manifest) {
 
 Manifest decode_manifest(const std::string& text) {
   int format = 0;
-  if (text.starts_with(kBegin)) format = std::atoi(text.c_str() + std::string(kBegin).size());
+  if (text.starts_with(kBegin)) std::from_chars(text.data() + std::string(kBegin).size(), text.data() + text.size(), format);
   if (format > kFormat) {
     throw ConfigError(fmt::format("was written by a newer diloco (format {}, this one reads {}): use that version", format, kFormat));
   }
@@ -87,16 +127,18 @@ Manifest decode_manifest(const std::string& text) {
   const std::string body = text.size() > head + tail ? text.substr(head, text.size() - head - tail) : "";
   if (text != envelope(kFormat, sum_of(body)) + body + kEnd) throw StorageError("is damaged: its checksum does not hold");
   try {
-    const json from = json::parse(body);
+    const json from = parse_strictly(body);
     Manifest manifest;
-    manifest.number = from.at("number");
-    manifest.epoch = from.at("epoch");
+    manifest.number = count_of(from.at("number"));
+    manifest.epoch = count_of(from.at("epoch"));
     manifest.settings = from.at("settings");
     if (from.contains("model")) manifest.model = model_of(from.at("model"));
     for (const auto& versions : from.at("fragments")) {
       auto& files = manifest.fragments.emplace_back();
       for (const auto& file : versions) {
-        files.push_back({{file.at("version").at(0), file.at("version").at(1)}, file.at("file"), file.at("bytes"), file.at("checksum")});
+        const Version version{count_of(file.at("version").at(0)), count_of(file.at("version").at(1))};
+        if (version.epoch > manifest.epoch) throw ConfigError("version " + to_string(version) + " is of a later epoch than the run");
+        files.push_back({version, file.at("file"), file.at("bytes"), file.at("checksum")});
         if (files.back().name.find('/') != std::string::npos) throw ConfigError("a file outside the directory");
       }
     }

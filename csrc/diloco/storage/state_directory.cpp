@@ -23,6 +23,7 @@ constexpr const char* kNext = "manifest.next.json";
 constexpr const char* kFragment = "fragment-";
 
 std::optional<std::string> text_of(const std::string& path) {
+  if (std::error_code none; fs::is_other(path, none)) return "";  // as damaged: a pipe would block
   std::ifstream file(path, std::ios::binary);
   if (!file) return std::nullopt;
   std::ostringstream text;
@@ -76,6 +77,19 @@ void check_same_run(const std::string& path, const Manifest& manifest, const Set
   }
 }
 
+// A file does not know which optimizer it is for. Missing momentum would start at zero without a word.
+void check_outer_state(const std::string& path, const SavedRun& run, const Settings& settings) {
+  for (FragmentId p = 0; p < run.fragments.size(); ++p) {
+    if (!run.fragments[p]) continue;
+    const FragmentState& state = *run.fragments[p]->state;
+    const std::uint64_t expected = outer_state_floats(outer_options(settings)) * state.theta->size();
+    const std::uint64_t got = state.outer_state ? state.outer_state->size() : 0;
+    if (got == expected) continue;
+    throw StorageError(fmt::format("state directory '{}': fragment {} has {} bytes of outer state, outer_optimizer = {} needs {}; "
+                                   "restore it from a copy", path, p, got, settings.get("outer_optimizer"), expected));
+  }
+}
+
 std::optional<ReadState> read_once(const std::string& directory) {
   std::vector<std::string> damage;
   bool found = false;
@@ -123,6 +137,7 @@ StateDirectory::StateDirectory(std::string path, const Settings& settings, Disk&
   lock_ = std::make_unique<DirectoryLock>(path_);
   if (auto state = read_state(path_)) {
     check_same_run(path_, state->manifest, settings);
+    if (state->run) check_outer_state(path_, *state->run, settings);
     run_ = std::move(state->run);
     damage_ = std::move(state->damage);
     current_ = std::move(state->manifest);

@@ -20,7 +20,8 @@ namespace fs = std::filesystem;
 
 // "" if all of it was written. A file that is not whole is taken away: it would only need room.
 std::string write_file(const std::string& path, std::span<const std::byte> bytes) {
-  const int fd = ::open(path.c_str(), O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0644);
+  // A link of that name is not followed, and a pipe is not waited for.
+  const int fd = ::open(path.c_str(), O_WRONLY | O_CREAT | O_TRUNC | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC, 0644);
   if (fd < 0) return std::strerror(errno);
   int error = 0;
   while (!bytes.empty() && error == 0) {

@@ -46,7 +46,8 @@ void expect_log_of_run(const std::string& path, const std::string& run_id) {
   if (run_id.empty()) return;
   for_each_earlier(path, "start", [&](const nlohmann::json& line) {
     const auto settings = line.find("settings");
-    const std::string other = settings == line.end() || !settings->is_object() ? "" : settings->value("run_id", "");
+    if (settings == line.end() || !settings->contains("run_id") || !settings->at("run_id").is_string()) return;
+    const std::string other = settings->at("run_id");
     if (other.empty() || other == run_id) return;
     throw ConfigError("event log '" + path + "' is of run '" + other + "', and this is run '" + run_id + "'; name another file");
   });

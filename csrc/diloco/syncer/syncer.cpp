@@ -24,6 +24,7 @@
 #include "diloco/base/log_line.h"
 #include "diloco/core/admission.h"
 #include "diloco/core/credit.h"
+#include "diloco/syncer/descriptors.h"
 #include "diloco/syncer/event_log.h"
 #include "diloco/syncer/line_sum.h"
 #include "diloco/syncer/report.h"
@@ -74,7 +75,7 @@ struct Syncer::Impl {
     if (!options.state_dir.empty()) open_state(core_options);
     TransportLimits limits;
     limits.chunk_bytes = settings.chunk_bytes;
-    limits.max_peers = (1 + settings.lanes) * settings.max_learners + 64;  // and a few that only look
+    limits.max_peers = most_connections();
     limits.max_unsent_bytes = sender_window(settings) + kControlBytes;
     const auto keys = read_server_keys(options.key_file, options.allow_list);
     transport = given_transport ? std::move(given_transport) : make_zmq_server(limits, keys);
@@ -91,6 +92,18 @@ struct Syncer::Impl {
     core = std::make_unique<SyncerCore>(std::move(core_options));
     if (!options.endpoint_file.empty()) write_endpoint_file(options.endpoint_file, endpoint);
     io = std::thread([this] { run(); });
+  }
+
+  // Connections that took every descriptor would leave none to store versions with, and libzmq would spin on the next one.
+  std::uint32_t most_connections() {
+    const Settings& settings = options.settings;
+    const std::uint32_t wanted = (1 + settings.lanes) * settings.max_learners + 64;  // and a few that only look
+    const std::uint64_t limit = open_files_limit(), room = room_for_connections(limit);
+    if (wanted <= room) return wanted;
+    log(LogLevel::kWarning, fmt::format("the limit of {} open files is too low for max_learners = {}: connections beyond {} are "
+                                        "turned away; raise it with `ulimit -n {}`, or lower max_learners",
+                                        limit, settings.max_learners, room, wanted + kOtherDescriptors));
+    return static_cast<std::uint32_t>(room);
   }
 
   void open_state(SyncerCoreOptions& core_options) {

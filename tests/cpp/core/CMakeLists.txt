@@ -3,6 +3,7 @@ target_sources(diloco_core_tests PRIVATE
   growth_random_test.cpp
   island_test.cpp
   lanes_test.cpp
+  liveness_test.cpp
   memory_budget_test.cpp
   probe_test.cpp
   probe_turns_test.cpp reminder_test.cpp

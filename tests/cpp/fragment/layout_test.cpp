@@ -106,9 +106,9 @@ TEST(CheckLayout, RefusesWhatCannotBePlanned) {
   EXPECT_NE(refusal({{tensor("a", {1}), tensor("b", {1}, Dtype::kF32, {"a"})}}).find("'a' is in use"), std::string::npos);
   EXPECT_NE(refusal({{tensor("a", {2, -1})}}).find("(2, -1) has a negative dimension"), std::string::npos);
   EXPECT_NE(refusal({{tensor("a", {1}, static_cast<Dtype>(7))}}).find("dtype number 7"), std::string::npos);
-  EXPECT_EQ(refusal({{tensor("a", {std::int64_t{1} << 62})}}), "");
-  EXPECT_NE(refusal({{tensor("a", {std::int64_t{1} << 62}), tensor("b", {})}}).find("2^62"), std::string::npos);
-  EXPECT_NE(refusal({{tensor("a", {std::int64_t{1} << 40, std::int64_t{1} << 40})}}).find("2^62"), std::string::npos);
+  EXPECT_EQ(refusal({{tensor("a", {std::int64_t{1} << 48})}}), "");
+  EXPECT_NE(refusal({{tensor("a", {std::int64_t{1} << 48}), tensor("b", {})}}).find("2^48"), std::string::npos);
+  EXPECT_NE(refusal({{tensor("a", {std::int64_t{1} << 40, std::int64_t{1} << 40})}}).find("2^48"), std::string::npos);
 }
 
 }  // namespace

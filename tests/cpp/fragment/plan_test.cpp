@@ -164,7 +164,7 @@ TEST(Plan, MoreThan2To31Elements) {
 
 // The largest layout allowed, and as many fragments as the type holds: cuts are computed without overflow.
 TEST(Plan, TheLargestLayout) {
-  const std::int64_t quarter = std::int64_t{1} << 60;
+  const std::int64_t quarter = std::int64_t{1} << 46;
   const Plan plan = make_plan(of_sizes({quarter, quarter, quarter, quarter}), Fragmenter::kLayer, 0xffffffffu);
   ASSERT_EQ(plan.size(), 4u);
   for (const Fragment& fragment : plan.fragments) EXPECT_EQ(fragment.numel, static_cast<std::uint64_t>(quarter));

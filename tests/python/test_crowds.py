@@ -1,0 +1,123 @@
+"""Too many peers and too slow ones. Times are recorded for the soak report, and not asserted."""
+
+from __future__ import annotations
+
+import os
+import socket
+import statistics
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+
+from light import FIRST, end_light, events_of, layout_at, start_light, wait_all_merged
+from raw_learner import RawLearner
+from zmtp import RawPeer
+
+from diloco.testing import syncer_program
+
+MIB = 1 << 20
+PATIENT = {"heartbeat_interval_s": 1, "heartbeat_timeout_s": 600}
+EXACT_MEMORY = {"MALLOC_MMAP_THRESHOLD_": "65536", "MALLOC_ARENA_MAX": "1"}
+
+
+@contextmanager
+def reading_a_kilobyte_a_second(connection: socket.socket) -> Iterator[None]:
+    done = threading.Event()
+
+    def read() -> None:
+        while connection.recv(100) and not done.wait(0.1):
+            pass
+
+    thread = threading.Thread(target=read)
+    thread.start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join()
+
+
+def test_a_slow_reader_and_200_idle_connections_hold_up_no_round(run, process, cleanup, sized, record_property):
+    """F136. With this grace window a round that waited for any of them would not end within the test."""
+    model, rounds = 4 * MIB, sized("rounds", 100, 2000)
+    syncer = run.syncer(env=EXACT_MEMORY, grace="fixed", grace_s=300, credit_window_bytes=MIB, **PATIENT)
+    start_light(process, syncer.endpoint, 2, parameters=model // 4, step_s=0.01)
+
+    def measure(when: str) -> int:
+        start = syncer.mark()
+        syncer.wait_merges(FIRST, rounds, start=start)
+        took = [1e3 * (one["quorum_s"] + one["wait_s"] + one["merge_s"]) for one in events_of(syncer, "merge", start)]
+        deciles = statistics.quantiles(took, n=10)
+        record_property(f"round {when} ms (10 %/median/90 %)", "/".join(f"{ms:.1f}" for ms in deciles[::4]))
+        return syncer.memory_bytes("VmHWM")
+
+    before = measure("before")
+    slow = cleanup.enter_context(RawLearner(syncer.endpoint, layout_at(syncer), "slow", downlink_credit=1 << 40))
+    slow.step()
+    idle = [cleanup.enter_context(RawPeer(syncer.endpoint)) for _ in range(200)]
+    for peer in idle:
+        peer.send("status")  # a connection that never says anything is cut after 5 s
+    with reading_a_kilobyte_a_second(slow.bulk.socket):
+        more = measure("beside them") - before
+    bound = 3 * model + len(idle) * (128 << 10)  # the rounds have made at least 25 models
+    record_property("memory above before MiB", round(more / MIB, 1))
+    record_property("bound MiB", bound // MIB)
+    assert more <= bound
+    assert not events_of(syncer, "leave")
+    assert len(os.listdir(f"/proc/{syncer.pid}/fd")) > len(idle)
+
+
+def test_a_crowd_returns_to_a_restarted_syncer(run, process, sized, record_property):
+    """F075: everybody is back by itself, in the same life, and merged."""
+    count = sized("learners", 32, 500)
+    old = run.syncer(max_learners=count, sync_every=4, **PATIENT)
+    fleets = start_light(process, old.endpoint, count, step_s=count / 250, ledger_dir=run.ledgers)
+    wait_all_merged(old, count)
+    old.kill()
+    new = run.restart(old)
+    wait_all_merged(new, count)
+    joins = events_of(new, "join")
+    assert {join["incarnation"] for join in joins} == {join["incarnation"] for join in events_of(old, "join")}
+    assert not events_of(new, "reject")
+    record_property("joins", len(joins))
+    record_property("last one back after s", round(joins[-1]["t"], 2))
+    end_light(fleets)
+    run.end(new)
+
+
+def test_a_syncer_with_few_descriptors_turns_connections_away_and_stores_on(run, process, tmp_path):
+    """F072. With durability = merge every round needs descriptors for files."""
+    limited = ["prlimit", "--nofile=64", syncer_program()]
+    syncer = run.syncer(
+        program=limited, options=["--state-dir", str(tmp_path / "state")], durability="merge", **PATIENT
+    )
+    start_light(process, syncer.endpoint)
+    with ExitStack() as stack:
+        served = 0
+        for _ in range(200):
+            with suppress(ConnectionError):
+                peer = stack.enter_context(RawPeer(syncer.endpoint))
+                peer.send("status")
+                peer.expect("status_reply")
+                served += 1
+        assert 0 < served < 200
+        syncer.wait_merges(FIRST, 8)
+    syncer.wait_line("the limit of 64 open files is too low for max_learners = 256")
+    syncer.wait_merges(FIRST, 8)
+    assert syncer.status()["storage"]["error"] == ""
+    assert not events_of(syncer, "leave")
+
+
+def test_reconnecting_leaks_no_descriptor(run, process, tap, sized):
+    """F072. The least of several counts, as libzmq closes in the background."""
+    syncer = run.syncer(**PATIENT)
+    relay = tap(syncer)
+    (fleet,) = start_light(process, relay.endpoint)
+    counts = []
+    for _ in range(sized("reconnects", 12, 1000)):
+        start = syncer.mark()
+        relay.cut_all()
+        syncer.wait_for("join", start=start)
+        syncer.wait_merges(FIRST, 2)
+        counts.append(sum(len(os.listdir(f"/proc/{one.pid}/fd")) for one in (syncer, fleet)))
+    assert min(counts[-4:]) <= max(counts[:4])

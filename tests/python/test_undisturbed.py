@@ -1,0 +1,155 @@
+"""A run with a fault against the same run without it. In lockstep every version is determined, so the checksums in the
+event logs can be compared."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import shutil
+import signal
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+import torch
+from light import events_of
+from toys import LOCKSTEP, loss_of, small_model, train_step
+
+import diloco
+from diloco.audit import read_events
+from diloco.tape.replay import replay
+
+H = LOCKSTEP["sync_every"]
+SETTINGS = LOCKSTEP | {"min_quorum": 1, "heartbeat_timeout_s": 60}
+SETTINGS |= {"outer_optimizer": "nesterov", "outer_lr": 0.3, "outer_momentum": 0.9}
+
+
+class Trainer:
+    """A learner without a state of its own: plain SGD, and the round decides the data."""
+
+    def __init__(self, endpoint: str) -> None:
+        self.model = small_model()
+        inner = torch.optim.SGD(self.model.parameters(), lr=0.01)
+        self.opt = diloco.DiLoCoOptimizer(inner, self.model, endpoint, tokens=lambda: 16, join_timeout_s=90)
+
+    def train(self, first: int, end: int) -> float:
+        """Rounds [first, end); the held-out loss after them."""
+        for step in range(first * H, end * H):
+            train_step(self.model, self.opt, step)
+        return sum(loss_of(self.model, -batch).item() for batch in range(1, 9))
+
+    def __enter__(self) -> Trainer:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.opt.close()
+
+
+def versions(events) -> list[tuple[str, str]]:
+    return [(event["theta"], event["outer_state"]) for event in events if event["event"] == "merge"]
+
+
+def finish(server, first: int, end: int, endpoint: str = "") -> list[tuple[str, str]]:
+    """Trains these rounds and ends the syncer; the versions that it has made."""
+    with Trainer(endpoint or server.endpoint) as trainer:
+        trainer.train(first, end)
+    assert server.stop() == 0
+    return versions(server.events)
+
+
+def storing(syncer, folder: Path):
+    options = ["--state-dir", str(folder), "--capture", f"{folder}-capture"]
+    return syncer(options=options, durability="merge", **SETTINGS)
+
+
+def test_a_restart_from_each_stored_state_goes_on_and_replays_to_the_bit(syncer, tmp_path, sized):
+    """Wire case 68, F129."""
+    states, further = sized("states", 6, 200), 4
+    whole = storing(syncer, tmp_path / "whole")
+    with Trainer(whole.endpoint) as trainer:
+        for cut in range(states):
+            shutil.copytree(tmp_path / "whole", tmp_path / str(cut))
+            trainer.train(cut, cut + 1)
+        trainer.train(states, states + further)
+    whole.stop()
+
+    def restart(cut: int) -> None:
+        with storing(syncer, tmp_path / str(cut)) as again:
+            assert finish(again, cut, cut + further) == versions(whole.events)[cut : cut + further], cut
+        report, _ = replay(again.events, str(tmp_path / f"{cut}-capture"))
+        assert (report["versions"], report["trouble"]) == (1 + further, None), cut
+
+    with ThreadPoolExecutor(10) as pool:  # each waits 3 s for learners with newer weights
+        list(pool.map(restart, range(states)))
+
+
+def test_a_manifest_120_rounds_old_leaves_the_loss_on_its_curve(syncer, process, tmp_path, record_property):
+    """The weights come from the learner's anchor; only the momentum is old."""
+    stored, killed, marks = 40, 160, range(160, 220, 10)
+    with Trainer(syncer(**SETTINGS).endpoint) as trainer:
+        trainer.train(0, killed)
+        undisturbed = [trainer.train(at, at + 10) for at in marks]
+    old = storing(syncer, tmp_path / "state")
+    with Trainer(old.endpoint) as trainer:
+        at_the_manifest = trainer.train(0, stored)
+        shutil.copytree(tmp_path / "state", tmp_path / "old")
+        trainer.train(stored, killed)
+        old.kill()
+        new = process(old.restart, options=["--state-dir", str(tmp_path / "old")])
+        new.wait_line(f"has version 1.{killed}, newer than the stored 1.{stored}")
+        assert new.wait_for("init")["theta"] == versions(old.events)[-1][0]
+        curve = [trainer.train(at, at + 10) for at in marks]
+    print("CURVE", at_the_manifest, undisturbed, curve)
+    assert curve == pytest.approx(undisturbed, rel=0.02)
+    assert at_the_manifest > 1.2 * undisturbed[0]  # going back there would show
+
+
+def test_an_answer_that_is_lost_is_not_applied_twice(syncer, tap):
+    """F059: the connection breaks after the merge, before the learner has heard of it."""
+    server = syncer(**SETTINGS)
+    relay = tap(server)
+    with Trainer(relay.endpoint) as trainer, ThreadPoolExecutor(1) as pool:
+        trainer.train(0, 2)
+        answer = relay.hold("down", "begin")
+        pool.submit(lambda: answer.wait().cut())
+        trainer.train(2, 6)
+    server.stop()
+    assert len(events_of(server, "join")) > 1
+    assert versions(server.events) == finish(syncer(**SETTINGS), 0, 6)
+
+
+@pytest.mark.netns
+def test_loss_delay_and_reordering_change_no_bit(syncer, host, link, sized):
+    """Wire case 59: 5 % loss, 200 ms there and back."""
+    rounds, here, there = sized("rounds", 4, 100), host("syncer"), host("learner")
+    cable = link(there, here, delay_ms=100, loss=0.05, reorder=0.05)
+    server = syncer(bind="0.0.0.0:0", insecure=True, place=here, **SETTINGS)
+    made = there.call(lambda: finish(server, 0, rounds, f"{cable.address(here)}:{server.port}"))
+    assert len(made) == rounds
+    assert made == finish(syncer(**SETTINGS), 0, rounds)
+
+
+def test_signals_to_every_thread_change_no_bit(syncer, cleanup, tmp_path, sized, record_property):
+    """F073. Learner and syncer are in this process, whose handler makes signals interrupt their system calls."""
+    rounds, done, caught = sized("rounds", 60, 5000), threading.Event(), []
+    expected = finish(syncer(**SETTINGS), 0, rounds)
+    cleanup.callback(signal.signal, signal.SIGWINCH, signal.signal(signal.SIGWINCH, lambda *_: caught.append(1)))
+    others = set(os.listdir("/proc/self/task")) - {str(os.getpid())}
+    tgkill = ctypes.CDLL(None).tgkill
+
+    def rain() -> None:
+        while not done.wait(0.002):
+            for thread in set(os.listdir("/proc/self/task")) - others:
+                tgkill(os.getpid(), int(thread), signal.SIGWINCH)
+
+    cleanup.enter_context(ThreadPoolExecutor(1)).submit(rain)
+    cleanup.callback(done.set)
+    log = tmp_path / "events.jsonl"
+    with diloco.Syncer(event_log=log, state_dir=tmp_path, **SETTINGS) as server, Trainer(server.endpoint) as trainer:
+        trainer.train(0, rounds)
+        assert server.status()["storage"]["failures"] == 0
+    events, _ = read_events([log])
+    record_property("signals handled", len(caught))
+    assert caught and versions(events) == expected
+    assert sum(event["event"] == "join" for event in events) == 1
