@@ -2,6 +2,7 @@
 #include <pybind11/stl.h>
 
 #include "bindings.h"
+#include "diloco/base/buffer_pool.h"
 #include "diloco/syncer/collect_weights.h"
 
 namespace diloco::bindings {
@@ -43,6 +44,9 @@ void bind_parcels(py::module_& m) {
       .def_buffer([](Buffer& self) {
         return py::buffer_info(reinterpret_cast<std::uint8_t*>(self.data()), static_cast<py::ssize_t>(self.size()));
       });
+  py::class_<BufferPool>(m, "BufferPool")
+      .def(py::init<std::size_t>(), py::arg("idle_bytes"))
+      .def("make", &BufferPool::make, py::arg("size"), py::arg("room"));
   py::class_<PyLine>(m, "ParcelLine")
       .def(py::init<const std::string&, double, const PyKeys&>(), py::arg("endpoint"), py::arg("patience_s"), py::arg("keys"))
       .def("donors_for", [](PyLine& self, Incarnation recipient) { return self.get().donors_for(recipient); },

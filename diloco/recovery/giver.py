@@ -7,6 +7,7 @@ import base64
 import json
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
@@ -17,6 +18,8 @@ from diloco._sharded import is_sharded
 from diloco.island import Island, box_of
 from diloco.recovery.parcel import Shard, as_bytes, as_tensor, pack, tensors_in
 from diloco.recovery.state import State, states_of
+
+_HEAD_BYTES = 1 << 20  # of a parcel, beside its moments
 
 
 @dataclass
@@ -30,6 +33,7 @@ class _Kept:
 class Giver:
     def __init__(self, native: _C.Learner, state: State, island: Island | None) -> None:
         self._c, self._state, self._island = native, state, island
+        self._pool: _C.BufferPool | None = None  # from a donation's first moments to its end
         self.kept: _Kept | None = None  # while there is one, after_step() is due at every step
 
     def after_step(self, step: int, account: Callable[[], dict[str, Any]]) -> None:
@@ -46,7 +50,7 @@ class Giver:
         """Moments for one request at most: their copy is all that a step pays."""
         for ticket, name, colour in self._c.wanted_parcels():
             if colour == 0:
-                return self._give(ticket, _packed(self._donation, name, step))
+                return self._give(ticket, _packed(partial(self._donation, name, step), self._allocate))
             if self.kept and self.kept.colour == colour and name in self.kept.parcels:
                 self._give(ticket, self.kept.parcels[name])
         return None
@@ -61,7 +65,8 @@ class Giver:
     # ---- to a learner that returns ----
 
     def _donation(self, name: bytes, step: int) -> Any:
-        if name == b"schedule":
+        if name == b"schedule":  # asked for last
+            self._pool = None
             return self._state.schedule() | {"step": step - 1}
         moments, budget = self._state.moments(), 4 * self._c.largest_fragment()
         if name == b"index":
@@ -74,7 +79,15 @@ class Giver:
         batch = [{key: moments[parameter][key] for key in keys} for parameter, keys in json.loads(name)]
         if len(batch) > 1 and _bytes(batch) > budget:
             raise ValueError(f"{_bytes(batch)} bytes are asked for at once, at most {budget} may be")
+        self._pool = self._pool or _C.BufferPool(self._room())
         return batch
+
+    def _room(self) -> int:
+        return 4 * self._c.largest_fragment() + _HEAD_BYTES
+
+    def _allocate(self, size: int) -> _C.Buffer:
+        """One buffer again and again: the page faults of a fresh one take five times as long as the copy."""
+        return self._pool.make(size, self._room()) if self._pool else _C.Buffer(size)
 
     # ---- into a snapshot ----
 
@@ -102,17 +115,17 @@ class Giver:
 
     def _own_of_all_ranks(self) -> list[bytes] | str:
         """Replicas have no connection, so these go with the leader's part. All ranks are here at the same step."""
-        mine = _packed(states_of, self._state.own)
+        mine = _packed(partial(states_of, self._state.own))
         told = (mine, "") if isinstance(mine, str) else ("", base64.b64encode(as_bytes(mine)).decode())
         ranks = self._island.gather(told) if self._island else [told]
         faults: list[str] = [fault for fault, _ in ranks if fault]
         return faults[0] if faults else [base64.b64decode(text) for _, text in ranks]
 
 
-def _packed(make: Callable[..., Any], *arguments: Any) -> _C.Buffer | str:
+def _packed(make: Callable[[], Any], allocate: Callable[[int], _C.Buffer] = _C.Buffer) -> _C.Buffer | str:
     """Or why not: neither what a peer asks for nor a state_dict() that fails may end the training."""
     try:
-        return pack(make(*arguments))
+        return pack(make(), allocate)
     except Exception as error:
         return ascii(f"{type(error).__name__}: {error}")[1:-1][:500]
 

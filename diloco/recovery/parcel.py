@@ -6,7 +6,7 @@ from __future__ import annotations
 import json
 import math
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -33,14 +33,14 @@ class Shard:
 
 
 @torch.no_grad()
-def pack(tree: Any) -> _C.Buffer:
+def pack(tree: Any, allocate: Callable[[int], _C.Buffer] = _C.Buffer) -> _C.Buffer:
     """Copies every tensor once, from wherever it is; of a DTensor this rank's Shard. TypeError for anything but dense
     tensors, numpy values, numbers, text, bytes, None, and lists, tuples and dictionaries of them."""
     tensors: dict[str, Tensor] = {}
     text = json.dumps(_encode(tree, tensors)).encode()
     tensors["tree"] = as_tensor(bytearray(text))
     head, places = lay_out({name: (tensor.dtype, tensor.shape) for name, tensor in tensors.items()}, {})
-    parcel = _C.Buffer(len(head) + max(place.stop for place in places.values()))
+    parcel = allocate(len(head) + max(place.stop for place in places.values()))
     room = as_tensor(parcel)
     room[: len(head)] = as_tensor(bytearray(head))
     room = room[len(head) :]

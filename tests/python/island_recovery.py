@@ -36,7 +36,7 @@ def recovering(
     say("recovered", **opt.recover(own={"data": data}, snapshot=snapshot)._asdict(), **state())
     parcels, pack = itertools.count(), giver.pack
     if dies_after:
-        giver.pack = lambda tree: pack(tree) if next(parcels) < dies_after else os.kill(os.getpid(), signal.SIGKILL)
+        giver.pack = lambda *what: pack(*what) if next(parcels) < dies_after else os.kill(os.getpid(), signal.SIGKILL)
     try:
         for step in itertools.count():
             if step < steps:

@@ -70,8 +70,8 @@ def test_a_donor_copies_one_fragments_worth_at_a_step_however_many_ask(syncer, d
     b, c = trainer(live, "b", model=wide()), trainer(live, "c", model=wide())
     copied, pack = [0], giver.pack
 
-    def counting(tree):
-        copied[-1] += len(parcel := pack(tree))
+    def counting(*what):
+        copied[-1] += len(parcel := pack(*what))
         return parcel
 
     monkeypatch.setattr(giver, "pack", counting)
@@ -138,11 +138,11 @@ def test_the_syncer_is_killed_in_mid_transfer(run, donor, trainer, monkeypatch):
     b = trainer(old, "b")
     parcels, pack = itertools.count(), giver.pack
 
-    def killing(tree):
+    def killing(*what):
         if next(parcels) == 2:
             old.kill()
             run.restart(old)
-        return pack(tree)
+        return pack(*what)
 
     monkeypatch.setattr(giver, "pack", killing)
     assert meanwhile(b.recover, a.idle).source == "donor"

@@ -12,9 +12,10 @@ constexpr std::size_t kUnused = 8;  // at most so large a part of a buffer
 
 }  // namespace
 
-BufferPtr BufferPool::make(std::size_t bytes) {
-  auto buffer = take(bytes);
-  if (!buffer) buffer.reset(new Buffer(bytes));
+BufferPtr BufferPool::make(std::size_t bytes, std::size_t room) {
+  room = std::max(room, bytes);
+  auto buffer = take(room);
+  if (!buffer) buffer.reset(new Buffer(room));
   buffer->size_ = bytes;
   return {buffer.release(), [weak = std::weak_ptr(state_)](Buffer* back) {
             std::unique_ptr<Buffer> owned(back);

@@ -18,8 +18,8 @@ class BufferPool {
   void keep_at_least(std::size_t idle_bytes);  // from now on
 
   // Unlike Buffer::make(), the contents are arbitrary. An idle buffer is taken if at most an eighth of it would be unused;
-  // else idle ones are freed to make room for a fresh one.
-  BufferPtr make(std::size_t bytes);
+  // else idle ones are freed to make room for a fresh one. It counts as one of `room` bytes if that is more: one then serves all sizes.
+  BufferPtr make(std::size_t bytes, std::size_t room = 0);
   std::size_t idle_bytes() const;
 
  private:

@@ -8,6 +8,14 @@
 namespace diloco {
 namespace {
 
+TEST(BufferPool, WithRoomOneBufferServesAllSizes) {
+  BufferPool pool(1000);
+  pool.make(10, 1000)->data()[0] = std::byte{7};
+  const BufferPtr again = pool.make(900, 1000);
+  EXPECT_EQ(again->size(), 900u);
+  EXPECT_EQ(again->data()[0], std::byte{7});
+}
+
 TEST(BufferPool, GivesAgainWhatCameBack) {
   BufferPool pool(1 << 20);
   BufferPtr first = pool.make(1000);
