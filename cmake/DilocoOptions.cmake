@@ -27,6 +27,8 @@ endif()
 # Every one of our targets links this; third-party code does not see it.
 add_library(diloco_flags INTERFACE)
 target_compile_options(diloco_flags INTERFACE -Wall -Wextra $<$<BOOL:${DILOCO_WERROR}>:-Werror>)
+# __FILE__ without the folder of the checkout: sources that are compiled together are included by their whole path.
+target_compile_options(diloco_flags INTERFACE -ffile-prefix-map=${PROJECT_SOURCE_DIR}/=)
 if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
   # g++ 12 sees uninitialised members in every vector<variant> at -O3, and overlapping copies in every assignment of a
   # literal to a std::string; clang and the sanitizers look for real ones.

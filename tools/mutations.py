@@ -325,11 +325,17 @@ MUTATIONS = [
 ]
 
 
-def compile_command(source: Path) -> tuple[list[str], Path]:
+def compile_command(source: Path, copy: Path) -> tuple[list[str], Path]:
+    """With the copy in place of the source, also where that is compiled together with others."""
     for entry in json.loads((BUILD / "compile_commands.json").read_text()):
-        if Path(entry["file"]) == source:
-            words = shlex.split(entry["command"])
-            return words, Path(entry["directory"])
+        unit, own = Path(entry["file"]), copy
+        if unit.parent.name == "Unity" and f'"{source}"' in (text := unit.read_text()):
+            own = copy.with_name(unit.name)
+            own.write_text(text.replace(str(source), str(copy)))
+        elif unit != source:
+            continue
+        words = [str(own) if word == str(unit) else word for word in shlex.split(entry["command"])]
+        return words, Path(entry["directory"])
     raise SystemExit(f"mutations: {source} is not compiled in {BUILD}; make test builds it")
 
 
@@ -352,10 +358,9 @@ def build(mutation: Mutation, folder: Path) -> Path:
         )
     copy, made, program = folder / source.name, folder / "mutated.o", folder / "diloco-simulate"
     copy.write_text(text.replace(mutation.old, mutation.new))
-    words, directory = compile_command(source)
-    words = [str(copy) if word == str(source) else word for word in words]
+    words, directory = compile_command(source, copy)
     words[words.index("-o") + 1] = str(made)
-    subprocess.run([*words, "-Wno-error"], cwd=directory, check=True, capture_output=True)
+    subprocess.run([*words, "-Wno-error", "-Og"], cwd=directory, check=True, capture_output=True)
     words = link_command()
     words[words.index("-o") + 1] = str(program)
     at = next(i for i, word in enumerate(words) if word.endswith(".a"))

@@ -36,9 +36,9 @@ class PyCollectiveLearner : public Held<CollectiveLearner> {
 };
 
 // As of Learner: fragments adopted, parameters whose inner state must be reset, whether log lines wait to be taken.
-std::tuple<std::uint32_t, std::vector<std::uint32_t>, bool, std::uint64_t, double> boundary(PyCollectiveLearner& self,
-                                                                                            std::uint64_t tokens, double lr,
-                                                                                            const py::object& while_waiting) {
+std::tuple<std::uint32_t, std::vector<std::uint32_t>, bool, std::uint64_t, double> rank_boundary(PyCollectiveLearner& self,
+                                                                                                 std::uint64_t tokens, double lr,
+                                                                                                 const py::object& while_waiting) {
   RECORD_USER_SCOPE("diloco::boundary");
   const auto interrupted = callback_with_gil(while_waiting);
   const py::gil_scoped_release release;
@@ -48,13 +48,13 @@ std::tuple<std::uint32_t, std::vector<std::uint32_t>, bool, std::uint64_t, doubl
   return {result.adopted, std::move(reset), !self.log().empty(), tokens, 0.0};
 }
 
-at::Tensor anchor(PyCollectiveLearner& self, std::uint32_t index, const at::Tensor& like) {
+at::Tensor rank_anchor(PyCollectiveLearner& self, std::uint32_t index, const at::Tensor& like) {
   at::Tensor out = at::empty(like.sizes(), at::TensorOptions().dtype(at::kFloat));
   self.get().read_anchor(index, static_cast<float*>(out.data_ptr()));
   return out;
 }
 
-py::dict stats(PyCollectiveLearner& self) {
+py::dict rank_stats(PyCollectiveLearner& self) {
   const CollectiveStats stats = self.get().stats();
   py::list versions;
   for (const Version& version : stats.versions) versions.append(py::make_tuple(version.epoch, version.n));
@@ -167,13 +167,13 @@ void bind_collective(py::module_& m) {
       .def(py::init<const std::vector<PyParameter>&, const Group&, const Group&, std::map<std::string, std::string>, bool>(),
            py::arg("parameters"), py::arg("group"), py::arg("control"), py::arg("settings"), py::arg("on_device"),
            py::keep_alive<1, 3>(), py::keep_alive<1, 4>())  // a group may be written in Python
-      .def("boundary", &boundary, py::arg("tokens"), py::arg("lr"), py::arg("while_waiting"))
+      .def("boundary", &rank_boundary, py::arg("tokens"), py::arg("lr"), py::arg("while_waiting"))
       .def("close", [](PyCollectiveLearner& self, double flush_s) { self.get().close(flush_s); }, py::arg("flush_s"),
            GilFree())
-      .def("stats", &stats)
+      .def("stats", &rank_stats)
       .def("rank", [](PyCollectiveLearner& self) { return self.get().rank(); })
       .def("ranks", [](PyCollectiveLearner& self) { return self.get().ranks(); })
-      .def("anchor", &anchor, py::arg("index"), py::arg("like"), GilFree())
+      .def("anchor", &rank_anchor, py::arg("index"), py::arg("like"), GilFree())
       .def("describe", [](PyCollectiveLearner& self) { return self.get().describe(); }, GilFree())
       .def("save", &save)
       .def("load", &load, py::arg("state"))

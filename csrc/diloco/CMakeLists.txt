@@ -7,3 +7,11 @@ endforeach()
 if(DILOCO_BUILD_PYTHON)
   add_subdirectory(torch)
 endif()
+
+# Most of the time of these goes into the same headers (JSON, fmt, torch), so their sources are compiled ten at a time. Names in
+# their anonymous namespaces must differ from file to file.
+foreach(layer IN ITEMS base merge core storage sim syncer learner bench torch)
+  if(TARGET diloco_${layer})
+    set_target_properties(diloco_${layer} PROPERTIES UNITY_BUILD ON UNITY_BUILD_BATCH_SIZE 10)
+  endif()
+endforeach()

@@ -12,7 +12,7 @@ namespace {
 
 constexpr std::uint64_t kRun = 64 * kernels::kBlock;  // elements a thread does at a time
 
-struct Arrays {
+struct CodecArrays {
   BufferPtr anchor, local, residual, payload, decoded;
 };
 
@@ -20,7 +20,7 @@ struct Arrays {
 
 std::vector<Workload> codec_workloads(std::uint64_t elements, const Parallel& parallel) {
   const std::uint64_t n = elements, parts = (n + kRun - 1) / kRun;
-  const auto arrays = std::make_shared<Arrays>();
+  const auto arrays = std::make_shared<CodecArrays>();
   for (BufferPtr* array : {&arrays->anchor, &arrays->local, &arrays->residual, &arrays->payload, &arrays->decoded}) {
     *array = Buffer::make(n * sizeof(float));
     std::fill_n((*array)->f32(), n, 0.0f);

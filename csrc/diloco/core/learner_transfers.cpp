@@ -7,7 +7,6 @@
 
 namespace diloco {
 
-constexpr std::uint64_t kAnchorTag = 1ull << 63;  // | fragment: tag of an anchor's transfer
 constexpr std::size_t kGoneImagesKept = 2;  // fully sent: the one the syncer holds and the one that may replace it
 
 void LearnerCore::Impl::on_pull(ShardLink& link, const Header& header, const Pull& pull) {

@@ -17,6 +17,8 @@
 
 namespace diloco {
 
+constexpr std::uint64_t kAnchorTag = 1ull << 63;  // | fragment: tag of an anchor's transfer
+
 struct Transfer {
   FragmentId fragment = 0;
   PayloadKind kind = PayloadKind::kImage;  // a change counts as an image: one takes the place of the other

@@ -14,7 +14,6 @@ namespace diloco {
 namespace {
 
 constexpr std::size_t kStagedKept = 2;  // the newest copies, beside those the leader says may still be merged
-constexpr std::uint64_t kAnchorTag = 1ull << 63;
 
 // A copy of anchor - local, as the leader has one of the same step.
 struct Copy {

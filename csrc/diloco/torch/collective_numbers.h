@@ -20,6 +20,8 @@
 
 namespace diloco {
 
+constexpr std::uint64_t kEpoch = 1;  // versions of a run without a syncer: nobody is ever restarted alone
+
 // One fragment of the global weights as a state keeps it, f32. `outer`: the arrays of the outer optimizer one after the
 // other; undefined if it has none.
 struct SavedNumbers {

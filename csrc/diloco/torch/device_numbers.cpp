@@ -30,8 +30,6 @@
 namespace diloco {
 namespace {
 
-constexpr std::uint64_t kEpoch = 1;
-
 void expect_codecs(const CollectivePlan& plan) {
   for (const FragmentMessage& message : plan.messages) {
     for (const PayloadLayout* payload : {&message.contribution, &message.image}) {

@@ -16,8 +16,6 @@
 namespace diloco {
 namespace {
 
-constexpr std::uint64_t kEpoch = 1;  // versions of a run without a syncer: nobody is ever restarted alone
-
 // A tensor over the first bytes of a buffer, which it keeps alive.
 template <class AnyBuffer>
 at::Tensor tensor_over(const std::shared_ptr<AnyBuffer>& buffer, std::uint64_t bytes, at::ScalarType dtype) {

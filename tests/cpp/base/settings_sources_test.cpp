@@ -15,7 +15,7 @@ class TomlFile : public testing::Test {
  protected:
   void TearDown() override { std::filesystem::remove(path_); }
   void write(const std::string& content) { std::ofstream(path_) << content; }
-  std::string refusal() {
+  std::string source_refusal() {
     Settings settings;
     try {
       apply_toml_file(settings, path_);
@@ -56,42 +56,42 @@ TEST_F(TomlFile, EmptyFileChangesNothing) {
 
 TEST_F(TomlFile, SyntaxErrorNamesFileAndLine) {
   write("sync_every = 12\nouter_lr = = 3\n");
-  EXPECT_EQ(refusal().substr(0, path_.size() + 4), path_ + ":2: ");
+  EXPECT_EQ(source_refusal().substr(0, path_.size() + 4), path_ + ":2: ");
   write("sync_every = 12\nsync_every = 13\n");
-  EXPECT_EQ(refusal().substr(0, path_.size() + 4), path_ + ":2: ");
+  EXPECT_EQ(source_refusal().substr(0, path_.size() + 4), path_ + ":2: ");
 }
 
 TEST_F(TomlFile, UnknownSettingNamesFileAndLineAndSuggests) {
   write("\n\nsync_evry = 12\n");
-  EXPECT_EQ(refusal(), path_ + ":3: unknown setting \"sync_evry\"; did you mean sync_every?");
+  EXPECT_EQ(source_refusal(), path_ + ":3: unknown setting \"sync_evry\"; did you mean sync_every?");
 }
 
 TEST_F(TomlFile, FirstWrongLineIsReported) {
   write("zzz = 1\naaa = 1\n");
-  EXPECT_EQ(refusal().substr(0, path_.size() + 3), path_ + ":1:");
+  EXPECT_EQ(source_refusal().substr(0, path_.size() + 3), path_ + ":1:");
 }
 
 TEST_F(TomlFile, BadValueNamesFileAndLine) {
   write("run_id = 'x'\nsync_every = 1.5\n");
-  EXPECT_EQ(refusal(), path_ + ":2: sync_every must be a whole number up to 4294967295, got \"1.5\"");
+  EXPECT_EQ(source_refusal(), path_ + ":2: sync_every must be a whole number up to 4294967295, got \"1.5\"");
   write("sync_every = true\n");
-  EXPECT_EQ(refusal(), path_ + ":1: sync_every must be a whole number up to 4294967295, got \"true\"");
+  EXPECT_EQ(source_refusal(), path_ + ":1: sync_every must be a whole number up to 4294967295, got \"true\"");
 }
 
 TEST_F(TomlFile, SectionsAndListsAreRefused) {
   write("[settings]\nsync_every = 1\n");
-  EXPECT_NE(refusal().find(":1: expected `name = value`"), std::string::npos) << refusal();
+  EXPECT_NE(source_refusal().find(":1: expected `name = value`"), std::string::npos) << source_refusal();
   write("run_id = 'x'\nsync_every = [1]\n");
-  EXPECT_NE(refusal().find(":2: expected `name = value`"), std::string::npos) << refusal();
+  EXPECT_NE(source_refusal().find(":2: expected `name = value`"), std::string::npos) << source_refusal();
 }
 
 TEST_F(TomlFile, MissingFileAndDirectoryAreRefused) {
-  EXPECT_EQ(refusal(), "cannot read the settings file " + path_ + "; check the path and its permissions");
+  EXPECT_EQ(source_refusal(), "cannot read the settings file " + path_ + "; check the path and its permissions");
   std::filesystem::create_directory(path_);
-  EXPECT_EQ(refusal(), "cannot read the settings file " + path_ + "; check the path and its permissions");
+  EXPECT_EQ(source_refusal(), "cannot read the settings file " + path_ + "; check the path and its permissions");
 }
 
-std::string refusal(const std::map<std::string, std::string>& environment) {
+std::string source_refusal(const std::map<std::string, std::string>& environment) {
   Settings settings;
   try {
     apply_environment(settings, environment, {"DILOCO_LOG_LEVEL"});
@@ -116,19 +116,19 @@ TEST(Environment, SetsSettingsAndLeavesOthersAlone) {
 }
 
 TEST(Environment, UnknownNameGetsASuggestion) {
-  EXPECT_EQ(refusal({{"DILOCO_SYNC_EVRY", "1"}}),
+  EXPECT_EQ(source_refusal({{"DILOCO_SYNC_EVRY", "1"}}),
             "environment variable DILOCO_SYNC_EVRY is not a setting; did you mean DILOCO_SYNC_EVERY?");
-  EXPECT_EQ(refusal({{"DILOCO_LOGLEVEL", "1"}}),
+  EXPECT_EQ(source_refusal({{"DILOCO_LOGLEVEL", "1"}}),
             "environment variable DILOCO_LOGLEVEL is not a setting; did you mean DILOCO_LOG_LEVEL?");
-  EXPECT_EQ(refusal({{"DILOCO_ZEBRA", "1"}}), "environment variable DILOCO_ZEBRA is not a setting; unset it");
-  EXPECT_EQ(refusal({{"DILOCO_", "1"}}), "environment variable DILOCO_ is not a setting; unset it");
+  EXPECT_EQ(source_refusal({{"DILOCO_ZEBRA", "1"}}), "environment variable DILOCO_ZEBRA is not a setting; unset it");
+  EXPECT_EQ(source_refusal({{"DILOCO_", "1"}}), "environment variable DILOCO_ is not a setting; unset it");
 }
 
 TEST(Environment, BadValueNamesTheVariable) {
-  EXPECT_EQ(refusal({{"DILOCO_SYNC_EVERY", "often"}}),
+  EXPECT_EQ(source_refusal({{"DILOCO_SYNC_EVERY", "often"}}),
             "environment variable DILOCO_SYNC_EVERY: sync_every must be a whole number up to 4294967295, got "
             "\"often\"");
-  EXPECT_NE(refusal({{"DILOCO_SYNC_EVERY", ""}}), "");
+  EXPECT_NE(source_refusal({{"DILOCO_SYNC_EVERY", ""}}), "");
 }
 
 }  // namespace

@@ -12,7 +12,7 @@ using test::of_sizes;
 using test::tensor;
 using Tensors = std::vector<std::uint32_t>;
 
-std::string refusal(const Plan& plan, const Layout& layout) {
+std::string plan_refusal(const Plan& plan, const Layout& layout) {
   try {
     check_plan(plan, layout);
   } catch (const ConfigError& error) {
@@ -186,7 +186,7 @@ TEST(GrowPlan, WhatIsThereStaysAndTheRestGetsFragmentsOfItsSize) {
   ASSERT_EQ(grown.size(), 5u);  // 36 elements: three fragments of at most 13, as far as tensors allow
   EXPECT_EQ(grown.fragments[0], before.fragments[0]);
   EXPECT_EQ(grown.fragments[1], before.fragments[1]);
-  EXPECT_EQ(refusal(grown, layout), "");
+  EXPECT_EQ(plan_refusal(grown, layout), "");
   EXPECT_EQ(first_of(grown, 2), before);
   EXPECT_EQ(first_of(grown, 5), grown);
   // The schedule of what is there stays, too; what is added follows it.
@@ -200,13 +200,13 @@ TEST(GrowPlan, WhatIsThereStaysAndTheRestGetsFragmentsOfItsSize) {
 
 TEST(CheckPlan, FindsWhatIsWrong) {
   const Layout layout = of_sizes({4, 2});
-  EXPECT_EQ(refusal({{{{0}, 4, 0}, {{1}, 2, 0}}}, layout), "");
-  EXPECT_NE(refusal({{{{0}, 4, 0}}}, layout).find("'t1' is in no fragment"), std::string::npos);
-  EXPECT_NE(refusal({}, layout).find("'t0' is in no fragment"), std::string::npos);
-  EXPECT_NE(refusal({{{{0, 1}, 6, 0}, {{1}, 2, 0}}}, layout).find("'t1' is in more than one place"), std::string::npos);
-  EXPECT_NE(refusal({{{{0, 0}, 8, 0}, {{1}, 2, 0}}}, layout).find("'t0' is in more than one place"), std::string::npos);
-  EXPECT_NE(refusal({{{{0, 7}, 4, 0}, {{1}, 2, 0}}}, layout).find("names tensor 7"), std::string::npos);
-  EXPECT_NE(refusal({{{{0}, 5, 0}, {{1}, 2, 0}}}, layout).find("has 5 elements, its tensors have 4"), std::string::npos);
+  EXPECT_EQ(plan_refusal({{{{0}, 4, 0}, {{1}, 2, 0}}}, layout), "");
+  EXPECT_NE(plan_refusal({{{{0}, 4, 0}}}, layout).find("'t1' is in no fragment"), std::string::npos);
+  EXPECT_NE(plan_refusal({}, layout).find("'t0' is in no fragment"), std::string::npos);
+  EXPECT_NE(plan_refusal({{{{0, 1}, 6, 0}, {{1}, 2, 0}}}, layout).find("'t1' is in more than one place"), std::string::npos);
+  EXPECT_NE(plan_refusal({{{{0, 0}, 8, 0}, {{1}, 2, 0}}}, layout).find("'t0' is in more than one place"), std::string::npos);
+  EXPECT_NE(plan_refusal({{{{0, 7}, 4, 0}, {{1}, 2, 0}}}, layout).find("names tensor 7"), std::string::npos);
+  EXPECT_NE(plan_refusal({{{{0}, 5, 0}, {{1}, 2, 0}}}, layout).find("has 5 elements, its tensors have 4"), std::string::npos);
 }
 
 }  // namespace
