@@ -24,7 +24,9 @@ _DTYPES = {
 Named = tuple[str, Tensor, list[str], str]  # name, f32 values, other names of the same tensor, dtype of the parameter
 
 
-def run_export(source: str, file: Path, timeout_s: float, key_file: str | None, syncer_key_file: str | None) -> int:
+def run_export(
+    source: str, file: Path, timeout_s: float, key_file: str | None = None, syncer_key_file: str | None = None
+) -> int:
     """Exit status: 0 written, 1 no weights there, 2 wrong arguments."""
     damage: list[str] = []
     try:

@@ -13,7 +13,7 @@ from zmtp import checksum
 
 from diloco.testing import ProcessError
 
-SETTINGS = {"num_fragments": 1, "sync_every": 2, "outer_optimizer": "nesterov", "outer_momentum": 0.5}
+SETTINGS = {"num_fragments": 1, "sync_every": 4, "outer_optimizer": "nesterov", "outer_momentum": 0.5}
 THETA_BYTES, ROW_BYTES = 4096, 16
 
 
