@@ -37,34 +37,38 @@ def reading_a_kilobyte_a_second(connection: socket.socket) -> Iterator[None]:
         thread.join()
 
 
-def test_a_slow_reader_and_200_idle_connections_hold_up_no_round(run, process, cleanup, sized, record_property):
-    """F136. With this grace window a round that waited for any of them would not end within the test."""
-    model, rounds = 4 * MIB, sized("rounds", 100, 2000)
+def test_a_slow_reader_and_200_idle_connections_hold_up_no_round(run, process, sized, record_property):
+    """F136. With this grace window a round that waited for any of them would not end within the test. They come and go
+    in turns, so that other load on the machine weighs on both times alike."""
+    model, idle = 4 * MIB, 200
     syncer = run.syncer(env=EXACT_MEMORY, grace="fixed", grace_s=300, credit_window_bytes=MIB, **PATIENT)
     start_light(process, syncer.endpoint, 2, parameters=model // 4, step_s=0.01)
+    layout, took, peaks = layout_at(syncer), {"alone": [], "beside them": []}, []
 
-    def measure(when: str) -> int:
+    def measure(when: str) -> None:
         start = syncer.mark()
-        syncer.wait_merges(FIRST, rounds, start=start)
-        took = [1e3 * (one["quorum_s"] + one["wait_s"] + one["merge_s"]) for one in events_of(syncer, "merge", start)]
-        deciles = statistics.quantiles(took, n=10)
-        record_property(f"round {when} ms (10 %/median/90 %)", "/".join(f"{ms:.1f}" for ms in deciles[::4]))
-        return syncer.memory_bytes("VmHWM")
+        syncer.wait_merges(FIRST, 100, start=start)  # 25 times the model
+        took[when] += [one["quorum_s"] + one["wait_s"] + one["merge_s"] for one in events_of(syncer, "merge", start)]
+        peaks.append(syncer.memory_bytes("VmHWM"))
 
-    before = measure("before")
-    slow = cleanup.enter_context(RawLearner(syncer.endpoint, layout_at(syncer), "slow", downlink_credit=1 << 40))
-    slow.step()
-    idle = [cleanup.enter_context(RawPeer(syncer.endpoint)) for _ in range(200)]
-    for peer in idle:
-        peer.send("status")  # a connection that never says anything is cut after 5 s
-    with reading_a_kilobyte_a_second(slow.bulk.socket):
-        more = measure("beside them") - before
-    bound = 3 * model + len(idle) * (128 << 10)  # the rounds have made at least 25 models
+    for turn in range(sized("turns", 1, 20)):
+        measure("alone")
+        with ExitStack() as stack:
+            slow = stack.enter_context(RawLearner(syncer.endpoint, layout, "slow", downlink_credit=1 << 40))
+            slow.step()
+            stack.enter_context(reading_a_kilobyte_a_second(slow.bulk.socket))
+            for _ in range(idle):
+                stack.enter_context(RawPeer(syncer.endpoint)).send("status")  # one that never speaks is cut after 5 s
+            measure("beside them")
+            assert len(events_of(syncer, "leave")) == turn
+            assert len(os.listdir(f"/proc/{syncer.pid}/fd")) > idle
+    for when, seconds in took.items():
+        deciles = statistics.quantiles(seconds, n=10)
+        record_property(f"round {when} ms (10 %/median/90 %)", "/".join(f"{1e3 * s:.1f}" for s in deciles[::4]))
+    more, bound = peaks[-1] - peaks[0], 3 * model + idle * (128 << 10)
     record_property("memory above before MiB", round(more / MIB, 1))
     record_property("bound MiB", bound // MIB)
     assert more <= bound
-    assert not events_of(syncer, "leave")
-    assert len(os.listdir(f"/proc/{syncer.pid}/fd")) > len(idle)
 
 
 def test_a_crowd_returns_to_a_restarted_syncer(run, process, sized, record_property):
