@@ -102,11 +102,18 @@ def read_ledger(path: Path) -> Ledger:
     return ledger
 
 
+def was_begun(path: Path) -> bool:
+    """False for what a learner leaves that is killed while it makes the file: no magic yet, and no tokens."""
+    with path.open("rb") as file:
+        magic, _, tokens, *_ = HEADER.unpack(file.read(HEADER.size).ljust(HEADER.size, b"\0"))
+    return any(magic) or bool(tokens)
+
+
 def read_ledgers(directory: Path) -> list[Ledger]:
-    """All ledger files of a folder, sorted by name."""
+    """All ledger files of a folder, sorted by name, without those that were never begun."""
     if not directory.is_dir():
         raise AuditError(f"{directory}: no such folder; give the learners' ledger_dir")
-    return [read_ledger(p) for p in sorted(directory.glob("*.ledger"))]
+    return [read_ledger(p) for p in sorted(directory.glob("*.ledger")) if was_begun(p)]
 
 
 def read_events(paths: Iterable[Path]) -> tuple[list[dict[str, Any]], list[str]]:

@@ -290,7 +290,13 @@ def test_garbage_in_the_middle_is_refused(tmp_path: Path) -> None:
         audit.read_events([log_of(tmp_path, json.dumps(PLAN) + "\ngarbage\n" + json.dumps(PLAN) + "\n")])
 
 
-@pytest.mark.parametrize("raw", [b"", b"x" * 200])
+@pytest.mark.parametrize("raw", [b"", bytes(200), bytes(8) + b"x" * 8 + bytes(200)], ids=["made", "grown", "no magic"])
+def test_a_learner_killed_while_it_makes_its_ledger_spoils_no_audit(tmp_path: Path, raw: bytes) -> None:
+    (tmp_path / "a.0.ledger").write_bytes(raw)
+    assert audit.read_ledgers(tmp_path) == []
+
+
+@pytest.mark.parametrize("raw", [b"x", b"x" * 200, bytes(8) + b"x" * 200])
 def test_a_file_that_is_no_ledger_is_refused(tmp_path: Path, raw: bytes) -> None:
     (tmp_path / "a.0.ledger").write_bytes(raw)
     with pytest.raises(audit.AuditError):
