@@ -100,7 +100,7 @@ def table_bandwidth(seed: int, workers: int) -> Table:
     table = by_target("bandwidth", title, f"table 4 of {published.STREAMING}", rows)
     table.checks = [enough("table 4", table.cells), *sentence_of_five_billion(table)]
     plain = untuned()
-    table.notes = [f"With every nominal parameter on the wire (payload_share 1, nothing calibrated): {plain}."]
+    table.notes.append(f"With every nominal parameter on the wire (payload_share 1, nothing calibrated): {plain}.")
     return table
 
 

@@ -151,6 +151,14 @@ def sums(table: Table) -> list[Check]:
     ]
 
 
+def long_enough(table: Table) -> Check:
+    hours, drawn = (min(cell[key] for cell in table.cells) for key in ("hours", "failures"))
+    return Check(
+        f"every cell has at least {hours:g} h and {drawn} failures, wanted {LEAST_HOURS:g} and {LEAST_FAILURES:g}",
+        hours >= LEAST_HOURS and drawn >= LEAST_FAILURES,
+    )
+
+
 def by_chips(rows: Rows, made: Sequence[list[Cell]], name: str, title: str, source: str, unit: str) -> Table:
     named = [(name_of(*key), row) for key, row in zip(rows, made, strict=True)]
     return Table(name, title, source, unit, tuple(map(chips_text, published.CHIPS)), named)
@@ -164,6 +172,7 @@ def table_1a(seed: int, workers: int, switches: Switches = Switches()) -> Table:
     lag = max(cell["goodput"] - cell["merged_goodput"] for cell in table.cells if "merged_goodput" in cell)
     table.checks = [
         *sums(table),
+        long_enough(table),
         within("the closed form is nowhere further from the sample than", closed, 3.0, "points"),
         within("the core has merged all of the work but", lag, 1.0, "points of goodput"),
         *(controls(table, seed, workers) if switches.plain else ()),

@@ -14,7 +14,7 @@ import pytest
 from diloco._native import _C
 from diloco.evidence.failures import FailureConfig
 from diloco.lab import bandwidth, goodput, hetero, parameters, published, scavenge
-from diloco.lab.command import TABLES
+from diloco.lab.command import TABLES, run_table
 from diloco.lab.config import FIELDS, fields_table, whole
 from diloco.lab.fleet import fleet_failures, pauses
 from diloco.lab.goodput import closed_form
@@ -95,6 +95,26 @@ def test_every_cell_has_four_hours_and_a_hundred_failures() -> None:
             assert expected * closed_form(chips, m, hours) / 100.0 >= 90.0
 
 
+def test_table_11_and_the_length_of_its_cells() -> None:
+    table = goodput.table_11(0, 0)
+    assert table.ok, text(table, "goodput", 1)
+    assert [cell["paper"] for cell in table.cells] == [70, 82, 88, 93]
+    assert goodput.long_enough(table).ok
+    table.cells[0]["failures"] = 99
+    assert not goodput.long_enough(table).ok
+
+
+def test_the_worst_cell_of_table_1b_and_its_picture(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(published, "CHIPS", (2_400_000,))
+    monkeypatch.setattr(published, "TABLE_1A", {("elastic", 1): (), ("decoupled", 4): ()})
+    report, picture = tmp_path / "report.json", tmp_path / "picture.png"
+    assert run_table("1b", json_file=str(report), picture=str(picture)) == 0
+    parallel, decoupled = json.loads(report.read_text())["cells"]
+    assert parallel["uptime"] < 50.0 and decoupled["uptime"] >= 99.0
+    assert {"system", "learners", "chips", "goodput", "paper", "core_events", "merged_goodput"} <= set(decoupled)
+    assert picture.read_bytes().startswith(b"\x89PNG")
+
+
 def test_every_parameter_says_where_it_is_from() -> None:
     for name, parameter in parameters.PARAMETERS.items():
         assert parameter.origin in ("published", "calibrated", "chosen"), name
@@ -137,6 +157,7 @@ def test_bandwidth_is_that_of_the_papers() -> None:
     assert len(table.cells) == 75
     assert table.ok, text(table, "gbit_per_s", 1)
     assert sum(abs(cell["difference"]) <= 1 for cell in table.cells) >= 68
+    assert any("3.3 Gbit/s in each direction" in note for note in table.notes)
     assert bandwidth.table_scaling(0, 0).ok
 
 
