@@ -1,9 +1,10 @@
 """`make soak`: tests that are larger with DILOCO_SOAK=1, the demo's margin, long links, mutations, evidence; with a
 report, docs/soak/<date>-<commit>.md.
 
-    tools/soak.py [cpp] [python] [margin] [links] [mutations] [evidence] [fleet]      without a name: all of them
+    tools/soak.py [cpp] [python] [margin] [links] [mutations] [evidence] [fleet] [chaos]    without a name: all of them
 
-mutations writes docs/mutations.md as well, evidence docs/evidence.md and docs/evidence.json.
+mutations writes docs/mutations.md as well, evidence docs/evidence.md and docs/evidence.json, chaos
+docs/soak/chaos.txt, .json and .png.
 
 Exit status 0 only if each part ran something and nothing failed.
 """
@@ -23,12 +24,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from diloco._report import machine, software
+from diloco.chaos.report import text as chaos_text
 
 ROOT = Path(__file__).resolve().parent.parent
 BUILD = ROOT / os.environ.get("DILOCO_BUILD_DIR", f"build/{sys.implementation.cache_tag}")
 PART_LIMIT_S = 2 * 3600
 MARGIN_SEEDS = 5
 MESSAGE_SIZE = 300
+CHAOS_LIMIT_S = 600
+CHAOS_AT_LEAST = {"kills": 200, "kills_of_merged_learners": 150, "kills_of_syncer_in_round": 20}
 
 
 @dataclass
@@ -196,6 +200,32 @@ def fleet(folder: Path) -> Part:
     return Part("fleet", rows, status)
 
 
+def chaos(folder: Path) -> Part:
+    """`diloco chaos`: fails on a violation, too few kills of a kind, or too much time."""
+    words = ["chaos", "--kills", str(CHAOS_AT_LEAST["kills"]), "--seed", "0"]
+    name, file, kept = " ".join(["diloco", *words]), folder / "chaos.json", ROOT / "docs" / "soak" / "chaos.json"
+    began = time.monotonic()
+    files = ["--json", file, "--picture", kept.with_suffix(".png")]
+    status = call(sys.executable, "-m", "diloco", *words, *files, soak=False)
+    seconds = time.monotonic() - began
+    if not file.exists():
+        return Part("chaos", [Row(name, seconds, f"exit status {status}")], status)
+    values = json.loads(file.read_text(), object_hook=nan_for_null)
+    kept.write_text(file.read_text())
+    where = f"commit {commit()}, {values['machine']['cpu']}, {values['machine']['cores']} cores"
+    kept.with_suffix(".txt").write_text(f"$ {name}\n{where}\n\n{chaos_text(values)}\n")
+    missed = sorted({f"{one['invariant']} violated" for one in values["violations"]})
+    missed += [f"{key} below {least}" for key, least in CHAOS_AT_LEAST.items() if values[key] < least]
+    missed += [f"more than {CHAOS_LIMIT_S} s"] if seconds > CHAOS_LIMIT_S else []
+    measured = {key: f"{values[key]:.4g}" for key in (*CHAOS_AT_LEAST, "goodput")}
+    measured |= {f"loss {key}": f"{value:.4f}" for key, value in values["loss"].items()}
+    return Part("chaos", [Row(name, seconds, ", ".join(missed) or "passed", measured)], status)
+
+
+def nan_for_null(values: dict[str, object]) -> dict[str, object]:
+    return {key: float("nan") if value is None else value for key, value in values.items()}
+
+
 PARTS: dict[str, Callable[[Path], Part]] = {
     "cpp": cpp,
     "python": python,
@@ -204,6 +234,7 @@ PARTS: dict[str, Callable[[Path], Part]] = {
     "mutations": mutations,
     "evidence": evidence,
     "fleet": fleet,
+    "chaos": chaos,
 }
 
 

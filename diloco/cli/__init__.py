@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from diloco.cli.bench import app as bench_app
+from diloco.cli.chaos import chaos
 from diloco.cli.ctl import give
 from diloco.cli.simulate import app as simulate_app
 from diloco.cli.status import show_status
@@ -261,6 +262,9 @@ def _demo(
         margin_seeds=margin_seeds,
     )
     raise typer.Exit(run_demo(options))
+
+
+app.command("chaos")(chaos)
 
 
 @app.command("evidence")

@@ -158,6 +158,12 @@ class Host:
             self.close()
 
 
+def enter(path: str) -> None:
+    """Moves the calling thread, and those it starts later, into the host with this `path`. OSError if it cannot."""
+    with open(path, "rb") as namespace:
+        _enter(namespace.fileno())
+
+
 def _new_namespace() -> int:
     if _libc.unshare(_CLONE_NEWNET) != 0:
         raise OSError(ctypes.get_errno(), "unshare(CLONE_NEWNET): " + os.strerror(ctypes.get_errno()))

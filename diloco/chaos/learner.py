@@ -1,0 +1,67 @@
+"""One life of a learner: a plain training loop. SIGUSR1 puts a NaN into its weights, SIGTERM ends it in order."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import math
+import os
+import random
+import signal
+import time
+from dataclasses import dataclass
+
+import torch
+
+import diloco
+from diloco.chaos import job
+from diloco.demo.data import batches
+from diloco.demo.model import loss_of
+from diloco.testing.hosts import enter
+
+SIGNALS = {signal.SIGUSR1, signal.SIGTERM}  # blocked from birth, and looked for between two steps
+REPORT_EVERY = 4  # steps
+
+
+@dataclass(frozen=True)
+class LearnerConfig:
+    learner: str
+    life: int
+    seed: int
+    speed_variance: float
+    syncer: str
+    host: str  # path of its network namespace, or ""
+    ledger_dir: str
+    log: str
+
+
+def say(event: str, **values: int) -> None:
+    """One line in one write: all learners share the nursery's pipe."""
+    os.write(1, json.dumps({"event": event, **values}).encode() + b"\n")
+
+
+def train(config: LearnerConfig, text: torch.Tensor) -> None:
+    if config.host:
+        enter(config.host)
+    dice = random.Random(f"{config.seed} {config.learner} {config.life}")
+    data = batches(text, dice.getrandbits(32), job.BATCH, job.CONTEXT)
+    model = job.make_model(config.seed)
+    inner = torch.optim.AdamW(model.parameters(), lr=job.LEARNING_RATE, fused=True)
+    optimizer = diloco.DiLoCoOptimizer(
+        inner, model, syncer=config.syncer, learner_id=config.learner, ledger_dir=config.ledger_dir
+    )
+    for step in itertools.count(1):
+        ends = time.monotonic() + job.STEP_S * (1 + config.speed_variance * dice.uniform(-1, 1))
+        inputs, targets = next(data)
+        optimizer.zero_grad()
+        loss_of(model, inputs, targets).backward()  # type: ignore[no-untyped-call]
+        optimizer.add_tokens(inputs.numel())
+        optimizer.step()
+        if step % REPORT_EVERY == 0:
+            say("step", pid=os.getpid(), step=step)
+        time.sleep(max(0.0, ends - time.monotonic()))
+        if signal.sigpending() & SIGNALS:
+            if signal.sigwait(SIGNALS) == signal.SIGTERM:
+                break
+            model.lm_head.weight.data[0, 0] = math.nan
+    optimizer.close()

@@ -1,0 +1,52 @@
+"""`diloco chaos`: its options."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from diloco.chaos.script import FailureModel
+
+
+def chaos(
+    kills: Annotated[int, typer.Option(min=1, metavar="N", help="SIGKILLs; other faults come in proportion.")] = 20,
+    seed: Annotated[int, typer.Option(min=0, metavar="S", help="Seed of the script, the model and the data.")] = 0,
+    json_file: Annotated[str | None, typer.Option("--json", metavar="FILE", help="Write the report as JSON.")] = None,
+    picture: Annotated[str | None, typer.Option(metavar="FILE", help="Write the picture: loss and faults.")] = None,
+    keep: Annotated[
+        Path | None, typer.Option(metavar="FOLDER", help="Keep the run's files here; default only after a violation.")
+    ] = None,
+    in_process: Annotated[
+        bool, typer.Option("--in-process", help="Use relays in this process, not network namespaces, even as root.")
+    ] = False,
+    mtbi_chip_s: Annotated[
+        float, typer.Option(metavar="S", help="Mean time between interruptions of one chip.")
+    ] = FailureModel.mtbi_chip_s,
+    chips: Annotated[int, typer.Option(metavar="N", help="Chips that the learners stand for.")] = FailureModel.chips,
+    speed_variance: Annotated[
+        float, typer.Option(metavar="SHARE", help="A step takes up to this share more or less time.")
+    ] = FailureModel.speed_variance,
+    downscale_s: Annotated[
+        float, typer.Option(metavar="S", help="Time until a killed process is started again.")
+    ] = FailureModel.downscale_s,
+    upscale_s: Annotated[
+        float, typer.Option(metavar="S", help="How long a learner is stopped when its chips return.")
+    ] = FailureModel.upscale_s,
+    repair_s: Annotated[
+        float, typer.Option(metavar="S", help="Mean time until failed chips return.")
+    ] = FailureModel.repair_s,
+    speedup: Annotated[
+        float, typer.Option(metavar="FACTOR", help="The four times above are divided by this.")
+    ] = FailureModel.speedup,
+) -> None:
+    """Train a small model under kills, stops, bad links, a full disk and NaNs; check that nothing is lost."""
+    from diloco.chaos.command import ChaosOptions, run_chaos, say
+
+    try:
+        model = FailureModel(mtbi_chip_s, chips, speed_variance, downscale_s, upscale_s, repair_s, speedup)
+    except ValueError as error:
+        say(str(error))
+        raise typer.Exit(2) from None
+    raise typer.Exit(run_chaos(ChaosOptions(kills, seed, model, in_process, json_file, picture, keep)))
