@@ -24,6 +24,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from diloco._report import machine, software
+from diloco.chaos.invariants import LOSS_TOLERANCE
 from diloco.chaos.report import text as chaos_text
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -201,7 +202,7 @@ def fleet(folder: Path) -> Part:
 
 
 def chaos(folder: Path) -> Part:
-    """`diloco chaos`: fails on a violation, too few kills of a kind, or too much time."""
+    """`diloco chaos`: fails on a violation, too few kills of a kind, too much time, or too low a loss."""
     words = ["chaos", "--kills", str(CHAOS_AT_LEAST["kills"]), "--seed", "0"]
     name, file, kept = " ".join(["diloco", *words]), folder / "chaos.json", ROOT / "docs" / "soak" / "chaos.json"
     began = time.monotonic()
@@ -217,6 +218,8 @@ def chaos(folder: Path) -> Part:
     missed = sorted({f"{one['invariant']} violated" for one in values["violations"]})
     missed += [f"{key} below {least}" for key, least in CHAOS_AT_LEAST.items() if values[key] < least]
     missed += [f"more than {CHAOS_LIMIT_S} s"] if seconds > CHAOS_LIMIT_S else []
+    if values["loss"]["end"] < (1 - LOSS_TOLERANCE) * values["loss"]["undisturbed"]:
+        missed.append("loss too far below the reference")
     measured = {key: f"{values[key]:.4g}" for key in (*CHAOS_AT_LEAST, "goodput")}
     measured |= {f"loss {key}": f"{value:.4f}" for key, value in values["loss"].items()}
     return Part("chaos", [Row(name, seconds, ", ".join(missed) or "passed", measured)], status)

@@ -22,7 +22,7 @@ INVARIANTS = {
     "quarantine": "every NaN sender is refused, no healthy learner is, and the weights are finite",
     "replay": "the event log and the captured payloads give every version again, bit for bit",
     "storage": "the state directory ends undamaged, with the last weights",
-    "loss": f"the held-out loss is within {100 * LOSS_TOLERANCE:g} % of the reference at equal merged tokens",
+    "loss": f"the held-out loss is at most {100 * LOSS_TOLERANCE:g} % above the reference at equal merged tokens",
 }
 
 
@@ -86,7 +86,8 @@ def storage(run: Outcome) -> Iterator[str]:
 
 
 def loss(end: float, undisturbed: float) -> Iterator[str]:
-    if not abs(end / undisturbed - 1) <= LOSS_TOLERANCE:
+    """A lower one is no damage: rounds with fewer members make more steps of the same number of tokens."""
+    if not end / undisturbed - 1 <= LOSS_TOLERANCE:
         yield f"{end:.4f} under faults, {undisturbed:.4f} without: {end / undisturbed - 1:+.1%}"
 
 

@@ -49,15 +49,21 @@ def read_back(record: Record, until_tokens: float = math.inf) -> Outcome:
     points = points_of(audit.digest(events, []).merges, min(until_tokens, outcome.tokens))
     windows = data.held_out_windows(data.load_part(data.HELD_OUT, len(job.LEARNERS)), WINDOWS, job.CONTEXT)
     model, replay = job.make_model(0), _C.Replay(str(record.capture), 1)
+    begun: set[int] = set()  # fragments that have weights in this life of the syncer
     for event in events:
         _, why, _ = replay.take(json.dumps(event), False)
         if why:
             outcome.replay_trouble = f"fragment {event['fragment']}, version {event['version']}: {why}"
             return outcome
-        if id(event) in points:
-            model.load_state_dict({name: tensor for name, tensor, *_ in replay.weights()}, strict=False)
+        if event["event"] == "start":
+            begun.clear()
+        elif event["event"] == "init":
+            begun.add(event["fragment"])
+        elif id(event) in points and len(begun) == job.FRAGMENTS:
+            model.load_state_dict({name: tensor for name, tensor, *_ in replay.weights()})
             outcome.curve.append((points[id(event)], held_out_loss(model, windows, batch=256)))
-    outcome.weights = {name: tensor for name, tensor, *_ in replay.weights()}
+    if len(begun) == job.FRAGMENTS:
+        outcome.weights = {name: tensor for name, tensor, *_ in replay.weights()}
     return outcome
 
 

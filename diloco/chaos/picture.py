@@ -27,7 +27,7 @@ def draw(report: dict[str, Any], path: str) -> None:
     """The format follows the name's ending."""
     figure = Figure(figsize=(11, 6.5), layout="constrained")
     figure.suptitle(
-        f"{report['kills']} kills, {len(report['violations'])} violations, goodput {report['goodput']:.0%} "
+        f"{report['kills']} kills, violations: {len(report['violations'])}, goodput {report['goodput']:.0%} "
         f"(seed {report['seed']})"
     )
     draw_loss(figure.add_subplot(2, 1, 1), report["curves"])

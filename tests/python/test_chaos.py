@@ -122,8 +122,8 @@ def test_refusing_the_wrong_learners_is_a_violation(poisoned, cause):
     assert any(invariants.quarantine(run)) == (poisoned != (cause == "nonfinite"))
 
 
-@pytest.mark.parametrize(("end", "holds"), [(2.03, True), (2.05, False), (1.95, False), (math.nan, False)])
-def test_another_loss_is_a_violation(end, holds):
+@pytest.mark.parametrize(("end", "holds"), [(2.03, True), (2.05, False), (1.95, True), (math.nan, False)])
+def test_a_higher_loss_is_a_violation(end, holds):
     assert any(invariants.loss(end, 2.0)) != holds
 
 
@@ -163,7 +163,7 @@ def test_a_run_without_root_is_reported_and_damage_to_its_files_is_found(tmp_pat
     monkeypatch.setattr(job, "LEAST_TOKENS", 1)
     monkeypatch.setattr(experiment, "LAST_MERGES", 4)
     monkeypatch.setattr("diloco.chaos.outcome.POINTS", 2)
-    monkeypatch.setattr(invariants, "LOSS_TOLERANCE", 0.0)  # one violation for certain
+    monkeypatch.setattr(invariants, "LOSS_TOLERANCE", -1.0)  # one violation for certain
     file, picture, folder = tmp_path / "report.json", tmp_path / "run.png", tmp_path / "kept"
     done = CliRunner().invoke(app, f"chaos --in-process --json {file} --picture {picture} --keep {folder}")
     assert done.exit_code == 1 and "VIOLATED loss" in done.output, done.output
