@@ -219,3 +219,18 @@ def test_nothing_is_left_of_a_cluster() -> None:
     del run
     gc.collect()
     assert parameter() is None
+
+
+def test_long_training_before_joining_stays_out_of_a_run_under_way() -> None:
+    cluster = VirtualCluster([LearnerSpec("old"), LearnerSpec("new", start_s=60.0)], layout=LAYOUT, sync_every=8)
+    cluster.run_until(50.0)
+    cluster.kill_syncer()
+    cluster.run_until(100.0)
+    cluster.partition_learner(1)  # the holder of the weights returns first
+    cluster.start_syncer()
+    cluster.run_until(120.0)
+    cluster.partition_learner(1, False)
+    cluster.run_until(200.0)
+    assert cluster.check() == []
+    assert cluster.ledger("new").merged > 0 and not cluster.ledger("old").discarded
+    assert cluster.ledger("new").discarded.get("overwritten", 0) > 0

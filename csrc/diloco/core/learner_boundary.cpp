@@ -281,6 +281,10 @@ AdoptPlan LearnerCore::Impl::adoption_of(FragmentId p, const ReadyImage& image) 
   const std::uint64_t merged_to = merged_of(image.merged, options.incarnation);
   // What it had before it joined is not the run's: there is nothing to blend the first weights with.
   if (how.formula == AdoptFormula::kBlend && fragment.adopted.none()) how.formula = AdoptFormula::kOverwrite;
+  // Nor does long training from its own first weights fit on top of those of a run that is under way: the run has made
+  // that progress already. The few steps made while the weights were on their way stay.
+  const bool trained_apart = fragment.adopted.none() && steps - fragment.from_steps > settings.sync_every;
+  if (trained_apart && image.version.n > 0) how.formula = AdoptFormula::kOverwrite;
   std::uint64_t from_steps = fragment.from_steps;
   if (merged_to > fragment.from) {
     const auto merged = std::find_if(fragment.sent.begin(), fragment.sent.end(), [&](const SentImage& sent) {
