@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 
 from diloco.chaos import job
+from diloco.chaos.disk import Disk
 from diloco.chaos.learner import LearnerConfig
 from diloco.chaos.log import LiveLog
 from diloco.chaos.network import Network
@@ -44,6 +45,7 @@ class Cluster:
     def __init__(self, record: Record, nursery: Process, network: Network, seed: int, speed_variance: float) -> None:
         record.ledgers.mkdir(parents=True)
         self.record, self.network = record, network
+        self.disk = Disk(record.state)
         self.log = LiveLog(record.events)
         self.learners: dict[str, Life] = {}  # the newest life of each
         self._nursery, self._heard = nursery, nursery.mark()
@@ -62,7 +64,7 @@ class Cluster:
         options = job.SETTINGS | {
             "durability": DURABILITIES[self._starts[SYNCER] % len(DURABILITIES)],
             "event-log": str(self.record.events),
-            "state-dir": str(self.record.state),
+            "state-dir": str(self.disk.path),
             "capture": str(self.record.capture),
         }
         self._starts[SYNCER] += 1
@@ -122,6 +124,7 @@ class Cluster:
         self.kill_syncer()
         for life in self.learners.values():
             life.send(signal.SIGKILL)
+        self.disk.close()
 
     async def until(self, holds: Callable[[], bool], what: str, invariant: str = "progress") -> None:
         """Patience begins anew with every fault of the syncer: several in a row leave no time for rounds."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 from collections.abc import AsyncIterator, Iterable, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager
 
 from diloco.chaos.cluster import POLL_S, Cluster
 from diloco.chaos.learner import REPORT_EVERY
@@ -139,14 +139,11 @@ async def kill_in_a_round(cluster: Cluster, fault: Fault) -> None:
 
 @asynccontextmanager
 async def disk_full(cluster: Cluster) -> AsyncIterator[None]:
-    """No version can be stored: the next manifest is a link to /dev/full, where the kernel answers ENOSPC. The block
-    begins once the syncer has complained."""
-    manifest = cluster.record.state / "manifest.next.json"
+    """No version can be stored. The block begins once the syncer has complained."""
 
-    async def keep_full() -> None:  # the syncer removes what it could not write
+    async def keep_full() -> None:
         while True:
-            with suppress(FileExistsError):
-                manifest.symlink_to("/dev/full")
+            cluster.disk.fill()
             await asyncio.sleep(POLL_S)
 
     await cluster.next_round()
@@ -157,17 +154,16 @@ async def disk_full(cluster: Cluster) -> AsyncIterator[None]:
             yield
         finally:
             filling.cancel()
-            if manifest.is_symlink() and not cluster.syncer.running:
-                manifest.unlink()
+            cluster.disk.free()
     await cluster.until(
-        lambda: not cluster.syncer.running or not (manifest.is_symlink() or cannot_store(cluster)),
+        lambda: not cluster.syncer.running or not cannot_store(cluster),
         "the syncer to store versions again",
     )
 
 
 def cannot_store(cluster: Cluster) -> bool:
     """Whether that is the last thing that the syncer has said about its storage."""
-    return "No space left" in next((line for line in reversed(cluster.syncer.stderr_lines) if "storage: " in line), "")
+    return "cannot be" in next((line for line in reversed(cluster.syncer.stderr_lines) if "storage: " in line), "")
 
 
 async def fill_disk(cluster: Cluster, fault: Fault) -> None:

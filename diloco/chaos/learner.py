@@ -8,6 +8,7 @@ import math
 import os
 import random
 import signal
+import sys
 import time
 from dataclasses import dataclass
 
@@ -20,6 +21,7 @@ from diloco.demo.model import loss_of
 from diloco.testing.hosts import enter
 
 SIGNALS = {signal.SIGUSR1, signal.SIGTERM}  # blocked from birth, and looked for between two steps
+DONOR_PATIENCE_S = 1.0
 REPORT_EVERY = 4  # steps
 
 
@@ -50,6 +52,7 @@ def train(config: LearnerConfig, text: torch.Tensor) -> None:
     optimizer = diloco.DiLoCoOptimizer(
         inner, model, syncer=config.syncer, learner_id=config.learner, ledger_dir=config.ledger_dir
     )
+    print(optimizer.recover(patience_s=DONOR_PATIENCE_S), file=sys.stderr, flush=True)
     for step in itertools.count(1):
         ends = time.monotonic() + job.STEP_S * (1 + config.speed_variance * dice.uniform(-1, 1))
         inputs, targets = next(data)

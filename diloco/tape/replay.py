@@ -72,6 +72,10 @@ def text(report: dict[str, Any], capture: str) -> str:
 def save_weights(machine: _C.Replay, path: Path) -> None:
     """By parameter name, f32; a .safetensors file has tied tensors once."""
     made = [(name, tensor, aliases, "float32") for name, tensor, aliases, _ in machine.weights()]
+    if not made:
+        raise ValueError(
+            f"--out {path}: not every fragment has weights where the replay ends; choose a round by --until"
+        )
     if path.suffix == ".safetensors":
         from diloco.cli.export import write_safetensors
 

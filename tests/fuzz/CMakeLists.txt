@@ -26,6 +26,7 @@ fuzzed_sources(frame core reassembly)
 fuzzed_sources(message wire messages msgpack)
 fuzzed_sources(storage storage disk fragment_file manifest)
 fuzzed_sources(replay replay replay)
+fuzzed_sources(replay core saved_run)
 fuzzed_sources(replay syncer event_log workers)
 
 add_custom_target(fuzzers)

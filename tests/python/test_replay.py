@@ -259,3 +259,13 @@ def test_the_late_and_the_absent_are_explained() -> None:
 def test_names_of_rounds_that_are_none(name: str) -> None:
     with pytest.raises(ValueError, match="expected a round like 17"):
         rounds.find(life(), name)
+
+
+def test_no_weights_are_written_while_a_fragment_has_none(tape: Tape, tmp_path: Path) -> None:
+    lines = tape.logs[0].read_text().splitlines(keepends=True)
+    first = next(number for number, line in enumerate(lines) if json.loads(line)["event"] == "init")
+    short = Tape(tape.capture.parent)
+    short.logs = [tmp_path / "short.jsonl"]
+    short.logs[0].write_text("".join(lines[: first + 1]))
+    assert "not every fragment has weights" in short.replay("--out", tmp_path / "weights.pt", status=2)
+    assert not (tmp_path / "weights.pt").exists()

@@ -15,15 +15,17 @@ namespace {
 
 constexpr std::size_t kStagedKept = 2;  // the newest copies, beside those the leader says may still be merged
 
+}  // namespace
+
 // A copy of anchor - local, as the leader has one of the same step.
-struct Copy {
+struct PartCopy {
   std::uint64_t step = 0;     // steps made when it was staged
   std::uint64_t c_steps = 0;  // of them not merged before
   Version base;
   StagedImagePtr image;
 };
 
-struct Arrived {
+struct PartImage {
   Version version;
   BufferPtr bytes;
   bool change = false;
@@ -32,15 +34,13 @@ struct Arrived {
 struct PartFragment {
   Version adopted;
   std::uint64_t from_steps = 0;
-  std::deque<Copy> copies;  // oldest first
-  std::optional<Copy> staging;
+  std::deque<PartCopy> copies;  // oldest first
+  std::optional<PartCopy> staging;
   std::vector<StagedImagePtr> pool;
   std::optional<Pull> pull;  // of a copy that is not made yet
-  std::optional<Arrived> ready, pending;  // pending: reported to the other ranks
+  std::optional<PartImage> ready, pending;  // pending: reported to the other ranks
   bool adopting = false, anchor_wanted = false, anchor_sending = false;
 };
-
-}  // namespace
 
 struct PartCore::Impl {
   explicit Impl(PartOptions given) : options(std::move(given)), layout(options.layout) { check_layout(layout); }
@@ -190,7 +190,7 @@ struct PartCore::Impl {
     PartFragment& fragment = fragments[p];
     if (!fragment.pull || fragment.anchor_wanted || state != State::kUp) return;
     const auto copy = std::find_if(fragment.copies.begin(), fragment.copies.end(),
-                                   [&](const Copy& c) { return c.step == fragment.pull->step; });
+                                   [&](const PartCopy& c) { return c.step == fragment.pull->step; });
     if (copy == fragment.copies.end()) {
       // The leader was there first; in lockstep this rank may still stage at the same step.
       if (fragment.pull->step >= made || fragment.staging) return;
@@ -252,7 +252,7 @@ struct PartCore::Impl {
 
   void on_begin(const Header& header, const Begin& begin) {
     const PartFragment& fragment = fragments[begin.fragment];
-    const auto known = [&](const std::optional<Arrived>& image) { return image && image->version >= begin.base; };
+    const auto known = [&](const std::optional<PartImage>& image) { return image && image->version >= begin.base; };
     const bool news = begin.base > fragment.adopted && !known(fragment.ready) && !known(fragment.pending);
     on_transfer(downlink.begin(header, begin, payload(begin.fragment, PayloadKind::kImage).bytes, news, images));
   }
@@ -262,13 +262,13 @@ struct PartCore::Impl {
     const auto credit = outcome.complete ? std::optional(downlink_credit.grant_now()) : downlink_credit.announce();
     if (credit) send(MessageType::kCredit, {}, 0, *credit, downlink_credit.received());
     if (!outcome.complete || !outcome.bytes) return;
-    fragments[outcome.complete->fragment].ready = Arrived{outcome.complete->base, std::move(outcome.bytes)};
+    fragments[outcome.complete->fragment].ready = PartImage{outcome.complete->base, std::move(outcome.bytes)};
   }
 
   void on(const ReplicaImage& image) {
     PartFragment& fragment = fragments.at(image.fragment);
     if (image.version <= fragment.adopted) return;
-    fragment.ready = Arrived{image.version, image.bytes, image.change};
+    fragment.ready = PartImage{image.version, image.bytes, image.change};
   }
 
   // ---- boundaries ----
@@ -316,7 +316,7 @@ struct PartCore::Impl {
         }
       }
       if (!order.stage) continue;
-      fragment.staging = Copy{made, made - fragment.from_steps, fragment.adopted, image(fragment, p)};
+      fragment.staging = PartCopy{made, made - fragment.from_steps, fragment.adopted, image(fragment, p)};
       actions.push_back(Stage{p, fragment.staging->image, nullptr, nullptr, rounding_seed(settings, incarnation, p, made)});
     }
   }
@@ -329,7 +329,7 @@ struct PartCore::Impl {
     Cut cut{colour, 0, {}};
     for (const PartFragment& fragment : fragments) {
       Cut::Work& work = cut.fragments.emplace_back(Cut::Work{fragment.adopted, 0, {}});
-      for (const Copy& copy : fragment.copies) {
+      for (const PartCopy& copy : fragment.copies) {
         if (copy.step > fragment.from_steps) work.sent.push_back({copy.step, 0, copy.image->bytes});
       }
     }
@@ -372,7 +372,7 @@ struct PartCore::Impl {
     }
     if (order.sent_step != 0) {
       const auto copy = std::find_if(fragment.copies.begin(), fragment.copies.end(),
-                                     [&](const Copy& c) { return c.step == order.sent_step; });
+                                     [&](const PartCopy& c) { return c.step == order.sent_step; });
       if (copy == fragment.copies.end()) {
         throw std::logic_error(fmt::format("part {}: version {} of fragment {} contains the copy of step {}, which is no "
                                            "longer here", options.part, to_string(order.adopt), p, order.sent_step));

@@ -10,6 +10,7 @@
 
 #include "diloco/base/errors.h"
 #include "diloco/codec/codec.h"
+#include "diloco/core/saved_run.h"
 #include "diloco/merge/init_fragment.h"
 #include "diloco/replay/captured.h"
 
@@ -261,17 +262,9 @@ Parallel Replay::parallel() {
 }
 
 std::vector<std::vector<float>> Replay::weights() const {
-  std::vector<std::vector<float>> out(layout_.tensors.size());
-  for (FragmentId p = 0; p < plan_.size(); ++p) {
-    if (!fragments_[p].state) continue;
-    const float* next = fragments_[p].state->theta->f32();
-    for (const std::uint32_t tensor : plan_.fragments[p].tensors) {
-      const std::uint64_t numel = layout_.tensors[tensor].numel();
-      out[tensor].assign(next, next + numel);
-      next += numel;
-    }
-  }
-  return out;
+  std::vector<std::shared_ptr<const FragmentState>> states;
+  for (const Held& fragment : fragments_) states.push_back(fragment.state);
+  return weights_by_tensor(layout_, plan_, states);
 }
 
 }  // namespace diloco

@@ -44,7 +44,7 @@ class Replay {
 
   void start_from(FragmentId fragment, std::shared_ptr<const FragmentState> state, ConstBufferPtr image);
 
-  // Of the newest version of every fragment, f32, by tensor of layout(); empty for those without a version.
+  // Of the newest version of every fragment, f32, by tensor of layout(); empty unless each has one.
   std::vector<std::vector<float>> weights() const;
   const Layout& layout() const { return layout_; }
 

@@ -143,6 +143,7 @@ Snapshot read_snapshot(const std::string& directory, const Settings& settings) {
                                    state->damage.empty() ? "files are missing" : state->damage.front()));
   }
   check_same_run(directory, state->manifest, settings);
+  check_outer_state(directory, *state->run, settings);
   return {index["id"], *state->run};
 }
 

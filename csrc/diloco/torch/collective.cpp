@@ -17,27 +17,27 @@
 namespace diloco {
 namespace {
 
-// A contribution between its staging and its adoption.
-struct Sent {
-  Pending pending;
-  std::vector<at::Tensor> rows;    // messages of all ranks
-  std::uint64_t from = 0, to = 0;  // tokens
-  std::uint64_t steps_at_to = 0;   // steps of the account where it ends
-  Clock staged_at = 0;
-  bool detached = false;           // the local work it stands for has been dropped since
-};
-
-// Tokens [0, from) of this rank on a fragment are settled; the work since is in the parameters.
-struct Account {
-  std::uint64_t from = 0, from_steps = 0;
-  std::optional<Sent> sent;
-};
-
 std::string rank_text(int rank) { return "rank " + std::to_string(rank); }
 
 }  // namespace
 
 struct CollectiveLearner::Impl {
+  // A contribution between its staging and its adoption.
+  struct Sent {
+    Pending pending;
+    std::vector<at::Tensor> rows;    // messages of all ranks
+    std::uint64_t from = 0, to = 0;  // tokens
+    std::uint64_t steps_at_to = 0;   // steps of the account where it ends
+    Clock staged_at = 0;
+    bool detached = false;           // the local work it stands for has been dropped since
+  };
+
+  // Tokens [0, from) of this rank on a fragment are settled; the work since is in the parameters.
+  struct Account {
+    std::uint64_t from = 0, from_steps = 0;
+    std::optional<Sent> sent;
+  };
+
   Impl(Collectives given_group, Collectives given_control, CollectiveOptions given)
       : group(std::move(given_group)), control(std::move(given_control)), options(std::move(given)) {}
 
@@ -388,7 +388,7 @@ CollectiveResult CollectiveLearner::boundary(const Boundary& event, const std::f
 void CollectiveLearner::close(Seconds flush_s) {
   if (std::exchange(impl_->closed, true) || impl_->options.on_device) return;  // what is queued on a device goes on alone
   const TimePoint deadline = monotonic_now() + flush_s;
-  for (const Account& account : impl_->accounts) {
+  for (const Impl::Account& account : impl_->accounts) {
     try {
       const Seconds left = deadline - monotonic_now();
       if (account.sent && left > 0 && !impl_->failure) static_cast<void>(account.sent->pending.wait_for(left));
@@ -417,7 +417,7 @@ CollectiveStats CollectiveLearner::stats() const {
   out.bytes_out = out.bytes_in = self.bytes_out;
   out.waited_s = self.waited_s;
   for (FragmentId p = 0; p < self.accounts.size(); ++p) {
-    const Account& account = self.accounts[p];
+    const Impl::Account& account = self.accounts[p];
     out.tokens_outstanding += self.tokens - account.from;
     if (account.sent && account.sent->detached) out.tokens_outstanding += account.sent->to - account.sent->from;
     if (account.sent) out.under_way_bytes += self.plan.messages[p].bytes * static_cast<std::uint64_t>(self.plan.ranks);
@@ -461,7 +461,7 @@ CollectiveState CollectiveLearner::save() const {
   out.discarded = self.discarded;
   out.bad_payloads = self.bad_payloads;
   for (FragmentId p = 0; p < self.plan.size(); ++p) {
-    const Account& account = self.accounts[p];
+    const Impl::Account& account = self.accounts[p];
     out.fragments.push_back(self.numbers->save(p));
     CollectiveState::Account saved{account.from, account.from_steps, {}, 0, 0, 0, 0, false};
     if (const auto& sent = account.sent) {

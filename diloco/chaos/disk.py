@@ -1,0 +1,45 @@
+"""A disk for the state directory that can really be filled: a small tmpfs in a mount namespace of its own, which ends
+with this process however that ends. Where the kernel grants none, a folder is put in the way of the next manifest."""
+
+from __future__ import annotations
+
+import shutil
+from contextlib import suppress
+from pathlib import Path
+
+from diloco.testing import Process, ProcessError
+
+_MOUNT = 'mount -t tmpfs -o size=8m tmpfs "$1" && echo mounted && exec cat'
+
+
+class Disk:
+    """The syncer is given `path`; after close() what it stored is in `folder`."""
+
+    def __init__(self, folder: Path) -> None:
+        folder.mkdir()
+        self._folder = self.path = folder.resolve()
+        self._holder = Process(["env", "unshare", "-rm", "sh", "-c", _MOUNT, "sh", str(self._folder)], name="disk")
+        with suppress(ProcessError):
+            self._holder.wait_line("mounted", stream="stdout")
+            self.path = Path(f"/proc/{self._holder.pid}/root{self._folder}")
+        self._mounted = self.path != self._folder
+        self._obstacle = self.path / ("ballast" if self._mounted else "manifest.next.json")
+
+    def fill(self) -> None:
+        """To be repeated: the syncer makes room by removing old versions."""
+        with suppress(OSError):
+            if not self._mounted:
+                return self._obstacle.mkdir()
+            with self._obstacle.open("ab", buffering=0) as file:
+                while True:
+                    file.write(bytes(1 << 20))
+
+    def free(self) -> None:
+        with suppress(FileNotFoundError, NotADirectoryError):
+            (self._obstacle.unlink if self._mounted else self._obstacle.rmdir)()
+
+    def close(self) -> None:
+        self.free()
+        if self._mounted and self._holder.running:
+            shutil.copytree(self.path, self._folder, dirs_exist_ok=True)
+        self._holder.close()
