@@ -186,6 +186,7 @@ class Learner:
         self._recent: deque[int] = deque(maxlen=_STEPS_KEPT)  # token counts of the last steps
         self._adopted = self._fragments = 0  # adoptions since all places were looked at; how many make a round
         self._came_round = False
+        self._steps = 0  # begun in this life
         self._carried: list[Tensor] = []  # resets that resuming brought, for the next step to tell
         self.closed = False  # also in a forked child, where it cannot be used
         self._pid = os.getpid()
@@ -265,7 +266,7 @@ class Learner:
         """
         if self._giver is None:
             raise ValueError("recover: in collective mode all ranks start together; load a checkpoint on each")
-        if self.closed or self._c.stats()["steps"] > 0:
+        if self.closed or self._steps > 0:
             raise RuntimeError("recover: expected an open learner before its first step, and no state loaded into it")
         if not patience_s > 0:
             raise ValueError(f"patience_s: expected more than 0 s, got {patience_s}")
@@ -275,7 +276,7 @@ class Learner:
         result = recover(self, None if snapshot is None else Path(snapshot), float(patience_s))
         self._catching_up_s += time.perf_counter() - self._blocked_s - start
         if result.source != "fresh":
-            self._before.steps = result.step - self._c.stats()["steps"]
+            self._before.steps = result.step - self._steps
             whose = name_list(result.learners)
             logger.info("[%s] recovered at step %d (%s: %s)", self.learner_id, result.step, result.source, whose)
         return result
@@ -288,7 +289,8 @@ class Learner:
         return status(self._syncer, timeout_s, key_file=self._keys[0], syncer_key_file=self._keys[1])
 
     def _total_steps(self) -> int:
-        return int(self._c.stats()["steps"]) + self._before.steps
+        """With the one under way, which an island's rank that waits for the others has not told its core yet."""
+        return self._steps + self._before.steps
 
     def _while_held(self) -> None:
         """In lockstep, who asks for state may be who is waited for."""
@@ -334,6 +336,7 @@ class Learner:
 
     def _step(self, tokens: int, lr: float) -> StepResult:
         start = time.perf_counter()
+        self._steps += 1
         news = True  # log lines, or somebody wants state
         # All of this runs with a cold cache, after a step of training: it costs ten times what it seems to.
         self._watch.look()

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 def recover(learner: Learner, snapshot: Path | None, patience_s: float) -> Recovery:
     for name, holder in [*learner._state.shared.items(), *learner._state.own.items()]:
         _check_travels(name, holder)
+    if not learner._of_leader(learner._has_global_weights) and learner._c.join(patience_s, learner._write_log):
+        learner._fill()  # they took longer than the constructor waits
     if snapshot is not None and (restored := restore(learner, snapshot)):
         return restored
     if learner._of_leader(lambda: _run_is_new(learner)):
