@@ -258,8 +258,9 @@ class Learner:
             shared: by name, objects with state_dict() and load_state_dict() that are alike on all learners and follow
                 the optimizer's step: schedulers, a GradScaler. With any, the learning rates are taken, too.
             own: the same for what is this process's alone, like its position in the data. Only snapshots have it.
-            snapshot: folder of `diloco snapshot`; used in this learner's first life under a syncer that began from it.
-            patience_s: a donor that sends nothing for so long is replaced by the next. More than a step takes.
+            snapshot: folder of `diloco snapshot`; for this learner's first life under a syncer that began from it, and
+                later where there is no donor.
+            patience_s: how long the syncer, or a silent donor, is waited for. More than a step takes.
 
         Raises RuntimeError (after a step), TypeError (a state that cannot travel), ValueError (collective mode; a
         snapshot that is damaged or does not fit, or no syncer for it).
@@ -359,6 +360,7 @@ class Learner:
             self._watch.look_at_all()
         if leave_within_s > 0.0:
             self.close(leave_within_s, finish=True)
+            logger.warning("[%s] has left the run, as `diloco ctl drain` asked", self.learner_id)
             raise Drained(self.learner_id)
         if _exit.after_step is not None:
             _exit.after_step()

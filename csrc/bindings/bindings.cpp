@@ -17,15 +17,18 @@
 namespace diloco::bindings {
 namespace {
 
+// A message may quote bytes of a damaged file.
+py::object text_of(const std::exception& error) { return py::bytes(error.what()).attr("decode")("utf-8", "backslashreplace"); }
+
 void translate_errors(std::exception_ptr thrown) {
   try {
     if (thrown) std::rethrow_exception(thrown);
   } catch (const ConfigError& error) {
-    py::set_error(PyExc_ValueError, error.what());
+    py::set_error(PyExc_ValueError, text_of(error));
   } catch (const TransportError& error) {
-    py::set_error(PyExc_ConnectionError, error.what());
+    py::set_error(PyExc_ConnectionError, text_of(error));
   } catch (const StorageError& error) {
-    py::set_error(PyExc_OSError, error.what());
+    py::set_error(PyExc_OSError, text_of(error));
   }
 }
 

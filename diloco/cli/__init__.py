@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated
@@ -121,7 +122,11 @@ def _snapshot(
     """Write the state of the syncer and of all learners, consistent with each other. The run goes on."""
     from diloco.cli.snapshot import run_snapshot
 
-    raise typer.Exit(run_snapshot(syncer, folder, patience_s, key_file, syncer_key_file))
+    before = signal.signal(signal.SIGTERM, signal.default_int_handler)  # like Ctrl-C, it leaves no partial folder
+    try:
+        raise typer.Exit(run_snapshot(syncer, folder, patience_s, key_file, syncer_key_file))
+    finally:
+        signal.signal(signal.SIGTERM, before)
 
 
 @app.command("ctl")

@@ -26,8 +26,11 @@ def run_snapshot(syncer: str, folder: Path, patience_s: float, key_file: str | N
             syncer, folder, patience_s=patience_s, key_file=key_file, syncer_key_file=syncer_key, progress=progress
         )
     except (OSError, ValueError) as error:
-        _say(f"{error}; nothing was written")
+        _say(f"nothing was written: {error}")
         return 1 if isinstance(error, ConnectionError) else 2
+    except KeyboardInterrupt:
+        _say("nothing was written: interrupted")
+        return 130
     for name, why in index["missing"].items():
         _say(f"learner '{name}' is not in it ({why}); in a run that begins from it, it takes another's moments")
     size = sum(file.stat().st_size for file in folder.iterdir())

@@ -33,7 +33,7 @@ class Donations:
 
     def __init__(self, learner: Learner, patience_s: float) -> None:
         self._learner, self._state, self._patience_s = learner, learner._state, patience_s
-        self._missing = {parameter.name for parameter in self._state.parameters}
+        self._missing = {parameter.name for parameter in self._state.parameters if self._state.optimizer}
         self._failed: dict[int, tuple[int, int]] = {}  # by incarnation: how things stood when it was asked
         self._trouble: dict[str, str] = {}  # by learner
         self._at_first = self._standing()
@@ -82,10 +82,7 @@ class Donations:
 
     def _receive(self, donor: dict[str, Any], lines: list[_C.ParcelLine]) -> Iterator[dict[str, Any]]:
         index = self._read(donor, lines[:1], "index")
-        if self._state.optimizer is None:
-            index["items"] = []
-        elif index["kind"] != self._state.kind():
-            raise ValueError(f"it trains with {index['kind']}, this learner with {self._state.kind()}")
+        self._state.check_outline(index["outline"])
         items: list[Item] = [item for item in index["items"] if item[0] in self._missing]
         if max((size for _, _, size in items), default=0) > machine()["memory_bytes"] // 4:
             raise ValueError("one of its moments is more than a quarter of this machine's memory")
@@ -102,7 +99,8 @@ class Donations:
             self._missing -= complete.keys()
             yield {"learner": donor["learner"], "moments": complete}
         schedule = self._read(donor, lines[:1], "schedule")
-        self._state.check_schedule(schedule)
+        if self._state.shared.keys() - schedule["shared"].keys():
+            raise ValueError("it does not give what it said it shares")
         yield {"learner": donor["learner"], "schedule": schedule | {"step": max(0, int(schedule["step"]))}}
 
     def _read(self, donor: dict[str, Any], lines: list[_C.ParcelLine], name: str, size: int = 0) -> Any:

@@ -1,5 +1,4 @@
-"""A learner's first life in a run that began from a snapshot. All ranks of an island do this together, each reading the
-folder itself."""
+"""A learner's state from a snapshot. All ranks of an island do this together, each reading the folder itself."""
 
 from __future__ import annotations
 
@@ -13,64 +12,71 @@ from diloco._errors import logger, name_list
 from diloco._saved import part_of
 from diloco.recovery.parcel import joined, unpack
 from diloco.recovery.snapshot import read_index, verify
-from diloco.recovery.state import Recovery
+from diloco.recovery.state import Moments, Recovery
 
 if TYPE_CHECKING:
     from diloco.learner import Learner
 
 
-def restore(learner: Learner, folder: Path) -> Recovery | None:
-    """None, with the reason in the log, where the snapshot has nothing for this life. ValueError, before anything is
-    changed, for one that is damaged or does not fit."""
+def choose(learner: Learner, folder: Path) -> dict[str, Any] | None:
+    """Whose files this learner would take; None if no learner is in the snapshot. Under "first": they are its own, and
+    this is its first life since, the only one in which the work in them has certainly not been merged. ValueError for
+    a snapshot that is damaged, or that the run does not come from."""
     choice = learner._of_leader(lambda: _choose(learner, folder))
     if "fault" in choice:
         raise ValueError(choice["fault"])
-    if "unused" in choice:
-        logger.warning("[%s] snapshot '%s' is not used: %s", learner.learner_id, folder, choice["unused"])
-        return None
+    return choice or None
+
+
+def restore(learner: Learner, folder: Path, choice: dict[str, Any]) -> Recovery:
+    """ValueError, before anything is changed, if the state does not fit."""
     state, whose = learner._state, choice["whose"]
     *parts, schedule = (unpack(folder / name) for name in choice["files"])
     leader, account = parts[0], parts[0]["account"]
     try:
-        if state.optimizer is not None and leader["kind"] != state.kind():
-            raise ValueError(f"it trained with {leader['kind']}, this learner does with {state.kind()}")
-        state.check_schedule(schedule)
+        state.check_outline(leader["outline"])
     except ValueError as error:
         raise ValueError(f"learner '{whose}' of snapshot '{folder}' does not fit: {error}") from None
-    moments = {}
+    moments: Moments = {}
     for name in leader["moments"]:  # one whole tensor at a time
         moments |= state.fitted({name: joined([part["moments"][name] for part in parts])})
     state.load_moments(moments)
     state.load_schedule(schedule)
     if whose == learner.learner_id:
         _load_own(learner, leader["own"])
+    if choice["first"]:
         _put_back(learner, parts, choice["merged_to"])
         _resume.count_again(learner, account, _resume.steps_again(account, choice["stats"], choice["mode"]))
     return Recovery("snapshot", account["steps"], (whose,))
 
 
 def _choose(learner: Learner, folder: Path) -> dict[str, Any]:
-    """Whose files to take. Only in this life is it certain that the work in them has not been merged since."""
     try:
         index = read_index(folder)
         if not learner._has_global_weights():
             raise ValueError(
-                f"snapshot '{folder}' goes on top of the run's weights, and they are not here; start the syncer at "
-                f"{learner._syncer} with --from-snapshot first, or raise join_timeout_s"
+                f"snapshot '{folder}' goes on top of the run's weights, and they have not come; start the syncer at "
+                f"{learner._syncer} with --from-snapshot, or raise patience_s"
             )
-        seen = learner._status()
-        if seen["snapshot"]["began_from"] != index["id"]:
-            return {"unused": "this life of the syncer did not begin from it (--from-snapshot)"}
-        if any(row["id"] == learner.learner_id and row["ledger"]["processed"] for row in seen["learners"]):
-            return {"unused": "this learner has trained since"}
+        seen, stats = learner._status(), learner._c.stats()
+        began_from = seen["snapshot"]["began_from"]
+        behind = any(now[1] < then[1] for now, then in zip(stats["versions"], index["versions"], strict=False))
+        taken_since = index["versions"][0][0] == stats["epoch"]
+        if behind or not (began_from in ("", index["id"]) or taken_since):
+            raise ValueError(
+                f"the run at {learner._syncer} does not come from snapshot '{folder}'; give the syncer "
+                "(--from-snapshot) and the learners the same one"
+            )
         if not index["learners"]:
-            return {"unused": "no learner is in it"}
+            return {}
         whose = learner.learner_id if learner.learner_id in index["learners"] else min(index["learners"])
         entry: dict[str, Any] = index["learners"][whose]
         verify(folder, entry["files"])
     except (ValueError, ConnectionError) as error:
         return {"fault": str(error)}
-    return entry | {"whose": whose, "mode": seen["mode"], "stats": learner._c.stats()}
+    trained = any(row["id"] == whose and row["ledger"]["processed"] for row in seen["learners"])
+    first = began_from == index["id"] and whose == learner.learner_id and not trained
+    return entry | {"whose": whose, "first": first, "mode": seen["mode"], "stats": stats}
 
 
 def _load_own(learner: Learner, ranks: list[bytes]) -> None:

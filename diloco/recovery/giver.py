@@ -75,7 +75,7 @@ class Giver:
                 for parameter, values in moments.items()
                 for keys in _together(values, budget)
             ]
-            return {"kind": self._state.kind(), "items": items}
+            return {"outline": self._state.outline(), "items": items}
         batch = [{key: moments[parameter][key] for key in keys} for parameter, keys in json.loads(name)]
         if len(batch) > 1 and _bytes(batch) > budget:
             raise ValueError(f"{_bytes(batch)} bytes are asked for at once, at most {budget} may be")
@@ -107,7 +107,7 @@ class Giver:
             "account": account,
             "fragments": fragments,
             "work": work,
-            "kind": self._state.kind(),
+            "outline": self._state.outline(),
             "moments": self._state.moments(),
             "own": own,
         }

@@ -47,7 +47,10 @@ def snapshot(
     if target.exists():
         raise FileExistsError(f"'{target}' exists; a snapshot replaces nothing, so name a new folder")
     draft = target.with_name(f"{target.name}.partial-{os.getpid()}")
-    draft.mkdir(parents=True)
+    try:
+        draft.mkdir(parents=True)
+    except OSError as error:
+        raise OSError(f"'{target}' cannot be made ({error.strerror}); name a folder where you may write") from error
     try:
         with closing(_C.ParcelLine(syncer, patience_s, config.key_files(key_file, syncer_key_file))) as line:
             index = _collect(line, draft, patience_s, progress)

@@ -43,8 +43,7 @@ class State:
     shared: Mapping[str, Stateful] = field(default_factory=dict)  # alike on all learners: schedulers
     own: Mapping[str, Stateful] = field(default_factory=dict)  # this process's alone: the position in its data
 
-    def kind(self) -> str:
-        """Moments fit between learners for which this is equal."""
+    def _kind(self) -> str:
         kinds = [
             " ".join([type(one).__name__, *(option for option in _DECIDE_MOMENTS if one.defaults.get(option))])
             for one in (inner_ones(self.optimizer) if self.optimizer else [])
@@ -95,13 +94,26 @@ class State:
             "groups": [{key: group[key] for key in _SCHEDULED if key in group} for group in groups],
         }
 
-    def check_schedule(self, schedule: dict[str, Any]) -> None:
-        if missing := [name for name in self.shared if name not in schedule["shared"]]:
-            raise ValueError(f"it shares no '{missing[0]}'; give recover() the same names on all learners")
-        if self.shared and self.optimizer and len(schedule["groups"]) != len(self.optimizer.param_groups):
-            raise ValueError(
-                f"it has {len(schedule['groups'])} parameter groups, this learner {len(self.optimizer.param_groups)}"
-            )
+    def outline(self) -> dict[str, Any]:
+        """What must be alike in two learners for the state of one to fit the other."""
+        names = {id(p.tensor): p.name for p in self.parameters}
+        groups = self.optimizer.param_groups if self.optimizer else []
+        return {
+            "optimizer": self._kind(),
+            "shared": {name: type(holder).__name__ for name, holder in self.shared.items()},
+            "groups": [min((names.get(id(tensor), "") for tensor in group["params"]), default="") for group in groups],
+        }
+
+    def check_outline(self, theirs: dict[str, Any]) -> None:
+        """ValueError naming the first difference that matters to this learner."""
+        ours = self.outline()
+        if self.optimizer and theirs["optimizer"] != ours["optimizer"]:
+            raise ValueError(f"it trains with {theirs['optimizer']}, this learner with {ours['optimizer']}")
+        for name, kind in ours["shared"].items():
+            if (other := theirs["shared"].get(name, "nothing")) != kind:
+                raise ValueError(f"it shares {other} as '{name}', this learner {kind}")
+        if self.shared and self.optimizer and theirs["groups"] != ours["groups"]:
+            raise ValueError(f"its parameter groups are those of {theirs['groups']}, this learner's {ours['groups']}")
 
     def load_schedule(self, schedule: dict[str, Any]) -> None:
         """Who shares nothing keeps its own learning rates."""

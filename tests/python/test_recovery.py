@@ -132,6 +132,20 @@ def test_fresh_moments_are_the_last_resort_and_said_aloud(live, donor, trainer, 
     b.train_until_merged()
 
 
+def test_nothing_is_taken_from_a_donor_with_other_groups_or_schedulers(live, donor, trainer, caplog):
+    def grouped(order):
+        return lambda p: torch.optim.AdamW([{"params": p[::2]}, {"params": p[1::2], "weight_decay": 0}][::order])
+
+    a = donor(live, "a", grouped(1))
+    b, c = trainer(live, "b", grouped(-1)), trainer(live, "c", grouped(1))
+    c.scheduler = torch.optim.lr_scheduler.StepLR(c.opt, 10)
+    for one in (b, c):
+        assert meanwhile(one.recover, a.idle) == ("fresh", 0, ())
+        assert not one.opt.state
+    assert "its parameter groups are those of ['0.weight', '0.bias']" in caplog.text
+    assert "it shares ExponentialLR as 'scheduler', this learner StepLR" in caplog.text
+
+
 def test_the_syncer_is_killed_in_mid_transfer(run, donor, trainer, monkeypatch):
     old = run.syncer()
     a = donor(old, "a")
@@ -203,7 +217,7 @@ def test_bad_calls(nobody, caplog):
             learner.recover(own={"data": Position(print)})
         with pytest.raises(ValueError, match="patience_s: expected more than 0"):
             learner.recover(patience_s=0)
-        assert learner.recover().source == "fresh"
+        assert learner.recover(patience_s=0.1).source == "fresh"
         assert f"no donor (no syncer at {nobody})" in caplog.text
         learner.step()
         with pytest.raises(RuntimeError, match="before its first step"):

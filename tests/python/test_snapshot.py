@@ -131,18 +131,39 @@ def test_the_same_command_lines_later_do_not_go_back_to_it(of_four, run, trainer
     options = ["--from-snapshot", str(folder), "--state-dir", str(tmp_path / "state")]
     old = run.syncer(options=options, durability="merge", **SETTINGS)
     a = trainer(old, "a")
-    a.recover(snapshot=folder)
+    first = a.recover(snapshot=folder)
     a.train_until_merged()
+    late = trainer(old, "late")
+    assert meanwhile(lambda: late.recover(snapshot=folder), a.step).source == "donor"
+    late.opt.close()
     a.opt.close()
-    a = trainer(old, "a")
-    assert a.recover(snapshot=folder).source == "fresh"
-    assert "is not used: this learner has trained since" in caplog.text
-    a.opt.close()
+
+    def later_life(live):
+        again = trainer(live, "a")
+        assert again.recover(snapshot=folder) == first
+        assert again.data.at == first.step
+        assert_equal(snapshot(again.model), again.opt.learner.anchor_state_dict())  # its work is not put back again
+        again.opt.close()
+
+    later_life(old)
     old.kill()
     new = run.restart(old)
     new.wait_line("is not used: the run in")
-    assert trainer(new, "b").recover(snapshot=folder).source == "fresh"
-    assert "this life of the syncer did not begin from it" in caplog.text
+    later_life(new)
+    assert caplog.text.count(f"moments and schedule are those of 'a' at step {first.step} in snapshot") == 2
+
+
+def test_a_learner_refuses_a_snapshot_that_the_run_does_not_come_from(of_four, syncer, trainer):
+    with pytest.raises(ValueError, match="does not come from snapshot"):
+        trainer(syncer(**SETTINGS), "a").recover(snapshot=of_four[0])
+
+
+def test_a_learner_may_start_before_its_syncer(of_four, run, trainer):
+    old = run.syncer(options=["--from-snapshot", str(of_four[0])], **SETTINGS)
+    old.kill()
+    a = trainer(old, "a")
+    run.restart(old)
+    assert a.recover(snapshot=of_four[0]).source == "snapshot"
 
 
 def test_a_flipped_bit_in_any_file_is_found(of_four, syncer, trainer, tmp_path):
