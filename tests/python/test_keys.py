@@ -183,9 +183,10 @@ class Tamperer(Tap):
 
 
 def test_a_bit_that_is_changed_on_the_way_ends_the_connection(run: Any, process: Any, tmp_path: Path) -> None:
-    """Wire case 79: the keys find it, not our checksums, which anybody could make right."""
+    """Wire case 79: the keys find it, not our checksums, which anybody could make right. libzmq 4.3.4 then reads no
+    more of the connection without closing it, so it is the heartbeat timeout that ends it."""
     keys = Keys(tmp_path, FIRST)
-    syncer = run.syncer(keys=keys, heartbeat_timeout_s=600)
+    syncer = run.syncer(keys=keys, heartbeat_timeout_s=3)
     with Tamperer(syncer.endpoint) as relay:
         start_light(process, relay.endpoint, **keys.files(FIRST))
         relay.armed = True
