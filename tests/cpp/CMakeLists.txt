@@ -28,6 +28,9 @@ foreach(layer IN ITEMS base kernels fragment codec outer wire merge quorum core 
     set_source_files_properties(${sources} PROPERTIES UNITY_GROUP ${layer})
   endif()
 endforeach()
+if(DILOCO_SANITIZE STREQUAL "thread")
+  target_sources(diloco_core_tests PRIVATE transport/sodium_frame.cpp)
+endif()
 gtest_discover_tests(diloco_core_tests PROPERTIES TIMEOUT 120 DISCOVERY_TIMEOUT 30)
 
 if(DILOCO_BUILD_PYTHON)
