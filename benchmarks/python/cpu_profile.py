@@ -1,0 +1,82 @@
+"""Where the CPU time of the native benchmarks goes, beside their yardsticks: a Markdown table in ms a run.
+
+    python benchmarks/python/cpu_profile.py
+
+Needs `perf` (Debian: linux-perf), and root for the kernel's share.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+
+from diloco._native import _C
+
+SECONDS = 2.0  # of each
+# By words in the name of a function or its library; the first that fits.
+GROUPS = {
+    "kernel": ("[kernel",),
+    "copies": ("memmove", "memcpy", "kernels::stream"),
+    "checksums": ("xxhash",),
+    "norms": ("block_squares",),
+    "directions": ("weighted_sum",),
+    "merge step": ("merge_step",),
+    "difference": ("fragment_diff",),
+    "other": ("",),
+}
+
+
+def profile(run: Callable[[], float]) -> list[float]:
+    """CPU milliseconds of one run: all, then by group."""
+    with tempfile.NamedTemporaryFile() as data:
+        perf = subprocess.Popen(["perf", "record", "-q", "-e", "cpu-clock", "-o", data.name, "-p", str(os.getpid())])
+        runs, began, cpu = 0, time.monotonic(), time.process_time()
+        while time.monotonic() < began + SECONDS:
+            run()
+            runs += 1
+        each_ms = 1e3 * (time.process_time() - cpu) / runs
+        perf.send_signal(signal.SIGINT)
+        perf.wait()
+        samples = subprocess.check_output(
+            ["perf", "script", "-i", data.name, "-F", "ip,sym,dso"], text=True
+        ).splitlines()
+    counts = Counter(
+        next(group for group, words in GROUPS.items() if any(w in line for w in words)) for line in samples
+    )
+    return [each_ms, *(each_ms * counts[group] / len(samples) for group in GROUPS)]
+
+
+def rows(title: str, native: _C.WireRuns | _C.Workloads, *names: str) -> None:
+    for name in names:
+        native.run(name)
+    for name in names:
+        cells = [f"{ms:.1f}" if ms >= 0.05 else "" for ms in profile(partial(native.run, name))]
+        print(f"| {title}: {name} | {' | '.join(cells)} |", flush=True)
+
+
+def main() -> None:
+    if not shutil.which("perf"):
+        sys.exit("perf is not installed; on Debian: apt-get install linux-perf")
+    print(f"| run | all | {' | '.join(GROUPS)} |\n{'|---' * (len(GROUPS) + 2)}|")
+    (wire := _C.WireRuns()).add_transport(64 << 20)
+    rows("64 MiB", wire, "raw tcp", "transport")
+    (wire := _C.WireRuns()).add_exchange(16 << 20, 2, False, 2)
+    rows("2 x 64 MiB, f32", wire, "star", "exchange")
+    del wire
+    for dtype in ("f32", "bf16"):
+        (work := _C.Workloads(2)).add_merge(16_000_000, 1_000_000, 8, dtype == "bf16")
+        rows(f"8 x 16 M, {dtype}", work, "mean", "rda from memory")
+    (work := _C.Workloads(1)).add_staging(16_000_000, 1_000_000)
+    rows("16 M, bf16", work, "stage")
+
+
+if __name__ == "__main__":
+    main()
