@@ -1,4 +1,5 @@
 // Frames that arrive: both channels, both directions, order, sizes, ownership of buffers.
+#include <cstring>
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -63,7 +64,8 @@ TEST_P(Transport, ThousandChunksKeepTheirOrderBothWays) {
   for (std::uint64_t i = 0; i < 1000; ++i) {
     for (const InFrame* in : {&server.frames[i + 1], &client.frames[i]}) {
       ASSERT_EQ(in->header.offset, i);
-      ASSERT_TRUE(std::equal(in->payload.begin(), in->payload.end(), buffer->data() + i * 777));
+      ASSERT_EQ(in->payload.size(), 777u);
+      ASSERT_EQ(std::memcmp(in->payload.data(), buffer->data() + i * 777, 777), 0);  // to ThreadSanitizer one read
     }
   }
 }
