@@ -1,5 +1,6 @@
 #include "diloco/wire/messages.h"
 
+#include <algorithm>
 #include <cmath>
 #include <limits>
 #include <nlohmann/json.hpp>
@@ -57,11 +58,11 @@ class Map {
   }
   std::string name(const char* key) const { return path_.empty() ? key : path_ + "." + key; }
   const json& at(const char* key) const {
-    const auto found = value_.find(key);
+    const auto found = value_.find(std::string_view(key));
     if (found == value_.end()) throw Refused(name(key) + " is missing");
     return *found;
   }
-  bool has(const char* key) const { return value_.contains(key); }
+  bool has(const char* key) const { return value_.contains(std::string_view(key)); }
   std::uint64_t uint(const char* key, std::uint64_t max = std::numeric_limits<std::uint64_t>::max()) const {
     return as_uint(at(key), name(key), max);
   }
@@ -113,6 +114,17 @@ std::optional<T> decode_map(Bytes bytes, std::string* why, const char* message, 
     if (why) *why = std::string(message) + ": " + error.what();
     return std::nullopt;
   }
+}
+
+// For the frequent messages: json's own braces make an array of every pair first, at five allocations each.
+struct Entry {
+  const char* key;
+  mutable json value;  // moved out of its list
+};
+json map_of(std::initializer_list<Entry> entries) {
+  json::object_t map;
+  for (const Entry& entry : entries) map.emplace(entry.key, std::move(entry.value));
+  return map;
 }
 
 std::string pack(const json& body) {
@@ -554,12 +566,26 @@ std::optional<Step> decode_step(Bytes bytes, std::string* why) {
 
 // ---- HEARTBEAT ----
 
+namespace {
+
+std::string pack_heartbeat(const Heartbeat& m) {
+  return pack(map_of({{"probe", m.probe}, {"discarded", m.discarded}, {"lr", m.lr}}));
+}
+
+// Most heartbeats say nothing. Never destroyed: I/O threads may outlive the statics.
+const std::string& plain_heartbeat() {
+  static const auto* bytes = new std::string(pack_heartbeat({}));
+  return *bytes;
+}
+
+}  // namespace
+
 std::string encode(const Heartbeat& m) {
-  return pack({{"probe", m.probe}, {"discarded", m.discarded}, {"lr", m.lr}});
+  return m.probe || !m.discarded.empty() || m.lr != 0.0 ? pack_heartbeat(m) : plain_heartbeat();
 }
 
 std::optional<Heartbeat> decode_heartbeat(Bytes bytes, std::string* why) {
-  if (bytes.empty()) return Heartbeat{};
+  if (bytes.empty() || std::ranges::equal(bytes, std::as_bytes(std::span(plain_heartbeat())))) return Heartbeat{};
   return decode_map<Heartbeat>(bytes, why, "HEARTBEAT", [](const Map& map, Heartbeat& m) {
     m.probe = map.boolean("probe");
     const json& discarded = map.at("discarded");
@@ -574,7 +600,7 @@ std::optional<Heartbeat> decode_heartbeat(Bytes bytes, std::string* why) {
 
 // ---- ARM, PULL, BEGIN, VERDICT, GOODBYE ----
 
-std::string encode(const Arm& m) { return pack({{"fragments", m.fragments}}); }
+std::string encode(const Arm& m) { return pack(map_of({{"fragments", m.fragments}})); }
 
 std::optional<Arm> decode_arm(Bytes bytes, std::string* why) {
   return decode_map<Arm>(bytes, why, "ARM", [](const Map& map, Arm& m) {
@@ -583,12 +609,12 @@ std::optional<Arm> decode_arm(Bytes bytes, std::string* why) {
 }
 
 std::string encode(const Pull& m) {
-  json body({{"kind", static_cast<std::uint64_t>(m.kind)},
-               {"fragment", m.fragment},
-               {"round", m.round},
-               {"clock", m.clock},
-               {"merged_to", m.merged_to},
-               {"held_to", m.held_to}});
+  json body = map_of({{"kind", static_cast<std::uint64_t>(m.kind)},
+                      {"fragment", m.fragment},
+                      {"round", m.round},
+                      {"clock", m.clock},
+                      {"merged_to", m.merged_to},
+                      {"held_to", m.held_to}});
   if (m.step > 0) body["step"] = m.step;
   if (!m.base.none()) body["base"] = version_json(m.base);
   return pack(body);
@@ -608,15 +634,15 @@ std::optional<Pull> decode_pull(Bytes bytes, std::string* why) {
 }
 
 std::string encode(const Begin& m) {
-  json body({{"kind", static_cast<std::uint64_t>(m.kind)},
-               {"fragment", m.fragment},
-               {"round", m.round},
-               {"base", version_json(m.base)},
-               {"from", m.from},
-               {"to", m.to},
-               {"c_steps", m.c_steps},
-               {"clock", m.clock},
-               {"merged", merged_json(m.merged)}});
+  json body = map_of({{"kind", static_cast<std::uint64_t>(m.kind)},
+                      {"fragment", m.fragment},
+                      {"round", m.round},
+                      {"base", version_json(m.base)},
+                      {"from", m.from},
+                      {"to", m.to},
+                      {"c_steps", m.c_steps},
+                      {"clock", m.clock},
+                      {"merged", merged_json(m.merged)}});
   if (m.step > 0) body["step"] = m.step;
   if (m.kind == PayloadKind::kChange) body["previous"] = version_json(m.previous);
   return pack(body);

@@ -1,8 +1,10 @@
 #include "diloco/wire/msgpack.h"
 
+#include <array>
 #include <bit>
 #include <cmath>
 #include <cstdint>
+#include <memory_resource>
 #include <stdexcept>
 #include <unordered_set>
 
@@ -49,7 +51,9 @@ class Walker {
 
   void map(std::uint64_t count, int depth) {
     check_count(count, 2 * count);
-    std::unordered_set<std::string_view> keys;
+    std::array<std::byte, 1024> room;  // enough for the keys of the frequent messages
+    std::pmr::monotonic_buffer_resource memory(room.data(), room.size());
+    std::pmr::unordered_set<std::string_view> keys(&memory);
     for (std::uint64_t i = 0; i < count; ++i) {
       const std::string_view k = key();
       if (!keys.insert(k).second) throw Malformed("key '" + printable(k) + "' appears twice");
