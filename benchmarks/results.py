@@ -15,6 +15,14 @@ anything: memory of shared machines changes its speed by half for minutes. docs/
 
 ![How far each row is from its goal](RESULTS.png)
 """
+FLEET = """
+## One syncer as the fleet and the model grow
+
+[docs/fleet.md](../docs/fleet.md) has the model of cost. Fleets that do not fit this machine's memory are left out.
+
+| learners | parameters | rounds/s | CPU ms a round | by the model | peak MB | p99 of an answer, ms | least merged |
+|---|---|---|---|---|---|---|---|
+"""
 
 
 def line(row: dict[str, Any]) -> str:
@@ -28,6 +36,18 @@ def line(row: dict[str, Any]) -> str:
     )
 
 
+def fleet(report: dict[str, Any]) -> str:
+    rows = [
+        f"| {cell['learners']} | {cell['parameters'] / 1e6:.3g} M | {cell['rounds_per_s']:.2f} | "
+        f"{1e3 * cell['cpu_s_per_round']:.1f} | {1e3 * cell['model_s_per_round']:.1f} | "
+        f"{cell['peak_bytes'] / 1e6:.0f} | "
+        f"{1e3 * cell['answer_s']['p99']:.0f} | {cell['merged_share']['least']:.0%} |\n"
+        for cell in report["parts"]["fleet"]["cells"]
+        if "rounds_per_s" in cell
+    ]
+    return FLEET + "".join(rows)
+
+
 def page(report: dict[str, Any]) -> str:
     machine = report["machine"]
     software = ", ".join(f"{name} {version}" for name, version in report["software"].items())
@@ -39,7 +59,7 @@ def page(report: dict[str, Any]) -> str:
     )
     table = ["| row | what | measured | yardstick | ratio | goal | reached |", "|---|---|---|---|---|---|---|"]
     problems = [f"- {problem}" for problem in report["problems"]]
-    return "\n".join([HEAD, where, "", *table, *map(line, rows), *(["", *problems] if problems else [])]) + "\n"
+    return "\n".join([HEAD, where, "", *table, *map(line, rows), *(["", *problems] if problems else []), fleet(report)])
 
 
 if __name__ == "__main__":

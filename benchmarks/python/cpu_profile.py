@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import signal
 import subprocess
 import sys
 import tempfile
@@ -37,14 +36,14 @@ GROUPS = {
 def profile(run: Callable[[], float]) -> list[float]:
     """CPU milliseconds of one run: all, then by group."""
     with tempfile.NamedTemporaryFile() as data:
-        perf = subprocess.Popen(["perf", "record", "-q", "-e", "cpu-clock", "-o", data.name, "-p", str(os.getpid())])
-        runs, began, cpu = 0, time.monotonic(), time.process_time()
-        while time.monotonic() < began + SECONDS:
+        perf = subprocess.Popen(
+            ["perf", "record", "-q", "-e", "cpu-clock", "-o", data.name, "-p", str(os.getpid()), "sleep", str(SECONDS)]
+        )
+        runs, cpu = 0, time.process_time()
+        while perf.poll() is None:
             run()
             runs += 1
         each_ms = 1e3 * (time.process_time() - cpu) / runs
-        perf.send_signal(signal.SIGINT)
-        perf.wait()
         samples = subprocess.check_output(
             ["perf", "script", "-i", data.name, "-F", "ip,sym,dso"], text=True
         ).splitlines()

@@ -126,7 +126,14 @@ def _kill(syncer: SyncerProcess, stays: LearnerProcess, victim: LearnerProcess) 
     again = _start(syncer, VICTIM, 1)
     started_at = time.monotonic()
     ready = again.wait_for("ready", timeout_s=ANSWER_S)
-    syncer.wait_merges(VICTIM, start=mark, timeout_s=ANSWER_S)
+    life = syncer.wait_for("join", lambda join: join["pid"] == again.pid, start=mark, timeout_s=ANSWER_S)["incarnation"]
+    # Not by its name: what the killed one had sent is still merged.
+    syncer.wait_for(
+        "merge",
+        lambda merge: any(one["incarnation"] == life for one in merge["members"]),
+        start=mark,
+        timeout_s=ANSWER_S,
+    )
     merged_at = time.monotonic()
     _wait_pairs(stays, _pairs(stays)[-1]["steps"] + 1)
     during = [pair["wrapped_s"] for pair in _pairs(stays) if killed_at <= pair["t"]]
