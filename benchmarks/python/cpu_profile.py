@@ -36,9 +36,9 @@ GROUPS = {
 def profile(run: Callable[[], float]) -> list[float]:
     """CPU milliseconds of one run: all, then by group."""
     with tempfile.NamedTemporaryFile() as data:
-        perf = subprocess.Popen(
-            ["perf", "record", "-q", "-e", "cpu-clock", "-o", data.name, "-p", str(os.getpid()), "sleep", str(SECONDS)]
-        )
+        record = ["perf", "record", "-q", "-e", "cpu-clock", "-o", data.name, "-p", str(os.getpid())]
+        perf = subprocess.Popen([*record, "--", "sh", "-c", f"echo; sleep {SECONDS}"], stdout=subprocess.PIPE)
+        perf.stdout.readline()  # it cannot attach while threads come and go
         runs, cpu = 0, time.process_time()
         while perf.poll() is None:
             run()
