@@ -30,5 +30,5 @@ diloco_layer(core
     syncer_snapshot.cpp
     syncer_status.cpp
     syncer_uplink.cpp
-  DEPENDS base kernels fragment merge outer quorum wire
+  DEPENDS base fragment merge outer quorum wire
   LIBS fmt::fmt nlohmann_json::nlohmann_json)

@@ -6,8 +6,6 @@
 
 #include <fmt/format.h>
 
-#include "diloco/kernels/kernels.h"
-
 namespace diloco {
 
 void Reassembly::reset(std::uint32_t lanes, std::uint64_t chunk_bytes) {
@@ -94,10 +92,7 @@ Reassembly::Outcome Reassembly::chunk(const Header& header, std::span<const std:
             {}, {}};
   }
   if (open.sink) open.sink(lane.at, payload);
-  // The beginning of a large transfer has left the caches before its end is here, and a plain store reads its line first.
-  constexpr std::uint64_t kStreamFrom = 8 << 20;
-  if (open.bytes && open.total >= kStreamFrom) kernels::stream(payload.data(), payload.size(), open.bytes->data() + lane.at);
-  else if (open.bytes) std::memcpy(open.bytes->data() + lane.at, payload.data(), payload.size());
+  if (open.bytes) std::memcpy(open.bytes->data() + lane.at, payload.data(), payload.size());
   open.left -= payload.size();
   lane.at += lanes_.size() > 1 ? lanes_.size() * chunk_bytes_ : payload.size();
   if (lane.at >= open.total) lane.transfer = 0;
