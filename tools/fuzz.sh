@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# tools/fuzz.sh SECONDS [NAME ...]: builds the fuzzers of tests/fuzz and runs each for so long; without a name, all of them.
+# tools/fuzz.sh SECONDS [NAME ...]: builds the fuzzers of tests/fuzz and gives each so many seconds of CPU time, however
+# busy the machine is; without a name, all of them.
 #   JOBS   how many run side by side, 0 for all (default: the number of cores)
 # Each starts from tests/fuzz/corpus/NAME and from what its earlier runs kept in build/fuzz/corpus/NAME. Logs, inputs that
 # failed and the table results.tsv are in build/fuzz. Exit status 0 only if all of them ran and found nothing.
@@ -23,12 +24,22 @@ install_missing() {
     $python -m pip --disable-pip-version-check install -q --only-binary :all: --target $build/python 'atheris>=3,<4'
 }
 
+# Runs a fuzzer until it has used up its CPU time: libFuzzer's own limit is on the clock. SIGUSR1 ends it in good order.
+within_budget() {
+  "$@" &
+  local pid=$! ticks=$((seconds * $(getconf CLK_TCK))) stat
+  trap "kill $pid" INT TERM
+  while read -ra stat 2>/dev/null <"/proc/$pid/stat" && ((stat[13] + stat[14] < ticks)); do sleep 0.5; done
+  kill -USR1 $pid 2>/dev/null
+  wait $pid
+}
+
 # Prints one row of the table.
 run_one() {
   local name=$1 log=$build/$1.log outcome=passed program=("$build/tests/fuzz/fuzz_$1") TIMEFORMAT='times %R %U %S'
   if [ -f "tests/fuzz/fuzz_$name.py" ]; then program=(env "PYTHONPATH=$build/python" "$python" "tests/fuzz/fuzz_$name.py"); fi
   mkdir -p "$build/corpus/$name"
-  { time "${program[@]}" -max_total_time="$seconds" -max_len=4096 -malloc_limit_mb=64 -timeout=300 -print_funcs=0 \
+  { time within_budget "${program[@]}" -max_len=4096 -malloc_limit_mb=64 -timeout=300 -print_funcs=0 \
       -print_final_stats=1 -artifact_prefix="$build/$name-" "$build/corpus/$name" "tests/fuzz/corpus/$name"; } >"$log" 2>&1 ||
     { outcome=failed; tail -n 60 "$log" >&2; }
   awk -v name="$name" -v outcome=$outcome '
@@ -51,7 +62,7 @@ cmake -S . -B $build -G Ninja -DCMAKE_CXX_COMPILER=clang++-19 -DDILOCO_BUILD_PYT
 cmake --build $build --parallel "$(nproc)" --target fuzzers
 
 export build python seconds UBSAN_OPTIONS=print_stacktrace=1
-export -f run_one
+export -f run_one within_budget
 {
   printf 'name\toutcome\tseconds\tCPU seconds\texecutions\tedges at the start\tedges at the end\n'
   printf '%s\n' "$@" | xargs -P "${JOBS:-$(nproc)}" -n 1 bash -c 'run_one "$1"' fuzz

@@ -30,7 +30,7 @@ from diloco.chaos.report import text as chaos_text
 
 ROOT = Path(__file__).resolve().parent.parent
 BUILD = ROOT / os.environ.get("DILOCO_BUILD_DIR", f"build/{sys.implementation.cache_tag}")
-PART_LIMIT_S = 2 * 3600
+PART_LIMIT_S = 4 * 3600
 MARGIN_SEEDS = 5
 FUZZ_S = 30 * 60
 MESSAGE_SIZE = 300
@@ -203,11 +203,11 @@ def fleet(folder: Path) -> Part:
     return Part("fleet", rows, status)
 
 
-def fuzz(folder: Path) -> Part:
-    """`tools/fuzz.sh`: all fuzzers side by side. They share the cores, so each row says how much CPU time it got."""
+def fuzz(folder: Path, *names: str) -> Part:
+    """`tools/fuzz.sh`: the named fuzzers, or all, side by side, each for half an hour of CPU time."""
     table = ROOT / "build" / "fuzz" / "results.tsv"
     table.unlink(missing_ok=True)
-    status = call("env", "JOBS=0", "tools/fuzz.sh", str(FUZZ_S), soak=False)
+    status = call("env", "JOBS=0", "tools/fuzz.sh", str(FUZZ_S), *names, soak=False)
     found = csv.DictReader(table.read_text().splitlines() if table.exists() else [], delimiter="\t")
     rows = [Row(f"fuzz_{one.pop('name')}", float(one.pop("seconds")), one.pop("outcome"), one) for one in found]
     return Part("fuzz", sorted(rows, key=lambda row: row.name), status)
@@ -241,7 +241,7 @@ def nan_for_null(values: dict[str, object]) -> dict[str, object]:
     return {key: float("nan") if value is None else value for key, value in values.items()}
 
 
-PARTS: dict[str, Callable[[Path], Part]] = {
+PARTS: dict[str, Callable[..., Part]] = {
     "cpp": cpp,
     "python": python,
     "margin": margin,
@@ -291,7 +291,9 @@ def report(of: str, date: str, parts: list[Part]) -> str:
 def main(argv: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="tools/soak.py", description="long proofs")
     parser.add_argument("part", nargs="*", help=f"{', '.join(PARTS)}; default: all")
-    names = parser.parse_args(argv).part or list(PARTS)
+    parser.add_argument("--fuzzers", nargs="+", default=[], metavar="NAME", help="of tests/fuzz; default: all")
+    given = parser.parse_args(argv)
+    names = given.part or list(PARTS)
     if unknown := set(names) - set(PARTS):
         parser.error(f"no part {', '.join(sorted(unknown))}; expected {', '.join(PARTS)}")
     of, date = commit(), datetime.date.today().isoformat()
@@ -299,7 +301,7 @@ def main(argv: list[str]) -> int:
     with tempfile.TemporaryDirectory() as folder:
         for name in names:
             began = time.monotonic()
-            parts.append(PARTS[name](Path(folder)))
+            parts.append(PARTS[name](Path(folder), *(given.fuzzers if name == "fuzz" else [])))
             parts[-1].seconds = time.monotonic() - began
     target = ROOT / "docs" / "soak" / ("-".join([date, of, *(names if names != list(PARTS) else [])]) + ".md")
     target.parent.mkdir(parents=True, exist_ok=True)
