@@ -64,22 +64,30 @@ def test_a_contribution_beyond_max_staleness_is_refused_with_the_reason(joined):
     assert server.status()["refused"] == {"stale": 1}
 
 
+def test_a_claim_of_absurdly_many_tokens_is_refused(joined):
+    """F148."""
+    server, raw = joined(min_quorum=2)
+    raw.step(tokens=10**12, steps=8)
+    raw.contribute(raw.control.expect("pull"))
+    assert "claims 1000000000000 tokens in 8 steps" in raw.control.expect("verdict").body()["text"]
+    assert (server.status()["refused"], server.status()["rounds_merged"]) == ({"tokens": 1}, 0)
+
+
 def test_with_equal_weights_claiming_tokens_buys_nothing(joined):
     """F148."""
     server, raw = joined(weights="equal", min_quorum=2)
-    raw.step(tokens=10**12, steps=8)
+    raw.step(tokens=10**9, steps=8)
     raw.contribute(raw.control.expect("pull"))
     assert [member["weight"] for member in server.wait_for("merge")["members"]] == [0.5, 0.5]
 
 
 def test_a_syncer_that_hears_of_a_later_epoch_gives_up_its_own(joined):
-    """Wire case 61: a learner comes from another syncer of the same run."""
+    """Wire case 61: a learner comes from another syncer of the same run, which was no further."""
     server, raw = joined()
     pull = raw.pulled()
-    ahead = {"highest_epoch": 7, "adopted": [[7, 10**6]], "merged_to": [0]}
+    ahead = {"highest_epoch": 7, "adopted": [[7, 0]], "merged_to": [0]}
     with RawLearner(server.endpoint, raw.welcome["layout"], "ahead", **ahead) as other:
         assert other.epoch == 8
-    server.wait_line("holds the later version 7.1000000")
     raw.contribute(pull)
     assert "is of another epoch than 8" in raw.control.expect("verdict").body()["text"]
     server.wait_for("merge", lambda event: event["version"][0] == 8)
@@ -98,29 +106,71 @@ def test_a_version_that_waits_for_the_disk_is_published_in_the_new_epoch(joined,
     server.wait_merges(FIRST, 4)
 
 
-def test_a_learner_drops_versions_that_are_not_newer(syncer, cleanup):
-    """Wire case 49. The syncer is written by hand, with the words of a real one."""
-    model, real = torch.nn.Linear(4, 4, bias=False), syncer(**SETTINGS)
-    with diloco.Learner(model, real.endpoint), RawLearner(real.endpoint, layout_of(model)) as witness:
-        begin, _ = witness.image()
-    listener = cleanup.enter_context(socket.create_server(("127.0.0.1", 0)))
-    listener.settimeout(60)
-    address = f"127.0.0.1:{listener.getsockname()[1]}"
-    joining = cleanup.enter_context(ThreadPoolExecutor(1)).submit(diloco.Learner, model, address, join_timeout_s=60)
-    control = cleanup.enter_context(RawPeer(listener.accept()[0]))
-    control.expect("hello")
-    control.send("welcome", pack(witness.welcome), session=7, epoch=1)
-    bulk = cleanup.enter_context(RawPeer(listener.accept()[0]))
-    bulk.expect("lane")
-    cleanup.callback(lambda: joining.result().close(flush_s=0))
+class RawSyncer:
+    """Written by hand, with the words of a real one, for one real learner."""
 
-    held = []
-    for transfer, n in enumerate([5, 4, 5, 6], start=1):
-        fields = {"session": 7, "epoch": 1, "transfer": transfer, "total": 64}
-        bulk.send("begin", pack(begin | {"base": [1, n]}), **fields)
-        bulk.send("chunk", struct.pack("<f", transfer) * 16, **fields)
-        while control.expect("credit").header["total"] < 64 * transfer:
+    def __init__(self, real, cleanup) -> None:
+        self.model, self.transfer = torch.nn.Linear(4, 4, bias=False), 0
+        with diloco.Learner(self.model, real.endpoint), RawLearner(real.endpoint, layout_of(self.model)) as witness:
+            self.begin, _ = witness.image()
+        listener = cleanup.enter_context(socket.create_server(("127.0.0.1", 0)))
+        listener.settimeout(60)
+        address, self.pool = f"127.0.0.1:{listener.getsockname()[1]}", cleanup.enter_context(ThreadPoolExecutor(1))
+        self.joining = self.pool.submit(diloco.Learner, self.model, address, join_timeout_s=60)
+        self.control = cleanup.enter_context(RawPeer(listener.accept()[0]))
+        self.control.expect("hello")
+        self.control.send("welcome", pack(witness.welcome), session=7, epoch=1)
+        self.bulk = cleanup.enter_context(RawPeer(listener.accept()[0]))
+        self.bulk.expect("lane")
+        cleanup.callback(lambda: self.joining.result().close(flush_s=0))
+
+    def publish(self, n: int, **begin) -> float:
+        """Weights that are the number of this transfer; what the learner holds a step later."""
+        self.transfer += 1
+        fields = {"session": 7, "epoch": 1, "transfer": self.transfer, "total": 64}
+        self.bulk.send("begin", pack(self.begin | {"base": [1, n]} | begin), **fields)
+        self.bulk.send("chunk", struct.pack("<f", self.transfer) * 16, **fields)
+        while self.control.expect("credit").header["total"] < 64 * self.transfer:
             pass
-        joining.result().step()
-        held.append(model.weight[0, 0].item())
-    assert held == [1, 1, 1, 4]
+        self.joining.result().step()
+        return self.model.weight[0, 0].item()
+
+
+def test_a_learner_drops_versions_that_are_not_newer(syncer, cleanup):
+    """Wire case 49."""
+    raw = RawSyncer(syncer(**SETTINGS), cleanup)
+    assert [raw.publish(n) for n in (5, 4, 5, 6)] == [1, 1, 1, 4]
+
+
+def test_the_same_version_with_other_weights_ends_the_learner(syncer, cleanup):
+    """Wire case 49."""
+    raw = RawSyncer(syncer(**SETTINGS), cleanup)
+    raw.publish(5)
+    with pytest.raises(ConnectionError):
+        raw.publish(5, digest=raw.begin["digest"] ^ 1 << 40)
+    with pytest.raises(ValueError, match=r"sent version 1\.5 of fragment 0 twice, with different weights"):
+        raw.joining.result().step()
+
+
+def test_only_the_answer_to_its_own_finish_lets_a_learner_go(syncer, cleanup):
+    """Wire case 75: not one that came before it, one of another session, or one for another step."""
+    raw = RawSyncer(syncer(**SETTINGS), cleanup)
+
+    def answer() -> None:
+        with raw.control:
+            raw.control.expect("finish")
+            raw.control.send("finish_ack", session=6, epoch=1, offset=2)
+            raw.control.send("finish_ack", session=7, epoch=1, offset=1)
+            for number in (1, 2):  # it is still there
+                pull = {"kind": 0, "fragment": 0, "round": number, "clock": 1, "merged_to": 0, "held_to": 0}
+                raw.control.send("pull", pack(pull), session=7, epoch=1, offset=1 << 20)
+                assert raw.bulk.expect("begin").body()["round"] == number
+            raw.control.send("finish_ack", session=7, epoch=1, offset=2)
+            raw.control.expect("goodbye")
+
+    raw.publish(5)
+    raw.control.send("finish_ack", session=7, epoch=1, offset=1)
+    raw.publish(6)
+    answering = raw.pool.submit(answer)
+    raw.joining.result().close(100, finish=True)
+    answering.result()

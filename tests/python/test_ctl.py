@@ -8,6 +8,7 @@ import sys
 from typing import Any
 
 import pytest
+from light import FIRST, start_light
 
 import diloco
 from diloco.cli.ctl import give
@@ -153,3 +154,23 @@ def test_from_another_host_orders_need_the_operators_key(run, host, link, tmp_pa
         there.call(lambda: diloco.ctl(address, outer_lr=0.7, timeout_s=30, **keys.files("a")))
     told = there.call(lambda: diloco.ctl(address, outer_lr=0.5, timeout_s=30, **keys.files("boss")))
     assert told == "outer_lr = 0.5 (was 1)"
+
+
+def test_orders_outlive_the_syncer_until_it_is_started_with_another_value(syncer, process, tmp_path):
+    def start(**settings: Any) -> SyncerProcess:
+        return syncer(options=["--state-dir", str(tmp_path)], durability="merge", sync_every=4, **settings)
+
+    def at_start(**settings: Any) -> tuple[str, str]:
+        with start(**settings) as server:
+            server.wait_for("ctl")  # the tape of each life explains its merges
+            told = server.status()["settings"]
+        return told["outer_lr"], told["grace"]
+
+    first = start(outer_lr=0.9)
+    start_light(process, first.endpoint)
+    assert command(first, "set", "outer_lr=0.5", "grace_gamma=0.5") == command(first, "set", "grace=none") == 0
+    first.wait_merges(FIRST, 16)
+    first.kill()
+    assert at_start(outer_lr=0.9) == at_start(outer_lr=0.9) == ("0.5", "none")
+    assert at_start(outer_lr=0.7) == ("0.7", "none")
+    assert at_start(outer_lr=0.9) == ("0.9", "none")

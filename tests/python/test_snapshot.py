@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import functools
+import os
 import shutil
+import signal
 from contextlib import closing
 from pathlib import Path
 
@@ -202,7 +204,7 @@ def test_a_learner_that_does_not_answer_is_named_and_the_copies_are_given_back(r
 def test_what_fails_leaves_no_folder(syncer, trainer, nobody, tmp_path):
     live = syncer(**SETTINGS)
     target = tmp_path / "snapshots" / "s"
-    with pytest.raises(ConnectionError, match="the run has no weights yet"):
+    with pytest.raises(ConnectionError, match="has given out no weights yet"):
         diloco.snapshot(live.endpoint, target)
     trainer(live, "a")
     with closing(_C.ParcelLine(live.endpoint, 30.0, ("", ""))) as other:
@@ -215,6 +217,17 @@ def test_what_fails_leaves_no_folder(syncer, trainer, nobody, tmp_path):
         diloco.snapshot(live.endpoint, target, progress=lambda _: live.kill())
     assert run_snapshot(nobody, target, 30.0, None, None) == 1
     assert run_snapshot(nobody, tmp_path, 30.0, None, None) == 2
+    assert not list(target.parent.iterdir())
+
+
+def test_sigterm_leaves_no_folder(syncer, trainer, program, tmp_path):
+    live, target = syncer(**SETTINGS), tmp_path / "snapshots" / "s"
+    trainer(live, "still").train_until_merged()
+    command = program("snapshot", live.endpoint, str(target), module="diloco")
+    live.wait_for("snapshot")
+    assert list(target.parent.iterdir())
+    os.kill(command.pid, signal.SIGTERM)
+    assert command.wait() == 130
     assert not list(target.parent.iterdir())
 
 

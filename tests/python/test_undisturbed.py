@@ -4,6 +4,7 @@ event logs can be compared."""
 from __future__ import annotations
 
 import ctypes
+import itertools
 import os
 import shutil
 import signal
@@ -20,6 +21,7 @@ import diloco
 from diloco.audit import read_events
 from diloco.tape.replay import replay
 
+SIGNALS = (signal.SIGUSR1, signal.SIGCHLD, signal.SIGWINCH)
 H = LOCKSTEP["sync_every"]
 SETTINGS = LOCKSTEP | {"min_quorum": 1, "heartbeat_timeout_s": 60}
 SETTINGS |= {"outer_optimizer": "nesterov", "outer_lr": 0.3, "outer_momentum": 0.9}
@@ -84,9 +86,12 @@ def test_a_restart_from_each_stored_state_goes_on_and_replays_to_the_bit(syncer,
         list(pool.map(restart, range(states)))
 
 
-def test_a_manifest_120_rounds_old_loses_no_progress(syncer, process, tmp_path):
-    """The weights come from the learner's anchor. The momentum is old, which shows until it has decayed."""
-    stored, killed, marks = 40, 160, range(160, 220, 10)
+@pytest.mark.parametrize("stored", [10, 40])
+def test_a_manifest_120_rounds_old_loses_no_progress(syncer, process, tmp_path, stored):
+    """The weights come from the learner's anchor. The momentum has to build up again, which costs the progress of
+    1 / (1 - 0.9) rounds. Taken as it was stored in round 10, it raised the loss by 84 %."""
+    killed = stored + 120
+    marks = range(killed, killed + 60, 10)
     with Trainer(syncer(**SETTINGS).endpoint) as trainer:
         trainer.train(0, killed)
         undisturbed = [trainer.train(at, at + 10) for at in marks]
@@ -100,8 +105,8 @@ def test_a_manifest_120_rounds_old_loses_no_progress(syncer, process, tmp_path):
         new.wait_line(f"has version 1.{killed}, newer than the stored 1.{stored}")
         assert new.wait_for("init")["theta"] == versions(old.events)[-1][0]
         curve = [trainer.train(at, at + 10) for at in marks]
-    assert curve[:2] == pytest.approx(undisturbed[:2], rel=0.1)
-    assert curve[2:] == pytest.approx(undisturbed[2:], rel=0.02)
+    assert curve == pytest.approx(undisturbed, rel=0.04)
+    assert curve == sorted(curve, reverse=True)
     assert at_the_manifest > 1.2 * undisturbed[0]  # going back there would show
 
 
@@ -134,14 +139,15 @@ def test_signals_to_every_thread_change_no_bit(syncer, cleanup, tmp_path, sized,
     """F073. Learner and syncer are in this process, whose handler makes signals interrupt their system calls."""
     rounds, done, caught = sized("rounds", 60, 5000), threading.Event(), []
     expected = finish(syncer(**SETTINGS), 0, rounds)
-    cleanup.callback(signal.signal, signal.SIGWINCH, signal.signal(signal.SIGWINCH, lambda *_: caught.append(1)))
+    for number in SIGNALS:
+        cleanup.callback(signal.signal, number, signal.signal(number, lambda number, _: caught.append(number)))
     others = set(os.listdir("/proc/self/task")) - {str(os.getpid())}
-    tgkill = ctypes.CDLL(None).tgkill
+    tgkill, numbers = ctypes.CDLL(None).tgkill, itertools.cycle(SIGNALS)
 
     def rain() -> None:
         while not done.wait(0.002):
             for thread in set(os.listdir("/proc/self/task")) - others:
-                tgkill(os.getpid(), int(thread), signal.SIGWINCH)
+                tgkill(os.getpid(), int(thread), next(numbers))
 
     cleanup.enter_context(ThreadPoolExecutor(1)).submit(rain)
     cleanup.callback(done.set)
@@ -151,5 +157,17 @@ def test_signals_to_every_thread_change_no_bit(syncer, cleanup, tmp_path, sized,
         assert server.status()["storage"]["failures"] == 0
     events, _ = read_events([log])
     record_property("signals handled", len(caught))
-    assert caught and versions(events) == expected
+    assert set(caught) == set(SIGNALS) and versions(events) == expected
     assert sum(event["event"] == "join" for event in events) == 1
+
+
+def test_the_program_outlives_signals_that_are_not_meant_for_it(syncer):
+    """F073. Being stopped and continued is what a debugger does."""
+    server = syncer(**SETTINGS)
+    with Trainer(server.endpoint) as trainer:
+        for at in range(10):
+            for number in (*SIGNALS, signal.SIGSTOP, signal.SIGCONT):
+                os.kill(server.pid, number)
+            trainer.train(at, at + 1)
+    assert server.stop() == 0
+    assert versions(server.events) == finish(syncer(**SETTINGS), 0, 10)

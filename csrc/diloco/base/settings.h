@@ -82,6 +82,7 @@ struct Settings {
   std::uint32_t lanes = 1;                 // bulk connections of a learner, over which the chunks of a transfer are spread
   std::uint64_t payload_memory_bytes = 0;  // syncer: bound on contributions held; 0 = half of the machine's memory
   std::uint64_t bandwidth_cap_bytes_per_s = 0;  // syncer: to all learners together, and from them; 0 = none
+  std::uint32_t max_full_transfers = 16;   // syncer: learners that are sent the whole model at a time
   std::uint64_t staging_bytes = 0;         // learner: bound on armed copies; 0 = what the schedule asks for
   std::uint32_t staging_threads = 1;       // learner: that stage and adopt, the training thread among them
 
@@ -93,6 +94,7 @@ struct Settings {
   std::uint32_t max_learners = 256;
   std::uint32_t max_bad_payloads = 3;
   double max_norm_ratio = 1e4;      // of a contribution to what is usual; 0 = any norm will do
+  std::uint64_t max_tokens_per_step = 1 << 30;  // that a contribution may claim
   Seconds readmit_after_s = 0.0;    // how long the id of a learner that was sent away is refused
   Seconds heartbeat_interval_s = 1.0;
   Seconds heartbeat_timeout_s = 5.0;

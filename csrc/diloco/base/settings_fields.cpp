@@ -112,7 +112,7 @@ Field text(const char* name, std::string Settings::*member, const char* help) {
 
 // Read by the syncer alone, and each time anew.
 constexpr std::string_view kLive[] = {"min_quorum", "grace", "grace_gamma", "grace_s", "grace_cap_s", "outer_lr",
-                                      "bandwidth_cap_bytes_per_s", "max_norm_ratio"};
+                                      "bandwidth_cap_bytes_per_s", "max_full_transfers", "max_norm_ratio", "max_tokens_per_step"};
 
 Range at_least(double low) { return {.low = low}; }
 Range between(double low, double high) { return {.low = low, .high = high}; }
@@ -217,6 +217,8 @@ std::vector<Field> make_fields() {
              "Syncer: bound on the contributions held in memory. 0: half of the machine's memory."),
       number("bandwidth_cap_bytes_per_s", &S::bandwidth_cap_bytes_per_s, "bytes/s", at_least(0),
              "Syncer: what it sends to all learners together, and as much what it lets them send. 0: no bound."),
+      number("max_full_transfers", &S::max_full_transfers, "learners", at_least(1),
+             "Syncer: so many learners that join or return are sent the model at a time; the others wait their turn."),
       number("staging_bytes", &S::staging_bytes, "bytes", at_least(0),
              "Learner: bound on the copies kept ready to be sent. 0: what the schedule asks for."),
       number("staging_threads", &S::staging_threads, "threads", between(1, 256),
@@ -228,10 +230,12 @@ std::vector<Field> make_fields() {
              "With --state-dir: versions kept of each fragment. The one before is there in case the disk damages the newest."),
       number("max_learners", &S::max_learners, "learners", between(1, 65536), "Learners beyond this number are refused."),
       number("max_bad_payloads", &S::max_bad_payloads, "", at_least(1),
-             "Contributions that make no sense (NaN, infinity, max_norm_ratio) after which a learner is sent away."),
+             "Contributions that make no sense (NaN, infinity, too large) after which a learner is sent away."),
       number("max_norm_ratio", &S::max_norm_ratio, "", at_least(0),
              "A contribution is refused if its norm is more than this times the median of the last ones merged into its "
              "fragment. 0: any finite norm will do."),
+      number("max_tokens_per_step", &S::max_tokens_per_step, "tokens", at_least(1),
+             "A contribution that claims more is refused: tokens are its weight in a merge. The default is far above any batch."),
       number("readmit_after_s", &S::readmit_after_s, "s", at_least(0),
              "How long nobody may join under the name of a learner that was sent away. 0: its next life may at once."),
       number("heartbeat_interval_s", &S::heartbeat_interval_s, "s", {.low = 0, .high = 3600, .low_open = true},

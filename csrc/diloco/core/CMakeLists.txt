@@ -14,10 +14,12 @@ diloco_layer(core
     part_core.cpp
     reassembly.cpp
     saved_run.cpp
+    syncer_catch_up.cpp
     syncer_core.cpp
     syncer_ctl.cpp
     syncer_finish.cpp
     syncer_growth.cpp
+    syncer_holders.cpp
     syncer_init.cpp
     syncer_island.cpp
     syncer_lives.cpp

@@ -392,6 +392,7 @@ void LearnerCore::Impl::adopt(FragmentId p, const ReadyImage& image, const Adopt
   fragment.merged_to = merged_to;
   fragment.merged_table = image.merged;
   fragment.adopted = image.version;
+  fragment.digest = image.digest;
   fragment.adopting = true;
   fragment.expecting.reset();
   clock = std::max(clock, image.clock);

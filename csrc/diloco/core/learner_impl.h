@@ -46,6 +46,7 @@ struct ReadyImage {
   BufferPtr bytes;
   MergedTable merged;
   Version previous;  // `bytes` are a change to this one, which is the adopted one; none: an image
+  Digest digest = 0;
 };
 
 // How a version will be adopted.
@@ -61,6 +62,7 @@ struct AdoptPlan {
 // sent before an overwriting adoption threw it away locally, still waiting to be merged by the syncer.
 struct LearnerFragment {
   Version adopted;
+  Digest digest = 0;         // of the adopted version, as the syncer said
   MergedTable merged_table;  // contained in the adopted version
   std::uint64_t merged_to = 0;
   std::uint64_t from = 0, from_steps = 0;
@@ -105,7 +107,7 @@ struct ShardLink {
   TimePoint away_since = 0.0;        // when not up
   unsigned failures = 0, refusals = 0;  // in a row
   std::string trouble;               // why it is not up
-  bool told_away = false;
+  bool told_away = false, told_stale = false;
   bool ever_joined = false;
   std::uint64_t reconnects = 0;
 
@@ -164,6 +166,7 @@ struct LearnerCore::Impl {
   // learner_transfers.cpp
   void on_pull(ShardLink& link, const Header& header, const Pull& pull);
   bool is_news(const Begin& begin) const;
+  bool has_other_weights(const Begin& begin) const;
   void on_begin(ShardLink& link, const Header& header, const Begin& begin);
   bool takes_changes() const { return settings.sends_changes() && (!island() || options.island->parts == 1); }
   std::string unfit(const Begin& begin) const;

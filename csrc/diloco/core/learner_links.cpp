@@ -55,7 +55,7 @@ void LearnerCore::Impl::on_channel_up(ShardLink& link, Channel channel) {
     link.trouble.clear();
     if (link.told_away) log(LogLevel::kWarning, fmt::format("the {} is back", name_of(link)));
     if (link.ever_joined) ++link.reconnects;
-    link.told_away = false;
+    link.told_away = link.told_stale = false;
     link.ever_joined = true;
     link.liveness.start(now, settings.heartbeat_interval_s, settings.heartbeat_timeout_s);
     if (steps > 0) report(link);
@@ -99,8 +99,10 @@ void LearnerCore::Impl::say_hello(ShardLink& link) {
     const bool mine = owns(link, p);
     hello.adopted.push_back(mine ? fragments[p].adopted : Version{});
     hello.merged_to.push_back(mine ? fragments[p].merged_to : 0);
+    hello.digests.push_back(mine ? fragments[p].digest : 0);
     link.epoch = std::max(link.epoch, hello.adopted.back().epoch);
   }
+  if (std::ranges::count(hello.digests, Digest{0}) == std::ssize(hello.digests)) hello.digests.clear();
   link.downlink_credit.reset(settings.transfer_window_bytes(), settings.transfer_window_bytes());
   link.downlink.reset();
   link.session = 0;
@@ -171,6 +173,10 @@ void LearnerCore::Impl::on_frame(const ChannelFrame& frame) {
   if (header.type == MessageType::kReject) {
     std::string why;
     const auto reject = decode_reject(frame.payload, &why);
+    if (reject && reject->code == kStaleSyncer) {
+      if (!std::exchange(link.told_stale, true)) link.told_away = false;  // worth another line
+      return lose(link, reject->text, false);
+    }
     return refuse(reject ? *reject : Reject{"malformed", "the syncer refused this learner without a readable reason"});
   }
   if (header.type == MessageType::kRehello) {
@@ -247,7 +253,7 @@ void LearnerCore::Impl::on_message(ShardLink& link, const ChannelFrame& frame) {
       asked_to_finish = static_cast<double>(std::max<std::uint64_t>(header.offset, 1)) / 1000.0;
       break;
     case MessageType::kFinishAck:
-      link.let_go = true;
+      if (finish_by && header.offset == steps) link.let_go = true;  // else it is not about all the work there is
       break;
     case MessageType::kGoodbye:
       lose(link, "it is shutting down", false);

@@ -3,6 +3,7 @@
 
 #include <fmt/format.h>
 
+#include "diloco/core/digest.h"
 #include "diloco/core/learner_impl.h"
 
 namespace diloco {
@@ -86,6 +87,7 @@ void LearnerCore::Impl::send_anchor(FragmentId p) {
   begin.base = fragment.adopted;
   begin.clock = clock;
   begin.merged = fragment.merged_table;
+  begin.digest = fragment.digest;
   Transfer transfer;
   transfer.fragment = p;
   transfer.kind = PayloadKind::kAnchor;
@@ -138,8 +140,21 @@ bool LearnerCore::Impl::is_news(const Begin& begin) const {
          (!fragment.pending || begin.base > fragment.pending->version);
 }
 
+// This version is here already, and was other weights then.
+bool LearnerCore::Impl::has_other_weights(const Begin& begin) const {
+  const LearnerFragment& fragment = fragments[begin.fragment];
+  const auto other = [&](const Version& version, Digest digest) { return version == begin.base && contradict(digest, begin.digest); };
+  return other(fragment.adopted, fragment.digest) || (fragment.ready && other(fragment.ready->version, fragment.ready->digest)) ||
+         (fragment.pending && other(fragment.pending->version, fragment.pending->digest));
+}
+
 void LearnerCore::Impl::on_begin(ShardLink& link, const Header& header, const Begin& begin) {
   if (link.downlink.begun(header)) return on_transfer(link, link.downlink.follow(header));
+  if (has_other_weights(begin)) {
+    return refuse(Reject{"malformed", fmt::format("the {} sent version {} of fragment {} twice, with different weights; make sure "
+                                                  "that one syncer is behind this address, then start this learner again",
+                                                  name_of(link), to_string(begin.base), begin.fragment)});
+  }
   const bool news = is_news(begin);
   if (const auto text = news ? unfit(begin) : std::string(); !text.empty()) return broken(link, header.type, text);
   const auto& expected = payloads[begin.fragment][static_cast<std::size_t>(begin.kind)];
@@ -163,7 +178,8 @@ void LearnerCore::Impl::on_transfer(ShardLink& link, Reassembly::Outcome outcome
   const Begin& begin = *outcome.complete;
   if (!outcome.bytes || !is_news(begin)) return;  // with several lanes a newer one may have been faster
   if (const auto text = unfit(begin); !text.empty()) return broken(link, MessageType::kChunk, text);
-  fragments[begin.fragment].ready = ReadyImage{begin.base, begin.clock, std::move(outcome.bytes), begin.merged, begin.previous};
+  fragments[begin.fragment].ready =
+      ReadyImage{begin.base, begin.clock, std::move(outcome.bytes), begin.merged, begin.previous, begin.digest};
 }
 
 void LearnerCore::Impl::on_verdict(const Verdict& verdict) {

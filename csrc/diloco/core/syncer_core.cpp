@@ -85,6 +85,7 @@ std::vector<SyncerAction> SyncerCore::Impl::handle(const SyncerEvent& event, Tim
   if (started < 0.0) {
     started = now;
     record(nlohmann::json{{"event", "start"}, {"epoch", epoch}, {"settings", settings.to_map()}});
+    obey_stored_orders();
     say_gains();
     if (layout) announce_layout();  // that of an earlier life
   }
@@ -200,6 +201,7 @@ void SyncerCore::Impl::on_frame(const FrameEvent& frame) {
       lane.downlink.grant(header.offset, header.total);
       if (&lane == &session->lanes.front()) note_delivery(*session, header.total);
       pump(*session);
+      give_turns();
       break;
     case MessageType::kBegin:
       if (const auto begin = decode_begin(frame.payload, &why)) on_begin(*session, lane, header, *begin); else malformed();
@@ -251,6 +253,7 @@ void SyncerCore::Impl::on_tick() {
   }
   for (const auto& pending : expired) resolve_pending(pending.probed, false);
   if (settings.bandwidth_cap_bytes_per_s > 0) serve_cap();
+  give_turns();
   for (auto& [reader, relay] : relays) pass_credit(relay);
   drop_idle_cut();
   grow_if_agreed(0);
@@ -334,6 +337,7 @@ TimePoint SyncerCore::Impl::next_deadline() const {
     if (round.phase == RoundPhase::kCollecting && round.deadline && *round.deadline > now) at = std::min(at, *round.deadline);
   }
   if (elect_at) at = std::min(at, *elect_at);
+  for (const CatchUp::Turn& turn : catch_up.turns) at = std::min(at, turn.until);
   for (const TokenBucket* cap : {&up_cap, &down_cap}) {
     if (!cap->open(now)) at = std::min(at, cap->opens_at());
   }

@@ -87,6 +87,7 @@ struct RunMerge {
 struct Persist : SavedFragment {  // before Publish; answered by Persisted. All but the state only with `keeps_state`
   FragmentId fragment = 0;
   std::shared_ptr<const RunModel> model;
+  std::map<std::string, std::string> ordered;  // as in SavedRun
 };
 struct Log {
   LogLevel level = LogLevel::kInfo;

@@ -120,6 +120,22 @@ std::string SyncerCore::Impl::change_settings(const std::map<std::string, std::s
   return fmt::format("{}", fmt::join(changes, ", "));
 }
 
+std::map<std::string, std::string> SyncerCore::Impl::ordered_settings() const {
+  std::map<std::string, std::string> ordered;
+  for (const auto& [name, at_first] : began_with) {
+    if (settings.get(name) != at_first) ordered[name] = settings.get(name);
+  }
+  if (settings.grace != Grace::kAdaptive) ordered.erase("grace_gamma");  // nothing reads it, so no order may name it
+  return ordered;
+}
+
+// A learning rate that was lowered to save a run must not come back because the syncer was restarted.
+void SyncerCore::Impl::obey_stored_orders() {
+  if (stored_orders.empty()) return;
+  const CtlReply reply = obey({"of an earlier life", Order::kSet, std::exchange(stored_orders, {}), {}, 0.0});
+  if (!reply.done) log(LogLevel::kWarning, "what `diloco ctl set` had changed in an earlier life no longer holds: " + reply.text);
+}
+
 std::string SyncerCore::Impl::drain(const std::string& learner, Seconds within_s) {
   for (auto& [id, session] : sessions) {
     if (session.control == 0 || session.account->learner != learner) continue;

@@ -47,7 +47,7 @@ void SyncerCore::Impl::collect_rest() {
     }
     if (!session.rest->empty()) continue;
     session.let_go = true;
-    send(session.control, MessageType::kFinishAck, &session, {});
+    send(session.control, MessageType::kFinishAck, &session, {}, 0, session.steps);
   }
 }
 

@@ -2,12 +2,14 @@
 //   syncer_core.cpp       dispatch, deadlines, time-driven duties
 //   syncer_sessions.cpp   HELLO, WELCOME, REJECT, liveness, duplicate ids
 //   syncer_init.cpp       where the first weights come from: a learner's anchor
+//   syncer_holders.cpp    whose anchor, whether it is intact, and whether this syncer is stale
 //   syncer_growth.cpp     tensors that learners add to the model while they train
 //   syncer_island.cpp     lanes of a session, the parts of an island
 //   syncer_uplink.cpp     PULL, transfers from learners, screening, the mailbox
 //   syncer_memory.cpp     room for contributions
 //   syncer_rounds.cpp     due clocks, opening, quorum and grace, merge
 //   syncer_publish.cpp    persist, publish, transfers to learners
+//   syncer_catch_up.cpp   learners that lack the whole model, a few at a time
 //   syncer_lives.cpp      lives of learners: what is kept of one that is over, and what comes back of it
 //   syncer_finish.cpp     learners that leave in order, and what they have left
 //   syncer_ctl.cpp        orders of an operator
@@ -129,6 +131,7 @@ struct Session {
   // been adopted: it may then be a change to it, and all ranks adopt the same.
   std::vector<Version> sent;
   std::set<FragmentId> held_back;          // a newer one waits for that
+  bool waits_for_turn = false;             // in CatchUp::waiting: it is sent no weights yet
   Account* account = nullptr;
   Liveness liveness;
 
@@ -142,6 +145,8 @@ struct Session {
 
   // Per fragment of the plan, whether its model has it or not.
   std::vector<Version> adopted;
+  std::vector<Digest> digests;                       // as in its HELLO
+  std::set<FragmentId> damaged;                      // its anchor is not what it was sent
   std::vector<Version> welcomed_at;                  // as in its WELCOME
   std::vector<std::optional<std::uint64_t>> pulled;  // round of the outstanding PULL (trigger = arrival: 0)
   std::vector<Version> pulled_from;                  // version the answer to it may be a change against
@@ -225,6 +230,20 @@ struct FragmentSlot : FragmentFormat {
   std::optional<InitResult> init_result;         // until it is persisted
   std::optional<SavedFragment> saved;            // of an earlier life, until this one has weights
   UsualNorm usual;                               // of what was merged
+
+  // Learners have settled their accounts by these weights, or are about to: they give way to no others.
+  bool gone_on() const { return state && (merged_here || open_round != 0 || !origin.none()); }
+};
+
+struct CatchUp {
+  struct Turn {
+    SessionId session = 0;
+    std::uint64_t lacks = 0, sent = 0;  // bytes: when it came; when `until` was set
+    TimePoint until = 0.0;
+  };
+  std::vector<Turn> turns;
+  std::deque<Turn> waiting;
+  std::optional<TimePoint> crowded_since;
 };
 
 // Of one reader: the parcel that is on its way to it.
@@ -276,6 +295,7 @@ struct SyncerCore::Impl {
   // syncer_sessions.cpp
   void on_hello(const FrameEvent& frame);
   void admit(PeerId peer, const Header& header, const Hello& hello);
+  void turn_away(PeerId peer, const std::string& code, const std::string& text);
   void reject(PeerId peer, const std::string& code, const std::string& text);
   void violation(Session& session, const std::string& text);
   void end_session(SessionId id, const std::string& why, bool cut);
@@ -313,7 +333,6 @@ struct SyncerCore::Impl {
   void fit_to_plan(Session& session) const;
 
   // syncer_init.cpp
-  Version before_this_life(FragmentId p, Version held) const;
   void elect_anchors();
   void on_anchor(Session& session, const Begin& begin, BufferPtr bytes);
   void take_up(std::shared_ptr<const SavedRun> run);
@@ -321,6 +340,13 @@ struct SyncerCore::Impl {
   void on_init_done(const InitDone& done);
   void begin_with(FragmentId p, const InitResult& first);
   void maybe_recover(Session& session);
+
+  // syncer_holders.cpp
+  Version before_this_life(FragmentId p, Version held) const;
+  Version held_by(const Session& session, FragmentId p) const;
+  Session* best_holder(FragmentId p);
+  bool set_aside_if_damaged(FragmentId p, const Image& image);
+  bool fenced_by(PeerId peer, const Hello& hello, std::uint32_t fragments);
 
   // syncer_lives.cpp
   const Life* life_of(Incarnation incarnation) const;
@@ -432,6 +458,11 @@ struct SyncerCore::Impl {
   std::string status_json() const;
   std::string waiting_text() const;
 
+  // syncer_catch_up.cpp
+  void line_up(Session& session);
+  bool turn_goes_on(CatchUp::Turn& turn);
+  void give_turns();
+
   // syncer_finish.cpp
   void on_finish(Session& session);
   bool owes(const Session& session, FragmentId fragment) const;
@@ -443,6 +474,8 @@ struct SyncerCore::Impl {
   CtlReply obey(const Ctl& order);
   std::string carry_out(const Ctl& order);
   std::string change_settings(const std::map<std::string, std::string>& wanted);
+  std::map<std::string, std::string> ordered_settings() const;
+  void obey_stored_orders();
   std::string drain(const std::string& learner, Seconds within_s);
 
   // syncer_relay.cpp
@@ -497,6 +530,7 @@ struct SyncerCore::Impl {
   std::uint64_t next_ticket = 1;
   std::uint32_t colour = 0;                 // the highest that is known to have been used
   std::optional<HeldCut> cut;
+  CatchUp catch_up;
   ProbeTurns probes;
   struct Shown {  // to who reads the weights; held until the last byte has been asked for
     PeerId peer = 0;
@@ -517,11 +551,13 @@ struct SyncerCore::Impl {
   bool paused = false;                      // by an order: no round is opened
   std::deque<std::pair<Ctl, CtlReply>> orders;     // the last ones
   std::map<std::string, std::string> began_with;   // settings that an order has changed, as they were at first
+  std::map<std::string, std::string> stored_orders;  // SavedRun::ordered, until it is carried out
   std::map<std::string, TimePoint> sent_away;      // learner ids that nobody may join under yet, and until when
   std::map<std::string, std::uint64_t> refusals;   // of contributions, by reason
   TokenBucket up_cap, down_cap;             // bandwidth_cap_bytes_per_s
   SessionId served = 0;                     // by the last turn under it
   Reminder stuck;  // that nothing can be merged
+  TimePoint say_fenced_at = 0.0;
   bool same_data_warned = false;
   bool slow_warned = false;                 // syncs have become rarer than sync_every asks for
   bool nothing_new = false;                 // in this handle()

@@ -19,6 +19,7 @@ void SyncerCore::Impl::take_up(std::shared_ptr<const SavedRun> run) {
   plan = run->model.plan;
   extents = run->model.extents;
   options.epoch_floor = std::max(options.epoch_floor, run->epoch);
+  stored_orders = run->ordered;
   fill_slots();
   for (FragmentId p = 0; p < slots.size(); ++p) {
     slots[p].saved = run->fragments.at(p);
@@ -37,7 +38,7 @@ void SyncerCore::Impl::maybe_recover(Session& session) {
     has_versions = true;
     FragmentSlot& slot = slots[p];
     if (!slot.state || reported <= slot.origin) continue;
-    if (slot.merged_here || slot.open_round != 0 || !slot.origin.none()) {
+    if (slot.gone_on()) {
       log(LogLevel::kWarning,
           fmt::format("fragment {}: learner '{}' holds the later version {}, but this syncer has already gone on from "
                       "{}; that progress is lost", p, session.account->learner, to_string(reported),
@@ -65,25 +66,15 @@ void SyncerCore::Impl::maybe_recover(Session& session) {
   }
 }
 
-// What this syncer gave out in its own epoch is its origin again, not something newer.
-Version SyncerCore::Impl::before_this_life(FragmentId p, Version held) const {
-  return held.epoch == epoch ? slots[p].origin : held;
-}
-
 void SyncerCore::Impl::elect_anchors() {
   if (elect_at && now < *elect_at) return;
   elect_at.reset();
   for (FragmentId p = 0; p < slots.size(); ++p) {
     FragmentSlot& slot = slots[p];
     if (!owns(p) || slot.state || slot.init_from != 0 || slot.init_job != 0) continue;
-    const auto holds = [&](const Session& session) { return before_this_life(p, session.adopted[p]); };
-    Session* best = nullptr;
-    for (auto& [id, session] : sessions) {
-      if (session.control == 0 || !session.whole || !session.has(p)) continue;
-      if (!best || holds(session) > holds(*best)) best = &session;
-    }
+    Session* best = best_holder(p);
     if (!best) continue;
-    if (slot.saved && slot.saved->state->version >= holds(*best)) {
+    if (slot.saved && slot.saved->state->version >= held_by(*best, p)) {
       Begin begin;
       begin.kind = PayloadKind::kAnchor;
       begin.fragment = p;
@@ -136,6 +127,7 @@ void SyncerCore::Impl::on_init_done(const InitDone& done) {
   if (it == jobs.end()) return;
   const FragmentId p = it->second.fragment;
   jobs.erase(it);
+  if (done.result.finite && set_aside_if_damaged(p, done.result.image)) return elect_anchors();
   if (!options.keeps_state || !done.result.finite) return begin_with(p, done.result);
   slots[p].init_result = done.result;  // stored before anybody has it, like every version
   persist(p, {done.result.state, slots[p].init_begin->merged, slots[p].init_begin->clock, 0});
@@ -166,8 +158,7 @@ void SyncerCore::Impl::begin_with(FragmentId p, const InitResult& first) {
   }
   const Version base = before_this_life(p, begin.base);
   for (const auto& [id, session] : sessions) {
-    const Version reported = session.adopted[p];
-    if (session.control == 0 || reported.epoch == epoch || reported <= base) continue;
+    if (held_by(session, p) <= base) continue;
     return elect_anchors();  // somebody newer came while these weights were on their way; nobody has seen them
   }
   auto state = std::make_shared<FragmentState>(*first.state);
@@ -197,8 +188,8 @@ void SyncerCore::Impl::begin_with(FragmentId p, const InitResult& first) {
   record(line);
   publish(p, 0, slot.clock);
   if (!stored && !kept.none()) {
-    log(LogLevel::kInfo, fmt::format("fragment {}: learner '{}' has version {}, newer than the stored {}; outer state from there",
-                                     p, slot.init_learner, to_string(base), to_string(kept)));
+    log(LogLevel::kInfo, fmt::format("fragment {}: learner '{}' has version {}, newer than the stored {}; outer state from there, "
+                                     "its momentum faded", p, slot.init_learner, to_string(base), to_string(kept)));
   }
   if (fragments_without_weights() > 0) return;
   log(LogLevel::kInfo, stored || !kept.none() ? "the global weights are recovered from storage"

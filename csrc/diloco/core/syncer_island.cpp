@@ -72,6 +72,7 @@ void SyncerCore::Impl::complete_lanes(Session& session) {
                                      session.lanes.size(), session.ranks));
   }
   session.whole = true;
+  line_up(session);
   for (FragmentId p = 0; p < slots.size(); ++p) {
     if (slots[p].state) queue_image(session, p);
   }

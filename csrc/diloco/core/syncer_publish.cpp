@@ -4,6 +4,7 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
+#include "diloco/core/digest.h"
 #include "diloco/core/syncer_impl.h"
 #include "diloco/core/syncer_record.h"
 
@@ -12,11 +13,12 @@ namespace diloco {
 constexpr std::uint64_t kChangeTag = 1ull << 63;  // | fragment: tag of a change's transfer
 
 void SyncerCore::Impl::persist(FragmentId p, SavedFragment saved) {
-  Persist action{std::move(saved), p, nullptr};
+  Persist action{std::move(saved), p, nullptr, {}};
   if (options.keeps_state) {
     if (!model || model->plan.size() != plan.size()) model = std::make_shared<RunModel>(RunModel{*layout, plan, extents});
     if (action.merged.empty()) action.merged = merged_table(p);
     action.model = model;
+    action.ordered = ordered_settings();
   }
   actions.push_back(std::move(action));
 }
@@ -107,6 +109,7 @@ void SyncerCore::Impl::publish(FragmentId p, std::uint64_t round, Clock clock, I
   begin.base = slot.state->version;
   begin.clock = settings.trigger == Trigger::kArrival ? 0 : clock;  // there everybody counts its own steps
   begin.merged = merged_table(p);
+  begin.digest = digest_of(slot.image);
   slot.begin = std::make_shared<const std::string>(encode(begin));
   if (slot.change) {
     begin.kind = PayloadKind::kChange;
@@ -189,7 +192,7 @@ void SyncerCore::Impl::pump_by_turns() {
 
 // Bytes of the chunks sent: as many as the learner's credit allows, and no more once there are `at_most`.
 std::uint64_t SyncerCore::Impl::send_images(Session& session, std::uint64_t at_most) {
-  if (session.control == 0 || !session.whole) return 0;
+  if (session.control == 0 || !session.whole || session.waits_for_turn) return 0;
   std::uint64_t bytes = 0;
   Header header;
   header.session = session.id;

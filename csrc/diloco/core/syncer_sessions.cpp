@@ -46,9 +46,13 @@ std::size_t SyncerCore::Impl::live_sessions() const {
       std::count_if(sessions.begin(), sessions.end(), [](const auto& s) { return s.second.control != 0; }));
 }
 
-void SyncerCore::Impl::reject(PeerId peer, const std::string& code, const std::string& text) {
+void SyncerCore::Impl::turn_away(PeerId peer, const std::string& code, const std::string& text) {
   send(peer, MessageType::kReject, nullptr, encode(Reject{code, text}));
   actions.push_back(CutPeer{peer, "rejected: " + text});
+}
+
+void SyncerCore::Impl::reject(PeerId peer, const std::string& code, const std::string& text) {
+  turn_away(peer, code, text);
   log(LogLevel::kWarning, "refused a peer (" + code + "): " + text);
   record(nlohmann::json{{"event", "reject"}, {"code", code}, {"text", text}});
 }
@@ -278,6 +282,7 @@ void SyncerCore::Impl::admit(PeerId peer, const Header& header, const Hello& hel
     return reject(peer, "memory", text);
   }
   if (first) announce_layout();
+  if (fenced_by(peer, hello, known_fragments(hello, fits))) return;
   // Another life of the syncer may have used our epoch: a learner we do not know that has seen one is the sign.
   const bool known = life_of(header.incarnation) != nullptr;
   if (epoch == 0 || hello.highest_epoch > epoch || (hello.highest_epoch == epoch && !known)) {
@@ -312,6 +317,7 @@ void SyncerCore::Impl::admit(PeerId peer, const Header& header, const Hello& hel
     if (owns(p)) session.adopted[p] = hello.adopted[p];
   }
   account.adopted = session.adopted;
+  session.digests = hello.digests;
   session.ranks = hello.ranks;
   session.can_finish = hello.can_finish;
   session.gives_state = hello.gives_state;

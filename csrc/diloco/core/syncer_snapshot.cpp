@@ -71,7 +71,7 @@ void SyncerCore::Impl::on_marker(const FrameEvent& frame) {
   if (wanted > colour) {
     colour = wanted;
     take_cut();
-    if (!cut) return refuse("the run has no weights yet; try again when a learner has joined");
+    if (!cut) return refuse("this syncer has given out no weights yet; try again when a learner has joined");
   }
   if (!cut || cut->colour != wanted) return refuse(fmt::format("snapshot {} is over here; begin a new one", wanted));
   cut->reader = frame.peer;

@@ -325,6 +325,10 @@ SyncerCore::Impl::Implausible SyncerCore::Impl::implausible(const Contribution& 
     return {"anchor", fmt::format("it is a change to version {}; the learner had adopted {} when it was asked",
                                   to_string(begin.base), to_string(contribution.asked_from))};
   }
+  if (const std::uint64_t tokens = begin.to - begin.from; tokens / begin.c_steps > settings.max_tokens_per_step) {
+    return {"tokens", fmt::format("it claims {} tokens in {} steps, more than max_tokens_per_step = {}; count each token once, "
+                                  "or raise that setting", tokens, begin.c_steps, settings.max_tokens_per_step)};
+  }
   const double norm = contribution.norm(), most = slots[begin.fragment].usual.most(settings.max_norm_ratio, begin.c_steps);
   if (norm <= most) return {};
   return {"norm", fmt::format("its norm is {:.3g}{}; after {} steps at most {:.3g} is plausible here, {:g} times what is usual "

@@ -22,6 +22,12 @@ InitResult run_init(const InitJob& job, BufferPool& pool) {
     state->theta = pool.make(job.in.numel * sizeof(float));
     decode_payload(job.in, job.payload->data(), state->theta->f32());
   }
+  if (job.payload && state->outer_state && job.version.n > job.saved->version.n) {
+    const Buffer& stored = *job.saved->outer_state;
+    state->outer_state = pool.make(stored.size());
+    std::copy_n(stored.data(), stored.size(), state->outer_state->data());
+    fade_outer_state(job.outer, state->outer_steps, job.version.n - job.saved->version.n, state->outer_state->f32(), job.in.numel);
+  }
   if (const auto floats = outer_state_floats(job.outer); floats > 0 && !state->outer_state) {
     state->outer_state = pool.make(floats * job.in.numel * sizeof(float));
     std::fill_n(state->outer_state->data(), state->outer_state->size(), std::byte{0});

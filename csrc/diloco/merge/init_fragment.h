@@ -12,7 +12,7 @@ struct InitJob {
   PayloadLayout out;  // of the image
   OuterOptions outer;
   ConstBufferPtr payload;                      // null: the weights are those of `saved`
-  std::shared_ptr<const FragmentState> saved;  // its outer state goes on; null: begins with zeros
+  std::shared_ptr<const FragmentState> saved;  // its outer state goes on, faded if `payload` is newer; null: zeros
   Version version;
   std::uint64_t chunk_bytes = 1 << 20;
 };

@@ -1,5 +1,6 @@
 #include "diloco/outer/outer.h"
 
+#include <algorithm>
 #include <cmath>
 
 #include "diloco/kernels/clones.h"
@@ -120,6 +121,15 @@ void outer_step(const OuterOptions& options, std::uint64_t step, const float* gr
     case OuterRule::kDelayed: return delayed_step(f, gradient, theta_in, state_in, theta_out, state_out, n);
     case OuterRule::kDelayedUpdate: return delayed_update(f, gradient, theta_in, state_in, theta_out, state_out, n);
   }
+}
+
+void fade_outer_state(const OuterOptions& options, std::uint64_t step, std::uint64_t missed, float* state, std::uint64_t n) {
+  const bool delayed = options.kind == OuterKind::kDelayedNesterov;
+  const std::uint64_t updates = delayed ? (step % options.delay + missed) / options.delay : missed;
+  if (options.kind == OuterKind::kSgd || updates == 0) return;
+  const float left = std::pow(options.momentum, static_cast<float>(updates));
+  for (std::uint64_t i = 0; i < n; ++i) state[i] *= left;
+  if (delayed) std::fill_n(state + n, n, 0.0f);
 }
 
 }  // namespace diloco

@@ -43,6 +43,10 @@ struct OuterState {
 void outer_step(const OuterOptions& options, std::uint64_t step, const float* gradient, const float* theta_in,
                 OuterState<const float> state_in, float* theta_out, OuterState<float> state_out, std::uint64_t n);
 
+// What is left of a state of n elements per array after `missed` outer steps whose gradients are not known, from step t on: momentum
+// has faded as it would have. Adam's second moment is a scale and stays.
+void fade_outer_state(const OuterOptions& options, std::uint64_t step, std::uint64_t missed, float* state, std::uint64_t n);
+
 // How far theta moves per outer step, in units of a constant gradient: in the first one, and on average in the long run.
 // Adam's step does not grow with the gradient: both are 0.
 struct OuterGain {

@@ -81,7 +81,7 @@ struct ClusterOptions {
   double learning_rate = 0.05;
   Training training;  // empty: arrays that walk towards LearnerSpec::target
   bool light = false;         // one element of a tensor changes in a step, instead of all of them
-  bool check_values = false;  // invariants recompute every merge, displacement and adoption, too
+  bool check_values = false;  // invariants recompute every merge, displacement and adoption, too; versions have digests
   bool keep_lines = true;     // records() and log_lines() grow
   bool stop_at_violation = false;  // run_until() returns at the first one
   std::uint64_t max_events = 0;    // run_until() returns after so many in all; 0 = no limit

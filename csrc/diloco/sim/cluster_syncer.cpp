@@ -109,10 +109,12 @@ void Cluster::Impl::run(std::uint32_t shard, SyncerAction& action) {
               ScreenDone{screen_job->job, screen_job->screen->finish(screen_job->payload->data())});
   } else if (auto* init = std::get_if<RunInit>(&action)) {
     InitDone done{init->job, run_init(init->init)};
+    if (options.check_values && done.result.finite) add_checksums(&done.result.image, serially);
     watch.runs_init(init->init, done.result);
     run_later(shard, kScreenS, EventKind::kInit, std::move(done));
   } else if (auto* merge = std::get_if<RunMerge>(&action)) {
     MergeDone done{merge->job, run_merge(merge->merge)};
+    if (options.check_values && done.result.ok) add_checksums(&done.result.image, serially);
     watch.runs_merge(*merge, done.result, *syncers[shard].core);
     run_later(shard, options.merge_s, EventKind::kMerge, std::move(done));
   } else if (auto* persist = std::get_if<Persist>(&action)) {

@@ -464,6 +464,7 @@ void ShardInvariants::record(const nlohmann::json& line, const MergeRecord* merg
   else if (event == "leave") at.close_session(incarnation_of(line), line["why"]);
   else if (event == "plan") at.on_plan(line);
   else if (event == "ctl") at.on_order();
+  else if (event == "damaged_anchor") at.fail("payload_intact", "an anchor is not what its learner was sent: " + line.dump());
   else if (event == "stop") at.stopped = true;
 }
 

@@ -2,8 +2,6 @@
 
 #include <algorithm>
 #include <cstring>
-#include <filesystem>
-#include <fstream>
 #include <set>
 #include <utility>
 
@@ -12,6 +10,7 @@
 
 #include "diloco/base/checksum.h"
 #include "diloco/base/errors.h"
+#include "diloco/storage/regular_file.h"
 
 namespace diloco {
 namespace {
@@ -52,30 +51,19 @@ std::string header_of(const RunModel& model, FragmentId p, const SavedFragment& 
   return text;
 }
 
-class Reader {
+class Reader : RegularFile {
  public:
-  Reader(const std::string& path, std::uint64_t expected) : path_(path) {
-    if (std::error_code none; std::filesystem::is_other(path, none)) fail("is not a regular file");  // a pipe would block
-    file_.open(path, std::ios::binary | std::ios::ate);
-    if (!file_) fail("cannot be opened");
-    left_ = static_cast<std::uint64_t>(file_.tellg());
-    if (left_ != expected) fail(fmt::format("has {} bytes, {} were written", left_, expected));
-    file_.seekg(0);
+  Reader(const std::string& path, std::uint64_t expected) : RegularFile(path) {
+    if (left() != expected) fail(fmt::format("has {} bytes, {} were written", left(), expected));
   }
   void read(void* to, std::uint64_t bytes) {
-    if (bytes > left_) fail("ends too early");
-    if (!file_.read(static_cast<char*>(to), static_cast<std::streamsize>(bytes))) fail("cannot be read");
+    RegularFile::read(to, bytes);
     checksum_.update({static_cast<const std::byte*>(to), bytes});
-    left_ -= bytes;
   }
-  std::uint64_t left() const { return left_; }
   std::uint64_t digest() const { return checksum_.digest(); }
-  [[noreturn]] void fail(const std::string& why) const { throw StorageError(fmt::format("'{}' {}", path_, why)); }
+  using RegularFile::fail, RegularFile::left;
 
  private:
-  const std::string path_;
-  std::ifstream file_;
-  std::uint64_t left_ = 0;
   Checksum checksum_;
 };
 

@@ -30,6 +30,7 @@ void Keeper::put(Persist version) {
   {
     const std::lock_guard lock(mutex_);
     const FragmentId fragment = version.fragment;
+    ordered_ = version.ordered;
     replaced_ += !waiting_.insert_or_assign(fragment, std::move(version)).second;
   }
   changed_.notify_all();
@@ -62,6 +63,7 @@ void Keeper::run() {
     waiting_.erase(at);
     next = version.fragment + 1;
     const bool last_try = stopping_;
+    directory_->set_ordered(ordered_);
     lock.unlock();
 
     if (!std::exchange(budget_said, true)) say_budget(*version.model);

@@ -44,6 +44,7 @@ class Keeper {
   mutable std::mutex mutex_;  // guards the rest, but for the thread
   std::condition_variable changed_;
   std::map<FragmentId, Persist> waiting_;
+  std::map<std::string, std::string> ordered_;  // of the last one that was put: they are written in another order
   bool stopping_ = false;
   std::uint64_t stored_ = 0, replaced_ = 0, failures_ = 0;  // versions; the second never written, as a newer one came
   std::string error_;                                      // "" = the last write succeeded

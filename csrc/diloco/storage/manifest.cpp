@@ -112,6 +112,7 @@ std::string encode_manifest(const Manifest& manifest) {
     fragments.push_back(files);
   }
   json out = {{"number", manifest.number}, {"epoch", manifest.epoch}, {"settings", manifest.settings}, {"fragments", fragments}};
+  if (!manifest.ordered.empty()) out["ordered"] = manifest.ordered;
   if (manifest.model) out["model"] = to_json(*manifest.model);
   const std::string text = out.dump();
   return envelope(kFormat, sum_of(text)) + text + kEnd;
@@ -132,6 +133,7 @@ Manifest decode_manifest(const std::string& text) {
     manifest.number = count_of(from.at("number"));
     manifest.epoch = count_of(from.at("epoch"));
     manifest.settings = from.at("settings");
+    if (from.contains("ordered")) manifest.ordered = from.at("ordered");
     if (from.contains("model")) manifest.model = model_of(from.at("model"));
     for (const auto& versions : from.at("fragments")) {
       auto& files = manifest.fragments.emplace_back();

@@ -15,7 +15,8 @@ namespace diloco {
 struct Manifest {
   std::uint64_t number = 0;  // of the write; greater is newer
   std::uint64_t epoch = 0;   // highest that any version may have been given
-  std::map<std::string, std::string> settings;
+  std::map<std::string, std::string> settings;     // that the syncer was started with
+  std::map<std::string, std::string> ordered;      // those that `diloco ctl set` has changed since
   std::optional<RunModel> model;                   // none until there are weights
   std::vector<std::vector<StoredFile>> fragments;  // by number in the plan; newest first
 };

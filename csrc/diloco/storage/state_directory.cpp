@@ -3,8 +3,6 @@
 #include <algorithm>
 #include <cerrno>
 #include <filesystem>
-#include <fstream>
-#include <sstream>
 #include <utility>
 
 #include <fmt/format.h>
@@ -12,6 +10,7 @@
 
 #include "diloco/base/errors.h"
 #include "diloco/outer/outer.h"
+#include "diloco/storage/regular_file.h"
 
 namespace diloco {
 namespace {
@@ -24,13 +23,17 @@ constexpr const char* kNext = "manifest.next.json";
 constexpr const char* kSnapshot = "snapshot.json";
 constexpr const char* kFragment = "fragment-";
 
+// nullopt if it is not there; what cannot be read is empty, and so damaged.
 std::optional<std::string> text_of(const std::string& path) {
-  if (std::error_code none; fs::is_other(path, none)) return "";  // as damaged: a pipe would block
-  std::ifstream file(path, std::ios::binary);
-  if (!file) return std::nullopt;
-  std::ostringstream text;
-  text << file.rdbuf();
-  return text.str();
+  try {
+    RegularFile file(path);
+    std::string text(file.left(), '\0');
+    file.read(text.data(), text.size());
+    return text;
+  } catch (const StorageError&) {
+    std::error_code none;
+    return fs::exists(path, none) ? std::optional<std::string>("") : std::nullopt;
+  }
 }
 
 // Of each fragment the newest version that verifies; the manifest then no longer names newer ones.
@@ -68,15 +71,25 @@ bool holds_anything(const std::string& directory) {
 }
 
 // Settings that what is stored was made with, and that it makes no sense without.
-void check_same_run(const std::string& path, const Manifest& manifest, const Settings& settings) {
+void check_same_run(const char* what, const std::string& path, const Manifest& manifest, const Settings& settings) {
   if (!manifest.model) return;
   for (const char* name : {"run_id", "num_fragments", "fragmenter", "outer_optimizer"}) {
     const auto stored = manifest.settings.find(name);
     if (stored == manifest.settings.end() || stored->second == settings.get(name)) continue;
-    throw ConfigError(fmt::format("state directory '{}' holds a run with {} = {}, this syncer has {}: give the same, or another "
-                                  "directory to a new run", path, name, stored->second.empty() ? "none" : stored->second,
+    throw ConfigError(fmt::format("{} '{}' holds a run with {} = {}, this syncer has {}: give the same, or begin a new run "
+                                  "without it", what, path, name, stored->second.empty() ? "none" : stored->second,
                                   settings.get(name).empty() ? "none" : settings.get(name)));
   }
+}
+
+// The later word counts: an order ends when the syncer is started with another value than the one it was started with then.
+std::map<std::string, std::string> orders_that_hold(const Manifest& manifest, const Settings& settings) {
+  std::map<std::string, std::string> ordered;
+  for (const auto& [name, value] : settings.to_map()) {
+    const auto order = manifest.ordered.find(name), then = manifest.settings.find(name);
+    if (order != manifest.ordered.end() && then != manifest.settings.end() && then->second == value) ordered.insert(*order);
+  }
+  return ordered;
 }
 
 // A file does not know which optimizer it is for. Missing momentum would start at zero without a word.
@@ -142,7 +155,7 @@ Snapshot read_snapshot(const std::string& directory, const Settings& settings) {
     throw StorageError(fmt::format("snapshot '{}' is damaged ({}): restore it from a copy, or take an older one", directory,
                                    state->damage.empty() ? "files are missing" : state->damage.front()));
   }
-  check_same_run(directory, state->manifest, settings);
+  check_same_run("snapshot", directory, state->manifest, settings);
   check_outer_state(directory, *state->run, settings);
   return {index["id"], *state->run};
 }
@@ -158,9 +171,14 @@ StateDirectory::StateDirectory(std::string path, const Settings& settings, Disk&
   if (error) throw StorageError(fmt::format("state directory '{}' cannot be made: {}", path_, error.message()));
   lock_ = std::make_unique<DirectoryLock>(path_);
   if (auto state = read_state(path_)) {
-    check_same_run(path_, state->manifest, settings);
+    check_same_run("state directory", path_, state->manifest, settings);
     if (state->run) check_outer_state(path_, *state->run, settings);
-    run_ = std::move(state->run);
+    ordered_ = orders_that_hold(state->manifest, settings);
+    if (state->run) {
+      auto run = std::make_shared<SavedRun>(*state->run);
+      run->ordered = ordered_;
+      run_ = std::move(run);
+    }
     damage_ = std::move(state->damage);
     current_ = std::move(state->manifest);
     number_ = current_.number;
@@ -198,6 +216,7 @@ void StateDirectory::save(const std::shared_ptr<const RunModel>& model, Fragment
 
 void StateDirectory::commit(Manifest next) {
   next.number = ++number_;
+  next.ordered = ordered_;
   const std::string text = encode_manifest(next);
   const std::string fresh = path_ + "/" + kNext, current = path_ + "/" + kManifest, before = path_ + "/" + kBefore;
   write_file(disk_, fresh, {std::as_bytes(std::span(text))});

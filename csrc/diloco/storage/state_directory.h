@@ -51,6 +51,8 @@ class StateDirectory {
 
   // On the disk when it returns. Throws StorageError; then what was stored before still is, and the next call may succeed.
   void save(const std::shared_ptr<const RunModel>& model, FragmentId fragment, const SavedFragment& saved);
+  // Settings that orders have changed; stored with the next version.
+  void set_ordered(std::map<std::string, std::string> ordered) { ordered_ = std::move(ordered); }
   // Others may have the directory from now on; nothing is saved any more.
   void release() { lock_.reset(); }
   // Most that the directory takes for such a model, and what the disk has left. 0: not known.
@@ -67,6 +69,7 @@ class StateDirectory {
   std::unique_ptr<DirectoryLock> lock_;
   std::shared_ptr<const SavedRun> run_;
   std::vector<std::string> damage_;
+  std::map<std::string, std::string> ordered_;
   std::uint64_t number_ = 0;           // of the last write that was tried
   Manifest current_, before_;          // as manifest.json and the one before it have them
   std::shared_ptr<const RunModel> model_;  // of current_

@@ -69,11 +69,13 @@ class SignalGuard {
     ::sigaction(SIGINT, &action, &old_int_);
     action.sa_handler = SIG_IGN;
     ::sigaction(SIGPIPE, &action, &old_pipe_);
+    ::sigaction(SIGUSR1, &action, &old_user_);  // batch systems and profilers send it to every process of a job
   }
   ~SignalGuard() {
     ::sigaction(SIGTERM, &old_term_, nullptr);
     ::sigaction(SIGINT, &old_int_, nullptr);
     ::sigaction(SIGPIPE, &old_pipe_, nullptr);
+    ::sigaction(SIGUSR1, &old_user_, nullptr);
     ::close(fds_[0]);
     ::close(fds_[1]);
   }
@@ -90,7 +92,7 @@ class SignalGuard {
 
  private:
   int fds_[2] = {-1, -1};
-  struct sigaction old_term_ {}, old_int_ {}, old_pipe_ {};
+  struct sigaction old_term_ {}, old_int_ {}, old_pipe_ {}, old_user_ {};
 };
 
 // ---- arguments ----

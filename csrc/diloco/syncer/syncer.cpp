@@ -256,8 +256,8 @@ struct Syncer::Impl {
       guarded("merge", [&] {
         MergeResult result =
             options.merge ? options.merge(work->merge, buffers, parallel) : run_merge(work->merge, buffers, parallel);
-        // Most learners are sent the change, if there is one.
-        if (result.ok) add_checksums(result.change.bytes ? &result.change : &result.image, parallel);
+        if (result.ok) add_checksums(&result.image, parallel);
+        if (result.change.bytes) add_checksums(&result.change, parallel);
         done.result = std::move(result);
         if (!done.result.ok || options.event_log.empty()) return;
         std::vector<ConstBufferPtr> payloads;

@@ -398,6 +398,7 @@ std::string encode(const Hello& m) {
                {"downlink_credit", m.downlink_credit},
                {"codecs", m.codecs}});
   if (!m.grown_from.empty()) body["grown_from"] = m.grown_from;
+  if (!m.digests.empty()) body["digests"] = m.digests;
   if (m.can_finish) body["can_finish"] = true;
   if (m.gives_state) body["gives_state"] = true;
   if (m.ranks > 1) {
@@ -424,6 +425,10 @@ std::optional<Hello> decode_hello(Bytes bytes, std::string* why) {
     if (m.adopted.size() > m.layout.tensors.size()) throw Refused("adopted has more fragments than there are tensors");
     m.merged_to = read_uints(map, "merged_to");
     require_same_length("merged_to", m.merged_to.size(), m.adopted.size());
+    if (map.has("digests")) {
+      m.digests = read_uints(map, "digests");
+      require_same_length("digests", m.digests.size(), m.adopted.size());
+    }
     m.settings = read_settings(map, "settings");
     m.tokens = map.uint("tokens");
     m.steps = map.uint("steps");
@@ -644,6 +649,7 @@ std::string encode(const Begin& m) {
                       {"clock", m.clock},
                       {"merged", merged_json(m.merged)}});
   if (m.step > 0) body["step"] = m.step;
+  if (m.digest != 0) body["digest"] = m.digest;
   if (m.kind == PayloadKind::kChange) body["previous"] = version_json(m.previous);
   return pack(body);
 }
@@ -662,6 +668,7 @@ std::optional<Begin> decode_begin(Bytes bytes, std::string* why) {
     if (map.has("step")) m.step = map.uint("step");
     m.clock = map.uint("clock");
     m.merged = read_merged(map, "merged");
+    if (map.has("digest")) m.digest = map.uint("digest");
   });
 }
 

@@ -31,6 +31,8 @@ const char* reason_name(DiscardReason reason);
 
 constexpr std::uint32_t kMaxParts = 1 << 12;  // of one island
 
+using Digest = std::uint64_t;  // of a version's image (core/digest.h); 0: not known
+
 struct Hello {
   std::string learner_id;  // 1..64 bytes of text
   std::string run_id;      // may be empty
@@ -45,6 +47,7 @@ struct Hello {
   std::vector<std::uint32_t> grown_from;
   std::vector<Version> adopted;                  // per fragment of the plan it knows; empty at first
   std::vector<std::uint64_t> merged_to;          // per fragment, as far as the learner knows; same length
+  std::vector<Digest> digests;                   // of `adopted`; same length, or empty and not on the wire
   std::map<std::string, std::string> settings;   // algorithm settings the learner insists on
   std::uint64_t tokens = 0, steps = 0;           // x so far
   Clock clock = 0;
@@ -81,9 +84,12 @@ struct Welcome {
   std::uint64_t run_tokens = 0;
 };
 
+// The one refusal that is not final: the learner trains on and tries again.
+constexpr const char* kStaleSyncer = "stale_syncer";
+
 struct Reject {
   std::string code;  // "layout", "run_id", "protocol", "settings", "duplicate_id", "superseded", "role", "full",
-                     // "learner_id", "ejected", "malformed", "shard", "memory", "codec"
+                     // "learner_id", "ejected", "malformed", "shard", "memory", "codec", "key", "lanes", "parts", kStaleSyncer
   std::string text;  // one or two sentences: expected, got, what to do
 };
 
@@ -140,6 +146,7 @@ struct Begin {
   std::uint64_t step = 0;       // contribution: of an island: steps of this life so far; all parts must agree
   Clock clock = 0;          // learner's clock at staging; image: clock of the round
   MergedTable merged;       // anchor, image, change: merged_to of every incarnation contained in the bytes
+  Digest digest = 0;        // anchor, image, change: of version `base`
 };
 
 struct Verdict {

@@ -68,6 +68,6 @@ TABLE = Table(
     ),
     check="120 steps back, anchor learner",
     curve_at=(260.0, 280.0, 300.0, 320.0, 340.0, 400.0, 460.0, 520.0, 580.0, 640.0),
-    notes="There is no stored state to restart from yet: the old state comes from a learner's anchors. `120 steps "
+    notes="These runs have no state directory: the old state comes from a learner's anchors. `120 steps "
     "fewer` has a schedule of its own, which ends at step 520.",
 )

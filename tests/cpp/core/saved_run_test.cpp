@@ -94,7 +94,9 @@ TEST(SavedRun, NewerVersionsComeBackFromAnchorsAndTheMomentumFromTheStore) {
     const auto state = run.shard(0).fragment(p);
     EXPECT_EQ(state->version.n, newest[p].n);
     EXPECT_FALSE(same_bits(state->theta, store.state(p).theta));
-    EXPECT_TRUE(same_bits(state->outer_state, store.state(p).outer_state));
+    const float stored = store.state(p).outer_state->f32()[0];
+    ASSERT_NE(stored, 0.0f);
+    EXPECT_EQ(state->outer_state->f32()[0], stored / static_cast<float>(1 << (newest[p].n - store.state(p).version.n)));
   }
   EXPECT_EQ(run.lines_with("newer than the stored"), newest.size());
   run.run_until(100.0);

@@ -182,5 +182,19 @@ TEST(OuterWarnings, NameWhatIsKnownToOvershoot) {
   one({{"preset", "async"}, {"outer_optimizer", "nesterov"}}, "use delayed_nesterov");
 }
 
+TEST(FadedOuterState, HasTheMomentumThatStepsWithoutGradientsLeave) {
+  for (const OuterKind kind : {OuterKind::kNesterov, OuterKind::kAdam, OuterKind::kDelayedNesterov}) {
+    for (std::uint64_t missed = 0; missed < 9; ++missed) {
+      const OuterOptions options{kind, 1.0f, 0.9f, 0.95f, 0.1f, 4, 0.0f};
+      const float none = 0.0f;
+      float theta = 0.0f, stepped[] = {2.0f, 0.0f}, faded[] = {2.0f, 3.0f};
+      for (std::uint64_t t = 6; t < 6 + missed; ++t) outer_step(options, t, &none, &theta, {stepped, 1}, &theta, {stepped, 1}, 1);
+      fade_outer_state(options, 6, missed, faded, 1);
+      EXPECT_FLOAT_EQ(faded[0], stepped[0]) << missed;
+      EXPECT_EQ(faded[1], kind == OuterKind::kDelayedNesterov && missed >= 2 ? 0.0f : 3.0f) << missed;
+    }
+  }
+}
+
 }  // namespace
 }  // namespace diloco

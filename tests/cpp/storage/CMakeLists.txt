@@ -1,1 +1,1 @@
-target_sources(diloco_core_tests PRIVATE state_directory_test.cpp faults_test.cpp keeper_test.cpp)
+target_sources(diloco_core_tests PRIVATE state_directory_test.cpp faults_test.cpp keeper_test.cpp regular_file_test.cpp)

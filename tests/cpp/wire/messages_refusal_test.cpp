@@ -50,7 +50,7 @@ TEST(WireRefusal, EveryMissingKeyIsNamed) {
       // Said by islands only, or of what has grown, or not by old learners.
       const std::string name = kind.name + "." + key;
       if (name == "HELLO.grown_from" || name == "WELCOME.grown_from" || name == "HELLO.codecs") continue;
-      if (name == "HELLO.can_finish" || name == "HELLO.gives_state") continue;
+      if (name == "HELLO.can_finish" || name == "HELLO.gives_state" || name == "HELLO.digests" || name == "BEGIN.digest") continue;
       if (name == "HELLO.ranks" || name == "PULL.step" || name == "PULL.base" || name == "BEGIN.step") continue;
       json without = whole;
       without.erase(key);

@@ -96,6 +96,7 @@ inline Hello any_hello(Random& random) {
   for (Version& v : m.adopted) v = any_version(random);
   m.merged_to.resize(m.adopted.size());
   for (auto& to : m.merged_to) to = any_uint(random);
+  if (below(random, 2)) m.digests.assign(m.merged_to.rbegin(), m.merged_to.rend());
   m.settings = any_settings(random);
   m.tokens = any_uint(random);
   m.steps = any_uint(random);
@@ -179,6 +180,7 @@ inline Begin any_begin(Random& random) {
   m.from = any_uint(random) / 2;
   m.to = m.from + any_uint(random) / 2;
   m.c_steps = any_uint(random);
+  m.digest = any_uint(random);
   m.step = below(random, 2) ? any_uint(random) : 0;
   m.clock = any_uint(random);
   for (std::size_t i = below(random, 6); i > 0; --i) m.merged.emplace_back(random() | 1, any_uint(random));

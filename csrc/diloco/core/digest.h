@@ -1,0 +1,28 @@
+// Eight bytes that stand for the image of a version. They travel with it and learners repeat them, so equal versions can be
+// compared without anybody hashing a model to say HELLO.
+#pragma once
+
+#include <array>
+#include <cstdint>
+
+#include "diloco/base/checksum.h"
+#include "diloco/merge/merge.h"
+#include "diloco/wire/messages.h"
+
+namespace diloco {
+
+// The low 16 bits stand for the image's size and chunks: a syncer may come back with another downlink_dtype or chunk_bytes.
+constexpr Digest kDigestForm = 0xffff;
+
+// 0 of an image without checksums.
+inline Digest digest_of(const Image& image) {
+  if (image.checksums.empty()) return 0;
+  const std::array<std::uint64_t, 2> form{image.bytes->size(), image.chunk_bytes};
+  return (checksum(std::as_bytes(std::span(image.checksums))) & ~kDigestForm) |
+         (checksum(std::as_bytes(std::span(form))) & kDigestForm);
+}
+
+// Both are known, were taken in the same way, and differ.
+inline bool contradict(Digest a, Digest b) { return a != 0 && b != 0 && a != b && ((a ^ b) & kDigestForm) == 0; }
+
+}  // namespace diloco

@@ -1,0 +1,89 @@
+// Learners that hold weights of another life of the syncer: whose are taken, whether they are intact, and whether they show that
+// this syncer is the stale one.
+#include <algorithm>
+
+#include <fmt/format.h>
+#include <nlohmann/json.hpp>
+
+#include "diloco/core/digest.h"
+#include "diloco/core/syncer_impl.h"
+#include "diloco/core/syncer_record.h"
+
+namespace diloco {
+
+constexpr Seconds kSayFencedEveryS = 30.0;
+
+// What this syncer gave out in its own epoch is its origin again, not something newer.
+Version SyncerCore::Impl::before_this_life(FragmentId p, Version held) const {
+  return held.epoch == epoch ? slots[p].origin : held;
+}
+
+Version SyncerCore::Impl::held_by(const Session& session, FragmentId p) const {
+  return session.control == 0 || session.damaged.contains(p) ? Version{} : before_this_life(p, session.adopted[p]);
+}
+
+// One with the newest version. Two syncers may have made a version of that name each: then one of the most numerous.
+Session* SyncerCore::Impl::best_holder(FragmentId p) {
+  Version newest_held;
+  std::map<Digest, std::vector<Session*>> parties;
+  for (auto& [id, session] : sessions) {
+    if (session.control == 0 || !session.whole || !session.has(p)) continue;
+    const Version held = held_by(session, p);
+    if (held < newest_held) continue;
+    if (std::exchange(newest_held, held) < held) parties.clear();
+    parties[held.none() || p >= session.digests.size() ? 0 : session.digests[p]].push_back(&session);
+  }
+  if (parties.empty()) return nullptr;
+  const auto& [digest, most] = *std::ranges::max_element(parties, {}, [](const auto& party) { return party.second.size(); });
+  for (const auto& [other, party] : parties) {
+    if (!contradict(digest, other)) continue;
+    log(LogLevel::kError,
+        fmt::format("fragment {}: {} learner(s) such as '{}' and {} such as '{}' hold different weights as version {}; the former "
+                    "count. Has this run had two syncers at a time?", p, most.size(), most.front()->account->learner,
+                    party.size(), party.front()->account->learner, to_string(newest_held)));
+  }
+  return most.front();
+}
+
+// An anchor that is no longer what its learner was sent gives way to any other copy of the run's weights, however old.
+bool SyncerCore::Impl::set_aside_if_damaged(FragmentId p, const Image& image) {
+  FragmentSlot& slot = slots[p];
+  if (!contradict(slot.init_begin->digest, digest_of(image))) return false;
+  if (const auto from = sessions.find(slot.init_from); from != sessions.end()) from->second.damaged.insert(p);
+  const bool other_copy = slot.saved || std::ranges::any_of(sessions, [&](const auto& entry) {
+    return entry.second.whole && !held_by(entry.second, p).none();
+  });
+  record(nlohmann::json{{"event", "damaged_anchor"}, {"fragment", p}, {"learner", slot.init_learner},
+                        {"version", to_json(slot.init_begin->base)}, {"taken", !other_copy}});
+  log(LogLevel::kError, fmt::format("fragment {}: what learner '{}' holds as version {} is not what it was sent; {}. Check the "
+                                    "memory of its machine", p, slot.init_learner, to_string(slot.init_begin->base),
+                                    other_copy ? "the newest other copy is taken" : "it is taken, as there is no other copy"));
+  if (!other_copy) return false;
+  slot.init_from = 0;
+  slot.init_job = 0;
+  slot.init_begin.reset();
+  return true;
+}
+
+// A learner with more outer steps, of this epoch or a later one, comes from a syncer that this one does not descend from. Joining
+// would roll it back. It keeps its weights and tries again, until it finds that syncer or this one has been started anew.
+bool SyncerCore::Impl::fenced_by(PeerId peer, const Hello& hello, std::uint32_t fragments) {
+  for (FragmentId p = 0; p < fragments; ++p) {
+    const Version held = hello.adopted[p];
+    if (!slots[p].gone_on() || held.epoch < epoch || held.n <= slots[p].state->version.n) continue;
+    const std::string text = fmt::format(
+        "the syncer of epoch {} is stale: learner '{}' holds version {} of fragment {}, which is further. If the run has another "
+        "syncer, stop this one; else start it again, and it takes the newest weights from the learners",
+        epoch, hello.learner_id, to_string(held), p);
+    if (now >= say_fenced_at) {
+      say_fenced_at = now + kSayFencedEveryS;
+      reject(peer, kStaleSyncer, text);
+    } else {
+      turn_away(peer, kStaleSyncer, text);
+    }
+    return true;
+  }
+  return false;
+}
+
+}  // namespace diloco
