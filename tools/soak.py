@@ -1,7 +1,9 @@
 """`make soak`: tests that are larger with DILOCO_SOAK=1, the demo's margin, long links, mutations, evidence,
 fuzzing; with a report, docs/soak/<date>-<commit>.md.
 
-    tools/soak.py [cpp] [python] [margin] [links] [mutations] [evidence] [fleet] [fuzz] [chaos]    without a name: all
+    tools/soak.py [cpp] [python] [margin] [links] [mutations] [evidence] [fleet] [donor] [fuzz] [chaos]
+
+Without a name: all.
 
 mutations writes docs/mutations.md as well, evidence docs/evidence.md and docs/evidence.json, chaos
 docs/soak/chaos.txt, .json and .png.
@@ -203,6 +205,16 @@ def fleet(folder: Path) -> Part:
     return Part("fleet", rows, status)
 
 
+def donor(folder: Path) -> Part:
+    """`benchmarks/python/donor_cost.py`: fails if giving moments blocks a step longer than staging a fragment."""
+    script, file = "benchmarks/python/donor_cost.py", folder / "donor.json"
+    began = time.monotonic()
+    status = call(sys.executable, script, "--json", file, soak=False)
+    measured = {name: f"{ms:.3g}" for name, ms in (json.loads(file.read_text()) if file.exists() else {}).items()}
+    result = "passed" if status == 0 else f"exit status {status}"
+    return Part("donor", [Row(script, time.monotonic() - began, result, measured)], status)
+
+
 def fuzz(folder: Path, *names: str) -> Part:
     """`tools/fuzz.sh`: the named fuzzers, or all, side by side, each for half an hour of CPU time."""
     table = ROOT / "build" / "fuzz" / "results.tsv"
@@ -249,6 +261,7 @@ PARTS: dict[str, Callable[..., Part]] = {
     "mutations": mutations,
     "evidence": evidence,
     "fleet": fleet,
+    "donor": donor,
     "fuzz": fuzz,
     "chaos": chaos,
 }

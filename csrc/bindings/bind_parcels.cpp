@@ -46,6 +46,7 @@ void bind_parcels(py::module_& m) {
       });
   py::class_<BufferPool>(m, "BufferPool")
       .def(py::init<std::size_t>(), py::arg("idle_bytes"))
+      .def("idle_bytes", &BufferPool::idle_bytes)
       .def("make", &BufferPool::make, py::arg("size"), py::arg("room"));
   py::class_<PyLine>(m, "ParcelLine")
       .def(py::init<const std::string&, double, const PyKeys&>(), py::arg("endpoint"), py::arg("patience_s"), py::arg("keys"))

@@ -17,9 +17,11 @@ from diloco._native import _C
 from diloco._sharded import is_sharded
 from diloco.island import Island, box_of
 from diloco.recovery.parcel import Shard, as_bytes, as_tensor, pack, tensors_in
+from diloco.recovery.room import Room
 from diloco.recovery.state import State, states_of
 
 _HEAD_BYTES = 1 << 20  # of a parcel, beside its moments
+_SMALL = (b"index", b"schedule")  # parcels of a donation that hold no moments
 
 
 @dataclass
@@ -33,7 +35,7 @@ class _Kept:
 class Giver:
     def __init__(self, native: _C.Learner, state: State, island: Island | None) -> None:
         self._c, self._state, self._island = native, state, island
-        self._pool: _C.BufferPool | None = None  # from a donation's first moments to its end
+        self._room: Room | None = None  # from a donation's first moments to its end
         self.kept: _Kept | None = None  # while there is one, after_step() is due at every step
 
     def after_step(self, step: int, account: Callable[[], dict[str, Any]]) -> None:
@@ -49,8 +51,9 @@ class Giver:
     def answer(self, step: int) -> None:
         """Moments for one request at most: their copy is all that a step pays."""
         for ticket, name, colour in self._c.wanted_parcels():
-            if colour == 0:
-                return self._give(ticket, _packed(partial(self._donation, name, step), self._allocate))
+            if colour == 0 and self._ready_for(name):
+                allocate = self._room.take if self._room and name not in _SMALL else _C.Buffer
+                return self._give(ticket, _packed(partial(self._donation, name, step), allocate))
             if self.kept and self.kept.colour == colour and name in self.kept.parcels:
                 self._give(ticket, self.kept.parcels[name])
         return None
@@ -66,7 +69,7 @@ class Giver:
 
     def _donation(self, name: bytes, step: int) -> Any:
         if name == b"schedule":  # asked for last
-            self._pool = None
+            self._room = None
             return self._state.schedule() | {"step": step - 1}
         moments, budget = self._state.moments(), 4 * self._c.largest_fragment()
         if name == b"index":
@@ -79,15 +82,13 @@ class Giver:
         batch = [{key: moments[parameter][key] for key in keys} for parameter, keys in json.loads(name)]
         if len(batch) > 1 and _bytes(batch) > budget:
             raise ValueError(f"{_bytes(batch)} bytes are asked for at once, at most {budget} may be")
-        self._pool = self._pool or _C.BufferPool(self._room())
         return batch
 
-    def _room(self) -> int:
-        return 4 * self._c.largest_fragment() + _HEAD_BYTES
-
-    def _allocate(self, size: int) -> _C.Buffer:
-        """One buffer again and again: the page faults of a fresh one take five times as long as the copy."""
-        return self._pool.make(size, self._room()) if self._pool else _C.Buffer(size)
+    def _ready_for(self, name: bytes) -> bool:
+        if name in _SMALL:
+            return True
+        self._room = self._room or Room(4 * self._c.largest_fragment() + _HEAD_BYTES)
+        return self._room.ready()
 
     # ---- into a snapshot ----
 
