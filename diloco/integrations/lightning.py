@@ -12,6 +12,7 @@ from typing import Any
 import torch
 
 from diloco.integrations._missing import missing
+from diloco.integrations._recover import first_step
 from diloco.metrics import flatten
 from diloco.optimizer import DiLoCoOptimizer
 
@@ -46,16 +47,23 @@ class DiLoCoCallback(Callback):
         syncer, options: those of DiLoCoOptimizer. The module needs no change; if configure_optimizers() returns a
             DiLoCoOptimizer itself, that one is used and no option may be given here.
         tokens: gives the number of tokens (or samples) of a batch; default `count_tokens`.
+        recover: given to all learners, one that joins a run under way without a checkpoint takes moments, schedulers
+            and `global_step` from another (DiLoCoOptimizer.recover()).
 
     Lightning loads a checkpoint's weights before the optimizer is wrapped and the optimizer's state after it, which is
     the right order. Our metrics (diloco.metrics) go to every logger of the Trainer, each `log_every_n_steps` steps.
     """
 
     def __init__(
-        self, syncer: str | None = None, *, tokens: Callable[[Any], int] = count_tokens, **options: Any
+        self,
+        syncer: str | None = None,
+        *,
+        tokens: Callable[[Any], int] = count_tokens,
+        recover: bool = False,
+        **options: Any,
     ) -> None:
         self._options = options if syncer is None else {"syncer": syncer, **options}
-        self._tokens = tokens
+        self._tokens, self._recover = tokens, recover
         self._optimizer: DiLoCoOptimizer | None = None
         self._logged = 0
 
@@ -83,6 +91,20 @@ class DiLoCoCallback(Callback):
         else:
             self._optimizer = DiLoCoOptimizer(made, pl_module, **self._options)
             trainer.optimizers = [self._optimizer]
+
+    def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        if not self._recover:
+            return
+        schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
+        skipped = first_step(self.optimizer, schedulers, trainer.global_step) - trainer.global_step
+        loop = trainer.fit_loop.epoch_loop  # global_step is read from these, and has no setter
+        loop._batches_that_stepped += skipped
+        if pl_module.automatic_optimization:
+            steps = loop.automatic_optimization.optim_progress.optimizer.step.total
+        else:
+            steps = loop.manual_optimization.optim_step_progress.total
+        steps.ready += skipped
+        steps.completed += skipped
 
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
         self.optimizer.add_tokens(self._tokens(batch))

@@ -12,6 +12,7 @@ from typing import Any
 from torch.optim import Optimizer
 
 from diloco.integrations._missing import missing
+from diloco.integrations._recover import first_step
 from diloco.metrics import flatten
 from diloco.optimizer import DiLoCoOptimizer
 
@@ -21,12 +22,15 @@ except ModuleNotFoundError as error:
     raise missing("transformers", error) from None
 
 
-def join(trainer: Trainer, syncer: str | None = None, **options: Any) -> DiLoCoCallback:
+def join(trainer: Trainer, syncer: str | None = None, *, recover: bool = False, **options: Any) -> DiLoCoCallback:
     """Makes `trainer` a learner from its next train() on; returns the callback that was added to it.
 
     The optimizer, the Trainer's own or one that was handed to it, is wrapped when train() has loaded the checkpoint it
     resumes from: weights that are loaded after wrapping would count as this learner's work. train() may be called
     again; it then joins again. `syncer` and `options` are those of DiLoCoOptimizer.
+
+    With `recover`, given to all learners, one that joins a run under way without a checkpoint takes moments, scheduler
+    and `global_step` from another (DiLoCoOptimizer.recover()).
     """
     make = trainer.create_optimizer
 
@@ -42,7 +46,20 @@ def join(trainer: Trainer, syncer: str | None = None, **options: Any) -> DiLoCoC
     trainer.create_optimizer = create_optimizer
     callback = DiLoCoCallback()
     trainer.callback_handler.callbacks.insert(0, callback)  # before those that report what is logged
+    if recover:
+        trainer.callback_handler.callbacks.insert(1, _Recover(trainer))
     return callback
+
+
+class _Recover(TrainerCallback):
+    def __init__(self, trainer: Trainer) -> None:
+        self._trainer = trainer
+
+    def on_train_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+        trainer = self._trainer
+        state.global_step = first_step(_unwrapped(trainer.optimizer), [trainer.lr_scheduler], state.global_step)
+        # It divides the losses that it reports by the steps since these.
+        trainer._globalstep_last_logged = trainer._initial_global_step = state.global_step
 
 
 class DiLoCoCallback(TrainerCallback):

@@ -15,6 +15,7 @@ import torch
 from framework_learner import BATCH, data
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.loggers import CSVLogger
+from recovering import while_it_stands
 from torch.utils.data import DataLoader
 from toys import alone, small_model
 
@@ -85,6 +86,19 @@ def test_our_metrics_reach_its_loggers(nobody: str, tmp_path: Path) -> None:
     assert [float(line["train/steps"]) for line in lines] == [5, 10, 15, 20]
     assert [line["step"] for line in lines] == ["5", "10", "15", "20"]
     assert all(float(line["goodput/wall_s"]) > 0 for line in lines)
+
+
+@pytest.mark.parametrize("resumed", [False, True])
+def test_a_returning_learner_goes_on_at_the_donors_step(syncer: Any, tmp_path: Path, resumed: bool) -> None:
+    live, saved, ends = syncer(sync_every=4, num_fragments=2), str(tmp_path / "saved.ckpt"), []
+    fit(DiLoCoCallback(syncer().endpoint), max_steps=6)[0].save_checkpoint(saved)
+    donor, back = (DiLoCoCallback(live.endpoint, learner_id=name, recover=True) for name in "ab")
+    returns = Ends(12, lambda: ends.extend(while_it_stands(donor.optimizer, 12, lambda: fit(back))))
+    fit(donor, returns, ckpt_path=saved if resumed else None)
+    trainer, module = ends
+    assert (trainer.global_step, len(module.losses)) == (20, 8)
+    assert back.optimizer.param_groups[0]["lr"] == pytest.approx(0.0, abs=1e-9)
+    assert {state["step"].item() for state in back.optimizer.state.values()} == {20}
 
 
 def test_save_and_resume(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

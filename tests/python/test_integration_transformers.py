@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 import torch
 from framework_learner import BATCH, WithLoss, rows
+from recovering import while_it_stands
 from torch import distributed
 from torch.nn.parallel import DistributedDataParallel
 from toys import alone
@@ -83,6 +84,28 @@ def test_our_metrics_are_in_its_logs_and_reports(make: Callable[..., Trainer], n
     assert all(line["goodput/wall_s"] > 0 for line in lines)
     assert [line["train/steps"] for line in reported if "loss" in line] == [5, 10, 15, 20]
     assert "train/steps" not in trainer.state.log_history[-1]  # the closing line, without a loss, is left alone
+
+
+def test_a_returning_learner_goes_on_at_the_donors_step(make: Callable[..., Trainer], syncer: Any) -> None:
+    live, first, second = syncer(sync_every=4, num_fragments=2), make(logging_steps=1), make(logging_steps=1)
+    donor = join(first, live.endpoint, learner_id="a", recover=True)
+    back = join(second, live.endpoint, learner_id="b", recover=True)
+    losses: list[float] = []
+    second.model.register_forward_hook(lambda _, __, out: losses.append(out["loss"].item()))
+
+    class Returns(TrainerCallback):
+        def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+            if state.global_step == 12:
+                while_it_stands(donor.optimizer, 12, second.train)
+
+    first.add_callback(Returns())
+    first.train()
+    theirs, ours = ([line for line in one.state.log_history if "loss" in line] for one in (first, second))
+    for name in ("step", "learning_rate"):
+        assert [line[name] for line in ours] == [line[name] for line in theirs[12:]]
+    assert [line["loss"] for line in ours] == pytest.approx(losses)
+    assert second.state.log_history[-1]["train_loss"] == pytest.approx(sum(losses) / 8)
+    assert {state["step"].item() for state in back.optimizer.state.values()} == {20}
 
 
 def test_save_and_resume(make: Callable[..., Trainer], caplog: pytest.LogCaptureFixture) -> None:

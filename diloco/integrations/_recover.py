@@ -1,0 +1,17 @@
+"""`recover=True` of the Trainers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from diloco.optimizer import DiLoCoOptimizer
+from diloco.recovery.state import Stateful
+
+
+def first_step(optimizer: DiLoCoOptimizer, schedulers: Sequence[Stateful], resumed_at: int) -> int:
+    """Where training goes on. A learner that has resumed from a checkpoint takes nothing, and is a donor as any."""
+    shared = {f"scheduler {number}": scheduler for number, scheduler in enumerate(schedulers)}
+    if resumed_at == 0:
+        return optimizer.recover(shared=shared).step
+    optimizer.learner._state.shared = shared
+    return resumed_at
