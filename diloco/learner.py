@@ -260,7 +260,7 @@ class Learner:
             own: the same for what is this process's alone, like its position in the data. Only snapshots have it.
             snapshot: folder of `diloco snapshot`; for this learner's first life under a syncer that began from it, and
                 later where there is no donor.
-            patience_s: how long the syncer, or a silent donor, is waited for. More than a step takes.
+            patience_s: how long the syncer, or a silent donor, is waited for. More than two steps take.
 
         Raises RuntimeError (after a step), TypeError (a state that cannot travel), ValueError (collective mode; a
         snapshot that is damaged or does not fit, or no syncer for it).

@@ -8,10 +8,12 @@ from diloco.optimizer import DiLoCoOptimizer
 from diloco.recovery.state import Stateful
 
 
-def first_step(optimizer: DiLoCoOptimizer, schedulers: Sequence[Stateful], resumed_at: int) -> int:
+def first_step(optimizer: DiLoCoOptimizer, schedulers: Sequence[Stateful], resumed_at: int, patience_s: float) -> int:
     """Where training goes on. A learner that has resumed from a checkpoint takes nothing, and is a donor as any."""
     shared = {f"scheduler {number}": scheduler for number, scheduler in enumerate(schedulers)}
     if resumed_at == 0:
-        return optimizer.recover(shared=shared).step
-    optimizer.learner._state.shared = shared
+        return optimizer.recover(shared=shared, patience_s=patience_s).step
+    learner = optimizer.learner
+    learner._state.shared = shared
+    learner._before.steps = resumed_at - learner._steps  # a checkpoint from before it was a learner does not say
     return resumed_at

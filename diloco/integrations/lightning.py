@@ -48,7 +48,7 @@ class DiLoCoCallback(Callback):
             DiLoCoOptimizer itself, that one is used and no option may be given here.
         tokens: gives the number of tokens (or samples) of a batch; default `count_tokens`.
         recover: given to all learners, one that joins a run under way without a checkpoint takes moments, schedulers
-            and `global_step` from another (DiLoCoOptimizer.recover()).
+            and `global_step` from another (DiLoCoOptimizer.recover(), which has `patience_s`).
 
     Lightning loads a checkpoint's weights before the optimizer is wrapped and the optimizer's state after it, which is
     the right order. Our metrics (diloco.metrics) go to every logger of the Trainer, each `log_every_n_steps` steps.
@@ -60,10 +60,11 @@ class DiLoCoCallback(Callback):
         *,
         tokens: Callable[[Any], int] = count_tokens,
         recover: bool = False,
+        patience_s: float = 30.0,
         **options: Any,
     ) -> None:
         self._options = options if syncer is None else {"syncer": syncer, **options}
-        self._tokens, self._recover = tokens, recover
+        self._tokens, self._recover, self._patience_s = tokens, recover, patience_s
         self._optimizer: DiLoCoOptimizer | None = None
         self._logged = 0
 
@@ -96,7 +97,7 @@ class DiLoCoCallback(Callback):
         if not self._recover:
             return
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
-        skipped = first_step(self.optimizer, schedulers, trainer.global_step) - trainer.global_step
+        skipped = first_step(self.optimizer, schedulers, trainer.global_step, self._patience_s) - trainer.global_step
         loop = trainer.fit_loop.epoch_loop  # global_step is read from these, and has no setter
         loop._batches_that_stepped += skipped
         if pl_module.automatic_optimization:

@@ -22,7 +22,9 @@ except ModuleNotFoundError as error:
     raise missing("transformers", error) from None
 
 
-def join(trainer: Trainer, syncer: str | None = None, *, recover: bool = False, **options: Any) -> DiLoCoCallback:
+def join(
+    trainer: Trainer, syncer: str | None = None, *, recover: bool = False, patience_s: float = 30.0, **options: Any
+) -> DiLoCoCallback:
     """Makes `trainer` a learner from its next train() on; returns the callback that was added to it.
 
     The optimizer, the Trainer's own or one that was handed to it, is wrapped when train() has loaded the checkpoint it
@@ -30,7 +32,7 @@ def join(trainer: Trainer, syncer: str | None = None, *, recover: bool = False, 
     again; it then joins again. `syncer` and `options` are those of DiLoCoOptimizer.
 
     With `recover`, given to all learners, one that joins a run under way without a checkpoint takes moments, scheduler
-    and `global_step` from another (DiLoCoOptimizer.recover()).
+    and `global_step` from another (DiLoCoOptimizer.recover(), which has `patience_s`).
     """
     make = trainer.create_optimizer
 
@@ -47,17 +49,19 @@ def join(trainer: Trainer, syncer: str | None = None, *, recover: bool = False, 
     callback = DiLoCoCallback()
     trainer.callback_handler.callbacks.insert(0, callback)  # before those that report what is logged
     if recover:
-        trainer.callback_handler.callbacks.insert(1, _Recover(trainer))
+        trainer.callback_handler.callbacks.insert(1, _Recover(trainer, patience_s))
     return callback
 
 
 class _Recover(TrainerCallback):
-    def __init__(self, trainer: Trainer) -> None:
-        self._trainer = trainer
+    def __init__(self, trainer: Trainer, patience_s: float) -> None:
+        self._trainer, self._patience_s = trainer, patience_s
 
     def on_train_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         trainer = self._trainer
-        state.global_step = first_step(_unwrapped(trainer.optimizer), [trainer.lr_scheduler], state.global_step)
+        state.global_step = first_step(
+            _unwrapped(trainer.optimizer), [trainer.lr_scheduler], state.global_step, self._patience_s
+        )
         # It divides the losses that it reports by the steps since these.
         trainer._globalstep_last_logged = trainer._initial_global_step = state.global_step
 

@@ -35,7 +35,7 @@ class _Kept:
 class Giver:
     def __init__(self, native: _C.Learner, state: State, island: Island | None) -> None:
         self._c, self._state, self._island = native, state, island
-        self._room: Room | None = None  # from a donation's first moments to its end
+        self._room: Room | None = None  # as long as a donation lasts
         self.kept: _Kept | None = None  # while there is one, after_step() is due at every step
 
     def after_step(self, step: int, account: Callable[[], dict[str, Any]]) -> None:
@@ -85,10 +85,11 @@ class Giver:
         return batch
 
     def _ready_for(self, name: bytes) -> bool:
-        if name in _SMALL:
+        """The index is asked for a step before the first moments: their room is made meanwhile."""
+        if name == b"schedule":
             return True
         self._room = self._room or Room(4 * self._c.largest_fragment() + _HEAD_BYTES)
-        return self._room.ready()
+        return self._room.ready() or name == b"index"
 
     # ---- into a snapshot ----
 

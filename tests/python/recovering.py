@@ -89,13 +89,14 @@ def assert_equal(left: Any, right: Any) -> None:
     torch.testing.assert_close(left, right, rtol=0, atol=0)
 
 
-def while_it_stands(donor: diloco.DiLoCoOptimizer, step: int, call: Callable[[], T]) -> T:
-    """From a callback of another library's Trainer, after `step` steps: `call` runs, and the donor answers as if it
+def while_it_stands(donor: diloco.DiLoCoOptimizer, call: Callable[[], T]) -> T:
+    """From a callback of another library's Trainer, between two steps: `call` runs, and the donor answers as if it
     were in the next one."""
+    step = donor.stats()["total_steps"] + 1
 
     def answer() -> None:
         donor.learner._c.boundary(1, 0.0, lambda: None)
-        donor.learner._giver.answer(step + 1)
+        donor.learner._giver.answer(step)
         time.sleep(0.002)  # the pace of a step
 
     while donor.stats()["contributions_merged"] < 4:

@@ -168,9 +168,11 @@ def test_orders_outlive_the_syncer_until_it_is_started_with_another_value(syncer
 
     first = start(outer_lr=0.9)
     start_light(process, first.endpoint)
-    assert command(first, "set", "outer_lr=0.5", "grace_gamma=0.5") == command(first, "set", "grace=none") == 0
+    assert command(first, "set", "outer_lr=0.5", "grace_gamma=0.5") == 0
+    assert command(first, "set", "grace=fixed", "grace_s=2", "max_norm_ratio=9000") == 0
     first.wait_merges(FIRST, 16)
     first.kill()
-    assert at_start(outer_lr=0.9) == at_start(outer_lr=0.9) == ("0.5", "none")
-    assert at_start(outer_lr=0.7) == ("0.7", "none")
-    assert at_start(outer_lr=0.9) == ("0.9", "none")
+    assert at_start(outer_lr=0.9) == at_start(outer_lr=0.9) == ("0.5", "fixed")
+    assert at_start(outer_lr=0.9, grace="none") == ("0.5", "none")  # grace_s no longer fits
+    assert at_start(outer_lr=0.7) == ("0.7", "adaptive")
+    assert at_start(outer_lr=0.9) == ("0.9", "adaptive")

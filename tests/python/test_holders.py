@@ -7,8 +7,9 @@ import time
 
 import pytest
 import torch
-from light import events_of
-from raw_learner import ANCHOR, RawLearner
+from light import FIRST, events_of, layout_at, start_light
+from raw_learner import ANCHOR, RawLearner, hello_body
+from zmtp import RawPeer, pack
 
 import diloco
 
@@ -56,6 +57,7 @@ def test_an_anchor_that_has_changed_gives_way_to_an_older_one(syncer, holder, di
     give(sound, 8.0, digest=eight)
     begin, image = sick.image()
     assert (begin["base"], begin["digest"], image) == ([2, 8], eight, weights(8.0))
+    assert sick.control.expect("verdict").body()["readopt"]
     server.wait_line("what learner 'sick' holds as version 1.9 is not what it was sent; the newest other copy is taken")
 
 
@@ -65,6 +67,16 @@ def test_the_only_copy_is_taken_although_it_has_changed(syncer, holder, digest):
     give(sick, 9.5, digest=nine)
     assert sick.image()[1] == weights(9.5)
     assert server.wait_for("damaged_anchor")["taken"]
+
+
+def test_a_damaged_anchor_is_better_than_untrained_weights(syncer, holder, digest):
+    nine, server = digest(9.0), syncer(**SETTINGS)
+    sick, sound, fresh = (holder(server, *one) for one in [("sick", 9, nine), ("sound", 8, 0), ("fresh", 0, 0)])
+    give(sick, 9.5, digest=nine)
+    sound.control.expect("pull")
+    sound.close()
+    give(sick, 9.5, digest=nine)
+    assert fresh.image()[1] == weights(9.5)
 
 
 def test_another_downlink_is_no_damage(syncer, holder, digest):
@@ -106,6 +118,27 @@ def test_a_stale_syncer_rolls_nobody_back_and_catches_up_when_restarted(syncer, 
         assert (recovered["from"], recovered["from_version"]) == ("a", list(held))
         step_until(learner, lambda: learner.stats()["versions"][0][1] > held[1])
     assert weight.eq(1).all()
+
+
+def test_a_syncer_stays_stale_whatever_it_merges_and_whoever_raises_its_epoch(syncer, process):
+    server = syncer(**SETTINGS)
+    start_light(process, server.endpoint)
+    server.wait_merges(FIRST, start=0)
+    layout = layout_at(server)
+
+    def answer(incarnation: int, n: int) -> str:
+        with RawPeer(server.endpoint) as peer:
+            hello = hello_body(layout, f"of {incarnation}", highest_epoch=2, adopted=[[2, n]], merged_to=[0])
+            peer.send("hello", pack(hello), incarnation=incarnation)
+            return peer.receive().name
+
+    diloco.ctl(server.endpoint, "pause", timeout_s=30)
+    further = server.status()["rounds_merged"] + 3
+    assert answer(1, further) == "reject"
+    diloco.ctl(server.endpoint, "resume", timeout_s=30)
+    server.wait_merges(FIRST, further + 2, start=0)
+    assert [answer(1, further), answer(2, 0), answer(3, 10**6)] == ["reject", "welcome", "reject"]
+    assert server.status()["epoch"] == 3
 
 
 def step_until(learner: diloco.Learner, done) -> None:

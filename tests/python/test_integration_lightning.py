@@ -91,9 +91,9 @@ def test_our_metrics_reach_its_loggers(nobody: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize("resumed", [False, True])
 def test_a_returning_learner_goes_on_at_the_donors_step(syncer: Any, tmp_path: Path, resumed: bool) -> None:
     live, saved, ends = syncer(sync_every=4, num_fragments=2), str(tmp_path / "saved.ckpt"), []
-    fit(DiLoCoCallback(syncer().endpoint), max_steps=6)[0].save_checkpoint(saved)
+    fit(max_steps=6)[0].save_checkpoint(saved)
     donor, back = (DiLoCoCallback(live.endpoint, learner_id=name, recover=True) for name in "ab")
-    returns = Ends(12, lambda: ends.extend(while_it_stands(donor.optimizer, 12, lambda: fit(back))))
+    returns = Ends(12, lambda: ends.extend(while_it_stands(donor.optimizer, lambda: fit(back))))
     fit(donor, returns, ckpt_path=saved if resumed else None)
     trainer, module = ends
     assert (trainer.global_step, len(module.losses)) == (20, 8)

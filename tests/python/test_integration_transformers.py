@@ -96,7 +96,7 @@ def test_a_returning_learner_goes_on_at_the_donors_step(make: Callable[..., Trai
     class Returns(TrainerCallback):
         def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
             if state.global_step == 12:
-                while_it_stands(donor.optimizer, 12, second.train)
+                while_it_stands(donor.optimizer, second.train)
 
     first.add_callback(Returns())
     first.train()

@@ -2,8 +2,8 @@
 // compared without anybody hashing a model to say HELLO.
 #pragma once
 
-#include <array>
 #include <cstdint>
+#include <vector>
 
 #include "diloco/base/checksum.h"
 #include "diloco/merge/merge.h"
@@ -11,13 +11,14 @@
 
 namespace diloco {
 
-// The low 16 bits stand for the image's size and chunks: a syncer may come back with another downlink_dtype or chunk_bytes.
+// The low 16 bits stand for the image's chunks and element types: a syncer may come back with another downlink_dtype or chunk_bytes.
 constexpr Digest kDigestForm = 0xffff;
 
 // 0 of an image without checksums.
-inline Digest digest_of(const Image& image) {
+inline Digest digest_of(const Image& image, const PayloadLayout& layout) {
   if (image.checksums.empty()) return 0;
-  const std::array<std::uint64_t, 2> form{image.bytes->size(), image.chunk_bytes};
+  std::vector<std::uint64_t> form{image.chunk_bytes};
+  for (const Segment& segment : layout.segments) form.push_back(static_cast<std::uint64_t>(segment.codec));
   return (checksum(std::as_bytes(std::span(image.checksums))) & ~kDigestForm) |
          (checksum(std::as_bytes(std::span(form))) & kDigestForm);
 }

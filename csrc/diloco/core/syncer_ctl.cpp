@@ -131,9 +131,12 @@ std::map<std::string, std::string> SyncerCore::Impl::ordered_settings() const {
 
 // A learning rate that was lowered to save a run must not come back because the syncer was restarted.
 void SyncerCore::Impl::obey_stored_orders() {
-  if (stored_orders.empty()) return;
-  const CtlReply reply = obey({"of an earlier life", Order::kSet, std::exchange(stored_orders, {}), {}, 0.0});
-  if (!reply.done) log(LogLevel::kWarning, "what `diloco ctl set` had changed in an earlier life no longer holds: " + reply.text);
+  std::map<std::string, std::map<std::string, std::string>> groups;  // one that no longer fits takes no other along
+  for (const auto& [name, value] : std::exchange(stored_orders, {})) groups[name.starts_with("grace") ? "grace" : name][name] = value;
+  for (const auto& [group, wanted] : groups) {
+    const CtlReply reply = obey({"stored " + group, Order::kSet, wanted, {}, 0.0});
+    if (!reply.done) log(LogLevel::kWarning, fmt::format("the stored order for {} no longer holds: {}", group, reply.text));
+  }
 }
 
 std::string SyncerCore::Impl::drain(const std::string& learner, Seconds within_s) {

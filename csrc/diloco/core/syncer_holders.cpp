@@ -12,6 +12,7 @@
 namespace diloco {
 
 constexpr Seconds kSayFencedEveryS = 30.0;
+constexpr std::size_t kFencedKept = 4096;
 
 // What this syncer gave out in its own epoch is its origin again, not something newer.
 Version SyncerCore::Impl::before_this_life(FragmentId p, Version held) const {
@@ -34,6 +35,11 @@ Session* SyncerCore::Impl::best_holder(FragmentId p) {
     parties[held.none() || p >= session.digests.size() ? 0 : session.digests[p]].push_back(&session);
   }
   if (parties.empty()) return nullptr;
+  if (newest_held.n == 0 && !slots[p].saved) {  // damaged weights are better than untrained ones
+    for (auto& [id, session] : sessions) {
+      if (session.whole && session.damaged.contains(p) && session.adopted[p] > newest_held) return &session;
+    }
+  }
   const auto& [digest, most] = *std::ranges::max_element(parties, {}, [](const auto& party) { return party.second.size(); });
   for (const auto& [other, party] : parties) {
     if (!contradict(digest, other)) continue;
@@ -45,13 +51,16 @@ Session* SyncerCore::Impl::best_holder(FragmentId p) {
   return most.front();
 }
 
-// An anchor that is no longer what its learner was sent gives way to any other copy of the run's weights, however old.
+// An anchor that is no longer what its learner was sent gives way to any other copy of trained weights, however old.
 bool SyncerCore::Impl::set_aside_if_damaged(FragmentId p, const Image& image) {
   FragmentSlot& slot = slots[p];
-  if (!contradict(slot.init_begin->digest, digest_of(image))) return false;
-  if (const auto from = sessions.find(slot.init_from); from != sessions.end()) from->second.damaged.insert(p);
+  if (!contradict(slot.init_begin->digest, digest_of(image, slot.image_layout))) return false;
+  const auto from = sessions.find(slot.init_from);
+  Session* sick = from != sessions.end() && from->second.control != 0 ? &from->second : nullptr;
+  if (sick) sick->damaged.insert(p);
   const bool other_copy = slot.saved || std::ranges::any_of(sessions, [&](const auto& entry) {
-    return entry.second.whole && !held_by(entry.second, p).none();
+    const Version held = held_by(entry.second, p);
+    return entry.second.whole && (held.n > 0 || held == slot.init_begin->base);
   });
   record(nlohmann::json{{"event", "damaged_anchor"}, {"fragment", p}, {"learner", slot.init_learner},
                         {"version", to_json(slot.init_begin->base)}, {"taken", !other_copy}});
@@ -59,31 +68,38 @@ bool SyncerCore::Impl::set_aside_if_damaged(FragmentId p, const Image& image) {
                                     "memory of its machine", p, slot.init_learner, to_string(slot.init_begin->base),
                                     other_copy ? "the newest other copy is taken" : "it is taken, as there is no other copy"));
   if (!other_copy) return false;
+  if (sick) {  // the damage is in anchor - local too, and would come back as work
+    const Verdict verdict{p, 0, 0, DiscardReason::kRefused, true, "its anchor is no longer what it was sent"};
+    send(sick->control, MessageType::kVerdict, sick, encode(verdict), p);
+  }
   slot.init_from = 0;
   slot.init_job = 0;
   slot.init_begin.reset();
   return true;
 }
 
-// A learner with more outer steps, of this epoch or a later one, comes from a syncer that this one does not descend from. Joining
-// would roll it back. It keeps its weights and tries again, until it finds that syncer or this one has been started anew.
-bool SyncerCore::Impl::fenced_by(PeerId peer, const Hello& hello, std::uint32_t fragments) {
-  for (FragmentId p = 0; p < fragments; ++p) {
-    const Version held = hello.adopted[p];
-    if (!slots[p].gone_on() || held.epoch < epoch || held.n <= slots[p].state->version.n) continue;
-    const std::string text = fmt::format(
-        "the syncer of epoch {} is stale: learner '{}' holds version {} of fragment {}, which is further. If the run has another "
-        "syncer, stop this one; else start it again, and it takes the newest weights from the learners",
-        epoch, hello.learner_id, to_string(held), p);
-    if (now >= say_fenced_at) {
-      say_fenced_at = now + kSayFencedEveryS;
-      reject(peer, kStaleSyncer, text);
-    } else {
-      turn_away(peer, kStaleSyncer, text);
-    }
-    return true;
+// A learner with more outer steps, of an epoch no earlier than this syncer's weights, comes from a syncer that this one does not
+// descend from. Joining would roll it back. It keeps its weights and tries again, until it finds that syncer or this one has been
+// started anew; what is merged here meanwhile changes nothing about that.
+bool SyncerCore::Impl::fenced_by(PeerId peer, Incarnation incarnation, const Hello& hello, std::uint32_t fragments) {
+  bool further = fenced.contains(incarnation);
+  for (FragmentId p = 0; p < fragments && !further; ++p) {
+    const FragmentSlot& slot = slots[p];
+    further = slot.gone_on() && hello.adopted[p].epoch >= slot.first_epoch && hello.adopted[p].n > slot.state->version.n;
   }
-  return false;
+  if (!further) return false;
+  if (fenced.size() < kFencedKept) fenced.insert(incarnation);
+  const std::string text = fmt::format(
+      "the syncer of epoch {} is stale: learner '{}' came with more outer steps, of epoch {}. If the run has another syncer, stop "
+      "this one; else start it again, and it takes the newest weights. To give up that learner's weights, start the learner again",
+      epoch, hello.learner_id, hello.highest_epoch);
+  if (now < say_fenced_at) {
+    turn_away(peer, kStaleSyncer, text);
+  } else {
+    say_fenced_at = now + kSayFencedEveryS;
+    reject(peer, kStaleSyncer, text);
+  }
+  return true;
 }
 
 }  // namespace diloco

@@ -221,6 +221,7 @@ struct FragmentSlot : FragmentFormat {
   std::uint64_t open_round = 0;                  // 0 = none
   Clock opened_at = 0;                           // clock of the last opening
   Version origin;                                // holder's version the first state came from
+  std::uint64_t first_epoch = 0;                 // in which it came
   Version gave_way;                              // version of first weights that a holder's have replaced
   bool merged_here = false;                      // an outer step was made in this epoch
   SessionId init_from = 0;                       // session asked for its anchor
@@ -346,7 +347,7 @@ struct SyncerCore::Impl {
   Version held_by(const Session& session, FragmentId p) const;
   Session* best_holder(FragmentId p);
   bool set_aside_if_damaged(FragmentId p, const Image& image);
-  bool fenced_by(PeerId peer, const Hello& hello, std::uint32_t fragments);
+  bool fenced_by(PeerId peer, Incarnation incarnation, const Hello& hello, std::uint32_t fragments);
 
   // syncer_lives.cpp
   const Life* life_of(Incarnation incarnation) const;
@@ -557,6 +558,7 @@ struct SyncerCore::Impl {
   TokenBucket up_cap, down_cap;             // bandwidth_cap_bytes_per_s
   SessionId served = 0;                     // by the last turn under it
   Reminder stuck;  // that nothing can be merged
+  std::set<Incarnation> fenced;             // turned away, since this syncer is stale to them
   TimePoint say_fenced_at = 0.0;
   bool same_data_warned = false;
   bool slow_warned = false;                 // syncs have become rarer than sync_every asks for

@@ -166,6 +166,7 @@ void SyncerCore::Impl::begin_with(FragmentId p, const InitResult& first) {
   slot.state = std::move(state);
   slot.image = first.image;
   slot.origin = base;
+  slot.first_epoch = epoch;
   slot.clock = std::max(slot.clock, begin.clock);
   slot.due = std::max(slot.due, begin.clock > 0 ? next_due_clock(p, begin.clock) : Clock{0});
   for (const auto& [incarnation, to] : begin.merged) {

@@ -109,7 +109,7 @@ void SyncerCore::Impl::publish(FragmentId p, std::uint64_t round, Clock clock, I
   begin.base = slot.state->version;
   begin.clock = settings.trigger == Trigger::kArrival ? 0 : clock;  // there everybody counts its own steps
   begin.merged = merged_table(p);
-  begin.digest = digest_of(slot.image);
+  begin.digest = digest_of(slot.image, slot.image_layout);
   slot.begin = std::make_shared<const std::string>(encode(begin));
   if (slot.change) {
     begin.kind = PayloadKind::kChange;

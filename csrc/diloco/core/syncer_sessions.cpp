@@ -282,7 +282,7 @@ void SyncerCore::Impl::admit(PeerId peer, const Header& header, const Hello& hel
     return reject(peer, "memory", text);
   }
   if (first) announce_layout();
-  if (fenced_by(peer, hello, known_fragments(hello, fits))) return;
+  if (fenced_by(peer, header.incarnation, hello, known_fragments(hello, fits))) return;
   // Another life of the syncer may have used our epoch: a learner we do not know that has seen one is the sign.
   const bool known = life_of(header.incarnation) != nullptr;
   if (epoch == 0 || hello.highest_epoch > epoch || (hello.highest_epoch == epoch && !known)) {
@@ -454,6 +454,7 @@ void SyncerCore::Impl::on_step(Session& session, const Step& step) {
   account.clock = session.clock;
   for (const auto& [fragment, version] : step.adopted) {
     if (!session.has(fragment)) return violation(session, fmt::format("STEP adopts fragment {}", fragment));
+    if (version > session.adopted[fragment] && fragment < session.digests.size()) session.digests[fragment] = 0;
     if (owns(fragment)) session.adopted[fragment] = std::max(session.adopted[fragment], version);
   }
   account.adopted = session.adopted;
