@@ -150,7 +150,7 @@ def _blocked_rows(before: Event, cycles: list[list[Event]]) -> Iterator[Row]:
         grown = {
             name: cycle[-1][name] - before[name] for name in ("adoptions", "stage_memory_bytes", "adopt_memory_bytes")
         }
-        syncs = grown["adoptions"] / FRAGMENTS
+        syncs = max(1, grown["adoptions"]) / FRAGMENTS
         before = cycle[-1]
         seconds = [pair["blocked_s"] for pair in cycle]
         blocked.append(sum(seconds) / syncs)

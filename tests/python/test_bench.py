@@ -13,6 +13,7 @@ from typer.testing import CliRunner
 
 from diloco.bench import all as everything
 from diloco.bench import overhead, picture
+from diloco.bench.overhead_learner import COPY_EVERY
 from diloco.bench.rows import Row, table
 from diloco.bench.timing import in_turn, ratios
 from diloco.cli import app
@@ -33,7 +34,7 @@ KEYS = {"name", "value", "unit", "yardstick", "ratio", "op", "goal", "reached"}
 
 
 def run(*words: str) -> tuple[int, str]:
-    result = CliRunner().invoke(app, ["bench", *words])
+    result = CliRunner().invoke(app, ["bench", *words], catch_exceptions=False)
     return result.exit_code, result.output
 
 
@@ -96,10 +97,11 @@ OVERHEAD = [
 
 def test_every_row_of_overhead_is_there_with_its_goal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("FRAGMENTS", "SYNC_EVERY"):
-        monkeypatch.setattr(overhead, name, 3)
+        monkeypatch.setattr(overhead, name, COPY_EVERY)  # a shorter cycle may have no look at the yardstick
     file = tmp_path / "overhead.json"
     options = ("--cycles", "1", "--kills", "1", "--turns", "1", "--megabytes", "1")
-    status, _ = run("overhead", *options, "--json", str(file))
+    status, screen = run("overhead", *options, "--json", str(file))
+    assert file.exists(), screen
     report: dict[str, Any] = json.loads(file.read_text())
     assert [row["name"] for row in report["results"]] == OVERHEAD
     for row in report["results"]:

@@ -176,7 +176,7 @@ class LyingSyncer:
                 thread.start()
 
     def serve(self, accepted: socket.socket) -> None:
-        with RawPeer(accepted) as peer, suppress(ConnectionError, AssertionError, OSError):
+        with suppress(AssertionError, OSError), RawPeer(accepted) as peer:
             first = peer.receive()
             if first.name == "hello":
                 peer.send("welcome", pack(self.welcome), session=7, epoch=self.begin["base"][0])
