@@ -115,9 +115,9 @@ def cpp(folder: Path) -> Part:
     return Part("cpp", rows_of(xml), status)
 
 
-def python(folder: Path) -> Part:
+def python(folder: Path, *files: str) -> Part:
     xml = folder / "python.xml"
-    status = call(sys.executable, "-m", "pytest", "-v", "-m", "soak", f"--junitxml={xml}")
+    status = call(sys.executable, "-m", "pytest", "-v", "-m", "soak", f"--junitxml={xml}", *files)
     return Part("python", rows_of(xml), status)
 
 
@@ -305,7 +305,9 @@ def main(argv: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="tools/soak.py", description="long proofs")
     parser.add_argument("part", nargs="*", help=f"{', '.join(PARTS)}; default: all")
     parser.add_argument("--fuzzers", nargs="+", default=[], metavar="NAME", help="of tests/fuzz; default: all")
+    parser.add_argument("--files", nargs="+", default=[], metavar="FILE", help="of tests/python; default: all")
     given = parser.parse_args(argv)
+    only = {"fuzz": given.fuzzers, "python": given.files}
     names = given.part or list(PARTS)
     if unknown := set(names) - set(PARTS):
         parser.error(f"no part {', '.join(sorted(unknown))}; expected {', '.join(PARTS)}")
@@ -314,7 +316,9 @@ def main(argv: list[str]) -> int:
     with tempfile.TemporaryDirectory() as folder:
         for name in names:
             began = time.monotonic()
-            parts.append(PARTS[name](Path(folder), *(given.fuzzers if name == "fuzz" else [])))
+            parts.append(PARTS[name](Path(folder), *only.get(name, [])))
+            if only.get(name):
+                parts[-1].name += f" (only {', '.join(Path(one).stem for one in only[name])})"
             parts[-1].seconds = time.monotonic() - began
     target = ROOT / "docs" / "soak" / ("-".join([date, of, *(names if names != list(PARTS) else [])]) + ".md")
     target.parent.mkdir(parents=True, exist_ok=True)

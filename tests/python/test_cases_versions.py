@@ -82,12 +82,13 @@ def test_with_equal_weights_claiming_tokens_buys_nothing(joined):
 
 
 def test_a_syncer_that_hears_of_a_later_epoch_gives_up_its_own(joined):
-    """Wire case 61: a learner comes from another syncer of the same run, which was no further."""
+    """Wire case 61: a learner comes from another syncer of the same run to one without a state directory."""
     server, raw = joined()
     pull = raw.pulled()
-    ahead = {"highest_epoch": 7, "adopted": [[7, 0]], "merged_to": [0]}
+    ahead = {"highest_epoch": 7, "adopted": [[7, 10**6]], "merged_to": [0]}
     with RawLearner(server.endpoint, raw.welcome["layout"], "ahead", **ahead) as other:
         assert other.epoch == 8
+    server.wait_line("holds the later version 7.1000000")
     raw.contribute(pull)
     assert "is of another epoch than 8" in raw.control.expect("verdict").body()["text"]
     server.wait_for("merge", lambda event: event["version"][0] == 8)

@@ -120,8 +120,8 @@ def test_a_stale_syncer_rolls_nobody_back_and_catches_up_when_restarted(syncer, 
     assert weight.eq(1).all()
 
 
-def test_a_syncer_stays_stale_whatever_it_merges_and_whoever_raises_its_epoch(syncer, process):
-    server = syncer(**SETTINGS)
+def test_a_syncer_stays_stale_whatever_it_merges_and_whoever_raises_its_epoch(syncer, process, tmp_path):
+    server = syncer(options=["--state-dir", str(tmp_path)], **SETTINGS)
     start_light(process, server.endpoint)
     server.wait_merges(FIRST, start=0)
     layout = layout_at(server)

@@ -82,6 +82,7 @@ bool SyncerCore::Impl::set_aside_if_damaged(FragmentId p, const Image& image) {
 // descend from. Joining would roll it back. It keeps its weights and tries again, until it finds that syncer or this one has been
 // started anew; what is merged here meanwhile changes nothing about that.
 bool SyncerCore::Impl::fenced_by(PeerId peer, Incarnation incarnation, const Hello& hello, std::uint32_t fragments) {
+  if (!options.keeps_state) return false;  // its epoch is a guess then, which a healthy learner that is late may exceed
   bool further = fenced.contains(incarnation);
   for (FragmentId p = 0; p < fragments && !further; ++p) {
     const FragmentSlot& slot = slots[p];
