@@ -206,7 +206,7 @@ def fleet(folder: Path) -> Part:
 
 
 def donor(folder: Path) -> Part:
-    """`benchmarks/python/donor_cost.py`: fails if giving moments blocks a step longer than staging a fragment."""
+    """`benchmarks/python/donor_cost.py`: fails if giving moments blocks a step a tenth longer than staging does."""
     script, file = "benchmarks/python/donor_cost.py", folder / "donor.json"
     began = time.monotonic()
     status = call(sys.executable, script, "--json", file, soak=False)

@@ -2,7 +2,7 @@
 
 A learner with AdamW gives its moments to one that returns, several times. The time of its training thread for a parcel
 is set against its time for staging a fragment in the same run. Both are CPU time of that thread, so syncer and
-recipient, which share the machine, do not count. Exit status 1 if the longest parcel of a return takes longer.
+recipient, which share the machine, do not count. Exit status 1 if the longest parcel of a return takes a tenth more.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ import diloco
 
 FRAGMENTS, TENSORS, RETURNS, H = 2, 8, 5, 8
 STEP_S = 0.1
+MOST = 1.1  # both are one pass over a fragment, and either may be ahead
 
 
 class Member:
@@ -86,4 +87,4 @@ if __name__ == "__main__":
         print(f"{name:18} {took:8.2f}   {took / times['staging_ms']:.2f} x staging")
     if given.json:
         given.json.write_text(json.dumps(times))
-    sys.exit(times["longest_parcel_ms"] > times["staging_ms"])
+    sys.exit(times["longest_parcel_ms"] > MOST * times["staging_ms"])

@@ -134,7 +134,7 @@ def test_until_and_explain_tell_of_one_round(tape: Tape, tmp_path: Path) -> None
     second = next(merge for merge in merges if merge["version"][0] == merges[-1]["version"][0])
     name = f"{second['version'][0]}.{second['round']}"
     assert f"version {second['version'][0]}.{second['version'][1]}" in tape.replay("--explain", name)
-    assert "has no merge of round 9999" in tape.replay("--explain", "9999", status=2)
+    assert "has no merge of round 9999999" in tape.replay("--explain", "9999999", status=2)
 
 
 def test_first_difference_is_named(tape: Tape, tmp_path: Path) -> None:
@@ -188,7 +188,7 @@ def test_payload_that_is_missing_or_damaged_is_named(tape: Tape, tmp_path: Path)
     (other.capture / payload).unlink()
     assert f"{payload} is not there" in other.replay(status=1)
     os.mkfifo(other.capture / payload)
-    assert f"{payload} is not there" in other.replay(status=1)
+    assert f"{payload}' is not a regular file" in other.replay(status=1)
 
 
 def test_full_capture_ends_loudly_and_the_run_goes_on(
