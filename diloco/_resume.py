@@ -9,6 +9,7 @@ In an island the leader decides, and all ranks do it together.
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
@@ -89,7 +90,8 @@ def _take_up(learner: Learner, state: dict[str, Any], stats: dict[str, Any]) -> 
             name_list(dropped),
         )
         return [0] * len(again) if seen.get("mode") == "lockstep" else []
-    logger.info(
+    logger.log(
+        logging.INFO if again else logging.DEBUG,  # accelerate loads a new optimizer's own state into it
         "[%s] resumed: the work of the last %d steps (%d tokens), not merged when the state was saved, is on top of "
         "the global weights and counts again in this life",
         learner.learner_id,

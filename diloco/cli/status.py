@@ -91,6 +91,8 @@ def headlines(syncer: str, status: dict[str, Any]) -> list[str]:
         lines.append(f"contributions refused: {refused}")
     if away := ", ".join(f"{learner} for {units.duration(left)}" for learner, left in status["sent_away"].items()):
         lines.append(f"sent away: {away}")
+    if status.get("stale"):
+        lines.append(f"stale: {status['stale']}, and was turned away; the syncer's log says what to do")
     if status.get("waiting"):
         lines.append(f"waiting: {status['waiting']}")
     return lines

@@ -176,3 +176,10 @@ def test_orders_outlive_the_syncer_until_it_is_started_with_another_value(syncer
     assert at_start(outer_lr=0.9, grace="none") == ("0.5", "none")  # grace_s no longer fits
     assert at_start(outer_lr=0.7) == ("0.7", "adaptive")
     assert at_start(outer_lr=0.9) == ("0.9", "adaptive")
+
+
+def test_an_order_is_stored_although_no_merge_follows(syncer, process, tmp_path):
+    first = syncer(options=["--state-dir", str(tmp_path)])
+    assert command(first, "set", "min_quorum=2") == 0
+    assert first.stop() == 0
+    assert process(first.restart).status()["settings"]["min_quorum"] == "2"

@@ -109,10 +109,11 @@ def test_a_stale_syncer_rolls_nobody_back_and_catches_up_when_restarted(syncer, 
         step_until(learner, lambda: learner.stats()["contributions_merged"] > behind + 3)
         relay.target = ("127.0.0.1", stale.port)
         relay.cut_all()
-        step_until(learner, lambda: "the syncer of epoch 1 is stale" in caplog.text)
+        step_until(learner, lambda: "the syncer is stale" in caplog.text)
         (held,) = learner.stats()["versions"]
         assert stale.wait_for("reject")["code"] == "stale_syncer"
         assert (held[0], stale.status()["epoch"]) == (epoch, 1)
+        assert f"learner 'a' came with version {epoch}." in stale.status()["stale"]
         stale.kill()
         recovered = process(stale.restart).wait_for("recover")
         assert (recovered["from"], recovered["from_version"]) == ("a", list(held))

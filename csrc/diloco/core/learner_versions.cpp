@@ -27,8 +27,8 @@ void LearnerCore::Impl::say_versions(const ShardLink& link, const Welcome& welco
     else if (there.n > here.n) gone_on.add(p, here, there);
   }
   if (missing.count > 0) {
-    log(LogLevel::kInfo, fmt::format("the {} has no weights of {} fragment(s) ({}): the newest that any learner holds will "
-                                     "be taken", name_of(link), missing.count, missing.first));
+    log(LogLevel::kInfo, fmt::format("the {} has no weights of {} fragment(s) ({}): the newest that it has stored or any "
+                                     "learner holds will be taken", name_of(link), missing.count, missing.first));
   }
   if (rolled_back.count > 0) {
     log(LogLevel::kWarning, fmt::format("the {} is at earlier versions of {} fragment(s) than this learner ({}): it was rolled "

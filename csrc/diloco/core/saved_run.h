@@ -5,10 +5,8 @@
 #include <algorithm>
 #include <cstddef>
 #include <cstdint>
-#include <map>
 #include <memory>
 #include <optional>
-#include <string>
 #include <vector>
 
 #include "diloco/base/types.h"
@@ -44,7 +42,6 @@ struct SavedRun {
   std::uint64_t epoch = 0;  // the highest that any version may have been given
   RunModel model;
   std::vector<std::optional<SavedFragment>> fragments;  // by number in the plan
-  std::map<std::string, std::string> ordered;           // settings that orders have changed, as they are now
 
   // It has every fragment that the run began with.
   bool whole() const {

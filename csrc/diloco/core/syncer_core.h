@@ -87,7 +87,6 @@ struct RunMerge {
 struct Persist : SavedFragment {  // before Publish; answered by Persisted. All but the state only with `keeps_state`
   FragmentId fragment = 0;
   std::shared_ptr<const RunModel> model;
-  std::map<std::string, std::string> ordered;  // as in SavedRun
 };
 struct Log {
   LogLevel level = LogLevel::kInfo;
@@ -108,6 +107,7 @@ struct SyncerCoreOptions {
   std::uint64_t epoch_floor = 0;              // highest epoch an earlier life is known to have used; 0 = none known
   bool keeps_state = false;                   // somebody stores what is persisted: then first weights are, too
   std::shared_ptr<const SavedRun> saved;      // what an earlier life has stored; its plan is kept
+  std::map<std::string, std::string> ordered;  // ordered_settings() of an earlier life: ordered again at the start
   std::string from_snapshot;                  // id of the snapshot that `saved` is, for the status; "" = it is none
   std::function<std::uint64_t()> random;      // session ids and lane tokens
 };
@@ -132,6 +132,7 @@ class SyncerCore {
   const Layout& layout() const;
   std::uint64_t epoch() const;
   std::uint64_t rounds_merged() const;
+  std::map<std::string, std::string> ordered_settings() const;  // those that orders have changed, as they are now
   std::uint64_t payload_bytes_held() const;
 
  private:

@@ -120,9 +120,10 @@ std::string SyncerCore::Impl::change_settings(const std::map<std::string, std::s
   return fmt::format("{}", fmt::join(changes, ", "));
 }
 
-std::map<std::string, std::string> SyncerCore::Impl::ordered_settings() const {
+std::map<std::string, std::string> SyncerCore::ordered_settings() const {
+  const Settings& settings = impl_->settings;
   std::map<std::string, std::string> ordered;
-  for (const auto& [name, at_first] : began_with) {
+  for (const auto& [name, at_first] : impl_->began_with) {
     if (settings.get(name) != at_first) ordered[name] = settings.get(name);
   }
   if (settings.grace != Grace::kAdaptive) ordered.erase("grace_gamma");  // nothing reads it, so no order may name it
@@ -132,7 +133,7 @@ std::map<std::string, std::string> SyncerCore::Impl::ordered_settings() const {
 // A learning rate that was lowered to save a run must not come back because the syncer was restarted.
 void SyncerCore::Impl::obey_stored_orders() {
   std::map<std::string, std::map<std::string, std::string>> groups;  // one that no longer fits takes no other along
-  for (const auto& [name, value] : std::exchange(stored_orders, {})) groups[name.starts_with("grace") ? "grace" : name][name] = value;
+  for (const auto& [name, value] : options.ordered) groups[name.starts_with("grace") ? "grace" : name][name] = value;
   for (const auto& [group, wanted] : groups) {
     const CtlReply reply = obey({"stored " + group, Order::kSet, wanted, {}, 0.0});
     if (!reply.done) log(LogLevel::kWarning, fmt::format("the stored order for {} no longer holds: {}", group, reply.text));

@@ -83,17 +83,20 @@ bool SyncerCore::Impl::set_aside_if_damaged(FragmentId p, const Image& image) {
 // started anew; what is merged here meanwhile changes nothing about that.
 bool SyncerCore::Impl::fenced_by(PeerId peer, Incarnation incarnation, const Hello& hello, std::uint32_t fragments) {
   if (!options.keeps_state) return false;  // its epoch is a guess then, which a healthy learner that is late may exceed
-  bool further = fenced.contains(incarnation);
-  for (FragmentId p = 0; p < fragments && !further; ++p) {
+  std::string further = fenced.contains(incarnation) ? fenced[incarnation] : "";
+  for (FragmentId p = 0; p < fragments && further.empty(); ++p) {
     const FragmentSlot& slot = slots[p];
-    further = slot.gone_on() && hello.adopted[p].epoch >= slot.first_epoch && hello.adopted[p].n > slot.state->version.n;
+    const Version held = hello.adopted[p];
+    if (!slot.gone_on() || held.epoch < slot.first_epoch || held.n <= slot.state->version.n) continue;
+    further = fmt::format("learner '{}' came with version {} of fragment {} when it had {}", hello.learner_id, to_string(held), p,
+                          to_string(slot.state->version));
   }
-  if (!further) return false;
-  if (fenced.size() < kFencedKept) fenced.insert(incarnation);
+  if (further.empty()) return false;
+  if (fenced.size() < kFencedKept) fenced[incarnation] = further;
   const std::string text = fmt::format(
-      "the syncer of epoch {} is stale: learner '{}' came with more outer steps, of epoch {}. If the run has another syncer, stop "
-      "this one; else start it again, and it takes the newest weights. To give up that learner's weights, start the learner again",
-      epoch, hello.learner_id, hello.highest_epoch);
+      "the syncer is stale: {}. If the run has another syncer, stop this one. Else start it again while that learner can reach it: "
+      "the newest version that it hears of within 3 s goes on, all others are lost. To give up the learner's weights, start the "
+      "learner again", further);
   if (now < say_fenced_at) {
     turn_away(peer, kStaleSyncer, text);
   } else {

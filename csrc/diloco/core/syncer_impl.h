@@ -475,7 +475,6 @@ struct SyncerCore::Impl {
   CtlReply obey(const Ctl& order);
   std::string carry_out(const Ctl& order);
   std::string change_settings(const std::map<std::string, std::string>& wanted);
-  std::map<std::string, std::string> ordered_settings() const;
   void obey_stored_orders();
   std::string drain(const std::string& learner, Seconds within_s);
 
@@ -552,13 +551,12 @@ struct SyncerCore::Impl {
   bool paused = false;                      // by an order: no round is opened
   std::deque<std::pair<Ctl, CtlReply>> orders;     // the last ones
   std::map<std::string, std::string> began_with;   // settings that an order has changed, as they were at first
-  std::map<std::string, std::string> stored_orders;  // SavedRun::ordered, until it is carried out
   std::map<std::string, TimePoint> sent_away;      // learner ids that nobody may join under yet, and until when
   std::map<std::string, std::uint64_t> refusals;   // of contributions, by reason
   TokenBucket up_cap, down_cap;             // bandwidth_cap_bytes_per_s
   SessionId served = 0;                     // by the last turn under it
   Reminder stuck;  // that nothing can be merged
-  std::set<Incarnation> fenced;             // turned away, since this syncer is stale to them
+  std::map<Incarnation, std::string> fenced;  // turned away, since this syncer is stale to them, and how that showed
   TimePoint say_fenced_at = 0.0;
   bool same_data_warned = false;
   bool slow_warned = false;                 // syncs have become rarer than sync_every asks for

@@ -19,7 +19,6 @@ void SyncerCore::Impl::take_up(std::shared_ptr<const SavedRun> run) {
   plan = run->model.plan;
   extents = run->model.extents;
   options.epoch_floor = std::max(options.epoch_floor, run->epoch);
-  stored_orders = run->ordered;
   fill_slots();
   for (FragmentId p = 0; p < slots.size(); ++p) {
     slots[p].saved = run->fragments.at(p);
@@ -190,12 +189,12 @@ void SyncerCore::Impl::begin_with(FragmentId p, const InitResult& first) {
   publish(p, 0, slot.clock);
   if (!stored && !kept.none()) {
     log(LogLevel::kInfo, fmt::format("fragment {}: learner '{}' has version {}, newer than the stored {}; outer state from there, "
-                                     "its momentum faded", p, slot.init_learner, to_string(base), to_string(kept)));
+                                     "any momentum faded", p, slot.init_learner, to_string(base), to_string(kept)));
   }
   if (fragments_without_weights() > 0) return;
-  log(LogLevel::kInfo, stored || !kept.none() ? "the global weights are recovered from storage"
-                       : recovered            ? "the global weights are recovered from the learners' anchors"
-                                 : "the global weights are initialised from learner '" + slot.init_learner + "'");
+  log(LogLevel::kInfo, stored      ? "the global weights are recovered from storage"
+                       : recovered ? "the global weights are recovered from the learners' anchors"
+                                   : "the global weights are initialised from learner '" + slot.init_learner + "'");
 }
 
 }  // namespace diloco

@@ -13,12 +13,11 @@ namespace diloco {
 constexpr std::uint64_t kChangeTag = 1ull << 63;  // | fragment: tag of a change's transfer
 
 void SyncerCore::Impl::persist(FragmentId p, SavedFragment saved) {
-  Persist action{std::move(saved), p, nullptr, {}};
+  Persist action{std::move(saved), p, nullptr};
   if (options.keeps_state) {
     if (!model || model->plan.size() != plan.size()) model = std::make_shared<RunModel>(RunModel{*layout, plan, extents});
     if (action.merged.empty()) action.merged = merged_table(p);
     action.model = model;
-    action.ordered = ordered_settings();
   }
   actions.push_back(std::move(action));
 }

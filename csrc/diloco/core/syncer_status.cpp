@@ -159,6 +159,7 @@ std::string SyncerCore::Impl::status_json() const {
     if (until > now) away[learner] = until - now;
   }
   out["sent_away"] = away;
+  out["stale"] = fenced.empty() ? "" : fenced.begin()->second;
   out["downlink"] = {{"images", images_sent}, {"changes", changes_sent}};
   out["memory"] = {{"payload_bytes", payload_bytes_held()}, {"payload_limit_bytes", options.payload_memory_bytes},
                    {"retained_bytes", retained_bytes()}};

@@ -30,8 +30,15 @@ void Keeper::put(Persist version) {
   {
     const std::lock_guard lock(mutex_);
     const FragmentId fragment = version.fragment;
-    ordered_ = version.ordered;
     replaced_ += !waiting_.insert_or_assign(fragment, std::move(version)).second;
+  }
+  changed_.notify_all();
+}
+
+void Keeper::put_ordered(std::map<std::string, std::string> settings) {
+  {
+    const std::lock_guard lock(mutex_);
+    ordered_ = std::move(settings);
   }
   changed_.notify_all();
 }
@@ -54,16 +61,17 @@ void Keeper::run() {
   bool budget_said = false;
   std::unique_lock lock(mutex_);
   while (true) {
-    changed_.wait(lock, [this] { return stopping_ || !waiting_.empty(); });
+    changed_.wait(lock, [this] { return stopping_ || ordered_ || !waiting_.empty(); });
     if (pause > 0.0) changed_.wait_for(lock, std::chrono::duration<double>(pause), [this] { return stopping_; });
-    if (waiting_.empty()) return;
+    while (ordered_) store_ordered(lock);
+    if (waiting_.empty() && stopping_) return;
+    if (waiting_.empty()) continue;
     auto at = waiting_.lower_bound(next);
     if (at == waiting_.end()) at = waiting_.begin();
     Persist version = std::move(at->second);
     waiting_.erase(at);
     next = version.fragment + 1;
     const bool last_try = stopping_;
-    directory_->set_ordered(ordered_);
     lock.unlock();
 
     if (!std::exchange(budget_said, true)) say_budget(*version.model);
@@ -95,6 +103,17 @@ void Keeper::run() {
     }
     error_ = std::move(error);
   }
+}
+
+void Keeper::store_ordered(std::unique_lock<std::mutex>& lock) {
+  auto settings = *std::exchange(ordered_, std::nullopt);
+  lock.unlock();
+  try {
+    directory_->save_ordered(std::move(settings));
+  } catch (const std::exception& failed) {
+    told_.log(LogLevel::kError, fmt::format("storage: {}; until a version is stored, a restart undoes the last order", failed.what()));
+  }
+  lock.lock();
 }
 
 void Keeper::say_budget(const RunModel& model) {

@@ -7,6 +7,7 @@
 #include <map>
 #include <memory>
 #include <mutex>
+#include <optional>
 #include <string>
 #include <thread>
 
@@ -28,6 +29,7 @@ class Keeper {
 
   // Never waits.
   void put(Persist version);
+  void put_ordered(std::map<std::string, std::string> settings);  // SyncerCore::ordered_settings()
   // Writes what is waiting, once; what fails now is lost, and said. Idempotent.
   void stop();
   // `storage` of `diloco status`, as JSON text.
@@ -35,6 +37,7 @@ class Keeper {
 
  private:
   void run();
+  void store_ordered(std::unique_lock<std::mutex>& lock);
   void say_budget(const RunModel& model);
 
   const std::unique_ptr<StateDirectory> directory_;
@@ -44,7 +47,7 @@ class Keeper {
   mutable std::mutex mutex_;  // guards the rest, but for the thread
   std::condition_variable changed_;
   std::map<FragmentId, Persist> waiting_;
-  std::map<std::string, std::string> ordered_;  // of the last one that was put: they are written in another order
+  std::optional<std::map<std::string, std::string>> ordered_;  // waiting, too
   bool stopping_ = false;
   std::uint64_t stored_ = 0, replaced_ = 0, failures_ = 0;  // versions; the second never written, as a newer one came
   std::string error_;                                      // "" = the last write succeeded

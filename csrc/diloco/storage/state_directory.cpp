@@ -174,11 +174,7 @@ StateDirectory::StateDirectory(std::string path, const Settings& settings, Disk&
     check_same_run("state directory", path_, state->manifest, settings);
     if (state->run) check_outer_state(path_, *state->run, settings);
     ordered_ = orders_that_hold(state->manifest, settings);
-    if (state->run) {
-      auto run = std::make_shared<SavedRun>(*state->run);
-      run->ordered = ordered_;
-      run_ = std::move(run);
-    }
+    run_ = std::move(state->run);
     damage_ = std::move(state->damage);
     current_ = std::move(state->manifest);
     number_ = current_.number;
@@ -212,6 +208,13 @@ void StateDirectory::save(const std::shared_ptr<const RunModel>& model, Fragment
   if (files.size() > settings_.keep_versions) files.resize(settings_.keep_versions);
   commit(std::move(next));
   model_ = model;
+}
+
+void StateDirectory::save_ordered(std::map<std::string, std::string> ordered) {
+  ordered_ = std::move(ordered);
+  if (ordered_ == current_.ordered) return;
+  lock_->check();
+  commit(current_);
 }
 
 void StateDirectory::commit(Manifest next) {

@@ -51,8 +51,9 @@ class StateDirectory {
 
   // On the disk when it returns. Throws StorageError; then what was stored before still is, and the next call may succeed.
   void save(const std::shared_ptr<const RunModel>& model, FragmentId fragment, const SavedFragment& saved);
-  // Settings that orders have changed; stored with the next version.
-  void set_ordered(std::map<std::string, std::string> ordered) { ordered_ = std::move(ordered); }
+  // Settings that orders have changed. save_ordered() is as save(); if it fails, they go with the next version.
+  const std::map<std::string, std::string>& ordered() const { return ordered_; }
+  void save_ordered(std::map<std::string, std::string> ordered);
   // Others may have the directory from now on; nothing is saved any more.
   void release() { lock_.reset(); }
   // Most that the directory takes for such a model, and what the disk has left. 0: not known.

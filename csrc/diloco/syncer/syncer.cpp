@@ -112,6 +112,7 @@ struct Syncer::Impl {
     for (const auto& text : directory->damage()) log(LogLevel::kError, "storage: " + text);
     core_options.keeps_state = true;
     core_options.saved = directory->take_run();
+    core_options.ordered = directory->ordered();
     if (core_options.saved) {
       log(LogLevel::kInfo, fmt::format("storage: '{}' has the weights of {} fragments, of epochs up to {}; learners that hold newer "
                                        "ones bring them back", options.state_dir, core_options.saved->fragments.size(),
@@ -149,6 +150,7 @@ struct Syncer::Impl {
                                        options.capture.folder, 1e-9 * static_cast<double>(capture.limit_bytes())));
     }
     handle(Tick{});
+    store_orders();  // without those that no longer fit
     std::vector<TransportEvent> events;
     bool tick_served = true;
     const Seconds slack = options.settings.heartbeat_timeout_s / 4;
@@ -198,11 +200,16 @@ struct Syncer::Impl {
     if (auto* frame = std::get_if<InFrame>(&event)) {
       const bool order = frame->header.type == MessageType::kCtl || frame->header.type == MessageType::kMarker;
       handle(FrameEvent{frame->peer, frame->header, frame->payload, frame->admitted_as, order && may_order(*frame)});
+      if (frame->header.type == MessageType::kCtl) store_orders();
     } else if (auto* gone = std::get_if<PeerGone>(&event)) {
       handle(PeerGoneEvent{gone->peer, gone->why});
     } else if (auto* stranger = std::get_if<TurnedAway>(&event)) {
       log(LogLevel::kWarning, "turned away " + stranger->text);
     }
+  }
+
+  void store_orders() {
+    if (keeper) keeper->put_ordered(core->ordered_settings());
   }
 
   void take_posted() {

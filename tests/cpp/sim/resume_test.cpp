@@ -160,7 +160,7 @@ TEST(Resume, NobodySpeaksOfARollbackWhenNothingWasLost) {
   cluster.start_syncer();
   cluster.run_until(300.0);
   EXPECT_FALSE(said(cluster, "", "rolled back"));
-  EXPECT_TRUE(said(cluster, "learner-", "the newest that any learner holds will be taken"));
+  EXPECT_TRUE(said(cluster, "learner-", "or any learner holds will be taken"));
   expect_sound(cluster);
 }
 

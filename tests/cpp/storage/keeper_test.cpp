@@ -48,7 +48,7 @@ struct Kept {
                                       Keeper::Told{[=, this](Persisted done) { add(persisted, done.version); },
                                                    [=, this](LogLevel, std::string text) { add(lines, std::move(text)); }});
   }
-  void put(FragmentId p, std::uint64_t n) { keeper->put({stored_version(*model, p, {1, n}), p, model, {}}); }
+  void put(FragmentId p, std::uint64_t n) { keeper->put({stored_version(*model, p, {1, n}), p, model}); }
   template <class C> void wait(C condition) {
     std::unique_lock lock(mutex);
     changed.wait(lock, condition);
