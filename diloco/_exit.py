@@ -17,10 +17,12 @@ class Closeable(Protocol):
 
 class ClosesInChild(Closeable, Protocol):
     def _after_fork(self) -> None: ...
+    def _ask_ranks_to_finish(self, within_s: float) -> bool: ...
     def close(self, flush_s: float, *, finish: bool) -> None: ...
 
 
 after_step: Callable[[], None] | None = None  # called by learners at the end of a step
+after_close: Callable[[], None] | None = None  # and when they have closed
 
 _learners: WeakSet[ClosesInChild] = WeakSet()
 _syncers: WeakSet[Closeable] = WeakSet()
@@ -42,6 +44,11 @@ def _after_fork() -> None:
 
 
 os.register_at_fork(after_in_child=_after_fork)
+
+
+def ask_islands_to_finish(within_s: float) -> int:
+    """The number of learners that will close at one of their next steps, together with their other ranks."""
+    return sum(learner._ask_ranks_to_finish(within_s) for learner in list(_learners))
 
 
 def close_learners(flush_s: Callable[[], float]) -> None:

@@ -47,15 +47,15 @@ class StepResult(NamedTuple):
 
 
 class Drained(SystemExit):
-    """An operator has sent this learner home (`diloco ctl drain`): its work is delivered, it is closed, and the step at
-    which that happened raises this. Unless it is caught, the program ends with status 0."""
+    """This learner was sent home, by `diloco ctl drain` or by SIGTERM to another rank of its island: its work is
+    delivered, it is closed, and the step at which that happened raises this. Uncaught, it ends the program with 0."""
 
     def __init__(self, learner_id: str) -> None:
         super().__init__(0)
         self.learner_id = learner_id
 
     def __str__(self) -> str:
-        return f"learner '{self.learner_id}' was asked to leave the run by `diloco ctl drain`"
+        return f"learner '{self.learner_id}' was asked to leave the run"
 
 
 class Learner:
@@ -360,7 +360,8 @@ class Learner:
             self._watch.look_at_all()
         if leave_within_s > 0.0:
             self.close(leave_within_s, finish=True)
-            logger.warning("[%s] has left the run, as `diloco ctl drain` asked", self.learner_id)
+            who = "`diloco ctl drain`" + (" or SIGTERM to another rank" if self.ranks > 1 else "")
+            logger.warning("[%s] has left the run, as %s asked", self.learner_id, who)
             raise Drained(self.learner_id)
         if _exit.after_step is not None:
             _exit.after_step()
@@ -486,8 +487,8 @@ class Learner:
         """Waits at most `flush_s` until what was sent has arrived, says goodbye, ends the thread. Idempotent.
 
         The steps since the syncer last asked are left out, or with `finish` delivered within that time, to be merged
-        with the next round; the model takes over what arrives meanwhile. Not in an island, and only on the training
-        thread.
+        with the next round; the model takes over what arrives meanwhile. Only on the training thread, and in an
+        island on all ranks after the same step.
         """
         first, self.closed = not self.closed, True
         start = time.perf_counter()
@@ -512,6 +513,15 @@ class Learner:
                 )
             logger.info("[%s] closed; the last %d tokens (summed over fragments) are not merged", self.learner_id, tail)
             logger.info("[%s] %s", self.learner_id, describe(self._goodput(stats)))
+            if _exit.after_close is not None:
+                _exit.after_close()
+
+    def _ask_ranks_to_finish(self, within_s: float) -> bool:
+        """Whether there is work that only the ranks together can deliver. Then a later step closes this learner."""
+        if self._island is None or self.closed or self._steps == 0:
+            return False
+        self._c.ask_ranks_to_finish(within_s)
+        return True
 
     def _finish(self, within_s: float) -> None:
         self._c.finish(within_s, self._write_log)

@@ -7,7 +7,7 @@
 # name and takes up the global weights, while the others train on. --no-kill keeps the job when a node fails.
 #
 # The port of the syncer is open to the cluster's network, to who has this job's keys: they are made anew and lie in RUN_DIR.
-# --signal: SIGTERM 60 s before the time is up; with diloco.leave_on_sigterm() in the script learners then say goodbye.
+# --signal: SIGTERM 60 s before the time is up; with diloco.leave_on_sigterm() in the script learners then deliver and leave.
 #
 # Environment (sbatch passes yours on):
 #   SCRIPT          what a learner runs, with --syncer, --learner-id, --steps and --wait-for (examples/hf_trainer.py)

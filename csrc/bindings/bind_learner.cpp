@@ -234,6 +234,8 @@ void bind_learner(py::module_& m) {
       .def("beyond_run", [](PyLearner& self) { return self.get().beyond_run(); })
       .def("tokens_under_way", &tokens_under_way, py::arg("while_waiting"))
       .def("finish", &finish, py::arg("within_s"), py::arg("while_waiting"))
+      .def("ask_ranks_to_finish", [](PyLearner& self, double within_s) { self.get().ask_ranks_to_finish(within_s); },
+           py::arg("within_s"), GilFree())
       .def("close", [](PyLearner& self, double flush_s) { self.get().close(flush_s); }, py::arg("flush_s"), GilFree())
       .def("take_cut", &take_cut)
       .def("snapshot_goes_on", [](PyLearner& self, std::uint32_t colour) { return self.get().snapshot_goes_on(colour); },

@@ -160,9 +160,10 @@ def test_orders_outlive_the_syncer_until_it_is_started_with_another_value(syncer
     def start(**settings: Any) -> SyncerProcess:
         return syncer(options=["--state-dir", str(tmp_path)], durability="merge", sync_every=4, **settings)
 
-    def at_start(**settings: Any) -> tuple[str, str]:
+    def at_start(says: str = "", **settings: Any) -> tuple[str, str]:
         with start(**settings) as server:
             server.wait_for("ctl")  # the tape of each life explains its merges
+            server.wait_line(says)
             told = server.status()["settings"]
         return told["outer_lr"], told["grace"]
 
@@ -174,7 +175,7 @@ def test_orders_outlive_the_syncer_until_it_is_started_with_another_value(syncer
     first.kill()
     assert at_start(outer_lr=0.9) == at_start(outer_lr=0.9) == ("0.5", "fixed")
     assert at_start(outer_lr=0.9, grace="none") == ("0.5", "none")  # grace_s no longer fits
-    assert at_start(outer_lr=0.7) == ("0.7", "adaptive")
+    assert at_start("the stored order outer_lr = 0.5 no longer holds", outer_lr=0.7) == ("0.7", "adaptive")
     assert at_start(outer_lr=0.9) == ("0.9", "adaptive")
 
 

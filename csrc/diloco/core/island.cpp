@@ -1,5 +1,7 @@
 #include "diloco/core/island.h"
 
+#include <algorithm>
+#include <cmath>
 #include <limits>
 
 namespace diloco {
@@ -7,7 +9,7 @@ namespace {
 
 constexpr std::int64_t kNothing = std::numeric_limits<std::int64_t>::max();  // leaves the minimum to the others
 constexpr unsigned kStepBits = 42;
-constexpr std::size_t kHead = 10, kEach = 10 + kCopiesKept;
+constexpr std::size_t kHead = 11, kEach = 11 + kCopiesKept;
 
 std::int64_t number(const Version& version) {
   return static_cast<std::int64_t>(version.epoch << kStepBits | version.n);
@@ -56,7 +58,9 @@ std::vector<std::int64_t> encode_exchange(const IslandReport& report, const Isla
   out.push_back(mine ? orders->more + 2 * orders->failed : kNothing);
   out.push_back(mine ? static_cast<std::int64_t>(orders->fragments.size()) : kNothing);
   out.push_back(mine ? orders->colour : kNothing);
-  out.push_back(mine ? orders->leave_within_ms : kNothing);
+  const double leave_within_ms = std::min(std::ceil(1000.0 * report.leave_within_s), 1e9);
+  out.push_back(leave_within_ms > 0.0 ? static_cast<std::int64_t>(leave_within_ms) : kNothing);
+  out.push_back(report.finishing);
   for (std::size_t p = 0; p < fragments; ++p) {
     put_version(&out, report.ready[p]);
     put_version(&out, report.arrived[p]);
@@ -69,6 +73,7 @@ std::vector<std::int64_t> encode_exchange(const IslandReport& report, const Isla
     put(order ? order->back + 2 * order->dropped : 0);
     const bool change = p < report.change.size() && report.change[p];
     out.push_back(mine ? (order && order->reset_inner_state) + 2 * change : kNothing);
+    put(order ? number(order->sent_base) : 0);
     for (std::size_t i = 0; i < kCopiesKept; ++i) put(order ? static_cast<std::int64_t>(order->kept[i]) : 0);
   }
   return out;
@@ -85,7 +90,8 @@ IslandPlan decode_exchange(const std::vector<std::int64_t>& minimum, std::uint64
   plan.orders.failed = (at[6] & 2) != 0;
   plan.orders.fragments.resize(static_cast<std::size_t>(at[7]));
   plan.orders.colour = static_cast<std::uint32_t>(at[8]);
-  plan.orders.leave_within_ms = static_cast<std::uint32_t>(at[9]);
+  plan.leave_within_s = at[9] == kNothing ? 0.0 : static_cast<double>(at[9]) / 1000.0;
+  plan.finishing = at[10] != 0;
   at += kHead;
   for (FragmentOrder& order : plan.orders.fragments) {
     plan.ready.push_back(common_version(at));
@@ -98,7 +104,8 @@ IslandPlan decode_exchange(const std::vector<std::int64_t>& minimum, std::uint64
     order.dropped = (at[8] & 2) != 0;
     order.reset_inner_state = (at[9] & 1) != 0;
     plan.change.push_back((at[9] & 2) != 0);
-    for (std::size_t i = 0; i < kCopiesKept; ++i) order.kept[i] = static_cast<std::uint64_t>(at[10 + i]);
+    order.sent_base = version_of(at[10]);
+    for (std::size_t i = 0; i < kCopiesKept; ++i) order.kept[i] = static_cast<std::uint64_t>(at[11 + i]);
     at += kEach;
   }
   return plan;

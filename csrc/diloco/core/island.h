@@ -26,6 +26,7 @@ struct FragmentOrder {
   bool back = false;             // back to the anchor, whatever anybody has
   AdoptFormula formula = AdoptFormula::kRebase;
   std::uint64_t sent_step = 0;   // copy (by the step it was staged after) that the version contains; 0 = none
+  Version sent_base;             // of that copy: an island that finishes stages more than once after its last step
   bool dropped = false;          // the local work is given up: counting of its steps begins anew
   bool reset_inner_state = false;
   std::array<std::uint64_t, kCopiesKept> kept{};  // steps of copies to keep; 0 = none
@@ -38,7 +39,6 @@ struct IslandOrders {
   bool more = false;              // another exchange follows at this boundary (joining, lockstep)
   bool failed = false;            // the leader cannot go on (refused, gave up); the exchange's blob says why
   std::uint32_t colour = 0;       // of the newest snapshot: who has not recorded it does, before anything else
-  std::uint32_t leave_within_ms = 0;  // an operator sends the island home; 0: nobody does
   std::vector<FragmentOrder> fragments;  // empty until every rank knows the plan
 };
 
@@ -49,6 +49,8 @@ struct IslandReport {
   std::vector<std::optional<Version>> arrived;
   std::vector<bool> change;       // of the leader: what has arrived is a change to the adopted version, not an image
   std::uint64_t tokens = 0;       // of this rank's last step
+  Seconds leave_within_s = 0.0;   // it wants the island to finish, in so much time; 0: it does not
+  bool finishing = false;         // it makes no more steps
 };
 
 struct IslandPlan {
@@ -57,6 +59,8 @@ struct IslandPlan {
   std::vector<Version> ready, arrived;
   std::vector<bool> change;             // as the leader reports it
   std::uint64_t tokens = 0;             // of all ranks
+  Seconds leave_within_s = 0.0;         // the least of the ranks that want to leave, in whole milliseconds; 0: none does
+  bool finishing = false;               // all ranks are
   // The order of fragment p to adopt holds: every rank can.
   bool go(std::size_t p) const {
     const FragmentOrder& order = orders.fragments[p];

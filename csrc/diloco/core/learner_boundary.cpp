@@ -63,7 +63,7 @@ bool LearnerCore::Impl::wants_staging(FragmentId p) const {
   // An island looks more than once at a boundary of lockstep, and stages once.
   if (island() && lockstep && tokens <= fragment.from) return false;
   const bool scheduled = stages_on_schedule(p) && !(island() && fragment.staged_step == steps);
-  const bool wanted = lockstep ? scheduled || late : fragment.armed || fragment.pull;
+  const bool wanted = lockstep ? scheduled || late : (fragment.armed && !finish_by) || fragment.pull;
   // Work sent and then overwritten here must be settled first, or two accounts of the same fragment would be open.
   if (fragment.in_limbo()) return false;
   const std::uint64_t epoch = link_of(p).epoch;
@@ -215,13 +215,15 @@ void LearnerCore::Impl::on_recheck() {
   holding = must_finish();
   for (FragmentId p = 0; p < fragments.size() && !owes_a_step; ++p) holding = holding || must_hold(p);
   say_holding();
+  for (FragmentId p = 0; p < fragments.size() && holding && finish_by; ++p) {
+    if (fragments[p].pull && tokens <= fragments[p].from) miss(p);  // no step will come that it could wait for
+  }
   if (island()) return;  // orders() tells all ranks
   if (!holding) return adopt_ready();
   // Rounds that are late (of who has just joined, after a restart of the syncer, for want of memory) go on meanwhile:
   // those waited for may not open before them.
   for (FragmentId p = 0; p < fragments.size(); ++p) {
     LearnerFragment& fragment = fragments[p];
-    if (finish_by && fragment.pull && tokens <= fragment.from) miss(p);  // no step will come that it could wait for
     if (fragment.pull && !fragment.staging) stage(p);
     if (!fragment.staging && !fragment.adopting && wants_adoption(p)) adopt(p);
   }

@@ -66,14 +66,10 @@ std::vector<LearnerAction> LearnerCore::Impl::handle(const LearnerEvent& event, 
         if constexpr (std::is_same_v<E, CopiesDone>) on_copies_done();
         if constexpr (std::is_same_v<E, AdoptsDone>) on_adopts_done();
         if constexpr (std::is_same_v<E, JoinAdopt>) adopt_ready();
-        if constexpr (std::is_same_v<E, FinishEvent>) on_finish(e.within_s);
+        if constexpr (std::is_same_v<E, FinishEvent>) on_finish(e);
         if constexpr (std::is_same_v<E, CloseEvent>) {
           if (!closing) closing = now + e.flush_s;
-          if (e.tokens > 0) {
-            tokens += e.tokens;
-            actions.push_back(Progress{tokens});
-            for (auto& link : links) report(link);
-          }
+          count_late(e.tokens);
         }
       },
       event);
@@ -88,10 +84,18 @@ void LearnerCore::Impl::on_time() {
   for (auto& link : links) on_time(link);
 }
 
+void LearnerCore::Impl::count_late(std::uint64_t late_tokens) {
+  if (late_tokens == 0) return;
+  tokens += late_tokens;
+  actions.push_back(Progress{tokens});
+  for (auto& link : links) report(link);
+}
+
 // The syncer asks for all that it has not got. Copies of earlier steps do not do: nothing newer will follow them.
-void LearnerCore::Impl::on_finish(Seconds within_s) {
-  if (finish_by || island()) return;
-  finish_by = now + within_s;
+void LearnerCore::Impl::on_finish(const FinishEvent& event) {
+  if (finish_by) return;
+  finish_by = now + event.within_s;
+  count_late(event.tokens);
   for (auto& fragment : fragments) {
     if (fragment.staged && fragment.staged->to < tokens) fragment.staged.reset();
   }

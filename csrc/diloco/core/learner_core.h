@@ -71,13 +71,14 @@ struct CopiesDone {};  // of a boundary that went on to Recheck while its copies
 struct AdoptsDone {};
 struct JoinAdopt {};  // before the first step: adopt whatever has arrived (no step is counted); ends with AdoptsDone
 // No more steps: whatever is not merged yet is to reach the syncer, at most within `within_s`. The training thread stages and
-// adopts for it as in lockstep, as long as holding(). CloseEvent follows. Not in an island.
+// adopts for it as in lockstep, as long as holding(). CloseEvent follows.
 struct FinishEvent {
   Seconds within_s = 0.0;
+  std::uint64_t tokens = 0;  // of the last step, where they come late (islands)
 };
 struct CloseEvent {
   Seconds flush_s = 0.0;
-  std::uint64_t tokens = 0;  // of the last step, where they come late (islands)
+  std::uint64_t tokens = 0;  // likewise, if no FinishEvent has brought them
 };
 using LearnerEvent = std::variant<ChannelUp, ChannelDown, ChannelFrame, Boundary, IslandPlanned, Grow, StagesDone, Recheck,
                                   CopiesDone, AdoptsDone, JoinAdopt, Tick, FinishEvent, CloseEvent>;

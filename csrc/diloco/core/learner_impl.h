@@ -181,7 +181,8 @@ struct LearnerCore::Impl {
   // learner_core.cpp
   void on_time();
   void on_time(ShardLink& link);
-  void on_finish(Seconds within_s);
+  void count_late(std::uint64_t late_tokens);
+  void on_finish(const FinishEvent& event);
   bool must_finish() const;
   void leave_politely();
   bool give_up();

@@ -1,7 +1,4 @@
 // The leader of an island: what all ranks are to do at the next boundary, and its own part of doing it.
-#include <algorithm>
-#include <cmath>
-
 #include "diloco/core/learner_impl.h"
 
 namespace diloco {
@@ -15,6 +12,7 @@ void LearnerCore::Impl::make_payloads() {
 
 void LearnerCore::Impl::on_island_planned(const IslandPlanned& event) {
   planned = event.plan;
+  if (planned->leave_within_s > 0.0) asked_to_finish = planned->leave_within_s;
   cut_at(planned->orders.colour);
   for (FragmentId p = 0; p < planned->orders.fragments.size(); ++p) {
     if (!planned->orders.fragments[p].stage) continue;
@@ -47,7 +45,6 @@ IslandOrders LearnerCore::Impl::orders(bool plan_known) {
   out.lane_token = link.session == 0 ? 0 : link.lane_token;
   if (!plan_known || !plan) return out;
   out.colour = colour_met;
-  out.leave_within_ms = static_cast<std::uint32_t>(std::min(std::ceil(1000.0 * asked_to_finish), 1e9));
   out.fragments.resize(fragments.size());
   for (FragmentId p = 0; p < fragments.size(); ++p) {
     LearnerFragment& fragment = fragments[p];
@@ -68,6 +65,7 @@ IslandOrders LearnerCore::Impl::orders(bool plan_known) {
     if (const auto& how = fragment.ordered) {
       order.formula = how->formula;
       order.sent_step = how->merged ? how->merged->steps_at_to : 0;
+      order.sent_base = how->merged ? how->merged->staged.base : Version{};
       order.dropped = how->drop.has_value();
       order.reset_inner_state = how->reset;
     }
@@ -81,6 +79,7 @@ IslandOrders LearnerCore::Impl::orders(bool plan_known) {
 
 IslandReport LearnerCore::Impl::report() const {
   IslandReport out;
+  out.leave_within_s = asked_to_finish;
   for (const LearnerFragment& fragment : fragments) {
     const bool here = fragment.pending && !fragment.anchor_sending;
     out.ready.push_back(here ? fragment.pending->version : Version{});

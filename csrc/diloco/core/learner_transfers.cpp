@@ -54,7 +54,7 @@ void LearnerCore::Impl::answer(FragmentId p) {
   begin.base = staged.base;
   begin.from = staged.from;
   begin.to = staged.to;
-  begin.c_steps = staged.steps;
+  begin.c_steps = std::max<std::uint64_t>(staged.steps, 1);  // an island's last tokens may follow their step
   if (island()) begin.step = fragment.from_steps + staged.steps;
   begin.clock = staged.clock;
   if (settings.mode == Mode::kLockstep) fragment.expecting = fragment.pull->clock;  // also of a round that was late

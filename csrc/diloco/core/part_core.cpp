@@ -40,6 +40,14 @@ struct PartFragment {
   std::optional<Pull> pull;  // of a copy that is not made yet
   std::optional<PartImage> ready, pending;  // pending: reported to the other ranks
   bool adopting = false, anchor_wanted = false, anchor_sending = false;
+
+  auto find_copy(std::uint64_t step, const Version& base) {
+    return std::find_if(copies.begin(), copies.end(), [&](const PartCopy& copy) { return copy.step == step && copy.base == base; });
+  }
+  void keep(PartCopy copy) {
+    if (const auto same = find_copy(copy.step, copy.base); same != copies.end()) copies.erase(same);
+    copies.push_back(std::move(copy));
+  }
 };
 
 struct PartCore::Impl {
@@ -189,10 +197,9 @@ struct PartCore::Impl {
   void answer(FragmentId p) {
     PartFragment& fragment = fragments[p];
     if (!fragment.pull || fragment.anchor_wanted || state != State::kUp) return;
-    const auto copy = std::find_if(fragment.copies.begin(), fragment.copies.end(),
-                                   [&](const PartCopy& c) { return c.step == fragment.pull->step; });
+    const auto copy = fragment.find_copy(fragment.pull->step, fragment.pull->base);
     if (copy == fragment.copies.end()) {
-      // The leader was there first; in lockstep this rank may still stage at the same step.
+      // The leader was there first; in lockstep, or when finishing, this rank may still stage at the same step.
       if (fragment.pull->step >= made || fragment.staging) return;
       fragment.pull.reset();
       return send(MessageType::kMiss, {}, p);
@@ -203,7 +210,7 @@ struct PartCore::Impl {
     begin.round = fragment.pull->round;
     begin.base = copy->base;
     begin.step = copy->step;
-    begin.c_steps = copy->c_steps;
+    begin.c_steps = std::max<std::uint64_t>(copy->c_steps, 1);  // as the leader counts
     begin.clock = fragment.pull->clock;
     Transfer transfer;
     transfer.fragment = p;
@@ -346,7 +353,7 @@ struct PartCore::Impl {
     const auto plan_now = std::exchange(planned, nullptr);
     for (FragmentId p = 0; p < fragments.size(); ++p) {
       PartFragment& fragment = fragments[p];
-      if (fragment.staging) fragment.copies.push_back(*std::exchange(fragment.staging, std::nullopt));
+      if (fragment.staging) fragment.keep(*std::exchange(fragment.staging, std::nullopt));
       answer(p);
       if (plan_now && p < plan_now->orders.fragments.size() && plan_now->go(p)) adopt(p, plan_now->orders.fragments[p]);
     }
@@ -371,8 +378,7 @@ struct PartCore::Impl {
       fragment.adopted = order.adopt;
     }
     if (order.sent_step != 0) {
-      const auto copy = std::find_if(fragment.copies.begin(), fragment.copies.end(),
-                                     [&](const PartCopy& c) { return c.step == order.sent_step; });
+      const auto copy = fragment.find_copy(order.sent_step, order.sent_base);
       if (copy == fragment.copies.end()) {
         throw std::logic_error(fmt::format("part {}: version {} of fragment {} contains the copy of step {}, which is no "
                                            "longer here", options.part, to_string(order.adopt), p, order.sent_step));

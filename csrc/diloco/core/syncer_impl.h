@@ -429,7 +429,7 @@ struct SyncerCore::Impl {
   void open_rounds(std::optional<Clock> clock, Seconds step);
   void open_on_arrival();
   LogLevel pace_level() const;
-  void say_pace();
+  void say_pace(double gap);
   void count_missed(const Round& round);
   void check_rounds();
   void close_round(Round& round, const std::string& reason);
@@ -545,6 +545,7 @@ struct SyncerCore::Impl {
   std::uint64_t images_sent = 0, changes_sent = 0;  // to learners; an island counts as one
   std::optional<TimePoint> elect_at;        // wait for more holders until then
   Ema xi_quorum{0.3}, xi_sync{0.3}, round_s{0.3}, due_gap{0.2};
+  std::size_t long_gaps = 0;  // in a row
   std::map<FragmentId, TimePoint> undelivered;  // published, not yet at any learner: closed_at
   std::optional<TimePoint> shutdown_at;
   bool stopped = false;

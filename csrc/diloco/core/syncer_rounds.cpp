@@ -77,10 +77,7 @@ void SyncerCore::Impl::open_rounds(std::optional<Clock> clock, Seconds step) {
     if (!round_fits(p)) return;
     Round& round = add_round(p, settings.mode == Mode::kLockstep ? earliest->due : *clock, now);
     round.quorum = quorum_of(p);
-    if (earliest->opened_at > 0) {
-      due_gap.add(static_cast<double>(round.clock - earliest->opened_at));
-      say_pace();
-    }
+    if (earliest->opened_at > 0) say_pace(static_cast<double>(round.clock - earliest->opened_at));
     earliest->opened_at = round.clock;
     earliest->due_since = 0.0;
     earliest->due = next_due_clock(p, round.clock);
@@ -114,11 +111,14 @@ LogLevel SyncerCore::Impl::pace_level() const {
   return xi_step() < kToyStep ? LogLevel::kInfo : LogLevel::kWarning;
 }
 
-// Once when the network cannot keep up, and again if it recovers and then cannot.
-void SyncerCore::Impl::say_pace() {
+// Once when the network cannot keep up, and again if it recovers and then cannot. `gap`: clocks between two rounds of a
+// fragment. One long gap of each is a pause or an outage, and no fault of the link.
+void SyncerCore::Impl::say_pace(double gap) {
+  due_gap.add(gap);
+  long_gaps = gap > settings.sync_every ? long_gaps + 1 : 0;
   const double effective = due_gap.value_or(settings.sync_every);
   if (effective < 1.25 * settings.sync_every) slow_warned = false;
-  if (effective <= 1.5 * settings.sync_every || slow_warned) return;
+  if (std::min(effective, gap) <= 1.5 * settings.sync_every || long_gaps <= owned_fragments() || slow_warned) return;
   slow_warned = true;
   log(pace_level(),
       fmt::format("each fragment is synced every {:.0f} steps instead of sync_every = {}: a round takes {:.2g} s, a step "

@@ -1,6 +1,6 @@
 // A boundary of an island's rank. Decoupled: the exchange of the ranks runs behind the next step, and a boundary carries out
 // the plan of the one before; its result is waited for only if a rank is more than a step behind. In lockstep, and while
-// joining, exchanges follow each other until nothing is left to do at this boundary.
+// joining or finishing, exchanges follow each other until nothing is left to do at this boundary.
 #include <algorithm>
 #include <exception>
 #include <utility>
@@ -23,12 +23,17 @@ void Learner::Impl::start_exchange(std::uint64_t tokens, bool more, bool bare) {
   {
     const std::lock_guard lock(mutex);
     IslandReport report;
+    const auto make_report = [&] {
+      if (plan_known) report = part ? part->report() : core->report();
+      if (leave_within_s > 0.0) report.leave_within_s = leave_within_s;
+      report.finishing = finishing;
+    };
     if (part) {
-      if (plan_known) report = part->report();
+      make_report();
       numbers = encode_exchange(report, nullptr);
     } else {
       IslandOrders orders = core->orders(plan_known && !bare);
-      if (plan_known) report = core->report();
+      make_report();
       orders.fragments.resize(report.ready.size());
       orders.more = more;
       orders.failed = refused || gave_up;
@@ -97,7 +102,7 @@ void Learner::Impl::carry_out(const std::shared_ptr<const IslandPlan>& plan_now,
   const std::lock_guard lock(mutex);
   adopted_count += adopted;
   result->state_wanted = recorded || !desk.wanted().empty();
-  result->asked_to_finish = plan_now->orders.leave_within_ms / 1000.0;
+  result->asked_to_finish = plan_now->leave_within_s;
   feed_any(AdoptsDone{});
   wake_if_needed();
 }
@@ -177,6 +182,7 @@ void Learner::Impl::island_boundary(const Boundary& event, const std::function<v
   {
     const std::lock_guard lock(mutex);
     if (closed) throw std::logic_error("boundary(): this learner is closed; create a new one to train on");
+    trains = std::this_thread::get_id();
   }
   if (exchanging) {
     const auto plan_now = end_exchange(interrupted);
@@ -207,6 +213,40 @@ void Learner::Impl::island_boundary(const Boundary& event, const std::function<v
   }
   result->reset_inner_state.swap(pending_resets);
   pending_resets.clear();
+}
+
+// The leader says when it is over. A rank's own deadline is for ranks that do not come.
+void Learner::Impl::island_finish(Seconds within_s, const std::function<void()>& interrupted) {
+  const TimePoint deadline = monotonic_now() + within_s;
+  const auto in_time = [&] {
+    if (interrupted) interrupted();
+    if (monotonic_now() > deadline) throw TransportError(fmt::format("not all ranks were there within {:g} s", within_s));
+  };
+  finishing = true;
+  BoundaryResult ignored;
+  const auto of_last_step = exchanging ? end_exchange(in_time) : nullptr;
+  {
+    const std::lock_guard lock(mutex);
+    const std::uint64_t tokens = of_last_step ? of_last_step->tokens : 0;
+    counted_tokens += tokens;
+    if (core) feed(FinishEvent{deadline - monotonic_now(), tokens});
+  }
+  if (of_last_step) carry_out(of_last_step, false, 0.0, &ignored);
+  while (true) {
+    bool more = true;
+    if (core) {
+      const std::lock_guard lock(mutex);
+      feed(Recheck{});
+      more = core->holding();
+    }
+    start_exchange(0, more, false);
+    const auto plan_now = end_exchange(in_time);
+    if (!plan_now->finishing) throw TransportError("other ranks train on; expected all to finish after the same step");
+    carry_out(plan_now, false, 0.0, &ignored);
+    if (!plan_now->orders.more) return;
+    if (interrupted) interrupted();
+    if (core) wait_for_news(kNewsS);
+  }
 }
 
 // Tokens of the last step, which no boundary has counted.

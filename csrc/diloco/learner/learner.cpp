@@ -211,8 +211,14 @@ void Learner::grow(const std::function<void()>& append) {
 
 void Learner::finish(Seconds within_s, const std::function<void()>& interrupted) {
   impl_->check_process("finish()");
-  if (!impl_->options.island) impl_->finish(within_s, interrupted);
+  impl_->finish(within_s, interrupted);
   impl_->deliver_logs();
+}
+
+void Learner::ask_ranks_to_finish(Seconds within_s) {
+  impl_->check_process("ask_ranks_to_finish()");
+  const std::lock_guard lock(impl_->mutex);
+  impl_->leave_within_s = std::max(within_s, 0.001);  // 0 is no wish
 }
 
 void Learner::close(Seconds flush_s) {

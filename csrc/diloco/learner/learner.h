@@ -51,7 +51,7 @@ struct LearnerOptions {
 struct BoundaryResult {
   std::vector<std::uint32_t> reset_inner_state;  // tensors (index in the store's layout) whose inner state must be reset
   std::uint32_t adopted = 0;                     // fragments adopted
-  Seconds asked_to_finish = 0.0;                 // an operator wants finish(), which may take so long, and close(); 0: nobody does
+  Seconds asked_to_finish = 0.0;                 // an operator or a rank wants finish(), in so much time, and close(); 0: nobody
   bool state_wanted = false;                     // take_cut() or wanted_parcels() has something
   std::uint64_t tokens = 0;                      // counted at this boundary: in an island those of all ranks, of the last step
 };
@@ -93,9 +93,11 @@ class Learner {
   // `append` throws; then nothing has changed.
   void grow(const std::function<void()>& append);
   // After the last step: has the syncer take what is not merged yet, and adopts what that needs, at most `within_s`. close()
-  // follows. Does nothing on another thread than the training thread, in an island, or without a syncer. `interrupted` as for
-  // boundary().
+  // follows. Does nothing on another thread than the training thread, or without a syncer. The ranks of an island call it
+  // after the same step; if they do not, the log says so. `interrupted` as for boundary().
   void finish(Seconds within_s, const std::function<void()>& interrupted = {});
+  // One rank of an island is enough: the second boundary from now, at the latest, returns `asked_to_finish` on all. Any thread.
+  void ask_ranks_to_finish(Seconds within_s);
   // Waits (bounded) until everything sent so far has reached the syncer and tells it goodbye. Idempotent.
   void close(Seconds flush_s);
   bool closed() const;

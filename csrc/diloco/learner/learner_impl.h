@@ -110,6 +110,7 @@ struct Learner::Impl {
 
   void island_boundary(const Boundary& event, const std::function<void()>& interrupted, BoundaryResult* result);
   bool island_join(Seconds timeout_s, const std::function<void()>& interrupted);
+  void island_finish(Seconds within_s, const std::function<void()>& interrupted);
   bool lockstep();
   std::uint64_t last_tokens(Seconds flush_s);
   std::uint64_t tokens_under_way(const std::function<void()>& interrupted);
@@ -180,6 +181,7 @@ struct Learner::Impl {
   bool exchanging = false;                 // an exchange has been started and not ended
   std::optional<RankGroup::Result> seen;   // its result, if that was looked at before the boundary that ends it
   bool plan_known = false;                 // to every rank
+  bool finishing = false;                  // no more steps are made
   SessionId welcome_sent = 0;              // session whose WELCOME the other ranks have
   std::vector<Version> shared;             // newest version given to the replicas, per fragment
   ExchangeWaits waits;
@@ -206,6 +208,7 @@ struct Learner::Impl {
   TransportCounters counters;
   std::string failure, bug;
   std::uint64_t io_events = 0, bugs = 0, known_fragments = 0, adopted_count = 0, counted_tokens = 0;
+  Seconds leave_within_s = 0.0;  // of ask_ranks_to_finish()
   bool refused = false, gave_up = false, core_closed = false, closed = false;
   bool ever_up = false, first_attempt_failed = false, stop_io = false, io_ended = false;
 

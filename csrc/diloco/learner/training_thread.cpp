@@ -191,6 +191,20 @@ void Learner::Impl::finish(Seconds within_s, const std::function<void()>& interr
     const std::lock_guard lock(mutex);
     if (closed || refused || gave_up || trains != std::this_thread::get_id()) return;  // another may be in a step
   }
+  if (options.island) {
+    const auto give_up = [this](const std::exception& error) {
+      const std::lock_guard lock(mutex);
+      keep_log({LogLevel::kWarning, fmt::format("the island leaves without the rest of its work: {}", error.what())});
+    };
+    try {
+      island_finish(within_s, interrupted);
+    } catch (const TransportError& error) {
+      give_up(error);
+    } catch (const ConfigError& error) {  // the syncer has sent it away meanwhile
+      give_up(error);
+    }
+    return;
+  }
   finish_copies();
   {
     std::unique_lock lock(mutex);

@@ -174,6 +174,8 @@ StateDirectory::StateDirectory(std::string path, const Settings& settings, Disk&
     check_same_run("state directory", path_, state->manifest, settings);
     if (state->run) check_outer_state(path_, *state->run, settings);
     ordered_ = orders_that_hold(state->manifest, settings);
+    overruled_ = state->manifest.ordered;
+    for (const auto& [name, value] : ordered_) overruled_.erase(name);
     run_ = std::move(state->run);
     damage_ = std::move(state->damage);
     current_ = std::move(state->manifest);

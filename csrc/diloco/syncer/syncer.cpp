@@ -113,6 +113,10 @@ struct Syncer::Impl {
     core_options.keeps_state = true;
     core_options.saved = directory->take_run();
     core_options.ordered = directory->ordered();
+    for (const auto& [name, value] : directory->overruled()) {
+      log(LogLevel::kWarning, fmt::format("the stored order {} = {} no longer holds: this syncer was started with another {} "
+                                          "than the last", name, value, name));
+    }
     if (core_options.saved) {
       log(LogLevel::kInfo, fmt::format("storage: '{}' has the weights of {} fragments, of epochs up to {}; learners that hold newer "
                                        "ones bring them back", options.state_dir, core_options.saved->fragments.size(),

@@ -33,6 +33,7 @@ TEST(IslandExchange, GivesTheLeadersOrdersToAll) {
   first.adopt = {3, 41};
   first.formula = AdoptFormula::kBlend;
   first.sent_step = 99;
+  first.sent_base = {3, 39};
   first.dropped = true;
   first.reset_inner_state = true;
   first.kept = {99, 98, 7, 0};
@@ -55,6 +56,7 @@ TEST(IslandExchange, GivesTheLeadersOrdersToAll) {
   EXPECT_EQ(order.adopt, first.adopt);
   EXPECT_EQ(order.formula, first.formula);
   EXPECT_EQ(order.sent_step, 99u);
+  EXPECT_EQ(order.sent_base, first.sent_base);
   EXPECT_EQ(order.kept, first.kept);
   EXPECT_TRUE(plan.orders.fragments[1].back);
   EXPECT_EQ(plan.change, own.change);

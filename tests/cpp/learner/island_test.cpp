@@ -6,6 +6,8 @@
 #include <cmath>
 #include <thread>
 
+#include <nlohmann/json.hpp>
+
 #include "learner/net_test.h"
 #include "learner/thread_group.h"
 
@@ -254,6 +256,90 @@ TEST_P(Islands, GiveARestartedSyncerTheWeightsTheyHold) {
   ASSERT_TRUE(wait_until([&] { return !syncer->weights().empty(); }));
   for (const auto& tensor : syncer->weights()) {
     for (const float value : tensor) EXPECT_GT(value, -0.9f) << "the start was -1, training moved it towards 2";
+  }
+}
+
+nlohmann::json ledger_of(Syncer& syncer) { return nlohmann::json::parse(syncer.status_json())["ledger"]; }
+
+// Every step adds the same to all weights, and outer SGD with lr 1 passes it on: work that is lost, or merged twice, on any
+// rank shows in the syncer's weights. The last step falls on every phase of the schedule.
+TEST_P(Islands, ThatFinishHaveEveryStepMergedOnce) {
+  for (const Mode mode : {Mode::kDecoupled, Mode::kLockstep}) {
+    for (std::uint64_t steps = 1; steps <= 16; ++steps) {
+      SCOPED_TRACE(::testing::Message() << steps << " steps, lockstep " << (mode == Mode::kLockstep));
+      SyncerOptions options;
+      options.settings = island_settings();
+      options.settings.mode = mode;
+      options.settings.max_carry_steps = 1000;
+      const auto syncer = net.syncer(options);
+      Island island = make_island(net, syncer->endpoint(), "island", GetParam(), 4, 0.0f);
+      on_all(island, [&](Learner& learner, Bowl& bowl) {
+        EXPECT_TRUE(learner.join(20));
+        for (std::uint64_t step = 0; step < steps; ++step) {
+          for (auto& tensor : bowl.store->values) {
+            for (float& value : tensor) value += 1.0f;
+          }
+          learner.boundary({1});
+          compute();
+        }
+        learner.finish(20);
+        learner.close(5);
+        EXPECT_EQ(learner.stats().tokens, 4 * steps);
+      });
+      const std::uint64_t all = 4 * steps * island.ranks[0]->stats().versions.size();
+      ASSERT_TRUE(wait_until([&] { return ledger_of(*syncer)["merged"] == all; })) << ledger_of(*syncer);
+      EXPECT_LT(worst(island, static_cast<float>(steps)), 1e-3);
+      for (const auto& tensor : syncer->weights()) {
+        for (const float value : tensor) ASSERT_NEAR(value, static_cast<float>(steps), 1e-3);
+      }
+    }
+  }
+}
+
+// Also out of a hold: the second learner of the quorum never comes.
+TEST(Island, OneRankAsksAllToFinishAtTheSameStep) {
+  for (const Mode mode : {Mode::kDecoupled, Mode::kLockstep}) {
+    Net net(true);
+    SyncerOptions options;
+    options.settings = island_settings();
+    options.settings.mode = mode;
+    options.settings.min_quorum = 2;
+    const auto syncer = net.syncer(options);
+    Island island = make_island(net, syncer->endpoint(), "island", Sharding::kRows, 3, 2.0f);
+    std::thread asks([&] {
+      EXPECT_TRUE(wait_until([&] { return island.ranks[2]->stats().steps >= 3; }));
+      island.ranks[2]->ask_ranks_to_finish(7.0);
+    });
+    on_all(island, [](Learner& learner, Bowl&) {
+      EXPECT_TRUE(learner.join(20));
+      Seconds within_s = 0.0;
+      while (within_s == 0.0) within_s = learner.boundary({1}).asked_to_finish;
+      EXPECT_EQ(within_s, 7.0);
+    });
+    asks.join();
+    for (const auto& rank : island.ranks) EXPECT_EQ(rank->stats().steps, island.ranks[0]->stats().steps);
+  }
+}
+
+TEST(Island, ARankThatFinishesAloneSaysSoAndEnds) {
+  for (const std::size_t alone : {0, 1}) {
+    for (const bool other_trains : {false, true}) {
+      Net net(true);
+      SyncerOptions options;
+      options.settings = island_settings();
+      const auto syncer = net.syncer(options);
+      std::array<std::string, 2> said;
+      Island island = make_island(net, syncer->endpoint(), "island", Sharding::kRows, 2, 2.0f, 0.0f, [&](LearnerOptions& given) {
+        given.log = [&log = said[given.island->rank.part]](LogLevel, const std::string& text) { log += text; };
+      });
+      on_all(island, [&](Learner& learner, Bowl&) {
+        EXPECT_TRUE(learner.join(20));
+        learner.boundary({1});
+        if (&learner == island.ranks[alone].get()) learner.finish(other_trains ? 20 : 0.1);
+        else if (other_trains) learner.boundary({1});
+      });
+      EXPECT_NE(said[alone].find(other_trains ? "other ranks train on" : "not all ranks"), std::string::npos) << said[alone];
+    }
   }
 }
 

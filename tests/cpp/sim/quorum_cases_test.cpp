@@ -157,6 +157,16 @@ TEST(QuorumCases, EffectivePeriodAndOverlapAreReported) {
   EXPECT_EQ(lines_with(narrow, "instead of sync_every = 12"), 1u);
 }
 
+TEST(QuorumCases, APauseIsNotBlamedOnTheLink) {
+  Cluster cluster(cluster_of({1.0, 1.0}));
+  cluster.run_until(60.0);
+  cluster.give_order({"a", Order::kPause, {}, {}, 0.0});
+  cluster.run_until(400.0);
+  cluster.give_order({"b", Order::kResume, {}, {}, 0.0});
+  cluster.run_until(500.0);
+  EXPECT_EQ(lines_with(cluster, "instead of sync_every"), 0u);
+}
+
 // What is left over from the last round does not close the next one before one of those who were just asked can answer:
 // rounds of one learner and rounds of all others' old work would alternate for ever.
 TEST(QuorumCases, NoRoundIsMadeOfLeftOversAlone) {

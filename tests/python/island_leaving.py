@@ -1,0 +1,39 @@
+"""What the ranks of islands run in the tests of leaving in order."""
+
+from __future__ import annotations
+
+import os
+import signal
+from typing import Any
+
+from island_task import backward, make_model, program, say, shard, wrap
+from torch.utils.data import DataLoader
+
+import diloco
+
+
+@program
+def until_sent_home(how: str, syncer: str, workers: int = 0, **options: Any) -> None:
+    diloco.leave_on_sigterm(20.0)
+    model = shard(make_model(how), how)
+    opt = wrap(model, how, "adamw", syncer, **options)
+    steps = DataLoader(range(10**9), batch_size=None, num_workers=workers, worker_init_fn=lambda _: os.setpgid(0, 0))
+    try:
+        for step in steps:
+            backward(model, step, how)
+            opt.step()
+            opt.zero_grad()
+    except diloco.Drained:
+        say("done")
+
+
+@program
+def sigterm_after_the_last_step(syncer: str, closes: bool) -> None:
+    diloco.leave_on_sigterm(meet_s=600.0 if closes else 0.2)
+    model = shard(make_model("ddp"), "ddp")
+    with wrap(model, "ddp", "adamw", syncer) as opt:
+        backward(model, 0, "ddp")
+        opt.step()
+        signal.raise_signal(signal.SIGTERM)
+        while not closes:
+            signal.pause()

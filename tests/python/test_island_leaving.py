@@ -1,0 +1,57 @@
+"""Islands of real processes that are drained or get SIGTERM in mid-window."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+import pytest
+from island_ranks import TorchrunJob
+
+import diloco
+
+SETTINGS = {"sync_every": 12, "num_fragments": 3, "max_carry_steps": 10**6}
+
+
+def assert_all_is_merged(run, syncer):
+    assert syncer.wait_for("leave")["why"] == "said goodbye"
+    ledger = run.end(syncer)["ledger"]
+    assert ledger["merged"] == ledger["processed"] > 0, ledger
+
+
+@pytest.mark.parametrize("signalled", [(), (1,), (0, 1)], ids=["drain", "one rank", "all ranks"])
+@pytest.mark.parametrize("how", ["ddp", "fsdp"])
+def test_no_token_is_lost(run, ranks, cleanup, how, signalled):
+    syncer = run.syncer(**SETTINGS)
+    job = ranks("until_sent_home", 2, how=how, syncer=syncer.endpoint, learner_id="a", ledger_dir=str(run.ledgers))
+    cleanup.callback(job.end)
+    syncer.wait_merges("a", 4, start=0)
+    pids = [job.pid(rank) for rank in signalled]
+    for number in (signal.SIGSTOP, signal.SIGTERM, signal.SIGCONT):  # none has left before all have their signal
+        for pid in pids:
+            os.kill(pid, number)
+    if not signalled:
+        diloco.ctl(syncer.endpoint, "drain", "a")
+    for rank, ended in enumerate(job.every("exited")):
+        assert ended["status"] == (-signal.SIGTERM if rank in signalled else 0), job.events("error", rank)
+    assert_all_is_merged(run, syncer)
+
+
+def test_sigterm_to_torchrun_loses_no_token(run, cleanup):
+    syncer = run.syncer(**SETTINGS)
+    options = {"syncer": syncer.endpoint, "learner_id": "a", "ledger_dir": str(run.ledgers)}
+    job = TorchrunJob("until_sent_home", 2, how="fsdp", workers=1, **options)
+    cleanup.callback(job.close)
+    job.every("joined", timeout_s=120)
+    syncer.wait_merges("a", 4, start=0)
+    job.process.terminate()
+    job.process.wait()
+    assert_all_is_merged(run, syncer)
+
+
+@pytest.mark.parametrize("closes", [False, True])
+def test_ranks_that_make_no_more_steps_end_by_the_signal(syncer, ranks, cleanup, closes):
+    job = ranks("sigterm_after_the_last_step", 2, syncer=syncer().endpoint, closes=closes)
+    cleanup.callback(job.end)
+    assert [ended["status"] for ended in job.every("exited")] == [-signal.SIGTERM] * 2
+    assert any("a meet_s longer than" in one["text"] for one in job.events("warning")) != closes
