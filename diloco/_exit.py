@@ -26,6 +26,7 @@ after_close: Callable[[], None] | None = None  # and when they have closed
 
 _learners: WeakSet[ClosesInChild] = WeakSet()
 _syncers: WeakSet[Closeable] = WeakSet()
+_closing: list[None] = []  # one for each close() that is under way
 
 
 def close_learner_at_exit(learner: ClosesInChild) -> None:
@@ -37,13 +38,32 @@ def close_syncer_at_exit(syncer: Closeable) -> None:
 
 
 def _after_fork() -> None:
+    global after_close
+    after_close = None
     for learner in _learners:
         learner._after_fork()
     _learners.clear()
     _syncers.clear()
+    _closing.clear()
 
 
 os.register_at_fork(after_in_child=_after_fork)
+
+
+@contextmanager
+def closing() -> Iterator[None]:
+    """Around a learner's close(), which a signal must not cut short."""
+    _closing.append(None)
+    try:
+        yield
+    finally:
+        _closing.pop()
+        if after_close is not None:
+            after_close()
+
+
+def one_is_closing() -> bool:
+    return bool(_closing)
 
 
 def ask_islands_to_finish(within_s: float) -> int:

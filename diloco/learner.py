@@ -48,7 +48,8 @@ class StepResult(NamedTuple):
 
 class Drained(SystemExit):
     """This learner was sent home, by `diloco ctl drain` or by SIGTERM to another rank of its island: its work is
-    delivered, it is closed, and the step at which that happened raises this. Uncaught, it ends the program with 0."""
+    delivered (or the log says why not), it is closed, and the step at which that happened raises this. Unless it is
+    caught, the program ends with status 0."""
 
     def __init__(self, learner_id: str) -> None:
         super().__init__(0)
@@ -85,6 +86,7 @@ class Learner:
     """
 
     _island: Island | None = None
+    _leave_within_s: float | None = None  # this rank has asked the others to finish
     _giver: Giver | None = None  # none without a syncer
 
     def __init__(
@@ -490,6 +492,12 @@ class Learner:
         with the next round; the model takes over what arrives meanwhile. Only on the training thread, and in an
         island on all ranks after the same step.
         """
+        if self._leave_within_s is not None:
+            flush_s, finish = self._leave_within_s, True
+        with _exit.closing():
+            self._close(flush_s, finish)
+
+    def _close(self, flush_s: float, finish: bool) -> None:
         first, self.closed = not self.closed, True
         start = time.perf_counter()
         if finish and first:
@@ -513,13 +521,12 @@ class Learner:
                 )
             logger.info("[%s] closed; the last %d tokens (summed over fragments) are not merged", self.learner_id, tail)
             logger.info("[%s] %s", self.learner_id, describe(self._goodput(stats)))
-            if _exit.after_close is not None:
-                _exit.after_close()
 
     def _ask_ranks_to_finish(self, within_s: float) -> bool:
         """Whether there is work that only the ranks together can deliver. Then a later step closes this learner."""
         if self._island is None or self.closed or self._steps == 0:
             return False
+        self._leave_within_s = within_s
         self._c.ask_ranks_to_finish(within_s)
         return True
 

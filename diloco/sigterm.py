@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import signal
+import sys
 import threading
 import time
 from types import FrameType
@@ -11,6 +13,8 @@ from types import FrameType
 from diloco import _exit
 from diloco._errors import logger
 from diloco.optimizer import in_a_step
+
+_GOODBYE_S = 1.0  # for what follows the delivery
 
 
 def leave_on_sigterm(flush_s: float = 2.0, *, meet_s: float = 10.0) -> None:
@@ -20,6 +24,7 @@ def leave_on_sigterm(flush_s: float = 2.0, *, meet_s: float = 10.0) -> None:
 
     The ranks of an island first train on to a common step, at most the second from now, and have `meet_s` seconds for
     that; then the process ends without delivering. One rank's signal is enough: the others raise `diloco.Drained`.
+    Further SIGTERMs change nothing then, as a rank may get one from the scheduler and one from torchrun.
 
     Without this call SIGTERM is left alone: the process is gone without a goodbye, the syncer sees the connection
     break, and what was not delivered whole is lost. For programs; call it once, in the main thread. The handler runs
@@ -44,31 +49,43 @@ class _Leave:
         self._flush_s, self._meet_s = flush_s, meet_s
 
     def __call__(self, number: int, _: FrameType | None) -> None:
-        signal.signal(number, signal.SIG_DFL)
-        if _exit.ask_islands_to_finish(self._flush_s):
+        islands = _exit.ask_islands_to_finish(self._flush_s)
+        if islands or _exit.one_is_closing():
+            signal.signal(number, lambda *_: None)
             _exit.after_close = self._leave_after_the_last_island
-            threading.Thread(target=self._watch_islands, name="diloco SIGTERM", daemon=True).start()
-        elif in_a_step():  # half-changed weights are nobody's work
+            threading.Thread(target=self._watch, args=[self._meet_s if islands else 0.0], daemon=True).start()
+            return
+        signal.signal(number, signal.SIG_DFL)
+        if in_a_step():  # half-changed weights are nobody's work
             _exit.after_step = self._leave
         else:
             self._leave()
 
     def _leave_after_the_last_island(self) -> None:
-        if not _exit.ask_islands_to_finish(self._flush_s):
-            _exit.after_close = None
-            self._leave()
-
-    def _watch_islands(self) -> None:
-        time.sleep(self._meet_s)
         if _exit.ask_islands_to_finish(self._flush_s):
-            logger.warning(
-                "SIGTERM: the ranks have not reached a common step in %g s, so the work that is not merged is lost; "
-                "give leave_on_sigterm() a meet_s longer than two steps",
-                self._meet_s,
-            )
-            os.kill(os.getpid(), signal.SIGTERM)
+            return
+        _exit.after_close = None
+        if isinstance(error := sys.exc_info()[1], Exception):  # the process ends before Python would print it
+            logger.warning("after SIGTERM training ended with an error", exc_info=error)
+        self._leave()
+
+    def _watch(self, meet_s: float) -> None:
+        """Keeps the stated time, whatever the main thread does."""
+        time.sleep(meet_s)
+        if _exit.ask_islands_to_finish(self._flush_s):
+            why = f"the ranks have not reached a common step in {meet_s:g} s; choose a meet_s longer than two steps"
+        else:
+            time.sleep(self._flush_s + _GOODBYE_S)
+            why = f"closing takes longer than flush_s = {self._flush_s:g}"
+        logger.warning("leave_on_sigterm(): work that is not delivered is lost: %s", why)
+        _end_by_sigterm()
 
     def _leave(self) -> None:
         deadline = time.monotonic() + self._flush_s
         _exit.close_learners(lambda: max(0.0, deadline - time.monotonic()))
-        os.kill(os.getpid(), signal.SIGTERM)
+        _end_by_sigterm()
+
+
+def _end_by_sigterm() -> None:
+    ctypes.pythonapi.PyOS_setsig(signal.SIGTERM, None)  # SIG_DFL; signal.signal() is for the main thread only
+    os.kill(os.getpid(), signal.SIGTERM)

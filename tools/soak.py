@@ -23,6 +23,7 @@ import tempfile
 import time
 import xml.etree.ElementTree as ET
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -69,11 +70,11 @@ def outcome(case: ET.Element) -> str:
     return "passed"
 
 
-def rows_of(xml: Path) -> list[Row]:
-    """The tests of a JUnit file that recorded something or did not pass. A test that differs from the one before it
-    only by a number at its end (`Seeds/RandomSchedule.KeepsTheInvariants/7`) is added to that one."""
-    rows: list[Row] = []
-    for case in ET.parse(xml).getroot().iter("testcase") if xml.exists() else []:
+def rows_of(*files: Path) -> list[Row]:
+    """The tests of JUnit files that recorded something or did not pass. Tests that differ only by a number at their
+    end (`Seeds/RandomSchedule.KeepsTheInvariants/7`) are added up."""
+    rows: dict[str, Row] = {}
+    for case in (case for xml in files if xml.exists() for case in ET.parse(xml).getroot().iter("testcase")):
         measured = {str(p.get("name")): str(p.get("value")) for p in case.iter("property")}
         result = outcome(case)
         if result == "passed" and not measured:
@@ -81,11 +82,11 @@ def rows_of(xml: Path) -> list[Row]:
         classname = case.get("classname", "").removeprefix("tests.python.")
         name = re.sub(r"/\d+$", "", f"{classname}::{case.get('name')}")
         row = Row(name, float(case.get("time", 0)), result, measured)
-        if rows and rows[-1].name == row.name:
-            add(rows[-1], row)
+        if name in rows:
+            add(rows[name], row)
         else:
-            rows.append(row)
-    return rows
+            rows[name] = row
+    return list(rows.values())
 
 
 def add(row: Row, more: Row) -> None:
@@ -105,14 +106,21 @@ def call(*command: str | Path, soak: bool = True) -> int:
 
 
 def cpp(folder: Path) -> Part:
-    """All of them run, which takes little more than those with a soak size alone."""
-    xml = folder / "cpp.xml"
-    status = (
-        call("cmake", "-S", ".", "-B", BUILD, "-DDILOCO_BUILD_TESTS=ON", soak=False)
-        or call("cmake", "--build", BUILD, "--parallel", str(os.cpu_count()), soak=False)
-        or call(BUILD / "tests/cpp/diloco_core_tests", "--gtest_brief=1", f"--gtest_output=xml:{xml}")
-    )
-    return Part("cpp", rows_of(xml), status)
+    """All of them run, which takes little more than those with a soak size alone; a share on each core."""
+    cores = os.cpu_count() or 1
+
+    def share(index: int) -> int:
+        env = ["env", f"GTEST_TOTAL_SHARDS={cores}", f"GTEST_SHARD_INDEX={index}"]
+        output = f"--gtest_output=xml:{folder}/cpp-{index}.xml"
+        return call(*env, BUILD / "tests/cpp/diloco_core_tests", "--gtest_brief=1", output)
+
+    with ThreadPoolExecutor(cores) as pool:
+        status = (
+            call("cmake", "-S", ".", "-B", BUILD, "-DDILOCO_BUILD_TESTS=ON", soak=False)
+            or call("cmake", "--build", BUILD, "--parallel", str(cores), soak=False)
+            or max(pool.map(share, range(cores)), key=abs)
+        )
+    return Part("cpp", rows_of(*sorted(folder.glob("cpp-*.xml"))), status)
 
 
 def python(folder: Path, *files: str) -> Part:

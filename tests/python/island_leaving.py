@@ -28,12 +28,24 @@ def until_sent_home(how: str, syncer: str, workers: int = 0, **options: Any) -> 
 
 
 @program
-def sigterm_after_the_last_step(syncer: str, closes: bool) -> None:
-    diloco.leave_on_sigterm(meet_s=600.0 if closes else 0.2)
+def sigterm_after_the_last_step(syncer: str, closes: bool, **options: Any) -> None:
+    diloco.leave_on_sigterm(20.0, meet_s=600.0 if closes else 0.2)
     model = shard(make_model("ddp"), "ddp")
-    with wrap(model, "ddp", "adamw", syncer) as opt:
+    with wrap(model, "ddp", "adamw", syncer, **options) as opt:
         backward(model, 0, "ddp")
         opt.step()
-        signal.raise_signal(signal.SIGTERM)
+        for _sender in ("the scheduler", "torchrun"):
+            signal.raise_signal(signal.SIGTERM)
         while not closes:
             signal.pause()
+
+
+@program
+def sigterm_while_finishing(syncer: str, **options: Any) -> None:
+    diloco.leave_on_sigterm(20.0)
+    model = shard(make_model("fsdp"), "fsdp")
+    opt = wrap(model, "fsdp", "adamw", syncer, **options)
+    backward(model, 0, "fsdp")
+    opt.step()
+    opt.learner._write_log = lambda: signal.raise_signal(signal.SIGTERM)  # called between the exchanges
+    opt.close(20.0, finish=True)

@@ -49,9 +49,29 @@ def test_sigterm_to_torchrun_loses_no_token(run, cleanup):
     assert_all_is_merged(run, syncer)
 
 
-@pytest.mark.parametrize("closes", [False, True])
-def test_ranks_that_make_no_more_steps_end_by_the_signal(syncer, ranks, cleanup, closes):
-    job = ranks("sigterm_after_the_last_step", 2, syncer=syncer().endpoint, closes=closes)
+@pytest.mark.parametrize(
+    ("name", "options"), [("sigterm_after_the_last_step", {"closes": True}), ("sigterm_while_finishing", {})]
+)
+def test_sigterm_at_the_end_of_training_loses_no_token(run, ranks, cleanup, name, options):
+    syncer = run.syncer(**SETTINGS)
+    job = ranks(name, 2, syncer=syncer.endpoint, ledger_dir=str(run.ledgers), **options)
     cleanup.callback(job.end)
     assert [ended["status"] for ended in job.every("exited")] == [-signal.SIGTERM] * 2
-    assert any("a meet_s longer than" in one["text"] for one in job.events("warning")) != closes
+    assert_all_is_merged(run, syncer)
+
+
+def test_ranks_that_make_no_more_steps_end_by_the_signal(syncer, ranks, cleanup):
+    job = ranks("sigterm_after_the_last_step", 2, syncer=syncer().endpoint, closes=False)
+    cleanup.callback(job.end)
+    assert [ended["status"] for ended in job.every("exited")] == [-signal.SIGTERM] * 2
+    job.every("warning", lambda one: "a meet_s longer than" in one["text"])
+
+
+def test_a_delivery_that_fails_is_said(syncer, ranks, cleanup):
+    server = syncer(**SETTINGS)
+    job = ranks("until_sent_home", 2, how="fsdp", syncer=server.endpoint, learner_id="a")
+    cleanup.callback(job.end)
+    server.wait_merges("a", 1, start=0)
+    server.kill()
+    os.kill(job.pid(0), signal.SIGTERM)
+    job.wait("warning", where=lambda one: "has all the work: it is away" in one["text"])

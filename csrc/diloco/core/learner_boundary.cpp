@@ -201,6 +201,7 @@ bool LearnerCore::Impl::wants_adoption(FragmentId p) const {
   const LearnerFragment& fragment = fragments[p];
   const auto& image = island() ? fragment.pending : fragment.ready;
   if (!image || fragment.anchor_sending) return false;
+  if (finish_by) return true;  // no scheduled step will come
   // Those of a round that was late may be waited for.
   if (settings.mode != Mode::kLockstep || !fragment.expecting || image->clock < *fragment.expecting) return true;
   return adopts_on_schedule(fragment);  // in lockstep the adoption step is the scheduled one

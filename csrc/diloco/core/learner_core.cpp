@@ -67,10 +67,7 @@ std::vector<LearnerAction> LearnerCore::Impl::handle(const LearnerEvent& event, 
         if constexpr (std::is_same_v<E, AdoptsDone>) on_adopts_done();
         if constexpr (std::is_same_v<E, JoinAdopt>) adopt_ready();
         if constexpr (std::is_same_v<E, FinishEvent>) on_finish(e);
-        if constexpr (std::is_same_v<E, CloseEvent>) {
-          if (!closing) closing = now + e.flush_s;
-          count_late(e.tokens);
-        }
+        if constexpr (std::is_same_v<E, CloseEvent>) on_close(e);
       },
       event);
   on_time();
@@ -109,6 +106,16 @@ void LearnerCore::Impl::on_finish(const FinishEvent& event) {
 bool LearnerCore::Impl::must_finish() const {
   return finish_by && now < *finish_by && !closing && !rejected && !gave_up &&
          std::any_of(links.begin(), links.end(), [](const ShardLink& link) { return link.up() && !link.let_go; });
+}
+
+void LearnerCore::Impl::on_close(const CloseEvent& event) {
+  count_late(event.tokens);
+  if (closing) return;
+  closing = now + event.flush_s;
+  const auto owed = std::find_if(links.begin(), links.end(), [](const ShardLink& link) { return !link.let_go; });
+  if (!finish_by || tokens == 0 || owed == links.end()) return;
+  log(LogLevel::kWarning, fmt::format("leaving before the {} has all the work: {}; the rest is lost", name_of(*owed),
+                                      owed->up() ? "delivery has not ended in time (flush_s)" : "it is away"));
 }
 
 // Everything that was sent goes out, then GOODBYE; then the syncer closes the connections. If this side did, the end of the

@@ -183,6 +183,7 @@ struct LearnerCore::Impl {
   void on_time(ShardLink& link);
   void count_late(std::uint64_t late_tokens);
   void on_finish(const FinishEvent& event);
+  void on_close(const CloseEvent& event);
   bool must_finish() const;
   void leave_politely();
   bool give_up();

@@ -271,6 +271,7 @@ TEST_P(Islands, ThatFinishHaveEveryStepMergedOnce) {
       options.settings = island_settings();
       options.settings.mode = mode;
       options.settings.max_carry_steps = 1000;
+      options.settings.overlap_steps = 3;
       const auto syncer = net.syncer(options);
       Island island = make_island(net, syncer->endpoint(), "island", GetParam(), 4, 0.0f);
       on_all(island, [&](Learner& learner, Bowl& bowl) {

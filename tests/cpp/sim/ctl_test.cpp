@@ -208,6 +208,26 @@ TEST(Finish, WithAnyAdoptionAndInLockstepTheAccountAddsUp) {
   }
 }
 
+// The last step falls between a fragment's staging and its scheduled adoption, with its round merged or waiting for the other.
+TEST(Finish, InLockstepTheStepsOfTheOverlapAreMergedToo) {
+  for (int k = 0; k < 24; ++k) {
+    auto options = cluster_of({1.0, 1.0});
+    options.settings.set("mode", "lockstep");
+    options.settings.overlap_steps = 3;
+    Cluster cluster(options);
+    const TimePoint leaves = 40.5 + k / 2;
+    cluster.run_until(leaves - 3.0);
+    if (k % 2 == 1) cluster.freeze_learner(0, true);
+    cluster.run_until(leaves);
+    cluster.finish_learner(1, 1.0);
+    cluster.run_until(leaves + 1.2);
+    if (k % 2 == 1) cluster.freeze_learner(0, false);
+    cluster.run_until(leaves + 60.0);
+    expect_sound(cluster);
+    EXPECT_DOUBLE_EQ(cluster.merged_fraction("learner-1"), 1.0) << k;
+  }
+}
+
 TEST(Finish, ALearnerIsAskedToByAnOrder) {
   Cluster cluster(cluster_of({1.0, 1.0}));
   cluster.run_until(30.5);
