@@ -87,6 +87,7 @@ class Learner:
 
     _island: Island | None = None
     _leave_within_s: float | None = None  # this rank has asked the others to finish
+    _waited_finishing_s = 0.0  # of _waited_s(), the part that _closing_s has, too
     _giver: Giver | None = None  # none without a syncer
 
     def __init__(
@@ -420,7 +421,7 @@ class Learner:
             wall_s=(self._ended or time.perf_counter()) - self._began,
             catching_up_s=self._catching_up_s,
             boundaries_s=self._blocked_s - self._joining_s,
-            hold_s=self._waited_s(stats),
+            hold_s=self._waited_s(stats) - self._waited_finishing_s,
             closing_s=self._closing_s,
             lost=self._share(stats),
         )
@@ -519,7 +520,9 @@ class Learner:
                     self._syncer,
                     stats["steps"],
                 )
-            logger.info("[%s] closed; the last %d tokens (summed over fragments) are not merged", self.learner_id, tail)
+            if self._island is None or self.rank == 0:
+                fate = "were not merged yet; what was delivered will be" if finish else "are not merged"
+                logger.info("[%s] closed; the last %d tokens (summed over fragments) %s", self.learner_id, tail, fate)
             logger.info("[%s] %s", self.learner_id, describe(self._goodput(stats)))
 
     def _ask_ranks_to_finish(self, within_s: float) -> bool:
@@ -531,7 +534,9 @@ class Learner:
         return True
 
     def _finish(self, within_s: float) -> None:
+        before = self._waited_s(self._c.stats())
         self._c.finish(within_s, self._write_log)
+        self._waited_finishing_s = self._waited_s(self._c.stats()) - before
 
     def __enter__(self) -> Learner:
         return self

@@ -6,7 +6,7 @@ import os
 import signal
 from typing import Any
 
-from island_task import backward, make_model, program, say, shard, wrap
+from island_task import Here, backward, make_model, program, say, shard, wrap
 from torch.utils.data import DataLoader
 
 import diloco
@@ -49,3 +49,14 @@ def sigterm_while_finishing(syncer: str, **options: Any) -> None:
     opt.step()
     opt.learner._write_log = lambda: signal.raise_signal(signal.SIGTERM)  # called between the exchanges
     opt.close(20.0, finish=True)
+
+
+@program
+def rank_0_finishes_alone(syncer: str) -> None:
+    model = shard(make_model("ddp"), "ddp")
+    opt = wrap(model, "ddp", "adamw", syncer)
+    for step in range(3 if Here.rank == 0 else 4):
+        backward(model, step, "ddp")
+        opt.step()
+    opt.close(0.2, finish=True)
+    say("done", goodput=opt.stats()["goodput"])

@@ -75,3 +75,24 @@ def test_a_delivery_that_fails_is_said(syncer, ranks, cleanup):
     server.kill()
     os.kill(job.pid(0), signal.SIGTERM)
     job.wait("warning", where=lambda one: "has all the work: it is away" in one["text"])
+
+
+def test_sigterm_ends_a_hold_of_lockstep(syncer, ranks, cleanup):
+    server = syncer(mode="lockstep", overlap_steps=0, sync_every=4, num_fragments=1, min_quorum=2)
+    job = ranks("until_sent_home", 2, how="ddp", syncer=server.endpoint)
+    cleanup.callback(job.end)
+    job.every("joined")
+    while server.status()["learners"][0]["clock"] < 4:
+        pass  # there it holds for a second learner
+    os.kill(job.pid(1), signal.SIGTERM)
+    assert [ended["status"] for ended in job.every("exited")] == [0, -signal.SIGTERM]
+    assert server.status()["ledger"]["outstanding"] == 0
+
+
+def test_a_rank_that_finishes_alone_ends_the_job(syncer, cleanup):
+    """The other rank waits for its gradients. Under torchrun, where the interpreter really ends."""
+    job = TorchrunJob("rank_0_finishes_alone", 2, syncer=syncer().endpoint)
+    cleanup.callback(job.close)
+    assert min(job.wait("done", timeout_s=120)["goodput"].values()) >= 0
+    assert any("not all ranks were there" in one["text"] for one in job.events("warning"))
+    job.wait("error", 1)

@@ -59,7 +59,7 @@ bool LearnerCore::Impl::adopts_on_schedule(const LearnerFragment& fragment) cons
 bool LearnerCore::Impl::wants_staging(FragmentId p) const {
   const LearnerFragment& fragment = fragments[p];
   const bool lockstep = settings.mode == Mode::kLockstep;
-  const bool late = lockstep && fragment.pull && fragment.pull->clock <= clock && !fragment.staged;
+  const bool late = lockstep && fragment.pull && (fragment.pull->clock <= clock || finish_by) && !fragment.staged;
   // An island looks more than once at a boundary of lockstep, and stages once.
   if (island() && lockstep && tokens <= fragment.from) return false;
   const bool scheduled = stages_on_schedule(p) && !(island() && fragment.staged_step == steps);

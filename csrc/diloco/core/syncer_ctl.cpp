@@ -148,11 +148,8 @@ std::string SyncerCore::Impl::drain(const std::string& learner, Seconds within_s
                                     "(host {}, pid {})", learner, session.account->host, session.account->pid));
     }
     send(session.control, MessageType::kFinish, &session, {}, 0, static_cast<std::uint64_t>(1000.0 * within_s));
-    if (session.island()) {
-      return fmt::format("all ranks of island '{}' leave within two steps; work that has not been asked for is left out", learner);
-    }
-    return fmt::format("learner '{}' leaves after its present step; it may take {:g} s to bring the rest of its work", learner,
-                       within_s);
+    return fmt::format("learner '{}' leaves {}; it may take {:g} s to bring the rest of its work", learner,
+                       session.island() ? "with all its ranks within two steps" : "after its present step", within_s);
   }
   throw ConfigError(fmt::format("no learner named '{}' is here; `diloco status` has the list", learner));
 }

@@ -160,6 +160,7 @@ bool Learner::Impl::island_join(Seconds timeout_s, const std::function<void()>& 
     const auto plan_now = end_exchange(interrupted);
     carry_out(plan_now, false, 0.0, &ignored);
     if (!plan_now->orders.more) break;
+    if (interrupted) interrupted();
     if (core) wait_for_news(kNewsS);
   }
   if (part) {
@@ -205,7 +206,7 @@ void Learner::Impl::island_boundary(const Boundary& event, const std::function<v
       const auto plan_now = end_exchange(interrupted);
       carry_out(plan_now, false, 0.0, result);
       if (!plan_now->orders.more) break;
-      if (result->state_wanted && interrupted) interrupted();  // who asks may be who is waited for
+      if (interrupted && (!first || result->state_wanted)) interrupted();  // signals; who asks for state may be waited for
       if (!core || first) continue;
       deliver_logs();
       wait_for_news(kNewsS);

@@ -13,6 +13,7 @@
 #include <optional>
 #include <thread>
 #include <utility>
+#include <vector>
 
 #include "diloco/base/errors.h"
 #include "diloco/torch/process_group.h"
@@ -22,6 +23,15 @@ namespace {
 
 constexpr Seconds kLookS = 0.1;  // how often a collective that takes long is asked whether this rank is leaving
 constexpr auto kSlice = std::chrono::milliseconds(50);
+
+// Gloo's destructor waits for open collectives. Ranks that never join this one may be waiting for this process elsewhere, and
+// only its end tells them.
+void never_destroy(const Collectives& group) {
+  static std::mutex mutex;
+  static auto& kept = *new std::vector<Collectives>;
+  const std::lock_guard lock(mutex);
+  kept.push_back(group);
+}
 
 class C10dRankGroup final : public RankGroup {
  public:
@@ -107,7 +117,7 @@ class C10dRankGroup final : public RankGroup {
         work = *std::exchange(wanted_, std::nullopt);
       }
       try {
-        if (!exchange(&work)) return;
+        if (!exchange(&work)) return never_destroy(plan_);
       } catch (const std::exception& error) {
         return fail(error);
       }

@@ -228,6 +228,19 @@ TEST(Finish, InLockstepTheStepsOfTheOverlapAreMergedToo) {
   }
 }
 
+TEST(Finish, InLockstepAPullForAStepThatNeverComesIsAnswered) {
+  for (int k = 0; k < 12; ++k) {
+    auto options = cluster_of({0.2, 1.0});  // the first one is ahead, and opens the rounds
+    options.settings.set("mode", "lockstep");
+    Cluster cluster(options);
+    cluster.run_until(40.7 + k);
+    cluster.finish_learner(1, 5.0);
+    cluster.run_until(100.0);
+    expect_sound(cluster);
+    EXPECT_DOUBLE_EQ(cluster.merged_fraction("learner-1"), 1.0) << k;
+  }
+}
+
 TEST(Finish, ALearnerIsAskedToByAnOrder) {
   Cluster cluster(cluster_of({1.0, 1.0}));
   cluster.run_until(30.5);
