@@ -18,6 +18,7 @@ import pytest
 import torch
 from typer.testing import CliRunner
 
+import diloco
 from diloco.cli import app
 from diloco.tape import rounds
 from diloco.testing import SyncerProcess, TinyLearner
@@ -34,6 +35,7 @@ class Tape:
     def __init__(self, folder: Path) -> None:
         self.capture = folder / "capture"
         self.logs: list[Path] = []
+        self.snapshots: dict[Path, list[list[int]]] = {}  # with the versions of their fragments
 
     def replay(self, *arguments: object, status: int = 0) -> str:
         """What `diloco replay` says."""
@@ -50,7 +52,7 @@ class Tape:
 @functools.cache
 def recorded(folder: Path, rounds: int) -> Tape:
     """4 learners, of which one is killed every 4 rounds and comes back. The syncer is killed, and goes on from what
-    it has stored, momentum included, or from newer weights that learners hold."""
+    it has stored, momentum included, or from newer weights that learners hold. A snapshot every 5 kills."""
     tape, chance, running = Tape(folder), random.Random(7), {}
     with ExitStack() as stack:
 
@@ -67,10 +69,13 @@ def recorded(folder: Path, rounds: int) -> Tape:
             stack.callback(syncer.close)
             for name in sorted(set("abcd") - set(running)):
                 begin(name)
-            for _ in range(rounds // 8):
+            for kills in range(rounds // 8):
                 for name in "abcd":
                     syncer.wait_merges(name, start=0)
                 syncer.wait_merges(chance.choice("abcd"), 4)
+                if kills % 5 == 0:
+                    snapshot = folder / f"snapshot-{len(tape.snapshots)}"
+                    tape.snapshots[snapshot] = diloco.snapshot(syncer.endpoint, snapshot)["versions"]
                 victim = chance.choice("abcd")
                 running[victim].kill()
                 begin(victim)
@@ -100,6 +105,29 @@ def test_every_version_of_a_run_with_kills_is_made_again(tape: Tape, tmp_path: P
     assert any(event["outer_steps"] > 0 for event in tape.events("init") if "outer_steps" in event)
     weights = torch.load(tmp_path / "weights.pt", weights_only=True)
     assert "0.weight" in weights and all(torch.isfinite(tensor).all() for tensor in weights.values())
+
+
+def test_a_restart_from_each_snapshot_begins_with_its_bits_and_is_made_again(tape: Tape, tmp_path: Path) -> None:
+    made = {(event["fragment"], *event["version"]): event for event in tape.events("merge", "init")}
+    assert len(tape.snapshots) >= 2
+    for number, (snapshot, versions) in enumerate(tape.snapshots.items()):
+        again, names = Tape(tmp_path / snapshot.name), "abcd"[: 1 + number % 4]
+        again.logs.append(tmp_path / f"{snapshot.name}.jsonl")
+        options = ["--capture", str(again.capture), "--from-snapshot", str(snapshot)]
+        with (
+            SyncerProcess(event_log=again.logs[0], options=options, **QUICK, **MOMENTUM) as syncer,
+            ExitStack() as stack,
+        ):
+            for name in names:
+                stack.enter_context(TinyLearner(syncer.endpoint, name, seed=ord(name), step_time_s=0.005))
+            for name in names:
+                syncer.wait_merges(name, 8, start=0)
+            syncer.stop()
+        first = {event["fragment"]: event for event in again.events("init")}
+        for fragment, version in enumerate(versions):
+            for checksum in ("theta", "outer_state"):
+                assert first[fragment][checksum] == made[fragment, *version][checksum]
+        assert "made again, bit for bit" in again.replay()
 
 
 @pytest.mark.parametrize("instructions", ["x86-64", "x86-64-v3", "x86-64-v4"])
