@@ -19,8 +19,15 @@ Version SyncerCore::Impl::before_this_life(FragmentId p, Version held) const {
   return held.epoch == epoch ? slots[p].origin : held;
 }
 
+// A life without state may have begun from a fresh learner and ended before that gave way. Such weights have the later epoch
+// and no outer step; beside trained ones they count as none.
 Version SyncerCore::Impl::held_by(const Session& session, FragmentId p) const {
-  return session.control == 0 || session.damaged.contains(p) ? Version{} : before_this_life(p, session.adopted[p]);
+  const auto reported = [&](const Session& one) {
+    return one.control == 0 || one.damaged.contains(p) ? Version{} : before_this_life(p, one.adopted[p]);
+  };
+  const auto trained = [&](const auto& entry) { return entry.second.whole && reported(entry.second).n > 0; };
+  const Version held = reported(session);
+  return !held.none() && held.n == 0 && std::ranges::any_of(sessions, trained) ? Version{} : held;
 }
 
 // One with the newest version. Two syncers may have made a version of that name each: then one of the most numerous.

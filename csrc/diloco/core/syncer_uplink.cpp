@@ -280,9 +280,6 @@ void SyncerCore::Impl::on_screen_done(const ScreenDone& done) {
                               to_string(contribution.begin.base),
                               slots[p].state ? to_string(slots[p].state->version) : "what is coming"));
   }
-  if (const Implausible what = implausible(contribution); !what.text.empty()) {
-    return refuse(account.learner, account.incarnation, contribution.begin, DiscardReason::kRefused, true, what.text, what.cause);
-  }
   // What a merge under way takes with it counts as merged: it is, unless the merge fails.
   std::uint64_t merged_to = account.merged_to[p];
   for (const auto& [number, round] : rounds) {
@@ -294,6 +291,10 @@ void SyncerCore::Impl::on_screen_done(const ScreenDone& done) {
   if (contribution.begin.from < merged_to) {
     return refuse(account.learner, account.incarnation, contribution.begin, DiscardReason::kStale, false,
                   fmt::format("tokens before {} are merged already", merged_to));
+  }
+  // Only now: a second answer to an earlier PULL has an old anchor, too, and is no accident of its learner.
+  if (const Implausible what = implausible(contribution); !what.text.empty()) {
+    return refuse(account.learner, account.incarnation, contribution.begin, DiscardReason::kRefused, true, what.text, what.cause);
   }
   auto& held = account.mailbox[p];
   if (held && (contribution.begin.from > held->begin.from || contribution.begin.to <= held->begin.to)) {
