@@ -1,0 +1,90 @@
+"""Lists what the installed package offers to programs: names, arguments, command-line flags and report keys."""
+
+import importlib
+import inspect
+import re
+import subprocess
+import sys
+
+import torch
+import typer.main
+
+import diloco
+import diloco.audit
+from diloco.cli import app
+from diloco.testing import syncer_program
+
+MODULES = ["diloco"] + [
+    f"diloco.{name}"
+    for name in (
+        "console",
+        "logs",
+        "metrics",
+        "ops",
+        "sim",
+        "testing",
+        "integrations.transformers",
+        "integrations.lightning",
+    )
+]
+
+
+def arguments(path, function):
+    try:
+        parameters = inspect.signature(function).parameters.values()
+    except (TypeError, ValueError):
+        return
+    for position, parameter in enumerate(parameters):
+        if parameter.kind in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY, parameter.POSITIONAL_ONLY):
+            yield f"{path}({parameter.name}=)"
+        if parameter.kind in (parameter.POSITIONAL_OR_KEYWORD, parameter.POSITIONAL_ONLY):
+            yield f"{path}({parameter.name} at {position})"
+
+
+def public(owner):
+    return [(name, value) for name, value in inspect.getmembers(owner) if not name.startswith("_")]
+
+
+def python_names():
+    for module in MODULES:
+        for name, value in public(importlib.import_module(module)):
+            yield f"{module}.{name}"
+            yield from arguments(f"{module}.{name}", value)
+            for member, item in public(value) if inspect.isclass(value) else ():
+                yield f"{module}.{name}.{member}"
+                yield from arguments(f"{module}.{name}.{member}", item)
+
+
+def command_flags(path, command):
+    for flag in ("--help", *(flag for option in command.params for flag in option.opts + option.secondary_opts)):
+        yield f"{path} {flag}"
+    for name, below in getattr(command, "commands", {}).items():
+        yield from command_flags(f"{path} {name}", below)
+
+
+def help_flags(path, argv):
+    shown = subprocess.run([*argv, "--help"], capture_output=True, text=True, check=True).stdout
+    return [f"{path} {flag}" for flag in re.findall(r"(?m)^[\W\s]{0,8}(--[a-z][a-z0-9-]+)", shown)]
+
+
+def flags():
+    yield from command_flags("diloco", typer.main.get_command(app))
+    yield from help_flags("diloco-syncer", [syncer_program()])
+    yield from help_flags("diloco audit", [sys.executable, diloco.audit.__file__])  # it parses its own arguments
+
+
+def keys(path, value):
+    if isinstance(value, list) and value:
+        value = value[0]
+    for key, item in value.items() if isinstance(value, dict) else ():
+        yield f"{path}.{key}"
+        yield from keys(f"{path}.{key}", item)
+
+
+def report_keys():
+    with diloco.Syncer() as syncer, diloco.Learner(torch.nn.Linear(2, 2), syncer.endpoint, learner_id="a") as learner:
+        return [*keys("stats()", learner.stats()), *keys("status()", syncer.status())]
+
+
+def offered():
+    return {*python_names(), *flags(), *report_keys()}

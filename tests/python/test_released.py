@@ -1,0 +1,49 @@
+"""The two compatibility promises: programs written for a release keep working, and what it stored opens whole."""
+
+import json
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import surface
+import torch
+
+import diloco
+
+RELEASED = Path(__file__).parents[1] / "released"
+COMMITS = ["521c019"]
+
+
+def run_program(*words):
+    done = subprocess.run([sys.executable, RELEASED / "program.py", *words], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.parametrize("commit", COMMITS)
+def test_every_released_name_flag_and_report_key_is_still_offered(commit):
+    released = json.loads((RELEASED / f"{commit}-surface.json").read_text())
+    assert sorted(set(released) - surface.offered()) == []
+
+
+@pytest.mark.parametrize("commit", COMMITS)
+def test_what_a_release_stored_opens_whole_and_training_continues(commit):
+    run_program("read", RELEASED / commit)
+
+
+def test_a_released_program_still_stores_a_whole_run(tmp_path):
+    run_program("write", tmp_path / "run")
+    stored = {path.name for path in (tmp_path / "run").iterdir()}
+    assert stored == {path.name for path in (RELEASED / COMMITS[0]).iterdir()} - {"keys"}
+
+
+@pytest.mark.parametrize("commit", COMMITS)
+def test_released_key_files_still_admit_a_learner(commit, syncer, tmp_path):
+    keys = shutil.copytree(RELEASED / commit / "keys", tmp_path / "keys")
+    for secret in keys.glob("*.secret"):
+        secret.chmod(0o600)  # git does not store this mode
+    running = syncer(options=["--key-file", str(keys / "syncer.secret"), "--allow-list", str(keys / "a.public")])
+    files = {"key_file": str(keys / "a.secret"), "syncer_key_file": str(keys / "syncer.public")}
+    with diloco.Learner(torch.nn.Linear(2, 2), running.endpoint, learner_id="a", **files):
+        assert [learner["id"] for learner in diloco.status(running.endpoint, **files)["learners"]] == ["a"]
