@@ -253,7 +253,7 @@ class VirtualCluster:
         self,
         settings: dict[str, str],
         layout: list[tuple[str, list[int], list[str]]],
-        learners: list[tuple[str, float, float, int, float, float, list[tuple[float, float]]]],
+        learners: list[tuple[str, float, float, int, float, float, list[tuple[float, float]], tuple[float, float]]],
         seed: int,
         delay_s: float,
         bytes_per_s: float,

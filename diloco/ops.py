@@ -74,6 +74,11 @@ def _rda_merge(
     return None
 
 
+@torch.library.register_fake("diloco::isotropic")  # type: ignore[untyped-decorator]
+def _isotropic(matrices: Tensor, gain: float = 1.0) -> Tensor:
+    return matrices.new_empty(matrices.shape)
+
+
 @torch.library.register_fake("diloco::outer_step")  # type: ignore[untyped-decorator]
 def _outer_step(gradient: Tensor, theta: Tensor, state: Tensor | None, settings: str, step: int) -> None:
     return None

@@ -17,8 +17,9 @@ namespace {
 
 using sim::Cluster;
 using PyTensorSpec = std::tuple<std::string, std::vector<std::int64_t>, std::vector<std::string>>;
+using PyLink = std::pair<double, double>;  // delay_s, bytes_per_s
 using PyLearnerSpec =
-    std::tuple<std::string, double, double, std::uint64_t, double, double, std::vector<std::pair<double, double>>>;
+    std::tuple<std::string, double, double, std::uint64_t, double, double, std::vector<std::pair<double, double>>, PyLink>;
 using PyMember = std::tuple<std::string, std::uint64_t, std::uint64_t, std::uint64_t, double>;
 
 at::TensorOptions f32() { return at::TensorOptions().dtype(at::kFloat); }
@@ -143,8 +144,9 @@ std::unique_ptr<PyCluster> make_cluster(const std::map<std::string, std::string>
     options.layout.tensors.push_back({name, shape, Dtype::kF32, aliases});
   }
   check_layout(options.layout);
-  for (const auto& [id, step_s, start_s, tokens, jitter, target, pauses] : learners) {
+  for (const auto& [id, step_s, start_s, tokens, jitter, target, pauses, link] : learners) {
     options.learners.push_back({id, step_s, start_s, tokens, static_cast<float>(target), jitter, 0, {}, {}});
+    options.learners.back().link = sim::Link{link.first, 0.0, link.second, link.second};
     for (const auto& [from_s, to_s] : pauses) options.learners.back().pauses.push_back({from_s, to_s});
   }
   options.seed = seed;

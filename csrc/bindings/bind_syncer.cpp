@@ -7,6 +7,7 @@
 
 #include "bindings.h"
 #include "diloco/base/errors.h"
+#include "diloco/base/merge_rules.h"
 #include "diloco/storage/state_directory.h"
 #include "diloco/syncer/link_probe.h"
 #include "named_weights.h"
@@ -60,6 +61,10 @@ std::unique_ptr<PySyncer> make_syncer(const std::map<std::string, std::string>& 
   options.endpoint_file = std::move(endpoint_file);
   options.capture.folder = std::move(capture);
   options.shutdown_s = shutdown_s;
+  if (!merge_device.empty() && !options.capture.folder.empty() && merges_isotropically(options.settings)) {
+    throw ConfigError("capture needs merges that `diloco replay` can repeat bit for bit, got the isotropic merge with merge_device = " +
+                      merge_device + ", which rounds differently; leave out capture or merge_device");
+  }
   if (!merge_device.empty()) options.merge = device_merger(merge_device, options.settings);
   return std::make_unique<PySyncer>(std::move(options));
 }

@@ -65,10 +65,17 @@ class VirtualCluster:
         self._merge_lines: list[dict[str, Any]] = []
         self._records: list[str] = []
         self._in_callback = False
+
+        def link_of(spec: LearnerSpec) -> tuple[float, float]:
+            return (
+                delay_s if spec.delay_s is None else spec.delay_s,
+                bytes_per_s if spec.bytes_per_s is None else spec.bytes_per_s,
+            )
+
         self.cluster = _C.VirtualCluster(
             setting_texts({**(settings or {}), **more_settings}, "VirtualCluster", _ARGUMENTS),
             self._shapes,
-            [(s.id, s.step_s, s.start_s, s.tokens_per_step, s.jitter, s.target, list(s.pauses)) for s in self.specs],
+            [(s.id, s.step_s, s.start_s, s.tokens_per_step, s.jitter, s.target, list(s.pauses), link_of(s)) for s in self.specs],
             seed,
             delay_s,
             bytes_per_s,
@@ -174,6 +181,7 @@ class VirtualCluster:
                     delta_norm=line["delta_norm"],
                     syncer_life=life,
                     lost=lost != 0,
+                    share=line["share"],
                     members=tuple(
                         Member(learner, incarnation, start, end, written["steps"], weight)
                         for (learner, incarnation, start, end, weight), written in zip(

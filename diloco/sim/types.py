@@ -16,6 +16,8 @@ class LearnerSpec:
     jitter: float = 0.0  # a step takes step_s * (1 + uniform(-jitter, jitter))
     target: float = 1.0
     pauses: tuple[tuple[float, float], ...] = ()  # [from, to): makes no steps; its connections live on
+    delay_s: float | None = None  # one way, on its own link; None: the cluster's
+    bytes_per_s: float | None = None  # in each direction of its own link; 0: unlimited; None: the cluster's
 
 
 @dataclass(frozen=True)
@@ -43,6 +45,7 @@ class Merge:
     syncer_life: int
     lost: bool  # a later life of the syncer went on without this version
     members: tuple[Member, ...]
+    share: float = 1.0  # of a whole step: below 1 if the round lacked learners that were expected
 
 
 @dataclass

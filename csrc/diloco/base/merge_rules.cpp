@@ -2,20 +2,23 @@
 
 #include <fmt/format.h>
 
+#include <algorithm>
+
 #include "diloco/base/errors.h"
 
 namespace diloco {
 namespace {
 
 MergeRule merge_rule(const std::string& text) {
+  const std::map<std::string, MergeKind> kinds = {{"mean", MergeKind::kMean}, {"rda", MergeKind::kRda}, {"iso", MergeKind::kIso}};
   const std::size_t equals = text.rfind('=');
   const std::string kind = equals == std::string::npos ? "" : text.substr(equals + 1);
-  if (equals == 0 || (kind != "mean" && kind != "rda")) {
-    throw ConfigError(fmt::format("merge_overrides must be rules REGEX=mean or REGEX=rda, separated by semicolons, got \"{}\"",
-                                  text));
+  if (equals == 0 || !kinds.contains(kind)) {
+    throw ConfigError(fmt::format("merge_overrides must be rules REGEX=mean, REGEX=rda or REGEX=iso, separated by semicolons, "
+                                  "got \"{}\"", text));
   }
   try {
-    return {text, std::regex(text.substr(0, equals)), kind == "rda" ? MergeKind::kRda : MergeKind::kMean};
+    return {text, std::regex(text.substr(0, equals)), kinds.at(kind)};
   } catch (const std::regex_error& error) {
     throw ConfigError(fmt::format("merge_overrides must have a regular expression (ECMAScript) before \"={}\", got \"{}\": {}",
                                   kind, text.substr(0, equals), error.what()));
@@ -32,6 +35,11 @@ std::vector<MergeRule> merge_rules(const std::string& text) {
     begin = end + 1;
   }
   return rules;
+}
+
+bool merges_isotropically(const Settings& settings) {
+  const auto is_iso = [](const MergeRule& rule) { return rule.merge == MergeKind::kIso; };
+  return settings.merge == MergeKind::kIso || std::ranges::any_of(merge_rules(settings.merge_overrides), is_iso);
 }
 
 }  // namespace diloco

@@ -17,5 +17,7 @@ struct MergeRule {
 
 // In the order of the text, "REGEX=mean;REGEX=rda"; empty text: none. Throws ConfigError (what is wrong with which rule).
 std::vector<MergeRule> merge_rules(const std::string& text);
+// Whether settings.merge or a rule names the isotropic merge.
+bool merges_isotropically(const Settings& settings);
 
 }  // namespace diloco

@@ -4,6 +4,16 @@ namespace diloco {
 
 const std::vector<PresetInfo>& presets() {
   static const std::vector<PresetInfo> all = {
+      {"pretrain",
+       "ours",
+       "For training from scratch. The isotropic merge with Nesterov momentum on hidden matrices, and a plain average with a lower "
+       "rate on embeddings, heads and routers. Weights return as bf16, so both directions carry the same bytes. The values were "
+       "tuned on one small task and confirmed on two others; docs/quality.md has the results.",
+       {{"mode", "decoupled"},       {"sync_every", "16"},           {"num_fragments", "16"},
+        {"merge", "iso"},            {"iso_gain", "3"},              {"outer_optimizer", "nesterov"},
+        {"outer_lr", "0.7"},         {"outer_momentum", "0.6"},      {"adopt", "rebase"},
+        {"downlink_dtype", "bf16"},
+        {"merge_overrides", R"(emb|wte|wpe|lm_head|(^|\.)(head|output|classifier|router|gate)\.weight$=mean)"}}},
       {"decoupled",
        "Decoupled DiLoCo (2026)",
        "Schedule, quorum, grace, weights, merge, anchor and overwriting are the paper's. It publishes no outer learning "

@@ -18,15 +18,15 @@ namespace diloco {
 enum class Mode { kDecoupled, kLockstep };
 enum class Offsets { kStaggered, kStreaming };
 enum class Fragmenter { kBalanced, kLayer, kStrided, kTensor };
-enum class Grace { kAdaptive, kFixed, kNone };
+enum class Grace { kAdaptive, kFixed, kNone, kAuto };
 enum class Weights { kTokensPerStep, kTokens, kEqual };
-enum class MergeKind { kRda, kMean };
+enum class MergeKind { kRda, kMean, kIso };
 enum class OuterKind { kSgd, kNesterov, kAdam, kDelayedNesterov };
 enum class Anchor { kLearner, kSyncer };
 enum class Trigger { kDue, kArrival };
 enum class StepCounts { kFixed, kDylu };
 enum class Durability { kAsync, kMerge };
-enum class Preset { kNone, kDecoupled, kStreaming, kDiloco, kAsync, kFinetune };
+enum class Preset { kNone, kDecoupled, kStreaming, kDiloco, kAsync, kFinetune, kPretrain };
 enum class Adopt { kRebase, kOverwrite, kBlend };
 enum class Rounding { kNearest, kStochastic };
 enum class WireDtype { kF32, kBf16, kParam, kInt8, kInt4, kInt2, kSign1, kE3m0, kTopK };  // kParam: the parameter's own
@@ -47,10 +47,10 @@ struct Settings {
 
   // Quorum and grace.
   std::uint32_t min_quorum = 1;  // K
-  Grace grace = Grace::kAdaptive;
+  Grace grace = Grace::kAuto;
   double grace_gamma = 0.8;  // share of the slack spent waiting (paper Eq. 3), in (0, 1)
   Seconds grace_s = 0.0;     // grace = fixed
-  Seconds grace_cap_s = 0.0;  // upper bound of the adaptive window; 0 = one step of the K-th fastest learner
+  Seconds grace_cap_s = 0.0;  // upper bound of the window; 0 = adaptive: one step of the K-th fastest learner, auto: none
 
   // Merge and outer step.
   Weights weights = Weights::kTokensPerStep;
@@ -59,6 +59,7 @@ struct Settings {
   Anchor anchor = Anchor::kLearner;
   MergeKind merge = MergeKind::kRda;  // of matrices; 1-D tensors are averaged
   std::string merge_overrides = "embed|wte|wpe|lm_head=mean";  // "regex=mean;regex=rda": first match of the name wins
+  double iso_gain = 1.0;  // factor on what the isotropic merge gives
   OuterKind outer_optimizer = OuterKind::kSgd;
   double outer_lr = 1.0;
   double outer_momentum = 0.0;  // nesterov, delayed_nesterov; adam: beta1
@@ -105,6 +106,7 @@ struct Settings {
   bool sends_changes() const {
     return downlink_dtype != WireDtype::kF32 && downlink_dtype != WireDtype::kBf16 && downlink_dtype != WireDtype::kParam;
   }
+  bool measures_grace() const { return grace == Grace::kAuto || grace == Grace::kAdaptive; }
   std::uint32_t carry_limit_steps() const { return max_carry_steps ? max_carry_steps : 4 * sync_every; }
   // Versions behind beyond which a contribution is refused; 0 = none is. With anchor = syncer so many are kept.
   std::uint32_t staleness_limit() const { return max_staleness == 0 && anchor == Anchor::kSyncer ? 8 : max_staleness; }

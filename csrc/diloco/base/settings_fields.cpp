@@ -25,10 +25,11 @@ const Names<Fragmenter> kFragmenters = {{Fragmenter::kBalanced, "balanced"},
                                         {Fragmenter::kLayer, "layer"},
                                         {Fragmenter::kStrided, "strided"},
                                         {Fragmenter::kTensor, "tensor"}};
-const Names<Grace> kGraces = {{Grace::kAdaptive, "adaptive"}, {Grace::kFixed, "fixed"}, {Grace::kNone, "none"}};
+const Names<Grace> kGraces = {
+    {Grace::kAuto, "auto"}, {Grace::kAdaptive, "adaptive"}, {Grace::kFixed, "fixed"}, {Grace::kNone, "none"}};
 const Names<Weights> kWeights = {
     {Weights::kTokensPerStep, "tokens_per_step"}, {Weights::kTokens, "tokens"}, {Weights::kEqual, "equal"}};
-const Names<MergeKind> kMerges = {{MergeKind::kRda, "rda"}, {MergeKind::kMean, "mean"}};
+const Names<MergeKind> kMerges = {{MergeKind::kRda, "rda"}, {MergeKind::kMean, "mean"}, {MergeKind::kIso, "iso"}};
 const Names<OuterKind> kOuters = {{OuterKind::kSgd, "sgd"},
                                   {OuterKind::kNesterov, "nesterov"},
                                   {OuterKind::kAdam, "adam"},
@@ -39,7 +40,8 @@ const Names<StepCounts> kStepCounts = {{StepCounts::kFixed, "fixed"}, {StepCount
 const Names<Durability> kDurabilities = {{Durability::kAsync, "async"}, {Durability::kMerge, "merge"}};
 const Names<Preset> kPresets = {{Preset::kNone, "none"},           {Preset::kDecoupled, "decoupled"},
                                 {Preset::kStreaming, "streaming"}, {Preset::kDiloco, "diloco"},
-                                {Preset::kAsync, "async"},         {Preset::kFinetune, "finetune"}};
+                                {Preset::kAsync, "async"},         {Preset::kFinetune, "finetune"},
+                                {Preset::kPretrain, "pretrain"}};
 const Names<Adopt> kAdopts = {{Adopt::kRebase, "rebase"}, {Adopt::kOverwrite, "overwrite"}, {Adopt::kBlend, "blend"}};
 const Names<Rounding> kRoundings = {{Rounding::kNearest, "nearest"}, {Rounding::kStochastic, "stochastic"}};
 const Names<bool> kSwitch = {{false, "false"}, {true, "true"}};
@@ -122,7 +124,8 @@ std::vector<Field> make_fields() {
   constexpr double kMiB = 1 << 20;
   std::vector<Field> all = {
       choice("preset", &S::preset, kPresets,
-             "Values of a paper for all settings that are not given; docs/settings.md has the table."),
+             "A recipe for all settings that are not given: pretrain for training from scratch, finetune, or that of a paper. "
+             "docs/settings.md has the table."),
       number("sync_every", &S::sync_every, "steps", at_least(1), "Inner steps between two syncs of one fragment (H)."),
       number("num_fragments", &S::num_fragments, "", between(1, 65536),
              "Parts the model is synced in (P). At most as many as there are tensors are used."),
@@ -149,13 +152,15 @@ std::vector<Field> make_fields() {
       number("min_quorum", &S::min_quorum, "learners", at_least(1),
              "Contributions needed before a round may be merged (K). With fewer learners the syncer waits and says so."),
       choice("grace", &S::grace, kGraces,
-             "How long a round waits for others once the quorum is complete. adaptive: as long as the overlap leaves "
-             "slack. fixed: grace_s. none: not at all."),
+             "How long a round waits for the other learners once it has its quorum. auto: while their uploads make progress; "
+             "rounds also open only as fast as the links carry them, and an incomplete round takes a shorter step. adaptive: as "
+             "long as the overlap leaves slack (equation 3 of the paper). fixed: grace_s. none: not at all."),
       number("grace_gamma", &S::grace_gamma, "", {.low = 0, .high = 1, .low_open = true, .high_open = true},
-             "Share of the measured slack that the adaptive grace window uses."),
+             "Share of the measured slack that the adaptive grace window uses. With grace = auto that window is the least wait."),
       number("grace_s", &S::grace_s, "s", between(0, 86400), "Length of the window with grace = fixed."),
       number("grace_cap_s", &S::grace_cap_s, "s", between(0, 86400),
-             "Upper bound of the adaptive window. 0: one step of the min_quorum-th fastest learner."),
+             "Upper bound of the grace window. 0: none with grace = auto, and one step of the min_quorum-th fastest learner with "
+             "grace = adaptive."),
       choice("weights", &S::weights, kWeights,
              "Weight of a contribution. tokens_per_step: tokens squared over steps. tokens: its tokens. equal: one."),
       number("staleness_discount", &S::staleness_discount, "", between(0, 1e6),
@@ -167,11 +172,14 @@ std::vector<Field> make_fields() {
              "What a contribution is a change against. learner: the version the learner last adopted. syncer: the newest "
              "version, as in Decoupled DiLoCo; the same for a learner that is up to date."),
       choice("merge", &S::merge, kMerges,
-             "How matrices are merged. rda: directions and norms are averaged apart. mean: weighted mean. 1-D tensors "
-             "are averaged."),
+             "How matrices are merged. rda: directions and norms are averaged apart. mean: weighted mean. iso: the singular "
+             "values of the weighted mean are replaced by their average (IsoLoCo). 1-D tensors are averaged."),
       text("merge_overrides", &S::merge_overrides,
-           "Other rules for some tensors: REGEX=mean or REGEX=rda (ECMAScript), separated by semicolons. The first one that "
-           "matches the name anywhere holds, for 1-D tensors too."),
+           "Other rules for some tensors: REGEX=mean, REGEX=rda or REGEX=iso (ECMAScript), separated by semicolons. The first "
+           "one that matches the name anywhere holds, for 1-D tensors too."),
+      number("iso_gain", &S::iso_gain, "", {.low = 0, .high = 1e3, .low_open = true},
+             "Factor on the result of the isotropic merge, which is shorter than the mean. Tensors with that merge have the outer "
+             "learning rate outer_lr * iso_gain."),
       choice("outer_optimizer", &S::outer_optimizer, kOuters, "Optimizer the syncer applies to the merged change."),
       number("outer_lr", &S::outer_lr, "", {.low = 0, .high = 1e3, .low_open = true}, "Learning rate of the outer optimizer."),
       number("outer_momentum", &S::outer_momentum, "", {.low = 0, .high = 1, .high_open = true},
@@ -191,7 +199,7 @@ std::vector<Field> make_fields() {
       number("blend_alpha", &S::blend_alpha, "", between(0, 1),
              "Weight of the local parameters with adopt = blend. 1: new weights are never taken."),
       number("max_carry_steps", &S::max_carry_steps, "steps", at_least(0),
-             "Unmerged work older than this is dropped. 0: 4 * sync_every."),
+             "Unmerged work older than this is dropped. 0: 4 * sync_every, except for a learner that was in the last round."),
       choice("wire_dtype", &S::wire_dtype, kUplink,
              "Element type of contributions; 1-D tensors always travel as f32. int8, int4, int2, sign1, e3m0: so many bits and a "
              "scale for 128 elements. topk: the largest 127 of each 4096. With adopt = rebase what they leave out stays "

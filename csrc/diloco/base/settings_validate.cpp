@@ -55,8 +55,8 @@ void check_quorum(const Settings& s) {
   require(s.grace == Grace::kFixed || s.grace_s == 0,
           "grace_s is used only with grace = fixed, got grace_s {} with another grace; leave it out or set grace",
           s.grace_s);
-  require(s.grace == Grace::kAdaptive || s.grace_cap_s == 0,
-          "grace_cap_s is used only with grace = adaptive, got grace_cap_s {} with another grace; leave it out",
+  require(s.measures_grace() || s.grace_cap_s == 0,
+          "grace_cap_s is used only with grace = adaptive or auto, got grace_cap_s {} with another grace; leave it out",
           s.grace_cap_s);
 }
 
@@ -88,7 +88,8 @@ void check_used(const Settings& s) {
       {"outer_epsilon", s.outer_optimizer == OuterKind::kAdam, "outer_optimizer = adam"},
       {"blend_alpha", s.adopt == Adopt::kBlend, "adopt = blend"},
       {"max_carry_steps", s.adopt == Adopt::kRebase, "adopt = rebase"},
-      {"grace_gamma", s.grace == Grace::kAdaptive, "grace = adaptive"},
+      {"grace_gamma", s.measures_grace(), "grace = adaptive or auto"},
+      {"iso_gain", merges_isotropically(s), "merge = iso"},
       {"max_inflight", s.mode == Mode::kDecoupled, "mode = decoupled"},  // lockstep waits for all due rounds in any case
   };
   const Settings defaults;

@@ -24,6 +24,7 @@ diloco_layer(core
     syncer_island.cpp
     syncer_lives.cpp
     syncer_memory.cpp
+    syncer_pacing.cpp
     syncer_probe.cpp
     syncer_publish.cpp
     syncer_relay.cpp

@@ -28,6 +28,8 @@ void LearnerCore::Impl::on_boundary(const Boundary& boundary) {
     // Without weights yet it expects nothing: it would hold for who waits for it.
     LearnerFragment& fragment = fragments[p];
     if (!fragment.adopted.none() && serves(link_of(p), p) && stages_on_schedule(p)) fragment.expecting = clock;
+    // A copy that is no longer refreshed would answer a later pull with old work.
+    if (settings.mode == Mode::kDecoupled && !fragment.armed && !fragment.pull) fragment.staged.reset();
     if (!island()) stage(p);
   }
 }
@@ -322,6 +324,8 @@ AdoptPlan LearnerCore::Impl::adoption_of(FragmentId p, const ReadyImage& image) 
   // done on them meanwhile stays, whatever the formula, and is not too old however much it is.
   const bool new_life = image.version.epoch > fragment.adopted.epoch;
   const bool renamed = new_life && image.version.n == fragment.adopted.n && settings.mode == Mode::kDecoupled;
+  // The run has not moved on without this learner, however long its round took on a slow link.
+  const bool in_step = settings.max_carry_steps == 0 && how.merged && !new_life && image.version.n == fragment.adopted.n + 1;
   if (fragment.readopt) {
     how.formula = AdoptFormula::kOverwrite;
     how.drop = *fragment.readopt;
@@ -332,7 +336,7 @@ AdoptPlan LearnerCore::Impl::adoption_of(FragmentId p, const ReadyImage& image) 
     how.drop = DiscardReason::kOverwritten;
   } else if (how.formula == AdoptFormula::kBlend) {
     how.drop = DiscardReason::kBlended;
-  } else if (!fragment.adopted.none() && steps - from_steps > settings.carry_limit_steps()) {
+  } else if (!fragment.adopted.none() && !in_step && steps - from_steps > settings.carry_limit_steps()) {
     how.formula = AdoptFormula::kOverwrite;
     how.drop = DiscardReason::kCarryLimit;
   }

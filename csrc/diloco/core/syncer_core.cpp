@@ -82,6 +82,7 @@ void SyncerCore::Impl::send(PeerId peer, MessageType type, const Session* sessio
 
 std::vector<SyncerAction> SyncerCore::Impl::handle(const SyncerEvent& event, TimePoint time) {
   now = time;
+  pacing_now.reset();
   if (started < 0.0) {
     started = now;
     record(nlohmann::json{{"event", "start"}, {"epoch", epoch}, {"settings", settings.to_map()}});
@@ -270,7 +271,7 @@ void SyncerCore::Impl::on_tick() {
   }
   collect_rest();
   open_last_rounds();
-  check_rounds();
+  check_rounds(step);
   update_armed(clock, step);
   say_waiting();
 
@@ -336,6 +337,7 @@ TimePoint SyncerCore::Impl::next_deadline() const {
     // One that has passed was looked at: the round waits for something else (lockstep, a member that went).
     if (round.phase == RoundPhase::kCollecting && round.deadline && *round.deadline > now) at = std::min(at, *round.deadline);
   }
+  if (links_busy_until) at = std::min(at, *links_busy_until);
   if (elect_at) at = std::min(at, *elect_at);
   for (const CatchUp::Turn& turn : catch_up.turns) at = std::min(at, turn.until);
   for (const TokenBucket* cap : {&up_cap, &down_cap}) {

@@ -126,7 +126,7 @@ std::map<std::string, std::string> SyncerCore::ordered_settings() const {
   for (const auto& [name, at_first] : impl_->began_with) {
     if (settings.get(name) != at_first) ordered[name] = settings.get(name);
   }
-  if (settings.grace != Grace::kAdaptive) ordered.erase("grace_gamma");  // nothing reads it, so no order may name it
+  if (!settings.measures_grace()) ordered.erase("grace_gamma");  // nothing reads it, so no order may name it
   return ordered;
 }
 

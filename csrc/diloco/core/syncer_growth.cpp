@@ -199,6 +199,7 @@ void SyncerCore::Impl::fit_to_plan(Account& account, Clock clock) const {
 void SyncerCore::Impl::fit_to_plan(Session& session) const {
   session.adopted.resize(plan.size());
   session.pulled.resize(plan.size());
+  session.adopts_by.resize(plan.size());
   session.pulled_from.resize(plan.size());
   session.pulled_at.resize(plan.size());
   session.screens.resize(plan.size());

@@ -8,6 +8,7 @@
 //   syncer_uplink.cpp     PULL, transfers from learners, screening, the mailbox
 //   syncer_memory.cpp     room for contributions
 //   syncer_rounds.cpp     due clocks, opening, quorum and grace, merge
+//   syncer_pacing.cpp     grace = auto: rounds at the pace of the links
 //   syncer_publish.cpp    persist, publish, transfers to learners
 //   syncer_catch_up.cpp   learners that lack the whole model, a few at a time
 //   syncer_lives.cpp      lives of learners: what is kept of one that is over, and what comes back of it
@@ -40,6 +41,7 @@
 #include "diloco/fragment/part.h"
 #include "diloco/merge/merge_job.h"
 #include "diloco/quorum/ema.h"
+#include "diloco/quorum/pacing.h"
 #include "diloco/quorum/quorum.h"
 
 namespace diloco {
@@ -140,6 +142,7 @@ struct Session {
   std::uint64_t steps = 0, tokens = 0;
   TimePoint last_step = 0.0;
   Ema step_s{0.3}, tokens_per_s{0.2};
+  LinkMeter link;
   double lr = 0.0;           // 0 = not known
   unsigned lr_apart = 0;     // heartbeats in a row with a learning rate far from everybody else's
 
@@ -151,6 +154,7 @@ struct Session {
   std::vector<std::optional<std::uint64_t>> pulled;  // round of the outstanding PULL (trigger = arrival: 0)
   std::vector<Version> pulled_from;                  // version the answer to it may be a change against
   std::vector<TimePoint> pulled_at;
+  std::vector<TimePoint> adopts_by;                  // the next round does not wait longer for it to adopt the newest version
   std::vector<std::shared_ptr<ArrivalScreen>> screens;  // of what is arriving, by fragment
   std::vector<unsigned> missed;                      // rounds in a row that closed without the answer
   std::set<FragmentId> armed;
@@ -190,6 +194,7 @@ struct Round {
   std::uint32_t quorum = 1;
   RoundPhase phase = RoundPhase::kCollecting;
   std::optional<TimePoint> quorum_at, deadline;
+  TimePoint window_end = 0.0;    // of the window that was set at the quorum; grace = auto moves the deadline beyond it
   bool capped = false;
   Incarnation only = 0;          // trigger = arrival: whose contribution made it, who is answered
   std::set<SessionId> waiting;   // pulled and not delivered
@@ -198,6 +203,7 @@ struct Round {
   std::string reason;
   std::vector<Contribution> members;  // while merging
   std::vector<double> weights;
+  double share = 1.0;                 // MergeJob::share
   float outer_lr = 0.0f;              // that it is merged with: an order may change the setting meanwhile
   MergeResult result;
 };
@@ -230,6 +236,7 @@ struct FragmentSlot : FragmentFormat {
   std::string init_learner;                      // empty: what was stored
   std::optional<InitResult> init_result;         // until it is persisted
   std::optional<SavedFragment> saved;            // of an earlier life, until this one has weights
+  Seconds merge_s = 0.0;                         // of its last merge, without the wait for earlier merges
   UsualNorm usual;                               // of what was merged
 
   // Learners have settled their accounts by these weights, or are about to: they give way to no others.
@@ -431,7 +438,7 @@ struct SyncerCore::Impl {
   LogLevel pace_level() const;
   void say_pace(double gap);
   void count_missed(const Round& round);
-  void check_rounds();
+  void check_rounds(Seconds step);
   void close_round(Round& round, const std::string& reason);
   void collect_again(Round& round);
   void on_merge_done(const MergeDone& done);
@@ -441,6 +448,22 @@ struct SyncerCore::Impl {
   Seconds xi_step() const;
   Clock first_due_clock(FragmentId fragment) const;
   Clock next_due_clock(FragmentId fragment, Clock opened_at) const;
+
+  // syncer_pacing.cpp
+  bool paces_rounds() const;
+  Traffic traffic_of(FragmentId fragment) const;
+  bool trains(const Session& session) const;
+  const Pacing& pacing();
+  bool sets_pace(const Session& session, Seconds step);
+  bool steps_in_time(const Session& session, Seconds step) const;
+  TimePoint merger_ready_at(Seconds step) const;
+  Seconds merge_s_per_sync() const;
+  void time_merge(const Round& round);
+  TimePoint links_ready_at(FragmentId fragment, Seconds step);
+  void expect_adoption(Session& session, FragmentId fragment, Seconds step);
+  void follow_uploads(Round& round, Seconds step);
+  double share_of(const Round& round, double members_weight);
+  std::vector<FragmentId> next_in_backlog(const Session& session, Seconds step) const;
 
   // syncer_publish.cpp
   void persist(FragmentId fragment, SavedFragment saved);
@@ -545,6 +568,11 @@ struct SyncerCore::Impl {
   std::uint64_t images_sent = 0, changes_sent = 0;  // to learners; an island counts as one
   std::optional<TimePoint> elect_at;        // wait for more holders until then
   Ema xi_quorum{0.3}, xi_sync{0.3}, round_s{0.3}, due_gap{0.2};
+  std::optional<Pacing> pacing_now;         // in this handle()
+  std::optional<TimePoint> links_busy_until;  // a due round waits for the links, or for earlier merges
+  TimePoint merged_at = 0.0;                // when the last merge ended
+  std::size_t slow_merges = 0;              // in a row, after which one sync of the model took longer than sync_every steps
+  TimePoint links_busy_at = 0.0;            // when one last did
   std::size_t long_gaps = 0;  // in a row
   std::map<FragmentId, TimePoint> undelivered;  // published, not yet at any learner: closed_at
   std::optional<TimePoint> shutdown_at;

@@ -76,6 +76,7 @@ void SyncerCore::Impl::complete_lanes(Session& session) {
   for (FragmentId p = 0; p < slots.size(); ++p) {
     if (slots[p].state) queue_image(session, p);
   }
+  session.link.mark_joining();
   pump(session);
   elect_anchors();
 }
@@ -156,6 +157,7 @@ void SyncerCore::Impl::give_up_gathering(Session& session, FragmentId p, Payload
     return elect_anchors();
   }
   session.pulled[p].reset();
+  session.link.upload_ended(p);
   session.reserved -= slots[p].contribution.bytes;
   for (auto& [number, round] : rounds) {  // it is asked again
     if (round.fragment != p) continue;

@@ -115,10 +115,12 @@ void SyncerCore::Impl::publish(FragmentId p, std::uint64_t round, Clock clock, I
     begin.previous = slot.change->previous;
     slot.change->begin = std::make_shared<const std::string>(encode(begin));
   }
+  const Seconds step = xi_step();
   for (auto& [id, session] : sessions) {
     if (session.control == 0 || !session.whole) continue;
     if (only != 0 && session.account->incarnation != only) continue;
     queue_image(session, p);
+    if (paces_rounds()) expect_adoption(session, p, step);
     pump(session);
   }
 }
@@ -142,6 +144,7 @@ void SyncerCore::Impl::queue_image(Session& session, FragmentId p) {
   // A change is encoded of whole tensors; the parts of an island may be any of one.
   const bool follows = slot.change && slot.change->previous == session.adopted[p] && session.lanes.size() == 1;
   transfer.tag = p | (follows ? kChangeTag : 0);
+  session.link.queued(p, (follows ? slot.change_layout : slot.image_layout).bytes, now);
   if (follows) {
     transfer.begin = slot.change->begin;
     transfer.image = slot.change->bytes;
@@ -221,6 +224,7 @@ std::uint64_t SyncerCore::Impl::send_images(Session& session, std::uint64_t at_m
 void SyncerCore::Impl::note_delivery(Session& session, std::uint64_t received) {
   std::erase_if(session.delivered_at_byte, [&](const auto& entry) {
     if (received < entry.second) return false;
+    session.link.delivered(entry.first, now);
     if (const auto at = undelivered.find(entry.first); at != undelivered.end()) {
       xi_sync.add(now - at->second);
       undelivered.erase(at);

@@ -45,7 +45,7 @@ Round& SyncerCore::Impl::add_round(FragmentId p, Clock clock, TimePoint opened) 
 
 void SyncerCore::Impl::record_opening(const Round& round, const std::set<std::string>& pulled) {
   record(nlohmann::json{{"event", "open"}, {"round", round.id}, {"fragment", round.fragment}, {"clock", round.clock},
-                        {"quorum", round.quorum}, {"pulled", pulled}});
+                        {"quorum", round.quorum}, {"pulled", pulled}, {"next_due", slots[round.fragment].due}});
 }
 
 // Without those that wait for learners which have added what others have.
@@ -57,6 +57,7 @@ std::size_t SyncerCore::Impl::under_way() const {
 }
 
 void SyncerCore::Impl::open_rounds(std::optional<Clock> clock, Seconds step) {
+  if (std::exchange(links_busy_until, std::nullopt)) links_busy_at = now;
   if (shutdown_at || paused || !layout) return;
   const std::uint32_t limit = inflight_limit(settings, owned_fragments(), round_s.value_or(0.0), step);
   while (true) {
@@ -75,12 +76,18 @@ void SyncerCore::Impl::open_rounds(std::optional<Clock> clock, Seconds step) {
     }
     if (!earliest || under_way() >= limit) return;
     if (!round_fits(p)) return;
+    if (const TimePoint ready = paces_rounds() ? std::max(links_ready_at(p, step), merger_ready_at(step)) : now; ready > now) {
+      links_busy_until = ready;
+      return;
+    }
     Round& round = add_round(p, settings.mode == Mode::kLockstep ? earliest->due : *clock, now);
     round.quorum = quorum_of(p);
     if (earliest->opened_at > 0) say_pace(static_cast<double>(round.clock - earliest->opened_at));
     earliest->opened_at = round.clock;
+    // A round that the links have delayed moves its fragment's phase. So fragments take equal turns when the interval stretches.
+    const bool delayed = paces_rounds() && earliest->due_since <= links_busy_at && earliest->due_since < now;
     earliest->due_since = 0.0;
-    earliest->due = next_due_clock(p, round.clock);
+    earliest->due = delayed ? round.clock + settings.sync_every : next_due_clock(p, round.clock);
     pull_contributors();
     record_opening(round, round.pulled);
   }
@@ -120,6 +127,7 @@ void SyncerCore::Impl::say_pace(double gap) {
   if (effective < 1.25 * settings.sync_every) slow_warned = false;
   if (std::min(effective, gap) <= 1.5 * settings.sync_every || long_gaps <= owned_fragments() || slow_warned) return;
   slow_warned = true;
+  if (slow_merges > 0) return;  // the link is not the cause, and time_merge() says what is
   log(pace_level(),
       fmt::format("each fragment is synced every {:.0f} steps instead of sync_every = {}: a round takes {:.2g} s, a step "
                   "{:.2g} s; a faster link, a larger sync_every or a smaller wire_dtype would help",
@@ -151,8 +159,6 @@ RoundView SyncerCore::Impl::view_of(const Round& round) const {
     // In lockstep everybody is waited for in any case.
     view.fresh += held && (settings.mode == Mode::kLockstep || held->arrived > round.opened);
   }
-  view.deadline = round.deadline;
-  view.capped = round.capped;
   for (const auto& [id, session] : sessions) {
     if (session.control == 0) continue;
     const bool lockstep = settings.mode == Mode::kLockstep;
@@ -165,7 +171,7 @@ RoundView SyncerCore::Impl::view_of(const Round& round) const {
   return view;
 }
 
-void SyncerCore::Impl::check_rounds() {
+void SyncerCore::Impl::check_rounds(Seconds step) {
   std::vector<std::uint64_t> numbers;
   for (const auto& [number, round] : rounds) numbers.push_back(number);
   for (const auto number : numbers) {
@@ -176,11 +182,13 @@ void SyncerCore::Impl::check_rounds() {
     if (!round.quorum_at && has_quorum(view)) {
       round.quorum_at = now;
       xi_quorum.add(now - round.opened);
-      const GraceWindow window =
-          grace_window(settings, xi_step(), xi_quorum.value_or(0.0), xi_sync.value_or(0.0));
-      view.deadline = round.deadline = now + window.seconds;
-      view.capped = round.capped = window.capped;
+      const GraceWindow window = grace_window(settings, step, xi_quorum.value_or(0.0), xi_sync.value_or(0.0));
+      round.deadline = round.window_end = now + window.seconds;
+      round.capped = window.capped;
     }
+    if (round.quorum_at && view.waited_for > 0 && paces_rounds()) follow_uploads(round, step);
+    view.deadline = round.deadline;
+    view.capped = round.capped;
     const Decision decision = decide(view, settings, now);
     if (decision.action == RoundAction::kClose) close_round(round, decision.reason);
   }
@@ -214,6 +222,8 @@ void SyncerCore::Impl::close_round(Round& round, const std::string& reason) {
     round.weights.push_back(weight);
     accounts.at(member.incarnation).merged_in[p] = job.next_version;  // not pulled again before it has adopted this
   }
+  if (paces_rounds()) job.share = share_of(round, std::accumulate(round.weights.begin(), round.weights.end(), 0.0));
+  round.share = job.share;
   normalise(round.weights);
   for (std::size_t i = 1; i < round.members.size() && !same_data_warned; ++i) {
     double norm = 0.0;
@@ -252,6 +262,7 @@ void SyncerCore::Impl::on_merge_done(const MergeDone& done) {
   jobs.erase(it);
   Round& round = rounds.at(info.round);
   const FragmentId p = round.fragment;
+  time_merge(round);
   if (round.members.front().begin.base.epoch != epoch) {
     // The epoch has changed meanwhile: work on versions of an earlier one is not merged, as its learners have been told.
     const std::vector<Contribution> members = round.members;
@@ -297,7 +308,7 @@ void SyncerCore::Impl::on_merge_done(const MergeDone& done) {
                       {"reason", round.reason}, {"quorum_s", *round.quorum_at - round.opened},
                       {"wait_s", round.closed_at - *round.quorum_at}, {"grace_s", round.deadline.value_or(*round.quorum_at) - *round.quorum_at},
                       {"merge_s", now - round.closed_at}, {"outer_lr", round.outer_lr},
-                      {"delta_norm", round.result.delta_norm}};
+                      {"share", round.share}, {"delta_norm", round.result.delta_norm}};
   add_sums(line, done.result.sums);
   record(line);
   persist(p, {round.result.next, {}, round.clock, round.id});

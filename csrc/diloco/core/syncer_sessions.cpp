@@ -68,6 +68,8 @@ std::string SyncerCore::Impl::settings_difference(const std::map<std::string, st
     try {
       Settings copy = settings;
       copy.set(name, value);
+      // auto extends adaptive, and a learner may name adaptive as the default that it once was.
+      if (name == "grace" && copy.grace == Grace::kAdaptive && settings.grace == Grace::kAuto) continue;
       const auto began = began_with.find(name);  // an order since then is nothing a learner could know of
       if (copy.get(name) != settings.get(name) && (began == began_with.end() || copy.get(name) != began->second)) {
         return fmt::format("setting '{}': this learner asks for {}, the run has {}; settings live on the syncer, so "

@@ -55,7 +55,7 @@ std::string SyncerCore::Impl::waiting_text() const {
   if (!clock_now()) {
     return fmt::format("fewer than {} learners (min_quorum) have made a step lately", settings.min_quorum);
   }
-  for (FragmentId p = 0; p < slots.size(); ++p) {
+  for (FragmentId p = 0; p < slots.size() && !links_busy_until; ++p) {  // say_pace() reports slow links
     if (slots[p].due_since != 0.0 && now - slots[p].due_since > 1.0) {
       return fmt::format("fragment {} is due since {:.1f} s: {} round(s) open, {} of {} payload bytes held", p,
                          now - slots[p].due_since, rounds.size(), payload_bytes_held(), options.payload_memory_bytes);
@@ -165,7 +165,7 @@ std::string SyncerCore::Impl::status_json() const {
                    {"retained_bytes", retained_bytes()}};
   const Seconds step = xi_step();
   out["timings"] = {{"step_s", step}, {"quorum_s", xi_quorum.value_or(0.0)}, {"sync_s", xi_sync.value_or(0.0)},
-                    {"round_s", round_s.value_or(0.0)}};
+                    {"round_s", round_s.value_or(0.0)}, {"merge_s_per_sync", merge_s_per_sync()}};
   out["effective"] = {{"sync_every", due_gap.value_or(settings.sync_every)},
                       {"overlap_steps", step > 0.0 ? round_s.value_or(0.0) / step : 0.0}};
   out["settings"] = settings.to_map();

@@ -32,6 +32,8 @@ bool SyncerCore::Impl::eligible(const Session& session, FragmentId p, Clock cloc
   // In lockstep nobody makes more than what is held while the round is open, but who finishes brings its steps of overlap.
   const auto& held = account.mailbox[p];
   if (held && settings.mode == Mode::kLockstep && !session.rest) return false;
+  // A newer copy would waste the upload that is here, on a link that was too slow for it.
+  if (held && paces_rounds() && !session.rest) return false;
   if (held && (held->given_up || (settings.adopt != Adopt::kRebase && held->begin.base != adopted))) return false;
   return true;
 }
@@ -121,6 +123,7 @@ bool SyncerCore::Impl::pull(Session& session, FragmentId p, std::uint64_t round,
   session.pulled[p] = round;
   session.pulled_from[p] = session.adopted[p];
   session.pulled_at[p] = now;
+  session.link.pulled(p, slots[p].contribution.bytes, now);
   const auto& held = session.account->mailbox[p];
   Pull pull;
   pull.fragment = p;
@@ -156,6 +159,7 @@ void SyncerCore::Impl::on_begin(Session& session, BulkLane& lane, const Header& 
     keep = slots[p].init_from == session.id;
   } else {
     if (!session.pulled[p]) return violation(session, fmt::format("contribution to fragment {} without a PULL", p));
+    session.link.upload_began(p, now);
     if (begin.from >= begin.to || begin.c_steps == 0) {
       return violation(session, fmt::format("contribution of {} steps over tokens [{}, {})", begin.c_steps, begin.from,
                                             begin.to));
@@ -192,6 +196,7 @@ void SyncerCore::Impl::on_miss(Session& session, const BulkLane& lane, FragmentI
     return violation(session, fmt::format("MISS of fragment {} without a PULL to answer", p));
   }
   session.pulled[p].reset();
+  session.link.upload_ended(p);
   session.reserved -= slots[p].contribution.bytes;
   if (session.rest) session.rest->erase(p);
   auto& held = session.account->mailbox[p];
@@ -205,6 +210,7 @@ void SyncerCore::Impl::on_miss(Session& session, const BulkLane& lane, FragmentI
 
 void SyncerCore::Impl::on_chunk(Session& session, BulkLane& lane, const Header& header, Bytes payload) {
   lane.uplink_credit.receive(payload.size());
+  session.link.uploaded(header.fragment, payload.size(), now);
   up_cap.pass(payload.size(), settings.bandwidth_cap_bytes_per_s, now);
   Reassembly::Outcome outcome = lane.uplink.chunk(header, payload);
   nothing_new = outcome.error.empty() && !outcome.complete;
@@ -238,6 +244,7 @@ void SyncerCore::Impl::on_transfer(Session& session, BulkLane& lane, Reassembly:
   if (begin.kind == PayloadKind::kAnchor) return on_anchor(session, begin, std::move(outcome.bytes));
 
   session.pulled[p].reset();
+  session.link.upload_ended(p);
   session.reserved -= slots[p].contribution.bytes;
   const Account& account = *session.account;
   const JobId job = next_job++;
@@ -381,23 +388,34 @@ void SyncerCore::Impl::refuse_held(Account& account, FragmentId p, const std::st
   held.reset();
 }
 
-// Armed fragments: what a learner keeps staged so that a pull is answered at once, between two boundaries.
+// Armed fragments: what a learner keeps staged so that a pull is answered at once, between two boundaries. Each boundary
+// costs a copy, so nothing is armed whose pull may be far off; a pull that finds no copy is answered at the next boundary.
 void SyncerCore::Impl::update_armed(std::optional<Clock> clock, Seconds step) {
+  const bool backlog = std::any_of(slots.begin(), slots.end(), [](const FragmentSlot& slot) { return slot.due_since != 0.0; });
   for (auto& [id, session] : sessions) {
     if (session.control == 0 || !session.whole) continue;
+    const Account& account = *session.account;
+    const auto can_be_asked = [&](FragmentId p) {
+      return slots[p].state && session.has(p) && slots[p].open_round == 0 && !session.pulled[p] && !account.mailbox[p] &&
+             session.adopted[p] >= account.merged_in[p];
+    };
+    const Seconds own = session.step_s.value_or(step);
     std::set<FragmentId> armed;
     if (settings.trigger == Trigger::kArrival) {
-      const Clock horizon = session.clock + settings.overlap_steps + 1;
       for (FragmentId p = 0; p < slots.size(); ++p) {
-        if ((slots[p].state && session.has(p) && session.account->due[p] <= horizon) || session.pulled[p]) armed.insert(p);
+        if (account.due[p] == session.clock + 1 && can_be_asked(p)) armed.insert(p);
       }
-    } else if (clock && settings.mode == Mode::kDecoupled) {
-      const Seconds own = session.step_s.value_or(step);
+    } else if (!clock || settings.mode != Mode::kDecoupled || paused || own < (backlog ? 1.5 : 0.5) * step) {
+      // Its next boundary comes soon enough.
+    } else if (backlog) {
+      for (const FragmentId p : next_in_backlog(session, step)) {
+        if (can_be_asked(p)) armed.insert(p);
+      }
+    } else {
       const double steps = std::max(1.0, step > 0.0 ? std::ceil(own / step - 0.25) : 1.0);
       const Clock horizon = *clock + static_cast<Clock>(steps);
       for (FragmentId p = 0; p < slots.size(); ++p) {
-        if (slots[p].state && session.has(p) && slots[p].due <= horizon) armed.insert(p);
-        if (session.pulled[p]) armed.insert(p);
+        if (slots[p].due > *clock && slots[p].due <= horizon && can_be_asked(p)) armed.insert(p);
       }
     }
     if (armed == session.armed) continue;

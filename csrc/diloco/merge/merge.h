@@ -1,5 +1,5 @@
-// One round's arithmetic, from payloads to the next version: screen, merge (weighted mean or RDA per tensor), outer
-// step, outgoing image. Pure functions of their arguments, called on worker threads.
+// One round's arithmetic, from payloads to the next version: screen, merge (weighted mean, RDA or isotropic, per tensor),
+// outer step, outgoing image. Pure functions of their arguments, called on worker threads.
 //
 // Results depend on the members' order (learner-id order) only, never on arrival, threads or instruction set: sums over a
 // tensor are sums over its blocks (kernels/kernels.h), added in order whoever made them.
@@ -19,6 +19,7 @@
 #include "diloco/base/types.h"
 #include "diloco/fragment/plan.h"
 #include "diloco/merge/content_sums.h"
+#include "diloco/merge/iso.h"
 #include "diloco/outer/outer.h"
 
 namespace diloco {
@@ -66,6 +67,8 @@ struct MergeJob {
   PayloadLayout in;             // of the contributions
   PayloadLayout out;            // of the image
   std::vector<bool> use_rda;    // per segment
+  IsoPlan iso;
+  double share = 1.0;           // factor on the merged pseudo-gradient: the members' share of a complete round
   OuterOptions outer;
   std::shared_ptr<const FragmentState> previous;
   Version next_version;
@@ -106,6 +109,8 @@ MergeResult run_merge(const MergeJob& job);  // on the caller's thread, without 
 // settings.merge for tensors of at least two dimensions and the mean for the rest. Throws ConfigError if the rules
 // cannot be read.
 std::vector<bool> rda_segments(const Layout& layout, const PayloadLayout& payload, const Settings& settings);
+// Which tensors get the isotropic merge, by the same rules.
+IsoPlan iso_plan(const Layout& layout, const PayloadLayout& payload, const Settings& settings);
 // Texts of the rules of settings.merge_overrides that match no tensor.
 std::vector<std::string> unmatched_rules(const Layout& layout, const Settings& settings);
 

@@ -12,6 +12,7 @@ FragmentFormat fragment_format(const Layout& layout, const Plan& plan, FragmentI
   format.image_layout = payload_layout(layout, plan, p, PayloadKind::kImage, settings);
   format.change_layout = payload_layout(layout, plan, p, PayloadKind::kChange, settings);
   format.use_rda = rda_segments(layout, format.contribution, settings);
+  format.iso = iso_plan(layout, format.contribution, settings);
   return format;
 }
 
@@ -21,6 +22,7 @@ MergeJob merge_job(const Settings& settings, const FragmentFormat& format, std::
   job.in = format.contribution;
   job.out = format.image_layout;
   job.use_rda = format.use_rda;
+  job.iso = format.iso;
   job.outer = outer_options(settings);
   job.previous = std::move(previous);
   job.chunk_bytes = settings.chunk_bytes;

@@ -11,10 +11,11 @@
 
 namespace diloco {
 
-// How one fragment's payloads look, and which of its tensors are merged by RDA.
+// How one fragment's payloads look, and by which rule each of its tensors is merged.
 struct FragmentFormat {
   PayloadLayout contribution, anchor, image_layout, change_layout;
   std::vector<bool> use_rda;
+  IsoPlan iso;
 };
 FragmentFormat fragment_format(const Layout& layout, const Plan& plan, FragmentId fragment, const Settings& settings);
 

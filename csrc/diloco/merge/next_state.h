@@ -32,6 +32,8 @@ class NextState {
   // RDA's first pass. Its sum lies in the tensor's part of the new theta, which is not there yet.
   void sum_directions(const Part& part, const RdaMerge& rda);
   double squares_of_directions(std::size_t index) const;
+  // For a merge that needs a whole tensor at once: where it is made. finish() with a gain takes it from there.
+  float* workspace(std::size_t index) { return theta_of(index); }
   // Merge (gain * the sum of directions, or without a gain the mean), outer step, image and checks.
   void finish(const Part& part, const Terms& mean, std::optional<float> gain);
 

@@ -47,6 +47,11 @@ void check_job(const MergeJob& job) {
     expect(job.out.segments[i].numel == job.in.segments[i].numel, "elements of an image segment",
            job.in.segments[i].numel, job.out.segments[i].numel);
   }
+  for (const IsoPlan::Tensor& tensor : job.iso.tensors) {
+    const std::uint64_t numel = job.in.segments.at(tensor.segment).numel;
+    expect(tensor.stack.numel() == numel, "elements of the matrices of a tensor", numel, tensor.stack.numel());
+  }
+  if (!(job.share > 0.0 && job.share <= 1.0)) throw ConfigError(fmt::format("merge: expected a share in (0, 1], got {}", job.share));
   for (const MergeMember& member : job.members) {
     const std::size_t size = member.payload ? member.payload->size() : 0;
     expect(size >= job.in.bytes, "bytes of a payload", job.in.bytes, size);
@@ -219,6 +224,16 @@ void merge_directions(NextState& next, const MergeJob& job, std::span<const std:
   run({});
 }
 
+void merge_isotropically(NextState& next, const MergeJob& job, const IsoPlan::Tensor& tensor, const Tensor& members,
+                         const Parallel& parallel) {
+  const std::vector<Part> parts = parts_of(job, tensor.segment);
+  const Terms mean = mean_terms(members);
+  float* const merged = next.workspace(tensor.segment);
+  parallel(parts.size(), [&](std::size_t i) { mean.sum(parts[i].begin, parts[i].end - parts[i].begin, merged + parts[i].begin); });
+  make_isotropic(merged, tensor.stack, job.iso.gain, parallel);
+  parallel(parts.size(), [&](std::size_t i) { next.finish(parts[i], mean, 1.0f); });
+}
+
 // The tensors from `from` on: the means and the small ones side by side, then the large ones, each on all cores.
 void merge_tensors(NextState& next, const MergeJob& job, std::size_t from, std::vector<Tensor>& tensors,
                    const Parallel& parallel) {
@@ -226,6 +241,7 @@ void merge_tensors(NextState& next, const MergeJob& job, std::size_t from, std::
   std::vector<Part> together;
   std::vector<std::size_t> large;
   for (std::size_t index = from; index < from + tensors.size(); ++index) {
+    if (job.iso.has(index)) continue;
     if (job.use_rda[index] && job.in.segments[index].numel > part_size(job)) {
       large.push_back(index);
       continue;
@@ -242,6 +258,10 @@ void merge_tensors(NextState& next, const MergeJob& job, std::size_t from, std::
     }
   });
   merge_directions(next, job, large, from, tensors, parallel);
+  for (const IsoPlan::Tensor& tensor : job.iso.tensors) {
+    if (tensor.segment < from || tensor.segment >= from + tensors.size()) continue;
+    merge_isotropically(next, job, tensor, tensors[tensor.segment - from], parallel);
+  }
 }
 
 }  // namespace
@@ -271,6 +291,7 @@ MergeResult run_merge(const MergeJob& job, BufferPool& pool, const Parallel& par
     total += has_weight(member) ? member.weight : 0.0;
     shifted = shifted || (has_weight(member) && member.base_image);
   }
+  total /= job.share;  // every merge rule scales with the weights
   NextState next(job, pool);
   if (total == 0.0) {
     next.keep_previous();

@@ -20,7 +20,7 @@ namespace diloco {
 struct SegmentMember {
   Codec codec = Codec::kF32;
   const std::byte* payload = nullptr;  // first byte of the tensor's segment; may be unaligned
-  double weight = 0.0;                 // normalised: the weights of a merge add up to 1
+  double weight = 0.0;                 // normalised: the weights of a merge add up to its share, which is 1 in a complete round
   double norm = 0.0;                   // l2 of the segment
 };
 using SegmentMembers = std::span<const SegmentMember>;

@@ -23,6 +23,19 @@ bool matches(const TensorSpec& tensor, const std::regex& pattern) {
                      [&](const std::string& alias) { return std::regex_search(alias, pattern); });
 }
 
+// By segment.
+std::vector<MergeKind> merge_kinds(const Layout& layout, const PayloadLayout& payload, const Settings& settings) {
+  std::vector<MergeKind> kinds;
+  const std::vector<MergeRule> rules = merge_rules(settings.merge_overrides);
+  for (const Segment& segment : payload.segments) {
+    const TensorSpec& tensor = layout.tensors.at(segment.tensor);
+    const auto rule = std::find_if(rules.begin(), rules.end(), [&](const MergeRule& r) { return matches(tensor, r.name); });
+    const MergeKind usual = tensor.shape.size() >= 2 ? settings.merge : MergeKind::kMean;
+    kinds.push_back(rule != rules.end() ? rule->merge : usual);
+  }
+  return kinds;
+}
+
 }  // namespace
 
 double contribution_weight(Weights kind, std::uint64_t c_tokens, std::uint64_t c_steps, double discount,
@@ -33,15 +46,18 @@ double contribution_weight(Weights kind, std::uint64_t c_tokens, std::uint64_t c
 }
 
 std::vector<bool> rda_segments(const Layout& layout, const PayloadLayout& payload, const Settings& settings) {
-  std::vector<bool> use(payload.segments.size(), false);
-  const std::vector<MergeRule> rules = merge_rules(settings.merge_overrides);
-  for (std::size_t i = 0; i < use.size(); ++i) {
-    const TensorSpec& tensor = layout.tensors.at(payload.segments[i].tensor);
-    const auto rule = std::find_if(rules.begin(), rules.end(), [&](const MergeRule& r) { return matches(tensor, r.name); });
-    const MergeKind usual = tensor.shape.size() >= 2 ? settings.merge : MergeKind::kMean;
-    use[i] = (rule != rules.end() ? rule->merge : usual) == MergeKind::kRda;
-  }
+  std::vector<bool> use;
+  for (const MergeKind kind : merge_kinds(layout, payload, settings)) use.push_back(kind == MergeKind::kRda);
   return use;
+}
+
+IsoPlan iso_plan(const Layout& layout, const PayloadLayout& payload, const Settings& settings) {
+  IsoPlan plan{{}, static_cast<float>(settings.iso_gain)};
+  const std::vector<MergeKind> kinds = merge_kinds(layout, payload, settings);
+  for (std::size_t i = 0; i < kinds.size(); ++i) {
+    if (kinds[i] == MergeKind::kIso) plan.tensors.push_back({i, MatrixStack::of(layout.tensors[payload.segments[i].tensor].shape)});
+  }
+  return plan;
 }
 
 std::vector<std::string> unmatched_rules(const Layout& layout, const Settings& settings) {

@@ -195,6 +195,7 @@ Replayed Replay::take_merge(const Line& line, bool cosines) {
   MergeJob job = merge_job(settings_, fragment.format, fragment.state, fragment.image);
   job.next_version = {epoch_, before.n + 1};
   job.outer.lr = line.json.value("outer_lr", job.outer.lr);
+  job.share = line.json.value("share", 1.0);
   if (const Version said = line.version(); said != job.next_version) {
     return differs("version (lines are missing if the log's is later)", to_string(said), to_string(job.next_version));
   }

@@ -6,6 +6,7 @@ diloco_layer(sim
     cluster_syncer.cpp
     invariants.cpp
     invariants_ledger.cpp
+    invariants_pacing.cpp
     invariants_progress.cpp
     invariants_rounds.cpp
     invariants_sessions.cpp

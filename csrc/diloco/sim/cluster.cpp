@@ -51,6 +51,9 @@ ClusterOptions checked(ClusterOptions options) {
     want(std::isfinite(learner.step_s) && learner.step_s > 0.0, name + "step_s must be above 0");
     want(std::isfinite(learner.start_s) && learner.start_s >= 0.0, name + "start_s must be at least 0");
     want(learner.jitter >= 0.0 && learner.jitter < 1.0, name + "jitter must be at least 0 and below 1");
+    const Link link = options.link_of(learner);
+    want(std::isfinite(link.delay_s) && link.delay_s >= 0.0 && link.up_bytes_per_s >= 0.0 && link.down_bytes_per_s >= 0.0,
+         name + "delay_s and bytes_per_s of its link must be at least 0");
     TimePoint last = 0.0;
     for (const Pause& pause : learner.pauses) {
       want(std::isfinite(pause.to_s) && last <= pause.from_s && pause.from_s <= pause.to_s,

@@ -4,6 +4,7 @@
 //   invariants_ledger.cpp    tokens: every one once
 //   invariants_sessions.cpp  sessions, liveness, credit, pulls, what is armed
 //   invariants_rounds.cpp    due, opened, closed, merged, published
+//   invariants_pacing.cpp    complete rounds on slow links
 //   invariants_values.cpp    the numbers, recomputed
 //   invariants_progress.cpp  nothing and nobody is left waiting
 #pragma once
@@ -43,6 +44,7 @@ struct Share {
   Version adopted;
   Version merged_in;                  // version its last merged work went into; none after a loss of state
   TimePoint contributed_at = -1.0;
+  std::array<TimePoint, 2> in_rounds_since = {-1.0, -1.0};  // when the last two rounds closed, if it was in them
   std::array<Copy, 4> staged;         // the last ones, by turns
   std::size_t next_staged = 0;
   std::deque<Copy> sent;
@@ -271,7 +273,7 @@ struct ShardInvariants::Impl {
   void on_plan(const nlohmann::json& line);
   void on_epoch(const nlohmann::json& line);
   void on_refuse(const nlohmann::json& line);
-  void on_order();
+  void on_order(const std::string& order);
   void take_members(FragmentBooks::Closing& closing, FragmentId p);
   void check_close(FragmentId fragment, const nlohmann::json& line);
   void check_window(FragmentId fragment, double window_s, bool capped);
@@ -289,7 +291,10 @@ struct ShardInvariants::Impl {
   double quorum_s = -1.0, sync_s = -1.0;         // moving averages; < 0: none yet
   std::map<FragmentId, TimePoint> undelivered;   // published, at no learner yet: when it was closed
   std::size_t turn = 0;
-  bool stopped = false;
+  bool stopped = false, paused = false;
+
+  // invariants_pacing.cpp
+  void check_complete(FragmentId fragment, const MergeJob& job);
 
   // invariants_values.cpp
   void check_merge(const MergeJob& job, const MergeResult& result, FragmentId fragment);

@@ -62,7 +62,9 @@ void ShardInvariants::Impl::on_open(const nlohmann::json& line) {
                                    settings.min_quorum, clock ? std::to_string(*clock) : "not there", books.due));
     }
     opened.emplace_back(p, books.due);
-    books.due = due_after(p, at);
+    // With grace = auto, a round that waited for the links moves its fragment's phase.
+    const bool moved = settings.grace == Grace::kAuto && line["next_due"] == at + settings.sync_every;
+    books.due = moved ? at + settings.sync_every : due_after(p, at);
   }
   if (settings.max_inflight > 0 && open_rounds >= settings.max_inflight && !on_arrival()) {
     fail("schedule", fmt::format("{} rounds are open, max_inflight is {}", open_rounds + 1, settings.max_inflight));
@@ -119,6 +121,7 @@ void ShardInvariants::runs_merge(const RunMerge& merge, const MergeResult& resul
   closing.outstanding = at.asked(p);
   at.note_quorum(p);
   at.take_members(closing, p);
+  at.check_complete(p, merge.merge);
   const auto& members = merge.merge.members;
   if (members.size() < books.round->quorum) {
     at.fail("quorum", fmt::format("fragment {} is merged from {} contributions, K is {}", p, members.size(), books.round->quorum));
@@ -268,6 +271,14 @@ void ShardInvariants::Impl::check_close(FragmentId p, const nlohmann::json& line
   if (timed && wait_s < window_s - kTimeSlack) {
     fail("grace_deadline", fmt::format("a round of fragment {} closes as '{}' after {:.6f} s of {:.6f} s", p, reason, wait_s,
                                        window_s));
+  }
+  // With grace = auto the deadline follows the uploads: complete_rounds bounds it from below, and due_merged from above.
+  if (settings.grace == Grace::kAuto) {
+    const Seconds longest = books.round->disturbed ? window_s : std::max(window_s, wait_s);
+    if (settings.grace_cap_s > 0.0 && longest > settings.grace_cap_s + kTimeSlack) {
+      fail("grace_window", fmt::format("the grace window of fragment {} is {:.6f} s, above its cap", p, longest));
+    }
+    return;
   }
   if (!books.round->disturbed && wait_s > window_s + kTimeSlack) {
     fail("grace_deadline", fmt::format("a round of fragment {} waits {:.6f} s beyond its quorum, its grace is {:.6f} s", p,
@@ -463,13 +474,14 @@ void ShardInvariants::record(const nlohmann::json& line, const MergeRecord* merg
   else if (event == "epoch") at.on_epoch(line);
   else if (event == "leave") at.close_session(incarnation_of(line), line["why"]);
   else if (event == "plan") at.on_plan(line);
-  else if (event == "ctl") at.on_order();
+  else if (event == "ctl") at.on_order(line["order"]);
   else if (event == "damaged_anchor") at.fail("payload_intact", "an anchor is not what its learner was sent: " + line.dump());
   else if (event == "stop") at.stopped = true;
 }
 
 // Fewer may do now for a round that is open, and never more than when it was opened.
-void ShardInvariants::Impl::on_order() {
+void ShardInvariants::Impl::on_order(const std::string& order) {
+  if (order == "pause" || order == "resume") paused = order == "pause";
   for (const FragmentId p : own) {
     if (auto& round = fragments[p].round) round->quorum = std::min(round->quorum, quorum());
   }

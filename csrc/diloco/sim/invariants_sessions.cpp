@@ -363,7 +363,8 @@ void ShardInvariants::Impl::note_pace() {
   paces.push_back({syncer_now, step, sync});
 }
 
-// What is due within the horizon is kept staged, so that a pull is answered at once. One session an event, by turns.
+// What falls due within the horizon is kept staged, so that a pull is answered at once; but not while rounds are overdue.
+// One session an event, by turns.
 void ShardInvariants::Impl::check_armed(const SyncerCore& syncer) {
   if (settings.mode != Mode::kDecoupled || on_arrival() || sessions.empty()) return;
   auto it = sessions.upper_bound(armed_turn);
@@ -375,8 +376,12 @@ void ShardInvariants::Impl::check_armed(const SyncerCore& syncer) {
   const Seconds step = quorum_step_s();
   const Seconds its_step = books.step_s < 0.0 ? step : books.step_s;
   const auto ahead = static_cast<Clock>(std::max(1.0, step > 0.0 ? its_step / step - 0.25 : 1.0));
+  const auto overdue = [&](FragmentId p) { return syncer.fragment(p) && !fragments[p].round && fragments[p].due <= *clock; };
+  if (paused || its_step < step / 2 || std::any_of(own.begin(), own.end(), overdue)) return;
   for (const FragmentId p : own) {
     if (books.armed[p] || fragments[p].due > *clock + ahead || !syncer.fragment(p)) continue;
+    const Share& work = share(*books.life, p);
+    if (fragments[p].round || books.ordered[p] || work.mailbox || books.adopted[p] < work.merged_in) continue;  // it is not asked
     fail("armed", fmt::format("fragment {} is due at {}, the clock is {}, and {} does not keep it staged", p,
                               fragments[p].due, *clock, books.life->id));
   }

@@ -184,13 +184,14 @@ void ShardInvariants::Impl::check_merge(const MergeJob& job, const MergeResult& 
   for (std::size_t s = 0; s < job.in.segments.size(); ++s) {
     const Segment& segment = job.in.segments[s];
     const TensorSpec& tensor = options.layout.tensors.at(segment.tensor);
-    const bool rda = settings.merge == MergeKind::kRda && tensor.shape.size() >= 2 && !averaged_by_name(tensor.name);
-    const Merged merged = merge_tensor(job, s, rda, weights);
+    const MergeKind kind = tensor.shape.size() >= 2 && !averaged_by_name(tensor.name) ? settings.merge : MergeKind::kMean;
+    if (kind == MergeKind::kIso) continue;  // its iterations amplify roundings; tests/cpp/merge/iso_test.cpp has its reference
+    const Merged merged = merge_tensor(job, s, kind == MergeKind::kRda, weights);
     if (!merged.certain) continue;
     for (std::uint64_t i = 0; i < segment.numel; ++i) {
       const std::uint64_t at = segment.element_offset + i;
       const double before = job.previous->theta->f32()[at], after = theta[at];
-      const Stepped stepped = outer_step(settings, job, at, merged.delta[i], merged.size);
+      const Stepped stepped = outer_step(settings, job, at, job.share * merged.delta[i], merged.size);
       const double expected = before - settings.outer_lr * stepped.step;
       const double allowed = 16 * kF32 * (std::abs(before) + settings.outer_lr * 2.0 * stepped.size);
       if (std::abs(expected - after) > allowed) {

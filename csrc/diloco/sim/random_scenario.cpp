@@ -12,7 +12,7 @@ namespace diloco::sim {
 
 namespace {
 
-enum Part : std::uint64_t { kShape, kSettings, kLearners, kFaults, kShards, kMemory, kCopies };
+enum Part : std::uint64_t { kShape, kSettings, kLearners, kFaults, kShards, kMemory, kCopies, kPacing };
 
 Stream stream(std::uint64_t seed, Part part, std::uint64_t index = 0) {
   return Stream(draw(seed, Purpose::kScenario, part, index));
@@ -137,6 +137,25 @@ void choose_learners(Scenario& s, Stream& shape) {
   }
 }
 
+// Mostly the default grace. Sometimes all learners are alike behind one link, which may be too slow for the schedule.
+void choose_pacing(Scenario& s) {
+  Stream random = stream(s.seed, kPacing);
+  if (random.chance(0.1)) s.settings["merge"] = "iso";
+  if (s.settings["grace"] != "adaptive" || random.chance(0.35)) return;
+  s.settings["grace"] = "auto";
+  if (!random.chance(0.4)) return;
+  s.settings.erase("grace_cap_s");
+  const Link link{rounded(log_uniform(random, 0.001, 0.3)), 0.0, std::round(log_uniform(random, 1000.0, 5000.0)),
+                  std::round(log_uniform(random, 1000.0, 5000.0))};
+  const Seconds step = s.learners.front().step_s;
+  for (LearnerSpec& learner : s.learners) {
+    learner.step_s = rounded(step * random.uniform(1.0, 1.4));
+    learner.jitter = rounded(random.uniform(0.0, 0.1));
+    learner.link = link;
+    learner.late_copies = false;
+  }
+}
+
 Fault choose_fault(const Scenario& s, Stream random) {
   Fault fault;
   // The usual ones are tried more often.
@@ -176,6 +195,7 @@ Scenario random_scenario(std::uint64_t seed, bool values) {
   s.cols = values ? 1 + static_cast<std::int64_t>(shape.below(8)) : 2;
   choose_learners(s, shape);
   choose_settings(s);
+  choose_pacing(s);
   choose_shards(s);
   choose_memory(s);
   s.merge_s = rounded(log_uniform(shape, 0.001, 0.3));

@@ -54,11 +54,12 @@ Settings collective_settings(const std::map<std::string, std::string>& given) {
     throw ConfigError(std::string(name) + " means nothing without a syncer, " + reason + "; got " + name + " = " +
                       settings.get(name) + ", leave it out, as an argument and as " + variable);
   }
-  if (!given.contains("mode") && settings.preset == Preset::kNone) settings.set("mode", "lockstep");
+  const bool any_mode = settings.preset == Preset::kNone || settings.preset == Preset::kPretrain;
+  if (!given.contains("mode") && any_mode) settings.set("mode", "lockstep");
   if (settings.mode != Mode::kLockstep) {
     const std::string from = given.contains("mode") ? "mode = decoupled" : "preset = " + settings.get("preset");
     throw ConfigError("without a syncer all ranks meet at fixed steps, got " + from +
-                      ", where nobody waits; use preset = diloco or streaming, mode = lockstep, or a syncer");
+                      ", where nobody waits; use preset = diloco or streaming or pretrain, mode = lockstep, or a syncer");
   }
   if (settings.sends_changes()) {
     throw ConfigError("downlink_dtype = " + settings.get("downlink_dtype") + " means nothing without a syncer, every rank makes "
@@ -92,6 +93,7 @@ CollectivePlan make_collective_plan(Layout layout, Settings settings, int rank, 
     message.anchor = payload(PayloadKind::kAnchor);
     message.image = payload(PayloadKind::kImage);
     message.use_rda = rda_segments(out.layout, message.contribution, out.settings);
+    message.iso = iso_plan(out.layout, message.contribution, out.settings);
     message.work = aligned(message.contribution.bytes);
     message.bytes = message.work + aligned(sizeof(Work));
     out.messages.push_back(std::move(message));

@@ -9,6 +9,7 @@
 #include "diloco/base/settings.h"
 #include "diloco/fragment/layout.h"
 #include "diloco/fragment/plan.h"
+#include "diloco/merge/iso.h"
 
 namespace diloco {
 
@@ -29,6 +30,7 @@ Work work_of(const Settings& settings, std::uint64_t tokens, std::uint64_t steps
 struct FragmentMessage {
   PayloadLayout contribution, anchor, image;
   std::vector<bool> use_rda;  // per segment
+  IsoPlan iso;
   std::uint64_t work = 0;     // byte offset of the Work, a multiple of 64
   std::uint64_t bytes = 0;    // a multiple of 64
 };

@@ -19,6 +19,7 @@
 
 #include "diloco/base/errors.h"
 #include "diloco/kernels/cuda/merge.h"
+#include "diloco/torch/iso_ops.h"
 #include "diloco/torch/ops.h"
 
 namespace diloco {
@@ -31,6 +32,8 @@ at::Tensor view_of(const Buffer& buffer, std::uint64_t bytes, at::ScalarType dty
 
 bool can_do(const MergeJob& job) {
   if (job.shadow) return false;  // the change is encoded on the host
+  // The operators normalise the weights, so a share would round differently. An isotropic merge does in any case.
+  if (job.share != 1.0 && job.iso.tensors.empty()) return false;
   for (const PayloadLayout* payload : {&job.in, &job.out}) {
     for (const Segment& segment : payload->segments) {
       if (segment.codec == Codec::kTopK) return false;
@@ -76,7 +79,8 @@ MergeResult merge_job(const at::Device& device, const std::string& outer_setting
   if (job.previous->outer_state) {
     previous.outer = view_of(*job.previous->outer_state, job.previous->outer_state->size(), at::kFloat).to(device);
   }
-  const DeviceMergePlan plan(job.in, job.out, job.use_rda, outer_settings);
+  DeviceMergePlan plan(job.in, job.out, job.use_rda, job.iso, outer_settings);
+  plan.share = job.share;
   const DeviceMerge merged = merge_on_device(plan, payloads, at::tensor(weights, at::kDouble).to(device), previous);
   // Which member is the largest is found where all of them are at hand.
   if (!merged.finite.item<bool>()) return run_merge(job, pool, parallel);
@@ -97,8 +101,9 @@ MergeResult merge_job(const at::Device& device, const std::string& outer_setting
 }  // namespace
 
 DeviceMergePlan::DeviceMergePlan(const PayloadLayout& contribution, const PayloadLayout& image, const std::vector<bool>& use_rda,
-                                 std::string settings)
-    : in(contribution), out(image), image_bytes(static_cast<std::int64_t>(image.bytes)), outer_settings(std::move(settings)) {
+                                 IsoPlan iso_tensors, std::string settings)
+    : in(contribution), out(image), image_bytes(static_cast<std::int64_t>(image.bytes)), iso(std::move(iso_tensors)),
+      outer_settings(std::move(settings)) {
   for (const bool use : use_rda) rda.push_back(use);
 }
 
@@ -107,6 +112,13 @@ DeviceMerge merge_on_device(const DeviceMergePlan& plan, at::TensorList payloads
   merged.gradient = at::empty_like(previous.theta);
   operator_of<ops::rda_merge>("rda_merge")
       .call(payloads, weights, merged.gradient, plan.in.byte_offsets, plan.in.numels, plan.in.codecs, plan.rda, false);
+  const std::vector<at::Tensor> tensors = merged.gradient.split_with_sizes(plan.in.numels);
+  for (const auto& [segment, stack] : plan.iso.tensors) {
+    const at::Tensor mean = tensors[segment].view({static_cast<std::int64_t>(stack.count), static_cast<std::int64_t>(stack.rows),
+                                                   static_cast<std::int64_t>(stack.columns)});
+    mean.copy_(operator_of<ops::isotropic>("isotropic").call(mean, plan.iso.gain));
+  }
+  if (plan.share != 1.0) merged.gradient.mul_(plan.share);
   merged.next = {previous.theta.clone(), previous.outer.defined() ? previous.outer.clone() : at::Tensor(), previous.outer_steps + 1};
   const auto state = merged.next.outer.defined() ? std::optional<at::Tensor>(merged.next.outer) : std::nullopt;
   operator_of<ops::outer_step>("outer_step")
@@ -137,9 +149,11 @@ Merger device_merger(const std::string& name, const Settings& settings) {
     if (!device->has_index()) device.emplace(device->type(), 0);
   }
   check_operators(*device);
-  return [device = *device, outer = outer_settings(settings)](const MergeJob& job, BufferPool& pool, const Parallel& parallel) {
+  return [device = *device, settings](const MergeJob& job, BufferPool& pool, const Parallel& parallel) {
     try {
-      return merge_job(device, outer, job, pool, parallel);
+      Settings of_round = settings;
+      of_round.outer_lr = job.outer.lr;  // `diloco ctl` may have changed it
+      return merge_job(device, outer_settings(of_round), job, pool, parallel);
     } catch (const std::exception& error) {  // its memory is full, it has been lost
       TORCH_WARN("a round is merged in host memory because ", device, " could not: ", error.what());
       return run_merge(job, pool, parallel);

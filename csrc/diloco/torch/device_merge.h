@@ -30,11 +30,13 @@ struct DeviceMerge {
 // What does not change from round to round.
 struct DeviceMergePlan {
   DeviceMergePlan(const PayloadLayout& contribution, const PayloadLayout& image, const std::vector<bool>& use_rda,
-                  std::string outer_settings);
+                  IsoPlan iso, std::string outer_settings);
 
   SegmentLists in, out;
   std::int64_t image_bytes;
   c10::List<bool> rda;
+  IsoPlan iso;
+  double share = 1.0;  // MergeJob::share
   std::string outer_settings;
 };
 
@@ -42,8 +44,9 @@ struct DeviceMergePlan {
 // which stays as it is.
 DeviceMerge merge_on_device(const DeviceMergePlan& plan, at::TensorList payloads, const at::Tensor& weights, const DeviceState& previous);
 
-// A syncer's run_merge() (merge/merge.h) with the arithmetic on a device: the same result, but for delta_norm's last bits. Rounds that
-// a device cannot do (more than 256 members, topk, displacements against an earlier version, nobody with weight) are done in host memory.
+// A syncer's run_merge() (merge/merge.h) with the arithmetic on a device: the same result, but for the last bits of delta_norm
+// and of an isotropic merge. Rounds that a device cannot do (incomplete ones unless their merge is isotropic,
+// more than 256 members, topk, displacements against an earlier version, nobody with weight) are done in host memory.
 // With a warning also those in which the device
 // fails. Any thread, also several at once. Throws ConfigError if there is no such device or no kernels for it.
 using Merger = std::function<MergeResult(const MergeJob&, BufferPool&, const Parallel&)>;

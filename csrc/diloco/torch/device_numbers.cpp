@@ -78,7 +78,7 @@ class DeviceNumbers final : public CollectiveNumbers {
     }
     const std::string outer = outer_settings(plan_.settings);
     for (const FragmentMessage& message : plan_.messages) {
-      fragments_.push_back({DeviceMergePlan(message.contribution, message.image, message.use_rda, outer), {}, {}, {}});
+      fragments_.push_back({DeviceMergePlan(message.contribution, message.image, message.use_rda, message.iso, outer), {}, {}, {}});
     }
   }
 

@@ -179,6 +179,7 @@ class HostNumbers final : public CollectiveNumbers {
     job.in = message(p).contribution;
     job.out = message(p).image;
     job.use_rda = message(p).use_rda;
+    job.iso = message(p).iso;
     job.outer = outer_options(plan_.settings);
     job.previous = fragment.state;
     job.next_version = {kEpoch, fragment.state->version.n + 1};

@@ -1,0 +1,161 @@
+// grace = auto: rounds open when the learners' links have room, and wait for the uploads that make progress. The rules are
+// in quorum/pacing.h; this file applies them to the sessions.
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <cmath>
+#include <utility>
+
+#include "diloco/base/merge_rules.h"
+#include "diloco/core/syncer_impl.h"
+
+namespace diloco {
+
+bool SyncerCore::Impl::paces_rounds() const { return settings.grace == Grace::kAuto && settings.mode == Mode::kDecoupled; }
+
+Traffic SyncerCore::Impl::traffic_of(FragmentId p) const {
+  const FragmentSlot& slot = slots[p];
+  return {slot.contribution.bytes, (settings.sends_changes() ? slot.change_layout : slot.image_layout).bytes};
+}
+
+bool SyncerCore::Impl::trains(const Session& session) const {
+  return session.control != 0 && session.whole && session.steps > 0 && !session.link.joining() && !stalled(session);
+}
+
+// It is made at most once in an event, and only if a round has a use for it.
+const Pacing& SyncerCore::Impl::pacing() {
+  if (pacing_now) return *pacing_now;
+  std::vector<LinkCost> links;
+  links.reserve(sessions.size());
+  for (const auto& [id, session] : sessions) {
+    if (trains(session)) links.push_back(session.link.cost());
+  }
+  Traffic all;
+  for (FragmentId p = 0; p < slots.size(); ++p) {
+    if (!owns(p)) continue;
+    all.up += traffic_of(p).up;
+    all.down += traffic_of(p).down;
+  }
+  return pacing_now.emplace(links, all, settings.sync_every * xi_step(), settings.min_quorum);
+}
+
+// A learner whose step is a large part of the sync interval would delay every round by one.
+bool SyncerCore::Impl::steps_in_time(const Session& session, Seconds step) const {
+  return session.step_s.value_or(step) <= step * std::max(2.0, settings.sync_every / 4.0);
+}
+
+bool SyncerCore::Impl::sets_pace(const Session& session, Seconds step) {
+  return trains(session) && steps_in_time(session, step) && pacing().keeps_up(session.link.cost());
+}
+
+Seconds SyncerCore::Impl::merge_s_per_sync() const {
+  Seconds total = 0.0;
+  for (const FragmentSlot& slot : slots) total += slot.merge_s;
+  return total;
+}
+
+// It warns after a whole sync of the model has been too slow, so one interrupted merge is not enough.
+void SyncerCore::Impl::time_merge(const Round& round) {
+  slots[round.fragment].merge_s = now - std::max(round.closed_at, std::exchange(merged_at, now));
+  const Seconds period = settings.sync_every * xi_step(), needed = merge_s_per_sync();
+  slow_merges = period > 0.0 && needed > period ? slow_merges + 1 : 0;
+  if (slow_merges != owned_fragments() + 1) return;
+  log(pace_level(),
+      fmt::format("the merge cannot keep up: one sync of the model takes {:.3g} s of merging, and sync_every = {} steps take {:.3g} s, "
+                  "so fragments are synced less often. Give the syncer more cores (--merge-threads) or a GPU (merge_device), or raise "
+                  "sync_every to {:.0f}{}",
+                  needed, settings.sync_every, period, std::ceil(needed / period * settings.sync_every),
+                  merges_isotropically(settings) ? "; merge = rda costs far less than iso, and gives a worse model" : ""));
+}
+
+// Contributions would only grow older in a queue of merges.
+TimePoint SyncerCore::Impl::merger_ready_at(Seconds step) const {
+  TimePoint free_at = merged_at;
+  for (const auto& [number, round] : rounds) {
+    if (round.phase != RoundPhase::kPersisting) free_at = std::max(free_at, round.opened) + slots[round.fragment].merge_s;
+  }
+  return free_at - step;
+}
+
+TimePoint SyncerCore::Impl::links_ready_at(FragmentId p, Seconds step) {
+  std::vector<OpenRound> open;
+  for (const auto& [number, round] : rounds) open.push_back({round.opened, traffic_of(round.fragment)});
+  TimePoint at = 0.0;
+  for (const auto& [id, session] : sessions) {
+    if (!session.has(p) || !sets_pace(session, step)) continue;
+    at = std::max(at, room_at(session.link, pacing().expected(session.link.cost()), open, traffic_of(p), step));
+    // It can only be asked once it has adopted the version that holds its last contribution.
+    if (session.adopted[p] < session.account->merged_in[p]) at = std::max(at, session.adopts_by[p]);
+  }
+  return at;
+}
+
+// The session is waited for until then, at twice the expected time of the download.
+void SyncerCore::Impl::expect_adoption(Session& session, FragmentId p, Seconds step) {
+  const LinkCost cost = pacing().expected(session.link.cost());
+  // Before the first download has been timed, the uplink is the best guess.
+  const TimePoint delivered = session.link.downlink_free_at({cost.up, cost.down > 0.0 ? cost.down : cost.up});
+  session.adopts_by[p] = now + 2.0 * std::max(0.0, delivered - now) + 1.25 * session.step_s.value_or(step);
+}
+
+// As long as a learner that sets the pace is uploading, and at least for the adaptive window.
+void SyncerCore::Impl::follow_uploads(Round& round, Seconds step) {
+  const std::uint64_t chunk = std::min(settings.chunk_bytes, largest_contribution());
+  TimePoint until = now;
+  for (const SessionId id : round.waiting) {
+    const auto found = sessions.find(id);
+    if (found == sessions.end() || found->second.control == 0 || stalled(found->second)) continue;
+    const Session& session = found->second;
+    if (!pacing().keeps_up(session.link.cost())) continue;
+    until = std::max(until, round.window_end);
+    if (!steps_in_time(session, step)) continue;
+    const Seconds patience =
+        upload_patience_s(session.link, pacing().expected(session.link.cost()), chunk, session.step_s.value_or(step));
+    // Time that all learners have needed, or that the syncer takes to validate an upload, is not held against this one.
+    const TimePoint since = session.pulled[round.fragment] ? std::max(session.link.progress_at(), *round.quorum_at) : now;
+    until = std::max(until, since + patience);
+  }
+  const TimePoint cap = settings.grace_cap_s > 0.0 ? *round.quorum_at + settings.grace_cap_s : kNever;
+  round.capped = until >= cap;
+  round.deadline = std::min(until, cap);
+}
+
+// The fragments whose rounds will probably open within one step of this learner, while rounds are overdue.
+std::vector<FragmentId> SyncerCore::Impl::next_in_backlog(const Session& session, Seconds step) const {
+  std::vector<FragmentId> next;
+  for (FragmentId p = 0; p < slots.size(); ++p) {
+    if (slots[p].state && slots[p].open_round == 0) next.push_back(p);
+  }
+  std::ranges::stable_sort(next, {}, [this](FragmentId p) { return slots[p].due; });
+  const Seconds on_schedule = settings.sync_every * step / owned_fragments();
+  TimePoint opens = links_busy_until.value_or(now);
+  std::size_t count = 0;
+  for (; count < next.size() && opens <= now + session.step_s.value_or(step); ++count) {
+    const Traffic traffic = traffic_of(next[count]);
+    opens += std::max({on_schedule, traffic.up_s(session.link.cost()), traffic.down_s(session.link.cost())});
+  }
+  next.resize(count);
+  return next;
+}
+
+// The members' part of the weight that a complete round would have had. The work of the missing learners comes with a later
+// round, and would be applied on top of a step that had already stood for all.
+double SyncerCore::Impl::share_of(const Round& round, double members_weight) {
+  const FragmentId p = round.fragment;
+  const Seconds step = xi_step();
+  double missing = 0.0;
+  for (const auto& [id, session] : sessions) {
+    if (!session.has(p) || session.adopted[p].epoch != epoch || session.rest || !sets_pace(session, step)) continue;
+    const Account& account = *session.account;
+    const auto is_this = [&](const Contribution& member) { return member.incarnation == account.incarnation; };
+    if (account.tokens <= account.merged_to[p] || std::ranges::any_of(round.members, is_this)) continue;
+    // Of its unmerged steps, no more count than it makes while the members make theirs.
+    const auto longest = std::ranges::max(round.members, {}, [](const Contribution& member) { return member.begin.c_steps; });
+    const std::uint64_t per_step = std::max<std::uint64_t>(1, account.tokens / session.steps);
+    const std::uint64_t steps = std::clamp<std::uint64_t>((account.tokens - account.merged_to[p]) / per_step, 1, longest.begin.c_steps);
+    missing += contribution_weight(settings.weights, steps * per_step, steps, 0.0, 0);
+  }
+  return members_weight > 0.0 ? members_weight / (members_weight + missing) : 1.0;
+}
+
+}  // namespace diloco

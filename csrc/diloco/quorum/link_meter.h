@@ -1,0 +1,75 @@
+// What the syncer measures of one learner's link, and the times that it expects from that. The measurements come from the
+// transfers of the run itself; nothing is sent for them.
+#pragma once
+
+#include <cstdint>
+#include <map>
+#include <optional>
+
+#include "diloco/base/types.h"
+#include "diloco/quorum/ema.h"
+
+namespace diloco {
+
+// Seconds per byte. 0 stands for a direction that has not been measured yet.
+struct LinkCost {
+  double up = 0.0, down = 0.0;
+};
+
+// The bytes of a fragment, or of the whole model, in each direction.
+struct Traffic {
+  std::uint64_t up = 0, down = 0;
+
+  Seconds up_s(const LinkCost& cost) const { return static_cast<double>(up) * cost.up; }
+  Seconds down_s(const LinkCost& cost) const { return static_cast<double>(down) * cost.down; }
+};
+
+class LinkMeter {
+ public:
+  // The uplink: a PULL is sent, its BEGIN arrives, chunks arrive, and the upload ends, complete or not.
+  void pulled(FragmentId fragment, std::uint64_t bytes, TimePoint now);
+  void upload_began(FragmentId fragment, TimePoint now);
+  void uploaded(FragmentId fragment, std::uint64_t bytes, TimePoint now);
+  void upload_ended(FragmentId fragment) { owed_.erase(fragment); }
+
+  // The downlink: a version is queued, and the learner acknowledges its last byte.
+  void queued(FragmentId fragment, std::uint64_t bytes, TimePoint now);
+  void delivered(FragmentId fragment, TimePoint now);
+  // What is queued now is the model that a learner needs when it joins or returns.
+  void mark_joining();
+
+  LinkCost cost() const { return {up_.per_byte(), down_.per_byte()}; }
+  bool joining() const { return joining_ > 0; }
+  Seconds round_trip_s() const { return round_trip_s_.value_or(0.0); }
+  // When the uplink last made progress, or was asked while it was idle.
+  TimePoint progress_at() const { return progress_at_; }
+  // When the syncer will have all that it has asked for, and when all that it has queued will be acknowledged.
+  TimePoint uplink_free_at(const LinkCost& cost) const;
+  TimePoint downlink_free_at(const LinkCost& cost) const;
+
+ private:
+  // A ratio of two moving averages, so that large transfers count for more than small ones.
+  class Rate {
+   public:
+    void add(std::uint64_t bytes, Seconds took);
+    double per_byte() const { return seconds_.value_or(0.0) / bytes_.value_or(1.0); }
+
+   private:
+    Ema seconds_{0.1}, bytes_{0.1};
+  };
+  struct Download {
+    std::uint64_t bytes = 0;
+    TimePoint queued_at = 0.0;
+    bool joining = false;
+  };
+
+  Rate up_, down_;
+  std::map<FragmentId, std::uint64_t> owed_;  // bytes that have not arrived
+  std::map<FragmentId, Download> downloads_;
+  std::size_t joining_ = 0;  // of the downloads
+  bool asked_while_idle_ = false;
+  std::optional<Seconds> round_trip_s_;  // the shortest time from a PULL to its BEGIN
+  TimePoint progress_at_ = 0.0, delivered_at_ = 0.0;
+};
+
+}  // namespace diloco

@@ -1,0 +1,60 @@
+#include "diloco/quorum/pacing.h"
+
+#include <algorithm>
+
+namespace diloco {
+namespace {
+
+// The value that has `rank` smaller ones below it, or the largest; 0 if there is none.
+double ranked(std::vector<double>& values, std::size_t rank) {
+  if (values.empty()) return 0.0;
+  const auto at = values.begin() + static_cast<std::ptrdiff_t>(std::min(rank, values.size() - 1));
+  std::nth_element(values.begin(), at, values.end());
+  return *at;
+}
+
+// Of two in the middle it is the smaller, so that of two learners the faster one sets the pace.
+double median(std::vector<double>& values) { return ranked(values, (values.size() - 1) / 2); }
+
+}  // namespace
+
+Pacing::Pacing(std::span<const LinkCost> links, const Traffic& model, Seconds period_s, std::uint32_t quorum) : model_(model) {
+  std::vector<double> values;
+  values.reserve(links.size());
+  for (const auto direction : {&LinkCost::up, &LinkCost::down}) {
+    for (const LinkCost& link : links) {
+      if (link.*direction > 0.0) values.push_back(link.*direction);
+    }
+    median_.*direction = median(values);
+    values.clear();
+  }
+  for (const LinkCost& link : links) values.push_back(cycle_s(link));
+  longest_cycle_s_ = std::max({period_s, 2.0 * median(values), ranked(values, quorum - 1)});
+}
+
+LinkCost Pacing::expected(const LinkCost& measured) const {
+  return {measured.up > 0.0 ? measured.up : median_.up, measured.down > 0.0 ? measured.down : median_.down};
+}
+
+Seconds Pacing::cycle_s(const LinkCost& measured) const {
+  const LinkCost cost = expected(measured);
+  return std::max(model_.up_s(cost), model_.down_s(cost));
+}
+
+TimePoint room_at(const LinkMeter& link, const LinkCost& cost, std::span<const OpenRound> open, const Traffic& next,
+                  Seconds slack_s) {
+  // Both times are as the syncer sees them: a round trip after the PULL, or the version, was sent.
+  const Seconds round_trip = link.round_trip_s();
+  TimePoint downlink = link.downlink_free_at(cost);
+  for (const OpenRound& round : open) {
+    const TimePoint published = round.opened + round_trip + round.traffic.up_s(cost);
+    downlink = std::max(downlink, published + round_trip) + round.traffic.down_s(cost);
+  }
+  return std::max(link.uplink_free_at(cost), downlink - round_trip - next.up_s(cost)) - round_trip - slack_s;
+}
+
+Seconds upload_patience_s(const LinkMeter& link, const LinkCost& cost, std::uint64_t chunk_bytes, Seconds step_s) {
+  return 1.25 * step_s + 2.0 * link.round_trip_s() + 3.0 * static_cast<double>(chunk_bytes) * cost.up;
+}
+
+}  // namespace diloco

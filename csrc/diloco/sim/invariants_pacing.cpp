@@ -1,0 +1,58 @@
+// complete_rounds, share: what grace = auto promises. Neither looks at what the core has measured.
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <utility>
+
+#include "diloco/sim/invariants_impl.h"
+
+namespace diloco::sim {
+namespace {
+
+// All learners have one steady link, however slow, and similar steps, and no bound makes the syncer leave one out.
+bool rounds_can_be_complete(const ClusterOptions& options) {
+  constexpr double kStepRatio = 1.5, kStepJitter = 0.1;
+  constexpr std::uint64_t kPlentyOfMemory = std::uint64_t{1} << 30;
+  const Settings& settings = options.settings;
+  if (settings.grace != Grace::kAuto || settings.mode != Mode::kDecoupled || settings.grace_cap_s > 0.0) return false;
+  if (settings.sync_every < 4 || settings.bandwidth_cap_bytes_per_s > 0 || options.payload_memory_bytes < kPlentyOfMemory) return false;
+  const Link first = options.link_of(options.learners.front());
+  const Seconds fastest = std::ranges::min(options.learners, {}, &LearnerSpec::step_s).step_s;
+  return std::ranges::all_of(options.learners, [&](const LearnerSpec& learner) {
+    const Link link = options.link_of(learner);
+    return link.delay_s == first.delay_s && link.jitter_s == 0.0 && link.up_bytes_per_s == first.up_bytes_per_s &&
+           link.down_bytes_per_s == first.down_bytes_per_s && learner.step_s <= kStepRatio * fastest &&
+           learner.jitter <= kStepJitter && !learner.late_copies;
+  });
+}
+
+}  // namespace
+
+// A learner that was in the last two rounds of a fragment, and has been undisturbed since, is in this one.
+void ShardInvariants::Impl::check_complete(FragmentId p, const MergeJob& job) {
+  FragmentBooks& books = fragments[p];
+  const auto& members = books.closing->members;
+  bool all_here = true;
+  for (const auto& [id, session] : sessions) {
+    LifeBooks& life = *session.life;
+    Share& own = share(life, p);
+    if (std::ranges::any_of(members, [&](const auto& member) { return member.first == &life; })) {
+      own.in_rounds_since[0] = own.in_rounds_since[1];
+      own.in_rounds_since[1] = now;
+      continue;
+    }
+    all_here = false;
+    const TimePoint since = std::exchange(own.in_rounds_since, {-1.0, -1.0})[0];
+    const bool undisturbed = since > std::max(run.well_since[life.learner], run.shard_well_since[shard]) && !run.huge_values;
+    if (!undisturbed || life.poisoned || !rounds_can_be_complete(options)) continue;
+    fail("complete_rounds", fmt::format("fragment {} is merged without {}, which trains over the same link as the {} members", p,
+                                        life.id, members.size()));
+  }
+  const bool whole_step = all_here || settings.grace != Grace::kAuto || settings.mode != Mode::kDecoupled;
+  if (whole_step ? job.share != 1.0 : !(job.share > 0.0 && job.share <= 1.0)) {
+    fail("share", fmt::format("fragment {} takes {} of a step with {} members of {} learners", p, job.share, members.size(),
+                              sessions.size()));
+  }
+}
+
+}  // namespace diloco::sim

@@ -1,0 +1,62 @@
+#include "diloco/torch/iso_ops.h"
+
+#include <ATen/Parallel.h>
+#include <ATen/TensorOperators.h>
+#include <ATen/ops/baddbmm.h>
+#include <ATen/ops/bmm.h>
+#include <ATen/ops/linalg_vector_norm.h>
+#include <c10/core/impl/LocalDispatchKeySet.h>
+
+#include <cmath>
+#include <limits>
+
+#include "diloco/merge/iso.h"
+
+namespace diloco::ops {
+namespace {
+
+MatrixStack checked_stack(const at::Tensor& matrices, double gain) {
+  TORCH_CHECK_VALUE(matrices.scalar_type() == at::kFloat, "isotropic: expected float32 matrices, got ", matrices.scalar_type(),
+                    "; convert them with .float()");
+  TORCH_CHECK_VALUE(std::isfinite(gain) && gain > 0.0, "isotropic: expected a finite gain above 0, got ", gain);
+  return MatrixStack::of({matrices.sizes().data(), matrices.sizes().size()});
+}
+
+void on_torch_threads(std::size_t count, const std::function<void(std::size_t)>& body) {
+  at::parallel_for(0, static_cast<std::int64_t>(count), 1, [&](std::int64_t begin, std::int64_t end) {
+    for (std::int64_t i = begin; i < end; ++i) body(static_cast<std::size_t>(i));
+  });
+}
+
+// Of each matrix, in f64, and never 0: it is divided by.
+at::Tensor frobenius(const at::Tensor& stack) {
+  return at::linalg_vector_norm(stack, 2, at::IntArrayRef{1, 2}, true, at::kDouble).clamp_min(std::numeric_limits<float>::min());
+}
+
+}  // namespace
+
+at::Tensor isotropic(const at::Tensor& matrices, double gain) {
+  const MatrixStack stack = checked_stack(matrices, gain);
+  at::Tensor out = matrices.clone(at::MemoryFormat::Contiguous);
+  make_isotropic(out.data_ptr<float>(), stack, static_cast<float>(gain), on_torch_threads);
+  return out;
+}
+
+at::Tensor isotropic_by_torch(const at::Tensor& matrices, double gain) {
+  const MatrixStack stack = checked_stack(matrices, gain);
+  const c10::impl::ExcludeDispatchKeyGuard no_autocast(c10::autocast_dispatch_keyset);
+  const bool tall = stack.rows > stack.columns;
+  const auto size = [](std::size_t n) { return static_cast<std::int64_t>(n); };
+  at::Tensor wide = matrices.reshape({size(stack.count), size(stack.rows), size(stack.columns)});
+  if (tall) wide = wide.mT();
+  at::Tensor flat = wide * frobenius(wide).reciprocal().to(at::kFloat);
+  for (int i = 0; i < kIsoIterations; ++i) {
+    const at::Tensor gram = at::bmm(flat, flat.mT());
+    flat = at::baddbmm(flat, at::baddbmm(gram, gram, gram, kIsoB, kIsoC), flat, kIsoA);
+  }
+  const at::Tensor mean_singular_value = (wide * flat).sum({1, 2}, true, at::kDouble) / frobenius(flat).square();
+  flat.mul_((gain * mean_singular_value).to(at::kFloat));
+  return (tall ? flat.mT() : flat).contiguous().view(matrices.sizes());
+}
+
+}  // namespace diloco::ops
