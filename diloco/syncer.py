@@ -31,9 +31,9 @@ class Syncer:
         from_snapshot: folder of diloco.snapshot() to begin from, unless state_dir has a run.
         capture: with event_log: folder that keeps what is merged, for `diloco replay`.
         endpoint_file: file that gets the real endpoint once bound.
-        merge_threads: threads that check and merge contributions.
-        merge_device: device that merges, like "cuda"; default: host memory. The same weights; worth it where the bus is
-            faster than the memory of the cores.
+        merge_threads: threads that check and merge contributions. 0 takes one, or all cores with the isotropic merge.
+        merge_device: device that merges, like "cuda"; default: host memory. The weights are the same, except for
+            the last bits of the isotropic merge. It pays for that merge, or where the bus is faster than the cores' memory.
         shutdown_s: how long stop() lets open rounds finish.
         settings: names of the settings table; DILOCO_<NAME> variables count where no argument is given.
 
@@ -53,7 +53,7 @@ class Syncer:
         from_snapshot: str | os.PathLike[str] | None = None,
         capture: str | os.PathLike[str] | None = None,
         endpoint_file: str | os.PathLike[str] | None = None,
-        merge_threads: int = 1,
+        merge_threads: int = 0,
         merge_device: str | torch.device | None = None,
         shutdown_s: float = 10.0,
         **settings: config.SettingValue,

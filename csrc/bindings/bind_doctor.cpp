@@ -3,6 +3,7 @@
 
 #include "bindings.h"
 #include "diloco/core/memory_budget.h"
+#include "diloco/merge/merge.h"
 #include "diloco/syncer/link_probe.h"
 #include "diloco/transport/allow_list.h"
 
@@ -32,6 +33,17 @@ Budgets memory_budget(const std::vector<PySpec>& tensors, const TextMap& given, 
   const Layout layout = layout_of(tensors);
   const Plan plan = make_plan(layout, settings.fragmenter, settings.num_fragments);
   return {learner_budget(layout, plan, settings, staging_bytes), syncer_budget(layout, plan, settings, learners)};
+}
+
+// Count, rows and columns of every tensor that gets the isotropic merge.
+std::vector<std::tuple<std::size_t, std::size_t, std::size_t>> iso_stacks(const std::vector<PySpec>& tensors, const TextMap& given) {
+  const Settings settings = settings_of(given);
+  const Layout layout = layout_of(tensors);
+  const Plan whole = make_plan(layout, Fragmenter::kBalanced, 1);
+  const IsoPlan plan = iso_plan(layout, payload_layout(layout, whole, 0, PayloadKind::kContribution, settings), settings);
+  std::vector<std::tuple<std::size_t, std::size_t, std::size_t>> stacks;
+  for (const auto& [segment, stack] : plan.tensors) stacks.emplace_back(stack.count, stack.rows, stack.columns);
+  return stacks;
 }
 
 // Tensors of the run, or nothing if it has none yet.
@@ -101,6 +113,7 @@ void bind_doctor(py::module_& m) {
     const ProtocolAnswer answer = ask_protocol(endpoint, timeout_s, key_files(keys));
     return std::make_tuple(answer.protocol, answer.reject.code, answer.reject.text);
   }, py::arg("endpoint"), py::arg("timeout_s"), py::arg("keys"), GilFree());
+  m.def("iso_stacks", &iso_stacks, py::arg("tensors"), py::arg("settings"));
   m.def("layout_difference", &layout_difference, py::arg("learners"), py::arg("runs"));
   m.def("complete_settings", &complete_settings, py::arg("given"));
   m.def("settings_from_file", &settings_from_file, py::arg("path"));

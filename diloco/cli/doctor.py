@@ -36,15 +36,15 @@ def run_doctor(
             "--syncer looks at a learner's machine; --bind, --insecure, --allow-list, --setting, --config and "
             "--learners belong to the syncer's machine: give either"
         )
-    if syncer is None and (step_s or syncer_key_file):
-        return _fail("--step-s and --syncer-key-file are about a learner: give --syncer HOST:PORT too")
+    if syncer is None and syncer_key_file:
+        return _fail("--syncer-key-file is about a learner: give --syncer HOST:PORT too")
     try:
         pairs = dict(_pair(text) for text in setting)
         if syncer is not None:
             report = check_learner(LearnerSide(syncer, model, step_s, timeout_s, key_files(key_file, syncer_key_file)))
         else:
             side = SyncerSide(settings=pairs, config_file=str(config or ""), model=model, learners=learners)
-            side.bind, side.insecure = bind or side.bind, insecure
+            side.bind, side.insecure, side.step_s = bind or side.bind, insecure, step_s
             side.key_file, side.allow_list = key_file or "", allow_list or ""
             report = check_syncer(side)
     except ValueError as error:

@@ -16,6 +16,7 @@ from diloco import config
 from diloco._native import _C
 from diloco.cli.units import bit_rate, duration, size
 from diloco.doctor import machine
+from diloco.doctor.merge import report_merge
 from diloco.doctor.model import fingerprint, load_specs
 from diloco.doctor.report import Report, Wrong
 from diloco.parameters import Spec
@@ -73,6 +74,8 @@ class _Learner:
             self.report.check("memory", self.check_memory)
             if self.link:
                 self.report.check("bandwidth", self.check_bandwidth)
+        if self.status and self.status["timings"]["merge_s_per_sync"] > 0:
+            self.report.check("merge", self.check_merge)
         return self.report
 
     def left_s(self) -> float:
@@ -340,6 +343,11 @@ class _Learner:
             )
             return self.report.add("bandwidth", "note", text, **values)
         self.report.add("bandwidth", "ok", text, **values)
+
+    def check_merge(self) -> None:
+        timings = self.status["timings"]
+        step_s = self.asked.step_s or timings["step_s"]
+        report_merge(self.report, timings["merge_s_per_sync"], "measured by the syncer", self.status["settings"], step_s)
 
     def step_time(self) -> tuple[float, str]:
         if self.asked.step_s > 0:

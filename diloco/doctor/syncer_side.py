@@ -14,8 +14,10 @@ from diloco import config
 from diloco._native import _C
 from diloco.cli.units import size
 from diloco.doctor import machine
+from diloco.doctor.merge import iso_seconds, report_merge
 from diloco.doctor.model import fingerprint, load_specs
 from diloco.doctor.report import Report, Wrong
+from diloco.parameters import Spec
 
 _OTHER_DESCRIPTORS = 64  # event log, pipes, libzmq's own, libraries
 _QUESTION_S = 1.0  # to whoever has the port: a syncer of this machine answers in milliseconds
@@ -26,7 +28,7 @@ class SyncerSide:
     """What to look at: the options diloco-syncer is going to be started with.
 
     settings: name and text, beside DILOCO_* variables and `config_file`. `learners`: how many are expected at a time,
-    0 = min_quorum.
+    0 = min_quorum. `step_s`: of one optimizer step, 0 = not known.
     """
 
     bind: str = "127.0.0.1:29400"
@@ -39,6 +41,7 @@ class SyncerSide:
     learners: int = 0
     memory: Callable[[], machine.Memory] = field(default=machine.memory)
     open_files_limit: Callable[[], int] = field(default=machine.open_files_limit)
+    step_s: float = 0.0
 
 
 def check_syncer(asked: SyncerSide) -> Report:
@@ -54,6 +57,7 @@ class _Syncer:
         self.everywhere = host in ("*", "0.0.0.0")
         self.addresses: list[str] = []  # it would listen on
         self.settings: dict[str, str] = {}
+        self.specs: list[Spec] = []
         self.allowed = 0  # keys that may connect
         self.report = Report("syncer", self.command())
 
@@ -77,6 +81,8 @@ class _Syncer:
         if self.report.check("settings", self.check_settings):
             self.report.check("descriptors", self.check_descriptors)
             self.report.check("memory", self.check_memory)
+            if self.specs and _C.iso_stacks(self.specs, self.settings):
+                self.report.check("merge", self.check_merge)
         now = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime())
         self.report.add(
             "clock",
@@ -211,6 +217,10 @@ class _Syncer:
             limit=limit,
         )
 
+    def check_merge(self) -> None:
+        merge_s = iso_seconds(_C.iso_stacks(self.specs, self.settings))
+        report_merge(self.report, merge_s, "estimated for this machine's cores", self.settings, self.asked.step_s)
+
     def check_memory(self) -> None:
         have = self.asked.memory()
         asked = int(self.settings["payload_memory_bytes"])
@@ -227,7 +237,7 @@ class _Syncer:
             return self.report.add(
                 "memory", "ok" if enough else "note", f"{text}. Give --model for what a run takes", **values
             )
-        specs = load_specs(self.asked.model)
+        specs = self.specs = load_specs(self.asked.model)
         learners = self.asked.learners or int(self.settings["min_quorum"])
         _, budget = _C.memory_budget(specs, self.settings, 0, learners)
         base = budget.weights + budget.merging + budget.retained

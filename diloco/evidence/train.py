@@ -28,7 +28,7 @@ CURVE_S = 20.0
 Settings = tuple[tuple[str, SettingValue], ...]
 Action = tuple[float, str, int]  # time, what, learner
 
-DECOUPLED: dict[str, SettingValue] = {"sync_every": 24, "num_fragments": 8}
+DECOUPLED: dict[str, SettingValue] = {"sync_every": 24, "num_fragments": 8, "grace": "adaptive"}  # the paper's grace
 # Classic DiLoCo: everybody meets every H steps, the whole model at once.
 CLASSIC: dict[str, SettingValue] = {
     "mode": "lockstep",

@@ -72,7 +72,7 @@ FIELDS: dict[str, dict[str, Field]] = {
         "sync_every": calibrated("sync_every", low=1, high=100000, whole=True, unit="steps", help="H"),
         "num_fragments": calibrated("num_fragments", low=1, high=1000, whole=True, help="P"),
         "overlap_steps": calibrated("overlap_steps", high=1000, whole=True, unit="steps", help="tau"),
-        "grace": Field("adaptive", choices=("adaptive", "none"), help="whether a merge waits for more than K"),
+        "grace": Field("adaptive", choices=("adaptive", "auto", "none"), help="whether a merge waits for more than K"),
         "wire_bits": Field(16, 1, 32, help="of a parameter on the uplink: 16 bf16, 8 int8, 4 int4"),
     },
     "network": {

@@ -100,4 +100,5 @@ def failures(chips: float, **more: Any) -> dict[str, Any]:
 def settings(**more: Any) -> dict[str, str]:
     """Of the syncer in every simulation of the lab."""
     names = ("sync_every", "num_fragments", "overlap_steps", "heartbeat_interval_s", "heartbeat_timeout_s")
-    return {name: str(int(value(name))) for name in names} | {name: str(setting) for name, setting in more.items()}
+    of_paper = {name: str(int(value(name))) for name in names} | {"grace": "adaptive"}
+    return of_paper | {name: str(setting) for name, setting in more.items()}

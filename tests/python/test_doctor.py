@@ -377,7 +377,7 @@ def test_settings_that_do_not_fit(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     ("arguments", "words"),
     [
         (["--syncer", "a:1", "--bind", "b:2"], "give either"),
-        (["--step-s", "1"], "give --syncer"),
+        (["--syncer-key-file", "syncer.public"], "give --syncer"),
         (["--setting", "min_quorum"], "expected NAME=VALUE"),
         (["--json", "/nowhere/at/all.json"], "cannot write --json"),
         (["--syncer", "localhost"], "expected HOST:PORT"),

@@ -84,6 +84,7 @@ void LearnerCore::Impl::stage(FragmentId p) {
   const std::uint64_t feedback = feedback_bytes(p);
   const BufferPtr left = feedback > 0 ? idle_buffer(fragment.residual_pool, feedback) : nullptr;
   fragment.staging = Staged{out, left, fragment.from, tokens, steps - fragment.from_steps, clock, fragment.adopted};
+  ++copies_staged;
   actions.push_back(Stage{p, out, left ? fragment.residual : nullptr, left,
                           rounding_seed(settings, options.incarnation, p, steps)});
 }

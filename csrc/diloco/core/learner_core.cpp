@@ -211,6 +211,7 @@ LearnerStats LearnerCore::Impl::stats() const {
   out.run_tokens = run_tokens;
   out.adoptions = adoptions;
   out.contributions_sent = contributions_sent;
+  out.copies_staged = copies_staged;
   out.contributions_merged = contributions_merged;
   out.tokens_merged = tokens_merged;
   for (const auto& link : links) {

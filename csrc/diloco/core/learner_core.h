@@ -203,6 +203,7 @@ struct LearnerStats {
   std::uint64_t steps = 0, tokens = 0;
   Clock clock = 0;
   std::uint64_t adoptions = 0, contributions_sent = 0, contributions_merged = 0, reconnects = 0;
+  std::uint64_t copies_staged = 0;
   // Summed over fragments; absent: of tensors that were added later, from before that.
   std::uint64_t tokens_merged = 0, tokens_outstanding = 0, tokens_absent = 0;
   std::map<std::string, std::uint64_t> discarded;           // reason -> tokens, summed over fragments

@@ -283,7 +283,7 @@ struct LearnerCore::Impl {
   std::optional<TimePoint> closing;
   bool said_goodbye = false;
   bool closed = false;
-  std::uint64_t adoptions = 0, contributions_sent = 0, contributions_merged = 0, tokens_merged = 0;
+  std::uint64_t adoptions = 0, copies_staged = 0, contributions_sent = 0, contributions_merged = 0, tokens_merged = 0;
 };
 
 }  // namespace diloco

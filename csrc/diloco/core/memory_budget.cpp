@@ -52,7 +52,12 @@ SyncerBudget syncer_budget(const Layout& layout, const Plan& plan, const Setting
     down += image.bytes;
     largest_up = std::max(largest_up, contribution);
     out.weights += state;
-    out.merging = std::max(out.merging, state);
+    std::uint64_t scratch = 0;
+    for (const IsoPlan::Tensor& tensor : iso_plan(layout, image, settings).tensors) {
+      const std::uint64_t side = std::min(tensor.stack.rows, tensor.stack.columns);
+      scratch = std::max(scratch, (3 * tensor.stack.rows * tensor.stack.columns + 2 * side * side) * sizeof(float));
+    }
+    out.merging = std::max(out.merging, state + scratch);
   }
   const bool lockstep = settings.mode == Mode::kLockstep;
   const std::uint64_t of = lockstep ? std::max<std::uint64_t>(learners, settings.min_quorum) : settings.min_quorum;

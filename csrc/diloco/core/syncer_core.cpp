@@ -200,6 +200,9 @@ void SyncerCore::Impl::on_frame(const FrameEvent& frame) {
       break;
     case MessageType::kCredit:
       lane.downlink.grant(header.offset, header.total);
+      if (header.total > lane.acknowledged) {
+        session->link.acknowledged(header.total - std::exchange(lane.acknowledged, header.total), now);
+      }
       if (&lane == &session->lanes.front()) note_delivery(*session, header.total);
       pump(*session);
       give_turns();

@@ -111,6 +111,7 @@ struct BulkLane {
   Reassembly uplink;
   ReceiverCredit uplink_credit;
   Outbox downlink;
+  std::uint64_t acknowledged = 0;  // bytes of the downlink
   Liveness liveness;         // of parts after the first; that of the first is the control connection's
   Part part;                 // what the rank holds, by tensor of the run's layout; empty: everything
   std::vector<bool> owned;   // by tensor: taken from this part
@@ -461,6 +462,8 @@ struct SyncerCore::Impl {
   void time_merge(const Round& round);
   TimePoint links_ready_at(FragmentId fragment, Seconds step);
   void expect_adoption(Session& session, FragmentId fragment, Seconds step);
+  bool lags(const Session& session);
+  bool downlink_is_full(const Session& session) const;
   void follow_uploads(Round& round, Seconds step);
   double share_of(const Round& round, double members_weight);
   std::vector<FragmentId> next_in_backlog(const Session& session, Seconds step) const;

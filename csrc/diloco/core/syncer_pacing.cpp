@@ -48,6 +48,17 @@ bool SyncerCore::Impl::sets_pace(const Session& session, Seconds step) {
   return trains(session) && steps_in_time(session, step) && pacing().keeps_up(session.link.cost());
 }
 
+bool SyncerCore::Impl::lags(const Session& session) {
+  return paces_rounds() && session.steps > 0 && !pacing().keeps_up(session.link.cost());
+}
+
+// Versions for a link that lags wait in its outbox, where newer ones replace them. In the buffers of the network they would
+// only grow older. The end of a version is always acknowledged, so sending resumes.
+bool SyncerCore::Impl::downlink_is_full(const Session& session) const {
+  const Traffic in_flight{0, session.link.bytes_in_flight()};
+  return !session.delivered_at_byte.empty() && in_flight.down_s(session.link.cost()) > session.link.round_trip_s() + xi_step();
+}
+
 Seconds SyncerCore::Impl::merge_s_per_sync() const {
   Seconds total = 0.0;
   for (const FragmentSlot& slot : slots) total += slot.merge_s;

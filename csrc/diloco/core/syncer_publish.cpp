@@ -144,12 +144,14 @@ void SyncerCore::Impl::queue_image(Session& session, FragmentId p) {
   // A change is encoded of whole tensors; the parts of an island may be any of one.
   const bool follows = slot.change && slot.change->previous == session.adopted[p] && session.lanes.size() == 1;
   transfer.tag = p | (follows ? kChangeTag : 0);
-  session.link.queued(p, (follows ? slot.change_layout : slot.image_layout).bytes, now);
+  const auto push = [&session](BulkLane& lane, const Transfer& one) {
+    if (!lane.downlink.push(one)) session.link.queued(one.total);  // else it has replaced one
+  };
   if (follows) {
     transfer.begin = slot.change->begin;
     transfer.image = slot.change->bytes;
     transfer.total = slot.change_layout.bytes;
-    session.lanes.front().downlink.push(std::move(transfer));
+    push(session.lanes.front(), transfer);
     return;
   }
   transfer.begin = slot.begin;
@@ -164,7 +166,7 @@ void SyncerCore::Impl::queue_image(Session& session, FragmentId p) {
         map->gather(bytes->data(), offset, out);
       };
     }
-    lane.downlink.push(transfer);
+    push(lane, transfer);
   }
 }
 
@@ -177,7 +179,12 @@ void SyncerCore::Impl::send_held_back(Session& session, FragmentId p) {
 
 void SyncerCore::Impl::pump(Session& session) {
   if (settings.bandwidth_cap_bytes_per_s > 0) return pump_by_turns();
-  send_images(session, std::numeric_limits<std::uint64_t>::max());
+  if (session.lanes.front().downlink.idle() || !lags(session)) {
+    send_images(session, std::numeric_limits<std::uint64_t>::max());
+    return;
+  }
+  while (!downlink_is_full(session) && send_images(session, 1) > 0) {
+  }
 }
 
 // Under bandwidth_cap_bytes_per_s: a chunk to each learner that can take one, in turn, until there have been enough for now.
@@ -217,6 +224,7 @@ std::uint64_t SyncerCore::Impl::send_images(Session& session, std::uint64_t at_m
       ++(tag & kChangeTag ? changes_sent : images_sent);
     }
   }
+  session.link.sent(bytes, std::ranges::all_of(session.lanes, [](const BulkLane& lane) { return lane.downlink.idle(); }), now);
   return bytes;
 }
 
@@ -224,7 +232,6 @@ std::uint64_t SyncerCore::Impl::send_images(Session& session, std::uint64_t at_m
 void SyncerCore::Impl::note_delivery(Session& session, std::uint64_t received) {
   std::erase_if(session.delivered_at_byte, [&](const auto& entry) {
     if (received < entry.second) return false;
-    session.link.delivered(entry.first, now);
     if (const auto at = undelivered.find(entry.first); at != undelivered.end()) {
       xi_sync.add(now - at->second);
       undelivered.erase(at);

@@ -1,7 +1,6 @@
 #include "diloco/quorum/link_meter.h"
 
 #include <algorithm>
-#include <limits>
 #include <utility>
 
 namespace diloco {
@@ -38,24 +37,25 @@ void LinkMeter::uploaded(FragmentId fragment, std::uint64_t bytes, TimePoint now
   progress_at_ = now;
 }
 
-void LinkMeter::queued(FragmentId fragment, std::uint64_t bytes, TimePoint now) {
-  // A newer version takes the place of one that waits.
-  downloads_.try_emplace(fragment, Download{bytes, now, false}).first->second.bytes = bytes;
+void LinkMeter::sent(std::uint64_t bytes, bool last, TimePoint now) {
+  unsent_ = last ? 0 : unsent_ - std::min(unsent_, bytes);
+  if (bytes == 0) return;
+  sent_ += bytes;
+  unacknowledged_.push_back({sent_, now});
 }
 
-void LinkMeter::delivered(FragmentId fragment, TimePoint now) {
-  const auto node = downloads_.extract(fragment);
-  if (!node) return;
-  const Download& download = node.mapped();
-  joining_ -= download.joining ? 1 : 0;
+void LinkMeter::acknowledged(std::uint64_t bytes, TimePoint now) {
+  bytes = std::min(bytes, bytes_in_flight());
+  if (bytes == 0) return;
   // Until the round trip is known, a long link cannot be told from a narrow one.
-  if (round_trip_s_) down_.add(download.bytes, now - std::max(delivered_at_, download.queued_at + *round_trip_s_));
-  delivered_at_ = now;
+  if (round_trip_s_) down_.add(bytes, now - downlink_busy_since());
+  acknowledged_ += bytes;
+  acknowledged_at_ = now;
+  while (!unacknowledged_.empty() && unacknowledged_.front().end <= acknowledged_) unacknowledged_.pop_front();
 }
 
-void LinkMeter::mark_joining() {
-  for (auto& [fragment, download] : downloads_) download.joining = true;
-  joining_ = downloads_.size();
+TimePoint LinkMeter::downlink_busy_since() const {
+  return unacknowledged_.empty() ? acknowledged_at_ : std::max(acknowledged_at_, unacknowledged_.front().at + round_trip_s());
 }
 
 TimePoint LinkMeter::uplink_free_at(const LinkCost& cost) const {
@@ -65,14 +65,7 @@ TimePoint LinkMeter::uplink_free_at(const LinkCost& cost) const {
 }
 
 TimePoint LinkMeter::downlink_free_at(const LinkCost& cost) const {
-  if (downloads_.empty()) return delivered_at_;
-  Traffic queued;
-  TimePoint first = std::numeric_limits<TimePoint>::max();
-  for (const auto& [fragment, download] : downloads_) {
-    queued.down += download.bytes;
-    first = std::min(first, download.queued_at);
-  }
-  return std::max(delivered_at_, first + round_trip_s()) + queued.down_s(cost);
+  return downlink_busy_since() + Traffic{0, unsent_ + bytes_in_flight()}.down_s(cost);
 }
 
 }  // namespace diloco

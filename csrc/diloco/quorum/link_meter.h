@@ -2,7 +2,9 @@
 // transfers of the run itself; nothing is sent for them.
 #pragma once
 
+#include <algorithm>
 #include <cstdint>
+#include <deque>
 #include <map>
 #include <optional>
 
@@ -32,14 +34,16 @@ class LinkMeter {
   void uploaded(FragmentId fragment, std::uint64_t bytes, TimePoint now);
   void upload_ended(FragmentId fragment) { owed_.erase(fragment); }
 
-  // The downlink: a version is queued, and the learner acknowledges its last byte.
-  void queued(FragmentId fragment, std::uint64_t bytes, TimePoint now);
-  void delivered(FragmentId fragment, TimePoint now);
+  // The downlink: bytes enter the outbox, leave it, and are acknowledged. `last`: the outbox is empty now.
+  void queued(std::uint64_t bytes) { unsent_ += bytes; }
+  void sent(std::uint64_t bytes, bool last, TimePoint now);
+  void acknowledged(std::uint64_t bytes, TimePoint now);
   // What is queued now is the model that a learner needs when it joins or returns.
-  void mark_joining();
+  void mark_joining() { joined_at_byte_ = sent_ + unsent_; }
 
   LinkCost cost() const { return {up_.per_byte(), down_.per_byte()}; }
-  bool joining() const { return joining_ > 0; }
+  bool joining() const { return acknowledged_ < std::min(joined_at_byte_, sent_ + unsent_); }
+  std::uint64_t bytes_in_flight() const { return sent_ - acknowledged_; }
   Seconds round_trip_s() const { return round_trip_s_.value_or(0.0); }
   // When the uplink last made progress, or was asked while it was idle.
   TimePoint progress_at() const { return progress_at_; }
@@ -57,19 +61,22 @@ class LinkMeter {
    private:
     Ema seconds_{0.1}, bytes_{0.1};
   };
-  struct Download {
-    std::uint64_t bytes = 0;
-    TimePoint queued_at = 0.0;
-    bool joining = false;
+  struct Batch {
+    std::uint64_t end = 0;  // sent_ after it
+    TimePoint at = 0.0;
   };
+
+  // When the oldest unacknowledged byte began to count against the downlink, as its acknowledgement will show it.
+  TimePoint downlink_busy_since() const;
 
   Rate up_, down_;
   std::map<FragmentId, std::uint64_t> owed_;  // bytes that have not arrived
-  std::map<FragmentId, Download> downloads_;
-  std::size_t joining_ = 0;  // of the downloads
+  std::deque<Batch> unacknowledged_;
+  std::uint64_t unsent_ = 0, sent_ = 0, acknowledged_ = 0;
+  std::uint64_t joined_at_byte_ = 0;
   bool asked_while_idle_ = false;
   std::optional<Seconds> round_trip_s_;  // the shortest time from a PULL to its BEGIN
-  TimePoint progress_at_ = 0.0, delivered_at_ = 0.0;
+  TimePoint progress_at_ = 0.0, acknowledged_at_ = 0.0;
 };
 
 }  // namespace diloco

@@ -4,6 +4,7 @@ target_sources(diloco_core_tests PRIVATE
   fragment_diff_test.cpp
   adopt_test.cpp
   merge_kernels_test.cpp
+  matmul_test.cpp
   clones_test.cpp
   cuda_bodies_test.cpp)
 

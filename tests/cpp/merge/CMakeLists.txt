@@ -9,6 +9,7 @@ target_sources(diloco_core_tests PRIVATE
   run_merge_safety_test.cpp
   syncer_anchor_test.cpp
   change_test.cpp
+  iso_test.cpp
   image_test.cpp
   init_fragment_test.cpp
   cuda_merge_test.cpp)

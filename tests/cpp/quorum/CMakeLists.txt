@@ -1,2 +1,3 @@
 target_sources(diloco_core_tests PRIVATE
+  pacing_test.cpp
   quorum_test.cpp)

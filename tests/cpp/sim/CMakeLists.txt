@@ -14,6 +14,7 @@ target_sources(diloco_core_tests PRIVATE
   resume_test.cpp
   shards_test.cpp
   simulate_test.cpp
+  slow_links_test.cpp
   snapshot_test.cpp
   steady_test.cpp
   timeouts_test.cpp)

@@ -8,6 +8,7 @@
 #include "diloco/fragment/plan.h"
 #include "diloco/torch/device_merge.h"
 #include "diloco/torch/device_ops.h"
+#include "diloco/torch/iso_ops.h"
 #include "diloco/torch/ops.h"
 #include "kernels/host_launcher.h"
 
@@ -222,6 +223,36 @@ Settings settings_of(const std::string& outer) {
   if (outer != "sgd") settings.set("outer_momentum", "0.9");
   settings.validate();
   return settings;
+}
+
+TEST_P(DeviceMerger, FollowsTheRoundsRateShareAndIsotropicTensors) {
+  at::manual_seed(2);
+  const Settings settings = settings_of(GetParam());
+  MergeJob job = job_of(settings);
+  job.outer.lr = 0.3f;  // as after `diloco ctl set`
+  job.share = 0.5;
+  job.use_rda.assign(job.use_rda.size(), false);
+  job.iso.gain = 2.0f;
+  for (std::size_t i = 0; i < job.in.segments.size(); ++i) {
+    job.iso.tensors.push_back({i, MatrixStack::of(kShapes[job.in.segments[i].tensor])});
+  }
+  BufferPool pool(0);
+  const MergeResult found = device_merger("cpu", settings)(job, pool, serially), wanted = run_merge(job);
+  ASSERT_TRUE(found.ok && wanted.ok);
+  for (std::uint64_t i = 0; i < job.in.numel; ++i) ASSERT_NEAR(found.next->theta->f32()[i], wanted.next->theta->f32()[i], 1e-5) << i;
+}
+
+TEST(Isotropic, TheBodyForDevicesAgreesWithTheCpus) {
+  at::manual_seed(3);
+  at::Tensor experts = at::randn({3, 20, 12});
+  experts[1].zero_();
+  for (const at::Tensor& matrices : {experts, experts.mT(), at::randn({8, 3, 3, 3}), at::randn({9}), at::randn({6, 5}) * 1e30,
+                                     at::randn({6, 5}) * 1e-30, at::zeros({0, 4})}) {
+    const at::Tensor found = ops::isotropic_by_torch(matrices, 2.0), wanted = ops::isotropic(matrices, 2.0);
+    ASSERT_EQ(found.sizes(), matrices.sizes());
+    EXPECT_TRUE(found.is_contiguous());
+    EXPECT_LE((found - wanted).to(at::kDouble).norm().item<double>(), 1e-4 * wanted.to(at::kDouble).norm().item<double>());
+  }
 }
 
 TEST_P(DeviceMerger, PublishesTheBytesOfTheSyncersMerge) {

@@ -1,0 +1,218 @@
+"""Three small language-modelling tasks on real text that every installation has, and the inner training step."""
+
+from __future__ import annotations
+
+import math
+import re
+import sysconfig
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+VOCABULARY, CONTEXT, HEADS = 128, 48, 2
+BATCH = 8  # sequences in one step of one learner
+TOKENS = BATCH * CONTEXT
+WARMUP_STEPS = 40
+HELD_OUT_SEQUENCES = 768
+
+
+def python_sources() -> list[bytes]:
+    return [path.read_bytes() for path in sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))]
+
+
+def torch_files(*patterns: str) -> list[bytes]:
+    root = Path(torch.__file__).parent
+    return [path.read_bytes() for pattern in patterns for path in sorted(root.glob(pattern))]
+
+
+def torch_docstrings() -> list[bytes]:
+    sources = torch_files("*.py", "nn/**/*.py", "distributed/**/*.py", "optim/*.py", "utils/**/*.py")
+    return [b"\n".join(b" ".join(text.split()) for text in re.findall(rb'(?s)"""(.*?)"""', file)) for file in sources]
+
+
+def torch_headers() -> list[bytes]:
+    return torch_files("include/c10/**/*.h", "include/ATen/core/**/*.h", "include/torch/csrc/jit/**/*.h")
+
+
+def attention(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
+    return F.scaled_dot_product_attention(q, k, v, is_causal=True).transpose(1, 2).flatten(2)
+
+
+def linear(inputs: int, outputs: int) -> nn.Linear:
+    return nn.Linear(inputs, outputs, bias=False)
+
+
+class GptBlock(nn.Module):
+    def __init__(self, width: int) -> None:
+        super().__init__()
+        self.norm1, self.norm2 = nn.LayerNorm(width, bias=False), nn.LayerNorm(width, bias=False)
+        self.qkv, self.out = linear(width, 3 * width), linear(width, width)
+        self.add_feed_forward(width)
+
+    def add_feed_forward(self, width: int) -> None:
+        self.up, self.down = linear(width, 3 * width), linear(3 * width, width)
+
+    def feed_forward(self, x: Tensor) -> Tensor:
+        return self.down(self.up(x).relu())
+
+    def forward(self, x: Tensor) -> Tensor:
+        heads = self.qkv(self.norm1(x)).unflatten(-1, (3, HEADS, -1)).permute(2, 0, 3, 1, 4)
+        x = x + self.out(attention(*heads))
+        return x + self.feed_forward(self.norm2(x))
+
+
+class ExpertsBlock(GptBlock):
+    """Each token goes to two of four experts, whose weights are stacked. At this size it is fastest to run all four."""
+
+    EXPERTS, CHOSEN = 4, 2
+
+    def add_feed_forward(self, width: int) -> None:
+        bound = width**-0.5
+        self.router = linear(width, self.EXPERTS)
+        self.experts_up = nn.Parameter(torch.empty(self.EXPERTS, width, 2 * width).uniform_(-bound, bound))
+        self.experts_down = nn.Parameter(torch.empty(self.EXPERTS, 2 * width, width).uniform_(-bound, bound))
+
+    def feed_forward(self, x: Tensor) -> Tensor:
+        tokens = x.flatten(0, 1)
+        scores = self.router(tokens)
+        best = scores.topk(self.CHOSEN)
+        gates = torch.zeros_like(scores).scatter(1, best.indices, best.values.softmax(-1))
+        outputs = (tokens @ self.experts_up).relu() @ self.experts_down
+        return (outputs * gates.T.unsqueeze(-1)).sum(0).view_as(x)
+
+
+class LlamaBlock(nn.Module):
+    """RMSNorm, rotary positions, separate projections and SwiGLU."""
+
+    def __init__(self, width: int) -> None:
+        super().__init__()
+        self.norm1, self.norm2 = nn.RMSNorm(width), nn.RMSNorm(width)
+        self.q_proj, self.k_proj, self.v_proj, self.o_proj = (linear(width, width) for _ in range(4))
+        self.gate_proj, self.up_proj = linear(width, 2 * width), linear(width, 2 * width)
+        self.down_proj = linear(2 * width, width)
+        pairs = width // HEADS // 2
+        angles = torch.outer(torch.arange(CONTEXT), 10_000 ** (-torch.arange(pairs) / pairs))
+        self.rotation = torch.polar(torch.ones_like(angles), angles)
+
+    def rotated(self, x: Tensor) -> Tensor:
+        return torch.view_as_real(torch.view_as_complex(x.unflatten(-1, (-1, 2))) * self.rotation).flatten(-2)
+
+    def forward(self, x: Tensor) -> Tensor:
+        normed = self.norm1(x)
+        q, k, v = (p(normed).unflatten(-1, (HEADS, -1)).transpose(1, 2) for p in (self.q_proj, self.k_proj, self.v_proj))
+        x = x + self.o_proj(attention(self.rotated(q), self.rotated(k), v))
+        normed = self.norm2(x)
+        return x + self.down_proj(F.silu(self.gate_proj(normed)) * self.up_proj(normed))
+
+
+@dataclass(frozen=True)
+class Task:
+    description: str
+    files: Callable[[], list[bytes]]
+    block: Callable[[int], nn.Module]
+    width: int
+    depth: int
+
+
+TASKS = {
+    "gpt": Task("GPT-style, on the sources of Python's standard library", python_sources, GptBlock, 48, 3),
+    "llama": Task("Llama-style, on torch's docstrings", torch_docstrings, LlamaBlock, 64, 2),
+    "experts": Task("mixture of experts, on torch's C++ headers", torch_headers, ExpertsBlock, 40, 2),
+}
+
+
+class Model(nn.Module):
+    """Called with sequences of CONTEXT + 1 bytes, it returns the mean loss of predicting each next byte."""
+
+    def __init__(self, task: Task, seed: int) -> None:
+        super().__init__()
+        torch.manual_seed(seed)
+        rotary = task.block is LlamaBlock
+        self.embed = nn.Embedding(VOCABULARY, task.width)
+        self.wpe = None if rotary else nn.Embedding(CONTEXT, task.width)
+        self.blocks = nn.Sequential(*(task.block(task.width) for _ in range(task.depth)))
+        self.norm = nn.RMSNorm(task.width) if rotary else nn.LayerNorm(task.width, bias=False)
+        self.lm_head = linear(task.width, VOCABULARY)
+        for table in filter(None, (self.embed, self.wpe)):
+            nn.init.normal_(table.weight, std=0.1)
+
+    def forward(self, sequences: Tensor) -> Tensor:
+        x = self.embed(sequences[:, :-1])
+        if self.wpe is not None:
+            x = x + self.wpe.weight
+        logits = self.lm_head(self.norm(self.blocks(x)))
+        return F.cross_entropy(logits.flatten(0, 1), sequences[:, 1:].flatten())
+
+
+@cache
+def text(task: Task, held_out: bool) -> Tensor:
+    """Every tenth file is held out."""
+    chosen = b"".join(file for i, file in enumerate(task.files()) if (i % 10 == 0) == held_out)
+    return torch.frombuffer(bytearray(chosen), dtype=torch.uint8).long() % VOCABULARY
+
+
+def sample(data: Tensor, sequences: int, generator: torch.Generator) -> Tensor:
+    starts = torch.randint(len(data) - CONTEXT - 1, (sequences, 1), generator=generator)
+    return data[starts + torch.arange(CONTEXT + 1)]
+
+
+@torch.no_grad()
+def held_out_loss(task: Task, model: Model) -> float:
+    return float(model(sample(text(task, True), HELD_OUT_SEQUENCES, torch.Generator().manual_seed(0))))
+
+
+def schedule(step: int, progress: float) -> float:
+    """The factor on the learning rate at a step (from 1): a linear warm-up, and a cosine that ends at 5 %."""
+    return min(1.0, step / WARMUP_STEPS) * (0.05 + 0.475 * (1 + math.cos(math.pi * min(1.0, progress))))
+
+
+class Muon(torch.optim.Optimizer):
+    """torch.optim.Muon with adjust_lr_fn="match_rms_adamw", but in f32: its bf16 products take most of a step on a CPU."""
+
+    MOMENTUM, WEIGHT_DECAY, ITERATIONS, COEFFICIENTS = 0.95, 0.01, 5, (3.4445, -4.7750, 2.0315)
+
+    def __init__(self, matrices: list[nn.Parameter]) -> None:
+        super().__init__(matrices, {"lr": 0.0})
+        self._momenta = [torch.zeros_like(matrix) for matrix in matrices]
+
+    @torch.no_grad()
+    def step(self, closure: None = None) -> None:
+        lr, (a, b, c) = self.param_groups[0]["lr"], self.COEFFICIENTS
+        for matrix, momentum in zip(self.param_groups[0]["params"], self._momenta, strict=True):
+            update = matrix.grad.lerp(momentum.lerp_(matrix.grad, 1 - self.MOMENTUM), self.MOMENTUM)
+            tall = matrix.shape[0] > matrix.shape[1]
+            x = (update.T if tall else update) / update.norm().clamp(min=1e-7)
+            for _ in range(self.ITERATIONS):
+                gram = x @ x.T
+                x = torch.addmm(x, torch.addmm(gram, gram, gram, beta=b, alpha=c), x, beta=a)
+            matrix.mul_(1 - lr * self.WEIGHT_DECAY).sub_(x.T if tall else x, alpha=lr * 0.2 * max(matrix.shape) ** 0.5)
+
+
+class Trainer:
+    """One model with its inner optimizers and its own stream of batches. `muon` takes Muon for the hidden matrices."""
+
+    def __init__(self, task: Task, model: Model, seed: int, lr: float, batch: int = BATCH, muon: bool = False) -> None:
+        self._model, self._data, self._lr, self._batch = model, text(task, False), lr, batch
+        self._generator = torch.Generator().manual_seed(seed)
+        self._steps = 0
+        hidden = [p for p in model.blocks.parameters() if muon and p.dim() == 2]
+        rest = [p for p in model.parameters() if not any(p is other for other in hidden)]
+        self._optimizers: list[torch.optim.Optimizer] = [torch.optim.AdamW(rest, betas=(0.9, 0.95), fused=True)]
+        if hidden:
+            self._optimizers.append(Muon(hidden))
+
+    def step(self, progress: float) -> int:
+        """Makes one step at this share of the run, and returns its tokens."""
+        self._steps += 1
+        self._model.zero_grad()
+        self._model(sample(self._data, self._batch, self._generator)).backward()
+        nn.utils.clip_grad_norm_(self._model.parameters(), 1.0, foreach=True)
+        for optimizer in self._optimizers:
+            optimizer.param_groups[0]["lr"] = self._lr * schedule(self._steps, progress)
+            optimizer.step()
+        return self._batch * CONTEXT
