@@ -3,7 +3,7 @@
 
 help:
 	@echo "make setup  system packages, .venv, torch, build (quick when nothing changed)"
-	@echo "make demo   the training run to watch: 4 learners, one of them killed"
+	@echo "make demo   the training run to watch: 4 learners, one of them killed, compared with data-parallel"
 	@echo "make test   C++ and Python tests"
 	@echo "make test-gpu   every test of a device, and the GPU benchmark, on a machine that has one"
 	@echo "make soak   long proofs; writes a report under docs/soak/"

@@ -1,9 +1,8 @@
-"""What is trained: the demo's model, text and settings, at a size that leaves two cores time for the faults."""
+"""What is trained: the demo's model and text, at a size that leaves two cores time for the faults."""
 
 from __future__ import annotations
 
 from diloco.demo.model import ByteModel
-from diloco.demo.plan import SYNCER_SETTINGS
 
 LEARNERS = tuple(f"learner-{number}" for number in range(4))
 FRAGMENTS = 4
@@ -15,8 +14,17 @@ STEP_S = 0.02  # a learner idles for the rest of a step, as a host does that wai
 LEAST_TOKENS = 1000 * len(LEARNERS) * BATCH * CONTEXT
 HEARTBEAT_TIMEOUT_S = 1.5
 
-SETTINGS = SYNCER_SETTINGS | {
+SETTINGS = {
+    "sync-every": "24",
     "num-fragments": str(FRAGMENTS),
+    "overlap-steps": "2",
+    "merge": "rda",
+    "outer-optimizer": "sgd",
+    "outer-lr": "1",
+    "adopt": "rebase",
+    "min-quorum": "1",
+    "grace": "adaptive",
+    "wire-dtype": "bf16",
     "heartbeat-interval-s": "0.25",
     "heartbeat-timeout-s": str(HEARTBEAT_TIMEOUT_S),
     "max-bad-payloads": "100",  # the script may poison one life several times

@@ -269,7 +269,7 @@ def _demo(
         int, typer.Option(metavar="N", help="Only measure the margin over a single learner, with N seeds; 0 = no.")
     ] = 0,
 ) -> None:
-    """Train a small model with 4 learners of unequal speed, kill one, see it come back, check everything."""
+    """Train a small model with 4 learners of unequal speed, kill one, and compare with data-parallel training."""
     from diloco.demo.run import DemoOptions, run_demo
 
     options = DemoOptions(

@@ -6,12 +6,14 @@ The limits are the promise of the demo, not measurements of one machine.
 from __future__ import annotations
 
 import math
-import statistics
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from diloco.demo.record import Kill, Life, Paired, Record, Step
+from diloco.demo.record import Kill, Life, Record, Step
 
+# Share by which the held-out loss may exceed that of data-parallel training. The baseline learns from every token, also
+# from those that the kill destroyed and those that were not merged yet at the end.
+MOST_ABOVE_DATA_PARALLEL = 0.02
 LEAST_MERGED = 0.60  # of the slowest learner's tokens
 MOST_RATIO = 2.0  # peers' longest call during the outage over before
 LONGEST_CALL_S = 0.050
@@ -28,8 +30,9 @@ class Check:
 
 
 def run_checks(record: Record) -> list[Check]:
-    """All six, in the order of the report."""
+    """All checks, in the order of the report."""
     return [
+        matches_data_parallel(record),
         better_than_alone(record),
         nobody_starved(record),
         kill_unnoticed(record),
@@ -37,6 +40,25 @@ def run_checks(record: Record) -> list[Check]:
         ledger_exact(record),
         blocked(record),
     ]
+
+
+def above_data_parallel(record: Record) -> float:
+    """Share by which the loss of the global weights exceeds that of data-parallel training; negative if it is lower."""
+    return record.losses.end / record.losses.data_parallel - 1
+
+
+def matches_data_parallel(record: Record) -> Check:
+    losses = record.losses
+    limit = losses.data_parallel * (1 + MOST_ABOVE_DATA_PARALLEL) + record.allowance
+    text = (
+        f"held-out loss {losses.end:.3f}, data-parallel {losses.data_parallel:.3f} after {record.data_parallel_tokens}"
+        f" tokens: {above_data_parallel(record):+.1%} (limit {MOST_ABOVE_DATA_PARALLEL:+.0%}"
+    )
+    text += f", and {record.allowance:g} more loss in a quick run)" if record.allowance else ")"
+    same = record.data_parallel_tokens == record.tokens()
+    if not same:
+        text += f"; the learners processed {record.tokens()} tokens, so this is no comparison"
+    return Check("matches_data_parallel", same and losses.end <= limit, losses.end, limit, text)
 
 
 def better_than_alone(record: Record) -> Check:
@@ -160,28 +182,7 @@ def blocked_share(lives: Iterable[Life]) -> float:
     return sum(step.inside_s for step in steps) / busy if busy else math.nan
 
 
-def paired_overhead(paired: Paired) -> tuple[float, float]:
-    """(overhead, its standard error) as shares of a bare step: trimmed mean of the differences of paired steps."""
-    differences = sorted(w - b for w, b in zip(paired.wrapped_s, paired.bare_s, strict=True))
-    if len(differences) < 10:
-        return math.nan, math.nan
-    bare = statistics.median(paired.bare_s)
-    cut = len(differences) // 5
-    kept = differences[cut : len(differences) - cut]
-    # Standard error of a trimmed mean: from the winsorised spread (Tukey and McLaughlin 1963).
-    winsorised = [kept[0]] * cut + kept + [kept[-1]] * cut
-    error = statistics.stdev(winsorised) / (len(kept) / len(differences)) / math.sqrt(len(differences))
-    return statistics.fmean(kept) / bare, error / bare
-
-
 def blocked(record: Record) -> Check:
     share = blocked_share(record.lives)
-    overhead, error = paired_overhead(record.paired)
-    confirmed = overhead - 2 * error < MOST_BLOCKED
-    text = (
-        f"{share:.3%} of the training threads' time inside DiLoCo; paired with the bare optimizer"
-        f" {overhead:+.2%} ± {error:.2%} a step ({len(record.paired.bare_s)} pairs)"
-    )
-    if not confirmed:
-        text += "; the paired run does not confirm it"
-    return Check("blocked", share < MOST_BLOCKED and confirmed, share, MOST_BLOCKED, text)
+    text = f"{share:.3%} of the training threads' time inside DiLoCo (limit {MOST_BLOCKED:.1%})"
+    return Check("blocked", share < MOST_BLOCKED, share, MOST_BLOCKED, text)

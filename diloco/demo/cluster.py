@@ -1,4 +1,4 @@
-"""The processes of one run as things with names: the syncer, the learners, the single learner, the paired run."""
+"""The processes of one run as things with names: the syncer, the learners, the two baselines, the paired run."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from diloco.demo.plan import REFERENCE, SLOWDOWN, SYNCER_SETTINGS, WEIGHTS_EVERY
+from diloco.demo.plan import PRESET, REFERENCE, SLOWDOWN, WEIGHTS_EVERY
 from diloco.demo.processes import Children, syncer_command
-from diloco.demo.record import LearnerConfig, Life
+from diloco.demo.record import DataParallelConfig, LearnerConfig, Life
 
 START_PATIENCE_S = 60.0
 
@@ -31,21 +31,22 @@ class Cluster:
         self.ledgers = folder / "ledgers"
         self.weights = folder / "weights"
         self.alone_weights = folder / "weights-alone"
+        self.data_parallel_weights = folder / "weights-data-parallel"
         self.stop_file = folder / "stop"
         self.pace_file = folder / "pace"
         self.endpoint = ""
         self._running: dict[int, subprocess.Popen[bytes]] = {}
-        for path in (self.ledgers, self.weights, self.alone_weights):
+        self._streams: list[tuple[int, int]] = []  # shard and data seed of each learner process, in starting order
+        for path in (self.ledgers, self.weights, self.alone_weights, self.data_parallel_weights):
             path.mkdir(exist_ok=True)
 
     def start_syncer(self, name: str = "syncer", event_log: bool = True) -> tuple[subprocess.Popen[bytes], str]:
         """The process and its endpoint, "127.0.0.1:port"."""
         at = self.folder / f"{name}.endpoint"
         command = [*syncer_command(), "--bind", "127.0.0.1:0", "--endpoint-file", str(at), "--die-with-parent"]
+        command += ["--preset", PRESET]
         if event_log:
             command += ["--event-log", str(self.events)]
-        for setting, value in SYNCER_SETTINGS.items():
-            command += [f"--{setting}", value]
         child = self.children.start(name, command)
         deadline = time.monotonic() + START_PATIENCE_S
         while not (at.exists() and at.read_text().strip()):
@@ -61,8 +62,8 @@ class Cluster:
             learner=name,
             shard=number,
             shards=len(SLOWDOWN),
-            seed=self.learner_seed(number),
-            life=life,
+            model_seed=self.seed,
+            data_seed=self.data_seed(number, life),
             slowdown=SLOWDOWN[name],
             progress=str(self.folder / f"{name}.{life}.progress"),
             pace=str(self.pace_file),
@@ -74,6 +75,7 @@ class Cluster:
             weights_every=WEIGHTS_EVERY,
         )
         child = self.start_python(f"{name}.{life}", "learner_process", asdict(config))
+        self._streams.append((config.shard, config.data_seed))
         return Life(name, child.pid, now, SLOWDOWN[name]), Path(config.progress)
 
     def start_alone(self, steps: int) -> tuple[subprocess.Popen[bytes], Path]:
@@ -83,8 +85,8 @@ class Cluster:
             learner=REFERENCE,
             shard=number,
             shards=len(SLOWDOWN),
-            seed=self.learner_seed(number),
-            life=0,
+            model_seed=self.seed,
+            data_seed=self.data_seed(number, 0),
             slowdown=1.0,
             progress=str(self.folder / "alone.progress"),
             pace="",
@@ -96,13 +98,28 @@ class Cluster:
         )
         return self.start_python("alone", "learner_process", asdict(config)), Path(config.progress)
 
+    def start_data_parallel(self, order: list[int], steps: int) -> tuple[subprocess.Popen[bytes], Path]:
+        """The baseline on the learners' batches. `order` numbers the learner processes as they were started."""
+        config = DataParallelConfig(
+            streams=self._streams,
+            order=order,
+            shards=len(SLOWDOWN),
+            steps=steps,
+            model_seed=self.seed,
+            progress=str(self.folder / "data-parallel.progress"),
+            weights=str(self.data_parallel_weights),
+            weights_every=WEIGHTS_EVERY,
+            parent=os.getpid(),
+        )
+        return self.start_python("data-parallel", "data_parallel", asdict(config)), Path(config.progress)
+
     def start_paired(self, endpoint: str, pairs: int) -> tuple[subprocess.Popen[bytes], Path]:
         out = self.folder / "paired.json"
         config = {"syncer": endpoint, "pairs": pairs, "seed": self.seed, "shards": len(SLOWDOWN), "out": str(out)}
         return self.start_python("paired", "paired", {**config, "parent": os.getpid()}), out
 
-    def learner_seed(self, number: int) -> int:
-        return 10 * self.seed + number
+    def data_seed(self, number: int, life: int) -> int:
+        return 1000 * (10 * self.seed + number) + life
 
     def start_python(self, name: str, module: str, config: dict[str, Any]) -> subprocess.Popen[bytes]:
         file = self.folder / f"{name}.config.json"

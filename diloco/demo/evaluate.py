@@ -17,8 +17,10 @@ from diloco.demo import data
 from diloco.demo.model import CONTEXT, ByteModel, held_out_loss
 from diloco.demo.record import LossPoint
 
-LIVE_WINDOWS = 96  # for the curve: a third of a second on one core
+LIVE_WINDOWS = 96  # for the curve
 FINAL_WINDOWS = 512  # for the figures that are compared
+
+Place = Callable[[LossPoint], LossPoint]  # converts a process' own clock and token count to those of the run
 
 
 class Evaluator:
@@ -46,9 +48,7 @@ def weight_files(folder: Path) -> list[Path]:
 class CurveThread(threading.Thread):
     """Evaluates every new weight file of a folder and appends to `curve`; all but first and last file are removed."""
 
-    def __init__(
-        self, folder: Path, shards: int, curve: list[LossPoint], place: Callable[[float, int], LossPoint]
-    ) -> None:
+    def __init__(self, folder: Path, shards: int, curve: list[LossPoint], place: Place) -> None:
         super().__init__(name=f"curve-{folder.name}", daemon=True)
         self._folder, self._shards, self._curve, self._place = folder, shards, curve, place
         self._wake = threading.Event()
@@ -67,9 +67,8 @@ class CurveThread(threading.Thread):
                 for path in fresh:
                     if self._abandoned:
                         return
-                    loss, t, step, _ = evaluator.evaluate(path)
-                    point = self._place(t, step)
-                    self._curve.append(LossPoint(point.t, point.step, point.tokens, loss))
+                    loss, t, step, tokens = evaluator.evaluate(path)
+                    self._curve.append(self._place(LossPoint(t, step, tokens, loss)))
                     if len(seen) > 1:
                         seen[-1].unlink()
                     seen.append(path)

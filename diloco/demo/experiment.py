@@ -1,4 +1,4 @@
-"""One run from start to end: training with a kill and a return, the audit, the single learner, the paired run."""
+"""One run from start to end: training with a kill and a return, the audit, the two baselines, the paired run."""
 
 from __future__ import annotations
 
@@ -7,13 +7,11 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
 from diloco.demo.cluster import Cluster, DemoError
-from diloco.demo.evaluate import CurveThread, Evaluator, weight_files
+from diloco.demo.evaluate import CurveThread, Evaluator, Place, weight_files
 from diloco.demo.plan import QUICK_ALLOWANCE, REFERENCE, SLOWDOWN, VICTIM, Timing
 from diloco.demo.processes import Children
 from diloco.demo.record import Kill, LossPoint, Paired, Record
@@ -25,17 +23,20 @@ CLOSE_PATIENCE_S = 30.0
 STEP_PATIENCE_S = 60.0
 PACE_STEPS = 8  # the speed of the slower learners follows the mean of so many steps of the fastest
 PAIRS, QUICK_PAIRS = 60, 30
-ALONE_SHARE = 0.6  # guess for the estimate of the rest: a step alone over a step beside three others
+BASELINES_SHARE = 1.2  # guess for the estimate of the rest: the time of both baselines over that of the training
 
 Screen = PlainScreen | RichScreen
 
 
-def run_experiment(seed: int, steps: int, quick: bool, folder: Path, screen: Screen, paired: bool = True) -> Record:
-    """The record of one run. Whatever happens, no child is alive afterwards."""
+def run_experiment(seed: int, steps: int, quick: bool, folder: Path, screen: Screen, whole: bool = True) -> Record:
+    """The record of one run. Whatever happens, no child is alive afterwards.
+
+    Without `whole`, the data-parallel baseline and the paired run are left out.
+    """
     children = Children(folder)
     experiment = Experiment(seed, steps, quick, folder, screen, children)
     try:
-        return experiment.run(paired)
+        return experiment.run(whole)
     finally:
         # A second signal must not cut this short.
         before = {number: signal.signal(number, signal.SIG_IGN) for number in (signal.SIGINT, signal.SIGTERM)}
@@ -45,8 +46,21 @@ def run_experiment(seed: int, steps: int, quick: bool, folder: Path, screen: Scr
             signal.signal(number, handler)
 
 
-def count_steps(progress: Tail) -> int:
-    return sum(line["event"] == "step" for line in progress.read())
+@dataclass
+class Baseline:
+    """A running baseline and how far it is."""
+
+    name: str
+    child: subprocess.Popen[bytes]
+    progress: Tail
+    curve: CurveThread
+    steps: int = 0
+    tokens: int = 0
+
+    def poll(self) -> None:
+        for line in self.progress.read():
+            if line["event"] == "step":
+                self.steps, self.tokens = line["step"], line["tokens"]
 
 
 class Experiment:
@@ -64,15 +78,13 @@ class Experiment:
         for thread in self.threads:
             thread.stop()
 
-    def start_curve(
-        self, folder: Path, curve: list[LossPoint], place: Callable[[float, int], LossPoint]
-    ) -> CurveThread:
+    def start_curve(self, folder: Path, curve: list[LossPoint], place: Place) -> CurveThread:
         thread = CurveThread(folder, len(SLOWDOWN), curve, place)
         thread.start()
         self.threads.append(thread)
         return thread
 
-    def run(self, paired: bool) -> Record:
+    def run(self, whole: bool) -> Record:
         import diloco
 
         record = self.record
@@ -87,17 +99,20 @@ class Experiment:
         self.finish_syncer(syncer)
         curve.finish()
         self.audit()
-        self.alone()
-        if paired:
+        self.baselines(whole)
+        if whole:
             self.paired()
         self.final_losses()
         record.wall_s = self.watcher.now()
         return record
 
-    def place(self, t: float, step: int) -> LossPoint:
+    def place_baseline(self, point: LossPoint) -> LossPoint:
+        return replace(point, t=point.t - self.watcher.origin)
+
+    def place(self, point: LossPoint) -> LossPoint:
         """Where a copy of the global weights belongs: its time, and the tokens of all learners by then."""
-        at = t - self.watcher.origin
-        return LossPoint(at, step, self.watcher.tokens_at(at), 0.0)
+        at = point.t - self.watcher.origin
+        return replace(point, t=at, tokens=self.watcher.tokens_at(at))
 
     def reference_steps(self) -> int:
         return sum(len(life.steps) for life in self.record.lives_of(REFERENCE))
@@ -149,7 +164,7 @@ class Experiment:
         if len(done) < 8:
             return None
         pace = (done[-1].t - done[0].t) / (len(done) - 1)
-        return pace * (self.timing.steps - len(done)) + ALONE_SHARE * pace * self.timing.steps
+        return pace * (self.timing.steps - len(done)) + BASELINES_SHARE * pace * self.timing.steps
 
     def kill(self, name: str) -> None:
         life = self.record.lives_of(name)[-1]
@@ -199,19 +214,35 @@ class Experiment:
         if (run.returncode == 0) != self.record.audit["ok"]:
             raise DemoError(f"the audit's exit status {run.returncode} contradicts its report")
 
-    def alone(self) -> None:
-        """The single learner: as many steps as the fastest made, with the machine to itself."""
-        steps = self.reference_steps()
-        curve = self.start_curve(self.cluster.alone_weights, self.record.losses.alone_curve, self.place_alone)
-        child, progress = self.cluster.start_alone(steps)
-        tail, began, done = Tail(progress), time.monotonic(), 0
-        while not self.has_ended(child, "the single learner"):
-            done += count_steps(tail)
+    def baselines(self, data_parallel: bool) -> None:
+        """One learner alone and data-parallel training, side by side, each for as many steps as the fastest made."""
+        record, cluster, steps = self.record, self.cluster, self.reference_steps()
+        child, progress = cluster.start_alone(steps)
+        curve = self.start_curve(cluster.alone_weights, record.losses.alone_curve, self.place_baseline)
+        alone = Baseline("one learner alone", child, Tail(progress), curve)
+        if data_parallel:
+            child, progress = cluster.start_data_parallel(record.batch_order(), steps)
+            points = record.losses.data_parallel_curve
+            curve = self.start_curve(cluster.data_parallel_weights, points, self.place_baseline)
+            together = Baseline("data-parallel on the same tokens", child, Tail(progress), curve)
+            self.wait_for([alone, together], steps)
+            record.data_parallel_steps, record.data_parallel_tokens = together.steps, together.tokens
+        else:
+            self.wait_for([alone], steps)
+        record.alone_steps = alone.steps
+
+    def wait_for(self, baselines: list[Baseline], steps: int) -> None:
+        text, began = "baselines: " + ", ".join(one.name for one in baselines), time.monotonic()
+        while running := [one for one in baselines if not self.has_ended(one.child, f'the baseline "{one.name}"')]:
+            for one in running:
+                one.poll()
+            done = min(one.steps for one in running)
             rest = (time.monotonic() - began) / done * (steps - done) if done else None
-            self.screen.show(self.record, Phase("one learner alone, to compare", done, steps, rest))
+            self.screen.show(self.record, Phase(text, done, steps, rest))
             time.sleep(POLL_S)
-        self.record.alone_steps = done + count_steps(tail)
-        curve.finish()
+        for one in baselines:
+            one.poll()
+            one.curve.finish()
 
     def paired(self) -> None:
         """With a free core, as a training machine has: the network threads must not compete with the training."""
@@ -228,18 +259,14 @@ class Experiment:
             raise DemoError(f"{what} failed:\n{self.cluster.children.last_words(child)}")
         return child.returncode == 0
 
-    def place_alone(self, t: float, step: int) -> LossPoint:
-        return LossPoint(t - self.watcher.origin, step, step * self.tokens_per_step(), 0.0)
-
-    def tokens_per_step(self) -> int:
-        first: Any = self.record.lives_of(REFERENCE)[0].steps[0]
-        return int(first.tokens)
-
     def final_losses(self) -> None:
-        """First and last copy of the global weights and the last of the single learner, on the large held-out set."""
+        """First and last copy of the global weights and the last of each baseline, on the large held-out set."""
         evaluator = Evaluator(len(SLOWDOWN))
         ours, alone = weight_files(self.cluster.weights), weight_files(self.cluster.alone_weights)
         losses = self.record.losses
         losses.start, losses.end, losses.alone = (
             evaluator.evaluate(path, final=True)[0] for path in (ours[0], ours[-1], alone[-1])
         )
+        if self.record.data_parallel_steps:
+            last = weight_files(self.cluster.data_parallel_weights)[-1]
+            losses.data_parallel = evaluator.evaluate(last, final=True)[0]

@@ -13,6 +13,7 @@ import time
 from pathlib import Path
 from typing import Any
 
+from diloco.demo.plan import LEARNING_RATE
 from diloco.demo.processes import die_with_parent
 from diloco.demo.record import LearnerConfig
 
@@ -41,14 +42,14 @@ def train(config: LearnerConfig) -> None:
 
     import diloco
     from diloco.demo import data
-    from diloco.demo.model import BATCH, CONTEXT, LEARNING_RATE, ByteModel, loss_of
+    from diloco.demo.model import BATCH, CONTEXT, ByteModel, loss_of
     from diloco.demo.timed import TimedAdamW
 
     torch.set_num_threads(1)
     progress = Progress(config.progress)
     text = data.load_part(config.shard, config.shards)
-    batches = data.batches(text, 1000 * config.seed + config.life, BATCH, CONTEXT)
-    model = ByteModel(config.seed)
+    batches = data.batches(text, config.data_seed, BATCH, CONTEXT)
+    model = ByteModel(config.model_seed)
     inner = TimedAdamW(model.parameters(), lr=LEARNING_RATE)
     began = time.perf_counter()
     opt: Any = inner

@@ -19,13 +19,13 @@ LEAST_RATIO = 3.0
 
 
 def measure_margin(options: DemoOptions, folder: Path) -> int:
-    """One run a seed, without the paired run; prints and writes margin, spread, ratio. 1 if that is too small."""
+    """One run a seed, with one learner alone as its only baseline. Reports the margin; 1 if the ratio is too small."""
     results = []
     for seed in range(options.seed, options.seed + options.margin_seeds):
         place = folder / f"seed-{seed}"
         place.mkdir(parents=True, exist_ok=True)
         with make_screen(options.plain) as screen:
-            record = run_experiment(seed, options.step_count(), options.quick, place, screen, paired=False)
+            record = run_experiment(seed, options.step_count(), options.quick, place, screen, whole=False)
         losses = record.losses
         results.append({"seed": seed, "end": losses.end, "alone": losses.alone, "margin": losses.alone - losses.end})
         print(f"seed {seed}: global {losses.end:.4f}, alone {losses.alone:.4f}, margin {losses.alone - losses.end:.4f}")

@@ -1,4 +1,4 @@
-"""The demo's model: a byte-level causal transformer in plain torch, 4 blocks of width 128, about 0.87 M parameters."""
+"""The demo's model: a byte-level causal transformer in plain torch, 2 blocks of width 96, about 0.29 M parameters."""
 
 from __future__ import annotations
 
@@ -8,8 +8,7 @@ from torch.nn import functional
 
 VOCABULARY = 256
 CONTEXT = 128
-BATCH = 8
-LEARNING_RATE = 1e-3
+BATCH = 16
 
 
 class Block(nn.Module):
@@ -36,7 +35,7 @@ class Block(nn.Module):
 class ByteModel(nn.Module):
     """Next-byte prediction; the same seed gives the same weights."""
 
-    def __init__(self, seed: int = 0, width: int = 128, blocks: int = 4, heads: int = 4) -> None:
+    def __init__(self, seed: int = 0, width: int = 96, blocks: int = 2, heads: int = 3) -> None:
         super().__init__()
         with torch.random.fork_rng():
             torch.manual_seed(seed)

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from diloco.demo.learner_process import step_optimizer
+from diloco.demo.plan import LEARNING_RATE
 from diloco.demo.processes import die_with_parent
 
 WARM_UP = 4
@@ -48,7 +49,7 @@ def measure(config: PairedConfig) -> dict[str, list[float]]:
 
     import diloco
     from diloco.demo import data
-    from diloco.demo.model import BATCH, CONTEXT, LEARNING_RATE, ByteModel, loss_of
+    from diloco.demo.model import BATCH, CONTEXT, ByteModel, loss_of
     from diloco.demo.timed import TimedAdamW
 
     torch.set_num_threads(1)

@@ -1,15 +1,16 @@
-"""The demo's picture: loss of the global weights over time and over tokens, and a timeline of learners and rounds."""
+"""The demo's picture: loss beside both baselines over time and over tokens, and a timeline of learners and rounds."""
 
 from __future__ import annotations
 
 import itertools
+from collections.abc import Callable
 from typing import Any
 
 from diloco._picture import save
 from diloco.demo.record import Life, LossPoint, Record
 
 COLOURS = ("#2a6fbb", "#d1495b", "#3a9e78", "#8d6ab8", "#c98b2b", "#5a6672")
-GLOBAL, ALONE, FEWER, MARK = "#1b263b", "#9aa5b1", "#c98b2b", "#d1495b"
+GLOBAL, DATA_PARALLEL, ALONE, FEWER, MARK = "#1b263b", "#1f9bb0", "#9aa5b1", "#c98b2b", "#d1495b"
 
 
 def draw(record: Record, path: str) -> None:
@@ -57,11 +58,23 @@ def mark_kill(axis: Any, record: Record, x_killed: float, x_back: float) -> None
         axis.text(x, low + 0.03 * (high - low), text, color=MARK, ha=align, va="bottom", fontsize=9)
 
 
-def loss_lines(axis: Any, record: Record, xs: list[float], alone_xs: list[float], alone_label: str) -> None:
+def loss_lines(
+    axis: Any, record: Record, x: Callable[[LossPoint], float], baseline_x: Callable[[LossPoint], float]
+) -> None:
     losses = record.losses
-    axis.plot(alone_xs, [p.loss for p in losses.alone_curve], color=ALONE, lw=1.6, label=alone_label)
-    axis.plot(xs, [p.loss for p in losses.curve], color=GLOBAL, lw=2.2, label="global weights")
-    values = [p.loss for p in (*losses.curve, *losses.alone_curve)]
+    for curve, colour, label in (
+        (losses.alone_curve, ALONE, "one learner alone"),
+        (losses.data_parallel_curve, DATA_PARALLEL, "data-parallel on the same tokens"),
+    ):
+        axis.plot([baseline_x(p) for p in curve], [p.loss for p in curve], color=colour, lw=1.6, label=label)
+    axis.plot(
+        [x(p) for p in losses.curve],
+        [p.loss for p in losses.curve],
+        color=GLOBAL,
+        lw=2.2,
+        label="DiLoCo, global weights",
+    )
+    values = [p.loss for p in (*losses.curve, *losses.alone_curve, *losses.data_parallel_curve)]
     if values:
         low, high = min(values), max(values)
         # The first steps fall from log(256); what matters is below.
@@ -73,16 +86,14 @@ def loss_lines(axis: Any, record: Record, xs: list[float], alone_xs: list[float]
 
 def over_time(axis: Any, record: Record) -> None:
     axis.set_title("Loss over time")
-    curve, alone = record.losses.curve, record.losses.alone_curve
-    alone_xs = [time_of_step(record, p.step) for p in alone]
-    loss_lines(axis, record, [p.t for p in curve], alone_xs, "one learner alone, at the fastest learner's steps")
+    loss_lines(axis, record, lambda p: p.t, lambda p: time_of_step(record, p.step))
     if record.kill:
         mark_kill(axis, record, record.kill.at_s, record.kill.back_at_s)
-    axis.set_xlabel("seconds")
+    axis.set_xlabel("seconds; the baselines are aligned by step")
 
 
 def time_of_step(record: Record, step: int) -> float:
-    """When the fastest learner had made `step` steps: the scale on which the single learner is compared."""
+    """When the fastest learner had made `step` steps: the scale on which the baselines are drawn."""
     steps = [s for life in record.lives_of(record.reference) for s in life.steps]
     if not steps or step <= 0:
         return record.losses.curve[0].t if record.losses.curve else 0.0
@@ -91,10 +102,9 @@ def time_of_step(record: Record, step: int) -> float:
 
 def over_tokens(axis: Any, record: Record) -> None:
     axis.set_title("Loss over tokens")
-    curve, alone = record.losses.curve, record.losses.alone_curve
-    loss_lines(axis, record, [p.tokens / 1e6 for p in curve], [p.tokens / 1e6 for p in alone], "one learner alone")
+    loss_lines(axis, record, lambda p: p.tokens / 1e6, lambda p: p.tokens / 1e6)
     if record.kill:
-        at = [tokens_near(curve, t) / 1e6 for t in (record.kill.at_s, record.kill.back_at_s)]
+        at = [tokens_near(record.losses.curve, t) / 1e6 for t in (record.kill.at_s, record.kill.back_at_s)]
         mark_kill(axis, record, at[0], at[1])
     axis.set_xlabel("million tokens, all learners together")
 

@@ -7,26 +7,17 @@ from dataclasses import dataclass
 SLOWDOWN = {"learner-0": 1.0, "learner-1": 1.0, "learner-2": 1.5, "learner-3": 3.0}
 REFERENCE = "learner-0"  # full speed, never killed: its steps are the clock of the run
 VICTIM = "learner-1"
-SYNC_EVERY = 24
+PRESET = "pretrain"  # the syncer's only setting
 
-SYNCER_SETTINGS = {
-    "sync-every": str(SYNC_EVERY),
-    "num-fragments": "24",
-    "overlap-steps": "2",
-    "merge": "rda",
-    "outer-optimizer": "sgd",
-    "outer-lr": "1",
-    "adopt": "rebase",
-    "min-quorum": "1",
-    "grace": "adaptive",
-    "wire-dtype": "bf16",
-}
+# AdamW's constant rate in the learners and in both baselines. Of 3e-3, 6e-3 and 1.2e-2 it is the best one for the
+# data-parallel baseline, so the choice does not favour DiLoCo.
+LEARNING_RATE = 6e-3
 
-STEPS = 480
+STEPS = 256
 QUICK_STEPS = 168
-# So early the advantage over a single learner has only begun to show: `--quick` asks that merging does no harm.
+# So early the outer optimizer has made few steps: `--quick` allows this much more loss in both comparisons.
 QUICK_ALLOWANCE = 0.05
-LEAST_STEPS = 6 * SYNC_EVERY  # fewer leave no time to come back and be merged
+LEAST_STEPS = 144  # fewer leave no time to come back and be merged
 WEIGHTS_EVERY = 24  # steps between two points of the loss curve
 
 

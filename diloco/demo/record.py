@@ -1,4 +1,4 @@
-"""Plain data of one demo run: what `run` collects and what `checks`, `report` and `picture` read. No behaviour.
+"""Plain data of one demo run: what `run` collects and what `checks`, `report` and `picture` read.
 
 Times `t` are seconds since the start of the run (the parent's monotonic clock), except in LearnerConfig.
 """
@@ -16,8 +16,8 @@ class LearnerConfig:
     learner: str
     shard: int
     shards: int
-    seed: int  # of the model's weights and the data order
-    life: int  # 0, then 1 after a restart: continues with other data
+    model_seed: int  # the same in all processes of a run
+    data_seed: int  # another one after a restart, so that the learner continues with other data
     slowdown: float  # 1.0 = full speed; else the process sleeps until a step has taken so many times `pace`
     progress: str  # file: one JSON line a step
     pace: str  # file: seconds a step takes at full speed, kept up to date by the parent
@@ -28,6 +28,21 @@ class LearnerConfig:
     ledger_dir: str = ""
     weights: str = ""  # folder for copies of the global weights (alone: its own), "" = none
     weights_every: int = 0
+
+
+@dataclass(frozen=True)
+class DataParallelConfig:
+    """What the process of the data-parallel baseline is told, as JSON."""
+
+    streams: list[tuple[int, int]]  # shard and data seed of each learner process
+    order: list[int]  # for each batch that the learners processed, the index of its stream
+    shards: int
+    steps: int
+    model_seed: int
+    progress: str  # file: one JSON line a step
+    weights: str  # directory for copies of the weights
+    weights_every: int
+    parent: int  # pid: dies with it
 
 
 @dataclass(frozen=True)
@@ -109,8 +124,10 @@ class Losses:
     start: float = float("nan")
     end: float = float("nan")
     alone: float = float("nan")
+    data_parallel: float = float("nan")
     curve: list[LossPoint] = field(default_factory=list)
     alone_curve: list[LossPoint] = field(default_factory=list)
+    data_parallel_curve: list[LossPoint] = field(default_factory=list)
 
 
 @dataclass(frozen=True)
@@ -130,7 +147,7 @@ class Record:
     steps: int
     fragments: int = 0
     reference: str = ""  # the fastest learner
-    allowance: float = 0.0  # by so much the global loss may be above that of a single learner
+    allowance: float = 0.0  # added to the limit of both loss comparisons
     lives: list[Life] = field(default_factory=list)
     rounds: list[Round] = field(default_factory=list)
     kill: Kill | None = None
@@ -139,6 +156,8 @@ class Record:
     paired: Paired = field(default_factory=Paired)
     status: dict[str, Any] = field(default_factory=dict)
     alone_steps: int = 0
+    data_parallel_steps: int = 0
+    data_parallel_tokens: int = 0
     trained_s: float = 0.0
     wall_s: float = 0.0
 
@@ -147,3 +166,12 @@ class Record:
 
     def lives_of(self, learner: str) -> list[Life]:
         return [life for life in self.lives if life.learner == learner]
+
+    def tokens(self) -> int:
+        """Tokens that all learners processed together, merged or not."""
+        return sum(life.steps[-1].tokens for life in self.lives if life.steps)
+
+    def batch_order(self) -> list[int]:
+        """For each step of any learner, in the order of time, the index in `lives` of the process that made it."""
+        made = sorted((step.t, index) for index, life in enumerate(self.lives) for step in life.steps)
+        return [index for _, index in made]

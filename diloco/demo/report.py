@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import math
+import statistics
 from typing import Any
 
 from diloco._report import common
 from diloco.demo.checks import (
     Check,
+    above_data_parallel,
     blocked_share,
     longest_call,
     longest_gap,
-    paired_overhead,
     peers_ratio,
     peers_steps,
 )
-from diloco.demo.record import Record
+from diloco.demo.plan import LEARNING_RATE, PRESET
+from diloco.demo.record import Paired, Record
 
 SCHEMA = "diloco.demo.1"
 
@@ -32,8 +34,18 @@ def build(record: Record, checks: list[Check], command: str) -> dict[str, Any]:
             "start": record.losses.start,
             "end": record.losses.end,
             "alone": record.losses.alone,
+            "data_parallel": record.losses.data_parallel,
             "curve": [vars(p) for p in record.losses.curve],
             "alone_curve": [vars(p) for p in record.losses.alone_curve],
+            "data_parallel_curve": [vars(p) for p in record.losses.data_parallel_curve],
+        },
+        "preset": PRESET,
+        "learning_rate": LEARNING_RATE,
+        "tokens": record.tokens(),
+        "data_parallel": {
+            "steps": record.data_parallel_steps,
+            "tokens": record.data_parallel_tokens,
+            "relative_gap": above_data_parallel(record),
         },
         "steps": record.steps,
         "rounds": len(record.rounds),
@@ -53,6 +65,23 @@ def build(record: Record, checks: list[Check], command: str) -> dict[str, Any]:
     }
     values: dict[str, Any] = finite(report)
     return values
+
+
+def paired_overhead(paired: Paired) -> tuple[float, float]:
+    """(overhead, its standard error) as shares of a bare step: trimmed mean of the differences of paired steps.
+
+    It is reported and not checked, because the standard error of so few pairs is as large as the limit of `blocked`.
+    """
+    differences = sorted(w - b for w, b in zip(paired.wrapped_s, paired.bare_s, strict=True))
+    if len(differences) < 10:
+        return math.nan, math.nan
+    bare = statistics.median(paired.bare_s)
+    cut = len(differences) // 5
+    kept = differences[cut : len(differences) - cut]
+    # Standard error of a trimmed mean: from the winsorised spread (Tukey and McLaughlin 1963).
+    winsorised = [kept[0]] * cut + kept + [kept[-1]] * cut
+    error = statistics.stdev(winsorised) / (len(kept) / len(differences)) / math.sqrt(len(differences))
+    return statistics.fmean(kept) / bare, error / bare
 
 
 def kill_values(record: Record) -> dict[str, Any] | None:
@@ -100,11 +129,11 @@ def finite(value: Any) -> Any:
 
 def screen(report: dict[str, Any]) -> str:
     """The report for people."""
-    loss, ledger = report["loss"], report["ledger"]
+    ledger, paired = report["ledger"], report["paired"]
     lines = [
         "",
-        f"loss of the global weights on held-out text: {number(loss['start'])} -> {number(loss['end'])};"
-        f" one learner alone: {number(loss['alone'])}",
+        *loss_table(report),
+        "",
         f"{report['rounds']} rounds in {report['trained_s']:.0f} s; whole demo {report['wall_s']:.0f} s",
         "",
         "learner    speed   steps    tokens  rounds  merged  in DiLoCo",
@@ -124,10 +153,28 @@ def screen(report: dict[str, Any]) -> str:
             f"tokens, summed over fragments: {ledger['processed']} processed = {ledger['merged']} merged"
             f" + {ledger['outstanding']} outstanding + {ledger['in_flight']} in flight + discarded ({gone})",
         ]
+    if paired["overhead"] is not None:
+        lines += [
+            "",
+            f"measured, not checked: a step with DiLoCo takes {paired['overhead']:+.2%}"
+            f" ± {paired['standard_error']:.2%} longer than one with the bare optimizer ({paired['pairs']} pairs)",
+        ]
     lines.append("")
     for name, check in report["checks"].items():
         lines.append(f"{'ok  ' if check['ok'] else 'FAIL'} {name}: {check['text']}")
     return "\n".join(lines)
+
+
+def loss_table(report: dict[str, Any]) -> list[str]:
+    loss, alone = report["loss"], report["loss"]["alone_curve"]
+    rows = [
+        ("initial weights", 0, loss["start"]),
+        (f"DiLoCo, preset {report['preset']}", report["tokens"], loss["end"]),
+        ("data-parallel", report["data_parallel"]["tokens"], loss["data_parallel"]),
+        ("one learner alone", alone[-1]["tokens"] if alone else 0, loss["alone"]),
+    ]
+    lines = [f"{name:<24} {tokens:>9} {number(value):>14}" for name, tokens, value in rows]
+    return [f"{'training':<24} {'tokens':>9} {'held-out loss':>14}", *lines]
 
 
 def number(value: float | None) -> str:

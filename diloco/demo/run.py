@@ -1,4 +1,4 @@
-"""Runs the demo: a syncer, four learners, a kill and a return, the reference runs, the checks.
+"""Runs the demo: a syncer, four learners, a kill and a return, the baselines, the checks.
 
 Returns 0 if every check holds, 1 if one fails or a process broke, 2 for arguments that cannot work.
 """

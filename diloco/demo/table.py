@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import Any
 
-from diloco.demo.record import Life, Record
+from diloco.demo.record import Life, LossPoint, Record
 
 ROUNDS_SHOWN = 8
 PLAIN_EVERY_S = 5.0
@@ -50,8 +50,7 @@ def progress_text(phase: Phase) -> str:
     return f"{phase.text}: {phase.done:.0f} of {phase.of:.0f} ({share:.0%}){rest}"
 
 
-def latest_loss(record: Record) -> str:
-    curve = record.losses.curve
+def latest_loss(curve: list[LossPoint]) -> str:
     return f"{curve[-1].loss:.3f}" if curve else "-"
 
 
@@ -77,7 +76,7 @@ class PlainScreen:
         text = progress_text(phase)
         if not record.trained_s:
             steps = " ".join(f"{n}:{sum(len(life.steps) for life in record.lives_of(n))}" for n in record.learners())
-            text += f"; held-out loss {latest_loss(record)}; rounds {len(record.rounds)}; steps {steps}"
+            text += f"; held-out loss {latest_loss(record.losses.curve)}; rounds {len(record.rounds)}; steps {steps}"
         print(text, flush=True)
 
 
@@ -111,9 +110,15 @@ def header(record: Record, phase: Phase) -> Any:
     from rich.text import Text
 
     grid = Table.grid(padding=(0, 2))
-    loss = Text.assemble("held-out loss of the global weights ", (latest_loss(record), "bold cyan"))
+    loss = Text.assemble("held-out loss of the global weights ", (latest_loss(record.losses.curve), "bold cyan"))
     grid.add_row(Text(progress_text(phase), style="bold"), loss)
     grid.add_row(ProgressBar(total=phase.of or 1, completed=phase.done, width=44), Text(f"{len(record.rounds)} rounds"))
+    for name, curve in (
+        ("data-parallel", record.losses.data_parallel_curve),
+        ("one learner alone", record.losses.alone_curve),
+    ):
+        if curve:
+            grid.add_row("", Text(f"{name} {latest_loss(curve)} at step {curve[-1].step}"))
     return grid
 
 

@@ -48,6 +48,7 @@ def good_record() -> Record:
     ]
     curve = [LossPoint(float(t), t, 3 * t * TOKENS, 2.2 + 3.4 * 0.93**t) for t in range(0, 61, 4)]
     alone = [LossPoint(70.0 + t, t, t * TOKENS, 2.3 + 3.3 * 0.94**t) for t in range(0, 61, 4)]
+    together = [LossPoint(70.0 + t, t, 3 * t * TOKENS, 2.19 + 3.4 * 0.92**t) for t in range(0, 61, 4)]
     rounds = rounds_of(lives)
     fractions = {"learner-0": 0.99, "learner-1": 0.9, "learner-2": 0.98, "learner-3": 0.94}
     return Record(
@@ -58,7 +59,7 @@ def good_record() -> Record:
         lives=lives,
         rounds=rounds,
         kill=Kill("learner-1", 102, 9, 9, KILLED_S, BACK_S, f"{5:016x}", 34.0),
-        losses=Losses(5.5, 2.22, 2.31, curve, alone),
+        losses=Losses(5.5, 2.22, 2.31, 2.2, curve, alone, together),
         audit={
             "ok": True,
             "errors": [],
@@ -73,6 +74,8 @@ def good_record() -> Record:
             "learners": [],
         },
         alone_steps=60,
+        data_parallel_steps=60,
+        data_parallel_tokens=(60 + 20 + 40 + 20 + 28) * TOKENS,
         trained_s=60.0,
         wall_s=130.0,
     )

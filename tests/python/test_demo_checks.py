@@ -10,14 +10,14 @@ import pytest
 from demo_record import BACK_S, KILLED_S, good_record
 
 from diloco.demo import checks
-from diloco.demo.record import Paired, Record
+from diloco.demo.record import Record
 
 
 def test_all_hold_on_a_good_run() -> None:
     results = checks.run_checks(good_record())
+    names = ["matches_data_parallel", "better_than_alone", "nobody_starved", "kill_unnoticed", "came_back"]
     assert [(check.name, check.ok) for check in results] == [
-        (name, True)
-        for name in ("better_than_alone", "nobody_starved", "kill_unnoticed", "came_back", "ledger_exact", "blocked")
+        (name, True) for name in (*names, "ledger_exact", "blocked")
     ]
     assert all(check.text for check in results)
 
@@ -38,6 +38,22 @@ def worse(record: Record) -> None:
 
 def unknown_loss(record: Record) -> None:
     record.losses.end = float("nan")
+
+
+def behind_data_parallel(record: Record) -> None:
+    record.losses.end = 1.021 * record.losses.data_parallel
+
+
+def data_parallel_diverged(record: Record) -> None:
+    record.losses.data_parallel = float("nan")
+
+
+def data_parallel_saw_less(record: Record) -> None:
+    record.data_parallel_tokens -= 1
+
+
+def data_parallel_saw_more(record: Record) -> None:
+    record.data_parallel_tokens += 1
 
 
 def alone_too_short(record: Record) -> None:
@@ -105,17 +121,14 @@ def blocking(record: Record) -> None:
         life.steps = [replace(step, inside_s=0.005) for step in life.steps]
 
 
-def paired_disagrees(record: Record) -> None:
-    record.paired = Paired((0.102,) * 30, (0.1,) * 30, (0.0001,) * 30)
-
-
-def no_paired_run(record: Record) -> None:
-    record.paired = Paired()
-
-
 @pytest.mark.parametrize(
     ("spoil", "name", "words"),
     [
+        (behind_data_parallel, "matches_data_parallel", "+2.1%"),
+        (unknown_loss, "matches_data_parallel", "loss nan"),
+        (data_parallel_diverged, "matches_data_parallel", "data-parallel nan"),
+        (data_parallel_saw_less, "matches_data_parallel", "no comparison"),
+        (data_parallel_saw_more, "matches_data_parallel", "no comparison"),
         (worse, "better_than_alone", "2.310"),
         (unknown_loss, "better_than_alone", "nan"),
         (alone_too_short, "better_than_alone", "no comparison"),
@@ -134,8 +147,6 @@ def no_paired_run(record: Record) -> None:
         (rounds_missing_in_audit, "ledger_exact", "rounds"),
         (nothing_processed, "ledger_exact", "0 tokens"),
         (blocking, "blocked", "0.500%"),
-        (paired_disagrees, "blocked", "does not confirm"),
-        (no_paired_run, "blocked", "does not confirm"),
     ],
 )
 def test_each_check_can_fail(spoil: Callable[[Record], None], name: str, words: str) -> None:
@@ -156,6 +167,18 @@ def test_a_quick_run_may_be_a_little_above_and_says_so() -> None:
     assert not checks.better_than_alone(record).ok
 
 
+@pytest.mark.parametrize("allowance", [0.0, 0.05])
+def test_the_limit_above_data_parallel(allowance: float) -> None:
+    record = good_record()
+    record.allowance = allowance
+    limit = 1.02 * record.losses.data_parallel + allowance
+    record.losses.end = limit - 0.001
+    check = checks.matches_data_parallel(record)
+    assert check.ok and check.limit == pytest.approx(limit) and ("quick" in check.text) == bool(allowance)
+    record.losses.end = limit + 0.001
+    assert not checks.matches_data_parallel(record).ok
+
+
 def test_only_the_broken_promise_fails() -> None:
     record = good_record()
     starved(record)
@@ -174,11 +197,3 @@ def test_deliberate_sleep_is_left_out_of_the_blocked_share() -> None:
     slow = [life for life in record.lives if life.slowdown == 3.0]
     assert checks.blocked_share(slow) == pytest.approx(0.0001)
     assert math.isnan(checks.blocked_share([]))
-
-
-def test_an_outlier_does_not_move_the_paired_overhead() -> None:
-    bare = [0.1] * 30
-    wrapped = [0.1002 + 0.00001 * (i % 2) for i in range(29)] + [5.0]
-    overhead, error = checks.paired_overhead(Paired(tuple(wrapped), tuple(bare), ()))
-    assert overhead == pytest.approx(0.002, abs=0.0002)
-    assert 0 <= error < 0.001

@@ -55,7 +55,7 @@ def test_windows_reach_both_ends() -> None:
 
 def test_the_model_is_the_promised_size_and_learns() -> None:
     model, twin = ByteModel(3), ByteModel(3)
-    assert sum(p.numel() for p in model.parameters()) == pytest.approx(0.87e6, rel=0.02)
+    assert sum(p.numel() for p in model.parameters()) == pytest.approx(0.29e6, rel=0.02)
     assert all(torch.equal(a, b) for a, b in zip(model.parameters(), twin.parameters(), strict=True))
     inputs, targets = next(data.batches(data.load_part(0, SHARDS), 0, 2, 32))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)

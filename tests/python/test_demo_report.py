@@ -12,7 +12,7 @@ from demo_record import FRAGMENTS, good_record
 
 from diloco.demo import checks, picture, report, table
 from diloco.demo.margin import summary
-from diloco.demo.record import Record
+from diloco.demo.record import Paired, Record
 from diloco.demo.run import DemoOptions, problem_with, run_demo
 
 
@@ -38,6 +38,33 @@ def test_the_report_has_the_common_and_the_promised_keys() -> None:
     assert values["software"].keys() >= {"diloco", "python", "torch"}
 
 
+def test_the_report_and_the_screen_compare_with_data_parallel() -> None:
+    values = built(good_record())
+    assert values["preset"] == "pretrain"
+    assert values["loss"]["data_parallel"] == 2.2 and len(values["loss"]["data_parallel_curve"]) == 16
+    assert values["data_parallel"]["tokens"] == values["tokens"] == sum(one["tokens"] for one in values["learners"])
+    assert values["data_parallel"]["relative_gap"] == pytest.approx(0.02 / 2.2)
+    rows = [line.split() for line in report.screen(values).splitlines()]
+    assert ["DiLoCo,", "preset", "pretrain", "172032", "2.220"] in rows
+    assert ["data-parallel", "172032", "2.200"] in rows
+    assert ["one", "learner", "alone", "61440", "2.310"] in rows
+
+
+def test_the_paired_overhead_is_reported_and_decides_no_check() -> None:
+    values = built(replace(good_record(), paired=Paired((0.102,) * 30, (0.1,) * 30, (0.0001,) * 30)))
+    assert values["paired"] == pytest.approx({"overhead": 0.02, "standard_error": 0.0, "pairs": 30})
+    assert values["ok"] and "paired" not in values["checks"]["blocked"]["text"]
+    assert "measured, not checked: a step with DiLoCo takes +2.00%" in report.screen(values)
+
+
+def test_an_outlier_does_not_move_the_paired_overhead() -> None:
+    bare = [0.1] * 30
+    wrapped = [0.1002 + 0.00001 * (i % 2) for i in range(29)] + [5.0]
+    overhead, error = report.paired_overhead(Paired(tuple(wrapped), tuple(bare), ()))
+    assert overhead == pytest.approx(0.002, abs=0.0002)
+    assert 0 <= error < 0.001
+
+
 def test_the_report_of_a_broken_run_is_still_json() -> None:
     record = replace(Record(seed=0, steps=60), reference="learner-0", lives=good_record().lives)
     values = built(record)
@@ -59,6 +86,20 @@ def test_the_picture_is_drawn(tmp_path: Path, name: str) -> None:
     picture.draw(good_record(), str(tmp_path / name))
     head = (tmp_path / name).read_bytes()[:100]
     assert head.startswith(b"\x89PNG") or b"<?xml" in head
+
+
+def test_the_picture_shows_both_baselines() -> None:
+    from matplotlib.figure import Figure
+
+    record, axis = good_record(), Figure().add_subplot()
+    picture.over_tokens(axis, record)
+    drawn = {line.get_label(): line.get_xydata().tolist() for line in axis.get_lines()}
+    for label, curve in (
+        ("DiLoCo, global weights", record.losses.curve),
+        ("data-parallel on the same tokens", record.losses.data_parallel_curve),
+        ("one learner alone", record.losses.alone_curve),
+    ):
+        assert drawn[label] == [[point.tokens / 1e6, point.loss] for point in curve]
 
 
 def test_the_picture_of_an_empty_run_is_drawn(tmp_path: Path) -> None:
@@ -89,6 +130,7 @@ def test_the_live_table_shows_learners_rounds_and_loss() -> None:
     assert "killed (signal 9)" in text and "1/1.5" in text
     assert "learner-2 0.25" in text
     assert f"{record.losses.curve[-1].loss:.3f}" in text
+    assert f"data-parallel {record.losses.data_parallel_curve[-1].loss:.3f} at step 60" in text
 
 
 def test_tokens_per_s() -> None:
