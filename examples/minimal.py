@@ -2,6 +2,9 @@
 
 python examples/minimal.py                                          a syncer and two learners, checked at the end
 python examples/minimal.py --syncer 127.0.0.1:29400 --learner-id a  one learner of the run at that address
+
+For the second form, start `diloco-syncer --preset pretrain` first and give each learner `--steps 500`. The first form
+makes only 60 steps, which is too few for that preset.
 """
 
 import common
@@ -13,9 +16,8 @@ import torch
 import diloco  # <- diloco
 
 torch.manual_seed(run.seed)
-model = torch.nn.Sequential(
-    torch.nn.Linear(16, 512), torch.nn.Tanh(), torch.nn.Linear(512, 512), torch.nn.Tanh(), torch.nn.Linear(512, 1)
-)
+model = torch.nn.Sequential(torch.nn.Linear(16, 512), torch.nn.Tanh(), torch.nn.Linear(512, 512), torch.nn.Tanh())
+model.add_module("head", torch.nn.Linear(512, 1))  # the preset recognises the output layer by its name
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 optimizer = diloco.DiLoCoOptimizer(optimizer, model, run.syncer, learner_id=run.learner_id)  # <- diloco
 run.wait_for_others()

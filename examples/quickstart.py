@@ -14,7 +14,9 @@ STEPS, BATCH = 4000, 64
 
 
 def make_model() -> torch.nn.Module:
-    return torch.nn.Sequential(torch.nn.Linear(16, 64), torch.nn.Tanh(), torch.nn.Linear(64, 1))
+    model = torch.nn.Sequential(torch.nn.Linear(16, 64), torch.nn.Tanh())
+    model.add_module("head", torch.nn.Linear(64, 1))  # the preset recognises the output layer by its name
+    return model
 
 
 def loss_of(model: torch.nn.Module, inputs: torch.Tensor) -> torch.Tensor:
@@ -43,7 +45,7 @@ def learner(name: str, syncer: str, both_ready: Barrier) -> None:
 def main() -> None:
     processes = multiprocessing.get_context("spawn")
     both_ready = processes.Barrier(2)
-    with diloco.Syncer(sync_every=8) as syncer:
+    with diloco.Syncer(preset="pretrain") as syncer:
         learners = [processes.Process(target=learner, args=(name, syncer.endpoint, both_ready)) for name in ("a", "b")]
         for process in learners:
             process.start()
