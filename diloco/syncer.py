@@ -33,7 +33,8 @@ class Syncer:
         endpoint_file: file that gets the real endpoint once bound.
         merge_threads: threads that check and merge contributions. 0 takes one, or all cores with the isotropic merge.
         merge_device: device that merges, like "cuda"; default: host memory. The weights are the same, except for
-            the last bits of the isotropic merge. It pays for that merge, or where the bus is faster than the cores' memory.
+            the last bits of the isotropic merge. It pays for that merge, or where the bus is faster than the
+            memory of the cores.
         shutdown_s: how long stop() lets open rounds finish.
         settings: names of the settings table; DILOCO_<NAME> variables count where no argument is given.
 

@@ -41,7 +41,8 @@ variable that is none, is an error that suggests the nearest one. Times end in `
 PRESETS_INTRO = """\
 ## Presets: which settings make which paper
 
-All of them are one machine. `preset = NAME` (`diloco-syncer --preset streaming`, `diloco.Syncer(preset="streaming")`)
+Use `pretrain` to train from scratch and `finetune` for trained weights; the others reproduce papers.
+`preset = NAME` (`diloco-syncer --preset streaming`, `diloco.Syncer(preset="streaming")`)
 gives the settings of its column to every setting that is not given itself, wherever it comes from; an empty cell is the
 default.
 """

@@ -1,7 +1,7 @@
 """Breaks the core on purpose and shows that the virtual cluster notices: docs/mutations.md.
 
     tools/mutations.py            all mutations and both controls; writes docs/mutations.md
-    tools/mutations.py --quick    four mutations and one control; writes nothing
+    tools/mutations.py --quick    five mutations and one control; writes nothing
     tools/mutations.py NAME ...   these
 
 A mutation changes one to three lines of a copy of one source. The copy is compiled with the command of the build
@@ -57,6 +57,7 @@ UPLINK, ROUNDS, SESSIONS = "core/syncer_uplink.cpp", "core/syncer_rounds.cpp", "
 PUBLISH, LIVES, INIT = "core/syncer_publish.cpp", "core/syncer_lives.cpp", "core/syncer_init.cpp"
 BOUNDARY, LINKS, OUTBOX = "core/learner_boundary.cpp", "core/learner_links.cpp", "core/outbox.cpp"
 QUORUM, STEP, NEXT = "quorum/quorum.cpp", "kernels/cpu/merge_step.cpp", "merge/next_state.cpp"
+PACING = "core/syncer_pacing.cpp"
 
 MUTATIONS = [
     Mutation(
@@ -89,8 +90,8 @@ MUTATIONS = [
         "grace lasts twice as long",
         "grace",
         ROUNDS,
-        "round.deadline = now + window.seconds;",
-        "round.deadline = now + 2.0 * window.seconds;",
+        "round.window_end = now + window.seconds;",
+        "round.window_end = now + 2.0 * window.seconds;",
         ("grace_deadline", "grace_window"),
     ),
     Mutation(
@@ -109,6 +110,23 @@ MUTATIONS = [
         "if (round.waited_for <= 1) return",
         ("all_present",),
         quick=True,
+    ),
+    Mutation(
+        "uploads that make progress are not waited for",
+        "grace",
+        PACING,
+        "until = std::max(until, since + patience);",
+        "until = std::min(until, since + patience);",
+        ("complete_rounds",),
+        quick=True,
+    ),
+    Mutation(
+        "a complete round takes a part of a step",
+        "grace",
+        PACING,
+        "|| std::ranges::any_of(round.members, is_this)) continue;",
+        "|| !std::ranges::any_of(round.members, is_this)) continue;",
+        ("share",),
     ),
     Mutation(
         "steps are counted from the beginning of the life",
@@ -204,8 +222,8 @@ MUTATIONS = [
         "too little is kept staged",
         "arming",
         UPLINK,
-        "if (slots[p].state && session.has(p) && slots[p].due <= horizon) armed.insert(p);",
-        "if (slots[p].state && session.has(p) && slots[p].due + 2 <= horizon) armed.insert(p);",
+        "slots[p].due <= horizon && can_be_asked(p)",
+        "slots[p].due + 2 <= horizon && can_be_asked(p)",
         ("armed",),
     ),
     Mutation(
@@ -228,8 +246,8 @@ MUTATIONS = [
         "the clock of a fragment stands still",
         "schedule",
         ROUNDS,
-        "earliest->due = next_due_clock(p, round.clock);",
-        "earliest->due = round.clock + 1;",
+        "earliest->due = delayed ? round.clock + settings.sync_every : next_due_clock(p, round.clock);",
+        "earliest->due = round.clock + 1 + 0 * delayed;",
         ("schedule",),
     ),
     Mutation(
@@ -418,7 +436,7 @@ def page(results: list[Result]) -> str:
 def main(argv: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="tools/mutations.py", description="shows that the invariants can fail")
     parser.add_argument("name", nargs="*", help="words of a mutation's name; default: all")
-    parser.add_argument("--quick", action="store_true", help="four mutations and a control")
+    parser.add_argument("--quick", action="store_true", help="five mutations and a control")
     options = parser.parse_args(argv)
     chosen = [m for m in MUTATIONS if m.quick or not options.quick]
     chosen = [m for m in chosen if not options.name or any(word in m.name for word in options.name)]

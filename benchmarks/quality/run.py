@@ -46,7 +46,7 @@ def train(run: Run) -> Outcome:
 
 
 def data_parallel(run: Run) -> Outcome:
-    """One step takes the tokens that all learners process in that time, so data-parallel never waits for a straggler."""
+    """A step has the tokens that all learners process in that time, so it never waits for a straggler."""
     task = TASKS[run.task]
     model = Model(task, run.seed)
     batch = round(sum(BATCH / run.step_time(i) for i in range(run.learners)))

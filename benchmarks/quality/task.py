@@ -104,7 +104,9 @@ class LlamaBlock(nn.Module):
 
     def forward(self, x: Tensor) -> Tensor:
         normed = self.norm1(x)
-        q, k, v = (p(normed).unflatten(-1, (HEADS, -1)).transpose(1, 2) for p in (self.q_proj, self.k_proj, self.v_proj))
+        q, k, v = (
+            p(normed).unflatten(-1, (HEADS, -1)).transpose(1, 2) for p in (self.q_proj, self.k_proj, self.v_proj)
+        )
         x = x + self.o_proj(attention(self.rotated(q), self.rotated(k), v))
         normed = self.norm2(x)
         return x + self.down_proj(F.silu(self.gate_proj(normed)) * self.up_proj(normed))
@@ -172,7 +174,7 @@ def schedule(step: int, progress: float) -> float:
 
 
 class Muon(torch.optim.Optimizer):
-    """torch.optim.Muon with adjust_lr_fn="match_rms_adamw", but in f32: its bf16 products take most of a step on a CPU."""
+    """torch.optim.Muon with adjust_lr_fn="match_rms_adamw", in f32, because bf16 is slow on a CPU."""
 
     MOMENTUM, WEIGHT_DECAY, ITERATIONS, COEFFICIENTS = 0.95, 0.01, 5, (3.4445, -4.7750, 2.0315)
 

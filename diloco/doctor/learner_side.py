@@ -347,7 +347,9 @@ class _Learner:
     def check_merge(self) -> None:
         timings = self.status["timings"]
         step_s = self.asked.step_s or timings["step_s"]
-        report_merge(self.report, timings["merge_s_per_sync"], "measured by the syncer", self.status["settings"], step_s)
+        report_merge(
+            self.report, timings["merge_s_per_sync"], "measured by the syncer", self.status["settings"], step_s
+        )
 
     def step_time(self) -> tuple[float, str]:
         if self.asked.step_s > 0:

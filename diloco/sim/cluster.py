@@ -75,7 +75,10 @@ class VirtualCluster:
         self.cluster = _C.VirtualCluster(
             setting_texts({**(settings or {}), **more_settings}, "VirtualCluster", _ARGUMENTS),
             self._shapes,
-            [(s.id, s.step_s, s.start_s, s.tokens_per_step, s.jitter, s.target, list(s.pauses), link_of(s)) for s in self.specs],
+            [
+                (s.id, s.step_s, s.start_s, s.tokens_per_step, s.jitter, s.target, list(s.pauses), link_of(s))
+                for s in self.specs
+            ],
             seed,
             delay_s,
             bytes_per_s,

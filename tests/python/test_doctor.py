@@ -165,18 +165,18 @@ def test_not_a_syncer(impostor: Any) -> None:
 
 def test_a_syncer_of_another_protocol(impostor: Any) -> None:
     """It understands no STATUS of ours, only a HELLO, and says so."""
-    text = "this syncer speaks protocol 2, the learner speaks 1; install the same diloco version on both sides"
+    text = "this syncer speaks protocol 1, the learner speaks 2; install the same diloco version on both sides"
 
     def answer(accepted: socket.socket) -> None:
         with RawPeer(accepted) as peer:
             if peer.receive().name != "hello":
                 return  # what it cannot read: it hangs up
-            peer.send("reject", pack({"code": "protocol", "text": text}), protocol=2)
+            peer.send("reject", pack({"code": "protocol", "text": text}), protocol=1)
             peer.rest()
 
     report = learner(impostor(answer))
     said = wrong(report, "syncer")
-    assert said.startswith("expected a syncer of protocol 1, got one of protocol 2: ")
+    assert said.startswith("expected a syncer of protocol 2, got one of protocol 1: ")
     assert text in said
     assert report.next.startswith("diloco --version")
 

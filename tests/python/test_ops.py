@@ -67,6 +67,7 @@ CALLS: dict[str, tuple[Any, tuple[Any, ...]]] = {
     "mean_merge": (OPS.mean_merge, merge_arguments()),
     "rda_merge": (OPS.rda_merge, (*merge_arguments(), [True, False, False])),
     "rda_merge_gram": (OPS.rda_merge, (*merge_arguments(), [True, True, True], True)),
+    "isotropic": (OPS.isotropic, (torch.arange(24.0).view(2, 4, 3).cos(), 2.0)),
     "outer_step_sgd": (OPS.outer_step, (torch.ones(4), torch.zeros(4), None, "outer_lr=0.5", 0)),
     "outer_step_nesterov": (OPS.outer_step, (torch.ones(4), torch.zeros(4), torch.zeros(4), NESTEROV, 0)),
 }
@@ -88,7 +89,7 @@ def test_a_device_has_the_bits_of_the_cpu(name: str, device: str) -> None:
     op, arguments = CALLS[name]
     here, there = copy.deepcopy(arguments), moved(copy.deepcopy(arguments), device)
     ours, theirs = [op(*here), *here], [op(*there), *there]
-    exact = {} if "gram" in name else {"rtol": 0, "atol": 0}
+    exact = {} if "gram" in name or name == "isotropic" else {"rtol": 0, "atol": 0}
     for a, b in zip(tensors_in(ours), tensors_in(theirs), strict=True):
         torch.testing.assert_close(b.cpu(), a, **exact)
 

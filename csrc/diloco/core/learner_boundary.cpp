@@ -29,7 +29,7 @@ void LearnerCore::Impl::on_boundary(const Boundary& boundary) {
     LearnerFragment& fragment = fragments[p];
     if (!fragment.adopted.none() && serves(link_of(p), p) && stages_on_schedule(p)) fragment.expecting = clock;
     // A copy that is no longer refreshed would answer a later pull with old work.
-    if (settings.mode == Mode::kDecoupled && !fragment.armed && !fragment.pull) fragment.staged.reset();
+    if (settings.mode == Mode::kDecoupled && !stages_ahead(p) && !fragment.pull) fragment.staged.reset();
     if (!island()) stage(p);
   }
 }
@@ -58,6 +58,12 @@ bool LearnerCore::Impl::adopts_on_schedule(const LearnerFragment& fragment) cons
   return fragment.expecting && clock >= *fragment.expecting + settings.overlap_steps;
 }
 
+// An armed fragment is staged before its pull, unless too many such copies have gone unsent.
+bool LearnerCore::Impl::stages_ahead(FragmentId p) const {
+  constexpr std::uint64_t kCopiesPerContribution = 2, kCopiesAtFirst = 8;
+  return fragments[p].armed && !finish_by && copies_staged < kCopiesPerContribution * contributions_sent + kCopiesAtFirst;
+}
+
 bool LearnerCore::Impl::wants_staging(FragmentId p) const {
   const LearnerFragment& fragment = fragments[p];
   const bool lockstep = settings.mode == Mode::kLockstep;
@@ -65,7 +71,7 @@ bool LearnerCore::Impl::wants_staging(FragmentId p) const {
   // An island looks more than once at a boundary of lockstep, and stages once.
   if (island() && lockstep && tokens <= fragment.from) return false;
   const bool scheduled = stages_on_schedule(p) && !(island() && fragment.staged_step == steps);
-  const bool wanted = lockstep ? scheduled || late : (fragment.armed && !finish_by) || fragment.pull;
+  const bool wanted = lockstep ? scheduled || late : stages_ahead(p) || fragment.pull;
   // Work sent and then overwritten here must be settled first, or two accounts of the same fragment would be open.
   if (fragment.in_limbo()) return false;
   const std::uint64_t epoch = link_of(p).epoch;

@@ -192,6 +192,7 @@ struct LearnerCore::Impl {
   // learner_boundary.cpp
   void on_boundary(const Boundary& boundary);
   void cut_at(std::uint32_t wanted);
+  bool stages_ahead(FragmentId fragment) const;
   bool wants_staging(FragmentId fragment) const;
   void stage(FragmentId fragment);
   void on_copies_done();

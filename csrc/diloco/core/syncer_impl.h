@@ -56,6 +56,7 @@ struct Contribution {
   std::vector<double> norms;
   TimePoint asked = 0.0, arrived = 0.0;  // the PULL it answers was sent; its last byte was here
   Version asked_from;     // what the learner had adopted when it was asked
+  double discount = 1.0;  // on its weight, in the round that merges it
   bool given_up = false;  // its learner has said MISS: no newer copy of its work contains this one
   std::uint64_t bytes() const { return payload ? payload->size() : 0; }
   double norm() const { return std::sqrt(std::inner_product(norms.begin(), norms.end(), norms.begin(), 0.0)); }
@@ -455,16 +456,16 @@ struct SyncerCore::Impl {
   Traffic traffic_of(FragmentId fragment) const;
   bool trains(const Session& session) const;
   const Pacing& pacing();
-  bool sets_pace(const Session& session, Seconds step);
-  bool steps_in_time(const Session& session, Seconds step) const;
-  TimePoint merger_ready_at(Seconds step) const;
+  Seconds step_of(const Session& session);
+  bool sets_pace(const Session& session);
+  TimePoint merger_ready_at();
   Seconds merge_s_per_sync() const;
   void time_merge(const Round& round);
-  TimePoint links_ready_at(FragmentId fragment, Seconds step);
-  void expect_adoption(Session& session, FragmentId fragment, Seconds step);
+  TimePoint links_ready_at(FragmentId fragment);
+  void expect_adoption(Session& session, FragmentId fragment);
   bool lags(const Session& session);
-  bool downlink_is_full(const Session& session) const;
-  void follow_uploads(Round& round, Seconds step);
+  bool downlink_is_full(const Session& session);
+  void follow_uploads(Round& round);
   double share_of(const Round& round, double members_weight);
   std::vector<FragmentId> next_in_backlog(const Session& session, Seconds step) const;
 

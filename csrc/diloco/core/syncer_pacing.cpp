@@ -25,10 +25,10 @@ bool SyncerCore::Impl::trains(const Session& session) const {
 // It is made at most once in an event, and only if a round has a use for it.
 const Pacing& SyncerCore::Impl::pacing() {
   if (pacing_now) return *pacing_now;
-  std::vector<LinkCost> links;
-  links.reserve(sessions.size());
+  std::vector<LearnerSpeed> learners;
+  learners.reserve(sessions.size());
   for (const auto& [id, session] : sessions) {
-    if (trains(session)) links.push_back(session.link.cost());
+    if (trains(session)) learners.push_back({session.link.cost(), session.step_s.value_or(0.0)});
   }
   Traffic all;
   for (FragmentId p = 0; p < slots.size(); ++p) {
@@ -36,16 +36,13 @@ const Pacing& SyncerCore::Impl::pacing() {
     all.up += traffic_of(p).up;
     all.down += traffic_of(p).down;
   }
-  return pacing_now.emplace(links, all, settings.sync_every * xi_step(), settings.min_quorum);
+  return pacing_now.emplace(learners, all, settings);
 }
 
-// A learner whose step is a large part of the sync interval would delay every round by one.
-bool SyncerCore::Impl::steps_in_time(const Session& session, Seconds step) const {
-  return session.step_s.value_or(step) <= step * std::max(2.0, settings.sync_every / 4.0);
-}
+Seconds SyncerCore::Impl::step_of(const Session& session) { return session.step_s.value_or(pacing().step_s()); }
 
-bool SyncerCore::Impl::sets_pace(const Session& session, Seconds step) {
-  return trains(session) && steps_in_time(session, step) && pacing().keeps_up(session.link.cost());
+bool SyncerCore::Impl::sets_pace(const Session& session) {
+  return trains(session) && pacing().steps_in_time(session.step_s.value_or(0.0)) && pacing().keeps_up(session.link.cost());
 }
 
 bool SyncerCore::Impl::lags(const Session& session) {
@@ -54,9 +51,9 @@ bool SyncerCore::Impl::lags(const Session& session) {
 
 // Versions for a link that lags wait in its outbox, where newer ones replace them. In the buffers of the network they would
 // only grow older. The end of a version is always acknowledged, so sending resumes.
-bool SyncerCore::Impl::downlink_is_full(const Session& session) const {
+bool SyncerCore::Impl::downlink_is_full(const Session& session) {
   const Traffic in_flight{0, session.link.bytes_in_flight()};
-  return !session.delivered_at_byte.empty() && in_flight.down_s(session.link.cost()) > session.link.round_trip_s() + xi_step();
+  return !session.delivered_at_byte.empty() && in_flight.down_s(session.link.cost()) > session.link.round_trip_s() + pacing().step_s();
 }
 
 Seconds SyncerCore::Impl::merge_s_per_sync() const {
@@ -80,21 +77,24 @@ void SyncerCore::Impl::time_merge(const Round& round) {
 }
 
 // Contributions would only grow older in a queue of merges.
-TimePoint SyncerCore::Impl::merger_ready_at(Seconds step) const {
+TimePoint SyncerCore::Impl::merger_ready_at() {
   TimePoint free_at = merged_at;
   for (const auto& [number, round] : rounds) {
     if (round.phase != RoundPhase::kPersisting) free_at = std::max(free_at, round.opened) + slots[round.fragment].merge_s;
   }
-  return free_at - step;
+  return free_at - pacing().step_s();
 }
 
-TimePoint SyncerCore::Impl::links_ready_at(FragmentId p, Seconds step) {
+TimePoint SyncerCore::Impl::links_ready_at(FragmentId p) {
   std::vector<OpenRound> open;
   for (const auto& [number, round] : rounds) open.push_back({round.opened, traffic_of(round.fragment)});
   TimePoint at = 0.0;
   for (const auto& [id, session] : sessions) {
-    if (!session.has(p) || !sets_pace(session, step)) continue;
-    at = std::max(at, room_at(session.link, pacing().expected(session.link.cost()), open, traffic_of(p), step));
+    if (!session.has(p) || !sets_pace(session)) continue;
+    at = std::max(at, room_at(session.link, pacing().expected(session.link.cost()), open, traffic_of(p), pacing().step_s()));
+    // Its uplink is busy with the run's first weights.
+    const auto from_it = [&](const FragmentSlot& slot) { return slot.init_from == session.id; };
+    if (std::ranges::any_of(slots, from_it)) at = std::max(at, now + settings.heartbeat_interval_s);
     // It can only be asked once it has adopted the version that holds its last contribution.
     if (session.adopted[p] < session.account->merged_in[p]) at = std::max(at, session.adopts_by[p]);
   }
@@ -102,16 +102,15 @@ TimePoint SyncerCore::Impl::links_ready_at(FragmentId p, Seconds step) {
 }
 
 // The session is waited for until then, at twice the expected time of the download.
-void SyncerCore::Impl::expect_adoption(Session& session, FragmentId p, Seconds step) {
+void SyncerCore::Impl::expect_adoption(Session& session, FragmentId p) {
   const LinkCost cost = pacing().expected(session.link.cost());
   // Before the first download has been timed, the uplink is the best guess.
   const TimePoint delivered = session.link.downlink_free_at({cost.up, cost.down > 0.0 ? cost.down : cost.up});
-  session.adopts_by[p] = now + 2.0 * std::max(0.0, delivered - now) + 1.25 * session.step_s.value_or(step);
+  session.adopts_by[p] = now + 2.0 * std::max(0.0, delivered - now) + 1.25 * step_of(session);
 }
 
 // As long as a learner that sets the pace is uploading, and at least for the adaptive window.
-void SyncerCore::Impl::follow_uploads(Round& round, Seconds step) {
-  const std::uint64_t chunk = std::min(settings.chunk_bytes, largest_contribution());
+void SyncerCore::Impl::follow_uploads(Round& round) {
   TimePoint until = now;
   for (const SessionId id : round.waiting) {
     const auto found = sessions.find(id);
@@ -119,9 +118,9 @@ void SyncerCore::Impl::follow_uploads(Round& round, Seconds step) {
     const Session& session = found->second;
     if (!pacing().keeps_up(session.link.cost())) continue;
     until = std::max(until, round.window_end);
-    if (!steps_in_time(session, step)) continue;
+    if (!pacing().steps_in_time(session.step_s.value_or(0.0))) continue;
     const Seconds patience =
-        upload_patience_s(session.link, pacing().expected(session.link.cost()), chunk, session.step_s.value_or(step));
+        upload_patience_s(session.link, pacing().expected(session.link.cost()), settings.chunk_bytes, step_of(session));
     // Time that all learners have needed, or that the syncer takes to validate an upload, is not held against this one.
     const TimePoint since = session.pulled[round.fragment] ? std::max(session.link.progress_at(), *round.quorum_at) : now;
     until = std::max(until, since + patience);
@@ -153,10 +152,9 @@ std::vector<FragmentId> SyncerCore::Impl::next_in_backlog(const Session& session
 // round, and would be applied on top of a step that had already stood for all.
 double SyncerCore::Impl::share_of(const Round& round, double members_weight) {
   const FragmentId p = round.fragment;
-  const Seconds step = xi_step();
   double missing = 0.0;
   for (const auto& [id, session] : sessions) {
-    if (!session.has(p) || session.adopted[p].epoch != epoch || session.rest || !sets_pace(session, step)) continue;
+    if (!session.has(p) || session.adopted[p].epoch != epoch || session.rest || !sets_pace(session)) continue;
     const Account& account = *session.account;
     const auto is_this = [&](const Contribution& member) { return member.incarnation == account.incarnation; };
     if (account.tokens <= account.merged_to[p] || std::ranges::any_of(round.members, is_this)) continue;

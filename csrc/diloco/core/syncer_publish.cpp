@@ -115,12 +115,11 @@ void SyncerCore::Impl::publish(FragmentId p, std::uint64_t round, Clock clock, I
     begin.previous = slot.change->previous;
     slot.change->begin = std::make_shared<const std::string>(encode(begin));
   }
-  const Seconds step = xi_step();
   for (auto& [id, session] : sessions) {
     if (session.control == 0 || !session.whole) continue;
     if (only != 0 && session.account->incarnation != only) continue;
     queue_image(session, p);
-    if (paces_rounds()) expect_adoption(session, p, step);
+    if (paces_rounds()) expect_adoption(session, p);
     pump(session);
   }
 }

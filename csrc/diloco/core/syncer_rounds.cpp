@@ -76,7 +76,7 @@ void SyncerCore::Impl::open_rounds(std::optional<Clock> clock, Seconds step) {
     }
     if (!earliest || under_way() >= limit) return;
     if (!round_fits(p)) return;
-    if (const TimePoint ready = paces_rounds() ? std::max(links_ready_at(p, step), merger_ready_at(step)) : now; ready > now) {
+    if (const TimePoint ready = paces_rounds() ? std::max(links_ready_at(p), merger_ready_at()) : now; ready > now) {
       links_busy_until = ready;
       return;
     }
@@ -145,8 +145,10 @@ void SyncerCore::Impl::count_missed(const Round& round) {
     const auto late = std::count_if(session.missed.begin(), session.missed.end(), [](unsigned n) { return n >= kSayAt; });
     if (missed != kSayAt || late > 1) continue;
     log(pace_level(), fmt::format("learner '{}' was too late for {} rounds of fragment {} in a row; what it sends is "
-                                        "merged in later ones (a longer grace window, or a faster link, would help)",
-                                        session.account->learner, missed, round.fragment));
+                                        "merged in later ones ({} would help)",
+                                        session.account->learner, missed, round.fragment,
+                                        paces_rounds() && settings.grace_cap_s == 0.0 ? "a faster link, or shorter steps,"
+                                                                                      : "a longer grace window, or a faster link,"));
   }
 }
 
@@ -186,7 +188,7 @@ void SyncerCore::Impl::check_rounds(Seconds step) {
       round.deadline = round.window_end = now + window.seconds;
       round.capped = window.capped;
     }
-    if (round.quorum_at && view.waited_for > 0 && paces_rounds()) follow_uploads(round, step);
+    if (round.quorum_at && view.waited_for > 0 && paces_rounds()) follow_uploads(round);
     view.deadline = round.deadline;
     view.capped = round.capped;
     const Decision decision = decide(view, settings, now);
@@ -213,9 +215,11 @@ void SyncerCore::Impl::close_round(Round& round, const std::string& reason) {
   MergeJob job = merge_job(settings, slot, slot.state, slot.image.bytes);
   job.next_version = {epoch, slot.state->version.n + 1};
   round.weights.clear();
-  for (const auto& member : round.members) {
-    const double weight = member_weight(settings, member.begin.to - member.begin.from, member.begin.c_steps,
-                                        member.begin.base, slot.state->version);
+  for (auto& member : round.members) {
+    const Session* session = session_with(member.incarnation);
+    member.discount = session && lags(*session) ? lag_discount(slot.state->version.n - member.begin.base.n) : 1.0;
+    const double weight = member.discount * member_weight(settings, member.begin.to - member.begin.from, member.begin.c_steps,
+                                                          member.begin.base, slot.state->version);
     const auto base = slot.retained.find(member.begin.base);
     job.members.push_back({member.learner, member.payload, weight, member.norms,
                            base == slot.retained.end() ? nullptr : base->second});
@@ -301,6 +305,7 @@ void SyncerCore::Impl::on_merge_done(const MergeDone& done) {
                        {"from", member.begin.from}, {"to", member.begin.to}, {"steps", member.begin.c_steps},
                        {"clock", member.begin.clock}, {"base", to_json(member.begin.base)}, {"weight", round.weights[i]},
                        {"norm", total_norm(member.norms)}, {"answer_s", member.arrived - member.asked}});
+    if (member.discount != 1.0) members.back()["discount"] = member.discount;
     if (done.result.sums) members.back()["payload"] = hex(done.result.sums->payloads[i]);
   }
   nlohmann::json line{{"event", "merge"}, {"round", round.id}, {"fragment", p}, {"clock", round.clock},

@@ -213,7 +213,9 @@ void SyncerCore::Impl::announce_layout() {
     text += fmt::format(", {} of them on this shard, {} of {}", owned_fragments(), options.shard, options.shards);
   }
   log(LogLevel::kInfo, text);
-  if (settings.merge_overrides == Settings{}.merge_overrides) return;  // common names, which few models have all of
+  Settings of_preset;
+  of_preset.set("preset", settings.get("preset"));
+  if (settings.merge_overrides == of_preset.merge_overrides) return;  // common names, which few models have all of
   for (const auto& rule : unmatched_rules(*layout, settings)) {
     log(LogLevel::kWarning, fmt::format("merge_overrides: \"{}\" matches no parameter of this model, such as '{}'; rules are "
                                         "separated by semicolons", rule, layout->tensors.front().name));

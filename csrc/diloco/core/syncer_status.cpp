@@ -55,7 +55,9 @@ std::string SyncerCore::Impl::waiting_text() const {
   if (!clock_now()) {
     return fmt::format("fewer than {} learners (min_quorum) have made a step lately", settings.min_quorum);
   }
-  for (FragmentId p = 0; p < slots.size() && !links_busy_until; ++p) {  // say_pace() reports slow links
+  // Rounds that follow each other as fast as the links allow are not stuck; say_pace() reports them.
+  const bool paced = paces_rounds() && (links_busy_until || now - merged_at < 2.0 * round_s.value_or(0.0));
+  for (FragmentId p = 0; p < slots.size() && !paced; ++p) {
     if (slots[p].due_since != 0.0 && now - slots[p].due_since > 1.0) {
       return fmt::format("fragment {} is due since {:.1f} s: {} round(s) open, {} of {} payload bytes held", p,
                          now - slots[p].due_since, rounds.size(), payload_bytes_held(), options.payload_memory_bytes);

@@ -23,6 +23,14 @@ bool matches(const TensorSpec& tensor, const std::regex& pattern) {
                      [&](const std::string& alias) { return std::regex_search(alias, pattern); });
 }
 
+// Such a matrix is a small output layer or a router under a name that no rule knows. It has few singular values to even out,
+// and iso_gain makes it overshoot.
+bool is_thin(const TensorSpec& tensor) {
+  const MatrixStack stack = MatrixStack::of(tensor.shape);
+  const std::size_t side = std::min(stack.rows, stack.columns);
+  return side < 16 && std::max(stack.rows, stack.columns) >= 8 * side;
+}
+
 // By segment.
 std::vector<MergeKind> merge_kinds(const Layout& layout, const PayloadLayout& payload, const Settings& settings) {
   std::vector<MergeKind> kinds;
@@ -30,7 +38,8 @@ std::vector<MergeKind> merge_kinds(const Layout& layout, const PayloadLayout& pa
   for (const Segment& segment : payload.segments) {
     const TensorSpec& tensor = layout.tensors.at(segment.tensor);
     const auto rule = std::find_if(rules.begin(), rules.end(), [&](const MergeRule& r) { return matches(tensor, r.name); });
-    const MergeKind usual = tensor.shape.size() >= 2 ? settings.merge : MergeKind::kMean;
+    const bool hidden = tensor.shape.size() >= 2 && !(settings.merge == MergeKind::kIso && is_thin(tensor));
+    const MergeKind usual = hidden ? settings.merge : MergeKind::kMean;
     kinds.push_back(rule != rules.end() ? rule->merge : usual);
   }
   return kinds;

@@ -47,8 +47,8 @@ void LinkMeter::sent(std::uint64_t bytes, bool last, TimePoint now) {
 void LinkMeter::acknowledged(std::uint64_t bytes, TimePoint now) {
   bytes = std::min(bytes, bytes_in_flight());
   if (bytes == 0) return;
-  // Until the round trip is known, a long link cannot be told from a narrow one.
-  if (round_trip_s_) down_.add(bytes, now - downlink_busy_since());
+  // Until the round trip is known, only bytes that queued behind others tell a narrow link from a long one.
+  if (round_trip_s_ || unacknowledged_.front().at < acknowledged_at_) down_.add(bytes, now - downlink_busy_since());
   acknowledged_ += bytes;
   acknowledged_at_ = now;
   while (!unacknowledged_.empty() && unacknowledged_.front().end <= acknowledged_) unacknowledged_.pop_front();
@@ -56,6 +56,12 @@ void LinkMeter::acknowledged(std::uint64_t bytes, TimePoint now) {
 
 TimePoint LinkMeter::downlink_busy_since() const {
   return unacknowledged_.empty() ? acknowledged_at_ : std::max(acknowledged_at_, unacknowledged_.front().at + round_trip_s());
+}
+
+std::uint64_t LinkMeter::largest_owed() const {
+  std::uint64_t largest = 0;
+  for (const auto& [fragment, bytes] : owed_) largest = std::max(largest, bytes);
+  return largest;
 }
 
 TimePoint LinkMeter::uplink_free_at(const LinkCost& cost) const {

@@ -18,18 +18,25 @@ double median(std::vector<double>& values) { return ranked(values, (values.size(
 
 }  // namespace
 
-Pacing::Pacing(std::span<const LinkCost> links, const Traffic& model, Seconds period_s, std::uint32_t quorum) : model_(model) {
+Pacing::Pacing(std::span<const LearnerSpeed> learners, const Traffic& model, const Settings& settings) : model_(model) {
   std::vector<double> values;
-  values.reserve(links.size());
+  values.reserve(learners.size());
+  const std::size_t last_of_quorum = settings.min_quorum - 1;
+  for (const LearnerSpeed& learner : learners) {
+    if (learner.step_s > 0.0) values.push_back(learner.step_s);
+  }
+  step_s_ = std::max(median(values), ranked(values, last_of_quorum));
+  longest_step_s_ = step_s_ * std::max(2.0, settings.sync_every / 4.0);
+  values.clear();
   for (const auto direction : {&LinkCost::up, &LinkCost::down}) {
-    for (const LinkCost& link : links) {
-      if (link.*direction > 0.0) values.push_back(link.*direction);
+    for (const LearnerSpeed& learner : learners) {
+      if (learner.link.*direction > 0.0) values.push_back(learner.link.*direction);
     }
     median_.*direction = median(values);
     values.clear();
   }
-  for (const LinkCost& link : links) values.push_back(cycle_s(link));
-  longest_cycle_s_ = std::max({period_s, 2.0 * median(values), ranked(values, quorum - 1)});
+  for (const LearnerSpeed& learner : learners) values.push_back(cycle_s(learner.link));
+  longest_cycle_s_ = std::max({settings.sync_every * step_s_, 2.0 * median(values), ranked(values, last_of_quorum)});
 }
 
 LinkCost Pacing::expected(const LinkCost& measured) const {
@@ -54,7 +61,12 @@ TimePoint room_at(const LinkMeter& link, const LinkCost& cost, std::span<const O
 }
 
 Seconds upload_patience_s(const LinkMeter& link, const LinkCost& cost, std::uint64_t chunk_bytes, Seconds step_s) {
-  return 1.25 * step_s + 2.0 * link.round_trip_s() + 3.0 * static_cast<double>(chunk_bytes) * cost.up;
+  return 1.25 * step_s + 2.0 * link.round_trip_s() + 3.0 * Traffic{std::min(chunk_bytes, link.largest_owed()), 0}.up_s(cost);
+}
+
+double lag_discount(std::uint64_t versions_behind) {
+  const double age = 1.0 + static_cast<double>(std::max<std::uint64_t>(versions_behind, 1));
+  return 1.0 / (age * age * age);
 }
 
 }  // namespace diloco

@@ -6,22 +6,32 @@
 #include <span>
 #include <vector>
 
+#include "diloco/base/settings.h"
 #include "diloco/base/types.h"
 #include "diloco/quorum/link_meter.h"
 
 namespace diloco {
 
-// Which links rounds are paced by. Every other link lags: its learner contributes when it can and is not waited for.
+struct LearnerSpeed {
+  LinkCost link;
+  Seconds step_s = 0.0;  // 0: not known yet
+};
+
+// Which learners rounds are paced by. Every other one contributes when it can and is not waited for.
 class Pacing {
  public:
-  Pacing() = default;
-  // `links`: of the learners that train. `model`: the bytes of one sync of all fragments. `period_s`: sync_every steps.
-  Pacing(std::span<const LinkCost> links, const Traffic& model, Seconds period_s, std::uint32_t quorum);
+  // `learners`: those that train. `model`: the bytes of one sync of all fragments.
+  Pacing(std::span<const LearnerSpeed> learners, const Traffic& model, const Settings& settings);
+
+  // The median learner's step, or the slowest of a quorum. The fastest learner's would follow every burst of its reports.
+  Seconds step_s() const { return step_s_; }
+  // A learner whose step is a large part of the sync interval would delay every round by one.
+  bool steps_in_time(Seconds step_s) const { return step_s <= longest_step_s_; }
 
   // A direction that has not been measured is taken to be like the median link's.
   LinkCost expected(const LinkCost& measured) const;
-  // A link keeps up if it carries the model within the period, or within twice the time that the median link needs. The
-  // fastest `quorum` links always do.
+  // A link keeps up if it carries the model within sync_every steps, or within twice the time that the median link needs.
+  // The fastest min_quorum links always do.
   bool keeps_up(const LinkCost& measured) const { return cycle_s(measured) <= longest_cycle_s_; }
 
  private:
@@ -29,7 +39,7 @@ class Pacing {
 
   Traffic model_;
   LinkCost median_;
-  Seconds longest_cycle_s_ = 0.0;
+  Seconds step_s_ = 0.0, longest_step_s_ = 0.0, longest_cycle_s_ = 0.0;
 };
 
 // A round whose result has not been queued for the learners yet.
@@ -46,5 +56,9 @@ TimePoint room_at(const LinkMeter& link, const LinkCost& cost, std::span<const O
 // How long an upload may make no progress before a round stops waiting for it: the learner's step, at whose end it may
 // have to stage, and generous multiples of its round trip and of one chunk.
 Seconds upload_patience_s(const LinkMeter& link, const LinkCost& cost, std::uint64_t chunk_bytes, Seconds step_s);
+
+// The factor on the weight of a contribution from a link that lags, whose base is so many versions old. Such a contribution
+// spans several rounds and repeats much of the progress that they have made, so at its full weight it makes the model worse.
+double lag_discount(std::uint64_t versions_behind);
 
 }  // namespace diloco

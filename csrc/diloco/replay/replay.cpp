@@ -210,7 +210,8 @@ Replayed Replay::take_merge(const Line& line, bool cosines) {
       return differs("bytes of a contribution", std::to_string(job.in.bytes), std::to_string(payload.bytes->size()));
     }
     const Version base = Line::version_of(member.at("base"));
-    weights.push_back(member_weight(settings_, count_of(member.at("to")) - count_of(member.at("from")),
+    weights.push_back(member.value("discount", 1.0) *
+                      member_weight(settings_, count_of(member.at("to")) - count_of(member.at("from")),
                                     count_of(member.at("steps")), base, before));
     const auto image = fragment.retained.find(base);
     std::vector<double> norms = screen(job.in, payload.bytes->data()).norms;

@@ -28,7 +28,7 @@ bool rounds_can_be_complete(const ClusterOptions& options) {
 
 }  // namespace
 
-// A learner that was in the last two rounds of a fragment, and has been undisturbed since, is in this one.
+// A learner that was in the last two rounds of a fragment is in this one, if the run has been undisturbed since.
 void ShardInvariants::Impl::check_complete(FragmentId p, const MergeJob& job) {
   FragmentBooks& books = fragments[p];
   const auto& members = books.closing->members;
@@ -43,7 +43,7 @@ void ShardInvariants::Impl::check_complete(FragmentId p, const MergeJob& job) {
     }
     all_here = false;
     const TimePoint since = std::exchange(own.in_rounds_since, {-1.0, -1.0})[0];
-    const bool undisturbed = since > std::max(run.well_since[life.learner], run.shard_well_since[shard]) && !run.huge_values;
+    const bool undisturbed = since > std::max(std::ranges::max(run.well_since), run.shard_well_since[shard]) && !run.huge_values;
     if (!undisturbed || life.poisoned || !rounds_can_be_complete(options)) continue;
     fail("complete_rounds", fmt::format("fragment {} is merged without {}, which trains over the same link as the {} members", p,
                                         life.id, members.size()));

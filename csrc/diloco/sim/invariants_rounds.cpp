@@ -138,7 +138,10 @@ void ShardInvariants::runs_merge(const RunMerge& merge, const MergeResult& resul
   double sum = 0.0;
   for (std::size_t i = 0; i < closing.members.size(); ++i) {
     const auto& [life, copy] = closing.members[i];
-    const double weight = weight_of(at.settings, copy, books.newest);
+    double weight = weight_of(at.settings, copy, books.newest);
+    // Whose link lags is the core's measurement. How much such a learner counts is not.
+    const double lagging = weight / std::pow(1.0 + std::max(1.0, static_cast<double>(books.newest.n - copy.base.n)), 3.0);
+    if (same && at.settings.grace == Grace::kAuto && close_to(lagging, members[i].weight)) weight = lagging;
     sum += weight;
     closing.weights.push_back(weight);
     if (same && !close_to(weight, members[i].weight)) {

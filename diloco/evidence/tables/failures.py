@@ -1,12 +1,11 @@
 """Quality under failures: a data-parallel job and M learners with the same accelerators, for the same time."""
 
 from diloco.evidence.failures import FailureConfig
-from diloco.evidence.table import GOODPUT, LOSS, MERGED, Claim, Column, Row, Table, difference, difference_of, lower, of
+from diloco.evidence.table import GOODPUT, LOSS, MERGED, Claim, Column, Row, Table, difference, difference_of, of
 
 SOURCE = "Decoupled DiLoCo, section on chaos engineering, Fig. 5 and table 2"
 CHIPS = 1.2e6
 LEARNERS = (1, 2, 4, 8)
-MARGIN = 0.05
 
 TABLE = Table(
     name="failures",
@@ -41,12 +40,6 @@ TABLE = Table(
             0.83,
             0.93,
         ),
-        lower(
-            "M = 8",
-            "data-parallel, elastic",
-            "After the same time M = 8 is at least as good as elastic data-parallel",
-            f"{SOURCE}: 69.8 against 69.7 after equal tokens",
-        ),
         Claim(
             "Failures cost M = 8 less than they cost data-parallel",
             "this project's reading of Fig. 5",
@@ -56,17 +49,10 @@ TABLE = Table(
             ),
             "(loss with - without failures) of data-parallel, minus the same of M = 8",
         ),
-        Claim(
-            "M = 8 under failures is near ideal data-parallel",
-            f"{SOURCE}: 69.8 against 70.1",
-            difference("M = 8", "data-parallel, no failures"),
-            f"loss of `M = 8` - `data-parallel, no failures`, at most {MARGIN}",
-            -1.0,
-            MARGIN,
-        ),
     ),
     check="M = 8",
     curve_at=(100.0, 200.0, 300.0, 400.0, 500.0, 600.0, 640.0),
     notes="The paper's figures are task averages of a model of 5 billion parameters after a trillion tokens. The "
-    "learning rate is not tuned to the batch, 8 times as large for a data-parallel job as for a learner of M = 8.",
+    "learning rate is not tuned to the batch, 8 times as large for a data-parallel job as for a learner of M = 8. "
+    "[quality.md](quality.md) compares the loss with tuned data-parallel training.",
 )

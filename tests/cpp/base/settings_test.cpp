@@ -131,7 +131,7 @@ TEST(Settings, CombinationsWithoutSenseNameBothSides) {
       {{{"grace_s", "2"}}, "grace_s is used only with grace = fixed, got grace_s 2"},
       {{{"grace", "none"}, {"grace_cap_s", "2"}}, "grace_cap_s is used only with grace = adaptive"},
       {{{"merge_overrides", "(=mean"}}, "merge_overrides must have a regular expression (ECMAScript) before \"=mean\", got \"(\""},
-      {{{"merge_overrides", "w=rda;embed"}}, "merge_overrides must be rules REGEX=mean or REGEX=rda, separated by semicolons, got \"embed\""},
+      {{{"merge_overrides", "w=rda;embed"}}, "merge_overrides must be rules REGEX=mean, REGEX=rda or REGEX=iso, separated by semicolons, got \"embed\""},
       {{{"merge_overrides", "=mean"}}, "merge_overrides must be rules REGEX=mean"},
       {{{"outer_momentum", "0.9"}}, "outer_momentum is used only with outer_optimizer = nesterov, delayed_nesterov or adam, got 0.9"},
       {{{"outer_optimizer", "delayed_nesterov"}}, "outer_optimizer = delayed_nesterov needs outer_momentum above 0, got 0"},
@@ -203,7 +203,7 @@ TEST(Presets, SetEverythingThatIsNotGivenInAnyOrder) {
 }
 
 TEST(Presets, AreValidAndSayWhatTheyAre) {
-  EXPECT_EQ(presets().size(), 5u);
+  EXPECT_EQ(presets().size(), 6u);
   for (const auto& preset : presets()) {
     Settings settings;
     settings.set("preset", preset.name);

@@ -81,6 +81,14 @@ TEST(Iso, ARoundFlattensHiddenMatricesAndAveragesTheRest) {
   EXPECT_LT(test::distance(test::merged_from_zero(builder), expected), 1e-4 * test::norm(expected));
 }
 
+TEST(Iso, ThinMatricesAreAveragedUnlessARuleNamesThem) {
+  auto builder = iso_job({{test::tensor("a", {1, 32}), test::tensor("b", {512, 10}), test::tensor("c", {16, 512})}}, {}, 3.0);
+  ASSERT_EQ(builder.job.iso.tensors.size(), 1U);
+  EXPECT_TRUE(builder.job.iso.has(2));
+  builder.settings.merge_overrides = "^b$=iso";
+  EXPECT_TRUE(iso_plan(builder.layout, builder.job.in, builder.settings).has(1));
+}
+
 TEST(Iso, TheOrderOfThePartsChangesNoBit) {
   constexpr std::size_t kNumel = std::size_t{40} * 1700;
   auto builder = iso_job({{test::tensor("w", {40, 1700})}}, test::random_floats(kNumel, 3), 2.0);

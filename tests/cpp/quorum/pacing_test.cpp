@@ -53,12 +53,21 @@ TEST(LinkMeter, ALearnerJoinsUntilItHasWhatWasQueuedThen) {
 TEST(Pacing, ALinkKeepsUpWithTheScheduleOrWithTheMedianLink) {
   const Traffic model{100, 100};
   const std::array<LinkCost, 4> links = {{{1, 1}, {1, 1}, {1.9, 1}, {1, 5}}};
-  const Pacing stretched(links, model, 24.0, 1);
+  const std::array<LearnerSpeed, 4> learners = {{{links[0], 0.001}, {links[1], 1}, {links[2], 1}, {links[3], 7}}};
+  const auto pacing = [&](std::uint32_t sync_every, std::uint32_t quorum) {
+    Settings settings;
+    settings.sync_every = sync_every;
+    settings.min_quorum = quorum;
+    return Pacing(learners, model, settings);
+  };
+  const Pacing stretched = pacing(24, 1);
+  EXPECT_TRUE(stretched.steps_in_time(6.0));  // whatever one learner's burst of reports suggests
+  EXPECT_FALSE(stretched.steps_in_time(7.0));
   EXPECT_TRUE(stretched.keeps_up(links[2]));
   EXPECT_FALSE(stretched.keeps_up(links[3]));
   EXPECT_TRUE(stretched.keeps_up({}));  // not measured yet
-  EXPECT_TRUE(Pacing(links, model, 500.0, 1).keeps_up(links[3]));
-  EXPECT_TRUE(Pacing(links, model, 24.0, 4).keeps_up(links[3]));  // no round closes without it
+  EXPECT_TRUE(pacing(500, 1).keeps_up(links[3]));
+  EXPECT_TRUE(pacing(24, 4).keeps_up(links[3]));  // no round closes without it
 }
 
 TEST(Pacing, ARoundOpensWhenNeitherDirectionWouldQueue) {

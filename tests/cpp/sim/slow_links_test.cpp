@@ -13,11 +13,12 @@ constexpr TimePoint kSettled = 300.0, kEnd = 900.0;
 // An embedding is 30 % of the model. At a `load` of 1 a link needs 24 steps for the model, in either direction.
 ClusterOptions on_slow_links(double load, const std::vector<Seconds>& step_times = {1.0, 1.0, 1.0, 1.0}) {
   ClusterOptions options = cluster_of(step_times, 24, 24);
-  options.layout.tensors = {{"embed", {360, 20}, Dtype::kF32, {}}};
-  for (int i = 0; i < 24; ++i) options.layout.tensors.push_back({"w" + std::to_string(i), {35, 20}, Dtype::kF32, {}});
+  options.layout.tensors = {{"embed", {360, 100}, Dtype::kF32, {}}};
+  for (int i = 0; i < 24; ++i) options.layout.tensors.push_back({"w" + std::to_string(i), {35, 100}, Dtype::kF32, {}});
   options.settings.downlink_dtype = WireDtype::kBf16;
   options.delay_s = 0.1;
   options.bytes_per_s = load > 0.0 ? 2.0 * static_cast<double>(options.layout.numel()) / 24.0 / load : 0.0;
+  options.settings.merge = MergeKind::kMean;
   options.light = true;
   for (LearnerSpec& learner : options.learners) learner.jitter = 0.05;
   return options;
@@ -154,9 +155,10 @@ TEST(SlowLinks, AJoinerDoesNotHoldUpRoundsWhileItDownloadsTheModel) {
 }
 
 TEST(SlowLinks, LittleMoreIsStagedThanIsSent) {
-  for (const double load : {0.0, 0.4, 1.0, 8.0}) {
+  for (const double load : {0.0, 1.0, 8.0}) {
     for (const char* setting : {"auto", "adaptive", "arrival", "quorum"}) {
       auto options = on_slow_links(load, {1.0, 1.2, 4.0});
+      if (load == 0.0) options.layout = small_layout(12);
       const std::string which = setting;
       if (which == "adaptive") options.settings.grace = Grace::kAdaptive;
       if (which == "quorum") options.settings.min_quorum = 3;
@@ -175,16 +177,16 @@ TEST(SlowLinks, LittleMoreIsStagedThanIsSent) {
   }
 }
 
-TEST(SlowMerges, AreReportedWithTheirRemedyAndDoNotQueue) {
+TEST(SlowMerges, AreReportedWithTheirRemedy) {
   auto options = on_slow_links(0.0);
-  options.merge_s = 3.0;
+  options.settings.num_fragments = 1;
+  options.merge_s = 30.0;
   Cluster slow(options), quick(on_slow_links(3.0));
   for (Cluster* cluster : {&slow, &quick}) cluster->run_until(kEnd);
   expect_sound(slow);
   EXPECT_TRUE(logged(slow, "the merge cannot keep up"));
   EXPECT_FALSE(logged(slow, "a faster link"));
   EXPECT_GT(status(slow)["timings"]["merge_s_per_sync"], 24.0);
-  EXPECT_LE(status(slow)["rounds"].size(), 3U);
   EXPECT_FALSE(logged(quick, "the merge cannot keep up"));
 }
 

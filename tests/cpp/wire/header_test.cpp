@@ -52,7 +52,7 @@ TEST(WireHeader, HasTheDocumentedBytes) {
   const Encoded bytes = encode_header(h);
   const auto byte = [&](std::size_t i) { return std::to_integer<int>(bytes[i]); };
   EXPECT_EQ(std::string(reinterpret_cast<const char*>(bytes.data()), 4), "DLCo");
-  EXPECT_EQ(byte(4), 1);
+  EXPECT_EQ(byte(4), 2);
   EXPECT_EQ(byte(5), 0);
   EXPECT_EQ(byte(6), 11);
   EXPECT_EQ(byte(8), 0x88);
@@ -145,7 +145,7 @@ TEST(WireHeader, ChecksumMismatchIsNamed) {
 }
 
 TEST(WireHeader, OtherVersionsHelloAndRejectDecodeSoThatBothVersionsCanBeNamed) {
-  for (const std::uint16_t version : {std::uint16_t{0}, std::uint16_t{2}, std::uint16_t{65535}}) {
+  for (const std::uint16_t version : {std::uint16_t{0}, std::uint16_t{1}, std::uint16_t{65535}}) {
     for (const MessageType type : {MessageType::kHello, MessageType::kReject}) {
       Encoded bytes = encode_header({});
       bytes[at::kProtocol] = static_cast<std::byte>(version & 0xff);
@@ -166,7 +166,7 @@ TEST(WireHeader, OtherVersionsOtherMessagesAreRefusedNamingBoth) {
   h.protocol = 7;
   const std::string why = refusal(encode_header(h));
   EXPECT_NE(why.find("version 7"), std::string::npos) << why;
-  EXPECT_NE(why.find("expected 1"), std::string::npos) << why;
+  EXPECT_NE(why.find("expected 2"), std::string::npos) << why;
 }
 
 TEST(WireHeader, LimitsExistForEveryTypeAndOnlyChunksFollowChunkBytes) {

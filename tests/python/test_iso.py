@@ -1,0 +1,114 @@
+"""The isotropic merge: the operator beside the SVD, a run with replay, and what doctor says of its cost."""
+
+import json
+
+import pytest
+import torch
+from toys import train_step
+from typer.testing import CliRunner
+
+import diloco
+from diloco.cli import app
+from diloco.doctor import LearnerSide, SyncerSide, check_learner, check_syncer
+from diloco.doctor.merge import iso_operations
+
+isotropic = torch.ops.diloco.isotropic
+
+
+def with_singular_values(values, rows, columns):
+    generator = torch.Generator().manual_seed(0)
+    u, v = (torch.linalg.qr(torch.randn(n, len(values), generator=generator)).Q for n in (rows, columns))
+    return (u * values) @ v.T, u, v
+
+
+def hidden_layers():
+    torch.manual_seed(0)
+    return torch.nn.Sequential(torch.nn.Linear(6, 32), torch.nn.Linear(32, 32), torch.nn.Linear(32, 2))
+
+
+@pytest.mark.parametrize("shape", [(40, 130), (130, 40), (40, 40)])
+def test_singular_values_are_replaced_by_about_their_mean(shape, device):
+    values = torch.logspace(0, -2, 40)
+    matrix, u, v = with_singular_values(values, *shape)
+    found = u.T @ isotropic(matrix.to(device), 2.0).cpu() @ v / 2.0
+    torch.testing.assert_close(found, found.diag().diag(), atol=1e-4, rtol=0)  # the singular vectors stay
+    assert 0.65 < found.diag().min() / values.mean() < found.diag().max() / values.mean() < 1.35
+    assert found.diag().mean() == pytest.approx(values.mean(), rel=0.1)
+
+
+def test_a_rank_deficient_matrix_gains_neither_rank_nor_length(device):
+    matrix, _, _ = with_singular_values(torch.tensor([5.0, 1.0, 0.1]), 30, 50)
+    found = isotropic(matrix.to(device)).cpu()
+    values = torch.linalg.svdvals(found)
+    assert values[2] > 0.5 * values[0] and values[3] < 1e-3 * values[0]
+    assert found.norm() <= matrix.norm()
+
+
+def test_threads_and_strides_change_no_bit():
+    matrix = torch.randn(300, 200).T
+    before = torch.get_num_threads()
+    torch.set_num_threads(3)
+    try:
+        found = isotropic(matrix)
+    finally:
+        torch.set_num_threads(before)
+    assert torch.equal(found, isotropic(matrix.contiguous()))
+
+
+def test_wrong_arguments_are_refused():
+    with pytest.raises(ValueError, match="expected float32 matrices, got BFloat16"):
+        isotropic(torch.ones(2, 2, dtype=torch.bfloat16))
+    with pytest.raises(ValueError, match="expected a finite gain above 0, got 0"):
+        isotropic(torch.ones(2, 2), 0.0)
+
+
+def test_a_pretrain_run_with_an_incomplete_round_replays_bit_for_bit(run, tmp_path):
+    capture = tmp_path / "capture"
+    syncer = run.syncer(preset="pretrain", options=["--capture", str(capture)])
+    a, b = (run.learner(syncer, name, seed=ord(name), step_time_s=0.01) for name in "ab")
+    syncer.wait_merges("b", 8)
+    b.pause()
+    syncer.wait_merges("a", 8)
+    b.resume()
+    syncer.wait_merges("b", 4)
+    run.end(syncer, a, b)
+    merges = [line for line in map(json.loads, run.logs[0].read_text().splitlines()) if line["event"] == "merge"]
+    assert {merge["share"] < 1.0 for merge in merges} == {True, False}
+    done = CliRunner().invoke(app, ["replay", str(run.logs[0]), "--capture", str(capture)])
+    assert done.exit_code == 0, done.output
+
+
+def test_capture_is_refused_where_replay_could_not_repeat_the_merge(tmp_path):
+    with pytest.raises(ValueError, match="leave out capture or merge_device"):
+        diloco.Syncer(preset="pretrain", merge_device="cpu", event_log=tmp_path / "log", capture=tmp_path / "capture")
+
+
+def merge_check(report):
+    return next(check for check in report.checks if check.name == "merge")
+
+
+def test_doctor_estimates_the_merge_before_a_run():
+    def asked(step_s, preset="pretrain"):
+        side = SyncerSide("127.0.0.1:0", settings={"preset": preset}, model="test_iso:hidden_layers", step_s=step_s)
+        return check_syncer(side)
+
+    assert asked(1e3).ready
+    assert "give --step-s" in merge_check(asked(0.0)).text
+    wrong = asked(1e-9).first_wrong
+    assert wrong.name == "merge" and "--merge-threads" in wrong.text and "raise sync_every to" in wrong.text
+    assert asked(1e-9, preset="finetune").ready
+    assert iso_operations([(2, 3, 10), (1, 10, 3)]) == 3 * (9 * 10 + 27 + 2 * 9 * 10)
+
+
+def test_doctor_reports_the_merge_time_of_a_running_syncer():
+    model = hidden_layers()
+    inner = torch.optim.SGD(model.parameters(), lr=0.01)
+    with (
+        diloco.Syncer(preset="pretrain", mode="lockstep", shutdown_s=0.1) as syncer,
+        diloco.DiLoCoOptimizer(inner, model, syncer=syncer.endpoint, tokens=lambda: 1) as optimizer,
+    ):
+        for step in range(20):
+            train_step(model, optimizer, step)
+        slow, quick = (merge_check(check_learner(LearnerSide(syncer.endpoint, step_s=s))) for s in (1e3, 1e-9))
+    assert "measured by the syncer" in slow.text and "expected" not in slow.text
+    assert "expected a merge that keeps up" in quick.text

@@ -1,0 +1,23 @@
+"""Model quality on a slow link, in simulated time, and the results page."""
+
+import sys
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks" / "quality"))
+
+from results import Results
+from run import DATA_PARALLEL, Run, train
+from study import PAGE, with_tables
+
+
+def test_pretrain_on_a_slow_link_is_close_to_data_parallel_with_complete_rounds():
+    baseline = train(Run(DATA_PARALLEL, steps=400))
+    ours = train(Run("preset=pretrain", steps=400, model_steps=10.8))
+    assert ours.complete_rounds >= 0.95
+    assert ours.merged >= 0.95
+    assert ours.loss <= 1.015 * baseline.loss
+    assert ours.loss <= 2.05  # a fault that both share must not hide in the ratio
+
+
+def test_the_page_shows_the_recorded_results():
+    assert with_tables(PAGE.read_text(), Results()) == PAGE.read_text()
