@@ -27,6 +27,7 @@ ROOT = Path(__file__).resolve().parents[2]
 BUILD = Path(os.environ.get("DILOCO_BUILD_DIR", ROOT / "build" / str(sys.implementation.cache_tag)))
 QUICK = {"sync_every": 8, "num_fragments": 4, "heartbeat_interval_s": 0.2, "heartbeat_timeout_s": 1.5}
 MOMENTUM = {"outer_optimizer": "nesterov", "outer_momentum": 0.5, "outer_lr": 0.5}
+ONE_ISOTROPIC = {"merge_overrides": "^2.weight=iso"}  # the other matrices have RDA
 
 
 class Tape:
@@ -64,7 +65,7 @@ def recorded(folder: Path, rounds: int) -> Tape:
         for life in range(2):
             tape.logs.append(folder / f"events-{life}.jsonl")
             folders = ["--capture", str(tape.capture), "--state-dir", str(folder / "state")]
-            options = {"event_log": tape.logs[-1], "options": folders, **QUICK, **MOMENTUM}
+            options = {"event_log": tape.logs[-1], "options": folders, **QUICK, **MOMENTUM, **ONE_ISOTROPIC}
             syncer = SyncerProcess(**options) if syncer is None else syncer.restart(**options)
             stack.callback(syncer.close)
             for name in sorted(set("abcd") - set(running)):
@@ -115,7 +116,7 @@ def test_a_restart_from_each_snapshot_begins_with_its_bits_and_is_made_again(tap
         again.logs.append(tmp_path / f"{snapshot.name}.jsonl")
         options = ["--capture", str(again.capture), "--from-snapshot", str(snapshot)]
         with (
-            SyncerProcess(event_log=again.logs[0], options=options, **QUICK, **MOMENTUM) as syncer,
+            SyncerProcess(event_log=again.logs[0], options=options, **QUICK, **MOMENTUM, **ONE_ISOTROPIC) as syncer,
             ExitStack() as stack,
         ):
             for name in names:

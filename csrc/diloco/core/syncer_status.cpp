@@ -56,7 +56,11 @@ std::string SyncerCore::Impl::waiting_text() const {
     return fmt::format("fewer than {} learners (min_quorum) have made a step lately", settings.min_quorum);
   }
   // Rounds that follow each other as fast as the links allow are not stuck; say_pace() reports them.
-  const bool paced = paces_rounds() && (links_busy_until || now - merged_at < 2.0 * round_s.value_or(0.0));
+  const auto uploads = [](const auto& entry) {
+    return std::ranges::any_of(entry.second.screens, [](const auto& arriving) { return arriving != nullptr; });
+  };
+  const bool paced = paces_rounds() && (links_busy_until || now - merged_at < 2.0 * round_s.value_or(0.0) ||
+                                        std::ranges::any_of(sessions, uploads));
   for (FragmentId p = 0; p < slots.size() && !paced; ++p) {
     if (slots[p].due_since != 0.0 && now - slots[p].due_since > 1.0) {
       return fmt::format("fragment {} is due since {:.1f} s: {} round(s) open, {} of {} payload bytes held", p,

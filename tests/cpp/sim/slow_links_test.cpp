@@ -148,9 +148,14 @@ TEST(SlowLinks, AJoinerDoesNotHoldUpRoundsWhileItDownloadsTheModel) {
   auto options = on_slow_links(0.6);
   options.learners[3].start_s = kSettled + 50.0;
   Cluster cluster(options);
+  cluster.run_until(options.learners[3].start_s);
+  const std::size_t before = cluster.merges().size();
+  cluster.run_until(options.learners[3].start_s + 0.6 * 24.0);  // the time of its download
+  EXPECT_GE(cluster.merges().size() - before, 9U);               // 14 are due, and the embedding may delay some
   cluster.run_until(kEnd);
   expect_sound(cluster);
-  EXPECT_LT(std::ranges::max(intervals(cluster)), 24.0 * 1.6);
+  // Rounds then pause once, for the versions that have queued behind the download.
+  EXPECT_LT(std::ranges::max(intervals(cluster)), 2 * 24.0);
   EXPECT_EQ(cluster.merges().back().members.size(), 4U);
 }
 
