@@ -1,5 +1,5 @@
 # Each target does all the set-up it needs on a fresh machine. CONTRIBUTING.md explains them.
-.PHONY: help setup demo test test-gpu soak soak-peers
+.PHONY: help setup demo test test-gpu soak soak-peers race
 
 help:
 	@echo "make setup  system packages, .venv, torch, build (quick when nothing changed)"
@@ -8,6 +8,7 @@ help:
 	@echo "make test-gpu   every test of a device, and the GPU benchmark, on a machine that has one"
 	@echo "make soak   long proofs; writes a report under docs/soak/"
 	@echo "make soak-peers   beside torchft and DiLoCo by hand; writes benchmarks/RESULTS-peers.md"
+	@echo "make race   time to a fixed loss on slow links, beside DDP and torchft; writes benchmarks/RESULTS-race.md"
 
 setup:
 	@tools/setup.sh
@@ -27,3 +28,7 @@ soak: setup
 soak-peers: setup
 	@benchmarks/peers/setup.sh
 	@.venv/bin/python benchmarks/peers/compare.py $(ARGS)
+
+race: setup
+	@benchmarks/peers/setup.sh
+	@nice -n -10 .venv/bin/python -m benchmarks.peers.race $(ARGS)

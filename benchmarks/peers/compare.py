@@ -27,6 +27,7 @@ from typing import Any
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 TORCHFT = ROOT / "build" / "peers" / "bin"
+TORCHFT_RELEASE = "torchft-nightly 2026.10.26"  # as setup.sh installs it
 SLOW = (1, 2, 5)
 TOKENS = 256  # training.TOKENS
 START_S = 60.0
@@ -161,7 +162,7 @@ def report(stragglers: list[dict[str, Any]], kills: list[dict[str, Any]], comman
 
     here = common("diloco.peers.1", command, 0)
     machine, software = here["machine"], here["software"]
-    names = {"ours": "this package", "torchft": "torchft-nightly 2026.10.26, DiLoCo", "by_hand": "by hand, Gloo"}
+    names = {"ours": "this package", "torchft": f"{TORCHFT_RELEASE}, DiLoCo", "by_hand": "by hand, Gloo"}
     lines = [
         "# Beside torchft and DiLoCo by hand",
         "",

@@ -1,0 +1,52 @@
+"""The model, batches and inner optimizer of one learner, from the task of the quality results."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor, nn
+
+from benchmarks.peers.race.rules import SEED
+from benchmarks.quality import task
+
+TASK = task.TASKS["gpt"]
+Weights = dict[str, Tensor]
+
+
+class Inner:
+    """The step of task.Trainer in two halves, because each contestant wraps the model or the optimizer."""
+
+    def __init__(self, rank: int, lr: float) -> None:
+        self.model = task.Model(TASK, SEED)
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr, betas=(0.9, 0.95), fused=True)
+        self._lr, self._steps = lr, 0
+        self._data, self._generator = task.text(TASK, False), torch.Generator().manual_seed(1000 * SEED + rank)
+
+    def batch(self) -> Tensor:
+        return task.sample(self._data, task.BATCH, self._generator)
+
+    def prepare(self, loss: Tensor, progress: float = 0.0) -> None:
+        """Does everything before optimizer.step(). With `progress` at 0 the rate is constant after the warm-up."""
+        self._steps += 1
+        self.optimizer.param_groups[0]["lr"] = self._lr * task.schedule(self._steps, progress)
+        self.model.zero_grad()
+        loss.backward()
+        nn.utils.clip_grad_norm_(self.model.parameters(), 1.0, foreach=True)
+
+
+def held_out_loss(weights: Weights) -> float:
+    model = task.Model(TASK, SEED)
+    model.load_state_dict(weights)
+    return task.held_out_loss(TASK, model)
+
+
+def fragment_names(model: nn.Module, count: int) -> list[list[str]]:
+    """Splits the parameters into fragments of nearly equal size for torchft, which leaves that to its user."""
+    sizes = {name: parameter.numel() for name, parameter in model.named_parameters()}
+    fragments: list[list[str]] = [[] for _ in range(count)]
+    for name in sorted(sizes, key=lambda name: -sizes[name]):
+        min(fragments, key=lambda names: sum(sizes[other] for other in names)).append(name)
+    return fragments
+
+
+def outer_optimizer(parameters: list[Tensor], lr: float, momentum: float) -> torch.optim.SGD:
+    return torch.optim.SGD(parameters, lr=lr, momentum=momentum, nesterov=momentum > 0)
