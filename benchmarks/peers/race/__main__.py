@@ -10,7 +10,8 @@ import argparse
 import json
 import math
 import sys
-from concurrent.futures import ThreadPoolExecutor, as_completed
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import torch
@@ -34,7 +35,7 @@ from diloco._report import common
 from diloco.testing import missing
 
 PROBE_STEPS = 16
-MARGIN = 1.25  # A rival's heat has this many times the steps that it needed in simulation.
+DDP_MARGIN, TORCHFT_MARGIN = 1.1, 1.25  # A rival's heat has this many times the steps that it needed in simulation.
 
 
 def calibrated_rate_mbit(parameters: int) -> float:
@@ -59,31 +60,37 @@ def planned(results: Record, contestant: str, scenario: str) -> Heat:
     if contestant == "ours":
         return Heat(*place, 3 * REFERENCE_STEPS // 2)
     if contestant == "ddp":
-        return Heat(*place, round(MARGIN * REFERENCE_STEPS), results["search"]["ddp"]["lr"])
+        return Heat(*place, round(DDP_MARGIN * REFERENCE_STEPS), results["search"]["ddp"]["lr"])
     trial = search.best_trial(results["search"]["torchft"], scenario)
     settings = Torchft(**trial["settings"])
-    return Heat(*place, round(MARGIN * (trial["steps"] or trial["stopped"])), settings.lr, settings)
+    return Heat(*place, round(TORCHFT_MARGIN * (trial["steps"] or trial["stopped"])), settings.lr, settings)
 
 
 def save(results: Record, file: Path) -> None:
     file.write_text(json.dumps(results, separators=(",", ":")) + "\n")
 
 
+def finished(heats: list[Heat]) -> Iterator[tuple[Heat, Record]]:
+    """DDP mostly waits, so its two heats run side by side. A third heat beside them makes steps late on two cores."""
+    yield from ((one, heat.run(one)) for one in heats if one.contestant != "ddp")
+    waiting = [one for one in heats if one.contestant == "ddp"]
+    with ThreadPoolExecutor(len(SLOWDOWNS)) as pool:
+        yield from zip(waiting, pool.map(heat.run, waiting), strict=True)
+
+
 def race(results: Record, heats: list[Heat], file: Path) -> bool:
-    """Returns whether all heats kept their pace. DDP mostly waits, so its heats run beside the others."""
+    """Returns whether all heats kept their pace."""
     kept = True
-    with ThreadPoolExecutor(len(SLOWDOWNS)) as beside, ThreadPoolExecutor(1) as in_turn:
-        running = {(beside if one.contestant == "ddp" else in_turn).submit(heat.run, one): one for one in heats}
-        for done in as_completed(running):
-            one, record = running[done], done.result()
-            if problem := next(filter(None, map(pace.missed, record["pace"])), ""):
-                print(f"The result of {one.contestant} ({one.scenario}) is refused, because {problem}.", flush=True)
-                results["heats"][one.scenario].pop(one.contestant, None)
-                kept = False
-            else:
-                print(f"The heat of {one.contestant} ({one.scenario}) is recorded.", flush=True)
-                results["heats"][one.scenario][one.contestant] = common("diloco.race.1", "make race", SEED) | record
-            save(results, file)
+    for one, record in finished(heats):
+        if problem := next(filter(None, map(pace.missed, record["pace"])), ""):
+            print(f"The result of {one.contestant} ({one.scenario}) is refused, because {problem}.", flush=True)
+            print(f"Its learners measured {record['pace']}.", flush=True)
+            results["heats"][one.scenario].pop(one.contestant, None)
+            kept = False
+        else:
+            print(f"The heat of {one.contestant} ({one.scenario}) is recorded.", flush=True)
+            results["heats"][one.scenario][one.contestant] = common("diloco.race.1", "make race", SEED) | record
+        save(results, file)
     return kept
 
 

@@ -86,8 +86,8 @@ def method(results: Record) -> str:
         the learners. The syncer and torchft's lighthouse run on the hub, so the syncer has the bandwidth of all
         {rules.LEARNERS} links. The rivals' all-reduce cannot use a machine in that place.""",
         f"""**Compute.** Sleeping pads the compute of each step to {1e3 * rules.STEP_S:.0f} ms, which stands for
-        an accelerator. The straggler's step takes {SLOWDOWNS["straggler"]} times as long. Communication, merging and the
-        outer step take their real time.""",
+        an accelerator. The straggler's step takes {SLOWDOWNS["straggler"]} times as long. Communication, merging and
+        the outer step take their real time.""",
         """**Clock.** The clock starts when all learners are connected and have the initial weights. Learner 0 copies
         the global weights that it holds every few steps, and the copies are evaluated after the run. The time
         to the target is the first crossing, interpolated linearly.""",
@@ -154,16 +154,16 @@ def write(results: Record, picture: str) -> str:
         "## Commands",
         "The race needs root, for the network namespaces.",
         "```sh\n"
-        "make race                       # Runs all six heats.\n"
+        "make race                       # Runs all contestants in both scenarios.\n"
         'make race ARGS="--only ours"    # Repeats one contestant with the same target and link.\n'
         'make race ARGS="--report"       # Writes this page and the plot from RESULTS-race.json.\n'
-        'make race ARGS="--search"       # Searches the rivals\' settings again, and then runs all heats.\n'
+        'make race ARGS="--search"       # Searches the rivals\' settings again, and then races.\n'
         "```",
         "## Method",
         method(results),
         "## Measured conditions",
         prose(
-            f"""DDP's two heats run beside the other four, which run in turn. A heat is refused if a learner's mean
+            f"""A heat is one run of one contestant. DDP's two heats run side by side. A heat is refused if a learner's mean
             compute time is off by more than {100 * pace.MOST_MEAN_ERROR:.0f} %, or if more than
             {100 * pace.MOST_LATE_SHARE:.0f} % of its steps are late, which means {pace.LATE} times their nominal time.
             Sent bytes are those of learner 0, with all headers. A complete round has contributions of all learners."""
@@ -177,7 +177,8 @@ def write(results: Record, picture: str) -> str:
             Delay is `fragment_sync_delay`, and Alpha is `fragment_update_alpha`.
             The last two columns predict the time to the
             target from the steps and from the part of each transfer that the delay does not hide. The settings with
-            the bold times race. A trial stops when it can no longer be the best in either scenario."""
+            the bold times race. A trial stops when it can no longer be the best in either scenario.
+            A wider search may find settings that are somewhat better."""
         ),
         torchft_search(results["search"]["torchft"]),
     ]
