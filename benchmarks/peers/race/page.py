@@ -163,8 +163,8 @@ def write(results: Record, picture: str) -> str:
         method(results),
         "## Measured conditions",
         prose(
-            f"""A heat is one run of one contestant. DDP's two heats run side by side. A heat is refused if a learner's mean
-            compute time is off by more than {100 * pace.MOST_MEAN_ERROR:.0f} %, or if more than
+            f"""A heat is one run of one contestant. DDP's two heats run side by side. A heat is refused if a
+            learner's mean compute time is off by more than {100 * pace.MOST_MEAN_ERROR:.0f} %, or if more than
             {100 * pace.MOST_LATE_SHARE:.0f} % of its steps are late, which means {pace.LATE} times their nominal time.
             Sent bytes are those of learner 0, with all headers. A complete round has contributions of all learners."""
         ),

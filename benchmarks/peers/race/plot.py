@@ -15,11 +15,11 @@ def panel(axes: Axes, heats: Record, target: float) -> None:
     axes.axhline(target, color="black", linewidth=0.8, linestyle="--")
     axes.annotate(
         f"target {target:.3f}",
-        (1, target),
-        (-4, 4),
+        (0.55, target),
+        (0, -13),
         xycoords=("axes fraction", "data"),
         textcoords="offset points",
-        ha="right",
+        ha="center",
     )
     for name in (name for name in CONTESTANTS if name in heats):
         times, losses, _ = zip(*heats[name]["curve"], strict=True)
