@@ -31,7 +31,7 @@ def test_settings_change_while_the_run_goes_on(run, capsys):
     argv = [sys.executable, "-m", "diloco", "ctl", "set", "outer_lr=0.5", "grace=none", "--syncer", syncer.endpoint]
     done = subprocess.run(argv, capture_output=True, text=True, timeout=90, check=False)
     assert (done.returncode, done.stderr) == (0, "")
-    assert done.stdout == "grace = none (was adaptive), outer_lr = 0.5 (was 1)\n"
+    assert done.stdout == "grace = none (was auto), outer_lr = 0.5 (was 1)\n"
     told = diloco.status(syncer.endpoint)["settings"]
     assert (told["outer_lr"], told["grace"]) == ("0.5", "none")
     syncer.wait_for("ctl")
@@ -175,8 +175,8 @@ def test_orders_outlive_the_syncer_until_it_is_started_with_another_value(syncer
     first.kill()
     assert at_start(outer_lr=0.9) == at_start(outer_lr=0.9) == ("0.5", "fixed")
     assert at_start(outer_lr=0.9, grace="none") == ("0.5", "none")  # grace_s no longer fits
-    assert at_start("the stored order outer_lr = 0.5 no longer holds", outer_lr=0.7) == ("0.7", "adaptive")
-    assert at_start(outer_lr=0.9) == ("0.9", "adaptive")
+    assert at_start("the stored order outer_lr = 0.5 no longer holds", outer_lr=0.7) == ("0.7", "auto")
+    assert at_start(outer_lr=0.9) == ("0.9", "auto")
 
 
 def test_an_order_is_stored_although_no_merge_follows(syncer, process, tmp_path):

@@ -33,7 +33,7 @@ def test_singular_values_are_replaced_by_about_their_mean(shape, device):
     found = u.T @ isotropic(matrix.to(device), 2.0).cpu() @ v / 2.0
     torch.testing.assert_close(found, found.diag().diag(), atol=1e-4, rtol=0)  # the singular vectors stay
     assert 0.65 < found.diag().min() / values.mean() < found.diag().max() / values.mean() < 1.35
-    assert found.diag().mean() == pytest.approx(values.mean(), rel=0.1)
+    assert found.diag().mean().item() == pytest.approx(values.mean().item(), rel=0.1)
 
 
 def test_a_rank_deficient_matrix_gains_neither_rank_nor_length(device):

@@ -38,6 +38,14 @@ def test_a_released_program_still_stores_a_whole_run(tmp_path):
     assert stored == {path.name for path in (RELEASED / COMMITS[0]).iterdir()} - {"keys"}
 
 
+def test_what_went_with_the_released_default_grace_is_still_accepted():
+    with (
+        diloco.Syncer(grace_gamma=0.5, grace_cap_s=2.0, shutdown_s=0.1) as syncer,
+        diloco.Learner(torch.nn.Linear(2, 2), syncer.endpoint, learner_id="a", grace="adaptive"),
+    ):
+        assert [learner["id"] for learner in syncer.status()["learners"]] == ["a"]
+
+
 @pytest.mark.parametrize("commit", COMMITS)
 def test_released_key_files_still_admit_a_learner(commit, syncer, tmp_path):
     keys = shutil.copytree(RELEASED / commit / "keys", tmp_path / "keys")

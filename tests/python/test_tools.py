@@ -229,7 +229,7 @@ def test_every_mutation_has_its_line_once_and_there_are_enough() -> None:
     asked = "quorum grace counters versions ledger credit mailbox supersede eligibility arming sign"
     assert {mutation.kind for mutation in caught} >= set(asked.split())
     quick = [mutation for mutation in tool.MUTATIONS if mutation.quick]
-    assert sum(bool(mutation.caught_by) for mutation in quick) == 4
+    assert sum(bool(mutation.caught_by) for mutation in quick) == 5
 
 
 @pytest.mark.parametrize(

@@ -87,6 +87,7 @@ TimePoint SyncerCore::Impl::merger_ready_at() {
 
 TimePoint SyncerCore::Impl::links_ready_at(FragmentId p) {
   std::vector<OpenRound> open;
+  open.reserve(rounds.size());
   for (const auto& [number, round] : rounds) open.push_back({round.opened, traffic_of(round.fragment)});
   TimePoint at = 0.0;
   for (const auto& [id, session] : sessions) {

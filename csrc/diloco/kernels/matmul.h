@@ -17,9 +17,7 @@ struct MatrixView {
   std::size_t rows = 0, columns = 0;
   std::size_t row_stride = 0, column_stride = 1;
 
-  static MatrixView row_major(const float* values, std::size_t rows, std::size_t columns) {
-    return {values, rows, columns, columns, 1};
-  }
+  static MatrixView row_major(const float* values, std::size_t rows, std::size_t columns) { return {values, rows, columns, columns, 1}; }
   MatrixView transposed() const { return {values, columns, rows, column_stride, row_stride}; }
 };
 

@@ -48,8 +48,7 @@ Seconds Pacing::cycle_s(const LinkCost& measured) const {
   return std::max(model_.up_s(cost), model_.down_s(cost));
 }
 
-TimePoint room_at(const LinkMeter& link, const LinkCost& cost, std::span<const OpenRound> open, const Traffic& next,
-                  Seconds slack_s) {
+TimePoint room_at(const LinkMeter& link, const LinkCost& cost, std::span<const OpenRound> open, const Traffic& next, Seconds slack_s) {
   // Both times are as the syncer sees them: a round trip after the PULL, or the version, was sent.
   const Seconds round_trip = link.round_trip_s();
   TimePoint downlink = link.downlink_free_at(cost);

@@ -50,8 +50,7 @@ struct OpenRound {
 
 // The earliest time to open a round of `next`, such that neither its upload nor its result queues on this link for longer than
 // `slack_s`. Time in a queue would only make the pseudo-gradient older. `open` is in the order of opening.
-TimePoint room_at(const LinkMeter& link, const LinkCost& cost, std::span<const OpenRound> open, const Traffic& next,
-                  Seconds slack_s);
+TimePoint room_at(const LinkMeter& link, const LinkCost& cost, std::span<const OpenRound> open, const Traffic& next, Seconds slack_s);
 
 // How long an upload may make no progress before a round stops waiting for it: the learner's step, at whose end it may
 // have to stage, and generous multiples of its round trip and of one chunk.

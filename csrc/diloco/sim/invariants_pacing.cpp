@@ -21,8 +21,8 @@ bool rounds_can_be_complete(const ClusterOptions& options) {
   return std::ranges::all_of(options.learners, [&](const LearnerSpec& learner) {
     const Link link = options.link_of(learner);
     return link.delay_s == first.delay_s && link.jitter_s == 0.0 && link.up_bytes_per_s == first.up_bytes_per_s &&
-           link.down_bytes_per_s == first.down_bytes_per_s && learner.step_s <= kStepRatio * fastest &&
-           learner.jitter <= kStepJitter && !learner.late_copies;
+           link.down_bytes_per_s == first.down_bytes_per_s && learner.step_s <= kStepRatio * fastest && learner.jitter <= kStepJitter &&
+           !learner.late_copies;
   });
 }
 
@@ -45,13 +45,13 @@ void ShardInvariants::Impl::check_complete(FragmentId p, const MergeJob& job) {
     const TimePoint since = std::exchange(own.in_rounds_since, {-1.0, -1.0})[0];
     const bool undisturbed = since > std::max(std::ranges::max(run.well_since), run.shard_well_since[shard]) && !run.huge_values;
     if (!undisturbed || life.poisoned || !rounds_can_be_complete(options)) continue;
-    fail("complete_rounds", fmt::format("fragment {} is merged without {}, which trains over the same link as the {} members", p,
-                                        life.id, members.size()));
+    fail("complete_rounds",
+         fmt::format("fragment {} is merged without {}, which trains over the same link as the {} members", p, life.id, members.size()));
   }
   const bool whole_step = all_here || settings.grace != Grace::kAuto || settings.mode != Mode::kDecoupled;
   if (whole_step ? job.share != 1.0 : !(job.share > 0.0 && job.share <= 1.0)) {
-    fail("share", fmt::format("fragment {} takes {} of a step with {} members of {} learners", p, job.share, members.size(),
-                              sessions.size()));
+    fail("share",
+         fmt::format("fragment {} takes {} of a step with {} members of {} learners", p, job.share, members.size(), sessions.size()));
   }
 }
 

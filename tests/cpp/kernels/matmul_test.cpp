@@ -37,8 +37,8 @@ TEST(Matmul, EveryElementIsOneChainOfFusedMultiplyAdds) {
   for (const auto& [rows, depth, columns] : kSizes) {
     const test::Floats left = test::random_floats(rows * depth, 1), right = test::random_floats(depth * columns, 2);
     const auto a = MatrixView::row_major(left.data(), rows, depth);
-    for (const auto& b : {MatrixView::row_major(right.data(), depth, columns),
-                          MatrixView::row_major(right.data(), columns, depth).transposed()}) {
+    for (const auto& b :
+         {MatrixView::row_major(right.data(), depth, columns), MatrixView::row_major(right.data(), columns, depth).transposed()}) {
       test::Floats out(rows * columns);
       matmul.product(a, b, out.data(), last_first);
       EXPECT_EQ(test::bits_of(out), test::bits_of(chains_of_fma(a, b))) << rows << " x " << depth << " x " << columns;

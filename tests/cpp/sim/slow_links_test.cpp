@@ -11,10 +11,10 @@ namespace {
 constexpr TimePoint kSettled = 300.0, kEnd = 900.0;
 
 // An embedding is 30 % of the model. At a `load` of 1 a link needs 24 steps for the model, in either direction.
-ClusterOptions on_slow_links(double load, const std::vector<Seconds>& step_times = {1.0, 1.0, 1.0, 1.0}) {
+ClusterOptions on_slow_links(double load, const std::vector<Seconds>& step_times = {1.0, 1.0, 1.0, 1.0}, std::int64_t columns = 100) {
   ClusterOptions options = cluster_of(step_times, 24, 24);
-  options.layout.tensors = {{"embed", {360, 100}, Dtype::kF32, {}}};
-  for (int i = 0; i < 24; ++i) options.layout.tensors.push_back({"w" + std::to_string(i), {35, 100}, Dtype::kF32, {}});
+  options.layout.tensors = {{"embed", {360, columns}, Dtype::kF32, {}}};
+  for (int i = 0; i < 24; ++i) options.layout.tensors.push_back({"w" + std::to_string(i), {35, columns}, Dtype::kF32, {}});
   options.settings.downlink_dtype = WireDtype::kBf16;
   options.delay_s = 0.1;
   options.bytes_per_s = load > 0.0 ? 2.0 * static_cast<double>(options.layout.numel()) / 24.0 / load : 0.0;
@@ -151,7 +151,7 @@ TEST(SlowLinks, AJoinerDoesNotHoldUpRoundsWhileItDownloadsTheModel) {
   cluster.run_until(options.learners[3].start_s);
   const std::size_t before = cluster.merges().size();
   cluster.run_until(options.learners[3].start_s + 0.6 * 24.0);  // the time of its download
-  EXPECT_GE(cluster.merges().size() - before, 9U);               // 14 are due, and the embedding may delay some
+  EXPECT_GE(cluster.merges().size() - before, 9U);              // 14 are due, and the embedding may delay some
   cluster.run_until(kEnd);
   expect_sound(cluster);
   // Rounds then pause once, for the versions that have queued behind the download.
@@ -162,8 +162,7 @@ TEST(SlowLinks, AJoinerDoesNotHoldUpRoundsWhileItDownloadsTheModel) {
 TEST(SlowLinks, LittleMoreIsStagedThanIsSent) {
   for (const double load : {0.0, 1.0, 8.0}) {
     for (const char* setting : {"auto", "adaptive", "arrival", "quorum"}) {
-      auto options = on_slow_links(load, {1.0, 1.2, 4.0});
-      if (load == 0.0) options.layout = small_layout(12);
+      auto options = on_slow_links(load, {1.0, 1.2, 4.0}, 10);
       const std::string which = setting;
       if (which == "adaptive") options.settings.grace = Grace::kAdaptive;
       if (which == "quorum") options.settings.min_quorum = 3;

@@ -101,8 +101,7 @@ void Matmul::multiply(const MatrixView& a, const MatrixView& b, bool lower_only,
   pack<kTileColumns>(b.transposed(), right_, parallel);
   const Product product{left_.data(), right_.data(), a.rows, b.columns, a.columns, lower_only, out};
   const std::size_t down = pieces(a.rows, kBlockRows);
-  parallel(down * pieces(b.columns, kBlockColumns),
-           [&](std::size_t i) { product.block(i % down * kBlockRows, i / down * kBlockColumns); });
+  parallel(down * pieces(b.columns, kBlockColumns), [&](std::size_t i) { product.block(i % down * kBlockRows, i / down * kBlockColumns); });
 }
 
 void Matmul::product(const MatrixView& a, const MatrixView& b, float* out, const Parallel& parallel) {
