@@ -167,7 +167,8 @@ class _Learner:
             raise Wrong(
                 f"{text}: expected room for one more; let one leave, or start the syncer with a larger max_learners"
             )
-        self.report.add("syncer", "ok", text + (f"; it waits: {self.status['waiting']}" if here else ""), **values)
+        waiting = self.status["waiting"]
+        self.report.add("syncer", "ok", text + (f"; it waits: {waiting}" if here and waiting else ""), **values)
 
     def _why_no_status(self, said: str) -> Wrong:
         if not said.startswith("no "):  # somebody answers, and the keys do not fit

@@ -12,6 +12,7 @@ from diloco.cli.units import duration
 from diloco.doctor.report import Report, Wrong
 
 Stack = tuple[int, int, int]  # matrices, rows, columns
+_HEADROOM = 1.5  # of the advice, because the times of merges and steps vary
 _SAMPLE_SIDE = 1024  # larger matrices are merged at about the same rate
 
 
@@ -43,8 +44,9 @@ def report_merge(report: Report, merge_s: float, source: str, settings: Mapping[
     if merge_s > every * step_s:
         cheaper = "; merge = rda costs far less than iso, and gives a worse model" if settings["merge"] == "iso" else ""
         raise Wrong(
-            f"expected a merge that keeps up, but {text}. Give the syncer more cores (--merge-threads) or a GPU "
-            f"(merge_device), or raise sync_every to {math.ceil(merge_s / step_s)}{cheaper}",
+            f"expected a merge that keeps up, but {text}. Raise sync_every to "
+            f"{math.ceil(_HEADROOM * merge_s / step_s)} or more, or give the syncer more cores (see --merge-threads) "
+            f"or a GPU (merge_device of diloco.Syncer){cheaper}",
             merge_s_per_sync=merge_s,
         )
     report.add("merge", "ok", text, merge_s_per_sync=merge_s)

@@ -7,7 +7,11 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True)
 class LearnerSpec:
-    """One learner. `target` is where its data pulls every parameter in a cluster without a model."""
+    """One learner. `target` is where its data pulls every parameter in a cluster without a model.
+
+    `delay_s` (one way) and `bytes_per_s` (in each direction; 0 is unlimited) give it a link of its own. With None it
+    has the cluster's value.
+    """
 
     id: str
     step_s: float = 1.0
@@ -16,8 +20,8 @@ class LearnerSpec:
     jitter: float = 0.0  # a step takes step_s * (1 + uniform(-jitter, jitter))
     target: float = 1.0
     pauses: tuple[tuple[float, float], ...] = ()  # [from, to): makes no steps; its connections live on
-    delay_s: float | None = None  # one way, on its own link; None: the cluster's
-    bytes_per_s: float | None = None  # in each direction of its own link; 0: unlimited; None: the cluster's
+    delay_s: float | None = None
+    bytes_per_s: float | None = None
 
 
 @dataclass(frozen=True)

@@ -11,6 +11,7 @@ import diloco
 from diloco.cli import app
 from diloco.doctor import LearnerSide, SyncerSide, check_learner, check_syncer
 from diloco.doctor.merge import iso_operations
+from diloco.sim import LearnerSpec, VirtualCluster
 
 isotropic = torch.ops.diloco.isotropic
 
@@ -83,6 +84,16 @@ def test_capture_is_refused_where_replay_could_not_repeat_the_merge(tmp_path):
         diloco.Syncer(preset="pretrain", merge_device="cpu", event_log=tmp_path / "log", capture=tmp_path / "capture")
 
 
+def test_a_rule_of_the_user_adds_to_that_of_pretrain_and_the_log_names_the_exceptions():
+    names = ["tok_emb.weight", "member.weight", "out.weight", "hidden.weight"]
+    cluster = VirtualCluster(
+        [LearnerSpec("a")], layout=dict.fromkeys(names, (16, 16)), preset="pretrain", merge_overrides="^out=mean"
+    )
+    cluster.run_until(1.0)
+    (line,) = (line for line in cluster.log_lines() if "2 tensors get the isotropic merge" in line)
+    assert [name in line for name in names] == [True, False, True, False]
+
+
 def merge_check(report):
     return next(check for check in report.checks if check.name == "merge")
 
@@ -95,7 +106,7 @@ def test_doctor_estimates_the_merge_before_a_run():
     assert asked(1e3).ready
     assert "give --step-s" in merge_check(asked(0.0)).text
     wrong = asked(1e-9).first_wrong
-    assert wrong.name == "merge" and "--merge-threads" in wrong.text and "raise sync_every to" in wrong.text
+    assert wrong.name == "merge" and "--merge-threads" in wrong.text and "Raise sync_every to" in wrong.text
     assert asked(1e-9, preset="finetune").ready
     assert iso_operations([(2, 3, 10), (1, 10, 3)]) == 3 * (9 * 10 + 27 + 2 * 9 * 10)
 

@@ -13,7 +13,7 @@ const std::vector<PresetInfo>& presets() {
         {"merge", "iso"},            {"iso_gain", "3"},              {"outer_optimizer", "nesterov"},
         {"outer_lr", "0.7"},         {"outer_momentum", "0.6"},      {"adopt", "rebase"},
         {"downlink_dtype", "bf16"},
-        {"merge_overrides", R"(emb|wte|wpe|lm_head|(^|\.)(head|output|classifier|router|gate)\.weight$|^fc\.weight$=mean)"}}},
+        {"merge_overrides", R"(embed|(^|[._])emb|wte|wpe|lm_head|(^|\.)(head|output|classifier|router|gate)\.weight$|^fc\.weight$=mean)"}}},
       {"decoupled",
        "Decoupled DiLoCo (2026)",
        "Schedule, quorum, grace, weights, merge, anchor and overwriting are the paper's. It publishes no outer learning "

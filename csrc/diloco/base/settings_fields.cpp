@@ -176,7 +176,7 @@ std::vector<Field> make_fields() {
              "values of the weighted mean are replaced by their average (IsoLoCo). 1-D tensors are averaged."),
       text("merge_overrides", &S::merge_overrides,
            "Other rules for some tensors: REGEX=mean, REGEX=rda or REGEX=iso (ECMAScript), separated by semicolons. The first "
-           "one that matches the name anywhere holds, for 1-D tensors too."),
+           "one that matches the name anywhere holds, for 1-D tensors too. The rule of preset = pretrain still follows yours."),
       number("iso_gain", &S::iso_gain, "", {.low = 0, .high = 1e3, .low_open = true},
              "Factor on the result of the isotropic merge, which is shorter than the mean. Tensors with that merge have the outer "
              "learning rate outer_lr * iso_gain."),

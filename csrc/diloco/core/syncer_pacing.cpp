@@ -64,15 +64,16 @@ Seconds SyncerCore::Impl::merge_s_per_sync() const {
 
 // It warns after a whole sync of the model has been too slow, so one interrupted merge is not enough.
 void SyncerCore::Impl::time_merge(const Round& round) {
+  constexpr double kHeadroom = 1.5;  // of the advice, because the times of merges and steps vary
   slots[round.fragment].merge_s = now - std::max(round.closed_at, std::exchange(merged_at, now));
   const Seconds period = settings.sync_every * xi_step(), needed = merge_s_per_sync();
   slow_merges = period > 0.0 && needed > period ? slow_merges + 1 : 0;
   if (slow_merges != owned_fragments() + 1) return;
   log(pace_level(),
       fmt::format("the merge cannot keep up: one sync of the model takes {:.3g} s of merging, and sync_every = {} steps take {:.3g} s, "
-                  "so fragments are synced less often. Give the syncer more cores (--merge-threads) or a GPU (merge_device), or raise "
-                  "sync_every to {:.0f}{}",
-                  needed, settings.sync_every, period, std::ceil(needed / period * settings.sync_every),
+                  "so syncs are delayed. Raise sync_every to {:.0f} or more, or give the syncer more cores (see --merge-threads) or a "
+                  "GPU (merge_device of diloco.Syncer){}",
+                  needed, settings.sync_every, period, std::ceil(kHeadroom * needed / period * settings.sync_every),
                   merges_isotropically(settings) ? "; merge = rda costs far less than iso, and gives a worse model" : ""));
 }
 

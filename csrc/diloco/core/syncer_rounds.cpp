@@ -144,6 +144,12 @@ void SyncerCore::Impl::count_missed(const Round& round) {
     missed = round.waiting.contains(id) ? missed + 1 : 0;
     const auto late = std::count_if(session.missed.begin(), session.missed.end(), [](unsigned n) { return n >= kSayAt; });
     if (missed != kSayAt || late > 1) continue;
+    if (lags(session)) {
+      log(pace_level(), fmt::format("learner '{}' was too late for {} rounds of fragment {} in a row: its link is much slower than the "
+                                    "others'. Its work gets little weight, and is dropped when it is older than max_carry_steps; only "
+                                    "a faster link would let it help", session.account->learner, missed, round.fragment));
+      continue;
+    }
     log(pace_level(), fmt::format("learner '{}' was too late for {} rounds of fragment {} in a row; what it sends is "
                                         "merged in later ones ({} would help)",
                                         session.account->learner, missed, round.fragment,

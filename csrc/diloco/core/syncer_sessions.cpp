@@ -213,6 +213,25 @@ void SyncerCore::Impl::announce_layout() {
     text += fmt::format(", {} of them on this shard, {} of {}", owned_fragments(), options.shard, options.shards);
   }
   log(LogLevel::kInfo, text);
+  if (settings.merge == MergeKind::kIso) {
+    constexpr std::size_t kNamed = 12;
+    std::size_t isotropic = 0;
+    std::vector<std::string> others;
+    for (FragmentId p = 0; p < plan.size(); ++p) {
+      const PayloadLayout payload = payload_layout(*layout, plan, p, PayloadKind::kContribution, settings);
+      const IsoPlan iso = iso_plan(*layout, payload, settings);
+      isotropic += iso.tensors.size();
+      for (std::size_t i = 0; i < payload.segments.size(); ++i) {
+        const TensorSpec& tensor = layout->tensors[payload.segments[i].tensor];
+        if (tensor.shape.size() >= 2 && !iso.has(i)) others.push_back(fmt::format("'{}'", tensor.name));
+      }
+    }
+    const std::size_t count = others.size();
+    if (count > kNamed) others.resize(kNamed), others.push_back("...");
+    log(LogLevel::kInfo, fmt::format("{} tensors get the isotropic merge and iso_gain = {} times the outer step. Embeddings and output "
+                                     "layers should be among the {} matrices that do not (merge_overrides): {}",
+                                     isotropic, settings.iso_gain, count, fmt::join(others, ", ")));
+  }
   Settings of_preset;
   of_preset.set("preset", settings.get("preset"));
   if (settings.merge_overrides == of_preset.merge_overrides) return;  // common names, which few models have all of

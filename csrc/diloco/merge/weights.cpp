@@ -31,10 +31,21 @@ bool is_thin(const TensorSpec& tensor) {
   return side < 16 && std::max(stack.rows, stack.columns) >= 8 * side;
 }
 
+// The user's rules come first and those of pretrain stay behind them, or naming one more layer would give the embeddings iso_gain.
+std::vector<MergeRule> rules_of(const Settings& settings) {
+  std::vector<MergeRule> rules = merge_rules(settings.merge_overrides);
+  if (settings.preset != Preset::kPretrain) return rules;
+  Settings pretrain;
+  pretrain.set("preset", "pretrain");
+  if (pretrain.merge_overrides == settings.merge_overrides) return rules;
+  for (MergeRule& rule : merge_rules(pretrain.merge_overrides)) rules.push_back(std::move(rule));
+  return rules;
+}
+
 // By segment.
 std::vector<MergeKind> merge_kinds(const Layout& layout, const PayloadLayout& payload, const Settings& settings) {
   std::vector<MergeKind> kinds;
-  const std::vector<MergeRule> rules = merge_rules(settings.merge_overrides);
+  const std::vector<MergeRule> rules = rules_of(settings);
   for (const Segment& segment : payload.segments) {
     const TensorSpec& tensor = layout.tensors.at(segment.tensor);
     const auto rule = std::find_if(rules.begin(), rules.end(), [&](const MergeRule& r) { return matches(tensor, r.name); });
