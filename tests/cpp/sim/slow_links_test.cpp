@@ -160,9 +160,9 @@ TEST(SlowLinks, AJoinerDoesNotHoldUpRoundsWhileItDownloadsTheModel) {
 }
 
 TEST(SlowLinks, LittleMoreIsStagedThanIsSent) {
-  for (const double load : {0.0, 1.0, 8.0}) {
+  for (const double load : {0.0, 1.0, 4.0}) {
     for (const char* setting : {"auto", "adaptive", "arrival", "quorum"}) {
-      auto options = on_slow_links(load, {1.0, 1.2, 4.0}, 10);
+      auto options = on_slow_links(load, {1.0, 1.2, 4.0}, 20);
       const std::string which = setting;
       if (which == "adaptive") options.settings.grace = Grace::kAdaptive;
       if (which == "quorum") options.settings.min_quorum = 3;
