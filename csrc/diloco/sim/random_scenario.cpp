@@ -143,11 +143,14 @@ void choose_pacing(Scenario& s) {
   if (random.chance(0.1)) s.settings["merge"] = "iso";
   if (s.settings["grace"] != "adaptive" || random.chance(0.35)) return;
   s.settings["grace"] = "auto";
-  if (!random.chance(0.4)) return;
-  s.settings.erase("grace_cap_s");
-  const Link link{rounded(log_uniform(random, 0.001, 0.3)), 0.0, std::round(log_uniform(random, 1000.0, 5000.0)),
-                  std::round(log_uniform(random, 1000.0, 5000.0))};
+  if (!random.chance(0.5)) return;
+  for (const char* name : {"grace_cap_s", "max_carry_steps"}) s.settings.erase(name);
+  s.settings["sync_every"] = std::to_string(std::max(6ul, std::stoul(s.settings["sync_every"])));
+  s.settings["min_quorum"] = "1";
+  s.settings["overlap_steps"] = "0";  // the adaptive window is then empty
   const Seconds step = s.learners.front().step_s;
+  const auto rate = [&] { return std::round(log_uniform(random, 1000.0, 5000.0)); };
+  const Link link{rounded(log_uniform(random, 0.001, 0.3)), 0.0, rate(), rate()};
   for (LearnerSpec& learner : s.learners) {
     learner.step_s = rounded(step * random.uniform(1.0, 1.4));
     learner.jitter = rounded(random.uniform(0.0, 0.1));
