@@ -2,7 +2,8 @@
 
     .venv/bin/python benchmarks/python/iso_cost.py [--threads N] [--quick]
 
-The operator runs the syncer's kernel on torch's threads. Exit status 1 if it has less than 0.7 of torch's speed.
+The operator runs the syncer's kernel on one thread, and eager torch gets --threads. Exit status 1 if the operator has
+less than 0.7 of torch's speed.
 """
 
 from __future__ import annotations
@@ -62,14 +63,14 @@ def cost_per_sync(matrices: list[tuple[int, int]], layers: int) -> float:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--threads", type=int, default=torch.get_num_threads())
+    parser.add_argument("--threads", type=int, default=1)
     parser.add_argument("--quick", action="store_true", help="the smallest matrices and model only")
     given = parser.parse_args()
     torch.set_num_threads(given.threads)
     rows = [compare(shape, turns=3) for shape in COMPARED[: 2 if given.quick else None]]
     print(table(rows))
     for name, model in list(MODELS.items())[: 1 if given.quick else None]:
-        print(f"{name}: {cost_per_sync(*model):.3g} s per sync on {given.threads} threads", flush=True)
+        print(f"{name}: {cost_per_sync(*model):.3g} s per sync on one thread", flush=True)
     return 0 if all(row.reached for row in rows) else 1
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 import time
 from collections.abc import Iterable, Mapping
 
@@ -22,14 +23,14 @@ def iso_operations(stacks: Iterable[Stack]) -> int:
 
 
 def iso_seconds(stacks: list[Stack]) -> float:
-    """An estimate for this machine's cores, from the time of a sample of the costliest matrix."""
+    """An estimate from a sample of the costliest matrix on one thread. It assumes that every core adds its share."""
     _, rows, columns = max(stacks, key=lambda stack: iso_operations([stack]))
     shrink = max(1.0, math.sqrt(rows * columns) / _SAMPLE_SIDE)
     sample = torch.randn(math.ceil(rows / shrink), math.ceil(columns / shrink))
-    torch.ops.diloco.isotropic(sample)  # the first call starts the threads
+    torch.ops.diloco.isotropic(sample)  # to warm up
     began = time.perf_counter()
     torch.ops.diloco.isotropic(sample)
-    took = time.perf_counter() - began
+    took = (time.perf_counter() - began) / len(os.sched_getaffinity(0))
     return took * iso_operations(stacks) / max(1, iso_operations([(1, sample.shape[0], sample.shape[1])]))
 
 
