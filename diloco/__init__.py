@@ -15,6 +15,7 @@ from diloco.optimizer import DiLoCoOptimizer
 from diloco.parameters import shard_seed
 from diloco.recovery.snapshot import snapshot
 from diloco.recovery.state import Recovery
+from diloco.schedule import ProgressLR
 from diloco.sigterm import leave_on_sigterm
 from diloco.status import status
 from diloco.syncer import Syncer
@@ -26,6 +27,7 @@ __all__ = [
     "Drained",
     "Explanation",
     "Learner",
+    "ProgressLR",
     "Recovery",
     "StepResult",
     "Syncer",

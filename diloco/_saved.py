@@ -12,8 +12,8 @@ import torch
 from torch import Tensor
 
 from diloco._errors import describe_tensor
+from diloco._parallelism import box_of
 from diloco._sharded import is_sharded, like, local, whole
-from diloco.island import box_of
 from diloco.parameters import Parameter
 
 if TYPE_CHECKING:

@@ -120,6 +120,9 @@ class CollectiveLearner(Learner):
     def _finish(self, within_s: float) -> None:
         """Nothing: the other ranks would have to take part."""
 
+    def _budget(self) -> tuple[int, int]:
+        return 0, 0
+
     def _cannot_grow(self) -> str:
         return "in collective mode the ranks cannot add parameters"
 

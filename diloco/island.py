@@ -4,6 +4,7 @@ elements of every parameter; ranks that hold the same are replicas, and the firs
   DDP                       everything on every rank: rank 0 exchanges
   FSDP2, tensor parallel    DTensors with shards: every rank exchanges its own
   HSDP                      the first replica of every shard exchanges
+  pipeline stages           each stage has tensors of its own, spread over its ranks in any of these ways
 """
 
 from __future__ import annotations
@@ -17,16 +18,18 @@ import torch
 import torch.distributed as dist
 from torch.distributed import ProcessGroup
 
-from diloco._errors import describe_tensor
+from diloco._errors import logger
+from diloco._island_model import Copy, Holding, IslandModel, Spec, collision
 from diloco._meeting import Meeting, gather
 from diloco._native import _C
+from diloco._parallelism import box_of, refuse_fsdp1, stage_indices
 from diloco._process_groups import Group, group_of
-from diloco._sharded import is_sharded, local
-from diloco.parameters import Parameter
+from diloco._replicas import REMEDY, ReplicaCheck, describe
+from diloco._sharded import is_sharded
+from diloco.parameters import Named, Parameter
 
 # A group of ranks; None: the default group, if there is one; False: this process alone.
 Ranks: TypeAlias = Group | Literal[False] | None
-Box: TypeAlias = tuple[tuple[int, ...], tuple[int, ...]]  # offset and shape of what a rank holds
 
 
 @dataclass(frozen=True)
@@ -38,6 +41,29 @@ class Island:
     native: _C.Island
     learner_id: str  # rank 0's
     talk: ProcessGroup  # for what is said in Python, between two steps
+    model: IslandModel
+    foreign: list[Spec]  # tensors of other pipeline stages
+    replicas: ReplicaCheck
+
+    def placeholders(self) -> list[tuple[str, torch.Tensor, list[str]]]:
+        """Empty tensors for those of other stages: the native learner is given them behind this rank's own."""
+        return [
+            (spec.name, torch.empty(0, dtype=getattr(torch, spec.dtype), device="cpu"), list(spec.aliases))
+            for spec in self.foreign
+        ]
+
+    def joined(self) -> None:
+        """The ranks have the weights that they begin with. Collective."""
+        with _all_come("make their learner"):
+            self.replicas.differing()
+
+    def before_boundary(self) -> None:
+        self.replicas.before_boundary()
+
+    def after_boundary(self) -> None:
+        """ValueError, on all ranks at the same step, if replicas have drifted apart."""
+        with _all_come("step"):
+            self.replicas.after_boundary()
 
     def from_leader(self, value: Any) -> Any:
         """Rank 0's value, on all ranks, as gather() gives it. Collective."""
@@ -78,7 +104,9 @@ def _group(ranks: Ranks) -> ProcessGroup | None:
     return group if dist.get_world_size(group) > 1 else None
 
 
-def make_island(ranks: Ranks, parameters: list[Parameter], learner_id: str, settings: dict[str, str]) -> Island | None:
+def make_island(
+    ranks: Ranks, model: Named, parameters: list[Parameter], learner_id: str, settings: dict[str, str]
+) -> Island | None:
     """Collective over the island's ranks. ValueError on all of them, naming the first difference, if they disagree on
     the model or the settings, or if a parameter cannot be taken apart; ConnectionError if they do not all come."""
     group = _group(ranks)
@@ -91,114 +119,76 @@ def make_island(ranks: Ranks, parameters: list[Parameter], learner_id: str, sett
                 )
         return None
     with _all_come("make their learner"):
-        return _agree(group, parameters, learner_id, settings)
+        meeting = Meeting(group)
+        talk = meeting.group("talk", range(meeting.size))
+        everybody = gather(talk, {"learner_id": learner_id, "settings": settings} | _describe(model, parameters))
+        _check_agreement(everybody)
+        whole = IslandModel([Holding.from_json(sent["holding"]) for sent in everybody])
+        replicas = ReplicaCheck(talk, whole.copies(), parameters)
+        _say_differences(replicas.differing(), whole, everybody[0]["learner_id"])
+        own = {parameter.name for parameter in parameters}
+        foreign = [spec for spec in whole.specs if spec.name not in own]
+        native = _native(meeting, whole, [parameter.name for parameter in parameters] + [s.name for s in foreign])
+    return Island(meeting.rank, meeting.size, native, everybody[0]["learner_id"], talk, whole, foreign, replicas)
 
 
-def _agree(group: ProcessGroup, parameters: list[Parameter], learner_id: str, settings: dict[str, str]) -> Island:
-    meeting = Meeting(group)
-    rank, size = meeting.rank, meeting.size
-    plan, talk = meeting.group("plan", range(size)), meeting.group("talk", range(size))
-    fault: str | None = None
-    boxes: list[Box] = []
+def _describe(model: Named, parameters: list[Parameter]) -> dict[str, Any]:
+    """What a rank tells the others of itself. A fault is told, too, or they would wait for this rank."""
     try:
+        refuse_fsdp1(model, parameters)
         boxes = [box_of(parameter) for parameter in parameters]
     except ValueError as error:
-        fault = str(error)  # told to all, or they would wait for this rank
-    shapes = [list(parameter.tensor.shape) for parameter in parameters]
-    tensors = [[parameter.name, describe_tensor(parameter.tensor)] for parameter in parameters]
-    mine = _Description(fault, tensors, settings, tuple(boxes), learner_id)
-    everybody = [_Description.of(sent) for sent in gather(talk, asdict(mine))]
-    _check_agreement(everybody)
+        return {"fault": str(error)}
+    specs = []
+    for index, parameter in enumerate(parameters):
+        shape, dtype = list(parameter.tensor.shape), str(parameter.real.dtype).removeprefix("torch.")
+        if parameter.tensor.is_complex():  # it travels as its real view
+            shape, boxes[index] = [*shape, 2], ((*boxes[index][0], 0), (*boxes[index][1], 2))
+        specs.append(Spec(parameter.name, tuple(shape), dtype, tuple(parameter.aliases)))
+    return {"holding": asdict(Holding(tuple(specs), tuple(boxes), stage_indices(parameters)))}
 
-    kinds = list(dict.fromkeys(each.boxes for each in everybody))  # in rank order
-    part_of = [kinds.index(each.boxes) for each in everybody]
-    part = part_of[rank]
-    replicas = [r for r in range(size) if part_of[r] == part]
-    native = _C.Island(
-        plan=plan,
+
+def _check_agreement(everybody: list[dict[str, Any]]) -> None:
+    for rank, other in enumerate(everybody):
+        if "fault" in other:
+            raise ValueError(f"rank {rank}: {other['fault']}")
+    first = everybody[0]["settings"]
+    for rank, other in enumerate(sent["settings"] for sent in everybody):
+        for name in sorted(first.keys() | other.keys()):
+            if first.get(name) != other.get(name):
+                raise ValueError(
+                    f"the ranks of this island disagree on setting '{name}': rank 0 has {first.get(name, 'none')}, "
+                    f"rank {rank} has {other.get(name, 'none')}; give all ranks the same"
+                )
+
+
+def _say_differences(copies: list[Copy], whole: IslandModel, learner_id: str) -> None:
+    """Two stages may share a name if the tensor is tied. One that differs between them is two tensors."""
+    if between := [copy for copy in copies if whole.spans_stages(copy)]:
+        ranks = between[0].ranks
+        other = next(rank for rank in ranks if whole.stage_of[rank] != whole.stage_of[ranks[0]])
+        raise collision(list(dict.fromkeys(copy.name for copy in between)), ranks[0], other)
+    if copies:
+        logger.warning("[%s] %s, which the run's weights will replace. %s", learner_id, describe(copies), REMEDY)
+
+
+def _native(meeting: Meeting, whole: IslandModel, names: list[str]) -> _C.Island:
+    """`names`: of the tensors that this rank's native learner is given."""
+    kinds = list(dict.fromkeys(whole.boxes))  # in rank order
+    part_of = [kinds.index(boxes) for boxes in whole.boxes]
+    part = part_of[meeting.rank]
+    replicas = [rank for rank in range(meeting.size) if part_of[rank] == part]
+    index = {name: number for number, name in enumerate(names)}
+    return _C.Island(
+        plan=meeting.group("plan", range(meeting.size)),
         replicas=meeting.group(f"part {part}", replicas) if len(replicas) > 1 else None,
-        any_replicas=len(kinds) < size,
+        any_replicas=len(kinds) < meeting.size,
         part=part,
         parts=len(kinds),
-        replica=part_of.index(part) != rank,
-        shapes=shapes,
-        held=[(list(offset), list(shape)) for offset, shape in boxes] if len(kinds) > 1 else [],
+        replica=replicas[0] != meeting.rank,
+        stage=whole.stage_of[meeting.rank],
+        stages=whole.stages,
+        order=[index[spec.name] for spec in whole.specs],
+        shapes=[spec.shape for spec in whole.specs],
+        held=kinds[part] if len(kinds) > 1 else (),
     )
-    return Island(rank, size, native, everybody[0].learner_id, talk)
-
-
-@dataclass(frozen=True)
-class _Description:
-    """What a rank tells the others of itself."""
-
-    fault: str | None
-    tensors: list[list[str]]  # name, dtype and shape
-    settings: dict[str, str]
-    boxes: tuple[Box, ...]
-    learner_id: str
-
-    @classmethod
-    def of(cls, sent: dict[str, Any]) -> _Description:
-        """JSON has no tuples."""
-        boxes: Any = tuple((tuple(offset), tuple(shape)) for offset, shape in sent["boxes"])
-        return cls(**sent | {"boxes": boxes})
-
-
-def box_of(parameter: Parameter) -> Box:
-    """Offset and shape of what this process holds of a parameter."""
-    tensor = parameter.tensor
-    if not is_sharded(tensor):
-        return (0,) * tensor.dim(), tuple(tensor.shape)
-    from torch.distributed.tensor import Shard
-    from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
-    from torch.distributed.tensor.placement_types import Replicate
-
-    placements = tensor.placements  # type: ignore[attr-defined]
-    for placement in placements:
-        if not isinstance(placement, Shard | Replicate) and type(placement).__name__ != "_StridedShard":
-            raise ValueError(
-                f"parameter '{parameter.name}' has the placement {placement!r}; expected Shard or Replicate on every "
-                "mesh dimension. Redistribute it before wrapping the optimizer"
-            )
-    shape, offset = compute_local_shape_and_global_offset(
-        tensor.shape,
-        tensor.device_mesh,  # type: ignore[attr-defined]
-        placements,
-    )
-    held = tuple(local(tensor).shape)
-    if held != tuple(shape):
-        raise ValueError(
-            f"parameter '{parameter.name}': this rank holds {held}, its placements {tuple(placements)} say "
-            f"{tuple(shape)}"
-        )
-    if 0 in held:  # where an empty shard lies means nothing
-        return (0,) * len(held), held
-    return tuple(offset), held
-
-
-def _check_agreement(everybody: list[_Description]) -> None:
-    first = everybody[0]
-    for rank, other in enumerate(everybody):
-        if other.fault is not None:
-            raise ValueError(f"rank {rank}: {other.fault}")
-    for rank, other in enumerate(everybody):
-        if other.settings != first.settings:
-            names = sorted(first.settings.keys() | other.settings.keys())
-            name = next(n for n in names if first.settings.get(n) != other.settings.get(n))
-            raise ValueError(
-                f"the ranks of this island disagree on setting '{name}': rank 0 has "
-                f"{first.settings.get(name, 'none')}, rank {rank} has {other.settings.get(name, 'none')}; give all "
-                "ranks the same"
-            )
-        if other.tensors == first.tensors:
-            continue
-        for mine, theirs in zip(first.tensors, other.tensors, strict=False):
-            if mine != theirs:
-                raise ValueError(
-                    f"the ranks of this island disagree on the model: rank 0 has '{mine[0]}' ({mine[1]}) where "
-                    f"rank {rank} has '{theirs[0]}' ({theirs[1]}); build the same model on all ranks"
-                )
-        raise ValueError(
-            f"the ranks of this island disagree on the model: rank 0 synchronises {len(first.tensors)} parameters, "
-            f"rank {rank} {len(other.tensors)}; build the same model on all ranks"
-        )

@@ -151,11 +151,11 @@ class Learner:
         staging_threads = int(texts.pop("staging_threads", "1"))
         self._syncer = config.argument(syncer, "DILOCO_SYNCER", config.DEFAULT_SYNCER)
         learner_id = config.argument(learner_id, "DILOCO_LEARNER_ID", config.default_learner_id())
-        self._island = member = make_island(island, parameters, learner_id, texts)
+        self._island = member = make_island(island, model, parameters, learner_id, texts)
         self.rank, self.ranks = (member.rank, member.ranks) if member else (0, 1)
         self._prepare(model, parameters)
         self._c = _C.Learner(
-            parameters=[(p.name, p.real, p.aliases) for p in parameters],
+            parameters=[(p.name, p.real, p.aliases) for p in parameters] + (member.placeholders() if member else []),
             syncer=self._syncer,
             learner_id=member.learner_id if member else learner_id,
             run_id=run_id if run_id is not None else from_environment,
@@ -174,6 +174,8 @@ class Learner:
         _exit.close_learner_at_exit(self)
         try:
             self._join(join_timeout_s)
+            if member:
+                member.joined()
         except BaseException:
             self._c.close(0.0)
             raise
@@ -203,6 +205,27 @@ class Learner:
     def incarnation(self) -> str:
         """Of this life of the learner, 16 hex digits; one for all ranks of an island."""
         return f"{self._c.incarnation():016x}"
+
+    @property
+    def max_tokens(self) -> int:
+        """The token budget of the run; 0 if it has none, or if that is not known before the syncer has been reached."""
+        return self._budget()[1]
+
+    @property
+    def progress(self) -> float:
+        """How much of `max_tokens` all learners together have spent, from 0 to 1; 0 without a budget. It never goes
+        back, and between two steps it is the same on all ranks of an island."""
+        tokens, budget = self._budget()
+        return min(1.0, tokens / budget) if budget else 0.0
+
+    @property
+    def finished(self) -> bool:
+        """Whether the budget is spent. Then leave the loop and call close(finish=True). False without a budget."""
+        tokens, budget = self._budget()
+        return 0 < budget <= tokens
+
+    def _budget(self) -> tuple[int, int]:
+        return self._c.budget()
 
     def _join(self, timeout_s: float) -> None:
         start = time.perf_counter()
@@ -348,10 +371,13 @@ class Learner:
             parameter.follow()
         if self._island is None:
             self._recent.append(tokens)
+        else:
+            self._island.before_boundary()
         try:
             adopted, reset, news, counted, leave_within_s = self._c.boundary(tokens, lr, self._while_held)
             if self._island is not None:
                 self._recent.append(counted)
+                self._island.after_boundary()
             if self._giver is not None and (news or self._giver.kept):
                 self._giver.after_step(self._total_steps(), lambda: _saved.account_of_rank(self))
         finally:
@@ -369,7 +395,8 @@ class Learner:
         if _exit.after_step is not None:
             _exit.after_step()
         carried, self._carried = self._carried, []
-        return StepResult(adopted, carried + [self._parameters[index].tensor for index in reset])
+        own = self._parameters  # behind them, the native learner has those of other pipeline stages
+        return StepResult(adopted, carried + [own[index].tensor for index in reset if index < len(own)])
 
     def _comes_round(self, adopted: int) -> bool:
         """True when as many fragments have been adopted as there are: what walks over the whole model belongs there,
@@ -535,7 +562,7 @@ class Learner:
 
     def _finish(self, within_s: float) -> None:
         before = self._waited_s(self._c.stats())
-        self._c.finish(within_s, self._write_log)
+        self._c.finish(within_s, self._write_log, True)
         self._waited_finishing_s = self._waited_s(self._c.stats()) - before
 
     def __enter__(self) -> Learner:

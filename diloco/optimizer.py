@@ -295,6 +295,16 @@ class DiLoCoOptimizer(Optimizer):
             )
         return self._learner
 
+    @property
+    def progress(self) -> float:
+        """How much of the run's budget, the setting `max_tokens`, is spent, from 0 to 1; see Learner.progress."""
+        return 0.0 if self._learner is None else self._learner.progress
+
+    @property
+    def finished(self) -> bool:
+        """Whether the run's budget is spent: `while not optimizer.finished: ...`, then close(finish=True)."""
+        return self._learner is not None and self._learner.finished
+
     def recover(
         self,
         *,

@@ -24,22 +24,29 @@ struct PyIsland {
   c10::intrusive_ptr<c10d::ProcessGroup> plan, replicas;  // replicas may be null
   bool any_replicas = false;
   Rank rank;
-  std::vector<std::vector<std::int64_t>> shapes;  // unsharded, by parameter
-  Part held;
+  std::uint32_t stage = 0, stages = 1;            // of a pipeline
+  std::vector<std::uint32_t> order;               // this rank's parameters, in the order that all ranks share
+  std::vector<std::vector<std::int64_t>> shapes;  // unsharded, in that order
+  Part held;                                      // likewise
 };
+
+using PyBox = std::optional<std::pair<std::vector<std::int64_t>, std::vector<std::int64_t>>>;  // none: of another stage
 
 std::unique_ptr<PyIsland> make_island(c10::intrusive_ptr<c10d::ProcessGroup> plan,
                                       std::optional<c10::intrusive_ptr<c10d::ProcessGroup>> replicas, bool any_replicas,
-                                      std::uint32_t part, std::uint32_t parts, bool replica,
-                                      std::vector<std::vector<std::int64_t>> shapes,
-                                      const std::vector<std::pair<std::vector<std::int64_t>, std::vector<std::int64_t>>>& held) {
+                                      std::uint32_t part, std::uint32_t parts, bool replica, std::uint32_t stage,
+                                      std::uint32_t stages, std::vector<std::uint32_t> order,
+                                      std::vector<std::vector<std::int64_t>> shapes, const std::vector<PyBox>& held) {
   auto island = std::make_unique<PyIsland>();
   island->plan = std::move(plan);
   if (replicas) island->replicas = std::move(*replicas);
   island->any_replicas = any_replicas;
   island->rank = {part, parts, replica};
   island->shapes = std::move(shapes);
-  for (const auto& [offset, shape] : held) island->held.push_back({offset, shape, false});
+  island->stage = stage;
+  island->stages = stages;
+  island->order = std::move(order);
+  for (const PyBox& box : held) island->held.push_back(box ? Box{box->first, box->second, false} : Box{{}, {}, true});
   return island;
 }
 
@@ -66,10 +73,14 @@ class PyLearner : public Held<Learner> {
     const py::gil_scoped_release release;
     auto store = store_ = std::make_shared<TorchParameterStore>(std::move(named));
     if (island != nullptr) {
-      Layout layout = store->layout();
-      for (std::size_t i = 0; i < layout.tensors.size(); ++i) layout.tensors[i].shape = island->shapes.at(i);
-      options.island = IslandMember{make_rank_group(island->plan, island->replicas, island->any_replicas), island->rank,
-                                    std::move(layout), island->held};
+      Layout layout;
+      for (std::size_t i = 0; i < island->order.size(); ++i) {
+        layout.tensors.push_back(store->layout().tensors.at(island->order[i]));
+        layout.tensors.back().shape = island->shapes.at(i);
+      }
+      options.island =
+          IslandMember{make_rank_group(island->plan, island->replicas, island->any_replicas, island->stage, island->stages),
+                       island->rank, std::move(layout), island->held};
     }
     learner_ = std::make_unique<Learner>(std::move(options), std::move(store));
   }
@@ -130,10 +141,10 @@ std::tuple<std::uint32_t, std::vector<std::uint32_t>, bool, std::uint64_t, doubl
           result.asked_to_finish};
 }
 
-void finish(PyLearner& self, double within_s, const py::object& while_waiting) {
+void finish(PyLearner& self, double within_s, const py::object& while_waiting, bool stays) {
   const auto interrupted = callback_with_gil(while_waiting);
   const py::gil_scoped_release release;
-  self.get().finish(within_s, interrupted);
+  self.get().finish(within_s, interrupted, stays);
 }
 
 std::uint64_t tokens_under_way(PyLearner& self, const py::object& while_waiting) {
@@ -223,7 +234,8 @@ py::dict to_dict(const LearnerStats& stats) {
 void bind_learner(py::module_& m) {
   py::class_<PyIsland>(m, "Island")
       .def(py::init(&make_island), py::arg("plan"), py::arg("replicas"), py::arg("any_replicas"), py::arg("part"),
-           py::arg("parts"), py::arg("replica"), py::arg("shapes"), py::arg("held"));
+           py::arg("parts"), py::arg("replica"), py::arg("stage"), py::arg("stages"), py::arg("order"), py::arg("shapes"),
+           py::arg("held"));
   py::class_<PyLearner>(m, "Learner")
       .def(py::init(&make_learner), py::arg("parameters"), py::arg("syncer"), py::arg("learner_id"), py::arg("run_id"),
            py::arg("settings"), py::arg("give_up_after_s"), py::arg("staging_bytes"), py::arg("staging_threads"),
@@ -233,7 +245,8 @@ void bind_learner(py::module_& m) {
       .def("grow", &PyLearner::grow, py::arg("parameters"))
       .def("beyond_run", [](PyLearner& self) { return self.get().beyond_run(); })
       .def("tokens_under_way", &tokens_under_way, py::arg("while_waiting"))
-      .def("finish", &finish, py::arg("within_s"), py::arg("while_waiting"))
+      .def("finish", &finish, py::arg("within_s"), py::arg("while_waiting"), py::arg("stays"))
+      .def("budget", [](PyLearner& self) { return self.get().budget(); }, GilFree())
       .def("ask_ranks_to_finish", [](PyLearner& self, double within_s) { self.get().ask_ranks_to_finish(within_s); },
            py::arg("within_s"), GilFree())
       .def("close", [](PyLearner& self, double flush_s) { self.get().close(flush_s); }, py::arg("flush_s"), GilFree())

@@ -14,8 +14,9 @@ import torch
 
 from diloco._errors import logger
 from diloco._native import _C
+from diloco._parallelism import box_of
 from diloco._sharded import is_sharded
-from diloco.island import Island, box_of
+from diloco.island import Island
 from diloco.recovery.parcel import Shard, as_bytes, as_tensor, pack, tensors_in
 from diloco.recovery.room import Room
 from diloco.recovery.state import State, states_of

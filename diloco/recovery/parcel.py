@@ -17,9 +17,9 @@ import torch
 from torch import Tensor
 
 from diloco._native import _C
+from diloco._parallelism import box_of
 from diloco._safetensors import DTYPES, lay_out
 from diloco._sharded import is_sharded, local
-from diloco.island import box_of
 from diloco.parameters import Parameter
 
 

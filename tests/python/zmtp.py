@@ -20,17 +20,17 @@ NAMES = {number: name for name, number in MESSAGES.items()}
 _GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x00" + b"NULL".ljust(20, b"\0") + bytes(32)
 
 # csrc/diloco/wire/header.h, docs/protocol.md: 144 bytes, little-endian.
-_HEADER = struct.Struct("<4sHBBQQQIIQQHHHBBIIQQQQQ24s")
+_HEADER = struct.Struct("<4sHBBQQQIIQQHHHBBIIQQQQQQQ8s")
 _FIELDS = (
     "magic", "protocol", "type", "flags", "session", "epoch", "incarnation", "fragment", "shard", "version_epoch",
     "version_n", "lane", "part", "parts", "codec", "reserved1", "colour", "reserved2", "transfer", "offset", "total",
-    "payload_bytes", "checksum", "reserved3",
+    "payload_bytes", "checksum", "others_tokens", "run_clock", "reserved3",
 )  # fmt: skip
 _DEFAULTS: dict[str, Any] = dict.fromkeys(_FIELDS, 0) | {
     "magic": b"DLCo",
-    "protocol": 2,
+    "protocol": 3,
     "parts": 1,
-    "reserved3": bytes(24),
+    "reserved3": bytes(8),
 }
 
 _xxh = ctypes.CDLL("libxxhash.so.0").XXH3_64bits  # the native program links it

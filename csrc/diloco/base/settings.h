@@ -44,6 +44,7 @@ struct Settings {
   StepCounts step_counts = StepCounts::kFixed;  // dylu: with trigger = arrival, sync_every * own speed / the fastest's
   Fragmenter fragmenter = Fragmenter::kBalanced;
   std::uint32_t max_inflight = 0;  // open rounds at a time; 0 = from the measured round time
+  std::uint64_t max_tokens = 0;    // the run's budget, over all learners; 0 = none
 
   // Quorum and grace.
   std::uint32_t min_quorum = 1;  // K

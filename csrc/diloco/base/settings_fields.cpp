@@ -149,6 +149,9 @@ std::vector<Field> make_fields() {
       number("max_inflight", &S::max_inflight, "rounds", at_least(0),
              "With mode = decoupled: rounds open at a time. 0: as many as the measured round time asks for. In lockstep all "
              "that are due."),
+      number("max_tokens", &S::max_tokens, "tokens", at_least(0),
+             "The token budget of the run, summed over all learners. optimizer.progress and optimizer.finished follow it, and "
+             "at its end all learners get the same final model. 0: no budget."),
       number("min_quorum", &S::min_quorum, "learners", at_least(1),
              "Contributions needed before a round may be merged (K). With fewer learners the syncer waits and says so."),
       choice("grace", &S::grace, kGraces,

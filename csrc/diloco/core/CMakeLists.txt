@@ -3,6 +3,7 @@ diloco_layer(core
     island.cpp
     learner_boundary.cpp
     learner_core.cpp
+    learner_finish.cpp
     learner_growth.cpp
     learner_island.cpp
     learner_links.cpp
@@ -17,6 +18,7 @@ diloco_layer(core
     syncer_catch_up.cpp
     syncer_core.cpp
     syncer_ctl.cpp
+    syncer_end.cpp
     syncer_finish.cpp
     syncer_growth.cpp
     syncer_holders.cpp

@@ -9,7 +9,7 @@ namespace {
 
 constexpr std::int64_t kNothing = std::numeric_limits<std::int64_t>::max();  // leaves the minimum to the others
 constexpr unsigned kStepBits = 42;
-constexpr std::size_t kHead = 11, kEach = 11 + kCopiesKept;
+constexpr std::size_t kHead = 17, kEach = 11 + kCopiesKept;
 
 std::int64_t number(const Version& version) {
   return static_cast<std::int64_t>(version.epoch << kStepBits | version.n);
@@ -61,6 +61,9 @@ std::vector<std::int64_t> encode_exchange(const IslandReport& report, const Isla
   const double leave_within_ms = std::min(std::ceil(1000.0 * report.leave_within_s), 1e9);
   out.push_back(leave_within_ms > 0.0 ? static_cast<std::int64_t>(leave_within_ms) : kNothing);
   out.push_back(report.finishing);
+  put_wide(&out, mine ? orders->progress.tokens : 0, mine);
+  put_wide(&out, mine ? orders->progress.clock : 0, mine);
+  put_wide(&out, mine ? orders->max_tokens : 0, mine);
   for (std::size_t p = 0; p < fragments; ++p) {
     put_version(&out, report.ready[p]);
     put_version(&out, report.arrived[p]);
@@ -92,6 +95,8 @@ IslandPlan decode_exchange(const std::vector<std::int64_t>& minimum, std::uint64
   plan.orders.colour = static_cast<std::uint32_t>(at[8]);
   plan.leave_within_s = at[9] == kNothing ? 0.0 : static_cast<double>(at[9]) / 1000.0;
   plan.finishing = at[10] != 0;
+  plan.orders.progress = {wide(at + 11), wide(at + 13)};
+  plan.orders.max_tokens = wide(at + 15);
   at += kHead;
   for (FragmentOrder& order : plan.orders.fragments) {
     plan.ready.push_back(common_version(at));

@@ -12,6 +12,7 @@
 
 #include "diloco/base/settings.h"
 #include "diloco/base/types.h"
+#include "diloco/core/run_progress.h"
 
 namespace diloco {
 
@@ -39,6 +40,8 @@ struct IslandOrders {
   bool more = false;              // another exchange follows at this boundary (joining, lockstep)
   bool failed = false;            // the leader cannot go on (refused, gave up); the exchange's blob says why
   std::uint32_t colour = 0;       // of the newest snapshot: who has not recorded it does, before anything else
+  RunProgress progress;           // without the tokens of this exchange
+  std::uint64_t max_tokens = 0;
   std::vector<FragmentOrder> fragments;  // empty until every rank knows the plan
 };
 

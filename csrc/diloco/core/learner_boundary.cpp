@@ -18,6 +18,7 @@ std::uint64_t merged_of(const MergedTable& table, Incarnation incarnation) {
 }  // namespace
 
 void LearnerCore::Impl::on_boundary(const Boundary& boundary) {
+  say_over_budget();
   ++steps;
   ++clock;
   tokens += boundary.tokens;
@@ -196,7 +197,7 @@ bool LearnerCore::Impl::must_hold(FragmentId p) const {
   const LearnerFragment& fragment = fragments[p];
   const bool here = fragment.ready && !island();  // in an island it is here when all ranks have it
   return settings.mode == Mode::kLockstep && serves(link_of(p), p) && adopts_on_schedule(fragment) && !here &&
-         !fragment.readopt && !rejected && !gave_up && !closing && !finish_by && asked_to_finish == 0.0;
+         !fragment.readopt && !rejected && !gave_up && !closing && !finish_by && asked_to_finish == 0.0 && !budget_spent();
 }
 
 std::string LearnerCore::Impl::holding_for() const {
@@ -216,7 +217,18 @@ bool LearnerCore::Impl::wants_adoption(FragmentId p) const {
   return adopts_on_schedule(fragment);  // in lockstep the adoption step is the scheduled one
 }
 
+// Lockstep: a window of steps without tokens has nothing to send, and the round must not wait for it. What those steps changed
+// travels with the next tokens.
+void LearnerCore::Impl::say_idle(FragmentId p) {
+  LearnerFragment& fragment = fragments[p];
+  const bool asked = fragment.pull && fragment.pull->clock <= clock && link_of(p).up();
+  if (!asked || tokens > fragment.from || steps <= std::max(fragment.from_steps, fragment.idle_at)) return;
+  fragment.idle_at = steps;
+  miss(p, kMissIdle);
+}
+
 void LearnerCore::Impl::on_recheck() {
+  for (FragmentId p = 0; p < fragments.size() && settings.mode == Mode::kLockstep && !finish_by; ++p) say_idle(p);
   // Asked for work of a clock it has passed, and without any, it makes some first: others may hold until it has answered.
   // So nobody holds for ever: what the learner with the smallest clock holds for, all others have passed.
   const bool owes_a_step = std::any_of(fragments.begin(), fragments.end(), [this](const LearnerFragment& fragment) {

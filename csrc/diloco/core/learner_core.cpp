@@ -37,11 +37,16 @@ const PayloadLayout& LearnerCore::payload(FragmentId fragment, PayloadKind kind)
   return impl_->payloads.at(fragment)[static_cast<std::size_t>(kind)];
 }
 LearnerStats LearnerCore::stats() const { return impl_->stats(); }
+RunProgress LearnerCore::progress() const { return impl_->progress(); }
 
 LearnerCore::Impl::Impl(LearnerCoreOptions given) : options(std::move(given)), layout(options.layout) {
   check_layout(layout);
   if (options.shards == 0) throw ConfigError("shards: expected at least 1, got 0");
   if (options.island && options.shards > 1) throw ConfigError("an island needs a syncer of one shard");
+  // A learner that names the budget can follow it before it has reached the syncer.
+  if (const auto budget = options.insisted_settings.find("max_tokens"); budget != options.insisted_settings.end()) {
+    settings.set(budget->first, budget->second);
+  }
   links.resize(options.shards);
   for (std::uint32_t shard = 0; shard < options.shards; ++shard) links[shard].shard = shard;
 }
@@ -79,60 +84,6 @@ void LearnerCore::Impl::on_time() {
   if (closing) return leave_politely();
   if (rejected || gave_up || give_up()) return;
   for (auto& link : links) on_time(link);
-}
-
-void LearnerCore::Impl::count_late(std::uint64_t late_tokens) {
-  if (late_tokens == 0) return;
-  tokens += late_tokens;
-  actions.push_back(Progress{tokens});
-  for (auto& link : links) report(link);
-}
-
-// The syncer asks for all that it has not got. Copies of earlier steps do not do: nothing newer will follow them.
-void LearnerCore::Impl::on_finish(const FinishEvent& event) {
-  if (finish_by) return;
-  finish_by = now + event.within_s;
-  count_late(event.tokens);
-  for (auto& fragment : fragments) {
-    if (fragment.staged && fragment.staged->to < tokens) fragment.staged.reset();
-  }
-  for (auto& link : links) {
-    if (link.up()) send(link, Channel::kControl, MessageType::kFinish, {});
-  }
-  on_recheck();
-}
-
-// As long as a syncer is there that may still ask. One that is away is not waited for: it would have to recover first.
-bool LearnerCore::Impl::must_finish() const {
-  return finish_by && now < *finish_by && !closing && !rejected && !gave_up &&
-         std::any_of(links.begin(), links.end(), [](const ShardLink& link) { return link.up() && !link.let_go; });
-}
-
-void LearnerCore::Impl::on_close(const CloseEvent& event) {
-  count_late(event.tokens);
-  if (closing) return;
-  closing = now + event.flush_s;
-  const auto owed = std::find_if(links.begin(), links.end(), [](const ShardLink& link) { return !link.let_go; });
-  if (!finish_by || tokens == 0 || owed == links.end()) return;
-  log(LogLevel::kWarning, fmt::format("leaving before the {} has all the work: {}; the rest is lost", name_of(*owed),
-                                      owed->up() ? "delivery has not ended in time (flush_s)" : "it is away"));
-}
-
-// Everything that was sent goes out, then GOODBYE; then the syncer closes the connections. If this side did, the end of the
-// bulk connection might overtake the GOODBYE on the other.
-void LearnerCore::Impl::leave_politely() {
-  const bool late = now >= *closing;
-  const bool flushed = std::all_of(links.begin(), links.end(),
-                                   [](const ShardLink& link) { return !link.up() || link.uplink.idle(); });
-  if (!said_goodbye && !flushed && !late) return;
-  for (auto& link : links) {
-    if (!said_goodbye && link.up()) send(link, Channel::kControl, MessageType::kGoodbye, {});
-  }
-  said_goodbye = true;
-  const bool alone = std::none_of(links.begin(), links.end(), [](const ShardLink& link) { return link.up(); });
-  if (!alone && !late) return;
-  closed = true;
-  actions.push_back(Closed{});
 }
 
 void LearnerCore::Impl::on_time(ShardLink& link) {
@@ -207,8 +158,8 @@ LearnerStats LearnerCore::Impl::stats() const {
   out.steps = steps;
   out.tokens = tokens;
   out.clock = clock;
-  out.run_clock = run_clock;
-  out.run_tokens = run_tokens;
+  out.run_clock = progress().clock;
+  out.run_tokens = progress().tokens;
   out.adoptions = adoptions;
   out.contributions_sent = contributions_sent;
   out.copies_staged = copies_staged;

@@ -75,6 +75,7 @@ struct JoinAdopt {};  // before the first step: adopt whatever has arrived (no s
 struct FinishEvent {
   Seconds within_s = 0.0;
   std::uint64_t tokens = 0;  // of the last step, where they come late (islands)
+  bool stays = false;        // it also holds until the work is merged and adopted, or the syncer says why it will not be
 };
 struct CloseEvent {
   Seconds flush_s = 0.0;
@@ -210,7 +211,7 @@ struct LearnerStats {
   std::uint64_t staged_bytes = 0, sent_image_bytes = 0, arriving_bytes = 0;
   std::uint64_t residual_bytes = 0;  // error feedback: of the fragments, and of the copies that may be merged
   std::vector<Version> versions;
-  Clock run_clock = 0;           // how far the run was at the last WELCOME: largest clock of a learner,
+  Clock run_clock = 0;           // how far the run is: largest clock of a learner,
   std::uint64_t run_tokens = 0;  // and tokens of all learners
 };
 
@@ -232,6 +233,7 @@ class LearnerCore {
   const Settings& settings() const;
   const PayloadLayout& payload(FragmentId fragment, PayloadKind kind) const;
   LearnerStats stats() const;
+  RunProgress progress() const;  // what the syncer has told of the others, and this learner's own; it never goes back
 
   bool busy() const;  // leader of an island: something is to be staged or adopted now
   // Leader of an island, after AdoptsDone: what goes into the next exchange. What orders() says is kept as it is until the

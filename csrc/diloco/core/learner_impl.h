@@ -1,5 +1,6 @@
 // The learner core's state, private to core/learner_*.cpp:
-//   learner_core.cpp      dispatch, time, statistics, close
+//   learner_core.cpp      dispatch, time, statistics
+//   learner_finish.cpp    the token budget, finishing, closing
 //   learner_links.cpp     one connection per shard: HELLO and WELCOME, its loss, frames in
 //   learner_transfers.cpp what the frames ask for: uploads, arriving images
 //   learner_growth.cpp    tensors that are added to the model while it trains
@@ -83,6 +84,7 @@ struct LearnerFragment {
   bool adopting = false;
   bool anchor_wanted = false;    // asked for while it could not be sent
   bool anchor_sending = false;
+  std::uint64_t idle_at = 0;     // lockstep: step after which it last answered that its window had no tokens
   std::optional<Clock> expecting;  // lockstep: clock of the round whose weights it will wait for, tau steps later
   std::optional<DiscardReason> readopt;
 
@@ -117,6 +119,7 @@ struct ShardLink {
   std::uint16_t lanes = 1;           // of the last WELCOME
   std::uint16_t lanes_up = 0;
   bool let_go = false;               // FINISH_ACK has come
+  std::optional<std::string> settled;  // and the one that ends a stay: why work is not merged; "" if all is
   std::uint64_t epoch = 0;           // of this shard, the highest seen
   std::uint64_t session_epoch = 0;   // of the last WELCOME
   Liveness liveness;
@@ -159,7 +162,7 @@ struct LearnerCore::Impl {
   void on_welcome(ShardLink& link, const Header& header, Bytes payload);
   std::string welcome_difference(const ShardLink& link, const Welcome& welcome, const Settings& theirs) const;
   void send(ShardLink& link, Channel channel, MessageType type, std::string body, FragmentId fragment = 0,
-            std::uint64_t offset = 0, std::uint64_t total = 0, std::uint64_t transfer = 0);
+            std::uint64_t offset = 0, std::uint64_t total = 0, std::uint64_t transfer = 0, std::uint8_t flags = 0);
   void say_hello(ShardLink& link);
   Header header_template(const ShardLink& link) const;
 
@@ -174,20 +177,30 @@ struct LearnerCore::Impl {
   void on_verdict(const Verdict& verdict);
   void answer(FragmentId fragment);
   void miss_if_in_limbo(FragmentId fragment);
-  void miss(FragmentId fragment);
+  void miss(FragmentId fragment, std::uint8_t flags = 0);
   void send_anchor(FragmentId fragment);
   void pump(ShardLink& link);
 
   // learner_core.cpp
   void on_time();
   void on_time(ShardLink& link);
-  void count_late(std::uint64_t late_tokens);
-  void on_finish(const FinishEvent& event);
-  void on_close(const CloseEvent& event);
-  bool must_finish() const;
-  void leave_politely();
   bool give_up();
   const char* state() const;
+
+  // learner_finish.cpp
+  void hear_progress(const Header& header);
+  void hear_progress(const MergedTable& merged);
+  RunProgress progress() const;
+  bool budget_spent() const { return progress().reached(settings.max_tokens); }
+  void say_over_budget();
+  void count_late(std::uint64_t late_tokens);
+  void on_finish(const FinishEvent& event);
+  void say_finish(ShardLink& link);
+  void on_finish_ack(ShardLink& link, const ChannelFrame& frame);
+  bool must_finish() const;
+  void say_unfinished();
+  void on_close(const CloseEvent& event);
+  void leave_politely();
 
   // learner_boundary.cpp
   void on_boundary(const Boundary& boundary);
@@ -198,6 +211,7 @@ struct LearnerCore::Impl {
   void on_copies_done();
   void on_stages_done();
   void say_poisoned(FragmentId fragment, bool finite);
+  void say_idle(FragmentId fragment);
   void on_recheck();
   void adopt_ready();
   AdoptPlan adoption_of(FragmentId fragment, const ReadyImage& image) const;
@@ -273,11 +287,12 @@ struct LearnerCore::Impl {
   std::uint64_t steps = 0, tokens = 0;
   Clock clock = 0;
   double lr = 0.0;
-  Clock run_clock = 0;
-  std::uint64_t run_tokens = 0;
+  RunProgress others;  // as the syncer has told
+  std::uint64_t steps_over_budget = 0;
   std::uint32_t colour = 0, colour_met = 0;  // of snapshots: the last one recorded, the newest heard of
   bool holding = false;
   std::optional<TimePoint> finish_by;  // no more steps are made
+  bool stays = false;                  // of FinishEvent
   Seconds asked_to_finish = 0.0;
   bool poisoned = false;  // a copy was not finite, and nothing has been taken again since
   Reminder stands_still;  // training, in lockstep

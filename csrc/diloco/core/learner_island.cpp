@@ -43,6 +43,8 @@ IslandOrders LearnerCore::Impl::orders(bool plan_known) {
   out.incarnation = options.incarnation;
   out.session = link.session;
   out.lane_token = link.session == 0 ? 0 : link.lane_token;
+  out.progress = progress();
+  out.max_tokens = settings.max_tokens;
   if (!plan_known || !plan) return out;
   out.colour = colour_met;
   out.fragments.resize(fragments.size());

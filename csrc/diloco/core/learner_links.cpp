@@ -30,7 +30,7 @@ Header LearnerCore::Impl::header_template(const ShardLink& link) const {
 }
 
 void LearnerCore::Impl::send(ShardLink& link, Channel channel, MessageType type, std::string body, FragmentId fragment,
-                             std::uint64_t offset, std::uint64_t total, std::uint64_t transfer) {
+                             std::uint64_t offset, std::uint64_t total, std::uint64_t transfer, std::uint8_t flags) {
   OutFrame frame;
   frame.header = header_template(link);
   frame.header.type = type;
@@ -38,6 +38,7 @@ void LearnerCore::Impl::send(ShardLink& link, Channel channel, MessageType type,
   frame.header.offset = offset;
   frame.header.total = total;
   frame.header.transfer = transfer;
+  frame.header.flags = flags;
   if (channel != Channel::kControl) frame.header.lane = lane_of(channel);
   frame.body = std::move(body);
   actions.push_back(SendOn{channel, std::move(frame), link.shard});
@@ -59,7 +60,7 @@ void LearnerCore::Impl::on_channel_up(ShardLink& link, Channel channel) {
     link.ever_joined = true;
     link.liveness.start(now, settings.heartbeat_interval_s, settings.heartbeat_timeout_s);
     if (steps > 0) report(link);
-    if (finish_by) send(link, Channel::kControl, MessageType::kFinish, {});
+    if (finish_by) say_finish(link);
   }
 }
 
@@ -194,6 +195,7 @@ void LearnerCore::Impl::on_frame(const ChannelFrame& frame) {
   if (header.session != link.session || link.session == 0) return;  // of an earlier session
   link.epoch = std::max(link.epoch, header.epoch);  // another learner may have forced a later one
   colour_met = std::max(colour_met, header.colour);
+  hear_progress(header);
   on_message(link, frame);
 }
 
@@ -253,7 +255,7 @@ void LearnerCore::Impl::on_message(ShardLink& link, const ChannelFrame& frame) {
       asked_to_finish = static_cast<double>(std::max<std::uint64_t>(header.offset, 1)) / 1000.0;
       break;
     case MessageType::kFinishAck:
-      if (finish_by && header.offset == steps) link.let_go = true;  // else it is not about all the work there is
+      on_finish_ack(link, frame);
       break;
     case MessageType::kGoodbye:
       lose(link, "it is shutting down", false);
@@ -331,8 +333,7 @@ void LearnerCore::Impl::on_welcome(ShardLink& link, const Header& header, Bytes 
   link.session = header.session;
   link.epoch = link.session_epoch = header.epoch;
   link.lane_token = welcome->lane_token;
-  run_clock = std::max(run_clock, welcome->run_clock);
-  run_tokens = std::max(run_tokens, welcome->run_tokens);
+  hear_progress(header);
   settings = from_syncer;
   take_plan(*welcome);
   if (island()) {
@@ -343,6 +344,7 @@ void LearnerCore::Impl::on_welcome(ShardLink& link, const Header& header, Bytes 
   link.lanes = static_cast<std::uint16_t>(settings.lanes);
   link.lanes_up = 0;
   link.let_go = false;
+  link.settled.reset();
   link.uplink.reset(settings.transfer_window_bytes());
   link.downlink.reset(link.lanes, settings.chunk_bytes);
   link.downlink_credit.set_window(settings.transfer_window_bytes());

@@ -36,9 +36,9 @@ void LearnerCore::Impl::miss_if_in_limbo(FragmentId p) {
   if (fragments[p].pull && fragments[p].in_limbo() && link_of(p).up()) miss(p);
 }
 
-void LearnerCore::Impl::miss(FragmentId p) {
+void LearnerCore::Impl::miss(FragmentId p, std::uint8_t flags) {
   fragments[p].pull.reset();
-  send(link_of(p), Channel::kControl, MessageType::kMiss, {}, p);
+  send(link_of(p), Channel::kControl, MessageType::kMiss, {}, p, 0, 0, 0, flags);
 }
 
 // A waiting pull and a staged copy make an upload.
@@ -178,6 +178,7 @@ void LearnerCore::Impl::on_transfer(ShardLink& link, Reassembly::Outcome outcome
   const Begin& begin = *outcome.complete;
   if (!outcome.bytes || !is_news(begin)) return;  // with several lanes a newer one may have been faster
   if (const auto text = unfit(begin); !text.empty()) return broken(link, MessageType::kChunk, text);
+  hear_progress(begin.merged);
   fragments[begin.fragment].ready =
       ReadyImage{begin.base, begin.clock, std::move(outcome.bytes), begin.merged, begin.previous, begin.digest};
 }

@@ -29,6 +29,13 @@ struct RunModel {
   Plan plan;
   std::vector<Extent> extents;
   bool operator==(const RunModel&) const = default;
+  // It is `earlier`, or has grown from it.
+  bool extends(const RunModel& earlier) const {
+    const auto begins = [](const auto& all, const auto& first) {
+      return first.size() <= all.size() && std::equal(first.begin(), first.end(), all.begin());
+    };
+    return begins(layout.tensors, earlier.layout.tensors) && begins(plan.fragments, earlier.plan.fragments);
+  }
 };
 
 struct SavedFragment {

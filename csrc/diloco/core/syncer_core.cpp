@@ -65,16 +65,19 @@ std::uint32_t SyncerCore::Impl::fragments_without_weights() const {
 }
 
 void SyncerCore::Impl::send(PeerId peer, MessageType type, const Session* session, std::string body,
-                            FragmentId fragment, std::uint64_t offset) {
+                            FragmentId fragment, std::uint64_t offset, std::uint8_t flags) {
   OutFrame frame;
   frame.header.type = type;
   frame.header.epoch = epoch;
   frame.header.fragment = fragment;
   frame.header.shard = options.shard;
   frame.header.offset = offset;
+  frame.header.flags = flags;
   if (session) {
     frame.header.session = session->id;
     frame.header.incarnation = session->account->incarnation;
+    frame.header.others_tokens = tokens_of_others(*session);
+    frame.header.run_clock = progress.clock;
   }
   frame.body = std::move(body);
   actions.push_back(SendTo{peer, std::move(frame)});
@@ -217,10 +220,10 @@ void SyncerCore::Impl::on_frame(const FrameEvent& frame) {
       on_donor_chunk(*session, frame);
       break;
     case MessageType::kMiss:
-      on_miss(*session, lane, header.fragment);
+      on_miss(*session, lane, header.fragment, (header.flags & kMissIdle) != 0);
       break;
     case MessageType::kFinish:
-      on_finish(*session);
+      on_finish(*session, header);
       break;
     case MessageType::kGoodbye:
       end_session(session->id, "said goodbye", true);
@@ -243,8 +246,9 @@ void SyncerCore::Impl::on_tick() {
     if (session.liveness.silent(now)) {
       silent.emplace_back(id, "silent");
       session.account->unheard += !session.liveness.heard_once();
-    } else if (session.liveness.must_speak(now)) {
+    } else if (session.liveness.must_speak(now) || progress_is_news(session)) {
       session.liveness.said(now);
+      session.told_tokens = tokens_of_others(session);
       send(session.control, MessageType::kHeartbeat, &session, encode(Heartbeat{}));
     }
   }
@@ -275,6 +279,7 @@ void SyncerCore::Impl::on_tick() {
   collect_rest();
   open_last_rounds();
   check_rounds(step);
+  answer_stays();
   update_armed(clock, step);
   say_waiting();
 
@@ -320,7 +325,7 @@ void SyncerCore::Impl::say_gains() {
 // What keeps outer steps from happening, once it has lasted, and then every so often: with too few learners the others
 // train on alone, and nothing else would look wrong.
 void SyncerCore::Impl::say_waiting() {
-  const std::string text = live_sessions() > 0 ? waiting_text() : std::string();
+  const std::string text = live_sessions() > 0 && !somebody_stays() ? waiting_text() : std::string();
   if (!stuck.due(!text.empty(), now)) return;
   log(LogLevel::kWarning, "waiting: " + text);
 }
@@ -341,6 +346,7 @@ TimePoint SyncerCore::Impl::next_deadline() const {
     if (round.phase == RoundPhase::kCollecting && round.deadline && *round.deadline > now) at = std::min(at, *round.deadline);
   }
   if (links_busy_until) at = std::min(at, *links_busy_until);
+  if (const TimePoint until = awaited_until(); until > now) at = std::min(at, until);
   if (elect_at) at = std::min(at, *elect_at);
   for (const CatchUp::Turn& turn : catch_up.turns) at = std::min(at, turn.until);
   for (const TokenBucket* cap : {&up_cap, &down_cap}) {

@@ -7,10 +7,11 @@
 
 namespace diloco {
 
-void SyncerCore::Impl::on_finish(Session& session) {
+void SyncerCore::Impl::on_finish(Session& session, const Header& header) {
   session.account->finished = true;
   session.rest.emplace();
-  for (FragmentId p = 0; p < session.fragments(); ++p) {
+  if ((header.flags & kFinishStays) != 0) session.stay = {now, static_cast<double>(header.offset) / 1000.0};
+  for (FragmentId p = 0; p < session.fragments() && !ended; ++p) {
     if (owns(p) && slots[p].state) session.rest->insert(p);
   }
 }
@@ -48,33 +49,11 @@ void SyncerCore::Impl::collect_rest() {
     if (!session.rest->empty()) continue;
     session.let_go = true;
     send(session.control, MessageType::kFinishAck, &session, {}, 0, session.steps);
-  }
-}
-
-// Nobody trains any more, so no clock will open a round: what those who finished have left is merged all the same.
-void SyncerCore::Impl::open_last_rounds() {
-  const auto trains = [](const auto& entry) { return entry.second.control != 0 && !entry.second.rest; };
-  if (shutdown_at || paused || settings.trigger == Trigger::kArrival || std::any_of(sessions.begin(), sessions.end(), trains)) return;
-  for (FragmentId p = 0; p < slots.size(); ++p) {
-    if (!slots[p].state || slots[p].open_round != 0) continue;
-    std::size_t held = 0;
-    bool finished = false;
-    Clock clock = slots[p].opened_at;
-    for (const auto& [incarnation, account] : accounts) {
-      if (!account.mailbox[p]) continue;
-      ++held;
-      finished = finished || account.finished;
-      clock = std::max(clock, account.mailbox[p]->begin.clock);
+    if (!session.stay || !session.whole || settings.trigger != Trigger::kArrival) continue;
+    for (FragmentId p = 0; p < slots.size(); ++p) {  // it has only been sent the versions that its own work made
+      if (slots[p].state) queue_image(session, p);
     }
-    const bool more = std::any_of(sessions.begin(), sessions.end(), [p](const auto& entry) {
-      return entry.second.control != 0 && entry.second.rest->contains(p);
-    });
-    if (!finished || more || held < quorum_of(p)) continue;
-    Round& round = add_round(p, clock, now);
-    round.quorum = quorum_of(p);
-    slots[p].opened_at = clock;
-    slots[p].due = next_due_clock(p, clock);
-    record_opening(round, {});
+    pump(session);
   }
 }
 

@@ -12,7 +12,8 @@
 //   syncer_publish.cpp    persist, publish, transfers to learners
 //   syncer_catch_up.cpp   learners that lack the whole model, a few at a time
 //   syncer_lives.cpp      lives of learners: what is kept of one that is over, and what comes back of it
-//   syncer_finish.cpp     learners that leave in order, and what they have left
+//   syncer_finish.cpp     learners that leave in order
+//   syncer_end.cpp        the token budget, the last rounds, and learners that wait for their work to come back
 //   syncer_ctl.cpp        orders of an operator
 //   syncer_relay.cpp      state of learners on its way to one that returns, or into a snapshot
 //   syncer_snapshot.cpp   the coloured cut
@@ -35,6 +36,7 @@
 #include "diloco/core/probe_turns.h"
 #include "diloco/core/reassembly.h"
 #include "diloco/core/reminder.h"
+#include "diloco/core/run_progress.h"
 #include "diloco/core/syncer_core.h"
 #include "diloco/core/token_bucket.h"
 #include "diloco/core/usual_norm.h"
@@ -163,6 +165,12 @@ struct Session {
   bool can_finish = false, gives_state = false;      // as in HELLO
   std::optional<std::set<FragmentId>> rest;          // it has said FINISH: fragments of which it still owes work
   bool let_go = false;                               // FINISH_ACK is out
+  struct Stay {
+    TimePoint since = 0.0;
+    Seconds limit_s = 0.0;
+  };
+  std::optional<Stay> stay;                          // it waits for its work to come back, and has not been answered yet
+  std::uint64_t told_tokens = 0;                     // of the other learners, in the last heartbeat
 
   std::uint64_t reserved = 0;  // payload memory of outstanding pulls and the transfers under way
   std::map<FragmentId, std::uint64_t> delivered_at_byte;  // first lane: downlink byte at which the fragment's last image ends
@@ -201,11 +209,13 @@ struct Round {
   Incarnation only = 0;          // trigger = arrival: whose contribution made it, who is answered
   std::set<SessionId> waiting;   // pulled and not delivered
   std::set<std::string> pulled;  // learner ids, for reports
+  std::set<std::string> idle;    // lockstep: of them, those whose window had no tokens
   TimePoint closed_at = 0.0;
   std::string reason;
   std::vector<Contribution> members;  // while merging
   std::vector<double> weights;
   double share = 1.0;                 // MergeJob::share
+  bool as_sent = false;               // MergeJob::as_sent
   float outer_lr = 0.0f;              // that it is merged with: an order may change the setting meanwhile
   MergeResult result;
 };
@@ -300,7 +310,7 @@ struct SyncerCore::Impl {
   void log(LogLevel level, std::string text) { actions.push_back(Log{level, std::move(text)}); }
   template <class J> void record(J&& line);
   void send(PeerId peer, MessageType type, const Session* session, std::string body, FragmentId fragment = 0,
-            std::uint64_t offset = 0);
+            std::uint64_t offset = 0, std::uint8_t flags = 0);
 
   // syncer_sessions.cpp
   void on_hello(const FrameEvent& frame);
@@ -316,6 +326,7 @@ struct SyncerCore::Impl {
   void resolve_pending(SessionId probed, bool alive);
   void bump_epoch(std::uint64_t at_least);
   void set_layout(const Layout& layout);
+  void forget_layout();
   void announce_layout();
   Session* session_of(PeerId peer);
   std::size_t live_sessions() const;
@@ -350,6 +361,8 @@ struct SyncerCore::Impl {
   void on_init_done(const InitDone& done);
   void begin_with(FragmentId p, const InitResult& first);
   void maybe_recover(Session& session);
+  bool never_began() const;
+  void forget_run();
 
   // syncer_holders.cpp
   Version before_this_life(FragmentId p, Version held) const;
@@ -364,6 +377,7 @@ struct SyncerCore::Impl {
   std::set<Incarnation> incarnations_in_use() const;
   void bury(Account& account, std::string why);
   void settle_superseded();
+  void count_tokens(Life& life, std::uint64_t tokens);
   void settle(Incarnation incarnation, FragmentId fragment, std::uint64_t to);
   std::size_t incarnations() const { return accounts.size() + settled.size(); }
   std::size_t incarnations_with(const MergedTable& table) const;
@@ -382,7 +396,8 @@ struct SyncerCore::Impl {
 
   // syncer_uplink.cpp
   void on_begin(Session& session, BulkLane& lane, const Header& header, const Begin& begin);
-  void on_miss(Session& session, const BulkLane& lane, FragmentId p);
+  void on_miss(Session& session, const BulkLane& lane, FragmentId p, bool idle);
+  void ask_idle_again(Round& round);
   void on_chunk(Session& session, BulkLane& lane, const Header& header, Bytes payload);
   void on_transfer(Session& session, BulkLane& lane, Reassembly::Outcome outcome);
   void on_screen_done(const ScreenDone& done);
@@ -440,6 +455,7 @@ struct SyncerCore::Impl {
   LogLevel pace_level() const;
   void say_pace(double gap);
   void count_missed(const Round& round);
+  void lower_quorum(Round& round, std::size_t quorum);
   void check_rounds(Seconds step);
   void close_round(Round& round, const std::string& reason);
   void collect_again(Round& round);
@@ -492,10 +508,28 @@ struct SyncerCore::Impl {
   void give_turns();
 
   // syncer_finish.cpp
-  void on_finish(Session& session);
+  void on_finish(Session& session, const Header& header);
   bool owes(const Session& session, FragmentId fragment) const;
   void collect_rest();
+
+  // syncer_end.cpp
+  bool budget_spent() const { return progress.reached(settings.max_tokens); }
+  std::uint64_t tokens_of_others(const Session& session) const;
+  bool run_is_ending() const;
+  bool spends_budget(const Round& round) const;
+  bool progress_is_news(const Session& session) const;
+  bool makes_steps(const Session& session) const;
+  bool somebody_stays() const;
+  TimePoint awaited_until() const;
+  bool schedule_runs() const;
+  bool last_rounds_are_due() const;
+  std::size_t last_quorum(FragmentId fragment) const;
+  void open_last_round(FragmentId fragment);
   void open_last_rounds();
+  bool work_is_moving() const;
+  void end_run();
+  std::string why_unmerged() const;
+  void answer_stays();
 
   // syncer_ctl.cpp
   void on_ctl(const FrameEvent& frame);
@@ -581,6 +615,8 @@ struct SyncerCore::Impl {
   std::map<FragmentId, TimePoint> undelivered;  // published, not yet at any learner: closed_at
   std::optional<TimePoint> shutdown_at;
   bool stopped = false;
+  RunProgress progress;
+  bool ended = false;                       // the budget is spent and the weights are final: nothing is merged any more
   bool paused = false;                      // by an order: no round is opened
   std::deque<std::pair<Ctl, CtlReply>> orders;     // the last ones
   std::map<std::string, std::string> began_with;   // settings that an order has changed, as they were at first

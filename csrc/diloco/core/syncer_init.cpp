@@ -65,6 +65,38 @@ void SyncerCore::Impl::maybe_recover(Session& session) {
   }
 }
 
+// Whoever brought the model left before all of its first weights were here. Nothing of a real run hangs on it.
+bool SyncerCore::Impl::never_began() const {
+  if (live_sessions() > 0 || options.shards > 1) return false;  // other shards may have all their weights
+  bool lacks = false;
+  for (FragmentId p = 0; p < plan.cycle(); ++p) {
+    const FragmentSlot& slot = slots[p];
+    const bool merged = slot.merged_here || slot.origin.n > 0 || (slot.saved && slot.saved->state->version.n > 0);
+    if (merged || slot.init_result) return false;
+    lacks = lacks || (!slot.state && !slot.saved && slot.init_job == 0);
+  }
+  return lacks && std::ranges::all_of(rounds, [](const auto& entry) { return entry.second.phase == RoundPhase::kCollecting; });
+}
+
+void SyncerCore::Impl::forget_run() {
+  log(LogLevel::kWarning, "the first learner left before all its weights had arrived, and this one has another model: the run "
+                          "begins anew with it");
+  record(nlohmann::json{{"event", "forget"}});
+  forget_layout();
+  for (const SessionId id : std::exchange(dead, {})) sessions.erase(id);  // they point into the accounts
+  model.reset();
+  accounts.clear();
+  superseded.clear();
+  settled.clear();
+  past.clear();
+  rounds.clear();
+  jobs.clear();
+  undelivered.clear();
+  elect_at.reset();
+  progress = {};
+  options.epoch_floor = std::max(options.epoch_floor, std::exchange(epoch, 0));  // versions of the two models never share a name
+}
+
 void SyncerCore::Impl::elect_anchors() {
   if (elect_at && now < *elect_at) return;
   elect_at.reset();
@@ -167,6 +199,7 @@ void SyncerCore::Impl::begin_with(FragmentId p, const InitResult& first) {
   slot.origin = base;
   slot.first_epoch = epoch;
   slot.clock = std::max(slot.clock, begin.clock);
+  progress.clock = std::max(progress.clock, slot.clock);
   slot.due = std::max(slot.due, begin.clock > 0 ? next_due_clock(p, begin.clock) : Clock{0});
   for (const auto& [incarnation, to] : begin.merged) {
     // The bytes contain these intervals; nothing before `to` may be merged again, nothing after it has been.

@@ -6,6 +6,11 @@
 #include "diloco/core/syncer_impl.h"
 
 namespace diloco {
+namespace {
+
+std::uint64_t furthest(const std::vector<std::uint64_t>& merged_to) { return merged_to.empty() ? 0 : std::ranges::max(merged_to); }
+
+}  // namespace
 
 const Life* SyncerCore::Impl::life_of(Incarnation incarnation) const {
   if (const auto it = accounts.find(incarnation); it != accounts.end()) return &it->second;
@@ -26,13 +31,14 @@ Account& SyncerCore::Impl::account_for(Incarnation incarnation, const Hello& hel
     settled.erase(row);
     if (auto life = past.extract(incarnation)) static_cast<Life&>(account) = std::move(life.mapped());
     else account.in_table = true;
+    account.tokens = std::max(account.tokens, furthest(account.merged_to));  // the run has counted those
   }
   account.learner = hello.learner_id;
   account.incarnation = incarnation;
   account.host = hello.host;
   account.pid = hello.pid;
   account.last_contact = now;
-  account.tokens = std::max(account.tokens, hello.tokens);
+  count_tokens(account, hello.tokens);
   account.steps = std::max(account.steps, hello.steps);
   fit_to_plan(account, hello.clock);
   return account;
@@ -69,15 +75,28 @@ void SyncerCore::Impl::settle_superseded() {
   });
 }
 
-// Weights taken over contain this incarnation's work up to `to`.
+// The life has trained on at least so many tokens.
+void SyncerCore::Impl::count_tokens(Life& life, std::uint64_t tokens) {
+  if (tokens <= life.tokens) return;
+  progress.add(tokens - life.tokens);
+  life.tokens = tokens;
+}
+
+// Weights taken over contain this incarnation's work up to `to`. So the run's count of tokens outlives the syncer.
 void SyncerCore::Impl::settle(Incarnation incarnation, FragmentId p, std::uint64_t to) {
   if (const auto it = accounts.find(incarnation); it != accounts.end()) {
     it->second.in_table = true;
     it->second.merged_to[p] = to;
+    count_tokens(it->second, to);
     return;
   }
-  if (const auto it = past.find(incarnation); it != past.end()) it->second.in_table = true;
   auto& merged_to = settled[incarnation];
+  if (const auto it = past.find(incarnation); it != past.end()) {
+    it->second.in_table = true;
+    count_tokens(it->second, to);
+  } else {
+    progress.add(to - std::min(to, furthest(merged_to)));
+  }
   merged_to.resize(plan.size(), 0);
   merged_to[p] = to;
 }

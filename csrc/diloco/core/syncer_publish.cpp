@@ -117,7 +117,7 @@ void SyncerCore::Impl::publish(FragmentId p, std::uint64_t round, Clock clock, I
   }
   for (auto& [id, session] : sessions) {
     if (session.control == 0 || !session.whole) continue;
-    if (only != 0 && session.account->incarnation != only) continue;
+    if (only != 0 && session.account->incarnation != only && !(session.stay && session.let_go)) continue;
     queue_image(session, p);
     if (paces_rounds()) expect_adoption(session, p);
     pump(session);

@@ -58,7 +58,7 @@ std::size_t SyncerCore::Impl::under_way() const {
 
 void SyncerCore::Impl::open_rounds(std::optional<Clock> clock, Seconds step) {
   if (std::exchange(links_busy_until, std::nullopt)) links_busy_at = now;
-  if (shutdown_at || paused || !layout) return;
+  if (shutdown_at || paused || run_is_ending() || !layout) return;
   const std::uint32_t limit = inflight_limit(settings, owned_fragments(), round_s.value_or(0.0), step);
   while (true) {
     FragmentSlot* earliest = nullptr;
@@ -95,7 +95,7 @@ void SyncerCore::Impl::open_rounds(std::optional<Clock> clock, Seconds step) {
 
 // trigger = arrival: each contribution is a round of its own, first come, first merged.
 void SyncerCore::Impl::open_on_arrival() {
-  if (paused) return;
+  if (paused || ended) return;
   for (FragmentId p = 0; p < slots.size(); ++p) {
     if (!slots[p].state || slots[p].open_round != 0) continue;
     const Contribution* first = nullptr;
@@ -158,9 +158,17 @@ void SyncerCore::Impl::count_missed(const Round& round) {
   }
 }
 
+// For learners that have answered that they have nothing to bring.
+void SyncerCore::Impl::lower_quorum(Round& round, std::size_t quorum) {
+  if (quorum >= round.quorum) return;
+  round.quorum = static_cast<std::uint32_t>(quorum);
+  record(nlohmann::json{{"event", "quorum"}, {"round", round.id}, {"fragment", round.fragment}, {"quorum", round.quorum}});
+}
+
 RoundView SyncerCore::Impl::view_of(const Round& round) const {
   RoundView view;
   view.quorum = round.quorum;
+  const bool lockstep = settings.mode == Mode::kLockstep && !run_is_ending();  // then nobody need reach a clock
   for (const auto& [incarnation, account] : accounts) {
     const auto& held = account.mailbox[round.fragment];
     view.complete += held.has_value();
@@ -169,9 +177,8 @@ RoundView SyncerCore::Impl::view_of(const Round& round) const {
   }
   for (const auto& [id, session] : sessions) {
     if (session.control == 0) continue;
-    const bool lockstep = settings.mode == Mode::kLockstep;
     if (round.waiting.contains(id) && (lockstep || !stalled(session))) ++view.waited_for;
-    if (!lockstep) continue;
+    if (!lockstep || session.let_go) continue;
     // A learner that has not reached the clock yet is waited for too.
     const bool there = round.pulled.contains(session.account->learner) || session.account->mailbox[round.fragment];
     if (!there && session.steps > 0 && session.has(round.fragment)) ++view.waited_for;
@@ -234,6 +241,7 @@ void SyncerCore::Impl::close_round(Round& round, const std::string& reason) {
   }
   if (paces_rounds()) job.share = share_of(round, std::accumulate(round.weights.begin(), round.weights.end(), 0.0));
   round.share = job.share;
+  round.as_sent = job.as_sent = image_apart(job) && spends_budget(round);
   normalise(round.weights);
   for (std::size_t i = 1; i < round.members.size() && !same_data_warned; ++i) {
     double norm = 0.0;
@@ -260,6 +268,7 @@ void SyncerCore::Impl::collect_again(Round& round) {
   round.quorum_at.reset();
   round.deadline.reset();
   round.pulled.clear();
+  round.idle.clear();
   if (round.only == 0) return;
   slots[round.fragment].open_round = 0;
   rounds.erase(round.id);
@@ -304,6 +313,7 @@ void SyncerCore::Impl::on_merge_done(const MergeDone& done) {
     account.merged_to[p] = member.begin.to;
     account.merged_in[p] = round.result.next->version;
     account.merged_tokens += member.begin.to - member.begin.from;
+    count_tokens(account, member.begin.to);
     slots[p].usual.merged(member.norm(), member.begin.c_steps);
     const auto& held = account.mailbox[p];
     if (held && held->begin.from < account.merged_to[p]) refuse_held(account, p, "part of it has just been merged");
@@ -320,6 +330,7 @@ void SyncerCore::Impl::on_merge_done(const MergeDone& done) {
                       {"wait_s", round.closed_at - *round.quorum_at}, {"grace_s", round.deadline.value_or(*round.quorum_at) - *round.quorum_at},
                       {"merge_s", now - round.closed_at}, {"outer_lr", round.outer_lr},
                       {"share", round.share}, {"delta_norm", round.result.delta_norm}};
+  if (round.as_sent) line["as_sent"] = true;
   add_sums(line, done.result.sums);
   record(line);
   persist(p, {round.result.next, {}, round.clock, round.id});

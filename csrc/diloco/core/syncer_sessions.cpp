@@ -194,6 +194,14 @@ void SyncerCore::Impl::set_layout(const Layout& given) {
   fill_slots();
 }
 
+// Another model may do.
+void SyncerCore::Impl::forget_layout() {
+  layout.reset();
+  plan = {};
+  extents.clear();
+  slots.clear();
+}
+
 void SyncerCore::Impl::announce_layout() {
   nlohmann::json fragments = nlohmann::json::array();
   for (const auto& fragment : plan.fragments) {
@@ -277,15 +285,11 @@ void SyncerCore::Impl::admit(PeerId peer, const Header& header, const Hello& hel
     return reject(peer, "full", fmt::format("this run has had {} incarnations of learners, at most {} are remembered; "
                                             "start a new run from a checkpoint", incarnations(), kMaxIncarnations));
   }
-  const bool first = !layout;
-  const auto forget_layout = [this] {  // another model may do
-    layout.reset();
-    plan = {};
-    extents.clear();
-    slots.clear();
-  };
+  bool first = !layout;
   try {
     check_layout(hello.layout);
+    if (!first && never_began() && !fit(hello).difference.empty()) forget_run();
+    first = !layout;
     if (first) {
       Layout began = hello.layout;  // what was added later is agreed on as it was then
       if (!hello.grown_from.empty()) began.tensors.resize(hello.grown_from.front());
@@ -380,11 +384,6 @@ void SyncerCore::Impl::admit(PeerId peer, const Header& header, const Hello& hel
       welcome.held.emplace_back(held.begin.fragment, held.begin.to);
     }
   });
-  for (const auto& [other, life] : past) welcome.run_tokens += life.tokens;
-  for (const auto& [other, life] : accounts) {
-    welcome.run_tokens += life.tokens;
-    welcome.run_clock = std::max(welcome.run_clock, life.clock);
-  }
   send(peer, MessageType::kWelcome, &session, encode(welcome));
   record(nlohmann::json{{"event", "join"}, {"learner", account.learner}, {"incarnation", hex(account.incarnation)},
                         {"host", account.host}, {"pid", account.pid}, {"epoch", epoch}});
@@ -452,8 +451,8 @@ void SyncerCore::Impl::check_lr(Session& session) {
   if (session.lr_apart != kSayAt) return;
   log(LogLevel::kWarning,
       fmt::format("learner '{}' trains with learning rate {:.3g}, the others with {:.3g} at the nearest: does it follow "
-                  "another schedule? The run is at clock {}; a learner's stats() have run_clock and run_tokens to place a "
-                  "schedule by", session.account->learner, session.lr, nearest, session.clock));
+                  "another schedule? The run is at clock {}; with the setting max_tokens, diloco.ProgressLR gives all "
+                  "learners one schedule", session.account->learner, session.lr, nearest, session.clock));
 }
 
 void SyncerCore::Impl::on_step(Session& session, const Step& step) {
@@ -473,8 +472,9 @@ void SyncerCore::Impl::on_step(Session& session, const Step& step) {
   session.clock = std::max(session.clock, step.clock);
   Account& account = *session.account;
   account.steps = session.steps;
-  account.tokens = session.tokens;
+  count_tokens(account, session.tokens);
   account.clock = session.clock;
+  progress.clock = std::max(progress.clock, session.clock);
   for (const auto& [fragment, version] : step.adopted) {
     if (!session.has(fragment)) return violation(session, fmt::format("STEP adopts fragment {}", fragment));
     if (version > session.adopted[fragment] && fragment < session.digests.size()) session.digests[fragment] = 0;

@@ -43,6 +43,7 @@ struct Sums {
 
 std::string SyncerCore::Impl::waiting_text() const {
   const std::size_t live = live_sessions();
+  if (ended) return fmt::format("the run has ended: its budget of max_tokens = {} is spent", settings.max_tokens);
   if (paused) return "merging is paused by an order; `diloco ctl resume` lets it go on";
   if (!layout) return "no learner has joined yet";
   if (const auto missing = fragments_without_weights(); missing > 0) {
@@ -157,6 +158,8 @@ std::string SyncerCore::Impl::status_json() const {
                    {"discarded", all.discarded},
                    {"outstanding", all.processed > accounted ? all.processed - accounted : 0}};
   out["rounds_merged"] = rounds_merged;
+  out["run_tokens"] = progress.tokens;
+  out["ended"] = ended;
   out["paused"] = paused;
   out["snapshot"] = {{"began_from", options.from_snapshot}, {"held", cut ? cut->colour : 0}};
   out["refused"] = refusals;

@@ -50,6 +50,7 @@ bool SyncerCore::Impl::too_stale(const Version& base, FragmentId p) const {
 void SyncerCore::Impl::pull_contributors() {
   for (auto& [number, round] : rounds) {  // oldest round first: memory goes to it first
     if (round.phase != RoundPhase::kCollecting) continue;
+    if (!round.idle.empty()) ask_idle_again(round);
     std::vector<Session*> asked;
     for (auto& [id, session] : sessions) {
       if (session.control == 0) continue;
@@ -77,9 +78,16 @@ void SyncerCore::Impl::pull_contributors() {
   }
 }
 
+// If nobody had tokens there is nothing to merge. Each makes one more step when it is asked again, so nobody holds for ever.
+void SyncerCore::Impl::ask_idle_again(Round& round) {
+  const RoundView view = view_of(round);
+  if (view.complete > 0 || view.waited_for > 0) return;
+  for (const std::string& learner : std::exchange(round.idle, {})) round.pulled.erase(learner);
+}
+
 // trigger = arrival: everybody by its own clock, whatever the others do.
 void SyncerCore::Impl::pull_due() {
-  if (shutdown_at) return;
+  if (shutdown_at || run_is_ending()) return;
   struct Due {
     Seconds since = 0.0;
     Session* session = nullptr;
@@ -183,7 +191,7 @@ void SyncerCore::Impl::on_begin(Session& session, BulkLane& lane, const Header& 
 
 // In place of the BEGIN asked for. What is held of this learner is merged first; if it is held no more, the learner has
 // been told meanwhile and can be asked again.
-void SyncerCore::Impl::on_miss(Session& session, const BulkLane& lane, FragmentId p) {
+void SyncerCore::Impl::on_miss(Session& session, const BulkLane& lane, FragmentId p, bool idle) {
   if (&lane != &session.lanes.front()) {  // a rank no longer has the copy that the others send
     for (const auto kind : {PayloadKind::kContribution, PayloadKind::kAnchor}) {
       give_up_gathering(session, p, kind, fmt::format("part {} no longer has its copy", &lane - session.lanes.data()));
@@ -204,7 +212,13 @@ void SyncerCore::Impl::on_miss(Session& session, const BulkLane& lane, FragmentI
   for (auto& [number, round] : rounds) {
     if (round.fragment != p) continue;
     round.waiting.erase(session.id);
-    if (!held) round.pulled.erase(session.account->learner);
+    if (held) continue;
+    if (idle && settings.mode == Mode::kLockstep && round.phase == RoundPhase::kCollecting) {
+      round.idle.insert(session.account->learner);
+      lower_quorum(round, quorum_of(p) - std::min<std::size_t>(round.idle.size(), quorum_of(p) - 1));
+    } else {
+      round.pulled.erase(session.account->learner);
+    }
   }
 }
 

@@ -69,6 +69,10 @@ std::shared_ptr<const IslandPlan> Learner::Impl::end_exchange(const std::functio
   }
   const std::lock_guard lock(mutex);
   incarnation = orders.incarnation;
+  RunProgress progress = orders.progress;
+  progress.add(plan_now->tokens);
+  island_progress.raise_to(progress);
+  island_budget = orders.max_tokens;
   if (!result.blob.empty()) {
     if (part) feed_part(PartWelcome{result.blob});
     plan_known = true;
@@ -217,7 +221,7 @@ void Learner::Impl::island_boundary(const Boundary& event, const std::function<v
 }
 
 // The leader says when it is over. A rank's own deadline is for ranks that do not come.
-void Learner::Impl::island_finish(Seconds within_s, const std::function<void()>& interrupted) {
+void Learner::Impl::island_finish(Seconds within_s, const std::function<void()>& interrupted, bool stays) {
   const TimePoint deadline = monotonic_now() + within_s;
   const auto in_time = [&] {
     if (interrupted) interrupted();
@@ -230,7 +234,7 @@ void Learner::Impl::island_finish(Seconds within_s, const std::function<void()>&
     const std::lock_guard lock(mutex);
     const std::uint64_t tokens = of_last_step ? of_last_step->tokens : 0;
     counted_tokens += tokens;
-    if (core) feed(FinishEvent{deadline - monotonic_now(), tokens});
+    if (core) feed(FinishEvent{deadline - monotonic_now(), tokens, stays});
   }
   if (of_last_step) carry_out(of_last_step, false, 0.0, &ignored);
   while (true) {

@@ -209,9 +209,9 @@ void Learner::grow(const std::function<void()>& append) {
   impl_->deliver_logs();
 }
 
-void Learner::finish(Seconds within_s, const std::function<void()>& interrupted) {
+void Learner::finish(Seconds within_s, const std::function<void()>& interrupted, bool stays) {
   impl_->check_process("finish()");
-  impl_->finish(within_s, interrupted);
+  impl_->finish(within_s, interrupted, stays);
   impl_->deliver_logs();
 }
 
@@ -237,14 +237,25 @@ LearnerStats Learner::stats() const {
   impl_->check_process("stats()");
   impl_->deliver_logs();
   const std::lock_guard lock(impl_->mutex);
-  if (impl_->core) return impl_->core->stats();
-  LearnerStats stats;
+  LearnerStats stats = impl_->core ? impl_->core->stats() : LearnerStats{};
+  if (impl_->options.island) {
+    stats.run_clock = impl_->island_progress.clock;
+    stats.run_tokens = impl_->island_progress.tokens;
+  }
+  if (impl_->core) return stats;
   stats.state = impl_->closed ? "closed" : impl_->part->connected() ? "training" : "away";
   stats.steps = impl_->part->steps();
   stats.tokens = impl_->counted_tokens;
   stats.adoptions = impl_->adopted_count;
   stats.staged_bytes = impl_->part->staged_bytes();
   return stats;
+}
+
+std::pair<std::uint64_t, std::uint64_t> Learner::budget() const {
+  impl_->check_process("budget()");
+  const std::lock_guard lock(impl_->mutex);
+  if (impl_->options.island) return {impl_->island_progress.tokens, impl_->island_budget};
+  return {impl_->core->progress().tokens, impl_->settings().max_tokens};
 }
 
 std::uint64_t Learner::tokens_under_way(const std::function<void()>& interrupted) {

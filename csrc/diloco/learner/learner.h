@@ -27,7 +27,7 @@ namespace diloco {
 struct IslandMember {
   std::shared_ptr<RankGroup> group;
   Rank rank;
-  Layout layout;  // unsharded, in the order of the store's tensors, which have the shapes of `held`
+  Layout layout;  // unsharded, in the same order on all ranks; the store's tensors of these names have the shapes of `held`
   Part held;      // by tensor; empty if the island has one part
 };
 
@@ -94,8 +94,8 @@ class Learner {
   void grow(const std::function<void()>& append);
   // After the last step: has the syncer take what is not merged yet, and adopts what that needs, at most `within_s`. close()
   // follows. Does nothing on another thread than the training thread, or without a syncer. The ranks of an island call it
-  // after the same step; if they do not, the log says so. `interrupted` as for boundary().
-  void finish(Seconds within_s, const std::function<void()>& interrupted = {});
+  // after the same step; if they do not, the log says so. `interrupted` as for boundary(). `stays`: as in FinishEvent.
+  void finish(Seconds within_s, const std::function<void()>& interrupted = {}, bool stays = false);
   // One rank of an island is enough: the second boundary from now, at the latest, returns `asked_to_finish` on all. Any thread.
   void ask_ranks_to_finish(Seconds within_s);
   // Waits (bounded) until everything sent so far has reached the syncer and tells it goodbye. Idempotent.
@@ -111,6 +111,8 @@ class Learner {
   std::uint64_t largest_fragment() const;              // elements, unsharded; 0 before the first WELCOME
 
   LearnerStats stats() const;  // ranks behind a leader count steps, tokens, adoptions and bytes only
+  // The run's tokens and its budget (0: none). In an island they are the same on all ranks, and change at boundaries only.
+  std::pair<std::uint64_t, std::uint64_t> budget() const;
   // Tokens of the island's last step if no boundary has counted them yet. Waits until all ranks have made that step.
   std::uint64_t tokens_under_way(const std::function<void()>& interrupted = {});
   ExchangeWaits exchange_waits() const;

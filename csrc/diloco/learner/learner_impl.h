@@ -85,7 +85,7 @@ struct Learner::Impl {
   void boundary(const Boundary& event, const std::function<void()>& interrupted, BoundaryResult* result);
   bool join(Seconds timeout_s, const std::function<void()>& interrupted);
   void grow(const std::function<void()>& append);
-  void finish(Seconds within_s, const std::function<void()>& interrupted);
+  void finish(Seconds within_s, const std::function<void()>& interrupted, bool stays);
   void close(Seconds flush_s);
   // The callback may be Python: it is called on the caller's thread and without the mutex.
   void deliver_logs();
@@ -110,7 +110,7 @@ struct Learner::Impl {
 
   void island_boundary(const Boundary& event, const std::function<void()>& interrupted, BoundaryResult* result);
   bool island_join(Seconds timeout_s, const std::function<void()>& interrupted);
-  void island_finish(Seconds within_s, const std::function<void()>& interrupted);
+  void island_finish(Seconds within_s, const std::function<void()>& interrupted, bool stays);
   bool lockstep();
   std::uint64_t last_tokens(Seconds flush_s);
   std::uint64_t tokens_under_way(const std::function<void()>& interrupted);
@@ -208,6 +208,8 @@ struct Learner::Impl {
   TransportCounters counters;
   std::string failure, bug;
   std::uint64_t io_events = 0, bugs = 0, known_fragments = 0, adopted_count = 0, counted_tokens = 0;
+  RunProgress island_progress;   // of the last exchange
+  std::uint64_t island_budget = 0;
   Seconds leave_within_s = 0.0;  // of ask_ranks_to_finish()
   bool refused = false, gave_up = false, core_closed = false, closed = false;
   bool ever_up = false, first_attempt_failed = false, stop_io = false, io_ended = false;

@@ -186,10 +186,13 @@ void Learner::Impl::deliver_logs() {
   for (const Log& line : taken) options.log(line.level, line.text);
 }
 
-void Learner::Impl::finish(Seconds within_s, const std::function<void()>& interrupted) {
+void Learner::Impl::finish(Seconds within_s, const std::function<void()>& interrupted, bool stays) {
   {
     const std::lock_guard lock(mutex);
-    if (closed || refused || gave_up || trains != std::this_thread::get_id()) return;  // another may be in a step
+    // Without a step it has nothing to deliver, but it may wait for the final weights.
+    const bool spent = options.island ? island_progress.reached(island_budget) : core->progress().reached(settings().max_tokens);
+    const bool late = stays && spent && trains == std::thread::id();
+    if (closed || refused || gave_up || (trains != std::this_thread::get_id() && !late)) return;  // another may be in a step
   }
   if (options.island) {
     const auto give_up = [this](const std::exception& error) {
@@ -197,7 +200,7 @@ void Learner::Impl::finish(Seconds within_s, const std::function<void()>& interr
       keep_log({LogLevel::kWarning, fmt::format("the island leaves without the rest of its work: {}", error.what())});
     };
     try {
-      island_finish(within_s, interrupted);
+      island_finish(within_s, interrupted, stays);
     } catch (const TransportError& error) {
       give_up(error);
     } catch (const ConfigError& error) {  // the syncer has sent it away meanwhile
@@ -208,7 +211,7 @@ void Learner::Impl::finish(Seconds within_s, const std::function<void()>& interr
   finish_copies();
   {
     std::unique_lock lock(mutex);
-    feed(FinishEvent{within_s});
+    feed(FinishEvent{within_s, 0, stays});
     wake_if_needed();
     hold(lock, interrupted);
   }

@@ -79,6 +79,7 @@ struct MergeJob {
   // has not stays in that difference, so the next change brings it. `out` is all f32 then. Null: the image is theta.
   ConstBufferPtr shadow;
   PayloadLayout change;
+  bool as_sent = false;  // the next theta is rounded to its image, so that the syncer holds exactly what learners hold
 };
 
 // The image is a buffer of its own. Else it is theta itself: the same bytes are not kept twice.

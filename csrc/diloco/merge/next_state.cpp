@@ -164,6 +164,7 @@ double NextState::squares_of_directions(std::size_t index) const {
 }
 
 MergeResult NextState::result() {
+  if (job_.as_sent && image_) decode_payload(job_.out, image_->data(), state_->theta->f32());
   MergeResult result;
   result.ok = true;
   result.image = {image_ ? image_ : state_->theta, job_.chunk_bytes, {}};

@@ -85,6 +85,7 @@ Replayed Replay::take(const std::string& text, bool cosines) {
     event = line.get<std::string>("event");
     if (event == "start") begin_life(line);
     if (event == "epoch") begin_epoch(line.get<std::uint64_t>("epoch"));
+    if (event == "forget") forget_model();
     if (event == "plan") take_plan(line);
     if (event == "init") return take_init(line);
     if (event == "merge") return take_merge(line, cosines);
@@ -99,6 +100,10 @@ void Replay::begin_life(const Line& line) {
   settings_ = {};
   for (const auto& [name, value] : line.get<std::map<std::string, std::string>>("settings")) settings_.set(name, value);
   settings_.validate();
+  forget_model();
+}
+
+void Replay::forget_model() {
   layout_ = {};
   plan_ = {};
   fragments_.clear();
@@ -196,6 +201,7 @@ Replayed Replay::take_merge(const Line& line, bool cosines) {
   job.next_version = {epoch_, before.n + 1};
   job.outer.lr = line.json.value("outer_lr", job.outer.lr);
   job.share = line.json.value("share", 1.0);
+  job.as_sent = line.json.value("as_sent", false);
   if (const Version said = line.version(); said != job.next_version) {
     return differs("version (lines are missing if the log's is later)", to_string(said), to_string(job.next_version));
   }

@@ -58,6 +58,7 @@ class Replay {
 
   struct Line;  // JSON
   void begin_life(const Line& line);
+  void forget_model();
   void begin_epoch(std::uint64_t epoch);
   void take_plan(const Line& line);
   Replayed take_init(const Line& line);

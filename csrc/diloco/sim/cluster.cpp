@@ -285,7 +285,8 @@ void Cluster::at(TimePoint time, std::function<void()> what) { impl_->call_at(ti
 
 SyncerCore* Cluster::syncer(std::uint32_t shard) { return impl_->syncers.at(shard).core.get(); }
 LearnerCore* Cluster::learner(std::size_t i) { return impl_->nodes[i].core.get(); }
-void Cluster::finish_learner(std::size_t i, Seconds within_s) { impl_->finish_learner(i, within_s); }
+void Cluster::finish_learner(std::size_t i, Seconds within_s, bool stays) { impl_->finish_learner(i, within_s, stays); }
+const Tensors& Cluster::anchors(std::size_t i) const { return impl_->nodes.at(i).anchor; }
 CtlReply Cluster::give_order(const Ctl& order, std::uint32_t shard) {
   OutFrame frame;
   frame.header.type = MessageType::kCtl;

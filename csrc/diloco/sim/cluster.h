@@ -161,7 +161,8 @@ class Cluster {
   // Called inside run_until() when its time has come.
   void at(TimePoint time, std::function<void()> what);
 
-  void finish_learner(std::size_t learner, Seconds within_s);  // delivers the rest of its work, and leaves
+  // It delivers the rest of its work, and leaves. `stays`: as in FinishEvent.
+  void finish_learner(std::size_t learner, Seconds within_s, bool stays = false);
   CtlReply give_order(const Ctl& order, std::uint32_t shard = 0);  // `diloco ctl`
   // Any frame of an operator, who is peer 0, and what the shard answers at once.
   std::vector<OutFrame> ask(const OutFrame& frame, std::uint32_t shard = 0);
@@ -172,6 +173,7 @@ class Cluster {
   const std::vector<MergeRecord>& merges() const;   // of all shards, in order of time
   const std::vector<LearnerCut>& cuts() const;      // the same
   const std::vector<float>& parameters(std::size_t learner, std::size_t tensor) const;
+  const Tensors& anchors(std::size_t learner) const;
   // The syncer's weights, by tensor; empty unless every fragment has some.
   Tensors global_parameters() const;
   std::uint64_t steps(std::size_t learner) const;   // of the current life

@@ -195,13 +195,13 @@ void Cluster::Impl::finish_boundary(std::size_t i) {
   feed_learner(i, CloseEvent{kGoodbyeS, 0});
 }
 
-void Cluster::Impl::finish_learner(std::size_t i, Seconds within_s) {
+void Cluster::Impl::finish_learner(std::size_t i, Seconds within_s, bool stays) {
   LearnerNode& node = nodes[i];
   if (!node.core || node.finishing) return;
   node.finishing = true;
   update_well(i);
   if (std::exchange(node.copying, false)) feed_learner(i, CopiesDone{});
-  feed_learner(i, FinishEvent{within_s});
+  feed_learner(i, FinishEvent{within_s, 0, stays});
   finish_boundary(i);
 }
 

@@ -91,6 +91,7 @@ struct SessionBooks {
   TimePoint last_step = 0.0, heard = 0.0;
   bool heard_once = false;  // since its WELCOME
   bool finished = false;    // has said FINISH
+  bool stays = false;       // and waits for its work to come back
   double step_s = -1.0;                  // moving average; < 0: none yet
   std::vector<Version> adopted;          // as reported
   // By fragment: a contribution is on order; the open round waits for it; the last ARM has it.
@@ -274,6 +275,8 @@ struct ShardInvariants::Impl {
   void on_epoch(const nlohmann::json& line);
   void on_refuse(const nlohmann::json& line);
   void on_order(const std::string& order);
+  void on_quorum(const nlohmann::json& line);
+  bool somebody_finished = false, somebody_was_idle = false;
   void take_members(FragmentBooks::Closing& closing, FragmentId p);
   void check_close(FragmentId fragment, const nlohmann::json& line);
   void check_window(FragmentId fragment, double window_s, bool capped);

@@ -55,6 +55,8 @@ void ShardInvariants::Impl::on_open(const nlohmann::json& line) {
   if (books.newest.none()) fail("one_round", fmt::format("a round of fragment {} opens before it has weights", p));
   if (!somebody_trains()) {  // what those who finished have left needs no clock
     books.due = due_after(p, at);
+  } else if (std::ranges::any_of(sessions, [](const auto& entry) { return entry.second.stays; })) {
+    books.due = line["next_due"];  // nor does the work of a learner that waits for it while no clock moves
   } else if (settings.mode == Mode::kDecoupled && !on_arrival()) {
     const auto clock = quorum_clock();
     if (!clock || at != *clock || books.due > at) {
@@ -77,6 +79,15 @@ void ShardInvariants::Impl::on_open(const nlohmann::json& line) {
 
 bool ShardInvariants::Impl::somebody_trains() const {
   return std::any_of(sessions.begin(), sessions.end(), [](const auto& entry) { return !entry.second.finished; });
+}
+
+// Only learners that have said that they bring nothing may be left out of a quorum.
+void ShardInvariants::Impl::on_quorum(const nlohmann::json& line) {
+  auto& round = fragments.at(line["fragment"]).round;
+  if (!round || line["quorum"] == 0 || !(somebody_finished || somebody_was_idle)) {
+    return fail("quorum", "a quorum is lowered without a reason: " + line.dump());
+  }
+  round->quorum = line["quorum"];
 }
 
 // Earliest due first.
@@ -470,6 +481,7 @@ void ShardInvariants::record(const nlohmann::json& line, const MergeRecord* merg
   const bool of_round = event == "open" || event == "merge" || event == "published" || event == "init";
   if (of_round && !at.check_own(line["fragment"], event.c_str())) return;
   if (event == "open") at.on_open(line);
+  else if (event == "quorum") at.on_quorum(line);
   else if (event == "merge") at.on_merge(line, *merge);
   else if (event == "published") at.on_published(line);
   else if (event == "refuse") at.on_refuse(line);

@@ -150,7 +150,8 @@ void ShardInvariants::at_syncer(PeerId peer, const Header& header, Bytes payload
       at.check_memory();
       break;
     case MessageType::kFinish:
-      session->finished = true;
+      session->finished = at.somebody_finished = true;
+      session->stays = (header.flags & kFinishStays) != 0;
       break;
     case MessageType::kChunk:
       session->up.received += payload.size();
@@ -159,6 +160,7 @@ void ShardInvariants::at_syncer(PeerId peer, const Header& header, Bytes payload
       const FragmentId p = header.fragment;
       if (p >= session->ordered.size()) break;
       session->ordered[p] = session->waited_for[p] = false;
+      at.somebody_was_idle = at.somebody_was_idle || (header.flags & kMissIdle) != 0;
       if (auto& mailbox = at.share(*session->life, p).mailbox) mailbox->given_up = true;
       break;
     }

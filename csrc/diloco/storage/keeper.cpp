@@ -30,6 +30,11 @@ void Keeper::put(Persist version) {
   {
     const std::lock_guard lock(mutex_);
     const FragmentId fragment = version.fragment;
+    // What waits is stored with the newest model, or is of a run that has been forgotten.
+    if (!waiting_.empty() && waiting_.begin()->second.model != version.model) {
+      std::erase_if(waiting_, [&](const auto& entry) { return !version.model->extends(*entry.second.model); });
+      for (auto& [other, waits] : waiting_) waits.model = version.model;
+    }
     replaced_ += !waiting_.insert_or_assign(fragment, std::move(version)).second;
   }
   changed_.notify_all();

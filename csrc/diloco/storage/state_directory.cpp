@@ -62,6 +62,14 @@ std::shared_ptr<const SavedRun> read_run(const std::string& directory, Manifest&
   return run;
 }
 
+std::set<std::string> files_of(const Manifest& manifest) {
+  std::set<std::string> names;
+  for (const auto& versions : manifest.fragments) {
+    for (const auto& file : versions) names.insert(file.name);
+  }
+  return names;
+}
+
 bool holds_anything(const std::string& directory) {
   std::error_code error;
   for (const auto& entry : fs::directory_iterator(directory, error)) {
@@ -181,8 +189,7 @@ StateDirectory::StateDirectory(std::string path, const Settings& settings, Disk&
     current_ = std::move(state->manifest);
     number_ = current_.number;
     if (current_.model) model_ = std::make_shared<RunModel>(*current_.model);
-    // A damaged one must not take the place of the one before.
-    if (state->before) static_cast<void>(disk_.remove(path_ + "/" + kManifest));
+    if (!damage_.empty()) set_aside(state->before);
   }
   before_ = current_;
   Manifest next = current_;
@@ -196,12 +203,35 @@ StateDirectory::StateDirectory(std::string path, const Settings& settings, Disk&
   }
 }
 
+// What the run does not go on from may still be repaired by hand: damaged files, and whole ones that only a damaged manifest
+// names. A damaged manifest must not take the place of the one before, either.
+void StateDirectory::set_aside(bool manifest) {
+  const std::set<std::string> named = files_of(current_);
+  std::error_code error;
+  std::vector<std::string> names;
+  for (const auto& entry : fs::directory_iterator(path_, error)) {
+    const std::string name = entry.path().filename().string();
+    if ((manifest && name == kManifest) || (name.starts_with(kFragment) && !named.contains(name))) names.push_back(name);
+  }
+  if (names.empty()) return;
+  std::string folder;
+  for (int n = 1; folder.empty() || fs::exists(folder, error); ++n) folder = fmt::format("{}/set-aside-{}", path_, n);
+  fs::create_directory(folder, error);
+  for (const auto& name : names) {
+    check_disk(disk_.rename(path_ + "/" + name, folder + "/" + name), path_ + "/" + name, "cannot be set aside");
+  }
+  damage_.back() += fmt::format("; {} file(s) that the run does not go on from are kept in '{}'", names.size(), folder);
+}
+
 void StateDirectory::save(const std::shared_ptr<const RunModel>& model, FragmentId fragment, const SavedFragment& saved) {
   lock_->check();
   const std::string name = fmt::format("{}{:04}-{}-{:06}.safetensors", kFragment, fragment, to_string(saved.state->version),
                                        ++number_);
   Manifest next = current_;
-  if (model != model_) next.model = *model;
+  if (model != model_) {
+    if (next.model && !model->extends(*next.model) && !next.model->extends(*model)) next.fragments.clear();
+    next.model = *model;
+  }
   next.epoch = std::max(next.epoch, saved.state->version.epoch);
   next.fragments.resize(model->plan.size());
   auto& files = next.fragments.at(fragment);
@@ -239,12 +269,8 @@ void StateDirectory::commit(Manifest next) {
 // Files of versions that neither manifest names, and what earlier lives have left half-written. What cannot be removed now is
 // found again the next time.
 void StateDirectory::remove_unnamed() {
-  std::set<std::string> named;
-  for (const Manifest* manifest : {&current_, &before_}) {
-    for (const auto& versions : manifest->fragments) {
-      for (const auto& file : versions) named.insert(file.name);
-    }
-  }
+  std::set<std::string> named = files_of(current_);
+  named.merge(files_of(before_));
   std::error_code error;
   std::vector<std::string> unnamed;
   for (const auto& entry : fs::directory_iterator(path_, error)) {

@@ -63,6 +63,7 @@ class StateDirectory {
   std::uint64_t free_bytes() const;
 
  private:
+  void set_aside(bool manifest);
   void commit(Manifest next);
   void remove_unnamed();
 

@@ -30,7 +30,7 @@ const std::vector<std::pair<const char*, const char*>> kOfASyncer = {
     {"credit_window_bytes", kNoWire},  {"lanes", kNoWire},
     {"payload_memory_bytes", kNoWire}, {"staging_bytes", kNoWire},
     {"bandwidth_cap_bytes_per_s", kNoWire}, {"max_full_transfers", kNoWire},
-    {"max_tokens_per_step", kEverybody},
+    {"max_tokens_per_step", kEverybody}, {"max_tokens", "every rank makes the same number of steps"},
     {"max_norm_ratio", kEverybody},    {"readmit_after_s", kEverybody},
     {"heartbeat_interval_s", kTimeout}, {"heartbeat_timeout_s", kTimeout},
     {"run_id", "the launcher names the run"},

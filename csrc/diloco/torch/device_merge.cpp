@@ -67,7 +67,7 @@ BufferPtr to_host(const at::Tensor& tensor, BufferPool& pool) {
 
 MergeResult merge_job(const at::Device& device, const std::string& outer_settings, const MergeJob& job, BufferPool& pool,
                       const Parallel& parallel) {
-  if (!can_do(job)) return run_merge(job, pool, parallel);
+  if (!can_do(job) || job.as_sent) return run_merge(job, pool, parallel);
   const Scope scope(device);
   std::vector<at::Tensor> payloads;
   std::vector<double> weights;

@@ -1,7 +1,8 @@
 #include "diloco/torch/iso_ops.h"
 
-#include <ATen/Parallel.h>
+#include <ATen/TensorIterator.h>
 #include <ATen/TensorOperators.h>
+#include <ATen/ops/arange.h>
 #include <ATen/ops/baddbmm.h>
 #include <ATen/ops/bmm.h>
 #include <ATen/ops/linalg_vector_norm.h>
@@ -22,10 +23,13 @@ MatrixStack checked_stack(const at::Tensor& matrices, double gain) {
   return MatrixStack::of({matrices.sizes().data(), matrices.sizes().size()});
 }
 
+// at::parallel_for is inline, and serial in code that is compiled without OpenMP. An iterator's loop is libtorch's own.
 void on_torch_threads(std::size_t count, const std::function<void(std::size_t)>& body) {
-  at::parallel_for(0, static_cast<std::int64_t>(count), 1, [&](std::int64_t begin, std::int64_t end) {
-    for (std::int64_t i = begin; i < end; ++i) body(static_cast<std::size_t>(i));
-  });
+  const at::Tensor tasks = at::arange(static_cast<std::int64_t>(count), at::TensorOptions(at::kLong).device(at::kCPU));
+  const auto run = [&](char** data, const std::int64_t* strides, std::int64_t size) {
+    for (std::int64_t i = 0; i < size; ++i) body(static_cast<std::size_t>(*reinterpret_cast<std::int64_t*>(*data + (i * *strides))));
+  };
+  at::TensorIteratorConfig().add_const_input(tasks).build().for_each(run, 1);
 }
 
 // Of each matrix, in f64, and never 0: it is divided by.

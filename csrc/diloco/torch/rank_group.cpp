@@ -36,8 +36,8 @@ void never_destroy(const Collectives& group) {
 class C10dRankGroup final : public RankGroup {
  public:
   C10dRankGroup(const c10::intrusive_ptr<c10d::ProcessGroup>& plan, const c10::intrusive_ptr<c10d::ProcessGroup>& replicas,
-                bool any_replicas)
-      : plan_(plan), any_replicas_(any_replicas) {
+                bool any_replicas, std::uint32_t stage, std::uint32_t stages)
+      : plan_(plan), any_replicas_(any_replicas), stage_(stage), stages_(stages) {
     if (replicas) replicas_.emplace(replicas);
     exchanger_ = std::thread([this] { exchange(); });
     if (replicas_) sharer_ = std::thread([this] { broadcast(); });
@@ -131,14 +131,16 @@ class C10dRankGroup final : public RankGroup {
     const auto count = static_cast<std::int64_t>(work->minimum.size());
     at::Tensor numbers = at::empty({count}, at::kLong);
     std::copy(work->minimum.begin(), work->minimum.end(), static_cast<std::int64_t*>(numbers.data_ptr()));
-    at::Tensor sum = at::empty({1}, at::kLong);
-    *static_cast<std::int64_t*>(sum.data_ptr()) = static_cast<std::int64_t>(work->tokens);
+    at::Tensor sum = at::empty({stages_}, at::kLong);
+    auto* by_stage = static_cast<std::int64_t*>(sum.data_ptr());
+    std::fill_n(by_stage, stages_, 0);
+    by_stage[stage_] = static_cast<std::int64_t>(work->tokens);
     const Pending minimum = plan_.start_all_reduce(numbers, Reduce::kMin);
     const Pending tokens = plan_.start_all_reduce(sum, Reduce::kSum);
     if (!finish(minimum) || !finish(tokens)) return false;
     const auto* values = static_cast<const std::int64_t*>(numbers.data_ptr());
     work->minimum.assign(values, values + count - 1);
-    work->tokens = static_cast<std::uint64_t>(*static_cast<const std::int64_t*>(sum.data_ptr()));
+    work->tokens = static_cast<std::uint64_t>(*std::max_element(by_stage, by_stage + stages_));
     const std::int64_t length = values[count - 1];
     if (length == 0) {
       work->blob.clear();
@@ -178,6 +180,7 @@ class C10dRankGroup final : public RankGroup {
   const Collectives plan_;
   std::optional<Collectives> replicas_;
   const bool any_replicas_;
+  const std::uint32_t stage_, stages_;
   mutable std::mutex mutex_;  // all below
   std::condition_variable changed_;
   std::optional<Result> wanted_, result_;
@@ -190,8 +193,9 @@ class C10dRankGroup final : public RankGroup {
 }  // namespace
 
 std::shared_ptr<RankGroup> make_rank_group(const c10::intrusive_ptr<c10d::ProcessGroup>& plan,
-                                           const c10::intrusive_ptr<c10d::ProcessGroup>& replicas, bool any_replicas) {
-  return std::make_shared<C10dRankGroup>(plan, replicas, any_replicas);
+                                           const c10::intrusive_ptr<c10d::ProcessGroup>& replicas, bool any_replicas,
+                                           std::uint32_t stage, std::uint32_t stages) {
+  return std::make_shared<C10dRankGroup>(plan, replicas, any_replicas, stage, stages);
 }
 
 }  // namespace diloco

@@ -60,6 +60,8 @@ Header read_fields(std::span<const std::byte> bytes) {
   h.total = get<std::uint64_t>(bytes, at::kTotal);
   h.payload_bytes = get<std::uint64_t>(bytes, at::kPayloadBytes);
   h.checksum = get<std::uint64_t>(bytes, at::kChecksum);
+  h.others_tokens = get<std::uint64_t>(bytes, at::kOthersTokens);
+  h.run_clock = get<std::uint64_t>(bytes, at::kRunClock);
   return h;
 }
 
@@ -121,6 +123,8 @@ std::array<std::byte, kHeaderBytes> encode_header(const Header& h) {
   put(out, at::kTotal, h.total);
   put(out, at::kPayloadBytes, h.payload_bytes);
   put(out, at::kChecksum, h.checksum);
+  put(out, at::kOthersTokens, h.others_tokens);
+  put(out, at::kRunClock, h.run_clock);
   put(out, at::kHeaderChecksum, checksum({out.data(), at::kHeaderChecksum}));
   return out;
 }
@@ -178,12 +182,12 @@ std::uint64_t max_payload_bytes(MessageType type, std::uint64_t chunk_bytes) {
     case MessageType::kCtlReply:
     case MessageType::kGoodbye: return 64 * kKiB;
     case MessageType::kPull:
+    case MessageType::kFinishAck:
     case MessageType::kStatus: return 4 * kKiB;
     case MessageType::kLane: return 4 * kMiB;      // a box of every tensor
     case MessageType::kRehello:
     case MessageType::kCredit:
     case MessageType::kFinish:
-    case MessageType::kFinishAck:
     case MessageType::kMiss: return 0;
     case MessageType::kChunk: return chunk_bytes;
     case MessageType::kMarker:

@@ -14,7 +14,7 @@
 namespace diloco {
 
 constexpr std::uint32_t kMagic = 0x6f434c44;  // "DLCo"
-constexpr std::uint16_t kProtocolVersion = 2;
+constexpr std::uint16_t kProtocolVersion = 3;
 constexpr std::size_t kHeaderBytes = 144;
 
 enum class MessageType : std::uint8_t {
@@ -46,7 +46,7 @@ enum class MessageType : std::uint8_t {
   kDonorChunk = 35,    // the way back, bulk: bytes from `offset` on of a parcel of `total`; `transfer` is the request's
   kFinish = 36,      // control, header only. learner -> syncer: it makes no more steps, and has the rest of its work ready;
                      // syncer -> learner: do so after the present step, and take at most `offset` ms
-  kFinishAck = 37,   // syncer -> learner, control, header only: nothing more will be asked for
+  kFinishAck = 37,   // syncer -> learner, control: nothing more will be asked for; with kFinishSettled a text may follow
   kCtl = 38,         // operator -> syncer, control, msgpack Ctl: an order; needs no HELLO
 };
 // Header::flags of kProbe and kProbeReply.
@@ -54,6 +54,11 @@ constexpr std::uint8_t kProbeRun = 1;      // the body asked for, or sent, is th
 constexpr std::uint8_t kProbeRefused = 2;  // reply: the body is a text, why; `offset` = ms until asking again makes sense
 constexpr std::uint8_t kProbeWeights = 4;  // `total` bytes from `offset` on of the f32 weights of `fragment`; `version` if begun
 constexpr std::uint64_t kProbeFrameBytes = 256 << 10;  // payload of a kProbe, and what it may ask for
+// Header::flags of kFinish, kFinishAck and kMiss.
+constexpr std::uint8_t kFinishStays = 1;    // from a learner: it waits for its work to come back, for at most `offset` ms
+constexpr std::uint8_t kFinishSettled = 1;  // ack: waiting longer is of no use; the body says why work is not merged, if any is not
+constexpr std::uint8_t kFinishRunEnded = 2;  // ack, with kFinishSettled: the learner holds the final weights of the run
+constexpr std::uint8_t kMissIdle = 1;       // lockstep: the steps of this window had no tokens
 // Header::flags of kDonorRequest and kDonorChunk.
 constexpr std::uint8_t kDonorEnd = 1;       // request: the reader has gone; chunk: no more comes, and the body is a text, why
 constexpr std::uint8_t kDonorSnapshot = 2;  // request, set by the syncer alone: for the snapshot of `colour`
@@ -80,6 +85,8 @@ struct Header {
   std::uint64_t total = 0;     // bytes of the whole transfer
   std::uint64_t payload_bytes = 0;  // of this message
   std::uint64_t checksum = 0;       // xxh3-64 of this message's payload
+  std::uint64_t others_tokens = 0;  // syncer -> learner, control: the run's tokens without those of this incarnation
+  std::uint64_t run_clock = 0;      // likewise: the largest clock of a learner
   bool operator==(const Header&) const = default;
 };
 
@@ -90,7 +97,8 @@ namespace header_at {
 constexpr std::size_t kMagicAt = 0, kProtocol = 4, kType = 6, kFlags = 7, kSession = 8, kEpoch = 16, kIncarnation = 24,
                       kFragment = 32, kShard = 36, kVersionEpoch = 40, kVersionN = 48, kLane = 56, kPart = 58,
                       kParts = 60, kCodec = 62, kReserved1 = 63, kColour = 64, kReserved2 = 68, kTransfer = 72,
-                      kOffset = 80, kTotal = 88, kPayloadBytes = 96, kChecksum = 104, kReserved3 = 112,
+                      kOffset = 80, kTotal = 88, kPayloadBytes = 96, kChecksum = 104, kOthersTokens = 112,
+                      kRunClock = 120, kReserved3 = 128,
                       kHeaderChecksum = 136;  // xxh3-64 of bytes [0, 136)
 }  // namespace header_at
 

@@ -469,9 +469,7 @@ std::string encode(const Welcome& m) {
              {"settings", m.settings},
              {"versions", versions_json(m.versions)},
              {"merged_to", m.merged_to},
-             {"held", held},
-             {"run_clock", m.run_clock},
-             {"run_tokens", m.run_tokens}});
+             {"held", held}});
   if (!m.grown_from.empty()) body["grown_from"] = m.grown_from;
   return pack(body);
 }
@@ -497,8 +495,6 @@ std::optional<Welcome> decode_welcome(Bytes bytes, std::string* why) {
       const auto fragment = as_uint(row[0], what, m.plan.fragments.size() - 1);
       m.held.emplace_back(static_cast<FragmentId>(fragment), as_uint(row[1], what));
     });
-    m.run_clock = map.uint("run_clock");
-    m.run_tokens = map.uint("run_tokens");
   });
 }
 

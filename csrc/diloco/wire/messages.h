@@ -79,9 +79,6 @@ struct Welcome {
   // (fragment, to) of every contribution of this incarnation that is still held here: all others that were sent in
   // earlier sessions of this syncer will never be merged.
   std::vector<std::pair<FragmentId, std::uint64_t>> held;
-  // How far the run is, for whoever places a schedule by it: largest clock of a learner, tokens of all lives.
-  Clock run_clock = 0;
-  std::uint64_t run_tokens = 0;
 };
 
 // The one refusal that is not final: the learner trains on and tries again.

@@ -4,6 +4,7 @@ target_sources(diloco_core_tests PRIVATE
   catch_up_test.cpp
   changes_test.cpp
   ctl_test.cpp
+  end_test.cpp
   faults_test.cpp
   feedback_test.cpp
   hostile_test.cpp growth_hostile_test.cpp

@@ -233,7 +233,7 @@ TEST(QuorumCases, AJoinerLearnsHowFarTheRunIs) {
   const auto stats = cluster.learner(1)->stats();
   EXPECT_NEAR(static_cast<double>(stats.run_clock), 200.0, 3.0);
   EXPECT_NEAR(static_cast<double>(stats.run_tokens), 200.0 * 100, 300.0);
-  EXPECT_EQ(cluster.learner(0)->stats().run_tokens, 0u);
+  EXPECT_NEAR(static_cast<double>(cluster.learner(0)->stats().run_tokens), 200.0 * 100, 300.0);
 }
 
 }  // namespace

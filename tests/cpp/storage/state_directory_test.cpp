@@ -144,6 +144,34 @@ TEST_F(StateDirectoryTest, GoesOnFromTheManifestBeforeAndKeepsIt) {
   EXPECT_TRUE(open()->damage().empty());
 }
 
+TEST_F(StateDirectoryTest, DamagedFilesAndThoseThatOnlyADamagedManifestNamesAreSetAside) {
+  store(1, 2);
+  const std::string newest = read_state(path)->manifest.fragments[0][0].name;
+  write(path + "/" + newest, "damaged");
+  EXPECT_NE(open()->damage().at(0).find("kept in '" + path + "/set-aside-1'"), std::string::npos);
+  store(3, 6);
+  EXPECT_EQ(bytes_of(path + "/set-aside-1/" + newest), "damaged");
+
+  const std::string whole = read_state(path)->manifest.fragments[1][0].name;
+  const std::string bytes = bytes_of(path + "/" + whole);
+  write(path + "/manifest.json", "damaged too");
+  store(7, 9);
+  EXPECT_EQ(bytes_of(path + "/set-aside-2/manifest.json"), "damaged too");
+  EXPECT_EQ(bytes_of(path + "/set-aside-2/" + whole), bytes);
+  EXPECT_TRUE(open()->damage().empty());
+}
+
+TEST_F(StateDirectoryTest, AnotherModelTakesNoFragmentOfTheOneBefore) {
+  auto other = std::make_shared<RunModel>(*model);
+  other->layout.tensors[0].name = "another name";
+  store(1, 1);
+  open()->save(other, 0, stored_version(*other, 0, {3, 0}));
+  const auto run = open()->take_run();
+  EXPECT_EQ(run->model, *other);
+  EXPECT_TRUE(run->fragments[0]);
+  EXPECT_FALSE(run->fragments[1]);
+}
+
 TEST_F(StateDirectoryTest, WithoutAManifestFilesOfARunAreNotTakenForAnEmptyDirectory) {
   store(1, 1);
   fs::remove(path + "/manifest.json");

@@ -133,7 +133,7 @@ TEST(WireHeader, PartsMustExist) {
 }
 
 TEST(WireHeader, ReservedBytesMustBeZero) {
-  for (const std::size_t offset : {at::kReserved1, at::kReserved2, at::kReserved2 + 3, at::kReserved3, at::kReserved3 + 23}) {
+  for (const std::size_t offset : {at::kReserved1, at::kReserved2, at::kReserved2 + 3, at::kReserved3, at::kReserved3 + 7}) {
     EXPECT_NE(refusal(with_byte(encode_header({}), offset, 1)).find("reserved"), std::string::npos) << offset;
   }
 }

@@ -134,8 +134,6 @@ inline Welcome any_welcome(Random& random) {
     m.merged_to.push_back(any_uint(random));
     if (below(random, 2)) m.held.emplace_back(p, any_uint(random));
   }
-  m.run_clock = any_uint(random);
-  m.run_tokens = any_uint(random);
   return m;
 }
 

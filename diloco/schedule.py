@@ -1,0 +1,117 @@
+"""diloco.ProgressLR: one learning-rate schedule for learners of any speed and age."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Any, Literal
+
+from torch import Tensor
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from diloco._errors import logger
+from diloco.learner import Learner
+
+_DECAYS: dict[str, Callable[[float], float]] = {
+    "cosine": lambda done: (1 + math.cos(math.pi * done)) / 2,
+    "linear": lambda done: 1 - done,
+}
+
+
+class ProgressLR(LRScheduler):
+    """Sets the learning rate from how much of the run's budget, the setting `max_tokens`, all learners have spent.
+
+    It does not count steps, so a slow learner, a fast one and one that has just joined all use the same rate. Call
+    `step()` after each step of the optimizer, as for any scheduler.
+
+    Args:
+        optimizer: a DiLoCoOptimizer; or any optimizer, together with `learner`.
+        warmup: the share of the budget over which the rate rises linearly from 0 to the optimizer's own.
+        decay: "cosine", "linear", or a function that takes how much of the decay is done, from 0 to 1, and falls from 1
+            to 0.
+        final: the rate at the end, as a share of the optimizer's own.
+        decay_from: the share of the budget at which the decay begins; by default, right after the warm-up.
+        learner: the Learner of a loop that does not use DiLoCoOptimizer.
+
+    Raises ValueError if the run has no budget. Until the syncer has been reached the rate is that of the beginning,
+    unless the learner was given `max_tokens` too.
+    """
+
+    def __init__(
+        self,
+        optimizer: Optimizer,
+        warmup: float = 0.02,
+        decay: Literal["cosine", "linear"] | Callable[[float], float] = "cosine",
+        final: float = 0.1,
+        *,
+        decay_from: float | None = None,
+        learner: Learner | None = None,
+    ) -> None:
+        decay_from = warmup if decay_from is None else decay_from
+        if not 0 <= warmup <= decay_from <= 1:
+            raise ValueError(
+                f"expected shares of the budget with 0 <= warmup <= decay_from <= 1, got warmup={warmup!r} and "
+                f"decay_from={decay_from!r}; for a number of tokens, divide it by max_tokens"
+            )
+        if not 0 <= final <= 1:
+            raise ValueError(f"final: expected a share of the learning rate, from 0 to 1, got {final!r}")
+        if not callable(decay) and decay not in _DECAYS:
+            raise ValueError(f"decay: expected 'cosine', 'linear' or a function, got {decay!r}")
+        self._learner = learner or _learner_of(optimizer)
+        self._decay = decay if callable(decay) else _DECAYS[decay]
+        self._warmup, self._decay_from, self._final = float(warmup), float(decay_from), float(final)
+        self._warned = False
+        super().__init__(optimizer)
+
+    def factor(self, progress: float) -> float:
+        """The learning rate at this progress, as a share of the optimizer's own."""
+        if progress < self._warmup:
+            return progress / self._warmup
+        if progress <= self._decay_from:
+            return 1.0
+        done = (progress - self._decay_from) / (1 - self._decay_from)
+        return self._final + (1 - self._final) * self._decay(done)
+
+    def get_lr(self) -> list[float | Tensor]:
+        if self._learner.max_tokens == 0:
+            self._say_no_budget()
+        factor = self.factor(self._learner.progress)
+        return [base * factor for base in self.base_lrs]
+
+    def _say_no_budget(self) -> None:
+        if self._learner.stats()["adoptions"] > 0:
+            raise ValueError(
+                "ProgressLR follows the token budget of the run, and this run has none; start the syncer with "
+                "--max-tokens N (max_tokens=N)"
+            )
+        if not self._warned:
+            self._warned = True
+            logger.warning(
+                "[%s] the budget is not known before the syncer has been reached, so ProgressLR stays at its first "
+                "learning rate until then; give the learner max_tokens= too, to let it begin alone",
+                self._learner.learner_id,
+            )
+
+    def state_dict(self) -> dict[str, Any]:
+        """The optimizer's own rates. The place in the schedule is the run's, so it is not saved."""
+        return {"base_lrs": list(self.base_lrs), "last_epoch": self.last_epoch}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        self.base_lrs, self.last_epoch = list(state_dict["base_lrs"]), int(state_dict["last_epoch"])
+        for group, rate in zip(self.optimizer.param_groups, self.get_lr(), strict=True):
+            if isinstance(group["lr"], Tensor):
+                group["lr"].fill_(float(rate))
+            else:
+                group["lr"] = rate
+        self._last_lr = [float(group["lr"]) for group in self.optimizer.param_groups]
+
+
+def _learner_of(optimizer: Optimizer) -> Learner:
+    for one in (optimizer, getattr(optimizer, "optimizer", None)):  # accelerate puts its own around it
+        if isinstance(found := getattr(one, "learner", None), Learner):
+            return found
+    raise TypeError(
+        f"ProgressLR: expected a DiLoCoOptimizer, got {type(optimizer).__name__}; wrap the optimizer first, or pass "
+        "its Learner as learner="
+    )

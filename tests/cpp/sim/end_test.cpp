@@ -1,0 +1,247 @@
+// The end of a run: the token budget, learners that stay until their work is back, and windows without tokens.
+#include <algorithm>
+#include <map>
+#include <string>
+
+#include "sim/clusters.h"
+
+namespace diloco::sim {
+namespace {
+
+constexpr Seconds kStayS = 600.0;
+constexpr std::uint64_t kBudget = 30000;
+
+bool said(const Cluster& cluster, const std::string& text) {
+  return std::ranges::any_of(cluster.log_lines(), [&](const std::string& line) { return line.find(text) != std::string::npos; });
+}
+
+ClusterOptions with_settings(const std::vector<Seconds>& step_times, const std::map<std::string, std::string>& settings) {
+  ClusterOptions options = cluster_of(step_times);
+  for (const auto& [name, value] : settings) options.settings.set(name, value);
+  return options;
+}
+
+// Each of these learners leaves its loop when it sees that the budget is spent, as a script does.
+void follow_budget(Cluster& cluster, const std::vector<std::size_t>& learners, TimePoint until, Seconds stay_s = kStayS) {
+  while (cluster.now() < until) {
+    cluster.run_until(cluster.now() + 0.05);
+    for (const std::size_t i : learners) {
+      const LearnerCore* core = cluster.learner(i);
+      if (core->progress().reached(core->settings().max_tokens)) cluster.finish_learner(i, stay_s, true);
+    }
+  }
+}
+
+void expect_final_model(Cluster& cluster, std::size_t learner) {
+  const LearnerStats stats = cluster.learner(learner)->stats();
+  EXPECT_EQ(stats.state, "closed") << learner;
+  EXPECT_EQ(stats.tokens_outstanding, 0U) << learner;
+  EXPECT_EQ(cluster.anchors(learner), cluster.global_parameters()) << learner;
+}
+
+TEST(EndOfRun, AllLearnersHoldTheSyncersWeightsAtTheEndOfTheBudget) {
+  const std::vector<std::map<std::string, std::string>> runs = {
+      {},
+      {{"min_quorum", "3"}},
+      {{"preset", "pretrain"}},
+      {{"downlink_dtype", "int4"}},
+      {{"mode", "lockstep"}},
+      {{"mode", "lockstep"}, {"min_quorum", "3"}},
+      {{"adopt", "overwrite"}},
+      {{"trigger", "arrival"}, {"grace", "none"}},
+      {{"payload_memory_bytes", "200"}},
+  };
+  for (const auto& settings : runs) {
+    SCOPED_TRACE(nlohmann::json(settings).dump());
+    ClusterOptions options = with_settings({1.0, 1.3, 2.1}, settings);
+    options.settings.max_tokens = kBudget;
+    if (options.settings.payload_memory_bytes > 0) options.payload_memory_bytes = options.settings.payload_memory_bytes;
+    Cluster cluster(options);
+    follow_budget(cluster, {0, 1, 2}, 300.0);
+    expect_sound(cluster);
+    std::uint64_t tokens = 0;
+    for (std::size_t i = 0; i < 3; ++i) {
+      expect_final_model(cluster, i);
+      const LearnerStats stats = cluster.learner(i)->stats();
+      tokens += stats.tokens;
+      const bool keeps_all = options.settings.adopt == Adopt::kRebase;
+      EXPECT_TRUE(!keeps_all || stats.tokens_merged == stats.tokens * stats.versions.size()) << i;
+    }
+    EXPECT_GE(tokens, kBudget);
+    EXPECT_LE(tokens, kBudget + 200);  // each of the others may have been in a step
+    EXPECT_EQ(status(cluster)["run_tokens"], tokens);
+    EXPECT_EQ(status(cluster)["ended"], true);
+    EXPECT_FALSE(said(cluster, "export"));
+  }
+}
+
+TEST(EndOfRun, TheLastRoundsHaveEverybody) {
+  Cluster cluster(with_settings({1.0, 1.0, 7.0}, {{"max_tokens", "30000"}}));
+  follow_budget(cluster, {0, 1, 2}, 300.0);
+  std::map<FragmentId, std::size_t> last;
+  for (const MergeRecord& merge : cluster.merges()) last[merge.fragment] = merge.members.size();
+  EXPECT_GE(std::ranges::count_if(last, [](const auto& entry) { return entry.second == 3; }), 5);  // one may just have been synced
+}
+
+TEST(EndOfRun, ProgressIsLiveAndTheSameForFastSlowAndLateLearners) {
+  ClusterOptions options = with_settings({0.1, 5.0, 1.0}, {{"max_tokens", "200000"}, {"sync_every", "500"}});
+  options.learners[2].start_s = 50.0;
+  Cluster cluster(options);
+  for (const TimePoint at : {60.05, 77.35, 120.75}) {
+    cluster.run_until(at);
+    const auto truth = static_cast<double>(100 * (cluster.steps(0) + cluster.steps(1) + cluster.steps(2)));
+    for (std::size_t i = 0; i < 3; ++i) {
+      const LearnerStats stats = cluster.learner(i)->stats();
+      EXPECT_NEAR(static_cast<double>(stats.run_tokens), truth, 300.0) << i;  // a thousandth of the budget, and one step
+      EXPECT_NEAR(static_cast<double>(stats.run_clock), static_cast<double>(cluster.steps(0)), 11.0) << i;
+    }
+  }
+}
+
+TEST(EndOfRun, TheBudgetOutlivesTheSyncerAndAllLearners) {
+  ClusterOptions options = with_settings({1.0, 1.0}, {{"max_tokens", "30000"}});
+  options.keeps_state = true;
+  Cluster cluster(options);
+  cluster.run_until(100.5);
+  cluster.finish_learner(0, kStayS, true);
+  cluster.finish_learner(1, kStayS, true);
+  cluster.run_until(110.0);
+  cluster.kill_syncer();
+  cluster.start_syncer();
+  cluster.start_learner(0);
+  cluster.run_until(120.5);
+  EXPECT_EQ(cluster.learner(0)->stats().run_tokens, 20000 + (100 * cluster.steps(0)));
+  follow_budget(cluster, {0}, 250.0);
+  EXPECT_EQ(cluster.steps(0), 100U);
+  expect_final_model(cluster, 0);
+  expect_sound(cluster);
+}
+
+TEST(EndOfRun, ALearnerThatComesTooLateGetsTheSameModelAndIsTold) {
+  for (const char* mode : {"decoupled", "lockstep"}) {
+    SCOPED_TRACE(mode);
+    Cluster cluster(with_settings({1.0, 1.0}, {{"max_tokens", "10000"}, {"mode", mode}}));
+    follow_budget(cluster, {0}, 150.0);  // the other one does not look at the budget
+    expect_final_model(cluster, 0);
+    EXPECT_TRUE(said(cluster, "learner-1: the run's budget of max_tokens = 10000 is spent and this learner trains on"));
+    cluster.finish_learner(1, kStayS, true);
+    cluster.run_until(160.0);
+    expect_final_model(cluster, 0);
+    expect_final_model(cluster, 1);
+    EXPECT_TRUE(said(cluster, "learner-1: the run had ended before this learner finished"));
+  }
+}
+
+TEST(EndOfRun, ADeadLearnerIsNotWaitedFor) {
+  Cluster cluster(with_settings({1.0, 1.0}, {{"max_tokens", "10000"}, {"min_quorum", "2"}}));
+  cluster.run_until(45.5);
+  cluster.kill_learner(1);
+  follow_budget(cluster, {0}, 58.0);
+  expect_final_model(cluster, 0);
+  EXPECT_EQ(cluster.learner(0)->stats().tokens_merged, 6 * 5500U);
+  expect_sound(cluster);
+}
+
+TEST(Stay, WorkComesBackWithTheScheduledRoundsWhileOthersTrain) {
+  for (const auto& settings : std::vector<std::map<std::string, std::string>>{{}, {{"min_quorum", "2"}}, {{"mode", "lockstep"}}}) {
+    SCOPED_TRACE(nlohmann::json(settings).dump());
+    Cluster cluster(with_settings({1.0, 1.0}, settings));
+    cluster.run_until(50.5);
+    cluster.finish_learner(0, kStayS, true);
+    cluster.run_until(66.0);
+    const LearnerStats stats = cluster.learner(0)->stats();
+    EXPECT_EQ(stats.state, "closed");
+    EXPECT_EQ(stats.tokens_merged, 6 * stats.tokens);
+
+    cluster.run_until(100.5);
+    cluster.finish_learner(1, kStayS, true);
+    cluster.run_until(102.0);
+    expect_final_model(cluster, 1);
+    EXPECT_EQ(cluster.merged_fraction("learner-1"), 1.0);
+    EXPECT_FALSE(said(cluster, "export"));
+    expect_sound(cluster);
+  }
+}
+
+TEST(Stay, LearnersThatMakeNoStepsAreNotWaitedFor) {
+  ClusterOptions options = cluster_of({1.0, 1.0});
+  options.learners[1].pauses = {{40.0, 1000.0}};
+  Cluster cluster(options);
+  cluster.run_until(50.5);
+  cluster.finish_learner(0, kStayS, true);
+  cluster.run_until(52.0);
+  expect_final_model(cluster, 0);
+  expect_sound(cluster);
+}
+
+TEST(Stay, ItIsToldAtOnceWhyItsWorkWillNotBeMerged) {
+  Cluster alone(with_settings({1.0}, {{"min_quorum", "2"}}));
+  alone.run_until(20.5);
+  alone.finish_learner(0, kStayS, true);
+  alone.run_until(22.0);
+  EXPECT_EQ(alone.learner(0)->stats().state, "closed");
+  EXPECT_TRUE(said(alone, "last 2000 tokens is delivered, but has not come back merged: fewer than min_quorum = 2"));
+  EXPECT_TRUE(alone.merges().empty());
+
+  Cluster paused(cluster_of({1.0, 1.0}));
+  paused.run_until(20.5);
+  ASSERT_TRUE(paused.give_order({"pause", Order::kPause, {}, {}, 0.0}).done);
+  paused.finish_learner(0, kStayS, true);
+  paused.run_until(22.0);
+  EXPECT_TRUE(said(paused, "has not come back merged: merging is paused"));
+}
+
+TEST(Stay, ItEndsWithItsTimeLimitOrWithoutASyncer) {
+  Cluster cluster(cluster_of({1.0, 1.0, 1.0}));
+  cluster.run_until(50.5);
+  cluster.finish_learner(0, 2.0, true);
+  cluster.finish_learner(1, kStayS, true);
+  cluster.run_until(52.6);
+  EXPECT_EQ(cluster.learner(0)->stats().state, "closed");
+  EXPECT_TRUE(said(cluster, "has not come back merged: the time limit (flush_s) is over"));
+  cluster.kill_syncer();
+  cluster.run_until(65.0);
+  EXPECT_EQ(cluster.learner(1)->stats().state, "closed");
+  EXPECT_TRUE(said(cluster, "has not come back merged: the syncer is away"));
+}
+
+// `idle(learner, step)`: that step has no tokens.
+ClusterOptions with_idle_steps(const std::function<bool(std::size_t, std::uint64_t)>& idle, std::uint32_t quorum,
+                               std::uint32_t overlap) {
+  ClusterOptions options = with_settings({1.0, 1.0}, {{"mode", "lockstep"}});
+  options.settings.min_quorum = quorum;
+  options.settings.overlap_steps = overlap;
+  options.training.step = [idle, steps = std::vector<std::uint64_t>(2)](std::size_t i, Tensors& local) mutable -> std::uint64_t {
+    if (idle(i, ++steps[i])) return 0;
+    for (auto& tensor : local) tensor[0] += 0.01F;
+    return 100;
+  };
+  return options;
+}
+
+TEST(IdleWindows, InLockstepALearnerWithoutTokensHoldsNobodyUp) {
+  for (const auto& [quorum, overlap] : {std::pair{1U, 0U}, {2U, 0U}, {1U, 2U}, {2U, 2U}}) {
+    SCOPED_TRACE(testing::Message() << "quorum " << quorum << ", overlap " << overlap);
+    Cluster cluster(with_idle_steps([](std::size_t i, std::uint64_t step) { return i == 1 && step > 20 && step < 150; }, quorum, overlap));
+    cluster.run_until(120.0);
+    EXPECT_GT(cluster.steps(0), 110U);
+    EXPECT_LT(cluster.longest_hold(0), 1.0);
+    cluster.run_until(240.0);
+    EXPECT_GT(merges_with(cluster, "learner-1", 0, 170.0), 4U);
+    expect_sound(cluster);
+  }
+}
+
+TEST(IdleWindows, InLockstepTheRunGoesOnAfterAllWereWithoutTokens) {
+  for (const std::uint32_t overlap : {0U, 2U}) {
+    Cluster cluster(with_idle_steps([](std::size_t, std::uint64_t step) { return step > 20 && step < 70; }, 2, overlap));
+    cluster.run_until(200.0);
+    EXPECT_GT(cluster.steps(0), 170U);
+    EXPECT_GT(merges_with(cluster, "learner-0", 0, 120.0), 4U);
+    EXPECT_GT(merges_with(cluster, "learner-1", 0, 120.0), 4U);
+    expect_sound(cluster);
+  }
+}
+
+}  // namespace
+}  // namespace diloco::sim
