@@ -19,6 +19,7 @@ import island_checkpoints  # noqa: F401  # its programs
 import island_leaving  # noqa: F401
 import island_programs  # noqa: F401
 import island_recovery  # noqa: F401
+import island_stages  # noqa: F401
 import torch
 import torch._dynamo  # which the first optimizer step would load
 import torch.distributed as dist

@@ -1,0 +1,192 @@
+"""What the ranks of islands run in the tests of pipeline stages, of replicas that differ, and of the end of a run."""
+
+import time
+import zlib
+from collections import OrderedDict
+
+import torch
+import torch.distributed as dist
+from island_task import BATCH, Here, backward, batch, full, make_model, program, say, shard, wrap
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import FullyShardedDataParallel, ShardingStrategy, fully_shard
+from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
+from torch.nn.parallel import DistributedDataParallel
+
+import diloco
+
+
+class Pipeline:
+    """make_model() in two stages of GPipe. With `inner` ("ddp" or "fsdp"), each stage has two ranks."""
+
+    def __init__(self, inner="", seed=0):
+        mesh = init_device_mesh("cpu", (2, Here.ranks // 2), mesh_dim_names=("stage", "data"))
+        self.stage, self.column, self.columns = (
+            mesh.get_local_rank("stage"),
+            mesh.get_local_rank("data"),
+            Here.ranks // 2,
+        )
+        layers = list(make_model(seed=seed).named_children())
+        self.module = nn.Sequential(OrderedDict(layers[2:] if self.stage else layers[:2]))
+        if inner == "ddp":
+            self.module = DistributedDataParallel(self.module, process_group=mesh["data"].get_group())
+        if inner == "fsdp":
+            fully_shard(self.module, mesh=mesh["data"])
+        rows = BATCH // self.columns // 2
+        inputs = torch.empty(rows, 33, requires_grad=True) if self.stage else torch.empty(rows, 17)
+        outputs = torch.empty(rows, 1 if self.stage else 33, requires_grad=True)
+        stage = PipelineStage(
+            self.module, self.stage, 2, torch.device("cpu"), inputs, outputs, group=mesh["stage"].get_group()
+        )
+        self.schedule = ScheduleGPipe(stage, 2, loss_fn=nn.functional.mse_loss)
+
+    def wrap(self, inner, syncer, **options):
+        """Every stage counts the batch that passes through it."""
+        return diloco.DiLoCoOptimizer(inner, self.module, syncer, tokens=lambda: BATCH // self.columns, **options)
+
+    def step(self, optimizer, number):
+        inputs, targets = (one[self.column :: self.columns].contiguous() for one in batch(number))
+        optimizer.zero_grad()
+        if self.stage:
+            self.schedule.step(target=targets)
+        else:
+            self.schedule.step(inputs)
+        optimizer.step()
+
+
+def weights_of(module):
+    return {name.removeprefix("module."): full(p).tolist() for name, p in module.named_parameters()}
+
+
+def moments_of(module, optimizer):
+    return {
+        name.removeprefix("module."): zlib.crc32(full(optimizer.state[p]["exp_avg"]).numpy().tobytes())
+        for name, p in module.named_parameters()
+        if optimizer.state.get(p)
+    }
+
+
+@program
+def pipeline_in_lockstep(inner, syncer, steps):
+    pipeline = Pipeline(inner)
+    opt = pipeline.wrap(torch.optim.SGD(pipeline.module.parameters(), lr=0.1), syncer, learner_id="pipeline")
+    say("joined")
+    for step in range(steps):
+        pipeline.step(opt, step)
+    opt.close(finish=True)
+    say("done", weights=weights_of(pipeline.module), stats=opt.stats())
+
+
+@program
+def pipeline_resumes(syncer, path, first):
+    """Six steps in all, in a run that merges every four. The first life makes five, and saves."""
+    pipeline = Pipeline()
+    file = f"{path}.{Here.rank}"
+    if not first:
+        pipeline.module.load_state_dict(torch.load(file)["model"])
+    opt = pipeline.wrap(torch.optim.SGD(pipeline.module.parameters(), lr=0.1, momentum=0.9), syncer, learner_id="p")
+    if not first:
+        opt.load_state_dict(torch.load(file)["optimizer"])
+    for step in range(5) if first else range(5, 8):
+        pipeline.step(opt, step)
+    opt.close()
+    torch.save({"model": pipeline.module.state_dict(), "optimizer": opt.state_dict()}, file)
+    say("done", weights=weights_of(pipeline.module), stats=opt.stats())
+
+
+@program
+def pipeline_recovers(syncer, steps, learner_id, snapshot=None):
+    """Recovers, trains so many steps, then steps without gradients, which leaves the state as it is, until drained."""
+    pipeline = Pipeline()
+    opt = pipeline.wrap(torch.optim.AdamW(pipeline.module.parameters(), lr=0.01), syncer, learner_id=learner_id)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(opt, 0.99)
+    recovery = opt.recover(shared={"scheduler": scheduler}, snapshot=snapshot)
+    say("recovered", **recovery._asdict(), moments=moments_of(pipeline.module, opt), lr=opt.param_groups[0]["lr"])
+    for step in range(steps):
+        pipeline.step(opt, step)
+        scheduler.step()
+    say("trained", moments=moments_of(pipeline.module, opt), lr=opt.param_groups[0]["lr"])
+    opt.zero_grad()
+    try:
+        while True:
+            opt.step()
+            time.sleep(0.01)  # the pace of a step
+    except diloco.Drained:
+        say("done")
+
+
+def unfit_model(case):
+    torch.manual_seed(0 if case == "renumbered_same_seed" else Here.rank)
+    if case.startswith("renumbered"):
+        module = nn.Sequential(nn.Linear(4, 4), nn.Tanh(), nn.Linear(4, 4))
+        return module, PipelineStage(module, Here.rank, 2, torch.device("cpu"))
+    if case == "some_names":
+        own = "head" if Here.rank else "embed"
+        return nn.ModuleDict({own: nn.Linear(4, 4), "layers": nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))}), None
+    if case == "one_name":
+        return nn.ParameterDict({name: torch.randn(4) for name in (f"own{Here.rank}", "scale")}), None
+    options = {"use_orig_params": case == "fsdp1_original", "sharding_strategy": ShardingStrategy.FULL_SHARD}
+    return FullyShardedDataParallel(make_model(), device_id=torch.device("cpu"), **options), None
+
+
+@program
+def unfit_models(cases, syncer):
+    for case in cases:
+        module, _stage = unfit_model(case)
+        before = [p.detach().clone() for p in module.parameters()]
+        with_error = {}
+        try:
+            diloco.DiLoCoOptimizer(torch.optim.SGD(module.parameters(), lr=0.1), module, syncer).close()
+        except ValueError as error:
+            with_error = {"text": str(error)}
+        say("tried", case=case, kept=all(map(torch.equal, before, module.parameters())), **with_error)
+    say("done")
+
+
+@program
+def pushes(syncer, case, steps):
+    """Every step adds to the weights. What the ranks hold and add is up to the case."""
+    names = ["tied", f"own{Here.rank}"] if case.startswith("tied") else [f"w{i:02}" for i in range(40)]
+    torch.manual_seed(Here.rank if case == "other_seeds" else 0)
+    dtype = {"bf16": torch.bfloat16, "complex": torch.complex64}.get(case, torch.float32)
+    model = nn.ParameterDict({name: torch.randn(30, 20, dtype=dtype) for name in names})
+    opt = diloco.DiLoCoOptimizer(torch.optim.SGD(model.parameters(), lr=0.05), model, syncer, tokens=lambda: 1)
+    same, own = torch.Generator().manual_seed(7), torch.Generator().manual_seed(Here.rank)
+    try:
+        for Here.step in range(1, steps + 1):
+            for p in model.values():
+                p.grad = torch.randn(p.shape, generator=own if case in ("workers", "bf16") else same, dtype=dtype)
+            if case == "opposite":
+                model["w00"].grad *= 1 - 2 * Here.rank
+            if case == "one_row_late" and Here.step > 20:
+                model["w37"].grad[3] += 4 * Here.rank
+            if case == "tied_apart":
+                model["tied"].grad += Here.rank
+            if case == "rounding":
+                model["w00"].grad *= 1 + 1e-5 * Here.rank
+            opt.step()
+    except ValueError as error:
+        say("raised", step=Here.step, text=str(error))
+        opt.close()
+    else:
+        opt.close(finish=True)
+    say("done", sums={name: float(p.detach().abs().sum()) for name, p in model.items()})
+
+
+@program
+def to_the_end(how, syncer, learner_id, step_s):
+    model = shard(make_model(how), how)
+    opt = wrap(model, how, "adamw", syncer, learner_id=learner_id)
+    scheduler, seen = diloco.ProgressLR(opt), []
+    Here.store.wait(["command"])
+    while not opt.finished:
+        opt.zero_grad()
+        backward(model, len(seen), how)
+        opt.step()
+        scheduler.step()
+        seen.append(opt.progress)
+        time.sleep(step_s)
+    opt.close(finish=True)
+    if dist.is_initialized():
+        dist.barrier()
+    say("done", progress=seen, weights=weights_of(model), stats=opt.stats())
