@@ -18,6 +18,7 @@ class Closeable(Protocol):
 class ClosesInChild(Closeable, Protocol):
     def _after_fork(self) -> None: ...
     def _ask_ranks_to_finish(self, within_s: float) -> bool: ...
+    def _holds_other_values(self) -> bool: ...
     def close(self, flush_s: float, *, finish: bool) -> None: ...
 
 
@@ -64,6 +65,11 @@ def closing() -> Iterator[None]:
 
 def one_is_closing() -> bool:
     return bool(_closing)
+
+
+def one_holds_other_values() -> bool:
+    """Whether a learner's parameters have changed since its last step boundary."""
+    return any(learner._holds_other_values() for learner in list(_learners))
 
 
 def ask_islands_to_finish(within_s: float) -> int:

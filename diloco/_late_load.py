@@ -21,6 +21,7 @@ class LateLoad:
         if learner is None or learner.closed:
             return
         learner._watch.look_at_all()  # load_state_dict(assign=True) puts other objects into their place
+        learner._weights.loaded_by_user()
         logger.warning(
             "[%s] weights were loaded into a model that is in a run: unless the learner's saved state is loaded next, "
             "their difference to the global weights counts as its work. Load the model first, then wrap the optimizer",

@@ -30,7 +30,7 @@ class Watch:
 
     def add(self, parameters: list[Parameter]) -> None:
         # FSDP2 itself puts others in the place of a sharded parameter while it computes.
-        self._names |= {id(p.tensor): p.name for p in parameters if not is_sharded(p.tensor)}
+        self._names |= {id(p.in_model): p.name for p in parameters if not is_sharded(p.tensor)}
         self._find()
 
     def _find(self) -> None:

@@ -18,16 +18,20 @@ import torch
 
 from diloco._errors import logger, name_list
 from diloco._saved import check, part_of
+from diloco._sharded import local
 
 if TYPE_CHECKING:
     from diloco.learner import Learner
 
 _SETTLE_S = 3.0  # for what the last life had under way to be merged, and to arrive here
+_ARRIVE_S = 30.0  # for the weights of a syncer that answers
 _POLL_S = 0.005
 
 
 def load(learner: Learner, state: dict[str, Any]) -> None:
     check(learner, state)
+    if "weights" in state:
+        _await_weights(learner)
     stats = learner._of_leader(learner._c.stats)
     own = ("anchors", "weights", "collective")  # each rank's: tensors. All else is what rank 0 has loaded
     state = state | learner._of_leader(lambda: {k: v for k, v in state.items() if k not in own})
@@ -37,13 +41,45 @@ def load(learner: Learner, state: dict[str, Any]) -> None:
     elif learner._of_leader(learner._has_global_weights):
         replayed = _take_up(learner, state, stats)
     else:
-        logger.warning(
-            "[%s] loaded without a syncer (%s): work that was not merged when the state was saved cannot be put on top "
-            "of global weights now; training goes on from the weights the model has",
-            learner.learner_id,
-            stats["state"],
-        )
+        _restore_masters(learner, state)
+        if state["steps"] > 0:  # accelerate loads a new optimizer's own state into it, which has no work to lose
+            learner._warn(
+                f"loaded without a syncer ({stats['state']}): work that was not merged when the state was saved cannot "
+                "be put on top of global weights now; training goes on from the weights the model has"
+            )
     count_again(learner, state, replayed)
+
+
+def _await_weights(learner: Learner) -> None:
+    """The constructor does not wait for a syncer that is still starting, nor for the end of a long transfer."""
+    if not learner._of_leader(lambda: not learner._has_global_weights() and _syncer_answers(learner)):
+        return
+    wait_for_weights(learner, _ARRIVE_S)
+
+
+def _syncer_answers(learner: Learner) -> bool:
+    try:
+        return not learner.closed and bool(learner._status(_SETTLE_S))
+    except ConnectionError:
+        return False
+
+
+def wait_for_weights(learner: Learner, patience_s: float) -> None:
+    deadline = time.monotonic() + patience_s
+    while not learner._of_leader(lambda: learner._has_global_weights() or time.monotonic() >= deadline):
+        time.sleep(_POLL_S)
+        if learner._c.join(0.0, learner._write_log):
+            learner._fill()
+
+
+@torch.no_grad()
+def _restore_masters(learner: Learner, state: dict[str, Any]) -> None:
+    """Synchronised masters take the model's weights, with the saved digits where those belong to them."""
+    for parameter in learner._parameters:
+        if parameter.working is not None:
+            saved, model = part_of(state["weights"][parameter.name], parameter), local(parameter.working).cpu()
+            near = (saved - model).abs() <= torch.finfo(model.dtype).eps * saved.abs()
+            parameter.real.copy_(torch.where(near, saved, model))
 
 
 def steps_again(state: dict[str, Any], stats: dict[str, Any], mode: str | None) -> list[int]:
@@ -57,8 +93,10 @@ def steps_again(state: dict[str, Any], stats: dict[str, Any], mode: str | None) 
 
 def count_again(learner: Learner, state: dict[str, Any], replayed: list[int]) -> None:
     """These steps are this life's; the totals go on from those of `state`."""
-    for tokens in replayed:
-        learner._carried = learner._step(tokens if learner.rank == 0 else 0, 0.0).reset
+    learner._weights.rewritten()
+    with learner._weights.replaying():
+        for tokens in replayed:
+            learner._carried = learner._step(tokens if learner.rank == 0 else 0, 0.0).reset
     uncounted = learner._c.tokens_under_way(learner._write_log)
     now = learner._c.stats()
     learner._before.steps = int(state["steps"]) - now["steps"]

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from diloco.learner import Learner
 
 FORMAT = 2
+NOT_SAVED = "the saved state has the global weights in their place and none of the unmerged updates"
 _TENSORS = ("anchors", "weights")
 
 
@@ -38,7 +39,7 @@ class Counters:
 def save(learner: Learner) -> dict[str, Any]:
     """This rank's."""
     own = {"format": FORMAT, "rank": learner.rank, "ranks": learner.ranks}
-    return own | account_of_rank(learner) | {"anchors": _anchors(learner, short=True), "weights": _weights(learner)}
+    return own | account_of_rank(learner) | {"anchors": _anchors(learner, short=True)} | _work(learner, together=False)
 
 
 def account_of_rank(learner: Learner) -> dict[str, Any]:
@@ -50,11 +51,20 @@ def save_together(learner: Learner, pending_tokens: int, *, full: bool) -> dict[
     account = learner._of_leader(lambda: _account(learner))
     pending = sum(learner._island.gather(pending_tokens)) if learner._island else pending_tokens
     own = {"format": FORMAT, "rank": None, "ranks": learner.ranks, "pending_tokens": pending}
-    tensors = {"anchors": _anchors(learner, short=False), "weights": _weights(learner)}
-    for group in tensors.values():
-        for name, tensor in group.items():
-            group[name] = whole(tensor) if full else tensor.clone()
-    return own | account | tensors
+    state: dict[str, Any] = own | account | {"anchors": _anchors(learner, short=False)} | _work(learner, together=True)
+    for kind in _TENSORS:
+        state[kind] = {name: whole(tensor) if full else tensor.clone() for name, tensor in state[kind].items()}
+    return state
+
+
+def _work(learner: Learner, *, together: bool) -> dict[str, Any]:
+    """The trained weights. Where the user has swapped them out, the global weights and no steps to count again."""
+    with learner._weights.trained():
+        usable = learner._weights.may_use(NOT_SAVED)
+        if learner._on_all_ranks([usable])[0] if together else usable:
+            return {"weights": trained_weights(learner)}
+    weights = learner.anchor_state_dict(aliases=False)
+    return {"weights": weights, "window": []} if together or learner.rank == 0 else {"weights": weights}
 
 
 def counters_only(steps: int, tokens: int) -> dict[str, Any]:
@@ -112,8 +122,10 @@ def _anchors(learner: Learner, *, short: bool) -> dict[str, Tensor]:
     return out
 
 
-def _weights(learner: Learner) -> dict[str, Tensor]:
-    return {parameter.name: parameter.tensor.detach() for parameter in learner._parameters}
+def trained_weights(learner: Learner) -> dict[str, Tensor]:
+    """Call inside Weights.trained(). They are copied only if the parameters get other values afterwards."""
+    weights = {parameter.name: parameter.tensor.detach() for parameter in learner._parameters}
+    return {name: tensor.clone() for name, tensor in weights.items()} if learner._weights.borrowed else weights
 
 
 # ---- loading ----

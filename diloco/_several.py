@@ -66,6 +66,14 @@ class Several(Optimizer):
     def defaults(self) -> dict[str, Any]:  # type: ignore[override]
         return self._optimizers[0].defaults
 
+    def __getattr__(self, name: str) -> Callable[..., Any]:
+        """A public method that some of the optimizers have is called on each of those; it returns a list of results."""
+        ones = [] if name.startswith("_") else self.__dict__.get("_optimizers", [])
+        methods = [method for one in ones if callable(method := getattr(one, name, None))]
+        if not methods:
+            raise AttributeError(f"none of the optimizers has a method '{name}'")
+        return lambda *arguments, **options: [method(*arguments, **options) for method in methods]
+
     def zero_grad(self, set_to_none: bool = True) -> None:
         for optimizer in self._optimizers:
             optimizer.zero_grad(set_to_none=set_to_none)

@@ -13,15 +13,16 @@ from torch.optim import Optimizer
 from diloco import _exit, _process_groups, config
 from diloco._errors import logger
 from diloco._late_load import warn_of_late_loads
+from diloco._masters import Masters
 from diloco._native import _C
 from diloco._process_groups import Group
-from diloco._saved import check_format, counters_only
+from diloco._saved import NOT_SAVED, check_format, counters_only, trained_weights
 from diloco._sharded import is_sharded
 from diloco.learner import Learner, _trainable
 from diloco.optimizer import DiLoCoOptimizer
 from diloco.parameters import Named, Parameter, repeatable
 
-_ARGUMENTS = ("group", "backend", "tokens")
+_ARGUMENTS = ("group", "backend", "tokens", "masters")
 
 
 class CollectiveLearner(Learner):
@@ -32,6 +33,7 @@ class CollectiveLearner(Learner):
             part, complex ones as their real view.
         group: a ProcessGroup, or one dimension of a DeviceMesh (`mesh["replicate"]`); default: all ranks of the job.
         backend: "gloo" or "nccl", for a new group of all ranks; without it the group's own.
+        masters: see Learner.
         settings: names of the settings table, the same on every rank; default DILOCO_<NAME>, then the preset, then
             the table. `mode` is lockstep. Settings that only a syncer reads are refused.
 
@@ -48,10 +50,12 @@ class CollectiveLearner(Learner):
         group: Group | None = None,
         *,
         backend: str | None = None,
+        masters: Masters = None,
         **settings: config.SettingValue,
     ) -> None:
         named_parameters = repeatable(named_parameters)
-        self._meet(named_parameters, _trainable(named_parameters), group, backend, settings)
+        self._meet(named_parameters, _trainable(named_parameters, masters), group, backend, settings)
+        self._weights.attach(None, masters)
 
     @classmethod
     def _among(
@@ -120,6 +124,12 @@ class CollectiveLearner(Learner):
     def _finish(self, within_s: float) -> None:
         """Nothing: the other ranks would have to take part."""
 
+    def _ever_adopted(self) -> bool:
+        return True
+
+    def _beyond_run(self) -> set[int]:
+        return set()
+
     def _cannot_grow(self) -> str:
         return "in collective mode the ranks cannot add parameters"
 
@@ -130,7 +140,11 @@ class CollectiveLearner(Learner):
         """This rank's part of a checkpoint: global weights, outer optimizer, versions and counters, which are equal on
         all ranks, and this rank's parameters and contributions under way. Local. Read it, do not write into it."""
         state = self._native.save()
-        state["local"] = {p.name: p.tensor.detach().clone() for p in self._parameters}
+        with self._weights.trained():
+            weights = (
+                trained_weights(self) if self._weights.may_use(NOT_SAVED) else self.anchor_state_dict(aliases=False)
+            )
+            state["local"] = {name: tensor.clone() for name, tensor in weights.items()}
         stats = self.stats()
         return counters_only(stats["total_steps"], stats["total_tokens"]) | {"collective": state}
 
@@ -141,6 +155,7 @@ class CollectiveLearner(Learner):
         """All ranks at the same time, each with what it saved at the same step; the run then goes on as if it had never
         stopped. On another number of ranks, or with another rank's state, it goes on from the global weights, and work
         that was not merged yet is dropped. ValueError, on all ranks, if the states are not of one step."""
+        self._weights.check_open("load_state_dict()")
         check_format(state_dict)
         if "collective" not in state_dict:
             raise ValueError(
@@ -164,10 +179,11 @@ class CollectiveLearner(Learner):
                 self.ranks,
                 state["clock"],
             )
-            return
-        with torch.no_grad():
-            for parameter in self._parameters:
-                parameter.tensor.copy_(state["local"][parameter.name])
+        else:
+            with torch.no_grad():
+                for parameter in self._parameters:
+                    parameter.tensor.copy_(state["local"][parameter.name])
+        self._weights.rewritten()
 
     def __repr__(self) -> str:
         return f"<diloco.CollectiveLearner rank {self.rank} of {self.ranks}>"
@@ -177,7 +193,7 @@ class CollectiveDiLoCoOptimizer(DiLoCoOptimizer):
     """DiLoCoOptimizer without a syncer: wraps `optimizer`, and the ranks of one torchrun job are the learners.
 
     Args:
-        optimizer, model, tokens: see DiLoCoOptimizer.
+        optimizer, model, tokens, masters: see DiLoCoOptimizer.
         group, backend, settings: see CollectiveLearner.
 
     Unlike DiLoCoOptimizer it waits: at fixed steps, for all ranks. `state_dict()` holds the global weights, the outer
@@ -191,6 +207,7 @@ class CollectiveDiLoCoOptimizer(DiLoCoOptimizer):
         group: Group | None = None,
         *,
         backend: str | None = None,
+        masters: Masters = None,
         tokens: Callable[[], int] | None = None,
         **settings: config.SettingValue,
     ) -> None:
@@ -199,6 +216,7 @@ class CollectiveDiLoCoOptimizer(DiLoCoOptimizer):
             model,
             tokens,
             lambda model, parameters: CollectiveLearner._among(model, parameters, group, backend, settings),
+            masters,
         )
 
     @property

@@ -9,6 +9,9 @@ from collections.abc import Mapping
 from functools import cache
 from typing import TypeAlias
 
+import numpy as np
+
+from diloco._arguments import path
 from diloco._native import _C
 
 SettingValue: TypeAlias = str | int | float | bool | enum.Enum
@@ -58,9 +61,10 @@ def key_files(
     key_file: str | os.PathLike[str] | None, syncer_key_file: str | os.PathLike[str] | None
 ) -> tuple[str, str]:
     """The .secret file of whoever connects and the syncer's .public file, "" for none."""
-    own = os.fspath(key_file) if key_file is not None else os.environ.get("DILOCO_KEY_FILE", "")
-    syncers = os.fspath(syncer_key_file) if syncer_key_file is not None else None
-    return own, argument(syncers, "DILOCO_SYNCER_KEY_FILE", "")
+    return (
+        path("key_file", key_file, os.environ.get("DILOCO_KEY_FILE", "")),
+        path("syncer_key_file", syncer_key_file, os.environ.get("DILOCO_SYNCER_KEY_FILE", "")),
+    )
 
 
 def default_learner_id() -> str:
@@ -72,6 +76,8 @@ def default_learner_id() -> str:
 
 
 def _text(value: SettingValue) -> str:
+    if isinstance(value, np.generic):
+        value = value.item()
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, enum.Enum):

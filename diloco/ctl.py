@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 
 from diloco import config
+from diloco._arguments import address, seconds, text
+from diloco._interruptible import interruptible
 from diloco._native import _C
 
 
@@ -32,4 +34,7 @@ def ctl(
     """
     texts = config.setting_texts(settings, "an order", ())
     keys = config.key_files(key_file, syncer_key_file)
-    return _C.give_order(syncer, order, texts, learner, float(within_s), order_id, float(timeout_s), keys)
+    syncer, order, learner = address("syncer", syncer), text("order", order, "pause"), text("learner", learner)
+    within_s, timeout_s = seconds("within_s", within_s), seconds("timeout_s", timeout_s)
+    order_id = text("order_id", order_id)
+    return interruptible(lambda: _C.give_order(syncer, order, texts, learner, within_s, order_id, timeout_s, keys))

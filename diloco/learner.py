@@ -5,8 +5,10 @@ from __future__ import annotations
 import logging
 import os
 import time
+import weakref
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
@@ -14,17 +16,23 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from diloco import _exit, _resume, _saved, config
+from diloco import _exit, _finish, _resume, _saved, config
+from diloco._arguments import address, path, seconds, text
+from diloco._eager import outside_graph
 from diloco._errors import logger, name_list
 from diloco._goodput import describe, goodput, lost_share
 from diloco._late_load import warn_of_late_loads
+from diloco._masters import Masters, paired
 from diloco._native import _C
+from diloco._overlap import refuse_overlap
 from diloco._replaced import Watch
 from diloco._sharded import whole
+from diloco._weights import Weights
 from diloco.island import Island, Ranks, make_island
 from diloco.parameters import Named, Parameter, collect, notice_buffers, repeatable
 from diloco.recovery.giver import Giver
 from diloco.recovery.recover import recover
+from diloco.recovery.roll_call import RollCall
 from diloco.recovery.state import Recovery, State, Stateful
 from diloco.status import status
 
@@ -35,7 +43,7 @@ _CALLS_KEPT = 1 << 16
 _STEPS_KEPT = 1 << 12  # whose token counts a saved state can name
 _ARGUMENTS = (
     *("syncer", "learner_id", "run_id", "ledger_dir", "key_file", "syncer_key_file"),
-    *("give_up_after_s", "join_timeout_s", "island"),
+    *("give_up_after_s", "join_timeout_s", "island", "masters"),
 )
 
 
@@ -78,6 +86,9 @@ class Learner:
         island: the process group, or one dimension of a device mesh, whose ranks train one copy of the model together
             and are this learner; all of them make it, step it and close it. Default: the default group, where
             torch.distributed has more than one rank. False: this process is a learner by itself.
+        masters: master weights that the optimizer updates and writes into the model (docs/optimizers.md). A mapping
+            from parameters or their names to masters synchronises the masters in their own precision. A function from
+            a parameter to its master or None serves masters that are made later, or that each rank has only some of.
         settings: names of the settings table. They live on the syncer; one given here must equal the syncer's, or
             the learner is refused, naming both.
 
@@ -89,6 +100,7 @@ class Learner:
     _leave_within_s: float | None = None  # this rank has asked the others to finish
     _waited_finishing_s = 0.0  # of _waited_s(), the part that _closing_s has, too
     _giver: Giver | None = None  # none without a syncer
+    _roll_call: RollCall | None = None  # after a start from a snapshot
 
     def __init__(
         self,
@@ -103,10 +115,11 @@ class Learner:
         give_up_after_s: float = 0.0,
         join_timeout_s: float = 10.0,
         island: Ranks = None,
+        masters: Masters = None,
         **settings: config.SettingValue,
     ) -> None:
         named_parameters = repeatable(named_parameters)
-        parameters = _trainable(named_parameters)
+        parameters = _trainable(named_parameters, masters)
         self._start(
             named_parameters,
             parameters,
@@ -120,6 +133,7 @@ class Learner:
             island=island,
             settings=settings,
         )
+        self._weights.attach(None, masters)
 
     @classmethod
     def _of(cls, model: Named, parameters: list[Parameter], **options: Any) -> Learner:
@@ -143,14 +157,16 @@ class Learner:
         settings: dict[str, config.SettingValue],
     ) -> None:
         self._began = time.perf_counter()
-        if syncer is not None and not isinstance(syncer, str):
-            raise TypeError(f'syncer: expected text like "127.0.0.1:29400", got {syncer!r}')
+        give_up_after_s = seconds("give_up_after_s", give_up_after_s)
+        join_timeout_s = seconds("join_timeout_s", join_timeout_s)
+        ledger_dir = path("ledger_dir", ledger_dir, os.environ.get("DILOCO_LEDGER_DIR", ""))
         texts = config.environment_settings() | config.setting_texts(settings, "a learner", _ARGUMENTS)
         from_environment = texts.pop("run_id", "")
+        run_id = from_environment if run_id is None else text("run_id", run_id)
         staging_bytes = int(texts.pop("staging_bytes", "0"))
         staging_threads = int(texts.pop("staging_threads", "1"))
-        self._syncer = config.argument(syncer, "DILOCO_SYNCER", config.DEFAULT_SYNCER)
-        learner_id = config.argument(learner_id, "DILOCO_LEARNER_ID", config.default_learner_id())
+        self._syncer = address("syncer", config.argument(syncer, "DILOCO_SYNCER", config.DEFAULT_SYNCER))
+        learner_id = text("learner_id", config.argument(learner_id, "DILOCO_LEARNER_ID", config.default_learner_id()))
         self._island = member = make_island(island, parameters, learner_id, texts)
         self.rank, self.ranks = (member.rank, member.ranks) if member else (0, 1)
         self._prepare(model, parameters)
@@ -158,12 +174,12 @@ class Learner:
             parameters=[(p.name, p.real, p.aliases) for p in parameters],
             syncer=self._syncer,
             learner_id=member.learner_id if member else learner_id,
-            run_id=run_id if run_id is not None else from_environment,
+            run_id=run_id,
             settings=texts,
-            give_up_after_s=float(give_up_after_s),
+            give_up_after_s=give_up_after_s,
             staging_bytes=staging_bytes,
             staging_threads=staging_threads,
-            ledger_dir=os.fspath(ledger_dir) if ledger_dir is not None else os.environ.get("DILOCO_LEDGER_DIR", ""),
+            ledger_dir=ledger_dir,
             linger_s=_EXIT_FLUSH_S,
             keys=keys,
             island=member.native if member else None,
@@ -182,7 +198,9 @@ class Learner:
     def _prepare(self, model: Named, parameters: list[Parameter]) -> None:
         """All there is but the native learner."""
         self._parameters = parameters
-        self._state = State(parameters)
+        me = weakref.proxy(self)  # a learner that is dropped must close at once, without waiting for the collector
+        self._weights = Weights(model, parameters, lambda: me._anchors(), lambda line: me._warn(line))
+        self._state = State(parameters, self._weights.copies)
         self._views = [parameter for parameter in parameters if parameter.real is not parameter.tensor]
         self._watch = Watch(model, parameters)
         self._before = _saved.Counters()
@@ -272,18 +290,34 @@ class Learner:
             raise ValueError("recover: in collective mode all ranks start together; load a checkpoint on each")
         if self.closed or self._steps > 0:
             raise RuntimeError("recover: expected an open learner before its first step, and no state loaded into it")
-        if not patience_s > 0:
-            raise ValueError(f"patience_s: expected more than 0 s, got {patience_s}")
-        self._state.optimizer = optimizer or self._state.optimizer
+        self._weights.check_open("recover()")
+        patience_s = seconds("patience_s", patience_s, zero=False)
+        folder = None if snapshot is None else Path(path("snapshot", snapshot))
+        if optimizer is not None:
+            self._attach(optimizer)
         self._state.shared, self._state.own = dict(shared or {}), dict(own or {})
         start = time.perf_counter() - self._blocked_s
-        result = recover(self, None if snapshot is None else Path(snapshot), float(patience_s))
+        try:
+            result = recover(self, folder, patience_s)
+        finally:
+            self._weights.rewritten()
         self._catching_up_s += time.perf_counter() - self._blocked_s - start
         if result.source != "fresh":
             self._before.steps = result.step - self._steps
             whose = name_list(result.learners)
             logger.info("[%s] recovered at step %d (%s: %s)", self.learner_id, result.step, result.source, whose)
         return result
+
+    def _attach(self, optimizer: Optimizer, masters: Masters = None) -> None:
+        if not isinstance(optimizer, Optimizer):
+            raise TypeError(f"optimizer: expected a torch.optim.Optimizer, got {type(optimizer).__name__}")
+        self._state.optimizer = optimizer
+        self._weights.attach(optimizer, masters)
+
+    def _ever_adopted(self) -> bool:
+        """Whether the anchors are global weights, which they remain while the syncer is away."""
+        versions = self._c.stats()["versions"]
+        return bool(versions) and all(epoch > 0 for epoch, _ in versions)
 
     def _has_global_weights(self) -> bool:
         stats = self._c.stats()
@@ -300,7 +334,7 @@ class Learner:
         """In lockstep, who asks for state may be who is waited for."""
         self._write_log()
         if self._giver is not None and self._c.wanted_parcels():
-            self._giver.answer(self._total_steps())
+            self._giver.answer_while_held(self._total_steps())
 
     def step(self, tokens: int = 1, *, lr: float = 0.0) -> StepResult:
         """After each real optimizer step, with the number of tokens (or samples) it trained on.
@@ -309,6 +343,9 @@ class Learner:
         without weight: it counts as one, and what it changed travels with the tokens of the next. With `lr`, the inner
         learning rate, the syncer can warn when a learner's schedule is not that of the others.
         """
+        return outside_graph(self._checked_step)(tokens, lr)
+
+    def _checked_step(self, tokens: int, lr: float) -> StepResult:
         return self._step(_token_count(tokens), float(lr))
 
     def add_parameters(self, named_parameters: Named) -> None:
@@ -321,8 +358,10 @@ class Learner:
         """
         if why := self._cannot_grow():
             raise ValueError(f"add_parameters: {why}; make a new learner of the whole model on every rank")
-        known = {id(parameter.tensor) for parameter in self._parameters}
-        self._add([p for p in collect(repeatable(named_parameters)) if id(p.tensor) not in known])
+        known = {id(parameter.in_model) for parameter in self._parameters}
+        new = [p for p in collect(repeatable(named_parameters)) if id(p.tensor) not in known]
+        refuse_overlap([(p.name, p.real) for p in (*self._parameters, *new)])
+        self._add(new)
 
     def _cannot_grow(self) -> str:
         """ "" or why."""
@@ -332,6 +371,7 @@ class Learner:
         if not parameters:
             return
         self._check_process()
+        self._weights.check_open("add_parameters()")
         self._c.grow([(p.name, p.real, p.aliases) for p in parameters])
         self._write_log()
         self._parameters += parameters
@@ -340,19 +380,25 @@ class Learner:
 
     def _step(self, tokens: int, lr: float) -> StepResult:
         start = time.perf_counter()
-        self._steps += 1
-        news = True  # log lines, or somebody wants state
+        news, adopted = True, 1  # log lines, or somebody wants state; a boundary that raises may have adopted, too
         # All of this runs with a cold cache, after a step of training: it costs ten times what it seems to.
         self._watch.look()
         for parameter in self._views:
             parameter.follow()
+        self._weights.before_boundary()
+        self._steps += 1
+        if self._state.waiting:
+            self._state.load_waiting(self._warn)
         if self._island is None:
             self._recent.append(tokens)
         try:
-            adopted, reset, news, counted, leave_within_s = self._c.boundary(tokens, lr, self._while_held)
+            try:
+                adopted, reset, news, counted, leave_within_s = self._c.boundary(tokens, lr, self._while_held)
+            finally:
+                self._weights.after_boundary(adopted=adopted > 0)
             if self._island is not None:
                 self._recent.append(counted)
-            if self._giver is not None and (news or self._giver.kept):
+            if self._giver is not None and (news or self._giver.kept or self._giver.pool.active):
                 self._giver.after_step(self._total_steps(), lambda: _saved.account_of_rank(self))
         finally:
             if news:
@@ -451,6 +497,27 @@ class Learner:
                 out[name] = values
         return out
 
+    def _anchors(self) -> Iterator[tuple[Parameter, Tensor]]:
+        """The global weights in float32. Parameters that only this learner trains have none."""
+        own = self._beyond_run()
+        for index, parameter in enumerate(self._parameters):
+            if index not in own:
+                yield parameter, self._c.anchor(index, parameter.real)
+
+    def _beyond_run(self) -> set[int]:
+        return set(self._c.beyond_run())
+
+    def global_weights(self) -> AbstractContextManager[None]:
+        """A context manager that puts the global weights, as anchor_state_dict() gives them, into the model for
+        evaluation or saving. The local weights wait in host memory and are restored bit for bit when the block ends.
+
+        Blocks may be nested. Inside one, state_dict() and close() work on the local weights, and step(), recover() and
+        load_state_dict() raise RuntimeError. No rank of an island waits for another.
+        """
+        if not self._ever_adopted():
+            self._warn("global_weights(): none have been received yet, so the block sees the model's initial weights")
+        return self._weights.showing_global()
+
     def state_dict(self) -> dict[str, Any]:
         """What the next life of this learner needs: the global weights as last received with their versions, the
         trained tensors as they are (not copied), counters. Tensors, numbers, text, lists and dictionaries only.
@@ -468,6 +535,7 @@ class Learner:
         ranks of an island load together. ValueError (on all of them) for a state of another model or format, naming
         the first difference.
         """
+        self._weights.check_open("load_state_dict()")
         _resume.load(self, state_dict)
 
     def _state_together(self, pending_tokens: int, full: bool) -> dict[str, Any]:
@@ -492,7 +560,12 @@ class Learner:
         The steps since the syncer last asked are left out, or with `finish` delivered within that time, to be merged
         with the next round; the model takes over what arrives meanwhile. Only on the training thread, and in an
         island on all ranks after the same step.
+
+        After `finish` the model and its master weights hold the global weights, unless work is still unmerged: then
+        they keep the local weights, so that a checkpoint loses nothing. Values that were swapped into the parameters
+        after the last step are never delivered; a warning says so.
         """
+        flush_s = seconds("flush_s", flush_s)
         if self._leave_within_s is not None:
             flush_s, finish = self._leave_within_s, True
         with _exit.closing():
@@ -502,14 +575,17 @@ class Learner:
         first, self.closed = not self.closed, True
         start = time.perf_counter()
         if finish and first:
-            self._finish(float(flush_s))
+            _finish.finish(self, flush_s)
             flush_s = max(_GOODBYE_S, flush_s - (time.perf_counter() - start))
-        self._c.close(float(flush_s))
+        self._c.close(flush_s)
         if first:
             self._ended = time.perf_counter()
             self._closing_s = self._ended - start
         self._write_log()
         if first and os.getpid() == self._pid:
+            self._weights.close()
+            if self._roll_call is not None:
+                self._roll_call.close()
             stats = self._c.stats()
             tail = stats["tokens_outstanding"]
             if stats.get("epoch") == 0 and self.rank == 0:  # without a syncer there are no epochs
@@ -524,6 +600,9 @@ class Learner:
                 fate = "were not merged yet; what was delivered will be" if finish else "are not merged"
                 logger.info("[%s] closed; the last %d tokens (summed over fragments) %s", self.learner_id, tail, fate)
             logger.info("[%s] %s", self.learner_id, describe(self._goodput(stats)))
+
+    def _holds_other_values(self) -> bool:
+        return not self.closed and bool(self._weights.swapped())
 
     def _ask_ranks_to_finish(self, within_s: float) -> bool:
         """Whether there is work that only the ranks together can deliver. Then a later step closes this learner."""
@@ -564,19 +643,22 @@ class Learner:
                 "to the parent"
             )
 
-    def _account(self, seconds: float) -> None:
-        self._calls.append(seconds)
-        self._blocked_s += seconds
+    def _account(self, took_s: float) -> None:
+        self._calls.append(took_s)
+        self._blocked_s += took_s
         self._blocked_calls += 1
-        self._longest_s = max(self._longest_s, seconds)
+        self._longest_s = max(self._longest_s, took_s)
+
+    def _warn(self, line: str) -> None:
+        logger.warning("[%s] %s", self.learner_id, line)
 
     def _write_log(self) -> None:
-        for level, text in self._c.take_log():
-            logger.log(getattr(logging, level), "[%s] %s", self.learner_id, text)
+        for level, line in self._c.take_log():
+            logger.log(getattr(logging, level), "[%s] %s", self.learner_id, line)
 
 
-def _trainable(model: Named) -> list[Parameter]:
-    parameters = collect(model)
+def _trainable(model: Named, masters: Masters) -> list[Parameter]:
+    parameters = collect(model, paired(model, masters))
     if not parameters:
         raise ValueError("nothing to synchronise: no parameter requires grad; unfreeze what is to be trained first")
     notice_buffers(model)

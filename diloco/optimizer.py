@@ -5,14 +5,19 @@ from __future__ import annotations
 import os
 import weakref
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from typing import Any, NoReturn
 
 import torch
 from torch.optim import Optimizer
 
 from diloco import config
+from diloco._eager import outside_graph
 from diloco._errors import logger, name_list
-from diloco._inner_state import is_initialising_call, reset_inner_state
+from diloco._inner_checkpoint import in_our_order, load_keeping_precision, names_in_order, without_numpy
+from diloco._inner_state import InnerReset, is_initialising_call
+from diloco._masters import Masters, paired
+from diloco._nested import all_ones, groups_with_modes, in_eval_mode, to_train_mode
 from diloco._outer_state import OuterState
 from diloco._saved import check, check_format, counters_only
 from diloco._scaler import caller, refuse_second_division
@@ -35,12 +40,15 @@ class DiLoCoOptimizer(Optimizer):
         model: gives the parameters their names; pairs of name and tensor will do.
         tokens: called once per step, returns the number of tokens the step trained on. Or call `add_tokens(n)` for
             every micro-batch. Without either each step counts as one token.
+        masters: see `Learner`. Float32 master weights of a 16-bit model are usually found without it, both inside the
+            optimizer and as the tensors that it was made over (docs/optimizers.md).
         settings: see `Learner`, and there for all other arguments.
 
     `param_groups`, `state` and `defaults` are the inner optimizer's own; of several, `param_groups` are those of all in
     order (the same dictionaries) and `defaults` the first one's. A scheduler may be made on the wrapper or on any inner
     optimizer. A copy (copy.deepcopy, pickle) is disconnected: it steps, but takes no part in the run. Global step hooks
-    of torch run once per step, as the inner optimizer's.
+    of torch run once per step, as the inner optimizer's. The inner optimizer's other public methods, like train(),
+    eval() and consolidate_state_dict(), can be called on the wrapper.
     """
 
     _inner: Optimizer
@@ -48,6 +56,7 @@ class DiLoCoOptimizer(Optimizer):
     _names: dict[int, str]
     _model: Named
     _tokens: Callable[[], int] | None
+    _reset: InnerReset
 
     def __init__(
         self,
@@ -64,6 +73,7 @@ class DiLoCoOptimizer(Optimizer):
         give_up_after_s: float = 0.0,
         join_timeout_s: float = 10.0,
         island: Ranks = None,
+        masters: Masters = None,
         **settings: config.SettingValue,
     ) -> None:
         self._wrap(
@@ -83,6 +93,7 @@ class DiLoCoOptimizer(Optimizer):
                 island=island,
                 settings=settings,
             ),
+            masters,
         )
 
     def _wrap(
@@ -91,22 +102,30 @@ class DiLoCoOptimizer(Optimizer):
         model: Named,
         tokens: Callable[[], int] | None,
         make_learner: Callable[[Named, list[Parameter]], Learner],
+        masters: Masters = None,
     ) -> None:
         optimizer = _checked_inner(optimizer)
         if tokens is not None and not callable(tokens):
             raise TypeError(f"tokens: expected a function that returns a step's number of tokens, got {tokens!r}")
         model = repeatable(model)
-        parameters = of_optimizer(model, optimizer)
+        parameters = of_optimizer(model, optimizer, paired(model, masters, optimizer))
         notice_buffers(model)
+        if optimizer.state:
+            to_train_mode(optimizer)  # joining replaces the weights that the eval mode could be left from
         self._adopt_inner(optimizer)
         self._model = model
         self._tokens = tokens
         self._learner = make_learner(model, parameters)
-        self._learner._state.optimizer = optimizer
-        self._names = {id(parameter.tensor): parameter.name for parameter in parameters}
+        self._learner._attach(optimizer, masters)
+        self._reset = InnerReset(optimizer, self._learner._weights.copies)
+        ours = {id(p) for group in optimizer.param_groups for p in group["params"]}
+        self._names = {id(p.tensor) if id(p.tensor) in ours else id(p.in_model): p.name for p in parameters}
         me = weakref.ref(self)
         for one in inner_ones(optimizer):
             _wrapped[one] = me
+        for one in dict.fromkeys([*inner_ones(optimizer), *(nested for _, nested in all_ones(optimizer))]):
+            if not hasattr(one, "_optimizer_step_post_hooks"):
+                continue  # a wrapper that has not called Optimizer.__init__
             self._handles.append(one.register_step_post_hook(lambda *_: _was_stepped(me)))
 
     def _adopt_inner(self, optimizer: Optimizer) -> None:
@@ -146,6 +165,14 @@ class DiLoCoOptimizer(Optimizer):
     def inner(self) -> Optimizer:
         """The wrapped optimizer; of several, one that makes them step together."""
         return self._inner
+
+    def __getattr__(self, name: str) -> Any:
+        """Only methods are forwarded: frameworks take attributes like `optimizer` as the sign of their own wrappers."""
+        inner = None if name.startswith("_") else self.__dict__.get("_inner")
+        method = getattr(inner, name, None) if inner is not None else None
+        if not callable(method):
+            raise AttributeError(f"'{type(self).__name__}' object has no attribute '{name}'")
+        return method
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         self._inner.zero_grad(set_to_none=set_to_none)
@@ -188,21 +215,14 @@ class DiLoCoOptimizer(Optimizer):
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """The inner optimizer's step, then the boundary: count, stage, adopt, report. Returns the closure's loss."""
         # Every line here runs with a cold cache, after a whole step of training: it costs ten times what it seems to.
-        if self._learner is not None and self._learner.closed:
-            self._refuse(self._learner)  # before the inner step: a refused step changes nothing
-        if self._optimizer_step_pre_hooks:
-            closure = self._run_pre_hooks(closure)
-        inner = self._inner
-        initialising = closure is None and not inner.state and is_initialising_call(inner.param_groups)
-        self._stepping = True
+        closure, initialising = outside_graph(self._begin_step)(closure)
         try:
             # Called with as few arguments as possible: not every optimizer outside torch takes a closure.
-            loss = inner.step() if closure is None else inner.step(closure)
+            loss = self._inner.step() if closure is None else self._inner.step(closure)
         finally:
             self._stepping = False
         if not initialising:
-            # Dynamo's own way around a function costs 0.1 ms here; asked by a compiled step only, it costs nothing.
-            (self._boundary_outside_graph if torch.compiler.is_compiling() else self._boundary)()
+            outside_graph(self._boundary)()
         if self._optimizer_step_post_hooks:
             for hook in self._optimizer_step_post_hooks.values():
                 hook(self, (self,), {"closure": closure})
@@ -210,6 +230,19 @@ class DiLoCoOptimizer(Optimizer):
 
     # torch would otherwise wrap step once more and run the global hooks a second time.
     step.hooked = True  # type: ignore[attr-defined]
+
+    def _begin_step(self, closure: Callable[[], Any] | None) -> tuple[Callable[[], Any] | None, bool]:
+        """The closure to use, and whether the step only creates state. A step that is refused here changes nothing."""
+        learner = self._learner
+        if learner is not None and learner.closed:
+            self._refuse(learner)
+        if self._optimizer_step_pre_hooks:
+            closure = self._run_pre_hooks(closure)
+        if learner is not None and learner._weights.wants_before_step:
+            learner._weights.before_step()
+        initialising = closure is None and not self._inner.state and is_initialising_call(self._inner.param_groups)
+        self._stepping = True
+        return closure, initialising
 
     @staticmethod
     def _refuse(learner: Learner) -> NoReturn:
@@ -236,15 +269,9 @@ class DiLoCoOptimizer(Optimizer):
         if self._learner._came_round:
             self._look_at_groups(self._learner)
         if result.reset:
-            reset_inner_state(self._inner, result.reset)
-            logger.warning(
-                "[%s] a contribution was refused; the global values are back and the inner "
-                "optimizer's state is reset for %s",
-                self._learner.learner_id,
-                name_list(self._names[id(tensor)] for tensor in result.reset),
-            )
-
-    _boundary_outside_graph = torch._disable_dynamo(_boundary)  # type: ignore[attr-defined]
+            refused = set(result.reset)
+            outcome = self._reset.apply([p for p in self._learner._parameters if p.tensor in refused])
+            self._learner._warn(f"a contribution was refused; the global values are back and {outcome}")
 
     def _look_at_groups(self, learner: Learner) -> None:
         """What is synchronised must be what is trained. Not at every step: it walks over all parameters."""
@@ -282,6 +309,9 @@ class DiLoCoOptimizer(Optimizer):
 
     def add_tokens(self, n: int) -> None:
         """Counts `n` tokens (or samples) towards the next step. Those of a step that GradScaler skips move on."""
+        outside_graph(self._add_tokens)(n)
+
+    def _add_tokens(self, n: int) -> None:
         self._counts_tokens = True
         self._pending_tokens += _token_count(n)
 
@@ -306,6 +336,10 @@ class DiLoCoOptimizer(Optimizer):
         """Before the first step: moments, schedulers and the step count, from a snapshot or from a learner that is
         training. `first = opt.recover(shared={"scheduler": scheduler}).step`; see Learner.recover()."""
         return self.learner.recover(shared=shared, own=own, snapshot=snapshot, patience_s=patience_s)
+
+    def global_weights(self) -> AbstractContextManager[None]:
+        """`with optimizer.global_weights():` evaluates or saves the global weights; see Learner.global_weights()."""
+        return self.learner.global_weights()
 
     def stats(self) -> dict[str, Any]:
         """See Learner.stats(), and `stepped_directly`: steps of an inner optimizer that were not this one's."""
@@ -365,8 +399,11 @@ class DiLoCoOptimizer(Optimizer):
         with weights_only=True."""
         for hook in self._optimizer_state_dict_pre_hooks.values():
             hook(self)
-        state = dict(self._inner.state_dict())
+        state = without_numpy(dict(self._inner.state_dict()))
         state["diloco"] = self._outer_state_dict()
+        if self._learner is not None:
+            state["diloco"]["names"] = names_in_order(self._inner, self._names)
+            state["diloco"]["masters"] = list(self._learner._weights.copies.places)
         for post_hook in self._optimizer_state_dict_post_hooks.values():
             changed = post_hook(self, state)
             state = state if changed is None else changed
@@ -380,15 +417,31 @@ class DiLoCoOptimizer(Optimizer):
             changed = pre_hook(self, state_dict)
             state_dict = state_dict if changed is None else changed
         own = state_dict.pop("diloco", None)
-        if self._learner is not None and (own is not None or self._learner._island is not None):
-            check(self._learner, own)  # before anything is changed
-        self._inner.load_state_dict(state_dict)
+        if self._learner is None:
+            self._inner.load_state_dict(state_dict)
+        else:
+            self._load_inner(self._learner, state_dict, own)
         if own is not None:
             self._load_outer_state_dict(own)
         elif self._learner is not None:
             self._forgotten = True  # unless outer_state() is loaded before the next step
         for hook in self._optimizer_load_state_dict_post_hooks.values():
             hook(self)
+
+    def _load_inner(self, learner: Learner, state_dict: dict[str, Any], own: dict[str, Any] | None) -> None:
+        learner._weights.check_open("load_state_dict()")
+        if own is not None or learner._island is not None:
+            check(learner, own)  # before anything is changed
+        state_dict = in_our_order(state_dict, own or {}, self._inner, self._names, learner._warn)
+        learner._weights.search()
+        learner._weights.copies.expect((own or {}).get("masters", ()))
+        load_keeping_precision(self._inner, state_dict, learner._parameters, same_model=own is not None)
+        if in_eval_mode(self._inner):
+            if not learner._ever_adopted():
+                to_train_mode(self._inner)  # the model still has the averaged weights that were saved with this state
+            for group in groups_with_modes(self._inner):
+                group["train_mode"] = True
+        learner._weights.rewritten()
 
     def _say_fresh_window(self, learner: Learner) -> None:
         self._forgotten = False
@@ -420,6 +473,7 @@ def _was_stepped(wrapper: weakref.ref[DiLoCoOptimizer]) -> None:
     opt = wrapper()
     if opt is None or opt._stepping or opt._learner is None or opt._learner.closed:
         return
+    opt._learner._weights.trust()
     opt._stepped_directly += 1
     if opt._stepped_directly == 1:
         logger.warning(

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from diloco._errors import describe_tensor, logger, name_list
+from diloco._overlap import refuse_overlap
 from diloco._sharded import is_sharded, like, local
 
 Named = nn.Module | Mapping[str, Tensor] | Iterable[tuple[str, Tensor]]
@@ -28,12 +29,17 @@ class Parameter:
     name: str
     tensor: Tensor
     aliases: list[str] = field(default_factory=list)
+    working: Tensor | None = None  # the model's parameter, where `tensor` is its master weight
     # What travels: the tensor, of a DTensor what this process holds, of a complex one the real view, (..., 2).
     real: Tensor = field(init=False)
 
     def __post_init__(self) -> None:
         held = local(self.tensor)
         self.real = torch.view_as_real(held.detach()) if held.is_complex() else held
+
+    @property
+    def in_model(self) -> Tensor:
+        return self.tensor if self.working is None else self.working
 
     def follow(self) -> None:
         """Memory that was replaced (`p.data = ...`)."""
@@ -94,17 +100,21 @@ def clean_names(names: list[str]) -> list[str]:
     return names if twice and len(set(names)) == len(names) else cleaned
 
 
-def collect(model: Named) -> list[Parameter]:
-    """The trainable tensors of `model` in order, tied ones once. ValueError names what cannot be synchronised."""
+def collect(model: Named, masters: Mapping[Tensor, Tensor] | None = None) -> list[Parameter]:
+    """The trainable tensors of `model` in order, tied ones once, and `masters` in place of those that have one.
+    ValueError names what cannot be synchronised."""
     pairs = named_tensors(model)
     found: dict[object, Parameter] = {}
     for name, tensor in zip(clean_names([name for name, _ in pairs]), (tensor for _, tensor in pairs), strict=True):
         if not tensor.requires_grad:
             continue
-        _check_tensor(name, tensor)
-        known = found.setdefault(_storage_key(tensor), Parameter(name, tensor))
+        master = (masters or {}).get(tensor, tensor)
+        _check_tensor(name, master)
+        new = Parameter(name, master, working=None if master is tensor else tensor)
+        known = found.setdefault(_storage_key(master), new)
         if known.name != name:
             known.aliases.append(name)
+    refuse_overlap([(parameter.name, parameter.real) for parameter in found.values()])
     return list(found.values())
 
 
@@ -121,10 +131,10 @@ def specs(model: Named) -> list[Spec]:
     return [(names[0], *travels(tensor), names[1:]) for tensor, names in named.values()]
 
 
-def of_optimizer(model: Named, optimizer: torch.optim.Optimizer) -> list[Parameter]:
-    """The tensors that both are trainable parameters of `model` and belong to `optimizer`."""
+def of_optimizer(model: Named, optimizer: torch.optim.Optimizer, masters: Mapping[Tensor, Tensor]) -> list[Parameter]:
+    """The trainable parameters of `model` that belong to `optimizer`, themselves or through their `masters`."""
     pairs = named_tensors(model)
-    names = {id(tensor): name for name, tensor in pairs}
+    names = {id(one): name for name, tensor in pairs for one in (tensor, masters.get(tensor, tensor))}
     ours: set[int] = set()
     strangers = []
     for g, group in enumerate(optimizer.param_groups):
@@ -140,11 +150,13 @@ def of_optimizer(model: Named, optimizer: torch.optim.Optimizer) -> list[Paramet
         raise ValueError(
             f"the optimizer has {len(strangers)} parameter(s) that are not in the model ({name_list(strangers)}); "
             "expected only parameters of the model that was passed. Pass that model, or make the optimizer from "
-            "model.parameters() after the model has its final form (compiled, moved, converted, sharded)."
+            "model.parameters() after the model has its final form (compiled, moved, converted, sharded). If "
+            "these are master weights, pass masters= with the master of each parameter."
         )
+    ours |= {id(tensor) for tensor, master in masters.items() if id(master) in ours}
     chosen = [pair for pair in pairs if id(pair[1]) in ours]
     left = [name for name, tensor in pairs if tensor.requires_grad and id(tensor) not in ours]
-    parameters = collect(chosen)
+    parameters = collect(chosen, masters)
     if not parameters:
         raise ValueError(
             f"nothing to synchronise: none of the optimizer's {len(ours)} parameters requires grad; "
@@ -166,8 +178,8 @@ def added(model: Named, tensors: Iterable[Tensor], given: Mapping[int, str], kno
     names: dict[object, list[str]] = {}
     for name, (_, tensor) in zip(clean_names([name for name, _ in pairs]), pairs, strict=True):
         names.setdefault(_storage_key(tensor), []).append(name)
-    taken = {_storage_key(parameter.tensor) for parameter in known}
-    found = []
+    taken = {_storage_key(parameter.in_model) for parameter in known}
+    found: list[Parameter] = []
     for tensor in tensors:
         key = _storage_key(tensor)
         own = names.get(key) or clean_names([given[id(tensor)]] if id(tensor) in given else [])
@@ -175,11 +187,13 @@ def added(model: Named, tensors: Iterable[Tensor], given: Mapping[int, str], kno
             continue
         try:
             _check_tensor(own[0], tensor)
+            new = Parameter(own[0], tensor, own[1:])
+            refuse_overlap([(parameter.name, parameter.real) for parameter in (*known, *found, new)])
         except ValueError as error:
             logger.warning("%s", error)
             continue
         taken.add(key)
-        found.append(Parameter(own[0], tensor, own[1:]))
+        found.append(new)
     return found
 
 
@@ -210,10 +224,20 @@ def shard_seed(learner_id: str, seed: int = 0) -> int:
     return int.from_bytes(digest, "little") >> 1  # torch.manual_seed takes 63 bits without wrapping
 
 
+def has_plain_storage(tensor: Tensor) -> bool:
+    """Whether the tensor's elements lie in memory of its own. Those of a wrapper subclass do not."""
+    if tensor.layout != torch.strided or tensor.is_nested:
+        return False
+    try:
+        return tensor.numel() == 0 or tensor.untyped_storage().data_ptr() != 0
+    except RuntimeError:
+        return False
+
+
 def _storage_key(tensor: Tensor) -> object:
     if is_sharded(tensor):
         return id(tensor)
-    if tensor.numel() == 0 or tensor.layout != torch.strided:
+    if not has_plain_storage(tensor) or tensor.numel() == 0:
         return id(tensor)
     return (tensor.device, tensor.data_ptr(), tensor.dtype, tuple(tensor.shape), tensor.stride())
 
@@ -233,6 +257,12 @@ def _check_tensor(name: str, tensor: Tensor) -> None:
     tensor = local(tensor)  # whether the ranks of a DTensor can be an island: island.py
     if tensor.layout != torch.strided:
         raise ValueError(_cannot_travel(name, tensor, f"a dense tensor, not {tensor.layout}"))
+    if not has_plain_storage(tensor):
+        raise ValueError(
+            f"parameter '{name}' is a {type(tensor).__name__} without plain storage; expected a tensor whose elements "
+            "are in its own memory. If it wraps such a tensor, pass that one as its master weight (masters=); "
+            "otherwise freeze it with requires_grad_(False)"
+        )
     if tensor.dtype not in _SUPPORTED:
         raise ValueError(_cannot_travel(name, tensor, "float32, bfloat16, float16, float64, complex64 or complex128"))
     if any(stride == 0 and size > 1 for size, stride in zip(tensor.shape, tensor.stride(), strict=True)):

@@ -11,6 +11,7 @@ import time
 from types import FrameType
 
 from diloco import _exit
+from diloco._arguments import seconds
 from diloco._errors import logger
 from diloco.optimizer import in_a_step
 
@@ -20,7 +21,9 @@ _GOODBYE_S = 1.0  # for what follows the delivery
 def leave_on_sigterm(flush_s: float = 2.0, *, meet_s: float = 10.0) -> None:
     """From now on SIGTERM ends the open learners of this process in good order: the work that is not merged yet is
     delivered, in at most `flush_s` seconds together, the learners say goodbye, and then the process ends as SIGTERM
-    does. A second SIGTERM ends it at once. What does not arrive in time is lost, and counted.
+    does. A second SIGTERM ends it at once. What does not arrive in time is lost, and counted. If other
+    values have been swapped into the parameters, the next step has half of `flush_s` to come; without it the work since
+    the last contribution is not delivered.
 
     The ranks of an island first train on to a common step, at most the second from now, and have `meet_s` seconds for
     that; then the process ends without delivering. One rank's signal is enough: the others raise `diloco.Drained`.
@@ -33,6 +36,7 @@ def leave_on_sigterm(flush_s: float = 2.0, *, meet_s: float = 10.0) -> None:
     Raises RuntimeError if SIGTERM has a handler already, as under Lightning, whose callback closes by itself: call
     close() from that handler, or from what it starts.
     """
+    flush_s, meet_s = seconds("flush_s", flush_s), seconds("meet_s", meet_s)
     if threading.current_thread() is not threading.main_thread():
         raise RuntimeError("leave_on_sigterm(): expected to be called in the main thread, where signals are handled")
     present = signal.getsignal(signal.SIGTERM)
@@ -41,12 +45,14 @@ def leave_on_sigterm(flush_s: float = 2.0, *, meet_s: float = 10.0) -> None:
             f"leave_on_sigterm(): SIGTERM has a handler already ({present!r}); expected none. Call close() of the "
             "DiLoCoOptimizer from that handler instead"
         )
-    signal.signal(signal.SIGTERM, _Leave(float(flush_s), float(meet_s)))
+    signal.signal(signal.SIGTERM, _Leave(flush_s, meet_s))
 
 
 class _Leave:
     def __init__(self, flush_s: float, meet_s: float) -> None:
         self._flush_s, self._meet_s = flush_s, meet_s
+        self._deadline: float | None = None  # set while the next step is waited for
+        self._again = threading.Timer(flush_s / 2, signal.pthread_kill, [threading.get_ident(), signal.SIGTERM])
 
     def __call__(self, number: int, _: FrameType | None) -> None:
         islands = _exit.ask_islands_to_finish(self._flush_s)
@@ -55,11 +61,20 @@ class _Leave:
             _exit.after_close = self._leave_after_the_last_island
             threading.Thread(target=self._watch, args=[self._meet_s if islands else 0.0], daemon=True).start()
             return
+        if self._deadline is None and not in_a_step() and _exit.one_holds_other_values():
+            self._wait_for_a_step()
+            return
         signal.signal(number, signal.SIG_DFL)
         if in_a_step():  # half-changed weights are nobody's work
             _exit.after_step = self._leave
         else:
             self._leave()
+
+    def _wait_for_a_step(self) -> None:
+        """After a step the parameters are trained weights again. If none comes in time, the signal is repeated."""
+        self._deadline = time.monotonic() + self._flush_s
+        _exit.after_step = _exit.after_close = self._leave
+        self._again.start()
 
     def _leave_after_the_last_island(self) -> None:
         if _exit.ask_islands_to_finish(self._flush_s):
@@ -81,7 +96,9 @@ class _Leave:
         _end_by_sigterm()
 
     def _leave(self) -> None:
-        deadline = time.monotonic() + self._flush_s
+        self._again.cancel()
+        _exit.after_close = None
+        deadline = self._deadline or time.monotonic() + self._flush_s
         _exit.close_learners(lambda: max(0.0, deadline - time.monotonic()))
         _end_by_sigterm()
 

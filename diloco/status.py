@@ -7,6 +7,8 @@ import os
 from typing import Any
 
 from diloco import config
+from diloco._arguments import address, seconds
+from diloco._interruptible import interruptible
 from diloco._native import _C
 
 
@@ -24,7 +26,7 @@ def status(
     Raises ValueError (malformed address, bad key file), ConnectionError (nobody there, keys that do not fit, or no
     answer within `timeout_s` seconds).
     """
-    out: dict[str, Any] = json.loads(
-        _C.query_status(syncer, float(timeout_s), config.key_files(key_file, syncer_key_file))
-    )
+    syncer, timeout_s = address("syncer", syncer), seconds("timeout_s", timeout_s)
+    keys = config.key_files(key_file, syncer_key_file)
+    out: dict[str, Any] = json.loads(interruptible(lambda: _C.query_status(syncer, timeout_s, keys)))
     return out

@@ -10,8 +10,10 @@ import torch
 from torch import Tensor
 
 from diloco import _exit, config
+from diloco._arguments import address, flag, path, seconds, whole_number
 from diloco._native import _C
 
+_MOST_THREADS = 1024
 _ARGUMENTS = (
     *("bind", "insecure", "key_file", "allow_list", "event_log", "capture", "state_dir", "endpoint_file"),
     *("merge_threads", "merge_device", "shutdown_s", "from_snapshot"),
@@ -59,21 +61,21 @@ class Syncer:
         shutdown_s: float = 10.0,
         **settings: config.SettingValue,
     ) -> None:
-        self._shutdown_s = float(shutdown_s)
+        self._shutdown_s = seconds("shutdown_s", shutdown_s)
         self._c = _C.Syncer(
             settings=config.environment_settings() | config.setting_texts(settings, "diloco.Syncer", _ARGUMENTS),
-            bind=bind,
-            insecure=insecure,
-            key_file=os.fspath(key_file) if key_file is not None else "",
-            allow_list=os.fspath(allow_list) if allow_list is not None else "",
-            merge_threads=merge_threads,
-            event_log=os.fspath(event_log) if event_log is not None else "",
-            state_dir=os.fspath(state_dir) if state_dir is not None else "",
-            endpoint_file=os.fspath(endpoint_file) if endpoint_file is not None else "",
+            bind=address("bind", bind),
+            insecure=flag("insecure", insecure),
+            key_file=path("key_file", key_file),
+            allow_list=path("allow_list", allow_list),
+            merge_threads=whole_number("merge_threads", merge_threads, 0, _MOST_THREADS),
+            event_log=path("event_log", event_log),
+            state_dir=path("state_dir", state_dir),
+            endpoint_file=path("endpoint_file", endpoint_file),
             shutdown_s=self._shutdown_s,
             merge_device="" if merge_device is None else str(merge_device),
-            from_snapshot=os.fspath(from_snapshot) if from_snapshot is not None else "",
-            capture=os.fspath(capture) if capture is not None else "",
+            from_snapshot=path("from_snapshot", from_snapshot),
+            capture=path("capture", capture),
         )
         _exit.close_syncer_at_exit(self)
 
@@ -100,7 +102,7 @@ class Syncer:
 
     def stop(self, shutdown_s: float | None = None) -> None:
         """Finishes open rounds or gives up after `shutdown_s`; ends all threads. Idempotent."""
-        self._c.stop(self._shutdown_s if shutdown_s is None else float(shutdown_s))
+        self._c.stop(self._shutdown_s if shutdown_s is None else seconds("shutdown_s", shutdown_s))
 
     def __enter__(self) -> Syncer:
         return self

@@ -11,9 +11,8 @@ from contextlib import ExitStack, closing
 from typing import TYPE_CHECKING, Any
 
 from diloco._errors import logger
-from diloco._native import _C
 from diloco._report import machine
-from diloco.recovery.line import chunks
+from diloco.recovery.line import Line, chunks
 from diloco.recovery.parcel import joined, unpack
 from diloco.recovery.state import Moments
 
@@ -58,8 +57,8 @@ class Donations:
         stats = self._learner._c.stats()
         return stats["epoch"], stats["reconnects"]
 
-    def _connect(self) -> tuple[_C.ParcelLine, list[dict[str, Any]]]:
-        line = _C.ParcelLine(self._learner._syncer, self._patience_s, self._learner._keys)
+    def _connect(self) -> tuple[Line, list[dict[str, Any]]]:
+        line = Line(self._learner._syncer, self._patience_s, self._learner._keys)
         return line, json.loads(line.donors_for(self._learner._c.incarnation()))
 
     def _next_donor(self) -> dict[str, Any] | None:
@@ -80,9 +79,10 @@ class Donations:
             time.sleep(_LOOK_AGAIN_S)
         return None
 
-    def _receive(self, donor: dict[str, Any], lines: list[_C.ParcelLine]) -> Iterator[dict[str, Any]]:
+    def _receive(self, donor: dict[str, Any], lines: list[Line]) -> Iterator[dict[str, Any]]:
         index = self._read(donor, lines[:1], "index")
         self._state.check_outline(index["outline"])
+        masters = [str(name) for name in index["outline"].get("masters", ())]
         items: list[Item] = [item for item in index["items"] if item[0] in self._missing]
         if max((size for _, _, size in items), default=0) > machine()["memory_bytes"] // 4:
             raise ValueError("one of its moments is more than a quarter of this machine's memory")
@@ -97,13 +97,13 @@ class Donations:
             complete = {name: begun.pop(name) for name in list(begun) if left[name] == 0}
             self._state.check(complete)
             self._missing -= complete.keys()
-            yield {"learner": donor["learner"], "moments": complete}
+            yield {"learner": donor["learner"], "moments": complete, "masters": masters}
         schedule = self._read(donor, lines[:1], "schedule")
         if self._state.shared.keys() - schedule["shared"].keys():
             raise ValueError("it does not give what it said it shares")
         yield {"learner": donor["learner"], "schedule": schedule | {"step": max(0, int(schedule["step"]))}}
 
-    def _read(self, donor: dict[str, Any], lines: list[_C.ParcelLine], name: str, size: int = 0) -> Any:
+    def _read(self, donor: dict[str, Any], lines: list[Line], name: str, size: int = 0) -> Any:
         """The ranks of an island are asked together, so that they answer at one step."""
         for part, line in enumerate(lines):
             line.ask(donor["incarnation"], part, name)

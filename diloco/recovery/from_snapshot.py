@@ -40,7 +40,10 @@ def restore(learner: Learner, folder: Path, choice: dict[str, Any]) -> Recovery:
     moments: Moments = {}
     for name in leader["moments"]:  # one whole tensor at a time
         moments |= state.fitted({name: joined([part["moments"][name] for part in parts])})
+    learner._weights.copies.expect(leader["outline"].get("masters", ()))
     state.load_moments(moments)
+    if account["steps"] > 0 and (shortfall := state.shortfall(moments)):
+        learner._warn(shortfall)
     state.load_schedule(schedule)
     if whose == learner.learner_id:
         _load_own(learner, leader["own"])
@@ -76,7 +79,8 @@ def _choose(learner: Learner, folder: Path) -> dict[str, Any]:
         return {"fault": str(error)}
     trained = any(row["id"] == whose and row["ledger"]["processed"] for row in seen["learners"])
     first = began_from == index["id"] and whose == learner.learner_id and not trained
-    return entry | {"whose": whose, "first": first, "mode": seen["mode"], "stats": stats}
+    others = sorted({*index["learners"], *index["missing"]} - {whose})
+    return entry | {"whose": whose, "others": others, "first": first, "mode": seen["mode"], "stats": stats}
 
 
 def _load_own(learner: Learner, ranks: list[bytes]) -> None:

@@ -16,9 +16,10 @@ from diloco._errors import logger
 from diloco._native import _C
 from diloco._sharded import is_sharded
 from diloco.island import Island, box_of
-from diloco.recovery.parcel import Shard, as_bytes, as_tensor, pack, tensors_in
+from diloco.recovery.parcel import Shard, as_bytes, as_tensor, pack
+from diloco.recovery.pool import Pool, byte_count
 from diloco.recovery.room import Room
-from diloco.recovery.state import State, states_of
+from diloco.recovery.state import Moments, State, states_of
 
 _HEAD_BYTES = 1 << 20  # of a parcel, beside its moments
 _SMALL = (b"index", b"schedule")  # parcels of a donation that hold no moments
@@ -35,23 +36,36 @@ class _Kept:
 class Giver:
     def __init__(self, native: _C.Learner, state: State, island: Island | None) -> None:
         self._c, self._state, self._island = native, state, island
+        self.pool = Pool(state, island)  # while it is active, after_step() is due at every step
         self._room: Room | None = None  # as long as a donation lasts
         self.kept: _Kept | None = None  # while there is one, after_step() is due at every step
 
     def after_step(self, step: int, account: Callable[[], dict[str, Any]]) -> None:
         """`step`: number of the one that is ending, from 1. `account`: what a snapshot keeps of the counters."""
+        self.pool.after_step()
         if self.kept and b"schedule" not in self.kept.parcels:  # a step after the cut: schedulers have followed it
             self.kept.parcels[b"schedule"] = _packed(self._state.schedule)
         if self.kept and not self._c.snapshot_goes_on(self.kept.colour):
             self.kept = None
         if cut := self._c.take_cut():
             self._keep(cut, account())
+        if self.pool.divided:
+            self._answer_together(step)
+        self.answer(step)
+
+    def answer_while_held(self, step: int) -> None:
+        """The ranks cannot collect divided state while a boundary is blocked."""
+        for ticket, _, colour in self._c.wanted_parcels() if self.pool.divided else ():
+            if colour == 0:
+                self._give(ticket, "its optimizer state is divided among ranks, which cannot collect it in lockstep")
         self.answer(step)
 
     def answer(self, step: int) -> None:
         """Moments for one request at most: their copy is all that a step pays."""
         for ticket, name, colour in self._c.wanted_parcels():
-            if colour == 0 and self._ready_for(name):
+            if colour == 0 and self.pool.conflict:
+                self._give(ticket, self.pool.conflict)
+            elif colour == 0 and not self.pool.divided and self._ready_for(name):
                 allocate = self._room.take if self._room and name not in _SMALL else _C.Buffer
                 return self._give(ticket, _packed(partial(self._donation, name, step), allocate))
             if self.kept and self.kept.colour == colour and name in self.kept.parcels:
@@ -67,21 +81,32 @@ class Giver:
 
     # ---- to a learner that returns ----
 
-    def _donation(self, name: bytes, step: int) -> Any:
+    def _answer_together(self, step: int) -> None:
+        """Only rank 0 hears of requests, and the other ranks have most of the state."""
+        wanted = [(ticket, name) for ticket, name, colour in self._c.wanted_parcels() if colour == 0]
+        name = self.pool.announce(wanted[0][1] if wanted else None)
+        if name is None:
+            return
+        moments = self.pool.collect(_asked_for(name), values=name not in _SMALL)
+        if wanted:
+            parcel = moments if isinstance(moments, str) else _packed(partial(self._donation, name, step, moments))
+            self._give(wanted[0][0], parcel)
+
+    def _donation(self, name: bytes, step: int, pooled: Moments | None = None) -> Any:
         if name == b"schedule":  # asked for last
             self._room = None
             return self._state.schedule() | {"step": step - 1}
-        moments, budget = self._state.moments(), 4 * self._c.largest_fragment()
+        moments, budget = self._state.moments() if pooled is None else pooled, 4 * self._c.largest_fragment()
         if name == b"index":
             items = [
-                (parameter, keys, _bytes([values[key] for key in keys]))
+                (parameter, keys, byte_count([values[key] for key in keys]))
                 for parameter, values in moments.items()
                 for keys in _together(values, budget)
             ]
             return {"outline": self._state.outline(), "items": items}
         batch = [{key: moments[parameter][key] for key in keys} for parameter, keys in json.loads(name)]
-        if len(batch) > 1 and _bytes(batch) > budget:
-            raise ValueError(f"{_bytes(batch)} bytes are asked for at once, at most {budget} may be")
+        if len(batch) > 1 and byte_count(batch) > budget:
+            raise ValueError(f"{byte_count(batch)} bytes are asked for at once, at most {budget} may be")
         return batch
 
     def _ready_for(self, name: bytes) -> bool:
@@ -96,6 +121,10 @@ class Giver:
     def _keep(self, cut: Any, account: dict[str, Any]) -> None:
         colour, fragments, tensors = cut
         own = self._own_of_all_ranks()
+        moments = self.pool.collect(None, values=True) if self.pool.divided else self._state.moments()
+        if why := moments if isinstance(moments, str) else self.pool.conflict:
+            logger.warning("[%s] the snapshot has none of its optimizer state: %s", self._c.learner_id(), why)
+            moments = {}
         if not tensors:
             return  # a replica
         work: dict[str, dict[str, Any]] = {}
@@ -110,7 +139,7 @@ class Giver:
             "fragments": fragments,
             "work": work,
             "outline": self._state.outline(),
-            "moments": self._state.moments(),
+            "moments": moments,
             "own": own,
         }
         self.kept = _Kept(colour, {b"state": own if isinstance(own, str) else _packed(lambda: state)})
@@ -124,6 +153,16 @@ class Giver:
         return faults[0] if faults else [base64.b64decode(text) for _, text in ranks]
 
 
+def _asked_for(name: bytes) -> set[str] | None:
+    """The parameters that a request is about; None stands for all. A malformed one is refused when it is answered."""
+    if name == b"index":
+        return None
+    try:
+        return {parameter for parameter, _ in json.loads(name)}
+    except (ValueError, TypeError, RecursionError):
+        return set()
+
+
 def _packed(make: Callable[[], Any], allocate: Callable[[int], _C.Buffer] = _C.Buffer) -> _C.Buffer | str:
     """Or why not: neither what a peer asks for nor a state_dict() that fails may end the training."""
     try:
@@ -132,13 +171,8 @@ def _packed(make: Callable[[], Any], allocate: Callable[[int], _C.Buffer] = _C.B
         return ascii(f"{type(error).__name__}: {error}")[1:-1][:500]
 
 
-def _bytes(tree: Any) -> int:
-    """Unsharded, and without counters."""
-    return sum(tensor.numel() * tensor.element_size() for tensor in tensors_in(tree) if tensor.dim() > 0)
-
-
 def _together(values: dict[str, Any], budget: int) -> list[list[str]]:
     """Keys that are copied at one step: all of a parameter if they fit, or are histories that refer to each other."""
-    if _bytes(values) <= budget or any(isinstance(value, list) for value in values.values()):
+    if byte_count(values) <= budget or any(isinstance(value, list) for value in values.values()):
         return [list(values)]
     return [[key] for key in values]

@@ -3,14 +3,55 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from typing import Any, TypeVar
 
+from diloco._interruptible import interruptible, result_of, started
 from diloco._native import _C
 
+_T = TypeVar("_T")
 _SLICE_S = 0.2  # between two looks at Ctrl-C
 
 
-def chunks(line: _C.ParcelLine, patience_s: float) -> Iterator[bytes]:
+class Line:
+    """A connection to the syncer for state chunks and snapshots, on which Ctrl-C ends every wait."""
+
+    def __init__(self, syncer: str, patience_s: float, keys: tuple[str, str]) -> None:
+        self._native = interruptible(lambda: _C.ParcelLine(syncer, patience_s, keys))
+        self._call: Future[Any] | None = None
+        self._closed = False
+        self.ask, self.next, self.whole = self._native.ask, self._native.next, self._native.whole
+
+    def donors_for(self, recipient: int) -> str:
+        return self._wait(lambda: self._native.donors_for(recipient))
+
+    def begin_snapshot(self) -> str:
+        return self._wait(self._native.begin_snapshot)
+
+    def collect_weights(self, contents: str, folder: str, stored: Callable[[list[tuple[int, int]]], None]) -> None:
+        def unless_closed(table: list[tuple[int, int]]) -> None:
+            if self._closed:
+                raise ConnectionError("the snapshot was interrupted")
+            stored(table)
+
+        self._wait(lambda: self._native.collect_weights(contents, folder, unless_closed))
+
+    def _wait(self, call: Callable[[], _T]) -> _T:
+        self._call = future = started(call)
+        return result_of(future)
+
+    def close(self) -> None:
+        """A call that was interrupted still uses the connection, and closes it when it returns."""
+        self._closed = True
+        call, self._call, native = self._call, None, self._native
+        if call is None:
+            native.close()
+        else:
+            call.add_done_callback(lambda _: native.close())
+
+
+def chunks(line: Line, patience_s: float) -> Iterator[bytes]:
     """Of the parcel last asked for. ConnectionError with the reason if it is declined, if its holder or the syncer is
     lost, or if nothing comes for `patience_s`."""
     deadline = time.monotonic() + patience_s

@@ -20,7 +20,7 @@ from diloco._native import _C
 from diloco._safetensors import DTYPES, lay_out
 from diloco._sharded import is_sharded, local
 from diloco.island import box_of
-from diloco.parameters import Parameter
+from diloco.parameters import Parameter, has_plain_storage
 
 
 @dataclass(frozen=True)
@@ -30,6 +30,32 @@ class Shard:
     values: Tensor
     offset: Sequence[int]
     shape: Sequence[int]
+
+
+@dataclass(frozen=True)
+class Wrapped:
+    """A tensor subclass as plain data, such as a quantised moment: its class by name and the tensors that it wraps."""
+
+    kind: str
+    inner: dict[str, Tensor]
+    context: Any
+    shape: Sequence[int]
+    stride: Sequence[int]
+
+    def rebuilt(self) -> Tensor:
+        """Only a tensor subclass that this process has already imported is used. ValueError if there is none."""
+        kinds: list[Any] = [Tensor]
+        for kind in kinds:
+            kinds += kind.__subclasses__()
+            if _kind_name(kind) == self.kind and hasattr(kind, "__tensor_unflatten__"):
+                inner = {name: tensor.clone() for name, tensor in self.inner.items()}
+                made: Tensor = kind.__tensor_unflatten__(inner, self.context, tuple(self.shape), tuple(self.stride))
+                return made
+        raise ValueError(f"its state has tensors of class {self.kind}, which this process has not imported")
+
+
+def _kind_name(kind: type) -> str:
+    return f"{kind.__module__}.{kind.__qualname__}"
 
 
 @torch.no_grad()
@@ -88,6 +114,8 @@ def joined(parts: Sequence[Any]) -> Any:
 def tensors_in(tree: Any) -> Iterator[Tensor]:
     if isinstance(tree, Tensor):
         yield tree
+    elif isinstance(tree, Wrapped):
+        yield from tensors_in(tree.inner)
     elif isinstance(tree, Mapping | list | tuple):
         for value in tree.values() if isinstance(tree, Mapping) else tree:
             yield from tensors_in(value)
@@ -102,11 +130,21 @@ def _encode(value: Any, tensors: dict[str, Tensor]) -> Any:
     match value:
         case None | bool() | int() | float() | str():
             return value
+        case Tensor() if is_sharded(value) and not has_plain_storage(local(value)):
+            raise TypeError(f"expected plain tensors as the shards of a DTensor, got {type(local(value)).__name__}")
         case Tensor() if is_sharded(value):
             return node("shard", local(value), box_of(Parameter("of a state", value))[0], value.shape)
+        case Tensor() if hasattr(value, "__tensor_flatten__"):
+            names, context = value.__tensor_flatten__()
+            inner = {name: getattr(value, name) for name in names}
+            return node("wrapped", _kind_name(type(value)), inner, context, value.shape, value.stride())
+        case Wrapped():
+            return node("wrapped", value.kind, value.inner, value.context, value.shape, value.stride)
+        case torch.dtype():
+            return node("dtype", str(value))
         case Tensor() if value.is_complex():
             return node("complex", torch.view_as_real(value))
-        case Tensor() if value.layout == torch.strided and value.dtype in DTYPES:
+        case Tensor() if has_plain_storage(value) and value.dtype in DTYPES:
             tensors[name := str(len(tensors))] = value
             return node("tensor", name)
         case Shard():
@@ -134,6 +172,10 @@ def _decode(node: Any, tensors: dict[str, Tensor]) -> Any:
             return tensors[name]
         case ["shard", values, offset, shape]:
             return Shard(values, offset, shape)
+        case ["wrapped", kind, inner, context, shape, stride]:
+            return Wrapped(kind, inner, context, shape, stride)
+        case ["dtype", name]:
+            return {str(dtype): dtype for dtype in DTYPES}[name]
         case ["complex", values]:
             return torch.view_as_complex(values.clone())
         case ["bytes", values]:

@@ -3,41 +3,45 @@ snapshot has; else fresh moments."""
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from diloco._errors import logger
+from diloco._resume import wait_for_weights
 from diloco.recovery.from_donor import Donations
 from diloco.recovery.from_snapshot import choose, restore
 from diloco.recovery.parcel import as_tensor, pack, unpack
+from diloco.recovery.roll_call import RollCall
 from diloco.recovery.state import Moments, Recovery
 
 if TYPE_CHECKING:
     from diloco.learner import Learner
 
-_LOOK_AGAIN_S = 0.05
-
 
 def recover(learner: Learner, snapshot: Path | None, patience_s: float) -> Recovery:
     for name, holder in [*learner._state.shared.items(), *learner._state.own.items()]:
         _check_travels(name, holder)
-    _wait_for_weights(learner, patience_s)
+    wait_for_weights(learner, patience_s)
     choice = choose(learner, snapshot) if snapshot else None
     if snapshot and choice and choice["first"]:
+        if learner.rank == 0 and choice["others"]:
+            learner._roll_call = RollCall(learner, choice["others"], snapshot, patience_s)
         return restore(learner, snapshot, choice)
     if not choice and learner._of_leader(lambda: _run_is_new(learner)):
         return Recovery("fresh", 0, ())
     moments: Moments = {}
     donors: list[str] = []
     for news in _on_all_ranks(learner, patience_s):
+        learner._weights.copies.expect(news.get("masters", ()))
         moments |= learner._state.fitted(news.get("moments", {}))
         if (news.get("moments") or "schedule" in news) and news["learner"] not in donors:
             donors.append(news["learner"])
     learner._state.load_moments(moments)
     learner._c.join(0.0, learner._write_log)  # the versions that have come meanwhile
     if "schedule" in news:
+        if news["schedule"]["step"] > 0 and (shortfall := learner._state.shortfall(moments)):
+            learner._warn(shortfall)
         learner._state.load_schedule(news["schedule"])
         return Recovery("donor", news["schedule"]["step"], tuple(donors))
     if snapshot and choice:
@@ -71,15 +75,6 @@ def _check_travels(name: str, holder: Any) -> None:
         pack(holder.state_dict())
     except TypeError as error:
         raise TypeError(f"recover: the state_dict() of '{name}' cannot travel: {error}") from None
-
-
-def _wait_for_weights(learner: Learner, patience_s: float) -> None:
-    """The constructor does not wait for a syncer that is still starting, nor long for large weights."""
-    deadline = time.monotonic() + patience_s
-    while not learner._of_leader(lambda: learner._has_global_weights() or time.monotonic() >= deadline):
-        time.sleep(_LOOK_AGAIN_S)
-        if learner._c.join(0.0, learner._write_log):
-            learner._fill()
 
 
 def _run_is_new(learner: Learner) -> bool:

@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Any
 
 from diloco import config
-from diloco._native import _C
-from diloco.recovery.line import chunks
+from diloco._arguments import address, path, seconds
+from diloco.recovery.line import Line, chunks
 
 FORMAT = 1
 _INDEX = "snapshot.json"
@@ -43,7 +43,10 @@ def snapshot(
 
     Raises ConnectionError (no syncer, it refuses or is lost), OSError (the folder), ValueError (address, key files).
     """
-    target = Path(folder)
+    syncer, patience_s = address("syncer", syncer), seconds("patience_s", patience_s, zero=False)
+    if not callable(progress):
+        raise TypeError(f"progress: expected a function that takes a line of text, got {progress!r}")
+    target = Path(path("folder", folder))
     if target.exists():
         raise FileExistsError(f"'{target}' exists; a snapshot replaces nothing, so name a new folder")
     draft = target.with_name(f"{target.name}.partial-{os.getpid()}")
@@ -52,7 +55,7 @@ def snapshot(
     except OSError as error:
         raise OSError(f"'{target}' cannot be made ({error.strerror}); name a folder where you may write") from error
     try:
-        with closing(_C.ParcelLine(syncer, patience_s, config.key_files(key_file, syncer_key_file))) as line:
+        with closing(Line(syncer, patience_s, config.key_files(key_file, syncer_key_file))) as line:
             index = _collect(line, draft, patience_s, progress)
         for name in ("lock", "manifest.before.json"):
             (draft / name).unlink(missing_ok=True)
@@ -90,7 +93,7 @@ def verify(folder: Path, files: dict[str, str]) -> None:
             raise ValueError(f"'{folder / name}' {fault}; restore it from a copy, or take an older snapshot")
 
 
-def _collect(line: _C.ParcelLine, draft: Path, patience_s: float, progress: Callable[[str], None]) -> dict[str, Any]:
+def _collect(line: Line, draft: Path, patience_s: float, progress: Callable[[str], None]) -> dict[str, Any]:
     contents = line.begin_snapshot()
     cut = json.loads(contents)
     merged: list[dict[int, int]] = []  # by fragment and incarnation
@@ -124,19 +127,19 @@ def _digest(index: dict[str, Any]) -> str:
     return hashlib.sha256(json.dumps(index).encode()).hexdigest()
 
 
-def _write(path: Path, pieces: Iterable[bytes]) -> str:
+def _write(target: Path, pieces: Iterable[bytes]) -> str:
     """On the disk when it returns their SHA-256."""
     digest = hashlib.sha256()
-    with path.open("wb") as file:
+    with target.open("wb") as file:
         for piece in pieces:
             file.write(piece)
             digest.update(piece)
-    _sync(path)
+    _sync(target)
     return digest.hexdigest()
 
 
-def _sync(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
+def _sync(target: Path) -> None:
+    descriptor = os.open(target, os.O_RDONLY)
     try:
         os.fsync(descriptor)
     finally:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple, Protocol
 
@@ -10,13 +10,17 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from diloco._copies import Copies
+from diloco._errors import name_list
+from diloco._inner_checkpoint import load_keeping_precision
+from diloco._nested import all_ones, is_torchs, local_ones
 from diloco._saved import part_of
 from diloco._several import inner_ones
 from diloco._sharded import is_sharded, like
 from diloco.parameters import Parameter
-from diloco.recovery.parcel import tensors_in
+from diloco.recovery.parcel import Wrapped, tensors_in
 
-Moments = dict[str, dict[str, Any]]  # optimizer.state, by the parameter's name
+Moments = dict[str, dict[str, Any]]  # optimizer.state by parameter name; keys like "base/step" are of a nested one
 
 _DECIDE_MOMENTS = ("amsgrad", "centered", "momentum")  # options with which an optimizer keeps other ones
 _SCHEDULED = ("lr", "initial_lr", "momentum", "betas", "weight_decay")  # what schedulers write into param_groups
@@ -39,21 +43,44 @@ class Recovery(NamedTuple):
 @dataclass
 class State:
     parameters: list[Parameter]
+    copies: Copies
     optimizer: Optimizer | None = None
     shared: Mapping[str, Stateful] = field(default_factory=dict)  # alike on all learners: schedulers
     own: Mapping[str, Stateful] = field(default_factory=dict)  # this process's alone: the position in its data
+    waiting: Moments = field(default_factory=dict)  # for nested optimizers that are made at the first step
 
-    def _kind(self) -> str:
+    def _kind(self, ones: list[Optimizer]) -> str:
         kinds = [
             " ".join([type(one).__name__, *(option for option in _DECIDE_MOMENTS if one.defaults.get(option))])
-            for one in (inner_ones(self.optimizer) if self.optimizer else [])
+            for one in ones
         ]
         return " + ".join(kinds) or "no optimizer"
 
     def moments(self) -> Moments:
         """Not copied."""
-        states = [one.state for one in (inner_ones(self.optimizer) if self.optimizer else [])]
-        return {p.name: state[p.tensor] for p in self.parameters for state in states if state.get(p.tensor)}
+        found: Moments = {}
+        for prefix, one, names in self._holders():
+            for tensor, name in names.items():
+                for key, value in one.state.get(tensor, {}).items():
+                    found.setdefault(name, {})[f"{prefix}{key}"] = value
+        return found
+
+    def _names(self) -> dict[Tensor, str]:
+        return {tensor: p.name for p in self.parameters for tensor in (p.tensor, p.in_model, *self.copies.of(p))}
+
+    def _holders(self) -> Iterator[tuple[str, Optimizer, dict[Tensor, str]]]:
+        """Each optimizer that has a state of its own, with its prefix and the names of the tensors that it trains."""
+        names, seen = self._names(), set()
+        for prefix, one in reversed(all_ones(self.optimizer)):  # a wrapper may expose the state of its inner one
+            if id(one.state) not in seen:
+                seen.add(id(one.state))
+                own = {tensor for group in one.param_groups for tensor in group["params"]}
+                shared = any(one.state is outer.state for outer in local_ones(self.optimizer))
+                yield "" if shared else prefix, one, {t: name for t, name in names.items() if t in own}
+
+    def is_known(self) -> bool:
+        """Whether all state is where torch.optim keeps it."""
+        return self.optimizer is None or all(is_torchs(one) for one in inner_ones(self.optimizer))
 
     def fitted(self, moments: Moments) -> Moments:
         """Of whole tensors what this rank holds, without the parameters that it does not have."""
@@ -66,9 +93,11 @@ class State:
     def check(self, moments: Moments) -> None:
         """ValueError for whole tensors that a step must not be made with."""
         shapes = {p.name: p.tensor.shape for p in self.parameters}
-        known = type(self.optimizer).__module__.startswith("torch.optim")
+        known = all(is_torchs(one) for one in local_ones(self.optimizer))
         for name, values in moments.items():
             for key, value in values.items():
+                if isinstance(value, Wrapped):
+                    value.rebuilt()  # raises if this process does not have its class
                 if known and key in _ELEMENTWISE and value is not None and value.shape != shapes[name]:
                     raise ValueError(f"its {key} of '{name}' has shape {[*value.shape]}, expected {[*shapes[name]]}")
                 if not all(torch.isfinite(one).all() for one in tensors_in(value) if one.element_size() > 1):
@@ -78,13 +107,48 @@ class State:
         """Through load_state_dict(), which knows on which device and in which dtype the optimizer wants each."""
         if self.optimizer is None or not moments:
             return
-        names = {id(p.tensor): p.name for p in self.parameters}
-        saved = self.optimizer.state_dict()
-        for group, numbered in zip(self.optimizer.param_groups, saved["param_groups"], strict=True):
+        prefixes = set()
+        for prefix, one, names in list(self._holders()):
+            ours = {tensor: own for tensor, name in names.items() if (own := _under(prefix, moments.get(name, {})))}
+            prefixes |= {prefix} if names or not prefix else set()
+            if ours:
+                self._load_into(one, ours)
+        left = {name: {k: v for k, v in own.items() if _prefix(k) not in prefixes} for name, own in moments.items()}
+        self.waiting = {name: own for name, own in left.items() if own}
+
+    def _load_into(self, optimizer: Optimizer, states: dict[Tensor, dict[str, Any]]) -> None:
+        saved = optimizer.state_dict()
+        for group, numbered in zip(optimizer.param_groups, saved["param_groups"], strict=True):
             for tensor, number in zip(group["params"], numbered["params"], strict=True):
-                if (name := names.get(id(tensor))) in moments:
-                    saved["state"][number] = moments[name]
-        self.optimizer.load_state_dict(saved)
+                if tensor in states:
+                    saved["state"][number] = states[tensor]
+        load_keeping_precision(optimizer, saved, self.parameters, same_model=True)
+
+    def load_waiting(self, warn: Callable[[str], None]) -> None:
+        """Call after a step, by which the nested optimizers have been made."""
+        if self.optimizer is not None and not any(one.state for _, one in all_ones(self.optimizer)):
+            return
+        self.load_moments(self.waiting)
+        if self.waiting:
+            places = sorted({_prefix(key).rstrip("/") for own in self.waiting.values() for key in own})
+            warn(
+                f"the recovered state of {name_list(self.waiting)} is not used: it belongs to a nested optimizer "
+                f"({name_list(places)}) that this learner's optimizer does not have, so that state starts fresh"
+            )
+        self.waiting = {}
+
+    def shortfall(self, moments: Moments) -> str:
+        """A warning if these moments of a trained learner may be incomplete, else ""."""
+        missing = [p.name for p in self.parameters if p.name not in moments]
+        if not missing or self.is_known() or (not moments and self._is_stateless()):
+            return ""
+        return (
+            f"no optimizer state came for {len(missing)} of {len(self.parameters)} parameters ({name_list(missing)}), "
+            f"so theirs starts fresh. Either they have none, or {self.outline()['optimizer']} keeps it outside `state`"
+        )
+
+    def _is_stateless(self) -> bool:
+        return all(type(one) is torch.optim.SGD and not one.defaults["momentum"] for one in local_ones(self.optimizer))
 
     def schedule(self) -> dict[str, Any]:
         """Read inside a step, before the schedulers have followed it: the state with which to make that step."""
@@ -96,18 +160,19 @@ class State:
 
     def outline(self) -> dict[str, Any]:
         """What must be alike in two learners for the state of one to fit the other."""
-        names = {id(p.tensor): p.name for p in self.parameters}
+        names = self._names()
         groups = self.optimizer.param_groups if self.optimizer else []
         return {
-            "optimizer": self._kind(),
+            "optimizer": self._kind(local_ones(self.optimizer)),
+            "masters": list(self.copies.places),
             "shared": {name: type(holder).__name__ for name, holder in self.shared.items()},
-            "groups": [min((names.get(id(tensor), "") for tensor in group["params"]), default="") for group in groups],
+            "groups": [min((names.get(tensor, "") for tensor in group["params"]), default="") for group in groups],
         }
 
     def check_outline(self, theirs: dict[str, Any]) -> None:
         """ValueError naming the first difference that matters to this learner."""
         ours = self.outline()
-        if self.optimizer and theirs["optimizer"] != ours["optimizer"]:
+        if self.optimizer and theirs["optimizer"] not in (ours["optimizer"], self._kind(inner_ones(self.optimizer))):
             raise ValueError(f"it trains with {theirs['optimizer']}, this learner with {ours['optimizer']}")
         for name, kind in ours["shared"].items():
             if (other := theirs["shared"].get(name, "nothing")) != kind:
@@ -133,7 +198,17 @@ def states_of(holders: Mapping[str, Stateful]) -> dict[str, Any]:
     return {name: holder.state_dict() for name, holder in holders.items()}
 
 
+def _prefix(key: str) -> str:
+    return key[: key.rfind("/") + 1]
+
+
+def _under(prefix: str, values: dict[str, Any]) -> dict[str, Any]:
+    return {key.removeprefix(prefix): value for key, value in values.items() if _prefix(key) == prefix}
+
+
 def _held(value: Any, parameter: Parameter) -> Any:
+    if isinstance(value, Wrapped):
+        return value.rebuilt()
     if not isinstance(value, Tensor):
         return value
     if is_sharded(parameter.tensor) and value.shape == parameter.tensor.shape:

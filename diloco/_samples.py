@@ -1,0 +1,64 @@
+"""A few elements of every parameter, cheap enough to copy at every step and without waiting for a device."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from diloco.parameters import Parameter
+
+_ELEMENTS = 32
+
+
+def window(values: Tensor, like: Tensor) -> Tensor:
+    """The elements of `values` at the indices where `like` has a run of adjacent memory near its middle."""
+    if like.data_ptr() == 0:  # empty, or its memory was released
+        return torch.empty(0, dtype=values.dtype, device=values.device)
+    order = sorted(range(like.dim()), key=like.stride().__getitem__, reverse=True)
+    values, like = values.detach().permute(order), like.detach().permute(order)
+    while like.dim() > 1 and not like.is_contiguous():
+        values, like = values[len(like) // 2], like[len(like) // 2]
+    start = max(0, (like.numel() - _ELEMENTS) // 2)
+    return values.reshape(-1)[start : start + _ELEMENTS]
+
+
+class Sample(NamedTuple):
+    """The windows of all parameters at one moment."""
+
+    parts: list[Tensor]  # one for each device and dtype
+    layout: list[tuple[int, int]]  # the index of the parameter and the length of each window, in the order of `parts`
+
+    def flat(self) -> Tensor:
+        """All elements as float32 on the CPU. This waits for the device."""
+        return torch.cat([part.to("cpu", torch.float32) for part in self.parts])
+
+    def by_parameter(self) -> dict[int, Tensor]:
+        indices, lengths = zip(*self.layout, strict=True)
+        return dict(zip(indices, self.flat().split(list(lengths)), strict=True))  # type: ignore[no-untyped-call]
+
+
+class Sampler:
+    """Takes samples of a list of parameters, which may grow and whose memory may be replaced."""
+
+    def __init__(self, parameters: list[Parameter]) -> None:
+        self._parameters = parameters
+        self._tensors: list[Tensor] = []
+        self._addresses: list[int] = []
+        self._windows: list[list[Tensor]] = []
+        self._layout: list[tuple[int, int]] = []
+
+    def take(self) -> Sample:
+        if len(self._tensors) != len(self._parameters) or list(map(Tensor.data_ptr, self._tensors)) != self._addresses:
+            self._locate()
+        return Sample([torch.cat(windows) for windows in self._windows], self._layout)
+
+    def _locate(self) -> None:
+        self._tensors = [parameter.real for parameter in self._parameters]
+        self._addresses = [tensor.data_ptr() for tensor in self._tensors]
+        groups: dict[object, dict[int, Tensor]] = {}
+        for index, tensor in enumerate(self._tensors):
+            groups.setdefault((tensor.device, tensor.dtype), {})[index] = window(tensor, tensor)
+        self._windows = [list(group.values()) for group in groups.values()]
+        self._layout = [(index, len(values)) for group in groups.values() for index, values in group.items()]
