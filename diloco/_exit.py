@@ -19,7 +19,7 @@ class ClosesInChild(Closeable, Protocol):
     def _after_fork(self) -> None: ...
     def _ask_ranks_to_finish(self, within_s: float) -> bool: ...
     def _holds_other_values(self) -> bool: ...
-    def close(self, flush_s: float, *, finish: bool) -> None: ...
+    def _leave(self, within_s: float) -> None: ...
 
 
 after_step: Callable[[], None] | None = None  # called by learners at the end of a step
@@ -81,7 +81,7 @@ def close_learners(flush_s: Callable[[], float]) -> None:
     """Closes every open learner, with the rest of its work; `flush_s` says how long the next one may take."""
     for learner in list(_learners):
         with _carefully():
-            learner.close(flush_s(), finish=True)
+            learner._leave(flush_s())
 
 
 @atexit.register

@@ -27,7 +27,8 @@ def finish(learner: Learner, within_s: float) -> None:
         weights.trust()  # the adoptions that follow are not a swap
         merged = False
         try:
-            learner._finish(within_s)
+            if not learner._finish(within_s):
+                return
             merged = learner.rank > 0 or (learner._ever_adopted() and learner._c.stats()["tokens_outstanding"] == 0)
             if learner._island is not None:
                 merged = _on_all_ranks(learner._island, merged, max(_AGREE_S, deadline - time.monotonic()))

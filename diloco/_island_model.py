@@ -89,6 +89,10 @@ class IslandModel:
                     holders.setdefault((spec.name, box), []).append(rank)
         return [Copy(name, tuple(ranks)) for (name, _), ranks in holders.items() if len(ranks) > 1]
 
+    def has_shards(self) -> bool:
+        pairs = (pair for boxes in self.boxes for pair in zip(self.specs, boxes, strict=True))
+        return any(box is not None and box[1] != spec.shape for spec, box in pairs)
+
     def spans_stages(self, copy: Copy) -> bool:
         return len({self.stage_of[rank] for rank in copy.ranks}) > 1
 

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import gc
 import sys
+from typing import Any
 
-from torch import Tensor, nn
+import torch.distributed as dist
+from torch import nn
+from torch.distributed import ProcessGroup
 
 from diloco._sharded import is_sharded, local
 from diloco.parameters import Named, Parameter
@@ -45,34 +48,50 @@ def box_of(parameter: Parameter) -> tuple[tuple[int, ...], tuple[int, ...]]:
 
 def refuse_fsdp1(model: Named, parameters: list[Parameter]) -> None:
     """FSDP1 hands out plain tensors that are slices of flattened modules, so nothing says which elements they are."""
-    flat = [p for p in parameters if getattr(p.tensor, "_fsdp_flattened", False) or _is_flat(p.tensor)]
-    wrappers = [m for m in model.modules() if _is_fsdp1(m)] if isinstance(model, nn.Module) else []
-    if not flat or (wrappers and all(wrapper.sharding_strategy.name == "NO_SHARD" for wrapper in wrappers)):  # type: ignore[union-attr]
-        return
-    raise ValueError(
-        f"parameter '{flat[0].name}' is sharded by FullyShardedDataParallel (FSDP1), whose flat shards do not say "
-        "which elements they hold. Expected torch.distributed.fsdp.fully_shard (FSDP2) or DDP; nothing was changed"
-    )
+    flat = [p for p in parameters if hasattr(p.in_model, "_fsdp_flattened") or hasattr(p.in_model, "_is_flat_param")]
+    if flat and (not isinstance(model, nn.Module) or not _fsdp1_wrappers(model) or _sharding_wrappers(model)):
+        raise ValueError(
+            f"parameter '{flat[0].name}' is sharded by FullyShardedDataParallel (FSDP1), whose flat shards do not say "
+            "which elements they hold. Expected torch.distributed.fsdp.fully_shard (FSDP2) or DDP; nothing was changed"
+        )
 
 
-def _is_flat(tensor: Tensor) -> bool:
-    return bool(getattr(tensor, "_is_flat_param", False))
-
-
-def _is_fsdp1(module: nn.Module) -> bool:
-    return any(kind.__name__ == "FullyShardedDataParallel" for kind in type(module).__mro__)
+def refuse_parts_as_learners(model: Named, parameters: list[Parameter], learners: ProcessGroup) -> None:
+    """ValueError if ranks that are to be averaged hold different parts of one model."""
+    spread = [("are stages of one pipeline", stage.group) for stage in _stages(parameters)]
+    spread += [("hold shards of one model (FSDP1)", wrapper.process_group) for wrapper in _sharding_wrappers(model)]
+    for how, group in spread:
+        both = sorted(set(dist.get_process_group_ranks(group)) & set(dist.get_process_group_ranks(learners)))
+        if len(both) > 1:
+            raise ValueError(
+                f"ranks {both[0]} and {both[1]} {how}, and would be averaged as learners; expected the same "
+                "parameters on every rank of the group. Pass the group of the ranks that hold the same, or make them "
+                "an island of a run with a syncer (docs/islands.md)"
+            )
 
 
 def stage_indices(parameters: list[Parameter]) -> tuple[int, ...]:
-    """Of the stages of torch.distributed.pipelining that compute with these parameters. Stages with equal names and
-    shapes look like replicas in every other way, and a module does not know its stage, so the stages are searched."""
-    module = sys.modules.get("torch.distributed.pipelining.stage")
-    base = getattr(module, "_PipelineStageBase", None)
+    return tuple(sorted({stage.stage_index for stage in _stages(parameters)}))
+
+
+def _fsdp1_wrappers(model: Named) -> list[Any]:
+    kind = getattr(sys.modules.get("torch.distributed.fsdp"), "FullyShardedDataParallel", ())
+    return [one for one in model.modules() if isinstance(one, kind)] if isinstance(model, nn.Module) else []
+
+
+def _sharding_wrappers(model: Named) -> list[Any]:
+    return [wrapper for wrapper in _fsdp1_wrappers(model) if wrapper.sharding_strategy.name != "NO_SHARD"]
+
+
+def _stages(parameters: list[Parameter]) -> list[Any]:
+    """The stages of torch.distributed.pipelining that compute with these parameters. Stages with equal names and shapes
+    look like replicas in every other way, and a module does not know its stage, so the stages are searched for."""
+    base = getattr(sys.modules.get("torch.distributed.pipelining.stage"), "_PipelineStageBase", None)
     if base is None:
-        return ()
+        return []
     kinds = [base]
     for kind in kinds:
         kinds += kind.__subclasses__()
-    ours = {id(parameter.tensor) for parameter in parameters}
+    ours = {id(parameter.in_model) for parameter in parameters}
     stages = [one for one in gc.get_referrers(*kinds) if type(one) in kinds and hasattr(one, "stage_index")]
-    return tuple(sorted({s.stage_index for s in stages if any(id(p) in ours for p in s.submod.parameters())}))
+    return [stage for stage in stages if any(id(p) in ours for p in stage.submod.parameters())]

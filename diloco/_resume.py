@@ -124,7 +124,7 @@ def _take_up(learner: Learner, state: dict[str, Any], stats: dict[str, Any]) -> 
             "it has been merged since, or may be",
             learner.learner_id,
             len(dropped),
-            len(learner._parameters),
+            len(learner._parameters) + len(learner._state.foreign),
             name_list(dropped),
         )
         return [0] * len(again) if seen.get("mode") == "lockstep" else []
@@ -257,18 +257,26 @@ def _put_back(learner: Learner, state: dict[str, Any], *, certain: bool, nothing
         part_of(state["anchors"][parameter.name], parameter).to(torch.float32) for parameter in learner._parameters
     ]
     weights = [part_of(state["weights"][parameter.name], parameter) for parameter in learner._parameters]
-    still = learner._on_all_ranks([torch.equal(a, b) for a, b in zip(now, anchors, strict=True)])
-    idle = learner._on_all_ranks([torch.equal(a.to(b), b) for a, b in zip(anchors, weights, strict=True)])
+    names = [parameter.name for parameter in learner._parameters]
+    moved = _on_any_rank(learner, [n for n, a, b in zip(names, now, anchors, strict=True) if not torch.equal(a, b)])
+    worked = {n for n, a, b in zip(names, anchors, weights, strict=True) if not torch.equal(a.to(b), b)}
     dropped = []
     own = set(learner._c.beyond_run())  # nobody merges them
     for index, parameter in enumerate(learner._parameters):
-        if index in own or (certain and still[index]):
+        if index in own or (certain and parameter.name not in moved):
             value = weights[index]  # to the bit
         elif certain and nothing_merged:
             value = now[index] + (weights[index] - anchors[index])
         else:
             value = now[index]
-            if not idle[index]:
+            if parameter.name in worked:
                 dropped.append(parameter.name)
         parameter.real.copy_(value)
-    return dropped
+    return list(_on_any_rank(learner, dropped))
+
+
+def _on_any_rank(learner: Learner, names: list[str]) -> dict[str, None]:
+    """The names that any rank gives, in order. Collective."""
+    return dict.fromkeys(
+        name for own in (learner._island.gather(names) if learner._island else [names]) for name in own
+    )

@@ -49,11 +49,13 @@ def account_of_rank(learner: Learner) -> dict[str, Any]:
 def save_together(learner: Learner, pending_tokens: int, *, full: bool) -> dict[str, Any]:
     """The same on all ranks, which call this together; `full`: with whole tensors on the CPU. Tensors are copies."""
     account = learner._of_leader(lambda: _account(learner))
-    pending = sum(learner._island.gather(pending_tokens)) if learner._island else pending_tokens
+    pending = learner._island.tokens_of(pending_tokens) if learner._island else pending_tokens
     own = {"format": FORMAT, "rank": None, "ranks": learner.ranks, "pending_tokens": pending}
     state: dict[str, Any] = own | account | {"anchors": _anchors(learner, short=False)} | _work(learner, together=True)
     for kind in _TENSORS:
         state[kind] = {name: whole(tensor) if full else tensor.clone() for name, tensor in state[kind].items()}
+        if full and learner._island:
+            state[kind] = learner._island.of_all_stages(state[kind])
     return state
 
 
@@ -176,7 +178,8 @@ def _check_own(learner: Learner, state: dict[str, Any]) -> None:
             f"this is what rank {saver} of {state['ranks']} saved, and only rank 0 has the account; load rank 0's "
             "state on rank 0"
         )
-    saved = {name: describe_tensor(tensor) for name, tensor in state["weights"].items()}
+    foreign = learner._state.foreign
+    saved = {name: describe_tensor(tensor) for name, tensor in state["weights"].items() if name not in foreign}
     ours = {parameter.name: describe_tensor(parameter.tensor) for parameter in learner._parameters}
     for name in [*ours, *saved]:
         if saved.get(name) != ours.get(name):

@@ -15,6 +15,7 @@ from diloco._errors import logger
 from diloco._late_load import warn_of_late_loads
 from diloco._masters import Masters
 from diloco._native import _C
+from diloco._parallelism import refuse_parts_as_learners
 from diloco._process_groups import Group
 from diloco._saved import NOT_SAVED, check_format, counters_only, trained_weights
 from diloco._sharded import is_sharded
@@ -80,6 +81,7 @@ class CollectiveLearner(Learner):
     ) -> None:
         texts = config.environment_settings() | config.setting_texts(settings, "a collective learner", _ARGUMENTS)
         data = _process_groups.of_learners(group, backend)
+        refuse_parts_as_learners(model, parameters, data)
         on_device = _process_groups.merges_on_device(data, [p.tensor for p in parameters])
         self._connect(model, parameters, data, _process_groups.control_of(data), on_device, texts)
         warn_of_late_loads(model, self)
@@ -121,8 +123,14 @@ class CollectiveLearner(Learner):
         """The rank's account: state, steps, tokens, merges, versions, bytes, and time spent in here and waiting."""
         return {"learner_id": self.learner_id, "rank": self.rank, "ranks": self.ranks, **self._counts()}
 
-    def _finish(self, within_s: float) -> None:
-        """Nothing: the other ranks would have to take part."""
+    def _finish(self, within_s: float) -> bool:
+        """It delivers nothing: the other ranks would have to take part."""
+        if self._leave_within_s is None and self._c.stats()["tokens_outstanding"] > 0:
+            self._warn(
+                "in collective mode finish=True merges nothing more, so the last steps are in this rank's model only; "
+                "anchor_state_dict() has the global weights of the last rounds"
+            )
+        return True
 
     def _budget(self) -> tuple[int, int]:
         return 0, 0

@@ -9,6 +9,7 @@ elements of every parameter; ranks that hold the same are replicas, and the firs
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
@@ -73,6 +74,31 @@ class Island:
         """Every rank's value, by rank, on all ranks: what JSON can say, tuples as lists. Collective."""
         with _all_come("save and load its state"):
             return gather(self.talk, value)
+
+    def tokens_of(self, own: int) -> int:
+        """The island's tokens from each rank's. Pipeline stages see the same batch. Collective."""
+        by_stage: Counter[int] = Counter()
+        for stage, tokens in zip(self.model.stage_of, self.gather(own), strict=True):
+            by_stage[stage] += tokens
+        return max(by_stage.values())
+
+    def of_all_stages(self, own: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+        """Whole tensors on the CPU: those of this rank's stage, together with those of the others. Collective."""
+        if self.model.stages == 1:
+            return own
+        told = self.gather([(name, t.shape, str(t.dtype).removeprefix("torch.")) for name, t in own.items()])
+        found, options = {}, dist.BroadcastOptions()
+        for stage in range(self.model.stages):
+            options.rootRank = root = self.model.stage_of.index(stage)
+            for name, shape, dtype in told[root]:
+                mine = self.rank == root
+                tensor = (
+                    own[name].contiguous() if mine else torch.empty(shape, dtype=getattr(torch, dtype), device="cpu")
+                )
+                with _all_come("save its state"):
+                    self.talk.broadcast([tensor.reshape(-1).view(torch.uint8)], options).wait()
+                found[name] = tensor
+        return found
 
     def broadcast(self, data: torch.Tensor | None) -> torch.Tensor:
         """Rank 0's bytes (uint8, flat, on the CPU), on all ranks. Collective."""

@@ -7,7 +7,7 @@ import os
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
@@ -37,7 +37,7 @@ from diloco.recovery.state import Recovery, State, Stateful
 from diloco.status import status
 
 _T = TypeVar("_T")
-_EXIT_FLUSH_S = 1.0
+_FLUSH_S, _FINISH_S, _EXIT_FLUSH_S = 5.0, 600.0, 1.0
 _GOODBYE_S = 0.5  # kept for it, however long finishing took
 _CALLS_KEPT = 1 << 16
 _STEPS_KEPT = 1 << 12  # whose token counts a saved state can name
@@ -97,7 +97,7 @@ class Learner:
     """
 
     _island: Island | None = None
-    _leave_within_s: float | None = None  # this rank has asked the others to finish
+    _leave_within_s: float | None = None  # it is being sent away, or this rank has asked the others to finish
     _waited_finishing_s = 0.0  # of _waited_s(), the part that _closing_s has, too
     _giver: Giver | None = None  # none without a syncer
     _roll_call: RollCall | None = None  # after a start from a snapshot
@@ -170,6 +170,7 @@ class Learner:
         self._island = member = make_island(island, model, parameters, learner_id, texts)
         self.rank, self.ranks = (member.rank, member.ranks) if member else (0, 1)
         self._prepare(model, parameters)
+        self._state.foreign = frozenset(spec.name for spec in member.foreign) if member else frozenset()
         self._c = _C.Learner(
             parameters=[(p.name, p.real, p.aliases) for p in parameters] + (member.placeholders() if member else []),
             syncer=self._syncer,
@@ -434,7 +435,7 @@ class Learner:
         if self._came_round:
             self._watch.look_at_all()
         if leave_within_s > 0.0:
-            self.close(leave_within_s, finish=True)
+            self._leave(leave_within_s)
             who = "`diloco ctl drain`" + (" or SIGTERM to another rank" if self.ranks > 1 else "")
             logger.warning("[%s] has left the run, as %s asked", self.learner_id, who)
             raise Drained(self.learner_id)
@@ -513,16 +514,18 @@ class Learner:
         `aliases` each is there once, under its first name, as safetensors wants it.
 
         In an island a DTensor has this rank's part, and no rank waits for another. `full`: whole tensors on the CPU in
-        place of DTensors; all ranks of an island call it together, and the same comes out on each.
+        place of DTensors, and those of all pipeline stages; all ranks of an island call it together, and the same
+        comes out on each.
         """
-        out: dict[str, Tensor] = {}
+        once: dict[str, Tensor] = {}
+        others: dict[str, Sequence[str]] = {parameter.name: parameter.aliases for parameter in self._parameters}
         for index, parameter in enumerate(self._parameters):
             values = parameter.as_parameter(self._c.anchor(index, parameter.real))
-            if full:
-                values = whole(values)
-            for name in (parameter.name, *parameter.aliases) if aliases else (parameter.name,):
-                out[name] = values
-        return out
+            once[parameter.name] = whole(values) if full else values
+        if full and self._island is not None:
+            once = self._island.of_all_stages(once)
+            others |= {spec.name: spec.aliases for spec in self._island.foreign}
+        return {name: values for first, values in once.items() for name in (first, *(others[first] if aliases else ()))}
 
     def _anchors(self) -> Iterator[tuple[Parameter, Tensor]]:
         """The global weights in float32. Parameters that only this learner trains have none."""
@@ -581,22 +584,27 @@ class Learner:
             return holds
         return [all(each) for each in zip(*self._island.gather(holds), strict=True)]
 
-    def close(self, flush_s: float = 5.0, *, finish: bool = False) -> None:
-        """Waits at most `flush_s` until what was sent has arrived, says goodbye, ends the thread. Idempotent.
+    def close(self, flush_s: float | None = None, *, finish: bool = False) -> None:
+        """Leaves the run within `flush_s`: by default 5 s, or 600 s with `finish`. Idempotent.
 
-        The steps since the syncer last asked are left out, or with `finish` delivered within that time, to be merged
-        with the next round; the model takes over what arrives meanwhile. Only on the training thread, and in an
-        island on all ranks after the same step.
+        Without `finish`, the steps since the syncer last asked are left out. With it they are delivered, and the call
+        returns when they are merged and back. The model, its master weights and anchor_state_dict() then hold the
+        global weights; at the end of the budget, those are the final model on all learners. Finish on the training
+        thread, and in an island on all ranks after the same step.
 
-        After `finish` the model and its master weights hold the global weights, unless work is still unmerged: then
-        they keep the local weights, so that a checkpoint loses nothing. Values that were swapped into the parameters
-        after the last step are never delivered; a warning says so.
+        If the work does not come back, a warning says why, and the model keeps its local weights so that a checkpoint
+        loses nothing. Values that were swapped into the parameters after the last step are never delivered.
         """
-        flush_s = seconds("flush_s", flush_s)
+        flush_s = (_FINISH_S if finish else _FLUSH_S) if flush_s is None else seconds("flush_s", flush_s)
         if self._leave_within_s is not None:
             flush_s, finish = self._leave_within_s, True
         with _exit.closing():
             self._close(flush_s, finish)
+
+    def _leave(self, within_s: float) -> None:
+        """A learner that is sent away delivers its work, and does not wait for the merge."""
+        self._leave_within_s = self._leave_within_s or within_s
+        self.close(within_s, finish=True)
 
     def _close(self, flush_s: float, finish: bool) -> None:
         first, self.closed = not self.closed, True
@@ -639,10 +647,12 @@ class Learner:
         self._c.ask_ranks_to_finish(within_s)
         return True
 
-    def _finish(self, within_s: float) -> None:
+    def _finish(self, within_s: float) -> bool:
+        """False if it could not: on another thread, or without the other ranks."""
         before = self._waited_s(self._c.stats())
-        self._c.finish(within_s, self._write_log, True)
+        together = self._c.finish(within_s, self._write_log, self._leave_within_s is None)
         self._waited_finishing_s = self._waited_s(self._c.stats()) - before
+        return together
 
     def __enter__(self) -> Learner:
         return self

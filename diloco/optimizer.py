@@ -356,9 +356,9 @@ class DiLoCoOptimizer(Optimizer):
         stats = disconnected_stats(**self._earlier) if self._learner is None else self._learner.stats()
         return stats | {"stepped_directly": self._stepped_directly}
 
-    def close(self, flush_s: float = 5.0, *, finish: bool = False) -> None:
-        """Leaves the run: waits at most `flush_s` until what was sent has arrived. Idempotent. No step() after it. With
-        `finish` the steps that nobody has asked for yet are delivered, too (Learner.close())."""
+    def close(self, flush_s: float | None = None, *, finish: bool = False) -> None:
+        """Leaves the run; no step() may follow. With `finish` it waits until all of this learner's work is merged and
+        back, and leaves the global weights in the model. See Learner.close()."""
         if self._learner is not None:
             self._learner.close(flush_s, finish=finish)
             for handle in self._handles:

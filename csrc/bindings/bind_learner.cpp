@@ -141,10 +141,10 @@ std::tuple<std::uint32_t, std::vector<std::uint32_t>, bool, std::uint64_t, doubl
           result.asked_to_finish};
 }
 
-void finish(PyLearner& self, double within_s, const py::object& while_waiting, bool stays) {
+bool finish(PyLearner& self, double within_s, const py::object& while_waiting, bool stays) {
   const auto interrupted = callback_with_gil(while_waiting);
   const py::gil_scoped_release release;
-  self.get().finish(within_s, interrupted, stays);
+  return self.get().finish(within_s, interrupted, stays);
 }
 
 std::uint64_t tokens_under_way(PyLearner& self, const py::object& while_waiting) {

@@ -32,7 +32,8 @@ class Donations:
 
     def __init__(self, learner: Learner, patience_s: float) -> None:
         self._learner, self._state, self._patience_s = learner, learner._state, patience_s
-        self._missing = {parameter.name for parameter in self._state.parameters if self._state.optimizer}
+        names = {parameter.name for parameter in self._state.parameters} | self._state.foreign
+        self._missing = names if self._state.optimizer else set()
         self._failed: dict[int, tuple[int, int]] = {}  # by incarnation: how things stood when it was asked
         self._trouble: dict[str, str] = {}  # by learner
         self._at_first = self._standing()
@@ -80,10 +81,13 @@ class Donations:
         return None
 
     def _receive(self, donor: dict[str, Any], lines: list[Line]) -> Iterator[dict[str, Any]]:
-        index = self._read(donor, lines[:1], "index")
-        self._state.check_outline(index["outline"])
-        masters = [str(name) for name in index["outline"].get("masters", ())]
-        items: list[Item] = [item for item in index["items"] if item[0] in self._missing]
+        indices = [self._read(donor, lines[:1], "index")]
+        self._state.check_outline(indices[0]["outline"])
+        if indices[0]["outline"].get("pipeline"):  # each stage knows its own parameters
+            indices = self._read_parts(donor, lines, "index")
+        masters = [str(name) for index in indices for name in index["outline"].get("masters", ())]
+        once = {(item[0], *item[1]): item for index in indices for item in index["items"]}
+        items: list[Item] = [item for item in once.values() if item[0] in self._missing]
         if max((size for _, _, size in items), default=0) > machine()["memory_bytes"] // 4:
             raise ValueError("one of its moments is more than a quarter of this machine's memory")
         left = Counter(name for name, _, _ in items)
@@ -104,6 +108,9 @@ class Donations:
         yield {"learner": donor["learner"], "schedule": schedule | {"step": max(0, int(schedule["step"]))}}
 
     def _read(self, donor: dict[str, Any], lines: list[Line], name: str, size: int = 0) -> Any:
+        return joined(self._read_parts(donor, lines, name, size))
+
+    def _read_parts(self, donor: dict[str, Any], lines: list[Line], name: str, size: int = 0) -> list[Any]:
         """The ranks of an island are asked together, so that they answer at one step."""
         for part, line in enumerate(lines):
             line.ask(donor["incarnation"], part, name)
@@ -115,7 +122,7 @@ class Donations:
                 if len(parcel) > size + _BESIDE_BYTES:
                     raise ValueError(f"it sends more than the {size} bytes that it announced")
             parts.append(unpack(bytes(parcel)))
-        return joined(parts)
+        return parts
 
     def _with_progress(self, batches: list[list[Item]]) -> Iterator[list[Item]]:
         began = said = time.monotonic()

@@ -38,9 +38,10 @@ def restore(learner: Learner, folder: Path, choice: dict[str, Any]) -> Recovery:
     except ValueError as error:
         raise ValueError(f"learner '{whose}' of snapshot '{folder}' does not fit: {error}") from None
     moments: Moments = {}
-    for name in leader["moments"]:  # one whole tensor at a time
-        moments |= state.fitted({name: joined([part["moments"][name] for part in parts])})
-    learner._weights.copies.expect(leader["outline"].get("masters", ()))
+    for name in (parameter.name for parameter in state.parameters):  # one whole tensor at a time
+        if (found := joined([part["moments"].get(name) for part in parts])) is not None:
+            moments |= state.fitted({name: found})
+    learner._weights.copies.expect([name for part in parts for name in part["outline"].get("masters", ())])
     state.load_moments(moments)
     if account["steps"] > 0 and (shortfall := state.shortfall(moments)):
         learner._warn(shortfall)
@@ -99,9 +100,9 @@ def _put_back(learner: Learner, parts: list[dict[str, Any]], merged_to: list[int
     any. So what was on its way up is kept, and what was on its way down does not count twice."""
     dropped = []
     for index, parameter in enumerate(learner._parameters):
-        if parameter.name not in parts[0]["work"]:
+        works = [part["work"][parameter.name] for part in parts if parameter.name in part["work"]]
+        if not works:
             continue
-        works = [part["work"][parameter.name] for part in parts]
         fragment = works[0]["fragment"]
         settled, step_of = parts[0]["fragments"][fragment]
         merged = merged_to[fragment] if fragment < len(merged_to) else 0

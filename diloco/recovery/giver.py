@@ -105,7 +105,10 @@ class Giver:
                 for keys in _together(values, budget)
             ]
             return {"outline": self._state.outline(), "items": items}
-        batch = [{key: moments[parameter][key] for key in keys} for parameter, keys in json.loads(name)]
+        batch = [
+            None if parameter in self._state.foreign else {key: moments[parameter][key] for key in keys}
+            for parameter, keys in json.loads(name)
+        ]
         if len(batch) > 1 and byte_count(batch) > budget:
             raise ValueError(f"{byte_count(batch)} bytes are asked for at once, at most {budget} may be")
         return batch
@@ -130,6 +133,8 @@ class Giver:
             return  # a replica
         work: dict[str, dict[str, Any]] = {}
         for index, fragment, sent_at, buffer in tensors:
+            if index >= len(self._state.parameters):
+                continue  # of another pipeline stage
             parameter = self._state.parameters[index]
             values: Any = as_tensor(buffer, torch.float32).view(parameter.real.shape)
             if is_sharded(parameter.tensor):

@@ -94,7 +94,9 @@ def as_bytes(buffer: _C.Buffer) -> bytes:
 
 
 def joined(parts: Sequence[Any]) -> Any:
-    """The same tree of every part of an island as one, with whole tensors for Shards."""
+    """The same tree of every part of an island as one, with whole tensors for Shards. A part has None for what
+    belongs to another pipeline stage."""
+    parts = [part for part in parts if part is not None] or [None]
     first = parts[0]
     if isinstance(first, dict):
         return type(first)({key: joined([part[key] for part in parts]) for key in first})

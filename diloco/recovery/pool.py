@@ -12,7 +12,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from diloco._sharded import is_sharded
 from diloco.island import Island, _all_come
 from diloco.parameters import has_plain_storage
 from diloco.recovery.parcel import as_tensor, pack, tensors_in, unpack
@@ -28,7 +27,7 @@ class Pool:
     def __init__(self, state: State, island: Island | None) -> None:
         self._state, self._island = state, island
         # The ranks of an island with DTensors have a connection each, and are asked one by one.
-        self._undecided = island is not None and not any(is_sharded(p.tensor) for p in state.parameters)
+        self._undecided = island is not None and not island.model.has_shards()
         self._steps = 0
         self.conflict = ""  # why the state cannot be given
         self._news: tuple[Any, Tensor] | None = None  # the broadcast that says whether rank 0 has a request
@@ -43,7 +42,7 @@ class Pool:
         if not self._undecided or self._island is None:
             return
         self._steps += 1
-        if self._state.is_known():
+        if self._state.is_known() and self._island.model.stages == 1:  # stages may have different optimizers
             self._undecided = False
         elif self._steps & (self._steps - 1) == 0:
             self._compare(self._island.gather({name: _size(own) for name, own in self._state.moments().items()}))
@@ -57,7 +56,14 @@ class Pool:
                 if not math.isclose(sizes.setdefault(name, size), size, rel_tol=_TOLERANCE):
                     self.conflict = f"its ranks keep different optimizer state for '{name}', which cannot be combined"
         self._undecided = not any(sizes.values())
-        self.divided = not self.conflict and any(rank.keys() != sizes.keys() for rank in ranks)
+        assert self._island is not None
+        stage_of = self._island.model.stage_of
+        divided = any(
+            own.keys() != ranks[stage_of.index(stage)].keys() for own, stage in zip(ranks, stage_of, strict=True)
+        )
+        if divided and self._island.model.stages > 1:
+            self.conflict = "its optimizer state is divided among the ranks of pipeline stages, which cannot collect it"
+        self.divided = divided and not self.conflict
 
     def announce(self, request: bytes | None) -> bytes | None:
         """Rank 0's request, on all ranks, one step after rank 0 first had one, so that no rank waits at other steps.

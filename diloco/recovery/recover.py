@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 def recover(learner: Learner, snapshot: Path | None, patience_s: float) -> Recovery:
     for name, holder in [*learner._state.shared.items(), *learner._state.own.items()]:
         _check_travels(name, holder)
+    _check_stages(learner)
     wait_for_weights(learner, patience_s)
     choice = choose(learner, snapshot) if snapshot else None
     if snapshot and choice and choice["first"]:
@@ -75,6 +76,19 @@ def _check_travels(name: str, holder: Any) -> None:
         pack(holder.state_dict())
     except TypeError as error:
         raise TypeError(f"recover: the state_dict() of '{name}' cannot travel: {error}") from None
+
+
+def _check_stages(learner: Learner) -> None:
+    if learner._island is None or not learner._state.foreign:
+        return
+    first, *others = learner._island.gather(learner._state.alike_in_all_stages())
+    for rank, other in enumerate(others, 1):
+        if other != first:
+            raise ValueError(
+                f"recover: expected all pipeline stages to have the same kind of optimizer and, if a scheduler is "
+                f"shared, the same parameter groups; rank 0 has {first}, rank {rank} has {other}. Resume such a "
+                "pipeline from its own checkpoint"
+            )
 
 
 def _run_is_new(learner: Learner) -> bool:

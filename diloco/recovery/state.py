@@ -48,6 +48,7 @@ class State:
     shared: Mapping[str, Stateful] = field(default_factory=dict)  # alike on all learners: schedulers
     own: Mapping[str, Stateful] = field(default_factory=dict)  # this process's alone: the position in its data
     waiting: Moments = field(default_factory=dict)  # for nested optimizers that are made at the first step
+    foreign: frozenset[str] = frozenset()  # names of the parameters of other pipeline stages
 
     def _kind(self, ones: list[Optimizer]) -> str:
         kinds = [
@@ -98,7 +99,7 @@ class State:
             for key, value in values.items():
                 if isinstance(value, Wrapped):
                     value.rebuilt()  # raises if this process does not have its class
-                if known and key in _ELEMENTWISE and value is not None and value.shape != shapes[name]:
+                if known and key in _ELEMENTWISE and value is not None and value.shape != shapes.get(name, value.shape):
                     raise ValueError(f"its {key} of '{name}' has shape {[*value.shape]}, expected {[*shapes[name]]}")
                 if not all(torch.isfinite(one).all() for one in tensors_in(value) if one.element_size() > 1):
                     raise ValueError(f"its {key} of '{name}' is not finite")
@@ -165,6 +166,7 @@ class State:
         return {
             "optimizer": self._kind(local_ones(self.optimizer)),
             "masters": list(self.copies.places),
+            "pipeline": bool(self.foreign),
             "shared": {name: type(holder).__name__ for name, holder in self.shared.items()},
             "groups": [min((names.get(tensor, "") for tensor in group["params"]), default="") for group in groups],
         }
@@ -177,8 +179,24 @@ class State:
         for name, kind in ours["shared"].items():
             if (other := theirs["shared"].get(name, "nothing")) != kind:
                 raise ValueError(f"it shares {other} as '{name}', this learner {kind}")
-        if self.shared and self.optimizer and theirs["groups"] != ours["groups"]:
+        if self.shared and self.optimizer and not self._groups_fit(theirs, ours):
             raise ValueError(f"its parameter groups are those of {theirs['groups']}, this learner's {ours['groups']}")
+
+    def _groups_fit(self, theirs: dict[str, Any], ours: dict[str, Any]) -> bool:
+        """A pipeline stage has only some of the names. Those that both have must be in the same group."""
+        if self.optimizer is None or not (ours["pipeline"] or theirs.get("pipeline")):
+            return bool(theirs["groups"] == ours["groups"])
+        names, groups = self._names(), self.optimizer.param_groups
+        place = {names.get(tensor): number for number, group in enumerate(groups) for tensor in group["params"]}
+        return len(groups) == len(theirs["groups"]) and all(
+            place.get(name, number) == number for number, name in enumerate(theirs["groups"])
+        )
+
+    def alike_in_all_stages(self) -> list[Any]:
+        """What recovery takes from the first stage of a pipeline for all of them."""
+        groups = self.optimizer.param_groups if self.optimizer and self.shared else []
+        options = [{key: str(group[key]) for key in _SCHEDULED if key in group} for group in groups]
+        return [self.outline()["optimizer"], options]
 
     def load_schedule(self, schedule: dict[str, Any]) -> None:
         """Who shares nothing keeps its own learning rates."""

@@ -5,7 +5,6 @@ import zlib
 from collections import OrderedDict
 
 import torch
-import torch.distributed as dist
 from island_task import BATCH, Here, backward, batch, full, make_model, program, say, shard, wrap
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
@@ -130,13 +129,14 @@ def unfit_model(case):
 
 
 @program
-def unfit_models(cases, syncer):
+def unfit_models(cases, syncer=None):
+    """Without a syncer: in collective mode."""
     for case in cases:
         module, _stage = unfit_model(case)
         before = [p.detach().clone() for p in module.parameters()]
         with_error = {}
         try:
-            diloco.DiLoCoOptimizer(torch.optim.SGD(module.parameters(), lr=0.1), module, syncer).close()
+            (diloco.Learner(module, syncer) if syncer else diloco.CollectiveLearner(module)).close()
         except ValueError as error:
             with_error = {"text": str(error)}
         say("tried", case=case, kept=all(map(torch.equal, before, module.parameters())), **with_error)
@@ -186,7 +186,6 @@ def to_the_end(how, syncer, learner_id, step_s):
         scheduler.step()
         seen.append(opt.progress)
         time.sleep(step_s)
+    seen.append(opt.progress)
     opt.close(finish=True)
-    if dist.is_initialized():
-        dist.barrier()
     say("done", progress=seen, weights=weights_of(model), stats=opt.stats())

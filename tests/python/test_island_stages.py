@@ -118,6 +118,15 @@ def test_colliding_names_and_fsdp1_are_refused_on_all_ranks_before_anything_chan
             assert tried["kept"] and re.search(UNFIT[tried["case"]], tried["text"]), tried
 
 
+def test_in_collective_mode_stages_and_shards_are_not_averaged_as_learners(ranks):
+    job = ranks("unfit_models", 2, cases=["renumbered", "fsdp1"])
+    job.finish()
+    for rank in range(2):
+        stages, shards = job.events("tried", rank)
+        assert stages["kept"] and "are stages of one pipeline" in stages["text"]
+        assert shards["kept"] and "hold shards of one model (FSDP1)" in shards["text"]
+
+
 @pytest.mark.parametrize(
     ("case", "name", "step"),
     [
@@ -125,7 +134,7 @@ def test_colliding_names_and_fsdp1_are_refused_on_all_ranks_before_anything_chan
         ("bf16", "w00", 2),
         ("opposite", "w00", 2),
         ("tied_apart", "tied", 2),
-        ("one_row_late", "w37", 81),
+        ("one_row_late", "w37", 65),
     ],
 )
 def test_replicas_that_drift_apart_raise_on_all_ranks_at_one_step(ranks, nobody, case, name, step):

@@ -209,10 +209,11 @@ void Learner::grow(const std::function<void()>& append) {
   impl_->deliver_logs();
 }
 
-void Learner::finish(Seconds within_s, const std::function<void()>& interrupted, bool stays) {
+bool Learner::finish(Seconds within_s, const std::function<void()>& interrupted, bool stays) {
   impl_->check_process("finish()");
-  impl_->finish(within_s, interrupted, stays);
+  const bool finished = impl_->finish(within_s, interrupted, stays);
   impl_->deliver_logs();
+  return finished;
 }
 
 void Learner::ask_ranks_to_finish(Seconds within_s) {

@@ -95,7 +95,8 @@ class Learner {
   // After the last step: has the syncer take what is not merged yet, and adopts what that needs, at most `within_s`. close()
   // follows. Does nothing on another thread than the training thread, or without a syncer. The ranks of an island call it
   // after the same step; if they do not, the log says so. `interrupted` as for boundary(). `stays`: as in FinishEvent.
-  void finish(Seconds within_s, const std::function<void()>& interrupted = {}, bool stays = false);
+  // False if it did nothing, or the ranks did not finish together.
+  bool finish(Seconds within_s, const std::function<void()>& interrupted = {}, bool stays = false);
   // One rank of an island is enough: the second boundary from now, at the latest, returns `asked_to_finish` on all. Any thread.
   void ask_ranks_to_finish(Seconds within_s);
   // Waits (bounded) until everything sent so far has reached the syncer and tells it goodbye. Idempotent.

@@ -186,13 +186,13 @@ void Learner::Impl::deliver_logs() {
   for (const Log& line : taken) options.log(line.level, line.text);
 }
 
-void Learner::Impl::finish(Seconds within_s, const std::function<void()>& interrupted, bool stays) {
+bool Learner::Impl::finish(Seconds within_s, const std::function<void()>& interrupted, bool stays) {
   {
     const std::lock_guard lock(mutex);
     // Without a step it has nothing to deliver, but it may wait for the final weights.
     const bool spent = options.island ? island_progress.reached(island_budget) : core->progress().reached(settings().max_tokens);
     const bool late = stays && spent && trains == std::thread::id();
-    if (closed || refused || gave_up || (trains != std::this_thread::get_id() && !late)) return;  // another may be in a step
+    if (closed || refused || gave_up || (trains != std::this_thread::get_id() && !late)) return false;  // another may be in a step
   }
   if (options.island) {
     const auto give_up = [this](const std::exception& error) {
@@ -201,12 +201,13 @@ void Learner::Impl::finish(Seconds within_s, const std::function<void()>& interr
     };
     try {
       island_finish(within_s, interrupted, stays);
+      return true;
     } catch (const TransportError& error) {
       give_up(error);
     } catch (const ConfigError& error) {  // the syncer has sent it away meanwhile
       give_up(error);
     }
-    return;
+    return false;
   }
   finish_copies();
   {
@@ -219,6 +220,7 @@ void Learner::Impl::finish(Seconds within_s, const std::function<void()>& interr
   const std::lock_guard lock(mutex);
   feed(AdoptsDone{});
   wake_if_needed();
+  return true;
 }
 
 void Learner::Impl::close(Seconds flush_s) {

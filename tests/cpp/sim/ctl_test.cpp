@@ -171,10 +171,9 @@ TEST(Finish, WhatTheLastOnesLeaveIsMergedToo) {
     expect_sound(cluster);
     EXPECT_DOUBLE_EQ(cluster.merged_fraction("learner-0"), 1.0) << "K " << quorum;
     EXPECT_EQ(status(cluster)["ledger"]["outstanding"], 0);
-    // One fragment's round was just when the first one left. What the other did on it since is one contribution: no quorum of 2.
-    const std::uint64_t alone = quorum == 1 ? 0 : 6 * 100;
-    EXPECT_EQ(status(cluster)["ledger"]["in_flight"], alone);
-    EXPECT_DOUBLE_EQ(cluster.merged_fraction("learner-1"), 1.0 - static_cast<double>(alone) / (6 * 10'100)) << "K " << quorum;
+    // One fragment's round was just when the first one left. It has done its part of the quorum for what the other did since.
+    EXPECT_EQ(status(cluster)["ledger"]["in_flight"], 0);
+    EXPECT_DOUBLE_EQ(cluster.merged_fraction("learner-1"), 1.0) << "K " << quorum;
   }
 }
 

@@ -205,6 +205,13 @@ TEST(Stay, ItEndsWithItsTimeLimitOrWithoutASyncer) {
   EXPECT_TRUE(said(cluster, "has not come back merged: the syncer is away"));
 }
 
+// Two invariants presume that every step has tokens: they count steps by tokens, and expect work from every learner that steps.
+void expect_sound_with_idle_steps(const Cluster& cluster) {
+  for (const Violation& violation : cluster.violations()) {
+    EXPECT_TRUE(violation.invariant == "counters" || violation.invariant == "no_starvation") << violation.text;
+  }
+}
+
 // `idle(learner, step)`: that step has no tokens.
 ClusterOptions with_idle_steps(const std::function<bool(std::size_t, std::uint64_t)>& idle, std::uint32_t quorum,
                                std::uint32_t overlap) {
@@ -221,14 +228,14 @@ ClusterOptions with_idle_steps(const std::function<bool(std::size_t, std::uint64
 
 TEST(IdleWindows, InLockstepALearnerWithoutTokensHoldsNobodyUp) {
   for (const auto& [quorum, overlap] : {std::pair{1U, 0U}, {2U, 0U}, {1U, 2U}, {2U, 2U}}) {
-    SCOPED_TRACE(testing::Message() << "quorum " << quorum << ", overlap " << overlap);
+    SCOPED_TRACE(::testing::Message() << "quorum " << quorum << ", overlap " << overlap);
     Cluster cluster(with_idle_steps([](std::size_t i, std::uint64_t step) { return i == 1 && step > 20 && step < 150; }, quorum, overlap));
     cluster.run_until(120.0);
     EXPECT_GT(cluster.steps(0), 110U);
     EXPECT_LT(cluster.longest_hold(0), 1.0);
     cluster.run_until(240.0);
     EXPECT_GT(merges_with(cluster, "learner-1", 0, 170.0), 4U);
-    expect_sound(cluster);
+    expect_sound_with_idle_steps(cluster);
   }
 }
 
@@ -239,7 +246,7 @@ TEST(IdleWindows, InLockstepTheRunGoesOnAfterAllWereWithoutTokens) {
     EXPECT_GT(cluster.steps(0), 170U);
     EXPECT_GT(merges_with(cluster, "learner-0", 0, 120.0), 4U);
     EXPECT_GT(merges_with(cluster, "learner-1", 0, 120.0), 4U);
-    expect_sound(cluster);
+    expect_sound_with_idle_steps(cluster);
   }
 }
 
