@@ -2,8 +2,8 @@
 
     .venv/bin/python benchmarks/python/iso_cost.py [--threads N] [--quick]
 
-The operator runs the syncer's kernel on one thread, and eager torch gets --threads. Exit status 1 if the operator has
-less than 0.7 of torch's speed.
+The operator runs the syncer's kernel, and both it and eager torch get --threads. Exit status 1 if the operator has less
+than 0.7 of torch's speed.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ def main() -> int:
     rows = [compare(shape, turns=3) for shape in COMPARED[: 2 if given.quick else None]]
     print(table(rows))
     for name, model in list(MODELS.items())[: 1 if given.quick else None]:
-        print(f"{name}: {cost_per_sync(*model):.3g} s per sync on one thread", flush=True)
+        print(f"{name}: {cost_per_sync(*model):.3g} s per sync on {given.threads} thread(s)", flush=True)
     return 0 if all(row.reached for row in rows) else 1
 
 

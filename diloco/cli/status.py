@@ -82,6 +82,8 @@ def headlines(syncer: str, status: dict[str, Any]) -> list[str]:
         f"memory: {units.size(memory['payload_bytes'])} of {units.size(memory['payload_limit_bytes'])} for "
         f"contributions, {units.size(memory['rss_bytes'])} in all",
     ]
+    if budget := int(status["settings"].get("max_tokens", 0)):
+        lines.append(f"budget: {status['run_tokens']} of {budget} tokens ({min(1, status['run_tokens'] / budget):.1%})")
     if kept := status.get("capture"):
         ended = f"; ended: {kept['ended']}" if kept["ended"] else ""
         lines.append(

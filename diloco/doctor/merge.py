@@ -23,14 +23,19 @@ def iso_operations(stacks: Iterable[Stack]) -> int:
 
 
 def iso_seconds(stacks: list[Stack]) -> float:
-    """An estimate from a sample of the costliest matrix on one thread. It assumes that every core adds its share."""
+    """An estimate from a sample of the costliest matrix on all cores of this machine, which the syncer would use."""
     _, rows, columns = max(stacks, key=lambda stack: iso_operations([stack]))
     shrink = max(1.0, math.sqrt(rows * columns) / _SAMPLE_SIDE)
     sample = torch.randn(math.ceil(rows / shrink), math.ceil(columns / shrink))
-    torch.ops.diloco.isotropic(sample)  # to warm up
-    began = time.perf_counter()
-    torch.ops.diloco.isotropic(sample)
-    took = (time.perf_counter() - began) / len(os.sched_getaffinity(0))
+    threads = torch.get_num_threads()
+    torch.set_num_threads(len(os.sched_getaffinity(0)))
+    try:
+        torch.ops.diloco.isotropic(sample)  # to warm up
+        began = time.perf_counter()
+        torch.ops.diloco.isotropic(sample)
+        took = time.perf_counter() - began
+    finally:
+        torch.set_num_threads(threads)
     return took * iso_operations(stacks) / max(1, iso_operations([(1, sample.shape[0], sample.shape[1])]))
 
 

@@ -13,6 +13,7 @@ from toys import LOCKSTEP, QUICK, small_model, train_step
 
 import diloco
 from diloco.cli.export import run_export
+from diloco.cli.status import headlines
 
 
 def counter(syncer, name, **options):
@@ -113,6 +114,7 @@ def test_a_run_that_is_started_again_goes_on_where_its_budget_was(tmp_path):
     with diloco.Syncer(**settings) as syncer:
         model, opt = counter(syncer.endpoint, "b")
         assert opt.progress == 0.6
+        assert "budget: 60 of 100 tokens (60.0%)" in headlines(syncer.endpoint, syncer.status())
         while not opt.finished:
             opt.step()
         opt.close(finish=True)
