@@ -160,6 +160,7 @@ void Cluster::Impl::count(const Event& event) {
   hash = mix(hash ^ bits ^ mix(std::uint64_t{event.shard} << 40 | static_cast<std::uint64_t>(event.kind) << 32 | event.node));
   if (!frame) return;
   hash = mix(hash ^ header.session ^ (header.offset << 20) ^ (header.total << 40) ^ static_cast<std::uint64_t>(header.type));
+  hash = mix(hash ^ header.others_tokens ^ (header.run_clock << 32) ^ header.flags ^ (header.epoch << 8) ^ (header.colour << 16));
   if (const auto payload = event.frame.payload(); !payload.empty()) hash ^= checksum(payload);
 }
 

@@ -188,7 +188,7 @@ class Cluster {
   // Violated invariants, one sentence each; empty is good.
   std::vector<std::string> check() const;
   const std::vector<Violation>& violations() const;
-  // Messages delivered, timers and steps so far; the same by kind; a hash over all of them with their bytes.
+  // Messages delivered, timers and steps so far; the same by kind; a hash over all of them with their bytes, and over the logs.
   std::uint64_t events() const;
   std::map<std::string, std::uint64_t> events_by_kind() const;
   std::uint64_t event_hash() const;

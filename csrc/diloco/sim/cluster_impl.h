@@ -176,6 +176,7 @@ struct Cluster::Impl {
 
   std::uint64_t events = 0;
   std::uint64_t hash = 0;
+  void hash_text(const std::string& text) { hash = mix(hash ^ checksum(std::as_bytes(std::span(text)))); }
   std::array<std::uint64_t, 96> counts{};  // by message type; from 64 by EventKind
   std::vector<OutFrame> answers;           // to the operator's last frame
 };

@@ -249,6 +249,7 @@ bool Cluster::Impl::run(std::size_t i, LearnerAction& action) {
     ++node.attempts[place];
     close_connection(node.peers[place], true, false);
   } else if (auto* text = std::get_if<Log>(&action)) {
+    hash_text(text->text);
     if (options.keep_lines) logs.push_back(node.spec.id + ": " + text->text);
   } else if (auto* rejected = std::get_if<Rejected>(&action)) {
     node.rejected = true;

@@ -122,10 +122,12 @@ void Cluster::Impl::run(std::uint32_t shard, SyncerAction& action) {
     if (options.keeps_state) store(shard, *persist);
     run_later(shard, options.persist_s, EventKind::kPersist, Persisted{persist->fragment, persist->state->version});
   } else if (auto* text = std::get_if<Log>(&action)) {
+    hash_text(text->text);
     if (options.keep_lines) {
       logs.push_back(options.shards > 1 ? fmt::format("shard {}: {}", shard, text->text) : std::move(text->text));
     }
   } else if (auto* record = std::get_if<Record>(&action)) {
+    hash_text(record->line);
     on_record(shard, record->line);
     if (plant == Plant::kForgedMerge && !planted && record->line.find("\"event\":\"merge\"") != std::string::npos) {
       planted = true;

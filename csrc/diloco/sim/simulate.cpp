@@ -5,6 +5,8 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
+#include "diloco/sim/random.h"
+
 namespace diloco::sim {
 
 namespace {
@@ -21,6 +23,7 @@ void add(SimulateReport& report, const Scenario& scenario, const Outcome& outcom
   ++report.scenarios;
   report.events += outcome.events;
   report.merges += outcome.merges;
+  report.hash = mix(report.hash ^ outcome.hash);
   report.simulated_s += outcome.ended_s;
   for (const auto& [kind, count] : outcome.events_by_kind) report.events_by_kind[kind] += count;
   for (const auto& [kind, count] : outcome.faults) report.faults[kind] += count;
@@ -79,7 +82,8 @@ std::string to_json(const SimulateReport& report) {
                           {"event", violation.event}, {"at_s", violation.at}});
   }
   return nlohmann::json{{"seed", report.seed}, {"events", report.events}, {"scenarios", report.scenarios},
-                        {"merges", report.merges}, {"violations", violations}, {"cpu_s", report.cpu_s},
+                        {"merges", report.merges}, {"hash", fmt::format("{:016x}", report.hash)},
+                        {"violations", violations}, {"cpu_s", report.cpu_s},
                         {"simulated_s", report.simulated_s}, {"events_per_s_per_core", report.events_per_s_per_core()},
                         {"share_of_steps_and_heartbeats", report.share_of_steps_and_heartbeats()},
                         {"events_by_kind", report.events_by_kind}, {"faults", report.faults}}.dump(2);

@@ -27,6 +27,7 @@ struct SeedViolation {
 
 struct SimulateReport {
   std::uint64_t seed = 0, events = 0, scenarios = 0, merges = 0;
+  std::uint64_t hash = 0;  // over the scenarios' event hashes: a change that keeps behaviour keeps it
   std::vector<SeedViolation> violations;
   double cpu_s = 0.0;
   double simulated_s = 0.0;

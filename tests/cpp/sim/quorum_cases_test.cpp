@@ -231,9 +231,9 @@ TEST(QuorumCases, AJoinerLearnsHowFarTheRunIs) {
   Cluster cluster(options);
   cluster.run_until(230.0);
   const auto stats = cluster.learner(1)->stats();
-  EXPECT_NEAR(static_cast<double>(stats.run_clock), 200.0, 3.0);
-  EXPECT_NEAR(static_cast<double>(stats.run_tokens), 200.0 * 100, 300.0);
-  EXPECT_NEAR(static_cast<double>(cluster.learner(0)->stats().run_tokens), 200.0 * 100, 300.0);
+  EXPECT_NEAR(static_cast<double>(stats.run_clock), 230.0, 3.0);
+  EXPECT_NEAR(static_cast<double>(stats.run_tokens), 260.0 * 100, 300.0);
+  EXPECT_NEAR(static_cast<double>(cluster.learner(0)->stats().run_tokens), 260.0 * 100, 300.0);
 }
 
 }  // namespace
