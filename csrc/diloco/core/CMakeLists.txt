@@ -15,25 +15,29 @@ diloco_layer(core
     part_core.cpp
     reassembly.cpp
     saved_run.cpp
-    syncer_catch_up.cpp
     syncer_core.cpp
-    syncer_ctl.cpp
-    syncer_end.cpp
-    syncer_finish.cpp
-    syncer_growth.cpp
-    syncer_holders.cpp
-    syncer_init.cpp
-    syncer_island.cpp
-    syncer_lives.cpp
-    syncer_memory.cpp
-    syncer_pacing.cpp
-    syncer_probe.cpp
-    syncer_publish.cpp
-    syncer_relay.cpp
-    syncer_rounds.cpp
-    syncer_sessions.cpp
-    syncer_snapshot.cpp
-    syncer_status.cpp
-    syncer_uplink.cpp
+    syncer/admission.cpp
+    syncer/bootstrap.cpp
+    syncer/budget.cpp
+    syncer/collector.cpp
+    syncer/context.cpp
+    syncer/finishing.cpp
+    syncer/fragment_table.cpp
+    syncer/growth.cpp
+    syncer/ledger.cpp
+    syncer/machine.cpp
+    syncer/merging.cpp
+    syncer/orders.cpp
+    syncer/pacer.cpp
+    syncer/payload_memory.cpp
+    syncer/presence.cpp
+    syncer/probes.cpp
+    syncer/publisher.cpp
+    syncer/round_table.cpp
+    syncer/session_table.cpp
+    syncer/state_relay.cpp
+    syncer/status.cpp
+    syncer/uploads.cpp
+    syncer/verdicts.cpp
   DEPENDS base fragment merge outer quorum wire
   LIBS fmt::fmt nlohmann_json::nlohmann_json)

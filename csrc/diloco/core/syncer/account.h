@@ -1,0 +1,61 @@
+// What the syncer remembers of one incarnation of a learner. The Ledger owns these records.
+#pragma once
+
+#include <cmath>
+#include <map>
+#include <numeric>
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "diloco/wire/messages.h"
+
+namespace diloco::syncer_core {
+
+struct Contribution {
+  std::string learner;
+  Incarnation incarnation = 0;
+  Begin begin;
+  ConstBufferPtr payload;
+  std::vector<double> norms;
+  TimePoint asked = 0.0, arrived = 0.0;  // the PULL it answers was sent; its last byte was here
+  Version asked_from;                    // what the learner had adopted when it was asked
+  double discount = 1.0;                 // on its weight, in the round that merges it
+  bool given_up = false;                 // its learner has said MISS: no newer copy of its work contains this one
+  std::uint64_t bytes() const { return payload ? payload->size() : 0; }
+  double norm() const { return std::sqrt(std::inner_product(norms.begin(), norms.end(), norms.begin(), 0.0)); }
+};
+
+// What one life (incarnation) of a learner leaves behind, beside merged_to: all that decides how it is treated if it
+// comes back after all, and its part of the ledger. Kept for every life, so it is small.
+struct Life {
+  std::string learner;
+  std::vector<Version> merged_in;  // per fragment: version its last contribution went into
+  std::uint64_t tokens = 0, steps = 0;
+  Clock clock = 0;
+  std::uint32_t fragments = 0;                     // the plan's first ones, that its model has
+  std::uint64_t merged_tokens = 0;                 // summed over fragments
+  std::map<std::string, std::uint64_t> discarded;  // as reported
+  std::uint32_t bad_payloads = 0;
+  bool in_table = false;  // merged_to came with a merged table: never forgotten
+  bool tombstoned = false;
+  Clock bad_until = 0;    // learner's clock when the last bad one was refused
+  std::string tombstone;  // why
+  bool left_a_trace() const { return merged_tokens > 0 || in_table || tombstoned || bad_payloads > 0; }
+};
+
+// A learner's newest life, and earlier ones as long as something of theirs is held.
+struct Account : Life {
+  Incarnation incarnation = 0;
+  std::string host;
+  std::uint64_t pid = 0;
+  std::vector<std::uint64_t> merged_to;              // per fragment: nothing before it is merged again
+  std::vector<std::optional<Contribution>> mailbox;  // per fragment: complete and screened
+  std::vector<Clock> due;                            // per fragment, trigger = arrival: its clock at the next pull
+  TimePoint last_contact = 0.0;
+  std::vector<Version> adopted;  // last known
+  unsigned unheard = 0;          // sessions that ended for silence without a word after the WELCOME
+  bool finished = false;         // has said FINISH: no more steps come
+};
+
+}  // namespace diloco::syncer_core

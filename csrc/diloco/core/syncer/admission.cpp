@@ -1,0 +1,404 @@
+#include "diloco/core/syncer/admission.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <utility>
+
+#include "diloco/core/admission.h"
+#include "diloco/core/syncer/event_line.h"
+
+namespace diloco::syncer_core {
+
+namespace {
+
+constexpr Seconds kProbeS = 2.0;  // how long the holder of a learner id may take to show it is alive
+
+// `codecs` as in HELLO. "param" is the parameters' own type, which everybody knows.
+bool knows(const std::string& codecs, const std::string& codec) {
+  return codec == "param" || fmt::format(" {} ", codecs).find(fmt::format(" {} ", codec)) != std::string::npos;
+}
+
+// Why no island whose ranks hold parts of the model can take part with these settings, or "". It is sent whole versions, which
+// have parts whatever downlink_dtype is.
+std::string parts_refusal(const Settings& settings) {
+  const std::string wire = settings.get("wire_dtype");
+  if (wire != "f32" && wire != "bf16") {
+    return fmt::format(
+        "wire_dtype = {} encodes tensors in blocks, which have no parts, and the ranks of this island hold parts of "
+        "them (FSDP); set wire_dtype = bf16 on the syncer, or hold whole copies (DDP)",
+        wire);
+  }
+  if (!settings.error_feedback) return {};
+  return "error_feedback = true keeps what a whole copy left out, and the ranks of this island hold parts of the model (FSDP); set "
+         "adopt = rebase on the syncer, which needs none, or hold whole copies (DDP)";
+}
+
+}  // namespace
+
+void Admission::on_hello(const FrameEvent& frame) {
+  const PeerId peer = frame.peer;
+  const Header& header = frame.header;
+  if (header.protocol != kProtocolVersion) {
+    return reject(peer, "protocol",
+                  fmt::format("this syncer speaks protocol {}, the learner speaks {}; install the same diloco version "
+                              "on both sides",
+                              kProtocolVersion, header.protocol));
+  }
+  if (header.shard != options().shard) {
+    return reject(peer, "shard",
+                  fmt::format("this is syncer shard {} of {}, the learner takes it for shard {}; its list "
+                              "of addresses must name the shards in order",
+                              options().shard, options().shards, header.shard));
+  }
+  std::string why;
+  const auto hello = decode_hello(frame.payload, &why);
+  if (!hello) return reject(peer, "malformed", "HELLO: " + why);
+  if (hello->role != Role::kLearner) {
+    return reject(peer, "role", "only the role 'learner' is spoken; 'operator' and 'monitor' are reserved");
+  }
+  if (!may_be(frame.admitted_as, hello->learner_id)) {
+    return reject(peer, "key",
+                  fmt::format("learner_id: the key of '{}' is for '{}'; use that id, or have the line of this "
+                              "key in the syncer's allow-list changed",
+                              hello->learner_id, frame.admitted_as));
+  }
+  if (header.incarnation == 0) return reject(peer, "malformed", "HELLO: the incarnation is 0");
+  if (!settings().run_id.empty() && hello->run_id != settings().run_id) {
+    return reject(peer, "run_id",
+                  fmt::format("the run here is '{}', learner '{}' belongs to run '{}'; check run_id and the address", settings().run_id,
+                              hello->learner_id, hello->run_id));
+  }
+  if (const auto text = orders_.settings_difference(hello->settings); !text.empty()) return reject(peer, "settings", text);
+
+  for (const std::string& codec : {settings().get("wire_dtype"), settings().get("downlink_dtype")}) {
+    if (knows(hello->codecs, codec)) continue;
+    return reject(peer, "codec",
+                  fmt::format("this run sends {}, which learner '{}' does not know: it knows {}, this syncer {}; "
+                              "install the same diloco version on both sides, or give the syncer a wire_dtype "
+                              "and downlink_dtype that both know",
+                              codec, hello->learner_id, hello->codecs, fmt::join(codec_names(), " ")));
+  }
+  if (const auto text = parts_refusal(settings()); hello->parts > 1 && !text.empty()) return reject(peer, "settings", text);
+
+  if (const Life* life = ledger_.life_of(header.incarnation)) {
+    if (life->learner != hello->learner_id) {
+      return reject(
+          peer, "learner_id",
+          fmt::format("incarnation {} belongs to learner '{}', not '{}'", hex(header.incarnation), life->learner, hello->learner_id));
+    }
+    if (life->tombstoned) return reject(peer, "superseded", life->tombstone);
+  }
+  if (const auto left_s = verdicts_.keeps_out(hello->learner_id)) {
+    return reject(peer, "ejected",
+                  fmt::format("learner '{}' was sent away and may join again in {:.0f} s (readmit_after_s), or "
+                              "after `diloco ctl readmit {}`",
+                              hello->learner_id, *left_s, hello->learner_id));
+  }
+  // Who comes back is alive: a newcomer of its name that waits for the end of its session is refused first.
+  if (const Session* before = sessions_.of_peer(peer)) {
+    if (before->account->incarnation == header.incarnation) resolve_pending(before->id, true);
+    evictions_.end_session(before->id, "said HELLO again", false);
+  }
+  for (Session& session : sessions_.live()) {
+    if (session.account->learner != hello->learner_id) continue;
+    if (session.account->incarnation == header.incarnation) {
+      resolve_pending(session.id, true);
+      evictions_.end_session(session.id, "reconnected", true);
+      break;
+    }
+    for (const auto& [other, pending] : pending_hellos_) {
+      if (pending.probed == session.id) {
+        return reject(peer, "duplicate_id",
+                      fmt::format("another newcomer named '{}' is being checked; give every "
+                                  "learner its own learner_id",
+                                  hello->learner_id));
+      }
+    }
+    pending_hellos_[peer] = {peer, header, *hello, session.id, now() + kProbeS};
+    send(session.control, MessageType::kHeartbeat, &session, encode(Heartbeat{true, {}, 0.0}));
+    return;
+  }
+  admit(peer, header, *hello);
+}
+
+void Admission::on_lane(const FrameEvent& frame) {
+  const PeerId peer = frame.peer;
+  const Header& header = frame.header;
+  Session* found = sessions_.find_live(header.session);
+  const bool known = found && found->lane_token == header.transfer && may_be(frame.admitted_as, found->account->learner) &&
+                     found->lanes.size() == header.parts && header.lane < found->lanes[header.part].peers.size();
+  BulkLane* lane = known ? &found->lanes[header.part] : nullptr;
+  if (!lane || lane->peers[header.lane] != 0) {
+    send(peer, MessageType::kRehello, nullptr, {});
+    emit(CutPeer{peer, "LANE with an unknown session or a wrong token"});
+    // A rank that comes back has lost what was under way; the whole island starts afresh.
+    if (lane && header.parts > 1) evictions_.end_session(header.session, fmt::format("part {} connected again", header.part), true);
+    return;
+  }
+  Session& session = *found;
+  lane->peers[header.lane] = peer;
+  sessions_.bind(peer, session);
+  if (header.part > 0) {
+    lane->liveness.start(now(), settings().heartbeat_interval_s, settings().heartbeat_timeout_s);
+    lane->downlink.reset(header.offset, sender_window(settings()));
+    std::string why;
+    const auto body = decode_lane(frame.payload, &why);
+    if (!body) return violation(session, "LANE: " + why);
+    bind_part(session, *lane, body->part);
+  }
+  if (session.control != 0 && session.lanes_bound() == session.lanes.size()) complete_lanes(session);
+}
+
+void Admission::resolve_pending(SessionId probed, bool alive) {
+  std::vector<PendingHello> ready;
+  for (const auto& [peer, pending] : pending_hellos_) {
+    if (pending.probed == probed) ready.push_back(pending);
+  }
+  for (const auto& pending : ready) {
+    pending_hellos_.erase(pending.peer);
+    const Session* there = sessions_.find_live(probed);
+    if (alive && there) {
+      const Account& holder = *there->account;
+      reject(pending.peer, "duplicate_id",
+             fmt::format("learner_id '{}' is taken by a live learner (host {}, pid {}); give every learner its own", holder.learner,
+                         holder.host, holder.pid));
+      continue;
+    }
+    if (there) {
+      Account& account = *there->account;
+      verdicts_.bury(account, fmt::format("learner '{}' was silent and has been replaced by a newcomer (host {}, pid {})", account.learner,
+                                          pending.hello.host, pending.hello.pid));
+      send(there->control, MessageType::kReject, there, encode(Reject{"superseded", account.tombstone}));
+      evictions_.end_session(probed, "superseded", true);
+    }
+    admit(pending.peer, pending.header, pending.hello);
+  }
+}
+
+// A holder of an id that has not answered in time gives way to the newcomer.
+void Admission::expire_probes() {
+  std::vector<PendingHello> expired;
+  for (const auto& [peer, pending] : pending_hellos_) {
+    if (now() >= pending.deadline) expired.push_back(pending);
+  }
+  for (const auto& pending : expired) resolve_pending(pending.probed, false);
+}
+
+TimePoint Admission::probes_end_at() const {
+  TimePoint at = kNever;
+  for (const auto& [peer, pending] : pending_hellos_) at = std::min(at, pending.deadline);
+  return at;
+}
+
+void Admission::admit(PeerId peer, const Header& header, const Hello& hello) {
+  if (hello.parts > 1 && settings().lanes > 1) {
+    return reject(peer, "lanes",
+                  fmt::format("lanes = {} is for learners of one part, and '{}' is an island of {} parts, each "
+                              "with a connection of its own: set lanes = 1",
+                              settings().lanes, hello.learner_id, hello.parts));
+  }
+  std::size_t ranks = hello.parts;  // those of an island with a connection count as one learner each
+  for (const auto& [id, session] : sessions_.all()) ranks += session.control != 0 ? session.lanes.size() : 0;
+  if (ranks > settings().max_learners) {
+    return reject(peer, "full",
+                  fmt::format("max_learners = {} learners are here already{}", settings().max_learners,
+                              ranks > sessions_.live_count() + 1 ? " (each part of an island counts as one)" : ""));
+  }
+  if (!ledger_.has_room_for(header.incarnation) && !ledger_.make_room(rounds_.incarnations_in_use())) {
+    return reject(peer, "full",
+                  fmt::format("this run has had {} incarnations of learners, at most {} are remembered; "
+                              "start a new run from a checkpoint",
+                              ledger_.incarnations(), kMaxIncarnations));
+  }
+  bool first = !fragments_.layout();
+  try {
+    check_layout(hello.layout);
+    if (!first && bootstrap_.never_began() && !growth_.fit(hello).difference.empty()) forget_run();
+    first = !fragments_.layout();
+    if (first) {
+      Layout began = hello.layout;  // what was added later is agreed on as it was then
+      if (!hello.grown_from.empty()) began.tensors.resize(hello.grown_from.front());
+      fragments_.set_layout(began);
+    }
+  } catch (const std::exception& error) {
+    if (first) fragments_.clear();
+    return reject(peer, "layout", error.what());
+  }
+  Growth::Fit fits = growth_.fit(hello);
+  if (!fits.difference.empty()) {
+    return reject(peer, "layout",
+                  fits.difference +
+                      "; every learner of a run trains the same model (for another "
+                      "model start another syncer)");
+  }
+  if (const auto text = memory_.shortage(sessions_.live_count() + 1); !text.empty()) {
+    if (first) fragments_.clear();
+    return reject(peer, "memory", text);
+  }
+  if (first) fragments_.announce_layout();
+  if (bootstrap_.fenced_by(peer, header.incarnation, hello, growth_.known_fragments(hello, fits))) return;
+  // Another life of the syncer may have used our epoch: a learner we do not know that has seen one is the sign.
+  const bool known = ledger_.life_of(header.incarnation) != nullptr;
+  if (epoch() == 0 || hello.highest_epoch > epoch() || (hello.highest_epoch == epoch() && !known)) {
+    bump_epoch(hello.highest_epoch + 1);
+  }
+
+  Session& session = open_session(peer, header, hello, fits);
+  greet(peer, session, fits);
+}
+
+// `fits`: as the run is now; the learner's coming may make it grow.
+Session& Admission::open_session(PeerId peer, const Header& header, const Hello& hello, Growth::Fit& fits) {
+  Account& account = ledger_.account_for(header.incarnation, hello);
+  Session& session = sessions_.open(peer, account);
+  // The WELCOME may take long on a slow link; who was given up on it before has longer, as long as a learner waits for it.
+  session.liveness.start(now(), settings().heartbeat_interval_s, settings().heartbeat_timeout_s,
+                         settings().heartbeat_timeout_s * (1 + std::min(account.unheard, 5u)));
+  session.clock = hello.clock;
+  session.steps = hello.steps;
+  session.tokens = hello.tokens;
+  session.last_step = now();
+  for (;; fits = growth_.fit(hello)) {  // several additions may be due at once
+    account.fragments = fits.fragments;
+    session.beyond = fits.beyond;
+    session.beyond_adopted = !fits.beyond.empty() && hello.adopted.size() > fits.fragments && !hello.adopted[fits.fragments].none();
+    if (!growth_.grow_if_agreed(session.id)) break;
+  }
+  sessions_.fit_to_plan(session);
+  const std::uint32_t reported = growth_.known_fragments(hello, fits);
+  for (FragmentId p = 0; p < reported; ++p) {
+    if (fragments_.owns(p)) session.adopted[p] = hello.adopted[p];
+  }
+  account.adopted = session.adopted;
+  session.digests = hello.digests;
+  session.ranks = hello.ranks;
+  session.can_finish = hello.can_finish;
+  session.gives_state = hello.gives_state;
+  session.lanes.resize(hello.parts);
+  if (hello.parts > 1) session.tensors = indices_in(*fragments_.layout(), hello.layout);
+  for (BulkLane& lane : session.lanes) {
+    lane.peers.resize(settings().lanes);
+    lane.uplink.reset(settings().lanes, settings().chunk_bytes);
+    lane.uplink_credit.reset(settings().transfer_window_bytes(), settings().transfer_window_bytes());
+  }
+  session.lanes.front().downlink.reset(hello.downlink_credit, sender_window(settings()));
+  if (hello.parts > 1) bind_part(session, session.lanes.front(), hello.part);
+  sessions_.bind(peer, session);
+
+  // From an earlier life of the syncer; what the recovered weights contain comes with the anchors, but a contribution
+  // from before what the learner knows to be merged is a repetition in any case.
+  for (FragmentId p = 0; p < reported; ++p) {
+    if (fragments_.owns(p)) account.merged_to[p] = std::max(account.merged_to[p], hello.merged_to[p]);
+  }
+  return session;
+}
+
+void Admission::greet(PeerId peer, Session& session, const Growth::Fit& fits) {
+  const Account& account = *session.account;
+  Welcome welcome;
+  welcome.lane_token = session.lane_token;
+  welcome.layout = *fragments_.layout();
+  welcome.layout.tensors.resize(fits.tensors);
+  welcome.plan = first_of(fragments_.plan(), account.fragments);
+  for (const auto& extent : fragments_.extents()) {
+    if (extent.tensors < fits.tensors) welcome.grown_from.push_back(static_cast<std::uint32_t>(extent.tensors));
+  }
+  welcome.settings = settings().to_map();
+  for (FragmentId p = 0; p < account.fragments; ++p) {
+    welcome.versions.push_back(fragments_[p].state ? fragments_[p].state->version : Version{});
+    welcome.merged_to.push_back(account.merged_to[p]);
+  }
+  session.welcomed_at = welcome.versions;
+  rounds_.for_each_held([&](const Contribution& held) {
+    if (held.incarnation == account.incarnation && session.has(held.begin.fragment)) {
+      welcome.held.emplace_back(held.begin.fragment, held.begin.to);
+    }
+  });
+  send(peer, MessageType::kWelcome, &session, encode(welcome));
+  record(nlohmann::json{{"event", "join"},
+                        {"learner", account.learner},
+                        {"incarnation", hex(account.incarnation)},
+                        {"host", account.host},
+                        {"pid", account.pid},
+                        {"epoch", epoch()}});
+  log(LogLevel::kInfo, fmt::format("learner '{}' joined ({}, pid {})", account.learner, account.host, account.pid));
+  growth_.say_fit(account.learner, fits);
+  if (session.lanes.size() > 1 && settings().sends_changes()) {
+    log(LogLevel::kInfo, fmt::format("learner '{}' is sent whole versions in f32: its ranks hold parts of the model, and "
+                                     "downlink_dtype = {} encodes whole tensors",
+                                     account.learner, settings().get("downlink_dtype")));
+  }
+  bootstrap_.maybe_recover(session);
+}
+
+void Admission::bump_epoch(std::uint64_t at_least) {
+  const bool first = epoch() == 0;
+  context().next_epoch(at_least);
+  if (first) return;
+  log(LogLevel::kWarning, fmt::format("a learner has seen a later epoch; this syncer goes on as epoch {}", epoch()));
+  for (auto& [incarnation, account] : ledger_.accounts()) {  // bases of an earlier epoch are not merged
+    for (FragmentId p = 0; p < account.mailbox.size(); ++p) verdicts_.refuse_held(account, p, "the epoch has changed");
+  }
+  for (FragmentId p = 0; p < fragments_.size(); ++p) {
+    if (!fragments_[p].state) continue;
+    auto renamed = std::make_shared<FragmentState>(*fragments_[p].state);
+    renamed->version.epoch = epoch();
+    fragments_[p].state = std::move(renamed);
+    fragments_[p].retained.clear();
+    fragments_[p].change.reset();  // what somebody holds under the name it starts from may be of another life with this epoch
+    publisher_.publish(p, fragments_[p].round, fragments_[p].clock);
+  }
+}
+
+void Admission::forget_run() {
+  log(LogLevel::kWarning,
+      "the first learner left before all its weights had arrived, and this one has another model: the run "
+      "begins anew with it");
+  record(nlohmann::json{{"event", "forget"}});
+  rounds_.clear();
+  fragments_.clear();
+  sessions_.sweep();  // they point into the accounts
+  ledger_.clear();
+  publisher_.forget_deliveries();
+  bootstrap_.forget_election();
+  context().leave_epochs(0);  // versions of the two models never share a name
+}
+
+// From the order of HELLO's tensors to the run's.
+void Admission::bind_part(Session& session, BulkLane& lane, const Part& part) {
+  if (part.size() != session.tensors.size()) {
+    return violation(session, fmt::format("part {} names {} tensors, the model has {}", &lane - session.lanes.data(), part.size(),
+                                          session.tensors.size()));
+  }
+  lane.part.resize(part.size());
+  for (std::size_t i = 0; i < part.size(); ++i) lane.part[session.tensors[i]] = part[i];
+}
+
+void Admission::complete_lanes(Session& session) {
+  if (session.lanes.size() > 1) {
+    std::vector<Part> parts;
+    for (const BulkLane& lane : session.lanes) parts.push_back(lane.part);
+    Layout own = *fragments_.layout();  // without what the run has added since
+    own.tensors.resize(session.tensors.size());
+    if (const std::string fault = parts_fault(own, parts); !fault.empty()) {
+      reject(session.control, "parts",
+             fmt::format("the ranks of '{}' do not hold the model between them: {}", session.account->learner, fault));
+      return evictions_.end_session(session.id, "its parts are not the model", true);
+    }
+    const auto owned = owners(parts);
+    for (std::size_t part = 0; part < owned.size(); ++part) session.lanes[part].owned = owned[part];
+    log(LogLevel::kInfo, fmt::format("learner '{}': all {} parts of its {} ranks are connected", session.account->learner,
+                                     session.lanes.size(), session.ranks));
+  }
+  session.whole = true;
+  publisher_.line_up(session);
+  for (FragmentId p = 0; p < fragments_.size(); ++p) {
+    if (fragments_[p].state) publisher_.queue_image(session, p);
+  }
+  session.link.mark_joining();
+  publisher_.pump(session);
+  bootstrap_.elect_anchors();
+}
+
+}  // namespace diloco::syncer_core

@@ -1,0 +1,58 @@
+// From HELLO to a session with all its connections: who may join, under which name, and with which model.
+// It calls Bootstrap, Growth, Orders, the Publisher, Verdicts and PayloadMemory.
+#pragma once
+
+#include <cstdint>
+#include <map>
+
+#include "diloco/core/syncer/bootstrap.h"
+#include "diloco/core/syncer/growth.h"
+#include "diloco/core/syncer/orders.h"
+
+namespace diloco::syncer_core {
+
+class Admission : Component {
+ public:
+  Admission(const Component& base, Bootstrap& bootstrap, Growth& growth, Orders& orders, Publisher& publisher, Verdicts& verdicts,
+            PayloadMemory& memory)
+      : Component(base),
+        bootstrap_(bootstrap),
+        growth_(growth),
+        orders_(orders),
+        publisher_(publisher),
+        verdicts_(verdicts),
+        memory_(memory) {}
+
+  void on_hello(const FrameEvent& frame);
+  void on_lane(const FrameEvent& frame);
+  void resolve_pending(SessionId probed, bool alive);
+  void expire_probes();
+  TimePoint probes_end_at() const;
+  void newcomer_gone(PeerId peer) { pending_hellos_.erase(peer); }
+
+ private:
+  struct PendingHello {  // a newcomer with the id of a live learner, while the old session is probed
+    PeerId peer = 0;
+    Header header;
+    Hello hello;
+    SessionId probed = 0;
+    TimePoint deadline = 0.0;
+  };
+  void admit(PeerId peer, const Header& header, const Hello& hello);
+  Session& open_session(PeerId peer, const Header& header, const Hello& hello, Growth::Fit& fits);
+  void greet(PeerId peer, Session& session, const Growth::Fit& fits);
+  void bump_epoch(std::uint64_t at_least);
+  void forget_run();
+  void bind_part(Session& session, BulkLane& lane, const Part& part);
+  void complete_lanes(Session& session);
+
+  Bootstrap& bootstrap_;
+  Growth& growth_;
+  Orders& orders_;
+  Publisher& publisher_;
+  Verdicts& verdicts_;
+  PayloadMemory& memory_;
+  std::map<PeerId, PendingHello> pending_hellos_;
+};
+
+}  // namespace diloco::syncer_core

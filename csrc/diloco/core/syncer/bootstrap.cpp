@@ -1,0 +1,333 @@
+#include "diloco/core/syncer/bootstrap.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <utility>
+
+#include "diloco/core/digest.h"
+#include "diloco/core/syncer/event_line.h"
+
+namespace diloco::syncer_core {
+
+namespace {
+
+// Longer than a learner's longest back-off: those that trained on while the syncer was away are all here by then.
+constexpr Seconds kGatherS = 3.0;
+constexpr Seconds kSayFencedEveryS = 30.0;
+constexpr std::size_t kFencedKept = 4096;
+
+}  // namespace
+
+// Model and plan hold at once; weights, when learners have had the time to report newer ones.
+void Bootstrap::take_up(const SavedRun& run) {
+  fragments_.take_model(run.model);
+  context().leave_epochs(run.epoch);
+  for (FragmentId p = 0; p < fragments_.size(); ++p) {
+    fragments_[p].saved = run.fragments.at(p);
+    if (fragments_[p].saved) rounds_.number_after(fragments_[p].saved->round);
+  }
+}
+
+// A learner with more outer steps, of an epoch no earlier than this syncer's weights, comes from a syncer that this one does not
+// descend from. Joining would roll it back. It keeps its weights and tries again, until it finds that syncer or this one has been
+// started anew; what is merged here meanwhile changes nothing about that.
+bool Bootstrap::fenced_by(PeerId peer, Incarnation incarnation, const Hello& hello, std::uint32_t fragments) {
+  if (!options().keeps_state) return false;  // its epoch is a guess then, which a healthy learner that is late may exceed
+  std::string further = fenced_.contains(incarnation) ? fenced_[incarnation] : "";
+  for (FragmentId p = 0; p < fragments && further.empty(); ++p) {
+    const FragmentSlot& slot = fragments_[p];
+    const Version held = hello.adopted[p];
+    if (!slot.gone_on() || held.epoch < slot.first_epoch || held.n <= slot.state->version.n) continue;
+    further = fmt::format("learner '{}' came with version {} of fragment {} when it had {}", hello.learner_id, to_string(held), p,
+                          to_string(slot.state->version));
+  }
+  if (further.empty()) return false;
+  if (fenced_.size() < kFencedKept) fenced_[incarnation] = further;
+  const std::string text = fmt::format(
+      "the syncer is stale: {}. If the run has another syncer, stop this one. Else start it again while that learner can reach it: "
+      "the newest version that it hears of within 3 s goes on, all others are lost. To give up the learner's weights, start the "
+      "learner again",
+      further);
+  if (now() < say_fenced_at_) {
+    turn_away(peer, kStaleSyncer, text);
+  } else {
+    say_fenced_at_ = now() + kSayFencedEveryS;
+    reject(peer, kStaleSyncer, text);
+  }
+  return true;
+}
+
+// A learner that reports versions of an earlier epoch: the state was lost, so give the others a moment to report
+// theirs before electing. Weights taken from a fresh learner meanwhile give way as long as no outer step has been made
+// on them; weights recovered from an older version do not, since others have settled their accounts by them.
+void Bootstrap::maybe_recover(Session& session) {
+  bool has_versions = false;
+  for (FragmentId p = 0; p < fragments_.size(); ++p) {
+    const Version reported = session.adopted[p];
+    if (reported.none() || reported.epoch == epoch()) continue;
+    has_versions = true;
+    FragmentSlot& slot = fragments_[p];
+    if (!slot.state || reported <= slot.origin) continue;
+    if (slot.gone_on()) {
+      log(LogLevel::kWarning, fmt::format("fragment {}: learner '{}' holds the later version {}, but this syncer has already gone on from "
+                                          "{}; that progress is lost",
+                                          p, session.account->learner, to_string(reported), to_string(slot.origin)));
+      continue;
+    }
+    if (slot.init_from == 0) {
+      slot.gave_way = slot.state->version;
+      slot.state = nullptr;  // elect again; this learner now has the newest
+      for (auto& [id, other] : sessions_.all()) {
+        // Of an island some ranks may have all of it: it is finished there, or they would never adopt the same.
+        if (other.island() || other.control == 0) continue;
+        if (other.lanes.front().downlink.drop(p)) other.sent[p] = other.adopted[p];
+      }
+      for (auto& [incarnation, account] : ledger_.accounts()) verdicts_.refuse_held(account, p, "the weights it started from gave way");
+    }
+  }
+  bool missing = false;
+  for (FragmentId p = 0; p < fragments_.size(); ++p) {
+    missing = missing || (fragments_.owns(p) && !fragments_[p].state && fragments_[p].init_from == 0);
+  }
+  const bool stored = std::ranges::any_of(fragments_, [](const FragmentSlot& slot) { return slot.saved.has_value(); });
+  if ((has_versions || stored) && missing && !elect_at_) {
+    elect_at_ = now() + kGatherS;
+  }
+}
+
+// Whoever brought the model left before all of its first weights were here. Nothing of a real run hangs on it.
+bool Bootstrap::never_began() const {
+  if (sessions_.live_count() > 0 || options().shards > 1) return false;  // other shards may have all their weights
+  bool lacks = false;
+  for (FragmentId p = 0; p < fragments_.plan().cycle(); ++p) {
+    const FragmentSlot& slot = fragments_[p];
+    const bool merged = slot.merged_here || slot.origin.n > 0 || (slot.saved && slot.saved->state->version.n > 0);
+    if (merged || slot.init_result) return false;
+    lacks = lacks || (!slot.state && !slot.saved && slot.init_job == 0);
+  }
+  return lacks && std::ranges::all_of(rounds_.all(), [](const auto& entry) { return entry.second.phase == RoundPhase::kCollecting; });
+}
+
+void Bootstrap::elect_anchors() {
+  if (elect_at_ && now() < *elect_at_) return;
+  elect_at_.reset();
+  for (FragmentId p = 0; p < fragments_.size(); ++p) {
+    FragmentSlot& slot = fragments_[p];
+    if (!fragments_.owns(p) || slot.state || slot.init_from != 0 || slot.init_job != 0) continue;
+    Session* best = best_holder(p);
+    if (!best) continue;
+    if (slot.saved && slot.saved->state->version >= held_by(*best, p)) {
+      Begin begin;
+      begin.kind = PayloadKind::kAnchor;
+      begin.fragment = p;
+      begin.base = slot.saved->state->version;
+      begin.clock = slot.saved->clock;
+      begin.merged = slot.saved->merged;
+      decode_first(begin, {}, nullptr);
+      continue;
+    }
+    slot.init_from = best->id;
+    Pull pull;
+    pull.kind = PayloadKind::kAnchor;
+    pull.fragment = p;
+    send(best->control, MessageType::kPull, best, encode(pull), p, best->uplink_credit().grant_now());
+  }
+}
+
+// Of a session that has ended: what it was asked for and has not delivered.
+void Bootstrap::give_up_anchors(SessionId id) {
+  for (FragmentSlot& slot : fragments_) {
+    if (slot.init_from == id && slot.init_job == 0) slot.init_from = 0;
+  }
+}
+
+void Bootstrap::on_anchor(Session& session, const Begin& begin, BufferPtr bytes) {
+  FragmentSlot& slot = fragments_[begin.fragment];
+  if (slot.init_from != session.id || slot.init_job != 0) return;  // elected somebody else meanwhile
+  if (const std::size_t all = ledger_.incarnations_with(begin.merged); all > kMaxIncarnations) {
+    return violation(session, fmt::format("with the merged table of its anchor of fragment {} the run has {} "
+                                          "incarnations, at most {} are allowed",
+                                          begin.fragment, all, kMaxIncarnations));
+  }
+  decode_first(begin, session.account->learner, std::move(bytes));
+}
+
+void Bootstrap::on_init_done(const InitDone& done) {
+  const auto job = rounds_.end_job(done.job);
+  if (!job) return;
+  const FragmentId p = job->fragment;
+  if (done.result.finite && set_aside_if_damaged(p, done.result.image)) return elect_anchors();
+  if (!options().keeps_state || !done.result.finite) return begin_with(p, done.result);
+  fragments_[p].init_result = done.result;  // stored before anybody has it, like every version
+  publisher_.persist(p, {done.result.state, fragments_[p].init_begin->merged, fragments_[p].init_begin->clock, 0});
+}
+
+// False if it is not a fragment's first weights that were stored.
+bool Bootstrap::on_persisted(FragmentId p) {
+  const auto first = std::exchange(fragments_[p].init_result, std::nullopt);
+  if (first) begin_with(p, *first);
+  return first.has_value();
+}
+
+// `bytes`: of a learner's anchor; null: what was stored.
+void Bootstrap::decode_first(const Begin& begin, std::string learner, BufferPtr bytes) {
+  FragmentSlot& slot = fragments_[begin.fragment];
+  slot.init_begin = begin;
+  slot.init_learner = std::move(learner);
+  slot.init_job = rounds_.start_job({begin.fragment, 0, {}});
+  InitJob job;
+  job.in = slot.anchor;
+  job.out = slot.image_layout;
+  job.outer = outer_options(settings());
+  job.payload = std::move(bytes);
+  if (slot.saved) job.saved = slot.saved->state;
+  // Other weights never go by a version that somebody has adopted already.
+  job.version = {epoch(), std::max(begin.base.n, slot.gave_way.none() ? 0 : slot.gave_way.n + 1)};
+  job.chunk_bytes = settings().chunk_bytes;
+  emit(RunInit{slot.init_job, std::move(job)});
+}
+
+void Bootstrap::begin_with(FragmentId p, const InitResult& first) {
+  FragmentSlot& slot = fragments_[p];
+  const SessionId from = std::exchange(slot.init_from, 0);
+  slot.init_job = 0;
+  const Begin begin = *std::exchange(slot.init_begin, std::nullopt);
+  const bool stored = slot.init_learner.empty();
+  if (!first.finite && stored) {
+    log(LogLevel::kError, fmt::format("fragment {}: the stored weights do not fit into downlink_dtype = {}; they are taken from "
+                                      "a learner",
+                                      p, settings().get("downlink_dtype")));
+    slot.saved.reset();
+    return elect_anchors();
+  }
+  if (!first.finite) {
+    log(LogLevel::kError, fmt::format("fragment {}: the weights of learner '{}' are not finite; it is ejected", p, slot.init_learner));
+    if (const Session* session = sessions_.find_live(from)) {
+      Account& account = *session->account;
+      verdicts_.bury(account, "its initial weights are not finite (NaN or Inf)");
+      send(session->control, MessageType::kReject, session, encode(Reject{"ejected", account.tombstone}));
+      evictions_.end_session(from, account.tombstone, true);
+    }
+    return elect_anchors();
+  }
+  const Version base = before_this_life(p, begin.base);
+  for (const auto& [id, session] : sessions_.all()) {
+    if (held_by(session, p) <= base) continue;
+    return elect_anchors();  // somebody newer came while these weights were on their way; nobody has seen them
+  }
+  auto state = std::make_shared<FragmentState>(*first.state);
+  state->version.epoch = epoch();
+  slot.state = std::move(state);
+  slot.image = first.image;
+  slot.origin = base;
+  slot.first_epoch = epoch();
+  slot.clock = std::max(slot.clock, begin.clock);
+  context().progress().clock = std::max(context().progress().clock, slot.clock);
+  slot.due = std::max(slot.due, begin.clock > 0 ? fragments_.next_due_clock(p, begin.clock) : Clock{0});
+  for (const auto& [incarnation, to] : begin.merged) {
+    // The bytes contain these intervals; nothing before `to` may be merged again, nothing after it has been.
+    ledger_.settle(incarnation, p, to);
+  }
+  if (!stored && slot.saved) from_snapshot_.clear();  // a learner has brought newer weights
+  const bool recovered = !base.none();
+  const Version kept = slot.saved ? slot.saved->state->version : Version{};
+  slot.saved.reset();
+  if (recovered) {
+    // Merges of later versions, as far as the log shows any, went down with the old state.
+    record(nlohmann::json{{"event", "recover"},
+                          {"fragment", p},
+                          {"from_version", to_json(base)},
+                          {"version", to_json(slot.state->version)},
+                          {"from", stored ? "storage" : slot.init_learner}});
+  }
+  nlohmann::json line{
+      {"event", "init"}, {"fragment", p}, {"version", to_json(slot.state->version)}, {"from", recovered ? "recovered" : slot.init_learner}};
+  if (slot.state->outer_steps > 0) line["outer_steps"] = slot.state->outer_steps;
+  add_sums(line, first.sums);
+  record(line);
+  publisher_.publish(p, 0, slot.clock);
+  if (!stored && !kept.none()) {
+    log(LogLevel::kInfo, fmt::format("fragment {}: learner '{}' has version {}, newer than the stored {}; outer state from there, "
+                                     "any momentum faded",
+                                     p, slot.init_learner, to_string(base), to_string(kept)));
+  }
+  if (fragments_.without_weights() > 0) return;
+  log(LogLevel::kInfo, stored      ? "the global weights are recovered from storage"
+                       : recovered ? "the global weights are recovered from the learners' anchors"
+                                   : "the global weights are initialised from learner '" + slot.init_learner + "'");
+}
+
+// What this syncer gave out in its own epoch is its origin again, not something newer.
+Version Bootstrap::before_this_life(FragmentId p, Version held) const { return held.epoch == epoch() ? fragments_[p].origin : held; }
+
+// A life without state may have begun from a fresh learner and ended before that gave way. Such weights have the later epoch
+// and no outer step; beside trained ones they count as none.
+Version Bootstrap::held_by(const Session& session, FragmentId p) const {
+  const auto reported = [&](const Session& one) {
+    return one.control == 0 || one.damaged.contains(p) ? Version{} : before_this_life(p, one.adopted[p]);
+  };
+  const auto trained = [&](const auto& entry) { return entry.second.whole && reported(entry.second).n > 0; };
+  const Version held = reported(session);
+  return !held.none() && held.n == 0 && std::ranges::any_of(sessions_.all(), trained) ? Version{} : held;
+}
+
+// One with the newest version. Two syncers may have made a version of that name each: then one of the most numerous.
+Session* Bootstrap::best_holder(FragmentId p) {
+  Version newest_held;
+  std::map<Digest, std::vector<Session*>> parties;
+  for (Session& session : sessions_.live()) {
+    if (!session.whole || !session.has(p)) continue;
+    const Version held = held_by(session, p);
+    if (held < newest_held) continue;
+    if (std::exchange(newest_held, held) < held) parties.clear();
+    parties[held.none() || p >= session.digests.size() ? 0 : session.digests[p]].push_back(&session);
+  }
+  if (parties.empty()) return nullptr;
+  if (newest_held.n == 0 && !fragments_[p].saved) {  // damaged weights are better than untrained ones
+    for (auto& [id, session] : sessions_.all()) {
+      if (session.whole && session.damaged.contains(p) && session.adopted[p] > newest_held) return &session;
+    }
+  }
+  const auto& [digest, most] = *std::ranges::max_element(parties, {}, [](const auto& party) { return party.second.size(); });
+  for (const auto& [other, party] : parties) {
+    if (!contradict(digest, other)) continue;
+    log(LogLevel::kError,
+        fmt::format("fragment {}: {} learner(s) such as '{}' and {} such as '{}' hold different weights as version {}; the former "
+                    "count. Has this run had two syncers at a time?",
+                    p, most.size(), most.front()->account->learner, party.size(), party.front()->account->learner, to_string(newest_held)));
+  }
+  return most.front();
+}
+
+// An anchor that is no longer what its learner was sent gives way to any other copy of trained weights, however old.
+bool Bootstrap::set_aside_if_damaged(FragmentId p, const Image& image) {
+  FragmentSlot& slot = fragments_[p];
+  if (!contradict(slot.init_begin->digest, digest_of(image, slot.image_layout))) return false;
+  Session* sick = sessions_.find_live(slot.init_from);
+  if (sick) sick->damaged.insert(p);
+  const bool other_copy = slot.saved || std::ranges::any_of(sessions_.all(), [&](const auto& entry) {
+                            const Version held = held_by(entry.second, p);
+                            return entry.second.whole && (held.n > 0 || held == slot.init_begin->base);
+                          });
+  record(nlohmann::json{{"event", "damaged_anchor"},
+                        {"fragment", p},
+                        {"learner", slot.init_learner},
+                        {"version", to_json(slot.init_begin->base)},
+                        {"taken", !other_copy}});
+  log(LogLevel::kError, fmt::format("fragment {}: what learner '{}' holds as version {} is not what it was sent; {}. Check the "
+                                    "memory of its machine",
+                                    p, slot.init_learner, to_string(slot.init_begin->base),
+                                    other_copy ? "the newest other copy is taken" : "it is taken, as there is no other copy"));
+  if (!other_copy) return false;
+  if (sick) {  // the damage is in anchor - local too, and would come back as work
+    const Verdict verdict{p, 0, 0, DiscardReason::kRefused, true, "its anchor is no longer what it was sent"};
+    send(sick->control, MessageType::kVerdict, sick, encode(verdict), p);
+  }
+  slot.init_from = 0;
+  slot.init_job = 0;
+  slot.init_begin.reset();
+  return true;
+}
+
+}  // namespace diloco::syncer_core

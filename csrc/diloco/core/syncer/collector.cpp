@@ -1,0 +1,167 @@
+#include "diloco/core/syncer/collector.h"
+
+#include <algorithm>
+#include <cmath>
+#include <utility>
+
+namespace diloco::syncer_core {
+
+// Everybody with work contributes, however far behind its clock is: asking for clock >= t starves every learner slower
+// than the K-th fastest for ever.
+bool Collector::eligible(const Session& session, FragmentId p, Clock clock) const {
+  if (session.control == 0 || !session.whole || !session.has(p) || session.pulled[p]) return false;
+  if (session.rest && !session.rest->contains(p)) return false;  // it makes no more steps, and has brought everything
+  const Account& account = *session.account;
+  const Version adopted = session.adopted[p];
+  if (adopted.epoch != epoch() || adopted < account.merged_in[p] || fragments_.too_stale(adopted, p)) return false;
+  // In lockstep who is ahead of a round (late weights, a restart) and has no work left makes a step for it: it may hold for
+  // another round, which waits for one who holds for this one.
+  const bool ahead = settings().mode == Mode::kLockstep && session.steps > 0 && session.clock >= clock;
+  if (account.tokens <= account.merged_to[p] && !ahead) return false;
+  // Its last answer is being screened: a learner keeps two sent copies, one that may lie here and one that may replace it.
+  for (const auto& [job, info] : rounds_.jobs()) {
+    if (info.fragment == p && info.contribution.incarnation == account.incarnation) return false;
+  }
+  // Work that overwriting threw away after it was sent is not part of a newer copy: merge what lies here first.
+  // In lockstep nobody makes more than what is held while the round is open, but who finishes brings its steps of overlap.
+  const auto& held = account.mailbox[p];
+  if (held && settings().mode == Mode::kLockstep && !session.rest) return false;
+  // A newer copy would waste the upload that is here, on a link that was too slow for it.
+  if (held && pacer_.active() && !session.rest) return false;
+  if (held && (held->given_up || (settings().adopt != Adopt::kRebase && held->begin.base != adopted))) return false;
+  return true;
+}
+
+bool Collector::pull(Session& session, FragmentId p, std::uint64_t round, Clock clock) {
+  if (!memory_.payload_fits(session, p)) return false;  // asked again when memory is free
+  session.reserved += fragments_[p].contribution.bytes;
+  session.pulled[p] = round;
+  session.pulled_from[p] = session.adopted[p];
+  session.pulled_at[p] = now();
+  session.link.pulled(p, fragments_[p].contribution.bytes, now());
+  const auto& held = session.account->mailbox[p];
+  Pull pull;
+  pull.fragment = p;
+  pull.round = round;
+  pull.clock = clock;
+  pull.merged_to = session.account->merged_to[p];
+  pull.held_to = held ? held->begin.to : 0;
+  ReceiverCredit& credit = session.uplink_credit();
+  const std::uint64_t total = context().up_cap().open(now()) ? credit.grant_now() : credit.received() + credit.left();
+  send(session.control, MessageType::kPull, &session, encode(pull), p, total);
+  return true;
+}
+
+void Collector::pull_contributors() {
+  for (auto& [number, round] : rounds_.all()) {  // oldest round first: memory goes to it first
+    if (round.phase != RoundPhase::kCollecting) continue;
+    if (!round.idle.empty()) ask_idle_again(round);
+    std::vector<Session*> asked;
+    for (Session& session : sessions_.live()) {
+      if (round.pulled.contains(session.account->learner) && !session.pulled[round.fragment]) continue;
+      if (session.pulled[round.fragment]) {
+        // Asked in an earlier round and not answered yet: the answer counts for this one.
+        if (round.pulled.insert(session.account->learner).second) round.waiting.insert(session.id);
+        continue;
+      }
+      if (eligible(session, round.fragment, round.clock)) asked.push_back(&session);
+    }
+    // If there may not be memory for all: first who has nothing here and makes steps, of them whose last merge is longest
+    // ago.
+    if (asked.size() > 1 && memory_.scarce()) {
+      const auto turn = [this, p = round.fragment](const Session* session) {
+        return std::tuple(session->account->mailbox[p].has_value(), sessions_.stalled(*session), session->account->merged_in[p]);
+      };
+      std::stable_sort(asked.begin(), asked.end(), [&](const Session* a, const Session* b) { return turn(a) < turn(b); });
+    }
+    for (Session* session : asked) {
+      if (!pull(*session, round.fragment, round.id, round.clock)) break;
+      round.pulled.insert(session->account->learner);
+      round.waiting.insert(session->id);
+    }
+  }
+}
+
+// trigger = arrival: everybody by its own clock, whatever the others do.
+void Collector::pull_due() {
+  if (context().shutdown_at() || budget_.run_is_ending()) return;
+  struct Due {
+    Seconds since = 0.0;
+    Session* session = nullptr;
+    FragmentId fragment = 0;
+  };
+  std::vector<Due> all;
+  for (Session& session : sessions_.live()) {
+    const Account& account = *session.account;
+    for (FragmentId p = 0; p < fragments_.size(); ++p) {
+      if (!fragments_[p].state || session.clock < account.due[p] || account.mailbox[p]) continue;
+      if (!eligible(session, p, session.clock)) continue;
+      const auto steps = static_cast<double>(session.clock - account.due[p]);
+      all.push_back({steps * session.step_s.value_or(0.0), &session, p});
+    }
+  }
+  // There may not be memory for all: what is due longest comes first, and a small one does not overtake a large one.
+  std::stable_sort(all.begin(), all.end(), [](const Due& a, const Due& b) { return a.since > b.since; });
+  for (const Due& due : all) {
+    Session& session = *due.session;
+    if (!pull(session, due.fragment, 0, session.clock)) return;
+    session.account->due[due.fragment] = session.clock + steps_between_syncs(session);
+  }
+}
+
+// Armed fragments: what a learner keeps staged so that a pull is answered at once, between two boundaries. Each boundary
+// costs a copy, so nothing is armed whose pull may be far off; a pull that finds no copy is answered at the next boundary.
+void Collector::update_armed(std::optional<Clock> clock, Seconds step) {
+  const bool backlog = std::ranges::any_of(fragments_, [](const FragmentSlot& slot) { return slot.due_since != 0.0; });
+  for (Session& session : sessions_.live()) {
+    if (!session.whole) continue;
+    const Account& account = *session.account;
+    const auto can_be_asked = [&](FragmentId p) {
+      return fragments_[p].state && session.has(p) && fragments_[p].open_round == 0 && !session.pulled[p] && !account.mailbox[p] &&
+             session.adopted[p] >= account.merged_in[p];
+    };
+    const Seconds own = session.step_s.value_or(step);
+    std::set<FragmentId> armed;
+    if (settings().trigger == Trigger::kArrival) {
+      for (FragmentId p = 0; p < fragments_.size(); ++p) {
+        if (account.due[p] == session.clock + 1 && can_be_asked(p)) armed.insert(p);
+      }
+    } else if (!clock || settings().mode != Mode::kDecoupled || context().paused() || own < (backlog ? 1.5 : 0.5) * step) {
+      // Its next boundary comes soon enough.
+    } else if (backlog) {
+      for (const FragmentId p : pacer_.next_in_backlog(session, step)) {
+        if (can_be_asked(p)) armed.insert(p);
+      }
+    } else {
+      const double steps = std::max(1.0, step > 0.0 ? std::ceil(own / step - 0.25) : 1.0);
+      const Clock horizon = *clock + static_cast<Clock>(steps);
+      for (FragmentId p = 0; p < fragments_.size(); ++p) {
+        if (fragments_[p].due > *clock && fragments_[p].due <= horizon && can_be_asked(p)) armed.insert(p);
+      }
+    }
+    if (armed == session.armed) continue;
+    session.armed = armed;
+    send(session.control, MessageType::kArm, &session, encode(Arm{{armed.begin(), armed.end()}}));
+  }
+}
+
+// If nobody had tokens there is nothing to merge. Each makes one more step when it is asked again, so nobody holds for ever.
+void Collector::ask_idle_again(Round& round) {
+  const RoundView view = rounds_.view_of(round);
+  if (view.complete > 0 || view.waited_for > 0) return;
+  for (const std::string& learner : std::exchange(round.idle, {})) round.pulled.erase(learner);
+}
+
+// Steps of a learner between two of its syncs of a fragment: sync_every, or with DyLU (Async Local-SGD, Eq. 6)
+// floor(v / max v * sync_every), so that slow learners bring their work as often as fast ones.
+Clock Collector::steps_between_syncs(const Session& session) const {
+  const Seconds own = session.step_s.value_or(0.0);
+  if (settings().step_counts == StepCounts::kFixed || own <= 0.0) return settings().sync_every;
+  Seconds fastest = own;
+  for (const auto& [id, other] : sessions_.all()) {
+    if (other.control != 0 && other.step_s.has_value()) fastest = std::min(fastest, other.step_s.value_or(own));
+  }
+  return std::max<Clock>(1, static_cast<Clock>(fastest / own * settings().sync_every));
+}
+
+}  // namespace diloco::syncer_core

@@ -1,0 +1,59 @@
+// The syncer core has two layers. The tables below hold what several steps of a round share, and decide nothing. The components
+// above them each carry out one step, and own the state that only this step needs.
+#pragma once
+
+#include <string>
+#include <utility>
+
+#include "diloco/core/syncer/round_table.h"
+
+namespace diloco::syncer_core {
+
+// Each may use those before it.
+struct Tables {
+  explicit Tables(SyncerCoreOptions options) : context(std::move(options)) {}
+
+  Context context;
+  FragmentTable fragments{context};
+  Ledger ledger{context, fragments};
+  SessionTable sessions{context, fragments};
+  Budget budget{context, ledger, sessions};
+  RoundTable rounds{context, fragments, ledger, sessions, budget};
+};
+
+// The one way upwards: any component may find that a session must end, which concerns most of the others.
+class Evictions {
+ public:
+  // `cut`: its connections are closed, too. The Session stays valid until the end of the event.
+  virtual void end_session(SessionId id, const std::string& why, bool cut) = 0;
+
+ protected:
+  ~Evictions() = default;
+};
+
+// A component may use all tables, and the components that its constructor is given.
+class Component : protected InContext {
+ protected:
+  Component(Tables& tables, Evictions& evictions)
+      : InContext(tables.context),
+        fragments_(tables.fragments),
+        ledger_(tables.ledger),
+        sessions_(tables.sessions),
+        budget_(tables.budget),
+        rounds_(tables.rounds),
+        evictions_(evictions) {}
+
+  void violation(const Session& session, const std::string& text) const {
+    reject(session.control, "malformed", "protocol violation by '" + session.account->learner + "': " + text);
+    evictions_.end_session(session.id, "protocol violation: " + text, true);
+  }
+
+  FragmentTable& fragments_;
+  Ledger& ledger_;
+  SessionTable& sessions_;
+  Budget& budget_;
+  RoundTable& rounds_;
+  Evictions& evictions_;
+};
+
+}  // namespace diloco::syncer_core

@@ -1,0 +1,183 @@
+#include "diloco/core/syncer/finishing.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+
+#include "diloco/core/syncer/event_line.h"
+
+namespace diloco::syncer_core {
+
+void Finishing::on_finish(Session& session, const Header& header) {
+  session.account->finished = true;
+  session.rest.emplace();
+  if ((header.flags & kFinishStays) != 0) session.stay = {now(), static_cast<double>(header.offset) / 1000.0};
+  for (FragmentId p = 0; p < session.fragments() && !budget_.ended(); ++p) {
+    if (fragments_.owns(p) && fragments_[p].state) session.rest->insert(p);
+  }
+}
+
+void Finishing::collect_rest() {
+  for (Session& session : sessions_.live()) {
+    if (!session.rest || session.let_go) continue;
+    std::erase_if(*session.rest, [&](FragmentId p) { return !owes(session, p); });
+    for (const FragmentId p : *session.rest) {
+      Round* round = rounds_.find(fragments_[p].open_round);
+      if ((round && round->phase != RoundPhase::kCollecting) || !collector_.eligible(session, p, session.clock)) continue;
+      if (!collector_.pull(session, p, round ? round->id : 0, session.clock)) break;
+      if (!round) continue;
+      round->pulled.insert(session.account->learner);  // which may have brought an earlier part already
+      round->waiting.insert(session.id);
+    }
+    if (!session.rest->empty()) continue;
+    session.let_go = true;
+    send(session.control, MessageType::kFinishAck, &session, {}, 0, session.steps);
+    if (!session.stay || !session.whole || settings().trigger != Trigger::kArrival) continue;
+    for (FragmentId p = 0; p < fragments_.size(); ++p) {  // it has only been sent the versions that its own work made
+      if (fragments_[p].state) publisher_.queue_image(session, p);
+    }
+    publisher_.pump(session);
+  }
+}
+
+void Finishing::open_last_rounds() {
+  if (context().shutdown_at() || context().paused() || budget_.ended() || settings().trigger == Trigger::kArrival || !last_rounds_are_due())
+    return;
+  for (FragmentId p = 0; p < fragments_.size(); ++p) {
+    if (fragments_[p].state) open_last_round(p);
+  }
+}
+
+void Finishing::answer_stays() {
+  if (!sessions_.somebody_stays()) return;
+  const bool moving = !budget_.ended() && work_is_moving();
+  if (budget_.spent() && !budget_.ended() && !context().paused() && !context().shutdown_at()) {
+    if (moving || !budget_.run_is_ending()) return;
+    end_run();
+  }
+  const bool scheduled = !budget_.ended() && schedule_runs();
+  for (Session& session : sessions_.live()) {
+    if (!session.stay || !session.let_go || (moving && !scheduled)) continue;
+    const Account& account = *session.account;
+    bool held = false;
+    rounds_.for_each_held([&](const Contribution& one) { held = held || one.incarnation == account.incarnation; });
+    // While others train there is always a newer version, so the one with its own work will do.
+    bool back = true;
+    for (FragmentId p = 0; p < session.fragments() && back; ++p) {
+      if (fragments_[p].state) back = session.adopted[p] >= (scheduled ? account.merged_in[p] : fragments_[p].state->version);
+    }
+    if (!back || (held && scheduled)) continue;
+    session.stay.reset();
+    send(session.control, MessageType::kFinishAck, &session, held && !budget_.ended() ? why_unmerged() : std::string(), 0, session.steps)
+        .flags = budget_.ended() ? kFinishSettled | kFinishRunEnded : kFinishSettled;
+  }
+}
+
+// Whether work of the learner on the fragment is still to come. What is being screened may be refused; and if a merge under way
+// has an earlier part, whatever begins with that part will be.
+bool Finishing::owes(const Session& session, FragmentId p) const {
+  const Account& account = *session.account;
+  if (session.pulled[p]) return true;
+  if (account.merged_to[p] >= account.tokens) return false;
+  for (const auto& [job, info] : rounds_.jobs()) {
+    if (info.fragment == p && info.contribution.incarnation == account.incarnation) return true;
+  }
+  for (const auto& [number, round] : rounds_.all()) {
+    for (const auto& member : round.members) {
+      if (round.fragment == p && member.incarnation == account.incarnation) return member.begin.to < account.tokens;
+    }
+  }
+  return !account.mailbox[p] || account.mailbox[p]->begin.to < account.tokens;
+}
+
+bool Finishing::schedule_runs() const {
+  return !context().paused() &&
+         std::ranges::any_of(sessions_.all(), [this](const auto& entry) { return sessions_.makes_steps(entry.second); }) &&
+         sessions_.clock_now();
+}
+
+bool Finishing::last_rounds_are_due() const {
+  const auto unfinished = [](const auto& entry) { return entry.second.control != 0 && !entry.second.rest; };
+  if (!sessions_.somebody_stays()) return std::ranges::none_of(sessions_.all(), unfinished);
+  if (budget_.spent()) return budget_.run_is_ending();
+  if (settings().mode == Mode::kDecoupled) return !schedule_runs();
+  return std::ranges::none_of(sessions_.all(), [&](const auto& entry) { return unfinished(entry) && entry.second.steps > 0; });
+}
+
+// A learner that has finished and whose work is all merged has done its part of the quorum. After the budget nobody else will come.
+std::size_t Finishing::last_quorum(FragmentId p) const {
+  const auto done = static_cast<std::size_t>(std::ranges::count_if(ledger_.accounts(), [&](const auto& entry) {
+    const Account& account = entry.second;
+    return account.finished && !account.mailbox[p] && account.merged_to[p] >= account.tokens && !ledger_.is_superseded(entry.first);
+  }));
+  return budget_.spent() || done >= fragments_.quorum_of(p) ? 1 : fragments_.quorum_of(p) - done;
+}
+
+void Finishing::open_last_round(FragmentId p) {
+  std::size_t members = 0;
+  bool wanted = false;
+  Clock clock = fragments_[p].opened_at;
+  for (const auto& [incarnation, account] : ledger_.accounts()) {
+    const auto& held = account.mailbox[p];
+    if (!held) continue;
+    ++members;
+    wanted = wanted || account.finished || budget_.run_is_ending();
+    clock = std::max(clock, held->begin.clock);
+  }
+  if (!wanted) return;
+  for (const auto& [id, session] : sessions_.all()) {
+    if (sessions_.makes_steps(session) && session.has(p) && !session.account->mailbox[p]) ++members;
+    if (session.control == 0 || !session.rest || !session.rest->contains(p)) continue;
+    // More is to come. If there is no memory for it, one round at a time makes room.
+    const bool merges = std::ranges::any_of(rounds_.all(), [](const auto& entry) { return entry.second.phase != RoundPhase::kCollecting; });
+    if (session.pulled[p] || merges || !collector_.eligible(session, p, clock) || memory_.payload_fits(session, p)) return;
+  }
+  if (fragments_[p].open_round == 0) {
+    if (members < last_quorum(p)) return;
+    Round& round = rounds_.add(p, clock, now());
+    round.quorum = fragments_.quorum_of(p);
+    fragments_[p].opened_at = clock;
+    fragments_[p].due = fragments_.next_due_clock(p, clock);
+    if (!budget_.spent()) collector_.pull_contributors();
+    rounds_.record_opening(round, round.pulled);
+  }
+  Round& round = rounds_.at(fragments_[p].open_round);
+  if (round.phase != RoundPhase::kCollecting) return;
+  rounds_.lower_quorum(round, last_quorum(p));
+  merging_.check_rounds(sessions_.xi_step());
+}
+
+// Something is being delivered or merged, and will end without another step of any learner.
+bool Finishing::work_is_moving() const {
+  const auto delivers = [](const auto& entry) { return entry.second.control != 0 && entry.second.rest && !entry.second.let_go; };
+  const auto goes_on = [this](const auto& entry) {
+    const Round& round = entry.second;
+    if (round.phase != RoundPhase::kCollecting) return true;
+    const RoundView view = rounds_.view_of(round);
+    return (settings().mode == Mode::kDecoupled || budget_.run_is_ending()) && view.complete > 0 && view.waited_for > 0;
+  };
+  return !rounds_.jobs().empty() || fragments_.without_weights() > 0 || std::ranges::any_of(sessions_.all(), delivers) ||
+         std::ranges::any_of(rounds_.all(), goes_on);
+}
+
+void Finishing::end_run() {
+  budget_.end();
+  rounds_.clear();  // they hold nothing
+  record(nlohmann::json{{"event", "end"}, {"tokens", context().progress().tokens}});
+  log(LogLevel::kInfo, fmt::format("the run has ended after {} tokens (max_tokens = {}), and its weights are final",
+                                   context().progress().tokens, settings().max_tokens));
+  for (const Session& session : sessions_.live()) {
+    if (session.rest || session.steps == 0) continue;
+    log(LogLevel::kWarning,
+        fmt::format("learner '{}' did not finish in time, so its last work is not in the final weights", session.account->learner));
+  }
+}
+
+std::string Finishing::why_unmerged() const {
+  if (context().paused()) return "merging is paused by an order";
+  if (context().shutdown_at()) return "the syncer is stopping";
+  if (settings().mode == Mode::kLockstep && !last_rounds_are_due()) return "in lockstep its rounds wait for learners that make no steps";
+  return fmt::format("fewer than min_quorum = {} learners are training or have finished", settings().min_quorum);
+}
+
+}  // namespace diloco::syncer_core

@@ -1,0 +1,179 @@
+#include "diloco/core/syncer/fragment_table.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+
+#include "diloco/core/syncer/event_line.h"
+
+namespace diloco::syncer_core {
+
+bool FragmentTable::owns(FragmentId p) const { return p < plan_.size() && plan_.fragments[p].shard == options().shard; }
+
+std::shared_ptr<const FragmentState> FragmentTable::newest(FragmentId p) const {
+  if (p >= slots_.size()) return nullptr;
+  return !slots_[p].state && slots_[p].saved ? slots_[p].saved->state : slots_[p].state;
+}
+
+std::uint32_t FragmentTable::owned(std::uint32_t of_first) const {
+  std::uint32_t count = 0;
+  for (FragmentId p = 0; p < std::min(of_first, plan_.size()); ++p) count += owns(p);
+  return count;
+}
+
+std::uint32_t FragmentTable::without_weights() const {
+  std::uint32_t count = 0;
+  for (FragmentId p = 0; p < plan_.size(); ++p) count += owns(p) && !slots_[p].state;
+  return count;
+}
+
+bool FragmentTable::added(FragmentId p) const { return p >= plan_.cycle(); }
+
+// A quorum of it: in lockstep a round waits for everybody who has it, and for nobody else.
+std::uint32_t FragmentTable::quorum_of(FragmentId p) const {
+  return settings().mode == Mode::kLockstep && added(p) ? 1 : settings().min_quorum;
+}
+
+bool FragmentTable::too_stale(const Version& base, FragmentId p) const {
+  const FragmentSlot& slot = slots_[p];
+  if (!slot.state) return true;  // the weights it started from have just given way to newer ones
+  if (base == slot.state->version) return false;
+  if (settings().anchor == Anchor::kSyncer && !slot.retained.contains(base)) return true;
+  const std::uint64_t limit = settings().staleness_limit();
+  return limit > 0 && slot.state->version.n > base.n + limit;
+}
+
+Clock FragmentTable::first_due_clock(FragmentId p) const {
+  return settings().mode == Mode::kLockstep ? lockstep_next_staging(p, 1, settings(), plan_.cycle())
+                                            : first_due(p, settings().sync_every, plan_.cycle());
+}
+
+Clock FragmentTable::next_due_clock(FragmentId p, Clock opened_at) const {
+  return settings().mode == Mode::kLockstep ? lockstep_next_staging(p, opened_at + 1, settings(), plan_.cycle())
+                                            : next_due(p, opened_at, settings().sync_every, plan_.cycle());
+}
+
+std::uint64_t FragmentTable::largest_contribution() const {
+  std::uint64_t largest = 0;
+  for (FragmentId p = 0; p < slots_.size(); ++p) largest = std::max(largest, owns(p) ? slots_[p].contribution.bytes : 0);
+  return largest;
+}
+
+std::uint64_t FragmentTable::retained_bytes() const {
+  std::uint64_t bytes = 0;
+  for (const auto& slot : slots_) {
+    for (const auto& [version, image] : slot.retained) bytes += image->size();
+  }
+  return bytes;
+}
+
+// What a WELCOME says to everybody. No token, no session: nothing can be done with it.
+std::string FragmentTable::run_outline() const {
+  Welcome outline;
+  outline.layout = *layout_;
+  outline.plan = plan_;
+  for (std::size_t i = 0; i + 1 < extents_.size(); ++i) outline.grown_from.push_back(static_cast<std::uint32_t>(extents_[i].tensors));
+  outline.settings = settings().to_map();
+  for (const auto& slot : slots_) outline.versions.push_back(slot.state ? slot.state->version : Version{});
+  outline.merged_to.resize(plan_.size());
+  return encode(outline);
+}
+
+// A copy that never changes, for whoever stores it.
+std::shared_ptr<const RunModel> FragmentTable::model() {
+  if (!model_ || model_->plan.size() != plan_.size()) model_ = std::make_shared<RunModel>(RunModel{*layout_, plan_, extents_});
+  return model_;
+}
+
+void FragmentTable::set_layout(const Layout& given) {
+  plan_ = make_plan(given, settings().fragmenter, settings().num_fragments, options().shards);
+  layout_ = given;
+  extents_ = {{layout_->tensors.size(), plan_.size()}};
+  slots_.clear();
+  fill_slots();
+}
+
+// Of an earlier life, or from before a growth that is taken back.
+void FragmentTable::take_model(const RunModel& taken) {
+  layout_ = taken.layout;
+  plan_ = taken.plan;
+  extents_ = taken.extents;
+  slots_.resize(std::min<std::size_t>(slots_.size(), plan_.size()));
+  fill_slots();
+}
+
+void FragmentTable::append(const std::vector<TensorSpec>& tensors) {
+  layout_->tensors.insert(layout_->tensors.end(), tensors.begin(), tensors.end());
+  plan_ = grow_plan(plan_, *layout_, settings().fragmenter);
+  extents_.push_back({layout_->tensors.size(), plan_.size()});
+  fill_slots();
+}
+
+// Another model may do.
+void FragmentTable::clear() {
+  layout_.reset();
+  plan_ = {};
+  extents_.clear();
+  slots_.clear();
+  model_.reset();
+}
+
+void FragmentTable::announce_layout() {
+  nlohmann::json fragments = nlohmann::json::array();
+  for (const auto& fragment : plan_.fragments) {
+    nlohmann::json names = nlohmann::json::array();
+    for (const auto tensor : fragment.tensors) names.push_back(layout_->tensors[tensor].name);
+    fragments.push_back({{"tensors", names}, {"numel", fragment.numel}, {"shard", fragment.shard}});
+  }
+  nlohmann::json tensors = nlohmann::json::array();
+  for (const auto& tensor : layout_->tensors) {
+    tensors.push_back({{"name", tensor.name}, {"shape", tensor.shape}, {"dtype", dtype_name(tensor.dtype)}, {"aliases", tensor.aliases}});
+  }
+  record(nlohmann::json{{"event", "plan"}, {"fragments", fragments}, {"layout", tensors}});
+  std::string text =
+      fmt::format("layout: {} tensors, {} elements in {} fragments", layout_->tensors.size(), layout_->numel(), plan_.size());
+  if (options().shards > 1) {
+    text += fmt::format(", {} of them on this shard, {} of {}", owned(), options().shard, options().shards);
+  }
+  log(LogLevel::kInfo, text);
+  if (settings().merge == MergeKind::kIso) say_isotropic();
+  Settings of_preset;
+  of_preset.set("preset", settings().get("preset"));
+  if (settings().merge_overrides == of_preset.merge_overrides) return;  // common names, which few models have all of
+  for (const auto& rule : unmatched_rules(*layout_, settings())) {
+    log(LogLevel::kWarning, fmt::format("merge_overrides: \"{}\" matches no parameter of this model, such as '{}'; rules are "
+                                        "separated by semicolons",
+                                        rule, layout_->tensors.front().name));
+  }
+}
+
+void FragmentTable::say_isotropic() const {
+  constexpr std::size_t kNamed = 12;
+  std::size_t isotropic = 0;
+  std::vector<std::string> others;
+  for (FragmentId p = 0; p < plan_.size(); ++p) {
+    const PayloadLayout payload = payload_layout(*layout_, plan_, p, PayloadKind::kContribution, settings());
+    const IsoPlan iso = iso_plan(*layout_, payload, settings());
+    isotropic += iso.tensors.size();
+    for (std::size_t i = 0; i < payload.segments.size(); ++i) {
+      const TensorSpec& tensor = layout_->tensors[payload.segments[i].tensor];
+      if (tensor.shape.size() >= 2 && !iso.has(i)) others.push_back(fmt::format("'{}'", tensor.name));
+    }
+  }
+  const std::size_t count = others.size();
+  if (count > kNamed) others.resize(kNamed), others.push_back("...");
+  log(LogLevel::kInfo, fmt::format("{} tensors get the isotropic merge and iso_gain = {} times the outer step. Embeddings and output "
+                                   "layers should be among the {} matrices that do not (merge_overrides): {}",
+                                   isotropic, settings().iso_gain, count, fmt::join(others, ", ")));
+}
+
+// Those of fragments that have none yet.
+void FragmentTable::fill_slots() {
+  for (FragmentId p = static_cast<FragmentId>(slots_.size()); p < plan_.size(); ++p) {
+    FragmentSlot& slot = slots_.emplace_back();
+    static_cast<FragmentFormat&>(slot) = fragment_format(*layout_, plan_, p, settings());
+    slot.due = first_due_clock(p);
+  }
+}
+
+}  // namespace diloco::syncer_core

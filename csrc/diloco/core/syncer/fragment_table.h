@@ -1,0 +1,97 @@
+// The run's model: its layout, the plan of fragments, and a slot with the weights of each fragment of this shard.
+// It uses the Context only.
+#pragma once
+
+#include <cstdint>
+#include <map>
+#include <memory>
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "diloco/core/syncer/context.h"
+#include "diloco/core/usual_norm.h"
+#include "diloco/merge/merge_job.h"
+
+namespace diloco::syncer_core {
+
+struct FragmentSlot : FragmentFormat {
+  std::shared_ptr<const FragmentState> state;
+  Image image;                               // of state; with a compressed downlink the shadow, what its holders hold
+  std::shared_ptr<const std::string> begin;  // encoded Begin of the image
+  // Compressed downlink, once a round has been merged: what takes the holders of the version before to the image.
+  struct Change {
+    Version previous;
+    Image bytes;
+    std::shared_ptr<const std::string> begin;
+  };
+  std::optional<Change> change;
+  std::map<Version, ConstBufferPtr> retained;  // anchor = syncer: images of earlier versions somebody works from
+  Clock clock = 0;                             // of the round that made it
+  std::uint64_t round = 0;
+  Clock due = 0;
+  TimePoint due_since = 0.0;      // since when T_K >= due without an open round; 0 = not due
+  std::uint64_t open_round = 0;   // 0 = none
+  Clock opened_at = 0;            // clock of the last opening
+  Version origin;                 // holder's version the first state came from
+  std::uint64_t first_epoch = 0;  // in which it came
+  Version gave_way;               // version of first weights that a holder's have replaced
+  bool merged_here = false;       // an outer step was made in this epoch
+  SessionId init_from = 0;        // session asked for its anchor
+  JobId init_job = 0;
+  std::optional<Begin> init_begin;
+  std::string init_learner;               // empty: what was stored
+  std::optional<InitResult> init_result;  // until it is persisted
+  std::optional<SavedFragment> saved;     // of an earlier life, until this one has weights
+  Seconds merge_s = 0.0;                  // of its last merge, without the wait for earlier merges
+  UsualNorm usual;                        // of what was merged
+
+  // Learners have settled their accounts by these weights, or are about to: they give way to no others.
+  bool gone_on() const { return state && (merged_here || open_round != 0 || !origin.none()); }
+};
+
+class FragmentTable : InContext {
+ public:
+  explicit FragmentTable(Context& context) : InContext(context) {}
+
+  const std::optional<Layout>& layout() const { return layout_; }  // none before the first learner
+  const Plan& plan() const { return plan_; }
+  const std::vector<RunModel::Extent>& extents() const { return extents_; }  // as the run began, and after each growth
+  // Slots are by number in the plan. Those of other shards stay empty.
+  FragmentSlot& operator[](FragmentId p) { return slots_[p]; }
+  const FragmentSlot& operator[](FragmentId p) const { return slots_[p]; }
+  std::size_t size() const { return slots_.size(); }
+  auto begin() { return slots_.begin(); }
+  auto end() { return slots_.end(); }
+  std::uint32_t owned() const { return owned(plan_.size()); }
+  bool owns(FragmentId p) const;
+  std::shared_ptr<const FragmentState> newest(FragmentId p) const;
+  std::uint32_t owned(std::uint32_t of_first) const;
+  std::uint32_t without_weights() const;
+  bool added(FragmentId p) const;
+  std::uint32_t quorum_of(FragmentId p) const;
+  bool too_stale(const Version& base, FragmentId p) const;
+  Clock first_due_clock(FragmentId p) const;
+  Clock next_due_clock(FragmentId p, Clock opened_at) const;
+  std::uint64_t largest_contribution() const;
+  std::uint64_t retained_bytes() const;
+  std::string run_outline() const;
+  std::shared_ptr<const RunModel> model();
+  void set_layout(const Layout& given);
+  void take_model(const RunModel& taken);
+  void append(const std::vector<TensorSpec>& tensors);
+  void clear();
+  void announce_layout();
+
+ private:
+  void say_isotropic() const;
+  void fill_slots();
+
+  std::optional<Layout> layout_;
+  Plan plan_;
+  std::vector<RunModel::Extent> extents_;
+  std::shared_ptr<const RunModel> model_;
+  std::vector<FragmentSlot> slots_;
+};
+
+}  // namespace diloco::syncer_core

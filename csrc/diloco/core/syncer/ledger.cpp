@@ -1,0 +1,154 @@
+#include "diloco/core/syncer/ledger.h"
+
+#include <algorithm>
+#include <utility>
+
+namespace diloco::syncer_core {
+
+namespace {
+
+std::uint64_t furthest(const std::vector<std::uint64_t>& merged_to) { return merged_to.empty() ? 0 : std::ranges::max(merged_to); }
+
+}  // namespace
+
+const Life* Ledger::life_of(Incarnation incarnation) const {
+  if (const auto it = accounts_.find(incarnation); it != accounts_.end()) return &it->second;
+  const auto it = past_.find(incarnation);
+  return it == past_.end() ? nullptr : &it->second;
+}
+
+// The account of an incarnation that is being admitted: new, or as it was left. Those of the learner's other lives are
+// superseded.
+Account& Ledger::account_for(Incarnation incarnation, const Hello& hello) {
+  for (const auto& [other, account] : accounts_) {
+    if (account.learner == hello.learner_id) superseded_.insert(other);
+  }
+  superseded_.erase(incarnation);
+  Account& account = accounts_[incarnation];
+  if (const auto row = settled_.find(incarnation); row != settled_.end()) {
+    account.merged_to = std::move(row->second);
+    settled_.erase(row);
+    if (auto life = past_.extract(incarnation))
+      static_cast<Life&>(account) = std::move(life.mapped());
+    else
+      account.in_table = true;
+    account.tokens = std::max(account.tokens, furthest(account.merged_to));  // the run has counted those
+  }
+  account.learner = hello.learner_id;
+  account.incarnation = incarnation;
+  account.host = hello.host;
+  account.pid = hello.pid;
+  account.last_contact = now();
+  count_tokens(account, hello.tokens);
+  account.steps = std::max(account.steps, hello.steps);
+  fit(account, hello.clock);
+  return account;
+}
+
+// The life has trained on at least so many tokens.
+void Ledger::count_tokens(Life& life, std::uint64_t tokens) {
+  if (tokens <= life.tokens) return;
+  context().progress().add(tokens - life.tokens);
+  life.tokens = tokens;
+}
+
+// Weights taken over contain this incarnation's work up to `to`. So the run's count of tokens outlives the syncer.
+void Ledger::settle(Incarnation incarnation, FragmentId p, std::uint64_t to) {
+  if (const auto it = accounts_.find(incarnation); it != accounts_.end()) {
+    it->second.in_table = true;
+    it->second.merged_to[p] = to;
+    count_tokens(it->second, to);
+    return;
+  }
+  auto& merged_to = settled_[incarnation];
+  if (const auto it = past_.find(incarnation); it != past_.end()) {
+    it->second.in_table = true;
+    count_tokens(it->second, to);
+  } else {
+    context().progress().add(to - std::min(to, furthest(merged_to)));
+  }
+  merged_to.resize(fragments_.plan().size(), 0);
+  merged_to[p] = to;
+}
+
+// Lives with a successor shrink to what must be remembered, once nothing of theirs is held.
+void Ledger::settle_superseded(const std::set<Incarnation>& used) {
+  std::erase_if(superseded_, [&](Incarnation incarnation) {
+    const auto it = accounts_.find(incarnation);
+    if (it == accounts_.end()) return true;
+    if (used.contains(incarnation)) return false;
+    settled_[incarnation] = std::move(it->second.merged_to);
+    past_[incarnation] = std::move(static_cast<Life&>(it->second));
+    accounts_.erase(it);
+    return true;
+  });
+}
+
+MergedTable Ledger::merged_table(FragmentId p) const {
+  MergedTable table;
+  for (const auto& [incarnation, account] : accounts_) {
+    if (account.merged_to[p] > 0) table.emplace_back(incarnation, account.merged_to[p]);
+  }
+  for (const auto& [incarnation, merged_to] : settled_) {
+    if (merged_to[p] > 0) table.emplace_back(incarnation, merged_to[p]);
+  }
+  return table;
+}
+
+std::size_t Ledger::incarnations() const { return accounts_.size() + settled_.size(); }
+
+// Incarnations to remember once this table, and those of the anchors being decoded, are taken over.
+std::size_t Ledger::incarnations_with(const MergedTable& table) const {
+  std::vector<Incarnation> fresh;
+  const auto add = [&](const MergedTable& rows) {
+    for (const auto& [incarnation, to] : rows) {
+      if (!accounts_.contains(incarnation) && !settled_.contains(incarnation)) fresh.push_back(incarnation);
+    }
+  };
+  add(table);
+  for (FragmentId p = 0; p < fragments_.size(); ++p) {
+    if (fragments_[p].init_begin) add(fragments_[p].init_begin->merged);
+  }
+  std::sort(fresh.begin(), fresh.end());
+  const auto end = std::unique(fresh.begin(), fresh.end());
+  return incarnations() + static_cast<std::size_t>(end - fresh.begin());
+}
+
+// Forgets incarnations that are gone without a trace in the weights, once there are too many. What they processed
+// leaves the ledger with them.
+bool Ledger::make_room(const std::set<Incarnation>& used) {
+  std::erase_if(past_, [&](const auto& entry) {
+    if (entry.second.left_a_trace()) return false;
+    settled_.erase(entry.first);
+    return true;
+  });
+  std::erase_if(accounts_, [&](const auto& entry) { return !entry.second.left_a_trace() && !used.contains(entry.first); });
+  return incarnations() < kMaxIncarnations;
+}
+
+void Ledger::fit_to_plan() {
+  for (auto& [incarnation, account] : accounts_) fit(account, account.clock);
+  for (auto& [incarnation, merged_to] : settled_) merged_to.resize(fragments_.plan().size(), 0);
+  for (auto& [incarnation, life] : past_) life.merged_in.resize(fragments_.plan().size());
+}
+
+void Ledger::clear() {
+  accounts_.clear();
+  superseded_.clear();
+  settled_.clear();
+  past_.clear();
+  context().progress() = {};
+}
+
+// What is kept by fragment becomes as long as the plan; `clock`: the learner's.
+void Ledger::fit(Account& account, Clock clock) const {
+  account.merged_to.resize(fragments_.plan().size(), 0);
+  account.merged_in.resize(fragments_.plan().size());
+  account.mailbox.resize(fragments_.plan().size());
+  account.adopted.resize(fragments_.plan().size());
+  for (FragmentId p = static_cast<FragmentId>(account.due.size()); p < fragments_.plan().size(); ++p) {
+    account.due.push_back(clock == 0 ? fragments_.first_due_clock(p) : fragments_.next_due_clock(p, clock));
+  }
+}
+
+}  // namespace diloco::syncer_core

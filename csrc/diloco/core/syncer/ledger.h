@@ -1,0 +1,54 @@
+// The token ledger: for every incarnation of every learner, how many tokens it has trained on and how far they are merged.
+//
+// A learner that is killed and started again is a new incarnation. The earlier one may still come back, if it was only frozen, and is
+// then treated as if it had never been away. So nothing that decides about it is ever forgotten, and as little as possible is kept.
+// It reads the FragmentTable, and keeps the run's count of tokens in the Context.
+#pragma once
+
+#include <cstdint>
+#include <map>
+#include <ranges>
+#include <set>
+#include <vector>
+
+#include "diloco/core/syncer/fragment_table.h"
+
+namespace diloco::syncer_core {
+
+class Ledger : InContext {
+ public:
+  Ledger(Context& context, const FragmentTable& fragments) : InContext(context), fragments_(fragments) {}
+
+  // Of each learner's newest incarnation, and of earlier ones while something of theirs is held.
+  auto accounts() { return std::ranges::subrange(accounts_.begin(), accounts_.end()); }
+  Account& account(Incarnation incarnation) { return accounts_.at(incarnation); }
+  const std::map<Incarnation, Life>& past() const { return past_; }
+  bool is_superseded(Incarnation incarnation) const { return superseded_.contains(incarnation); }
+  bool has_superseded() const { return !superseded_.empty(); }
+  bool has_room_for(Incarnation incarnation) const {
+    return accounts_.contains(incarnation) || settled_.contains(incarnation) || incarnations() < kMaxIncarnations;
+  }
+  const Life* life_of(Incarnation incarnation) const;
+  Account& account_for(Incarnation incarnation, const Hello& hello);
+  void count_tokens(Life& life, std::uint64_t tokens);
+  void settle(Incarnation incarnation, FragmentId p, std::uint64_t to);
+  void settle_superseded(const std::set<Incarnation>& used);
+  MergedTable merged_table(FragmentId p) const;
+  std::size_t incarnations() const;
+  std::size_t incarnations_with(const MergedTable& table) const;
+  bool make_room(const std::set<Incarnation>& used);
+  void fit_to_plan();
+  void clear();
+
+ private:
+  void fit(Account& account, Clock clock) const;
+
+  const FragmentTable& fragments_;
+  std::map<Incarnation, Account> accounts_;
+  std::set<Incarnation> superseded_;  // accounts of incarnations with a successor, until nothing of theirs is held
+  // Of all other incarnations: per fragment, merged_to. Their number grows with every kill, so a row is small.
+  std::map<Incarnation, std::vector<std::uint64_t>> settled_;
+  std::map<Incarnation, Life> past_;  // of those of them that said HELLO here; a merged table names the others
+};
+
+}  // namespace diloco::syncer_core

@@ -1,0 +1,272 @@
+#include "diloco/core/syncer/machine.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+
+#include "diloco/core/syncer/event_line.h"
+
+namespace diloco::syncer_core {
+
+namespace {
+
+bool changes_nothing(MessageType type) {
+  switch (type) {
+    case MessageType::kCredit:
+    case MessageType::kHeartbeat:
+    case MessageType::kStatus:
+    case MessageType::kDonorRequest:
+    case MessageType::kProbe:
+      return true;
+    default:
+      return false;
+  }
+}
+
+}  // namespace
+
+std::vector<SyncerAction> Machine::handle(const SyncerEvent& event, TimePoint time) {
+  context().set_time(time);
+  pacer_.begin_event();
+  if (context().start()) {
+    record(nlohmann::json{{"event", "start"}, {"epoch", epoch()}, {"settings", settings().to_map()}});
+    orders_.obey_stored_orders();
+    say_gains();
+    if (fragments_.layout()) fragments_.announce_layout();  // that of an earlier life
+  }
+  const bool news = dispatch(event);
+  if (news || sessions_.some_have_ended() || now() >= next_tick_) {
+    on_tick();
+    next_tick_ = next_deadline();
+  }
+  sessions_.sweep();
+  if (ledger_.has_superseded()) ledger_.settle_superseded(rounds_.incarnations_in_use());
+  return context().take_actions(relay_.held_colour());
+}
+
+TimePoint Machine::next_deadline() const {
+  if (stopped_) return kNever;
+  TimePoint at = std::min(
+      {presence_.next_look(), admission_.probes_end_at(), publisher_.turns_end_at(), bootstrap_.elects_at(), status_.next_reminder()});
+  for (const auto& [id, round] : rounds_.all()) {
+    // One that has passed was looked at: the round waits for something else (lockstep, a member that went).
+    if (round.phase == RoundPhase::kCollecting && round.deadline && *round.deadline > now()) at = std::min(at, *round.deadline);
+  }
+  at = std::min(at, pacer_.busy_until().value_or(kNever));
+  if (const TimePoint until = budget_.awaited_until(); until > now()) at = std::min(at, until);
+  for (const TokenBucket* cap : {&context().up_cap(), &context().down_cap()}) {
+    if (!cap->open(now())) at = std::min(at, cap->opens_at());
+  }
+  if (context().shutdown_at()) at = std::min(at, *context().shutdown_at());
+  return at;
+}
+
+// False if nothing that rounds go by has changed. Signs of life and the chunks in the middle of a transfer are most of all frames,
+// and so cost the same however many learners there are.
+bool Machine::dispatch(const SyncerEvent& event) {
+  if (const auto* frame = std::get_if<FrameEvent>(&event)) {
+    mid_transfer_ = false;
+    on_frame(*frame);
+    return !mid_transfer_ && !changes_nothing(frame->header.type);
+  }
+  if (const auto* gone = std::get_if<PeerGoneEvent>(&event)) on_peer_gone(gone->peer, gone->why);
+  if (const auto* done = std::get_if<ScreenDone>(&event)) uploads_.on_screen_done(*done);
+  if (const auto* done = std::get_if<MergeDone>(&event)) merging_.on_merge_done(*done);
+  if (const auto* done = std::get_if<InitDone>(&event)) bootstrap_.on_init_done(*done);
+  if (const auto* stored = std::get_if<Persisted>(&event); stored && !bootstrap_.on_persisted(stored->fragment))
+    merging_.on_persisted(stored->fragment);
+  if (const auto* stop = std::get_if<ShutdownEvent>(&event); stop && !context().shutdown_at()) {
+    context().shut_down_at(now() + stop->give_up_after_s);
+    log(LogLevel::kInfo, fmt::format("stopping: {} open round(s), waiting at most {:.1f} s", rounds_.size(), stop->give_up_after_s));
+  }
+  return true;
+}
+
+void Machine::on_frame(const FrameEvent& frame) {
+  const Header& header = frame.header;
+  if (header.type == MessageType::kStatus) {
+    send(frame.peer, MessageType::kStatusReply, nullptr, status_.json_text());
+    return;
+  }
+  if (header.type == MessageType::kProbe) return probes_.on_probe(frame);
+  if (header.type == MessageType::kCtl) return orders_.on_ctl(frame);
+  if (header.type == MessageType::kMarker) return relay_.on_marker(frame);
+  if (header.type == MessageType::kDonorOffer) return relay_.on_donor_offer(frame);
+  if (header.type == MessageType::kDonorRequest) return relay_.on_donor_request(frame);
+  if (header.type == MessageType::kHello) return admission_.on_hello(frame);
+  if (header.shard != options().shard) {
+    const std::string text = fmt::format("{} for syncer shard {}; this is shard {} of {}", message_name(header.type), header.shard,
+                                         options().shard, options().shards);
+    if (Session* session = sessions_.of_peer(frame.peer)) return violation(*session, text);
+    return reject(frame.peer, "shard", text);
+  }
+  if (header.type == MessageType::kLane) return admission_.on_lane(frame);
+  Session* session = sessions_.of_peer(frame.peer);
+  if (!session || header.session != session->id) {
+    // Frames queued by a DEALER reach a restarted syncer before any HELLO does.
+    send(frame.peer, MessageType::kRehello, nullptr, {});
+    return;
+  }
+  on_session_frame(*session, frame);
+}
+
+void Machine::on_session_frame(Session& session, const FrameEvent& frame) {
+  const Header& header = frame.header;
+  relay_.meet_colour(header.colour);
+  // The control connection alone shows life: it has the heartbeats, and may be dead while bulk is not.
+  if (frame.peer == session.control) session.liveness.heard(now());
+  // Of the first part CREDIT and MISS come on the control connection, of the others on their own.
+  BulkLane* own = session.lane_of(frame.peer);
+  if (own) own->liveness.heard(now());
+  BulkLane& lane = own ? *own : session.lanes.front();
+  const bool control_only =
+      header.type == MessageType::kStep || header.type == MessageType::kFinish || header.type == MessageType::kGoodbye;
+  if (own && own != &session.lanes.front() && control_only) {
+    return violation(session, fmt::format("{} on the bulk connection of part {}", message_name(header.type), own - session.lanes.data()));
+  }
+  session.account->last_contact = now();
+  admission_.resolve_pending(session.id, true);
+
+  const bool transfers = header.type == MessageType::kBegin || header.type == MessageType::kChunk;
+  if (transfers && (!own || header.lane >= own->peers.size() || own->peers[header.lane] != frame.peer)) {
+    return violation(session, fmt::format("{} names lane {} and came on another connection", message_name(header.type), header.lane));
+  }
+
+  std::string why;
+  const auto malformed = [&] { violation(session, fmt::format("{}: {}", message_name(header.type), why)); };
+  switch (header.type) {
+    case MessageType::kStep:
+      if (const auto step = decode_step(frame.payload, &why))
+        presence_.on_step(session, *step);
+      else
+        malformed();
+      break;
+    case MessageType::kHeartbeat:
+      if (own) break;  // a sign of life is all it is
+      if (const auto beat = decode_heartbeat(frame.payload, &why))
+        presence_.on_heartbeat(session, *beat);
+      else
+        malformed();
+      break;
+    case MessageType::kCredit:
+      publisher_.on_credit(session, lane, header);
+      break;
+    case MessageType::kBegin:
+      if (const auto begin = decode_begin(frame.payload, &why))
+        uploads_.on_begin(session, lane, header, *begin);
+      else
+        malformed();
+      break;
+    case MessageType::kChunk:
+      mid_transfer_ = !uploads_.on_chunk(session, lane, header, frame.payload);
+      break;
+    case MessageType::kDonorChunk:
+      relay_.on_donor_chunk(session, frame);
+      break;
+    case MessageType::kMiss:
+      uploads_.on_miss(session, lane, header.fragment, (header.flags & kMissIdle) != 0);
+      break;
+    case MessageType::kFinish:
+      finishing_.on_finish(session, header);
+      break;
+    case MessageType::kGoodbye:
+      end_session(session.id, "said goodbye", true);
+      break;
+    default:
+      why = "not a message a learner sends";
+      malformed();
+  }
+}
+
+void Machine::on_peer_gone(PeerId peer, const std::string& why) {
+  probes_.on_peer_gone(peer);
+  relay_.on_reader_gone(peer);
+  admission_.newcomer_gone(peer);
+  if (Session* session = sessions_.of_peer(peer)) end_session(session->id, "connection lost: " + why, true);
+}
+
+void Machine::end_session(SessionId id, const std::string& why, bool cut) {
+  Session* found = sessions_.find_live(id);
+  if (!found) return;
+  Session& session = *found;
+  sessions_.close(session, why, cut);
+  relay_.on_donor_gone(id, why);
+  for (auto& [number, round] : rounds_.all()) {
+    // What was not delivered is gone with the connection; if the learner returns in time it is asked again.
+    if (round.waiting.erase(id) > 0) round.pulled.erase(session.account->learner);
+  }
+  bootstrap_.give_up_anchors(id);
+  record(nlohmann::json{
+      {"event", "leave"}, {"learner", session.account->learner}, {"incarnation", hex(session.account->incarnation)}, {"why", why}});
+  log(LogLevel::kInfo, fmt::format("learner '{}' left: {}", session.account->learner, why));
+  admission_.resolve_pending(id, false);
+  bootstrap_.elect_anchors();
+}
+
+// Everything that depends on time or on what just changed. Idempotent.
+void Machine::on_tick() {
+  if (stopped_) return;
+  presence_.watch();
+  admission_.expire_probes();
+  if (settings().bandwidth_cap_bytes_per_s > 0) serve_cap();
+  publisher_.give_turns();
+  relay_.serve();
+  growth_.grow_if_agreed(0);
+  if (now() >= bootstrap_.elects_at()) bootstrap_.elect_anchors();
+
+  const auto clock = sessions_.clock_now();
+  const Seconds step = sessions_.xi_step();
+  if (settings().trigger == Trigger::kArrival) {
+    merging_.open_on_arrival();
+    collector_.pull_due();
+  } else {
+    merging_.open_rounds(clock, step);
+    collector_.pull_contributors();
+  }
+  finishing_.collect_rest();
+  finishing_.open_last_rounds();
+  merging_.check_rounds(step);
+  finishing_.answer_stays();
+  collector_.update_armed(clock, step);
+  status_.say_waiting();
+  if (context().shutdown_at()) stop_if_done();
+}
+
+// What bandwidth_cap_bytes_per_s has held up, as far as there is room again.
+void Machine::serve_cap() {
+  for (auto& [id, session] : sessions_.all()) {
+    for (BulkLane& lane : session.lanes) {
+      if (session.control != 0) uploads_.grant(session, lane);
+    }
+  }
+  publisher_.pump_by_turns();
+}
+
+void Machine::stop_if_done() {
+  const bool working = std::ranges::any_of(rounds_.all(), [](const auto& r) { return r.second.phase != RoundPhase::kCollecting; });
+  if (rounds_.all().empty() || now() >= *context().shutdown_at() || (sessions_.live_count() == 0 && !working)) {
+    stopped_ = true;
+    std::string text = rounds_.all().empty() ? std::string("stopped: no round was left open")
+                                             : fmt::format("stopped: gave up {} open round(s)", rounds_.size());
+    for (auto& [id, session] : sessions_.all()) {
+      if (session.control != 0) send(session.control, MessageType::kGoodbye, &session, {});
+    }
+    record(nlohmann::json{{"event", "stop"}, {"text", text}});
+    log(LogLevel::kInfo, text);
+    emit(Stopped{text});
+  }
+}
+
+// How far outer steps go, before the first one is made.
+void Machine::say_gains() {
+  const OuterGain gain = outer_gain(outer_options(settings()));
+  const std::string reach =
+      settings().outer_optimizer == OuterKind::kAdam
+          ? fmt::format("an outer step moves a weight by about outer_lr = {} at most", settings().outer_lr)
+          : fmt::format("the first outer step is {:.3g} x the merged change, in the long run {:.3g} x", gain.first, gain.long_run);
+  log(LogLevel::kInfo,
+      fmt::format("preset {}, outer optimizer {}: {}", settings().get("preset"), settings().get("outer_optimizer"), reach));
+  for (const auto& warning : outer_warnings(settings())) log(LogLevel::kWarning, warning);
+}
+
+}  // namespace diloco::syncer_core

@@ -1,0 +1,285 @@
+#include "diloco/core/syncer/merging.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <numeric>
+#include <utility>
+
+#include "diloco/core/syncer/event_line.h"
+
+namespace diloco::syncer_core {
+
+void Merging::open_rounds(std::optional<Clock> clock, Seconds step) {
+  pacer_.look_again();
+  if (context().shutdown_at() || context().paused() || budget_.run_is_ending() || !fragments_.layout()) return;
+  const std::uint32_t limit = inflight_limit(settings(), fragments_.owned(), round_s_.value_or(0.0), step);
+  while (true) {
+    FragmentSlot* earliest = nullptr;
+    FragmentId p = 0;
+    for (FragmentId i = 0; i < fragments_.size(); ++i) {
+      FragmentSlot& slot = fragments_[i];
+      if (!slot.state || slot.open_round != 0) continue;
+      const bool due = clock && slot.due <= *clock && sessions_.enough_have(i);
+      if (!due) {
+        slot.due_since = 0.0;
+        continue;
+      }
+      if (slot.due_since == 0.0) slot.due_since = now();
+      if (!earliest || slot.due < earliest->due) earliest = &slot, p = i;
+    }
+    if (!earliest || rounds_.under_way() >= limit) return;
+    if (!memory_.round_fits(p) || pacer_.links_delay(p)) return;
+    Round& round = rounds_.add(p, settings().mode == Mode::kLockstep ? earliest->due : *clock, now());
+    round.quorum = fragments_.quorum_of(p);
+    if (earliest->opened_at > 0) pacer_.say_pace(static_cast<double>(round.clock - earliest->opened_at), round_s_.value_or(0.0));
+    earliest->opened_at = round.clock;
+    // A round that the links have delayed moves its fragment's phase. So fragments take equal turns when the interval stretches.
+    const bool delayed = pacer_.has_delayed(earliest->due_since);
+    earliest->due_since = 0.0;
+    earliest->due = delayed ? round.clock + settings().sync_every : fragments_.next_due_clock(p, round.clock);
+    collector_.pull_contributors();
+    rounds_.record_opening(round, round.pulled);
+  }
+}
+
+// trigger = arrival: each contribution is a round of its own, first come, first merged.
+void Merging::open_on_arrival() {
+  if (context().paused() || budget_.ended()) return;
+  for (FragmentId p = 0; p < fragments_.size(); ++p) {
+    if (!fragments_[p].state || fragments_[p].open_round != 0) continue;
+    const Contribution* first = nullptr;
+    for (const auto& [incarnation, account] : ledger_.accounts()) {
+      const auto& held = account.mailbox[p];
+      if (held && (!first || held->arrived < first->arrived)) first = &*held;
+    }
+    if (!first) continue;
+    Round& round = rounds_.add(p, first->begin.clock, first->arrived);
+    round.quorum_at = now();
+    round.only = first->incarnation;
+    rounds_.record_opening(round, {first->learner});
+    close_round(round, "arrival");
+  }
+}
+
+void Merging::check_rounds(Seconds step) {
+  std::vector<std::uint64_t> numbers;
+  numbers.reserve(rounds_.size());
+  for (const auto& [number, round] : rounds_.all()) numbers.push_back(number);
+  for (const auto number : numbers) {
+    Round* found = rounds_.find(number);
+    if (!found || found->phase != RoundPhase::kCollecting) continue;
+    Round& round = *found;
+    RoundView view = rounds_.view_of(round);
+    if (!round.quorum_at && has_quorum(view)) {
+      round.quorum_at = now();
+      xi_quorum_.add(now() - round.opened);
+      const GraceWindow window = grace_window(settings(), step, xi_quorum_.value_or(0.0), publisher_.delivery_s());
+      round.deadline = round.window_end = now() + window.seconds;
+      round.capped = window.capped;
+    }
+    if (round.quorum_at && view.waited_for > 0 && pacer_.active()) pacer_.follow_uploads(round);
+    view.deadline = round.deadline;
+    view.capped = round.capped;
+    const Decision decision = decide(view, settings(), now());
+    if (decision.action == RoundAction::kClose) close_round(round, decision.reason);
+  }
+}
+
+void Merging::on_merge_done(const MergeDone& done) {
+  const auto job = rounds_.end_job(done.job);
+  if (!job) return;
+  Round& round = rounds_.at(job->round);
+  const FragmentId p = round.fragment;
+  pacer_.time_merge(round);
+  if (round.members.front().begin.base.epoch != epoch()) {
+    // The epoch has changed meanwhile: work on versions of an earlier one is not merged, as its learners have been told.
+    const std::vector<Contribution> members = round.members;
+    collect_again(round);
+    for (const auto& member : members) {
+      verdicts_.refuse(member.learner, member.incarnation, member.begin, DiscardReason::kStale, false, "the epoch has changed");
+    }
+    return;
+  }
+  if (!done.result.ok) {
+    // The next state would not be finite: nothing was replaced. Drop the largest and collect again.
+    const Contribution worst = round.members.at(done.result.largest_member);
+    for (auto& member : round.members) {
+      Account& account = ledger_.account(member.incarnation);
+      auto& held = account.mailbox[p];
+      if (member.incarnation != worst.incarnation && !held && !account.tombstoned) held = std::move(member);
+    }
+    collect_again(round);
+    verdicts_.refuse(worst.learner, worst.incarnation, worst.begin, DiscardReason::kNonfinite, true,
+                     "merging it would make the global weights infinite");
+    return;
+  }
+  round.result = done.result;
+  round.phase = RoundPhase::kPersisting;
+  nlohmann::json members = nlohmann::json::array();
+  for (std::size_t i = 0; i < round.members.size(); ++i) {
+    const Contribution& member = round.members[i];
+    Account& account = ledger_.account(member.incarnation);
+    account.merged_to[p] = member.begin.to;
+    account.merged_in[p] = round.result.next->version;
+    account.merged_tokens += member.begin.to - member.begin.from;
+    ledger_.count_tokens(account, member.begin.to);
+    fragments_[p].usual.merged(member.norm(), member.begin.c_steps);
+    const auto& held = account.mailbox[p];
+    if (held && held->begin.from < account.merged_to[p]) verdicts_.refuse_held(account, p, "part of it has just been merged");
+    members.push_back({{"learner", member.learner},
+                       {"incarnation", hex(member.incarnation)},
+                       {"from", member.begin.from},
+                       {"to", member.begin.to},
+                       {"steps", member.begin.c_steps},
+                       {"clock", member.begin.clock},
+                       {"base", to_json(member.begin.base)},
+                       {"weight", round.weights[i]},
+                       {"norm", total_norm(member.norms)},
+                       {"answer_s", member.arrived - member.asked}});
+    if (member.discount != 1.0) members.back()["discount"] = member.discount;
+    if (done.result.sums) members.back()["payload"] = hex(done.result.sums->payloads[i]);
+  }
+  nlohmann::json line{{"event", "merge"},
+                      {"round", round.id},
+                      {"fragment", p},
+                      {"clock", round.clock},
+                      {"version", to_json(round.result.next->version)},
+                      {"members", members},
+                      {"pulled", round.pulled},
+                      {"reason", round.reason},
+                      {"quorum_s", *round.quorum_at - round.opened},
+                      {"wait_s", round.closed_at - *round.quorum_at},
+                      {"grace_s", round.deadline.value_or(*round.quorum_at) - *round.quorum_at},
+                      {"merge_s", now() - round.closed_at},
+                      {"outer_lr", round.outer_lr},
+                      {"share", round.share},
+                      {"delta_norm", round.result.delta_norm}};
+  if (round.as_sent) line["as_sent"] = true;
+  add_sums(line, done.result.sums);
+  record(line);
+  publisher_.persist(p, {round.result.next, {}, round.clock, round.id});
+}
+
+void Merging::on_persisted(FragmentId p) {
+  FragmentSlot& slot = fragments_[p];
+  Round* found = rounds_.find(slot.open_round);
+  if (!found || found->phase != RoundPhase::kPersisting) return;
+  const Round& round = *found;
+  if (settings().anchor == Anchor::kSyncer) slot.retained[slot.state->version] = slot.image.bytes;
+  slot.change.reset();
+  const bool follows = round.result.change.bytes && round.result.previous.epoch == epoch();
+  if (follows) slot.change = {round.result.previous, round.result.change, nullptr};
+  slot.state = round.result.next;
+  if (slot.state->version.epoch != epoch()) {  // it was raised while this version was being stored
+    auto renamed = std::make_shared<FragmentState>(*slot.state);
+    renamed->version.epoch = epoch();
+    slot.state = std::move(renamed);
+  }
+  slot.image = round.result.image;
+  slot.merged_here = true;
+  slot.round = round.id;
+  slot.clock = round.clock;
+  ++rounds_merged_;
+  round_s_.add(now() - round.opened);
+  publisher_.time_delivery(p, round.closed_at);
+  record(nlohmann::json{{"event", "published"}, {"round", round.id}, {"fragment", p}, {"version", to_json(slot.state->version)}});
+  const std::uint64_t id = round.id;
+  const Clock clock = round.clock;
+  const Incarnation only = round.only;
+  rounds_.erase(round);
+  publisher_.publish(p, id, clock, only);
+  publisher_.prune_retained(p);
+}
+
+void Merging::close_round(Round& round, const std::string& reason) {
+  const FragmentId p = round.fragment;
+  FragmentSlot& slot = fragments_[p];
+  round.phase = RoundPhase::kMerging;
+  round.closed_at = now();
+  round.reason = reason;
+  count_missed(round);
+  for (auto& [incarnation, account] : ledger_.accounts()) {
+    if (!account.mailbox[p] || (round.only != 0 && incarnation != round.only)) continue;
+    round.members.push_back(std::move(*account.mailbox[p]));
+    account.mailbox[p].reset();
+  }
+  std::sort(round.members.begin(), round.members.end(), [](const Contribution& a, const Contribution& b) {
+    return std::tie(a.learner, a.incarnation) < std::tie(b.learner, b.incarnation);
+  });
+
+  MergeJob job = merge_job(settings(), slot, slot.state, slot.image.bytes);
+  job.next_version = {epoch(), slot.state->version.n + 1};
+  round.weights.clear();
+  for (auto& member : round.members) {
+    const Session* session = sessions_.of_incarnation(member.incarnation);
+    member.discount = session && pacer_.lags(*session) ? lag_discount(slot.state->version.n - member.begin.base.n) : 1.0;
+    const double weight = member.discount * member_weight(settings(), member.begin.to - member.begin.from, member.begin.c_steps,
+                                                          member.begin.base, slot.state->version);
+    const auto base = slot.retained.find(member.begin.base);
+    job.members.push_back({member.learner, member.payload, weight, member.norms, base == slot.retained.end() ? nullptr : base->second});
+    round.weights.push_back(weight);
+    ledger_.account(member.incarnation).merged_in[p] = job.next_version;  // not pulled again before it has adopted this
+  }
+  if (pacer_.active()) job.share = pacer_.share_of(round, std::accumulate(round.weights.begin(), round.weights.end(), 0.0));
+  round.share = job.share;
+  round.as_sent = job.as_sent = image_apart(job) && budget_.spent_with(round.members);
+  normalise(round.weights);
+  say_same_data(round);
+  round.outer_lr = job.outer.lr;
+  emit(RunMerge{rounds_.start_job({p, round.id, {}}), std::move(job)});
+}
+
+// A learner whose answers come too late for round after round: its work is merged later and later. Said for the first of
+// its fragments only.
+void Merging::count_missed(const Round& round) {
+  constexpr unsigned kSayAt = 3;
+  for (Session& session : sessions_.live()) {
+    if (!round.pulled.contains(session.account->learner)) continue;
+    unsigned& missed = session.missed[round.fragment];
+    missed = round.waiting.contains(session.id) ? missed + 1 : 0;
+    const auto late = std::count_if(session.missed.begin(), session.missed.end(), [](unsigned n) { return n >= kSayAt; });
+    if (missed != kSayAt || late > 1) continue;
+    if (pacer_.lags(session)) {
+      log(pacer_.pace_level(),
+          fmt::format("learner '{}' was too late for {} rounds of fragment {} in a row: its link is much slower than the "
+                      "others'. Its work gets little weight, and is dropped when it is older than max_carry_steps; only "
+                      "a faster link would let it help",
+                      session.account->learner, missed, round.fragment));
+      continue;
+    }
+    log(pacer_.pace_level(), fmt::format("learner '{}' was too late for {} rounds of fragment {} in a row; what it sends is "
+                                         "merged in later ones ({} would help)",
+                                         session.account->learner, missed, round.fragment,
+                                         pacer_.active() && settings().grace_cap_s == 0.0 ? "a faster link, or shorter steps,"
+                                                                                          : "a longer grace window, or a faster link,"));
+  }
+}
+
+void Merging::say_same_data(const Round& round) {
+  for (std::size_t i = 1; i < round.members.size() && !same_data_warned_; ++i) {
+    double norm = 0.0;
+    for (const double value : round.members[i].norms) norm += value;
+    if (norm > 0.0 && round.members[i].norms == round.members[i - 1].norms) {
+      same_data_warned_ = true;
+      log(LogLevel::kWarning, fmt::format("learners '{}' and '{}' sent equal contributions: do they train on the same "
+                                          "data in the same order?",
+                                          round.members[i - 1].learner, round.members[i].learner));
+    }
+  }
+}
+
+// A round whose merge came to nothing. With trigger = arrival its one member was all there was.
+void Merging::collect_again(Round& round) {
+  for (const auto& member : round.members) ledger_.account(member.incarnation).merged_in[round.fragment] = {};
+  round.members.clear();
+  round.weights.clear();
+  round.phase = RoundPhase::kCollecting;
+  round.quorum_at.reset();
+  round.deadline.reset();
+  round.pulled.clear();
+  round.idle.clear();
+  if (round.only != 0) rounds_.erase(round);
+}
+
+}  // namespace diloco::syncer_core

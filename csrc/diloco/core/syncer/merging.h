@@ -1,0 +1,45 @@
+// The life of a round: due, open, quorum and grace, close, merge, persist, publish.
+// It calls the Collector, the Publisher, Verdicts, the Pacer and PayloadMemory.
+#pragma once
+
+#include <cstdint>
+#include <optional>
+#include <string>
+
+#include "diloco/core/syncer/collector.h"
+#include "diloco/core/syncer/publisher.h"
+#include "diloco/core/syncer/verdicts.h"
+
+namespace diloco::syncer_core {
+
+class Merging : Component {
+ public:
+  Merging(const Component& base, Collector& collector, Publisher& publisher, Verdicts& verdicts, Pacer& pacer, PayloadMemory& memory)
+      : Component(base), collector_(collector), publisher_(publisher), verdicts_(verdicts), pacer_(pacer), memory_(memory) {}
+
+  void open_rounds(std::optional<Clock> clock, Seconds step);
+  void open_on_arrival();
+  void check_rounds(Seconds step);
+  void on_merge_done(const MergeDone& done);
+  void on_persisted(FragmentId p);
+  std::uint64_t merged() const { return rounds_merged_; }
+  Seconds quorum_s() const { return xi_quorum_.value_or(0.0); }
+  Seconds round_s() const { return round_s_.value_or(0.0); }
+
+ private:
+  void close_round(Round& round, const std::string& reason);
+  void count_missed(const Round& round);
+  void say_same_data(const Round& round);
+  void collect_again(Round& round);
+
+  Collector& collector_;
+  Publisher& publisher_;
+  Verdicts& verdicts_;
+  Pacer& pacer_;
+  PayloadMemory& memory_;
+  std::uint64_t rounds_merged_ = 0;
+  Ema xi_quorum_{0.3}, round_s_{0.3};  // from the opening of a round to its quorum, and to its version
+  bool same_data_warned_ = false;
+};
+
+}  // namespace diloco::syncer_core

@@ -1,0 +1,185 @@
+#include "diloco/core/syncer/orders.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+
+#include "diloco/base/errors.h"
+#include "diloco/core/syncer/event_line.h"
+
+namespace diloco::syncer_core {
+
+namespace {
+
+constexpr std::size_t kOrdersKept = 256;  // an order that is repeated later is a new one
+
+void check_live(const std::string& name) {
+  std::vector<std::string> live;
+  for (const SettingInfo& info : settings_table()) {
+    if (info.live) live.push_back(info.name);
+  }
+  if (std::find(live.begin(), live.end(), name) != live.end()) return;
+  const std::string near = suggest(name, live);
+  throw ConfigError(fmt::format("{} cannot be changed while the run goes on; expected {}{}", name, fmt::join(live, ", "),
+                                near.empty() ? "" : fmt::format("; did you mean {}?", near)));
+}
+
+}  // namespace
+
+void Orders::on_ctl(const FrameEvent& frame) {
+  std::string why;
+  const auto order = decode_ctl(frame.payload, &why);
+  CtlReply reply{false, why};
+  if (!frame.may_order) {
+    reply.text = "this syncer takes orders from its own machine only: run `diloco ctl` there, on a loopback address";
+  } else if (order) {
+    const auto before = std::find_if(orders_.begin(), orders_.end(), [&](const auto& known) { return known.first.id == order->id; });
+    if (before == orders_.end()) {
+      reply = obey(*order);
+    } else if (before->first == *order) {
+      reply = before->second;
+    } else {
+      reply.text = fmt::format("order '{}' was given before and said something else; give this one an id of its own", order->id);
+    }
+  }
+  if (!reply.done) log(LogLevel::kWarning, "refused an order: " + reply.text);
+  send(frame.peer, MessageType::kCtlReply, nullptr, encode(reply));
+}
+
+// A learning rate that was lowered to save a run must not come back because the syncer was restarted.
+void Orders::obey_stored_orders() {
+  std::map<std::string, std::map<std::string, std::string>> groups;  // one that no longer fits takes no other along
+  for (const auto& [name, value] : options().ordered) groups[name.starts_with("grace") ? "grace" : name][name] = value;
+  for (const auto& [group, wanted] : groups) {
+    const CtlReply reply = obey({"stored " + group, Order::kSet, wanted, {}, 0.0});
+    if (!reply.done) log(LogLevel::kWarning, fmt::format("the stored order for {} no longer holds: {}", group, reply.text));
+  }
+}
+
+// Those that orders have changed, as they are now.
+std::map<std::string, std::string> Orders::ordered_settings() const {
+  std::map<std::string, std::string> ordered;
+  for (const auto& [name, at_first] : began_with_) {
+    if (settings().get(name) != at_first) ordered[name] = settings().get(name);
+  }
+  if (!settings().measures_grace()) ordered.erase("grace_gamma");  // nothing reads it, so no order may name it
+  return ordered;
+}
+
+std::string Orders::settings_difference(const std::map<std::string, std::string>& wanted) const {
+  for (const auto& [name, value] : wanted) {
+    try {
+      Settings copy = settings();
+      copy.set(name, value);
+      // auto extends adaptive, and a learner may name adaptive as the default that it once was.
+      if (name == "grace" && copy.grace == Grace::kAdaptive && settings().grace == Grace::kAuto) continue;
+      const auto began = began_with_.find(name);  // an order since then is nothing a learner could know of
+      if (copy.get(name) != settings().get(name) && (began == began_with_.end() || copy.get(name) != began->second)) {
+        return fmt::format(
+            "setting '{}': this learner asks for {}, the run has {}; settings live on the syncer, so "
+            "change it there or leave it out here",
+            name, copy.get(name), settings().get(name));
+      }
+    } catch (const std::exception& error) {
+      return error.what();
+    }
+  }
+  return {};
+}
+
+CtlReply Orders::obey(const Ctl& order) {
+  CtlReply reply;
+  try {
+    reply.text = carry_out(order);
+    reply.done = true;
+  } catch (const ConfigError& error) {
+    return {false, error.what()};
+  }
+  if (orders_.size() == kOrdersKept) orders_.pop_front();
+  orders_.emplace_back(order, reply);
+  log(LogLevel::kInfo, fmt::format("order '{}': {}", order.id, reply.text));
+  record(nlohmann::json{{"event", "ctl"},
+                        {"id", order.id},
+                        {"order", order_name(order.order)},
+                        {"settings", order.settings},
+                        {"learner", order.learner},
+                        {"text", reply.text}});
+  return reply;
+}
+
+// What holds now, as a sentence. Throws ConfigError, and then nothing has changed.
+std::string Orders::carry_out(const Ctl& order) {
+  switch (order.order) {
+    case Order::kSet:
+      return change_settings(order.settings);
+    case Order::kPause:
+      context().set_paused(true);
+      return fmt::format("merging is paused: no round is opened; {} that are open end first, learners train on{}", rounds_.size(),
+                         settings().mode == Mode::kLockstep ? " to the next step at which they wait" : "");
+    case Order::kResume:
+      context().set_paused(false);
+      for (auto& slot : fragments_) slot.opened_at = 0;  // how long it was says nothing about the network
+      return "merging goes on";
+    case Order::kDrain:
+      return drain(order.learner, order.within_s);
+    case Order::kReadmit: {
+      if (!verdicts_.readmit(order.learner)) {
+        throw ConfigError(fmt::format("nobody named '{}' is kept out; `diloco status` has the list", order.learner));
+      }
+      return fmt::format("learner '{}' may join again", order.learner);
+    }
+  }
+  throw ConfigError("unknown order");
+}
+
+// All of them or none. The values that the run began with are remembered: a learner that insists on them may still join.
+std::string Orders::change_settings(const std::map<std::string, std::string>& wanted) {
+  if (wanted.empty()) throw ConfigError("no setting was named; expected NAME=VALUE");
+  Settings next = settings();
+  next.given.clear();  // what is left over from the start and no longer read is no mistake of this order
+  for (const auto& [name, value] : wanted) {
+    check_live(name);
+    next.set(name, value);
+  }
+  if (next.grace != settings().grace) {  // what belongs to the old kind goes with it
+    if (!wanted.contains("grace_s")) next.grace_s = 0.0;
+    if (!wanted.contains("grace_cap_s")) next.grace_cap_s = 0.0;
+  }
+  next.validate();
+  next.given.insert(settings().given.begin(), settings().given.end());
+  const Settings before = context().exchange_settings(next);
+  if (const std::string text = fragments_.layout() ? memory_.shortage(sessions_.live_count()) : ""; !text.empty()) {
+    context().exchange_settings(before);
+    throw ConfigError(text);
+  }
+  std::vector<std::string> changes;
+  for (const SettingInfo& info : settings_table()) {
+    const std::string old = before.get(info.name), now_is = settings().get(info.name);
+    if (old == now_is) continue;
+    began_with_.try_emplace(info.name, old);
+    changes.push_back(fmt::format("{} = {} (was {})", info.name, now_is, old));
+  }
+  // A round keeps the quorum it was opened with, unless fewer will do now: it may wait for somebody who will not come.
+  for (auto& [number, round] : rounds_.all()) round.quorum = std::min(round.quorum, fragments_.quorum_of(round.fragment));
+  context().up_cap() = context().down_cap() = {};
+  if (changes.empty()) return "nothing has changed: that is what the run has";
+  return fmt::format("{}", fmt::join(changes, ", "));
+}
+
+std::string Orders::drain(const std::string& learner, Seconds within_s) {
+  for (Session& session : sessions_.live()) {
+    if (session.account->learner != learner) continue;
+    if (!session.can_finish) {
+      throw ConfigError(
+          fmt::format("learner '{}' cannot be asked to leave: it is of an older version; end it with SIGTERM "
+                      "(host {}, pid {})",
+                      learner, session.account->host, session.account->pid));
+    }
+    send(session.control, MessageType::kFinish, &session, {}, 0, static_cast<std::uint64_t>(1000.0 * within_s));
+    return fmt::format("learner '{}' leaves {}; it may take {:g} s to bring the rest of its work", learner,
+                       session.island() ? "with all its ranks within two steps" : "after its present step", within_s);
+  }
+  throw ConfigError(fmt::format("no learner named '{}' is here; `diloco status` has the list", learner));
+}
+
+}  // namespace diloco::syncer_core

@@ -1,0 +1,37 @@
+// Orders of an operator while the run goes on (`diloco ctl`): other settings, merging paused and resumed, a learner sent home in
+// order, or let in again. Each is done or refused at once, is a line of the event log, and is done once however often it comes.
+// It calls Verdicts and PayloadMemory.
+#pragma once
+
+#include <deque>
+#include <map>
+#include <string>
+#include <utility>
+
+#include "diloco/core/syncer/payload_memory.h"
+#include "diloco/core/syncer/verdicts.h"
+
+namespace diloco::syncer_core {
+
+class Orders : Component {
+ public:
+  Orders(const Component& base, Verdicts& verdicts, PayloadMemory& memory) : Component(base), verdicts_(verdicts), memory_(memory) {}
+
+  void on_ctl(const FrameEvent& frame);
+  void obey_stored_orders();
+  std::map<std::string, std::string> ordered_settings() const;
+  std::string settings_difference(const std::map<std::string, std::string>& wanted) const;
+
+ private:
+  CtlReply obey(const Ctl& order);
+  std::string carry_out(const Ctl& order);
+  std::string change_settings(const std::map<std::string, std::string>& wanted);
+  std::string drain(const std::string& learner, Seconds within_s);
+
+  Verdicts& verdicts_;
+  PayloadMemory& memory_;
+  std::deque<std::pair<Ctl, CtlReply>> orders_;    // the last ones
+  std::map<std::string, std::string> began_with_;  // settings that an order has changed, as they were at first
+};
+
+}  // namespace diloco::syncer_core

@@ -1,0 +1,203 @@
+#include "diloco/core/syncer/pacer.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <cmath>
+#include <utility>
+#include "diloco/base/merge_rules.h"
+
+namespace diloco::syncer_core {
+
+bool Pacer::active() const { return settings().grace == Grace::kAuto && settings().mode == Mode::kDecoupled; }
+
+// Before rounds are opened.
+void Pacer::look_again() {
+  if (std::exchange(links_busy_until_, std::nullopt)) links_busy_at_ = now();
+}
+
+// Whether the round must wait for the links, or for earlier merges.
+bool Pacer::links_delay(FragmentId p) {
+  const TimePoint ready = active() ? std::max(links_ready_at(p), merger_ready_at()) : now();
+  if (ready > now()) links_busy_until_ = ready;
+  return ready > now();
+}
+
+bool Pacer::has_delayed(TimePoint due_since) const { return active() && due_since <= links_busy_at_ && due_since < now(); }
+
+bool Pacer::lags(const Session& session) { return active() && session.steps > 0 && !pacing().keeps_up(session.link.cost()); }
+
+// Versions for a link that lags wait in its outbox, where newer ones replace them. In the buffers of the network they would
+// only grow older. The end of a version is always acknowledged, so sending resumes.
+bool Pacer::downlink_is_full(const Session& session) {
+  const Traffic in_flight{0, session.link.bytes_in_flight()};
+  return !session.delivered_at_byte.empty() && in_flight.down_s(session.link.cost()) > session.link.round_trip_s() + pacing().step_s();
+}
+
+// The session is waited for until then, at twice the expected time of the download.
+void Pacer::expect_adoption(Session& session, FragmentId p) {
+  const LinkCost cost = pacing().expected(session.link.cost());
+  // Before the first download has been timed, the uplink is the best guess.
+  const TimePoint delivered = session.link.downlink_free_at({cost.up, cost.down > 0.0 ? cost.down : cost.up});
+  session.adopts_by[p] = now() + 2.0 * std::max(0.0, delivered - now()) + 1.25 * step_of(session);
+}
+
+// As long as a learner that sets the pace is uploading, and at least for the adaptive window.
+void Pacer::follow_uploads(Round& round) {
+  TimePoint until = now();
+  for (const SessionId id : round.waiting) {
+    const Session* found = sessions_.find_live(id);
+    if (!found || sessions_.stalled(*found)) continue;
+    const Session& session = *found;
+    if (!pacing().keeps_up(session.link.cost())) continue;
+    until = std::max(until, round.window_end);
+    if (!pacing().steps_in_time(session.step_s.value_or(0.0))) continue;
+    const Seconds patience =
+        upload_patience_s(session.link, pacing().expected(session.link.cost()), settings().chunk_bytes, step_of(session));
+    // Time that all learners have needed, or that the syncer takes to validate an upload, is not held against this one.
+    const TimePoint since = session.pulled[round.fragment] ? std::max(session.link.progress_at(), *round.quorum_at) : now();
+    until = std::max(until, since + patience);
+  }
+  const TimePoint cap = settings().grace_cap_s > 0.0 ? *round.quorum_at + settings().grace_cap_s : kNever;
+  round.capped = until >= cap;
+  round.deadline = std::min(until, cap);
+}
+
+// The fragments whose rounds will probably open within one step of this learner, while rounds are overdue.
+std::vector<FragmentId> Pacer::next_in_backlog(const Session& session, Seconds step) const {
+  std::vector<FragmentId> next;
+  for (FragmentId p = 0; p < fragments_.size(); ++p) {
+    if (fragments_[p].state && fragments_[p].open_round == 0) next.push_back(p);
+  }
+  std::ranges::stable_sort(next, {}, [this](FragmentId p) { return fragments_[p].due; });
+  const Seconds on_schedule = settings().sync_every * step / fragments_.owned();
+  TimePoint opens = links_busy_until_.value_or(now());
+  std::size_t count = 0;
+  for (; count < next.size() && opens <= now() + session.step_s.value_or(step); ++count) {
+    const Traffic traffic = traffic_of(next[count]);
+    opens += std::max({on_schedule, traffic.up_s(session.link.cost()), traffic.down_s(session.link.cost())});
+  }
+  next.resize(count);
+  return next;
+}
+
+// The members' part of the weight that a complete round would have had. The work of the missing learners comes with a later
+// round, and would be applied on top of a step that had already stood for all.
+double Pacer::share_of(const Round& round, double members_weight) {
+  const FragmentId p = round.fragment;
+  double missing = 0.0;
+  for (const auto& [id, session] : sessions_.all()) {
+    if (!session.has(p) || session.adopted[p].epoch != epoch() || session.rest || !sets_pace(session)) continue;
+    const Account& account = *session.account;
+    const auto is_this = [&](const Contribution& member) { return member.incarnation == account.incarnation; };
+    if (account.tokens <= account.merged_to[p] || std::ranges::any_of(round.members, is_this)) continue;
+    // Of its unmerged steps, no more count than it makes while the members make theirs.
+    const auto longest = std::ranges::max(round.members, {}, [](const Contribution& member) { return member.begin.c_steps; });
+    const std::uint64_t per_step = std::max<std::uint64_t>(1, account.tokens / session.steps);
+    const std::uint64_t steps = std::clamp<std::uint64_t>((account.tokens - account.merged_to[p]) / per_step, 1, longest.begin.c_steps);
+    missing += contribution_weight(settings().weights, steps * per_step, steps, 0.0, 0);
+  }
+  return members_weight > 0.0 ? members_weight / (members_weight + missing) : 1.0;
+}
+
+Seconds Pacer::merge_s_per_sync() const {
+  Seconds total = 0.0;
+  for (const FragmentSlot& slot : fragments_) total += slot.merge_s;
+  return total;
+}
+
+// It warns after a whole sync of the model has been too slow, so one interrupted merge is not enough.
+void Pacer::time_merge(const Round& round) {
+  constexpr double kHeadroom = 1.5;  // of the advice, because the times of merges and steps vary
+  fragments_[round.fragment].merge_s = now() - std::max(round.closed_at, std::exchange(merged_at_, now()));
+  const Seconds period = settings().sync_every * sessions_.xi_step(), needed = merge_s_per_sync();
+  slow_merges_ = period > 0.0 && needed > period ? slow_merges_ + 1 : 0;
+  if (slow_merges_ != fragments_.owned() + 1) return;
+  log(pace_level(),
+      fmt::format("the merge cannot keep up: one sync of the model takes {:.3g} s of merging, and sync_every = {} steps take {:.3g} s, "
+                  "so syncs are delayed. Raise sync_every to {:.0f} or more, or give the syncer more cores (see --merge-threads) or a "
+                  "GPU (merge_device of diloco.Syncer){}",
+                  needed, settings().sync_every, period, std::ceil(kHeadroom * needed / period * settings().sync_every),
+                  merges_isotropically(settings()) ? "; merge = rda costs far less than iso, and gives a worse model" : ""));
+}
+
+// With steps as short as this no link keeps up with a round every few of them; nobody needs to be warned of toys.
+LogLevel Pacer::pace_level() const {
+  constexpr Seconds kToyStep = 0.02;
+  return sessions_.xi_step() < kToyStep ? LogLevel::kInfo : LogLevel::kWarning;
+}
+
+// Once when the network cannot keep up, and again if it recovers and then cannot. `gap`: clocks between two rounds of a
+// fragment. One long gap of each is a pause or an outage, and no fault of the link.
+void Pacer::say_pace(double gap, Seconds round_s) {
+  due_gap_.add(gap);
+  long_gaps_ = gap > settings().sync_every ? long_gaps_ + 1 : 0;
+  const double effective = due_gap_.value_or(settings().sync_every);
+  if (effective < 1.25 * settings().sync_every) slow_warned_ = false;
+  if (std::min(effective, gap) <= 1.5 * settings().sync_every || long_gaps_ <= fragments_.owned() || slow_warned_) return;
+  slow_warned_ = true;
+  if (slow_merges_ > 0) return;  // the link is not the cause, and time_merge() says what is
+  log(pace_level(), fmt::format("each fragment is synced every {:.0f} steps instead of sync_every = {}: a round takes {:.2g} s, a step "
+                                "{:.2g} s; a faster link, a larger sync_every or a smaller wire_dtype would help",
+                                effective, settings().sync_every, round_s, sessions_.xi_step()));
+}
+
+Traffic Pacer::traffic_of(FragmentId p) const {
+  const FragmentSlot& slot = fragments_[p];
+  return {slot.contribution.bytes, (settings().sends_changes() ? slot.change_layout : slot.image_layout).bytes};
+}
+
+bool Pacer::trains(const Session& session) const {
+  return session.control != 0 && session.whole && session.steps > 0 && !session.link.joining() && !sessions_.stalled(session);
+}
+
+// It is made at most once in an event, and only if a round has a use for it.
+const Pacing& Pacer::pacing() {
+  if (pacing_now_) return *pacing_now_;
+  std::vector<LearnerSpeed> learners;
+  learners.reserve(sessions_.size());
+  for (const auto& [id, session] : sessions_.all()) {
+    if (trains(session)) learners.push_back({session.link.cost(), session.step_s.value_or(0.0)});
+  }
+  Traffic all;
+  for (FragmentId p = 0; p < fragments_.size(); ++p) {
+    if (!fragments_.owns(p)) continue;
+    all.up += traffic_of(p).up;
+    all.down += traffic_of(p).down;
+  }
+  return pacing_now_.emplace(learners, all, settings());
+}
+
+Seconds Pacer::step_of(const Session& session) { return session.step_s.value_or(pacing().step_s()); }
+
+bool Pacer::sets_pace(const Session& session) {
+  return trains(session) && pacing().steps_in_time(session.step_s.value_or(0.0)) && pacing().keeps_up(session.link.cost());
+}
+
+// Contributions would only grow older in a queue of merges.
+TimePoint Pacer::merger_ready_at() {
+  TimePoint free_at = merged_at_;
+  for (const auto& [number, round] : rounds_.all()) {
+    if (round.phase != RoundPhase::kPersisting) free_at = std::max(free_at, round.opened) + fragments_[round.fragment].merge_s;
+  }
+  return free_at - pacing().step_s();
+}
+
+TimePoint Pacer::links_ready_at(FragmentId p) {
+  std::vector<OpenRound> open;
+  open.reserve(rounds_.size());
+  for (const auto& [number, round] : rounds_.all()) open.push_back({round.opened, traffic_of(round.fragment)});
+  TimePoint at = 0.0;
+  for (const auto& [id, session] : sessions_.all()) {
+    if (!session.has(p) || !sets_pace(session)) continue;
+    at = std::max(at, room_at(session.link, pacing().expected(session.link.cost()), open, traffic_of(p), pacing().step_s()));
+    // Its uplink is busy with the run's first weights.
+    const auto from_it = [&](const FragmentSlot& slot) { return slot.init_from == session.id; };
+    if (std::ranges::any_of(fragments_, from_it)) at = std::max(at, now() + settings().heartbeat_interval_s);
+    // It can only be asked once it has adopted the version that holds its last contribution.
+    if (session.adopted[p] < session.account->merged_in[p]) at = std::max(at, session.adopts_by[p]);
+  }
+  return at;
+}
+
+}  // namespace diloco::syncer_core

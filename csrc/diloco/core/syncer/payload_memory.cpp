@@ -1,0 +1,85 @@
+#include "diloco/core/syncer/payload_memory.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+
+namespace diloco::syncer_core {
+
+// "" if rounds of so many learners can end in the memory there is. In lockstep a round waits for everybody.
+std::string PayloadMemory::shortage(std::size_t learners) const {
+  const bool lockstep = settings().mode == Mode::kLockstep;
+  const std::uint64_t of = lockstep ? std::max<std::uint64_t>(learners, settings().min_quorum) : settings().min_quorum;
+  if (of * fragments_.largest_contribution() <= options().payload_memory_bytes) return {};
+  return fmt::format(
+      "a round needs {} contributions ({}) to a fragment at once, of up to {} bytes each; this syncer may hold "
+      "{} bytes (payload_memory_bytes, by default half of its machine's memory): raise that or num_fragments",
+      of, lockstep ? "lockstep: of everybody who is here" : "min_quorum", fragments_.largest_contribution(),
+      options().payload_memory_bytes);
+}
+
+// Reservations of live sessions, what lies in mailboxes, what is being screened or merged.
+std::uint64_t PayloadMemory::bytes_held() const {
+  std::uint64_t bytes = 0;
+  for (const auto& [id, session] : sessions_.all()) {
+    if (session.control != 0) bytes += session.reserved;
+  }
+  rounds_.for_each_held([&](const Contribution& held) { bytes += held.bytes(); });
+  return bytes;
+}
+
+// Not: two contributions of each learner to each fragment, one that lies here and one that may replace it, and a quorum
+// besides. What learners that are gone have left is merged with the next round of its fragment.
+bool PayloadMemory::scarce() const {
+  std::uint64_t model = 0;
+  for (FragmentId p = 0; p < fragments_.size(); ++p) model += fragments_.owns(p) ? fragments_[p].contribution.bytes : 0;
+  return 2 * sessions_.live_count() * model + settings().min_quorum * fragments_.largest_contribution() > options().payload_memory_bytes;
+}
+
+bool PayloadMemory::payload_fits(const Session& session, FragmentId p) const {
+  if (settings().mode == Mode::kLockstep) return true;  // round_fits has seen to it
+  const std::uint64_t needed = bytes_held() + fragments_[p].contribution.bytes;
+  if (needed > options().payload_memory_bytes) return false;
+  if (settings().trigger == Trigger::kArrival || !scarce()) return true;
+  if (!session.account->mailbox[p] && quorum_lacks(p) > 0) return true;  // it was promised
+  const auto [quorums, lacking] = promised();
+  const std::uint64_t quorum = settings().min_quorum * fragments_.largest_contribution();
+  return needed + lacking + (quorum - std::min(quorum, quorums)) <= options().payload_memory_bytes;
+}
+
+// In lockstep everybody contributes to every open round; the earliest one always may open.
+bool PayloadMemory::round_fits(FragmentId p) const {
+  const std::uint64_t bytes = fragments_[p].contribution.bytes;
+  if (settings().mode == Mode::kDecoupled) {
+    return bytes_held() + promised().lacking + quorum_lacks(p) * bytes <= options().payload_memory_bytes;
+  }
+  std::uint64_t open = bytes;
+  for (const auto& [number, round] : rounds_.all()) open += fragments_[round.fragment].contribution.bytes;
+  return rounds_.all().empty() || sessions_.live_count() * open <= options().payload_memory_bytes;
+}
+
+// Contributions that a quorum of fragment p lacks, those on their way count as there.
+std::size_t PayloadMemory::quorum_lacks(FragmentId p) const {
+  std::size_t there = 0;
+  for (const auto& [incarnation, account] : ledger_.accounts()) there += account.mailbox[p].has_value();
+  for (const auto& [id, session] : sessions_.all()) {
+    there += session.control != 0 && session.pulled[p] && !session.account->mailbox[p];
+  }
+  for (const auto& [job, info] : rounds_.jobs()) {  // who is being screened is not asked meanwhile
+    there += info.fragment == p && info.contribution.payload && !ledger_.account(info.contribution.incarnation).mailbox[p];
+  }
+  return settings().min_quorum - std::min<std::size_t>(there, settings().min_quorum);
+}
+
+PayloadMemory::Promised PayloadMemory::promised() const {
+  Promised out;
+  for (const auto& [number, round] : rounds_.all()) {
+    if (round.phase != RoundPhase::kCollecting) continue;
+    const std::uint64_t bytes = fragments_[round.fragment].contribution.bytes;
+    out.quorums += settings().min_quorum * bytes;
+    out.lacking += quorum_lacks(round.fragment) * bytes;
+  }
+  return out;
+}
+
+}  // namespace diloco::syncer_core

@@ -1,0 +1,112 @@
+#include "diloco/core/syncer/presence.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+
+namespace diloco::syncer_core {
+
+void Presence::on_step(Session& session, const Step& step) {
+  if (step.steps > session.steps) {
+    const auto made = static_cast<double>(step.steps - session.steps);
+    const Seconds took = now() - session.last_step;
+    if (session.steps > 0 && took > 0.0) {
+      session.step_s.add(took / made);
+      if (step.tokens >= session.tokens) {
+        session.tokens_per_s.add(static_cast<double>(step.tokens - session.tokens) / took);
+      }
+    }
+    session.last_step = now();
+  }
+  session.steps = std::max(session.steps, step.steps);
+  session.tokens = std::max(session.tokens, step.tokens);
+  session.clock = std::max(session.clock, step.clock);
+  Account& account = *session.account;
+  account.steps = session.steps;
+  ledger_.count_tokens(account, session.tokens);
+  account.clock = session.clock;
+  context().progress().clock = std::max(context().progress().clock, session.clock);
+  for (const auto& [fragment, version] : step.adopted) {
+    if (!session.has(fragment)) return violation(session, fmt::format("STEP adopts fragment {}", fragment));
+    if (version > session.adopted[fragment] && fragment < session.digests.size()) session.digests[fragment] = 0;
+    if (fragments_.owns(fragment)) session.adopted[fragment] = std::max(session.adopted[fragment], version);
+  }
+  account.adopted = session.adopted;
+  for (const auto& [fragment, version] : step.adopted) {
+    if (fragments_.owns(fragment)) publisher_.send_held_back(session, fragment);
+  }
+}
+
+void Presence::on_heartbeat(Session& session, const Heartbeat& heartbeat) {
+  session.account->discarded = heartbeat.discarded;
+  session.lr = heartbeat.lr;
+  check_lr(session);
+  if (heartbeat.probe) send(session.control, MessageType::kHeartbeat, &session, encode(Heartbeat{}));
+}
+
+void Presence::watch() {
+  std::vector<std::pair<SessionId, std::string>> silent;
+  for (Session& session : sessions_.live()) {
+    std::string who;
+    serve_lanes(session, &who);
+    if (!who.empty()) silent.emplace_back(session.id, who);
+    if (session.liveness.silent(now())) {
+      silent.emplace_back(session.id, "silent");
+      session.account->unheard += !session.liveness.heard_once();
+    } else if (session.liveness.must_speak(now()) || budget_.progress_is_news(session)) {
+      session.liveness.said(now());
+      session.told_tokens = context().tokens_of_others(session);
+      send(session.control, MessageType::kHeartbeat, &session, encode(Heartbeat{}));
+    }
+  }
+  for (const auto& [id, who] : silent) {
+    evictions_.end_session(id, fmt::format("{} for {:.1f} s", who, settings().heartbeat_timeout_s), true);
+  }
+}
+
+TimePoint Presence::next_look() const {
+  TimePoint at = kNever;
+  for (const auto& [id, session] : sessions_.all()) {
+    at = std::min(at, session.liveness.deadline());
+    for (std::size_t part = 1; part < session.lanes.size(); ++part) {
+      if (session.lanes[part].first() != 0) at = std::min(at, session.lanes[part].liveness.deadline());
+    }
+    if (!sessions_.stalled(session)) at = std::min(at, session.last_step + stall_after_s(session.step_s.value_or(0.0)));
+  }
+  return at;
+}
+
+// A learner whose learning rate stays far from all others' follows another schedule: one that was restarted, mostly.
+void Presence::check_lr(Session& session) {
+  constexpr double kFactor = 4.0;
+  constexpr unsigned kSayAt = 10;  // heartbeats in a row: during a warm-up learners that started together differ briefly
+  double nearest = 0.0, apart = kNever;
+  for (const Session& other : sessions_.live()) {
+    if (&other == &session || other.lr <= 0.0 || session.lr <= 0.0) continue;
+    const double ratio = std::max(other.lr / session.lr, session.lr / other.lr);
+    if (ratio < apart) apart = ratio, nearest = other.lr;
+  }
+  session.lr_apart = nearest > 0.0 && apart > kFactor ? session.lr_apart + 1 : 0;
+  if (session.lr_apart != kSayAt) return;
+  log(LogLevel::kWarning,
+      fmt::format("learner '{}' trains with learning rate {:.3g}, the others with {:.3g} at the nearest: does it follow "
+                  "another schedule? The run is at clock {}; with the setting max_tokens, diloco.ProgressLR gives all "
+                  "learners one schedule",
+                  session.account->learner, session.lr, nearest, session.clock));
+}
+
+// Connections of the ranks behind the leader: signs of life both ways. `silent`: which one has given none.
+void Presence::serve_lanes(Session& session, std::string* silent) {
+  for (std::size_t part = 1; part < session.lanes.size(); ++part) {
+    BulkLane& lane = session.lanes[part];
+    if (lane.first() == 0) continue;
+    if (lane.liveness.silent(now())) {
+      *silent = fmt::format("part {} silent", part);
+    } else if (lane.liveness.must_speak(now())) {
+      lane.liveness.said(now());
+      send(lane.first(), MessageType::kHeartbeat, &session, encode(Heartbeat{}));
+    }
+  }
+}
+
+}  // namespace diloco::syncer_core

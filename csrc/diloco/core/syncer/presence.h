@@ -1,0 +1,27 @@
+// What learners report of themselves, and signs of life in both directions. A session that is silent for too long ends.
+// It calls the Publisher, and its state is in the sessions.
+#pragma once
+
+#include <string>
+
+#include "diloco/core/syncer/publisher.h"
+
+namespace diloco::syncer_core {
+
+class Presence : Component {
+ public:
+  Presence(const Component& base, Publisher& publisher) : Component(base), publisher_(publisher) {}
+
+  void on_step(Session& session, const Step& step);
+  void on_heartbeat(Session& session, const Heartbeat& heartbeat);
+  void watch();
+  TimePoint next_look() const;
+
+ private:
+  void check_lr(Session& session);
+  void serve_lanes(Session& session, std::string* silent);
+
+  Publisher& publisher_;
+};
+
+}  // namespace diloco::syncer_core

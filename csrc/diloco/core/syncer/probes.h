@@ -1,0 +1,34 @@
+// PROBE: bytes for bytes, to whoever wants to know what a link carries before it joins (`diloco doctor`), and what a
+// WELCOME says of the run. Bounded (probe_turns.h), and the run goes first: while the syncer has to wait for a learner's
+// sign of life, nobody measures. It calls no component.
+#pragma once
+
+#include <memory>
+#include <string>
+
+#include "diloco/core/probe_turns.h"
+#include "diloco/core/syncer/component.h"
+
+namespace diloco::syncer_core {
+
+class Probes : Component {
+ public:
+  explicit Probes(const Component& base) : Component(base) {}
+
+  void on_probe(const FrameEvent& frame);
+  void on_peer_gone(PeerId peer);
+
+ private:
+  struct Shown {  // to who reads the weights; held until the last byte has been asked for
+    PeerId peer = 0;
+    FragmentId fragment = 0;
+    std::shared_ptr<const FragmentState> state;
+  };
+  std::string show_weights(const FrameEvent& frame, OutFrame* reply);
+  std::string probe_disturbs() const;
+
+  ProbeTurns turns_;
+  Shown shown_;
+};
+
+}  // namespace diloco::syncer_core

@@ -1,0 +1,260 @@
+#include "diloco/core/syncer/publisher.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <limits>
+#include <utility>
+
+#include "diloco/core/digest.h"
+
+namespace diloco::syncer_core {
+
+namespace {
+
+constexpr std::uint64_t kChangeTag = 1ull << 63;  // | fragment: tag of a change's transfer
+// Who takes less than a credit window in this time hardly loads the link: it is served on, and the next one has its turn.
+constexpr Seconds kTurnS = 5.0;
+
+}  // namespace
+
+void Publisher::persist(FragmentId p, SavedFragment saved) {
+  Persist action{std::move(saved), p, nullptr};
+  if (options().keeps_state) {
+    if (action.merged.empty()) action.merged = ledger_.merged_table(p);
+    action.model = fragments_.model();
+  }
+  emit(std::move(action));
+}
+
+// To everybody, or with trigger = arrival to the one whose work made it; the others get it with their own answer.
+void Publisher::publish(FragmentId p, std::uint64_t round, Clock clock, Incarnation only) {
+  FragmentSlot& slot = fragments_[p];
+  Begin begin;
+  begin.kind = PayloadKind::kImage;
+  begin.fragment = p;
+  begin.round = round;
+  begin.base = slot.state->version;
+  begin.clock = settings().trigger == Trigger::kArrival ? 0 : clock;  // there everybody counts its own steps
+  begin.merged = ledger_.merged_table(p);
+  begin.digest = digest_of(slot.image, slot.image_layout);
+  slot.begin = std::make_shared<const std::string>(encode(begin));
+  if (slot.change) {
+    begin.kind = PayloadKind::kChange;
+    begin.previous = slot.change->previous;
+    slot.change->begin = std::make_shared<const std::string>(encode(begin));
+  }
+  for (Session& session : sessions_.live()) {
+    if (!session.whole) continue;
+    if (only != 0 && session.account->incarnation != only && !(session.stay && session.let_go)) continue;
+    queue_image(session, p);
+    if (pacer_.active()) pacer_.expect_adoption(session, p);
+    pump(session);
+  }
+}
+
+// Versions that nobody works from any more: no contribution held or asked for is a change against them, and no learner
+// within max_staleness has them.
+void Publisher::prune_retained(FragmentId p) {
+  FragmentSlot& slot = fragments_[p];
+  if (slot.retained.empty()) return;
+  const Version current = slot.state->version;
+  Version oldest = current;
+  const auto needs = [&](const Version& base) {
+    if (base.epoch == epoch()) oldest = std::min(oldest, base);
+  };
+  const std::uint64_t limit = settings().staleness_limit();
+  for (const Session& session : sessions_.live()) {
+    if (session.pulled[p]) needs(session.pulled_from[p]);
+    if (session.adopted[p].n + limit >= current.n) needs(session.adopted[p]);
+  }
+  rounds_.for_each_held([&](const Contribution& held) {
+    if (held.begin.fragment == p) needs(held.begin.base);
+  });
+  slot.retained.erase(slot.retained.begin(), slot.retained.lower_bound(oldest));
+}
+
+void Publisher::queue_image(Session& session, FragmentId p) {
+  const FragmentSlot& slot = fragments_[p];
+  if (!session.has(p) || session.adopted[p] >= slot.state->version) return;
+  if (session.island() || settings().sends_changes()) {
+    // One that has not begun gives way; of an island some ranks may have begun it.
+    const bool gives_way = !session.island() && session.lanes.front().downlink.waits(p);
+    if (session.sent[p] > session.adopted[p] && !gives_way) {
+      session.held_back.insert(p);
+      return;
+    }
+    session.sent[p] = slot.state->version;
+  }
+  Transfer transfer;
+  transfer.fragment = p;
+  transfer.kind = PayloadKind::kImage;
+  transfer.version = slot.state->version;
+  // A change is encoded of whole tensors; the parts of an island may be any of one.
+  const bool follows = slot.change && slot.change->previous == session.adopted[p] && session.lanes.size() == 1;
+  transfer.tag = p | (follows ? kChangeTag : 0);
+  const auto push = [&session](BulkLane& lane, const Transfer& one) {
+    if (!lane.downlink.push(one)) session.link.queued(one.total);  // else it has replaced one
+  };
+  if (follows) {
+    transfer.begin = slot.change->begin;
+    transfer.image = slot.change->bytes;
+    transfer.total = slot.change_layout.bytes;
+    push(session.lanes.front(), transfer);
+    return;
+  }
+  transfer.begin = slot.begin;
+  for (BulkLane& lane : session.lanes) {
+    if (lane.part.empty()) {
+      transfer.image = slot.image;
+      transfer.total = slot.image_layout.bytes;
+    } else {
+      auto map = std::make_shared<const PartMap>(lane.map(*fragments_.layout(), slot.image_layout));
+      transfer.total = map->bytes();
+      transfer.read = [map, bytes = slot.image.bytes](std::uint64_t offset, std::span<std::byte> out) {
+        map->gather(bytes->data(), offset, out);
+      };
+    }
+    push(lane, transfer);
+  }
+}
+
+// What was on its way has been adopted: whatever came meanwhile follows.
+void Publisher::send_held_back(Session& session, FragmentId p) {
+  if (!session.whole || !fragments_[p].state || session.sent[p] > session.adopted[p] || session.held_back.erase(p) == 0) return;
+  queue_image(session, p);
+  pump(session);
+}
+
+void Publisher::pump(Session& session) {
+  if (settings().bandwidth_cap_bytes_per_s > 0) return pump_by_turns();
+  if (session.lanes.front().downlink.idle() || !pacer_.lags(session)) {
+    send_images(session, std::numeric_limits<std::uint64_t>::max());
+    return;
+  }
+  while (!pacer_.downlink_is_full(session) && send_images(session, 1) > 0) {
+  }
+}
+
+// Under bandwidth_cap_bytes_per_s: a chunk to each learner that can take one, in turn, until there have been enough for now.
+void Publisher::pump_by_turns() {
+  for (std::size_t idle = 0; idle < sessions_.size() && context().down_cap().open(now());) {
+    Session& next = sessions_.after(served_);
+    served_ = next.id;
+    const std::uint64_t bytes = send_images(next, 1);
+    context().down_cap().pass(bytes, settings().bandwidth_cap_bytes_per_s, now());
+    idle = bytes > 0 ? 0 : idle + 1;
+  }
+}
+
+void Publisher::on_credit(Session& session, BulkLane& lane, const Header& header) {
+  lane.downlink.grant(header.offset, header.total);
+  if (header.total > lane.acknowledged) {
+    session.link.acknowledged(header.total - std::exchange(lane.acknowledged, header.total), now());
+  }
+  if (&lane == &session.lanes.front()) note_delivery(session, header.total);
+  pump(session);
+  give_turns();
+}
+
+// Learners that lack much of the model when they come are sent it max_full_transfers at a time, in the order of their coming:
+// a crowd then takes a bounded share of the link from those who train, and its first members train early.
+void Publisher::line_up(Session& session) {
+  std::uint64_t lacks = 0;
+  for (FragmentId p = 0; p < session.fragments(); ++p) {
+    if (fragments_.owns(p) && (!fragments_[p].state || session.adopted[p] < fragments_[p].state->version))
+      lacks += fragments_[p].image_layout.bytes;
+  }
+  if (lacks <= settings().transfer_window_bytes()) return;
+  session.waits_for_turn = true;
+  waiting_.push_back({session.id, lacks});
+}
+
+void Publisher::give_turns() {
+  for (auto turn = turns_.begin(); turn != turns_.end();) turn = turn_goes_on(*turn) ? turn + 1 : turns_.erase(turn);
+  while (!waiting_.empty() && turns_.size() < settings().max_full_transfers) {
+    Turn turn = waiting_.front();
+    waiting_.pop_front();
+    Session* session = sessions_.find(turn.session);
+    if (!session) continue;
+    session->waits_for_turn = false;
+    pump(*session);
+    turn.until = now() + kTurnS;
+    if (turn_goes_on(turn)) turns_.push_back(turn);
+  }
+  if (!waiting_.empty() && !crowded_since_) {
+    crowded_since_ = now();
+    log(LogLevel::kInfo, fmt::format("learners are sent the weights {} at a time (max_full_transfers)", turns_.size()));
+  } else if (turns_.empty() && crowded_since_) {
+    log(LogLevel::kInfo, fmt::format("all learners have had their turn at the weights, after {:.1f} s", now() - *crowded_since_));
+    crowded_since_.reset();
+  }
+}
+
+TimePoint Publisher::turns_end_at() const {
+  TimePoint at = kNever;
+  for (const Turn& turn : turns_) at = std::min(at, turn.until);
+  return at;
+}
+
+// Bytes of the chunks sent: as many as the learner's credit allows, and no more once there are `at_most`.
+std::uint64_t Publisher::send_images(Session& session, std::uint64_t at_most) {
+  if (session.control == 0 || !session.whole || session.waits_for_turn) return 0;
+  std::uint64_t bytes = 0;
+  Header header;
+  header.session = session.id;
+  header.epoch = epoch();
+  header.shard = options().shard;
+  header.incarnation = session.account->incarnation;
+  header.parts = static_cast<std::uint16_t>(session.lanes.size());
+  for (std::size_t part = 0; part < session.lanes.size(); ++part) {
+    BulkLane& lane = session.lanes[part];
+    header.part = static_cast<std::uint16_t>(part);
+    auto batch = lane.downlink.take(header, settings().chunk_bytes, static_cast<std::uint32_t>(lane.peers.size()), at_most);
+    for (auto& frame : batch.frames) {
+      bytes += frame.slice.size;
+      const PeerId peer = lane.peers[frame.header.lane];
+      emit(SendTo{peer, std::move(frame)});
+    }
+    if (part > 0) continue;
+    for (const auto& [tag, end] : batch.finished) {
+      session.delivered_at_byte[static_cast<FragmentId>(tag)] = end;
+      ++(tag & kChangeTag ? changes_sent_ : images_sent_);
+    }
+  }
+  session.link.sent(bytes, std::ranges::all_of(session.lanes, [](const BulkLane& lane) { return lane.downlink.idle(); }), now());
+  return bytes;
+}
+
+// CREDIT tells how far the receiver has read: the first learner that has a version ends xi_sync.
+void Publisher::note_delivery(Session& session, std::uint64_t received) {
+  std::erase_if(session.delivered_at_byte, [&](const auto& entry) {
+    if (received < entry.second) return false;
+    if (const auto at = undelivered_.find(entry.first); at != undelivered_.end()) {
+      xi_sync_.add(now() - at->second);
+      undelivered_.erase(at);
+    }
+    return true;
+  });
+}
+
+bool Publisher::turn_goes_on(Turn& turn) {
+  const Session* found = sessions_.find_live(turn.session);
+  if (!found) return false;
+  const Session& session = *found;
+  std::uint64_t sent = 0;
+  bool idle = true, more_to_come = false;
+  for (const BulkLane& lane : session.lanes) {
+    sent += lane.downlink.bytes_sent();
+    idle = idle && lane.downlink.idle();
+  }
+  for (FragmentId p = 0; p < session.fragments(); ++p) more_to_come = more_to_come || (fragments_.owns(p) && !fragments_[p].state);
+  if (sent >= turn.lacks || (idle && !more_to_come)) return false;
+  if (idle || sent >= turn.sent + settings().transfer_window_bytes()) {
+    turn.sent = sent;
+    turn.until = now() + kTurnS;
+  }
+  return now() < turn.until;
+}
+
+}  // namespace diloco::syncer_core

@@ -1,0 +1,223 @@
+#include "diloco/core/syncer/status.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+
+#include "diloco/core/syncer/event_line.h"
+
+namespace diloco::syncer_core {
+
+namespace {
+
+template <class Versions>
+nlohmann::json versions_json(const Versions& versions) {
+  nlohmann::json out = nlohmann::json::array();
+  for (const auto& version : versions) out.push_back(to_json(version));
+  return out;
+}
+
+// Tokens times fragments, but for those from before a fragment's tensors were added to the model.
+std::uint64_t processed_by(const Life& life, std::uint64_t fragments) {
+  const auto absent = life.discarded.find(reason_name(DiscardReason::kAbsent));
+  const std::uint64_t all = life.tokens * fragments;
+  return all - (absent == life.discarded.end() ? 0 : std::min(all, absent->second));
+}
+
+// A ledger over lives.
+struct Sums {
+  std::uint64_t lives = 0, processed = 0, merged = 0;
+  std::map<std::string, std::uint64_t> discarded;
+  void add(const Life& life, std::uint64_t fragments) {
+    ++lives;
+    processed += processed_by(life, fragments);
+    merged += life.merged_tokens;
+    for (const auto& [reason, tokens] : life.discarded) {
+      if (reason != reason_name(DiscardReason::kAbsent)) discarded[reason] += tokens;
+    }
+  }
+};
+
+}  // namespace
+
+std::string Status::json_text() const {
+  using nlohmann::json;
+  json out;
+  out["epoch"] = epoch();
+  out["mode"] = settings().get("mode");
+  out["quorum"] = settings().min_quorum;
+  out["uptime_s"] = context().uptime();
+
+  add_learners(out);
+  out["fragments"] = fragments_json();
+  out["rounds"] = rounds_json();
+  out["waiting"] = waiting_text();
+  out["rounds_merged"] = merging_.merged();
+  out["run_tokens"] = context().progress().tokens;
+  out["ended"] = budget_.ended();
+  out["paused"] = context().paused();
+  out["snapshot"] = {{"began_from", bootstrap_.from_snapshot()}, {"held", relay_.held_colour()}};
+  out["refused"] = verdicts_.refusals();
+  json away = json::object();
+  for (const auto& [learner, until] : verdicts_.sent_away()) {
+    if (until > now()) away[learner] = until - now();
+  }
+  out["sent_away"] = away;
+  out["stale"] = bootstrap_.why_stale();
+  out["downlink"] = {{"images", publisher_.images_sent()}, {"changes", publisher_.changes_sent()}};
+  out["memory"] = {{"payload_bytes", memory_.bytes_held()},
+                   {"payload_limit_bytes", options().payload_memory_bytes},
+                   {"retained_bytes", fragments_.retained_bytes()}};
+  const Seconds step = sessions_.xi_step();
+  out["timings"] = {{"step_s", step},
+                    {"quorum_s", merging_.quorum_s()},
+                    {"sync_s", publisher_.delivery_s()},
+                    {"round_s", merging_.round_s()},
+                    {"merge_s_per_sync", pacer_.merge_s_per_sync()}};
+  out["effective"] = {{"sync_every", pacer_.effective_sync_every()}, {"overlap_steps", step > 0.0 ? merging_.round_s() / step : 0.0}};
+  out["settings"] = settings().to_map();
+  return out.dump();
+}
+
+// What keeps outer steps from happening, once it has lasted, and then every so often: with too few learners the others
+// train on alone, and nothing else would look wrong.
+void Status::say_waiting() {
+  const std::string text = sessions_.live_count() > 0 && !sessions_.somebody_stays() ? waiting_text() : std::string();
+  if (!stuck_.due(!text.empty(), now())) return;
+  log(LogLevel::kWarning, "waiting: " + text);
+}
+
+std::string Status::waiting_text() const {
+  const std::size_t live = sessions_.live_count();
+  if (budget_.ended()) return fmt::format("the run has ended: its budget of max_tokens = {} is spent", settings().max_tokens);
+  if (context().paused()) return "merging is paused by an order; `diloco ctl resume` lets it go on";
+  if (!fragments_.layout()) return "no learner has joined yet";
+  if (const auto missing = fragments_.without_weights(); missing > 0) {
+    return fmt::format("{} of {} fragments have no weights yet", missing, fragments_.owned());
+  }
+  if (live < settings().min_quorum) {
+    return fmt::format("{} of {} learners are here (min_quorum); no outer step until then, {}", live, settings().min_quorum,
+                       settings().mode == Mode::kLockstep ? "in lockstep they wait" : "learners train on locally");
+  }
+  if (!sessions_.clock_now()) {
+    return fmt::format("fewer than {} learners (min_quorum) have made a step lately", settings().min_quorum);
+  }
+  // Rounds that follow each other as fast as the links allow are not stuck; say_pace() reports them.
+  const auto uploads = [](const auto& entry) {
+    return std::ranges::any_of(entry.second.screens, [](const auto& arriving) { return arriving != nullptr; });
+  };
+  const bool paced = pacer_.active() && (pacer_.busy_until() || now() - pacer_.merged_at() < 2.0 * merging_.round_s() ||
+                                         std::ranges::any_of(sessions_.all(), uploads));
+  for (FragmentId p = 0; p < fragments_.size() && !paced; ++p) {
+    if (fragments_[p].due_since != 0.0 && now() - fragments_[p].due_since > 1.0) {
+      return fmt::format("fragment {} is due since {:.1f} s: {} round(s) open, {} of {} payload bytes held", p,
+                         now() - fragments_[p].due_since, rounds_.size(), memory_.bytes_held(), options().payload_memory_bytes);
+    }
+  }
+  return {};
+}
+
+// And the ledger, which is their sum.
+void Status::add_learners(nlohmann::json& out) const {
+  using nlohmann::json;
+  std::map<Incarnation, const Session*> live;
+  for (const auto& [id, session] : sessions_.all()) {
+    if (session.control != 0) live[session.account->incarnation] = &session;
+  }
+  Sums all;
+  std::map<std::string, Sums> by_learner;
+  const auto count = [&](const Life& life) {
+    all.add(life, fragments_.owned(life.fragments));
+    by_learner[life.learner].add(life, fragments_.owned(life.fragments));
+  };
+  for (const auto& [incarnation, life] : ledger_.past()) count(life);
+  std::uint64_t in_flight = 0;
+  for (const auto& [incarnation, account] : ledger_.accounts()) {
+    count(account);
+    for (const auto& held : account.mailbox) in_flight += held ? held->begin.to - held->begin.from : 0;
+  }
+  json learners = json::array();
+  for (const auto& [incarnation, account] : ledger_.accounts()) {
+    if (ledger_.is_superseded(incarnation)) continue;
+    const auto it = live.find(incarnation);
+    const Session* session = it == live.end() ? nullptr : it->second;
+    const std::uint64_t tokens = processed_by(account, fragments_.owned(account.fragments));
+    const Sums& sums = by_learner.at(account.learner);
+    learners.push_back({{"id", account.learner},
+                        {"incarnation", hex(incarnation)},
+                        {"host", account.host},
+                        {"pid", account.pid},
+                        {"state", session ? (sessions_.stalled(*session) ? "stalled" : "live") : "gone"},
+                        {"step", account.steps},
+                        {"clock", account.clock},
+                        {"tokens", account.tokens},
+                        {"tokens_per_s", session ? session->tokens_per_s.value_or(0.0) : 0.0},
+                        {"step_s", session ? session->step_s.value_or(0.0) : 0.0},
+                        {"last_contact_s", now() - account.last_contact},
+                        {"versions", versions_json(account.adopted)},
+                        {"merged_fraction", tokens > 0 ? static_cast<double>(account.merged_tokens) / static_cast<double>(tokens) : 0.0},
+                        {"bad_payloads", account.bad_payloads},
+                        {"lives", sums.lives},
+                        {"ranks", session ? session->ranks : 0},
+                        {"parts", session ? session->lanes.size() : 0},
+                        {"parts_connected", session ? session->lanes_bound() : 0},
+                        {"ledger", {{"processed", sums.processed}, {"merged", sums.merged}, {"discarded", sums.discarded}}}});
+  }
+  for (const auto& [number, round] : rounds_.all()) {
+    for (const auto& member : round.members) in_flight += member.begin.to - member.begin.from;
+  }
+  out["learners"] = learners;
+
+  // Learners report what they discarded with their heartbeats, so the last term lags by up to a heartbeat; the exact
+  // account is `diloco audit`.
+  std::uint64_t accounted = all.merged + in_flight;
+  for (const auto& [reason, tokens] : all.discarded) accounted += tokens;
+  out["ledger"] = {{"processed", all.processed},
+                   {"merged", all.merged},
+                   {"in_flight", in_flight},
+                   {"discarded", all.discarded},
+                   {"outstanding", all.processed > accounted ? all.processed - accounted : 0}};
+}
+
+nlohmann::json Status::fragments_json() const {
+  using nlohmann::json;
+  json fragments = json::array();
+  for (FragmentId p = 0; p < fragments_.size(); ++p) {
+    if (!fragments_.owns(p)) continue;
+    fragments.push_back({{"index", p},
+                         {"version", to_json(fragments_[p].state ? fragments_[p].state->version : Version{})},
+                         {"numel", fragments_.plan().fragments[p].numel},
+                         {"tensors", fragments_.plan().fragments[p].tensors.size()},
+                         {"due", fragments_[p].due},
+                         {"shard", fragments_.plan().fragments[p].shard}});
+  }
+  return fragments;
+}
+
+nlohmann::json Status::rounds_json() const {
+  using nlohmann::json;
+  json open = json::array();
+  for (const auto& [number, round] : rounds_.all()) {
+    json waiting_for = json::array();
+    for (const auto& [id, session] : sessions_.all()) {
+      if (session.control != 0 && round.waiting.contains(id)) waiting_for.push_back(session.account->learner);
+    }
+    const std::size_t complete = round.phase == RoundPhase::kCollecting ? rounds_.view_of(round).complete : round.members.size();
+    const char* phase = round.phase == RoundPhase::kMerging      ? "merging"
+                        : round.phase == RoundPhase::kPersisting ? "persisting"
+                        : complete < round.quorum                ? "waits for its quorum"
+                                                                 : "in its grace window";
+    open.push_back({{"round", round.id},
+                    {"fragment", round.fragment},
+                    {"clock", round.clock},
+                    {"age_s", now() - round.opened},
+                    {"complete", complete},
+                    {"pulled", round.pulled},
+                    {"waiting_for", waiting_for},
+                    {"text", fmt::format("round {} of fragment {} {}: {} of {} contributions (min_quorum {})", round.id, round.fragment,
+                                         phase, complete, round.pulled.size(), round.quorum)}});
+  }
+  return open;
+}
+
+}  // namespace diloco::syncer_core

@@ -1,0 +1,47 @@
+// What `diloco status` shows, and the warning when nothing can be merged. docs/operations.md explains every key.
+// It only reads the components that it is given.
+#pragma once
+
+#include <string>
+
+#include "diloco/core/reminder.h"
+#include "diloco/core/syncer/bootstrap.h"
+#include "diloco/core/syncer/merging.h"
+#include "diloco/core/syncer/state_relay.h"
+
+namespace diloco::syncer_core {
+
+class Status : Component {
+ public:
+  Status(const Component& base, Merging& merging, Bootstrap& bootstrap, StateRelay& relay, Publisher& publisher, Verdicts& verdicts,
+         Pacer& pacer, PayloadMemory& memory)
+      : Component(base),
+        merging_(merging),
+        bootstrap_(bootstrap),
+        relay_(relay),
+        publisher_(publisher),
+        verdicts_(verdicts),
+        pacer_(pacer),
+        memory_(memory) {}
+
+  std::string json_text() const;
+  void say_waiting();
+  TimePoint next_reminder() const { return stuck_.next(); }
+
+ private:
+  std::string waiting_text() const;
+  void add_learners(nlohmann::json& out) const;
+  nlohmann::json fragments_json() const;
+  nlohmann::json rounds_json() const;
+
+  Merging& merging_;
+  Bootstrap& bootstrap_;
+  StateRelay& relay_;
+  Publisher& publisher_;
+  Verdicts& verdicts_;
+  Pacer& pacer_;
+  PayloadMemory& memory_;
+  Reminder stuck_;  // that nothing can be merged
+};
+
+}  // namespace diloco::syncer_core

@@ -1,0 +1,76 @@
+#include "diloco/core/syncer/verdicts.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <utility>
+
+#include "diloco/core/syncer/event_line.h"
+
+namespace diloco::syncer_core {
+
+void Verdicts::refuse(const std::string& learner, Incarnation incarnation, const Begin& begin, DiscardReason reason, bool readopt,
+                      const std::string& text, std::string cause) {
+  Account& account = ledger_.account(incarnation);
+  if (cause.empty()) cause = reason_name(reason);
+  ++refusals_[cause];
+  if (reason != DiscardReason::kStale && begin.clock > account.bad_until) {
+    // What was staged before the learner heard of it is the same accident, not a further one.
+    ++account.bad_payloads;
+    account.bad_until = std::max(account.clock, begin.clock);
+  }
+  record(nlohmann::json{{"event", "refuse"},
+                        {"learner", learner},
+                        {"incarnation", hex(incarnation)},
+                        {"fragment", begin.fragment},
+                        {"from", begin.from},
+                        {"to", begin.to},
+                        {"reason", reason_name(reason)},
+                        {"cause", cause},
+                        {"text", text}});
+  log(reason == DiscardReason::kStale ? LogLevel::kDebug : LogLevel::kWarning,
+      fmt::format("refused learner '{}' on fragment {}, tokens [{}, {}): {}", learner, begin.fragment, begin.from, begin.to, text));
+  for (auto& [number, round] : rounds_.all()) {  // it may be asked again while the round is open
+    if (round.fragment == begin.fragment) round.pulled.erase(learner);
+  }
+  for (Session& session : sessions_.live()) {
+    if (session.account != &account) continue;
+    Verdict verdict{begin.fragment, begin.from, begin.to, reason, readopt, text};
+    send(session.control, MessageType::kVerdict, &session, encode(verdict), begin.fragment);
+    if (readopt && session.rest) session.rest->clear();  // it has nothing else
+    if (account.bad_payloads >= settings().max_bad_payloads) {
+      bury(account, fmt::format("learner '{}' sent {} contributions that {} (max_bad_payloads); "
+                                "look at its loss, then start it again",
+                                learner, account.bad_payloads, reason == DiscardReason::kNonfinite ? "were not finite" : "made no sense"));
+      if (settings().readmit_after_s > 0.0) sent_away_[learner] = now() + settings().readmit_after_s;
+      send(session.control, MessageType::kReject, &session, encode(Reject{"ejected", account.tombstone}));
+      evictions_.end_session(session.id, "ejected: too many bad contributions", true);
+    }
+    return;
+  }
+}
+
+// As stale; nothing if nothing is held.
+void Verdicts::refuse_held(Account& account, FragmentId p, const std::string& text) {
+  auto& held = account.mailbox[p];
+  if (!held) return;
+  refuse(held->learner, held->incarnation, held->begin, DiscardReason::kStale, false, text);
+  held.reset();
+}
+
+// A life that may not come back. What is held of it will never be merged.
+void Verdicts::bury(Account& account, std::string why) {
+  account.tombstoned = true;
+  account.tombstone = std::move(why);
+  for (auto& held : account.mailbox) held.reset();
+  for (auto& [number, round] : rounds_.all()) round.pulled.erase(account.learner);  // its next life is asked again
+}
+
+// For how long nobody may join under this id.
+std::optional<Seconds> Verdicts::keeps_out(const std::string& learner) {
+  std::erase_if(sent_away_, [this](const auto& entry) { return now() >= entry.second; });
+  const auto away = sent_away_.find(learner);
+  return away == sent_away_.end() ? std::nullopt : std::optional(away->second - now());
+}
+
+}  // namespace diloco::syncer_core

@@ -1,0 +1,31 @@
+// Refuses contributions, counts them, and sends learners away that keep bringing bad ones. It calls no component.
+#pragma once
+
+#include <cstdint>
+#include <map>
+#include <optional>
+#include <string>
+
+#include "diloco/core/syncer/component.h"
+
+namespace diloco::syncer_core {
+
+class Verdicts : Component {
+ public:
+  explicit Verdicts(const Component& base) : Component(base) {}
+
+  void refuse(const std::string& learner, Incarnation incarnation, const Begin& begin, DiscardReason reason, bool readopt,
+              const std::string& text, std::string cause = {});
+  void refuse_held(Account& account, FragmentId p, const std::string& text);
+  void bury(Account& account, std::string why);
+  std::optional<Seconds> keeps_out(const std::string& learner);
+  bool readmit(const std::string& learner) { return sent_away_.erase(learner) > 0; }
+  const std::map<std::string, TimePoint>& sent_away() const { return sent_away_; }
+  const std::map<std::string, std::uint64_t>& refusals() const { return refusals_; }
+
+ private:
+  std::map<std::string, TimePoint> sent_away_;     // learner ids that nobody may join under yet, and until when
+  std::map<std::string, std::uint64_t> refusals_;  // of contributions, by cause
+};
+
+}  // namespace diloco::syncer_core
