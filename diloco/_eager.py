@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any
 
 import torch
-
-_F = TypeVar("_F", bound=Callable[..., Any])
 
 _eval_frame: Any = torch._C._dynamo.eval_frame
 
@@ -17,12 +14,15 @@ def _call(function: Callable[..., Any], *arguments: Any) -> Any:
     return function(*arguments)
 
 
-_call_disabled = torch._disable_dynamo(_call)  # type: ignore[attr-defined]
+_call_disabled: Callable[..., Any] = torch._disable_dynamo(_call)  # type: ignore[attr-defined]
 
 
-def outside_graph(function: _F) -> _F:
-    """`function`, which Dynamo neither traces nor compiles. Disabling Dynamo costs 0.1 ms with a cold cache, so that is
-    done only below a compiled function: while it is traced, and while it runs the code between two graphs."""
+def eager() -> Callable[..., Any]:
+    """`eager()(function, *arguments)` makes a call that Dynamo neither traces nor compiles.
+
+    Disabling Dynamo costs 0.1 ms with a cold cache, so that is done only below a compiled function: while it is traced,
+    and while it runs the code between two graphs.
+    """
     if torch.compiler.is_compiling() or _eval_frame.get_eval_frame_callback() is not None:
-        return cast(_F, partial(_call_disabled, function))
-    return function
+        return _call_disabled
+    return _call

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
+from typing import NamedTuple
 
 import torch
-from torch import Tensor
 
 from diloco._samples import Sample
 
@@ -15,20 +15,37 @@ _AT_ONCE, _REPEATEDLY = 0.01, 0.25
 _ELEMENTS = 16  # that the adoptions must have changed, so that chance is ruled out
 _IN_A_ROW = 6
 _LONGEST_WAIT = 256  # steps between two evaluations, each of which waits for the device
+_FAR = 0.1  # of the squared norm of the weights; no single step covers such a distance
+
+
+class _Outcome(NamedTuple):
+    """Of one parameter, at the step after an adoption. All but `moved` are squared distances."""
+
+    moved: float  # the number of sampled elements that the adoption changed
+    to_old: float
+    to_adopted: float
+    # The same after taking off the previous step's update: an adoption that moves the weights back by one step is
+    # followed by a step that returns to the old values, although it starts from the adopted ones.
+    to_old_continued: float
+    to_adopted_continued: float
+
+    def undone(self, share: float) -> bool:
+        return self.to_old < share * self.to_adopted and self.to_old_continued < self.to_adopted_continued
 
 
 class UndoWatch:
-    """Collects samples from before an adoption, after it, and after the next step, and evaluates them in batches."""
+    """Collects samples around each adoption and evaluates them in batches."""
 
     def __init__(self) -> None:
-        self._adoption: tuple[Sample, Sample] | None = None
-        self._collected: list[tuple[Sample, Sample, Sample]] = []
+        self._adoption: tuple[Sample, Sample, Sample] | None = None
+        self._collected: list[tuple[Sample, Sample, Sample, Sample]] = []
         self._wait = self._left = 1
         self._times: Counter[int] = Counter()
         self._elements: Counter[int] = Counter()
 
-    def adopted(self, before: Sample, after: Sample) -> None:
-        self._adoption = before, after
+    def adopted(self, earlier: Sample, before: Sample, after: Sample) -> None:
+        """`earlier` is one step before `before`."""
+        self._adoption = earlier, before, after
 
     def forget(self) -> None:
         """The weights were replaced since the last adoption."""
@@ -51,41 +68,43 @@ class UndoWatch:
         collected, self._collected = self._collected, []
         found: set[int] = set()
         for samples in collected:
-            rows = _distances(*samples)
-            found.update(_undone_at_once(rows))
-            for index, (moved, back, stayed) in rows.items():
-                if back < _REPEATEDLY * stayed:
+            outcomes = _outcomes(*samples)
+            found.update(_undone_at_once(outcomes))
+            for index, outcome in outcomes.items():
+                if outcome.undone(_REPEATEDLY):
                     self._times[index] += 1
-                    self._elements[index] += int(moved)
-                elif back > stayed:
+                    self._elements[index] += int(outcome.moved)
+                elif outcome.to_old > outcome.to_adopted:
                     self._times[index] = self._elements[index] = 0
                 if self._times[index] >= _IN_A_ROW and self._elements[index] >= _ELEMENTS:
                     found.add(index)
         return sorted(found)
 
 
-def undone_at_once(before: Sample, after: Sample, stepped: Sample) -> list[int]:
-    """The indices of the parameters for which this one step proves that it has undone the adoption."""
-    return _undone_at_once(_distances(before, after, stepped))
+def join_undone(initial: Sample, joined: Sample, stepped: Sample) -> list[int]:
+    """The indices of the parameters that the first step took back to their initial values, if that cannot be training:
+    the global weights must be trained ones, and far from the initial values."""
+    undone = _undone_at_once(_outcomes(initial, initial, joined, stepped))
+    old, new = (sample.by_parameter() if undone else {} for sample in (initial, joined))
+    far = [i for i in undone if (new[i] - old[i]).square().sum() > _FAR * old[i].square().sum()]
+    return undone if any(new[index].min() < new[index].max() for index in far) else []
 
 
-def _undone_at_once(rows: dict[int, list[float]]) -> list[int]:
-    undone = {index: moved for index, (moved, back, stayed) in rows.items() if back < _AT_ONCE * stayed}
-    enough = sum(undone.values()) >= max(_ELEMENTS, sum(moved for moved, _, _ in rows.values()) / 2)
+def _undone_at_once(outcomes: dict[int, _Outcome]) -> list[int]:
+    undone = {index: outcome.moved for index, outcome in outcomes.items() if outcome.undone(_AT_ONCE)}
+    enough = sum(undone.values()) >= max(_ELEMENTS, sum(outcome.moved for outcome in outcomes.values()) / 2)
     return list(undone) if enough else []
 
 
-def _distances(before: Sample, after: Sample, stepped: Sample) -> dict[int, list[float]]:
-    """For each parameter that the adoption changed: how many of its sampled elements changed, and the squared distances
-    of the step's result to the values before and after the adoption."""
-    if not before.layout == after.layout == stepped.layout:
+def _outcomes(earlier: Sample, before: Sample, after: Sample, stepped: Sample) -> dict[int, _Outcome]:
+    """By index, for the parameters that the adoption changed."""
+    if not earlier.layout == before.layout == after.layout == stepped.layout:
         return {}
     old, new, now = before.flat(), after.flat(), stepped.flat()
-    terms = torch.stack([(old != new).float(), (now - old).square(), (now - new).square()], dim=1)
-    rows = _sum_by_window(terms, [length for _, length in before.layout])
+    continued = now - (old - earlier.flat())
+    terms = torch.stack([(old != new).float(), now - old, now - new, continued - old, continued - new], dim=1).square()
+    lengths = torch.tensor([length for _, length in before.layout], device="cpu")
+    rows = torch.segment_reduce(terms, "sum", lengths=lengths, initial=0.0)
     changed = rows[:, 0].nonzero().flatten()
-    return {before.layout[at][0]: row for at, row in zip(changed.tolist(), rows[changed].tolist(), strict=True)}
-
-
-def _sum_by_window(terms: Tensor, lengths: list[int]) -> Tensor:
-    return torch.segment_reduce(terms, "sum", lengths=torch.tensor(lengths, device="cpu"), initial=0.0)
+    pairs = zip(changed.tolist(), rows[changed].tolist(), strict=True)
+    return {before.layout[at][0]: _Outcome(*row) for at, row in pairs}

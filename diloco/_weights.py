@@ -18,7 +18,7 @@ from diloco._nested import groups_with_modes, in_eval_mode, tensors_of, to_train
 from diloco._samples import Sample, Sampler
 from diloco._sharded import is_sharded, local
 from diloco._swapped import SwapGuard
-from diloco._undone import UndoWatch, undone_at_once
+from diloco._undone import UndoWatch, join_undone
 from diloco.parameters import Named, Parameter
 
 Anchors = Callable[[], Iterator[tuple[Parameter, Tensor]]]  # the global weights, one parameter at a time
@@ -43,10 +43,10 @@ class Weights:
         self._sampler = Sampler(parameters)
         self._guard = SwapGuard(parameters, self._sampler)
         self._undo: UndoWatch | None = UndoWatch()  # None once it has warned
-        self._initial = self._latest = self._sampler.take()
+        self._initial = self._earlier = self._latest = self._sampler.take()
         self._joined: Sample | None = None  # the values that the next step must start from
         self._refusal = ""
-        self._replaying = False
+        self.replays = False
         self._steps = 0  # since the last rewritten()
         self._versions: list[int] = []
         self._aside: _Kept | None = None  # the local weights, while the model has the global ones
@@ -64,10 +64,12 @@ class Weights:
     def search(self) -> None:
         self.copies.search_between_steps([self._initial, self._sampler.take()])
 
-    def rewritten(self) -> None:
-        """The parameters or the optimizer's state were loaded. The parameters are right, and all copies follow them."""
+    def rewritten(self, *, complete: bool = True) -> None:
+        """The parameters or the optimizer's state were loaded. The parameters are right, and all copies follow them:
+        at once, or before the next step if the load is not `complete` and the weights of the copies may still come."""
         self.search()
-        self.propagate()
+        if complete:
+            self.propagate()
         self._joined, self._steps, self._guard.trained = self._sampler.take(), 0, None
         self.wants_before_step = True
         if self._undo is not None:
@@ -76,11 +78,11 @@ class Weights:
     @contextmanager
     def replaying(self) -> Iterator[None]:
         """Around boundaries that count saved steps again. No optimizer step precedes them, so they prove nothing."""
-        self._replaying = True
+        self.replays = True
         try:
             yield
         finally:
-            self._replaying = False
+            self.replays = False
             self.rewritten()
 
     def loaded_by_user(self) -> None:
@@ -123,14 +125,15 @@ class Weights:
     def before_boundary(self) -> None:
         if self._aside is not None:
             self.check_open("step()")
-        self._latest = now = self._sampler.take()
+        self._earlier, self._latest = self._guard.trained or self._latest, self._sampler.take()
+        now = self._latest
         if self._joined is not None:
             self._check_first_step(self._joined, now)
         if self._refusal:
             raise RuntimeError(self._refusal)
         self._guard.trained = None  # until the boundary ends, every change is an adoption
         self._steps += 1
-        if self.copies.due(self._steps) and not self._replaying:
+        if self.copies.due(self._steps) and not self.replays:
             self._look_at_masters(now)
         if self._undo is not None and (undone := self._undo.stepped(now)):
             self._report_undone(undone)
@@ -143,7 +146,7 @@ class Weights:
             self.propagate(self._adopted_ones() if self.copies.places else None)
             now = self._sampler.take()
             if self._undo is not None:
-                self._undo.adopted(self._latest, now)
+                self._undo.adopted(self._earlier, self._latest, now)
         self._guard.trained = now
 
     def _adopted_ones(self) -> list[Parameter]:
@@ -162,7 +165,7 @@ class Weights:
 
     def _check_first_step(self, joined: Sample, now: Sample) -> None:
         self._joined = None
-        if undone := undone_at_once(self._initial, joined, now):
+        if undone := join_undone(self._initial, joined, now):
             self._refusal = (
                 f"the first step has replaced the global weights with those that the model had before it joined "
                 f"({self._names(undone)}), so nothing is sent. {_PASS_MASTERS}"

@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 
 from diloco import _exit, _finish, _resume, _saved, config
 from diloco._arguments import address, path, seconds, text
-from diloco._eager import outside_graph
+from diloco._eager import eager
 from diloco._errors import logger, name_list
 from diloco._goodput import describe, goodput, lost_share
 from diloco._late_load import warn_of_late_loads
@@ -343,7 +343,8 @@ class Learner:
         without weight: it counts as one, and what it changed travels with the tokens of the next. With `lr`, the inner
         learning rate, the syncer can warn when a learner's schedule is not that of the others.
         """
-        return outside_graph(self._checked_step)(tokens, lr)
+        result: StepResult = eager()(self._checked_step, tokens, lr)
+        return result
 
     def _checked_step(self, tokens: int, lr: float) -> StepResult:
         return self._step(_token_count(tokens), float(lr))
@@ -387,7 +388,7 @@ class Learner:
             parameter.follow()
         self._weights.before_boundary()
         self._steps += 1
-        if self._state.waiting:
+        if self._state.waiting and not self._weights.replays:
             self._state.load_waiting(self._warn)
         if self._island is None:
             self._recent.append(tokens)

@@ -6,13 +6,14 @@ import os
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any, NoReturn
 
 import torch
 from torch.optim import Optimizer
 
 from diloco import config
-from diloco._eager import outside_graph
+from diloco._eager import eager
 from diloco._errors import logger, name_list
 from diloco._inner_checkpoint import in_our_order, load_keeping_precision, names_in_order, without_numpy
 from diloco._inner_state import InnerReset, is_initialising_call
@@ -126,7 +127,7 @@ class DiLoCoOptimizer(Optimizer):
         for one in dict.fromkeys([*inner_ones(optimizer), *(nested for _, nested in all_ones(optimizer))]):
             if not hasattr(one, "_optimizer_step_post_hooks"):
                 continue  # a wrapper that has not called Optimizer.__init__
-            self._handles.append(one.register_step_post_hook(lambda *_: _was_stepped(me)))
+            self._handles.append(one.register_step_post_hook(partial(_was_stepped, me)))
 
     def _adopt_inner(self, optimizer: Optimizer) -> None:
         # Not Optimizer.__init__: groups and state of its own would part from the inner ones at the first load.
@@ -215,14 +216,14 @@ class DiLoCoOptimizer(Optimizer):
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """The inner optimizer's step, then the boundary: count, stage, adopt, report. Returns the closure's loss."""
         # Every line here runs with a cold cache, after a whole step of training: it costs ten times what it seems to.
-        closure, initialising = outside_graph(self._begin_step)(closure)
+        closure, initialising = eager()(self._begin_step, closure)
         try:
             # Called with as few arguments as possible: not every optimizer outside torch takes a closure.
             loss = self._inner.step() if closure is None else self._inner.step(closure)
         finally:
             self._stepping = False
         if not initialising:
-            outside_graph(self._boundary)()
+            eager()(self._boundary)
         if self._optimizer_step_post_hooks:
             for hook in self._optimizer_step_post_hooks.values():
                 hook(self, (self,), {"closure": closure})
@@ -309,7 +310,7 @@ class DiLoCoOptimizer(Optimizer):
 
     def add_tokens(self, n: int) -> None:
         """Counts `n` tokens (or samples) towards the next step. Those of a step that GradScaler skips move on."""
-        outside_graph(self._add_tokens)(n)
+        eager()(self._add_tokens, n)
 
     def _add_tokens(self, n: int) -> None:
         self._counts_tokens = True
@@ -441,7 +442,7 @@ class DiLoCoOptimizer(Optimizer):
                 to_train_mode(self._inner)  # the model still has the averaged weights that were saved with this state
             for group in groups_with_modes(self._inner):
                 group["train_mode"] = True
-        learner._weights.rewritten()
+        learner._weights.rewritten(complete=False)
 
     def _say_fresh_window(self, learner: Learner) -> None:
         self._forgotten = False
@@ -468,7 +469,7 @@ class DiLoCoOptimizer(Optimizer):
         self._pending_tokens = state["pending_tokens"]
 
 
-def _was_stepped(wrapper: weakref.ref[DiLoCoOptimizer]) -> None:
+def _was_stepped(wrapper: weakref.ref[DiLoCoOptimizer], *_: object) -> None:
     """A post hook of every inner optimizer."""
     opt = wrapper()
     if opt is None or opt._stepping or opt._learner is None or opt._learner.closed:

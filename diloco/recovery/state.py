@@ -126,8 +126,6 @@ class State:
 
     def load_waiting(self, warn: Callable[[str], None]) -> None:
         """Call after a step, by which the nested optimizers have been made."""
-        if self.optimizer is not None and not any(one.state for _, one in all_ones(self.optimizer)):
-            return
         self.load_moments(self.waiting)
         if self.waiting:
             places = sorted({_prefix(key).rstrip("/") for own in self.waiting.values() for key in own})

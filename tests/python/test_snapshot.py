@@ -253,3 +253,13 @@ def test_the_example_as_its_docstring_runs_it(syncer, program, tmp_path):
     a.kill()
     live = syncer(options=["--from-snapshot", str(tmp_path / "snap")])
     assert "source='snapshot'" in start(live, "a", tmp_path / "snap").wait_line("Recovery", stream="stdout")
+
+
+@pytest.mark.parametrize("names", ["bd", "abcd"])
+def test_learners_of_the_snapshot_that_do_not_come_back_are_named(of_four, syncer, trainer, caplog, names):
+    live = syncer(options=["--from-snapshot", str(of_four[0])], **SETTINGS)
+    learners = [trainer(live, name) for name in names]
+    learners[0].recover(snapshot=of_four[0])
+    learners[0].opt.close()
+    assert ("have not joined this run" in caplog.text) == (names == "bd")
+    assert ("have not joined this run: 'a', 'c'." in caplog.text) == (names == "bd")
