@@ -21,7 +21,7 @@ def finish(learner: Learner, within_s: float) -> None:
     """The local weights stay while any of their updates is unmerged, so that a checkpoint loses nothing."""
     deadline, weights = time.monotonic() + within_s, learner._weights
     with weights.finishing():
-        # A rank that returns here closes its connections, which ends the other ranks' wait for it.
+        # The other ranks wait in vain for one that returns here, within their time limit, and keep their weights.
         if not weights.may_use("the steps since the last contribution are not delivered"):
             return
         weights.trust()  # the adoptions that follow are not a swap

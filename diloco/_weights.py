@@ -70,7 +70,8 @@ class Weights:
         self.search()
         if complete:
             self.propagate()
-        self._joined, self._steps, self._guard.trained = self._sampler.take(), 0, None
+        self._joined = self._latest = self._sampler.take()
+        self._steps, self._guard.trained = 0, None
         self.wants_before_step = True
         if self._undo is not None:
             self._undo.forget()
@@ -158,7 +159,15 @@ class Weights:
         ]
 
     def _look_at_masters(self, now: Sample) -> None:
+        followed = set(self.copies.places)
         self.copies.search_after_step(now)
+        others = sorted(followed - self.copies.places.keys())
+        if others and self._steps == 1 and not torch.equal(self._initial.flat(), self._earlier.flat()):
+            self._warn(
+                f"the optimizer's copies of the initial weights ({name_list(others)}) were set to the global weights "
+                "when this learner joined, but they are not master weights and receive no later adoptions. If they "
+                "must keep the initial values, set them again after wrapping the optimizer and making one step"
+            )
         if self._mastered and self.copies.optimizer is not None:
             written = set(tensors_of(self.copies.optimizer))  # the loop writes the others, after the step
             _masters.check_agreement([p for p in self._mastered if p.working in written], "after a step")

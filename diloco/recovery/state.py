@@ -154,7 +154,20 @@ class State:
         return {
             "shared": states_of(self.shared),
             "groups": [{key: group[key] for key in _SCHEDULED if key in group} for group in groups],
+            "counters": self._counters(),
         }
+
+    def _counters(self) -> dict[str, dict[str, Any]]:
+        """State that an optimizer outside torch.optim keeps in its groups, like a step count, by the group's label."""
+        found, names = {}, self._names()
+        for one in inner_ones(self.optimizer) if self.optimizer else []:
+            for group in [] if is_torchs(local_ones(one)[0]) else one.param_groups:
+                found[_label(group, names)] = {
+                    key: value
+                    for key, value in group.items()
+                    if type(value) in (int, float) and key not in _SCHEDULED and value != one.defaults.get(key)
+                }
+        return found
 
     def outline(self) -> dict[str, Any]:
         """What must be alike in two learners for the state of one to fit the other."""
@@ -164,7 +177,7 @@ class State:
             "optimizer": self._kind(local_ones(self.optimizer)),
             "masters": list(self.copies.places),
             "shared": {name: type(holder).__name__ for name, holder in self.shared.items()},
-            "groups": [min((names.get(tensor, "") for tensor in group["params"]), default="") for group in groups],
+            "groups": [_label(group, names) for group in groups],
         }
 
     def check_outline(self, theirs: dict[str, Any]) -> None:
@@ -182,6 +195,10 @@ class State:
         """Who shares nothing keeps its own learning rates."""
         for name, holder in self.shared.items():
             holder.load_state_dict(schedule["shared"][name])
+        counters, names = schedule.get("counters", {}), self._names()
+        for group in self.optimizer.param_groups if self.optimizer else []:
+            theirs = counters.get(_label(group, names), {})
+            group.update({key: value for key, value in theirs.items() if type(value) in (int, float)})
         if not self.shared or self.optimizer is None:
             return
         for group, theirs in zip(self.optimizer.param_groups, schedule["groups"], strict=True):
@@ -194,6 +211,10 @@ class State:
 
 def states_of(holders: Mapping[str, Stateful]) -> dict[str, Any]:
     return {name: holder.state_dict() for name, holder in holders.items()}
+
+
+def _label(group: dict[str, Any], names: dict[Tensor, str]) -> str:
+    return min((names.get(tensor, "") for tensor in group["params"]), default="")
 
 
 def _prefix(key: str) -> str:

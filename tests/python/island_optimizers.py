@@ -88,6 +88,26 @@ def zero_nan_and_resume(syncer: str, file: str) -> None:
 
 
 @program
+def sharded_masters(syncer: str) -> None:
+    def start() -> tuple[Any, Any]:
+        model = shard(small_model().bfloat16(), "fsdp")
+        return model, odd.wrap(odd.InState(model.parameters()), model, syncer, learner_id="a")
+
+    def masters(model: Any, opt: Any) -> list[torch.Tensor]:
+        return [local(opt.master(parameter)) for parameter in model.parameters()]
+
+    model, opt = start()
+    with opt:
+        odd.train(model, opt, 4)
+        adopted = same([master.bfloat16() for master in masters(model, opt)], held(model))
+        odd.train(model, opt, 1)
+    again, new = start()
+    with new:
+        new.load_state_dict(opt.state_dict())
+    say("done", adopted=adopted, resumed=same(masters(again, new), masters(model, opt)))
+
+
+@program
 def shows_and_finishes(how: str, syncer: str, last: str = "") -> None:
     """`last`: what rank 1 does instead of finishing with the others."""
     model = shard(make_model(how), how)
@@ -113,7 +133,7 @@ def shows_and_finishes(how: str, syncer: str, last: str = "") -> None:
         os._exit(0)
     if Here.rank == 1 and last == "swaps":
         local(next(model.parameters())).data.zero_()
-    opt.close(20.0, finish=True)
+    opt.close(1.0 if last else 20.0, finish=True)
     sums = (
         None if last else {name.removeprefix("module."): full(p).sum().item() for name, p in model.named_parameters()}
     )

@@ -169,7 +169,8 @@ class Boxed(Tensor):
 
 
 class Quantised(Optimizer):
-    """Momentum SGD with its momentum in a tensor subclass, and with a table that must never be zero."""
+    """Momentum SGD with its momentum in a tensor subclass, a table that must never be zero, and a counter in its
+    group."""
 
     def __init__(self, params: Iterable[Tensor]) -> None:
         super().__init__(params, {"lr": 0.05})
@@ -178,6 +179,7 @@ class Quantised(Optimizer):
     def step(self) -> None:
         for parameter in self.param_groups[0]["params"]:
             if parameter.grad is not None:
+                self.param_groups[0]["updates"] = self.param_groups[0].get("updates", 0) + 1
                 state = self.state[parameter]
                 if not state:
                     state |= {"speed": Boxed(torch.zeros_like(parameter)), "table": torch.tensor([0.5, 2.0])}

@@ -73,12 +73,13 @@ def recovered_from(make):
             model.zero_grad()
             with wrap(new, joiner, live.endpoint, learner_id="b", masters=masters(new)) as opt:
                 meanwhile(opt.recover, donor.step)
-    return inner.state[model[0].weight], new.state[joiner[0].weight]
+    return [one.state[net[0].weight] | one.param_groups[0] for one, net in [(inner, model), (new, joiner)]]
 
 
 def test_quantised_state_is_recovered_in_its_own_class():
     given, taken = recovered_from(Quantised)
     assert type(taken["speed"]) is Boxed
+    assert taken["updates"] == given["updates"] > 0
     assert_equal((taken["speed"].inner, taken["table"]), (given["speed"].inner, given["table"]))
 
 

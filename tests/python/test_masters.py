@@ -13,6 +13,7 @@ from torch import nn
 from toys import QUICK, small_model
 
 import diloco
+from diloco._samples import Sample
 
 KINDS = {
     "in state, lazy": InState,
@@ -72,6 +73,23 @@ def test_a_copy_of_the_initial_weights_is_no_master(halving):
     with wrap(Remembering(model.parameters(), lr=0.1), model, halving.endpoint) as opt:
         train(model, opt, 6)
         assert torch.equal(opt.state[model[0].weight]["start"], model_of()[0].weight.float())
+
+
+def test_a_copy_that_follows_only_the_join_is_reported(halving, caplog):
+    start_run(halving)
+    model = model_of(1)
+    inner = torch.optim.SGD(model.parameters(), lr=0.1)
+    inner.slow = [parameter.detach().clone() for parameter in model.parameters()]
+    with wrap(inner, model, halving.endpoint) as opt:
+        train(model, opt, 4)
+    assert_equal(inner.slow, list(values(model_of(0)).values()))
+    assert caplog.text.count("copies of the initial weights ('slow') were set to the global weights") == 1
+
+
+def test_masters_of_dtensors_follow_adoptions_and_are_restored(halving, ranks, cleanup):
+    job = ranks("sharded_masters", 2, syncer=halving.endpoint)
+    cleanup.callback(job.end)
+    assert [(report["adopted"], report["resumed"]) for report in job.finish()] == [(True, True)] * 2
 
 
 def test_masters_given_as_a_function_may_be_made_later(halving):
@@ -272,3 +290,11 @@ def test_training_goes_on_after_a_nan(halving, make, caplog):
         assert caplog.text.count("the inner optimizer's state is reset") == 1
         assert_masters_round_to(model, opt.inner)
         assert (model[0].weight - model_of()[0].weight).abs().max() < 0.2
+
+
+def test_the_checks_read_from_the_device_at_few_steps(halving, monkeypatch):
+    model, reading, flat = model_of(), set(), Sample.flat
+    with wrap(InState(model.parameters()), model, halving.endpoint) as opt:
+        monkeypatch.setattr(Sample, "flat", lambda sample: reading.add(opt.stats()["steps"]) or flat(sample))
+        train(model, opt, 256)
+    assert 0 < len([step for step in reading if 16 < step < 256]) <= 8
