@@ -127,8 +127,6 @@ class State:
 
     def load_waiting(self, warn: Callable[[str], None]) -> None:
         """Call after a step, by which the nested optimizers have been made."""
-        if self.optimizer is not None and not any(one.state for _, one in all_ones(self.optimizer)):
-            return
         self.load_moments(self.waiting)
         if self.waiting:
             places = sorted({_prefix(key).rstrip("/") for own in self.waiting.values() for key in own})
@@ -157,7 +155,20 @@ class State:
         return {
             "shared": states_of(self.shared),
             "groups": [{key: group[key] for key in _SCHEDULED if key in group} for group in groups],
+            "counters": self._counters(),
         }
+
+    def _counters(self) -> dict[str, dict[str, Any]]:
+        """State that an optimizer outside torch.optim keeps in its groups, like a step count, by the group's label."""
+        found, names = {}, self._names()
+        for one in inner_ones(self.optimizer) if self.optimizer else []:
+            for group in [] if is_torchs(local_ones(one)[0]) else one.param_groups:
+                found[_label(group, names)] = {
+                    key: value
+                    for key, value in group.items()
+                    if type(value) in (int, float) and key not in _SCHEDULED and value != one.defaults.get(key)
+                }
+        return found
 
     def outline(self) -> dict[str, Any]:
         """What must be alike in two learners for the state of one to fit the other."""
@@ -168,7 +179,7 @@ class State:
             "masters": list(self.copies.places),
             "pipeline": bool(self.foreign),
             "shared": {name: type(holder).__name__ for name, holder in self.shared.items()},
-            "groups": [min((names.get(tensor, "") for tensor in group["params"]), default="") for group in groups],
+            "groups": [_label(group, names) for group in groups],
         }
 
     def check_outline(self, theirs: dict[str, Any]) -> None:
@@ -202,6 +213,10 @@ class State:
         """Who shares nothing keeps its own learning rates."""
         for name, holder in self.shared.items():
             holder.load_state_dict(schedule["shared"][name])
+        counters, names = schedule.get("counters", {}), self._names()
+        for group in self.optimizer.param_groups if self.optimizer else []:
+            theirs = counters.get(_label(group, names), {})
+            group.update({key: value for key, value in theirs.items() if type(value) in (int, float)})
         if not self.shared or self.optimizer is None:
             return
         for group, theirs in zip(self.optimizer.param_groups, schedule["groups"], strict=True):
@@ -214,6 +229,10 @@ class State:
 
 def states_of(holders: Mapping[str, Stateful]) -> dict[str, Any]:
     return {name: holder.state_dict() for name, holder in holders.items()}
+
+
+def _label(group: dict[str, Any], names: dict[Tensor, str]) -> str:
+    return min((names.get(tensor, "") for tensor in group["params"]), default="")
 
 
 def _prefix(key: str) -> str:
