@@ -5,7 +5,7 @@ Use in training code::
     opt = diloco.DiLoCoOptimizer(optimizer, model, syncer="127.0.0.1:29400")
 """
 
-from diloco import logs
+from diloco import console, data, integrations, logs, metrics
 from diloco._native import __version__
 from diloco.collective import CollectiveDiLoCoOptimizer, CollectiveLearner
 from diloco.ctl import ctl
@@ -30,10 +30,14 @@ __all__ = [
     "StepResult",
     "Syncer",
     "__version__",
+    "console",
     "ctl",
+    "data",
     "explain",
+    "integrations",
     "leave_on_sigterm",
     "logs",
+    "metrics",
     "shard_seed",
     "snapshot",
     "status",

@@ -1,6 +1,7 @@
 """The Trainer of Lightning as a learner.
 
-trainer = Trainer(callbacks=[diloco.integrations.lightning.DiLoCoCallback(syncer="127.0.0.1:29400", learner_id="a")])
+learner = diloco.integrations.lightning.DiLoCoCallback(syncer="127.0.0.1:29400", learner_id="a", share=(0, 2))
+trainer = Trainer(callbacks=[learner])
 trainer.fit(module, data)
 """
 
@@ -11,15 +12,23 @@ from typing import Any
 
 import torch
 
+from diloco._errors import logger
+from diloco.data import ShareLoader
+from diloco.integrations._finish import checked_limit, finish, reshard
 from diloco.integrations._missing import missing
 from diloco.integrations._recover import first_step
+from diloco.integrations._share import Share, checked, share_of, warn_of_equal_batches
 from diloco.metrics import flatten
 from diloco.optimizer import DiLoCoOptimizer
 
 try:
     from lightning.pytorch import Callback, LightningModule, Trainer
+    from lightning.pytorch.strategies import DeepSpeedStrategy, FSDPStrategy, ModelParallelStrategy
+    from lightning.pytorch.trainer.states import RunningStage
 except ModuleNotFoundError as error:
     raise missing("lightning", error) from None
+
+_OUTER_STATE = "diloco_outer_state"  # in a checkpoint of ModelParallelStrategy: the state, or its key among the shards
 
 
 def count_tokens(batch: Any) -> int:
@@ -40,18 +49,23 @@ def count_tokens(batch: Any) -> int:
 
 
 class DiLoCoCallback(Callback):
-    """Wraps the optimizer that configure_optimizers() made, counts tokens, logs our metrics, and leaves the run when
-    fit() ends, however it ends.
+    """Wraps the optimizer that configure_optimizers() made, counts tokens, logs our metrics, and stops when the run's
+    token budget is spent. When fit() returns, this learner's work is merged and the module has the global weights.
+    After an exception or SIGTERM the learner leaves without waiting for a merge.
 
     Args:
         syncer, options: those of DiLoCoOptimizer. The module needs no change; if configure_optimizers() returns a
             DiLoCoOptimizer itself, that one is used and no option may be given here.
         tokens: gives the number of tokens (or samples) of a batch; default `count_tokens`.
+        share: `(index, count)` trains on that share of the DataLoader's dataset (diloco.data.ShareLoader), and
+            continues it after a restart. False states that the learners' data differ already. Without either, fit()
+            warns, unless its loader is a ShareLoader.
+        finish_s: how long the end of training waits for the last merge; the default is that of close(finish=True).
         recover: given to all learners, one that joins a run under way without a checkpoint takes moments, schedulers
             and `global_step` from another (DiLoCoOptimizer.recover(), which has `patience_s`).
 
-    Lightning loads a checkpoint's weights before the optimizer is wrapped and the optimizer's state after it, which is
-    the right order. Our metrics (diloco.metrics) go to every logger of the Trainer, each `log_every_n_steps` steps.
+    The optimizer is wrapped after Lightning has loaded a checkpoint's weights. Our metrics (diloco.metrics) go to
+    every logger of the Trainer, each `log_every_n_steps` steps. FSDPStrategy and DeepSpeedStrategy raise ValueError.
     """
 
     def __init__(
@@ -59,14 +73,19 @@ class DiLoCoCallback(Callback):
         syncer: str | None = None,
         *,
         tokens: Callable[[Any], int] = count_tokens,
+        share: Share = None,
+        finish_s: float | None = None,
         recover: bool = False,
         patience_s: float = 30.0,
         **options: Any,
     ) -> None:
         self._options = options if syncer is None else {"syncer": syncer, **options}
         self._tokens, self._recover, self._patience_s = tokens, recover, patience_s
+        self._share, self._finish_s = checked(share), checked_limit(finish_s)
         self._optimizer: DiLoCoOptimizer | None = None
         self._logged = 0
+        self._outer_state: dict[str, Any] | str | None = None  # of the checkpoint that is being loaded
+        self._has_position = False
 
     @property
     def optimizer(self) -> DiLoCoOptimizer:
@@ -75,7 +94,21 @@ class DiLoCoCallback(Callback):
             raise RuntimeError("the Trainer has no DiLoCoOptimizer yet; expected a call of fit() before")
         return self._optimizer
 
+    # ---- before the first step ----
+
+    def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        if stage != "fit":
+            return
+        _refuse_unsupported(trainer.strategy)
+        self._outer_state, self._has_position = None, False
+        if self._share and not isinstance(trainer._data_connector._prepare_dataloader, _IntoShare):
+            trainer._data_connector._prepare_dataloader = _IntoShare(trainer, self._share)
+
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        if not trainer.strategy.restore_checkpoint_after_setup:
+            self._join(trainer, pl_module)
+
+    def _join(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if len(trainer.optimizers) != 1:
             raise ValueError(
                 f"expected one optimizer from configure_optimizers(), got {len(trainer.optimizers)}; give all "
@@ -83,19 +116,32 @@ class DiLoCoCallback(Callback):
             )
         made = trainer.optimizers[0]
         if isinstance(made, DiLoCoOptimizer):
+            self._optimizer = made
             if self._options:
                 raise ValueError(
                     "configure_optimizers() returned a DiLoCoOptimizer and DiLoCoCallback was given "
                     f"{', '.join(sorted(self._options))}; expected the options in one of the two places"
                 )
-            self._optimizer = made
+            if trainer.strategy.restore_checkpoint_after_setup and trainer.ckpt_path:
+                raise ValueError(
+                    f"{type(trainer.strategy).__name__} loads the checkpoint after configure_optimizers(), so its "
+                    "weights would count as this learner's work; expected a plain optimizer from there. Give the "
+                    "options to DiLoCoCallback instead"
+                )
         else:
+            reshard(pl_module)
             self._optimizer = DiLoCoOptimizer(made, pl_module, **self._options)
             trainer.optimizers = [self._optimizer]
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        if not self._recover:
-            return
+        if trainer.strategy.restore_checkpoint_after_setup:
+            self._join(trainer, pl_module)
+            self._load_outer_state(trainer)
+        if self._recover:
+            self._take_donors_step(trainer, pl_module)
+        self._continue_share(trainer)
+
+    def _take_donors_step(self, trainer: Trainer, pl_module: LightningModule) -> None:
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         skipped = first_step(self.optimizer, schedulers, trainer.global_step, self._patience_s) - trainer.global_step
         loop = trainer.fit_loop.epoch_loop  # global_step is read from these, and has no setter
@@ -107,22 +153,137 @@ class DiLoCoCallback(Callback):
         steps.ready += skipped
         steps.completed += skipped
 
+    def _continue_share(self, trainer: Trainer) -> None:
+        loaders = trainer.fit_loop._combined_loader.flattened
+        shared = [loader for loader in loaders if isinstance(loader, ShareLoader)]
+        for loader in shared:
+            if loader.ranks != _data_ranks(trainer):
+                raise ValueError(
+                    f"the ShareLoader has ranks={loader.ranks}; expected {_data_ranks(trainer)}, this rank among the "
+                    "data-parallel ones. Pass that, or give share= and a plain DataLoader"
+                )
+        if not shared:
+            if self._share is None:
+                warn_of_equal_batches(self.optimizer, "DiLoCoCallback()")
+        elif self._has_position:
+            pass
+        elif len(loaders) > 1:
+            logger.warning(
+                "[%s] with several training loaders only a checkpoint has their positions; after a restart without "
+                "one this learner repeats its share of the data",
+                self.optimizer.learner.learner_id,
+            )
+        elif loaders[0].resume(self.optimizer, self._tokens):
+            iter(trainer.fit_loop._data_fetcher)  # Lightning has begun to read at the former position
+
+    # ---- checkpoints ----
+
+    def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
+        _take_back_prefetched(trainer, checkpoint)
+        if not isinstance(trainer.strategy, ModelParallelStrategy) or self._optimizer is None:
+            return
+        if "optimizer_states" not in checkpoint:
+            return
+        # This strategy keeps only torch's own entries of the optimizer's state_dict.
+        if trainer.strategy._save_distributed_checkpoint:
+            checkpoint[_OUTER_STATE] = f"optimizer_{len(checkpoint['optimizer_states'])}"
+            checkpoint["optimizer_states"].append(self._optimizer.outer_state().state_dict())
+        else:
+            checkpoint[_OUTER_STATE] = self._optimizer.outer_state(full=True).state_dict()
+
+    def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
+        self._outer_state = checkpoint.get(_OUTER_STATE)
+        self._has_position = bool(_loader_states(checkpoint))
+
+    def _load_outer_state(self, trainer: Trainer) -> None:
+        saved, self._outer_state = self._outer_state, None
+        if isinstance(saved, str):
+            from torch.distributed.checkpoint.state_dict_loader import load
+
+            load({saved: self.optimizer.outer_state()}, checkpoint_id=trainer.ckpt_path)
+        elif saved is not None:
+            self.optimizer.outer_state().load_state_dict(saved)
+
+    # ---- training ----
+
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
-        self.optimizer.add_tokens(self._tokens(batch))
+        ranks_per_batch = trainer.world_size // _data_ranks(trainer)[1]  # tensor-parallel ranks are neighbours
+        self.optimizer.add_tokens(self._tokens(batch) if trainer.global_rank % ranks_per_batch == 0 else 0)
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
+        if getattr(self.optimizer, "finished", False):
+            trainer.should_stop = True
+            trainer.fit_loop.min_epochs = trainer.fit_loop.min_steps = None
+        last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
+        if (
+            getattr(self.optimizer, "finished", False)
+            or 0 <= trainer.max_steps <= trainer.global_step
+            or (last_epoch and trainer.is_last_batch)
+        ):
+            # Now, so that the last validation and checkpoint have the global weights.
+            finish(self.optimizer, pl_module, self._finish_s)
         step, every = trainer.global_step, getattr(trainer, "log_every_n_steps", 0)
         if not every or step == self._logged or step % every:
             return
         self._logged = step
-        for logger in trainer.loggers:
-            logger.log_metrics(flatten(self.optimizer.stats()), step=step)
+        for each in trainer.loggers:
+            each.log_metrics(flatten(self.optimizer.stats()), step=step)
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        self.optimizer.close()
+        finish(self.optimizer, pl_module, self._finish_s)
+
+    def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """A fit() that has no step left to make does not call on_train_end()."""
+        if self._optimizer is not None:
+            self._optimizer.close()
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
         if self._optimizer is not None:
             self._optimizer.close()
+
+
+def _refuse_unsupported(strategy: Any) -> None:
+    if isinstance(strategy, DeepSpeedStrategy):
+        what = "DeepSpeedStrategy, whose engine steps its own flat copies of the parameters"
+    elif isinstance(strategy, FSDPStrategy):
+        what = "FSDPStrategy, which is FSDP1 and flattens the parameters"
+    else:
+        return
+    raise ValueError(
+        f"a Trainer cannot be a learner with {what}. Use ModelParallelStrategy with fully_shard() (FSDP2), or DDP"
+    )
+
+
+def _data_ranks(trainer: Trainer) -> tuple[int, int]:
+    place = trainer.distributed_sampler_kwargs or {"rank": 0, "num_replicas": 1}
+    return place["rank"], place["num_replicas"]
+
+
+class _IntoShare:
+    """Makes a ShareLoader of a training loader at the point where Lightning would give it a DistributedSampler."""
+
+    def __init__(self, trainer: Trainer, share: tuple[int, int]) -> None:
+        self._trainer, self._share, self._prepare = trainer, share, trainer._data_connector._prepare_dataloader
+
+    def __call__(self, loader: Any, shuffle: bool, mode: RunningStage) -> Any:
+        if mode != RunningStage.TRAINING:
+            return self._prepare(loader, shuffle=shuffle, mode=mode)
+        # Not the seed of seed_everything(): learners may differ in that, and they must agree on the order.
+        return share_of(loader, self._share, 0, _data_ranks(self._trainer))
+
+
+def _loader_states(checkpoint: dict[str, Any]) -> list[dict[str, Any]]:
+    return checkpoint.get("loops", {}).get("fit_loop", {}).get("state_dict", {}).get("combined_loader", [])  # type: ignore[no-any-return]
+
+
+def _take_back_prefetched(trainer: Trainer, checkpoint: dict[str, Any]) -> None:
+    """Lightning reads one batch ahead from loaders without a length. A resumed run must still train on that batch."""
+    states = _loader_states(checkpoint)
+    if not states or not getattr(trainer.fit_loop._data_fetcher, "batches", None):
+        return
+    stateful = [loader for loader in trainer.fit_loop._combined_loader.flattened if hasattr(loader, "state_dict")]
+    for state, loader in zip(states, stateful, strict=True):
+        if isinstance(loader, ShareLoader):
+            state.update(loader._state(loader._previous))

@@ -1,84 +1,107 @@
 """The Trainer of Hugging Face transformers as a learner.
 
 trainer = Trainer(model=model, args=args, train_dataset=data)
-diloco.integrations.transformers.join(trainer, syncer="127.0.0.1:29400", learner_id="a")
+diloco.integrations.transformers.join(trainer, syncer="127.0.0.1:29400", learner_id="a", share=(0, 2))
 trainer.train()
+trainer.save_model()
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from torch.optim import Optimizer
 
+from diloco._errors import logger
+from diloco.integrations._finish import checked_limit, finish
 from diloco.integrations._missing import missing
-from diloco.integrations._recover import first_step
+from diloco.integrations._share import Share, checked
+from diloco.integrations._trainer import JoinedTrainer, around, ranks_per_batch, refuse_unsupported, unwrapped
 from diloco.metrics import flatten
 from diloco.optimizer import DiLoCoOptimizer
 
 try:
-    from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+    from transformers import (
+        PrinterCallback,
+        ProgressCallback,
+        Trainer,
+        TrainerCallback,
+        TrainerControl,
+        TrainerState,
+        TrainingArguments,
+    )
 except ModuleNotFoundError as error:
     raise missing("transformers", error) from None
 
+_PRINTED = ("sync/connected", "sync/contributions_merged", "goodput/fraction")
+
 
 def join(
-    trainer: Trainer, syncer: str | None = None, *, recover: bool = False, patience_s: float = 30.0, **options: Any
+    trainer: Trainer,
+    syncer: str | None = None,
+    *,
+    share: Share = None,
+    finish_s: float | None = None,
+    recover: bool = False,
+    patience_s: float = 30.0,
+    **options: Any,
 ) -> DiLoCoCallback:
     """Makes `trainer` a learner from its next train() on; returns the callback that was added to it.
 
-    The optimizer, the Trainer's own or one that was handed to it, is wrapped when train() has loaded the checkpoint it
-    resumes from: weights that are loaded after wrapping would count as this learner's work. train() may be called
-    again; it then joins again. `syncer` and `options` are those of DiLoCoOptimizer.
+    The optimizer, the Trainer's own or one that was handed to it, is wrapped when train() has sharded the model and
+    loaded the checkpoint it resumes from. When train() returns, this learner's work is merged and the model has the
+    global weights. train() may be called again; it then joins again.
 
-    With `recover`, given to all learners, one that joins a run under way without a checkpoint takes moments, scheduler
-    and `global_step` from another (DiLoCoOptimizer.recover(), which has `patience_s`).
+    Args:
+        syncer, options: those of DiLoCoOptimizer.
+        share: `(index, count)` trains on that share of the dataset (diloco.data.ShareLoader), and continues it after a
+            restart. False states that the learners' data differ already. Without either, train() warns.
+        finish_s: how long the end of training waits for the last merge; the default is that of close(finish=True).
+        recover: given to all learners, one that joins a run under way without a checkpoint takes moments, scheduler
+            and `global_step` from another (DiLoCoOptimizer.recover(), which has `patience_s`).
+
+    Raises ValueError for DeepSpeed, FSDP1 and the other set-ups that docs/integrations.md lists as refused.
     """
-    make = trainer.create_optimizer
+    refuse_unsupported(trainer)
+    callback, share = DiLoCoCallback(finish_s=finish_s), checked(share)
+    if any(isinstance(other, DiLoCoCallback) and other._joined for other in trainer.callback_handler.callbacks):
+        raise ValueError("this Trainer has joined a run already; expected one join(), which holds for every train()")
+    trainer.pop_callback(DiLoCoCallback)  # one that was added by hand would count every token a second time
 
-    def create_optimizer(model: Any = None) -> Any:
-        made = _unwrapped(make(model))
-        if isinstance(made, DiLoCoOptimizer):
-            if not made.learner.closed:
-                return trainer.optimizer
-            made = made.inner
-        trainer.optimizer = DiLoCoOptimizer(made, trainer.model if model is None else model, syncer, **options)
-        return trainer.optimizer
+    def wrap(optimizer: Optimizer, model: Any) -> DiLoCoOptimizer:
+        return DiLoCoOptimizer(optimizer, model, syncer, **options)
 
-    trainer.create_optimizer = create_optimizer
-    callback = DiLoCoCallback()
+    def load_best_model(load: Callable[[], None]) -> None:
+        callback._finish()  # or the way back to the best checkpoint would be merged as this learner's work
+        load()
+
+    callback._joined = JoinedTrainer(trainer, wrap, share, patience_s if recover else None)
+    around(trainer, "_load_best_model", load_best_model)
     trainer.callback_handler.callbacks.insert(0, callback)  # before those that report what is logged
-    if recover:
-        trainer.callback_handler.callbacks.insert(1, _Recover(trainer, patience_s))
     return callback
 
 
-class _Recover(TrainerCallback):
-    def __init__(self, trainer: Trainer, patience_s: float) -> None:
-        self._trainer, self._patience_s = trainer, patience_s
-
-    def on_train_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
-        trainer = self._trainer
-        state.global_step = first_step(
-            _unwrapped(trainer.optimizer), [trainer.lr_scheduler], state.global_step, self._patience_s
-        )
-        # It divides the losses that it reports by the steps since these.
-        trainer._globalstep_last_logged = trainer._initial_global_step = state.global_step
-
-
 class DiLoCoCallback(TrainerCallback):
-    """Counts tokens, puts our metrics into the Trainer's logs, and leaves the run when training ends.
+    """Counts tokens, puts our metrics into the Trainer's logs, stops when the run's token budget is spent, and ends
+    training with the global weights in the model, for which it waits at most `finish_s`.
 
     `join` adds it. By hand it serves a Trainer(optimizers=(DiLoCoOptimizer(...), None), callbacks=[DiLoCoCallback()])
-    that does not resume; callbacks that report, such as TensorBoard's, then come first and do not see our metrics.
+    that is not sharded and does not resume; callbacks that report, such as TensorBoard's, then do not see our metrics.
 
     Tokens are counted by the Trainer: `include_num_input_tokens_seen` becomes "all" if it was off ("non_padding" leaves
-    padding out). Metrics are those of diloco.metrics, with every line that has the training loss.
+    padding out). The metrics of diloco.metrics come with every training loss; the console shows three of them.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, finish_s: float | None = None) -> None:
+        self._finish_s = checked_limit(finish_s)
+        self._joined: JoinedTrainer | None = None
         self._optimizer: DiLoCoOptimizer | None = None
+        self._model: Any = None
         self._counted = 0
+        self._ranks_per_batch = 1
+        self._counts_samples = False
+        self._hidden: set[str] = set()  # metrics that the console does not show
 
     @property
     def optimizer(self) -> DiLoCoOptimizer:
@@ -93,30 +116,58 @@ class DiLoCoCallback(TrainerCallback):
         state: TrainerState,
         control: TrainerControl,
         optimizer: Optimizer | None = None,
+        model: Any = None,
         **_: Any,
     ) -> None:
-        found = _unwrapped(optimizer)
-        if not isinstance(found, DiLoCoOptimizer):
-            raise TypeError(
-                f"expected the Trainer's optimizer to be a DiLoCoOptimizer, got {type(found).__name__}; use "
-                "diloco.integrations.transformers.join(trainer, ...) instead of adding DiLoCoCallback by hand"
-            )
-        self._optimizer = found
         if args.include_num_input_tokens_seen == "no":
             args.include_num_input_tokens_seen = "all"
-        self._counted = state.num_input_tokens_seen
+        self._counted, self._model = state.num_input_tokens_seen, model
+        if self._joined is None:
+            self._optimizer = _given_by_hand(args, optimizer)
+            self._ranks_per_batch = getattr(model, "tp_size", None) or 1
+            return
+        self._optimizer = self._joined.begin(state)
+        self._ranks_per_batch = ranks_per_batch(self._joined.trainer)
+        for other in self._joined.trainer.callback_handler.callbacks:
+            if isinstance(other, PrinterCallback | ProgressCallback) and "on_log" not in vars(other):
+                around(other, "on_log", self._print)
 
-    def _count(self, state: TrainerState) -> None:
-        self.optimizer.add_tokens(state.num_input_tokens_seen - self._counted)
-        self._counted = state.num_input_tokens_seen
+    def _count(self, args: TrainingArguments, state: TrainerState) -> None:
+        """The Trainer has the sum over all ranks, and an island adds up what its ranks count."""
+        new, self._counted = state.num_input_tokens_seen - self._counted, state.num_input_tokens_seen
+        if state.num_input_tokens_seen == 0 and args.include_num_input_tokens_seen == "all":
+            new = args.train_batch_size * args.world_size
+            self._warn_of_samples()
+        self.optimizer.add_tokens(len(range(args.process_index, new // self._ranks_per_batch, args.world_size)))
+
+    def _warn_of_samples(self) -> None:
+        if not self._counts_samples:
+            self._counts_samples = True
+            logger.warning(
+                "the Trainer finds no tokens in its batches, so each sample counts as one token. Set the model's "
+                "main_input_name to the entry of a batch that has the tokens"
+            )
 
     def on_substep_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
-        self._count(state)
+        self._count(args, state)
 
     def on_pre_optimizer_step(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
     ) -> None:
-        self._count(state)
+        self._count(args, state)
+
+    def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+        """Finishes right after the last step, so that the last evaluation and checkpoint have the global weights."""
+        if getattr(self.optimizer, "finished", False):  # what the Trainer does by itself at max_steps
+            control.should_training_stop = True
+            control.should_evaluate |= args.eval_strategy == "steps"
+            control.should_save |= args.save_strategy == "steps"
+        if control.should_training_stop or state.global_step >= state.max_steps:
+            self._finish()
+
+    def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+        if control.should_training_stop:
+            self._finish()
 
     def on_log(
         self,
@@ -129,13 +180,33 @@ class DiLoCoCallback(TrainerCallback):
         if logs is None or "loss" not in logs or self._optimizer is None:
             return
         metrics = flatten(self._optimizer.stats())
-        logs.update(metrics)
+        self._hidden = metrics.keys() - _PRINTED
         state.log_history[-1].update(metrics)
+        logs.update(metrics if self._joined else {name: metrics[name] for name in _PRINTED})
+
+    def _print(self, on_log: Callable[..., Any], /, *arguments: Any, logs: dict[str, Any], **more: Any) -> Any:
+        return on_log(*arguments, logs={name: logs[name] for name in logs if name not in self._hidden}, **more)
 
     def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
-        self.optimizer.close()
+        if args.load_best_model_at_end and state.best_model_checkpoint and not self.optimizer.learner.closed:
+            logger.warning(
+                "load_best_model_at_end replaced the weights before the last steps were merged, so those are dropped. "
+                "Use join(trainer, ...), which merges them first"
+            )
+            self.optimizer.close()
+        self._finish()
+
+    def _finish(self) -> None:
+        finish(self.optimizer, self._model, self._finish_s)
 
 
-def _unwrapped(optimizer: Any) -> Any:
-    """Without accelerate's AcceleratedOptimizer around it."""
-    return getattr(optimizer, "optimizer", optimizer)
+def _given_by_hand(args: TrainingArguments, optimizer: Optimizer | None) -> DiLoCoOptimizer:
+    found = unwrapped(optimizer)
+    if getattr(args, "deepspeed_plugin", None) is not None:
+        raise ValueError("a Trainer cannot be a learner with DeepSpeed. Use FSDP2 or DDP, and join(trainer, ...)")
+    if not isinstance(found, DiLoCoOptimizer):
+        raise TypeError(
+            f"expected the Trainer's optimizer to be a DiLoCoOptimizer, got {type(found).__name__}; use "
+            "diloco.integrations.transformers.join(trainer, ...) instead of adding DiLoCoCallback by hand"
+        )
+    return found

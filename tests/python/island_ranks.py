@@ -123,8 +123,8 @@ class TorchrunJob(Job):
 
 
 class Nursery:
-    def __init__(self) -> None:
-        self.process: Process = LearnerProcess(script=PROGRAMS, name="ranks")
+    def __init__(self, script: Path = PROGRAMS) -> None:
+        self.process: Process = LearnerProcess(script=script, name="ranks")
         self.process.wait_for("ready")
 
     def job(self, program: str, ranks: int, each: Sequence[dict[str, Any]] = (), **arguments: Any) -> Job:
@@ -133,10 +133,10 @@ class Nursery:
 
 
 @contextmanager
-def nursery() -> Iterator[Callable[..., Job]]:
+def nursery(script: Path = PROGRAMS) -> Iterator[Callable[..., Job]]:
     """Gives a function that starts jobs; ends all of them."""
     with ExitStack() as stack:
-        home = Nursery()
+        home = Nursery(script)
         stack.callback(home.process.close)
 
         def start(program: str, ranks: int, *, each: Sequence[dict[str, Any]] = (), **arguments: Any) -> Job:

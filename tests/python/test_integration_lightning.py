@@ -117,7 +117,7 @@ def test_save_and_resume(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> No
 
         fit(callback, Start(), max_steps=12, ckpt_path=str(tmp_path / "saved.ckpt"))
         stats = callback.optimizer.stats()
-        assert syncer.status()["rounds_merged"] == 1
+        assert syncer.status()["rounds_merged"] == 2  # after five steps, and for the last one
     assert (stats["steps"], stats["total_steps"]) == (6, 12)
     assert all(torch.equal(started[0][name], values) for name, values in saved["state_dict"].items())
     assert "weights were loaded into a model that is in a run" not in caplog.text

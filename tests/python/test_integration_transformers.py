@@ -129,7 +129,7 @@ def test_save_and_resume(make: Callable[..., Trainer], caplog: pytest.LogCapture
         second.add_callback(Start())
         second.train(resume_from_checkpoint=str(saved))
         stats = learner.optimizer.stats()
-        assert syncer.status()["rounds_merged"] == 1
+        assert syncer.status()["rounds_merged"] == 2  # after five steps, and for the last one
     assert (stats["steps"], stats["total_steps"]) == (6, 12)
     assert stats["total_tokens"] == 12 * BATCH * FEATURES
     from safetensors.torch import load_file

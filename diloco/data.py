@@ -1,0 +1,318 @@
+"""Disjoint shares of one dataset for the learners of a run and the ranks of each, with a position that can be saved.
+
+loader = diloco.data.ShareLoader(dataset, share=(0, 2), batch_size=32)
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from itertools import count, islice
+from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
+
+import torch.distributed as dist
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Sampler, default_collate
+
+from diloco._errors import logger
+from diloco.learner import Learner
+from diloco.optimizer import DiLoCoOptimizer
+
+__all__ = ["ShareLoader"]
+
+_T = TypeVar("_T")
+_Position: TypeAlias = tuple[int, int]  # the epoch, and how many samples of the share the ranks have taken in it
+_MEASURED_BATCHES = 32
+
+
+class ShareLoader:
+    """Loads one learner's share of a dataset, in place of a DataLoader.
+
+    All learners put the dataset into the same order, a new one in each epoch, and learner `index` of `count` takes
+    every `count`-th sample. Its ranks divide these into the same number of batches each. All shares together have
+    every sample once per epoch. (An epoch that ends with fewer samples than ranks repeats some if `batch_size` is 1.)
+
+    A loop over the loader continues where the last one stopped and ends with the epoch. The position counts the
+    batches that the loop has received, not those that workers have prefetched.
+
+    Args:
+        dataset: a map-style or an iterable dataset, the same on all learners. Every rank reads all of an iterable one
+            and keeps its own samples, so it must yield the same order everywhere. Its `set_epoch` is called if it has
+            one, `shuffle` does not apply to it, and at most one worker reads it.
+        share: `(index, count)`: this learner's number, from 0, and the number of learners.
+        batch_size: samples in a batch of one rank.
+        shuffle, seed: the order of the dataset; give all learners the same.
+        drop_last: leaves out the last step of an epoch unless all ranks have a full batch.
+        ranks: `(rank, count)` among the data-parallel ranks of this learner. The default is that of the default process
+            group. Ranks that compute on the same batch (tensor or pipeline parallel) pass the same rank.
+        options: passed on to DataLoader, such as `collate_fn`, `num_workers` and `pin_memory`.
+    """
+
+    def __init__(
+        self,
+        dataset: Any,
+        share: tuple[int, int],
+        batch_size: int = 1,
+        *,
+        shuffle: bool = True,
+        seed: int = 0,
+        drop_last: bool = False,
+        ranks: tuple[int, int] | None = None,
+        **options: Any,
+    ) -> None:
+        if not isinstance(batch_size, int) or batch_size < 1:
+            raise ValueError(f"batch_size: expected a whole number of at least 1, got {batch_size!r}")
+        if "sampler" in options or "batch_sampler" in options or not options.get("in_order", True):
+            raise ValueError(
+                "a ShareLoader chooses the order of the samples itself; expected no sampler=, batch_sampler= or "
+                "in_order=False. Use shuffle= and seed="
+            )
+        self.dataset, self.batch_size = dataset, batch_size
+        self._share = _index_and_count("share", share)
+        self._ranks = None if ranks is None else _index_and_count("ranks", ranks)
+        self._shuffle, self._seed, self._drop_last = bool(shuffle), operator.index(seed), drop_last
+        self._is_stream = isinstance(dataset, IterableDataset)
+        if self._is_stream and options.get("num_workers", 0) > 1:
+            logger.warning(
+                "an iterable dataset is read by one worker, not by %d: its order, and so the shares, would depend on "
+                "the number of workers. To read in parallel, give each learner files of its own",
+                options["num_workers"],
+            )
+            options["num_workers"] = 1
+        if not self._is_stream and len(dataset) < self._share[1]:
+            raise ValueError(f"expected a sample for each of {self._share[1]} shares, got {len(dataset)} samples")
+        self._options = options
+        self._sampler = _Indices()
+        self._loader = None if self._is_stream else DataLoader(dataset, batch_sampler=self._sampler, **options)
+        self._position: _Position = (0, 0)
+        self._previous = self._position  # before the last batch
+
+    @property
+    def epoch(self) -> int:
+        """The epoch of the next batch, from 0."""
+        return self._position[0]
+
+    @property
+    def ranks(self) -> tuple[int, int]:
+        """This rank and the number of ranks. A framework may start the process group after the loader was made."""
+        return self._ranks or ((dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1))
+
+    def __len__(self) -> int:
+        """The number of batches in a whole epoch. TypeError for an iterable dataset that has no length."""
+        return self._cutter().batches(self._size())
+
+    def __iter__(self) -> Iterator[Any]:
+        for after, _, batch in self._batches(self._position):
+            self._previous, self._position = self._position, after
+            yield batch
+
+    def state_dict(self) -> dict[str, Any]:
+        """The position in the share. It is the same on all ranks, and loads at any number of ranks and batch size."""
+        return self._state(self._position)
+
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+        """The next loop starts at the saved position. ValueError if that is a position in another share or order."""
+        for name, ours in self._order().items():
+            if state_dict.get(name) != ours:
+                raise ValueError(
+                    f"this position was saved with {name} = {state_dict.get(name)}, and the loader has {ours}; make "
+                    "the loader as it was then, or do not load the position"
+                )
+        self._previous = self._position = (int(state_dict["epoch"]), int(state_dict["position"]))
+
+    def resume(self, learner: DiLoCoOptimizer | Learner, tokens: float | Callable[[Any], int] = 1) -> int:
+        """Continues without a checkpoint, after the tokens that the syncer has counted for this learner id.
+
+        Call it before the first step, on all ranks of an island. It returns the number of samples that it skipped,
+        which is 0 for a new id. If the syncer does not answer, it warns and leaves the position as it is.
+
+        Args:
+            learner: the DiLoCoOptimizer or Learner.
+            tokens: the tokens that one sample counts, or a function that gives the tokens of a batch. The function is
+                applied to the first batches; if their samples differ in length, the position is an estimate.
+        """
+        if not callable(tokens) and not tokens > 0:
+            raise ValueError(f"tokens: expected more than 0 tokens per sample, or a function of a batch, got {tokens}")
+        member = learner.learner if isinstance(learner, DiLoCoOptimizer) else learner
+        samples = member._of_leader(lambda: self._samples_trained(member, tokens))
+        if samples:
+            per_epoch = None if self._is_stream else self._cutter().used(self._size())
+            self._previous = self._position = divmod(samples, per_epoch) if per_epoch else (0, samples)
+            logger.info("[%s] continues its share of the data after %d samples", member.learner_id, samples)
+        return samples
+
+    def _samples_trained(self, learner: Learner, tokens: float | Callable[[Any], int]) -> int:
+        trained = _tokens_trained(learner)
+        if not trained:
+            return 0
+        if not callable(tokens):
+            return round(trained / tokens)
+        seen = [(tokens(batch), samples) for _, samples, batch in islice(self._batches((0, 0)), _MEASURED_BATCHES)]
+        mean = sum(n for n, _ in seen) / sum(samples for _, samples in seen)
+        if not mean > 0:
+            raise ValueError(f"tokens: expected a function that counts more than 0 tokens in {len(seen)} batches")
+        if any(n / samples != mean for n, samples in seen):
+            logger.warning(
+                "[%s] the position in the data is estimated from %.1f tokens per sample, so some samples may be "
+                "repeated or skipped. A checkpoint has the exact position",
+                learner.learner_id,
+                mean,
+            )
+        return round(trained / mean)
+
+    def _state(self, position: _Position) -> dict[str, Any]:
+        return self._order() | {"epoch": position[0], "position": position[1]}
+
+    def _order(self) -> dict[str, Any]:
+        """What decides which sample is at a position."""
+        if self._is_stream:
+            return {"share": list(self._share), "samples": None}
+        return {"share": list(self._share), "samples": len(self.dataset), "shuffle": self._shuffle, "seed": self._seed}
+
+    def _size(self) -> int:
+        return len(range(self._share[0], len(self.dataset), self._share[1]))
+
+    def _cutter(self) -> _Cutter:
+        return _Cutter(self.batch_size, *self.ranks, self._drop_last)
+
+    def _batches(self, start: _Position) -> Iterator[tuple[_Position, int, Any]]:
+        """The rest of an epoch: for each batch the position after it, its number of samples, and the batch."""
+        cutter = self._cutter()
+        if self._loader is None:
+            options: dict[str, Any] = self._options | {"collate_fn": _unchanged}
+            stream = _Stream(self.dataset, self._share, cutter, start, self._options.get("collate_fn"))
+            for (epoch, position), samples, batch in DataLoader(stream, batch_size=None, **options):
+                yield (epoch, position), samples, batch
+            return
+        size = self._size()
+        if not cutter.batches(size):
+            raise cutter.no_batch(size)
+        if not cutter.batches(size - start[1]):  # the position was saved with a smaller batch
+            start = (start[0] + 1, 0)
+        order: DistributedSampler[int] = DistributedSampler(self.dataset, 1, 0, self._shuffle, self._seed)
+        order.set_epoch(start[0])
+        index, shares = self._share
+        rest = islice(order, index + start[1] * shares, None, shares)
+        self._sampler.batches = (cut.samples for cut in cutter.cut(rest, start))
+        # The workers run ahead in the cuts above. These are the same cuts, at the pace of the training loop.
+        for cut, batch in zip(cutter.cut(range(start[1], size), start), self._loader, strict=True):
+            yield cut.after, len(cut.samples), batch
+
+
+class _Cut(NamedTuple, Generic[_T]):
+    samples: list[_T]  # of this rank
+    after: _Position
+
+
+@dataclass(frozen=True)
+class _Cutter:
+    """Cuts a share into steps, and each step into one batch per rank."""
+
+    batch_size: int
+    rank: int
+    ranks: int
+    drop_last: bool
+
+    @property
+    def step(self) -> int:
+        return self.batch_size * self.ranks
+
+    def used(self, samples: int) -> int:
+        return samples - samples % self.step if self.drop_last else samples
+
+    def batches(self, samples: int) -> int:
+        return -(-self.used(samples) // self.step)
+
+    def cut(self, samples: Iterable[_T], start: _Position) -> Iterator[_Cut[_T]]:
+        source, (epoch, position) = iter(samples), start
+
+        def take() -> list[_T]:
+            taken = list(islice(source, self.step))
+            return taken[: self.used(len(taken))]
+
+        now = take()
+        while now:
+            following = take()
+            lacking = self.ranks - len(following)
+            if following and lacking > 0 and self.batch_size > 1:  # a rank without a last batch would block the others
+                now, following = now[:-lacking], now[-lacking:] + following
+            position += len(now)
+            own = now[self.rank :: self.ranks] or [now[self.rank % len(now)]]
+            yield _Cut(own, (epoch, position) if following else (epoch + 1, 0))
+            now = following
+
+    def no_batch(self, samples: int) -> ValueError:
+        return ValueError(
+            f"this share has {samples} samples; expected at least {self.step if self.drop_last else 1} for one step. "
+            "Use fewer shares, or smaller batches with drop_last"
+        )
+
+
+class _Indices(Sampler[list[int]]):
+    """The batch sampler of a DataLoader that outlives an epoch, so that its workers can be persistent."""
+
+    batches: Iterable[list[int]] = ()
+
+    def __iter__(self) -> Iterator[list[int]]:
+        return iter(self.batches)
+
+    def __reduce__(self) -> tuple[type[_Indices], tuple[()]]:
+        return _Indices, ()  # a generator cannot be pickled, and every loop sets a new one
+
+
+@dataclass
+class _Stream(IterableDataset[Any]):
+    """The batches of one rank from an iterable dataset. They carry their position, since a worker may make them."""
+
+    dataset: Any
+    share: tuple[int, int]
+    cutter: _Cutter
+    start: _Position
+    collate: Callable[[list[Any]], Any] | None
+
+    def __iter__(self) -> Iterator[tuple[_Position, int, Any]]:
+        epoch, position = self.start
+        while True:
+            if hasattr(self.dataset, "set_epoch"):
+                self.dataset.set_epoch(epoch)
+            read, cut = count(), None
+            own = islice(self.dataset, self.share[0], None, self.share[1])
+            counted = (sample for sample, _ in zip(own, read, strict=False))
+            for cut in self.cutter.cut(islice(counted, position, None), (epoch, position)):
+                yield cut.after, len(cut.samples), (self.collate or default_collate)(cut.samples)
+            if cut is not None:
+                return
+            size = next(read)  # the position is beyond this epoch, whose length is known only now
+            if not self.cutter.used(size):
+                raise self.cutter.no_batch(size)
+            epoch, position = epoch + 1, max(0, position - self.cutter.used(size))
+
+
+def _unchanged(batch: _T) -> _T:
+    return batch
+
+
+def _index_and_count(name: str, value: Any) -> tuple[int, int]:
+    try:
+        index, total = map(operator.index, value)
+        if 0 <= index < total:
+            return index, total
+    except (TypeError, ValueError):
+        pass
+    raise ValueError(f"{name}: expected (index, count) with 0 <= index < count, such as (0, 2); got {value!r}")
+
+
+def _tokens_trained(learner: Learner) -> int:
+    """Of all incarnations of this learner id. The syncer's ledger counts every token once per fragment."""
+    try:
+        status = learner._status()
+    except ConnectionError as error:
+        logger.warning(
+            "[%s] cannot ask the syncer how much this learner has trained (%s); if it was restarted, it repeats its "
+            "share of the data",
+            learner.learner_id,
+            error,
+        )
+        return 0
+    processed = sum(row["ledger"]["processed"] for row in status["learners"] if row["id"] == learner.learner_id)
+    return int(processed) // max(len(status["fragments"]), 1)

@@ -1,0 +1,33 @@
+"""How the Trainers end a learner's training."""
+
+from __future__ import annotations
+
+from torch import nn
+
+from diloco.optimizer import DiLoCoOptimizer
+
+
+def checked_limit(finish_s: float | None) -> float | None:
+    if finish_s is not None and not finish_s >= 0:
+        raise ValueError(f"finish_s: expected at least 0 seconds, or None for the default of close(); got {finish_s}")
+    return finish_s
+
+
+def finish(optimizer: DiLoCoOptimizer, model: nn.Module, finish_s: float | None) -> None:
+    """Waits until the learner's work is merged and the model has the global weights. A second call does nothing."""
+    if optimizer.learner.closed:
+        return
+    reshard(model)
+    if finish_s is None:
+        optimizer.close(finish=True)
+    else:
+        optimizer.close(finish_s, finish=True)
+
+
+def reshard(model: nn.Module) -> None:
+    """After an evaluation FSDP2 keeps gathered copies of some parameters, which would hide changes to the shards."""
+    from torch.distributed.fsdp import FSDPModule
+
+    for module in model.modules():
+        if isinstance(module, FSDPModule):
+            module.reshard()

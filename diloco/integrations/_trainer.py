@@ -1,0 +1,194 @@
+"""What join() changes in one Hugging Face Trainer: when its optimizer is wrapped, its data, and its checkpoints."""
+
+from __future__ import annotations
+
+import functools
+import json
+from collections.abc import Callable, Iterator
+from itertools import chain, islice, repeat
+from pathlib import Path
+from typing import Any
+
+from diloco.data import ShareLoader
+from diloco.integrations._finish import reshard
+from diloco.integrations._recover import first_step
+from diloco.integrations._share import Share, share_of, warn_of_equal_batches
+from diloco.optimizer import DiLoCoOptimizer
+
+_OUTER_STATE = "diloco_outer_state"  # a directory of torch.distributed.checkpoint
+_POSITION = "diloco_data.json"
+
+
+def refuse_unsupported(trainer: Any) -> None:
+    state, args = trainer.accelerator.state, trainer.args
+    parallel = getattr(trainer.accelerator, "parallelism_config", None)
+    loaded_as = getattr(getattr(trainer.model, "config", None), "distributed_config", None)
+    optim = getattr(args.optim, "value", args.optim)
+    fsdp2 = "Use FSDP2 (fsdp_config={'version': 2}) or DDP"
+    if trainer.is_deepspeed_enabled:
+        what = f"DeepSpeed, whose engine steps its own flat copies of the parameters. {fsdp2}"
+    elif trainer.is_fsdp_xla_enabled or args.device.type == "xla":
+        what = "XLA, whose tensors have no memory that a learner can read. Train on a CPU or a GPU"
+    elif trainer.is_fsdp_enabled and getattr(state.fsdp_plugin, "fsdp_version", 1) != 2:
+        what = f"FSDP1, which flattens the parameters. {fsdp2}"
+    elif getattr(parallel, "cp_size", 1) > 1 or getattr(parallel, "sp_size", 1) > 1:
+        what = f"context or sequence parallelism, under which the Trainer's token count is not reliable. {fsdp2}"
+    elif (getattr(loaded_as, "pp_size", None) or 1) > 1:
+        what = f"pipeline parallelism (pp_size), under which the Trainer's token count is not reliable. {fsdp2}"
+    elif optim in ("lomo", "adalomo") or optim.endswith("_layerwise"):
+        what = f"optim='{optim}', which changes the weights during the backward pass. Choose another optimizer"
+    else:
+        return
+    raise ValueError(f"a Trainer cannot be a learner with {what}")
+
+
+def ranks_per_batch(trainer: Any) -> int:
+    """How many ranks compute on the same batch. They are neighbours in the order of ranks."""
+    return int(trainer.get_tp_size())
+
+
+def unwrapped(optimizer: Any) -> Any:
+    """Without accelerate's AcceleratedOptimizer around it."""
+    return _innermost(optimizer).optimizer if _is_accelerated(optimizer) else optimizer
+
+
+def _is_accelerated(optimizer: Any) -> bool:
+    from accelerate.optimizer import AcceleratedOptimizer
+
+    return isinstance(optimizer, AcceleratedOptimizer)
+
+
+def _innermost(prepared: Any) -> Any:
+    while _is_accelerated(prepared.optimizer):
+        prepared = prepared.optimizer
+    return prepared
+
+
+def around(owner: Any, method: str, function: Callable[..., Any]) -> None:
+    """From now on `owner.method(...)` is `function(the former method, ...)`. Other objects of its class stay as is."""
+    former = getattr(owner, method)
+    setattr(owner, method, functools.update_wrapper(functools.partial(function, former), former))
+
+
+class JoinedTrainer:
+    """Wraps the optimizer as late as possible, when the model is sharded and has the weights of its checkpoint."""
+
+    def __init__(
+        self, trainer: Any, wrap: Callable[[Any, Any], DiLoCoOptimizer], share: Share, patience_s: float | None
+    ) -> None:
+        """`wrap(optimizer, model)` makes the learner. `patience_s` is None without recover=True."""
+        self.trainer, self._wrap, self._share, self._patience_s = trainer, wrap, share, patience_s
+        self._loader: ShareLoader | None = None
+        self._has_position = False
+        around(trainer, "train", self._train)
+        around(trainer, "_load_optimizer_and_scheduler", self._load)
+        around(trainer, "_save_optimizer_and_scheduler", self._save)
+        if share:
+            around(trainer, "get_train_dataloader", functools.partial(self._make_loader, share))
+            trainer.args.ignore_data_skip = True  # the loader starts at its position without reading up to it
+
+    def begin(self, state: Any) -> DiLoCoOptimizer:
+        """Everything that must happen before the first step."""
+        trainer, optimizer = self.trainer, self._joined()
+        if self._patience_s is not None:
+            state.global_step = first_step(optimizer, [trainer.lr_scheduler], state.global_step, self._patience_s)
+            # The Trainer divides the losses that it reports by the steps since these.
+            trainer._globalstep_last_logged = trainer._initial_global_step = state.global_step
+        if self._share is None:
+            warn_of_equal_batches(optimizer, "join()")
+        elif self._loader is not None and not self._has_position:
+            self._loader.resume(optimizer, self._tokens)
+        return optimizer
+
+    def _joined(self) -> DiLoCoOptimizer:
+        prepared = _innermost(self.trainer.optimizer)
+        found = prepared.optimizer
+        if isinstance(found, DiLoCoOptimizer):
+            if not found.learner.closed:
+                return found
+            found = found.inner
+        reshard(self.trainer.model)
+        wrapper = self._wrap(found, self.trainer.model)
+        # In place, because the scheduler and the accelerator refer to this object. It keeps the step() that a
+        # GradScaler calls, so setting its attribute would not be enough.
+        prepared.__init__(wrapper, device_placement=False, scaler=prepared.scaler)
+        return wrapper
+
+    def _train(self, train: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+        try:
+            return train(*arguments, **options)
+        except BaseException:
+            if isinstance(optimizer := unwrapped(self.trainer.optimizer), DiLoCoOptimizer):
+                optimizer.close()
+            raise
+
+    # ---- checkpoints ----
+
+    def _save(self, save: Callable[[str], None], output_dir: str) -> None:
+        save(output_dir)
+        if self.trainer.is_fsdp_enabled:  # accelerate keeps only torch's own entries of the optimizer's state_dict
+            from torch.distributed.checkpoint.state_dict_saver import save as save_shards
+
+            outer = unwrapped(self.trainer.optimizer).outer_state()
+            save_shards({"outer": outer}, checkpoint_id=Path(output_dir, _OUTER_STATE))
+        if self._loader is not None and self.trainer.args.should_save:
+            Path(output_dir, _POSITION).write_text(json.dumps(self._loader.state_dict()))
+
+    def _load(self, load: Callable[[str | None], None], checkpoint: str | None) -> None:
+        if checkpoint is None:
+            return
+        if self._loader is not None and (position := Path(checkpoint, _POSITION)).exists():
+            self._loader.load_state_dict(json.loads(position.read_text()))
+            self._has_position = True
+        optimizer = self._joined()
+        load(checkpoint)
+        if (outer := Path(checkpoint, _OUTER_STATE)).exists():
+            from torch.distributed.checkpoint.state_dict_loader import load as load_shards
+
+            load_shards({"outer": optimizer.outer_state()}, checkpoint_id=outer)
+
+    # ---- data ----
+
+    def _make_loader(self, share: tuple[int, int], make: Callable[[], Any]) -> _Epochs:
+        trainer, args = self.trainer, self.trainer.args
+        if trainer.accelerator.split_batches:
+            raise ValueError("share= expected split_batches to be off; give the batch size of one device instead")
+        # The ShareLoader divides the batches among the ranks, so it needs the DataLoader before accelerate does that.
+        trainer.accelerator.prepare_data_loader = lambda loader, **_: loader
+        try:
+            plain = make()
+        finally:
+            del trainer.accelerator.prepare_data_loader
+        together = ranks_per_batch(trainer)
+        ranks = (args.process_index // together, args.world_size // together)
+        self._loader = share_of(plain, share, args.seed if args.data_seed is None else args.data_seed, ranks)
+        self._has_position = False
+        return _Epochs(self._loader)
+
+    def _tokens(self, batch: Any) -> int:
+        """As DiLoCoCallback counts them."""
+        trainer = self.trainer
+        name = getattr(trainer.model, "main_input_name", "input_ids")
+        if name not in batch:
+            return int(trainer.args.train_batch_size)
+        if trainer.args.include_num_input_tokens_seen == "non_padding":
+            if "attention_mask" in batch:
+                return int(batch["attention_mask"].sum())
+            if (padding := getattr(trainer.processing_class, "pad_token_id", None)) is not None:
+                return int((batch[name] != padding).sum())
+        return int(batch[name].numel())
+
+
+class _Epochs:
+    """The Trainer expects len() batches in every epoch, so one that starts in mid-share continues into the next."""
+
+    def __init__(self, loader: ShareLoader) -> None:
+        self._loader, self.dataset = loader, loader.dataset
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def __iter__(self) -> Iterator[Any]:
+        if not hasattr(self.dataset, "__len__"):
+            return iter(self._loader)
+        return islice(chain.from_iterable(repeat(self._loader)), len(self))
