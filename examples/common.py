@@ -45,7 +45,9 @@ class Run:
         self.syncer: str = options.syncer
         self.learner_id: str = options.learner_id
         self.steps: int = options.steps
-        self.seed = diloco.shard_seed(self.learner_id)  # other data than the other learners'
+        self.seed = diloco.shard_seed(self.learner_id)  # for dropout, and for data that is generated
+        self.share: tuple[int, int] = tuple(options.share or (0, 1))
+        self.text = text(0 if options.share else self.seed)  # without --share it generates a text of its own
         self._others: int = options.wait_for
         self._losses: list[float] = []
         self._file: Path | None = options.losses
@@ -89,6 +91,7 @@ def start(*, launch: Sequence[str] = (sys.executable,), **settings: object) -> R
     parser = argparse.ArgumentParser(allow_abbrev=False)
     parser.add_argument("--syncer", metavar="HOST:PORT", help="join this run; without it, start one and check it")
     parser.add_argument("--learner-id", default=f"learner-{os.getpid()}", help="unique in the run")
+    parser.add_argument("--share", type=int, nargs=2, metavar=("INDEX", "COUNT"), help="its share of a common text")
     parser.add_argument("--steps", type=int, default=60)
     parser.add_argument("--learners", type=int, default=2, help="how many to start")
     parser.add_argument("--wait-for", type=int, default=0, help="begin to train when so many learners have joined")
@@ -104,10 +107,10 @@ def run_and_check(launch: Sequence[str], learners: int, steps: int, settings: Ma
     with tempfile.TemporaryDirectory() as folder, SyncerProcess(min_quorum=MEMBERS, **settings) as syncer:
         files = {name: Path(folder, name) for name in names}
         options = ["--syncer", syncer.endpoint, "--steps", str(steps), "--wait-for", str(learners)]
-        processes = {
-            name: subprocess.Popen([*launch, sys.argv[0], *options, "--learner-id", name, "--losses", str(files[name])])
-            for name in names
-        }
+        processes = {}
+        for index, name in enumerate(names):
+            own = ["--learner-id", name, "--share", str(index), str(learners), "--losses", str(files[name])]
+            processes[name] = subprocess.Popen([*launch, sys.argv[0], *options, *own])
         try:
             ended = {name: process.wait() for name, process in processes.items()}
         finally:
@@ -141,6 +144,6 @@ def text(seed: int, length: int = 50_000) -> torch.Tensor:
     source = random.Random(seed)
     things, deeds = ["the cat", "a dog", "my sister", "the old king", "a bird"], ["sees", "likes", "hears", "forgets"]
     words: list[str] = []
-    while sum(map(len, words)) < length:
+    for _ in range(length // 10):  # every sentence is longer than that
         words.append(f"{source.choice(things)} {source.choice(deeds)} {source.choice(things)}. ")
     return torch.tensor(list("".join(words)[:length].encode("ascii")))

@@ -10,6 +10,7 @@ sends and receives for all of its island.
 
 import datetime
 import sys
+from itertools import chain, islice, repeat
 
 import common
 import torch
@@ -43,14 +44,13 @@ def train(run: common.Run) -> None:
     torch.manual_seed(0)
     net = Net()
     model = DistributedDataParallel(net)
-    rows = common.text(run.seed + rank).unfold(0, LENGTH + 1, 1)  # other data on every rank
-    draw = torch.Generator().manual_seed(run.seed + rank)
+    # The ranks divide the island's share among them.
+    loader = diloco.data.ShareLoader(run.text.unfold(0, LENGTH + 1, 1), run.share, BATCH, drop_last=True)
     inner = torch.optim.AdamW(net.parameters(), lr=3e-3)
     # On all ranks.
     with diloco.DiLoCoOptimizer(inner, net, run.syncer, learner_id=run.learner_id) as optimizer:
         run.wait_for_others()
-        for _ in range(run.steps):
-            batch = rows[torch.randint(len(rows), (BATCH,), generator=draw)]
+        for batch in islice(chain.from_iterable(repeat(loader)), run.steps):  # epoch after epoch
             loss = model(batch)
             optimizer.zero_grad()
             loss.backward()

@@ -12,6 +12,7 @@ import common
 run = common.start(sync_every=8, num_fragments=4)
 
 import tempfile
+from itertools import chain, islice, repeat
 
 import torch
 from peft import LoraConfig, PeftModel, get_peft_model
@@ -45,22 +46,21 @@ optimizer = diloco.DiLoCoOptimizer(
 run.wait_for_others()
 
 torch.manual_seed(run.seed)
-rows = common.text(run.seed).unfold(0, LENGTH, 16)
-for _ in range(run.steps):
-    batch = rows[torch.randint(len(rows), (BATCH,))]
+loader = diloco.data.ShareLoader(run.text.unfold(0, LENGTH, 16), run.share, BATCH, drop_last=True)
+loader.resume(optimizer, tokens=LENGTH)  # after a restart it continues its share
+for batch in islice(chain.from_iterable(repeat(loader)), run.steps):  # epoch after epoch
     loss = model(input_ids=batch, labels=batch).loss
     optimizer.zero_grad()
     loss.backward()
     torch.nn.utils.clip_grad_norm_(trained, 1.0)
     optimizer.step()
     run.report(loss.item(), optimizer.stats())
-optimizer.close()
+optimizer.close(finish=True)  # the model has the global adapters now
 
-# The global adapters, as this learner last received them, in peft's own form.
+# They are saved in peft's own form.
 travelled = optimizer.learner.anchor_state_dict()
 every = sum(parameter.numel() for parameter in model.parameters())
 print(f"[{run.learner_id}] {sum(map(torch.numel, travelled.values())):,} of {every:,} parameters travelled")
-model.load_state_dict(travelled, strict=False)
 with tempfile.TemporaryDirectory() as folder:
     model.save_pretrained(folder)
     again = PeftModel.from_pretrained(make_base(), folder).state_dict()

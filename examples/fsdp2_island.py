@@ -11,6 +11,7 @@ and the islands of a run need not be alike.
 
 import datetime
 import sys
+from itertools import chain, islice, repeat
 
 import common
 import torch
@@ -50,14 +51,13 @@ def train(run: common.Run) -> None:
     rank = distributed.get_rank()
     torch.manual_seed(0)
     net = sharded(Net())
-    rows = common.text(run.seed + rank).unfold(0, LENGTH + 1, 1)  # other data on every rank
-    draw = torch.Generator().manual_seed(run.seed + rank)
+    # The ranks divide the island's share among them.
+    loader = diloco.data.ShareLoader(run.text.unfold(0, LENGTH + 1, 1), run.share, BATCH, drop_last=True)
     inner = torch.optim.AdamW(net.parameters(), lr=3e-3)
     # After fully_shard, on all ranks.
     with diloco.DiLoCoOptimizer(inner, net, run.syncer, learner_id=run.learner_id) as optimizer:
         run.wait_for_others()
-        for _ in range(run.steps):
-            batch = rows[torch.randint(len(rows), (BATCH,), generator=draw)]
+        for batch in islice(chain.from_iterable(repeat(loader)), run.steps):  # epoch after epoch
             loss = net(batch)
             optimizer.zero_grad()
             loss.backward()

@@ -31,7 +31,7 @@ config = LlamaConfig(
     max_position_embeddings=LENGTH,
 )
 model = LlamaForCausalLM(config)
-rows = common.text(run.seed).unfold(0, LENGTH, 16)
+rows = run.text.unfold(0, LENGTH, 16)
 data = [{"input_ids": row, "labels": row} for row in rows]
 
 
@@ -60,10 +60,6 @@ with tempfile.TemporaryDirectory() as folder:
     )
     trainer = Trainer(model=model, args=arguments, train_dataset=data, callbacks=[Report()])
     trainer.remove_callback(PrinterCallback)
-    learner = join(trainer, run.syncer, learner_id=run.learner_id)
+    learner = join(trainer, run.syncer, learner_id=run.learner_id, share=run.share)
     trainer.train()
-
-    # What a run is for: the global weights, as this learner last received them, in a folder of the usual form.
-    unwrapped = trainer.accelerator.unwrap_model(trainer.model)
-    weights = unwrapped.state_dict() | learner.optimizer.learner.anchor_state_dict()
-    unwrapped.save_pretrained(folder, state_dict=weights)
+    trainer.save_model()  # train() has left the global weights in the model

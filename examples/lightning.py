@@ -56,9 +56,9 @@ class Report(Callback):
 
 
 torch.manual_seed(run.seed)
-rows = common.text(run.seed).unfold(0, LENGTH + 1, 1)
+rows = run.text.unfold(0, LENGTH + 1, 1)
 data = DataLoader(TensorDataset(rows), batch_size=256, shuffle=True)
-learner = DiLoCoCallback(run.syncer, learner_id=run.learner_id)
+learner = DiLoCoCallback(run.syncer, learner_id=run.learner_id, share=run.share)
 trainer = Trainer(
     max_steps=run.steps,
     gradient_clip_val=1.0,

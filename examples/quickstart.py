@@ -25,7 +25,7 @@ def loss_of(model: torch.nn.Module, inputs: torch.Tensor) -> torch.Tensor:
 
 def learner(name: str, syncer: str, both_ready: Barrier) -> None:
     torch.set_num_threads(1)
-    torch.manual_seed(diloco.shard_seed(name))  # other data and other dropout than the other learners
+    torch.manual_seed(diloco.shard_seed(name))  # its data is generated; a dataset needs diloco.data.ShareLoader
     model = make_model()
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
     with diloco.DiLoCoOptimizer(optimizer, model, syncer=syncer, learner_id=name) as opt:

@@ -15,7 +15,7 @@ from island_task import Here, full, program, say
 from lightning.pytorch import Callback, LightningModule
 from lightning.pytorch import Trainer as LightningTrainer
 from lightning.pytorch.callbacks import ModelCheckpoint
-from lightning.pytorch.strategies import ModelParallelStrategy
+from lightning.pytorch.strategies import FSDPStrategy, ModelParallelStrategy
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
@@ -142,11 +142,15 @@ class Module(LightningModule):
         return torch.optim.AdamW(self.parameters(), lr=0.01)
 
 
+class FSDP1OnTheCPU(FSDPStrategy):
+    """Lightning asks for a GPU only when it is given the class itself."""
+
+
 @program
 def lightning(how: str, syncer: str, name: str, share: list[int], folder: str, resume: bool = False) -> None:
     """The same schedule. Its DataLoader does not shuffle, which Lightning would change under DDP."""
     as_under_torchrun()
-    strategy: Any = {"alone": "auto", "ddp": "ddp"}.get(how) or ModelParallelStrategy(
+    strategy: Any = {"alone": "auto", "ddp": "ddp", "fsdp1": FSDP1OnTheCPU()}.get(how) or ModelParallelStrategy(
         data_parallel_size=1 if how == "tp" else 2,
         tensor_parallel_size=2 if how == "tp" else 1,
         save_distributed_checkpoint=how != "fsdp2",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -87,8 +88,9 @@ def test_a_resumed_island_ends_as_the_uninterrupted_one(start: Start, framework:
     assert_equal(found, expected)
 
 
-def test_fsdp1_in_the_trainer_is_refused_on_all_ranks(start: Start, nobody: str, tmp_path: Path) -> None:
-    job = start("hugging_face", 2, how="fsdp1", syncer=nobody, name="a", share=[0, 1], folder=str(tmp_path))
+@pytest.mark.parametrize("framework", ["hugging_face", "lightning"])
+def test_fsdp1_is_refused_on_all_ranks(start: Start, framework: str, nobody: str, tmp_path: Path) -> None:
+    job = start(framework, 2, how="fsdp1", syncer=nobody, name="a", share=[0, 1], folder=str(tmp_path))
     for error in job.every("error", errors=False):
         assert error["type"] == "ValueError"
-        assert "cannot be a learner with FSDP1" in error["text"]
+        assert re.search("cannot be a learner with .*FSDP1", error["text"])

@@ -1,0 +1,297 @@
+"""What both Trainers do with a run: shares of the data, the end of training, and the set-ups they refuse."""
+
+from __future__ import annotations
+
+import logging
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+import transformers
+from lightning.pytorch import LightningModule, Trainer
+from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.strategies import DeepSpeedStrategy
+from safetensors.torch import load_file
+from torch import nn
+from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler
+from toys import alone
+
+import diloco
+from diloco.data import ShareLoader
+from diloco.testing import child_environment
+
+SAMPLES, LENGTH, BATCH = 40, 3, 4
+ROWS = [{"input_ids": torch.full((LENGTH,), sample)} for sample in range(SAMPLES)]
+
+
+class Stream(IterableDataset):
+    def __iter__(self) -> Iterator[dict[str, torch.Tensor]]:
+        return iter(ROWS)
+
+
+class Model(LightningModule):
+    """For both Trainers. It records the samples that it trains on."""
+
+    def __init__(self, fails_at: int = 0) -> None:
+        super().__init__()
+        torch.manual_seed(0)
+        self.net, self.seen, self.fails_at = nn.Linear(LENGTH, 1), list[int](), fails_at
+
+    def forward(self, input_ids: torch.Tensor, return_loss: bool = True) -> dict[str, torch.Tensor]:
+        if self.training:
+            if len(self.seen) == (self.fails_at - 1) * BATCH:
+                raise KeyError("mine")
+            self.seen += input_ids[:, 0].tolist()
+        return {"loss": (self.net(input_ids / SAMPLES) - 1).square().mean()}
+
+    def training_step(self, batch: dict[str, torch.Tensor], _: int) -> torch.Tensor:
+        return self(**batch)["loss"]
+
+    def configure_optimizers(self) -> torch.optim.Optimizer:
+        return torch.optim.AdamW(self.parameters(), lr=0.01)
+
+
+def hf_trainer(model: nn.Module, folder: Path, data: Any = ROWS, **arguments: Any) -> transformers.Trainer:
+    defaults = {"per_device_train_batch_size": BATCH, "learning_rate": 0.01, "max_steps": 7, "save_steps": 3}
+    defaults |= {"report_to": "none", "use_cpu": True, "disable_tqdm": True}
+    args = transformers.TrainingArguments(str(folder), **defaults | arguments)
+    return transformers.Trainer(model=model, args=args, train_dataset=data, eval_dataset=ROWS)
+
+
+def lightning_trainer(*callbacks: Any, **options: Any) -> Trainer:
+    quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False, "accelerator": "cpu"}
+    saves = any(isinstance(callback, ModelCheckpoint) for callback in callbacks)
+    return Trainer(callbacks=list(callbacks), enable_checkpointing=saves, **quiet | {"devices": 1} | options)
+
+
+Train = Callable[..., Any]
+
+
+@pytest.fixture(params=["hugging_face", "lightning"])
+def train(request: pytest.FixtureRequest, tmp_path: Path) -> Train:
+    """Trains with a checkpoint after every third step, and returns the callback."""
+
+    def hugging_face(model: Model, at: str, steps: int, data: Any = ROWS, resume: int = 0, **options: Any) -> Any:
+        trainer = hf_trainer(model, tmp_path, data, max_steps=steps)
+        learner = diloco.integrations.transformers.join(trainer, at, **{"learner_id": "a"} | options)
+        trainer.train(str(tmp_path / f"checkpoint-{resume}") if resume else None)
+        return learner
+
+    def lightning(model: Model, at: str, steps: int, data: Any = ROWS, resume: int = 0, **options: Any) -> Any:
+        learner = diloco.integrations.lightning.DiLoCoCallback(at, **{"learner_id": "a"} | options)
+        saves = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=3, save_top_k=-1)
+        loader = DataLoader(data, BATCH, shuffle=data is ROWS)
+        path = tmp_path / f"step={resume}.ckpt" if resume else None
+        lightning_trainer(learner, saves, max_steps=steps).fit(model, loader, ckpt_path=path)
+        return learner
+
+    return hugging_face if request.param == "hugging_face" else lightning
+
+
+def assert_equal(found: Any, expected: Any) -> None:
+    torch.testing.assert_close(dict(found), dict(expected), rtol=0, atol=0)
+
+
+# ---- data ----
+
+DATA = pytest.mark.parametrize("data", [ROWS, Stream()], ids=["map", "iterable"])
+
+
+@DATA
+def test_two_shares_cover_each_epoch_once(train: Train, data: Any, nobody: str) -> None:
+    models = [Model(), Model()]
+    for index, model in enumerate(models):
+        train(model, nobody, 10, data, share=(index, 2))
+    for epoch in (slice(0, 20), slice(20, 40)):
+        assert sorted(models[0].seen[epoch] + models[1].seen[epoch]) == list(range(SAMPLES))
+
+
+@pytest.mark.parametrize(("share", "warns"), [(None, True), (False, False), ((0, 2), False)])
+def test_a_learner_without_a_share_is_warned(
+    train: Train, share: Any, warns: bool, nobody: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    train(Model(), nobody, 1, share=share)
+    assert ("train on the same batches" in caplog.text) == warns
+
+
+@DATA
+@pytest.mark.parametrize("checkpoint", [False, True])
+def test_a_restarted_learner_continues_its_share(train: Train, data: Any, checkpoint: bool, nobody: str) -> None:
+    """It stops after 3 steps and after 6 more, and an epoch has 5."""
+    whole, parts = Model(), [Model(), Model(), Model()]
+    train(whole, nobody, 12, data, share=(1, 2))
+    with alone(sync_every=3) as syncer:
+        for model, (first, last) in zip(parts, [(0, 3), (3, 9), (9, 12)], strict=True):
+            steps, resume = (last, first) if checkpoint else (last - first, 0)
+            train(model, nobody if checkpoint else syncer.endpoint, steps, data, resume, share=(1, 2))
+    assert [sample for model in parts for sample in model.seen] == whole.seen
+
+
+def test_lightning_takes_a_share_loader_and_refuses_what_it_cannot_share(
+    nobody: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    def fit(loader: Any, **options: Any) -> list[int]:
+        model, learner = Model(), diloco.integrations.lightning.DiLoCoCallback(nobody, **options)
+        lightning_trainer(learner, max_epochs=1).fit(model, loader)
+        return model.seen
+
+    assert fit(ShareLoader(ROWS, (1, 2), BATCH, shuffle=False)) == list(range(1, SAMPLES, 2))
+    assert "train on the same batches" not in caplog.text
+    with pytest.raises(ValueError, match=r"got one with a WeightedRandomSampler.*share=False"):
+        fit(DataLoader(ROWS, BATCH, sampler=WeightedRandomSampler([1.0] * SAMPLES, 8)), share=(0, 2))
+    with pytest.raises(ValueError, match="expected the share in one of the two"):
+        fit(ShareLoader(ROWS, (1, 2)), share=(0, 2))
+    with pytest.raises(ValueError, match=r"has ranks=\(1, 2\); expected \(0, 1\)"):
+        fit(ShareLoader(ROWS, (1, 2), ranks=(1, 2)))
+
+
+def test_the_trainer_refuses_a_sampler_that_it_cannot_share(nobody: str, tmp_path: Path) -> None:
+    trainer = hf_trainer(Model(), tmp_path)
+    trainer.args.train_sampling_strategy = trainer.args.group_by_length = "group_by_length"  # its new and old names
+    diloco.integrations.transformers.join(trainer, nobody, share=(0, 2))
+    with pytest.raises(ValueError, match=r"got one with a LengthGroupedSampler.*share=False"):
+        trainer.train()
+
+
+def test_samples_count_where_the_trainer_finds_no_tokens(
+    nobody: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    model = Model()
+    model.main_input_name = "pixels"
+    trainer = hf_trainer(model, tmp_path)
+    learner = diloco.integrations.transformers.join(trainer, nobody)
+    trainer.train()
+    assert learner.optimizer.stats()["tokens"] == 7 * BATCH
+    assert caplog.text.count("each sample counts as one token") == 1
+
+
+# ---- the end of training ----
+
+
+def halving() -> diloco.Syncer:
+    """Its global weights are never a learner's own."""
+    return diloco.Syncer(sync_every=4, num_fragments=2, outer_lr=0.5, shutdown_s=0.1)
+
+
+def test_training_ends_with_all_work_merged_and_in_the_last_checkpoint(train: Train, tmp_path: Path) -> None:
+    model = Model()
+    with halving() as syncer:
+        train(model, syncer.endpoint, 9)
+        ledger, merged = syncer.status()["ledger"], syncer.weights()
+    assert ledger["merged"] == ledger["processed"] == 2 * 9 * BATCH * LENGTH
+    assert_equal(model.state_dict(), merged)
+    if (tmp_path / "step=9.ckpt").exists():
+        assert_equal(torch.load(tmp_path / "step=9.ckpt")["state_dict"], merged)
+    else:
+        assert_equal(load_file(tmp_path / "checkpoint-9" / "model.safetensors"), merged)
+
+
+def test_training_stops_when_the_budget_is_spent(train: Train) -> None:
+    model = Model()
+    settings = {"mode": "lockstep", "sync_every": 2, "num_fragments": 1, "overlap_steps": 0, "outer_lr": 0.5}
+    with diloco.Syncer(max_tokens=6 * BATCH * LENGTH, shutdown_s=0.1, **settings) as syncer:
+        learner = train(model, syncer.endpoint, 100)
+        assert_equal(model.state_dict(), syncer.weights())
+    assert learner.optimizer.finished
+    assert learner.optimizer.stats()["steps"] == 6
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_only_a_regular_end_waits_and_as_long_as_asked(
+    train: Train, fails: bool, nobody: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls, close = [], diloco.DiLoCoOptimizer.close
+    monkeypatch.setattr(diloco.DiLoCoOptimizer, "close", lambda me, *a, **k: (calls.append((a, k)), close(me, *a, **k)))
+    if fails:
+        with pytest.raises(KeyError, match="mine"):
+            train(Model(fails_at=3), nobody, 5, finish_s=0.25)
+    else:
+        train(Model(), nobody, 5, finish_s=0.25)
+    assert calls[0] == (((), {}) if fails else ((0.25,), {"finish": True}))
+    with pytest.raises(ValueError, match="finish_s: expected at least 0 seconds"):
+        train(Model(), nobody, 5, finish_s=float("nan"))
+
+
+@pytest.mark.parametrize("stops_early", [False, True])
+def test_loading_the_best_model_does_not_change_the_global_weights(
+    stops_early: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The best checkpoint is the first one, since a greater loss is called better. An epoch has ten steps."""
+    model = Model()
+    best = {"load_best_model_at_end": True, "metric_for_best_model": "loss", "greater_is_better": True}
+    trainer = hf_trainer(model, tmp_path, max_steps=30, eval_strategy="epoch", save_strategy="epoch", **best)
+    if stops_early:
+        trainer.add_callback(transformers.EarlyStoppingCallback())
+    with halving() as syncer, caplog.at_level(logging.WARNING, "diloco"):
+        diloco.integrations.transformers.join(trainer, syncer.endpoint, share=False)
+        trainer.train()
+        ledger, merged = syncer.status()["ledger"], syncer.weights()
+    assert ledger["merged"] == 2 * (20 if stops_early else 30) * BATCH * LENGTH
+    assert_equal(model.state_dict(), load_file(tmp_path / "checkpoint-10" / "model.safetensors"))
+    assert merged["net.bias"] > model.net.bias + 0.01  # training raises it
+    assert [record.message for record in caplog.records if record.name == "diloco"] == []
+
+
+# ---- what is shown, and what is refused ----
+
+
+@pytest.mark.parametrize("disable_tqdm", [False, True])
+def test_a_log_line_shows_three_of_our_metrics(
+    disable_tqdm: bool, nobody: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    trainer = hf_trainer(Model(), tmp_path, logging_steps=7, disable_tqdm=disable_tqdm)
+    learner = diloco.integrations.transformers.join(trainer, nobody)
+    trainer.train()
+    (line,) = [line for line in capsys.readouterr().out.splitlines() if "'loss'" in line]
+    metrics = diloco.metrics.flatten(learner.optimizer.stats())
+    shown = {name for name in metrics if f"'{name}'" in line}
+    assert shown == {"sync/connected", "sync/contributions_merged", "goodput/fraction"}
+    assert metrics.keys() <= trainer.state.log_history[0].keys()
+
+
+def test_a_gradient_scaler_steps_the_wrapper(nobody: str, tmp_path: Path) -> None:
+    trainer = hf_trainer(Model(), tmp_path, save_strategy="no")
+    trainer.accelerator.scaler = torch.amp.GradScaler("cpu")  # as fp16=True does on a GPU
+    learner = diloco.integrations.transformers.join(trainer, nobody)
+    trainer.train()
+    stats = learner.optimizer.stats()
+    assert (stats["steps"], stats["stepped_directly"]) == (7, 0)
+
+
+def test_the_trainer_refuses_by_name(nobody: str, tmp_path: Path) -> None:
+    join = diloco.integrations.transformers.join
+    trainer = hf_trainer(Model(), tmp_path)
+    trainer.is_deepspeed_enabled = True  # what deepspeed= sets; the library itself is no dependency of the tests
+    with pytest.raises(ValueError, match=r"cannot be a learner with DeepSpeed.*Use FSDP2"):
+        join(trainer, nobody)
+    for optim in ("lomo", "galore_adamw_layerwise"):
+        with pytest.raises(ValueError, match=f"cannot be a learner with optim='{optim}'"):
+            join(hf_trainer(Model(), tmp_path, optim=optim), nobody)
+    trainer = hf_trainer(Model(), tmp_path)
+    join(trainer, nobody)
+    with pytest.raises(ValueError, match="has joined a run already"):
+        join(trainer, nobody)
+
+
+def test_lightning_refuses_deepspeed_by_name(nobody: str) -> None:
+    """The strategy starts only on a GPU, so the hook is called as fit() would call it."""
+    learner = diloco.integrations.lightning.DiLoCoCallback(nobody)
+    trainer = lightning_trainer(learner)
+    trainer._accelerator_connector.strategy = DeepSpeedStrategy.__new__(DeepSpeedStrategy)
+    with pytest.raises(ValueError, match=r"cannot be a learner with DeepSpeedStrategy.*Use ModelParallelStrategy"):
+        learner.setup(trainer, Model(), "fit")
+
+
+def test_import_diloco_reaches_the_modules_and_imports_no_framework() -> None:
+    code = """
+import sys, diloco
+assert diloco.metrics.flatten and diloco.console.Console and diloco.data.ShareLoader and diloco.integrations
+assert not {"transformers", "accelerate", "lightning"} & sys.modules.keys()
+assert not hasattr(diloco.integrations, "keras")
+"""
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, env=child_environment())
+    assert done.returncode == 0, done.stderr
