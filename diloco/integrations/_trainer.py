@@ -74,10 +74,17 @@ class JoinedTrainer:
     """Wraps the optimizer as late as possible, when the model is sharded and has the weights of its checkpoint."""
 
     def __init__(
-        self, trainer: Any, wrap: Callable[[Any, Any], DiLoCoOptimizer], share: Share, patience_s: float | None
+        self,
+        trainer: Any,
+        wrap: Callable[[Any, Any], DiLoCoOptimizer],
+        schedule: Callable[[DiLoCoOptimizer], Any] | None,
+        share: Share,
+        patience_s: float | None,
     ) -> None:
         """`wrap(optimizer, model)` makes the learner. `patience_s` is None without recover=True."""
-        self.trainer, self._wrap, self._share, self._patience_s = trainer, wrap, share, patience_s
+        self.trainer, self._wrap, self._schedule = trainer, wrap, schedule
+        self._share, self._patience_s = share, patience_s
+        self._optimizer: DiLoCoOptimizer | None = None
         self._loader: ShareLoader | None = None
         self._has_position = False
         around(trainer, "train", self._train)
@@ -101,6 +108,13 @@ class JoinedTrainer:
         return optimizer
 
     def _joined(self) -> DiLoCoOptimizer:
+        if self._optimizer is None or self._optimizer.learner.closed:
+            self._optimizer = self._wrapped()
+            if self._schedule is not None:
+                self.trainer.lr_scheduler = self.trainer.callback_handler.lr_scheduler = self._schedule(self._optimizer)
+        return self._optimizer
+
+    def _wrapped(self) -> DiLoCoOptimizer:
         prepared = _innermost(self.trainer.optimizer)
         found = prepared.optimizer
         if isinstance(found, DiLoCoOptimizer):

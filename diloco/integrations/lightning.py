@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
+from torch.optim.lr_scheduler import LRScheduler
 
 from diloco._errors import logger
 from diloco.data import ShareLoader
@@ -25,6 +26,7 @@ try:
     from lightning.pytorch import Callback, LightningModule, Trainer
     from lightning.pytorch.strategies import DeepSpeedStrategy, FSDPStrategy, ModelParallelStrategy
     from lightning.pytorch.trainer.states import RunningStage
+    from lightning.pytorch.utilities.types import LRSchedulerConfig
 except ModuleNotFoundError as error:
     raise missing("lightning", error) from None
 
@@ -60,6 +62,7 @@ class DiLoCoCallback(Callback):
         share: `(index, count)` trains on that share of the DataLoader's dataset (diloco.data.ShareLoader), and
             continues it after a restart. False states that the learners' data differ already. Without either, fit()
             warns, unless its loader is a ShareLoader.
+        schedule: makes a scheduler from the DiLoCoOptimizer, such as diloco.ProgressLR, which then follows every step.
         finish_s: how long the end of training waits for the last merge; the default is that of close(finish=True).
         recover: given to all learners, one that joins a run under way without a checkpoint takes moments, schedulers
             and `global_step` from another (DiLoCoOptimizer.recover(), which has `patience_s`).
@@ -74,6 +77,7 @@ class DiLoCoCallback(Callback):
         *,
         tokens: Callable[[Any], int] = count_tokens,
         share: Share = None,
+        schedule: Callable[[DiLoCoOptimizer], LRScheduler] | None = None,
         finish_s: float | None = None,
         recover: bool = False,
         patience_s: float = 30.0,
@@ -81,10 +85,10 @@ class DiLoCoCallback(Callback):
     ) -> None:
         self._options = options if syncer is None else {"syncer": syncer, **options}
         self._tokens, self._recover, self._patience_s = tokens, recover, patience_s
-        self._share, self._finish_s = checked(share), checked_limit(finish_s)
+        self._share, self._schedule, self._finish_s = checked(share), schedule, checked_limit(finish_s)
         self._optimizer: DiLoCoOptimizer | None = None
         self._logged = 0
-        self._outer_state: dict[str, Any] | str | None = None  # of the checkpoint that is being loaded
+        self._loaded: dict[str, Any] = {}  # what a checkpoint has for a wrapper that is made after it was loaded
         self._has_position = False
 
     @property
@@ -100,7 +104,7 @@ class DiLoCoCallback(Callback):
         if stage != "fit":
             return
         _refuse_unsupported(trainer.strategy)
-        self._outer_state, self._has_position = None, False
+        self._loaded, self._has_position = {}, False
         if self._share and not isinstance(trainer._data_connector._prepare_dataloader, _IntoShare):
             trainer._data_connector._prepare_dataloader = _IntoShare(trainer, self._share)
 
@@ -132,11 +136,18 @@ class DiLoCoCallback(Callback):
             reshard(pl_module)
             self._optimizer = DiLoCoOptimizer(made, pl_module, **self._options)
             trainer.optimizers = [self._optimizer]
+        if self._schedule is not None:
+            if trainer.lr_scheduler_configs:
+                raise ValueError(
+                    "configure_optimizers() returned a scheduler and DiLoCoCallback was given schedule=; expected the "
+                    "schedule in one of the two places"
+                )
+            trainer.lr_scheduler_configs.append(LRSchedulerConfig(self._schedule(self._optimizer), interval="step"))
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if trainer.strategy.restore_checkpoint_after_setup:
             self._join(trainer, pl_module)
-            self._load_outer_state(trainer)
+            self._load_late(trainer)
         if self._recover:
             self._take_donors_step(trainer, pl_module)
         self._continue_share(trainer)
@@ -192,11 +203,17 @@ class DiLoCoCallback(Callback):
             checkpoint[_OUTER_STATE] = self._optimizer.outer_state(full=True).state_dict()
 
     def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
-        self._outer_state = checkpoint.get(_OUTER_STATE)
+        if trainer.strategy.restore_checkpoint_after_setup:
+            self._loaded = {key: checkpoint.get(key) for key in (_OUTER_STATE, "lr_schedulers")}
         self._has_position = bool(_loader_states(checkpoint))
 
-    def _load_outer_state(self, trainer: Trainer) -> None:
-        saved, self._outer_state = self._outer_state, None
+    def _load_late(self, trainer: Trainer) -> None:
+        if self._schedule is not None and (schedulers := self._loaded.pop("lr_schedulers", None)):
+            scheduler = trainer.lr_scheduler_configs[0].scheduler
+            scheduler.load_state_dict(schedulers[0])
+            for group, rate in zip(self.optimizer.param_groups, scheduler.get_last_lr(), strict=True):
+                group["lr"] = rate  # making the scheduler has replaced the rate that was loaded
+        saved = self._loaded.pop(_OUTER_STATE, None)
         if isinstance(saved, str):
             from torch.distributed.checkpoint.state_dict_loader import load
 
@@ -213,12 +230,12 @@ class DiLoCoCallback(Callback):
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
-        if getattr(self.optimizer, "finished", False):
+        if self.optimizer.finished:
             trainer.should_stop = True
-            trainer.fit_loop.min_epochs = trainer.fit_loop.min_steps = None
+            trainer.fit_loop.min_epochs = trainer.fit_loop.epoch_loop.min_steps = None  # or Lightning would go on
         last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
         if (
-            getattr(self.optimizer, "finished", False)
+            self.optimizer.finished
             or 0 <= trainer.max_steps <= trainer.global_step
             or (last_epoch and trainer.is_last_batch)
         ):

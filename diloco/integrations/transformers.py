@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Any
 
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
 from diloco._errors import logger
 from diloco.integrations._finish import checked_limit, finish
@@ -42,6 +43,7 @@ def join(
     syncer: str | None = None,
     *,
     share: Share = None,
+    schedule: Callable[[DiLoCoOptimizer], LRScheduler] | None = None,
     finish_s: float | None = None,
     recover: bool = False,
     patience_s: float = 30.0,
@@ -57,6 +59,7 @@ def join(
         syncer, options: those of DiLoCoOptimizer.
         share: `(index, count)` trains on that share of the dataset (diloco.data.ShareLoader), and continues it after a
             restart. False states that the learners' data differ already. Without either, train() warns.
+        schedule: makes a scheduler from the DiLoCoOptimizer, such as diloco.ProgressLR, which replaces the Trainer's.
         finish_s: how long the end of training waits for the last merge; the default is that of close(finish=True).
         recover: given to all learners, one that joins a run under way without a checkpoint takes moments, scheduler
             and `global_step` from another (DiLoCoOptimizer.recover(), which has `patience_s`).
@@ -76,7 +79,7 @@ def join(
         callback._finish()  # or the way back to the best checkpoint would be merged as this learner's work
         load()
 
-    callback._joined = JoinedTrainer(trainer, wrap, share, patience_s if recover else None)
+    callback._joined = JoinedTrainer(trainer, wrap, schedule, share, patience_s if recover else None)
     around(trainer, "_load_best_model", load_best_model)
     trainer.callback_handler.callbacks.insert(0, callback)  # before those that report what is logged
     return callback
@@ -158,7 +161,7 @@ class DiLoCoCallback(TrainerCallback):
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         """Finishes right after the last step, so that the last evaluation and checkpoint have the global weights."""
-        if getattr(self.optimizer, "finished", False):  # what the Trainer does by itself at max_steps
+        if self.optimizer.finished:  # what the Trainer does by itself at max_steps
             control.should_training_stop = True
             control.should_evaluate |= args.eval_strategy == "steps"
             control.should_save |= args.save_strategy == "steps"

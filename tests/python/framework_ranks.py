@@ -38,6 +38,10 @@ def as_under_torchrun() -> None:
         os.environ.update(TORCHELASTIC_RUN_ID="none", MASTER_ADDR="127.0.0.1", MASTER_PORT="0")
 
 
+def decay(optimizer: torch.optim.Optimizer) -> torch.optim.lr_scheduler.LRScheduler:
+    return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 / (1 + step))
+
+
 def report(model: nn.Module, optimizer: Any, seen: list[int], folder: str) -> None:
     sharded = any(type(p).__name__ == "DTensor" for p in optimizer.param_groups[0]["params"])
     weights = {name: full(tensor) for name, tensor in model.state_dict().items()}
@@ -107,7 +111,7 @@ def hugging_face(how: str, syncer: str, name: str, share: list[int], folder: str
     if how.startswith("fsdp"):
         kind = "SHARDED_STATE_DICT" if how == "fsdp2_shards" else "FULL_STATE_DICT"
         select_fsdp(trainer, kind, version=int(how[4]))
-    learner = join(trainer, syncer, learner_id=name, share=tuple(share))
+    learner = join(trainer, syncer, learner_id=name, share=tuple(share), schedule=decay)
     trainer.train(resume_from_checkpoint=f"{folder}/checkpoint-4" if resume else None)
     trainer.save_model(f"{folder}/final")
     report(trainer.model, learner.optimizer, seen, folder)
@@ -155,7 +159,7 @@ def lightning(how: str, syncer: str, name: str, share: list[int], folder: str, r
         tensor_parallel_size=2 if how == "tp" else 1,
         save_distributed_checkpoint=how != "fsdp2",
     )
-    learner, module = DiLoCoCallback(syncer, learner_id=name, share=tuple(share)), Module(how)
+    learner, module = DiLoCoCallback(syncer, learner_id=name, share=tuple(share), schedule=decay), Module(how)
     saves = ModelCheckpoint(folder, "{step}", every_n_train_steps=2, save_top_k=-1, enable_version_counter=False)
 
     class Report(Callback):

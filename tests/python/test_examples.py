@@ -52,6 +52,16 @@ def test_example(name: str, sized: Sized) -> None:
     assert "FAILED" not in output
 
 
+@pytest.mark.timeout(600)  # the first run downloads the model
+def test_distilgpt2_is_saved_with_all_the_work_after_a_kill() -> None:
+    """For each learner: its tokens are merged, and its directory loads as the syncer's weights, with a lower loss."""
+    done = run(sys.executable, "examples/hf_finetune.py")
+    output = f"{done.stdout}\n{done.stderr}"
+    assert done.returncode == 0, output
+    assert done.stdout.count("ok: ") == 6, output
+    assert "[b] continues its share of the data" in output
+
+
 @pytest.mark.parametrize("file", sorted(EXAMPLES.glob("*.*")), ids=lambda file: file.name)
 def test_an_example_is_short_and_says_what_to_type(file: Path) -> None:
     text = file.read_text()

@@ -49,7 +49,9 @@ def test_two_ranks_beside_one_process(start: Start, framework: str, how: str, tm
     folders = {name: tmp_path / name for name in ("one", "two")}
     with diloco.Syncer(**{**LOCKSTEP, "sync_every": 4}, shutdown_s=0.1) as syncer:
         jobs = [
-            start(framework, 1 + i, how=kind, syncer=syncer.endpoint, name=name, share=[i, 2], folder=str(folders[name]))
+            start(
+                framework, 1 + i, how=kind, syncer=syncer.endpoint, name=name, share=[i, 2], folder=str(folders[name])
+            )
             for i, (name, kind) in enumerate([("one", "alone"), ("two", how)])
         ]
         two, (one,) = jobs[1].finish(), jobs[0].finish()

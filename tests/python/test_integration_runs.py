@@ -86,7 +86,7 @@ def train(request: pytest.FixtureRequest, tmp_path: Path) -> Train:
         saves = ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=3, save_top_k=-1)
         loader = DataLoader(data, BATCH, shuffle=data is ROWS)
         path = tmp_path / f"step={resume}.ckpt" if resume else None
-        lightning_trainer(learner, saves, max_steps=steps).fit(model, loader, ckpt_path=path)
+        lightning_trainer(learner, saves, min_steps=steps, max_steps=steps).fit(model, loader, ckpt_path=path)
         return learner
 
     return hugging_face if request.param == "hugging_face" else lightning
@@ -172,9 +172,9 @@ def test_samples_count_where_the_trainer_finds_no_tokens(
 # ---- the end of training ----
 
 
-def halving() -> diloco.Syncer:
+def halving(**settings: Any) -> diloco.Syncer:
     """Its global weights are never a learner's own."""
-    return diloco.Syncer(sync_every=4, num_fragments=2, outer_lr=0.5, shutdown_s=0.1)
+    return diloco.Syncer(mode="lockstep", sync_every=4, num_fragments=2, outer_lr=0.5, shutdown_s=0.1, **settings)
 
 
 def test_training_ends_with_all_work_merged_and_in_the_last_checkpoint(train: Train, tmp_path: Path) -> None:
@@ -190,14 +190,21 @@ def test_training_ends_with_all_work_merged_and_in_the_last_checkpoint(train: Tr
         assert_equal(load_file(tmp_path / "checkpoint-9" / "model.safetensors"), merged)
 
 
-def test_training_stops_when_the_budget_is_spent(train: Train) -> None:
-    model = Model()
+def test_training_follows_the_budget_and_stops_when_it_is_spent(train: Train) -> None:
+    model, rates = Model(), []
+
+    def schedule(optimizer: diloco.DiLoCoOptimizer) -> diloco.ProgressLR:
+        optimizer.register_step_pre_hook(lambda *_: rates.append((optimizer.param_groups[0]["lr"], optimizer.progress)))
+        return diloco.ProgressLR(optimizer, warmup=0, decay="linear", final=0)
+
     settings = {"mode": "lockstep", "sync_every": 2, "num_fragments": 1, "overlap_steps": 0, "outer_lr": 0.5}
     with diloco.Syncer(max_tokens=6 * BATCH * LENGTH, shutdown_s=0.1, **settings) as syncer:
-        learner = train(model, syncer.endpoint, 100)
+        learner = train(model, syncer.endpoint, 100, schedule=schedule)
         assert_equal(model.state_dict(), syncer.weights())
     assert learner.optimizer.finished
     assert learner.optimizer.stats()["steps"] == 6
+    assert [rate for rate, _ in rates] == pytest.approx([0.01 * (1 - progress) for _, progress in rates])
+    assert rates[0][0] > rates[-1][0]
 
 
 @pytest.mark.parametrize("fails", [False, True])
