@@ -15,6 +15,7 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Sampler, default_collate
 
 from diloco._errors import logger
+from diloco.collective import CollectiveLearner
 from diloco.learner import Learner
 from diloco.optimizer import DiLoCoOptimizer
 
@@ -134,6 +135,8 @@ class ShareLoader:
         if not callable(tokens) and not tokens > 0:
             raise ValueError(f"tokens: expected more than 0 tokens per sample, or a function of a batch, got {tokens}")
         member = learner.learner if isinstance(learner, DiLoCoOptimizer) else learner
+        if isinstance(member, CollectiveLearner):
+            raise ValueError("resume: collective mode has no syncer that counts tokens; load the loader's state_dict()")
         samples = member._of_leader(lambda: self._samples_trained(member, tokens))
         if samples:
             per_epoch = None if self._is_stream else self._cutter().used(self._size())

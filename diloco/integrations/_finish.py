@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from torch import nn
 
+from diloco._arguments import seconds
 from diloco.optimizer import DiLoCoOptimizer
 
 
 def checked_limit(finish_s: float | None) -> float | None:
-    if finish_s is not None and not finish_s >= 0:
-        raise ValueError(f"finish_s: expected at least 0 seconds, or None for the default of close(); got {finish_s}")
-    return finish_s
+    return None if finish_s is None else seconds("finish_s", finish_s)
 
 
 def finish(optimizer: DiLoCoOptimizer, model: nn.Module, finish_s: float | None) -> None:
@@ -18,10 +17,7 @@ def finish(optimizer: DiLoCoOptimizer, model: nn.Module, finish_s: float | None)
     if optimizer.learner.closed:
         return
     reshard(model)
-    if finish_s is None:
-        optimizer.close(finish=True)
-    else:
-        optimizer.close(finish_s, finish=True)
+    optimizer.close(finish_s, finish=True)
 
 
 def reshard(model: nn.Module) -> None:

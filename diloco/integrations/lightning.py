@@ -176,9 +176,10 @@ class DiLoCoCallback(Callback):
         if not shared:
             if self._share is None:
                 warn_of_equal_batches(self.optimizer, "DiLoCoCallback()")
-        elif self._has_position:
-            pass
-        elif len(loaders) > 1:
+            return
+        if self._has_position or any(loader._previous != (0, 0) for loader in shared):
+            return  # a checkpoint, or the user, has set the position
+        if len(loaders) > 1:
             logger.warning(
                 "[%s] with several training loaders only a checkpoint has their positions; after a restart without "
                 "one this learner repeats its share of the data",
@@ -230,15 +231,11 @@ class DiLoCoCallback(Callback):
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
-        if self.optimizer.finished:
+        if spent := self.optimizer.finished:
             trainer.should_stop = True
             trainer.fit_loop.min_epochs = trainer.fit_loop.epoch_loop.min_steps = None  # or Lightning would go on
-        last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
-        if (
-            self.optimizer.finished
-            or 0 <= trainer.max_steps <= trainer.global_step
-            or (last_epoch and trainer.is_last_batch)
-        ):
+        last_batch = trainer.is_last_batch and trainer.current_epoch + 1 == trainer.max_epochs
+        if spent or last_batch or 0 <= trainer.max_steps <= trainer.global_step:
             # Now, so that the last validation and checkpoint have the global weights.
             finish(self.optimizer, pl_module, self._finish_s)
         step, every = trainer.global_step, getattr(trainer, "log_every_n_steps", 0)

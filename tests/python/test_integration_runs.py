@@ -149,6 +149,16 @@ def test_lightning_takes_a_share_loader_and_refuses_what_it_cannot_share(
         fit(ShareLoader(ROWS, (1, 2), ranks=(1, 2)))
 
 
+def test_lightning_leaves_a_position_that_the_user_has_set() -> None:
+    models, loader = [Model(), Model()], ShareLoader(ROWS, (0, 1), BATCH, shuffle=False)
+    with alone(sync_every=2) as syncer:
+        for model in models:
+            loader.load_state_dict(loader.state_dict() | {"position": 20})
+            learner = diloco.integrations.lightning.DiLoCoCallback(syncer.endpoint, learner_id="a")
+            lightning_trainer(learner, max_steps=2).fit(model, loader)
+    assert models[0].seen == models[1].seen == list(range(20, 28))
+
+
 def test_the_trainer_refuses_a_sampler_that_it_cannot_share(nobody: str, tmp_path: Path) -> None:
     trainer = hf_trainer(Model(), tmp_path)
     trainer.args.train_sampling_strategy = trainer.args.group_by_length = "group_by_length"  # its new and old names
@@ -219,7 +229,7 @@ def test_only_a_regular_end_waits_and_as_long_as_asked(
     else:
         train(Model(), nobody, 5, finish_s=0.25)
     assert calls[0] == (((), {}) if fails else ((0.25,), {"finish": True}))
-    with pytest.raises(ValueError, match="finish_s: expected at least 0 seconds"):
+    with pytest.raises(ValueError, match="finish_s: expected at least 0 s"):
         train(Model(), nobody, 5, finish_s=float("nan"))
 
 
@@ -241,6 +251,24 @@ def test_loading_the_best_model_does_not_change_the_global_weights(
     assert_equal(model.state_dict(), load_file(tmp_path / "checkpoint-10" / "model.safetensors"))
     assert merged["net.bias"] > model.net.bias + 0.01  # training raises it
     assert [record.message for record in caplog.records if record.name == "diloco"] == []
+
+
+def test_a_callback_saves_the_global_weights_in_mid_run(tmp_path: Path) -> None:
+    trainer, merged = hf_trainer(Model(), tmp_path), {}
+
+    class Saves(transformers.TrainerCallback):
+        def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+            if state.global_step == 6:
+                merged.update(syncer.weights())
+                with learner.optimizer.global_weights():
+                    trainer.save_model(str(tmp_path / "global"))
+
+    trainer.add_callback(Saves())
+    with alone(sync_every=4) as syncer:
+        learner = diloco.integrations.transformers.join(trainer, syncer.endpoint)
+        trainer.train()
+    assert_equal(load_file(tmp_path / "global" / "model.safetensors"), merged)
+    assert load_file(tmp_path / "checkpoint-6" / "model.safetensors")["net.bias"] > merged["net.bias"]
 
 
 # ---- what is shown, and what is refused ----
