@@ -7,7 +7,11 @@ trainer.fit(module, data)
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import signal
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from types import FrameType
 from typing import Any
 
 import torch
@@ -26,10 +30,12 @@ try:
     from lightning.pytorch import Callback, LightningModule, Trainer
     from lightning.pytorch.strategies import DeepSpeedStrategy, FSDPStrategy, ModelParallelStrategy
     from lightning.pytorch.trainer.states import RunningStage
+    from lightning.pytorch.utilities.exceptions import SIGTERMException
     from lightning.pytorch.utilities.types import LRSchedulerConfig
 except ModuleNotFoundError as error:
     raise missing("lightning", error) from None
 
+_AFTER_SIGTERM_S = 2.0  # for the last merge, when the signal came during the last step
 _OUTER_STATE = "diloco_outer_state"  # in a checkpoint of ModelParallelStrategy: the state, or its key among the shards
 
 
@@ -237,7 +243,7 @@ class DiLoCoCallback(Callback):
         last_batch = trainer.is_last_batch and trainer.current_epoch + 1 == trainer.max_epochs
         if spent or last_batch or 0 <= trainer.max_steps <= trainer.global_step:
             # Now, so that the last validation and checkpoint have the global weights.
-            finish(self.optimizer, pl_module, self._finish_s)
+            self._finish(trainer, pl_module)
         step, every = trainer.global_step, getattr(trainer, "log_every_n_steps", 0)
         if not every or step == self._logged or step % every:
             return
@@ -246,7 +252,11 @@ class DiLoCoCallback(Callback):
             each.log_metrics(flatten(self.optimizer.stats()), step=step)
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        finish(self.optimizer, pl_module, self._finish_s)
+        self._finish(trainer, pl_module)
+
+    def _finish(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        with _ended_by_sigterm():
+            finish(self.optimizer, pl_module, _AFTER_SIGTERM_S if trainer.received_sigterm else self._finish_s)
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """A fit() that has no step left to make does not call on_train_end()."""
@@ -256,6 +266,25 @@ class DiLoCoCallback(Callback):
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
         if self._optimizer is not None:
             self._optimizer.close()
+
+
+@contextmanager
+def _ended_by_sigterm() -> Iterator[None]:
+    """Lightning's own handler only sets a flag for its next batch, which would not end a long wait."""
+    former = signal.getsignal(signal.SIGTERM)
+    if not callable(former) or threading.current_thread() is not threading.main_thread():
+        yield
+        return
+
+    def end(number: int, frame: FrameType | None) -> None:
+        former(number, frame)
+        raise SIGTERMException
+
+    signal.signal(signal.SIGTERM, end)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, former)
 
 
 def _refuse_unsupported(strategy: Any) -> None:

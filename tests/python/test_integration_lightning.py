@@ -6,6 +6,8 @@ import csv
 import logging
 import os
 import signal
+import threading
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -155,6 +157,21 @@ def test_sigterm_ends_in_a_goodbye(syncer: Callable[..., Any]) -> None:
     assert callback.optimizer.stats()["state"] == "closed"
     assert callback.optimizer.stats()["steps"] < 20
     s.wait_for("leave")
+
+
+def test_sigterm_ends_the_wait_for_the_last_merge(syncer: Callable[..., Any]) -> None:
+    """The other learner of the quorum never steps, so that merge does not come."""
+    s = syncer(min_quorum=2)
+    callback = DiLoCoCallback(s.endpoint)
+
+    def terminate_while_it_waits() -> None:
+        while not callback.optimizer.learner.closed:
+            time.sleep(0.01)
+        os.kill(os.getpid(), signal.SIGTERM)
+
+    with diloco.Learner(Module(), s.endpoint, learner_id="idle"), pytest.raises(SystemExit):
+        fit(callback, Ends(1, threading.Thread(target=terminate_while_it_waits, daemon=True).start), max_steps=3)
+    assert (callback.optimizer.stats()["state"], callback.optimizer.stats()["steps"]) == ("closed", 3)
 
 
 def test_several_optimizers_are_one_if_the_module_wraps_them(nobody: str) -> None:
