@@ -160,8 +160,8 @@ def test_sigterm_ends_in_a_goodbye(syncer: Callable[..., Any]) -> None:
 
 
 def test_sigterm_ends_the_wait_for_the_last_merge(syncer: Callable[..., Any]) -> None:
-    """The other learner of the quorum never steps, so that merge does not come."""
-    s = syncer(min_quorum=2)
+    """The syncer is frozen, so that merge does not come, and the default limit is longer than this test's."""
+    s = syncer(heartbeat_timeout_s=600)
     callback = DiLoCoCallback(s.endpoint)
 
     def terminate_while_it_waits() -> None:
@@ -169,8 +169,13 @@ def test_sigterm_ends_the_wait_for_the_last_merge(syncer: Callable[..., Any]) ->
             time.sleep(0.01)
         os.kill(os.getpid(), signal.SIGTERM)
 
-    with diloco.Learner(Module(), s.endpoint, learner_id="idle"), pytest.raises(SystemExit):
-        fit(callback, Ends(1, threading.Thread(target=terminate_while_it_waits, daemon=True).start), max_steps=3)
+    def freeze() -> None:
+        s.pause()
+        threading.Thread(target=terminate_while_it_waits, daemon=True).start()
+
+    with pytest.raises(SystemExit):
+        fit(callback, Ends(1, freeze), max_steps=3)
+    s.resume()
     assert (callback.optimizer.stats()["state"], callback.optimizer.stats()["steps"]) == ("closed", 3)
 
 
