@@ -1,25 +1,42 @@
 """The Trainer of Lightning as a learner.
 
-trainer = Trainer(callbacks=[diloco.integrations.lightning.DiLoCoCallback(syncer="127.0.0.1:29400", learner_id="a")])
+learner = diloco.integrations.lightning.DiLoCoCallback(syncer="127.0.0.1:29400", learner_id="a", share=(0, 2))
+trainer = Trainer(callbacks=[learner])
 trainer.fit(module, data)
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import signal
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from types import FrameType
 from typing import Any
 
 import torch
+from torch.optim.lr_scheduler import LRScheduler
 
+from diloco._errors import logger
+from diloco.data import ShareLoader
+from diloco.integrations._finish import checked_limit, finish, reshard
 from diloco.integrations._missing import missing
 from diloco.integrations._recover import first_step
+from diloco.integrations._share import Share, checked, share_of, warn_of_equal_batches
 from diloco.metrics import flatten
 from diloco.optimizer import DiLoCoOptimizer
 
 try:
     from lightning.pytorch import Callback, LightningModule, Trainer
+    from lightning.pytorch.strategies import DeepSpeedStrategy, FSDPStrategy, ModelParallelStrategy
+    from lightning.pytorch.trainer.states import RunningStage
+    from lightning.pytorch.utilities.exceptions import SIGTERMException
+    from lightning.pytorch.utilities.types import LRSchedulerConfig
 except ModuleNotFoundError as error:
     raise missing("lightning", error) from None
+
+_AFTER_SIGTERM_S = 2.0  # for the last merge, when the signal came during the last step
+_OUTER_STATE = "diloco_outer_state"  # in a checkpoint of ModelParallelStrategy: the state, or its key among the shards
 
 
 def count_tokens(batch: Any) -> int:
@@ -40,18 +57,24 @@ def count_tokens(batch: Any) -> int:
 
 
 class DiLoCoCallback(Callback):
-    """Wraps the optimizer that configure_optimizers() made, counts tokens, logs our metrics, and leaves the run when
-    fit() ends, however it ends.
+    """Wraps the optimizer that configure_optimizers() made, counts tokens, logs our metrics, and stops when the run's
+    token budget is spent. When fit() returns, this learner's work is merged and the module has the global weights.
+    After an exception or SIGTERM the learner leaves without waiting for a merge.
 
     Args:
         syncer, options: those of DiLoCoOptimizer. The module needs no change; if configure_optimizers() returns a
             DiLoCoOptimizer itself, that one is used and no option may be given here.
         tokens: gives the number of tokens (or samples) of a batch; default `count_tokens`.
+        share: `(index, count)` trains on that share of the DataLoader's dataset (diloco.data.ShareLoader), and
+            continues it after a restart. False states that the learners' data differ already. Without either, fit()
+            warns, unless its loader is a ShareLoader.
+        schedule: makes a scheduler from the DiLoCoOptimizer, such as diloco.ProgressLR, which then follows every step.
+        finish_s: how long the end of training waits for the last merge; the default is that of close(finish=True).
         recover: given to all learners, one that joins a run under way without a checkpoint takes moments, schedulers
             and `global_step` from another (DiLoCoOptimizer.recover(), which has `patience_s`).
 
-    Lightning loads a checkpoint's weights before the optimizer is wrapped and the optimizer's state after it, which is
-    the right order. Our metrics (diloco.metrics) go to every logger of the Trainer, each `log_every_n_steps` steps.
+    The optimizer is wrapped after Lightning has loaded a checkpoint's weights. Our metrics (diloco.metrics) go to
+    every logger of the Trainer, each `log_every_n_steps` steps. FSDPStrategy and DeepSpeedStrategy raise ValueError.
     """
 
     def __init__(
@@ -59,14 +82,20 @@ class DiLoCoCallback(Callback):
         syncer: str | None = None,
         *,
         tokens: Callable[[Any], int] = count_tokens,
+        share: Share = None,
+        schedule: Callable[[DiLoCoOptimizer], LRScheduler] | None = None,
+        finish_s: float | None = None,
         recover: bool = False,
         patience_s: float = 30.0,
         **options: Any,
     ) -> None:
         self._options = options if syncer is None else {"syncer": syncer, **options}
         self._tokens, self._recover, self._patience_s = tokens, recover, patience_s
+        self._share, self._schedule, self._finish_s = checked(share), schedule, checked_limit(finish_s)
         self._optimizer: DiLoCoOptimizer | None = None
         self._logged = 0
+        self._loaded: dict[str, Any] = {}  # what a checkpoint has for a wrapper that is made after it was loaded
+        self._has_position = False
 
     @property
     def optimizer(self) -> DiLoCoOptimizer:
@@ -75,7 +104,21 @@ class DiLoCoCallback(Callback):
             raise RuntimeError("the Trainer has no DiLoCoOptimizer yet; expected a call of fit() before")
         return self._optimizer
 
+    # ---- before the first step ----
+
+    def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        if stage != "fit":
+            return
+        _refuse_unsupported(trainer.strategy)
+        self._loaded, self._has_position = {}, False
+        if self._share and not isinstance(trainer._data_connector._prepare_dataloader, _IntoShare):
+            trainer._data_connector._prepare_dataloader = _IntoShare(trainer, self._share)
+
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        if not trainer.strategy.restore_checkpoint_after_setup:
+            self._join(trainer, pl_module)
+
+    def _join(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if len(trainer.optimizers) != 1:
             raise ValueError(
                 f"expected one optimizer from configure_optimizers(), got {len(trainer.optimizers)}; give all "
@@ -83,19 +126,39 @@ class DiLoCoCallback(Callback):
             )
         made = trainer.optimizers[0]
         if isinstance(made, DiLoCoOptimizer):
+            self._optimizer = made
             if self._options:
                 raise ValueError(
                     "configure_optimizers() returned a DiLoCoOptimizer and DiLoCoCallback was given "
                     f"{', '.join(sorted(self._options))}; expected the options in one of the two places"
                 )
-            self._optimizer = made
+            if trainer.strategy.restore_checkpoint_after_setup and trainer.ckpt_path:
+                raise ValueError(
+                    f"{type(trainer.strategy).__name__} loads the checkpoint after configure_optimizers(), so its "
+                    "weights would count as this learner's work; expected a plain optimizer from there. Give the "
+                    "options to DiLoCoCallback instead"
+                )
         else:
+            reshard(pl_module)
             self._optimizer = DiLoCoOptimizer(made, pl_module, **self._options)
             trainer.optimizers = [self._optimizer]
+        if self._schedule is not None:
+            if trainer.lr_scheduler_configs:
+                raise ValueError(
+                    "configure_optimizers() returned a scheduler and DiLoCoCallback was given schedule=; expected the "
+                    "schedule in one of the two places"
+                )
+            trainer.lr_scheduler_configs.append(LRSchedulerConfig(self._schedule(self._optimizer), interval="step"))
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        if not self._recover:
-            return
+        if trainer.strategy.restore_checkpoint_after_setup:
+            self._join(trainer, pl_module)
+            self._load_late(trainer)
+        if self._recover:
+            self._take_donors_step(trainer, pl_module)
+        self._continue_share(trainer)
+
+    def _take_donors_step(self, trainer: Trainer, pl_module: LightningModule) -> None:
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         skipped = first_step(self.optimizer, schedulers, trainer.global_step, self._patience_s) - trainer.global_step
         loop = trainer.fit_loop.epoch_loop  # global_step is read from these, and has no setter
@@ -107,22 +170,163 @@ class DiLoCoCallback(Callback):
         steps.ready += skipped
         steps.completed += skipped
 
+    def _continue_share(self, trainer: Trainer) -> None:
+        loaders = trainer.fit_loop._combined_loader.flattened
+        shared = [loader for loader in loaders if isinstance(loader, ShareLoader)]
+        for loader in shared:
+            if loader.ranks != _data_ranks(trainer):
+                raise ValueError(
+                    f"the ShareLoader has ranks={loader.ranks}; expected {_data_ranks(trainer)}, this rank among the "
+                    "data-parallel ones. Pass that, or give share= and a plain DataLoader"
+                )
+        if not shared:
+            if self._share is None:
+                warn_of_equal_batches(self.optimizer, "DiLoCoCallback()")
+            return
+        if self._has_position or any(loader._previous != (0, 0) for loader in shared):
+            return  # a checkpoint, or the user, has set the position
+        if len(loaders) > 1:
+            logger.warning(
+                "[%s] with several training loaders only a checkpoint has their positions; after a restart without "
+                "one this learner repeats its share of the data",
+                self.optimizer.learner.learner_id,
+            )
+        elif loaders[0].resume(self.optimizer, self._tokens):
+            iter(trainer.fit_loop._data_fetcher)  # Lightning has begun to read at the former position
+
+    # ---- checkpoints ----
+
+    def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
+        _take_back_prefetched(trainer, checkpoint)
+        if not isinstance(trainer.strategy, ModelParallelStrategy) or self._optimizer is None:
+            return
+        if "optimizer_states" not in checkpoint:
+            return
+        # This strategy keeps only torch's own entries of the optimizer's state_dict.
+        if trainer.strategy._save_distributed_checkpoint:
+            checkpoint[_OUTER_STATE] = f"optimizer_{len(checkpoint['optimizer_states'])}"
+            checkpoint["optimizer_states"].append(self._optimizer.outer_state().state_dict())
+        else:
+            checkpoint[_OUTER_STATE] = self._optimizer.outer_state(full=True).state_dict()
+
+    def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
+        if trainer.strategy.restore_checkpoint_after_setup:
+            self._loaded = {key: checkpoint.get(key) for key in (_OUTER_STATE, "lr_schedulers")}
+        self._has_position = bool(_loader_states(checkpoint))
+
+    def _load_late(self, trainer: Trainer) -> None:
+        if self._schedule is not None and (schedulers := self._loaded.pop("lr_schedulers", None)):
+            scheduler = trainer.lr_scheduler_configs[0].scheduler
+            scheduler.load_state_dict(schedulers[0])
+            for group, rate in zip(self.optimizer.param_groups, scheduler.get_last_lr(), strict=True):
+                group["lr"] = rate  # making the scheduler has replaced the rate that was loaded
+        saved = self._loaded.pop(_OUTER_STATE, None)
+        if isinstance(saved, str):
+            from torch.distributed.checkpoint.state_dict_loader import load
+
+            load({saved: self.optimizer.outer_state()}, checkpoint_id=trainer.ckpt_path)
+        elif saved is not None:
+            self.optimizer.outer_state().load_state_dict(saved)
+
+    # ---- training ----
+
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
-        self.optimizer.add_tokens(self._tokens(batch))
+        ranks_per_batch = trainer.world_size // _data_ranks(trainer)[1]  # tensor-parallel ranks are neighbours
+        self.optimizer.add_tokens(self._tokens(batch) if trainer.global_rank % ranks_per_batch == 0 else 0)
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
+        if spent := self.optimizer.finished:
+            trainer.should_stop = True
+            trainer.fit_loop.min_epochs = trainer.fit_loop.epoch_loop.min_steps = None  # or Lightning would go on
+        last_batch = trainer.is_last_batch and trainer.current_epoch + 1 == trainer.max_epochs
+        if spent or last_batch or 0 <= trainer.max_steps <= trainer.global_step:
+            # Now, so that the last validation and checkpoint have the global weights.
+            self._finish(trainer, pl_module)
         step, every = trainer.global_step, getattr(trainer, "log_every_n_steps", 0)
         if not every or step == self._logged or step % every:
             return
         self._logged = step
-        for logger in trainer.loggers:
-            logger.log_metrics(flatten(self.optimizer.stats()), step=step)
+        for each in trainer.loggers:
+            each.log_metrics(flatten(self.optimizer.stats()), step=step)
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        self.optimizer.close()
+        self._finish(trainer, pl_module)
+
+    def _finish(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        with _ended_by_sigterm():
+            finish(self.optimizer, pl_module, _AFTER_SIGTERM_S if trainer.received_sigterm else self._finish_s)
+
+    def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """A fit() that has no step left to make does not call on_train_end()."""
+        if self._optimizer is not None:
+            self._optimizer.close()
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
         if self._optimizer is not None:
             self._optimizer.close()
+
+
+@contextmanager
+def _ended_by_sigterm() -> Iterator[None]:
+    """Lightning's own handler only sets a flag for its next batch, which would not end a long wait."""
+    former = signal.getsignal(signal.SIGTERM)
+    if not callable(former) or threading.current_thread() is not threading.main_thread():
+        yield
+        return
+
+    def end(number: int, frame: FrameType | None) -> None:
+        former(number, frame)
+        raise SIGTERMException
+
+    signal.signal(signal.SIGTERM, end)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, former)
+
+
+def _refuse_unsupported(strategy: Any) -> None:
+    if isinstance(strategy, DeepSpeedStrategy):
+        what = "DeepSpeedStrategy, whose engine steps its own flat copies of the parameters"
+    elif isinstance(strategy, FSDPStrategy):
+        what = "FSDPStrategy, which is FSDP1 and flattens the parameters"
+    else:
+        return
+    raise ValueError(
+        f"a Trainer cannot be a learner with {what}. Use ModelParallelStrategy with fully_shard() (FSDP2), or DDP"
+    )
+
+
+def _data_ranks(trainer: Trainer) -> tuple[int, int]:
+    place = trainer.distributed_sampler_kwargs or {"rank": 0, "num_replicas": 1}
+    return place["rank"], place["num_replicas"]
+
+
+class _IntoShare:
+    """Makes a ShareLoader of a training loader at the point where Lightning would give it a DistributedSampler."""
+
+    def __init__(self, trainer: Trainer, share: tuple[int, int]) -> None:
+        self._trainer, self._share, self._prepare = trainer, share, trainer._data_connector._prepare_dataloader
+
+    def __call__(self, loader: Any, shuffle: bool, mode: RunningStage) -> Any:
+        if mode != RunningStage.TRAINING:
+            return self._prepare(loader, shuffle=shuffle, mode=mode)
+        # Not the seed of seed_everything(): learners may differ in that, and they must agree on the order.
+        return share_of(loader, self._share, 0, _data_ranks(self._trainer))
+
+
+def _loader_states(checkpoint: dict[str, Any]) -> list[dict[str, Any]]:
+    return checkpoint.get("loops", {}).get("fit_loop", {}).get("state_dict", {}).get("combined_loader", [])  # type: ignore[no-any-return]
+
+
+def _take_back_prefetched(trainer: Trainer, checkpoint: dict[str, Any]) -> None:
+    """Lightning reads one batch ahead from loaders without a length. A resumed run must still train on that batch."""
+    states = _loader_states(checkpoint)
+    if not states or not getattr(trainer.fit_loop._data_fetcher, "batches", None):
+        return
+    stateful = [loader for loader in trainer.fit_loop._combined_loader.flattened if hasattr(loader, "state_dict")]
+    for state, loader in zip(states, stateful, strict=True):
+        if isinstance(loader, ShareLoader):
+            state.update(loader._state(loader._previous))

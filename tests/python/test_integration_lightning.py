@@ -6,6 +6,8 @@ import csv
 import logging
 import os
 import signal
+import threading
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -117,7 +119,7 @@ def test_save_and_resume(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> No
 
         fit(callback, Start(), max_steps=12, ckpt_path=str(tmp_path / "saved.ckpt"))
         stats = callback.optimizer.stats()
-        assert syncer.status()["rounds_merged"] == 1
+        assert syncer.status()["rounds_merged"] == 2  # after five steps, and for the last one
     assert (stats["steps"], stats["total_steps"]) == (6, 12)
     assert all(torch.equal(started[0][name], values) for name, values in saved["state_dict"].items())
     assert "weights were loaded into a model that is in a run" not in caplog.text
@@ -155,6 +157,26 @@ def test_sigterm_ends_in_a_goodbye(syncer: Callable[..., Any]) -> None:
     assert callback.optimizer.stats()["state"] == "closed"
     assert callback.optimizer.stats()["steps"] < 20
     s.wait_for("leave")
+
+
+def test_sigterm_ends_the_wait_for_the_last_merge(syncer: Callable[..., Any]) -> None:
+    """The syncer is frozen, so that merge does not come, and the default limit is longer than this test's."""
+    s = syncer(heartbeat_timeout_s=600)
+    callback = DiLoCoCallback(s.endpoint)
+
+    def terminate_while_it_waits() -> None:
+        while not callback.optimizer.learner.closed:
+            time.sleep(0.01)
+        os.kill(os.getpid(), signal.SIGTERM)
+
+    def freeze() -> None:
+        s.pause()
+        threading.Thread(target=terminate_while_it_waits, daemon=True).start()
+
+    with pytest.raises(SystemExit):
+        fit(callback, Ends(1, freeze), max_steps=3)
+    s.resume()
+    assert (callback.optimizer.stats()["state"], callback.optimizer.stats()["steps"]) == ("closed", 3)
 
 
 def test_several_optimizers_are_one_if_the_module_wraps_them(nobody: str) -> None:

@@ -1,0 +1,29 @@
+"""How the Trainers end a learner's training."""
+
+from __future__ import annotations
+
+from torch import nn
+
+from diloco._arguments import seconds
+from diloco.optimizer import DiLoCoOptimizer
+
+
+def checked_limit(finish_s: float | None) -> float | None:
+    return None if finish_s is None else seconds("finish_s", finish_s)
+
+
+def finish(optimizer: DiLoCoOptimizer, model: nn.Module, finish_s: float | None) -> None:
+    """Waits until the learner's work is merged and the model has the global weights. A second call does nothing."""
+    if optimizer.learner.closed:
+        return
+    reshard(model)
+    optimizer.close(finish_s, finish=True)
+
+
+def reshard(model: nn.Module) -> None:
+    """After an evaluation FSDP2 keeps gathered copies of some parameters, which would hide changes to the shards."""
+    from torch.distributed.fsdp import FSDPModule
+
+    for module in model.modules():
+        if isinstance(module, FSDPModule):
+            module.reshard()
