@@ -7,10 +7,9 @@ find_package(nlohmann_json REQUIRED)
 find_package(CLI11 REQUIRED)
 
 find_path(ZMQ_INCLUDE_DIR zmq.h REQUIRED)
-find_path(CPPZMQ_INCLUDE_DIR zmq.hpp REQUIRED)
 find_library(ZMQ_LIBRARY zmq REQUIRED)
 add_library(diloco_zmq INTERFACE)
-target_include_directories(diloco_zmq SYSTEM INTERFACE ${ZMQ_INCLUDE_DIR} ${CPPZMQ_INCLUDE_DIR})
+target_include_directories(diloco_zmq SYSTEM INTERFACE ${ZMQ_INCLUDE_DIR})
 target_link_libraries(diloco_zmq INTERFACE ${ZMQ_LIBRARY})
 add_library(diloco::zmq ALIAS diloco_zmq)
 

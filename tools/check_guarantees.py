@@ -1,4 +1,4 @@
-"""Checks docs/guarantees.md: every promise names its proof, and every proof named exists.
+"""Checks docs/guarantees.md and docs/stacks.md: every promise names its proof, and every proof named exists.
 
 A promise is a list item ("- ...") or a table row. Its proofs stand in backticks, in one of these forms:
   `test_file.py::test_name`   a Python test (the file's name, or its path from the root)
@@ -13,6 +13,7 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
+PAGES = ("docs/guarantees.md", "docs/stacks.md")
 PYTHON_TEST = re.compile(r"^(?:tests/python/)?(\w+\.py)::(?:\w+::)*(\w+)")
 CPP_TEST = re.compile(r"^(?:\w+/)?([A-Z]\w+)\.([A-Z]\w*)")
 
@@ -59,7 +60,7 @@ def promises(text: str) -> list[tuple[int, str]]:
     return [(n, t) for n, t in found if n + 1 not in header_rows]
 
 
-def faults(text: str, root: Path) -> list[str]:
+def faults(text: str, root: Path, page: str = PAGES[0]) -> list[str]:
     python, cpp, targets = python_tests(root), cpp_tests(root), make_targets(root)
     out: list[str] = []
     found = promises(text)
@@ -78,20 +79,20 @@ def faults(text: str, root: Path) -> list[str]:
                 continue
             proofs += known
             if not known:
-                out.append(f"docs/guarantees.md:{number}: `{token}` does not exist")
+                out.append(f"{page}:{number}: `{token}` does not exist")
         if proofs == 0:
-            out.append(f"docs/guarantees.md:{number}: no existing proof is named: {promise.splitlines()[0][:80]}")
+            out.append(f"{page}:{number}: no existing proof is named: {promise.splitlines()[0][:80]}")
     if not found:
-        out.append("docs/guarantees.md: no promise found (list items or table rows)")
+        out.append(f"{page}: no promise found (list items or table rows)")
     return out
 
 
 def main() -> int:
-    problems = faults((ROOT / "docs" / "guarantees.md").read_text(), ROOT)
+    problems = [fault for page in PAGES for fault in faults((ROOT / page).read_text(), ROOT, page)]
     for problem in problems:
         print(problem)
     if not problems:
-        print("docs/guarantees.md: every promise names a proof that exists")
+        print(f"{' and '.join(PAGES)}: every promise names a proof that exists")
     return 1 if problems else 0
 
 

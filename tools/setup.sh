@@ -13,7 +13,7 @@ say() { printf 'setup: %s\n' "$*"; }
 stop() { printf 'setup: %s\n' "$*" >&2; exit 1; }
 
 system_packages() {
-  local wanted=(g++ cmake ninja-build ccache libzmq3-dev cppzmq-dev libfmt-dev nlohmann-json3-dev libxxhash-dev
+  local wanted=(g++ cmake ninja-build ccache libzmq3-dev libfmt-dev nlohmann-json3-dev libxxhash-dev
                 libcli11-dev libtomlplusplus-dev libgtest-dev iproute2 iptables libfaketime)
   if ! "$PYTHON" -c 'import ensurepip, venv' 2>/dev/null; then wanted+=(python3 python3-venv); fi
   if ! "$PYTHON" -c 'import os, sysconfig; os.stat(sysconfig.get_path("include") + "/Python.h")' 2>/dev/null; then
