@@ -6,6 +6,7 @@ so a state says which rank saved it. One that all ranks saved together says none
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -42,8 +43,9 @@ def save(learner: Learner) -> dict[str, Any]:
     return own | account_of_rank(learner) | {"anchors": _anchors(learner, short=True)} | _work(learner, together=False)
 
 
-def account_of_rank(learner: Learner) -> dict[str, Any]:
-    return _account(learner) if learner.rank == 0 else _counters(learner)
+def account_of_rank(learner: Learner, settled: Sequence[int] = ()) -> dict[str, Any]:
+    """`settled`: by fragment, where the unmerged tokens began at a snapshot's cut. An adoption may have followed it."""
+    return _account(learner, settled) if learner.rank == 0 else _counters(learner)
 
 
 def save_together(learner: Learner, pending_tokens: int, *, full: bool) -> dict[str, Any]:
@@ -84,10 +86,11 @@ def _counters(learner: Learner) -> dict[str, Any]:
     }
 
 
-def _account(learner: Learner) -> dict[str, Any]:
+def _account(learner: Learner, settled: Sequence[int] = ()) -> dict[str, Any]:
     uncounted = learner._c.tokens_under_way(learner._write_log)
     stats, before = learner._c.stats(), learner._before
     fragments = len(stats["versions"])
+    outstanding = sum(stats["tokens"] - start for start in settled) if settled else stats["tokens_outstanding"]
     recent = [*learner._recent, uncounted] if uncounted else list(learner._recent)
     return _counters(learner) | {
         "merged": before.merged + stats["tokens_merged"],
@@ -96,7 +99,7 @@ def _account(learner: Learner) -> dict[str, Any]:
         "under_way": stats["sent_image_bytes"] > 0,
         "clock": stats["clock"],
         "versions": [list(version) for version in stats["versions"]],
-        "window": _window(recent, stats["tokens_outstanding"] // max(fragments, 1) + uncounted),
+        "window": _window(recent, outstanding // max(fragments, 1) + uncounted),
     }
 
 

@@ -427,7 +427,7 @@ class Learner:
                 self._recent.append(counted)
                 self._island.after_boundary()
             if self._giver is not None and (news or self._giver.kept or self._giver.pool.active):
-                self._giver.after_step(self._total_steps(), lambda: _saved.account_of_rank(self))
+                self._giver.after_step(self._total_steps(), lambda settled: _saved.account_of_rank(self, settled))
         finally:
             if news:
                 self._write_log()

@@ -41,7 +41,7 @@ class Giver:
         self._room: Room | None = None  # as long as a donation lasts
         self.kept: _Kept | None = None  # while there is one, after_step() is due at every step
 
-    def after_step(self, step: int, account: Callable[[], dict[str, Any]]) -> None:
+    def after_step(self, step: int, account: Callable[[list[int]], dict[str, Any]]) -> None:
         """`step`: number of the one that is ending, from 1. `account`: what a snapshot keeps of the counters."""
         self.pool.after_step()
         if self.kept and b"schedule" not in self.kept.parcels:  # a step after the cut: schedulers have followed it
@@ -49,7 +49,7 @@ class Giver:
         if self.kept and not self._c.snapshot_goes_on(self.kept.colour):
             self.kept = None
         if cut := self._c.take_cut():
-            self._keep(cut, account())
+            self._keep(cut, account([settled for settled, _ in cut[1]]))
         if self.pool.divided:
             self._answer_together(step)
         self.answer(step)

@@ -111,14 +111,22 @@ def test_work_in_a_channel_at_the_cut_counts_exactly_once(syncer, tap, trainer, 
     torch.testing.assert_close(snapshot(again.model), weights[found.step], rtol=0, atol=1e-6)
 
 
-def test_in_lockstep_the_run_from_a_snapshot_is_the_run_that_went_on(syncer, trainer, tmp_path):
-    """With outer momentum, moments, schedule and data."""
+@pytest.mark.parametrize("phase", range(4))
+def test_in_lockstep_the_run_from_a_snapshot_is_the_run_that_went_on(syncer, trainer, tmp_path, phase):
+    """With outer momentum, moments, schedule and data, at whichever step of a round the cut falls."""
     settings = LOCKSTEP | SETTINGS | {"min_quorum": 1, "num_fragments": 1}
     live = syncer(**settings)
     a = trainer(live, "a")
     a.recover()
     a.train_until_merged()
-    take(live, tmp_path / "s", a.step)
+    for _ in range(phase):
+        a.step()
+
+    def step_once_the_cut_is_known():
+        if live.status()["snapshot"]["held"]:
+            a.step()
+
+    take(live, tmp_path / "s", step_once_the_cut_is_known)
     again = trainer(syncer(options=["--from-snapshot", str(tmp_path / "s")], **settings), "a")
     again.recover(snapshot=tmp_path / "s")
     end = a.data.at + 12
