@@ -1,14 +1,21 @@
 diloco_layer(core
   SOURCES
+    bulk_link.cpp
     island.cpp
-    learner_boundary.cpp
     learner_core.cpp
-    learner_finish.cpp
-    learner_growth.cpp
-    learner_island.cpp
-    learner_links.cpp
-    learner_transfers.cpp
-    learner_versions.cpp
+    learner/adoptions.cpp
+    learner/boundaries.cpp
+    learner/connections.cpp
+    learner/downloads.cpp
+    learner/fragment_table.cpp
+    learner/island_lead.cpp
+    learner/leaving.cpp
+    learner/link_table.cpp
+    learner/machine.cpp
+    learner/model_plan.cpp
+    learner/staging.cpp
+    learner/token_ledger.cpp
+    learner/uploads.cpp
     memory_budget.cpp
     outbox.cpp
     parcel_desk.cpp

@@ -6,9 +6,8 @@
 
 #include <fmt/format.h>
 
+#include "diloco/core/bulk_link.h"
 #include "diloco/core/liveness.h"
-#include "diloco/core/outbox.h"
-#include "diloco/core/reassembly.h"
 
 namespace diloco {
 namespace {
@@ -70,9 +69,7 @@ struct PartCore::Impl {
     state = State::kUp;
     failures = 0;
     liveness.start(now, settings.heartbeat_interval_s, settings.heartbeat_timeout_s);
-    uplink.reset(0);
-    downlink.reset();
-    downlink_credit.reset(settings.transfer_window_bytes(), settings.transfer_window_bytes());
+    bulk.reset(settings.transfer_window_bytes());
     for (auto& fragment : fragments) {
       fragment.pull.reset();
       fragment.anchor_wanted = fragment.anchor_sending = false;
@@ -157,7 +154,7 @@ struct PartCore::Impl {
       case MessageType::kHeartbeat: break;
       case MessageType::kDonorRequest: actions.push_back(ParcelAsked{header, frame.payload}); break;
       case MessageType::kCredit:
-        uplink.grant(header.offset);
+        bulk.grant(header.offset);
         pump();
         break;
       case MessageType::kPull:
@@ -171,8 +168,7 @@ struct PartCore::Impl {
         else on_begin(header, *begin);
         break;
       case MessageType::kChunk:
-        downlink_credit.receive(frame.payload.size());
-        on_transfer(downlink.chunk(header, frame.payload));
+        on_transfer(bulk.chunk(header, frame.payload));
         break;
       default: bad("not a message for a part");
     }
@@ -181,7 +177,7 @@ struct PartCore::Impl {
   // ---- uploads ----
 
   void on_pull(const Header& header, const Pull& pull) {
-    uplink.grant(header.offset);
+    bulk.grant(header.offset);
     PartFragment& fragment = fragments[pull.fragment];
     if (pull.kind == PayloadKind::kAnchor) {
       fragment.anchor_wanted = true;
@@ -212,15 +208,8 @@ struct PartCore::Impl {
     begin.step = copy->step;
     begin.c_steps = std::max<std::uint64_t>(copy->c_steps, 1);  // as the leader counts
     begin.clock = fragment.pull->clock;
-    Transfer transfer;
-    transfer.fragment = p;
-    transfer.kind = PayloadKind::kContribution;
-    transfer.version = copy->base;
-    transfer.begin = std::make_shared<const std::string>(encode(begin));
-    transfer.image = {copy->image->bytes, copy->image->chunk_bytes, copy->image->checksums};
-    transfer.total = payload(p, PayloadKind::kContribution).bytes;
     fragment.pull.reset();
-    uplink.push(std::move(transfer));
+    bulk.queue_contribution(begin, *copy->image);
     pump();
   }
 
@@ -235,20 +224,12 @@ struct PartCore::Impl {
     begin.fragment = p;
     begin.base = fragment.adopted;
     begin.clock = pull.clock;
-    Transfer transfer;
-    transfer.fragment = p;
-    transfer.kind = PayloadKind::kAnchor;
-    transfer.version = fragment.adopted;
-    transfer.begin = std::make_shared<const std::string>(encode(begin));
-    transfer.total = payload(p, PayloadKind::kAnchor).bytes;
-    transfer.read = [this, p](std::uint64_t offset, std::span<std::byte> out) { options.read_anchor(p, offset, out); };
-    transfer.tag = kAnchorTag | p;
-    uplink.push(std::move(transfer));
+    bulk.queue_anchor(begin, payload(p, PayloadKind::kAnchor).bytes, options.read_anchor);
   }
 
   void pump() {
     if (state != State::kUp) return;
-    auto batch = uplink.take(header_template(), settings.chunk_bytes);
+    auto batch = bulk.take(header_template(), settings.chunk_bytes);
     for (auto& frame : batch.frames) actions.push_back(SendOn{Channel::kBulk, std::move(frame)});
     for (const auto& [tag, end] : batch.finished) {
       if (tag & kAnchorTag) fragments[static_cast<FragmentId>(tag)].anchor_sending = false;
@@ -261,13 +242,14 @@ struct PartCore::Impl {
     const PartFragment& fragment = fragments[begin.fragment];
     const auto known = [&](const std::optional<PartImage>& image) { return image && image->version >= begin.base; };
     const bool news = begin.base > fragment.adopted && !known(fragment.ready) && !known(fragment.pending);
-    on_transfer(downlink.begin(header, begin, payload(begin.fragment, PayloadKind::kImage).bytes, news, images));
+    on_transfer(bulk.begin(header, begin, payload(begin.fragment, PayloadKind::kImage).bytes, news, images));
   }
 
   void on_transfer(Reassembly::Outcome outcome) {
     if (!outcome.error.empty()) return lose("the syncer broke the protocol: " + outcome.error);
-    const auto credit = outcome.complete ? std::optional(downlink_credit.grant_now()) : downlink_credit.announce();
-    if (credit) send(MessageType::kCredit, {}, 0, *credit, downlink_credit.received());
+    if (const auto credit = bulk.credit(outcome.complete.has_value())) {
+      send(MessageType::kCredit, {}, 0, credit->granted, credit->received);
+    }
     if (!outcome.complete || !outcome.bytes) return;
     fragments[outcome.complete->fragment].ready = PartImage{outcome.complete->base, std::move(outcome.bytes)};
   }
@@ -434,10 +416,8 @@ struct PartCore::Impl {
   TimePoint retry_at = 0.0;
   unsigned failures = 0;
   Liveness liveness;
-  Outbox uplink;
-  Reassembly downlink;
+  BulkLink bulk;
   BufferPool images;  // that arrive
-  ReceiverCredit downlink_credit;
 
   std::optional<Plan> plan;
   Layout layout;

@@ -1,0 +1,53 @@
+#include "diloco/core/bulk_link.h"
+
+#include <utility>
+
+namespace diloco {
+namespace {
+
+Transfer upload_of(const Begin& begin, std::uint64_t bytes, std::uint64_t tag) {
+  return {begin.fragment, begin.kind, begin.base, std::make_shared<const std::string>(encode(begin)), {}, bytes, {}, tag};
+}
+
+}  // namespace
+
+void BulkLink::reset(std::uint64_t window) {
+  uplink_.reset(0);
+  downlink_.reset();
+  downlink_credit_.reset(window, window);
+}
+
+void BulkLink::open(const Settings& settings) {
+  lanes_ = settings.lanes;
+  uplink_.reset(settings.transfer_window_bytes());
+  downlink_.reset(lanes_, settings.chunk_bytes);
+  downlink_credit_.set_window(settings.transfer_window_bytes());
+}
+
+std::optional<std::uint64_t> BulkLink::queue_contribution(const Begin& begin, const StagedImage& image, std::uint64_t tag) {
+  Transfer transfer = upload_of(begin, image.bytes->size(), tag);
+  transfer.image = {image.bytes, image.chunk_bytes, image.checksums};
+  return uplink_.push(std::move(transfer));
+}
+
+void BulkLink::queue_anchor(const Begin& begin, std::uint64_t bytes, const ReadAnchor& read) {
+  Transfer transfer = upload_of(begin, bytes, kAnchorTag | begin.fragment);
+  transfer.read = [&read, p = begin.fragment](std::uint64_t offset, std::span<std::byte> out) { read(p, offset, out); };
+  uplink_.push(std::move(transfer));
+}
+
+std::optional<Reassembly::Outcome> BulkLink::follow(const Header& header) {
+  return downlink_.begun(header) ? std::optional(downlink_.follow(header)) : std::nullopt;
+}
+
+Reassembly::Outcome BulkLink::chunk(const Header& header, Bytes payload) {
+  downlink_credit_.receive(payload.size());
+  return downlink_.chunk(header, payload);
+}
+
+std::optional<BulkLink::Credit> BulkLink::credit(bool version_ended) {
+  const auto granted = version_ended ? std::optional(downlink_credit_.grant_now()) : downlink_credit_.announce();
+  return granted ? std::optional(Credit{*granted, downlink_credit_.received()}) : std::nullopt;
+}
+
+}  // namespace diloco

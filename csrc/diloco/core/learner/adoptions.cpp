@@ -1,0 +1,192 @@
+#include "diloco/core/learner/adoptions.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <utility>
+
+namespace diloco::learner_core {
+
+namespace {
+
+std::uint64_t merged_of(const MergedTable& table, Incarnation incarnation) {
+  for (const auto& [who, to] : table) {
+    if (who == incarnation) return to;
+  }
+  return 0;
+}
+
+}  // namespace
+
+// Who has met a newer colour records first, then acts; and a learner acts on what it is sent only when it adopts. Before its first
+// step it has nothing to record.
+void Adoptions::cut_at(std::uint32_t wanted) {
+  if (wanted <= counters().colour) return;
+  counters().colour = wanted;
+  if (steps() == 0) return;
+  Cut cut{wanted, tokens(), {}};
+  for (const LearnerFragment& fragment : fragments_) {
+    Cut::Work& work = cut.fragments.emplace_back(Cut::Work{fragment.adopted, fragment.ledger.from(), {}});
+    for (const SentImage& sent : fragment.ledger.sent()) {
+      if (sent.staged.from == fragment.ledger.from()) work.sent.push_back({sent.steps_at_to, sent.staged.to, sent.staged.image->bytes});
+    }
+  }
+  emit(std::move(cut));
+}
+
+bool Adoptions::adopts_on_schedule(const LearnerFragment& fragment) const {
+  return fragment.expecting && clock() >= *fragment.expecting + settings().overlap_steps;
+}
+
+bool Adoptions::wants_adoption(FragmentId p) const {
+  const LearnerFragment& fragment = fragments_[p];
+  const auto& image = island() ? fragment.pending : fragment.ready;
+  if (!image || fragment.anchor_sending) return false;
+  if (context().finish_by()) return true;  // no scheduled step will come
+  // Those of a round that was late may be waited for.
+  if (settings().mode != Mode::kLockstep || !fragment.expecting || image->clock < *fragment.expecting) return true;
+  return adopts_on_schedule(fragment);  // in lockstep the adoption step is the scheduled one
+}
+
+AdoptPlan Adoptions::adoption_of(FragmentId p, const ReadyImage& image) const {
+  const LearnerFragment& fragment = fragments_[p];
+  AdoptPlan how;
+  how.formula = settings().adopt == Adopt::kRebase  ? AdoptFormula::kRebase
+                : settings().adopt == Adopt::kBlend ? AdoptFormula::kBlend
+                                                    : AdoptFormula::kOverwrite;
+  const std::uint64_t merged_to = merged_of(image.merged, options().incarnation);
+  // What it had before it joined is not the run's: there is nothing to blend the first weights with.
+  if (how.formula == AdoptFormula::kBlend && fragment.adopted.none()) how.formula = AdoptFormula::kOverwrite;
+  // Nor does long training from its own first weights fit on top of those of a run that is under way: the run has made
+  // that progress already. The few steps made while the weights were on their way stay.
+  const bool trained_apart = fragment.adopted.none() && steps() - fragment.ledger.from_steps() > settings().sync_every;
+  if (trained_apart && image.version.n > 0) how.formula = AdoptFormula::kOverwrite;
+  std::uint64_t from_steps = fragment.ledger.from_steps();
+  if (merged_to > fragment.ledger.from()) {
+    if (const SentImage* merged = fragment.ledger.copy_until(merged_to)) {
+      how.merged = *merged;
+      from_steps = merged->steps_at_to;
+    } else {
+      how.formula = AdoptFormula::kOverwrite;
+      how.drop = DiscardReason::kOverwritten;
+    }
+  }
+  // The weights held here, under a new name: a syncer that lost its state has them back. Nothing changes, so the work
+  // done on them meanwhile stays, whatever the formula, and is not too old however much it is.
+  const bool new_life = image.version.epoch > fragment.adopted.epoch;
+  const bool renamed = new_life && image.version.n == fragment.adopted.n && settings().mode == Mode::kDecoupled;
+  // The run has not moved on without this learner, however long its round took on a slow link.
+  const bool in_step = settings().max_carry_steps == 0 && how.merged && !new_life && image.version.n == fragment.adopted.n + 1;
+  if (fragment.readopt) {
+    how.formula = AdoptFormula::kOverwrite;
+    how.drop = *fragment.readopt;
+    how.reset = true;
+  } else if (renamed) {
+    how.formula = AdoptFormula::kRebase;
+  } else if (how.formula == AdoptFormula::kOverwrite) {
+    how.drop = DiscardReason::kOverwritten;
+  } else if (how.formula == AdoptFormula::kBlend) {
+    how.drop = DiscardReason::kBlended;
+  } else if (!fragment.adopted.none() && !in_step && steps() - from_steps > settings().carry_limit_steps()) {
+    how.formula = AdoptFormula::kOverwrite;
+    how.drop = DiscardReason::kCarryLimit;
+  }
+  return how;
+}
+
+void Adoptions::adopt(FragmentId p) {
+  cut_at(counters().colour_met);  // the version may have come since this boundary began
+  const ReadyImage image = *std::exchange(fragments_[p].ready, std::nullopt);
+  adopt_as(p, image, adoption_of(p, image));
+}
+
+void Adoptions::adopt_as(FragmentId p, const ReadyImage& image, const AdoptPlan& how) {
+  LearnerFragment& fragment = fragments_[p];
+  const std::uint64_t merged_to = merged_of(image.merged, options().incarnation);
+  AdoptFragment action;
+  action.fragment = p;
+  action.version = image.version;
+  action.image = image.bytes;
+  action.change = !image.previous.none();
+  action.formula = how.formula;
+  action.blend_alpha = static_cast<float>(settings().blend_alpha);
+  action.reset_inner_state = how.reset;
+  if (how.merged && how.formula == AdoptFormula::kRebase) action.sent = how.merged->staged.image->bytes;
+
+  if (staging_.feedback_bytes(p) > 0) fragment.ledger.commit_residual(merged_to);
+  if (merged_to < fragment.ledger.merged_to()) {
+    // A syncer that lost its state went on from older weights. Its event log says which merges that undid.
+    log(LogLevel::kWarning, fmt::format("fragment {}: the syncer lost what it had merged of this learner after token {}", p, merged_to));
+  }
+  // Merged, but the copy is gone, so its work cannot be told apart from the rest of the local work.
+  const bool copy_is_gone = merged_to > fragment.ledger.from() && !how.merged;
+  fragments_.discard(fragment.ledger.take_version(merged_to));
+  if (copy_is_gone) {
+    log(LogLevel::kWarning, fmt::format("fragment {}: tokens up to {} were merged from a copy that is no longer here; "
+                                        "the local work since then is dropped",
+                                        p, merged_to));
+    fragments_.drop_local_work(p, DiscardReason::kOverwritten);
+  }
+  fragment.ledger.forget_copies(
+      [&](const SentImage& sent) { return (sent.gone && sent.staged.to <= merged_to) || sent.staged.base.epoch < image.version.epoch; });
+  // What the old life held went down with it.
+  if (image.version.epoch > fragment.adopted.epoch) fragments_.discard(fragments_[p].ledger.shrink_limbo(DiscardReason::kOverwritten));
+  if (how.drop) fragments_.drop_local_work(p, *how.drop);
+  if (how.reset) {
+    fragment.readopt.reset();
+    staging_.forget_poison();
+  }
+  fragment.staged.reset();
+  fragment.merged_table = image.merged;
+  fragment.adopted = image.version;
+  fragment.digest = image.digest;
+  fragment.adopting = true;
+  fragment.expecting.reset();
+  counters().clock = std::max(clock(), image.clock);
+  links_.of(p).unreported.push_back({p, fragment.adopted});
+  ++count_;
+  emit(std::move(action));
+}
+
+// The local values are poison: take the anchor again, with fresh inner state.
+void Adoptions::readopt(FragmentId p) {
+  LearnerFragment& fragment = fragments_[p];
+  fragments_.drop_local_work(p, *fragment.readopt);
+  fragment.readopt.reset();
+  staging_.forget_poison();
+  fragment.adopting = true;
+  AdoptFragment action;
+  action.fragment = p;
+  action.version = fragment.adopted;
+  action.formula = AdoptFormula::kOverwrite;
+  action.reset_inner_state = true;
+  emit(std::move(action));
+}
+
+void Adoptions::adopt_ready() {
+  for (FragmentId p = 0; p < fragments_.size(); ++p) {
+    if (fragments_[p].adopting || fragments_[p].staging) continue;
+    if (wants_adoption(p))
+      adopt(p);
+    else if (fragments_[p].readopt && !fragments_[p].anchor_sending)
+      readopt(p);
+  }
+}
+
+void Adoptions::on_adopts_done() {
+  for (FragmentId p = 0; p < fragments_.size(); ++p) {
+    LearnerFragment& fragment = fragments_[p];
+    fragment.adopting = false;
+    if (fragment.anchor_wanted) uploads_.send_anchor(p);
+  }
+  // In lockstep everything has been told before holding, but what was adopted, and to every shard the clock that may have
+  // raised.
+  const bool news =
+      settings().mode == Mode::kDecoupled || std::ranges::any_of(links_, [](const ShardLink& link) { return !link.unreported.empty(); });
+  for (auto& link : links_) {
+    if (news) links_.report(link);
+    uploads_.pump(link);
+  }
+}
+
+}  // namespace diloco::learner_core

@@ -1,0 +1,31 @@
+// Decides when a version is adopted and by which formula, and settles the token ledger with it. It calls Staging and Uploads.
+#pragma once
+
+#include <cstdint>
+
+#include "diloco/core/learner/staging.h"
+
+namespace diloco::learner_core {
+
+class Adoptions : Component {
+ public:
+  Adoptions(const Component& base, Staging& staging, Uploads& uploads) : Component(base), staging_(staging), uploads_(uploads) {}
+
+  void cut_at(std::uint32_t wanted);
+  bool adopts_on_schedule(const LearnerFragment& fragment) const;
+  bool wants_adoption(FragmentId p) const;
+  AdoptPlan adoption_of(FragmentId p, const ReadyImage& image) const;
+  void adopt(FragmentId p);
+  void adopt_as(FragmentId p, const ReadyImage& image, const AdoptPlan& how);
+  void readopt(FragmentId p);
+  void adopt_ready();
+  void on_adopts_done();
+  std::uint64_t count() const { return count_; }
+
+ private:
+  Staging& staging_;
+  Uploads& uploads_;
+  std::uint64_t count_ = 0;
+};
+
+}  // namespace diloco::learner_core

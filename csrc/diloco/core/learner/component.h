@@ -1,0 +1,31 @@
+// The learner core has two layers, as the syncer core has. The tables hold what several components share, and decide nothing.
+#pragma once
+
+#include <utility>
+
+#include "diloco/core/learner/fragment_table.h"
+
+namespace diloco::learner_core {
+
+// Each may use those before it.
+struct Tables {
+  explicit Tables(LearnerCoreOptions options) : context(std::move(options)) {}
+
+  Context context;
+  ModelPlan model{context};
+  LinkTable links{context, model};
+  FragmentTable fragments{context, model, links};
+};
+
+// A component may use all tables, and the components that its constructor is given.
+class Component : protected InContext {
+ protected:
+  explicit Component(Tables& tables)
+      : InContext(tables.context), model_(tables.model), links_(tables.links), fragments_(tables.fragments) {}
+
+  ModelPlan& model_;
+  LinkTable& links_;
+  FragmentTable& fragments_;
+};
+
+}  // namespace diloco::learner_core

@@ -1,0 +1,309 @@
+#include "diloco/core/learner/connections.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <utility>
+
+namespace diloco::learner_core {
+
+void Connections::on_channel_up(ShardLink& link, Channel channel) {
+  if (channel == Channel::kControl && link.state == ShardLink::State::kConnecting) {
+    link.state = ShardLink::State::kGreeting;
+    say_hello(link);
+  } else if (channel != Channel::kControl && link.state == ShardLink::State::kLaning) {
+    links_.send(link, channel, MessageType::kLane, {}, 0, 0, 0, link.lane_token);
+    if (++link.lanes_up < link.lanes) return;
+    link.state = ShardLink::State::kUp;
+    link.failures = link.refusals = 0;
+    link.trouble.clear();
+    if (link.told_away) log(LogLevel::kWarning, fmt::format("the {} is back", links_.name_of(link)));
+    if (link.ever_joined) ++link.reconnects;
+    link.told_away = link.told_stale = false;
+    link.ever_joined = true;
+    link.liveness.start(now(), settings().heartbeat_interval_s, settings().heartbeat_timeout_s);
+    if (steps() > 0) links_.report(link);
+    if (context().finish_by()) links_.say_finish(link);
+  }
+}
+
+// Keys that do not fit will not by themselves. Still, one such handshake may have been of a syncer that was just ending; and a
+// learner that has been in the run with its keys trains on, as they may be right again.
+void Connections::on_channel_down(ShardLink& link, const ChannelDown& down) {
+  constexpr unsigned kEnough = 3;
+  link.refusals = down.refused ? link.refusals + 1 : 0;
+  if (link.refusals == kEnough && !link.ever_joined) return refuse(Reject{"key", down.why});
+  if (down.refused && down.why != link.trouble) link.told_away = false;  // worth another line
+  lose(link, down.why, false);
+}
+
+void Connections::on_welcome(ShardLink& link, const Header& header, Bytes payload) {
+  std::string why;
+  const auto malformed = [&](const std::string& text) { refuse(Reject{"malformed", text}); };
+  const auto welcome = decode_welcome(payload, &why);
+  if (!welcome) return malformed("the syncer's WELCOME cannot be read: " + why);
+  Settings from_syncer;
+  try {
+    for (const auto& [name, value] : welcome->settings) from_syncer.set(name, value);
+    check_plan(welcome->plan, welcome->layout, options().shards);
+  } catch (const std::exception& error) {
+    return malformed(std::string("the syncer's WELCOME makes no sense: ") + error.what());
+  }
+  if (const auto difference = welcome_difference(link, *welcome, from_syncer); !difference.empty()) {
+    return malformed(difference);
+  }
+  link.fragments = welcome->plan.size();
+  for (FragmentId p = 0; p < fragments_.size(); ++p) {
+    // The same life of the syncer says what it still holds. Another life will tell with its first version what the
+    // recovered weights contain; until then nothing is known.
+    if (!links_.serves(link, p) || header.epoch != link.epoch) continue;
+    fragments_[p].ledger.forget_copies([&](const SentImage& image) {
+      return image.staged.base.epoch == header.epoch && image.staged.to > welcome->merged_to[p] &&
+             std::find(welcome->held.begin(), welcome->held.end(), std::pair(p, image.staged.to)) == welcome->held.end();
+    });
+    fragments_.discard(fragments_[p].ledger.shrink_limbo(DiscardReason::kOverwritten));
+  }
+  link.session = header.session;
+  link.epoch = link.session_epoch = header.epoch;
+  link.lane_token = welcome->lane_token;
+  context().hear_progress({header.others_tokens, header.run_clock});
+  context().set_settings(from_syncer);
+  fragments_.take_plan(*welcome);
+  if (island()) {
+    const auto* bytes = reinterpret_cast<const char*>(payload.data());
+    welcome_body_.assign(bytes, payload.size());
+  }
+  say_versions(link, *welcome);
+  link.lanes = static_cast<std::uint16_t>(settings().lanes);
+  link.lanes_up = 0;
+  link.let_go = false;
+  link.settled.reset();
+  link.bulk.open(settings());
+  links_.announce_credit(link, false);
+  link.state = ShardLink::State::kLaning;
+  link.liveness.start(now(), settings().heartbeat_interval_s, settings().heartbeat_timeout_s);
+  beat(link);  // the syncer has waited for a sign of life since it sent the WELCOME, and the bulk connection takes its time
+  link.attempt_deadline = now() + settings().heartbeat_timeout_s;
+  for (std::uint16_t lane = 0; lane < link.lanes; ++lane) emit(ConnectChannel{bulk_channel(lane), link.shard});
+}
+
+// The syncer hears of it with a new HELLO.
+void Connections::on_grow(const Grow& grow) {
+  model_.add_tensors(grow.tensors);
+  for (auto& link : links_) {
+    if (link.down() || link.state == ShardLink::State::kConnecting) continue;  // the HELLO to come says it
+    greet_again(link);
+  }
+}
+
+void Connections::keep_up(ShardLink& link) {
+  if (link.down()) {
+    if (now() < link.retry_at) return;
+    link.state = ShardLink::State::kConnecting;
+    link.attempt_deadline = now() + settings().heartbeat_timeout_s * (1 + std::min(link.failures, 5u));  // a slow link needs longer
+    emit(ConnectChannel{Channel::kControl, link.shard});
+  } else if (!link.up() && now() >= link.attempt_deadline) {
+    lose(link, "no answer to the greeting", false);
+  } else if (link.up() && link.liveness.silent(now())) {
+    lose(link, fmt::format("silent for {:.1f} s", settings().heartbeat_timeout_s), true);
+  } else if (link.welcomed() && link.liveness.must_speak(now())) {
+    beat(link);
+  }
+}
+
+bool Connections::give_up() {
+  const auto gone = std::ranges::find_if(links_, [this](const ShardLink& link) {
+    return !link.up() && options().give_up_after_s > 0.0 && now() >= link.away_since + options().give_up_after_s;
+  });
+  if (gone == links_.end()) return false;
+  context().set_out();
+  emit(GaveUp{
+      fmt::format("no {} for {:.1f} s (give_up_after_s); start it, or raise the limit", links_.name_of(*gone), options().give_up_after_s)});
+  leave();
+  return true;
+}
+
+// Nobody is away.
+void Connections::greet_again(ShardLink& link) {
+  const bool told = std::exchange(link.told_away, true);
+  lose(link, "the model or the run has grown", true);
+  link.told_away = told;
+}
+
+// The connection is over; train on and come back. What was under way is forgotten, what was staged stays.
+void Connections::lose(ShardLink& link, const std::string& why, bool at_once) {
+  if (link.down() || context().out() || context().closed()) return;
+  if (link.up()) link.away_since = now();
+  link.trouble = why;
+  drop(link);
+  link.bulk.reset(0);
+  for (FragmentId p = 0; p < fragments_.size(); ++p) {
+    if (!links_.owns(link, p)) continue;
+    LearnerFragment& fragment = fragments_[p];
+    fragment.pull.reset();
+    fragment.anchor_wanted = fragment.anchor_sending = false;
+    // Images not adopted yet belong to a session that is over; the next one sends its own.
+    if (!fragment.adopting) fragment.ready.reset();
+    // Parts of uploads under way never complete; what has left completely may still be merged.
+    fragment.ledger.forget_copies([](const SentImage& image) { return !image.gone; });
+  }
+  const Seconds back_off = back_off_s(link.failures, options().random());
+  link.retry_at = at_once && link.failures == 0 ? now() : now() + back_off;
+  ++link.failures;
+  if (!link.told_away && !context().closing()) {
+    link.told_away = true;
+    const char* meanwhile = settings().mode == Mode::kLockstep ? "in lockstep training waits for it" : "training goes on locally";
+    log(LogLevel::kWarning, fmt::format("no {} ({}); {}, and it is tried again by itself", links_.name_of(link), why, meanwhile));
+  }
+}
+
+void Connections::broken(ShardLink& link, MessageType type, const std::string& text) {
+  log(LogLevel::kWarning, fmt::format("the {} sent a bad {}: {}", links_.name_of(link), message_name(type), text));
+  lose(link, "protocol violation", false);
+}
+
+// Out for good, by one shard's word or because what the shards say cannot be.
+void Connections::refuse(Reject reject) {
+  context().set_out();
+  leave();
+  emit(Rejected{std::move(reject)});
+}
+
+void Connections::say_hello(ShardLink& link) {
+  Hello hello;
+  hello.codecs = fmt::format("{}", fmt::join(codec_names(), " "));
+  hello.learner_id = options().learner_id;
+  hello.run_id = options().run_id;
+  hello.host = options().host;
+  hello.pid = options().pid;
+  hello.software = options().software;
+  hello.highest_epoch = link.epoch;
+  model_.say_layout(hello);
+  hello.settings = options().insisted_settings;
+  hello.tokens = tokens();
+  hello.steps = steps();
+  hello.clock = clock();
+  hello.downlink_credit = settings().transfer_window_bytes();
+  hello.can_finish = true;
+  hello.gives_state = options().gives_state;
+  if (island()) {
+    hello.ranks = options().island->ranks;
+    hello.parts = options().island->parts;
+    hello.part = options().island->part;
+  }
+  for (FragmentId p = 0; p < fragments_.size(); ++p) {
+    const bool mine = links_.owns(link, p);
+    hello.adopted.push_back(mine ? fragments_[p].adopted : Version{});
+    hello.merged_to.push_back(mine ? fragments_[p].ledger.merged_to() : 0);
+    hello.digests.push_back(mine ? fragments_[p].digest : 0);
+    link.epoch = std::max(link.epoch, hello.adopted.back().epoch);
+  }
+  if (std::ranges::count(hello.digests, Digest{0}) == std::ssize(hello.digests)) hello.digests.clear();
+  link.bulk.reset(settings().transfer_window_bytes());
+  link.session = 0;
+  links_.send(link, Channel::kControl, MessageType::kHello, encode(hello));
+}
+
+// What this WELCOME says otherwise than those before it. A shard that comes back may have new settings as long as no
+// other one is here with the old ones.
+std::string Connections::welcome_difference(const ShardLink& link, const Welcome& welcome, const Settings& theirs) const {
+  const Layout own = model_.own_part_of(welcome);
+  if (const auto difference = first_difference(own, welcome.layout); !difference.empty()) {
+    return links_.size() == 1 ? difference : fmt::format("shard {}: {}", link.shard, difference);
+  }
+  const auto names = [&](const ShardLink& other) { return fmt::format("syncer shards {} and {}", other.shard, link.shard); };
+  constexpr const char* kDo = "give all shards of a run the same settings and start this learner again";
+  if (model_.plan()) {
+    // Where models grow, one side may know more of the plan than the other.
+    const std::uint32_t both = std::min(model_.plan()->size(), welcome.plan.size());
+    const auto known = [&](const Plan& all) { return model_.has_grown() ? first_of(all, both) : all; };
+    if (const auto difference = first_difference(known(*model_.plan()), model_.layout(), known(welcome.plan), welcome.layout);
+        !difference.empty()) {
+      if (link.session_epoch > 0) {
+        return fmt::format(
+            "the {} came back with another plan (num_fragments or fragmenter changed): {}; start this "
+            "learner again",
+            links_.name_of(link), difference);
+      }
+      const auto other = std::ranges::find_if(links_, [](const ShardLink& known) { return known.session_epoch > 0; });
+      return fmt::format("{} have different plans (num_fragments, fragmenter or number of shards): {}; {}", names(*other), difference, kDo);
+    }
+  }
+  for (const auto& other : links_) {
+    if (other.session == 0) continue;
+    for (const auto& [name, value] : theirs.to_map()) {
+      if (const auto ours = settings().get(name); ours != value) {
+        return fmt::format("{} have different settings: {} = {} and {}; {}", names(other), name, ours, value, kDo);
+      }
+    }
+  }
+  return {};
+}
+
+void Connections::say_versions(const ShardLink& link, const Welcome& welcome) {
+  struct Found {
+    std::uint32_t count = 0;
+    std::string first;
+    void add(FragmentId p, const Version& here, const Version& there) {
+      if (count++ == 0) {
+        first = there.none() ? fmt::format("fragment {}: {} here", p, to_string(here))
+                             : fmt::format("fragment {}: {} here, {} there", p, to_string(here), to_string(there));
+      }
+    }
+  } missing, rolled_back, gone_on;
+  for (FragmentId p = 0; p < fragments_.size(); ++p) {
+    if (!links_.serves(link, p)) continue;
+    const Version here = fragments_[p].adopted, there = welcome.versions[p];
+    if (here.none() || here == there) continue;
+    // The same n in a later epoch: these very weights, which a syncer without state has had back from somebody.
+    if (there.none())
+      missing.add(p, here, there);
+    else if (there.n < here.n)
+      rolled_back.add(p, here, there);
+    else if (there.n > here.n)
+      gone_on.add(p, here, there);
+  }
+  if (missing.count > 0) {
+    log(LogLevel::kInfo, fmt::format("the {} has no weights of {} fragment(s) ({}): the newest that it has stored or any "
+                                     "learner holds will be taken",
+                                     links_.name_of(link), missing.count, missing.first));
+  }
+  if (rolled_back.count > 0) {
+    log(LogLevel::kWarning, fmt::format("the {} is at earlier versions of {} fragment(s) than this learner ({}): it was rolled "
+                                        "back. Its weights are taken; what was merged between is lost, and work done here "
+                                        "counts from them on",
+                                        links_.name_of(link), rolled_back.count, rolled_back.first));
+  }
+  if (gone_on.count > 0) {
+    log(LogLevel::kInfo, fmt::format("the {} has gone on with {} fragment(s) ({}): they are adopted as they arrive", links_.name_of(link),
+                                     gone_on.count, gone_on.first));
+  }
+}
+
+void Connections::beat(ShardLink& link) {
+  link.liveness.said(now());
+  Heartbeat beat;
+  beat.lr = counters().lr;
+  beat.discarded = link.discarded;
+  links_.send(link, Channel::kControl, MessageType::kHeartbeat, encode(beat));
+  if (!link.up()) return;
+  // Middle boxes forget a connection on which nothing passes, and a bulk one may be idle for long.
+  for (std::uint16_t lane = 0; lane < link.lanes; ++lane) {
+    links_.send(link, bulk_channel(lane), MessageType::kHeartbeat, encode(Heartbeat{}));
+  }
+}
+
+void Connections::drop(ShardLink& link) {
+  link.state = ShardLink::State::kDown;
+  link.session = 0;
+  emit(DropChannel{Channel::kControl, link.shard});
+  for (std::uint16_t lane = 0; lane < link.lanes; ++lane) emit(DropChannel{bulk_channel(lane), link.shard});
+}
+
+void Connections::leave() {
+  for (auto& link : links_) {
+    if (!link.down()) drop(link);
+  }
+}
+
+}  // namespace diloco::learner_core

@@ -1,0 +1,37 @@
+// The life of the connections: greeting, signs of life, loss and return. It calls no component.
+#pragma once
+
+#include <string>
+
+#include "diloco/core/learner/component.h"
+
+namespace diloco::learner_core {
+
+class Connections : Component {
+ public:
+  explicit Connections(const Component& base) : Component(base) {}
+
+  void on_channel_up(ShardLink& link, Channel channel);
+  void on_channel_down(ShardLink& link, const ChannelDown& down);
+  void on_welcome(ShardLink& link, const Header& header, Bytes payload);
+  void on_grow(const Grow& grow);
+  void keep_up(ShardLink& link);
+  bool give_up();
+  void greet_again(ShardLink& link);
+  void lose(ShardLink& link, const std::string& why, bool at_once);
+  void broken(ShardLink& link, MessageType type, const std::string& text);
+  void refuse(Reject reject);
+  const std::string& welcome() const { return welcome_body_; }
+
+ private:
+  void say_hello(ShardLink& link);
+  std::string welcome_difference(const ShardLink& link, const Welcome& welcome, const Settings& theirs) const;
+  void say_versions(const ShardLink& link, const Welcome& welcome);
+  void beat(ShardLink& link);
+  void drop(ShardLink& link);
+  void leave();
+
+  std::string welcome_body_;  // of the last one, for the other ranks of an island
+};
+
+}  // namespace diloco::learner_core

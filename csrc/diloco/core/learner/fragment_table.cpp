@@ -1,0 +1,44 @@
+#include "diloco/core/learner/fragment_table.h"
+
+#include <fmt/format.h>
+
+namespace diloco::learner_core {
+
+void FragmentTable::take_plan(const Welcome& welcome) {
+  model_.say_alone(welcome);
+  const auto known = static_cast<FragmentId>(fragments_.size());
+  if (model_.plan() && welcome.plan.size() <= known) return;
+  model_.extend(welcome);
+  for (FragmentId p = known; p < model_.plan()->size(); ++p) {
+    const auto added = model_.added_at(p);
+    discard(fragments_.emplace_back(p).ledger.begin_at(added.tokens, added.steps));
+  }
+  if (known > 0) log(LogLevel::kInfo, fmt::format("the run has what was added to the model: {} fragments now", model_.plan()->size()));
+}
+
+// Counts them for the heartbeats, and tells the ledger file.
+void FragmentTable::discard(const TokenLedger::Discards& discards) {
+  for (const Discard& one : discards) {
+    if (one.reason != DiscardReason::kInFlight) links_.of(one.fragment).discarded[reason_name(one.reason)] += one.to - one.from;
+    emit(one);
+  }
+}
+
+void FragmentTable::drop_local_work(FragmentId p, DiscardReason reason) {
+  discard(fragments_[p].ledger.drop_local_work(tokens(), steps(), reason));
+  fragments_[p].staged.reset();
+  miss_if_in_limbo(p);
+}
+
+void FragmentTable::miss(FragmentId p, std::uint8_t flags) {
+  fragments_[p].pull.reset();
+  links_.send(links_.of(p), Channel::kControl, MessageType::kMiss, {}, p, 0, 0, 0, flags);
+}
+
+// Work that the syncer holds has been given up here. A newer copy would not contain it, so none is made until it is
+// settled; a round that waited for one would wait for ever.
+void FragmentTable::miss_if_in_limbo(FragmentId p) {
+  if (fragments_[p].pull && fragments_[p].ledger.in_limbo() && links_.of(p).up()) miss(p);
+}
+
+}  // namespace diloco::learner_core

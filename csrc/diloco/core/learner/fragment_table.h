@@ -1,0 +1,77 @@
+// The fragments of the plan, each with its token ledger. It extends the ModelPlan, and tells the syncer through the LinkTable when work
+// that it was asked for has been given up.
+#pragma once
+
+#include <cstdint>
+#include <optional>
+#include <vector>
+
+#include "diloco/core/learner/link_table.h"
+#include "diloco/core/learner/token_ledger.h"
+
+namespace diloco::learner_core {
+
+struct ReadyImage {
+  Version version;
+  Clock clock = 0;
+  BufferPtr bytes;
+  MergedTable merged;
+  Version previous;  // `bytes` are a change to this one, which is the adopted one; none: an image
+  Digest digest = 0;
+};
+
+// How a version will be adopted.
+struct AdoptPlan {
+  AdoptFormula formula = AdoptFormula::kRebase;
+  std::optional<SentImage> merged;    // the copy whose work it contains
+  std::optional<DiscardReason> drop;  // the local work is given up
+  bool reset = false;                 // with the inner optimizer's state
+  bool back = false;                  // to the anchor; no version
+};
+
+// One fragment as this learner sees it.
+struct LearnerFragment {
+  explicit LearnerFragment(FragmentId p) : ledger(p) {}
+
+  TokenLedger ledger;
+  Version adopted;
+  Digest digest = 0;         // of the adopted version, as the syncer said
+  MergedTable merged_table;  // contained in the adopted version
+  std::optional<Staged> staged, staging;
+  std::optional<Pull> pull;  // waiting for a staged copy
+  std::optional<ReadyImage> ready;
+  // Island: the version reported to the other ranks, and how it will be adopted once all have it. Neither changes between
+  // orders() and the plan that contains them.
+  std::optional<ReadyImage> pending;
+  std::optional<AdoptPlan> ordered;
+  std::uint64_t staged_step = 0;  // step at which staging was last ordered
+  bool armed = false;
+  bool adopting = false;
+  bool anchor_wanted = false;  // asked for while it could not be sent
+  bool anchor_sending = false;
+  std::uint64_t idle_at = 0;       // lockstep: step after which it last answered that its window had no tokens
+  std::optional<Clock> expecting;  // lockstep: clock of the round whose weights it will wait for, tau steps later
+  std::optional<DiscardReason> readopt;
+};
+
+class FragmentTable : InContext {
+ public:
+  FragmentTable(Context& context, ModelPlan& model, LinkTable& links) : InContext(context), model_(model), links_(links) {}
+
+  LearnerFragment& operator[](FragmentId p) { return fragments_[p]; }
+  std::size_t size() const { return fragments_.size(); }
+  auto begin() { return fragments_.begin(); }
+  auto end() { return fragments_.end(); }
+  void take_plan(const Welcome& welcome);
+  void discard(const TokenLedger::Discards& discards);
+  void drop_local_work(FragmentId p, DiscardReason reason);
+  void miss(FragmentId p, std::uint8_t flags = 0);
+  void miss_if_in_limbo(FragmentId p);
+
+ private:
+  ModelPlan& model_;
+  LinkTable& links_;
+  std::vector<LearnerFragment> fragments_;
+};
+
+}  // namespace diloco::learner_core

@@ -1,0 +1,96 @@
+#include "diloco/core/learner/island_lead.h"
+
+#include <utility>
+
+namespace diloco::learner_core {
+
+IslandOrders IslandLead::orders(bool plan_known) {
+  IslandOrders out;
+  const ShardLink& link = links_.front();
+  out.incarnation = options().incarnation;
+  out.session = link.session;
+  out.lane_token = link.session == 0 ? 0 : link.lane_token;
+  out.progress = context().progress();
+  out.max_tokens = settings().max_tokens;
+  if (!plan_known || !model_.plan()) return out;
+  out.colour = counters().colour_met;
+  out.fragments.resize(fragments_.size());
+  for (FragmentId p = 0; p < fragments_.size(); ++p) {
+    LearnerFragment& fragment = fragments_[p];
+    FragmentOrder& order = out.fragments[p];
+    if (fragment.ready && (!fragment.pending || fragment.ready->version > fragment.pending->version)) {
+      fragment.pending = *std::exchange(fragment.ready, std::nullopt);
+    }
+    order.stage = staging_.wants_staging(p);
+    // Back first, whatever has arrived: a version may not be at all ranks yet, and what stays poisoned in one fragment is
+    // in all of them after the next step.
+    if (!fragment.readopt && adoptions_.wants_adoption(p)) {
+      fragment.ordered = adoptions_.adoption_of(p, *fragment.pending);
+      order.adopt = fragment.pending->version;
+    } else if (fragment.readopt && !fragment.anchor_sending) {
+      fragment.ordered = AdoptPlan{AdoptFormula::kOverwrite, {}, fragment.readopt, true, true};
+      order.back = true;
+    }
+    if (const auto& how = fragment.ordered) {
+      order.formula = how->formula;
+      order.sent_step = how->merged ? how->merged->steps_at_to : 0;
+      order.sent_base = how->merged ? how->merged->staged.base : Version{};
+      order.dropped = how->drop.has_value();
+      order.reset_inner_state = how->reset;
+    }
+    std::size_t kept = 0;
+    for (auto image = fragment.ledger.sent().rbegin(); image != fragment.ledger.sent().rend() && kept < kCopiesKept; ++image) {
+      order.kept[kept++] = image->steps_at_to;
+    }
+  }
+  return out;
+}
+
+IslandReport IslandLead::report() const {
+  IslandReport out;
+  out.leave_within_s = context().asked_to_finish();
+  for (const LearnerFragment& fragment : fragments_) {
+    const bool here = fragment.pending && !fragment.anchor_sending;
+    out.ready.push_back(here ? fragment.pending->version : Version{});
+    out.arrived.emplace_back(fragment.pending ? fragment.pending->version : Version{});
+    out.change.push_back(fragment.pending && !fragment.pending->previous.none());
+  }
+  return out;
+}
+
+bool IslandLead::busy() const {
+  for (FragmentId p = 0; p < fragments_.size(); ++p) {
+    const LearnerFragment& fragment = fragments_[p];
+    if (staging_.wants_staging(p) || adoptions_.wants_adoption(p) || fragment.ready || fragment.readopt) return true;
+  }
+  return false;
+}
+
+void IslandLead::on_island_planned(const IslandPlanned& event) {
+  planned_ = event.plan;
+  if (planned_->leave_within_s > 0.0) context().ask_to_finish(planned_->leave_within_s);
+  adoptions_.cut_at(planned_->orders.colour);
+  for (FragmentId p = 0; p < planned_->orders.fragments.size(); ++p) {
+    if (!planned_->orders.fragments[p].stage) continue;
+    staging_.stage(p);
+    fragments_[p].staged_step = steps();
+    // The other ranks have a new copy now; an older one of this rank must not be sent.
+    if (!fragments_[p].staging) fragments_[p].staged.reset();
+  }
+}
+
+void IslandLead::adopt_planned() {
+  const auto plan_now = std::exchange(planned_, nullptr);
+  for (FragmentId p = 0; p < plan_now->orders.fragments.size(); ++p) {
+    const auto how = std::exchange(fragments_[p].ordered, std::nullopt);
+    if (!how || !plan_now->go(p)) continue;
+    if (how->back) {
+      adoptions_.readopt(p);
+    } else {
+      const ReadyImage image = *std::exchange(fragments_[p].pending, std::nullopt);
+      adoptions_.adopt_as(p, image, *how);
+    }
+  }
+}
+
+}  // namespace diloco::learner_core

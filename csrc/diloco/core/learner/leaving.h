@@ -1,0 +1,27 @@
+// The end of a learner: delivering the rest of the work, waiting for it to come back, and goodbye. It calls Boundaries.
+#pragma once
+
+#include <cstdint>
+
+#include "diloco/core/learner/boundaries.h"
+
+namespace diloco::learner_core {
+
+class Leaving : Component {
+ public:
+  Leaving(const Component& base, Boundaries& boundaries) : Component(base), boundaries_(boundaries) {}
+
+  void on_finish(const FinishEvent& event);
+  void on_finish_ack(ShardLink& link, const ChannelFrame& frame);
+  void on_close(const CloseEvent& event);
+  void leave_politely();
+
+ private:
+  void count_late(std::uint64_t late_tokens);
+  void say_unfinished();
+
+  Boundaries& boundaries_;
+  bool said_goodbye_ = false;
+};
+
+}  // namespace diloco::learner_core

@@ -1,0 +1,104 @@
+#include "diloco/core/learner/model_plan.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <string_view>
+#include <unordered_map>
+#include <unordered_set>
+#include <utility>
+
+namespace diloco::learner_core {
+
+// The learner's model has these too, from now on. The run may not have them yet.
+void ModelPlan::add_tensors(const std::vector<TensorSpec>& tensors) {
+  growths_.push_back({static_cast<std::uint32_t>(options().layout.tensors.size()), tokens(), steps()});
+  context().add_tensors(tensors);
+  if (!plan_) layout_ = options().layout;
+}
+
+// The first WELCOME's plan, or that of a run that has grown. What is known already stays as it is.
+void ModelPlan::extend(const Welcome& welcome) {
+  plan_ = welcome.plan;
+  layout_ = welcome.layout;
+  run_grown_from_ = welcome.grown_from;
+  const Part part = island() ? in_order_of(layout_, options().layout, options().island->part) : Part{};
+  payloads_ = payload_layouts(part.empty() ? layout_ : layout_of_part(layout_, part), *plan_, settings());
+  images_.keep_at_least(largest_payload(payloads_, PayloadKind::kImage));
+}
+
+// When the fragment's newest tensor was added to this learner's model; zeros if it was there from the beginning.
+ModelPlan::Addition ModelPlan::added_at(FragmentId p) const {
+  Addition last;
+  if (growths_.empty()) return last;
+  std::unordered_set<std::string_view> names;
+  for (const std::uint32_t tensor : plan_->fragments[p].tensors) names.insert(layout_.tensors[tensor].name);
+  std::size_t newest = 0;
+  for (std::size_t i = 0; i < options().layout.tensors.size(); ++i) newest = names.contains(options().layout.tensors[i].name) ? i : newest;
+  for (const Addition& growth : growths_) {
+    if (newest >= growth.from) last = growth;
+  }
+  return last;
+}
+
+bool ModelPlan::has_grown() const { return !growths_.empty() || !run_grown_from_.empty(); }
+
+// What the run is known to have comes first, in its order and stages, so that a syncer without state makes the same plan of
+// it; then the rest, as it was added.
+void ModelPlan::say_layout(Hello& hello) const {
+  if (island() || !has_grown()) {
+    hello.layout = options().layout;
+    return;
+  }
+  const std::vector<TensorSpec>& own = options().layout.tensors;
+  std::unordered_map<std::string_view, std::size_t> index;
+  for (std::size_t i = 0; i < own.size(); ++i) index.emplace(own[i].name, i);
+  std::vector<bool> said(own.size(), false);
+  for (std::size_t i = 0; plan_ && i < layout_.tensors.size(); ++i) {
+    const std::size_t at = index.at(layout_.tensors[i].name);
+    said[at] = true;
+    hello.layout.tensors.push_back(own[at]);
+  }
+  hello.grown_from = run_grown_from_;
+  const auto stage = [this](std::size_t i) {
+    return std::count_if(growths_.begin(), growths_.end(), [i](const Addition& growth) { return growth.from <= i; });
+  };
+  std::ptrdiff_t last = -1;
+  for (std::size_t i = 0; i < own.size(); ++i) {
+    if (said[i]) continue;
+    if (std::exchange(last, stage(i)) != last && !hello.layout.tensors.empty()) {
+      hello.grown_from.push_back(static_cast<std::uint32_t>(hello.layout.tensors.size()));
+    }
+    hello.layout.tensors.push_back(own[i]);
+  }
+}
+
+// What of ours a run must have: what it began with, as far as that is known, and all that it names itself.
+Layout ModelPlan::own_part_of(const Welcome& welcome) const {
+  std::unordered_set<std::string_view> needed;
+  for (const TensorSpec& tensor : welcome.layout.tensors) needed.insert(tensor.name);
+  const Layout& known = run_grown_from_.empty() ? options().layout : layout_;
+  const std::size_t began = !run_grown_from_.empty() ? run_grown_from_.front()
+                            : growths_.empty()       ? known.tensors.size()
+                                                     : growths_.front().from;
+  for (std::size_t i = 0; i < began; ++i) needed.insert(known.tensors[i].name);
+  Layout own;
+  for (const TensorSpec& tensor : options().layout.tensors) {
+    if (needed.contains(tensor.name)) own.tensors.push_back(tensor);
+  }
+  return own;
+}
+
+void ModelPlan::say_alone(const Welcome& welcome) {
+  const std::size_t alone = options().layout.tensors.size() - welcome.layout.tensors.size();
+  if (alone == 0) return;
+  std::unordered_set<std::string_view> theirs;
+  for (const TensorSpec& tensor : welcome.layout.tensors) theirs.insert(tensor.name);
+  const auto first = std::find_if(options().layout.tensors.begin(), options().layout.tensors.end(),
+                                  [&](const TensorSpec& tensor) { return !theirs.contains(tensor.name); });
+  log(LogLevel::kWarning, fmt::format("{} parameter(s) that were added while training ('{}'{}) are not the run's: this "
+                                      "learner trains them alone until another one adds the same",
+                                      alone, first->name, alone > 1 ? " and others" : ""));
+}
+
+}  // namespace diloco::learner_core

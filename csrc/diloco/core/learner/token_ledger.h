@@ -1,0 +1,80 @@
+// The exactly-once account of one fragment at a learner. Tokens [0, from) are settled, as merged or as discarded, except for the limbo
+// interval: that was sent before an overwriting adoption threw it away locally, and the syncer may still merge it. The ledger also keeps
+// the copies that were sent, since they say what may still be merged. It calls nothing, and returns what it discards.
+#pragma once
+
+#include <cstdint>
+#include <vector>
+
+#include "diloco/core/learner_core.h"
+
+namespace diloco::learner_core {
+
+// A copy of anchor - local, encoded for the wire, with the interval of tokens it stands for.
+struct Staged {
+  StagedImagePtr image;
+  BufferPtr left;  // error feedback: what the copy leaves out, the fragment's residual once it is merged
+  std::uint64_t from = 0, to = 0, steps = 0;
+  Clock clock = 0;
+  Version base;
+};
+
+struct SentImage {
+  Staged staged;
+  std::uint64_t steps_at_to = 0;  // the learner's step count at `to`
+  std::uint64_t tag = 0;          // of the transfer
+  SessionId session = 0;          // in which it was sent
+  std::uint64_t round = 0;        // of the PULL it answers
+  bool gone = false;              // has left completely
+};
+
+class TokenLedger {
+ public:
+  using Discards = std::vector<Discard>;
+  explicit TokenLedger(FragmentId fragment) : fragment_(fragment) {}
+
+  std::uint64_t from() const { return from_; }
+  std::uint64_t from_steps() const { return from_steps_; }  // the learner's step count at from()
+  std::uint64_t merged_to() const { return merged_to_; }    // as the adopted version says
+  std::uint64_t merged_tokens() const { return merged_tokens_; }
+  std::uint64_t merged_contributions() const { return merged_contributions_; }
+  std::uint64_t outstanding(std::uint64_t tokens) const { return tokens - from_ + (limbo_to_ - limbo_from_); }
+  bool in_limbo() const { return limbo_from_ < limbo_to_; }
+  const ConstBufferPtr& residual() const { return residual_; }  // error feedback: what merged copies have left out; null: nothing
+  const std::vector<SentImage>& sent() const { return sent_; }
+  // The sent copy of the work from from() to `to`; null if there is none.
+  const SentImage* copy_until(std::uint64_t to) const { return copy_of(from_, to); }
+
+  // For tensors that were added in training: the fragment has had no part in the tokens before.
+  Discards begin_at(std::uint64_t tokens, std::uint64_t steps);
+  void add_copy(SentImage copy) { sent_.push_back(std::move(copy)); }
+  void copy_has_left(std::uint64_t tag);
+  template <class F>
+  void forget_copies(const F& which) {
+    std::erase_if(sent_, which);
+  }
+  // The syncer has refused the copy of [from, to).
+  Discards refuse_copy(std::uint64_t from, std::uint64_t to, DiscardReason reason);
+  // The limbo interval ends where the newest copy ends that can still be merged.
+  Discards shrink_limbo(DiscardReason reason);
+  // The local work since from() is given up, except what has been sent and may still be merged.
+  Discards drop_local_work(std::uint64_t tokens, std::uint64_t steps, DiscardReason reason);
+  // Before take_version(), with error feedback: what the merged copy left out is what the next one begins with.
+  void commit_residual(std::uint64_t merged_to);
+  // A version is adopted that contains this learner's tokens up to `merged_to`.
+  Discards take_version(std::uint64_t merged_to);
+
+ private:
+  const SentImage* copy_of(std::uint64_t from, std::uint64_t to) const;
+  std::uint64_t newest_sent_from(std::uint64_t start) const;
+  void discard(Discards& out, std::uint64_t from, std::uint64_t to, DiscardReason reason) const;
+
+  FragmentId fragment_;
+  std::uint64_t from_ = 0, from_steps_ = 0, merged_to_ = 0;
+  std::uint64_t limbo_from_ = 0, limbo_to_ = 0;  // empty if equal
+  std::uint64_t merged_tokens_ = 0, merged_contributions_ = 0;
+  std::vector<SentImage> sent_;
+  ConstBufferPtr residual_;
+};
+
+}  // namespace diloco::learner_core

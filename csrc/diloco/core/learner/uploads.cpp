@@ -1,0 +1,99 @@
+#include "diloco/core/learner/uploads.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <utility>
+
+namespace diloco::learner_core {
+
+void Uploads::on_pull(ShardLink& link, const Header& header, const Pull& pull) {
+  LearnerFragment& fragment = fragments_[pull.fragment];
+  link.bulk.grant(header.offset);
+  if (pull.kind == PayloadKind::kAnchor) {
+    fragment.anchor_wanted = true;
+    if (!fragment.adopting && !fragment.ordered) send_anchor(pull.fragment);
+    return pump(link);
+  }
+  // What the syncer neither holds nor can still receive will never be merged. An answer to this very PULL, repeated on
+  // the way, can.
+  fragment.ledger.forget_copies([&](const SentImage& image) {
+    const bool earlier = image.session != link.session || image.round < pull.round;
+    return image.gone && (pull.held_to == 0 ? earlier : image.staged.to < pull.held_to);
+  });
+  if (pull.held_to == 0) fragments_.discard(fragment.ledger.shrink_limbo(DiscardReason::kOverwritten));
+  fragment.pull = pull;
+  answer(pull.fragment);
+  fragments_.miss_if_in_limbo(pull.fragment);
+}
+
+void Uploads::on_verdict(const Verdict& verdict) {
+  LearnerFragment& fragment = fragments_[verdict.fragment];
+  fragments_.discard(fragment.ledger.refuse_copy(verdict.from, verdict.to, verdict.reason));
+  if (!verdict.readopt) return;
+  // NaN in one fragment has reached all others through the forward pass: take everything again.
+  for (auto& other : fragments_) other.readopt = verdict.reason;
+  log(LogLevel::kError, fmt::format("the syncer refused fragment {} of this learner: {}; the global weights are "
+                                    "taken again at the next step, with fresh optimizer state",
+                                    verdict.fragment, verdict.text));
+}
+
+// A waiting pull and a staged copy make an upload.
+void Uploads::answer(FragmentId p) {
+  LearnerFragment& fragment = fragments_[p];
+  ShardLink& link = links_.of(p);
+  if (!fragment.pull || !fragment.staged || !link.up() || fragment.adopting) return;
+  const Staged staged = *std::exchange(fragment.staged, std::nullopt);
+  Begin begin;
+  begin.kind = PayloadKind::kContribution;
+  begin.fragment = p;
+  begin.round = fragment.pull->round;
+  begin.base = staged.base;
+  begin.from = staged.from;
+  begin.to = staged.to;
+  begin.c_steps = std::max<std::uint64_t>(staged.steps, 1);  // an island's last tokens may follow their step
+  if (island()) begin.step = fragment.ledger.from_steps() + staged.steps;
+  begin.clock = staged.clock;
+  if (settings().mode == Mode::kLockstep) fragment.expecting = fragment.pull->clock;  // also of a round that was late
+  fragment.pull.reset();
+
+  const std::uint64_t tag = next_tag_++;
+  fragment.ledger.add_copy({staged, fragment.ledger.from_steps() + staged.steps, tag, link.session, begin.round, false});
+  if (const auto replaced = link.bulk.queue_contribution(begin, *staged.image, tag)) {
+    fragment.ledger.forget_copies([&](const SentImage& image) { return image.tag == *replaced; });
+  }
+  ++contributions_sent_;
+  pump(link);
+}
+
+void Uploads::send_anchor(FragmentId p) {
+  LearnerFragment& fragment = fragments_[p];
+  fragment.anchor_wanted = false;
+  fragment.anchor_sending = true;
+  Begin begin;
+  begin.kind = PayloadKind::kAnchor;
+  begin.fragment = p;
+  begin.base = fragment.adopted;
+  begin.clock = clock();
+  begin.merged = fragment.merged_table;
+  begin.digest = fragment.digest;
+  links_.of(p).bulk.queue_anchor(begin, model_.payload(p, PayloadKind::kAnchor).bytes, options().read_anchor);
+}
+
+void Uploads::pump(ShardLink& link) {
+  if (!link.up()) return;
+  auto batch = link.bulk.take(links_.header_template(link), settings().chunk_bytes);
+  for (auto& frame : batch.frames) {
+    const Channel lane = bulk_channel(frame.header.lane);
+    emit(SendOn{lane, std::move(frame), link.shard});
+  }
+  for (const auto& [tag, end] : batch.finished) {
+    if (tag & kAnchorTag) {
+      fragments_[static_cast<FragmentId>(tag)].anchor_sending = false;  // it may be overwritten again
+      continue;
+    }
+    for (auto& fragment : fragments_) fragment.ledger.copy_has_left(tag);
+  }
+}
+
+}  // namespace diloco::learner_core
