@@ -1,5 +1,5 @@
 """The dispatcher operators torch.ops.diloco.*: fake kernels, so that torch.compile and torch.library.opcheck can trace
-them. Schemas are in csrc/diloco/torch/ops.cpp; none has a gradient, they run under no_grad."""
+them. Schemas are in csrc/diloco/torch/ops/ops.cpp; none has a gradient, they run under no_grad."""
 
 from __future__ import annotations
 

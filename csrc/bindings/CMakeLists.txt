@@ -4,7 +4,7 @@ Python3_add_library(_C MODULE WITH_SOABI bindings.cpp bind_learner.cpp bind_sync
   bind_replay.cpp bind_parcels.cpp named_weights.cpp)
 set_target_properties(_C PROPERTIES UNITY_BUILD ON)  # as the layers are
 target_include_directories(_C PRIVATE ${PROJECT_SOURCE_DIR}/csrc)
-target_link_libraries(_C PRIVATE torch_python diloco_flags diloco::torch diloco::syncer diloco::replay diloco::learner diloco::sim diloco::lab diloco::bench)
+target_link_libraries(_C PRIVATE torch_python diloco_flags diloco::torch diloco::client diloco::syncer diloco::replay diloco::learner diloco::sim diloco::lab diloco::bench)
 # For the installed wheel; in an editable install `import torch` first makes the libraries resolve by name.
 set_target_properties(_C PROPERTIES INSTALL_RPATH "$ORIGIN/../torch/lib")
 install(TARGETS _C LIBRARY DESTINATION diloco COMPONENT python)

@@ -10,7 +10,7 @@
 #include <utility>
 
 #include "bindings.h"
-#include "diloco/torch/collective.h"
+#include "diloco/torch/collective/collective.h"
 #include "training_side.h"
 
 namespace diloco::bindings {

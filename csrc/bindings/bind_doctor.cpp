@@ -4,7 +4,7 @@
 #include "bindings.h"
 #include "diloco/core/memory_budget.h"
 #include "diloco/merge/merge.h"
-#include "diloco/syncer/link_probe.h"
+#include "diloco/client/link_probe.h"
 #include "diloco/transport/allow_list.h"
 
 namespace diloco::bindings {

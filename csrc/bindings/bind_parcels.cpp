@@ -3,7 +3,7 @@
 
 #include "bindings.h"
 #include "diloco/base/buffer_pool.h"
-#include "diloco/syncer/collect_weights.h"
+#include "diloco/client/collect_weights.h"
 
 namespace diloco::bindings {
 namespace {

@@ -9,11 +9,11 @@
 #include "diloco/base/errors.h"
 #include "diloco/base/merge_rules.h"
 #include "diloco/storage/state_directory.h"
-#include "diloco/syncer/link_probe.h"
+#include "diloco/client/link_probe.h"
 #include "named_weights.h"
-#include "diloco/syncer/status_query.h"
+#include "diloco/client/status_query.h"
 #include "diloco/syncer/syncer.h"
-#include "diloco/torch/device_merge.h"
+#include "diloco/torch/device/device_merge.h"
 
 namespace diloco::bindings {
 namespace {

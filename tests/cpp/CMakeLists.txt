@@ -13,10 +13,11 @@ set(one_source base fragment wire merge core storage transport sim lab syncer le
 target_link_libraries(diloco_core_tests PRIVATE
   diloco_flags GTest::gtest GTest::gtest_main fmt::fmt nlohmann_json::nlohmann_json diloco::zmq diloco::xxhash)
 target_include_directories(diloco_core_tests PRIVATE ${CMAKE_CURRENT_SOURCE_DIR})
+add_subdirectory(support)
 # The virtual cluster is one thread, which cannot race.
 set(one_thread sim lab)
 # The cores are mostly tested from sim: their inputs are what the virtual cluster makes.
-foreach(layer IN ITEMS base kernels fragment codec outer wire merge quorum core storage transport sim lab syncer replay learner)
+foreach(layer IN ITEMS base kernels fragment codec outer wire merge quorum core storage transport sim lab client syncer replay learner)
   target_link_libraries(diloco_core_tests PRIVATE diloco::${layer})
   if(DILOCO_SANITIZE STREQUAL "thread" AND layer IN_LIST one_thread)
     continue()

@@ -136,6 +136,7 @@ struct SettingInfo {
   std::string help;   // one or two sentences
   std::string range;  // of numbers: "at least 1", "above 0 and below 1"; "" = any
   bool live = false;  // `diloco ctl` may change it while the run goes on
+  std::string needs_syncer = {};  // why collective mode refuses it; "" if it does not
 };
 
 const std::vector<SettingInfo>& settings_table();

@@ -26,6 +26,17 @@ struct Field {
   std::function<std::string(Settings&, const std::string&)> set;
   std::function<std::string(const Settings&)> get;
   std::function<double(const Settings&)> number;  // null for text and choices
+
+  // Only the syncer reads the setting, and each time anew, so `diloco ctl` may change it.
+  Field live() && {
+    info.live = true;
+    return std::move(*this);
+  }
+  // Only a syncer or its learners read the setting, so collective mode refuses it with this reason.
+  Field needs_syncer(const char* reason) && {
+    info.needs_syncer = reason;
+    return std::move(*this);
+  }
 };
 
 const std::vector<Field>& fields();

@@ -3,7 +3,7 @@
 #include <algorithm>
 
 #include "diloco/base/errors.h"
-#include "diloco/torch/operators.h"
+#include "diloco/torch/ops/operators.h"
 
 namespace diloco {
 

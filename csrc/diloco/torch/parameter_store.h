@@ -12,8 +12,8 @@
 #include <vector>
 
 #include "diloco/learner/parameter_store.h"
-#include "diloco/torch/device_adoption.h"
-#include "diloco/torch/device_staging.h"
+#include "diloco/torch/device/device_adoption.h"
+#include "diloco/torch/device/device_staging.h"
 #include "diloco/torch/tensor_access.h"
 
 namespace diloco {

@@ -1,5 +1,5 @@
 diloco_layer(transport
-  SOURCES allow_list.cpp endpoint.cpp frame_check.cpp greeting.cpp inproc.cpp inproc_client.cpp inproc_server.cpp keys.cpp
+  SOURCES allow_list.cpp connection_table.cpp endpoint.cpp frame_check.cpp greeting.cpp keys.cpp
           tcp_bytes.cpp turned_away.cpp zap_handler.cpp zmq_client.cpp zmq_common.cpp zmq_server.cpp
   DEPENDS base wire
   LIBS diloco::zmq Threads::Threads)

@@ -1,5 +1,5 @@
 // What the ZeroMQ server knows of connections and of the peers behind them. libzmq tells descriptors, which it uses again, and
-// routing ids, which it makes up; zmq_server.cpp finds out what belongs together. Private to it.
+// routing ids, which it makes up; connection_table.h finds out what belongs together.
 #pragma once
 
 #include <arpa/inet.h>

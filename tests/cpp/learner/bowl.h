@@ -11,7 +11,7 @@
 #include "diloco/base/clock.h"
 #include "diloco/learner/learner.h"
 #include "diloco/syncer/syncer.h"
-#include "diloco/transport/inproc.h"
+#include "support/inproc.h"
 #include "learner/array_store.h"
 
 namespace diloco::testing {

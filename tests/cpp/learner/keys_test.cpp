@@ -4,7 +4,7 @@
 #include <fstream>
 
 #include "diloco/base/errors.h"
-#include "diloco/syncer/status_query.h"
+#include "diloco/client/status_query.h"
 #include "learner/bowl.h"
 #include "scratch_dir.h"
 

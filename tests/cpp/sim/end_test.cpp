@@ -213,8 +213,7 @@ void expect_sound_with_idle_steps(const Cluster& cluster) {
 }
 
 // `idle(learner, step)`: that step has no tokens.
-ClusterOptions with_idle_steps(const std::function<bool(std::size_t, std::uint64_t)>& idle, std::uint32_t quorum,
-                               std::uint32_t overlap) {
+ClusterOptions with_idle_steps(const std::function<bool(std::size_t, std::uint64_t)>& idle, std::uint32_t quorum, std::uint32_t overlap) {
   ClusterOptions options = with_settings({1.0, 1.0}, {{"mode", "lockstep"}});
   options.settings.min_quorum = quorum;
   options.settings.overlap_steps = overlap;

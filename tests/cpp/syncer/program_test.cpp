@@ -11,7 +11,7 @@
 #include "child.h"
 #include "diloco/base/errors.h"
 #include "diloco/base/settings.h"
-#include "diloco/syncer/status_query.h"
+#include "diloco/client/status_query.h"
 
 namespace diloco {
 namespace {

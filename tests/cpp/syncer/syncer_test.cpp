@@ -6,7 +6,7 @@
 #include <thread>
 
 #include "diloco/base/errors.h"
-#include "diloco/syncer/status_query.h"
+#include "diloco/client/status_query.h"
 #include "learner/net_test.h"
 
 namespace diloco {

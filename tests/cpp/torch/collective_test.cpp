@@ -1,4 +1,4 @@
-#include "diloco/torch/collective.h"
+#include "diloco/torch/collective/collective.h"
 
 #include <ATen/ATen.h>
 #include <gtest/gtest.h>

@@ -6,10 +6,10 @@
 #include "diloco/base/errors.h"
 #include "diloco/codec/codec.h"
 #include "diloco/fragment/plan.h"
-#include "diloco/torch/device_merge.h"
-#include "diloco/torch/device_ops.h"
-#include "diloco/torch/iso_ops.h"
-#include "diloco/torch/ops.h"
+#include "diloco/torch/device/device_merge.h"
+#include "diloco/torch/ops/device_ops.h"
+#include "diloco/torch/ops/iso_ops.h"
+#include "diloco/torch/ops/ops.h"
 #include "kernels/host_launcher.h"
 
 namespace diloco {

@@ -4,8 +4,8 @@
 
 #include <cstring>
 
-#include "diloco/torch/device_staging.h"
-#include "diloco/torch/ops.h"
+#include "diloco/torch/device/device_staging.h"
+#include "diloco/torch/ops/ops.h"
 #include "torch/recorded_streams.h"
 
 namespace diloco {

@@ -3,7 +3,7 @@
 #include <ATen/core/dispatch/Dispatcher.h>
 #include <gtest/gtest.h>
 
-#include "diloco/torch/ops.h"
+#include "diloco/torch/ops/ops.h"
 
 namespace diloco {
 namespace {

@@ -7,7 +7,7 @@
 #include <string>
 #include <vector>
 
-#include "diloco/torch/device_streams.h"
+#include "diloco/torch/device/device_streams.h"
 
 namespace diloco::testing {
 

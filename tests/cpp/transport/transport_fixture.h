@@ -10,7 +10,7 @@
 #include <vector>
 
 #include "diloco/base/clock.h"
-#include "diloco/transport/inproc.h"
+#include "support/inproc.h"
 #include "diloco/transport/transport.h"
 #include "scratch_dir.h"
 

@@ -1,0 +1,17 @@
+// The syncer's part of a snapshot, from the wire into a folder that has the form of a state directory.
+#pragma once
+
+#include <functional>
+#include <string>
+
+#include "diloco/client/parcel_line.h"
+#include "diloco/wire/messages.h"
+
+namespace diloco {
+
+// `contents`: what line.begin_snapshot() gave. `stored` is told of each fragment in turn whose tokens are in it, and may throw.
+// One fragment is in memory at a time. Throws TransportError, StorageError.
+void collect_weights(ParcelLine& line, const std::string& contents, const std::string& folder,
+                     const std::function<void(const MergedTable&)>& stored);
+
+}  // namespace diloco

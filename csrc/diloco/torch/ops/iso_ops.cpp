@@ -1,0 +1,66 @@
+#include "diloco/torch/ops/iso_ops.h"
+
+#include <ATen/TensorIterator.h>
+#include <ATen/TensorOperators.h>
+#include <ATen/ops/arange.h>
+#include <ATen/ops/baddbmm.h>
+#include <ATen/ops/bmm.h>
+#include <ATen/ops/linalg_vector_norm.h>
+#include <c10/core/impl/LocalDispatchKeySet.h>
+
+#include <cmath>
+#include <limits>
+
+#include "diloco/merge/iso.h"
+
+namespace diloco::ops {
+namespace {
+
+MatrixStack checked_stack(const at::Tensor& matrices, double gain) {
+  TORCH_CHECK_VALUE(matrices.scalar_type() == at::kFloat, "isotropic: expected float32 matrices, got ", matrices.scalar_type(),
+                    "; convert them with .float()");
+  TORCH_CHECK_VALUE(std::isfinite(gain) && gain > 0.0, "isotropic: expected a finite gain above 0, got ", gain);
+  return MatrixStack::of({matrices.sizes().data(), matrices.sizes().size()});
+}
+
+// at::parallel_for is inline, and serial in code that is compiled without OpenMP. An iterator's loop is libtorch's own.
+void on_torch_threads(std::size_t count, const std::function<void(std::size_t)>& body) {
+  const at::Tensor tasks = at::arange(static_cast<std::int64_t>(count), at::TensorOptions(at::kLong).device(at::kCPU));
+  const auto run = [&](char** data, const std::int64_t* strides, std::int64_t size) {
+    for (std::int64_t i = 0; i < size; ++i) body(static_cast<std::size_t>(*reinterpret_cast<std::int64_t*>(*data + (i * *strides))));
+  };
+  at::TensorIteratorConfig().add_const_input(tasks).build().for_each(run, 1);
+}
+
+// Of each matrix, in f64, and never 0: it is divided by.
+at::Tensor frobenius(const at::Tensor& stack) {
+  return at::linalg_vector_norm(stack, 2, at::IntArrayRef{1, 2}, true, at::kDouble).clamp_min(std::numeric_limits<float>::min());
+}
+
+}  // namespace
+
+at::Tensor isotropic(const at::Tensor& matrices, double gain) {
+  const MatrixStack stack = checked_stack(matrices, gain);
+  at::Tensor out = matrices.clone(at::MemoryFormat::Contiguous);
+  make_isotropic(out.data_ptr<float>(), stack, static_cast<float>(gain), on_torch_threads);
+  return out;
+}
+
+at::Tensor isotropic_by_torch(const at::Tensor& matrices, double gain) {
+  const MatrixStack stack = checked_stack(matrices, gain);
+  const c10::impl::ExcludeDispatchKeyGuard no_autocast(c10::autocast_dispatch_keyset);
+  const bool tall = stack.rows > stack.columns;
+  const auto size = [](std::size_t n) { return static_cast<std::int64_t>(n); };
+  at::Tensor wide = matrices.reshape({size(stack.count), size(stack.rows), size(stack.columns)});
+  if (tall) wide = wide.mT();
+  at::Tensor flat = wide * frobenius(wide).reciprocal().to(at::kFloat);
+  for (int i = 0; i < kIsoIterations; ++i) {
+    const at::Tensor gram = at::bmm(flat, flat.mT());
+    flat = at::baddbmm(flat, at::baddbmm(gram, gram, gram, kIsoB, kIsoC), flat, kIsoA);
+  }
+  const at::Tensor mean_singular_value = (wide * flat).sum({1, 2}, true, at::kDouble) / frobenius(flat).square();
+  flat.mul_((gain * mean_singular_value).to(at::kFloat));
+  return (tall ? flat.mT() : flat).contiguous().view(matrices.sizes());
+}
+
+}  // namespace diloco::ops

@@ -1,0 +1,52 @@
+// The orders of `diloco ctl` and their replies.
+#include "diloco/wire/fields.h"
+
+namespace diloco {
+
+using namespace wire_detail;
+
+const char* order_name(Order order) {
+  switch (order) {
+    case Order::kSet:
+      return "set";
+    case Order::kPause:
+      return "pause";
+    case Order::kResume:
+      return "resume";
+    case Order::kDrain:
+      return "drain";
+    case Order::kReadmit:
+      return "readmit";
+  }
+  return "unknown";
+}
+
+std::string encode(const Ctl& m) {
+  return pack({{"id", m.id},
+               {"order", static_cast<std::uint64_t>(m.order)},
+               {"settings", m.settings},
+               {"learner", m.learner},
+               {"within_s", m.within_s}});
+}
+
+std::optional<Ctl> decode_ctl(Bytes bytes, std::string* why) {
+  return decode_map<Ctl>(bytes, why, "CTL", [](const Map& map, Ctl& m) {
+    m.id = map.text("id", kMaxLearnerId);
+    if (m.id.empty()) throw Refused("id is empty");
+    m.order = map.choice("order", Order::kReadmit);
+    m.settings = read_settings(map, "settings");
+    m.learner = map.text("learner", kMaxLearnerId);
+    m.within_s = map.number("within_s");
+  });
+}
+
+std::string encode(const CtlReply& m) { return pack({{"done", m.done}, {"text", m.text}}); }
+
+std::optional<CtlReply> decode_ctl_reply(Bytes bytes, std::string* why) {
+  return decode_map<CtlReply>(bytes, why, "CTL_REPLY", [](const Map& map, CtlReply& m) {
+    m.done = map.boolean("done");
+    m.text = map.text("text", kMaxLong, true);
+  });
+}
+
+}  // namespace diloco

@@ -1,0 +1,302 @@
+// The messages that begin a session: HELLO, LANE, WELCOME and REJECT.
+#include <set>
+
+#include "diloco/wire/fields.h"
+
+namespace diloco {
+
+using namespace wire_detail;
+
+namespace {
+
+json versions_json(const std::vector<Version>& versions) {
+  json list = json::array();
+  for (const Version& v : versions) list.push_back(version_json(v));
+  return list;
+}
+
+std::vector<Version> read_versions(const Map& map, const char* key) {
+  std::vector<Version> out;
+  map.each(key, [&](const json& v, const std::string& what) { out.push_back(as_version(v, what)); });
+  return out;
+}
+
+std::vector<std::uint64_t> read_uints(const Map& map, const char* key) {
+  std::vector<std::uint64_t> out;
+  map.each(key, [&](const json& v, const std::string& what) { out.push_back(as_uint(v, what)); });
+  return out;
+}
+
+json layout_json(const Layout& layout) {
+  json tensors = json::array();
+  for (const TensorSpec& t : layout.tensors) {
+    tensors.push_back({{"name", t.name}, {"shape", t.shape}, {"dtype", static_cast<std::uint64_t>(t.dtype)}, {"aliases", t.aliases}});
+  }
+  return tensors;
+}
+
+// Elements of a tensor, refusing products beyond 2^62. An empty dimension makes the others harmless.
+std::uint64_t checked_numel(const TensorSpec& tensor) {
+  std::uint64_t numel = 1;
+  for (const std::int64_t dim : tensor.shape) {
+    if (dim == 0) return 0;
+  }
+  for (const std::int64_t dim : tensor.shape) {
+    const auto d = static_cast<std::uint64_t>(dim);
+    if (numel > kMaxNumel / d) throw Refused("tensor '" + tensor.name + "' has more than 2^62 elements");
+    numel *= d;
+  }
+  return numel;
+}
+
+TensorSpec read_tensor(const json& value, const std::string& what) {
+  const Map map(value, what);
+  TensorSpec t;
+  t.name = map.text("name", kMaxName);
+  if (t.name.empty()) throw Refused(what + ".name is empty");
+  map.each("shape", [&](const json& dim, const std::string& which) {
+    t.shape.push_back(static_cast<std::int64_t>(as_uint(dim, which, kMaxNumel)));
+  });
+  if (t.shape.size() > kMaxDims) throw Refused(what + ".shape has more than " + std::to_string(kMaxDims) + " numbers");
+  t.dtype = map.choice("dtype", Dtype::kF64);
+  map.each("aliases", [&](const json& alias, const std::string& which) { t.aliases.push_back(as_text(alias, which, kMaxName)); });
+  return t;
+}
+
+Layout read_layout(const Map& map, const char* key) {
+  Layout layout;
+  std::set<std::string> names;
+  std::uint64_t total = 0;
+  map.each(key, [&](const json& value, const std::string& what) {
+    TensorSpec tensor = read_tensor(value, what);
+    if (!names.insert(tensor.name).second) throw Refused("tensor '" + tensor.name + "' appears twice");
+    const std::uint64_t numel = checked_numel(tensor);
+    if (numel > kMaxNumel - total) throw Refused("the tensors have more than 2^62 elements together");
+    total += numel;
+    layout.tensors.push_back(std::move(tensor));
+  });
+  return layout;
+}
+
+json plan_json(const Plan& plan) {
+  json fragments = json::array();
+  for (const Fragment& f : plan.fragments) {
+    fragments.push_back({{"tensors", f.tensors}, {"numel", f.numel}, {"shard", f.shard}});
+  }
+  return fragments;
+}
+
+Plan read_plan(const Map& map, const char* key, const Layout& layout) {
+  Plan plan;
+  std::vector<bool> placed(layout.tensors.size(), false);
+  std::size_t count = 0;
+  map.each(key, [&](const json& value, const std::string& what) {
+    const Map fields(value, what);
+    Fragment fragment;
+    std::uint64_t numel = 0;
+    fields.each("tensors", [&](const json& index, const std::string& which) {
+      const std::uint64_t i = as_uint(index, which);
+      if (i >= placed.size()) {
+        throw Refused(which + " is " + std::to_string(i) + ", the layout has " + std::to_string(placed.size()) + " tensors");
+      }
+      if (placed[i]) throw Refused("tensor '" + layout.tensors[i].name + "' is in two fragments");
+      placed[i] = true;
+      ++count;
+      numel += checked_numel(layout.tensors[i]);
+      fragment.tensors.push_back(static_cast<std::uint32_t>(i));
+    });
+    if (fragment.tensors.empty()) throw Refused(what + " has no tensors");
+    fragment.numel = fields.uint("numel");
+    if (fragment.numel != numel) {
+      throw Refused(what + ".numel is " + std::to_string(fragment.numel) + ", its tensors have " + std::to_string(numel));
+    }
+    fragment.shard = fields.u32("shard");
+    plan.fragments.push_back(std::move(fragment));
+  });
+  if (count != placed.size()) throw Refused("the plan leaves out tensors of the layout");
+  return plan;
+}
+
+std::vector<std::uint32_t> read_growth(const Map& map, const char* key, const Layout& layout) {
+  std::vector<std::uint32_t> sizes;
+  map.each(key, [&](const json& value, const std::string& what) {
+    const std::uint64_t size = as_uint(value, what);
+    if (size <= (sizes.empty() ? 0 : sizes.back()) || size >= layout.tensors.size()) {
+      throw Refused(what + " is " + std::to_string(size) + "; expected ascending sizes below that of the layout, " +
+                    std::to_string(layout.tensors.size()));
+    }
+    sizes.push_back(static_cast<std::uint32_t>(size));
+  });
+  return sizes;
+}
+
+void require_same_length(const char* what, std::size_t got, std::size_t expected) {
+  if (got != expected) {
+    throw Refused(std::string(what) + " has " + std::to_string(got) + " entries, expected " + std::to_string(expected));
+  }
+}
+
+// Each box is [offset, shape], absent ones are [].
+json part_json(const Part& part) {
+  json list = json::array();
+  for (const Box& box : part) list.push_back(box.absent ? json::array() : json::array({box.offset, box.shape}));
+  return list;
+}
+
+std::vector<std::int64_t> as_dims(const json& value, const std::string& what) {
+  if (!value.is_array() || value.size() > kMaxDims) throw Refused(what + " must be a list of at most 64 numbers");
+  std::vector<std::int64_t> out;
+  for (const json& dim : value) out.push_back(static_cast<std::int64_t>(as_uint(dim, what, kMaxNumel)));
+  return out;
+}
+
+Part read_part(const Map& map, const char* key) {
+  Part part;
+  map.each(key, [&](const json& value, const std::string& what) {
+    if (!value.is_array() || (value.size() != 0 && value.size() != 2)) throw Refused(what + " must be [] or [offset, shape]");
+    Box box;
+    box.absent = value.empty();
+    if (!box.absent) {
+      box.offset = as_dims(value[0], what + ".offset");
+      box.shape = as_dims(value[1], what + ".shape");
+      require_same_length((what + ".shape").c_str(), box.shape.size(), box.offset.size());
+    }
+    part.push_back(std::move(box));
+  });
+  return part;
+}
+
+}  // namespace
+
+// ---- HELLO ----
+
+std::string encode(const Hello& m) {
+  json body({{"learner_id", m.learner_id},
+             {"run_id", m.run_id},
+             {"host", m.host},
+             {"pid", m.pid},
+             {"role", static_cast<std::uint64_t>(m.role)},
+             {"software", m.software},
+             {"highest_epoch", m.highest_epoch},
+             {"layout", layout_json(m.layout)},
+             {"adopted", versions_json(m.adopted)},
+             {"merged_to", m.merged_to},
+             {"settings", m.settings},
+             {"tokens", m.tokens},
+             {"steps", m.steps},
+             {"clock", m.clock},
+             {"downlink_credit", m.downlink_credit},
+             {"codecs", m.codecs}});
+  if (!m.grown_from.empty()) body["grown_from"] = m.grown_from;
+  if (!m.digests.empty()) body["digests"] = m.digests;
+  if (m.can_finish) body["can_finish"] = true;
+  if (m.gives_state) body["gives_state"] = true;
+  if (m.ranks > 1) {
+    body["ranks"] = m.ranks;
+    body["parts"] = m.parts;
+    body["part"] = part_json(m.part);
+  }
+  return pack(body);
+}
+
+std::optional<Hello> decode_hello(Bytes bytes, std::string* why) {
+  return decode_map<Hello>(bytes, why, "HELLO", [](const Map& map, Hello& m) {
+    m.learner_id = map.text("learner_id", kMaxLearnerId);
+    if (m.learner_id.empty()) throw Refused("learner_id is empty");
+    m.run_id = map.text("run_id", kMaxShort);
+    m.host = map.text("host", kMaxShort);
+    m.pid = map.uint("pid");
+    m.role = map.choice("role", Role::kMonitor);
+    m.software = map.text("software", kMaxShort);
+    m.highest_epoch = map.uint("highest_epoch", kMaxVersion);
+    m.layout = read_layout(map, "layout");
+    if (m.role == Role::kLearner && m.layout.tensors.empty()) throw Refused("the layout has no tensors");
+    m.adopted = read_versions(map, "adopted");
+    if (m.adopted.size() > m.layout.tensors.size()) throw Refused("adopted has more fragments than there are tensors");
+    m.merged_to = read_uints(map, "merged_to");
+    require_same_length("merged_to", m.merged_to.size(), m.adopted.size());
+    if (map.has("digests")) {
+      m.digests = read_uints(map, "digests");
+      require_same_length("digests", m.digests.size(), m.adopted.size());
+    }
+    m.settings = read_settings(map, "settings");
+    m.tokens = map.uint("tokens");
+    m.steps = map.uint("steps");
+    m.clock = map.uint("clock");
+    m.downlink_credit = map.uint("downlink_credit");
+    if (map.has("codecs")) m.codecs = map.text("codecs", kMaxShort);
+    if (map.has("grown_from")) m.grown_from = read_growth(map, "grown_from", m.layout);
+    if (map.has("can_finish")) m.can_finish = map.boolean("can_finish");
+    if (map.has("gives_state")) m.gives_state = map.boolean("gives_state");
+    if (!map.has("ranks")) return;
+    m.ranks = map.u32("ranks");
+    m.parts = map.u32("parts");
+    if (m.parts < 1 || m.ranks < m.parts || m.parts > kMaxParts) {
+      throw Refused("ranks = " + std::to_string(m.ranks) + " and parts = " + std::to_string(m.parts) +
+                    "; expected 1 <= parts <= ranks and at most " + std::to_string(kMaxParts) + " parts");
+    }
+    m.part = read_part(map, "part");
+    require_same_length("part", m.part.size(), m.parts > 1 ? m.layout.tensors.size() : 0);
+  });
+}
+
+// ---- LANE ----
+
+std::string encode(const Lane& m) { return pack({{"part", part_json(m.part)}}); }
+
+std::optional<Lane> decode_lane(Bytes bytes, std::string* why) {
+  return decode_map<Lane>(bytes, why, "LANE", [](const Map& map, Lane& m) { m.part = read_part(map, "part"); });
+}
+
+// ---- WELCOME ----
+
+std::string encode(const Welcome& m) {
+  json held = json::array();
+  for (const auto& [fragment, to] : m.held) held.push_back(json::array({fragment, to}));
+  json body({{"lane_token", m.lane_token},
+             {"layout", layout_json(m.layout)},
+             {"plan", plan_json(m.plan)},
+             {"settings", m.settings},
+             {"versions", versions_json(m.versions)},
+             {"merged_to", m.merged_to},
+             {"held", held}});
+  if (!m.grown_from.empty()) body["grown_from"] = m.grown_from;
+  return pack(body);
+}
+
+std::optional<Welcome> decode_welcome(Bytes bytes, std::string* why) {
+  return decode_map<Welcome>(bytes, why, "WELCOME", [](const Map& map, Welcome& m) {
+    m.lane_token = map.uint("lane_token");
+    m.layout = read_layout(map, "layout");
+    if (m.layout.tensors.empty()) throw Refused("the layout has no tensors");
+    m.plan = read_plan(map, "plan", m.layout);
+    if (map.has("grown_from")) {
+      m.grown_from = read_growth(map, "grown_from", m.layout);
+      m.plan.began_with = m.grown_from.empty() ? 0 : fragments_within(m.plan, m.grown_from.front());
+      if (!m.grown_from.empty() && m.plan.began_with == 0) throw Refused("no fragment has only what the run began with");
+    }
+    m.settings = read_settings(map, "settings");
+    m.versions = read_versions(map, "versions");
+    require_same_length("versions", m.versions.size(), m.plan.fragments.size());
+    m.merged_to = read_uints(map, "merged_to");
+    require_same_length("merged_to", m.merged_to.size(), m.plan.fragments.size());
+    map.each("held", [&](const json& row, const std::string& what) {
+      if (!row.is_array() || row.size() != 2) throw Refused(what + " must be [fragment, to]");
+      const auto fragment = as_uint(row[0], what, m.plan.fragments.size() - 1);
+      m.held.emplace_back(static_cast<FragmentId>(fragment), as_uint(row[1], what));
+    });
+  });
+}
+
+// ---- REJECT ----
+
+std::string encode(const Reject& m) { return pack({{"code", m.code}, {"text", m.text}}); }
+
+std::optional<Reject> decode_reject(Bytes bytes, std::string* why) {
+  return decode_map<Reject>(bytes, why, "REJECT", [](const Map& map, Reject& m) {
+    m.code = map.text("code", kMaxShort);
+    m.text = map.text("text", kMaxLong, true);
+  });
+}
+
+}  // namespace diloco

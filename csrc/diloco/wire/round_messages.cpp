@@ -1,0 +1,274 @@
+// The messages of a running session: STEP, HEARTBEAT, ARM, PULL, BEGIN, VERDICT and GOODBYE.
+#include <algorithm>
+#include <set>
+
+#include "diloco/wire/fields.h"
+
+namespace diloco {
+
+using namespace wire_detail;
+
+namespace {
+
+// For the frequent messages: json's own braces make an array of every pair first, at five allocations each.
+struct Entry {
+  const char* key;
+  mutable json value;  // moved out of its list
+};
+json map_of(std::initializer_list<Entry> entries) {
+  json::object_t map;
+  for (const Entry& entry : entries) map.emplace(entry.key, std::move(entry.value));
+  return map;
+}
+
+std::vector<FragmentId> read_fragments(const Map& map, const char* key, std::uint64_t fragments) {
+  std::set<FragmentId> seen;
+  std::vector<FragmentId> out;
+  map.each(key, [&](const json& v, const std::string& what) {
+    const std::uint64_t id = as_uint(v, what, std::numeric_limits<FragmentId>::max());
+    if (id >= fragments) {
+      throw Refused(what + " is fragment " + std::to_string(id) + ", there are " + std::to_string(fragments));
+    }
+    if (!seen.insert(static_cast<FragmentId>(id)).second) {
+      throw Refused(what + " names fragment " + std::to_string(id) + " twice");
+    }
+    out.push_back(static_cast<FragmentId>(id));
+  });
+  return out;
+}
+
+json merged_json(const MergedTable& merged) {
+  json list = json::array();
+  for (const auto& [incarnation, to] : merged) list.push_back(json::array({incarnation, to}));
+  return list;
+}
+
+MergedTable read_merged(const Map& map, const char* key) {
+  MergedTable out;
+  std::set<Incarnation> seen;
+  if (const std::size_t rows = map.at(key).size(); rows > kMaxIncarnations) {
+    throw Refused(map.name(key) + " has " + std::to_string(rows) + " rows, at most " + std::to_string(kMaxIncarnations) +
+                  " are allowed: one per incarnation that was ever merged");
+  }
+  map.each(key, [&](const json& row, const std::string& what) {
+    if (!row.is_array() || row.size() != 2) throw Refused(what + " must be [incarnation, merged_to]");
+    const Incarnation incarnation = as_uint(row[0], what);
+    if (incarnation == 0) throw Refused(what + " names incarnation 0");
+    if (!seen.insert(incarnation).second) throw Refused(what + " repeats an incarnation");
+    out.emplace_back(incarnation, as_uint(row[1], what));
+  });
+  return out;
+}
+
+void check_interval(std::uint64_t from, std::uint64_t to) {
+  if (from > to) throw Refused("interval [" + std::to_string(from) + ", " + std::to_string(to) + ") is backwards");
+}
+
+}  // namespace
+
+const char* reason_name(DiscardReason reason) {
+  switch (reason) {
+    case DiscardReason::kOverwritten:
+      return "overwritten";
+    case DiscardReason::kBlended:
+      return "blended";
+    case DiscardReason::kCarryLimit:
+      return "carry_limit";
+    case DiscardReason::kLost:
+      return "lost";
+    case DiscardReason::kStale:
+      return "stale";
+    case DiscardReason::kNonfinite:
+      return "nonfinite";
+    case DiscardReason::kRefused:
+      return "refused";
+    case DiscardReason::kInFlight:
+      return "in_flight";
+    case DiscardReason::kAbsent:
+      return "absent";
+  }
+  return "unknown";
+}
+
+// ---- STEP: clock, steps, tokens, n (u64 each), then n times fragment (u32), epoch, n (u64 each); little-endian ----
+
+namespace {
+
+constexpr std::size_t kStepFixed = 32, kStepEach = 20;
+
+void put(std::string& out, std::uint64_t value, std::size_t width) {
+  for (std::size_t i = 0; i < width; ++i) out.push_back(static_cast<char>(value >> (8 * i) & 0xff));
+}
+
+std::uint64_t get(Bytes bytes, std::size_t offset, std::size_t width) {
+  std::uint64_t value = 0;
+  for (std::size_t i = 0; i < width; ++i) value |= std::to_integer<std::uint64_t>(bytes[offset + i]) << (8 * i);
+  return value;
+}
+
+std::nullopt_t refuse(std::string* why, const std::string& text) {
+  if (why) *why = text;
+  return std::nullopt;
+}
+
+}  // namespace
+
+std::string encode(const Step& m) {
+  std::string out;
+  out.reserve(kStepFixed + kStepEach * m.adopted.size());
+  for (const std::uint64_t value : {m.clock, m.steps, m.tokens, std::uint64_t{m.adopted.size()}}) put(out, value, 8);
+  for (const Adopted& a : m.adopted) {
+    put(out, a.fragment, 4);
+    put(out, a.version.epoch, 8);
+    put(out, a.version.n, 8);
+  }
+  return out;
+}
+
+std::optional<Step> decode_step(Bytes bytes, std::string* why) {
+  if (bytes.size() < kStepFixed) {
+    return refuse(why, "STEP: has " + std::to_string(bytes.size()) + " bytes, at least 32 are needed");
+  }
+  Step m;
+  m.clock = get(bytes, 0, 8);
+  m.steps = get(bytes, 8, 8);
+  m.tokens = get(bytes, 16, 8);
+  const std::uint64_t count = get(bytes, 24, 8);
+  const std::size_t rest = bytes.size() - kStepFixed;
+  if (rest % kStepEach != 0 || count != rest / kStepEach) {
+    return refuse(why, "STEP: announces " + std::to_string(count) + " adoptions in " + std::to_string(rest) + " bytes");
+  }
+  m.adopted.reserve(count);
+  for (std::size_t at = kStepFixed; at < bytes.size(); at += kStepEach) {
+    m.adopted.push_back({static_cast<FragmentId>(get(bytes, at, 4)), {get(bytes, at + 4, 8), get(bytes, at + 12, 8)}});
+  }
+  return m;
+}
+
+// ---- HEARTBEAT ----
+
+namespace {
+
+std::string pack_heartbeat(const Heartbeat& m) { return pack(map_of({{"probe", m.probe}, {"discarded", m.discarded}, {"lr", m.lr}})); }
+
+// Most heartbeats say nothing. Never destroyed: I/O threads may outlive the statics.
+const std::string& plain_heartbeat() {
+  static const auto* bytes = new std::string(pack_heartbeat({}));
+  return *bytes;
+}
+
+}  // namespace
+
+std::string encode(const Heartbeat& m) { return m.probe || !m.discarded.empty() || m.lr != 0.0 ? pack_heartbeat(m) : plain_heartbeat(); }
+
+std::optional<Heartbeat> decode_heartbeat(Bytes bytes, std::string* why) {
+  if (bytes.empty() || std::ranges::equal(bytes, std::as_bytes(std::span(plain_heartbeat())))) return Heartbeat{};
+  return decode_map<Heartbeat>(bytes, why, "HEARTBEAT", [](const Map& map, Heartbeat& m) {
+    m.probe = map.boolean("probe");
+    const json& discarded = map.at("discarded");
+    if (!discarded.is_object()) throw Refused("discarded must be a map");
+    for (const auto& [reason, tokens] : discarded.items()) {
+      if (reason.size() > kMaxShort || !is_clean_text(reason, false)) throw Refused("discarded has a bad name");
+      m.discarded[reason] = as_uint(tokens, "discarded." + reason);
+    }
+    m.lr = map.number("lr");
+  });
+}
+
+// ---- ARM, PULL, BEGIN, VERDICT, GOODBYE ----
+
+std::string encode(const Arm& m) { return pack(map_of({{"fragments", m.fragments}})); }
+
+std::optional<Arm> decode_arm(Bytes bytes, std::string* why) {
+  return decode_map<Arm>(bytes, why, "ARM", [](const Map& map, Arm& m) {
+    m.fragments = read_fragments(map, "fragments", std::numeric_limits<std::uint64_t>::max());
+  });
+}
+
+std::string encode(const Pull& m) {
+  json body = map_of({{"kind", static_cast<std::uint64_t>(m.kind)},
+                      {"fragment", m.fragment},
+                      {"round", m.round},
+                      {"clock", m.clock},
+                      {"merged_to", m.merged_to},
+                      {"held_to", m.held_to}});
+  if (m.step > 0) body["step"] = m.step;
+  if (!m.base.none()) body["base"] = version_json(m.base);
+  return pack(body);
+}
+
+std::optional<Pull> decode_pull(Bytes bytes, std::string* why) {
+  return decode_map<Pull>(bytes, why, "PULL", [](const Map& map, Pull& m) {
+    m.kind = map.choice("kind", PayloadKind::kAnchor);
+    m.fragment = map.u32("fragment");
+    m.round = map.uint("round");
+    m.clock = map.uint("clock");
+    m.merged_to = map.uint("merged_to");
+    m.held_to = map.uint("held_to");
+    if (map.has("step")) m.step = map.uint("step");
+    if (map.has("base")) m.base = as_version(map.at("base"), "base");
+  });
+}
+
+std::string encode(const Begin& m) {
+  json body = map_of({{"kind", static_cast<std::uint64_t>(m.kind)},
+                      {"fragment", m.fragment},
+                      {"round", m.round},
+                      {"base", version_json(m.base)},
+                      {"from", m.from},
+                      {"to", m.to},
+                      {"c_steps", m.c_steps},
+                      {"clock", m.clock},
+                      {"merged", merged_json(m.merged)}});
+  if (m.step > 0) body["step"] = m.step;
+  if (m.digest != 0) body["digest"] = m.digest;
+  if (m.kind == PayloadKind::kChange) body["previous"] = version_json(m.previous);
+  return pack(body);
+}
+
+std::optional<Begin> decode_begin(Bytes bytes, std::string* why) {
+  return decode_map<Begin>(bytes, why, "BEGIN", [](const Map& map, Begin& m) {
+    m.kind = map.choice("kind", PayloadKind::kChange);
+    m.fragment = map.u32("fragment");
+    m.round = map.uint("round");
+    m.base = as_version(map.at("base"), "base");
+    if (m.kind == PayloadKind::kChange) m.previous = as_version(map.at("previous"), "previous");
+    m.from = map.uint("from");
+    m.to = map.uint("to");
+    check_interval(m.from, m.to);
+    m.c_steps = map.uint("c_steps");
+    if (map.has("step")) m.step = map.uint("step");
+    m.clock = map.uint("clock");
+    m.merged = read_merged(map, "merged");
+    if (map.has("digest")) m.digest = map.uint("digest");
+  });
+}
+
+std::string encode(const Verdict& m) {
+  return pack({{"fragment", m.fragment},
+               {"from", m.from},
+               {"to", m.to},
+               {"reason", static_cast<std::uint64_t>(m.reason)},
+               {"readopt", m.readopt},
+               {"text", m.text}});
+}
+
+std::optional<Verdict> decode_verdict(Bytes bytes, std::string* why) {
+  return decode_map<Verdict>(bytes, why, "VERDICT", [](const Map& map, Verdict& m) {
+    m.fragment = map.u32("fragment");
+    m.from = map.uint("from");
+    m.to = map.uint("to");
+    check_interval(m.from, m.to);
+    m.reason = map.choice("reason", DiscardReason::kRefused);
+    m.readopt = map.boolean("readopt");
+    m.text = map.text("text", kMaxLong, true);
+  });
+}
+
+std::string encode(const Goodbye& m) { return pack({{"reason", m.reason}}); }
+
+std::optional<Goodbye> decode_goodbye(Bytes bytes, std::string* why) {
+  return decode_map<Goodbye>(bytes, why, "GOODBYE", [](const Map& map, Goodbye& m) { m.reason = map.text("reason", kMaxLong, true); });
+}
+
+}  // namespace diloco

@@ -1,0 +1,1 @@
+target_sources(diloco_core_tests PRIVATE link_probe_test.cpp)
