@@ -23,9 +23,12 @@ import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
+CSRC = ROOT / "csrc" / "diloco"
+MUTATED = ("kernels/cpu", "merge", "quorum", "core")
 BUILD = ROOT / os.environ.get("DILOCO_BUILD_DIR", f"build/{sys.implementation.cache_tag}")
 PROGRAM = "csrc/diloco/sim/diloco-simulate"
 EVENTS = 100_000
@@ -37,11 +40,19 @@ LIMIT_S = 300
 class Mutation:
     name: str
     kind: str  # what of the core it breaks
-    source: str  # below csrc/diloco
-    old: str
+    old: str  # occurs once in the layers of MUTATED
     new: str
     caught_by: tuple[str, ...]  # invariants, any of them; none: a control, which must survive
     quick: bool = False
+
+    @cached_property
+    def source(self) -> str:
+        """The file below csrc/diloco that has the line."""
+        files = [file for layer in MUTATED for file in (CSRC / layer).rglob("*.cpp")]
+        found = [str(file.relative_to(CSRC)) for file in files for _ in range(file.read_text().count(self.old))]
+        if len(found) != 1:
+            raise SystemExit(f"mutations: '{self.name}' expects {self.old!r} once, and found it in {found}")
+        return found[0]
 
 
 @dataclass
@@ -52,18 +63,10 @@ class Result:
     problem: str  # "" = as expected
 
 
-# Sources below csrc/diloco.
-UPLINK, ROUNDS, SESSIONS = "core/syncer_uplink.cpp", "core/syncer_rounds.cpp", "core/syncer_sessions.cpp"
-PUBLISH, LIVES, INIT = "core/syncer_publish.cpp", "core/syncer_lives.cpp", "core/syncer_init.cpp"
-BOUNDARY, LINKS, OUTBOX = "core/learner_boundary.cpp", "core/learner_links.cpp", "core/outbox.cpp"
-QUORUM, STEP, NEXT = "quorum/quorum.cpp", "kernels/cpu/merge_step.cpp", "merge/next_state.cpp"
-PACING = "core/syncer_pacing.cpp"
-
 MUTATIONS = [
     Mutation(
         "a round closes with one contribution too few",
         "quorum",
-        QUORUM,
         "return round.complete >= round.quorum && (",
         "return round.complete + 1 >= round.quorum && (round.complete < round.quorum || ",
         ("quorum",),
@@ -71,16 +74,14 @@ MUTATIONS = [
     Mutation(
         "a round opens with K - 1",
         "quorum",
-        ROUNDS,
-        "round.quorum = quorum_of(p);",
-        "round.quorum = std::max(1u, quorum_of(p) - 1);",
+        "*clock, now());\n    round.quorum = fragments_.quorum_of(p);",
+        "*clock, now());\n    round.quorum = std::max(1u, fragments_.quorum_of(p) - 1);",
         ("quorum",),
         quick=True,
     ),
     Mutation(
         "T_K is the clock of the fastest learner",
         "quorum",
-        QUORUM,
         "return kth->clock;",
         "return std::max_element(pace.begin(), pace.end(), [](const LearnerPace& a, const LearnerPace& b) "
         "{ return a.clock < b.clock; })->clock;",
@@ -89,15 +90,13 @@ MUTATIONS = [
     Mutation(
         "grace lasts twice as long",
         "grace",
-        ROUNDS,
-        "round.window_end = now + window.seconds;",
-        "round.window_end = now + 2.0 * window.seconds;",
+        "round.window_end = now() + window.seconds;",
+        "round.window_end = now() + 2.0 * window.seconds;",
         ("grace_deadline", "grace_window"),
     ),
     Mutation(
         "grace forgets the time the quorum took",
         "grace",
-        QUORUM,
         "- (xi_quorum + xi_sync);",
         "- xi_sync + 0.0 * xi_quorum;",
         ("grace_window",),
@@ -105,7 +104,6 @@ MUTATIONS = [
     Mutation(
         "one learner that was asked is not waited for",
         "grace",
-        QUORUM,
         "if (round.waited_for == 0) return",
         "if (round.waited_for <= 1) return",
         ("all_present",),
@@ -114,7 +112,6 @@ MUTATIONS = [
     Mutation(
         "uploads that make progress are not waited for",
         "grace",
-        PACING,
         "until = std::max(until, since + patience);",
         "until = std::min(until, since + patience);",
         ("complete_rounds",),
@@ -123,7 +120,6 @@ MUTATIONS = [
     Mutation(
         "a complete round takes a part of a step",
         "grace",
-        PACING,
         "|| std::ranges::any_of(round.members, is_this)) continue;",
         "|| !std::ranges::any_of(round.members, is_this)) continue;",
         ("share",),
@@ -131,23 +127,20 @@ MUTATIONS = [
     Mutation(
         "steps are counted from the beginning of the life",
         "counters",
-        BOUNDARY,
-        "tokens, steps - fragment.from_steps, clock,",
-        "tokens, steps, clock,",
+        "tokens(), steps() - fragment.ledger.from_steps(), clock(),",
+        "tokens(), steps(), clock(),",
         ("counters",),
     ),
     Mutation(
         "the clock of an adopted round is ignored",
         "counters",
-        BOUNDARY,
-        "clock = std::max(clock, image.clock);",
-        "clock = std::max(clock, image.clock - image.clock);",
+        "clock = std::max(clock(), image.clock);",
+        "clock = std::max(clock(), image.clock - image.clock);",
         ("counters",),
     ),
     Mutation(
         "what was merged is not remembered",
         "counters",
-        ROUNDS,
         "account.merged_to[p] = member.begin.to;",
         "account.merged_to[p] = member.begin.from;",
         ("merged_once", "merged_table", "eligibility"),
@@ -155,32 +148,28 @@ MUTATIONS = [
     Mutation(
         "a version number is used twice",
         "versions",
-        ROUNDS,
-        "job.next_version = {epoch, slot.state->version.n + 1};",
-        "job.next_version = {epoch, slot.state->version.n + slot.state->version.n % 2};",
+        "job.next_version = {epoch(), slot.state->version.n + 1};",
+        "job.next_version = {epoch(), slot.state->version.n + slot.state->version.n % 2};",
         ("version_order",),
     ),
     Mutation(
         "a restarted syncer goes on with the epoch of the last one",
         "versions",
-        SESSIONS,
-        "epoch = std::max({epoch + 1, options.epoch_floor + 1, at_least});",
-        "epoch = std::max({epoch + 1, options.epoch_floor, at_least - 1});",
+        "epoch_ = std::max({epoch_ + 1, options_.epoch_floor + 1, at_least});",
+        "epoch_ = std::max({epoch_ + 1, options_.epoch_floor, at_least - 1});",
         ("version_order",),
     ),
     Mutation(
         "work that overwriting drops is not written down",
         "ledger",
-        BOUNDARY,
-        "  discard(p, sent_to, tokens, reason);\n",
-        "  if (sent_to > fragment.from) discard(p, sent_to, tokens, reason);\n",
+        "  discard(out, sent_to, tokens, reason);\n",
+        "  if (sent_to > from_) discard(out, sent_to, tokens, reason);\n",
         ("tokens_partition",),
         quick=True,
     ),
     Mutation(
         "a merged table without those who are gone",
         "ledger",
-        PUBLISH,
         "if (merged_to[p] > 0) table.emplace_back(incarnation, merged_to[p]);",
         "if (merged_to[p] > 1000000000) table.emplace_back(incarnation, merged_to[p]);",
         ("merged_table",),
@@ -188,7 +177,6 @@ MUTATIONS = [
     Mutation(
         "the mailbox takes what was merged already",
         "mailbox",
-        UPLINK,
         "if (contribution.begin.from < merged_to) {",
         "if (contribution.begin.to < merged_to) {",
         ("merged_once", "mailbox"),
@@ -196,7 +184,6 @@ MUTATIONS = [
     Mutation(
         "a life that was replaced may come back",
         "supersede",
-        LIVES,
         "  account.tombstoned = true;\n",
         "",
         ("tombstone", "one_session", "mailbox"),
@@ -204,7 +191,6 @@ MUTATIONS = [
     Mutation(
         "a learner is asked before it has what its work went into",
         "eligibility",
-        UPLINK,
         "|| adopted < account.merged_in[p] ||",
         "|| (adopted < account.merged_in[p] && adopted.n == 0) ||",
         ("eligibility",),
@@ -213,7 +199,6 @@ MUTATIONS = [
     Mutation(
         "only who has reached the clock of a round may contribute",
         "eligibility",
-        UPLINK,
         "if (eligible(session, round.fragment, round.clock)) asked",
         "if (session.clock >= round.clock && eligible(session, round.fragment, round.clock)) asked",
         ("no_starvation",),
@@ -221,15 +206,13 @@ MUTATIONS = [
     Mutation(
         "too little is kept staged",
         "arming",
-        UPLINK,
-        "slots[p].due <= horizon && can_be_asked(p)",
-        "slots[p].due + 2 <= horizon && can_be_asked(p)",
+        "fragments_[p].due <= horizon && can_be_asked(p)",
+        "fragments_[p].due + 2 <= horizon && can_be_asked(p)",
         ("armed",),
     ),
     Mutation(
         "the outer step goes the wrong way",
         "sign",
-        STEP,
         "const float theta = in.theta[at + i] - in.lr * direction;",
         "const float theta = in.theta[at + i] + in.lr * direction;",
         ("merge_value",),
@@ -237,7 +220,6 @@ MUTATIONS = [
     Mutation(
         "rebase adds the merged work a second time",
         "sign",
-        BOUNDARY,
         "  if (how.merged && how.formula == AdoptFormula::kRebase) action.sent = how.merged->staged.image->bytes;\n",
         "",
         ("taken_off",),
@@ -245,23 +227,20 @@ MUTATIONS = [
     Mutation(
         "the clock of a fragment stands still",
         "schedule",
-        ROUNDS,
-        "earliest->due = delayed ? round.clock + settings.sync_every : next_due_clock(p, round.clock);",
+        "earliest->due = delayed ? round.clock + settings().sync_every : fragments_.next_due_clock(p, round.clock);",
         "earliest->due = round.clock + 1 + 0 * delayed;",
         ("schedule",),
     ),
     Mutation(
         "memory is promised twice",
         "memory",
-        UPLINK,
-        "  session.reserved += slots[p].contribution.bytes;\n",
+        "  session.reserved += fragments_[p].contribution.bytes;\n",
         "",
         ("memory_bound",),
     ),
     Mutation(
         "a sender counts half of what it sends",
         "credit",
-        OUTBOX,
         "credit_.spend(size);",
         "credit_.spend(size / 2);",
         ("credit",),
@@ -269,7 +248,6 @@ MUTATIONS = [
     Mutation(
         "the syncer does not count what has arrived",
         "credit",
-        UPLINK,
         "  lane.uplink_credit.receive(payload.size());\n",
         "",
         ("no_starvation", "due_merged", "credit"),
@@ -277,7 +255,6 @@ MUTATIONS = [
     Mutation(
         "a round leaves what is beyond its quorum in the mailbox",
         "mailbox",
-        ROUNDS,
         "if (!account.mailbox[p] || (round",
         "if (!account.mailbox[p] || round.members.size() == round.quorum || (round",
         ("mailbox",),
@@ -285,7 +262,6 @@ MUTATIONS = [
     Mutation(
         "tokens squared, not divided by the steps",
         "weights",
-        "merge/weights.cpp",
         "tokens * (tokens / steps);",
         "tokens * tokens + 0.0 * steps;",
         ("weights",),
@@ -293,15 +269,13 @@ MUTATIONS = [
     Mutation(
         "a shard serves the fragments of all",
         "shards",
-        "core/syncer_core.cpp",
-        "p < plan.size() && plan.fragments[p].shard == options.shard;",
-        "p < plan.size() && plan.fragments[p].shard < options.shards;",
+        "p < plan_.size() && plan_.fragments[p].shard == options().shard;",
+        "p < plan_.size() && plan_.fragments[p].shard < options().shards;",
         ("own_shard",),
     ),
     Mutation(
         "the change of the round before is sent",
         "changes",
-        PUBLISH,
         "  slot.change.reset();\n",
         "  const Image stale = slot.change ? slot.change->bytes : round.result.change;\n  slot.change.reset();\n"
         "  if (stale.bytes) round.result.change = stale;\n",
@@ -310,7 +284,6 @@ MUTATIONS = [
     Mutation(
         "the shadow is the weights, whatever a change could say",
         "changes",
-        NEXT,
         "decode_onto(shadow, change.codec, encoded, count, next);",
         "std::copy_n(theta_of(index) + begin, count, next);",
         ("anchor_is_shadow", "merge_value"),
@@ -318,7 +291,6 @@ MUTATIONS = [
     Mutation(
         "a change forgets what the last one left out",
         "changes",
-        NEXT,
         ".local = shadow}",
         ".local = job_.previous->theta->f32() + job_.in.segments[index].element_offset + begin}",
         ("merge_value",),
@@ -326,7 +298,6 @@ MUTATIONS = [
     Mutation(
         "control: a condition the other way round",
         "control",
-        QUORUM,
         "if (!has_quorum(round)) return {};",
         "if (has_quorum(round) == false) return {};",
         (),
@@ -334,7 +305,6 @@ MUTATIONS = [
     Mutation(
         "control: another word in the log",
         "control",
-        SESSIONS,
         "learner '{}' joined ({}, pid {})",
         "learner '{}' is here ({}, pid {})",
         (),
@@ -367,13 +337,8 @@ def link_command() -> list[str]:
 
 def build(mutation: Mutation, folder: Path) -> Path:
     """The program with the mutated source in place of the original: an object given by name comes before archives."""
-    source = ROOT / "csrc" / "diloco" / mutation.source
+    source = CSRC / mutation.source
     text = source.read_text()
-    if text.count(mutation.old) != 1:
-        raise SystemExit(
-            f"mutations: '{mutation.name}' expects its line once in {mutation.source}, found "
-            f"{text.count(mutation.old)} times: {mutation.old!r}"
-        )
     copy, made, program = folder / source.name, folder / "mutated.o", folder / "diloco-simulate"
     copy.write_text(text.replace(mutation.old, mutation.new))
     words, directory = compile_command(source, copy)

@@ -164,6 +164,14 @@ void Cluster::Impl::count(const Event& event) {
   if (const auto payload = event.frame.payload(); !payload.empty()) hash ^= checksum(payload);
 }
 
+void Cluster::Impl::tamper(Event& event) const {
+  if (!options.hooks.tamper) return;
+  const Bytes payload = event.frame.payload();
+  std::string body(reinterpret_cast<const char*>(payload.data()), payload.size());
+  options.hooks.tamper(event.kind == EventKind::kFrameUp, event.shard, event.frame.header, body);
+  event.frame = {event.frame.header, std::move(body), {}};
+}
+
 void Cluster::Impl::handle(Event& event) {
   if (event.kind == EventKind::kCall) return std::get<std::function<void()>>(event.work)();
   if (for_learner(event.kind)) {
@@ -184,7 +192,8 @@ void Cluster::Impl::handle(Event& event) {
       count(event);
       const auto payload = event.frame.payload();
       invariants.shard(event.shard).at_syncer(event.peer, event.frame.header, payload, syncer_now(event.shard));
-      feed_syncer(event.shard, FrameEvent{event.peer, event.frame.header, payload});
+      tamper(event);
+      feed_syncer(event.shard, FrameEvent{event.peer, event.frame.header, event.frame.payload()});
       break;
     }
     case EventKind::kFrameDown: {
@@ -192,7 +201,8 @@ void Cluster::Impl::handle(Event& event) {
       count(event);
       const auto payload = event.frame.payload();
       invariants.shard(event.shard).at_learner(event.node, event.frame.header, payload);
-      feed_learner(event.node, ChannelFrame{event.channel, event.frame.header, payload, event.shard});
+      tamper(event);
+      feed_learner(event.node, ChannelFrame{event.channel, event.frame.header, event.frame.payload(), event.shard});
       break;
     }
     case EventKind::kConnect:
@@ -284,8 +294,10 @@ void Cluster::jump_syncer_clock(Seconds by, std::uint32_t shard) { impl_->jump_s
 void Cluster::plant(Plant plant) { impl_->plant = plant; }
 void Cluster::at(TimePoint time, std::function<void()> what) { impl_->call_at(time, std::move(what)); }
 
+const ClusterOptions& Cluster::options() const { return impl_->options; }
 SyncerCore* Cluster::syncer(std::uint32_t shard) { return impl_->syncers.at(shard).core.get(); }
 LearnerCore* Cluster::learner(std::size_t i) { return impl_->nodes[i].core.get(); }
+bool Cluster::grow(std::size_t i, const std::vector<TensorSpec>& tensors) { return impl_->grow(i, tensors); }
 void Cluster::finish_learner(std::size_t i, Seconds within_s, bool stays) { impl_->finish_learner(i, within_s, stays); }
 const Tensors& Cluster::anchors(std::size_t i) const { return impl_->nodes.at(i).anchor; }
 CtlReply Cluster::give_order(const Ctl& order, std::uint32_t shard) {

@@ -10,6 +10,7 @@
 #include <map>
 #include <memory>
 #include <optional>
+#include <set>
 #include <string>
 #include <vector>
 
@@ -54,6 +55,7 @@ struct LearnerSpec {
   std::optional<Link> link;        // its own; else that of the cluster
   bool late_copies = false;        // what it stages is there at its next boundary only, as from a device (not in lockstep)
   std::vector<Pause> pauses = {};  // one after the other
+  std::optional<Layout> layout = {};  // its own; else that of the cluster
 };
 
 using Tensors = std::vector<std::vector<float>>;  // by tensor of the layout
@@ -64,6 +66,16 @@ struct Training {
   std::function<void(std::size_t learner, Tensors& local)> begin;
   // One inner step on the parameters, in place; returns its tokens.
   std::function<std::uint64_t(std::size_t learner, Tensors& local)> step;
+};
+
+// Changes to what the cores are given, for set-ups and peers that must be refused. All may be empty.
+struct Hooks {
+  std::function<void(std::uint32_t shard, SyncerCoreOptions& options)> change_shard;  // at each start
+  std::function<void(std::size_t learner, LearnerCoreOptions& options)> change_learner;
+  // Changes a frame as it arrives. The invariants see it as it was sent.
+  std::function<void(bool to_syncer, std::uint32_t shard, Header& header, std::string& body)> tamper;
+  // Is told of every version that a shard wants stored. If it returns false, storing never ends.
+  std::function<bool(std::uint32_t shard, const Persist& version)> store;
 };
 
 struct ClusterOptions {
@@ -80,6 +92,8 @@ struct ClusterOptions {
   std::uint64_t payload_memory_bytes = 1ull << 30;  // of each shard
   double learning_rate = 0.05;
   Training training;  // empty: arrays that walk towards LearnerSpec::target
+  Hooks hooks;
+  std::set<std::string> unchecked;  // invariants that do not describe this run, by name
   bool light = false;         // one element of a tensor changes in a step, instead of all of them
   bool check_values = false;  // invariants recompute every merge, displacement and adoption, too; versions have digests
   bool keep_lines = true;     // records() and log_lines() grow
@@ -161,6 +175,8 @@ class Cluster {
   // Called inside run_until() when its time has come.
   void at(TimePoint time, std::function<void()> what);
 
+  // Adds tensors to the learner's model. Returns false while the learner waits at a boundary.
+  bool grow(std::size_t learner, const std::vector<TensorSpec>& tensors);
   // It delivers the rest of its work, and leaves. `stays`: as in FinishEvent.
   void finish_learner(std::size_t learner, Seconds within_s, bool stays = false);
   CtlReply give_order(const Ctl& order, std::uint32_t shard = 0);  // `diloco ctl`
@@ -168,6 +184,7 @@ class Cluster {
   std::vector<OutFrame> ask(const OutFrame& frame, std::uint32_t shard = 0);
 
   // Views.
+  const ClusterOptions& options() const;
   SyncerCore* syncer(std::uint32_t shard = 0);      // null while dead
   LearnerCore* learner(std::size_t learner);        // null while dead
   const std::vector<MergeRecord>& merges() const;   // of all shards, in order of time

@@ -104,6 +104,7 @@ struct Cluster::Impl {
   void push(TimePoint time, Event event);
   void handle(Event& event);
   void count(const Event& event);
+  void tamper(Event& event) const;
   void call_at(TimePoint time, std::function<void()> what);
   void set_alarm(Alarm& alarm, TimePoint deadline, EventKind kind, std::uint32_t node, std::uint32_t shard,
                  std::uint64_t life);
@@ -146,7 +147,7 @@ struct Cluster::Impl {
   void start_learner(std::size_t i);
   void kill_learner(std::size_t i);
   void freeze_learner(std::size_t i, bool frozen);
-  void first_parameters(std::size_t i);
+  void first_parameters(std::size_t i, const Layout& layout);
   void push_step(std::size_t i);  // its next one
   void push_pause(std::size_t i, std::size_t pause);
   void step(std::size_t i);
@@ -154,6 +155,7 @@ struct Cluster::Impl {
   void walk(std::size_t i);
   void finish_boundary(std::size_t i);
   void finish_learner(std::size_t i, Seconds within_s, bool stays);
+  bool grow(std::size_t i, const std::vector<TensorSpec>& tensors);
   void feed_learner(std::size_t i, const LearnerEvent& event);
   bool run(std::size_t i, LearnerAction& action);
   void stage(std::size_t i, const Stage& stage);

@@ -26,11 +26,11 @@ TimePoint end_of_work(LearnerNode& node, TimePoint from, Seconds work) {
 
 }  // namespace
 
-void Cluster::Impl::first_parameters(std::size_t i) {
+void Cluster::Impl::first_parameters(std::size_t i, const Layout& layout) {
   LearnerNode& node = nodes[i];
   Stream random(draw(options.seed, Purpose::kParameters, i, node.life));
   node.local.clear();
-  for (const auto& tensor : options.layout.tensors) {
+  for (const auto& tensor : layout.tensors) {
     std::vector<float> values(tensor.numel());
     for (auto& value : values) value = static_cast<float>(random.uniform(-0.5, 0.5));
     node.local.push_back(std::move(values));
@@ -51,13 +51,12 @@ void Cluster::Impl::start_learner(std::size_t i) {
   node.held.clear();
   node.alarm = {};
   node.peers.assign(kChannels * options.shards, 0);
-  first_parameters(i);
   LearnerCoreOptions core;
   core.learner_id = node.spec.id;
   core.host = "sim";
   core.pid = i + 1;
   core.incarnation = node.incarnation;
-  core.layout = options.layout;
+  core.layout = node.spec.layout.value_or(options.layout);
   core.endpoint_text = "sim";
   core.shards = options.shards;
   core.staging_bytes = options.settings.staging_bytes;
@@ -70,6 +69,8 @@ void Cluster::Impl::start_learner(std::size_t i) {
     }
     std::copy_n(bytes.begin() + static_cast<std::ptrdiff_t>(offset), out.size(), out.begin());
   };
+  if (options.hooks.change_learner) options.hooks.change_learner(i, core);
+  first_parameters(i, core.layout);
   node.core = std::make_unique<LearnerCore>(std::move(core));
   invariants.learner_starts(i, node.incarnation);
   update_well(i);
@@ -205,6 +206,14 @@ void Cluster::Impl::finish_learner(std::size_t i, Seconds within_s, bool stays) 
   finish_boundary(i);
 }
 
+bool Cluster::Impl::grow(std::size_t i, const std::vector<TensorSpec>& tensors) {
+  LearnerNode& node = nodes[i];
+  if (node.holding) return false;
+  for (const TensorSpec& tensor : tensors) node.anchor.push_back(node.local.emplace_back(tensor.numel(), 0.0f));
+  feed_learner(i, Grow{tensors});
+  return true;
+}
+
 void Cluster::Impl::feed_learner(std::size_t i, const LearnerEvent& event) {
   LearnerNode& node = nodes[i];
   if (!node.core) return;
@@ -255,6 +264,10 @@ bool Cluster::Impl::run(std::size_t i, LearnerAction& action) {
     node.rejected = true;
     update_well(i);
     if (options.keep_lines) logs.push_back(node.spec.id + ": rejected: " + rejected->reject.text);
+  } else if (auto* gave_up = std::get_if<GaveUp>(&action)) {
+    node.rejected = true;
+    update_well(i);
+    if (options.keep_lines) logs.push_back(node.spec.id + ": rejected: " + gave_up->text);
   }
   return false;
 }

@@ -22,6 +22,7 @@ void Cluster::Impl::start_syncer(std::uint32_t shard) {
   if (node.stored) core.saved = std::make_shared<SavedRun>(*node.stored);
   ++node.life;
   core.random = Stream(draw(options.seed, Purpose::kSyncerCore, (std::uint64_t{shard} << 32) + node.life));
+  if (options.hooks.change_shard) options.hooks.change_shard(shard, core);
   node.core = std::make_unique<SyncerCore>(std::move(core));
   node.alarm = {};
   node.clock_ahead = 0.0;
@@ -118,6 +119,7 @@ void Cluster::Impl::run(std::uint32_t shard, SyncerAction& action) {
     watch.runs_merge(*merge, done.result, *syncers[shard].core);
     run_later(shard, options.merge_s, EventKind::kMerge, std::move(done));
   } else if (auto* persist = std::get_if<Persist>(&action)) {
+    if (options.hooks.store && !options.hooks.store(shard, *persist)) return;
     watch.persists(*persist);
     if (options.keeps_state) store(shard, *persist);
     run_later(shard, options.persist_s, EventKind::kPersist, Persisted{persist->fragment, persist->state->version});

@@ -29,6 +29,7 @@ RunBooks::RunBooks(const ClusterOptions& given) : options(given), settings(given
 }
 
 void RunBooks::fail(const char* invariant, std::string text) {
+  if (options.unchecked.contains(invariant)) return;
   if (violations.size() < kMostViolations) violations.push_back({invariant, std::move(text), event, now});
 }
 
@@ -75,6 +76,7 @@ void ShardInvariants::starts() {
   at.opened.clear();
   at.quorum_s = at.sync_s = -1.0;
   at.epoch = 0;
+  at.planned = 0;
   at.open_rounds = 0;
   at.stopped = false;
   for (const FragmentId p : at.own) {

@@ -217,6 +217,7 @@ struct ShardInvariants::Impl {
 
   std::unordered_map<Incarnation, std::unique_ptr<LifeBooks>>& lives = run.lives;
   std::vector<FragmentBooks>& fragments = run.fragments;
+  std::size_t planned = 0;                     // fragments in the plan of this life of the shard
   std::vector<FragmentId> own;                 // by the plan
   std::map<SessionId, SessionBooks> sessions;  // live ones of this life of the shard
   std::map<PeerId, Introduction> hellos;

@@ -502,16 +502,19 @@ void ShardInvariants::Impl::on_order(const std::string& order) {
   }
 }
 
-// The same of every shard and in every life.
+// The same of every shard and in every life, except that the model may grow.
 void ShardInvariants::Impl::on_plan(const nlohmann::json& line) {
   const auto& plan = line["fragments"];
-  if (fragments.empty()) {
-    fragments.resize(plan.size());
-    for (FragmentId p = 0; p < plan.size(); ++p) fragments[p].shard = plan[p]["shard"];
+  while (fragments.size() < plan.size()) {
+    const std::uint32_t owner = plan[fragments.size()]["shard"];
+    fragments.emplace_back().shard = owner;
   }
-  if (plan.size() != fragments.size()) return fail("own_shard", fmt::format("shard {} has a plan of its own", shard));
-  own.clear();
-  for (FragmentId p = 0; p < fragments.size(); ++p) {
+  for (auto& [id, session] : sessions) {
+    for (auto* flags : {&session.ordered, &session.waited_for, &session.armed}) flags->resize(fragments.size());
+    session.adopted.resize(fragments.size());
+  }
+  if (planned == 0) own.clear();
+  for (auto p = static_cast<FragmentId>(std::exchange(planned, plan.size())); p < plan.size(); ++p) {
     if (plan[p]["shard"] != fragments[p].shard) fail("own_shard", fmt::format("shard {} has a plan of its own", shard));
     if (fragments[p].shard != shard) continue;
     own.push_back(p);

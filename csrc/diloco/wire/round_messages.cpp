@@ -106,7 +106,7 @@ std::uint64_t get(Bytes bytes, std::size_t offset, std::size_t width) {
   return value;
 }
 
-std::nullopt_t refuse(std::string* why, const std::string& text) {
+std::nullopt_t refuse_step(std::string* why, const std::string& text) {
   if (why) *why = text;
   return std::nullopt;
 }
@@ -127,7 +127,7 @@ std::string encode(const Step& m) {
 
 std::optional<Step> decode_step(Bytes bytes, std::string* why) {
   if (bytes.size() < kStepFixed) {
-    return refuse(why, "STEP: has " + std::to_string(bytes.size()) + " bytes, at least 32 are needed");
+    return refuse_step(why, "STEP: has " + std::to_string(bytes.size()) + " bytes, at least 32 are needed");
   }
   Step m;
   m.clock = get(bytes, 0, 8);
@@ -136,7 +136,7 @@ std::optional<Step> decode_step(Bytes bytes, std::string* why) {
   const std::uint64_t count = get(bytes, 24, 8);
   const std::size_t rest = bytes.size() - kStepFixed;
   if (rest % kStepEach != 0 || count != rest / kStepEach) {
-    return refuse(why, "STEP: announces " + std::to_string(count) + " adoptions in " + std::to_string(rest) + " bytes");
+    return refuse_step(why, "STEP: announces " + std::to_string(count) + " adoptions in " + std::to_string(rest) + " bytes");
   }
   m.adopted.reserve(count);
   for (std::size_t at = kStepFixed; at < bytes.size(); at += kStepEach) {

@@ -4,15 +4,21 @@ target_sources(diloco_core_tests PRIVATE
   catch_up_test.cpp
   changes_test.cpp
   ctl_test.cpp
+  downlink_changes_test.cpp
   end_test.cpp
   faults_test.cpp
   feedback_test.cpp
+  growth_random_test.cpp
   hostile_test.cpp growth_hostile_test.cpp
   joins_test.cpp
   lives_test.cpp
   quorum_cases_test.cpp
   relay_test.cpp
   resume_test.cpp
+  saved_run_test.cpp
+  shards_faults_test.cpp
+  shards_refusal_test.cpp
+  shards_steady_test.cpp
   shards_test.cpp
   simulate_test.cpp
   slow_links_test.cpp

@@ -205,13 +205,6 @@ TEST(Stay, ItEndsWithItsTimeLimitOrWithoutASyncer) {
   EXPECT_TRUE(said(cluster, "has not come back merged: the syncer is away"));
 }
 
-// Two invariants presume that every step has tokens: they count steps by tokens, and expect work from every learner that steps.
-void expect_sound_with_idle_steps(const Cluster& cluster) {
-  for (const Violation& violation : cluster.violations()) {
-    EXPECT_TRUE(violation.invariant == "counters" || violation.invariant == "no_starvation") << violation.text;
-  }
-}
-
 // `idle(learner, step)`: that step has no tokens.
 ClusterOptions with_idle_steps(const std::function<bool(std::size_t, std::uint64_t)>& idle, std::uint32_t quorum, std::uint32_t overlap) {
   ClusterOptions options = with_settings({1.0, 1.0}, {{"mode", "lockstep"}});
@@ -222,6 +215,8 @@ ClusterOptions with_idle_steps(const std::function<bool(std::size_t, std::uint64
     for (auto& tensor : local) tensor[0] += 0.01F;
     return 100;
   };
+  // These presume that every step has tokens: they count steps by tokens, and expect work from every learner that steps.
+  options.unchecked = {"counters", "no_starvation"};
   return options;
 }
 
@@ -234,7 +229,7 @@ TEST(IdleWindows, InLockstepALearnerWithoutTokensHoldsNobodyUp) {
     EXPECT_LT(cluster.longest_hold(0), 1.0);
     cluster.run_until(240.0);
     EXPECT_GT(merges_with(cluster, "learner-1", 0, 170.0), 4U);
-    expect_sound_with_idle_steps(cluster);
+    expect_sound(cluster);
   }
 }
 
@@ -245,7 +240,7 @@ TEST(IdleWindows, InLockstepTheRunGoesOnAfterAllWereWithoutTokens) {
     EXPECT_GT(cluster.steps(0), 170U);
     EXPECT_GT(merges_with(cluster, "learner-0", 0, 120.0), 4U);
     EXPECT_GT(merges_with(cluster, "learner-1", 0, 120.0), 4U);
-    expect_sound_with_idle_steps(cluster);
+    expect_sound(cluster);
   }
 }
 

@@ -12,12 +12,6 @@
 namespace diloco::sim {
 namespace {
 
-std::size_t lines_with(const Cluster& cluster, const std::string& words) {
-  const auto& lines = cluster.log_lines();
-  return static_cast<std::size_t>(std::count_if(
-      lines.begin(), lines.end(), [&](const std::string& line) { return line.find(words) != std::string::npos; }));
-}
-
 std::size_t merges_after(const Cluster& cluster, TimePoint t) {
   return static_cast<std::size_t>(std::count_if(cluster.merges().begin(), cluster.merges().end(),
                                                 [&](const MergeRecord& merge) { return merge.at > t; }));

@@ -24,14 +24,6 @@ void expect_owners_merge(Cluster& cluster, const Plan& plan) {
   for (const auto& merge : cluster.merges()) EXPECT_EQ(merge.shard, plan.fragments.at(merge.fragment).shard);
 }
 
-std::vector<FragmentId> fragments_of(const Plan& plan, std::uint32_t shard) {
-  std::vector<FragmentId> out;
-  for (FragmentId p = 0; p < plan.size(); ++p) {
-    if (plan.fragments[p].shard == shard) out.push_back(p);
-  }
-  return out;
-}
-
 TEST(Shards, ShareTheFragmentsAndMergeEverybody) {
   for (const std::uint32_t shards : {2u, 3u, 6u}) {
     Cluster cluster(shards_of(shards, {1.0, 1.3, 2.0}));

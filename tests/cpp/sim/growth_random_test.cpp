@@ -3,9 +3,9 @@
 #include <algorithm>
 #include <random>
 
-#include "core/shard_harness.h"
+#include "sim/clusters.h"
 
-namespace diloco::test {
+namespace diloco::sim {
 namespace {
 
 class RandomGrowth : public ::testing::TestWithParam<std::uint64_t> {};
@@ -13,7 +13,10 @@ class RandomGrowth : public ::testing::TestWithParam<std::uint64_t> {};
 TEST_P(RandomGrowth, KeepsTheInvariants) {
   std::mt19937_64 random(GetParam());
   const auto pick = [&](std::uint64_t n) { return random() % n; };
-  Settings settings = short_run();
+  ClusterOptions options = short_run(1, 3);
+  options.seed = GetParam();
+  options.unchecked = {};
+  Settings& settings = options.settings;
   settings.sync_every = 8;
   settings.num_fragments = 2;
   settings.overlap_steps = 1;
@@ -27,30 +30,29 @@ TEST_P(RandomGrowth, KeepsTheInvariants) {
     settings.grace = Grace::kNone;
     settings.min_quorum = 1;
   }
-  ShardHarness run(settings, 1, 3, GetParam());
-  run.start();
+  Cluster run(options);
 
   struct Event {
     TimePoint at;
     std::function<bool()> what;  // false: later
   };
   std::vector<Event> events;
-  for (std::size_t i = 0; i < run.learners(); ++i) {
+  for (std::size_t i = 0; i < options.learners.size(); ++i) {
     std::vector<std::string> names = {"head", "tail"};
     if (pick(2)) std::swap(names[0], names[1]);
     const TimePoint first = 20.0 + static_cast<double>(pick(100)), second = first + static_cast<double>(1 + pick(60));
     for (const auto& [at, name] : {std::pair(first, names[0]), std::pair(second, names[1])}) {
-      events.push_back({at, [&run, i, name = name] { return run.grow(i, {{name, {3}}, {name + ".bias", {2, 2}}}); }});
+      events.push_back({at, [&run, i, name = name] { return run.grow(i, {{name, {3}, Dtype::kF32, {}}, {name + ".bias", {2, 2}, Dtype::kF32, {}}}); }});
     }
-    events.push_back({20.0 + static_cast<double>(pick(200)), [&run, i, channel = static_cast<Channel>(pick(2))] {
-                        run.feed_learner(i, ChannelDown{channel, "cable", 0});
+    events.push_back({20.0 + static_cast<double>(pick(200)), [&run, i] {
+                        run.cut_connections(i, 0);
                         return true;
                       }});
   }
   for (std::uint64_t n = pick(3); n > 0; --n) {
     events.push_back({40.0 + static_cast<double>(pick(160)), [&run] {
-                        run.kill_shard(0);
-                        run.start_shard(0);
+                        run.kill_syncer(0);
+                        run.start_syncer(0);
                         return true;
                       }});
   }
@@ -59,24 +61,24 @@ TEST_P(RandomGrowth, KeepsTheInvariants) {
     std::erase_if(events, [t](const Event& event) { return event.at < t && event.what(); });
   }
   EXPECT_TRUE(events.empty());
-  EXPECT_TRUE(run.ends().empty()) << run.ends().front();
+  EXPECT_TRUE(ends(run).empty()) << ends(run).front();
   Plan longest;
-  for (std::size_t i = 0; i < run.learners(); ++i) {
-    const LearnerStats stats = run.learner(i).stats();
+  for (std::size_t i = 0; i < options.learners.size(); ++i) {
+    const LearnerStats stats = run.learner(i)->stats();
     std::uint64_t sum = stats.tokens_merged + stats.tokens_outstanding + stats.tokens_absent;
     for (const auto& [reason, tokens] : stats.discarded) sum += tokens;
     EXPECT_EQ(sum, stats.tokens * stats.versions.size()) << "learner " << i;
-    EXPECT_GE(stats.steps, 200u) << "learner " << i << " holds for " << run.learner(i).holding_for();
+    EXPECT_GE(stats.steps, 200u) << "learner " << i << " holds for " << run.learner(i)->holding_for();
     for (FragmentId p = 0; p < 2; ++p) {
-      EXPECT_GT(run.merged_since(380.0, p, "learner-" + std::to_string(i)), 0u) << "learner " << i << " fragment " << p;
+      EXPECT_GT(merges_with(run, "learner-" + std::to_string(i), p, 380.0), 0u) << "learner " << i << " fragment " << p;
     }
-    if (run.learner(i).plan()->size() > longest.size()) longest = *run.learner(i).plan();
+    if (run.learner(i)->plan()->size() > longest.size()) longest = *run.learner(i)->plan();
   }
   EXPECT_GT(longest.size(), 2u);
-  run.expect_sound(longest);
+  expect_sound(run);
 }
 
 INSTANTIATE_TEST_SUITE_P(Seeds, RandomGrowth, ::testing::Range<std::uint64_t>(1, 61));
 
 }  // namespace
-}  // namespace diloco::test
+}  // namespace diloco::sim

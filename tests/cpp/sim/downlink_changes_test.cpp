@@ -1,21 +1,21 @@
 // Compressed downlink: a learner follows changes, and whoever has missed one is sent the whole. That all who have adopted a
-// version hold the same to the bit is looked at by the harness, at every adoption.
-#include "core/shard_harness.h"
+// version hold the same to the bit is looked at by the invariants, at every adoption.
+#include "sim/clusters.h"
 
-namespace diloco::test {
+namespace diloco::sim {
 namespace {
 
-Settings compressed(WireDtype downlink) {
-  Settings settings = short_run();
-  settings.downlink_dtype = downlink;
-  return settings;
+ClusterOptions compressed(WireDtype downlink, std::uint32_t shards, std::size_t learners) {
+  ClusterOptions options = short_run(shards, learners);
+  options.settings.downlink_dtype = downlink;
+  return options;
 }
 
 struct Sent {
   std::uint64_t images = 0, changes = 0;
 };
-Sent sent(ShardHarness& run, std::uint32_t shard = 0) {
-  const auto downlink = run.status(shard)["downlink"];
+Sent sent(Cluster& run, std::uint32_t shard = 0) {
+  const auto downlink = status(run, shard)["downlink"];
   return {downlink["images"], downlink["changes"]};
 }
 
@@ -23,8 +23,7 @@ class Changes : public ::testing::TestWithParam<std::tuple<WireDtype, std::uint3
 
 TEST_P(Changes, WhoIsUpToDateFollowsThemAndNobodyElse) {
   const auto [downlink, shards] = GetParam();
-  ShardHarness run{compressed(downlink), shards, 3};
-  run.start();
+  Cluster run(compressed(downlink, shards, 3));
   run.run_until(200.0);
   Sent before;
   for (std::uint32_t s = 0; s < shards; ++s) {
@@ -44,7 +43,7 @@ TEST_P(Changes, WhoIsUpToDateFollowsThemAndNobodyElse) {
   }
   EXPECT_GE(after.images, before.images + 6);
   EXPECT_GT(after.changes, before.changes);
-  run.expect_sound(*run.learner(0).plan());
+  expect_sound(run);
 }
 
 INSTANTIATE_TEST_SUITE_P(Codecs, Changes,
@@ -53,8 +52,7 @@ INSTANTIATE_TEST_SUITE_P(Codecs, Changes,
                                             ::testing::Values(1u, 2u)));
 
 TEST(Changes, AnUncompressedDownlinkSendsNone) {
-  ShardHarness run{compressed(WireDtype::kBf16), 1, 2};
-  run.start();
+  Cluster run(compressed(WireDtype::kBf16, 1, 2));
   run.run_until(100.0);
   EXPECT_EQ(sent(run).changes, 0u);
   EXPECT_GT(sent(run).images, 0u);
@@ -62,24 +60,23 @@ TEST(Changes, AnUncompressedDownlinkSendsNone) {
 
 // With a syncer that loses its state, the weights that learners hold are the shadow: everything goes on from there.
 TEST(Changes, ASyncerWithoutStateTakesTheShadowBack) {
-  ShardHarness run{compressed(WireDtype::kInt4), 1, 3};
-  run.start();
+  Cluster run(compressed(WireDtype::kInt4, 1, 3));
   run.run_until(100.0);
-  run.kill_shard(0);
+  run.kill_syncer(0);
   run.run_until(110.0);
-  run.start_shard(0);
+  run.start_syncer(0);
   run.run_until(200.0);
-  EXPECT_GT(run.lines_with("the global weights are recovered"), 0u);
+  EXPECT_GT(lines_with(run, "the global weights are recovered"), 0u);
   EXPECT_GT(sent(run).changes, 6u);
-  run.expect_sound(*run.learner(0).plan());
+  expect_sound(run);
 }
 
 // What no syncer of ours does: a change to another version than the learner holds. Added to what it holds it would be wrong
 // for ever, so it is not taken, and the learner introduces itself again.
 TEST(Changes, OneToAnotherVersionIsNotTaken) {
-  ShardHarness run{compressed(WireDtype::kInt8), 1, 2};
+  ClusterOptions options = compressed(WireDtype::kInt8, 1, 2);
   std::uint64_t changes = 0, forged = 0;
-  run.tamper = [&](bool to_syncer, std::uint32_t, Header& header, std::string& body) {
+  options.hooks.tamper = [&](bool to_syncer, std::uint32_t, Header& header, std::string& body) {
     if (to_syncer || header.type != MessageType::kBegin) return;
     std::string why;
     auto begin = decode_begin(std::as_bytes(std::span(body)), &why);
@@ -89,30 +86,30 @@ TEST(Changes, OneToAnotherVersionIsNotTaken) {
     begin->previous.n += forged % 2 ? 1 : -1;
     body = encode(*begin);
   };
-  run.start();
+  Cluster run(options);
   run.run_until(200.0);
   EXPECT_GT(forged, 2u);
-  EXPECT_EQ(run.lines_with("a change to version"), forged);
-  EXPECT_GT(run.learner(0).stats().reconnects + run.learner(1).stats().reconnects, 2u);
+  EXPECT_EQ(lines_with(run, "a change to version"), forged);
+  EXPECT_GT(run.learner(0)->stats().reconnects + run.learner(1)->stats().reconnects, 2u);
   EXPECT_GT(sent(run).changes, 10 * forged / 2);
-  run.expect_sound(*run.learner(0).plan());
+  expect_sound(run);
 }
 
 // Nor are changes taken where the settings say that there are none.
 TEST(Changes, OneThatNobodyAskedForIsAViolation) {
-  ShardHarness run{compressed(WireDtype::kF32), 1, 1};
-  run.tamper = [&](bool to_syncer, std::uint32_t, Header& header, std::string& body) {
+  ClusterOptions options = compressed(WireDtype::kF32, 1, 1);
+  options.hooks.tamper = [&](bool to_syncer, std::uint32_t, Header& header, std::string& body) {
     if (to_syncer || header.type != MessageType::kBegin) return;
     std::string why;
     auto begin = decode_begin(std::as_bytes(std::span(body)), &why);
     begin->kind = PayloadKind::kChange;
     body = encode(*begin);
   };
-  run.start();
+  Cluster run(options);
   run.run_until(20.0);
-  EXPECT_GT(run.lines_with("sent a bad BEGIN: not an image"), 0u);
-  EXPECT_EQ(run.learner(0).stats().adoptions, 0u);
+  EXPECT_GT(lines_with(run, "sent a bad BEGIN: not an image"), 0u);
+  EXPECT_EQ(run.learner(0)->stats().adoptions, 0u);
 }
 
 }  // namespace
-}  // namespace diloco::test
+}  // namespace diloco::sim
