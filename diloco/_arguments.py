@@ -62,3 +62,13 @@ def flag(name: str, value: Any) -> bool:
     if value not in (True, False, None):
         raise TypeError(f"{name}: expected True or False, got {value!r}")
     return bool(value)
+
+
+def token_count(tokens: Any) -> int:
+    try:
+        count = int(tokens)
+        if count == tokens and 0 <= count < 1 << 63:
+            return count
+    except (TypeError, ValueError, OverflowError):
+        pass
+    raise ValueError(f"expected a whole number of tokens, at least 0, got {tokens!r}")

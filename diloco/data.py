@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Sa
 
 from diloco._errors import logger
 from diloco.collective import CollectiveLearner
-from diloco.learner import Learner
+from diloco.learner import Learner, runtime_of
 from diloco.optimizer import DiLoCoOptimizer
 
 __all__ = ["ShareLoader"]
@@ -137,7 +137,7 @@ class ShareLoader:
         member = learner.learner if isinstance(learner, DiLoCoOptimizer) else learner
         if isinstance(member, CollectiveLearner):
             raise ValueError("resume: collective mode has no syncer that counts tokens; load the loader's state_dict()")
-        samples = member._of_leader(lambda: self._samples_trained(member, tokens))
+        samples = runtime_of(member).context.of_leader(lambda: self._samples_trained(member, tokens))
         if samples:
             per_epoch = None if self._is_stream else self._cutter().used(self._size())
             self._previous = self._position = divmod(samples, per_epoch) if per_epoch else (0, samples)
@@ -162,6 +162,15 @@ class ShareLoader:
                 mean,
             )
         return round(trained / mean)
+
+    @property
+    def moved(self) -> bool:
+        """Whether anything but the first batch has been read, or a position has been set."""
+        return self._previous != (0, 0)
+
+    def state_before_last_batch(self) -> dict[str, Any]:
+        """state_dict() for a caller that reads one batch ahead."""
+        return self._state(self._previous)
 
     def _state(self, position: _Position) -> dict[str, Any]:
         return self._order() | {"epoch": position[0], "position": position[1]}
@@ -306,9 +315,9 @@ def _index_and_count(name: str, value: Any) -> tuple[int, int]:
 
 
 def _tokens_trained(learner: Learner) -> int:
-    """Of all incarnations of this learner id. The syncer's ledger counts every token once per fragment."""
+    """Of all incarnations of this learner id."""
     try:
-        status = learner._status()
+        status = runtime_of(learner).context.status()
     except ConnectionError as error:
         logger.warning(
             "[%s] cannot ask the syncer how much this learner has trained (%s); if it was restarted, it repeats its "
@@ -317,5 +326,4 @@ def _tokens_trained(learner: Learner) -> int:
             error,
         )
         return 0
-    processed = sum(row["ledger"]["processed"] for row in status["learners"] if row["id"] == learner.learner_id)
-    return int(processed) // max(len(status["fragments"]), 1)
+    return int(status["trained"].get(learner.learner_id, 0))

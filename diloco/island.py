@@ -19,14 +19,14 @@ import torch
 import torch.distributed as dist
 from torch.distributed import ProcessGroup
 
+from diloco._dist.dtensor import is_sharded
+from diloco._dist.groups import Group, group_of
+from diloco._dist.island_model import Copy, Holding, IslandModel, Spec, collision
+from diloco._dist.parallelism import box_of, refuse_fsdp1, stage_indices
+from diloco._dist.rendezvous import Meeting, gather
+from diloco._dist.replicas import REMEDY, ReplicaCheck, describe
 from diloco._errors import logger
-from diloco._island_model import Copy, Holding, IslandModel, Spec, collision
-from diloco._meeting import Meeting, gather
 from diloco._native import _C
-from diloco._parallelism import box_of, refuse_fsdp1, stage_indices
-from diloco._process_groups import Group, group_of
-from diloco._replicas import REMEDY, ReplicaCheck, describe
-from diloco._sharded import is_sharded
 from diloco.parameters import Named, Parameter
 
 # A group of ranks; None: the default group, if there is one; False: this process alone.

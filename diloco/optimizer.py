@@ -12,20 +12,22 @@ from typing import Any, NoReturn
 import torch
 from torch.optim import Optimizer
 
-from diloco import config
-from diloco._eager import eager
+from diloco._arguments import token_count
 from diloco._errors import logger, name_list
-from diloco._inner_checkpoint import in_our_order, load_keeping_precision, names_in_order, without_numpy
-from diloco._inner_state import InnerReset, is_initialising_call
-from diloco._masters import Masters, paired
-from diloco._nested import all_ones, groups_with_modes, in_eval_mode, to_train_mode
-from diloco._outer_state import OuterState
-from diloco._saved import check, check_format, counters_only
-from diloco._scaler import caller, refuse_second_division
-from diloco._several import Several, inner_ones
-from diloco.island import Ranks
-from diloco.learner import Learner, _token_count, disconnected_stats
-from diloco.parameters import Named, Parameter, added, notice_buffers, of_optimizer, repeatable
+from diloco._learner.context import LearnerContext
+from diloco._learner.eager import eager
+from diloco._learner.options import Selection, takes_options
+from diloco._learner.runtime import Runtime
+from diloco._optim.combined import Several, inner_ones
+from diloco._optim.inner_checkpoint import in_our_order, load_keeping_precision, names_in_order, without_numpy
+from diloco._optim.inner_state import InnerReset, is_initialising_call
+from diloco._optim.nested import all_ones, groups_with_modes, in_eval_mode, to_train_mode
+from diloco._optim.outer_state import OuterState
+from diloco._optim.scaler import caller, refuse_second_division
+from diloco._values.masters import Masters, paired
+from diloco.learner import Learner, disconnected_stats, runtime_of
+from diloco.parameters import Named, added, notice_buffers, of_optimizer, repeatable
+from diloco.recovery.save import check, check_format, counters_only
 from diloco.recovery.state import Recovery, Stateful
 
 # Optimizers that are wrapped right now.
@@ -54,55 +56,30 @@ class DiLoCoOptimizer(Optimizer):
 
     _inner: Optimizer
     _learner: Learner | None
+    _runtime: Runtime  # the learner's; a copy has neither
     _names: dict[int, str]
     _model: Named
     _tokens: Callable[[], int] | None
     _reset: InnerReset
 
+    @takes_options
     def __init__(
         self,
         optimizer: Optimizer | Sequence[Optimizer],
         model: Named,
         syncer: str | None = None,
         *,
-        learner_id: str | None = None,
-        run_id: str | None = None,
         tokens: Callable[[], int] | None = None,
-        ledger_dir: str | os.PathLike[str] | None = None,
-        key_file: str | os.PathLike[str] | None = None,
-        syncer_key_file: str | os.PathLike[str] | None = None,
-        give_up_after_s: float = 0.0,
-        join_timeout_s: float = 10.0,
-        island: Ranks = None,
-        masters: Masters = None,
-        **settings: config.SettingValue,
+        **options: Any,
     ) -> None:
-        self._wrap(
-            optimizer,
-            model,
-            tokens,
-            lambda model, parameters: Learner._of(
-                model,
-                parameters,
-                syncer=syncer,
-                learner_id=learner_id,
-                run_id=run_id,
-                ledger_dir=ledger_dir,
-                keys=config.key_files(key_file, syncer_key_file),
-                give_up_after_s=give_up_after_s,
-                join_timeout_s=join_timeout_s,
-                island=island,
-                settings=settings,
-            ),
-            masters,
-        )
+        self._wrap(optimizer, model, tokens, lambda chosen: Learner(chosen, syncer, **options), options.get("masters"))
 
     def _wrap(
         self,
         optimizer: Optimizer | Sequence[Optimizer],
         model: Named,
         tokens: Callable[[], int] | None,
-        make_learner: Callable[[Named, list[Parameter]], Learner],
+        make_learner: Callable[[Selection], Learner],
         masters: Masters = None,
     ) -> None:
         optimizer = _checked_inner(optimizer)
@@ -116,9 +93,10 @@ class DiLoCoOptimizer(Optimizer):
         self._adopt_inner(optimizer)
         self._model = model
         self._tokens = tokens
-        self._learner = make_learner(model, parameters)
-        self._learner._attach(optimizer, masters)
-        self._reset = InnerReset(optimizer, self._learner._weights.copies)
+        self._learner = make_learner(Selection(model, parameters))
+        self._runtime = runtime_of(self._learner)
+        self._runtime.attach(optimizer, masters)
+        self._reset = InnerReset(optimizer, self._runtime.context.weights.copies)
         ours = {id(p) for group in optimizer.param_groups for p in group["params"]}
         self._names = {id(p.tensor) if id(p.tensor) in ours else id(p.in_model): p.name for p in parameters}
         me = weakref.ref(self)
@@ -183,9 +161,9 @@ class DiLoCoOptimizer(Optimizer):
         the same ones (see Learner.add_parameters); they need a name, in the model or given with the group."""
         self._inner.add_param_group(param_group)
         if self._learner is not None:
-            self._take_in(self._learner, self._inner.param_groups[-1]["params"])
+            self._take_in(self._runtime.context, self._inner.param_groups[-1]["params"])
 
-    def _take_in(self, learner: Learner, tensors: list[torch.Tensor]) -> None:
+    def _take_in(self, learner: LearnerContext, tensors: list[torch.Tensor]) -> None:
         """Those of them that are trained from now on. A warning tells, once, how many cannot be synchronised."""
         new = [p for p in tensors if p.requires_grad and id(p) not in self._names and id(p) not in self._alone]
         if not new:
@@ -196,9 +174,9 @@ class DiLoCoOptimizer(Optimizer):
             for group in groups
             for p, name in zip(group["params"], group.get("param_names", ()), strict=False)
         }
-        why = learner._cannot_grow()
-        found = [] if why else added(self._model, new, given, learner._parameters)
-        learner._add(found)
+        why = learner.cannot_grow()
+        found = [] if why else added(self._model, new, given, learner.parameters)
+        self._runtime.add(found)
         self._names |= {id(parameter.tensor): parameter.name for parameter in found}
         alone = [p for p in new if id(p) not in self._names]
         self._alone |= {id(p) for p in alone}
@@ -234,20 +212,20 @@ class DiLoCoOptimizer(Optimizer):
 
     def _begin_step(self, closure: Callable[[], Any] | None) -> tuple[Callable[[], Any] | None, bool]:
         """The closure to use, and whether the step only creates state. A step that is refused here changes nothing."""
-        learner = self._learner
+        learner = None if self._learner is None else self._runtime.context
         if learner is not None and learner.closed:
             self._refuse(learner)
         if self._optimizer_step_pre_hooks:
             closure = self._run_pre_hooks(closure)
-        if learner is not None and learner._weights.wants_before_step:
-            learner._weights.before_step()
+        if learner is not None and learner.weights.wants_before_step:
+            learner.weights.before_step()
         initialising = closure is None and not self._inner.state and is_initialising_call(self._inner.param_groups)
         self._stepping = True
         return closure, initialising
 
     @staticmethod
-    def _refuse(learner: Learner) -> NoReturn:
-        learner._check_process()
+    def _refuse(learner: LearnerContext) -> NoReturn:
+        learner.check_process()
         raise RuntimeError(
             "this DiLoCoOptimizer is closed; expected no step after close(). "
             "Go on with its inner optimizer (.inner), or wrap that again."
@@ -265,16 +243,16 @@ class DiLoCoOptimizer(Optimizer):
         if self._learner is None:
             return
         if self._forgotten:
-            self._say_fresh_window(self._learner)
-        result = self._learner._step(self._take_tokens(), self._lr())
-        if self._learner._came_round:
-            self._look_at_groups(self._learner)
+            self._say_fresh_window(self._runtime.context)
+        result = self._runtime.step(self._take_tokens(), self._lr())
+        if self._runtime.came_round:
+            self._look_at_groups(self._runtime.context)
         if result.reset:
             refused = set(result.reset)
-            outcome = self._reset.apply([p for p in self._learner._parameters if p.tensor in refused])
-            self._learner._warn(f"a contribution was refused; the global values are back and {outcome}")
+            outcome = self._reset.apply([p for p in self._runtime.context.parameters if p.tensor in refused])
+            self._runtime.context.warn(f"a contribution was refused; the global values are back and {outcome}")
 
-    def _look_at_groups(self, learner: Learner) -> None:
+    def _look_at_groups(self, learner: LearnerContext) -> None:
         """What is synchronised must be what is trained. Not at every step: it walks over all parameters."""
         tensors = [p for group in self._inner.param_groups for p in group["params"]]
         trained = {id(p) for p in tensors}
@@ -296,7 +274,7 @@ class DiLoCoOptimizer(Optimizer):
 
     def _take_tokens(self) -> int:
         if self._tokens is not None:
-            return _token_count(self._tokens())
+            return token_count(self._tokens())
         if self._counts_tokens:
             tokens, self._pending_tokens = self._pending_tokens, 0
             return tokens
@@ -314,7 +292,7 @@ class DiLoCoOptimizer(Optimizer):
 
     def _add_tokens(self, n: int) -> None:
         self._counts_tokens = True
-        self._pending_tokens += _token_count(n)
+        self._pending_tokens += token_count(n)
 
     # ---- the learner ----
 
@@ -381,7 +359,7 @@ class DiLoCoOptimizer(Optimizer):
 
         All ranks of an island call them together; the same comes out on each. `full`: whole tensors on the CPU in place
         of DTensors, for one file that rank 0 writes."""
-        return OuterState(self, full)
+        return OuterState(partial(self._outer_state_together, full), self._load_outer_state_dict)
 
     def _outer_state_dict(self) -> dict[str, Any]:
         own = counters_only(**self._earlier) if self._learner is None else self._learner.state_dict()
@@ -390,7 +368,7 @@ class DiLoCoOptimizer(Optimizer):
     def _outer_state_together(self, full: bool) -> dict[str, Any]:
         if self._learner is None:
             return self._outer_state_dict()
-        return self._learner._state_together(self._pending_tokens, full)
+        return self._runtime.state_together(self._pending_tokens, full)
 
     def _load_outer_state_dict(self, own: dict[str, Any]) -> None:
         first = True
@@ -414,7 +392,7 @@ class DiLoCoOptimizer(Optimizer):
         state["diloco"] = self._outer_state_dict()
         if self._learner is not None:
             state["diloco"]["names"] = names_in_order(self._inner, self._names)
-            state["diloco"]["masters"] = list(self._learner._weights.copies.places)
+            state["diloco"]["masters"] = list(self._runtime.context.weights.copies.places)
         for post_hook in self._optimizer_state_dict_post_hooks.values():
             changed = post_hook(self, state)
             state = state if changed is None else changed
@@ -431,7 +409,7 @@ class DiLoCoOptimizer(Optimizer):
         if self._learner is None:
             self._inner.load_state_dict(state_dict)
         else:
-            self._load_inner(self._learner, state_dict, own)
+            self._load_inner(self._runtime.context, state_dict, own)
         if own is not None:
             self._load_outer_state_dict(own)
         elif self._learner is not None:
@@ -439,22 +417,22 @@ class DiLoCoOptimizer(Optimizer):
         for hook in self._optimizer_load_state_dict_post_hooks.values():
             hook(self)
 
-    def _load_inner(self, learner: Learner, state_dict: dict[str, Any], own: dict[str, Any] | None) -> None:
-        learner._weights.check_open("load_state_dict()")
-        if own is not None or learner._island is not None:
+    def _load_inner(self, learner: LearnerContext, state_dict: dict[str, Any], own: dict[str, Any] | None) -> None:
+        learner.weights.check_open("load_state_dict()")
+        if own is not None or learner.island is not None:
             check(learner, own)  # before anything is changed
-        state_dict = in_our_order(state_dict, own or {}, self._inner, self._names, learner._warn)
-        learner._weights.search()
-        learner._weights.copies.expect((own or {}).get("masters", ()))
-        load_keeping_precision(self._inner, state_dict, learner._parameters, same_model=own is not None)
+        state_dict = in_our_order(state_dict, own or {}, self._inner, self._names, learner.warn)
+        learner.weights.search()
+        learner.weights.copies.expect((own or {}).get("masters", ()))
+        load_keeping_precision(self._inner, state_dict, learner.parameters, same_model=own is not None)
         if in_eval_mode(self._inner):
-            if not learner._ever_adopted():
+            if not learner.ever_adopted():
                 to_train_mode(self._inner)  # the model still has the averaged weights that were saved with this state
             for group in groups_with_modes(self._inner):
                 group["train_mode"] = True
-        learner._weights.rewritten(complete=False)
+        learner.weights.rewritten(complete=False)
 
-    def _say_fresh_window(self, learner: Learner) -> None:
+    def _say_fresh_window(self, learner: LearnerContext) -> None:
         self._forgotten = False
         logger.warning(
             "[%s] the state_dict that was loaded has no 'diloco' entry: a fresh window starts from the global weights, "
@@ -484,7 +462,7 @@ def _was_stepped(wrapper: weakref.ref[DiLoCoOptimizer], *_: object) -> None:
     opt = wrapper()
     if opt is None or opt._stepping or opt._learner is None or opt._learner.closed:
         return
-    opt._learner._weights.trust()
+    opt._runtime.context.weights.trust()
     opt._stepped_directly += 1
     if opt._stepped_directly == 1:
         logger.warning(

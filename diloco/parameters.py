@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor, nn
 
+from diloco._dist.dtensor import is_sharded, like, local
 from diloco._errors import describe_tensor, logger, name_list
-from diloco._overlap import refuse_overlap
-from diloco._sharded import is_sharded, like, local
+from diloco._values.overlap import refuse_overlap
 
 Named = nn.Module | Mapping[str, Tensor] | Iterable[tuple[str, Tensor]]
 

@@ -10,9 +10,9 @@ import threading
 import time
 from types import FrameType
 
-from diloco import _exit
 from diloco._arguments import seconds
 from diloco._errors import logger
+from diloco._learner import exit
 from diloco.optimizer import in_a_step
 
 _GOODBYE_S = 1.0  # for what follows the delivery
@@ -55,31 +55,31 @@ class _Leave:
         self._again = threading.Timer(flush_s / 2, signal.pthread_kill, [threading.get_ident(), signal.SIGTERM])
 
     def __call__(self, number: int, _: FrameType | None) -> None:
-        islands = _exit.ask_islands_to_finish(self._flush_s)
-        if islands or _exit.one_is_closing():
+        islands = exit.ask_islands_to_finish(self._flush_s)
+        if islands or exit.one_is_closing():
             signal.signal(number, lambda *_: None)
-            _exit.after_close = self._leave_after_the_last_island
+            exit.after_close = self._leave_after_the_last_island
             threading.Thread(target=self._watch, args=[self._meet_s if islands else 0.0], daemon=True).start()
             return
-        if self._deadline is None and not in_a_step() and _exit.one_holds_other_values():
+        if self._deadline is None and not in_a_step() and exit.one_holds_other_values():
             self._wait_for_a_step()
             return
         signal.signal(number, signal.SIG_DFL)
         if in_a_step():  # half-changed weights are nobody's work
-            _exit.after_step = self._leave
+            exit.after_step = self._leave
         else:
             self._leave()
 
     def _wait_for_a_step(self) -> None:
         """After a step the parameters are trained weights again. If none comes in time, the signal is repeated."""
         self._deadline = time.monotonic() + self._flush_s
-        _exit.after_step = _exit.after_close = self._leave
+        exit.after_step = exit.after_close = self._leave
         self._again.start()
 
     def _leave_after_the_last_island(self) -> None:
-        if _exit.ask_islands_to_finish(self._flush_s):
+        if exit.ask_islands_to_finish(self._flush_s):
             return
-        _exit.after_close = None
+        exit.after_close = None
         if isinstance(error := sys.exc_info()[1], Exception):  # the process ends before Python would print it
             logger.warning("after SIGTERM training ended with an error", exc_info=error)
         self._leave()
@@ -87,7 +87,7 @@ class _Leave:
     def _watch(self, meet_s: float) -> None:
         """Keeps the stated time, whatever the main thread does."""
         time.sleep(meet_s)
-        if _exit.ask_islands_to_finish(self._flush_s):
+        if exit.ask_islands_to_finish(self._flush_s):
             why = f"the ranks have not reached a common step in {meet_s:g} s; choose a meet_s longer than two steps"
         else:
             time.sleep(self._flush_s + _GOODBYE_S)
@@ -97,9 +97,9 @@ class _Leave:
 
     def _leave(self) -> None:
         self._again.cancel()
-        _exit.after_close = None
+        exit.after_close = None
         deadline = self._deadline or time.monotonic() + self._flush_s
-        _exit.close_learners(lambda: max(0.0, deadline - time.monotonic()))
+        exit.close_learners(lambda: max(0.0, deadline - time.monotonic()))
         _end_by_sigterm()
 
 

@@ -9,8 +9,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from diloco import _exit, config
+from diloco import config
 from diloco._arguments import address, flag, path, seconds, whole_number
+from diloco._learner import exit
 from diloco._native import _C
 
 _MOST_THREADS = 1024
@@ -77,7 +78,7 @@ class Syncer:
             from_snapshot=path("from_snapshot", from_snapshot),
             capture=path("capture", capture),
         )
-        _exit.close_syncer_at_exit(self)
+        exit.close_syncer_at_exit(self)
 
     @property
     def endpoint(self) -> str:
@@ -115,6 +116,3 @@ class Syncer:
 
     def __getstate__(self) -> object:
         raise TypeError("a diloco.Syncer is a running server and cannot be copied or pickled")
-
-    def _close_at_exit(self) -> None:
-        self.stop(0.0)

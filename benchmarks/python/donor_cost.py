@@ -49,7 +49,7 @@ def measure(million: int) -> dict[str, float]:
         donor.inner.step()
         steps = [donor.step() for _ in range(12 * H)]
         staging = statistics.median(took for took, done in steps[4 * H :] if done == {"stage"})
-        giver, answers = donor.learner._giver, []
+        giver, answers = donor.learner._runtime.giver, []
         answer = giver.answer
 
         def timed(step: int) -> None:

@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 
 from diloco._native import _C
-from diloco._safetensors import lay_out
 from diloco.config import key_files
+from diloco.recovery.safetensors_header import lay_out
 
 Named = tuple[str, Tensor, list[str], str]  # name, f32 values, other names of the same tensor, dtype of the parameter
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from diloco.learner import runtime_of
 from diloco.optimizer import DiLoCoOptimizer
 from diloco.recovery.state import Stateful
 
@@ -13,7 +14,7 @@ def first_step(optimizer: DiLoCoOptimizer, schedulers: Sequence[Stateful], resum
     shared = {f"scheduler {number}": scheduler for number, scheduler in enumerate(schedulers)}
     if resumed_at == 0:
         return optimizer.recover(shared=shared, patience_s=patience_s).step
-    learner = optimizer.learner
-    learner._state.shared = shared
-    learner._before.steps = resumed_at - learner._steps  # a checkpoint from before it was a learner does not say
+    context = runtime_of(optimizer.learner).context
+    context.state.shared = shared
+    context.before.steps = resumed_at - context.steps  # a checkpoint from before it was a learner does not say
     return resumed_at

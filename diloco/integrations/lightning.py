@@ -183,7 +183,7 @@ class DiLoCoCallback(Callback):
             if self._share is None:
                 warn_of_equal_batches(self.optimizer, "DiLoCoCallback()")
             return
-        if self._has_position or any(loader._previous != (0, 0) for loader in shared):
+        if self._has_position or any(loader.moved for loader in shared):
             return  # a checkpoint, or the user, has set the position
         if len(loaders) > 1:
             logger.warning(
@@ -329,4 +329,4 @@ def _take_back_prefetched(trainer: Trainer, checkpoint: dict[str, Any]) -> None:
     stateful = [loader for loader in trainer.fit_loop._combined_loader.flattened if hasattr(loader, "state_dict")]
     for state, loader in zip(states, stateful, strict=True):
         if isinstance(loader, ShareLoader):
-            state.update(loader._state(loader._previous))
+            state.update(loader.state_before_last_batch())

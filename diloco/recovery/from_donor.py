@@ -4,20 +4,18 @@ parameter, then their schedule. Runs on rank 0, before its first step."""
 from __future__ import annotations
 
 import json
+import os
 import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from diloco._errors import logger
-from diloco._report import machine
+from diloco._learner.context import LearnerContext
 from diloco.recovery.line import Line, chunks
 from diloco.recovery.parcel import joined, unpack
 from diloco.recovery.state import Moments
-
-if TYPE_CHECKING:
-    from diloco.learner import Learner
 
 Item = tuple[str, list[str], int]  # a parameter, keys of its state, their bytes
 
@@ -30,8 +28,8 @@ class Donations:
     """Gives {"learner", "moments"} whenever parameters are complete and verified, and last {"learner", "schedule"}; or,
     when no donor is left, {"trouble"}. All moments of one parameter come from one donor."""
 
-    def __init__(self, learner: Learner, patience_s: float) -> None:
-        self._learner, self._state, self._patience_s = learner, learner._state, patience_s
+    def __init__(self, learner: LearnerContext, patience_s: float) -> None:
+        self._learner, self._state, self._patience_s = learner, learner.state, patience_s
         names = {parameter.name for parameter in self._state.parameters} | self._state.foreign
         self._missing = names if self._state.optimizer else set()
         self._failed: dict[int, tuple[int, int]] = {}  # by incarnation: how things stood when it was asked
@@ -55,12 +53,12 @@ class Donations:
 
     def _standing(self) -> tuple[int, int]:
         """Who has failed gets another turn in a new session, where it may have been the syncer's fault."""
-        stats = self._learner._c.stats()
+        stats = self._learner.native.stats()
         return stats["epoch"], stats["reconnects"]
 
     def _connect(self) -> tuple[Line, list[dict[str, Any]]]:
-        line = Line(self._learner._syncer, self._patience_s, self._learner._keys)
-        return line, json.loads(line.donors_for(self._learner._c.incarnation()))
+        line = Line(self._learner.syncer, self._patience_s, self._learner.keys)
+        return line, json.loads(line.donors_for(self._learner.native.incarnation()))
 
     def _next_donor(self) -> dict[str, Any] | None:
         """The fit one that has trained longest. Waits for unfit ones, and for all to be back after a lost syncer."""
@@ -88,11 +86,14 @@ class Donations:
         masters = [str(name) for index in indices for name in index["outline"].get("masters", ())]
         once = {(item[0], *item[1]): item for index in indices for item in index["items"]}
         items: list[Item] = [item for item in once.values() if item[0] in self._missing]
-        if max((size for _, _, size in items), default=0) > machine()["memory_bytes"] // 4:
+        if (
+            max((size for _, _, size in items), default=0)
+            > os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") // 4
+        ):
             raise ValueError("one of its moments is more than a quarter of this machine's memory")
         left = Counter(name for name, _, _ in items)
         begun: Moments = {}
-        for batch in self._with_progress(_batches(items, 4 * self._learner._c.largest_fragment())):
+        for batch in self._with_progress(_batches(items, 4 * self._learner.native.largest_fragment())):
             request = json.dumps([(name, keys) for name, keys, _ in batch])
             answers = self._read(donor, lines, request, sum(size for _, _, size in batch))
             for (name, keys, _), values in zip(batch, answers, strict=True):

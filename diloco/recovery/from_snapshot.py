@@ -3,34 +3,32 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
-from diloco import _resume
 from diloco._errors import logger, name_list
-from diloco._saved import part_of
+from diloco._learner.context import LearnerContext
+from diloco.recovery.load import Replay, steps_again
 from diloco.recovery.parcel import joined, unpack
+from diloco.recovery.save import part_of
 from diloco.recovery.snapshot import read_index, verify
 from diloco.recovery.state import Moments, Recovery
 
-if TYPE_CHECKING:
-    from diloco.learner import Learner
 
-
-def choose(learner: Learner, folder: Path) -> dict[str, Any] | None:
+def choose(learner: LearnerContext, folder: Path) -> dict[str, Any] | None:
     """Whose files this learner would take; None if no learner is in the snapshot. Under "first": they are its own, and
     this is its first life since, the only one in which the work in them has certainly not been merged. ValueError for
     a snapshot that is damaged, or that the run does not come from."""
-    choice = learner._of_leader(lambda: _choose(learner, folder))
+    choice = learner.of_leader(lambda: _choose(learner, folder))
     if "fault" in choice:
         raise ValueError(choice["fault"])
     return choice or None
 
 
-def restore(learner: Learner, folder: Path, choice: dict[str, Any]) -> Recovery:
+def restore(learner: LearnerContext, folder: Path, choice: dict[str, Any]) -> tuple[Recovery, Replay | None]:
     """ValueError, before anything is changed, if the state does not fit."""
-    state, whose = learner._state, choice["whose"]
+    state, whose = learner.state, choice["whose"]
     *parts, schedule = (unpack(folder / name) for name in choice["files"])
     leader, account = parts[0], parts[0]["account"]
     try:
@@ -41,34 +39,35 @@ def restore(learner: Learner, folder: Path, choice: dict[str, Any]) -> Recovery:
     for name in (parameter.name for parameter in state.parameters):  # one whole tensor at a time
         if (found := joined([part["moments"].get(name) for part in parts])) is not None:
             moments |= state.fitted({name: found})
-    learner._weights.copies.expect([name for part in parts for name in part["outline"].get("masters", ())])
+    learner.weights.copies.expect([name for part in parts for name in part["outline"].get("masters", ())])
     state.load_moments(moments)
     if account["steps"] > 0 and (shortfall := state.shortfall(moments)):
-        learner._warn(shortfall)
+        learner.warn(shortfall)
     state.load_schedule(schedule)
     if whose == learner.learner_id:
         _load_own(learner, leader["own"])
+    replay = None
     if choice["first"]:
         _put_back(learner, parts, choice["merged_to"])
-        _resume.count_again(learner, account, _resume.steps_again(account, choice["stats"], choice["mode"]))
-    return Recovery("snapshot", account["steps"], (whose,))
+        replay = Replay(account, steps_again(account, choice["stats"], choice["mode"]))
+    return Recovery("snapshot", account["steps"], (whose,)), replay
 
 
-def _choose(learner: Learner, folder: Path) -> dict[str, Any]:
+def _choose(learner: LearnerContext, folder: Path) -> dict[str, Any]:
     try:
         index = read_index(folder)
-        if not learner._has_global_weights():
+        if not learner.has_global_weights():
             raise ValueError(
                 f"snapshot '{folder}' goes on top of the run's weights, and they have not come; start the syncer at "
-                f"{learner._syncer} with --from-snapshot, or raise patience_s"
+                f"{learner.syncer} with --from-snapshot, or raise patience_s"
             )
-        seen, stats = learner._status(), learner._c.stats()
+        seen, stats = learner.status(), learner.native.stats()
         began_from = seen["snapshot"]["began_from"]
         behind = any(now[1] < then[1] for now, then in zip(stats["versions"], index["versions"], strict=False))
         taken_since = index["versions"][0][0] == stats["epoch"]
         if behind or not (began_from in ("", index["id"]) or taken_since):
             raise ValueError(
-                f"the run at {learner._syncer} does not come from snapshot '{folder}'; give the syncer "
+                f"the run at {learner.syncer} does not come from snapshot '{folder}'; give the syncer "
                 "(--from-snapshot) and the learners the same one"
             )
         if not index["learners"]:
@@ -84,9 +83,9 @@ def _choose(learner: Learner, folder: Path) -> dict[str, Any]:
     return entry | {"whose": whose, "others": others, "first": first, "mode": seen["mode"], "stats": stats}
 
 
-def _load_own(learner: Learner, ranks: list[bytes]) -> None:
+def _load_own(learner: LearnerContext, ranks: list[bytes]) -> None:
     saved = unpack(ranks[learner.rank]) if len(ranks) == learner.ranks else {}
-    for name, holder in learner._state.own.items():
+    for name, holder in learner.state.own.items():
         if name in saved:
             holder.load_state_dict(saved[name])
         else:
@@ -95,11 +94,11 @@ def _load_own(learner: Learner, ranks: list[bytes]) -> None:
 
 
 @torch.no_grad()
-def _put_back(learner: Learner, parts: list[dict[str, Any]], merged_to: list[int]) -> None:
+def _put_back(learner: LearnerContext, parts: list[dict[str, Any]], merged_to: list[int]) -> None:
     """local = Θ - (u - d): u the displacement at the cut, d the sent copy of it that the snapshot's weights contain, if
     any. So what was on its way up is kept, and what was on its way down does not count twice."""
     dropped = []
-    for index, parameter in enumerate(learner._parameters):
+    for index, parameter in enumerate(learner.parameters):
         works = [part["work"][parameter.name] for part in parts if parameter.name in part["work"]]
         if not works:
             continue
@@ -111,7 +110,7 @@ def _put_back(learner: Learner, parts: list[dict[str, Any]], merged_to: list[int
             dropped.append(parameter.name)
             continue
         u, *d = (part_of(joined([work["copies"][step] for work in works]), parameter) for step in steps)
-        parameter.real.copy_(learner._c.anchor(index, parameter.real) - (u - d[0] if d else u))
+        parameter.real.copy_(learner.native.anchor(index, parameter.real) - (u - d[0] if d else u))
     if dropped:
         logger.warning(
             "[%s] unmerged work on %s is dropped: it cannot be told from what the snapshot's weights contain",

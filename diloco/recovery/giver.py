@@ -12,10 +12,10 @@ from typing import Any
 
 import torch
 
+from diloco._dist.dtensor import is_sharded
+from diloco._dist.parallelism import box_of
 from diloco._errors import logger
 from diloco._native import _C
-from diloco._parallelism import box_of
-from diloco._sharded import is_sharded
 from diloco.island import Island
 from diloco.recovery.parcel import Shard, as_bytes, as_tensor, pack
 from diloco.recovery.pool import Pool, byte_count

@@ -16,11 +16,11 @@ import safetensors.torch
 import torch
 from torch import Tensor
 
+from diloco._dist.dtensor import is_sharded, local
+from diloco._dist.parallelism import box_of
 from diloco._native import _C
-from diloco._parallelism import box_of
-from diloco._safetensors import DTYPES, lay_out
-from diloco._sharded import is_sharded, local
 from diloco.parameters import Parameter, has_plain_storage
+from diloco.recovery.safetensors_header import DTYPES, lay_out
 
 
 @dataclass(frozen=True)

@@ -5,48 +5,52 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any, NamedTuple
 
 from diloco._errors import logger
-from diloco._resume import wait_for_weights
+from diloco._learner.context import LearnerContext
 from diloco.recovery.from_donor import Donations
 from diloco.recovery.from_snapshot import choose, restore
+from diloco.recovery.load import Replay, wait_for_weights
 from diloco.recovery.parcel import as_tensor, pack, unpack
 from diloco.recovery.roll_call import RollCall
 from diloco.recovery.state import Moments, Recovery
 
-if TYPE_CHECKING:
-    from diloco.learner import Learner
+
+class Recovered(NamedTuple):
+    result: Recovery
+    replay: Replay | None = None
+    roll_call: RollCall | None = None
 
 
-def recover(learner: Learner, snapshot: Path | None, patience_s: float) -> Recovery:
-    for name, holder in [*learner._state.shared.items(), *learner._state.own.items()]:
+def recover(learner: LearnerContext, snapshot: Path | None, patience_s: float) -> Recovered:
+    for name, holder in [*learner.state.shared.items(), *learner.state.own.items()]:
         _check_travels(name, holder)
     _check_stages(learner)
     wait_for_weights(learner, patience_s)
     choice = choose(learner, snapshot) if snapshot else None
     if snapshot and choice and choice["first"]:
-        if learner.rank == 0 and choice["others"]:
-            learner._roll_call = RollCall(learner, choice["others"], snapshot, patience_s)
-        return restore(learner, snapshot, choice)
-    if not choice and learner._of_leader(lambda: _run_is_new(learner)):
-        return Recovery("fresh", 0, ())
+        restored, replay = restore(learner, snapshot, choice)
+        others = choice["others"] if learner.rank == 0 else []
+        return Recovered(restored, replay, RollCall(learner, others, snapshot, patience_s) if others else None)
+    if not choice and learner.of_leader(lambda: _run_is_new(learner)):
+        return Recovered(Recovery("fresh", 0, ()))
     moments: Moments = {}
     donors: list[str] = []
     for news in _on_all_ranks(learner, patience_s):
-        learner._weights.copies.expect(news.get("masters", ()))
-        moments |= learner._state.fitted(news.get("moments", {}))
+        learner.weights.copies.expect(news.get("masters", ()))
+        moments |= learner.state.fitted(news.get("moments", {}))
         if (news.get("moments") or "schedule" in news) and news["learner"] not in donors:
             donors.append(news["learner"])
-    learner._state.load_moments(moments)
-    learner._c.join(0.0, learner._write_log)  # the versions that have come meanwhile
+    learner.state.load_moments(moments)
+    learner.native.join(0.0, learner.write_log)  # the versions that have come meanwhile
     if "schedule" in news:
-        if news["schedule"]["step"] > 0 and (shortfall := learner._state.shortfall(moments)):
-            learner._warn(shortfall)
-        learner._state.load_schedule(news["schedule"])
-        return Recovery("donor", news["schedule"]["step"], tuple(donors))
+        if news["schedule"]["step"] > 0 and (shortfall := learner.state.shortfall(moments)):
+            learner.warn(shortfall)
+        learner.state.load_schedule(news["schedule"])
+        return Recovered(Recovery("donor", news["schedule"]["step"], tuple(donors)))
     if snapshot and choice:
-        restored = restore(learner, snapshot, choice)
+        restored, _ = restore(learner, snapshot, choice)
         logger.warning(
             "[%s] no donor (%s): moments and schedule are those of '%s' at step %d in snapshot '%s', whatever the run "
             "has done since",
@@ -56,16 +60,16 @@ def recover(learner: Learner, snapshot: Path | None, patience_s: float) -> Recov
             restored.step,
             snapshot,
         )
-        return restored
+        return Recovered(restored)
     logger.warning(
         "[%s] no donor (%s): training begins with fresh moments for %d of %d parameters, and its schedule at step 0. "
         "If there is a snapshot of this run, give it as snapshot=",
         learner.learner_id,
         news["trouble"],
-        len(learner._parameters) - len(moments),
-        len(learner._parameters),
+        len(learner.parameters) - len(moments),
+        len(learner.parameters),
     )
-    return Recovery("fresh", 0, tuple(donors))
+    return Recovered(Recovery("fresh", 0, tuple(donors)))
 
 
 def _check_travels(name: str, holder: Any) -> None:
@@ -78,10 +82,10 @@ def _check_travels(name: str, holder: Any) -> None:
         raise TypeError(f"recover: the state_dict() of '{name}' cannot travel: {error}") from None
 
 
-def _check_stages(learner: Learner) -> None:
-    if learner._island is None or not learner._state.foreign:
+def _check_stages(learner: LearnerContext) -> None:
+    if learner.island is None or not learner.state.foreign:
         return
-    first, *others = learner._island.gather(learner._state.alike_in_all_stages())
+    first, *others = learner.island.gather(learner.state.alike_in_all_stages())
     for rank, other in enumerate(others, 1):
         if other != first:
             raise ValueError(
@@ -91,13 +95,13 @@ def _check_stages(learner: Learner) -> None:
             )
 
 
-def _run_is_new(learner: Learner) -> bool:
-    return learner._has_global_weights() and not any(n for _, n in learner._c.stats()["versions"])
+def _run_is_new(learner: LearnerContext) -> bool:
+    return learner.has_global_weights() and not any(n for _, n in learner.native.stats()["versions"])
 
 
-def _on_all_ranks(learner: Learner, patience_s: float) -> Iterator[dict[str, Any]]:
+def _on_all_ranks(learner: LearnerContext, patience_s: float) -> Iterator[dict[str, Any]]:
     """What Donations gives to rank 0: replicas must have the same moments to the bit."""
-    island = learner._island
+    island = learner.island
     if island is None or island.rank == 0:
         for news in _donations(learner, patience_s):
             if island is not None:
@@ -110,7 +114,7 @@ def _on_all_ranks(learner: Learner, patience_s: float) -> Iterator[dict[str, Any
             return
 
 
-def _donations(learner: Learner, patience_s: float) -> Iterator[dict[str, Any]]:
-    if learner._c.stats()["state"] == "connecting":
-        return iter([{"trouble": f"no syncer at {learner._syncer}"}])
+def _donations(learner: LearnerContext, patience_s: float) -> Iterator[dict[str, Any]]:
+    if learner.native.stats()["state"] == "connecting":
+        return iter([{"trouble": f"no syncer at {learner.syncer}"}])
     return iter(Donations(learner, patience_s))

@@ -5,13 +5,10 @@ from __future__ import annotations
 import threading
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from diloco._errors import logger, name_list
+from diloco._learner.context import LearnerContext
 from diloco.status import status
-
-if TYPE_CHECKING:
-    from diloco.learner import Learner
 
 _ANSWER_S = 0.5
 
@@ -19,10 +16,10 @@ _ANSWER_S = 0.5
 class RollCall:
     """Learners start at different times, so the syncer is asked once after `patience_s`, or at close() if earlier."""
 
-    def __init__(self, learner: Learner, expected: list[str], snapshot: Path, patience_s: float) -> None:
+    def __init__(self, learner: LearnerContext, expected: list[str], snapshot: Path, patience_s: float) -> None:
         self._learner_id, self._expected, self._snapshot = learner.learner_id, expected, snapshot
-        key_file, syncer_key_file = learner._keys
-        self._status = partial(status, learner._syncer, _ANSWER_S, key_file=key_file, syncer_key_file=syncer_key_file)
+        key_file, syncer_key_file = learner.keys
+        self._status = partial(status, learner.syncer, _ANSWER_S, key_file=key_file, syncer_key_file=syncer_key_file)
         self._answered = False
         self._timer = threading.Timer(patience_s, self._ask)
         self._timer.daemon = True

@@ -13,6 +13,7 @@ from torch import distributed, nn
 
 import diloco
 from diloco import config
+from diloco._learner.collective import CollectiveRuntime
 
 T = TypeVar("T")
 TIMEOUT_S = 20.0
@@ -116,10 +117,12 @@ class RankOptimizer(diloco.CollectiveDiLoCoOptimizer):
         tokens: Callable[[], int] | None = None,
         **settings: Any,
     ) -> None:
-        def connect(model: Any, parameters: Any) -> diloco.CollectiveLearner:
+        def connect(chosen: Any) -> diloco.CollectiveLearner:
             learner = diloco.CollectiveLearner.__new__(diloco.CollectiveLearner)
             texts = config.setting_texts(settings, "a test", ())
-            learner._connect(model, parameters, groups.data, groups.control, on_device, texts)
+            learner._begin(
+                CollectiveRuntime(chosen, groups.data, groups.control, on_device, texts), chosen, chosen, None
+            )
             return learner
 
         self._wrap(optimizer, model, tokens, connect)

@@ -95,8 +95,8 @@ def while_it_stands(donor: diloco.DiLoCoOptimizer, call: Callable[[], T]) -> T:
     step = donor.stats()["total_steps"] + 1
 
     def answer() -> None:
-        donor.learner._c.boundary(1, 0.0, lambda: None)
-        donor.learner._giver.answer(step)
+        donor.learner._runtime.context.native.boundary(1, 0.0, lambda: None)
+        donor.learner._runtime.giver.answer(step)
         time.sleep(0.002)  # the pace of a step
 
     while donor.stats()["contributions_merged"] < 4:

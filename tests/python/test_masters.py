@@ -13,7 +13,7 @@ from torch import nn
 from toys import QUICK, small_model
 
 import diloco
-from diloco._samples import Sample
+from diloco._values.samples import Sample
 
 KINDS = {
     "in state, lazy": InState,
@@ -143,7 +143,9 @@ def test_equal_copies_are_paired_only_where_their_order_is_certain(nobody):
     model = nn.ParameterList([nn.Parameter(torch.zeros(3, dtype=torch.bfloat16)) for _ in range(2)])
     copies = [nn.Parameter(torch.zeros(3)) for _ in range(2)]
     with wrap(torch.optim.SGD(copies), model, nobody) as opt:
-        assert [id(parameter.tensor) for parameter in opt.learner._parameters] == [id(one) for one in copies]
+        assert [id(parameter.tensor) for parameter in opt.learner._runtime.context.parameters] == [
+            id(one) for one in copies
+        ]
     with pytest.raises(ValueError, match="pass masters="):
         wrap(torch.optim.SGD([{"params": copies[1:]}, {"params": copies[:1]}]), model, nobody)
 

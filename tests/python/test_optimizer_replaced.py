@@ -16,7 +16,7 @@ from torch.optim import swa_utils
 from toys import LOCKSTEP, QUICK, loss_of, small_model, snapshot, train_step
 
 import diloco
-from diloco._replaced import Watch
+from diloco._learner.watch import Watch
 from diloco.parameters import collect
 
 NESTEROV = {"outer_optimizer": "nesterov", "outer_lr": 0.7, "outer_momentum": 0.9}

@@ -101,7 +101,7 @@ def two_donors(live, trainer):
 
 def test_a_silent_donor_is_replaced_after_the_deadline(live, trainer, caplog, monkeypatch):
     a, b = two_donors(live, trainer)
-    monkeypatch.setattr(a.opt.learner._giver, "answer", lambda _: None)
+    monkeypatch.setattr(a.opt.learner._runtime.giver, "answer", lambda _: None)
     c = trainer(live, "c")
     assert meanwhile(lambda: c.recover(patience_s=2.0), a.idle, b.idle).learners == ("b",)
     assert "donor 'a' is given up with 4 parameter(s) to go: it has sent nothing for 2 s" in caplog.text
@@ -187,11 +187,11 @@ def test_with_keys_only_a_learner_under_its_own_key_gets_state(run, donor, train
     a = donor(live, "a", **keys.files("a"))
     b = trainer(live, "b", **keys.files("b"))
     assert meanwhile(b.recover, a.idle).source == "donor"
-    assert len(b.opt.learner._status()["learners"]) == 2  # as load_state_dict() asks
+    assert len(b.opt.learner._runtime.context.status()["learners"]) == 2  # as load_state_dict() asks
     with closing(_C.ParcelLine(live.endpoint, 30.0, tuple(keys.files().values()))) as line:
         with pytest.raises(ConnectionError, match="with its own key"):
-            line.donors_for(b.opt.learner._c.incarnation())
-        line.ask(a.opt.learner._c.incarnation(), 0, "index")
+            line.donors_for(b.opt.learner._runtime.context.native.incarnation())
+        line.ask(a.opt.learner._runtime.context.native.incarnation(), 0, "index")
         with pytest.raises(ConnectionError, match="expected DONOR_OFFER or MARKER before"):
             list(chunks(line, 30.0))
 
@@ -202,8 +202,8 @@ def test_with_keys_only_a_learner_under_its_own_key_gets_state(run, donor, train
 def test_no_request_harms_the_donor(live, donor, trainer, name):
     a, b = donor(live, "a"), trainer(live, "b")
     with closing(_C.ParcelLine(live.endpoint, 30.0, ("", ""))) as line:
-        line.donors_for(b.opt.learner._c.incarnation())
-        line.ask(a.opt.learner._c.incarnation(), 0, name)
+        line.donors_for(b.opt.learner._runtime.context.native.incarnation())
+        line.ask(a.opt.learner._runtime.context.native.incarnation(), 0, name)
         with pytest.raises(ConnectionError, match="Error: "):
             meanwhile(lambda: list(chunks(line, 30.0)), a.step)
     assert meanwhile(b.recover, a.step).source == "donor"

@@ -17,7 +17,7 @@ from lives import ALONE, H, Life, same, syncer
 from toys import LOCKSTEP, QUICK, small_model
 
 import diloco
-from diloco import _resume
+from diloco.recovery import load as _resume
 
 
 def interrupted(

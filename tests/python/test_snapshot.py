@@ -100,7 +100,7 @@ def test_work_in_a_channel_at_the_cut_counts_exactly_once(syncer, tap, trainer, 
     frozen = [meanwhile(relay.hold(direction, "chunk").wait, step)]
 
     def release_after_the_cut():
-        if frozen and a.opt.learner._giver.kept:
+        if frozen and a.opt.learner._runtime.giver.kept:
             frozen.pop().release()
 
     entry = take(live, tmp_path / "s", step, release_after_the_cut)["learners"]["a"]
@@ -204,7 +204,7 @@ def test_a_learner_that_does_not_answer_is_named_and_the_copies_are_given_back(r
     said = capsys.readouterr()
     assert "learner 'still' is not in it (it has sent nothing for 2 s)" in said.err
     assert "4 fragments and 1 learner(s)" in said.out
-    while a.opt.learner._giver.kept or live.status()["snapshot"]["held"]:
+    while a.opt.learner._runtime.giver.kept or live.status()["snapshot"]["held"]:
         a.step()
     assert meanwhile(lambda: run_snapshot(live.endpoint, tmp_path / "t", 30.0, None, None), a.step, still.step) == 0
 

@@ -6,7 +6,9 @@
 #include <cstddef>
 #include <cstdint>
 #include <memory>
+#include <map>
 #include <optional>
+#include <string>
 #include <vector>
 
 #include "diloco/base/types.h"
@@ -38,11 +40,19 @@ struct RunModel {
   }
 };
 
+// What one incarnation of a learner has trained on, merged or not.
+struct Trained {
+  std::string learner;
+  std::uint64_t tokens = 0;
+};
+using TrainedTable = std::map<Incarnation, Trained>;
+
 struct SavedFragment {
   std::shared_ptr<const FragmentState> state;
   MergedTable merged;  // whose tokens are in it
   Clock clock = 0;     // of the round that made it
   std::uint64_t round = 0;
+  TrainedTable trained = {};  // of the whole run when this version was made; empty in a snapshot
 };
 
 struct SavedRun {

@@ -33,6 +33,9 @@ std::string header_of(const RunModel& model, FragmentId p, const SavedFragment& 
                             {"outer_steps", std::to_string(saved.state->outer_steps)},
                             {"clock", std::to_string(saved.clock)},
                             {"round", std::to_string(saved.round)}};
+  nlohmann::json trained = nlohmann::json::array();
+  for (const auto& [incarnation, row] : saved.trained) trained.push_back({incarnation, row.learner, row.tokens});
+  if (!trained.empty()) header["__metadata__"]["trained"] = trained.dump();
   std::uint64_t end = 0;
   const auto add = [&](const std::string& name, const char* dtype, const auto& shape, std::uint64_t bytes) {
     header[name] = {{"dtype", dtype}, {"shape", shape}, {"data_offsets", {end, end + bytes}}};
@@ -108,6 +111,9 @@ SavedFragment read_fragment(const std::string& directory, const StoredFile& file
     saved.clock = number("clock");
     saved.round = number("round");
     state->outer_steps = number("outer_steps");
+    for (const auto& row : nlohmann::json::parse(metadata.value("trained", "[]"))) {
+      saved.trained[row.at(0).get_ref<const std::uint64_t&>()] = {row.at(1), row.at(2).get_ref<const std::uint64_t&>()};
+    }
     rows = header.at("merged_to").at("shape").at(0).get_ref<const std::uint64_t&>();  // converts nothing
   } catch (const std::exception& error) {
     reader.fail(fmt::format("is damaged: {}", error.what()));

@@ -39,6 +39,42 @@ void expect_final_model(Cluster& cluster, std::size_t learner) {
   EXPECT_EQ(cluster.anchors(learner), cluster.global_parameters()) << learner;
 }
 
+TEST(EndOfRun, WorkThatFinishesWhileTheSyncerRecoversIsMerged) {
+  for (const bool keeps_state : {false, true}) {
+    ClusterOptions options = with_settings({1.0}, {{"preset", "pretrain"}});
+    options.settings.max_tokens = 6000;
+    options.keeps_state = keeps_state;
+    Cluster cluster(options);
+    cluster.at(55.5, [&] { cluster.kill_syncer(); });
+    cluster.at(65.0, [&] { cluster.start_syncer(); });
+    follow_budget(cluster, {0}, 100.0);
+    expect_sound(cluster);
+    expect_final_model(cluster, 0);
+    const LearnerStats stats = cluster.learner(0)->stats();
+    EXPECT_EQ(stats.tokens_merged, 6000 * stats.versions.size()) << keeps_state;
+  }
+}
+
+TEST(EndOfRun, ARestartedSyncerKnowsWhatEveryLearnerHasTrainedOn) {
+  ClusterOptions options = with_settings({1.0, 1.0}, {});
+  options.settings.max_tokens = kBudget;
+  options.keeps_state = true;
+  Cluster cluster(options);
+  cluster.at(100.5, [&] { cluster.kill_learner(1); });
+  follow_budget(cluster, {0}, 300.0);
+  const nlohmann::json trained = {{"learner-0", kBudget - 10000}, {"learner-1", 10000}};
+  const Tensors final_weights = cluster.global_parameters();
+  cluster.kill_syncer();
+  cluster.start_syncer();
+  EXPECT_EQ(status(cluster)["trained"], trained);
+  cluster.start_learner(1);
+  follow_budget(cluster, {1}, 400.0);
+  expect_sound(cluster);
+  EXPECT_EQ(cluster.steps(1), 0U);
+  EXPECT_EQ(status(cluster)["run_tokens"], kBudget);
+  EXPECT_EQ(cluster.anchors(1), final_weights);
+}
+
 TEST(EndOfRun, AllLearnersHoldTheSyncersWeightsAtTheEndOfTheBudget) {
   const std::vector<std::map<std::string, std::string>> runs = {
       {},

@@ -131,6 +131,11 @@ void Adoptions::adopt_as(FragmentId p, const ReadyImage& image, const AdoptPlan&
       [&](const SentImage& sent) { return (sent.gone && sent.staged.to <= merged_to) || sent.staged.base.epoch < image.version.epoch; });
   // What the old life held went down with it.
   if (image.version.epoch > fragment.adopted.epoch) fragments_.discard(fragments_[p].ledger.shrink_limbo(DiscardReason::kOverwritten));
+  if (how.drop == DiscardReason::kCarryLimit && !std::exchange(said_carry_limit_, true)) {
+    log(LogLevel::kInfo, fmt::format("fragment {}: work that stayed unmerged for more than max_carry_steps = {} is dropped. "
+                                     "stats()[\"discarded\"] counts this and later cases",
+                                     p, settings().carry_limit_steps()));
+  }
   if (how.drop) fragments_.drop_local_work(p, *how.drop);
   if (how.reset) {
     fragment.readopt.reset();

@@ -26,6 +26,7 @@ class Adoptions : Component {
   Staging& staging_;
   Uploads& uploads_;
   std::uint64_t count_ = 0;
+  bool said_carry_limit_ = false;
 };
 
 }  // namespace diloco::learner_core

@@ -78,7 +78,8 @@ void Leaving::say_unfinished() {
   }
   const auto open = std::ranges::find_if(links_, [](const ShardLink& link) { return !link.settled || !link.settled->empty(); });
   if (!context().stays() || open == links_.end()) return;
-  const std::string why = open->settled.value_or(open->up() ? "the time limit (flush_s) is over" : "the syncer is away");
+  const char* const cut_short = now() < *context().finish_by() ? "the wait was interrupted" : "the time limit (flush_s) is over";
+  const std::string why = open->settled.value_or(open->up() ? cut_short : "the syncer is away");
   std::uint64_t unmerged = 0;
   for (const auto& fragment : fragments_) unmerged = std::max(unmerged, fragment.ledger.outstanding(tokens()));
   if (unmerged == 0) {

@@ -25,7 +25,9 @@ void Bootstrap::take_up(const SavedRun& run) {
   context().leave_epochs(run.epoch);
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
     fragments_[p].saved = run.fragments.at(p);
-    if (fragments_[p].saved) rounds_.number_after(fragments_[p].saved->round);
+    if (!fragments_[p].saved) continue;
+    rounds_.number_after(fragments_[p].saved->round);
+    ledger_.take_up(fragments_[p].saved->trained);
   }
 }
 
@@ -77,6 +79,7 @@ void Bootstrap::maybe_recover(Session& session) {
     }
     if (slot.init_from == 0) {
       slot.gave_way = slot.state->version;
+      slot.due_since = 0.0;
       slot.state = nullptr;  // elect again; this learner now has the newest
       for (auto& [id, other] : sessions_.all()) {
         // Of an island some ranks may have all of it: it is finished there, or they would never adopt the same.

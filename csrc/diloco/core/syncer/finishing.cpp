@@ -13,7 +13,7 @@ void Finishing::on_finish(Session& session, const Header& header) {
   session.rest.emplace();
   if ((header.flags & kFinishStays) != 0) session.stay = {now(), static_cast<double>(header.offset) / 1000.0};
   for (FragmentId p = 0; p < session.fragments() && !budget_.ended(); ++p) {
-    if (fragments_.owns(p) && fragments_[p].state) session.rest->insert(p);
+    if (fragments_.owns(p)) session.rest->insert(p);
   }
 }
 

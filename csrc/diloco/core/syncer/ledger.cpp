@@ -34,6 +34,7 @@ Account& Ledger::account_for(Incarnation incarnation, const Hello& hello) {
       account.in_table = true;
     account.tokens = std::max(account.tokens, furthest(account.merged_to));  // the run has counted those
   }
+  account.tokens = std::max(account.tokens, stored_tokens(incarnation));
   account.learner = hello.learner_id;
   account.incarnation = incarnation;
   account.host = hello.host;
@@ -65,10 +66,32 @@ void Ledger::settle(Incarnation incarnation, FragmentId p, std::uint64_t to) {
     it->second.in_table = true;
     count_tokens(it->second, to);
   } else {
-    context().progress().add(to - std::min(to, furthest(merged_to)));
+    context().progress().add(to - std::min(to, std::max(furthest(merged_to), stored_tokens(incarnation))));
   }
   merged_to.resize(fragments_.plan().size(), 0);
   merged_to[p] = to;
+}
+
+// At the start, before anything else is counted.
+void Ledger::take_up(const TrainedTable& stored) {
+  for (const auto& [incarnation, row] : stored) {
+    if (row.tokens <= stored_tokens(incarnation)) continue;
+    context().progress().add(row.tokens - stored_tokens(incarnation));
+    stored_[incarnation] = row;
+  }
+}
+
+TrainedTable Ledger::trained() const {
+  TrainedTable table = stored_;
+  for (const auto& [incarnation, life] : past_) table[incarnation] = {life.learner, life.tokens};
+  for (const auto& [incarnation, account] : accounts_) table[incarnation] = {account.learner, account.tokens};
+  std::erase_if(table, [](const auto& row) { return row.second.tokens == 0; });
+  return table;
+}
+
+std::uint64_t Ledger::stored_tokens(Incarnation incarnation) const {
+  const auto row = stored_.find(incarnation);
+  return row == stored_.end() ? 0 : row->second.tokens;
 }
 
 // Lives with a successor shrink to what must be remembered, once nothing of theirs is held.
@@ -137,6 +160,7 @@ void Ledger::clear() {
   superseded_.clear();
   settled_.clear();
   past_.clear();
+  stored_.clear();
   context().progress() = {};
 }
 

@@ -33,6 +33,8 @@ class Ledger : InContext {
   void count_tokens(Life& life, std::uint64_t tokens);
   void settle(Incarnation incarnation, FragmentId p, std::uint64_t to);
   void settle_superseded(const std::set<Incarnation>& used);
+  void take_up(const TrainedTable& stored);
+  TrainedTable trained() const;
   MergedTable merged_table(FragmentId p) const;
   std::size_t incarnations() const;
   std::size_t incarnations_with(const MergedTable& table) const;
@@ -41,6 +43,7 @@ class Ledger : InContext {
   void clear();
 
  private:
+  std::uint64_t stored_tokens(Incarnation incarnation) const;
   void fit(Account& account, Clock clock) const;
 
   const FragmentTable& fragments_;
@@ -49,6 +52,7 @@ class Ledger : InContext {
   // Of all other incarnations: per fragment, merged_to. Their number grows with every kill, so a row is small.
   std::map<Incarnation, std::vector<std::uint64_t>> settled_;
   std::map<Incarnation, Life> past_;  // of those of them that said HELLO here; a merged table names the others
+  TrainedTable stored_;               // as the state directory had it; the run has counted these tokens
 };
 
 }  // namespace diloco::syncer_core

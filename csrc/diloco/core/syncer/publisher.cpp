@@ -22,6 +22,7 @@ void Publisher::persist(FragmentId p, SavedFragment saved) {
   Persist action{std::move(saved), p, nullptr};
   if (options().keeps_state) {
     if (action.merged.empty()) action.merged = ledger_.merged_table(p);
+    action.trained = ledger_.trained();
     action.model = fragments_.model();
   }
   emit(std::move(action));

@@ -54,6 +54,9 @@ std::string Status::json_text() const {
   out["waiting"] = waiting_text();
   out["rounds_merged"] = merging_.merged();
   out["run_tokens"] = context().progress().tokens;
+  std::map<std::string, std::uint64_t> trained;
+  for (const auto& [incarnation, row] : ledger_.trained()) trained[row.learner] += row.tokens;
+  out["trained"] = trained;
   out["ended"] = budget_.ended();
   out["paused"] = context().paused();
   out["snapshot"] = {{"began_from", bootstrap_.from_snapshot()}, {"held", relay_.held_colour()}};

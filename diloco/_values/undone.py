@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import torch
 
-from diloco._samples import Sample
+from diloco._values.samples import Sample
 
 # A step has undone an adoption if its squared distance to the values before the adoption is at most this share of its
 # squared distance to the adopted values. One step proves it for the whole model, several in a row for one parameter.

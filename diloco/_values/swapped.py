@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from diloco._samples import Sample, Sampler
+from diloco._values.samples import Sample, Sampler
 from diloco.parameters import Parameter
 
 _GAPS = 2  # between the first steps; a parameter that changes in each of them is edited by the training loop

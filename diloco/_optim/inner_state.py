@@ -10,10 +10,10 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from diloco._copies import Copies
+from diloco._dist.dtensor import local
 from diloco._errors import name_list
-from diloco._nested import all_ones, is_torchs, local_ones
-from diloco._sharded import local
+from diloco._optim.nested import all_ones, is_torchs, local_ones
+from diloco._values.copies import Copies
 from diloco.parameters import Parameter, has_plain_storage
 
 _NOT_ZERO_AT_FIRST = {"step_size", "mu_product", "eta"}  # in the state of Rprop, NAdam and ASGD

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, distributed
 from torch.distributed.device_mesh import DeviceMesh
 
-from diloco._meeting import Meeting
+from diloco._dist.rendezvous import Meeting
 
 Group = distributed.ProcessGroup | DeviceMesh
 

@@ -11,22 +11,23 @@ from typing import Protocol
 from weakref import WeakSet
 
 
-class Closeable(Protocol):
-    def _close_at_exit(self) -> None: ...
+class Stoppable(Protocol):
+    def stop(self, shutdown_s: float | None = None) -> object: ...
 
 
-class ClosesInChild(Closeable, Protocol):
-    def _after_fork(self) -> None: ...
-    def _ask_ranks_to_finish(self, within_s: float) -> bool: ...
-    def _holds_other_values(self) -> bool: ...
-    def _leave(self, within_s: float) -> None: ...
+class ClosesInChild(Protocol):
+    def close_at_exit(self) -> None: ...
+    def after_fork(self) -> None: ...
+    def ask_ranks_to_finish(self, within_s: float) -> bool: ...
+    def holds_other_values(self) -> bool: ...
+    def leave(self, within_s: float) -> None: ...
 
 
 after_step: Callable[[], None] | None = None  # called by learners at the end of a step
 after_close: Callable[[], None] | None = None  # and when they have closed
 
 _learners: WeakSet[ClosesInChild] = WeakSet()
-_syncers: WeakSet[Closeable] = WeakSet()
+_syncers: WeakSet[Stoppable] = WeakSet()
 _closing: list[None] = []  # one for each close() that is under way
 
 
@@ -34,7 +35,7 @@ def close_learner_at_exit(learner: ClosesInChild) -> None:
     _learners.add(learner)
 
 
-def close_syncer_at_exit(syncer: Closeable) -> None:
+def close_syncer_at_exit(syncer: Stoppable) -> None:
     _syncers.add(syncer)
 
 
@@ -42,7 +43,7 @@ def _after_fork() -> None:
     global after_close
     after_close = None
     for learner in _learners:
-        learner._after_fork()
+        learner.after_fork()
     _learners.clear()
     _syncers.clear()
     _closing.clear()
@@ -69,27 +70,29 @@ def one_is_closing() -> bool:
 
 def one_holds_other_values() -> bool:
     """Whether a learner's parameters have changed since its last step boundary."""
-    return any(learner._holds_other_values() for learner in list(_learners))
+    return any(learner.holds_other_values() for learner in list(_learners))
 
 
 def ask_islands_to_finish(within_s: float) -> int:
     """The number of learners that will close at one of their next steps, together with their other ranks."""
-    return sum(learner._ask_ranks_to_finish(within_s) for learner in list(_learners))
+    return sum(learner.ask_ranks_to_finish(within_s) for learner in list(_learners))
 
 
 def close_learners(flush_s: Callable[[], float]) -> None:
     """Closes every open learner, with the rest of its work; `flush_s` says how long the next one may take."""
     for learner in list(_learners):
         with _carefully():
-            learner._leave(flush_s())
+            learner.leave(flush_s())
 
 
 @atexit.register
 def _close_all() -> None:
-    for group in (_learners, _syncers):
-        for thing in list(group):
-            with _carefully():
-                thing._close_at_exit()
+    for learner in list(_learners):
+        with _carefully():
+            learner.close_at_exit()
+    for syncer in list(_syncers):
+        with _carefully():
+            syncer.stop(0.0)
 
 
 @contextmanager

@@ -8,8 +8,8 @@ from typing import Any
 
 from torch import nn
 
+from diloco._dist.dtensor import is_sharded
 from diloco._errors import name_list
-from diloco._sharded import is_sharded
 from diloco.parameters import Named, Parameter
 
 _AT_ONCE = 4

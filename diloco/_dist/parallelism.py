@@ -10,7 +10,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed import ProcessGroup
 
-from diloco._sharded import is_sharded, local
+from diloco._dist.dtensor import is_sharded, local
 from diloco.parameters import Named, Parameter
 
 

@@ -9,10 +9,10 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from diloco._dist.dtensor import is_sharded, local
 from diloco._errors import describe_tensor, name_list
-from diloco._nested import tensors_of
-from diloco._samples import window
-from diloco._sharded import is_sharded, local
+from diloco._optim.nested import tensors_of
+from diloco._values.samples import window
 from diloco.parameters import Named, Parameter, clean_names, has_plain_storage, named_tensors
 
 # The master of each parameter (the key is the tensor or its name), or a function of the parameter that gives it.

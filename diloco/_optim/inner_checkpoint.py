@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from diloco._errors import name_list
-from diloco._nested import local_ones, tensors_of
+from diloco._optim.nested import local_ones, tensors_of
 from diloco.parameters import Parameter
 
 

@@ -1,4 +1,4 @@
-"""What a learner saves of itself, and whether a state fits the learner that loads it (_resume.py).
+"""What a learner saves of itself, and whether a state fits the learner that loads it (load.py).
 
 The account (counters, versions, windows) is the leader's. Tensors are each rank's: plain ones whole, DTensors its part;
 so a state says which rank saved it. One that all ranks saved together says none and is the same on all of them.
@@ -7,65 +7,54 @@ so a state says which rank saved it. One that all ranks saved together says none
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
 
+from diloco._dist.dtensor import is_sharded, like, local, whole
+from diloco._dist.parallelism import box_of
 from diloco._errors import describe_tensor
-from diloco._parallelism import box_of
-from diloco._sharded import is_sharded, like, local, whole
+from diloco._learner.context import LearnerContext
 from diloco.parameters import Parameter
-
-if TYPE_CHECKING:
-    from diloco.learner import Learner
 
 FORMAT = 2
 NOT_SAVED = "the saved state has the global weights in their place and none of the unmerged updates"
 _TENSORS = ("anchors", "weights")
 
 
-class Counters:
-    """Of the lives before this one."""
-
-    def __init__(self) -> None:
-        self.steps = self.tokens = 0
-        # What the syncer says of this learner's id: tokens summed over fragments, as a status has them.
-        self.merged = self.processed = 0
-
-
 # ---- saving ----
 
 
-def save(learner: Learner) -> dict[str, Any]:
+def save(learner: LearnerContext) -> dict[str, Any]:
     """This rank's."""
     own = {"format": FORMAT, "rank": learner.rank, "ranks": learner.ranks}
     return own | account_of_rank(learner) | {"anchors": _anchors(learner, short=True)} | _work(learner, together=False)
 
 
-def account_of_rank(learner: Learner, settled: Sequence[int] = ()) -> dict[str, Any]:
+def account_of_rank(learner: LearnerContext, settled: Sequence[int] = ()) -> dict[str, Any]:
     """`settled`: by fragment, where the unmerged tokens began at a snapshot's cut. An adoption may have followed it."""
     return _account(learner, settled) if learner.rank == 0 else _counters(learner)
 
 
-def save_together(learner: Learner, pending_tokens: int, *, full: bool) -> dict[str, Any]:
+def save_together(learner: LearnerContext, pending_tokens: int, *, full: bool) -> dict[str, Any]:
     """The same on all ranks, which call this together; `full`: with whole tensors on the CPU. Tensors are copies."""
-    account = learner._of_leader(lambda: _account(learner))
-    pending = learner._island.tokens_of(pending_tokens) if learner._island else pending_tokens
+    account = learner.of_leader(lambda: _account(learner))
+    pending = learner.island.tokens_of(pending_tokens) if learner.island else pending_tokens
     own = {"format": FORMAT, "rank": None, "ranks": learner.ranks, "pending_tokens": pending}
     state: dict[str, Any] = own | account | {"anchors": _anchors(learner, short=False)} | _work(learner, together=True)
     for kind in _TENSORS:
         state[kind] = {name: whole(tensor) if full else tensor.clone() for name, tensor in state[kind].items()}
-        if full and learner._island:
-            state[kind] = learner._island.of_all_stages(state[kind])
+        if full and learner.island:
+            state[kind] = learner.island.of_all_stages(state[kind])
     return state
 
 
-def _work(learner: Learner, *, together: bool) -> dict[str, Any]:
+def _work(learner: LearnerContext, *, together: bool) -> dict[str, Any]:
     """The trained weights. Where the user has swapped them out, the global weights and no steps to count again."""
-    with learner._weights.trained():
-        usable = learner._weights.may_use(NOT_SAVED)
-        if learner._on_all_ranks([usable])[0] if together else usable:
+    with learner.weights.trained():
+        usable = learner.weights.may_use(NOT_SAVED)
+        if learner.on_all_ranks([usable])[0] if together else usable:
             return {"weights": trained_weights(learner)}
     weights = learner.anchor_state_dict(aliases=False)
     return {"weights": weights, "window": []} if together or learner.rank == 0 else {"weights": weights}
@@ -76,22 +65,22 @@ def counters_only(steps: int, tokens: int) -> dict[str, Any]:
     return {"format": FORMAT, "steps": steps, "tokens": tokens}
 
 
-def _counters(learner: Learner) -> dict[str, Any]:
-    stats = learner._c.stats()
-    uncounted = learner._c.tokens_under_way(learner._write_log)
+def _counters(learner: LearnerContext) -> dict[str, Any]:
+    stats = learner.native.stats()
+    uncounted = learner.native.tokens_under_way(learner.write_log)
     return {
         "learner_id": learner.learner_id,
-        "steps": stats["steps"] + learner._before.steps,
-        "tokens": stats["tokens"] + uncounted + learner._before.tokens,
+        "steps": stats["steps"] + learner.before.steps,
+        "tokens": stats["tokens"] + uncounted + learner.before.tokens,
     }
 
 
-def _account(learner: Learner, settled: Sequence[int] = ()) -> dict[str, Any]:
-    uncounted = learner._c.tokens_under_way(learner._write_log)
-    stats, before = learner._c.stats(), learner._before
+def _account(learner: LearnerContext, settled: Sequence[int] = ()) -> dict[str, Any]:
+    uncounted = learner.native.tokens_under_way(learner.write_log)
+    stats, before = learner.native.stats(), learner.before
     fragments = len(stats["versions"])
     outstanding = sum(stats["tokens"] - start for start in settled) if settled else stats["tokens_outstanding"]
-    recent = [*learner._recent, uncounted] if uncounted else list(learner._recent)
+    recent = [*learner.recent, uncounted] if uncounted else list(learner.recent)
     return _counters(learner) | {
         "merged": before.merged + stats["tokens_merged"],
         "processed": before.processed + (stats["tokens"] + uncounted) * fragments,
@@ -113,11 +102,11 @@ def _window(recent: list[int], tokens: int) -> list[int]:
 
 
 @torch.no_grad()
-def _anchors(learner: Learner, *, short: bool) -> dict[str, Tensor]:
+def _anchors(learner: LearnerContext, *, short: bool) -> dict[str, Tensor]:
     """`short`: in the parameter's own dtype where that loses nothing; a DTensor has one dtype on all ranks."""
     out = {}
-    for index, parameter in enumerate(learner._parameters):
-        anchor, dtype = learner._c.anchor(index, parameter.real), parameter.real.dtype
+    for index, parameter in enumerate(learner.parameters):
+        anchor, dtype = learner.native.anchor(index, parameter.real), parameter.real.dtype
         if short and dtype in (torch.bfloat16, torch.float16) and not is_sharded(parameter.tensor):
             own = anchor.to(dtype)
             anchor = own if torch.equal(own.float(), anchor) else anchor
@@ -127,10 +116,10 @@ def _anchors(learner: Learner, *, short: bool) -> dict[str, Tensor]:
     return out
 
 
-def trained_weights(learner: Learner) -> dict[str, Tensor]:
+def trained_weights(learner: LearnerContext) -> dict[str, Tensor]:
     """Call inside Weights.trained(). They are copied only if the parameters get other values afterwards."""
-    weights = {parameter.name: parameter.tensor.detach() for parameter in learner._parameters}
-    return {name: tensor.clone() for name, tensor in weights.items()} if learner._weights.borrowed else weights
+    weights = {parameter.name: parameter.tensor.detach() for parameter in learner.parameters}
+    return {name: tensor.clone() for name, tensor in weights.items()} if learner.weights.borrowed else weights
 
 
 # ---- loading ----
@@ -145,7 +134,7 @@ def check_format(state: Any) -> None:
         )
 
 
-def check(learner: Learner, state: dict[str, Any] | None) -> None:
+def check(learner: LearnerContext, state: dict[str, Any] | None) -> None:
     """ValueError for a state of another format, another model or another rank, naming the first difference; in an
     island, whose ranks call this together, on all of them. None: there is none, which must be so on all ranks."""
     fault = ""
@@ -153,12 +142,12 @@ def check(learner: Learner, state: dict[str, Any] | None) -> None:
         if state is not None:
             _check_own(learner, state)
     except ValueError as error:
-        if learner._island is None:
+        if learner.island is None:
             raise
         fault = str(error)
-    if learner._island is None:
+    if learner.island is None:
         return
-    seen = learner._island.gather((fault, state is not None, state is not None and "weights" in state))
+    seen = learner.island.gather((fault, state is not None, state is not None and "weights" in state))
     for rank, (text, _, _) in enumerate(seen):
         if text:
             raise ValueError(f"rank {rank}: {text}")
@@ -171,7 +160,7 @@ def check(learner: Learner, state: dict[str, Any] | None) -> None:
             )
 
 
-def _check_own(learner: Learner, state: dict[str, Any]) -> None:
+def _check_own(learner: LearnerContext, state: dict[str, Any]) -> None:
     check_format(state)
     if "weights" not in state:
         return
@@ -181,21 +170,21 @@ def _check_own(learner: Learner, state: dict[str, Any]) -> None:
             f"this is what rank {saver} of {state['ranks']} saved, and only rank 0 has the account; load rank 0's "
             "state on rank 0"
         )
-    foreign = learner._state.foreign
+    foreign = learner.state.foreign
     saved = {name: describe_tensor(tensor) for name, tensor in state["weights"].items() if name not in foreign}
-    ours = {parameter.name: describe_tensor(parameter.tensor) for parameter in learner._parameters}
+    ours = {parameter.name: describe_tensor(parameter.tensor) for parameter in learner.parameters}
     for name in [*ours, *saved]:
         if saved.get(name) != ours.get(name):
             raise ValueError(
                 f"this state_dict is of another model: parameter '{name}' is {saved.get(name, 'not there')} in it and "
                 f"{ours.get(name, 'not there')} here; load it into the model it was saved from"
             )
-    for parameter in learner._parameters:
+    for parameter in learner.parameters:
         for kind in _TENSORS:
             _check_part(learner, parameter, state[kind][parameter.name], saver, int(state.get("ranks", 1)))
 
 
-def _check_part(learner: Learner, parameter: Parameter, saved: Tensor, saver: int | None, savers: int) -> None:
+def _check_part(learner: LearnerContext, parameter: Parameter, saved: Tensor, saver: int | None, savers: int) -> None:
     """Of a DTensor every rank has its own part, which no other one can use."""
     if not is_sharded(saved):
         return

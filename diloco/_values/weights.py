@@ -11,14 +11,14 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from diloco import _masters
-from diloco._copies import Copies
+from diloco._dist.dtensor import is_sharded, local
 from diloco._errors import name_list
-from diloco._nested import groups_with_modes, in_eval_mode, tensors_of, to_train_mode
-from diloco._samples import Sample, Sampler
-from diloco._sharded import is_sharded, local
-from diloco._swapped import SwapGuard
-from diloco._undone import UndoWatch, join_undone
+from diloco._optim.nested import groups_with_modes, in_eval_mode, tensors_of, to_train_mode
+from diloco._values import masters as _masters
+from diloco._values.copies import Copies
+from diloco._values.samples import Sample, Sampler
+from diloco._values.swapped import SwapGuard
+from diloco._values.undone import UndoWatch, join_undone
 from diloco.parameters import Named, Parameter
 
 Anchors = Callable[[], Iterator[tuple[Parameter, Tensor]]]  # the global weights, one parameter at a time

@@ -1,4 +1,4 @@
-"""How a learner's next life takes up what its last one saved (_saved.py).
+"""How a learner's next life takes up what its last one saved (save.py).
 
 A resumed learner is a new incarnation: the syncer gives it the global weights. What its last life had trained and not
 had merged is put back on top of them, if it is certain that nothing of it is in them or on its way; work that may be
@@ -12,70 +12,75 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any, NamedTuple
 
 import torch
 
+from diloco._dist.dtensor import local
 from diloco._errors import logger, name_list
-from diloco._saved import check, part_of
-from diloco._sharded import local
-
-if TYPE_CHECKING:
-    from diloco.learner import Learner
+from diloco._learner.context import LearnerContext
+from diloco.recovery.save import check, part_of
 
 _SETTLE_S = 3.0  # for what the last life had under way to be merged, and to arrive here
 _ARRIVE_S = 30.0  # for the weights of a syncer that answers
 _POLL_S = 0.005
 
 
-def load(learner: Learner, state: dict[str, Any]) -> None:
+class Replay(NamedTuple):
+    """Steps of an earlier life that count again in this one."""
+
+    account: dict[str, Any]  # the totals go on from here
+    steps: list[int]  # their token counts
+
+
+def load(learner: LearnerContext, state: dict[str, Any]) -> Replay:
     check(learner, state)
     if "weights" in state:
         _await_weights(learner)
-    stats = learner._of_leader(learner._c.stats)
+    stats = learner.of_leader(learner.native.stats)
     own = ("anchors", "weights", "collective")  # each rank's: tensors. All else is what rank 0 has loaded
-    state = state | learner._of_leader(lambda: {k: v for k, v in state.items() if k not in own})
+    state = state | learner.of_leader(lambda: {k: v for k, v in state.items() if k not in own})
     replayed: list[int] = []
     if "weights" not in state:
         pass
-    elif learner._of_leader(learner._has_global_weights):
+    elif learner.of_leader(learner.has_global_weights):
         replayed = _take_up(learner, state, stats)
     else:
         _restore_masters(learner, state)
         if state["steps"] > 0:  # accelerate loads a new optimizer's own state into it, which has no work to lose
-            learner._warn(
+            learner.warn(
                 f"loaded without a syncer ({stats['state']}): work that was not merged when the state was saved cannot "
                 "be put on top of global weights now; training goes on from the weights the model has"
             )
-    count_again(learner, state, replayed)
+    return Replay(state, replayed)
 
 
-def _await_weights(learner: Learner) -> None:
+def _await_weights(learner: LearnerContext) -> None:
     """The constructor does not wait for a syncer that is still starting, nor for the end of a long transfer."""
-    if not learner._of_leader(lambda: not learner._has_global_weights() and _syncer_answers(learner)):
+    if not learner.of_leader(lambda: not learner.has_global_weights() and _syncer_answers(learner)):
         return
     wait_for_weights(learner, _ARRIVE_S)
 
 
-def _syncer_answers(learner: Learner) -> bool:
+def _syncer_answers(learner: LearnerContext) -> bool:
     try:
-        return not learner.closed and bool(learner._status(_SETTLE_S))
+        return not learner.closed and bool(learner.status(_SETTLE_S))
     except ConnectionError:
         return False
 
 
-def wait_for_weights(learner: Learner, patience_s: float) -> None:
+def wait_for_weights(learner: LearnerContext, patience_s: float) -> None:
     deadline = time.monotonic() + patience_s
-    while not learner._of_leader(lambda: learner._has_global_weights() or time.monotonic() >= deadline):
+    while not learner.of_leader(lambda: learner.has_global_weights() or time.monotonic() >= deadline):
         time.sleep(_POLL_S)
-        if learner._c.join(0.0, learner._write_log):
-            learner._fill()
+        if learner.native.join(0.0, learner.write_log):
+            learner.fill()
 
 
 @torch.no_grad()
-def _restore_masters(learner: Learner, state: dict[str, Any]) -> None:
+def _restore_masters(learner: LearnerContext, state: dict[str, Any]) -> None:
     """Synchronised masters take the model's weights, with the saved digits where those belong to them."""
-    for parameter in learner._parameters:
+    for parameter in learner.parameters:
         if parameter.working is not None:
             saved, model = part_of(state["weights"][parameter.name], parameter), local(parameter.working).cpu()
             near = (saved - model).abs() <= torch.finfo(model.dtype).eps * saved.abs()
@@ -91,26 +96,14 @@ def steps_again(state: dict[str, Any], stats: dict[str, Any], mode: str | None) 
     return ([0] * steps + window)[-steps:] if steps else []
 
 
-def count_again(learner: Learner, state: dict[str, Any], replayed: list[int]) -> None:
-    """These steps are this life's; the totals go on from those of `state`."""
-    learner._weights.rewritten()
-    with learner._weights.replaying():
-        for tokens in replayed:
-            learner._carried = learner._step(tokens if learner.rank == 0 else 0, 0.0).reset
-    uncounted = learner._c.tokens_under_way(learner._write_log)
-    now = learner._c.stats()
-    learner._before.steps = int(state["steps"]) - now["steps"]
-    learner._before.tokens = int(state["tokens"]) - now["tokens"] - uncounted
-
-
-def _take_up(learner: Learner, state: dict[str, Any], stats: dict[str, Any]) -> list[int]:
+def _take_up(learner: LearnerContext, state: dict[str, Any], stats: dict[str, Any]) -> list[int]:
     """Puts unmerged work back. Returns the token counts of the steps that count again."""
     seen, certain = _settle(learner, state)
-    stats = learner._of_leader(learner._c.stats)
+    stats = learner.of_leader(learner.native.stats)
     known = _account(seen, learner, state)
     merged, processed = known or (0, 0)
-    learner._before.merged = merged - stats["tokens_merged"]
-    learner._before.processed = processed - stats["tokens"] * len(stats["versions"])
+    learner.before.merged = merged - stats["tokens_merged"]
+    learner.before.processed = processed - stats["tokens"] * len(stats["versions"])
     if _is_another_run(state, stats, known):
         if not _starts_from(learner, state):
             _roll_back(learner, state, stats)
@@ -124,7 +117,7 @@ def _take_up(learner: Learner, state: dict[str, Any], stats: dict[str, Any]) -> 
             "it has been merged since, or may be",
             learner.learner_id,
             len(dropped),
-            len(learner._parameters) + len(learner._state.foreign),
+            len(learner.parameters) + len(learner.state.foreign),
             name_list(dropped),
         )
         return [0] * len(again) if seen.get("mode") == "lockstep" else []
@@ -139,19 +132,19 @@ def _take_up(learner: Learner, state: dict[str, Any], stats: dict[str, Any]) -> 
     return again
 
 
-def _settle(learner: Learner, state: dict[str, Any]) -> tuple[dict[str, Any], bool]:
+def _settle(learner: LearnerContext, state: dict[str, Any]) -> tuple[dict[str, Any], bool]:
     """The syncer's status, and whether it is certain that nothing of the last life is on its way into the weights:
     that life sent nothing, or the syncer holds no contribution and all its versions have arrived here.
     """
     settling = _Settling(learner, state)
-    while (found := learner._of_leader(settling.look)) is None:
-        learner._c.join(_POLL_S, learner._write_log)
+    while (found := learner.of_leader(settling.look)) is None:
+        learner.native.join(_POLL_S, learner.write_log)
         time.sleep(_POLL_S)
     return found
 
 
 class _Settling:
-    def __init__(self, learner: Learner, state: dict[str, Any]) -> None:
+    def __init__(self, learner: LearnerContext, state: dict[str, Any]) -> None:
         self._learner, self._state = learner, state
         self._deadline = time.monotonic() + _SETTLE_S
         self._seen: dict[str, Any] = {}
@@ -160,7 +153,7 @@ class _Settling:
         """None: not known yet."""
         if not self._seen or not self._behind():
             try:
-                self._seen = self._learner._status(_SETTLE_S)
+                self._seen = self._learner.status(_SETTLE_S)
             except ConnectionError:
                 return self._seen, False
             known = _account(self._seen, self._learner, self._state)
@@ -172,7 +165,7 @@ class _Settling:
 
     def _behind(self) -> bool:
         wanted = [tuple(fragment["version"]) for fragment in self._seen["fragments"]]
-        return _older(self._learner._c.stats()["versions"], wanted)
+        return _older(self._learner.native.stats()["versions"], wanted)
 
 
 def _sent_nothing_since(seen: dict[str, Any], known: tuple[int, int] | None, state: dict[str, Any]) -> bool:
@@ -189,7 +182,7 @@ def _older(versions: Sequence[Any], wanted: Sequence[Any]) -> bool:
     return any(tuple(have) < tuple(want) for have, want in zip(versions, wanted, strict=False))
 
 
-def _account(seen: dict[str, Any], learner: Learner, state: dict[str, Any]) -> tuple[int, int] | None:
+def _account(seen: dict[str, Any], learner: LearnerContext, state: dict[str, Any]) -> tuple[int, int] | None:
     """Tokens merged and processed in all lives of this id, as the syncer counts them. None if it does not know it, or
     the state was saved under another one."""
     for row in seen.get("learners", ()):
@@ -206,14 +199,14 @@ def _is_another_run(state: dict[str, Any], stats: dict[str, Any], known: tuple[i
     return known is not None and known[0] < state["merged"]
 
 
-def _starts_from(learner: Learner, state: dict[str, Any]) -> bool:
+def _starts_from(learner: LearnerContext, state: dict[str, Any]) -> bool:
     """The syncer's weights are the ones that were saved: a whole run starts again with this learner."""
     here = all(
-        torch.equal(learner._c.anchor(index, parameter.real).to(parameter.real), parameter.real)
+        torch.equal(learner.native.anchor(index, parameter.real).to(parameter.real), parameter.real)
         and torch.equal(part_of(state["weights"][parameter.name], parameter).to(parameter.real), parameter.real)
-        for index, parameter in enumerate(learner._parameters)
+        for index, parameter in enumerate(learner.parameters)
     )
-    return learner._on_all_ranks([here])[0]
+    return learner.on_all_ranks([here])[0]
 
 
 def _both_versions(state: dict[str, Any], stats: dict[str, Any]) -> str:
@@ -227,20 +220,20 @@ def _both_versions(state: dict[str, Any], stats: dict[str, Any]) -> str:
 
 
 @torch.no_grad()
-def _roll_back(learner: Learner, state: dict[str, Any], stats: dict[str, Any]) -> None:
+def _roll_back(learner: LearnerContext, state: dict[str, Any], stats: dict[str, Any]) -> None:
     """To the syncer's weights."""
-    anchors = [learner._c.anchor(index, parameter.real) for index, parameter in enumerate(learner._parameters)]
+    anchors = [learner.native.anchor(index, parameter.real) for index, parameter in enumerate(learner.parameters)]
     untouched = all(
         torch.equal(anchor.to(parameter.real), parameter.real)
-        for anchor, parameter in zip(anchors, learner._parameters, strict=True)
+        for anchor, parameter in zip(anchors, learner.parameters, strict=True)
     )
-    if not learner._on_all_ranks([untouched])[0] and stats["steps"] == 0:
+    if not learner.on_all_ranks([untouched])[0] and stats["steps"] == 0:
         raise ValueError(
             f"{_both_versions(state, stats)}. The model was loaded after this learner had joined, so its weights "
             "would count as work on weights they do not belong to; load the model first, then wrap the optimizer "
             "(or make the Learner), then load its state"
         )
-    for anchor, parameter in zip(anchors, learner._parameters, strict=True):
+    for anchor, parameter in zip(anchors, learner.parameters, strict=True):
         parameter.real.copy_(anchor)
     logger.warning(
         "[%s] %s; this learner starts from the syncer's weights, work that was not merged then is dropped",
@@ -250,19 +243,21 @@ def _roll_back(learner: Learner, state: dict[str, Any], stats: dict[str, Any]) -
 
 
 @torch.no_grad()
-def _put_back(learner: Learner, state: dict[str, Any], *, certain: bool, nothing_merged: bool) -> list[str]:
+def _put_back(learner: LearnerContext, state: dict[str, Any], *, certain: bool, nothing_merged: bool) -> list[str]:
     """Global weights plus what was not merged. Returns the tensors whose work is dropped."""
-    now = [learner._c.anchor(index, parameter.real) for index, parameter in enumerate(learner._parameters)]  # CPU, f32
+    now = [
+        learner.native.anchor(index, parameter.real) for index, parameter in enumerate(learner.parameters)
+    ]  # CPU, f32
     anchors = [
-        part_of(state["anchors"][parameter.name], parameter).to(torch.float32) for parameter in learner._parameters
+        part_of(state["anchors"][parameter.name], parameter).to(torch.float32) for parameter in learner.parameters
     ]
-    weights = [part_of(state["weights"][parameter.name], parameter) for parameter in learner._parameters]
-    names = [parameter.name for parameter in learner._parameters]
+    weights = [part_of(state["weights"][parameter.name], parameter) for parameter in learner.parameters]
+    names = [parameter.name for parameter in learner.parameters]
     moved = _on_any_rank(learner, [n for n, a, b in zip(names, now, anchors, strict=True) if not torch.equal(a, b)])
     worked = {n for n, a, b in zip(names, anchors, weights, strict=True) if not torch.equal(a.to(b), b)}
     dropped = []
-    own = set(learner._c.beyond_run())  # nobody merges them
-    for index, parameter in enumerate(learner._parameters):
+    own = set(learner.native.beyond_run())  # nobody merges them
+    for index, parameter in enumerate(learner.parameters):
         if index in own or (certain and parameter.name not in moved):
             value = weights[index]  # to the bit
         elif certain and nothing_merged:
@@ -275,8 +270,6 @@ def _put_back(learner: Learner, state: dict[str, Any], *, certain: bool, nothing
     return list(_on_any_rank(learner, dropped))
 
 
-def _on_any_rank(learner: Learner, names: list[str]) -> dict[str, None]:
+def _on_any_rank(learner: LearnerContext, names: list[str]) -> dict[str, None]:
     """The names that any rank gives, in order. Collective."""
-    return dict.fromkeys(
-        name for own in (learner._island.gather(names) if learner._island else [names]) for name in own
-    )
+    return dict.fromkeys(name for own in (learner.island.gather(names) if learner.island else [names]) for name in own)

@@ -8,20 +8,21 @@ from typing import Any
 from torch import nn
 
 from diloco._errors import logger
+from diloco._learner.context import LearnerContext
 
 
 class LateLoad:
     """A post-hook of load_state_dict. Copies of the model (deepcopy, pickle) get one that says nothing."""
 
-    def __init__(self, learner: Any = None) -> None:
+    def __init__(self, learner: LearnerContext | None = None) -> None:
         self._learner = weakref.ref(learner) if learner is not None else None
 
     def __call__(self, module: nn.Module, incompatible_keys: Any) -> None:
         learner = self._learner() if self._learner is not None else None
         if learner is None or learner.closed:
             return
-        learner._watch.look_at_all()  # load_state_dict(assign=True) puts other objects into their place
-        learner._weights.loaded_by_user()
+        learner.watch.look_at_all()  # load_state_dict(assign=True) puts other objects into their place
+        learner.weights.loaded_by_user()
         logger.warning(
             "[%s] weights were loaded into a model that is in a run: unless the learner's saved state is loaded next, "
             "their difference to the global weights counts as its work. Load the model first, then wrap the optimizer",
@@ -32,6 +33,6 @@ class LateLoad:
         return LateLoad, ()
 
 
-def warn_of_late_loads(model: object, learner: Any) -> None:
+def warn_of_late_loads(model: object, learner: LearnerContext) -> None:
     if isinstance(model, nn.Module):
         model.register_load_state_dict_post_hook(LateLoad(learner))  # type: ignore[no-untyped-call]

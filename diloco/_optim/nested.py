@@ -7,7 +7,7 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer
 
-from diloco._several import inner_ones
+from diloco._optim.combined import inner_ones
 
 
 def tensors_of(optimizer: Optimizer) -> list[Tensor]:

@@ -1,0 +1,1 @@
+"""Process groups, DTensors and the model of an island."""

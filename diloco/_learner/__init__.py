@@ -1,0 +1,1 @@
+"""What stands behind diloco.Learner: its options, its state, the step boundary and closing."""

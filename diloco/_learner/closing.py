@@ -1,0 +1,126 @@
+"""How a learner leaves its run: at close(), when it is sent away, and when its process ends."""
+
+from __future__ import annotations
+
+import os
+import time
+from datetime import timedelta
+
+import torch
+from torch._C._distributed_c10d import AllgatherOptions
+
+from diloco._errors import logger
+from diloco._learner import exit
+from diloco._learner.context import LearnerContext
+from diloco._learner.goodput import describe
+from diloco.island import Island
+from diloco.recovery.roll_call import RollCall
+
+EXIT_FLUSH_S = 1.0
+_GOODBYE_S = 0.5  # kept for it, however long finishing took
+_AGREE_S = 0.5  # the ranks have at least this long to agree, however long delivering took
+
+
+class Closing:
+    def __init__(self, context: LearnerContext) -> None:
+        self._context = context
+        self._leave_within_s: float | None = None  # it is being sent away, or this rank has asked the others to finish
+        self._waited_s = 0.0  # in the native learner, while finishing
+        self.roll_call: RollCall | None = None  # after a start from a snapshot
+        exit.close_learner_at_exit(self)
+
+    def close(self, flush_s: float, finish: bool) -> None:
+        if self._leave_within_s is not None:
+            flush_s, finish = self._leave_within_s, True
+        with exit.closing():
+            self._close(flush_s, finish)
+
+    def leave(self, within_s: float) -> None:
+        """A learner that is sent away delivers its work, and does not wait for the merge."""
+        self._leave_within_s = self._leave_within_s or within_s
+        self.close(within_s, finish=True)
+
+    def ask_ranks_to_finish(self, within_s: float) -> bool:
+        """Whether there is work that only the ranks together can deliver. Then a later step closes this learner."""
+        context = self._context
+        if context.island is None or context.closed or context.steps == 0:
+            return False
+        self._leave_within_s = within_s
+        context.native.ask_ranks_to_finish(within_s)
+        return True
+
+    def holds_other_values(self) -> bool:
+        return not self._context.closed and bool(self._context.weights.swapped())
+
+    def close_at_exit(self) -> None:
+        self.close(EXIT_FLUSH_S, finish=False)
+
+    def after_fork(self) -> None:
+        self._context.closed = True
+
+    def _close(self, flush_s: float, finish: bool) -> None:
+        context = self._context
+        first, context.closed = not context.closed, True
+        start = time.perf_counter()
+        if finish and first:
+            self._finish(flush_s)
+            flush_s = max(_GOODBYE_S, flush_s - (time.perf_counter() - start))
+        context.native.close(flush_s)
+        if first:
+            context.timing.closed(start, self._waited_s)
+        context.write_log()
+        if first and os.getpid() == context.pid:
+            context.weights.close()
+            if self.roll_call is not None:
+                self.roll_call.close()
+            stats = context.counts()
+            tail = stats["tokens_outstanding"]
+            if stats.get("epoch") == 0 and context.rank == 0:  # without a syncer there are no epochs
+                logger.warning(
+                    "[%s] closed without ever having reached the syncer at %s: %d steps were made alone, and nothing "
+                    "was merged",
+                    context.learner_id,
+                    context.syncer,
+                    stats["steps"],
+                )
+            if context.island is None or context.rank == 0:
+                fate = "were not merged yet; what was delivered will be" if finish else "are not merged"
+                logger.info(
+                    "[%s] closed; the last %d tokens (summed over fragments) %s", context.learner_id, tail, fate
+                )
+            logger.info("[%s] %s", context.learner_id, describe(stats["goodput"]))
+
+    def _finish(self, within_s: float) -> None:
+        """Delivers the trained weights, then leaves the global weights in the model. The local weights stay while any
+        of their updates is unmerged, so that a checkpoint loses nothing."""
+        context, weights, deadline = self._context, self._context.weights, time.monotonic() + within_s
+        with weights.finishing():
+            # The other ranks wait in vain for one that returns here, within their time limit, and keep their weights.
+            if not weights.may_use("the steps since the last contribution are not delivered"):
+                return
+            weights.trust()  # the adoptions that follow are not a swap
+            merged = False
+            try:
+                before = context.waited_s(context.native.stats())
+                together = context.deliver(within_s, stays=self._leave_within_s is None)
+                stats = context.native.stats()
+                self._waited_s = context.waited_s(stats) - before
+                if not together:
+                    return
+                merged = context.rank > 0 or (context.ever_adopted() and stats["tokens_outstanding"] == 0)
+                if context.island is not None:
+                    merged = _on_all_ranks(context.island, merged, max(_AGREE_S, deadline - time.monotonic()))
+            finally:
+                weights.finished(take_global=merged)
+
+
+def _on_all_ranks(island: Island, holds: bool, within_s: float) -> bool:
+    """False if a rank is gone or does not answer in time."""
+    options = AllgatherOptions()
+    options.timeout = timedelta(seconds=within_s)
+    votes = [torch.zeros(1, dtype=torch.int64, device="cpu") for _ in range(island.ranks)]
+    try:
+        island.talk.allgather([votes], [torch.tensor([int(holds)], device="cpu")], options).wait(options.timeout)
+    except RuntimeError:
+        return False
+    return all(int(vote) == 1 for vote in votes)

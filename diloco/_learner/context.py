@@ -1,0 +1,171 @@
+"""The state of one life of a learner, which stepping, closing, saving and recovery all work on."""
+
+from __future__ import annotations
+
+import logging
+import os
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor
+
+from diloco._dist.dtensor import whole
+from diloco._errors import logger
+from diloco._learner.timing import Timing
+from diloco._learner.watch import Watch
+from diloco._native import _C
+from diloco._values.weights import Weights
+from diloco.island import Island
+from diloco.parameters import Named, Parameter
+from diloco.recovery.state import State
+from diloco.status import status
+
+_T = TypeVar("_T")
+_STEPS_KEPT = 1 << 12  # whose token counts a saved state can name
+
+
+class Counters:
+    """Of the lives before this one."""
+
+    def __init__(self) -> None:
+        self.steps = self.tokens = 0
+        # What the syncer says of this learner's id: tokens summed over fragments, as a status has them.
+        self.merged = self.processed = 0
+
+
+class LearnerContext:
+    """`connect` makes the native learner, once the model has been looked at."""
+
+    def __init__(
+        self,
+        model: Named,
+        parameters: list[Parameter],
+        timing: Timing,
+        connect: Callable[[], _C.Learner],
+        *,
+        island: Island | None = None,
+        syncer: str = "",
+        keys: tuple[str, str] = ("", ""),
+    ) -> None:
+        self.parameters, self.timing, self.island, self.syncer, self.keys = parameters, timing, island, syncer, keys
+        self.rank, self.ranks = (island.rank, island.ranks) if island else (0, 1)
+        me = weakref.proxy(self)  # a learner that is dropped must close at once, without waiting for the collector
+        self.weights = Weights(model, parameters, lambda: me.anchors(), lambda line: me.warn(line))
+        self.state = State(parameters, self.weights.copies)
+        self.state.foreign = frozenset(spec.name for spec in island.foreign) if island else frozenset()
+        self.watch = Watch(model, parameters)
+        self.before = Counters()
+        self.recent: deque[int] = deque(maxlen=_STEPS_KEPT)  # token counts of the last steps
+        self.steps = 0  # begun in this life
+        self.closed = False  # also in a forked child, where it cannot be used
+        self.pid = os.getpid()
+        self.native = connect()
+        self.learner_id = self.native.learner_id() if syncer else ""  # in collective mode the rank names it
+
+    # ---- what differs in collective mode ----
+
+    def budget(self) -> tuple[int, int]:
+        return self.native.budget()
+
+    def ever_adopted(self) -> bool:
+        """Whether the anchors are global weights, which they remain while the syncer is away."""
+        stats = self.native.stats()
+        if self.rank > 0:  # only rank 0 knows the versions
+            return bool(stats["adoptions"])
+        return bool(stats["versions"]) and all(epoch > 0 for epoch, _ in stats["versions"])
+
+    def beyond_run(self) -> set[int]:
+        return set(self.native.beyond_run())
+
+    def cannot_grow(self) -> str:
+        """ "" or why."""
+        return "the ranks of an island cannot add parameters" if self.island is not None else ""
+
+    def waited_s(self, stats: dict[str, Any]) -> float:
+        return float(stats["hold_s"] + stats["rank_waits_s"])
+
+    def deliver(self, within_s: float, stays: bool) -> bool:
+        """Sends the rest of the work. False if it could not: on another thread, or without the other ranks."""
+        return self.native.finish(within_s, self.write_log, stays)
+
+    # ---- the global weights ----
+
+    def has_global_weights(self) -> bool:
+        stats = self.native.stats()
+        return stats["state"] == "training" and all(epoch > 0 for epoch, _ in stats["versions"])
+
+    def anchors(self) -> Iterator[tuple[Parameter, Tensor]]:
+        """The global weights in float32. Parameters that only this learner trains have none."""
+        own = self.beyond_run()
+        for index, parameter in enumerate(self.parameters):
+            if index not in own:
+                yield parameter, self.native.anchor(index, parameter.real)
+
+    def anchor_state_dict(self, *, aliases: bool = True, full: bool = False) -> dict[str, Tensor]:
+        once: dict[str, Tensor] = {}
+        others: dict[str, Sequence[str]] = {parameter.name: parameter.aliases for parameter in self.parameters}
+        for index, parameter in enumerate(self.parameters):
+            values = parameter.as_parameter(self.native.anchor(index, parameter.real))
+            once[parameter.name] = whole(values) if full else values
+        if full and self.island is not None:
+            once = self.island.of_all_stages(once)
+            others |= {spec.name: spec.aliases for spec in self.island.foreign}
+        return {name: values for first, values in once.items() for name in (first, *(others[first] if aliases else ()))}
+
+    @torch.no_grad()
+    def fill(self) -> None:
+        """Memory that had no values (to_empty() after the meta device) may hold NaN; NaN - NaN is no displacement."""
+        for index, parameter in enumerate(self.parameters):
+            if not torch.isfinite(parameter.real).all():
+                parameter.real.copy_(self.native.anchor(index, parameter.real))
+
+    # ---- the other ranks, and the syncer ----
+
+    def of_leader(self, value: Callable[[], _T]) -> _T:
+        """What rank 0 makes of it, on all ranks of an island, which call this together."""
+        if self.island is None:
+            return value()
+        found: _T = self.island.from_leader(value() if self.rank == 0 else None)
+        return found
+
+    def on_all_ranks(self, holds: list[bool]) -> list[bool]:
+        """One by one whether it holds on every rank of an island; they call this together."""
+        if self.island is None:
+            return holds
+        return [all(each) for each in zip(*self.island.gather(holds), strict=True)]
+
+    def status(self, timeout_s: float = 5.0) -> dict[str, Any]:
+        return status(self.syncer, timeout_s, key_file=self.keys[0], syncer_key_file=self.keys[1])
+
+    # ---- this process ----
+
+    def total_steps(self) -> int:
+        """With the one under way, which an island's rank that waits for the others has not told its core yet."""
+        return self.steps + self.before.steps
+
+    def counts(self) -> dict[str, Any]:
+        stats = self.native.stats()
+        self.write_log()
+        totals = {
+            "total_steps": stats["steps"] + self.before.steps,
+            "total_tokens": stats["tokens"] + self.before.tokens,
+        }
+        return stats | totals | self.timing.stats(stats, self.waited_s(stats))
+
+    def check_process(self) -> None:
+        if os.getpid() != self.pid:
+            raise RuntimeError(
+                f"learner '{self.learner_id}' belongs to process {self.pid} and cannot be used in its child "
+                f"{os.getpid()}: threads and sockets do not survive fork(); make a learner in the child, or leave it "
+                "to the parent"
+            )
+
+    def warn(self, line: str) -> None:
+        logger.warning("[%s] %s", self.learner_id, line)
+
+    def write_log(self) -> None:
+        for level, line in self.native.take_log():
+            logger.log(getattr(logging, level), "[%s] %s", self.learner_id, line)

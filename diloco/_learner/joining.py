@@ -1,0 +1,90 @@
+"""Connects a learner to its syncer and waits for the global weights."""
+
+from __future__ import annotations
+
+import os
+import time
+
+from diloco import config
+from diloco._arguments import address, path, seconds, text
+from diloco._errors import logger
+from diloco._learner.closing import EXIT_FLUSH_S
+from diloco._learner.context import LearnerContext
+from diloco._learner.options import OPTIONS, LearnerOptions, Selection
+from diloco._learner.runtime import Runtime
+from diloco._learner.timing import Timing
+from diloco._native import _C
+from diloco.island import make_island
+from diloco.recovery.giver import Giver
+
+
+def join(selection: Selection, options: LearnerOptions) -> Runtime:
+    timing = Timing()
+    keys = config.key_files(options.key_file, options.syncer_key_file)
+    give_up_after_s = seconds("give_up_after_s", options.give_up_after_s)
+    join_timeout_s = seconds("join_timeout_s", options.join_timeout_s)
+    ledger_dir = path("ledger_dir", options.ledger_dir, os.environ.get("DILOCO_LEDGER_DIR", ""))
+    texts = config.environment_settings() | config.setting_texts(options.settings, "a learner", OPTIONS)
+    from_environment = texts.pop("run_id", "")
+    run_id = from_environment if options.run_id is None else text("run_id", options.run_id)
+    staging_bytes = int(texts.pop("staging_bytes", "0"))
+    staging_threads = int(texts.pop("staging_threads", "1"))
+    syncer = address("syncer", config.argument(options.syncer, "DILOCO_SYNCER", config.DEFAULT_SYNCER))
+    name = text("learner_id", config.argument(options.learner_id, "DILOCO_LEARNER_ID", config.default_learner_id()))
+    model, parameters = selection
+    island = make_island(options.island, model, parameters, name, texts)
+
+    def connect() -> _C.Learner:
+        return _C.Learner(
+            parameters=[(p.name, p.real, p.aliases) for p in parameters] + (island.placeholders() if island else []),
+            syncer=syncer,
+            learner_id=island.learner_id if island else name,
+            run_id=run_id,
+            settings=texts,
+            give_up_after_s=give_up_after_s,
+            staging_bytes=staging_bytes,
+            staging_threads=staging_threads,
+            ledger_dir=ledger_dir,
+            linger_s=EXIT_FLUSH_S,
+            keys=keys,
+            island=island.native if island else None,
+        )
+
+    context = LearnerContext(model, parameters, timing, connect, island=island, syncer=syncer, keys=keys)
+    runtime = Runtime(context, Giver(context.native, context.state, island))
+    try:
+        _wait_for_weights(context, join_timeout_s)
+        if island:
+            island.joined()
+    except BaseException:
+        context.native.close(0.0)
+        raise
+    return runtime
+
+
+def _wait_for_weights(context: LearnerContext, timeout_s: float) -> None:
+    start = time.perf_counter()
+    try:
+        joined = context.native.join(timeout_s, context.write_log)
+    finally:
+        context.timing.joined(start)
+        context.write_log()
+    logger.info("[%s] %s", context.learner_id, context.native.describe())
+    stats = context.native.stats()
+    if joined:
+        context.fill()
+        if any(n > 0 for _, n in stats["versions"]):
+            logger.info(
+                "[%s] the run is under way: the model has its global weights now, in place of those it had. To go "
+                "on with work of an earlier life, load that learner's saved state; recover() takes moments and "
+                "schedule from a learner that is training",
+                context.learner_id,
+            )
+    elif stats["state"] == "joining":  # the core itself says when nobody is there
+        logger.warning(
+            "[%s] the global weights of the syncer at %s were not here after %g s; training starts from the local "
+            "ones and joins as soon as they are",
+            context.learner_id,
+            context.syncer,
+            timeout_s,
+        )

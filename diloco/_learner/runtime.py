@@ -1,0 +1,170 @@
+"""What a learner does in its life: recovers or resumes, crosses step boundaries, grows, and closes."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from diloco._errors import logger, name_list
+from diloco._learner import exit
+from diloco._learner.closing import Closing
+from diloco._learner.context import LearnerContext
+from diloco._values.masters import Masters
+from diloco.parameters import Parameter
+from diloco.recovery.giver import Giver
+from diloco.recovery.load import Replay, load
+from diloco.recovery.recover import recover
+from diloco.recovery.save import account_of_rank, save, save_together
+from diloco.recovery.state import Recovery, Stateful
+
+
+class StepResult(NamedTuple):
+    """What a step boundary did."""
+
+    adopted: int  # fragments taken over from the syncer
+    reset: list[Tensor]  # parameters whose inner optimizer state must be reset: their last delta was not finite
+
+
+class Drained(SystemExit):
+    """This learner was sent home, by `diloco ctl drain` or by SIGTERM to another rank of its island: its work is
+    delivered (or the log says why not), it is closed, and the step at which that happened raises this. Unless it is
+    caught, the program ends with status 0."""
+
+    def __init__(self, learner_id: str) -> None:
+        super().__init__(0)
+        self.learner_id = learner_id
+
+    def __str__(self) -> str:
+        return f"learner '{self.learner_id}' was asked to leave the run"
+
+
+class Runtime:
+    """Learner is its public face, and DiLoCoOptimizer drives it directly. It has no giver without a syncer."""
+
+    def __init__(self, context: LearnerContext, giver: Giver | None = None) -> None:
+        self.context, self.giver, self.closing = context, giver, Closing(context)
+        self.came_round = False  # at the last step
+        self._views = [parameter for parameter in context.parameters if parameter.real is not parameter.tensor]
+        self._adopted = self._fragments = 0  # adoptions since all places were looked at; how many make a round
+        self._carried: list[Tensor] = []  # resets that resuming brought, for the next step to tell
+
+    def attach(self, optimizer: Optimizer, masters: Masters = None) -> None:
+        if not isinstance(optimizer, Optimizer):
+            raise TypeError(f"optimizer: expected a torch.optim.Optimizer, got {type(optimizer).__name__}")
+        self.context.state.optimizer = optimizer
+        self.context.weights.attach(optimizer, masters)
+
+    def add(self, parameters: list[Parameter]) -> None:
+        if not parameters:
+            return
+        context = self.context
+        context.check_process()
+        context.weights.check_open("add_parameters()")
+        context.native.grow([(p.name, p.real, p.aliases) for p in parameters])
+        context.write_log()
+        context.parameters += parameters
+        self._views += [parameter for parameter in parameters if parameter.real is not parameter.tensor]
+        context.watch.add(parameters)
+
+    def step(self, tokens: int, lr: float) -> StepResult:
+        context = self.context
+        start = time.perf_counter()
+        news, adopted = True, 1  # log lines, or somebody wants state; a boundary that raises may have adopted, too
+        # All of this runs with a cold cache, after a step of training: it costs ten times what it seems to.
+        context.watch.look()
+        for parameter in self._views:
+            parameter.follow()
+        context.weights.before_boundary()
+        context.steps += 1
+        if context.state.waiting and not context.weights.replays:
+            context.state.load_waiting(context.warn)
+        if context.island is None:
+            context.recent.append(tokens)
+        else:
+            context.island.before_boundary()
+        try:
+            try:
+                adopted, reset, news, counted, leave_within_s = context.native.boundary(tokens, lr, self._while_held)
+            finally:
+                context.weights.after_boundary(adopted=adopted > 0)
+            if context.island is not None:
+                context.recent.append(counted)
+                context.island.after_boundary()
+            if self.giver is not None and (news or self.giver.kept or self.giver.pool.active):
+                self.giver.after_step(context.total_steps(), lambda settled: account_of_rank(context, settled))
+        finally:
+            if news:
+                context.write_log()
+            context.timing.called(time.perf_counter() - start)
+        self.came_round = adopted > 0 and self._comes_round(adopted)
+        if self.came_round:
+            context.watch.look_at_all()
+        if leave_within_s > 0.0:
+            self.closing.leave(leave_within_s)
+            who = "`diloco ctl drain`" + (" or SIGTERM to another rank" if context.ranks > 1 else "")
+            logger.warning("[%s] has left the run, as %s asked", context.learner_id, who)
+            raise Drained(context.learner_id)
+        if exit.after_step is not None:
+            exit.after_step()
+        carried, self._carried = self._carried, []
+        own = context.parameters  # behind them, the native learner has those of other pipeline stages
+        return StepResult(adopted, carried + [own[index].tensor for index in reset if index < len(own)])
+
+    def _while_held(self) -> None:
+        """In lockstep, who asks for state may be who is waited for."""
+        self.context.write_log()
+        if self.giver is not None and self.context.native.wanted_parcels():
+            self.giver.answer_while_held(self.context.total_steps())
+
+    def _comes_round(self, adopted: int) -> bool:
+        """True when as many fragments have been adopted as there are: what walks over the whole model belongs there,
+        and not into every step that adopts something."""
+        self._adopted += adopted
+        if self._adopted < self._fragments:
+            return False
+        self._adopted, self._fragments = 0, len(self.context.native.stats()["versions"])
+        return True
+
+    def state_dict(self) -> dict[str, Any]:
+        return save(self.context)
+
+    def state_together(self, pending_tokens: int, full: bool) -> dict[str, Any]:
+        return save_together(self.context, pending_tokens, full=full)
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        self._replay(load(self.context, state_dict))
+
+    def recover(
+        self, shared: Mapping[str, Stateful], own: Mapping[str, Stateful], snapshot: Path | None, patience_s: float
+    ) -> Recovery:
+        context, timing = self.context, self.context.timing
+        context.state.shared, context.state.own = dict(shared), dict(own)
+        start = time.perf_counter() - timing.blocked_s
+        try:
+            result, replay, self.closing.roll_call = recover(context, snapshot, patience_s)
+            if replay is not None:
+                self._replay(replay)
+        finally:
+            context.weights.rewritten()
+        timing.recovered(time.perf_counter() - timing.blocked_s - start)
+        if result.source != "fresh":
+            context.before.steps = result.step - context.steps
+            whose = name_list(result.learners)
+            logger.info("[%s] recovered at step %d (%s: %s)", context.learner_id, result.step, result.source, whose)
+        return result
+
+    def _replay(self, replay: Replay) -> None:
+        context = self.context
+        context.weights.rewritten()
+        with context.weights.replaying():
+            for tokens in replay.steps:
+                self._carried = self.step(tokens if context.rank == 0 else 0, 0.0).reset
+        uncounted = context.native.tokens_under_way(context.write_log)
+        now = context.native.stats()
+        context.before.steps = int(replay.account["steps"]) - now["steps"]
+        context.before.tokens = int(replay.account["tokens"]) - now["tokens"] - uncounted

@@ -1,0 +1,1 @@
+"""What DiLoCoOptimizer needs to know about the optimizers that it wraps."""

@@ -1,0 +1,1 @@
+"""The values in a learner's parameters: master weights, swapped weights and undone adoptions."""
