@@ -72,3 +72,13 @@ def token_count(tokens: Any) -> int:
     except (TypeError, ValueError, OverflowError):
         pass
     raise ValueError(f"expected a whole number of tokens, at least 0, got {tokens!r}")
+
+
+def index_and_count(name: str, value: Any) -> tuple[int, int]:
+    try:
+        index, total = map(operator.index, value)
+        if 0 <= index < total:
+            return index, total
+    except (TypeError, ValueError):
+        pass
+    raise ValueError(f"{name}: expected (index, count) with 0 <= index < count, such as (0, 2); got {value!r}")

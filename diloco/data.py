@@ -14,6 +14,7 @@ from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
 import torch.distributed as dist
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Sampler, default_collate
 
+from diloco._arguments import index_and_count
 from diloco._errors import logger
 from diloco.collective import CollectiveLearner
 from diloco.learner import Learner, runtime_of
@@ -69,8 +70,8 @@ class ShareLoader:
                 "in_order=False. Use shuffle= and seed="
             )
         self.dataset, self.batch_size = dataset, batch_size
-        self._share = _index_and_count("share", share)
-        self._ranks = None if ranks is None else _index_and_count("ranks", ranks)
+        self._share = index_and_count("share", share)
+        self._ranks = None if ranks is None else index_and_count("ranks", ranks)
         self._shuffle, self._seed, self._drop_last = bool(shuffle), operator.index(seed), drop_last
         self._is_stream = isinstance(dataset, IterableDataset)
         if self._is_stream and options.get("num_workers", 0) > 1:
@@ -302,16 +303,6 @@ class _Stream(IterableDataset[Any]):
 
 def _unchanged(batch: _T) -> _T:
     return batch
-
-
-def _index_and_count(name: str, value: Any) -> tuple[int, int]:
-    try:
-        index, total = map(operator.index, value)
-        if 0 <= index < total:
-            return index, total
-    except (TypeError, ValueError):
-        pass
-    raise ValueError(f"{name}: expected (index, count) with 0 <= index < count, such as (0, 2); got {value!r}")
 
 
 def _tokens_trained(learner: Learner) -> int:

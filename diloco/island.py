@@ -55,7 +55,7 @@ class Island:
 
     def joined(self) -> None:
         """The ranks have the weights that they begin with. Collective."""
-        with _all_come("make their learner"):
+        with all_come("make their learner"):
             self.replicas.differing()
 
     def before_boundary(self) -> None:
@@ -63,7 +63,7 @@ class Island:
 
     def after_boundary(self) -> None:
         """ValueError, on all ranks at the same step, if replicas have drifted apart."""
-        with _all_come("step"):
+        with all_come("step"):
             self.replicas.after_boundary()
 
     def from_leader(self, value: Any) -> Any:
@@ -72,7 +72,7 @@ class Island:
 
     def gather(self, value: Any) -> list[Any]:
         """Every rank's value, by rank, on all ranks: what JSON can say, tuples as lists. Collective."""
-        with _all_come("save and load its state"):
+        with all_come("save and load its state"):
             return gather(self.talk, value)
 
     def tokens_of(self, own: int) -> int:
@@ -95,7 +95,7 @@ class Island:
                 tensor = (
                     own[name].contiguous() if mine else torch.empty(shape, dtype=getattr(torch, dtype), device="cpu")
                 )
-                with _all_come("save its state"):
+                with all_come("save its state"):
                     self.talk.broadcast([tensor.reshape(-1).view(torch.uint8)], options).wait()
                 found[name] = tensor
         return found
@@ -104,13 +104,13 @@ class Island:
         """Rank 0's bytes (uint8, flat, on the CPU), on all ranks. Collective."""
         size = self.from_leader(None if data is None else len(data))
         data = torch.empty(size, dtype=torch.uint8) if data is None else data
-        with _all_come("recover"):
+        with all_come("recover"):
             self.talk.broadcast([data]).wait()
         return data
 
 
 @contextmanager
-def _all_come(what: str) -> Iterator[None]:
+def all_come(what: str) -> Iterator[None]:
     """ConnectionError in place of what torch says when a rank has ended, or does not come in the group's timeout."""
     try:
         yield
@@ -144,7 +144,7 @@ def make_island(
                     "the script under torchrun, and do not pass island=False"
                 )
         return None
-    with _all_come("make their learner"):
+    with all_come("make their learner"):
         meeting = Meeting(group)
         talk = meeting.group("talk", range(meeting.size))
         everybody = gather(talk, {"learner_id": learner_id, "settings": settings} | _describe(model, parameters))

@@ -13,8 +13,9 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
+from diloco._arguments import index_and_count
 from diloco._errors import logger
-from diloco.data import ShareLoader, _index_and_count
+from diloco.data import ShareLoader
 from diloco.optimizer import DiLoCoOptimizer
 
 # (index, count); False: the learners' data differ already; None: the user has not said.
@@ -27,7 +28,7 @@ _OPTIONS = (
 
 
 def checked(share: Share) -> Share:
-    return share if share is None or share is False else _index_and_count("share", share)
+    return share if share is None or share is False else index_and_count("share", share)
 
 
 def share_of(loader: Any, share: tuple[int, int], seed: int, ranks: tuple[int, int]) -> ShareLoader:

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from diloco.island import Island, _all_come
+from diloco.island import Island, all_come
 from diloco.parameters import has_plain_storage
 from diloco.recovery.parcel import as_tensor, pack, tensors_in, unpack
 from diloco.recovery.state import Moments, State
@@ -70,7 +70,7 @@ class Pool:
         Collective."""
         assert self._island is not None
         news, self._news = self._news, None
-        with _all_come("give its state"):
+        with all_come("give its state"):
             if news is not None:
                 news[0].wait()
                 if news[1].item():
@@ -94,7 +94,7 @@ class Pool:
         if faults := [text for text, _ in told if text]:
             return str(faults[0])
         found: Moments = {}
-        with _all_come("give its state"):
+        with all_come("give its state"):
             if self._island.rank > 0:
                 self._island.talk.send([data], 0, 0).wait()
                 return found

@@ -60,7 +60,8 @@ struct LearnerNode {
   std::unique_ptr<LearnerCore> core;
   Incarnation incarnation = 0;
   std::uint64_t life = 0;
-  Tensors local, anchor;
+  Tensors local, anchor;                // in the order of the run's layout, once that is known
+  std::vector<std::string> names;       // of these; empty as long as they are the cluster's layout
   std::vector<PeerId> peers;            // by line_of(); 0 = none
   std::vector<std::uint64_t> attempts;  // to connect, by line_of(); a drop ends the one under way
   std::uint64_t connections = 0;

@@ -24,12 +24,32 @@ TimePoint end_of_work(LearnerNode& node, TimePoint from, Seconds work) {
   return at + work;
 }
 
+void follow_layout(LearnerNode& node) {
+  if (node.names.empty()) return;
+  const std::vector<TensorSpec>& run = node.core->layout().tensors;
+  for (std::size_t i = 0; i < run.size(); ++i) {
+    const auto at = static_cast<std::size_t>(std::ranges::find(node.names, run[i].name) - node.names.begin());
+    if (at == i || at == node.names.size()) continue;
+    std::swap(node.names[i], node.names[at]);
+    std::swap(node.local[i], node.local[at]);
+    std::swap(node.anchor[i], node.anchor[at]);
+  }
+}
+
+std::vector<std::string> names_of(const Layout& layout) {
+  std::vector<std::string> names;
+  for (const TensorSpec& tensor : layout.tensors) names.push_back(tensor.name);
+  return names;
+}
+
 }  // namespace
 
 void Cluster::Impl::first_parameters(std::size_t i, const Layout& layout) {
   LearnerNode& node = nodes[i];
   Stream random(draw(options.seed, Purpose::kParameters, i, node.life));
   node.local.clear();
+  const bool other_orders = std::ranges::any_of(options.learners, [](const LearnerSpec& one) { return one.layout.has_value(); });
+  node.names = other_orders ? names_of(layout) : std::vector<std::string>();
   for (const auto& tensor : layout.tensors) {
     std::vector<float> values(tensor.numel());
     for (auto& value : values) value = static_cast<float>(random.uniform(-0.5, 0.5));
@@ -209,7 +229,11 @@ void Cluster::Impl::finish_learner(std::size_t i, Seconds within_s, bool stays) 
 bool Cluster::Impl::grow(std::size_t i, const std::vector<TensorSpec>& tensors) {
   LearnerNode& node = nodes[i];
   if (node.holding) return false;
-  for (const TensorSpec& tensor : tensors) node.anchor.push_back(node.local.emplace_back(tensor.numel(), 0.0f));
+  if (node.names.empty()) node.names = names_of(options.layout);
+  for (const TensorSpec& tensor : tensors) {
+    node.names.push_back(tensor.name);
+    node.anchor.push_back(node.local.emplace_back(tensor.numel(), 0.0f));
+  }
   feed_learner(i, Grow{tensors});
   return true;
 }
@@ -218,6 +242,7 @@ void Cluster::Impl::feed_learner(std::size_t i, const LearnerEvent& event) {
   LearnerNode& node = nodes[i];
   if (!node.core) return;
   auto actions = node.core->handle(event, learner_now(node));
+  follow_layout(node);
   bool staged = false;
   for (auto& action : actions) staged = run(i, action) || staged;
   const bool in_hold = std::holds_alternative<Recheck>(event) || std::holds_alternative<FinishEvent>(event);

@@ -46,7 +46,7 @@ TEST(EndOfRun, WorkThatFinishesWhileTheSyncerRecoversIsMerged) {
     options.keeps_state = keeps_state;
     Cluster cluster(options);
     cluster.at(55.5, [&] { cluster.kill_syncer(); });
-    cluster.at(65.0, [&] { cluster.start_syncer(); });
+    cluster.at(57.5, [&] { cluster.start_syncer(); });
     follow_budget(cluster, {0}, 100.0);
     expect_sound(cluster);
     expect_final_model(cluster, 0);
@@ -61,14 +61,14 @@ TEST(EndOfRun, ARestartedSyncerKnowsWhatEveryLearnerHasTrainedOn) {
   options.keeps_state = true;
   Cluster cluster(options);
   cluster.at(100.5, [&] { cluster.kill_learner(1); });
-  follow_budget(cluster, {0}, 300.0);
+  follow_budget(cluster, {0}, 210.0);
   const nlohmann::json trained = {{"learner-0", kBudget - 10000}, {"learner-1", 10000}};
   const Tensors final_weights = cluster.global_parameters();
   cluster.kill_syncer();
   cluster.start_syncer();
   EXPECT_EQ(status(cluster)["trained"], trained);
   cluster.start_learner(1);
-  follow_budget(cluster, {1}, 400.0);
+  follow_budget(cluster, {1}, 250.0);
   expect_sound(cluster);
   EXPECT_EQ(cluster.steps(1), 0U);
   EXPECT_EQ(status(cluster)["run_tokens"], kBudget);
