@@ -11,9 +11,15 @@ mapfile -t files < <(git ls-files '*.cpp' '*.h' | grep -vxFf tools/unlinted_cpp.
 if [ "${1:-}" = --fix ]; then exec $bin/clang-format -i "${files[@]}"; fi
 $bin/clang-format --dry-run --Werror "${files[@]}"
 
-# Most sources are compiled in groups, so compile_commands.json has no entry for them.
+# Most of clang-tidy's time goes into library headers, so the sources of a folder are read as one.
+units=$(mktemp -d)
+trap 'rm -rf "$units"' EXIT
+for file in "${files[@]}"; do
+  folder=$(dirname "$file")
+  if [[ $file == *.cpp ]]; then echo "#include \"$file\"  // NOLINT(bugprone-suspicious-include)" >>"$units/${folder//\//-}.cpp"; fi
+done
 torch=$(grep -om1 -- '-isystem [^ ]*/torch/include' "$build/compile_commands.json")
-headers=$(printf '%s\n' "${files[@]}" | sed -n 's|^csrc/\(.*\.h\)$|\1|p' | paste -sd'|')
+linted=$(printf '%s\n' "${files[@]}" | paste -sd'|')
 # shellcheck disable=SC2086
-printf '%s\n' "${files[@]}" | grep '\.cpp$' | xargs -P "$(nproc)" -I{} \
-  $bin/clang-tidy --quiet --header-filter="($headers)\$" {} -- -std=c++20 -Icsrc -Itests/cpp $torch
+ls -S "$units"/*.cpp | xargs -P "$(nproc)" -I{} \
+  $bin/clang-tidy --quiet --config-file=.clang-tidy --header-filter="($linted)\$" {} -- -std=c++20 -I. -Icsrc -Itests/cpp $torch

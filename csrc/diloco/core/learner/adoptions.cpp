@@ -79,7 +79,7 @@ AdoptPlan Adoptions::adoption_of(FragmentId p, const ReadyImage& image) const {
   const bool in_step = settings().max_carry_steps == 0 && how.merged && !new_life && image.version.n == fragment.adopted.n + 1;
   if (fragment.readopt) {
     how.formula = AdoptFormula::kOverwrite;
-    how.drop = *fragment.readopt;
+    how.drop = fragment.readopt;
     how.reset = true;
   } else if (renamed) {
     how.formula = AdoptFormula::kRebase;

@@ -1,6 +1,7 @@
 #include "diloco/core/syncer/admission.h"
 
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 
 #include <algorithm>
 #include <utility>

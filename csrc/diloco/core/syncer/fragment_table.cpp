@@ -1,6 +1,7 @@
 #include "diloco/core/syncer/fragment_table.h"
 
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 
 #include <algorithm>
 

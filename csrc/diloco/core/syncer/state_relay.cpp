@@ -174,7 +174,7 @@ void StateRelay::on_marker(const FrameEvent& frame) {
 void StateRelay::take_cut() {
   cut_.reset();
   if (!fragments_.layout() || fragments_.without_weights() > 0) return;
-  cut_.emplace();
+  cut_ = HeldCut{};
   cut_->colour = colour_;
   cut_->used_at = now();
   cut_->parcels["run"] = buffer_with(fragments_.run_outline());
