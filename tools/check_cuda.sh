@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds with the CUDA kernels, for GPUs that need not be here, against whatever torch is installed; imports the module and asks
-# the dispatcher for them. nvcc is the one on PATH, else one from pinned packages in an environment of its own, else it is skipped,
-# by name. Needs `make setup` to have run.
+# the dispatcher for them. nvcc is the one on PATH, else one from pinned packages in an environment of its own. Without either the
+# check is skipped and says so, or fails if CI=true. Needs `make setup` to have run.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 root=$PWD
@@ -13,7 +13,9 @@ if ! nvcc=$(command -v nvcc); then
   [ -x $env/bin/pip ] || "$(readlink -f "$python")" -m venv $env
   if ! $env/bin/pip install -q nvidia-cuda-nvcc==13.0.88 nvidia-cuda-crt==13.0.88 nvidia-nvvm==13.0.88 \
     nvidia-cuda-runtime==13.0.96 nvidia-cuda-cccl==13.0.85; then
-    echo "cuda: SKIPPED: no nvcc on PATH, and its packages cannot be installed"
+    why="no nvcc on PATH, and its packages cannot be installed"
+    if [ "${CI:-}" = true ]; then echo "cuda: FAILED: $why"; exit 1; fi
+    echo "cuda: SKIPPED: $why"
     exit 0
   fi
   nvcc=$(find "$root/$env" -path '*/bin/nvcc' | head -1)

@@ -4,7 +4,7 @@ A promise is a list item ("- ...") or a table row. Its proofs stand in backticks
   `test_file.py::test_name`   a Python test (the file's name, or its path from the root)
   `Suite.Name`                a C++ test: TEST, TEST_F or TEST_P (Suite, Name)
   `make target`               a target of the Makefile
-  `.ci/run`                   a gate of the CI script
+  `.ci/run: name`             a gate of the CI script, by its name up to the first comma
 Sections headed "Not promised" are left out. Exit status 1 with one line per fault.
 """
 
@@ -37,6 +37,10 @@ def make_targets(root: Path) -> set[str]:
     return set(re.findall(r"^([\w-]+):", (root / "Makefile").read_text(), re.MULTILINE))
 
 
+def ci_gates(root: Path) -> set[str]:
+    return set(re.findall(r'^gate "([^",]+)', (root / ".ci" / "run").read_text(), re.MULTILINE))
+
+
 def promises(text: str) -> list[tuple[int, str]]:
     """Line number and text of every list item (with its continuation lines) and table row."""
     found: list[tuple[int, str]] = []
@@ -61,7 +65,7 @@ def promises(text: str) -> list[tuple[int, str]]:
 
 
 def faults(text: str, root: Path, page: str = PAGES[0]) -> list[str]:
-    python, cpp, targets = python_tests(root), cpp_tests(root), make_targets(root)
+    python, cpp, targets, gates = python_tests(root), cpp_tests(root), make_targets(root), ci_gates(root)
     out: list[str] = []
     found = promises(text)
     for number, promise in found:
@@ -73,8 +77,8 @@ def faults(text: str, root: Path, page: str = PAGES[0]) -> list[str]:
                 known = match.groups() in cpp
             elif token.startswith("make "):
                 known = token.split()[1] in targets
-            elif token == ".ci/run":
-                known = (root / ".ci" / "run").exists()
+            elif token.startswith(".ci/run"):
+                known = token.removeprefix(".ci/run: ") in gates
             else:
                 continue
             proofs += known

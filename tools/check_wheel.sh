@@ -40,8 +40,16 @@ run diloco --version
 run diloco-syncer --version
 run "$package/bin/diloco-syncer" --version
 run "$package/bin/diloco-fleet" --version
-run diloco demo --quick --json "$work/demo.json" ||
-  { echo "wheel: once more, in case the machine was busy"; run diloco demo --quick --json "$work/demo.json"; } ||
+demo() { rm -f "$work/demo.json" && run diloco demo --quick --json "$work/demo.json"; }
+# Two of the demo's checks compare times, which a busy machine can spoil. Only they get a second run, in which all must hold.
+only_times_failed() {
+  [ -s "$work/demo.json" ] && "$python" - "$work/demo.json" <<'CHECK'
+import json, sys
+failed = {name for name, check in json.load(open(sys.argv[1]))["checks"].items() if not check["ok"]}
+sys.exit(not (failed and failed <= {"kill_unnoticed", "blocked"}))
+CHECK
+}
+demo || { only_times_failed && echo "wheel: only times were missed; once more" && demo; } ||
   { echo "wheel: diloco demo --quick failed"; exit 1; }
 # Goals are for a quiet machine and the whole benchmark; here every row must be there (else: status 2).
 status=0

@@ -10,9 +10,9 @@ cmake -S . -B "$build" -DDILOCO_BUILD_TESTS=ON >/dev/null && cmake --build "$bui
 rm -f "$build/ctest.xml" "$build/pytest.xml"
 tools/ctest.sh "$build" --output-junit "$PWD/$build/ctest.xml"
 cpp=$?
-# A file at a time on every core, in the order of conftest.py: most tests wait for processes. A test whose threads hang
-# outlives its own limit: then pytest prints the stack of each and ends.
-timeout --signal=ABRT --kill-after=30 2400 $python -m pytest -q -n "$(nproc)" --dist loadfile --no-loadscope-reorder \
+# Each worker takes a file at a time, the slowest first. There is one more of them than cores, since many tests wait for
+# timeouts. A test whose threads hang outlives its own limit: then pytest prints the stack of each and ends.
+timeout --signal=ABRT --kill-after=30 2400 $python -m pytest -q -n $(($(nproc) + 1)) --dist loadfile --no-loadscope-reorder \
   --junitxml "$build/pytest.xml" "$@"
 py=$?
 $python tools/test_totals.py "C++=$build/ctest.xml" "Python=$build/pytest.xml" || exit 1

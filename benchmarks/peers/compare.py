@@ -11,18 +11,18 @@ from __future__ import annotations
 import argparse
 import json
 import math
-import os
-import signal
 import socket
 import statistics
-import subprocess
 import sys
 import tempfile
 import threading
 import time
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
+
+from diloco._report import common
+from diloco.testing import Process, syncer_program
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
@@ -50,13 +50,12 @@ class Pair:
     def __init__(self, kind: str, slow: int, folder: Path) -> None:
         self.kind, self.slow, self.folder = kind, slow, folder
         self.stack = ExitStack()
-        self.processes: dict[int, subprocess.Popen[bytes]] = {}
+        self.processes: dict[int, Process] = {}
 
     def __enter__(self) -> Pair:
         self.port = free_port()
         if self.kind == "ours":
-            program = ROOT / "diloco" / "bin" / "diloco-syncer"
-            self.spawn([str(program), "--bind", f"127.0.0.1:{self.port}", "--log-level", "warning"], {}, "syncer")
+            self.spawn([syncer_program(), "--bind", f"127.0.0.1:{self.port}", "--log-level", "warning"], {}, "syncer")
         if self.kind == "torchft":
             options = ["--bind", f"127.0.0.1:{self.port}", "--min_replicas", "1", "--join_timeout_ms", "10000"]
             self.spawn([str(TORCHFT / "torchft_lighthouse"), *options], {}, "lighthouse")
@@ -64,18 +63,11 @@ class Pair:
             self.start(number)
         return self
 
-    def spawn(self, command: list[str], more: dict[str, str], name: str) -> subprocess.Popen[bytes]:
-        out = self.stack.enter_context((self.folder / f"{name}.out").open("ab"))
-        env = {**os.environ, "PYTHONPATH": f"{ROOT}", "OMP_NUM_THREADS": "1", **more}
-        process = subprocess.Popen(command, env=env, stdout=out, stderr=out, start_new_session=True)
-        self.stack.callback(self.end, process)
+    def spawn(self, command: list[str], more: dict[str, str], name: str) -> Process:
+        """Never a fork: the time that a learner takes to start is measured."""
+        process = Process(command, name=name, env={"OMP_NUM_THREADS": "1", **more})
+        self.stack.callback(process.close)
         return process
-
-    @staticmethod
-    def end(process: subprocess.Popen[bytes]) -> None:
-        with suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)
-        process.wait()
 
     def start(self, number: int) -> None:
         script = {"ours": "ours.py", "torchft": "with_torchft.py", "by_hand": "by_hand.py"}[self.kind]
@@ -100,8 +92,10 @@ class Pair:
     def until(self, number: int, steps: int) -> None:
         deadline = time.monotonic() + START_S
         while len(self.steps(number)) < steps:
-            if time.monotonic() > deadline or self.processes[number].poll() is not None:
-                raise RuntimeError(f"{self.kind}: learner {number} made no {steps} steps; see {self.folder}")
+            if time.monotonic() > deadline or not self.processes[number].running:
+                raise RuntimeError(
+                    f"{self.kind}: learner {number} made no {steps} steps\n{self.processes[number].tail()}"
+                )
             wait(0.1)
 
     def __exit__(self, *_: object) -> None:
@@ -135,13 +129,13 @@ def kill(kind: str, seconds: float, folder: Path) -> dict[str, Any]:
             pair.until(number, 30)
         wait(seconds / 3)
         killed = time.time()
-        pair.end(pair.processes[1])
+        pair.processes[1].close()
         wait(seconds / 2)
         started = time.time()
         pair.start(1)
         wait(seconds)
         ended = time.time()
-        survives = pair.processes[0].poll() is None
+        survives = pair.processes[0].running
         before, after = pair.steps(0, 0.0, killed), pair.steps(0, killed, ended)
         back = pair.steps(1, started, ended)
         joint = [line for line in back if line["joint"] > 0]
@@ -157,9 +151,6 @@ def kill(kind: str, seconds: float, folder: Path) -> dict[str, Any]:
 
 
 def report(stragglers: list[dict[str, Any]], kills: list[dict[str, Any]], command: str) -> str:
-    sys.path.insert(0, str(ROOT))
-    from diloco._report import common
-
     here = common("diloco.peers.1", command, 0)
     machine, software = here["machine"], here["software"]
     names = {"ours": "this package", "torchft": f"{TORCHFT_RELEASE}, DiLoCo", "by_hand": "by hand, Gloo"}

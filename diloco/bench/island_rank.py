@@ -6,8 +6,10 @@ Variants: "bare", the inner optimizer alone; "alone", wrapped, with nobody at th
 from __future__ import annotations
 
 import ctypes
+import json
 import logging
 import math
+import sys
 import time
 from dataclasses import dataclass
 from datetime import timedelta
@@ -27,7 +29,7 @@ VARIANTS = ("bare", "alone", "joined")
 SHARDINGS = ("ddp", "fsdp2")
 LAYERS, ROWS = 4, 16
 TIMEOUT = timedelta(seconds=120)
-PEAK = "peak"  # see main()
+PEAK = "peak"  # see serve()
 COUNTED = ("steps", "blocked_s", "rank_waits", "rank_waits_s", "rank_exchanges", "bytes_in", "bytes_out")
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # of malloc.h
 
@@ -121,7 +123,7 @@ class Trainer:
         return out
 
 
-def main(job: Job, pipe: Connection) -> None:
+def serve(job: Job, pipe: Connection) -> None:
     """Answers a number with the seconds that so many steps took; PEAK with the peak of memory so far, after which speed
     counts; None with the rank's report, after which it ends."""
     torch.set_num_threads(1)
@@ -143,3 +145,7 @@ def main(job: Job, pipe: Connection) -> None:
     if trainer.wrapper:
         trainer.wrapper.close()
     distributed.destroy_process_group()
+
+
+if __name__ == "__main__":
+    serve(Job(**json.loads(sys.argv[1])), Connection(int(sys.argv[2])))

@@ -8,21 +8,20 @@ freed memory is given back at once; then time, as fast as they can.
 
 from __future__ import annotations
 
-import multiprocessing
-import os
+import json
 import socket
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
-from multiprocessing.connection import Connection
-from multiprocessing.context import ForkServerContext
+from dataclasses import asdict, dataclass, field
+from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
 from typing import Any
 
-from diloco.bench.island_rank import PEAK, SHARDINGS, VARIANTS, Job, main, width_of
-from diloco.testing import SyncerProcess
+from diloco.bench.island_rank import PEAK, SHARDINGS, VARIANTS, Job, width_of
+from diloco.testing import ForkServer, Process, ProcessError, SyncerProcess
 
 TURN = 3  # steps
 SYNC_EVERY, FRAGMENTS = 8, 4  # a short run has several syncs of every fragment
@@ -67,35 +66,32 @@ def nobody() -> Iterator[str]:
 class Ranks:
     """The processes of one island."""
 
-    def __init__(self, context: ForkServerContext, jobs: list[Job]) -> None:
-        self.jobs = jobs
-        self._pipes: list[Connection] = []
-        self._processes = []
+    def __init__(self, forks: ForkServer, jobs: list[Job]) -> None:
+        self._ranks: list[tuple[Process, Connection]] = []
         for job in jobs:
-            here, there = context.Pipe()
-            process = context.Process(target=main, args=(job, there), daemon=True)
-            process.start()
-            there.close()
-            self._pipes.append(here)
-            self._processes.append(process)
+            here, there = Pipe()
+            with there:
+                argv = [sys.executable, "-m", "diloco.bench.island_rank", json.dumps(asdict(job)), str(there.fileno())]
+                name = f"rank {job.rank} of {job.ranks} ({job.sharding}, {job.variant})"
+                self._ranks.append((Process(argv, name=name, pass_fds=[there.fileno()], forks=forks), here))
 
     def tell(self, word: int | str | None) -> None:
-        for job, pipe in zip(self.jobs, self._pipes, strict=True):
+        for process, pipe in self._ranks:
             try:
                 pipe.send(word)
             except OSError:
-                raise BenchError(f"{_name(job)} has ended; its error is above") from None
+                raise _ended(process) from None
 
     def answers(self) -> list[Any]:
         """One of each rank."""
         out = []
-        for job, pipe in zip(self.jobs, self._pipes, strict=True):
+        for process, pipe in self._ranks:
             if not pipe.poll(ANSWER_S):
-                raise BenchError(f"{_name(job)} did not answer within {ANSWER_S:g} s")
+                raise BenchError(f"{process.name} did not answer within {ANSWER_S:g} s")
             try:
                 out.append(pipe.recv())
-            except EOFError:
-                raise BenchError(f"{_name(job)} has ended; its error is above") from None
+            except (EOFError, OSError):
+                raise _ended(process) from None
         return out
 
     def train(self, steps: int) -> float:
@@ -104,18 +100,19 @@ class Ranks:
         return float(max(self.answers()))
 
     def join(self) -> None:
-        for job, process in zip(self.jobs, self._processes, strict=True):
-            process.join(ANSWER_S)
-            if process.exitcode != 0:
-                raise BenchError(f"{_name(job)} ended with status {process.exitcode}, expected 0")
+        for process, _ in self._ranks:
+            if process.wait(ANSWER_S) != 0:
+                raise _ended(process)
 
     def kill(self) -> None:
-        for process in self._processes:
-            process.kill()
+        for process, pipe in self._ranks:
+            process.close()
+            pipe.close()
 
 
-def _name(job: Job) -> str:
-    return f"rank {job.rank} of {job.ranks} ({job.sharding}, {job.variant})"
+def _ended(process: Process) -> BenchError:
+    process.wait(ANSWER_S)  # for the rest of its output
+    return BenchError(f"{process.name} has ended\n{process.tail()}")
 
 
 def sync(island: Ranks, syncer: SyncerProcess) -> None:
@@ -130,18 +127,19 @@ def sync(island: Ranks, syncer: SyncerProcess) -> None:
 
 def measure_all(options: Options, say: Callable[[str], None]) -> list[Measured]:
     """Raises BenchError. `say` is told what is measured."""
-    os.environ.setdefault("OMP_NUM_THREADS", "1")  # of the ranks: models this small are slower with more
-    context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["diloco.bench.island_rank"])
     out = []
-    for sharding in options.shardings:
-        for ranks in options.ranks:
-            say(f"{sharding}, {ranks} rank(s)")
-            out.append(measure(context, options, sharding, ranks))
+    try:
+        with ForkServer() as forks:
+            for sharding in options.shardings:
+                for ranks in options.ranks:
+                    say(f"{sharding}, {ranks} rank(s)")
+                    out.append(measure(forks, options, sharding, ranks))
+    except ProcessError as error:
+        raise BenchError(str(error)) from None
     return out
 
 
-def measure(context: ForkServerContext, options: Options, sharding: str, ranks: int) -> Measured:
+def measure(forks: ForkServer, options: Options, sharding: str, ranks: int) -> Measured:
     out = Measured(sharding, ranks)
     with (
         tempfile.TemporaryDirectory() as folder,
@@ -157,7 +155,7 @@ def measure(context: ForkServerContext, options: Options, sharding: str, ranks: 
                     Job(sharding, variant, r, ranks, width_of(options.parameters), options.seed, address, store)
                     for r in range(ranks)
                 ]
-                islands[variant] = Ranks(context, jobs)
+                islands[variant] = Ranks(forks, jobs)
             for island in islands.values():
                 island.answers()
             for variant, island in islands.items():

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import signal
+import sys
 import time
 from collections import Counter
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import asdict, dataclass
 
 from diloco.chaos import job
@@ -19,7 +18,7 @@ from diloco.chaos.log import LiveLog
 from diloco.chaos.network import Network
 from diloco.chaos.record import Record, Violated, Violation
 from diloco.chaos.script import SYNCER
-from diloco.testing import Process, describe_exit, syncer_program
+from diloco.testing import ForkServer, Process, syncer_program
 
 PATIENCE_S = 60.0  # far above what anything takes: a slow machine violates nothing
 POLL_S = 0.01
@@ -28,27 +27,36 @@ DURABILITIES = ("merge", "async")  # lives of the syncer take turns
 
 @dataclass
 class Life:
-    pid: int
-    steps: int = 0
-    status: int | None = None  # once it has ended
+    process: Process
     expected: int | None = None  # the status that it was made to end with
 
+    @property
+    def pid(self) -> int:
+        return self.process.pid
+
+    @property
+    def steps(self) -> int:
+        return int(self.process.events[-1].get("step", 0))
+
+    @property
+    def status(self) -> int | None:
+        """None until it has ended."""
+        return self.process.returncode
+
     def send(self, number: int) -> None:
-        if self.status is None:
-            with suppress(ProcessLookupError):  # the nursery is about to say so
-                os.kill(self.pid, number)
+        self.process.send_signal(number)
 
 
 class Cluster:
     """Starts the syncer at once. Whatever waits raises Violated if it waits in vain or a process ends by itself."""
 
-    def __init__(self, record: Record, nursery: Process, network: Network, seed: int, speed_variance: float) -> None:
+    def __init__(self, record: Record, forks: ForkServer, network: Network, seed: int, speed_variance: float) -> None:
         record.ledgers.mkdir(parents=True)
         self.record, self.network = record, network
         self.disk = Disk(record.state)
         self.log = LiveLog(record.events)
         self.learners: dict[str, Life] = {}  # the newest life of each
-        self._nursery, self._heard = nursery, nursery.mark()
+        self._forks = forks
         self._seed, self._speed_variance = seed, speed_variance
         self._routes: dict[str, tuple[str, str]] = {}
         self._starts: Counter[str] = Counter()
@@ -98,12 +106,12 @@ class Cluster:
             syncer=address,
             host=host,
             ledger_dir=str(self.record.ledgers),
-            log=str(self.record.folder / f"{name}.log"),
         )
         self._starts[name] += 1
-        asked = self._nursery.mark()
-        self._nursery.tell(json.dumps(asdict(config)))
-        self.learners[name] = Life(self._nursery.wait_for("born", start=asked)["pid"])
+        argv = [sys.executable, "-m", "diloco.chaos.learner", json.dumps(asdict(config))]
+        process = Process(argv, name=name, stderr_copy=self.record.folder / f"{name}.log", forks=self._forks)
+        process.wait_for("born")  # From now on it takes SIGTERM and SIGUSR1 between two steps.
+        self.learners[name] = Life(process)
 
     async def end_learner(self, name: str, number: int) -> None:
         """By SIGKILL or SIGTERM; returns once it has ended accordingly."""
@@ -111,6 +119,7 @@ class Cluster:
         life.expected = 0 if number == signal.SIGTERM else -number
         life.send(number)
         await self.until(lambda: life.status is not None, f"{name} (pid {life.pid}) to end")
+        life.process.close()
 
     async def finish(self) -> None:
         """Ends everything in order; the syncer first, so that the last rounds are as full as the others."""
@@ -123,7 +132,7 @@ class Cluster:
     def close(self) -> None:
         self.kill_syncer()
         for life in self.learners.values():
-            life.send(signal.SIGKILL)
+            life.process.close()
         self.disk.close()
 
     async def until(self, holds: Callable[[], bool], what: str, invariant: str = "progress") -> None:
@@ -150,16 +159,11 @@ class Cluster:
         await self.until(lambda: self.log.merges[pid] >= wanted, f"{name} (pid {pid}) to be merged")
 
     def look(self) -> None:
-        """Takes in what the processes have said."""
+        """Takes in what the syncer has logged, and sees who has ended."""
         self.log.read()
-        lives = {life.pid: life for life in self.learners.values()}
-        for event in self._nursery.events[self._heard :]:
-            self._heard += 1
-            if life := lives.get(event["pid"]):
-                life.steps, life.status = event.get("step", life.steps), event.get("status", life.status)
-        for name, life in self.learners.items():
+        for life in self.learners.values():
             if life.status not in (None, life.expected):
-                last = "\n".join((self.record.folder / f"{name}.log").read_text().splitlines()[-10:])
-                raise Violated("no_crash", f"{name} (pid {life.pid}) {describe_exit(life.status)}:\n{last}")
+                life.process.wait()  # for the rest of its output
+                raise Violated("no_crash", life.process.tail(10))
         if self._syncer_up and not self.syncer.running:
             raise Violated("no_crash", self.syncer.tail())

@@ -12,7 +12,7 @@ from diloco.chaos.faults import carry_out
 from diloco.chaos.network import Network
 from diloco.chaos.record import Record, Violated, Violation
 from diloco.chaos.script import Fault
-from diloco.testing import LearnerProcess, ProcessError
+from diloco.testing import ForkServer, ProcessError
 
 LAST_MERGES = 8 * job.FRAGMENTS  # of every learner, after the last fault
 PROGRESS_S = 10.0
@@ -25,15 +25,15 @@ async def run_both(
     set up. No process is left, however it ends."""
     disturbed, reference = Record(folder / "disturbed"), Record(folder / "reference")
     with ExitStack() as stack:
-        nursery = stack.enter_context(closing(LearnerProcess(module="diloco.chaos.nursery", name="nursery")))
+        forks = stack.enter_context(ForkServer())
         network = Network(namespaces, stack)
-        nursery.wait_for("ready")
-        with closing(Cluster(disturbed, nursery, network, seed, speed_variance)) as first:
+        forks.wait_ready()  # The clock of a run does not count that.
+        with closing(Cluster(disturbed, forks, network, seed, speed_variance)) as first:
             await run(first, script, job.LEAST_TOKENS)
         if disturbed.violations:
             return disturbed, None
         print(f"the reference: {first.log.tokens:,.0f} tokens without faults", flush=True)
-        with closing(Cluster(reference, nursery, network, seed, speed_variance)) as second:
+        with closing(Cluster(reference, forks, network, seed, speed_variance)) as second:
             await run(second, [], first.log.tokens)
     return disturbed, reference
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 import json
 import math
-import os
 import random
 import signal
 import sys
@@ -16,11 +15,12 @@ import torch
 
 import diloco
 from diloco.chaos import job
-from diloco.demo.data import batches
+from diloco.demo.data import batches, load_part
 from diloco.demo.model import loss_of
+from diloco.logs import log_to_stderr
 from diloco.testing.hosts import enter
 
-SIGNALS = {signal.SIGUSR1, signal.SIGTERM}  # blocked from birth, and looked for between two steps
+SIGNALS = {signal.SIGUSR1, signal.SIGTERM}  # blocked from the start, and looked for between two steps
 DONOR_PATIENCE_S = 1.0
 REPORT_EVERY = 4  # steps
 
@@ -34,18 +34,13 @@ class LearnerConfig:
     syncer: str
     host: str  # path of its network namespace, or ""
     ledger_dir: str
-    log: str
 
 
-def say(event: str, **values: int) -> None:
-    """One line in one write: all learners share the nursery's pipe."""
-    os.write(1, json.dumps({"event": event, **values}).encode() + b"\n")
-
-
-def train(config: LearnerConfig, text: torch.Tensor) -> None:
+def train(config: LearnerConfig) -> None:
     if config.host:
         enter(config.host)
     dice = random.Random(f"{config.seed} {config.learner} {config.life}")
+    text = load_part(job.LEARNERS.index(config.learner), len(job.LEARNERS))
     data = batches(text, dice.getrandbits(32), job.BATCH, job.CONTEXT)
     model = job.make_model(config.seed)
     inner = torch.optim.AdamW(model.parameters(), lr=job.LEARNING_RATE, fused=True)
@@ -61,10 +56,23 @@ def train(config: LearnerConfig, text: torch.Tensor) -> None:
         optimizer.add_tokens(inputs.numel())
         optimizer.step()
         if step % REPORT_EVERY == 0:
-            say("step", pid=os.getpid(), step=step)
+            print(json.dumps({"event": "step", "step": step}), flush=True)
         time.sleep(max(0.0, ends - time.monotonic()))
         if signal.sigpending() & SIGNALS:
             if signal.sigwait(SIGNALS) == signal.SIGTERM:
                 break
             model.lm_head.weight.data[0, 0] = math.nan
     optimizer.close()
+
+
+def main() -> None:
+    """The argument is a LearnerConfig, as JSON."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
+    print(json.dumps({"event": "born"}), flush=True)
+    torch.set_num_threads(1)
+    log_to_stderr()
+    train(LearnerConfig(**json.loads(sys.argv[1])))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,32 +1,42 @@
-"""The processes of one run as things with names: the syncer, the learners, the two baselines, the paired run."""
+"""The processes of one run as things with names: the syncer, the learners, the two baselines, the paired run.
+
+Each has a session of its own, so a Ctrl-C in the terminal reaches only the demo, which then ends them. They also die
+with the demo. None gets the user's DILOCO_* settings: the demo is a fixed experiment.
+"""
 
 from __future__ import annotations
 
 import json
 import os
-import subprocess
 import sys
 import time
+from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
 from diloco.demo.plan import PRESET, REFERENCE, SLOWDOWN, WEIGHTS_EVERY
-from diloco.demo.processes import Children, syncer_command
 from diloco.demo.record import DataParallelConfig, LearnerConfig, Life
+from diloco.testing import ForkServer, Process, ProcessError, syncer_program
 
-START_PATIENCE_S = 60.0
+ONE_THREAD = {"OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1"}
 
 
 class DemoError(Exception):
     """Something the demo needs did not work; the message says what and shows the process' last lines."""
 
 
+def last_words(child: Process) -> str:
+    """Of a process that has ended."""
+    child.wait()
+    return "\n".join(child.stderr_lines[-12:])
+
+
 class Cluster:
     """Starts the processes of a run in `folder`; knows where each of them writes."""
 
-    def __init__(self, folder: Path, seed: int, children: Children) -> None:
-        self.folder, self.seed, self.children = folder, seed, children
+    def __init__(self, folder: Path, seed: int, forks: ForkServer | None) -> None:
+        self.folder, self.seed, self._forks = folder, seed, forks
         self.events = folder / "events.jsonl"
         self.ledgers = folder / "ledgers"
         self.weights = folder / "weights"
@@ -35,25 +45,19 @@ class Cluster:
         self.stop_file = folder / "stop"
         self.pace_file = folder / "pace"
         self.endpoint = ""
-        self._running: dict[int, subprocess.Popen[bytes]] = {}
+        self._all: list[Process] = []
+        self._running: dict[int, Process] = {}
         self._streams: list[tuple[int, int]] = []  # shard and data seed of each learner process, in starting order
         for path in (self.ledgers, self.weights, self.alone_weights, self.data_parallel_weights):
             path.mkdir(exist_ok=True)
 
-    def start_syncer(self, name: str = "syncer", event_log: bool = True) -> tuple[subprocess.Popen[bytes], str]:
+    def start_syncer(self, name: str = "syncer", event_log: bool = True) -> tuple[Process, str]:
         """The process and its endpoint, "127.0.0.1:port"."""
-        at = self.folder / f"{name}.endpoint"
-        command = [*syncer_command(), "--bind", "127.0.0.1:0", "--endpoint-file", str(at), "--die-with-parent"]
-        command += ["--preset", PRESET]
+        command = [syncer_program(), "--bind", "127.0.0.1:0", "--preset", PRESET]
         if event_log:
             command += ["--event-log", str(self.events)]
-        child = self.children.start(name, command)
-        deadline = time.monotonic() + START_PATIENCE_S
-        while not (at.exists() and at.read_text().strip()):
-            if child.poll() is not None or time.monotonic() > deadline:
-                raise DemoError(f"the syncer did not start:\n{self.children.last_words(child)}")
-            time.sleep(0.02)
-        return child, at.read_text().strip().removeprefix("tcp://")
+        child = self.start(name, command)
+        return child, child.wait_line("listening on ", stream="stdout").split("tcp://")[1].strip()
 
     def start_learner(self, name: str, life: int, now: float) -> tuple[Life, Path]:
         """A life of a learner and the file with its progress."""
@@ -68,17 +72,17 @@ class Cluster:
             progress=str(self.folder / f"{name}.{life}.progress"),
             pace=str(self.pace_file),
             stop=str(self.stop_file),
-            parent=os.getpid(),
             syncer=self.endpoint,
             ledger_dir=str(self.ledgers),
             weights=str(self.weights) if name == REFERENCE else "",
             weights_every=WEIGHTS_EVERY,
         )
-        child = self.start_python(f"{name}.{life}", "learner_process", asdict(config))
+        # A learner that comes back is a new interpreter, so that it is away for as long as after a real crash.
+        child = self.start_python(f"{name}.{life}", "learner_process", asdict(config), fork=life == 0)
         self._streams.append((config.shard, config.data_seed))
         return Life(name, child.pid, now, SLOWDOWN[name]), Path(config.progress)
 
-    def start_alone(self, steps: int) -> tuple[subprocess.Popen[bytes], Path]:
+    def start_alone(self, steps: int) -> tuple[Process, Path]:
         """The reference learner once more, without a syncer."""
         number = sorted(SLOWDOWN).index(REFERENCE)
         config = LearnerConfig(
@@ -91,14 +95,13 @@ class Cluster:
             progress=str(self.folder / "alone.progress"),
             pace="",
             stop=str(self.folder / "never"),
-            parent=os.getpid(),
             max_steps=steps,
             weights=str(self.alone_weights),
             weights_every=WEIGHTS_EVERY,
         )
         return self.start_python("alone", "learner_process", asdict(config)), Path(config.progress)
 
-    def start_data_parallel(self, order: list[int], steps: int) -> tuple[subprocess.Popen[bytes], Path]:
+    def start_data_parallel(self, order: list[int], steps: int) -> tuple[Process, Path]:
         """The baseline on the learners' batches. `order` numbers the learner processes as they were started."""
         config = DataParallelConfig(
             streams=self._streams,
@@ -109,24 +112,41 @@ class Cluster:
             progress=str(self.folder / "data-parallel.progress"),
             weights=str(self.data_parallel_weights),
             weights_every=WEIGHTS_EVERY,
-            parent=os.getpid(),
         )
         return self.start_python("data-parallel", "data_parallel", asdict(config)), Path(config.progress)
 
-    def start_paired(self, endpoint: str, pairs: int) -> tuple[subprocess.Popen[bytes], Path]:
+    def start_paired(self, endpoint: str, pairs: int) -> tuple[Process, Path]:
         out = self.folder / "paired.json"
         config = {"syncer": endpoint, "pairs": pairs, "seed": self.seed, "shards": len(SLOWDOWN), "out": str(out)}
-        return self.start_python("paired", "paired", {**config, "parent": os.getpid()}), out
+        return self.start_python("paired", "paired", config), out
 
     def data_seed(self, number: int, life: int) -> int:
         return 1000 * (10 * self.seed + number) + life
 
-    def start_python(self, name: str, module: str, config: dict[str, Any]) -> subprocess.Popen[bytes]:
+    def start_python(self, name: str, module: str, config: dict[str, Any], fork: bool = True) -> Process:
         file = self.folder / f"{name}.config.json"
         file.write_text(json.dumps(config))
-        child = self.children.start(name, [sys.executable, "-m", f"diloco.demo.{module}", "--config", str(file)])
+        child = self.start(name, [sys.executable, "-m", f"diloco.demo.{module}", "--config", str(file)], fork)
         self._running[child.pid] = child
         return child
+
+    def start(self, name: str, command: list[str], fork: bool = False) -> Process:
+        """Its errors go to NAME.log in the run's folder."""
+        forks = self._forks if fork else None
+        child = Process(command, name=name, env=ONE_THREAD, stderr_copy=self.folder / f"{name}.log", forks=forks)
+        self._all.append(child)
+        return child
+
+    def end_all(self, patience_s: float = 2.0) -> None:
+        """SIGTERM, a short wait, SIGKILL, and every one reaped. Safe to call twice."""
+        for child in self._all:
+            child.terminate()
+        deadline = time.monotonic() + patience_s
+        while self._all:
+            child = self._all.pop()
+            with suppress(ProcessError):
+                child.wait(max(0.0, deadline - time.monotonic()))
+            child.close()
 
     def tell_pace(self, seconds: float) -> None:
         """To the learners that are slower on purpose. Replaced in one piece: they may read at any time."""
@@ -136,21 +156,19 @@ class Cluster:
 
     def kill(self, life: Life) -> int:
         """SIGKILL; returns the wait status."""
-        child = self._running.pop(life.pid)
-        status = self.children.kill(child)
-        life.returncode = child.returncode
-        return status
+        life.returncode = code = self._running.pop(life.pid).kill()
+        return -code if code < 0 else code << 8
 
     def check_alive(self, lives: list[Life]) -> None:
         """Raises DemoError if a learner ended by itself, or before it was asked to."""
         asked = self.stop_file.exists()
         for life in lives:
             child = self._running.get(life.pid)
-            if child is not None and child.poll() not in ((None, 0) if asked else (None,)):
-                raise DemoError(f"{life.learner} ended with {child.returncode}:\n{self.children.last_words(child)}")
+            if child is not None and child.returncode not in ((None, 0) if asked else (None,)):
+                raise DemoError(f"{life.learner} ended with {child.returncode}:\n{last_words(child)}")
 
     def ended(self, lives: list[Life]) -> bool:
         for life in lives:
             if life.returncode is None:
-                life.returncode = self._running[life.pid].poll()
+                life.returncode = self._running[life.pid].returncode
         return all(life.returncode is not None for life in lives)

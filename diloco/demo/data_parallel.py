@@ -19,7 +19,6 @@ from diloco.demo import data
 from diloco.demo.learner_process import Progress, save_weights
 from diloco.demo.model import BATCH, CONTEXT, ByteModel, loss_of
 from diloco.demo.plan import LEARNING_RATE
-from diloco.demo.processes import die_with_parent
 from diloco.demo.record import DataParallelConfig
 
 WORKERS = 2  # threads that each compute the gradient of a part of the global batch
@@ -66,7 +65,6 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--config", required=True, help="JSON file, see record.DataParallelConfig")
     config = DataParallelConfig(**json.loads(Path(parser.parse_args().config).read_text()))
-    die_with_parent(config.parent)
     train(config)
 
 

@@ -10,13 +10,13 @@ import time
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from diloco.demo.cluster import Cluster, DemoError
+from diloco.demo.cluster import ONE_THREAD, Cluster, DemoError, last_words
 from diloco.demo.evaluate import CurveThread, Evaluator, Place, weight_files
 from diloco.demo.plan import QUICK_ALLOWANCE, REFERENCE, SLOWDOWN, VICTIM, Timing
-from diloco.demo.processes import Children
 from diloco.demo.record import Kill, LossPoint, Paired, Record
 from diloco.demo.table import Phase, PlainScreen, RichScreen
 from diloco.demo.watch import StatusPoller, Tail, Watcher
+from diloco.testing import ForkServer, Process, ProcessError
 
 POLL_S = 0.1
 CLOSE_PATIENCE_S = 30.0
@@ -33,17 +33,19 @@ def run_experiment(seed: int, steps: int, quick: bool, folder: Path, screen: Scr
 
     Without `whole`, the data-parallel baseline and the paired run are left out.
     """
-    children = Children(folder)
-    experiment = Experiment(seed, steps, quick, folder, screen, children)
-    try:
-        return experiment.run(whole)
-    finally:
-        # A second signal must not cut this short.
-        before = {number: signal.signal(number, signal.SIG_IGN) for number in (signal.SIGINT, signal.SIGTERM)}
-        children.end_all()
-        experiment.end_threads()
-        for number, handler in before.items():
-            signal.signal(number, handler)
+    with ForkServer(env=ONE_THREAD) as forks:
+        experiment = Experiment(seed, steps, quick, folder, screen, forks)
+        try:
+            return experiment.run(whole)
+        except ProcessError as error:
+            raise DemoError(str(error)) from error
+        finally:
+            # A second signal must not cut this short.
+            before = {number: signal.signal(number, signal.SIG_IGN) for number in (signal.SIGINT, signal.SIGTERM)}
+            experiment.cluster.end_all()
+            experiment.end_threads()
+            for number, handler in before.items():
+                signal.signal(number, handler)
 
 
 @dataclass
@@ -51,7 +53,7 @@ class Baseline:
     """A running baseline and how far it is."""
 
     name: str
-    child: subprocess.Popen[bytes]
+    child: Process
     progress: Tail
     curve: CurveThread
     steps: int = 0
@@ -64,13 +66,13 @@ class Baseline:
 
 
 class Experiment:
-    def __init__(self, seed: int, steps: int, quick: bool, folder: Path, screen: Screen, children: Children) -> None:
+    def __init__(self, seed: int, steps: int, quick: bool, folder: Path, screen: Screen, forks: ForkServer) -> None:
         self.timing = Timing(steps)
         self.quick = quick
         self.screen = screen
         allowance = QUICK_ALLOWANCE if quick else 0.0
         self.record = Record(seed=seed, steps=steps, reference=REFERENCE, allowance=allowance)
-        self.cluster = Cluster(folder, seed, children)
+        self.cluster = Cluster(folder, seed, forks)
         self.watcher = Watcher(self.record, self.cluster.events)
         self.threads: list[StatusPoller | CurveThread] = []
 
@@ -187,18 +189,15 @@ class Experiment:
             merged_again_at_s=min(again, default=None) if life.incarnation else None,
         )
 
-    def finish_syncer(self, syncer: subprocess.Popen[bytes]) -> None:
+    def finish_syncer(self, syncer: Process) -> None:
         """A last status, then SIGTERM; the event log is complete afterwards."""
         import diloco
 
         self.record.status = diloco.status(self.cluster.endpoint, timeout_s=10.0)
         syncer.terminate()
-        try:
-            code = syncer.wait(30)
-        except subprocess.TimeoutExpired as error:
-            raise DemoError("the syncer did not end within 30 s of SIGTERM") from error
+        code = syncer.wait(CLOSE_PATIENCE_S)
         if code != 0:
-            raise DemoError(f"the syncer ended with {code}:\n{self.cluster.children.last_words(syncer)}")
+            raise DemoError(f"the syncer ended with {code}:\n{last_words(syncer)}")
         self.watcher.poll()
 
     def audit(self) -> None:
@@ -254,10 +253,10 @@ class Experiment:
             time.sleep(POLL_S)
         self.record.paired = Paired(**{k: tuple(v) for k, v in json.loads(out.read_text()).items()})
 
-    def has_ended(self, child: subprocess.Popen[bytes], what: str) -> bool:
-        if child.poll() not in (None, 0):
-            raise DemoError(f"{what} failed:\n{self.cluster.children.last_words(child)}")
-        return child.returncode == 0
+    def has_ended(self, child: Process, what: str) -> bool:
+        if (code := child.returncode) not in (None, 0):
+            raise DemoError(f"{what} failed:\n{last_words(child)}")
+        return code == 0
 
     def final_losses(self) -> None:
         """First and last copy of the global weights and the last of each baseline, on the large held-out set."""

@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 from diloco.demo.plan import LEARNING_RATE
-from diloco.demo.processes import die_with_parent
 from diloco.demo.record import LearnerConfig
 
 
@@ -122,7 +121,6 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--config", required=True, help="JSON file, see record.LearnerConfig")
     config = LearnerConfig(**json.loads(Path(parser.parse_args().config).read_text()))
-    die_with_parent(config.parent)
     train(config)
 
 

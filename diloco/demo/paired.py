@@ -18,7 +18,6 @@ from typing import Any
 
 from diloco.demo.learner_process import step_optimizer
 from diloco.demo.plan import LEARNING_RATE
-from diloco.demo.processes import die_with_parent
 
 WARM_UP = 4
 
@@ -30,14 +29,12 @@ class PairedConfig:
     seed: int
     shards: int
     out: str
-    parent: int
 
 
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--config", required=True, help="JSON file, see PairedConfig")
     config = PairedConfig(**json.loads(Path(parser.parse_args().config).read_text()))
-    die_with_parent(config.parent)
     result = measure(config)
     part = Path(config.out + ".part")
     part.write_text(json.dumps(result))

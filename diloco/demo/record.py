@@ -22,7 +22,6 @@ class LearnerConfig:
     progress: str  # file: one JSON line a step
     pace: str  # file: seconds a step takes at full speed, kept up to date by the parent
     stop: str  # the process ends after the step at which this file exists
-    parent: int  # pid: dies with it
     max_steps: int = 0  # 0 = until `stop`
     syncer: str = ""
     ledger_dir: str = ""
@@ -42,7 +41,6 @@ class DataParallelConfig:
     progress: str  # file: one JSON line a step
     weights: str  # directory for copies of the weights
     weights_every: int
-    parent: int  # pid: dies with it
 
 
 @dataclass(frozen=True)

@@ -2,6 +2,7 @@
 for yours. Nothing here is imported by `import diloco`."""
 
 from diloco.testing.child import Process, ProcessError, child_environment, describe_exit
+from diloco.testing.fork_server import ForkServer
 from diloco.testing.hosts import Host, HostError, missing
 from diloco.testing.keys import Keys
 from diloco.testing.link import Link, Shape, connect
@@ -9,6 +10,7 @@ from diloco.testing.processes import LearnerProcess, SyncerProcess, TinyLearner,
 from diloco.testing.tap import Tap, TapConnection
 
 __all__ = [
+    "ForkServer",
     "Host",
     "HostError",
     "Keys",

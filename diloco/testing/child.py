@@ -39,6 +39,37 @@ class Place(Protocol):
     def command(self, argv: Sequence[str]) -> list[str]: ...
 
 
+class Started(Protocol):
+    """A subprocess.Popen, or a fork that behaves like one."""
+
+    @property
+    def pid(self) -> int: ...
+    @property
+    def stdin(self) -> IO[str] | None: ...
+    @property
+    def stdout(self) -> IO[str] | None: ...
+    @property
+    def stderr(self) -> IO[str] | None: ...
+    def poll(self) -> int | None: ...
+    def wait(self, timeout: float | None = None) -> int: ...
+    def send_signal(self, number: int, /) -> None: ...
+
+
+class Forks(Protocol):
+    """What can start a command as a fork, or answers None (fork_server.ForkServer)."""
+
+    env: dict[str, str]
+
+    def fork(
+        self,
+        argv: Sequence[str],
+        env: Mapping[str, str] | None,
+        cwd: str | os.PathLike[str] | None,
+        place: Place | None,
+        pass_fds: Sequence[int],
+    ) -> Started | None: ...
+
+
 def describe_exit(returncode: int | None) -> str:
     if returncode is None:
         return "is running"
@@ -61,7 +92,8 @@ class Process:
     """One child process. `events`: the JSON objects it printed on stdout, one a line, in order.
 
     An `event_pipe` is a second source of events: the write end of a pipe whose path (/dev/fd/N) replaces the text
-    "{event_pipe}" in argv; its lines are also appended to `event_copy`.
+    "{event_pipe}" in argv; its lines are also appended to `event_copy`, as those of stderr are to `stderr_copy`.
+    `pass_fds` stay open in it under their numbers. With `forks`, a ForkServer, a Python program starts as a fork.
     """
 
     def __init__(
@@ -73,6 +105,9 @@ class Process:
         cwd: str | os.PathLike[str] | None = None,
         place: Place | None = None,
         event_copy: str | os.PathLike[str] | None = None,
+        stderr_copy: str | os.PathLike[str] | None = None,
+        pass_fds: Sequence[int] = (),
+        forks: Forks | None = None,
     ) -> None:
         self.name = name
         self.argv = list(argv)
@@ -88,9 +123,12 @@ class Process:
             pipe = os.pipe()
             fcntl.fcntl(pipe[1], _F_SETPIPE_SZ, 1 << 20)
             self.argv = [word.replace("{event_pipe}", f"/dev/fd/{pipe[1]}") for word in self.argv]
-        command = place.command(self.argv) if place else self.argv
-        self._popen = subprocess.Popen(
-            ["setpriv", "--pdeathsig", "KILL", "--", *command],
+        fds = [*pass_fds, *(pipe[1:] if pipe else ())]
+        env = {**(forks.env if forks else {}), **(env or {})}
+        fork = forks.fork(self.argv, env, cwd, place, fds) if forks else None
+        self.forked = fork is not None
+        self._popen: Started = fork or subprocess.Popen(
+            ["setpriv", "--pdeathsig", "KILL", "--", *(place.command(self.argv) if place else self.argv)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -99,21 +137,24 @@ class Process:
             text=True,
             encoding="utf-8",
             errors="replace",
-            pass_fds=(pipe[1],) if pipe else (),
+            pass_fds=fds,
             start_new_session=True,
         )
         self.pid = self._popen.pid
         assert self._popen.stdout and self._popen.stderr
         self._drain(self._popen.stdout, self.stdout_lines, parse=True)
-        self._drain(self._popen.stderr, self.stderr_lines, parse=False)
+        self._drain(self._popen.stderr, self.stderr_lines, parse=False, copy_to=stderr_copy)
         if pipe:
             os.close(pipe[1])
-            copy = open(event_copy, "a", encoding="utf-8") if event_copy else None  # noqa: SIM115
-            self._drain(os.fdopen(pipe[0], encoding="utf-8"), [], parse=True, copy=copy)
+            self._drain(os.fdopen(pipe[0], encoding="utf-8"), [], parse=True, copy_to=event_copy)
 
     # -- what it says ------------------------------------------------------------------------------------------------
 
-    def _drain(self, pipe: IO[str], lines: list[str], *, parse: bool, copy: IO[str] | None = None) -> None:
+    def _drain(
+        self, pipe: IO[str], lines: list[str], *, parse: bool, copy_to: str | os.PathLike[str] | None = None
+    ) -> None:
+        copy = open(copy_to, "a", encoding="utf-8") if copy_to else None  # noqa: SIM115
+
         def read() -> None:
             with pipe:
                 for line in pipe:
@@ -132,7 +173,8 @@ class Process:
                 self._open_streams -= 1
                 self._changed.notify_all()
 
-        self._open_streams += 1
+        with self._changed:
+            self._open_streams += 1
         thread = threading.Thread(target=read, name=f"drain {self.name}", daemon=True)
         thread.start()
         self._threads.append(thread)
@@ -231,18 +273,19 @@ class Process:
 
     def kill(self) -> int:
         """SIGKILL; returns the wait status as subprocess gives it (-9)."""
-        self._popen.kill()
+        self._popen.send_signal(signal.SIGKILL)
         return self.wait()
 
     def terminate(self) -> None:
-        self._popen.terminate()
+        self._popen.send_signal(signal.SIGTERM)
 
     def pause(self) -> None:
         """SIGSTOP; returns once the process has really stopped."""
         self._popen.send_signal(signal.SIGSTOP)
-        info = os.waitid(os.P_PID, self.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
-        if info is None or info.si_code not in (os.CLD_STOPPED, os.CLD_TRAPPED):
-            raise ProcessError(f"{self.name} ended while it was being paused\n{self.tail()}")
+        while not _stopped(self.pid):  # Only a parent can wait for that, and a fork's parent is its server.
+            with suppress(subprocess.TimeoutExpired):
+                self._popen.wait(0.001)
+                raise ProcessError(f"{self.name} ended while it was being paused\n{self.tail()}")
 
     def resume(self) -> None:
         self._popen.send_signal(signal.SIGCONT)
@@ -274,6 +317,15 @@ class Process:
         self.close()
         if error is not None:
             error.add_note(self.tail())
+
+
+def _stopped(pid: int) -> bool:
+    """Whether all its threads are stopped."""
+    try:
+        threads = [Path(f"/proc/{pid}/task/{thread}/stat").read_text() for thread in os.listdir(f"/proc/{pid}/task")]
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+    return {stat.rpartition(")")[2].split()[0] for stat in threads} in ({"T"}, {"t"})
 
 
 def _parse(line: str) -> Event | None:

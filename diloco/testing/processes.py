@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from diloco.testing.child import DEADLINE_S, Event, Place, Process, ProcessError, describe_exit
+from diloco.testing.child import DEADLINE_S, Event, Forks, Place, Process, ProcessError, describe_exit
 from diloco.testing.keys import Keys
 
 _PACKAGE_ROOT = Path(__file__).resolve().parents[2]
@@ -120,12 +120,13 @@ class LearnerProcess(Process):
         env: Mapping[str, str] | None = None,
         place: Place | None = None,
         cwd: str | os.PathLike[str] | None = None,
+        forks: Forks | None = None,
     ) -> None:
         if sum(source is not None for source in (module, script, code)) != 1:
             raise ValueError("expected exactly one of module=, script=, code=")
         run = ["-m", module] if module else [str(script)] if script else ["-c", code or ""]
         argv = [sys.executable, *run, *(str(argument) for argument in arguments)]
-        super().__init__(argv, name=name, env=env, place=place, cwd=cwd)
+        super().__init__(argv, name=name, env=env, place=place, cwd=cwd, forks=forks)
 
 
 class TinyLearner(LearnerProcess):
@@ -138,6 +139,7 @@ class TinyLearner(LearnerProcess):
         *,
         env: Mapping[str, str] | None = None,
         place: Place | None = None,
+        forks: Forks | None = None,
         **options: object,
     ) -> None:
         arguments: list[object] = ["--syncer", syncer, "--id", learner_id]
@@ -145,7 +147,7 @@ class TinyLearner(LearnerProcess):
             text = json.dumps(value) if isinstance(value, Mapping) else value
             arguments += ["--" + option.replace("_", "-"), text]
         module = "diloco.testing.tiny_learner"
-        super().__init__(*arguments, module=module, name=f"learner {learner_id}", env=env, place=place)
+        super().__init__(*arguments, module=module, name=f"learner {learner_id}", env=env, place=place, forks=forks)
         self.learner_id = learner_id
 
     def steps(self, count: int, *, timeout_s: float = DEADLINE_S) -> Event:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import functools
 import json
+import math
 import os
 import signal
 import subprocess
@@ -24,8 +25,10 @@ from typing import Any
 # Models this small are slower with more threads, on a busy machine many times: OpenMP's threads spin while they wait.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
+import durations
 import pytest
 import torch
+from launch import forks
 from recovering import Trainer
 from toys import dead_address
 
@@ -47,14 +50,10 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "soak: uses the fixture `sized`; nobody writes this mark")
 
 
-# Slowest first, so that no worker is left with one of them at the end while the others have nothing to do.
-LONG = ("crash", "examples", "optimizer_exit", "stub", "demo_run", "network", "examples_islands", "cli")
-LONG += ("collective_processes", "simulate", "hosts", "tools", "island_resume", "island_together", "island_restart")
-
-
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    rank = {f"test_{name}": place for place, name in enumerate(LONG)}
-    items.sort(key=lambda item: rank.get(item.path.stem, len(rank)))
+    """The slowest files first, after those that have no record yet."""
+    seconds = durations.recorded()
+    items.sort(key=lambda item: -seconds.get(item.path.stem, math.inf))
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
@@ -160,7 +159,7 @@ def learner(process: Callable[..., Any]) -> Callable[..., TinyLearner]:
 
     def start(at: SyncerProcess | Tap | str, learner_id: str, **options: Any) -> TinyLearner:
         endpoint = at if isinstance(at, str) else at.endpoint
-        new: TinyLearner = process(TinyLearner, endpoint, learner_id, **options)
+        new: TinyLearner = process(TinyLearner, endpoint, learner_id, forks=forks(), **options)
         return new
 
     return start
@@ -168,8 +167,9 @@ def learner(process: Callable[..., Any]) -> Callable[..., TinyLearner]:
 
 @pytest.fixture
 def program(process: Callable[..., Any]) -> Callable[..., LearnerProcess]:
-    """program(code="...") or program(script=path) or program(module=name): any Python program."""
-    return functools.partial(process, LearnerProcess)
+    """program(code="...") or program(script=path) or program(module=name): any Python program, as a fork. With
+    `forks=None` it is a new interpreter."""
+    return functools.partial(process, LearnerProcess, forks=forks())
 
 
 @pytest.fixture
@@ -237,7 +237,7 @@ class Run:
     def learner(self, at: SyncerProcess | Tap | str, learner_id: str, **options: Any) -> TinyLearner:
         endpoint = at if isinstance(at, str) else at.endpoint
         options = {"dir": self.ledgers, "width": 64, **options}
-        new: TinyLearner = self._process(TinyLearner, endpoint, learner_id, **options)
+        new: TinyLearner = self._process(TinyLearner, endpoint, learner_id, forks=forks(), **options)
         return new
 
     def end(self, syncer: SyncerProcess, *learners: TinyLearner) -> dict[str, Any]:
@@ -258,9 +258,9 @@ def run(tmp_path: Path, process: Callable[..., Any], audit: Callable[..., dict[s
 @pytest.fixture(scope="session")
 def ranks() -> Iterator[Callable[..., Any]]:
     """ranks("train", 2, how="fsdp", ...): a job of so many processes that run an island_*.py program."""
-    from island_ranks import nursery
+    from island_ranks import jobs
 
-    with nursery() as start:
+    with jobs() as start:
         yield start
 
 

@@ -1,4 +1,4 @@
-"""A script: a fork server (island_nursery.py) whose ranks run the Trainers of transformers and Lightning."""
+"""Programs for ranks (island_ranks.py) that run the Trainers of transformers and Lightning."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ import torch.distributed as dist
 import transformers
 from accelerate import Accelerator, PartialState
 from accelerate.utils import DistributedType, FullyShardedDataParallelPlugin
-from island_nursery import nursery
 from island_task import Here, full, program, say
 from lightning.pytorch import Callback, LightningModule
 from lightning.pytorch import Trainer as LightningTrainer
@@ -24,6 +23,8 @@ from transformers import LlamaConfig, LlamaForCausalLM, PrinterCallback, Trainer
 
 from diloco.integrations.lightning import DiLoCoCallback
 from diloco.integrations.transformers import join
+
+transformers.logging.set_verbosity_error()
 
 SAMPLES, LENGTH, BATCH = 96, 6, 4  # BATCH samples are one micro-batch of an island, and a step has two
 ROWS = torch.cat([torch.arange(SAMPLES)[:, None], torch.arange(SAMPLES)[:, None] * torch.arange(1, LENGTH) % 31], 1)
@@ -179,8 +180,3 @@ def lightning(how: str, syncer: str, name: str, share: list[int], folder: str, r
     )
     loader = DataLoader(ROWS, batch_size=BATCH if how == "tp" else BATCH // Here.ranks)
     trainer.fit(module, loader, DataLoader(ROWS[:4]), ckpt_path=f"{folder}/step=4.ckpt" if resume else None)
-
-
-if __name__ == "__main__":
-    transformers.logging.set_verbosity_error()
-    nursery()

@@ -1,7 +1,7 @@
 """Ranks of islands as real processes that start quickly.
 
-`Nursery` is one process that has loaded torch and forks a rank in milliseconds (island_nursery.py). A rank runs its
-exit handlers, or is killed. Each `Job` has a store of its own on a port the kernel chose, as torchrun's agent has, by
+Each rank is a fork that runs island_main.py. All ranks write into one pipe, so that a test reads their events in the
+order in which they happened. Each `Job` has a store of its own on a port the kernel chose, as torchrun's agent has, by
 which the test also tells its ranks what to do.
 """
 
@@ -11,6 +11,7 @@ import itertools
 import json
 import os
 import signal
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -18,24 +19,51 @@ from typing import Any
 
 import torch.distributed as dist
 
-from diloco.testing import LearnerProcess, Process
+from diloco.testing import ForkServer, LearnerProcess, Process
 from diloco.testing.child import DEADLINE_S, Event
 
-PROGRAMS = Path(__file__).with_name("island_nursery.py")
+MAIN = Path(__file__).with_name("island_main.py")
 
 
 class Job:
     """So many ranks that run one program."""
 
     _numbers = itertools.count(1)
+    _saying = threading.Lock()
 
-    def __init__(self, process: Process, program: str, ranks: int, each: Sequence[dict[str, Any]], **arguments: Any):
-        """`process`: the nursery's."""
+    def __init__(
+        self,
+        output: Process,
+        start: Callable[[str], Process],
+        program: str,
+        ranks: int,
+        each: Sequence[dict[str, Any]],
+        arguments: dict[str, Any],
+    ) -> None:
+        """`output` owns the pipe; `start` makes a rank from its order; `each`: arguments of one rank only."""
         self._begin(program, ranks)
-        self.process = process
+        self.process = output
+        self._ranks: list[Process] = []
+        self._watchers: list[threading.Thread] = []
         for rank in range(ranks):
             own = arguments | (dict(each[rank]) if each else {})
-            process.tell(json.dumps(self._order | {"rank": rank, "ranks": ranks, "arguments": own}))
+            order = self._order | {"rank": rank, "ranks": ranks, "arguments": own, "output": output.pid}
+            self._ranks.append(start(json.dumps(order)))
+            self._say("forked", rank, pid=self._ranks[rank].pid)
+            self._watchers.append(threading.Thread(target=self._watch, args=(rank,), daemon=True))
+            self._watchers[rank].start()
+
+    def _say(self, event: str, rank: int, **values: Any) -> None:
+        with self._saying:
+            self.process.tell(json.dumps({"event": event, "job": self.number, "rank": rank, **values}))
+
+    def _watch(self, rank: int) -> None:
+        process = self._ranks[rank]
+        status = process.wait(threading.TIMEOUT_MAX)
+        process.close()
+        if process.stderr_lines:  # It broke before it had begun to write into the common pipe.
+            self._say("error", rank, type="start", text=process.tail(), trace="")
+        self._say("exited", rank, status=status)
 
     def _begin(self, program: str, ranks: int) -> None:
         self.number, self.ranks = next(self._numbers), ranks
@@ -100,13 +128,10 @@ class Job:
 
     def end(self) -> None:
         """Kills what is left of it."""
-        for forked in list(self.process.events):
-            if forked.get("job") != self.number or forked["event"] != "forked":
-                continue
-            if not self.events("exited", forked["rank"]):
-                os.kill(forked["pid"], signal.SIGKILL)
-        for rank in range(self.ranks):
-            self.wait("exited", rank)
+        for process in self._ranks:
+            process.send_signal(signal.SIGKILL)
+        for watcher in self._watchers:
+            watcher.join()
 
 
 class TorchrunJob(Job):
@@ -118,28 +143,28 @@ class TorchrunJob(Job):
         order = json.dumps(self._order | {"arguments": arguments})
         # Without it, torch 2.13's second life reads from the agent's store where the first one's gloo could be reached.
         env = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
-        self.process = LearnerProcess(*words, PROGRAMS, order, module="torch.distributed.run", name="torchrun", env=env)
+        self.process = LearnerProcess(*words, MAIN, order, module="torch.distributed.run", name="torchrun", env=env)
         self.name, self.tail, self.close = self.process.name, self.process.tail, self.process.close
 
 
-class Nursery:
-    def __init__(self, script: Path = PROGRAMS) -> None:
-        self.process: Process = LearnerProcess(script=script, name="ranks")
-        self.process.wait_for("ready")
-
-    def job(self, program: str, ranks: int, each: Sequence[dict[str, Any]] = (), **arguments: Any) -> Job:
-        """`each`: arguments of one rank, beside those of all."""
-        return Job(self.process, program, ranks, each, **arguments)
-
-
 @contextmanager
-def nursery(script: Path = PROGRAMS) -> Iterator[Callable[..., Job]]:
-    """Gives a function that starts jobs; ends all of them."""
-    with ExitStack() as stack:
-        home = Nursery(script)
-        stack.callback(home.process.close)
+def jobs(*programs: str) -> Iterator[Callable[..., Job]]:
+    """Gives a function that starts jobs; ends all of them. `programs`: more modules of this folder that have some."""
+    path = os.pathsep.join(filter(None, [str(MAIN.parent), os.environ.get("PYTHONPATH")]))
+    modules = [MAIN.stem, *programs]
+    with (
+        ForkServer(["torch._dynamo", *modules], env={"PYTHONPATH": path}) as forks,
+        Process(["cat"], name="ranks") as output,
+        ExitStack() as stack,
+    ):
+
+        def start_rank(order: str) -> Process:
+            code = f"import {', '.join(modules)}; {MAIN.stem}.main()"
+            return LearnerProcess(order, code=code, name="rank", forks=forks)
 
         def start(program: str, ranks: int, *, each: Sequence[dict[str, Any]] = (), **arguments: Any) -> Job:
-            return home.job(program, ranks, each, **arguments)
+            job = Job(output, start_rank, program, ranks, each, arguments)
+            stack.callback(job.end)
+            return job
 
         yield start

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import json
-import multiprocessing
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
+from launch import forks, run_python
 from typer.testing import CliRunner
 
 from diloco.bench import island_report
@@ -17,7 +15,6 @@ from diloco.bench.island_rank import COUNTED, LAYERS, VARIANTS, Job, width_of
 from diloco.bench.islands import TURN, BenchError, Measured, Options, Ranks, measure_all
 from diloco.cli import app
 from diloco.cli import bench as bench_cli
-from diloco.testing import child_environment
 
 ROOT = Path(__file__).parents[2]
 MIB = 1 << 20
@@ -27,11 +24,8 @@ MIB = 1 << 20
 def tiny(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, Any], str]:
     """The report of a run as small as it can be, and what it printed."""
     file = tmp_path_factory.mktemp("bench") / "islands.json"
-    argv = [sys.executable, "benchmarks/python/island_cost.py", "--ranks", "1", "--ranks", "2", "--million", "0.02"]
-    argv += ["--steps", "6", "--json", str(file)]
-    done = subprocess.run(
-        argv, capture_output=True, text=True, timeout=110, check=False, cwd=ROOT, env=child_environment()
-    )
+    sizes = ["--ranks", 1, "--ranks", 2, "--million", 0.02, "--steps", 6]
+    done = run_python("benchmarks/python/island_cost.py", *sizes, "--json", file, cwd=ROOT)
     assert done.returncode == 0, f"{done.stdout}\n{done.stderr}"
     report: dict[str, Any] = json.loads(file.read_text())
     return report, done.stdout
@@ -116,11 +110,10 @@ def test_a_file_that_cannot_be_written_is_refused_at_once(monkeypatch: pytest.Mo
 
 
 def test_a_rank_that_ends_is_named(tmp_path: Path) -> None:
-    context = multiprocessing.get_context("forkserver")
     job = Job("ddp", "bare", 0, 1, -1, 0, "127.0.0.1:1", str(tmp_path / "store"))  # -1: no width of a layer
-    ranks = Ranks(context, [job])
+    ranks = Ranks(forks(), [job])
     try:
-        with pytest.raises(BenchError, match=r"rank 0 of 1 \(ddp, bare\) has ended; its error is above"):
+        with pytest.raises(BenchError, match=r"rank 0 of 1 \(ddp, bare\) has ended(.|\n)*negative dimension"):
             ranks.answers()
     finally:
         ranks.kill()

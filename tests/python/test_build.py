@@ -140,12 +140,13 @@ def test_headers_are_compiled_against_the_abi_of_the_torch_in_use() -> None:
 
 
 def test_no_setting_is_dead() -> None:
-    """Each is read by a layer above the table that defines it."""
+    """Each is read by a layer above the table that defines it. The simulator, which checks settings, does not count."""
     files = [file for file in CSRC.rglob("*") if file.suffix in (".h", ".cpp") and "settings" not in file.stem]
-    text = "\n".join(file.read_text() for file in files)
+    text = "\n".join(file.read_text() for file in files if "sim" not in file.relative_to(CSRC).parts)
     reads = {
         "max_carry_steps": "carry_limit_steps",
         "max_staleness": "staleness_limit",
+        "credit_window_bytes": "transfer_window_bytes",
     }  # through functions of Settings
     names = config.setting_names()
     names = [name for name in names if name != "preset"]  # gives the others their values

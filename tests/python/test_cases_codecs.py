@@ -12,6 +12,7 @@ from contextlib import ExitStack, closing, suppress
 from typing import Any
 
 import pytest
+from launch import forks
 from raw_learner import RawLearner, hello_body, layout_of
 from zmtp import Message, RawPeer, checksum, frame, header, pack
 
@@ -51,7 +52,7 @@ def syncer() -> Iterator[SyncerProcess]:
     with ExitStack() as stack:
         started = stack.enter_context(SyncerProcess(**SETTINGS))
         options = {"width": WIDTH, "depth": DEPTH, "step_time_s": 0.004}
-        stack.enter_context(TinyLearner(started.endpoint, "steady", **options))
+        stack.enter_context(TinyLearner(started.endpoint, "steady", forks=forks(), **options))
         started.wait_merges("steady", 2, start=0)
         yield started
         mark = started.mark()

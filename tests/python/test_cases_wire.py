@@ -14,6 +14,7 @@ from contextlib import ExitStack, suppress
 from typing import Any
 
 import pytest
+from launch import forks
 from raw_learner import ANCHOR, IMAGE, RawLearner, hello_body, layout_of, step_body
 from zmtp import Message, RawPeer, checksum, frame, header, pack
 
@@ -34,7 +35,7 @@ class Cluster:
     def __init__(self, stack: ExitStack) -> None:
         self.syncer = stack.enter_context(SyncerProcess(**SETTINGS))
         options = {"width": WIDTH, "depth": DEPTH, "run_id": "wire", "step_time_s": 0.004}
-        self.steady = stack.enter_context(TinyLearner(self.syncer.endpoint, "steady", **options))
+        self.steady = stack.enter_context(TinyLearner(self.syncer.endpoint, "steady", forks=forks(), **options))
         self.syncer.wait_merges("steady", 2, start=0)
 
     def join(self, **hello: Any) -> RawLearner:

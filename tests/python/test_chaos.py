@@ -12,6 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from launch import forks
 from typer.testing import CliRunner
 
 from diloco.chaos import cluster, command, experiment, faults, invariants, job
@@ -127,9 +128,7 @@ def test_a_higher_loss_is_a_violation(end, holds):
     assert any(invariants.loss(end, 2.0)) != holds
 
 
-def test_a_crash_or_a_standstill_is_a_violation(program, tmp_path, monkeypatch):
-    nursery = program(module="diloco.chaos.nursery")
-    nursery.wait_for("ready")
+def test_a_crash_or_a_standstill_is_a_violation(tmp_path, monkeypatch):
     name = job.LEARNERS[0]
 
     async def violated(waiting) -> str:
@@ -148,11 +147,11 @@ def test_a_crash_or_a_standstill_is_a_violation(program, tmp_path, monkeypatch):
         monkeypatch.undo()
         run.learners[name].send(signal.SIGKILL)
         assert await violated(run.next_round()) == "no_crash"
-        del run.learners[name]
+        run.learners.pop(name).process.close()
         run.syncer.kill()
         assert await violated(run.next_round()) == "no_crash"
 
-    with ExitStack() as stack, closing(cluster.Cluster(Record(tmp_path), nursery, Network(False, stack), 0, 0)) as run:
+    with ExitStack() as stack, closing(cluster.Cluster(Record(tmp_path), forks(), Network(False, stack), 0, 0)) as run:
         asyncio.run(break_things(run))
 
 

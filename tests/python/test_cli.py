@@ -14,24 +14,14 @@ from typing import Any
 
 import pytest
 import torch
+from launch import run_diloco as run
+from launch import run_python
 from rich.console import Console
 from toys import QUICK, dead_address, small_model
 
 import diloco
 from diloco.cli.status import fragment_rows, headlines, render
 from diloco.cli.units import duration, size
-
-
-def run(*arguments: str | Path, **options: Any) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-P", "-m", "diloco", *map(str, arguments)],
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-        stdin=subprocess.DEVNULL,
-        **options,
-    )
 
 
 @pytest.fixture
@@ -45,7 +35,7 @@ def running() -> Iterator[diloco.Syncer]:
 
 
 def test_version_names_everything() -> None:
-    done = run("--version")
+    done = run("--version", cold=True)
     assert done.returncode == 0
     assert f"diloco {diloco.__version__} (protocol 3, torch {torch.__version__}, libzmq 4." in done.stdout
     assert "pybind11 internals" in done.stdout
@@ -74,7 +64,7 @@ def test_syncer_help_has_every_setting() -> None:
 
 def test_status_without_a_terminal_is_plain(running: diloco.Syncer, tmp_path: Path) -> None:
     file = tmp_path / "status.json"
-    done = run("status", running.endpoint, "--json", file)
+    done = run("status", running.endpoint, "--json", file, cold=True)
     assert done.returncode == 0, done.stderr
     assert "\x1b" not in done.stdout
     assert f"syncer {running.endpoint}: epoch 1, decoupled, quorum 1" in done.stdout
@@ -118,7 +108,7 @@ def test_status_refuses_an_unwritable_file_before_it_asks(tmp_path: Path) -> Non
 
 def test_status_of_nobody() -> None:
     with dead_address() as address:
-        done = run("status", address)
+        done = run("status", address, "--timeout-s", 0.5)
     assert done.returncode == 1
     assert address in done.stderr
     assert "Traceback" not in done.stderr
@@ -212,8 +202,7 @@ def test_example_runs_without_a_syncer(form: str, tmp_path: Path) -> None:
         script = tmp_path / "minimal.py"
         script.write_text(without_diloco()[0])
     with dead_address() as address:
-        argv = [sys.executable, script, "--syncer", address, "--learner-id", "a", "--losses", tmp_path / "losses"]
-        done = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)
+        done = run_python(script, "--syncer", address, "--learner-id", "a", "--losses", tmp_path / "losses")
     assert done.returncode == 0, done.stderr
     losses = [float(line) for line in (tmp_path / "losses").read_text().split()]
     assert len(losses) == 60

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import re
-import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 from collective_rank import TIMEOUT_S
-
-from diloco.testing import child_environment
+from launch import run_python
 
 pytestmark = pytest.mark.timeout(100)
 
@@ -53,14 +50,6 @@ def test_a_rank_that_is_gone_is_an_error_of_one_sentence_within_the_timeout(
 
 
 def test_the_example_starts_torchrun_on_itself() -> None:
-    done = subprocess.run(
-        [sys.executable, "examples/streaming_collective.py", "--steps", "60"],
-        cwd=ROOT,
-        env=child_environment(),
-        capture_output=True,
-        text=True,
-        timeout=90,
-        check=False,
-    )
+    done = run_python("examples/streaming_collective.py", "--steps", 60, cwd=ROOT, timeout_s=90)
     assert done.returncode == 0, done.stdout + done.stderr
     assert len(re.findall(r"rank [01]: 10 merges of 2 members", done.stdout)) == 2, done.stdout

@@ -19,7 +19,6 @@ from diloco.demo import model as demo_model
 from diloco.demo.cluster import Cluster
 from diloco.demo.evaluate import weight_files
 from diloco.demo.model import BATCH, CONTEXT, ByteModel, loss_of
-from diloco.demo.processes import Children
 from diloco.demo.record import DataParallelConfig, LearnerConfig
 
 Configs = tuple[list[LearnerConfig], DataParallelConfig]
@@ -28,8 +27,8 @@ Configs = tuple[list[LearnerConfig], DataParallelConfig]
 @pytest.fixture
 def configs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Configs]:
     """What a run tells two learners, one of them restarted, and its baseline. No process is started."""
-    monkeypatch.setattr(Children, "start", lambda *_: SimpleNamespace(pid=0))
-    cluster = Cluster(tmp_path, 7, Children(tmp_path))
+    monkeypatch.setattr(Cluster, "start", lambda *_: SimpleNamespace(pid=0))
+    cluster = Cluster(tmp_path, 7, None)
     lives = [("learner-0", 0), ("learner-1", 0), ("learner-1", 1)]
     for name, life in lives:
         cluster.start_learner(name, life, 0.0)

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
-import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from launch import forks, run_diloco
 
-from diloco.demo.processes import Children
+from diloco.demo.cluster import Cluster
+from diloco.testing import Process
 
 DEADLINE_S = 90.0
 
@@ -42,77 +44,69 @@ def wait_for(what: str, condition: object) -> None:
 
 
 @pytest.fixture
-def demo(tmp_path: Path) -> Iterator[subprocess.Popen[str]]:
-    """A demo that has begun to train; its folder is tmp_path / "work"."""
-    command = [sys.executable, "-m", "diloco", "demo", "--plain", "--keep", str(tmp_path / "work")]
-    process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
-    try:
-        progress = tmp_path / "work" / "learner-0.0.progress"
-        wait_for(
-            "the first step",
-            lambda: process.poll() is not None or (progress.exists() and '"step"' in progress.read_text()),
-        )
-        assert process.poll() is None, process.stderr and process.stderr.read()
-        yield process
-    finally:
-        for pid in below(process.pid):
-            os.kill(pid, signal.SIGKILL)
-        process.kill()
-        process.communicate()
+def demo(program: Callable[..., Process], tmp_path: Path) -> Process:
+    """A demo whose learners have begun to train; its folder is tmp_path / "work"."""
+    process = program("demo", "--plain", "--keep", tmp_path / "work", module="diloco")
+    files = [tmp_path / "work" / f"learner-{number}.0.progress" for number in range(4)]
+    wait_for(
+        "the first steps",
+        lambda: not process.running or all(file.exists() and '"step"' in file.read_text() for file in files),
+    )
+    assert process.running, process.tail()
+    return process
 
 
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
-def test_a_signal_leaves_no_child(demo: subprocess.Popen[str], number: int, status: int) -> None:
+def test_a_signal_leaves_no_child(demo: Process, number: int, status: int) -> None:
     children = below(demo.pid)
-    assert len(children) >= 5  # a syncer and four learners
+    assert len(children) >= 6  # a syncer, the fork server and four learners
     demo.send_signal(number)
-    _, errors = demo.communicate(timeout=30)
-    assert demo.returncode == status, errors
+    assert demo.wait(30) == status, demo.tail()
+    errors = "\n".join(demo.stderr_lines)
     assert "no process is left behind" in errors and "Traceback" not in errors
     assert [pid for pid in children if running(pid)] == []
 
 
-def test_killing_the_demo_itself_leaves_no_child(demo: subprocess.Popen[str]) -> None:
+def test_killing_the_demo_itself_leaves_no_child(demo: Process) -> None:
     children = below(demo.pid)
     demo.kill()
-    demo.wait()
     wait_for("the end of all children", lambda: not any(map(running, children)))
 
 
-def test_a_learner_that_breaks_is_reported_with_its_last_words(demo: subprocess.Popen[str], tmp_path: Path) -> None:
+def test_a_learner_that_breaks_is_reported_with_its_last_words(demo: Process, tmp_path: Path) -> None:
     children = below(demo.pid)
-    victim = next(p for p in children if "learner-2" in Path(f"/proc/{p}/cmdline").read_text())
-    (tmp_path / "work" / "learner-2.0.log").open("a").write("the reason it broke\n")
+    victim = json.loads((tmp_path / "work" / "learner-2.0.progress").read_text().splitlines()[0])["pid"]
+    assert victim in children
+    Path(f"/proc/{victim}/fd/2").write_text("the reason it broke\n")
     os.kill(victim, signal.SIGSEGV)
-    _, errors = demo.communicate(timeout=30)
-    assert demo.returncode == 1
+    assert demo.wait(30) == 1
+    errors = "\n".join(demo.stderr_lines)
     assert "learner-2 ended with -11" in errors and "the reason it broke" in errors
+    assert "the reason it broke" in (tmp_path / "work" / "learner-2.0.log").read_text()
     assert [pid for pid in children if running(pid)] == []
 
 
 def test_unwritable_report_is_refused_before_the_run(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "diloco", "demo", "--json", str(tmp_path / "nowhere" / "report.json")]
-    run = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    run = run_diloco("demo", "--json", tmp_path / "nowhere" / "report.json", cold=True)
     assert run.returncode == 2
     assert "report.json cannot be written" in run.stderr
     assert run.stdout == ""
 
 
 def test_end_all_reaps_even_what_ignores_sigterm(tmp_path: Path) -> None:
-    children = Children(tmp_path)
-    deaf = (
-        "import signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('deaf', flush=True); time.sleep(99)"
-    )
-    child = children.start("deaf", [sys.executable, "-c", deaf])
-    wait_for("its first word", lambda: "deaf" in children.last_words(child))
-    children.end_all(patience_s=0.1)
+    cluster = Cluster(tmp_path, 0, None)
+    deaf = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); print('deaf'); input()"
+    child = cluster.start("deaf", [sys.executable, "-c", deaf])
+    child.wait_line("deaf", stream="stdout")
+    cluster.end_all(patience_s=0.1)
     assert child.returncode == -signal.SIGKILL
-    children.end_all()
+    cluster.end_all()
 
 
 def test_kill_gives_the_wait_status(tmp_path: Path) -> None:
-    children = Children(tmp_path)
-    child = children.start("sleeper", [sys.executable, "-c", "import time; time.sleep(99)"])
-    status = children.kill(child)
+    cluster = Cluster(tmp_path, 0, forks())
+    life, _ = cluster.start_learner("learner-1", 0, 0.0)
+    status = cluster.kill(life)
+    cluster.end_all()
     assert os.WIFSIGNALED(status) and os.WTERMSIG(status) == signal.SIGKILL
-    assert child.returncode == -signal.SIGKILL
+    assert life.returncode == -signal.SIGKILL

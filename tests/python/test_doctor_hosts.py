@@ -9,7 +9,7 @@ import pytest
 import toys
 
 from diloco.doctor import Check, LearnerSide, Report, SyncerSide, check_learner, check_syncer
-from diloco.testing import Host, Process
+from diloco.testing import Host
 from diloco.testing.link import Shape
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(200)]
@@ -77,10 +77,7 @@ def test_a_name_that_is_loopback(run: Any, host: Any, link: Any, tmp_path: Path)
     run.end(syncer)
 
 
-def test_the_program_in_a_host(process: Any, host: Any) -> None:
-    import sys
-
-    argv = [sys.executable, "-m", "diloco", "doctor", "--syncer", "10.77.0.1:29400"]
-    done = process(Process, argv, name="doctor", place=host("alone"))
+def test_the_program_in_a_host(program: Any, host: Any) -> None:
+    done = program("doctor", "--syncer", "10.77.0.1:29400", module="diloco", place=host("alone"))
     assert done.wait() == 1, done.tail()
     assert "not ready: connect: expected a syncer at 10.77.0.1:29400, got 'Network is unreachable'" in done.tail()

@@ -15,8 +15,7 @@ from types import ModuleType
 from typing import Any
 
 import pytest
-
-from diloco.testing import child_environment
+from launch import run_program
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 CHECKED = ("minimal", "hf_trainer", "lightning", "finetune_lora")
@@ -25,9 +24,7 @@ Sized = Callable[[str, int, int], int]
 
 
 def run(*argv: object, **environment: str) -> subprocess.CompletedProcess[str]:
-    words = [str(word) for word in argv]
-    env = child_environment(environment)
-    return subprocess.run(words, capture_output=True, text=True, timeout=600, check=False, cwd=EXAMPLES.parent, env=env)
+    return run_program(*argv, env=environment, cwd=EXAMPLES.parent, timeout_s=600)
 
 
 @pytest.fixture

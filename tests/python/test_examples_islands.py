@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import re
-import subprocess
-import sys
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-
-from diloco.testing import child_environment
+from launch import run_python
 
 ROOT = Path(__file__).parents[2]
 
@@ -18,10 +15,7 @@ ROOT = Path(__file__).parents[2]
 @pytest.mark.parametrize("name", ["ddp", "fsdp2"])
 def test_islands(name: str, sized: Callable[[str, int, int], int]) -> None:
     """Five merged rounds of both, and losses that fall by a tenth: it looks at that itself."""
-    argv = [sys.executable, f"examples/{name}_island.py", "--steps", str(sized("steps", 60, 200))]
-    done = subprocess.run(
-        argv, capture_output=True, text=True, timeout=110, check=False, cwd=ROOT, env=child_environment()
-    )
+    done = run_python(f"examples/{name}_island.py", "--steps", sized("steps", 60, 200), cwd=ROOT)
     output = f"{done.stdout}\n{done.stderr}"
     assert done.returncode == 0, output
     assert done.stdout.count("ok: ") == 3, output

@@ -17,9 +17,8 @@ def test_frameworks_step_the_wrapper(syncer: Callable[..., Any], program: Callab
     """H = 5 and 20 steps of two micro-batches: 4 rounds of both learners, with 5 steps and all tokens in each."""
     syncers = {name: syncer(**{**LOCKSTEP, "sync_every": 5}, name=f"syncer of {name}") for name in TOKENS}
     script = Path(framework_learner.__file__)
-    path = {"PYTHONPATH": f"{script.parent}:{script.parents[2]}"}
     runs = [f"{name}={s.endpoint}" for name, s in syncers.items()]
-    learners = [program(name, *runs, script=script, name=name, env=path) for name in ("a", "b")]
+    learners = [program(name, *runs, script=script, name=name) for name in ("a", "b")]
     for framework, s in syncers.items():
         reports = [learner.wait_for(framework) for learner in learners]
         step = 2 * 8 * TOKENS[framework]

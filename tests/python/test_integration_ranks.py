@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import torch
-from island_ranks import Job, nursery
+from island_ranks import Job, jobs
 from safetensors.torch import load_file
 from toys import LOCKSTEP, alone
 
@@ -21,7 +21,7 @@ Start = Callable[..., Job]
 
 @pytest.fixture(scope="module")
 def start() -> Iterator[Start]:
-    with nursery(Path(__file__).with_name("framework_ranks.py")) as start:
+    with jobs("framework_ranks") as start:
         yield start
 
 

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import time
 from contextlib import ExitStack
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -48,8 +49,7 @@ def test_crashed_joins_block_no_quorum(process: Any, syncer: Any, program: Any, 
             else:
                 with RawPeer(s.endpoint) as peer:  # not even a WELCOME is read
                     peer.send("hello", pack(hello_body(layout, name)), incarnation=1 << 40 | i)
-        env = {"PYTHONPATH": os.pathsep.join(sys.path)}
-        stay = [program(s.endpoint, name, code=STAY, name=name, env=env) for name in ("a", "b")]
+        stay = [program(s.endpoint, name, code=STAY, name=name, cwd=Path(__file__).parent) for name in ("a", "b")]
         for one in stay:
             one.wait_for("merged")
         deadline = time.monotonic() + 20  # the last of the silent ones have joined less than a heartbeat timeout ago

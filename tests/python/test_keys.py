@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import os
 import socket
-import subprocess
-import sys
 import threading
 from pathlib import Path
 from typing import Any
 
 import pytest
+from launch import run_diloco
 from light import FIRST, start_light
 from toys import small_model
 
@@ -26,18 +25,8 @@ def keys(tmp_path: Path) -> Keys:
     return Keys(folder, "a", "b")
 
 
-def diloco_command(*arguments: object, env: dict[str, str] | None = None) -> subprocess.CompletedProcess[str]:
-    argv = [sys.executable, "-m", "diloco", *map(str, arguments)]
-    return subprocess.run(
-        argv, capture_output=True, text=True, timeout=60, check=False, env={**os.environ, **(env or {})}
-    )
-
-
-# ---- diloco keygen, and key files ----
-
-
 def test_keygen_makes_pairs_that_a_run_works_with(run: Any, tmp_path: Path) -> None:
-    done = diloco_command("keygen", "syncer", "a", "--folder", tmp_path)
+    done = run_diloco("keygen", "syncer", "a", "--folder", tmp_path, cold=True)
     assert done.returncode == 0, done.stderr
     secret, public = tmp_path / "a.secret", tmp_path / "a.public"
     assert secret.stat().st_mode & 0o777 == 0o600
@@ -48,11 +37,11 @@ def test_keygen_makes_pairs_that_a_run_works_with(run: Any, tmp_path: Path) -> N
     env = {"DILOCO_KEY_FILE": str(secret), "DILOCO_SYNCER_KEY_FILE": str(tmp_path / "syncer.public")}
     learner = run.learner(syncer, "a", env=env)
     syncer.wait_merges("a", 2)
-    shown = diloco_command("status", syncer.endpoint, env=env)
+    shown = run_diloco("status", syncer.endpoint, env=env)
     assert (shown.returncode, "id=a state=" in shown.stdout) == (0, True), shown
-    ready = diloco_command("doctor", "--syncer", syncer.endpoint, env=env)
+    ready = run_diloco("doctor", "--syncer", syncer.endpoint, env=env)
     assert "a diloco syncer" in ready.stdout, ready.stdout
-    unready = diloco_command("doctor", "--syncer", syncer.endpoint)
+    unready = run_diloco("doctor", "--syncer", syncer.endpoint)
     assert (unready.returncode, "wants keys" in unready.stdout) == (1, True), unready.stdout
     run.end(syncer, learner)
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 import math
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
+from launch import run_diloco
 
 from diloco._native import _C
 from diloco.evidence.failures import FailureConfig
@@ -25,14 +25,7 @@ DOCS = Path(__file__).resolve().parents[2] / "docs" / "lab.md"
 
 
 def run(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-P", "-m", "diloco", "simulate", *map(str, arguments)],
-        capture_output=True,
-        text=True,
-        timeout=120,
-        check=False,
-        stdin=subprocess.DEVNULL,
-    )
+    return run_diloco("simulate", *arguments)
 
 
 # ---- failures and goodput ----

@@ -222,6 +222,6 @@ def test_a_profiler_shows_the_phases() -> None:
 def test_nothing_optional_is_imported(program: Callable[..., Any]) -> None:
     libraries = ["transformers", "lightning", "accelerate", "peft", "tensorboard", "wandb"]
     code = f"import diloco, diloco.metrics, sys; print([name for name in {libraries} if name in sys.modules])"
-    process = program(code=code)
+    process = program(code=code, forks=None)
     assert process.wait() == 0, process.tail()
     assert process.stdout_lines == ["[]"]

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import json
-import os
 import signal
-import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 import torch
+from launch import run_python
 from toys import QUICK, dead_address, small_model, train_step
 
 import diloco
@@ -21,15 +19,13 @@ from diloco.testing import SyncerProcess
 
 LIMIT_S = 40.0  # DiLoCo's own share is bounded by about 3 s; the machine may be busy
 
-# Programs run in forks of a process that has imported everything and made nothing yet: starting Python and torch takes
-# seconds. The fork then ends like any interpreter, by falling off the end of its main module.
-ZYGOTE = """
-import gc, json, os, select, signal, sys, threading
-sys.path.insert(0, sys.argv[1])
+# Programs are forks, which end like any interpreter. The last garbage collection is to see what was imported, too.
+PRELUDE = """
+import gc, os, signal, sys, threading
+gc.unfreeze()
 import torch, diloco
 from toys import small_model, train_step
 torch.set_num_threads(1)
-torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))])
 def make():
     model = small_model()
     inner = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -37,22 +33,6 @@ def make():
 def train(model, opt, steps=30):
     for step in range(steps):
         train_step(model, opt, step)
-for line in sys.stdin:
-    job = json.loads(line)
-    child = os.fork()
-    if child == 0:
-        break
-    fd = os.pidfd_open(child)
-    if not select.select([fd], [], [], job["limit_s"])[0]:
-        os.kill(child, signal.SIGKILL)
-    os.close(fd)
-    print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), flush=True)
-else:
-    os._exit(0)
-os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
-os.dup2(os.open(job["stderr"], os.O_WRONLY | os.O_CREAT), 2)
-os.environ["ADDRESS"] = job["address"]
-exec(compile(job["program"], "<program>", "exec"))
 """
 
 FORK = """
@@ -162,30 +142,13 @@ class Ended:
     stderr: str
 
 
-@pytest.fixture(scope="module")
-def zygote() -> Iterator[subprocess.Popen[str]]:
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("DILOCO_")}
-    with subprocess.Popen(
-        [sys.executable, "-P", "-X", "faulthandler", "-c", ZYGOTE, str(Path(__file__).parent)],
-        env=environment,
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        text=True,
-    ) as process:
-        yield process
-        process.stdin.close()  # type: ignore[union-attr]
-
-
 @pytest.fixture
-def run(zygote: subprocess.Popen[str], tmp_path: Path) -> Callable[[str, str], Ended]:
+def run(tmp_path: Path) -> Callable[[str, str], Ended]:
     def start(program: str, address: str) -> Ended:
-        assert zygote.stdin is not None
-        assert zygote.stdout is not None
-        stderr = tmp_path / "stderr"
-        job = {"program": program, "address": address, "stderr": str(stderr), "limit_s": LIMIT_S}
-        print(json.dumps(job), file=zygote.stdin, flush=True)
-        status = int(zygote.stdout.readline())
-        return Ended(status, stderr.read_text())
+        code = f"import faulthandler; faulthandler.enable(){PRELUDE}{program}"
+        env = {"ADDRESS": address, "FOLDER": str(tmp_path)}
+        done = run_python("-c", code, env=env, cwd=Path(__file__).parent, timeout_s=LIMIT_S)
+        return Ended(done.returncode, done.stderr)
 
     return start
 
@@ -234,17 +197,10 @@ def test_ends_cleanly_without_a_syncer(run: Run, ending: str) -> None:
 
 def test_ends_in_time_when_the_syncer_was_killed(run: Run) -> None:
     """SIGKILL of the syncer in mid-run; the learner leaves main with work queued."""
-    syncer = subprocess.Popen(
-        [sys.executable, "-P", "-m", "diloco", "syncer", "--bind", "127.0.0.1:0", "--sync-every", "4"],
-        stdout=subprocess.PIPE,
-        stderr=subprocess.DEVNULL,
-        text=True,
-    )
-    assert syncer.stdout is not None
-    address = syncer.stdout.readline().split("tcp://")[1].strip()
-    program = f"model, opt = make(); train(model, opt); os.kill({syncer.pid}, 9); train(model, opt); sys.exit(4)"
-    assert_clean(run(program, address), 4)
-    syncer.wait()
+    with SyncerProcess(sync_every=4) as syncer:
+        program = f"model, opt = make(); train(model, opt); os.kill({syncer.pid}, 9); train(model, opt); sys.exit(4)"
+        assert_clean(run(program, syncer.endpoint), 4)
+        assert syncer.wait() == -signal.SIGKILL
 
 
 def test_ctrl_c_in_the_wait_for_the_first_weights(run: Run) -> None:
@@ -311,7 +267,7 @@ assert opt.stats()["reconnects"] == 0
 # The clock is the machine's, so the parent can compare.
 LEAVING = """
 import time
-os.environ["DILOCO_LEDGER_DIR"] = os.path.dirname(job["stderr"])
+os.environ["DILOCO_LEDGER_DIR"] = os.environ["FOLDER"]
 diloco.leave_on_sigterm()
 model, opt = make()
 train(model, opt, 30)
@@ -353,7 +309,7 @@ def test_sigterm_while_lockstep_holds_is_a_goodbye(
 ) -> None:
     program = """
 import time
-os.environ["DILOCO_LEDGER_DIR"] = os.path.dirname(job["stderr"])
+os.environ["DILOCO_LEDGER_DIR"] = os.environ["FOLDER"]
 diloco.leave_on_sigterm()
 model, opt = make()
 def terminate():

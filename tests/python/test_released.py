@@ -2,13 +2,12 @@
 
 import json
 import shutil
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 import surface
 import torch
+from launch import run_python
 
 import diloco
 
@@ -17,7 +16,7 @@ COMMITS = ["521c019"]
 
 
 def run_program(*words):
-    done = subprocess.run([sys.executable, RELEASED / "program.py", *words], capture_output=True, text=True)
+    done = run_python(RELEASED / "program.py", *words)
     assert done.returncode == 0, done.stdout + done.stderr
 
 

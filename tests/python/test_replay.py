@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 import torch
+from launch import forks
 from typer.testing import CliRunner
 
 import diloco
@@ -58,7 +59,7 @@ def recorded(folder: Path, rounds: int) -> Tape:
     with ExitStack() as stack:
 
         def begin(name: str) -> None:
-            running[name] = TinyLearner(syncer.endpoint, name, seed=ord(name), step_time_s=0.005)
+            running[name] = TinyLearner(syncer.endpoint, name, seed=ord(name), step_time_s=0.005, forks=forks())
             stack.callback(running[name].close)
 
         syncer: SyncerProcess | None = None
@@ -120,7 +121,9 @@ def test_a_restart_from_each_snapshot_begins_with_its_bits_and_is_made_again(tap
             ExitStack() as stack,
         ):
             for name in names:
-                stack.enter_context(TinyLearner(syncer.endpoint, name, seed=ord(name), step_time_s=0.005))
+                stack.enter_context(
+                    TinyLearner(syncer.endpoint, name, seed=ord(name), step_time_s=0.005, forks=forks())
+                )
             for name in names:
                 syncer.wait_merges(name, 8, start=0)
             syncer.stop()

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import logging
-import subprocess
-import sys
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -13,6 +11,7 @@ from typing import Any
 
 import pytest
 import torch
+from launch import run_python
 from lives import ALONE, H, Life, same, syncer
 from toys import LOCKSTEP, QUICK, small_model
 
@@ -244,7 +243,8 @@ def test_resumes_in_a_new_process(tmp_path: Path) -> None:
             f"life = Life({running.endpoint!r}, torch.load({str(tmp_path / 'saved')!r})); life.train(7, 8)\n"
             "life.opt.close()"
         )
-        subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
+        done = run_python("-c", code)
+        assert done.returncode == 0, done.stderr
         same(running.weights(), wanted)
 
 

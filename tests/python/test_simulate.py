@@ -5,26 +5,19 @@ from __future__ import annotations
 import json
 import signal
 import subprocess
-import sys
 import time
 from pathlib import Path
 from typing import Any
 
 import pytest
+from launch import run_diloco
 
 from diloco._native import _C
 from diloco.cli.simulate import add
 
 
-def run(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-P", "-m", "diloco", "simulate", "cluster", *map(str, arguments)],
-        capture_output=True,
-        text=True,
-        timeout=120,
-        check=False,
-        stdin=subprocess.DEVNULL,
-    )
+def run(*arguments: object, cold: bool = False) -> subprocess.CompletedProcess[str]:
+    return run_diloco("simulate", "cluster", *arguments, cold=cold)
 
 
 @pytest.mark.parametrize("mode", ["none", "small"])
@@ -47,7 +40,7 @@ def test_report_has_the_keys_and_the_numbers(tmp_path: Path, mode: str) -> None:
 
 
 def test_a_rate_below_the_floor_is_a_failure() -> None:
-    done = run("--events", 2000, "--floor", 1e12)
+    done = run("--events", 2000, "--floor", 1e12, cold=True)
     assert done.returncode == 1
     assert "slower than the floor" in done.stderr
 
@@ -123,18 +116,8 @@ def test_reports_add_up() -> None:
         assert both[key] == whole[key], key
 
 
-def test_ctrl_c_ends_it() -> None:
-    process = subprocess.Popen(
-        [sys.executable, "-P", "-m", "diloco", "simulate", "cluster", "--events", str(10**12)],
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-    )
-    try:
-        assert process.stderr is not None
-        assert "events" in process.stderr.readline()  # the first progress line
-        process.send_signal(signal.SIGINT)
-        assert process.wait(timeout=30) == 130
-    finally:
-        process.kill()
-        process.communicate()
+def test_ctrl_c_ends_it(program: Any) -> None:
+    process = program("simulate", "cluster", "--events", 10**12, module="diloco")
+    process.wait_line("events")  # the first progress line
+    process.send_signal(signal.SIGINT)
+    assert process.wait(30) == 130

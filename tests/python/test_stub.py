@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from pathlib import Path
+
+from launch import run_python
 
 import diloco
 
 ROOT = Path(__file__).parents[2]
 
 
-def test_stub_matches_the_module() -> None:
-    allowed = ROOT / "tools" / "stubtest_allowlist.txt"
-    command = [sys.executable, "-m", "mypy.stubtest", "diloco._C", "--allowlist", str(allowed)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=110, check=False, cwd=ROOT)
+def test_stub_matches_the_module(tmp_path: Path) -> None:
+    config = tmp_path / "mypy.ini"
+    config.write_text("[mypy]\nfollow_imports = skip\n")  # Reading the sources of torch would take most of a minute.
+    options = ["--allowlist", "tools/stubtest_allowlist.txt", "--mypy-config-file", config]
+    done = run_python("-m", "mypy.stubtest", "diloco._C", *options, cwd=ROOT)
     assert done.returncode == 0, done.stdout + done.stderr
 
 

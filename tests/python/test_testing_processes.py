@@ -20,6 +20,18 @@ sys.exit(7)
 UP = """print('{"event": "up"}', flush=True); input()"""
 
 
+@pytest.fixture(params=["fork", "new"])
+def program(request, program):
+    """Every test of a program is made with both ways to start one."""
+
+    def start(**options):
+        child = program(**options) if request.param == "fork" else program(forks=None, **options)
+        assert child.forked == (request.param == "fork")
+        return child
+
+    return start
+
+
 def test_events_and_exit_status(program):
     child = program(code=PRINTER)
     child.tell("one")

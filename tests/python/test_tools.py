@@ -32,6 +32,8 @@ def checkout(tmp_path: Path) -> Path:
     (tmp_path / "tests" / "python" / "test_a.py").write_text("def test_one():\n    pass\n")
     (tmp_path / "tests" / "cpp" / "merge" / "m_test.cpp").write_text("TEST_P(Merge,\n       Mean) {}\n")
     (tmp_path / "Makefile").write_text("demo: setup\n\tx\n")
+    (tmp_path / ".ci").mkdir()
+    (tmp_path / ".ci" / "run").write_text('gate "chaos, 20 kills" true\n')
     return tmp_path
 
 
@@ -43,6 +45,7 @@ def test_guarantees_with_proofs_pass(checkout: Path) -> None:
 | promise | proof |
 |---|---|
 | seen | `make demo` |
+| gated | `.ci/run: chaos` |
 ## Not promised
 - Anything else.
 """
@@ -58,6 +61,8 @@ def test_guarantees_with_proofs_pass(checkout: Path) -> None:
         "- `test_b.py::test_one`",
         "- `Merge.Median`",
         "- `make tea`",
+        "- `.ci/run`",
+        "- `.ci/run: order`",
         "- Good `Merge.Mean` and gone `Merge.Median`",
         "| a | b |\n|---|---|\n| promise | none |",
         "Nothing is promised at all.",
