@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
+from launch import forks
 
 from diloco.testing import ForkServer, LearnerProcess, Process
 from diloco.testing.child import DEADLINE_S, Event
@@ -142,8 +143,9 @@ class TorchrunJob(Job):
         words = ["--standalone", "--nproc-per-node", ranks, "--max-restarts", 1, "--monitor-interval", 0.1]
         order = json.dumps(self._order | {"arguments": arguments})
         # Without it, torch 2.13's second life reads from the agent's store where the first one's gloo could be reached.
-        env = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
-        self.process = LearnerProcess(*words, MAIN, order, module="torch.distributed.run", name="torchrun", env=env)
+        code = "import os; os.environ['TORCH_DISABLE_SHARE_RDZV_TCP_STORE'] = '1'\n"
+        code += "from torch.distributed.run import main; main()"
+        self.process = LearnerProcess(*words, MAIN, order, code=code, name="torchrun", forks=forks())
         self.name, self.tail, self.close = self.process.name, self.process.tail, self.process.close
 
 
@@ -153,14 +155,14 @@ def jobs(*programs: str) -> Iterator[Callable[..., Job]]:
     path = os.pathsep.join(filter(None, [str(MAIN.parent), os.environ.get("PYTHONPATH")]))
     modules = [MAIN.stem, *programs]
     with (
-        ForkServer(["torch._dynamo", *modules], env={"PYTHONPATH": path}) as forks,
+        ForkServer(["torch._dynamo", *modules], env={"PYTHONPATH": path}) as server,
         Process(["cat"], name="ranks") as output,
         ExitStack() as stack,
     ):
 
         def start_rank(order: str) -> Process:
             code = f"import {', '.join(modules)}; {MAIN.stem}.main()"
-            return LearnerProcess(order, code=code, name="rank", forks=forks)
+            return LearnerProcess(order, code=code, name="rank", forks=server)
 
         def start(program: str, ranks: int, *, each: Sequence[dict[str, Any]] = (), **arguments: Any) -> Job:
             job = Job(output, start_rank, program, ranks, each, arguments)

@@ -1,13 +1,12 @@
 """Runs across hosts (network namespaces): bad links, pulled cables, addresses that mean something else elsewhere."""
 
 import subprocess
-import sys
 import time
 from typing import NamedTuple
 
 import pytest
 
-from diloco.testing import Host, Link, Process, ProcessError, SyncerProcess, TinyLearner, syncer_program
+from diloco.testing import Host, Link, ProcessError, SyncerProcess, TinyLearner, syncer_program
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(300)]
 
@@ -144,12 +143,12 @@ def test_learners_on_two_hosts_have_their_hosts_names(run, host, link):
     run.end(syncer, far)
 
 
-def test_the_status_program_works_from_another_host(run, central, site, process):
+def test_the_status_program_works_from_another_host(run, central, site, program):
     a = site(central, "a", delay_ms=5)
     central.wait_merges("a", 1, start=0)
     address = f"{a.link.address(central.place)}:{central.port}"
     code = f"import diloco, json; print(json.dumps({{'event': 'status', **diloco.status('{address}')}}), flush=True)"
-    asked = process(Process, [sys.executable, "-c", code], name="monitor", place=a.host).wait_for("status")
+    asked = program(code=code, name="monitor", place=a.host).wait_for("status")
     assert [one["id"] for one in asked["learners"]] == ["a"]
     run.end(central, a.learner)
 
