@@ -27,9 +27,9 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from diloco._report import machine, software
-from diloco.chaos.invariants import LOSS_TOLERANCE
-from diloco.chaos.report import text as chaos_text
+from diloco._tools.chaos.invariants import LOSS_TOLERANCE
+from diloco._tools.chaos.report import text as chaos_text
+from diloco._tools.report import machine, software
 
 ROOT = Path(__file__).resolve().parent.parent
 BUILD = ROOT / os.environ.get("DILOCO_BUILD_DIR", f"build/{sys.implementation.cache_tag}")

@@ -21,7 +21,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from diloco._report import common
+from diloco._tools.report import common
 from diloco.testing import Process, syncer_program
 
 HERE = Path(__file__).resolve().parent

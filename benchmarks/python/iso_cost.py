@@ -17,8 +17,8 @@ from functools import partial
 
 import torch
 
-from diloco.bench.rows import Row, table
-from diloco.bench.timing import in_turn, ratios
+from diloco._tools.bench.rows import Row, table
+from diloco._tools.bench.timing import in_turn, ratios
 
 GOAL = 0.7
 COMPARED = [(768, 768), (3072, 768), (2048, 2048), (2048, 8192)]

@@ -6,8 +6,9 @@ import gc
 import sys
 from typing import Any
 
+import torch
 import torch.distributed as dist
-from torch import nn
+from torch import Tensor, nn
 from torch.distributed import ProcessGroup
 
 from diloco._dist.dtensor import is_sharded, local
@@ -95,3 +96,14 @@ def _stages(parameters: list[Parameter]) -> list[Any]:
     ours = {id(parameter.in_model) for parameter in parameters}
     stages = [one for one in gc.get_referrers(*kinds) if type(one) in kinds and hasattr(one, "stage_index")]
     return [stage for stage in stages if any(id(p) in ours for p in stage.submod.parameters())]
+
+
+def part_of(saved: Tensor, parameter: Parameter) -> Tensor:
+    """What this process holds of a saved tensor, on the CPU, complex numbers as their real view."""
+    if is_sharded(saved):
+        saved = local(saved)
+    elif is_sharded(parameter.tensor):
+        for dimension, (start, length) in enumerate(zip(*box_of(parameter), strict=True)):
+            saved = saved.narrow(dimension, start, length)
+    saved = saved.cpu()
+    return torch.view_as_real(saved) if saved.is_complex() else saved

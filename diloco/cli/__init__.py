@@ -270,7 +270,7 @@ def _demo(
     ] = 0,
 ) -> None:
     """Train a small model with 4 learners of unequal speed, kill one, and compare with data-parallel training."""
-    from diloco.demo.run import DemoOptions, run_demo
+    from diloco._tools.demo.run import DemoOptions, run_demo
 
     options = DemoOptions(
         json=json_file,
@@ -313,7 +313,7 @@ def _evidence(
     workers: Annotated[int, typer.Option(metavar="N", help="Processes; 0 = one per core.")] = 0,
 ) -> None:
     """Try the papers' claims with small learners in simulated time; 20 to 40 minutes on 2 cores."""
-    from diloco.evidence.command import EvidenceOptions, run_evidence
+    from diloco._tools.evidence.command import EvidenceOptions, run_evidence
 
     options = EvidenceOptions(
         tables=tuple(tables or ()),

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Protocol, TypeVar
 import typer
 
 if TYPE_CHECKING:
-    from diloco.bench.rows import Row
+    from diloco._tools.bench.rows import Row
 
 
 class _NeedsMemory(Protocol):
@@ -74,8 +74,8 @@ def _memory(
 
 def run_memory(threads: list[int] | None, megabytes: int, turns: int, json_file: str | None) -> int:
     """0: measured; 2: an argument that cannot work."""
-    from diloco.bench import memory
-    from diloco.bench.report import cores, report
+    from diloco._tools.bench import memory
+    from diloco._tools.bench.report import cores, report
 
     if why := _why_not(json_file, 3 * megabytes * 10**6):
         return _fail("memory", why, 2)
@@ -110,8 +110,8 @@ def _merge(
 
 def run_merge(millions: float, threads: int | None, megabytes: int, turns: int, json_file: str | None) -> int:
     """0: every goal is reached; 1: one is not; 2: an argument that cannot work."""
-    from diloco.bench.merge import Options, measure
-    from diloco.bench.report import cores
+    from diloco._tools.bench.merge import Options, measure
+    from diloco._tools.bench.report import cores
 
     options = Options(millions=millions, turns=turns, megabytes=megabytes, threads=threads or cores())
     values = {"elements": options.elements, "threads": options.threads, "turns": options.turns}
@@ -126,8 +126,8 @@ def _run_rows(
     values: dict[str, int],
 ) -> int:
     """`values` go into the report. 0: every goal is reached; 1: one is not; 2: an argument that cannot work."""
-    from diloco.bench.report import report
-    from diloco.bench.rows import table
+    from diloco._tools.bench.report import report
+    from diloco._tools.bench.rows import table
 
     if why := _why_not(json_file, options.memory_bytes()):
         return _fail(what, why, 2)
@@ -152,10 +152,10 @@ def _all(
 
 def run_all(quick: bool, picture: str | None, json_file: str | None) -> int:
     """0: every goal is reached; 1: one is not; 2: an argument that cannot work, or a row is missing."""
-    from diloco._picture import why_not
-    from diloco.bench.all import PARTS, measure
-    from diloco.bench.report import report
-    from diloco.bench.rows import table
+    from diloco._tools.bench.all import PARTS, measure
+    from diloco._tools.bench.report import report
+    from diloco._tools.bench.rows import table
+    from diloco._tools.picture import why_not
 
     if why := _why_not(json_file, 0) or (why_not(picture) if picture else ""):
         return _fail("all", why, 2)
@@ -168,7 +168,7 @@ def run_all(quick: bool, picture: str | None, json_file: str | None) -> int:
     problems = [f"PROBLEM: {problem}" for problem in measured.problems]
     _give(found, "\n".join([table(measured.rows), *problems]), json_file)
     if picture:
-        from diloco.bench.picture import draw
+        from diloco._tools.bench.picture import draw
 
         draw(measured.rows, "diloco bench all" + (" --quick" if quick else ""), picture)
     if measured.problems:
@@ -193,7 +193,7 @@ def _codec(
 
 def run_codec(millions: float, megabytes: int, turns: int, json_file: str | None) -> int:
     """0: every goal is reached; 1: one is not; 2: an argument that cannot work."""
-    from diloco.bench.codec import Options, measure
+    from diloco._tools.bench.codec import Options, measure
 
     options = Options(millions=millions, turns=turns, megabytes=megabytes)
     values = {"elements": options.elements, "threads": 1, "turns": options.turns}
@@ -215,7 +215,7 @@ def _transport(
 
 def run_transport(mebibytes: int, turns: int, json_file: str | None) -> int:
     """0: every goal is reached; 1: one is not; 2: an argument that cannot work."""
-    from diloco.bench.transport import Options, measure
+    from diloco._tools.bench.transport import Options, measure
 
     values = {"mebibytes": mebibytes, "turns": turns}
     return _run_rows("transport", Options(mebibytes, turns), measure, json_file, values)
@@ -233,7 +233,7 @@ def _exchange(
 
 def run_exchange(mebibytes: int, turns: int, json_file: str | None) -> int:
     """0: every goal is reached; 1: one is not; 2: an argument that cannot work."""
-    from diloco.bench.exchange import Options, measure
+    from diloco._tools.bench.exchange import Options, measure
 
     values = {"mebibytes": mebibytes, "turns": turns}
     return _run_rows("exchange", Options(mebibytes, turns), measure, json_file, values)
@@ -256,10 +256,10 @@ def _fleet(
 
 def run_fleet(learners: int, million: float, quick: bool, json_file: str | None) -> int:
     """0: every goal is reached; 1: one is not, or the run broke; 2: an argument that cannot work."""
-    from diloco.bench import fleet
-    from diloco.bench.report import report
-    from diloco.bench.rows import table
-    from diloco.doctor.machine import memory
+    from diloco._tools.bench import fleet
+    from diloco._tools.bench.report import report
+    from diloco._tools.bench.rows import table
+    from diloco._tools.doctor.machine import memory
     from diloco.testing.child import ProcessError
 
     options = fleet.Options(learners=learners, parameters=int(million * 1e6), quick=quick)
@@ -295,9 +295,9 @@ def _overhead(
 
 def run_overhead(cycles: int, kills: int, turns: int, megabytes: int, json_file: str | None) -> int:
     """0: every goal is reached; 1: one is not, or a process failed; 2: an argument that cannot work."""
-    from diloco.bench.overhead import BenchError, Options, details, measure
-    from diloco.bench.report import report
-    from diloco.bench.rows import table
+    from diloco._tools.bench.overhead import BenchError, Options, details, measure
+    from diloco._tools.bench.report import report
+    from diloco._tools.bench.rows import table
 
     options = Options(cycles=cycles, kills=kills, turns=turns, megabytes=megabytes)
     if why := _why_not(json_file, options.memory_bytes()):
@@ -315,9 +315,9 @@ def run_overhead(cycles: int, kills: int, turns: int, megabytes: int, json_file:
 
 def _why_not(json_file: str | None, needed_bytes: int) -> str:
     """Why it is not even begun, or ""."""
-    from diloco._report import why_unwritable
-    from diloco.cli.units import size
-    from diloco.doctor.machine import memory
+    from diloco._tools.doctor.machine import memory
+    from diloco._tools.report import why_unwritable
+    from diloco._tools.units import size
 
     if json_file and json_file != "-" and (reason := why_unwritable(json_file)):
         return f"--json {json_file} cannot be written: {reason}; choose another file"
@@ -338,7 +338,7 @@ def _give(found: dict[str, Any], screen: str, json_file: str | None) -> None:
 
 
 def _where(found: dict[str, Any]) -> str:
-    from diloco.cli.units import size
+    from diloco._tools.units import size
 
     machine = found["machine"]
     return (
@@ -351,8 +351,8 @@ def run_islands(
     ranks: list[int] | None, shardings: list[str], million: float, steps: int, seed: int, json_file: str | None
 ) -> int:
     """0: measured; 1: memory is not shared out as promised, or a rank failed; 2: an argument that cannot work."""
-    from diloco.bench import island_report
-    from diloco.bench.islands import BenchError, Options, measure_all
+    from diloco._tools.bench import island_report
+    from diloco._tools.bench.islands import BenchError, Options, measure_all
 
     if why := _why_not(json_file, 0):
         return _fail("islands", why, 2)

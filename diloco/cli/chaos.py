@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from diloco.chaos.script import FailureModel
+from diloco._tools.chaos.script import FailureModel
 
 
 def chaos(
@@ -42,7 +42,7 @@ def chaos(
     ] = FailureModel.speedup,
 ) -> None:
     """Train a small model under kills, stops, bad links, a full disk and NaNs; check that nothing is lost."""
-    from diloco.chaos.command import ChaosOptions, run_chaos, say
+    from diloco._tools.chaos.command import ChaosOptions, run_chaos, say
 
     try:
         model = FailureModel(mtbi_chip_s, chips, speed_variance, downscale_s, upscale_s, repair_s, speedup)

@@ -1,4 +1,4 @@
-"""`diloco doctor`: the words of diloco.doctor on the screen, and as JSON."""
+"""`diloco doctor`: the words of diloco._tools.doctor on the screen, and as JSON."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ def run_doctor(
     json_file: str | None,
 ) -> int:
     """Exit status: 0 ready; 1 not; 2 bad arguments or a FILE that cannot be written."""
-    from diloco._report import common, why_unwritable
+    from diloco._tools.doctor import LearnerSide, SyncerSide, check_learner, check_syncer
+    from diloco._tools.doctor.report import SCHEMA
+    from diloco._tools.report import common, why_unwritable
     from diloco.config import key_files
-    from diloco.doctor import LearnerSide, SyncerSide, check_learner, check_syncer
-    from diloco.doctor.report import SCHEMA
 
     if json_file and json_file != "-" and (reason := why_unwritable(json_file)):
         return _fail(f"cannot write --json {json_file}: {reason}; choose a file in a folder you may write")

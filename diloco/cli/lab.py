@@ -35,8 +35,8 @@ def add_to(app: typer.Typer) -> None:
         ] = False,
     ) -> None:
         """Print a table of the papers: ours beside theirs, the difference, and whether it is within the limits."""
-        from diloco.lab.command import run_table
-        from diloco.lab.goodput import Switches
+        from diloco._tools.lab.command import run_table
+        from diloco._tools.lab.goodput import Switches
 
         switches = Switches(returns=not no_returns, quorum=min_quorum)
         raise typer.Exit(run_table(name, seed, json_file, picture, workers, switches))
@@ -56,6 +56,6 @@ def add_to(app: typer.Typer) -> None:
         workers: Workers = 0,
     ) -> None:
         """Say what a cluster of your own would do: goodput, uptime, bandwidth, tokens a day, what to improve."""
-        from diloco.lab.own import run_own
+        from diloco._tools.lab.own import run_own
 
         raise typer.Exit(run_own(config, trace, seed, json_file, picture, workers))

@@ -24,8 +24,8 @@ def run(
     out: Path | None,
 ) -> int:
     """The command. 0: all the same; 1: something is not, or an input cannot be read; 2: bad arguments."""
-    from diloco._report import why_unwritable
-    from diloco.tape import replay, rounds
+    from diloco._tools.replay import replay, rounds
+    from diloco._tools.report import why_unwritable
 
     try:
         for option, path in (("--json", json_file), ("--out", out and str(out))):
@@ -68,7 +68,7 @@ def run(
 
 
 def write(report: dict[str, Any], json_file: str | None) -> None:
-    from diloco._report import common
+    from diloco._tools.report import common
 
     if not json_file:
         return

@@ -10,7 +10,7 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-from diloco.cli import units
+from diloco._tools import units
 
 
 def show_status(
@@ -19,7 +19,7 @@ def show_status(
     """Exit status: 0; 1 if nobody answers; 2 for a malformed address, or a file that cannot be used."""
     to_stdout = json_file is not None and str(json_file) == "-"
     import diloco
-    from diloco._report import why_unwritable
+    from diloco._tools.report import why_unwritable
 
     # Refused before anything is asked.
     if json_file is not None and not to_stdout and (reason := why_unwritable(str(json_file))):

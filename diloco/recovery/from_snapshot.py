@@ -7,11 +7,11 @@ from typing import Any
 
 import torch
 
+from diloco._dist.parallelism import part_of
 from diloco._errors import logger, name_list
 from diloco._learner.context import LearnerContext
 from diloco.recovery.load import Replay, steps_again
 from diloco.recovery.parcel import joined, unpack
-from diloco.recovery.save import part_of
 from diloco.recovery.snapshot import read_index, verify
 from diloco.recovery.state import Moments, Recovery
 

@@ -17,9 +17,10 @@ from typing import Any, NamedTuple
 import torch
 
 from diloco._dist.dtensor import local
+from diloco._dist.parallelism import part_of
 from diloco._errors import logger, name_list
 from diloco._learner.context import LearnerContext
-from diloco.recovery.save import check, part_of
+from diloco.recovery.save import check
 
 _SETTLE_S = 3.0  # for what the last life had under way to be merged, and to arrive here
 _ARRIVE_S = 30.0  # for the weights of a syncer that answers

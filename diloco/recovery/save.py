@@ -13,7 +13,6 @@ import torch
 from torch import Tensor
 
 from diloco._dist.dtensor import is_sharded, like, local, whole
-from diloco._dist.parallelism import box_of
 from diloco._errors import describe_tensor
 from diloco._learner.context import LearnerContext
 from diloco.parameters import Parameter
@@ -197,14 +196,3 @@ def _check_part(learner: LearnerContext, parameter: Parameter, saved: Tensor, sa
         )
     if not is_sharded(here) or local(here).shape != local(saved).shape or here.placements != saved.placements:  # type: ignore[attr-defined]
         raise ValueError(f"{place} was saved as a DTensor that is laid out otherwise than here; {advice}")
-
-
-def part_of(saved: Tensor, parameter: Parameter) -> Tensor:
-    """What this process holds of a saved tensor, on the CPU, complex numbers as their real view."""
-    if is_sharded(saved):
-        saved = local(saved)
-    elif is_sharded(parameter.tensor):
-        for dimension, (start, length) in enumerate(zip(*box_of(parameter), strict=True)):
-            saved = saved.narrow(dimension, start, length)
-    saved = saved.cpu()
-    return torch.view_as_real(saved) if saved.is_complex() else saved

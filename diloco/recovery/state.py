@@ -11,6 +11,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from diloco._dist.dtensor import is_sharded, like
+from diloco._dist.parallelism import part_of
 from diloco._errors import name_list
 from diloco._optim.combined import inner_ones
 from diloco._optim.inner_checkpoint import load_keeping_precision
@@ -18,7 +19,6 @@ from diloco._optim.nested import all_ones, is_torchs, local_ones
 from diloco._values.copies import Copies
 from diloco.parameters import Parameter
 from diloco.recovery.parcel import Wrapped, tensors_in
-from diloco.recovery.save import part_of
 
 Moments = dict[str, dict[str, Any]]  # optimizer.state by parameter name; keys like "base/step" are of a nested one
 

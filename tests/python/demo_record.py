@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from diloco.demo.record import Kill, Life, Losses, LossPoint, Member, Paired, Record, Round, Step
+from diloco._tools.demo.record import Kill, Life, Losses, LossPoint, Member, Paired, Record, Round, Step
 
 FRAGMENTS, STEPS, TOKENS = 4, 60, 1024
 KILLED_S, BACK_S = 20.0, 32.0

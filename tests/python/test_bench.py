@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from diloco.bench import all as everything
-from diloco.bench import overhead, picture
-from diloco.bench.overhead_learner import COPY_EVERY
-from diloco.bench.rows import Row, table
-from diloco.bench.timing import in_turn, ratios
+from diloco._tools.bench import all as everything
+from diloco._tools.bench import overhead, picture
+from diloco._tools.bench.overhead_learner import COPY_EVERY
+from diloco._tools.bench.rows import Row, table
+from diloco._tools.bench.timing import in_turn, ratios
+from diloco._tools.doctor import machine
 from diloco.cli import app
-from diloco.doctor import machine
 from diloco.testing import LearnerProcess
 
 ROWS = [

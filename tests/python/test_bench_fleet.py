@@ -12,12 +12,12 @@ import pytest
 from typer.testing import CliRunner
 
 from diloco import audit
-from diloco.bench import fleet
-from diloco.bench.cost import Cost, merge_bytes
-from diloco.bench.fleet_cell import Cell, Stretch, fleet_program, measure
-from diloco.bench.rows import table
+from diloco._tools.bench import fleet
+from diloco._tools.bench.cost import Cost, merge_bytes
+from diloco._tools.bench.fleet_cell import Cell, Stretch, fleet_program, measure
+from diloco._tools.bench.rows import table
+from diloco._tools.doctor import machine
 from diloco.cli import app
-from diloco.doctor import machine
 from diloco.testing.child import Process
 from diloco.testing.processes import SyncerProcess
 

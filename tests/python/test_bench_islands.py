@@ -10,9 +10,9 @@ import pytest
 from launch import forks, run_python
 from typer.testing import CliRunner
 
-from diloco.bench import island_report
-from diloco.bench.island_rank import COUNTED, LAYERS, VARIANTS, Job, width_of
-from diloco.bench.islands import TURN, BenchError, Measured, Options, Ranks, measure_all
+from diloco._tools.bench import island_report
+from diloco._tools.bench.island_rank import COUNTED, LAYERS, VARIANTS, Job, width_of
+from diloco._tools.bench.islands import TURN, BenchError, Measured, Options, Ranks, measure_all
 from diloco.cli import app
 from diloco.cli import bench as bench_cli
 
@@ -91,21 +91,21 @@ def test_memory_that_is_not_shared_out_fails(monkeypatch: pytest.MonkeyPatch) ->
     assert report["islands"][0]["ratios"]["joined_to_bare"]["median"] == 1.0
     assert report["islands"][0]["step_s"]["joined"] == pytest.approx(0.6 / TURN)
     bad = [invented(1, 100 * MIB), invented(2, 100 * MIB)]
-    monkeypatch.setattr("diloco.bench.islands.measure_all", lambda *_: bad)
+    monkeypatch.setattr("diloco._tools.bench.islands.measure_all", lambda *_: bad)
     done = CliRunner().invoke(app, ["bench", "islands"])
     assert done.exit_code == 1
     assert "FAIL fsdp2, 2 ranks: a rank needs 100.0 MiB, one process 100.0 MiB: 1.00 of it" in done.output
 
 
 def test_json_on_stdout_is_json_alone(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("diloco.bench.islands.measure_all", lambda *_: [invented(1, MIB)])
+    monkeypatch.setattr("diloco._tools.bench.islands.measure_all", lambda *_: [invented(1, MIB)])
     done = CliRunner().invoke(app, ["bench", "islands", "--json", "-"])
     assert done.exit_code == 0
     assert json.loads(done.stdout)["islands"][0]["per_rank"][0]["above_bare_bytes"] == MIB
 
 
 def test_a_file_that_cannot_be_written_is_refused_at_once(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr("diloco.bench.islands.measure_all", measure_all)
+    monkeypatch.setattr("diloco._tools.bench.islands.measure_all", measure_all)
     assert bench_cli.run_islands([1], ["ddp"], 0.01, 6, 0, str(tmp_path / "none" / "x.json")) == 2
 
 

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
+from diloco._tools.doctor import machine
 from diloco.cli import app
-from diloco.doctor import machine
 
 ROWS = {
     "transport": [("transport_loopback", ">=", 0.95), ("transport_curve", ">=", 0.35)],

@@ -20,8 +20,8 @@ from rich.console import Console
 from toys import QUICK, dead_address, small_model
 
 import diloco
+from diloco._tools.units import duration, size
 from diloco.cli.status import fragment_rows, headlines, render
-from diloco.cli.units import duration, size
 
 
 @pytest.fixture

@@ -14,12 +14,12 @@ import pytest
 import torch
 from demo_record import good_record
 
-from diloco.demo import data, data_parallel, learner_process
-from diloco.demo import model as demo_model
-from diloco.demo.cluster import Cluster
-from diloco.demo.evaluate import weight_files
-from diloco.demo.model import BATCH, CONTEXT, ByteModel, loss_of
-from diloco.demo.record import DataParallelConfig, LearnerConfig
+from diloco._tools.demo import data, data_parallel, learner_process
+from diloco._tools.demo import model as demo_model
+from diloco._tools.demo.cluster import Cluster
+from diloco._tools.demo.evaluate import weight_files
+from diloco._tools.demo.model import BATCH, CONTEXT, ByteModel, loss_of
+from diloco._tools.demo.record import DataParallelConfig, LearnerConfig
 
 Configs = tuple[list[LearnerConfig], DataParallelConfig]
 

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 from demo_record import FRAGMENTS, good_record
 
-from diloco.demo import checks, picture, report, table
-from diloco.demo.margin import summary
-from diloco.demo.record import Paired, Record
-from diloco.demo.run import DemoOptions, problem_with, run_demo
+from diloco._tools.demo import checks, picture, report, table
+from diloco._tools.demo.margin import summary
+from diloco._tools.demo.record import Paired, Record
+from diloco._tools.demo.run import DemoOptions, problem_with, run_demo
 
 
 def built(record: Record) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from launch import forks, run_diloco
 
-from diloco.demo.cluster import Cluster
+from diloco._tools.demo.cluster import Cluster
 from diloco.testing import Process
 
 DEADLINE_S = 90.0

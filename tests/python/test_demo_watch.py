@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from diloco.demo.record import Life, Record
-from diloco.demo.watch import Tail, Watcher
+from diloco._tools.demo.record import Life, Record
+from diloco._tools.demo.watch import Tail, Watcher
 
 
 def append(path: Path, *values: dict[str, Any]) -> None:

@@ -22,11 +22,11 @@ from zmtp import RawPeer, pack
 
 import diloco
 from diloco._native import _C
-from diloco.cli.units import bit_rate
-from diloco.doctor import Check, LearnerSide, Report, SyncerSide, check_learner, check_syncer
-from diloco.doctor.machine import Memory, interface_of, interfaces, memory
-from diloco.doctor.model import fingerprint, load_specs
-from diloco.doctor.report import Wrong
+from diloco._tools.doctor import Check, LearnerSide, Report, SyncerSide, check_learner, check_syncer
+from diloco._tools.doctor.machine import Memory, interface_of, interfaces, memory
+from diloco._tools.doctor.model import fingerprint, load_specs
+from diloco._tools.doctor.report import Wrong
+from diloco._tools.units import bit_rate
 from diloco.parameters import specs
 
 MODEL = "toys:small_model"
@@ -113,7 +113,7 @@ def test_a_name_that_does_not_resolve() -> None:
 
 def test_a_name_that_is_loopback_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     """F077: a line in /etc/hosts leads to this machine itself."""
-    monkeypatch.setattr("diloco.doctor.machine.resolve", lambda host: ["127.0.1.1"])
+    monkeypatch.setattr("diloco._tools.doctor.machine.resolve", lambda host: ["127.0.1.1"])
     with dead_address() as address:
         report = learner("trainer:" + address.rsplit(":", 1)[1])
     assert found(report, "address").state == "note"
@@ -317,7 +317,7 @@ def test_off_loopback_needs_insecure_and_says_what_it_means() -> None:
 
 
 def test_a_name_that_is_loopback_reaches_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("diloco.doctor.machine.resolve", lambda host: ["127.0.1.1"])
+    monkeypatch.setattr("diloco._tools.doctor.machine.resolve", lambda host: ["127.0.1.1"])
     report = check_syncer(SyncerSide(bind=f"trainer:{free_port()}", insecure=True))
     assert found(report, "reach").state == "note"
     assert "the name 'trainer' leads to loopback" in found(report, "reach").text

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import toys
 
-from diloco.doctor import Check, LearnerSide, Report, SyncerSide, check_learner, check_syncer
+from diloco._tools.doctor import Check, LearnerSide, Report, SyncerSide, check_learner, check_syncer
 from diloco.testing import Host
 from diloco.testing.link import Shape
 

@@ -8,9 +8,9 @@ from toys import train_step
 from typer.testing import CliRunner
 
 import diloco
+from diloco._tools.doctor import LearnerSide, SyncerSide, check_learner, check_syncer
+from diloco._tools.doctor.merge import iso_operations
 from diloco.cli import app
-from diloco.doctor import LearnerSide, SyncerSide, check_learner, check_syncer
-from diloco.doctor.merge import iso_operations
 from diloco.sim import LearnerSpec, VirtualCluster
 
 isotropic = torch.ops.diloco.isotropic

@@ -14,7 +14,7 @@ from light import FIRST, start_light
 from toys import small_model
 
 import diloco
-from diloco.doctor import SyncerSide, check_syncer
+from diloco._tools.doctor import SyncerSide, check_syncer
 from diloco.testing import Keys, ProcessError, Tap, syncer_program
 
 

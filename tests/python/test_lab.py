@@ -12,13 +12,13 @@ import pytest
 from launch import run_diloco
 
 from diloco._native import _C
-from diloco.evidence.failures import FailureConfig
-from diloco.lab import bandwidth, goodput, hetero, parameters, published, scavenge
-from diloco.lab.command import TABLES, run_table
-from diloco.lab.config import FIELDS, fields_table, whole
-from diloco.lab.fleet import fleet_failures, pauses
-from diloco.lab.goodput import closed_form
-from diloco.lab.table import text
+from diloco._tools.evidence.failures import FailureConfig
+from diloco._tools.lab import bandwidth, goodput, hetero, parameters, published, scavenge
+from diloco._tools.lab.command import TABLES, run_table
+from diloco._tools.lab.config import FIELDS, fields_table, whole
+from diloco._tools.lab.fleet import fleet_failures, pauses
+from diloco._tools.lab.goodput import closed_form
+from diloco._tools.lab.table import text
 from diloco.sim import LearnerSpec, VirtualCluster
 
 DOCS = Path(__file__).resolve().parents[2] / "docs" / "lab.md"
@@ -367,7 +367,7 @@ def test_a_recorded_run_is_replayed_as_it_was_and_otherwise(event_log: Path, tmp
 def test_a_torn_or_foreign_trace_is_refused_with_the_line(
     event_log: Path, tmp_path: Path, damage: Any, words: str
 ) -> None:
-    from diloco.lab.trace import analyse_trace
+    from diloco._tools.lab.trace import analyse_trace
 
     file = tmp_path / "bad.jsonl"
     file.write_text(damage(event_log.read_text()))
@@ -377,7 +377,7 @@ def test_a_torn_or_foreign_trace_is_refused_with_the_line(
 
 
 def test_a_trace_takes_settings_and_nothing_else(event_log: Path) -> None:
-    from diloco.lab.trace import analyse_trace
+    from diloco._tools.lab.trace import analyse_trace
 
     for given, words in (
         ({"fleet": {"chips": 8}}, "section [fleet] is unknown"),

@@ -20,8 +20,8 @@ from launch import forks
 from typer.testing import CliRunner
 
 import diloco
+from diloco._tools.replay import rounds
 from diloco.cli import app
-from diloco.tape import rounds
 from diloco.testing import SyncerProcess, TinyLearner
 
 ROOT = Path(__file__).resolve().parents[2]

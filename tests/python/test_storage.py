@@ -18,9 +18,9 @@ from toys import QUICK, small_model
 
 import diloco
 from diloco._native import _C
+from diloco._tools.replay.replay import replay
 from diloco.audit import read_events
 from diloco.cli.export import run_export, write_safetensors
-from diloco.tape.replay import replay
 from diloco.testing import ProcessError
 from diloco.testing.tiny_learner import make_model
 

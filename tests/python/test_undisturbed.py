@@ -18,8 +18,8 @@ from light import events_of
 from toys import LOCKSTEP, loss_of, small_model, train_step
 
 import diloco
+from diloco._tools.replay.replay import replay
 from diloco.audit import read_events
-from diloco.tape.replay import replay
 
 SIGNALS = (signal.SIGUSR1, signal.SIGCHLD, signal.SIGWINCH)
 H = LOCKSTEP["sync_every"]

@@ -31,7 +31,7 @@ from benchmarks.peers.race.rules import (
     Record,
     Torchft,
 )
-from diloco._report import common
+from diloco._tools.report import common
 from diloco.testing import missing
 
 PROBE_STEPS = 16

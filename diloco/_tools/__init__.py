@@ -1,0 +1,1 @@
+"""The tools behind the command line. The library never imports them."""

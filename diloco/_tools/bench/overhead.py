@@ -1,0 +1,199 @@
+"""What a learner costs the training it is part of: time its training thread is blocked, beside the same steps with a
+bare optimizer in the same process; and what the others, and its own return, cost when it is killed.
+
+Real processes: the native syncer and two learners of 11.2 M parameters (overhead_learner.py), one thread each.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import statistics
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from diloco._native import _C
+from diloco._tools.bench.rows import Row
+from diloco._tools.bench.timing import in_turn, ratios
+from diloco.testing import LearnerProcess, ProcessError, SyncerProcess
+from diloco.testing.child import Event
+
+FRAGMENTS = SYNC_EVERY = 24  # a fragment is due at every step
+STAYS, VICTIM = "stays", "victim"
+ANSWER_S = 120.0
+ELEMENTS, TENSOR = 16_000_000, 1_000_000  # of the fragment that is staged beside the triad
+
+
+@dataclass(frozen=True)
+class Options:
+    """`cycles`: of as many steps as every fragment takes to be synchronised once; measured after one that warms up."""
+
+    cycles: int = 3
+    kills: int = 3
+    turns: int = 9
+    megabytes: int = 256  # of each array of the triad
+
+    def memory_bytes(self) -> int:
+        """At most: two learners with two models, their gradients and moments each, copies of one, and torch itself."""
+        return max(2 * 1_000_000_000, 3 * self.megabytes * 10**6 + 10 * ELEMENTS)
+
+
+class BenchError(RuntimeError):
+    """A process ended, or did not answer."""
+
+
+@dataclass
+class Killed:
+    """One kill and return: the longest step of the other learner meanwhile; from the last line of the victim's own
+    start-up, interpreter and model, to the first merge with its work."""
+
+    longest_s: float
+    back_s: float
+    start_s: float  # interpreter and model
+
+
+def measure(options: Options, say: Callable[[str], None]) -> list[Row]:
+    """The rows. `say` hears what is being measured."""
+    say("staging of a fragment beside the triad")
+    rows = list(_staging_rows(options))
+    try:
+        with SyncerProcess(num_fragments=FRAGMENTS, sync_every=SYNC_EVERY) as syncer:
+            rows += _run_rows(options, syncer, say)
+    except ProcessError as error:
+        raise BenchError(str(error)) from None
+    return rows
+
+
+def _staging_rows(options: Options) -> Iterator[Row]:
+    """On one thread, as staging is by default."""
+    native = _C.Workloads(1)
+    native.add_memory(options.megabytes)
+    native.add_staging(ELEMENTS, TENSOR)
+    seconds = in_turn({name: partial(native.run, name) for name in ("triad", "stage")}, options.turns)
+    size = native.bytes()
+    ratio = ratios(seconds["triad"], seconds["stage"], size["stage"] / size["triad"])
+    speed = {name: size[name] / statistics.median(seconds[name]) / 1e9 for name in seconds}
+    text = "difference, bf16, checksum, finite check"
+    yield Row.beside(
+        "overhead_diff_bf16", text, speed["stage"], "GB/s", speed["triad"], "triad, one thread", ratio, ">=", 0.9
+    )
+
+
+def _run_rows(options: Options, syncer: SyncerProcess, say: Callable[[str], None]) -> list[Row]:
+    learners = {name: _start(syncer, name, seed) for seed, name in enumerate((STAYS, VICTIM))}
+    try:
+        say("two learners that start, and a first synchronisation of every fragment")
+        for learner in learners.values():
+            _wait_pairs(learner, SYNC_EVERY)
+        stays = learners[STAYS]
+        begin = _pairs(stays)[-1]["steps"]
+        say(f"{options.cycles} x {SYNC_EVERY} steps beside a bare optimizer")
+        _wait_pairs(stays, begin + options.cycles * SYNC_EVERY)
+        measured = [pair for pair in _pairs(stays) if pair["steps"] > begin]
+        cycles = [measured[i * SYNC_EVERY : (i + 1) * SYNC_EVERY] for i in range(options.cycles)]
+        before = next(pair for pair in _pairs(stays) if pair["steps"] == begin)
+        kills = []
+        for number in range(options.kills):
+            say(f"kill -9, and start again: {number + 1} of {options.kills}")
+            killed, learners[VICTIM] = _kill(syncer, stays, learners[VICTIM])
+            kills.append(killed)
+        return [*_blocked_rows(before, cycles), *_kill_rows(measured, kills)]
+    finally:
+        for learner in learners.values():
+            learner.close()
+
+
+def _start(syncer: SyncerProcess, name: str, seed: int) -> LearnerProcess:
+    return LearnerProcess(syncer.endpoint, name, seed, module="diloco._tools.bench.overhead_learner", name=name)
+
+
+def _pairs(learner: LearnerProcess) -> list[Event]:
+    return [event for event in list(learner.events) if event["event"] == "pair"]
+
+
+def _wait_pairs(learner: LearnerProcess, steps: int) -> None:
+    learner.wait_for("pair", lambda pair: pair["steps"] >= steps, timeout_s=ANSWER_S)
+
+
+def _kill(syncer: SyncerProcess, stays: LearnerProcess, victim: LearnerProcess) -> tuple[Killed, LearnerProcess]:
+    killed_at = time.monotonic()
+    os.kill(victim.pid, signal.SIGKILL)
+    victim.close()
+    mark = syncer.mark()
+    again = _start(syncer, VICTIM, 1)
+    started_at = time.monotonic()
+    ready = again.wait_for("ready", timeout_s=ANSWER_S)
+    life = syncer.wait_for("join", lambda join: join["pid"] == again.pid, start=mark, timeout_s=ANSWER_S)["incarnation"]
+    # Not by its name: what the killed one had sent is still merged.
+    syncer.wait_for(
+        "merge",
+        lambda merge: any(one["incarnation"] == life for one in merge["members"]),
+        start=mark,
+        timeout_s=ANSWER_S,
+    )
+    merged_at = time.monotonic()
+    _wait_pairs(stays, _pairs(stays)[-1]["steps"] + 1)
+    during = [pair["wrapped_s"] for pair in _pairs(stays) if killed_at <= pair["t"]]
+    return Killed(max(during), merged_at - ready["t"], ready["t"] - started_at), again
+
+
+def _blocked_rows(before: Event, cycles: list[list[Event]]) -> Iterator[Row]:
+    """Of each cycle: time blocked, scaled to one synchronisation of every fragment; the bytes that had to be moved."""
+    blocked, copying, longest, shares, steps = [], [], [], [], []
+    copy_rate = statistics.median(
+        pair["copy_bytes_per_s"] for cycle in cycles for pair in cycle if pair["copy_bytes_per_s"]
+    )
+    for cycle in cycles:
+        grown = {
+            name: cycle[-1][name] - before[name] for name in ("adoptions", "stage_memory_bytes", "adopt_memory_bytes")
+        }
+        syncs = max(1, grown["adoptions"]) / FRAGMENTS
+        before = cycle[-1]
+        seconds = [pair["blocked_s"] for pair in cycle]
+        blocked.append(sum(seconds) / syncs)
+        copying.append((grown["stage_memory_bytes"] + grown["adopt_memory_bytes"]) / syncs / copy_rate)
+        longest.append(max(seconds))
+        steps.append(statistics.fmean(pair["bare_s"] for pair in cycle))
+        shares.append(100 * statistics.fmean(seconds) / steps[-1])
+    value = 1e3 * statistics.median(blocked)
+    text = "blocked for a full sync, 11.2 M parameters"
+    in_ms = _range([1e3 * each for each in blocked])
+    yield Row.beside("overhead_blocked", text, value, "ms", 1.0, "ms", in_ms, "<=", 12.0)
+    over = _range([a / b for a, b in zip(blocked, copying, strict=True)])
+    moved = 1e3 * statistics.median(copying)
+    yield Row.beside(
+        "overhead_blocked_copy", text, value, "ms", moved, "its bytes, copied by one thread", over, "<=", 1.6
+    )
+    worst = _range([1e3 * each for each in longest])
+    yield Row.beside(
+        "overhead_longest_block", "longest block of a full sync", worst[1], "ms", 1.0, "ms", worst, "<=", 1.0
+    )
+    step, each = 1e3 * statistics.median(steps), 1e3 * statistics.median(blocked) / SYNC_EVERY
+    text = "blocked at each step, % of a bare one"
+    yield Row.beside("overhead_share", text, each, "ms", step, "% of a bare step", _range(shares), "<=", 0.25)
+
+
+def _kill_rows(calm: list[Event], kills: list[Killed]) -> Iterator[Row]:
+    normal = 1e3 * max(pair["wrapped_s"] for pair in calm)
+    longest = [1e3 * killed.longest_s for killed in kills]
+    over = _range([each / normal for each in longest])
+    text = "longest step of the others when one is killed"
+    yield Row.beside(
+        "overhead_kill_others", text, statistics.median(longest), "ms", normal, "longest without", over, "<=", 1.0
+    )
+    back = [killed.back_s for killed in kills]
+    start = statistics.median(killed.start_s for killed in kills)
+    text = f"killed one back: first merge, after {start:.1f} s of interpreter and model"
+    yield Row.beside("overhead_rejoin", text, statistics.median(back), "s", 1.0, "s", _range(back), "<=", 1.0)
+
+
+def _range(values: list[float]) -> tuple[float, float, float]:
+    return min(values), statistics.median(values), max(values)
+
+
+def details(options: Options) -> dict[str, Any]:
+    """For the report."""
+    return {"cycles": options.cycles, "kills": options.kills, "num_fragments": FRAGMENTS, "sync_every": SYNC_EVERY}

@@ -1,0 +1,52 @@
+"""The rows of `diloco bench all` as a picture: how far each is from its goal."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from diloco._tools.bench.rows import Row
+from diloco._tools.picture import save
+
+REACHED, MISSED, GOAL = "#3a9e78", "#d1495b", "#1b263b"
+
+
+def margin(row: Row) -> float:
+    """Above 1: better than the goal by that factor; below: short of it."""
+    if row.op == ">=":
+        return row.ratio / row.goal
+    return row.goal / row.ratio if row.ratio > 0 else float("inf")
+
+
+def draw(rows: Sequence[Row], title: str, path: str) -> None:
+    """Writes the picture; the format follows the name's ending (png if it has none)."""
+    import matplotlib
+
+    matplotlib.use("Agg")
+    from matplotlib import pyplot
+
+    style: Any = {"font.size": 9, "axes.spines.top": False, "axes.spines.right": False, "axes.edgecolor": "#8d99a6"}
+    with pyplot.rc_context(style):
+        figure, axes = pyplot.subplots(figsize=(10, 1.2 + 0.32 * len(rows)), layout="constrained")
+        bars = [min(max(margin(row), 1 / 16), 16.0) for row in rows]
+        places = range(len(rows))
+        for at, row, bar in zip(places, rows, bars, strict=True):
+            colour = REACHED if row.reached else MISSED
+            axes.plot([1, bar], [at, at], color=colour, linewidth=7, solid_capstyle="butt")
+            axes.annotate(
+                f"{row.ratio:.3g} ({row.op} {row.goal:g})",
+                (max(bar, 1), at),
+                xytext=(6, 0),
+                textcoords="offset points",
+                va="center",
+                color=colour,
+            )
+        axes.axvline(1, color=GOAL, linewidth=1)
+        axes.set_xscale("log", base=2)
+        axes.set_xlim(min(0.25, min(bars, default=1) / 2), 4 * max([2.0, *bars]))  # with room for the figures
+        axes.set_yticks(list(places), [row.name for row in rows])
+        axes.set_ylim(max(1, len(rows)) - 0.5, -0.5)
+        axes.set_xlabel("times as good as the goal asks")
+        axes.set_title(title, loc="left", fontweight="bold")
+        save(figure, path)
+        pyplot.close(figure)

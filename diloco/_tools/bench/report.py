@@ -1,0 +1,24 @@
+"""The report of a benchmark: the keys every report of the package has, and `results`, one for each row."""
+
+from __future__ import annotations
+
+import os
+import sys
+from typing import Any
+
+from diloco._tools.bench.rows import Row
+from diloco._tools.report import common
+
+
+def report(what: str, rows: list[Row], **values: Any) -> dict[str, Any]:
+    """`ok`: every goal is reached."""
+    return {
+        **common(f"diloco._tools.bench.{what}.1", " ".join(["diloco", *sys.argv[1:]]), 0),
+        "ok": all(row.reached for row in rows),
+        **values,
+        "results": [row.values() for row in rows],
+    }
+
+
+def cores() -> int:
+    return len(os.sched_getaffinity(0))

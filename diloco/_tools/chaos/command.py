@@ -1,0 +1,120 @@
+"""The command behind `diloco chaos`."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import sys
+import tempfile
+import time
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from diloco._tools.chaos import job, report
+from diloco._tools.chaos.experiment import run_both
+from diloco._tools.chaos.outcome import read_back
+from diloco._tools.chaos.script import FailureModel, draw
+from diloco._tools.lab.command import write_json
+from diloco._tools.picture import why_not as why_no_picture
+from diloco._tools.report import common, why_unwritable
+from diloco.audit import AuditError
+from diloco.testing import HostError, ProcessError, missing
+
+
+@dataclass(frozen=True)
+class ChaosOptions:
+    kills: int
+    seed: int
+    model: FailureModel
+    in_process: bool = False  # the network, even as root
+    json: str | None = None
+    picture: str | None = None
+    keep: Path | None = None
+
+    def command(self) -> str:
+        """That draws the same script."""
+        usual = asdict(FailureModel())
+        words = [f"--{name.replace('_', '-')} {v}" for name, v in asdict(self.model).items() if v != usual[name]]
+        words += ["--in-process"] if self.in_process else []
+        return " ".join([f"diloco chaos --kills {self.kills} --seed {self.seed}", *words])
+
+
+def say(sentence: str) -> None:
+    print(f"diloco chaos: {sentence}", file=sys.stderr)
+
+
+def problem_with(options: ChaosOptions) -> str:
+    """Why these options cannot work, or "". Makes the folder of --keep."""
+    if options.json and (reason := why_unwritable(options.json)):
+        return f"--json {options.json} cannot be written: {reason}; choose another file"
+    if options.picture and (reason := why_no_picture(options.picture)):
+        return reason
+    if options.keep:
+        try:
+            options.keep.mkdir(parents=True, exist_ok=True)
+            if any(options.keep.iterdir()):
+                return f"--keep {options.keep} is not empty; name a new folder"
+        except OSError as error:
+            return f"--keep {options.keep} cannot be made: {error.strerror}; name another folder"
+    return ""
+
+
+def run_chaos(options: ChaosOptions) -> int:
+    """Exit status: 0 nothing is violated; 1 something is, and the files are kept; 2 bad arguments; 130 interrupted."""
+    if problem := problem_with(options):
+        say(problem)
+        return 2
+    folder = options.keep or Path(tempfile.mkdtemp(prefix="diloco-chaos-"))
+    try:
+        values = measure(options, folder)
+        write(values, options)
+        status = 1 if values["violations"] else 0
+    except KeyboardInterrupt:
+        say("interrupted; no process is left behind")
+        status = 130
+    except (AuditError, HostError, ProcessError) as error:
+        say(str(error))
+        status = 1
+    if status == 1 or options.keep:
+        say(f"logs, ledgers, state and capture are in {folder}")
+    else:
+        shutil.rmtree(folder, ignore_errors=True)
+    return status
+
+
+def measure(options: ChaosOptions, folder: Path) -> dict[str, Any]:
+    began = time.monotonic()
+    torch.set_num_threads(1)
+    model, seed = options.model, options.seed
+    script = draw(options.kills, seed, model, job.LEARNERS)
+    no_namespaces = "as asked" if options.in_process else missing()
+    print(
+        f"{options.kills} kills in about {options.kills * model.gap_s:.0f} s: {model.chips:,} chips as "
+        f"{len(job.LEARNERS)} learners, {model.speedup:g} times as fast; network "
+        + (f"in this process ({no_namespaces})" if no_namespaces else "of namespaces"),
+        flush=True,
+    )
+    first, second = asyncio.run(run_both(script, seed, model.speed_variance, not no_namespaces, folder))
+    print("auditing and replaying\n", flush=True)
+    disturbed = read_back(first)
+    measured = report.build(disturbed, read_back(second, disturbed.tokens) if second else None)
+    return {
+        **common(report.SCHEMA, options.command(), seed),
+        "failure_model": asdict(model),
+        "network": "in-process" if no_namespaces else "namespaces",
+        "wall_s": time.monotonic() - began,
+        **measured,
+    }
+
+
+def write(values: dict[str, Any], options: ChaosOptions) -> None:
+    print(report.text(values), flush=True)
+    if options.json:
+        write_json(values, options.json)
+    if options.picture:
+        from diloco._tools.chaos import picture
+
+        picture.draw(values, options.picture)

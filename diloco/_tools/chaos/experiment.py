@@ -1,0 +1,66 @@
+"""Trains the job twice: under a script of faults, then undisturbed until as many tokens are merged."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+from diloco._tools.chaos import job
+from diloco._tools.chaos.cluster import Cluster
+from diloco._tools.chaos.faults import carry_out
+from diloco._tools.chaos.network import Network
+from diloco._tools.chaos.record import Record, Violated, Violation
+from diloco._tools.chaos.script import Fault
+from diloco.testing import ForkServer, ProcessError
+
+LAST_MERGES = 8 * job.FRAGMENTS  # of every learner, after the last fault
+PROGRESS_S = 10.0
+
+
+async def run_both(
+    script: list[Fault], seed: int, speed_variance: float, namespaces: bool, folder: Path
+) -> tuple[Record, Record | None]:
+    """The disturbed run and its reference; none if the first one broke. ProcessError or HostError if they cannot be
+    set up. No process is left, however it ends."""
+    disturbed, reference = Record(folder / "disturbed"), Record(folder / "reference")
+    with ExitStack() as stack:
+        forks = stack.enter_context(ForkServer())
+        network = Network(namespaces, stack)
+        forks.wait_ready()  # The clock of a run does not count that.
+        with closing(Cluster(disturbed, forks, network, seed, speed_variance)) as first:
+            await run(first, script, job.LEAST_TOKENS)
+        if disturbed.violations:
+            return disturbed, None
+        print(f"the reference: {first.log.tokens:,.0f} tokens without faults", flush=True)
+        with closing(Cluster(reference, forks, network, seed, speed_variance)) as second:
+            await run(second, [], first.log.tokens)
+    return disturbed, reference
+
+
+async def run(cluster: Cluster, script: list[Fault], tokens: float) -> None:
+    """Until the script is over, everybody is back, and `tokens` are merged. What ends it earlier is in the record."""
+    record = cluster.record
+    try:
+        for name in job.LEARNERS:
+            await cluster.start_learner(name)
+        await cluster.next_round()
+        await carry_out(cluster, script)
+        await asyncio.gather(*(cluster.merged(name, LAST_MERGES) for name in job.LEARNERS))
+        await train_to(cluster, tokens)
+        record.seconds = cluster.now()
+        await cluster.finish()
+    except Violated as error:
+        record.violations.append(error.violation)
+    except ProcessError as error:
+        record.violations.append(Violation("no_crash", str(error)))
+    record.seconds = record.seconds or cluster.now()
+
+
+async def train_to(cluster: Cluster, tokens: float) -> None:
+    told = cluster.now()
+    while (done := cluster.log.tokens / tokens) < 1:
+        if cluster.now() - told > PROGRESS_S:
+            told = cluster.now()
+            print(f"{told:7.1f} s  {done:.0%} of the tokens, about {told / done - told:.0f} s left", flush=True)
+        await cluster.next_round()

@@ -1,0 +1,35 @@
+"""What is trained: the demo's model and text, at a size that leaves two cores time for the faults."""
+
+from __future__ import annotations
+
+from diloco._tools.demo.model import ByteModel
+
+LEARNERS = tuple(f"learner-{number}" for number in range(4))
+FRAGMENTS = 4
+CONTEXT = 8
+BATCH = 32
+LEARNING_RATE = 5e-3
+STEP_S = 0.02  # a learner idles for the rest of a step, as a host does that waits for its accelerator
+# Earlier the loss falls too steeply for two runs to be compared. A slow machine trains longer, not less.
+LEAST_TOKENS = 1000 * len(LEARNERS) * BATCH * CONTEXT
+HEARTBEAT_TIMEOUT_S = 1.5
+
+SETTINGS = {
+    "sync-every": "24",
+    "num-fragments": str(FRAGMENTS),
+    "overlap-steps": "2",
+    "merge": "rda",
+    "outer-optimizer": "sgd",
+    "outer-lr": "1",
+    "adopt": "rebase",
+    "min-quorum": "1",
+    "grace": "adaptive",
+    "wire-dtype": "bf16",
+    "heartbeat-interval-s": "0.25",
+    "heartbeat-timeout-s": str(HEARTBEAT_TIMEOUT_S),
+    "max-bad-payloads": "100",  # the script may poison one life several times
+}
+
+
+def make_model(seed: int) -> ByteModel:
+    return ByteModel(seed, width=16, blocks=1, heads=2)

@@ -1,0 +1,58 @@
+"""Follows the event log that all lives of the syncer append to."""
+
+from __future__ import annotations
+
+from collections import Counter
+from pathlib import Path
+
+from diloco._tools.chaos.job import FRAGMENTS
+from diloco.audit import parse_event
+from diloco.testing.child import Event
+
+
+def tokens_of(merge: Event) -> float:
+    """Tokens of a merge; one counts whole once it is merged into every fragment."""
+    return sum(int(member["to"] - member["from"]) for member in merge["members"]) / FRAGMENTS
+
+
+class LiveLog:
+    """What the log said at the last read(). Lives of learners go by their pid."""
+
+    def __init__(self, path: Path) -> None:
+        path.touch()
+        self._path, self._offset = path, 0
+        self._pids: dict[str, int] = {}  # by incarnation
+        self.open_rounds: dict[int, str] = {}  # round: "collecting" or "storing"
+        self.published = 0
+        self.tokens = 0.0
+        self.joins: Counter[int] = Counter()
+        self.merges: Counter[int] = Counter()
+        self.nans: Counter[int] = Counter()  # contributions refused as not finite
+
+    def read(self) -> None:
+        if self._path.stat().st_size == self._offset:
+            return
+        with self._path.open("rb") as file:
+            file.seek(self._offset)
+            *lines, _unfinished = file.read().split(b"\n")
+        for line in lines:
+            self._offset += len(line) + 1
+            if event := parse_event(line):  # a kill may have torn it
+                self._take(event)
+
+    def _take(self, event: Event) -> None:
+        match event["event"]:
+            case "join":
+                self._pids[event["incarnation"]] = event["pid"]
+                self.joins[event["pid"]] += 1
+            case "open":
+                self.open_rounds[event["round"]] = "collecting"
+            case "merge":
+                self.open_rounds[event["round"]] = "storing"
+                self.tokens += tokens_of(event)
+                self.merges.update(self._pids[member["incarnation"]] for member in event["members"])
+            case "published":
+                self.open_rounds.pop(event["round"], None)
+                self.published += 1
+            case "refuse" if event["cause"] == "nonfinite":
+                self.nans[self._pids[event["incarnation"]]] += 1

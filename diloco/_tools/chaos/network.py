@@ -1,0 +1,41 @@
+"""One link between each learner and the syncer: network namespaces as root, relays in this process elsewhere."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, closing
+
+from diloco._tools.chaos.job import LEARNERS
+from diloco._tools.chaos.relay import Relay
+from diloco.testing import Host, Link, connect
+
+DELAY_MS = 1.0  # of a healthy link, one way
+
+
+class Network:
+    """Everything it makes ends with `stack`. HostError if namespaces are asked for and cannot be made."""
+
+    def __init__(self, namespaces: bool, stack: ExitStack) -> None:
+        self.syncer_host = stack.enter_context(Host("syncer")) if namespaces else None
+        self.links: dict[str, Link | Relay] = {}
+        for name in LEARNERS:
+            if self.syncer_host:
+                host = stack.enter_context(Host(name))
+                self.links[name] = stack.enter_context(connect(self.syncer_host, host, delay_ms=DELAY_MS))
+            else:
+                self.links[name] = stack.enter_context(closing(Relay()))
+                self.shape(name)
+
+    def bind_options(self, port: int) -> list[str]:
+        """For diloco-syncer. Nothing but the learners' links leads into its namespace."""
+        return ["--bind", f"0.0.0.0:{port}", "--insecure"] if self.syncer_host else ["--bind", f"127.0.0.1:{port}"]
+
+    async def route(self, learner: str, port: int) -> tuple[str, str]:
+        """The address at which a learner finds the syncer that listens on `port`, and its namespace, or ""."""
+        link = self.links[learner]
+        if isinstance(link, Relay):
+            return f"127.0.0.1:{await link.listen(port)}", ""
+        return f"{link.address(link.a)}:{port}", link.b.path
+
+    def shape(self, learner: str, delay_ms: float = DELAY_MS, loss: float = 0.0) -> None:
+        """Without values: healthy again."""
+        self.links[learner].change(delay_ms=delay_ms, loss=loss)

@@ -1,0 +1,174 @@
+"""The processes of one run as things with names: the syncer, the learners, the two baselines, the paired run.
+
+Each has a session of its own, so a Ctrl-C in the terminal reaches only the demo, which then ends them. They also die
+with the demo. None gets the user's DILOCO_* settings: the demo is a fixed experiment.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import time
+from contextlib import suppress
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from diloco._tools.demo.plan import PRESET, REFERENCE, SLOWDOWN, WEIGHTS_EVERY
+from diloco._tools.demo.record import DataParallelConfig, LearnerConfig, Life
+from diloco.testing import ForkServer, Process, ProcessError, syncer_program
+
+ONE_THREAD = {"OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1"}
+
+
+class DemoError(Exception):
+    """Something the demo needs did not work; the message says what and shows the process' last lines."""
+
+
+def last_words(child: Process) -> str:
+    """Of a process that has ended."""
+    child.wait()
+    return "\n".join(child.stderr_lines[-12:])
+
+
+class Cluster:
+    """Starts the processes of a run in `folder`; knows where each of them writes."""
+
+    def __init__(self, folder: Path, seed: int, forks: ForkServer | None) -> None:
+        self.folder, self.seed, self._forks = folder, seed, forks
+        self.events = folder / "events.jsonl"
+        self.ledgers = folder / "ledgers"
+        self.weights = folder / "weights"
+        self.alone_weights = folder / "weights-alone"
+        self.data_parallel_weights = folder / "weights-data-parallel"
+        self.stop_file = folder / "stop"
+        self.pace_file = folder / "pace"
+        self.endpoint = ""
+        self._all: list[Process] = []
+        self._running: dict[int, Process] = {}
+        self._streams: list[tuple[int, int]] = []  # shard and data seed of each learner process, in starting order
+        for path in (self.ledgers, self.weights, self.alone_weights, self.data_parallel_weights):
+            path.mkdir(exist_ok=True)
+
+    def start_syncer(self, name: str = "syncer", event_log: bool = True) -> tuple[Process, str]:
+        """The process and its endpoint, "127.0.0.1:port"."""
+        command = [syncer_program(), "--bind", "127.0.0.1:0", "--preset", PRESET]
+        if event_log:
+            command += ["--event-log", str(self.events)]
+        child = self.start(name, command)
+        return child, child.wait_line("listening on ", stream="stdout").split("tcp://")[1].strip()
+
+    def start_learner(self, name: str, life: int, now: float) -> tuple[Life, Path]:
+        """A life of a learner and the file with its progress."""
+        number = sorted(SLOWDOWN).index(name)
+        config = LearnerConfig(
+            learner=name,
+            shard=number,
+            shards=len(SLOWDOWN),
+            model_seed=self.seed,
+            data_seed=self.data_seed(number, life),
+            slowdown=SLOWDOWN[name],
+            progress=str(self.folder / f"{name}.{life}.progress"),
+            pace=str(self.pace_file),
+            stop=str(self.stop_file),
+            syncer=self.endpoint,
+            ledger_dir=str(self.ledgers),
+            weights=str(self.weights) if name == REFERENCE else "",
+            weights_every=WEIGHTS_EVERY,
+        )
+        # A learner that comes back is a new interpreter, so that it is away for as long as after a real crash.
+        child = self.start_python(f"{name}.{life}", "learner_process", asdict(config), fork=life == 0)
+        self._streams.append((config.shard, config.data_seed))
+        return Life(name, child.pid, now, SLOWDOWN[name]), Path(config.progress)
+
+    def start_alone(self, steps: int) -> tuple[Process, Path]:
+        """The reference learner once more, without a syncer."""
+        number = sorted(SLOWDOWN).index(REFERENCE)
+        config = LearnerConfig(
+            learner=REFERENCE,
+            shard=number,
+            shards=len(SLOWDOWN),
+            model_seed=self.seed,
+            data_seed=self.data_seed(number, 0),
+            slowdown=1.0,
+            progress=str(self.folder / "alone.progress"),
+            pace="",
+            stop=str(self.folder / "never"),
+            max_steps=steps,
+            weights=str(self.alone_weights),
+            weights_every=WEIGHTS_EVERY,
+        )
+        return self.start_python("alone", "learner_process", asdict(config)), Path(config.progress)
+
+    def start_data_parallel(self, order: list[int], steps: int) -> tuple[Process, Path]:
+        """The baseline on the learners' batches. `order` numbers the learner processes as they were started."""
+        config = DataParallelConfig(
+            streams=self._streams,
+            order=order,
+            shards=len(SLOWDOWN),
+            steps=steps,
+            model_seed=self.seed,
+            progress=str(self.folder / "data-parallel.progress"),
+            weights=str(self.data_parallel_weights),
+            weights_every=WEIGHTS_EVERY,
+        )
+        return self.start_python("data-parallel", "data_parallel", asdict(config)), Path(config.progress)
+
+    def start_paired(self, endpoint: str, pairs: int) -> tuple[Process, Path]:
+        out = self.folder / "paired.json"
+        config = {"syncer": endpoint, "pairs": pairs, "seed": self.seed, "shards": len(SLOWDOWN), "out": str(out)}
+        return self.start_python("paired", "paired", config), out
+
+    def data_seed(self, number: int, life: int) -> int:
+        return 1000 * (10 * self.seed + number) + life
+
+    def start_python(self, name: str, module: str, config: dict[str, Any], fork: bool = True) -> Process:
+        file = self.folder / f"{name}.config.json"
+        file.write_text(json.dumps(config))
+        child = self.start(name, [sys.executable, "-m", f"diloco._tools.demo.{module}", "--config", str(file)], fork)
+        self._running[child.pid] = child
+        return child
+
+    def start(self, name: str, command: list[str], fork: bool = False) -> Process:
+        """Its errors go to NAME.log in the run's folder."""
+        forks = self._forks if fork else None
+        child = Process(command, name=name, env=ONE_THREAD, stderr_copy=self.folder / f"{name}.log", forks=forks)
+        self._all.append(child)
+        return child
+
+    def end_all(self, patience_s: float = 2.0) -> None:
+        """SIGTERM, a short wait, SIGKILL, and every one reaped. Safe to call twice."""
+        for child in self._all:
+            child.terminate()
+        deadline = time.monotonic() + patience_s
+        while self._all:
+            child = self._all.pop()
+            with suppress(ProcessError):
+                child.wait(max(0.0, deadline - time.monotonic()))
+            child.close()
+
+    def tell_pace(self, seconds: float) -> None:
+        """To the learners that are slower on purpose. Replaced in one piece: they may read at any time."""
+        part = self.pace_file.with_suffix(".part")
+        part.write_text(repr(seconds))
+        os.replace(part, self.pace_file)
+
+    def kill(self, life: Life) -> int:
+        """SIGKILL; returns the wait status."""
+        life.returncode = code = self._running.pop(life.pid).kill()
+        return -code if code < 0 else code << 8
+
+    def check_alive(self, lives: list[Life]) -> None:
+        """Raises DemoError if a learner ended by itself, or before it was asked to."""
+        asked = self.stop_file.exists()
+        for life in lives:
+            child = self._running.get(life.pid)
+            if child is not None and child.returncode not in ((None, 0) if asked else (None,)):
+                raise DemoError(f"{life.learner} ended with {child.returncode}:\n{last_words(child)}")
+
+    def ended(self, lives: list[Life]) -> bool:
+        for life in lives:
+            if life.returncode is None:
+                life.returncode = self._running[life.pid].returncode
+        return all(life.returncode is not None for life in lives)

@@ -1,0 +1,271 @@
+"""One run from start to end: training with a kill and a return, the audit, the two baselines, the paired run."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+import sys
+import time
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from diloco._tools.demo.cluster import ONE_THREAD, Cluster, DemoError, last_words
+from diloco._tools.demo.evaluate import CurveThread, Evaluator, Place, weight_files
+from diloco._tools.demo.plan import QUICK_ALLOWANCE, REFERENCE, SLOWDOWN, VICTIM, Timing
+from diloco._tools.demo.record import Kill, LossPoint, Paired, Record
+from diloco._tools.demo.table import Phase, PlainScreen, RichScreen
+from diloco._tools.demo.watch import StatusPoller, Tail, Watcher
+from diloco.testing import ForkServer, Process, ProcessError
+
+POLL_S = 0.1
+CLOSE_PATIENCE_S = 30.0
+STEP_PATIENCE_S = 60.0
+PACE_STEPS = 8  # the speed of the slower learners follows the mean of so many steps of the fastest
+PAIRS, QUICK_PAIRS = 60, 30
+BASELINES_SHARE = 1.2  # guess for the estimate of the rest: the time of both baselines over that of the training
+
+Screen = PlainScreen | RichScreen
+
+
+def run_experiment(seed: int, steps: int, quick: bool, folder: Path, screen: Screen, whole: bool = True) -> Record:
+    """The record of one run. Whatever happens, no child is alive afterwards.
+
+    Without `whole`, the data-parallel baseline and the paired run are left out.
+    """
+    with ForkServer(env=ONE_THREAD) as forks:
+        experiment = Experiment(seed, steps, quick, folder, screen, forks)
+        try:
+            return experiment.run(whole)
+        except ProcessError as error:
+            raise DemoError(str(error)) from error
+        finally:
+            # A second signal must not cut this short.
+            before = {number: signal.signal(number, signal.SIG_IGN) for number in (signal.SIGINT, signal.SIGTERM)}
+            experiment.cluster.end_all()
+            experiment.end_threads()
+            for number, handler in before.items():
+                signal.signal(number, handler)
+
+
+@dataclass
+class Baseline:
+    """A running baseline and how far it is."""
+
+    name: str
+    child: Process
+    progress: Tail
+    curve: CurveThread
+    steps: int = 0
+    tokens: int = 0
+
+    def poll(self) -> None:
+        for line in self.progress.read():
+            if line["event"] == "step":
+                self.steps, self.tokens = line["step"], line["tokens"]
+
+
+class Experiment:
+    def __init__(self, seed: int, steps: int, quick: bool, folder: Path, screen: Screen, forks: ForkServer) -> None:
+        self.timing = Timing(steps)
+        self.quick = quick
+        self.screen = screen
+        allowance = QUICK_ALLOWANCE if quick else 0.0
+        self.record = Record(seed=seed, steps=steps, reference=REFERENCE, allowance=allowance)
+        self.cluster = Cluster(folder, seed, forks)
+        self.watcher = Watcher(self.record, self.cluster.events)
+        self.threads: list[StatusPoller | CurveThread] = []
+
+    def end_threads(self) -> None:
+        for thread in self.threads:
+            thread.stop()
+
+    def start_curve(self, folder: Path, curve: list[LossPoint], place: Place) -> CurveThread:
+        thread = CurveThread(folder, len(SLOWDOWN), curve, place)
+        thread.start()
+        self.threads.append(thread)
+        return thread
+
+    def run(self, whole: bool) -> Record:
+        import diloco
+
+        record = self.record
+        syncer, self.cluster.endpoint = self.cluster.start_syncer()
+        self.watcher.syncer_is_up_for(diloco.status(self.cluster.endpoint, timeout_s=10.0)["uptime_s"])
+        poller = StatusPoller(self.cluster.endpoint)
+        poller.start()
+        self.threads.append(poller)
+        curve = self.start_curve(self.cluster.weights, record.losses.curve, self.place)
+        self.train(poller)
+        poller.stop()
+        self.finish_syncer(syncer)
+        curve.finish()
+        self.audit()
+        self.baselines(whole)
+        if whole:
+            self.paired()
+        self.final_losses()
+        record.wall_s = self.watcher.now()
+        return record
+
+    def place_baseline(self, point: LossPoint) -> LossPoint:
+        return replace(point, t=point.t - self.watcher.origin)
+
+    def place(self, point: LossPoint) -> LossPoint:
+        """Where a copy of the global weights belongs: its time, and the tokens of all learners by then."""
+        at = point.t - self.watcher.origin
+        return replace(point, t=at, tokens=self.watcher.tokens_at(at))
+
+    def reference_steps(self) -> int:
+        return sum(len(life.steps) for life in self.record.lives_of(REFERENCE))
+
+    def train(self, poller: StatusPoller) -> None:
+        for name in sorted(SLOWDOWN):
+            self.watcher.follow(*self.cluster.start_learner(name, 0, self.watcher.now()))
+        self.until("training", self.timing.kill, poller)
+        self.kill(VICTIM)
+        self.until("training, one learner killed", self.timing.restart, poller)
+        restarted = self.cluster.start_learner(VICTIM, 1, self.watcher.now())
+        self.watcher.follow(*restarted)
+        self.screen.say(f"{VICTIM} is started again (pid {restarted[0].pid})")
+        self.until("training, all back", self.timing.steps, poller)
+        self.cluster.stop_file.touch()
+        self.record.trained_s = self.watcher.now()
+        deadline = time.monotonic() + CLOSE_PATIENCE_S
+        while not self.cluster.ended(self.record.lives):
+            if time.monotonic() > deadline:
+                raise DemoError(f"a learner did not end within {CLOSE_PATIENCE_S:.0f} s of being asked to")
+            time.sleep(POLL_S)
+        self.watcher.poll()
+        self.cluster.check_alive(self.record.lives)
+        self.complete_kill()
+
+    def until(self, text: str, steps: int, poller: StatusPoller) -> None:
+        """Watches until the reference learner has made `steps` steps."""
+        seen, since = self.reference_steps(), time.monotonic()
+        while self.reference_steps() < steps:
+            self.cluster.check_alive(self.record.lives)
+            if self.reference_steps() > seen:
+                seen, since = self.reference_steps(), time.monotonic()
+            elif time.monotonic() - since > STEP_PATIENCE_S:
+                raise DemoError(f"{REFERENCE} made no step for {STEP_PATIENCE_S:.0f} s after step {seen}")
+            self.watcher.poll()
+            self.tell_pace()
+            self.record.status = poller.latest
+            self.screen.show(self.record, Phase(text, self.reference_steps(), self.timing.steps, self.rest_s()))
+            time.sleep(POLL_S)
+
+    def tell_pace(self) -> None:
+        recent = self.record.lives_of(REFERENCE)[0].steps[-PACE_STEPS:]
+        if recent:
+            self.cluster.tell_pace(sum(step.busy_s for step in recent) / len(recent))
+
+    def rest_s(self) -> float | None:
+        """Estimate of the rest of the whole demo."""
+        done = self.record.lives_of(REFERENCE)[0].steps
+        if len(done) < 8:
+            return None
+        pace = (done[-1].t - done[0].t) / (len(done) - 1)
+        return pace * (self.timing.steps - len(done)) + BASELINES_SHARE * pace * self.timing.steps
+
+    def kill(self, name: str) -> None:
+        life = self.record.lives_of(name)[-1]
+        at = self.watcher.now()
+        status = self.cluster.kill(life)
+        life.ended_s, life.state = at, "killed"
+        self.record.kill = Kill(name, life.pid, int(signal.SIGKILL), status, at, at)
+        self.screen.say(f"{name} (pid {life.pid}) is killed with SIGKILL after {at:.0f} s")
+
+    def complete_kill(self) -> None:
+        kill = self.record.kill
+        life = self.record.lives_of(VICTIM)[-1]
+        if kill is None or life.joined_s is None:
+            raise DemoError(f"{VICTIM} was started again but never joined")
+        again = [r.t for r in self.record.rounds if any(m.incarnation == life.incarnation for m in r.members)]
+        self.record.kill = replace(
+            kill,
+            back_at_s=life.joined_s,
+            back_incarnation=life.incarnation,
+            merged_again_at_s=min(again, default=None) if life.incarnation else None,
+        )
+
+    def finish_syncer(self, syncer: Process) -> None:
+        """A last status, then SIGTERM; the event log is complete afterwards."""
+        import diloco
+
+        self.record.status = diloco.status(self.cluster.endpoint, timeout_s=10.0)
+        syncer.terminate()
+        code = syncer.wait(CLOSE_PATIENCE_S)
+        if code != 0:
+            raise DemoError(f"the syncer ended with {code}:\n{last_words(syncer)}")
+        self.watcher.poll()
+
+    def audit(self) -> None:
+        """By the audit script in a process of its own, which imports nothing of the package."""
+        script = Path(__file__).resolve().parents[2] / "audit.py"
+        out = self.cluster.folder / "audit.json"
+        command = [sys.executable, "-I", str(script), str(self.cluster.events)]
+        command += ["--ledger-dir", str(self.cluster.ledgers), "--json", str(out)]
+        run = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+        if run.returncode not in (0, 1) or not out.exists():
+            raise DemoError(f"the audit did not run: {run.stderr.strip()}")
+        self.record.audit = json.loads(out.read_text())
+        if (run.returncode == 0) != self.record.audit["ok"]:
+            raise DemoError(f"the audit's exit status {run.returncode} contradicts its report")
+
+    def baselines(self, data_parallel: bool) -> None:
+        """One learner alone and data-parallel training, side by side, each for as many steps as the fastest made."""
+        record, cluster, steps = self.record, self.cluster, self.reference_steps()
+        child, progress = cluster.start_alone(steps)
+        curve = self.start_curve(cluster.alone_weights, record.losses.alone_curve, self.place_baseline)
+        alone = Baseline("one learner alone", child, Tail(progress), curve)
+        if data_parallel:
+            child, progress = cluster.start_data_parallel(record.batch_order(), steps)
+            points = record.losses.data_parallel_curve
+            curve = self.start_curve(cluster.data_parallel_weights, points, self.place_baseline)
+            together = Baseline("data-parallel on the same tokens", child, Tail(progress), curve)
+            self.wait_for([alone, together], steps)
+            record.data_parallel_steps, record.data_parallel_tokens = together.steps, together.tokens
+        else:
+            self.wait_for([alone], steps)
+        record.alone_steps = alone.steps
+
+    def wait_for(self, baselines: list[Baseline], steps: int) -> None:
+        text, began = "baselines: " + ", ".join(one.name for one in baselines), time.monotonic()
+        while running := [one for one in baselines if not self.has_ended(one.child, f'the baseline "{one.name}"')]:
+            for one in running:
+                one.poll()
+            done = min(one.steps for one in running)
+            rest = (time.monotonic() - began) / done * (steps - done) if done else None
+            self.screen.show(self.record, Phase(text, done, steps, rest))
+            time.sleep(POLL_S)
+        for one in baselines:
+            one.poll()
+            one.curve.finish()
+
+    def paired(self) -> None:
+        """With a free core, as a training machine has: the network threads must not compete with the training."""
+        pairs = QUICK_PAIRS if self.quick else PAIRS
+        _, endpoint = self.cluster.start_syncer("syncer-paired", event_log=False)
+        child, out = self.cluster.start_paired(endpoint, pairs)
+        while not self.has_ended(child, "the paired run"):
+            self.screen.show(self.record, Phase(f"wrapped and bare steps in turn, {pairs} pairs", 0, 0))
+            time.sleep(POLL_S)
+        self.record.paired = Paired(**{k: tuple(v) for k, v in json.loads(out.read_text()).items()})
+
+    def has_ended(self, child: Process, what: str) -> bool:
+        if (code := child.returncode) not in (None, 0):
+            raise DemoError(f"{what} failed:\n{last_words(child)}")
+        return code == 0
+
+    def final_losses(self) -> None:
+        """First and last copy of the global weights and the last of each baseline, on the large held-out set."""
+        evaluator = Evaluator(len(SLOWDOWN))
+        ours, alone = weight_files(self.cluster.weights), weight_files(self.cluster.alone_weights)
+        losses = self.record.losses
+        losses.start, losses.end, losses.alone = (
+            evaluator.evaluate(path, final=True)[0] for path in (ours[0], ours[-1], alone[-1])
+        )
+        if self.record.data_parallel_steps:
+            last = weight_files(self.cluster.data_parallel_weights)[-1]
+            losses.data_parallel = evaluator.evaluate(last, final=True)[0]

@@ -1,0 +1,135 @@
+"""The command behind `diloco simulate table`."""
+
+from __future__ import annotations
+
+import json
+import math
+import sys
+import time
+from collections.abc import Callable
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from diloco._tools.lab.bandwidth import table_bandwidth, table_eager, table_scaling
+from diloco._tools.lab.goodput import Switches, decoupled_spec, table_1a, table_1b, table_11
+from diloco._tools.lab.hetero import table_hetero
+from diloco._tools.lab.parameters import PARAMETERS
+from diloco._tools.lab.scavenge import table_scavenge
+from diloco._tools.lab.table import Table, text
+
+SCHEMA = "diloco.simulate.table.1"
+
+
+@dataclass(frozen=True)
+class Made:
+    make: Callable[..., Table]  # seed, processes; with switches if it is `switched`
+    key: str  # of a cell, to be shown
+    digits: int
+    switched: bool = False
+
+
+TABLES = {
+    "1a": Made(table_1a, "goodput", 1, switched=True),
+    "1b": Made(table_1b, "uptime", 2, switched=True),
+    "11": Made(table_11, "goodput", 1, switched=True),
+    "hetero": Made(table_hetero, "goodput", 1),
+    "scavenge": Made(table_scavenge, "time", 3),
+    "bandwidth": Made(table_bandwidth, "gbit_per_s", 1),
+    "bandwidth-scaling": Made(table_scaling, "gbit_per_s", 1),
+    "bandwidth-eager": Made(table_eager, "gbit_per_s", 1),
+}
+PLAIN = Switches()
+SWITCHED = [name for name, made in TABLES.items() if made.switched]
+
+
+def say(sentence: str) -> None:
+    print(f"diloco simulate: {sentence}", file=sys.stderr, flush=True)
+
+
+def refused(json_file: str | None, picture: str | None) -> str:
+    """Why a file cannot be written, or ""."""
+    from diloco._tools.picture import why_not
+    from diloco._tools.report import why_unwritable
+
+    if json_file and json_file != "-" and (reason := why_unwritable(json_file)):
+        return f"--json {json_file} cannot be written: {reason}; choose another file"
+    return why_not(picture) if picture else ""
+
+
+def finite(value: Any) -> Any:
+    """JSON has no infinity: null is more than the grid has."""
+    if isinstance(value, dict):
+        return {key: finite(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [finite(item) for item in value]
+    return None if isinstance(value, float) and not math.isfinite(value) else value
+
+
+def write_json(report: dict[str, Any], file: str) -> None:
+    written = json.dumps(finite(report), indent=2) + "\n"
+    if file == "-":
+        print(written, end="")
+    else:
+        Path(file).write_text(written)
+
+
+def report_of(table: Table, seed: int, wall_s: float) -> dict[str, Any]:
+    from diloco._tools.report import common
+
+    return {
+        **common(SCHEMA, " ".join(["diloco", *sys.argv[1:]]), seed),
+        "table": table.name,
+        "title": table.title,
+        "source": table.source,
+        "unit": table.unit,
+        "pass": table.ok,
+        "wall_s": wall_s,
+        "cells": table.cells,
+        "checks": [{"text": check.text, "pass": check.ok} for check in table.checks],
+        "notes": table.notes,
+        "parameters": {name: asdict(parameter) for name, parameter in PARAMETERS.items()},
+        **table.more,
+    }
+
+
+def run_table(
+    name: str,
+    seed: int = 0,
+    json_file: str | None = None,
+    picture: str | None = None,
+    workers: int = 0,
+    switches: Switches = PLAIN,
+) -> int:
+    """0: as the paper says, within the table's limits; 1: not; 2: bad arguments."""
+    if name not in TABLES:
+        say(f"no table {name}; expected one of {', '.join(TABLES)}")
+        return 2
+    if not switches.plain and name not in SWITCHED:
+        say(f"--no-returns and --min-quorum go with tables {', '.join(SWITCHED)}, got {name}")
+        return 2
+    if reason := refused(json_file, picture):
+        say(reason)
+        return 2
+    made = TABLES[name]
+    began = time.monotonic()
+    try:
+        table = made.make(seed, workers, **({"switches": switches} if made.switched else {}))
+    except KeyboardInterrupt:
+        say("interrupted")
+        return 130
+    wall_s = time.monotonic() - began
+    print(
+        text(table, made.key, made.digits),
+        f"{wall_s:.1f} s, seed {seed}",
+        sep="\n",
+        file=sys.stderr if json_file == "-" else None,
+    )
+    if json_file:
+        write_json(report_of(table, seed, wall_s), json_file)
+    if picture:
+        from diloco._tools.lab.picture import of_table
+        from diloco._tools.picture import save
+
+        save(of_table(table, made.key, decoupled_spec(2_400_000, 8, seed, 1.0)["learners"]), picture)
+    return 0 if table.ok else 1

@@ -1,0 +1,157 @@
+"""The file of `diloco simulate run --config`: every name, its range, its default."""
+
+from __future__ import annotations
+
+import difflib
+import math
+import tomllib
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from diloco._tools.lab.parameters import value
+
+
+@dataclass(frozen=True)
+class Field:
+    default: Any  # None: must be given
+    low: float = 0.0
+    high: float = math.inf
+    above: bool = False  # `low` itself is not allowed
+    whole: bool = False
+    choices: tuple[str, ...] = ()
+    unit: str = ""
+    help: str = ""
+
+    def range(self) -> str:
+        if self.choices:
+            return "one of " + ", ".join(self.choices)
+        kind = "a whole number " if self.whole else ""
+        low = f"above {self.low:g}" if self.above else f"at least {self.low:g}"
+        return kind + (low if math.isinf(self.high) else f"{low} and at most {self.high:g}")
+
+    def allows(self, given: Any) -> bool:
+        if self.choices:
+            return given in self.choices
+        if isinstance(given, bool) or not isinstance(given, int | float) or not math.isfinite(given):
+            return False
+        if self.whole and given != int(given):
+            return False
+        return (given > self.low if self.above else given >= self.low) and given <= self.high
+
+
+def calibrated(name: str, **more: Any) -> Field:
+    return Field(value(name), **more)
+
+
+FIELDS: dict[str, dict[str, Field]] = {
+    "fleet": {
+        "chips": Field(None, 1, 1e9, whole=True, help="accelerators of all islands together"),
+        "chips_per_slice": Field(8, 1, 1e6, whole=True, help="that fail and return together: a host, a pod slice"),
+        "mtbi_chip_s": calibrated(
+            "mtbi_chip_s", above=True, unit="s", help="mean time between interruptions of one chip"
+        ),
+        "downscale_s": calibrated("downscale_s", unit="s", help="an island stops so long when it loses a slice"),
+        "upscale_s": calibrated("upscale_s", unit="s", help="and so long when one comes back"),
+        "repair_s": calibrated("repair_s", above=True, unit="s", help="mean time until a slice is back"),
+        "repair": Field(
+            "exponential", choices=("exponential", "fixed", "weibull"), help="how that time is distributed"
+        ),
+        "restart_s": calibrated("restart_s", unit="s", help="a job without elasticity stops so long at every failure"),
+        "step_jitter": calibrated("jitter", high=0.9, help="a step takes 1 +- this times step_s"),
+    },
+    "model": {
+        "parameters": Field(None, 1, 1e14, help="that are trained"),
+        "layers": Field(32, 1, 10000, whole=True, help="for the data-parallel comparison"),
+        "step_s": Field(1.0, above=True, high=86400, unit="s", help="of an inner step of one island"),
+        "tokens_per_step": Field(None, 1, 1e12, help="of all islands together, when everything runs"),
+    },
+    "run": {
+        "learners": Field(8, 1, 256, whole=True, help="islands: M"),
+        "min_quorum": Field(1, 1, 256, whole=True, help="K"),
+        "sync_every": calibrated("sync_every", low=1, high=100000, whole=True, unit="steps", help="H"),
+        "num_fragments": calibrated("num_fragments", low=1, high=1000, whole=True, help="P"),
+        "overlap_steps": calibrated("overlap_steps", high=1000, whole=True, unit="steps", help="tau"),
+        "grace": Field("adaptive", choices=("adaptive", "auto", "none"), help="whether a merge waits for more than K"),
+        "wire_bits": Field(16, 1, 32, help="of a parameter on the uplink: 16 bf16, 8 int8, 4 int4"),
+    },
+    "network": {
+        "gbit_per_s": Field(10.0, above=True, high=1e6, unit="Gbit/s", help="of an island, in each direction"),
+        "delay_s": Field(0.02, high=60, unit="s", help="to the syncer, one way"),
+    },
+    "goal": {
+        "goodput": Field(90.0, above=True, high=99.99, unit="%", help="the cheapest M and K for it are looked for")
+    },
+    "simulate": {"hours": Field(4.0, 0.1, 1000, unit="h", help="of simulated time")},
+}
+GIVEN_TO_TRACE = {"run", "network"}  # what a trace may be replayed with
+
+
+def refuse(name: str, field: Field, given: Any) -> ValueError:
+    return ValueError(f"{name} must be {field.range()}, got {given!r}")
+
+
+def unknown(kind: str, name: str, names: list[str]) -> ValueError:
+    near = difflib.get_close_matches(name, names, 1)
+    hint = f"did you mean {near[0]}?" if near else f"expected one of {', '.join(names)}"
+    return ValueError(f"{kind} {name} is unknown; {hint}")
+
+
+def read(path: Path) -> dict[str, Any]:
+    """The tables of the file as they stand."""
+    try:
+        return tomllib.loads(path.read_text())
+    except (OSError, UnicodeDecodeError) as error:
+        raise ValueError(f"{path} cannot be read: {getattr(error, 'strerror', None) or 'it is no text'}") from None
+    except tomllib.TOMLDecodeError as error:
+        raise ValueError(f"{path} is no TOML: {error}") from None
+
+
+def whole(given: dict[str, Any], needed: bool = True) -> dict[str, dict[str, Any]]:
+    """Every field with its value. Without `needed` those that have no default may be left out."""
+    for section, names in given.items():
+        if section not in FIELDS:
+            raise unknown("section", f"[{section}]", [f"[{one}]" for one in FIELDS])
+        if not isinstance(names, dict):
+            raise ValueError(f"{section} must be a section [{section}], got {names!r}")
+        for name in names:
+            if name not in FIELDS[section]:
+                raise unknown(f"[{section}]", name, list(FIELDS[section]))
+    out: dict[str, dict[str, Any]] = {}
+    for section, fields in FIELDS.items():
+        out[section] = {}
+        for name, field in fields.items():
+            found = given.get(section, {}).get(name, field.default)
+            if found is None:
+                if needed:
+                    raise ValueError(f"[{section}] {name} is missing; expected {field.range()}: {field.help}")
+                continue
+            if not field.allows(found):
+                raise refuse(f"[{section}] {name}", field, found)
+            out[section][name] = int(found) if field.whole else found
+    combined(out)
+    return out
+
+
+def combined(config: dict[str, dict[str, Any]]) -> None:
+    """What two fields together rule out."""
+    run, fleet = config["run"], config["fleet"]
+    if run["min_quorum"] > run["learners"]:
+        raise ValueError(f"[run] min_quorum must be from 1 to learners = {run['learners']}, got {run['min_quorum']}")
+    if run["overlap_steps"] > run["sync_every"]:
+        raise ValueError(
+            f"[run] overlap_steps must be from 0 to sync_every = {run['sync_every']}, got {run['overlap_steps']}"
+        )
+    if "chips" in fleet and fleet["chips"] < run["learners"] * fleet["chips_per_slice"]:
+        least = run["learners"] * fleet["chips_per_slice"]
+        raise ValueError(f"[fleet] chips must be at least learners * chips_per_slice = {least}, got {fleet['chips']}")
+
+
+def fields_table() -> str:
+    """For docs/lab.md."""
+    lines = ["| section | name | default | allowed | |", "|---|---|---|---|---|"]
+    for section, fields in FIELDS.items():
+        for name, field in fields.items():
+            default = "must be given" if field.default is None else f"{field.default}" + (f" {field.unit}".rstrip())
+            lines.append(f"| `[{section}]` | `{name}` | {default} | {field.range()} | {field.help} |")
+    return "\n".join(lines)

@@ -1,0 +1,82 @@
+"""Makes every version of a run again, from its event log and what `diloco-syncer --capture` kept."""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from diloco._native import _C
+from diloco._tools.replay.rounds import Event
+from diloco._tools.weights_file import write_safetensors
+
+PROGRESS_S = 10.0
+
+
+def replay(
+    events: list[Event], capture: str, threads: int = 1, until: int | None = None, explained: int | None = None
+) -> tuple[dict[str, Any], _C.Replay]:
+    """Up to the event `until`. The report: `versions` that are the same, `lives` of the syncer, `missing` versions that
+    could not be made, `trouble`: the first of them, or the first difference, after which nothing can be compared;
+    `cosines` of the members of the merge `explained`."""
+    machine = _C.Replay(capture, threads)
+    report: dict[str, Any] = {"versions": 0, "lives": 0, "missing": 0, "trouble": None, "cosines": None}
+    events = events if until is None else events[: until + 1]
+    began = told = time.monotonic()
+    for at, event in enumerate(events):
+        report["lives"] += event["event"] == "start"
+        kind, why, cosines = machine.take(json.dumps(event), at == explained)
+        report["versions"] += kind == "same"
+        report["missing"] += kind == "not captured"
+        if at == explained and kind == "same":
+            report["cosines"] = cosines
+        if why and not report["trouble"]:
+            report["trouble"] = {"kind": kind, "text": why, **where(event)}
+        if kind == "differs":
+            report["trouble"] = {"kind": kind, "text": why, **where(event)}
+            break
+        now = time.monotonic()
+        if now - told > PROGRESS_S:
+            told = now
+            left = (now - began) * (len(events) - at) / (at + 1)
+            print(f"{at + 1} of {len(events)} lines, {left:.0f} s left", file=sys.stderr, flush=True)
+    return report, machine
+
+
+def where(event: Event) -> dict[str, Any]:
+    return {"round": event.get("round"), "fragment": event["fragment"], "version": event["version"]}
+
+
+def text(report: dict[str, Any], capture: str) -> str:
+    """The verdict for people."""
+    lives = f" of {report['lives']} lives of the syncer" if report["lives"] > 1 else ""
+    lines = [f"{report['versions']} versions{lives} made again, bit for bit"]
+    trouble = report["trouble"]
+    if trouble is None:
+        return lines[0]
+    epoch, n = trouble["version"]
+    made_by = "first weights" if trouble["round"] is None else f"round {trouble['round']}"
+    place = f"{made_by}, fragment {trouble['fragment']}, version {epoch}.{n}"
+    if trouble["kind"] == "differs":
+        lines.append(f"DIFFERS in {place}: {trouble['text']}")
+    elif report["versions"] == 0:
+        lines.append(f"{capture} is the capture of another run, or empty: {trouble['text']} ({place})")
+    else:
+        lines.append(f"{report['missing']} versions cannot be made again, the first in {place}: {trouble['text']}")
+    return "\n".join(lines)
+
+
+def save_weights(machine: _C.Replay, path: Path) -> None:
+    """By parameter name, f32; a .safetensors file has tied tensors once."""
+    made = [(name, tensor, aliases, "float32") for name, tensor, aliases, _ in machine.weights()]
+    if not made:
+        raise ValueError(
+            f"--out {path}: not every fragment has weights where the replay ends; choose a round by --until"
+        )
+    if path.suffix == ".safetensors":
+        return write_safetensors(path, made)
+    torch.save({name: tensor for own, tensor, aliases, _ in made for name in (own, *aliases)}, path)

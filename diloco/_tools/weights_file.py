@@ -1,0 +1,35 @@
+"""Writes the global model as a safetensors file."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from diloco.recovery.safetensors_header import lay_out
+
+Named = tuple[str, Tensor, list[str], str]  # name, f32 values, other names of the same tensor, dtype of the parameter
+
+
+def write_safetensors(path: Path, weights: Iterable[Named]) -> None:
+    """Each tensor once, in its parameter's dtype. Other names of a tied one are in the metadata, as
+    `safetensors.torch.save_model` has them and `load_model` wants them. One tensor at a time is in memory twice."""
+    by_name = {name: (tensor, getattr(torch, dtype), aliases) for name, tensor, aliases, dtype in weights}
+    head, places = lay_out(
+        {name: (dtype, tensor.shape) for name, (tensor, dtype, _) in by_name.items()},
+        {alias: name for name, (_, _, aliases) in by_name.items() for alias in aliases},
+    )
+    draft = path.with_name(f"{path.name}.tmp.{os.getpid()}")
+    try:
+        with draft.open("wb") as out:
+            out.write(head)
+            for tensor, dtype, _ in (by_name[name] for name in places):
+                out.write(tensor.to(dtype).reshape(-1).view(torch.uint8).numpy().data)
+            out.flush()
+            os.fsync(out.fileno())
+        draft.replace(path)
+    finally:
+        draft.unlink(missing_ok=True)
