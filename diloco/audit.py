@@ -2,8 +2,9 @@
 
     python audit.py EVENTS.jsonl [MORE.jsonl ...] --ledger-dir DIR [--json FILE]
 
-Inputs: the syncer's event log (`--event-log`, JSON lines; give several files in the order they were written) and the
-learners' ledger files (`<learner>.<incarnation>.ledger`, written in place, so that they survive SIGKILL).
+Inputs: the syncer's event log (`--event-log`, JSON lines; give several files in the order they were written, and
+those of all shards) and the learners' ledger files (`<learner>.<incarnation>.ledger`, written in place, so that they
+survive SIGKILL).
 
 For every (incarnation, fragment), the intervals of tokens that were merged (event log) and discarded (ledger file)
 must be pairwise disjoint, lie inside [0, tokens) and leave no hole but the tail, which is `outstanding` while the
@@ -34,6 +35,7 @@ from typing import Any
 MAGIC = b"DLCOLED1"
 HEADER = struct.Struct("<8sQQQQQQQ64s")
 ENTRY = struct.Struct("<QQQQ")
+MOST_SHARDS = 1024
 REASONS = ("overwritten", "blended", "carry_limit", "lost", "stale", "nonfinite", "refused", "in_flight", "absent")
 
 # The fields of events that are read here or by `diloco replay`, and their forms: see has_form().
@@ -43,6 +45,7 @@ MEMBER = {
     "norm": float, "answer_s": float,
 }  # fmt: skip
 FIELDS: dict[str, dict[str, object]] = {
+    "start": {"shard": (int, int)},
     "plan": {"fragments": [{}]},
     "join": {"learner": str, "incarnation": str},
     "leave": {"learner": str, "incarnation": str, "why": str},
@@ -167,6 +170,16 @@ def read_events(paths: Iterable[Path]) -> tuple[list[dict[str, Any]], list[str]]
                 raise AuditError(f"{path.name} line {number}: not an event: {line[:60]!r}")
             notes.append(f"{path.name} line {number} is torn and was left out")
     return events, notes
+
+
+def missing_shards(events: Iterable[dict[str, Any]]) -> list[str]:
+    """One sentence for each shard of the syncer whose log is not among these events."""
+    seen = {tuple(event["shard"]) for event in events if event["event"] == "start" and "shard" in event}
+    counts = sorted({count for _, count in seen if count <= MOST_SHARDS})
+    missing = [(index, count) for count in counts for index in range(count) if (index, count) not in seen]
+    return [
+        f"the event log of shard {index} of {count} is missing; give those of all shards" for index, count in missing
+    ]
 
 
 def check_event(event: dict[str, Any], line: bytes, where: str) -> None:
@@ -346,6 +359,7 @@ def audit(events: list[dict[str, Any]], ledgers: list[Ledger], notes: Iterable[s
     """The whole audit as a report: ok, errors, ledger (summed over fragments), learners, rounds."""
     log = digest(events, list(notes))
     errors = log.errors
+    errors += missing_shards(events)
     merged: dict[tuple[str, int], list[Interval]] = {}
     owners: dict[str, str] = {}
     for event in log.merges:
@@ -464,7 +478,11 @@ def render(report: dict[str, Any]) -> str:
 def main(argv: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="diloco audit", description=(__doc__ or "").split("\n", maxsplit=1)[0])
     parser.add_argument(
-        "events", nargs="+", type=Path, metavar="EVENTS", help="event log(s) of the syncer, oldest first"
+        "events",
+        nargs="+",
+        type=Path,
+        metavar="EVENTS",
+        help="event logs of the syncer or of all its shards, oldest first",
     )
     parser.add_argument("--ledger-dir", type=Path, required=True, help="folder with the learners' *.ledger files")
     parser.add_argument("--json", metavar="FILE", help="also write the report as JSON ('-': only that, to stdout)")

@@ -3,11 +3,20 @@
 from __future__ import annotations
 
 import os
+import uuid
+from collections.abc import Callable
+from functools import partial
 
-from diloco import config
+from diloco import _shards, config
 from diloco._arguments import address, seconds, text
 from diloco._interruptible import interruptible
 from diloco._native import _C
+
+# Orders about one learner go to the shards that know it.
+_TO_SOME: dict[str, Callable[[_shards.Status, str], bool]] = {
+    "drain": lambda status, name: any(row["id"] == name and row["state"] != "gone" for row in status["learners"]),
+    "readmit": lambda status, name: name in status["sent_away"],
+}
 
 
 def ctl(
@@ -30,11 +39,30 @@ def ctl(
     rest of its work. "readmit" lets the name of a learner in again that was sent away. An order with the id of an
     earlier one does nothing twice.
 
+    For a sharded syncer, list the addresses of all shards. Every order but "drain" needs all of them to answer.
+
     Raises ValueError with the syncer's reason if it refuses, ConnectionError if nobody answers within `timeout_s`.
     """
     texts = config.setting_texts(settings, "an order", ())
     keys = config.key_files(key_file, syncer_key_file)
     syncer, order, learner = address("syncer", syncer), text("order", order, "pause"), text("learner", learner)
     within_s, timeout_s = seconds("within_s", within_s), seconds("timeout_s", timeout_s)
-    order_id = text("order_id", order_id)
-    return interruptible(lambda: _C.give_order(syncer, order, texts, learner, within_s, order_id, timeout_s, keys))
+    order_id = text("order_id", order_id) or uuid.uuid4().hex[:16]
+    answers = _shards.ask(syncer, timeout_s, keys, need_all=order != "drain")
+    shards = [(index, answer.address) for index, answer in enumerate(answers) if answer.status]
+    if order in _TO_SOME:
+        shards = [one for one in shards if _TO_SOME[order](answers[one[0]].status, learner)] or shards[:1]
+    replies: list[str] = []
+    for index, shard in shards:
+        give = partial(_C.give_order, shard, order, texts, learner, within_s, order_id, timeout_s, keys)
+        try:
+            replies.append(interruptible(give))
+        except (ValueError, ConnectionError) as error:
+            if not replies:
+                raise
+            raise type(error)(
+                f"shard {index}: {error}. The shards before it have carried the order out; repeat it, or take it back"
+            ) from None
+        if order == "drain":  # the learner tells the other shards itself
+            break
+    return replies[0]

@@ -34,7 +34,8 @@ class Learner:
     Args:
         named_parameters: the model, or pairs of name and tensor. Trainable floating-point and complex tensors take
             part, complex ones as their real view.
-        syncer: "host:port" of the syncer; default DILOCO_SYNCER, then 127.0.0.1:29400.
+        syncer: "host:port" of the syncer, or of all its shards in order, separated by commas; default DILOCO_SYNCER,
+            then 127.0.0.1:29400.
         learner_id: at most 64 bytes of text, unique in the run; default DILOCO_LEARNER_ID, then host and rank under
             torchrun, then random.
         run_id: must equal the syncer's, if that has one; default DILOCO_RUN_ID.

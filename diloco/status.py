@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import os
 from typing import Any
 
-from diloco import config
+from diloco import _shards, config
 from diloco._arguments import address, seconds
-from diloco._interruptible import interruptible
-from diloco._native import _C
 
 
 def status(
@@ -23,10 +20,12 @@ def status(
 
     `key_file` and `syncer_key_file` as for a learner: any key on the syncer's allow-list may ask.
 
-    Raises ValueError (malformed address, bad key file), ConnectionError (nobody there, keys that do not fit, or no
-    answer within `timeout_s` seconds).
+    For a sharded syncer, list the addresses of all shards, separated by commas. The result describes the whole run. A
+    shard that does not answer is left out of it, and named under `waiting` and `shards`.
+
+    Raises ValueError (malformed address, wrong list of shards, bad key file), ConnectionError (nobody there, keys that
+    do not fit, or no answer within `timeout_s` seconds).
     """
     syncer, timeout_s = address("syncer", syncer), seconds("timeout_s", timeout_s)
     keys = config.key_files(key_file, syncer_key_file)
-    out: dict[str, Any] = json.loads(interruptible(lambda: _C.query_status(syncer, timeout_s, keys)))
-    return out
+    return _shards.joined(_shards.ask(syncer, timeout_s, keys, need_all=False))

@@ -10,14 +10,14 @@ import torch
 from torch import Tensor
 
 from diloco import config
-from diloco._arguments import address, flag, path, seconds, whole_number
+from diloco._arguments import address, flag, path, seconds, text, whole_number
 from diloco._learner import exit
 from diloco._native import _C
 
 _MOST_THREADS = 1024
 _ARGUMENTS = (
     *("bind", "insecure", "key_file", "allow_list", "event_log", "capture", "state_dir", "endpoint_file"),
-    *("merge_threads", "merge_device", "shutdown_s", "from_snapshot"),
+    *("merge_threads", "merge_device", "shutdown_s", "from_snapshot", "shard"),
 )
 
 
@@ -26,6 +26,7 @@ class Syncer:
 
     Args:
         bind: "host:port"; port 0 lets the kernel choose, `endpoint` tells which.
+        shard: "I/N" makes this shard I of N, counted from 0 (docs/shards.md).
         insecure: allow an address other than loopback without keys. Anyone who reaches the port may then take part.
         key_file: this syncer's .secret file of `diloco keygen`; connections are then encrypted, and only who is on the
         allow_list may connect: a file with the learners' .public files, one line each.
@@ -49,6 +50,7 @@ class Syncer:
         self,
         bind: str = "127.0.0.1:0",
         *,
+        shard: str = "0/1",
         insecure: bool = False,
         key_file: str | os.PathLike[str] | None = None,
         allow_list: str | os.PathLike[str] | None = None,
@@ -77,6 +79,7 @@ class Syncer:
             merge_device="" if merge_device is None else str(merge_device),
             from_snapshot=path("from_snapshot", from_snapshot),
             capture=path("capture", capture),
+            shard=text("shard", shard, "0/4"),
         )
         exit.close_syncer_at_exit(self)
 
@@ -95,7 +98,10 @@ class Syncer:
         return out
 
     def weights(self) -> dict[str, Tensor]:
-        """A float32 copy of the global weights by name, tied names included; empty until a learner has joined."""
+        """A float32 copy of the global weights by name, tied names included; empty until a learner has joined.
+        ValueError for one of several shards, which has only its own fragments."""
+        if self.status()["shard"][1] > 1:
+            raise ValueError("one shard has only a part of the weights; run `diloco export` with all addresses")
         out: dict[str, Tensor] = {}
         for name, tensor, aliases, _ in self._c.weights():
             out |= dict.fromkeys((name, *aliases), tensor)

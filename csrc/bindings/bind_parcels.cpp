@@ -27,9 +27,11 @@ std::optional<py::bytes> next_chunk(PyLine& self, double wait_s) {
   return py::bytes(reinterpret_cast<const char*>(chunk->payload.data()), chunk->payload.size());
 }
 
-void collect(PyLine& self, const std::string& contents, const std::string& folder, const py::function& stored) {
+void collect(const std::vector<PyLine*>& shards, const std::string& contents, const std::string& folder, const py::function& stored) {
   const py::gil_scoped_release release;
-  collect_weights(self.get(), contents, folder, [&](const MergedTable& merged) {
+  std::vector<ParcelLine*> lines;
+  for (PyLine* shard : shards) lines.push_back(&shard->get());
+  collect_weights(lines, contents, folder, [&](const MergedTable& merged) {
     const py::gil_scoped_acquire gil;
     stored(merged);
   });
@@ -52,8 +54,9 @@ void bind_parcels(py::module_& m) {
       .def(py::init<const std::string&, double, const PyKeys&>(), py::arg("endpoint"), py::arg("patience_s"), py::arg("keys"))
       .def("donors_for", [](PyLine& self, Incarnation recipient) { return self.get().donors_for(recipient); },
            py::arg("recipient"), GilFree())
-      .def("begin_snapshot", [](PyLine& self) { return self.get().begin_snapshot(); }, GilFree())
-      .def("collect_weights", &collect, py::arg("contents"), py::arg("folder"), py::arg("stored"))
+      .def("begin_snapshot", [](PyLine& self, std::uint32_t colour) { return self.get().begin_snapshot(colour); },
+           py::arg("colour") = 0, GilFree())
+      .def_static("collect_weights", &collect, py::arg("shards"), py::arg("contents"), py::arg("folder"), py::arg("stored"))
       .def("ask", [](PyLine& self, Incarnation holder, std::uint16_t part, std::string name) {
         self.get().ask(holder, part, std::move(name));
       }, py::arg("holder"), py::arg("part"), py::arg("name"))

@@ -43,6 +43,7 @@ void bind_settings(py::module_& m) {
       .def_readonly("default_value", &SettingInfo::default_value)
       .def_readonly("choices", &SettingInfo::choices)
       .def_readonly("help", &SettingInfo::help)
+      .def_readonly("live", &SettingInfo::live)
       .def_readonly("range", &SettingInfo::range);
   py::class_<PresetInfo>(m, "PresetInfo")
       .def_readonly("name", &PresetInfo::name)

@@ -8,7 +8,7 @@
 #include "bindings.h"
 #include "diloco/base/errors.h"
 #include "diloco/base/merge_rules.h"
-#include "diloco/storage/state_directory.h"
+#include "diloco/storage/shard_folders.h"
 #include "diloco/client/link_probe.h"
 #include "named_weights.h"
 #include "diloco/client/status_query.h"
@@ -46,8 +46,10 @@ class PySyncer {
 std::unique_ptr<PySyncer> make_syncer(const std::map<std::string, std::string>& settings, std::string bind,
                                       bool insecure, std::string key_file, std::string allow_list, unsigned merge_threads,
                                       std::string event_log, std::string state_dir, std::string endpoint_file, double shutdown_s,
-                                      const std::string& merge_device, std::string capture, std::string from_snapshot) {
+                                      const std::string& merge_device, std::string capture, std::string from_snapshot,
+                                      const std::string& shard) {
   SyncerOptions options;
+  options.shard = parse_shard(shard);
   for (const auto& [name, value] : settings) options.settings.set(name, value);
   options.settings.validate();
   options.bind = std::move(bind);
@@ -86,17 +88,17 @@ std::pair<NamedWeights, Versions> ask_run_weights(const std::string& endpoint, d
 
 // And what had to be left out as damaged.
 std::tuple<NamedWeights, Versions, std::vector<std::string>> read_stored_weights(const std::string& directory) {
-  const auto state = read_state(directory);
-  if (!state || !state->run) throw StorageError("'" + directory + "' holds no weights");
+  const GatheredRun state = read_whole_run(directory);
+  if (!state.run) throw StorageError("'" + directory + "' holds no weights");
   std::vector<std::shared_ptr<const FragmentState>> fragments;
   Versions versions;
-  for (const auto& saved : state->run->fragments) {
+  for (const auto& saved : state.run->fragments) {
     if (!saved) throw StorageError("'" + directory + "' does not hold all fragments yet");
     fragments.push_back(saved->state);
     versions.emplace_back(saved->state->version.epoch, saved->state->version.n);
   }
-  const RunModel& model = state->run->model;
-  return {named_weights(model.layout, weights_by_tensor(model.layout, model.plan, fragments)), versions, state->damage};
+  const RunModel& model = state.run->model;
+  return {named_weights(model.layout, weights_by_tensor(model.layout, model.plan, fragments)), versions, state.damage};
 }
 
 int run_program(std::vector<std::string> arguments) {
@@ -123,7 +125,7 @@ void bind_syncer(py::module_& m) {
       .def(py::init(&make_syncer), py::arg("settings"), py::arg("bind"), py::arg("insecure"), py::arg("key_file"),
            py::arg("allow_list"), py::arg("merge_threads"), py::arg("event_log"), py::arg("state_dir"),
            py::arg("endpoint_file"), py::arg("shutdown_s"), py::arg("merge_device"),
-           py::arg("capture"), py::arg("from_snapshot"))
+           py::arg("capture"), py::arg("from_snapshot"), py::arg("shard"))
       .def("endpoint", [](PySyncer& self) { return self.get().endpoint(); })
       .def("status_json", [](PySyncer& self) { return self.get().status_json(); }, GilFree())
       .def("stop", &stop, py::arg("shutdown_s"), GilFree())
@@ -133,6 +135,7 @@ void bind_syncer(py::module_& m) {
   m.def("query_status", [](const std::string& endpoint, double timeout_s, const PyKeys& keys) {
     return query_status(endpoint, timeout_s, key_files(keys));
   }, py::arg("endpoint"), py::arg("timeout_s"), py::arg("keys"), GilFree());
+  m.def("parse_endpoints", &parse_endpoints, py::arg("list"));
   m.def("write_key_files", &write_key_files, py::arg("folder"), py::arg("name"));
   m.def("ask_weights", &ask_run_weights, py::arg("endpoint"), py::arg("timeout_s"), py::arg("keys"), GilFree());
   m.def("read_stored_weights", &read_stored_weights, py::arg("directory"), GilFree());

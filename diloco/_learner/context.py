@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor
 
+from diloco import _shards
 from diloco._dist.dtensor import whole
 from diloco._errors import logger
 from diloco._learner.timing import Timing
@@ -21,7 +22,6 @@ from diloco._values.weights import Weights
 from diloco.island import Island
 from diloco.parameters import Named, Parameter
 from diloco.recovery.state import State
-from diloco.status import status
 
 _T = TypeVar("_T")
 _STEPS_KEPT = 1 << 12  # whose token counts a saved state can name
@@ -82,6 +82,8 @@ class LearnerContext:
 
     def cannot_grow(self) -> str:
         """ "" or why."""
+        if "," in self.syncer:
+            return "a run with several syncer shards cannot add parameters"
         return "the ranks of an island cannot add parameters" if self.island is not None else ""
 
     def waited_s(self, stats: dict[str, Any]) -> float:
@@ -138,7 +140,7 @@ class LearnerContext:
         return [all(each) for each in zip(*self.island.gather(holds), strict=True)]
 
     def status(self, timeout_s: float = 5.0) -> dict[str, Any]:
-        return status(self.syncer, timeout_s, key_file=self.keys[0], syncer_key_file=self.keys[1])
+        return _shards.joined(_shards.ask(self.syncer, timeout_s, self.keys, need_all=True))
 
     # ---- this process ----
 

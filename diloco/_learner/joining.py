@@ -32,7 +32,7 @@ def join(selection: Selection, options: LearnerOptions) -> Runtime:
     syncer = address("syncer", config.argument(options.syncer, "DILOCO_SYNCER", config.DEFAULT_SYNCER))
     name = text("learner_id", config.argument(options.learner_id, "DILOCO_LEARNER_ID", config.default_learner_id()))
     model, parameters = selection
-    island = make_island(options.island, model, parameters, name, texts)
+    island = make_island(options.island, model, parameters, name, texts | {"shards": str(1 + syncer.count(","))})
 
     def connect() -> _C.Learner:
         return _C.Learner(

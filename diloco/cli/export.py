@@ -10,6 +10,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from diloco import _shards
 from diloco._native import _C
 from diloco.config import key_files
 from diloco.recovery.safetensors_header import lay_out
@@ -28,7 +29,9 @@ def run_export(
         elif "/" in source or ":" not in source:
             return _fail(f"'{source}' is no folder, and no HOST:PORT of a syncer", 2)
         else:
-            weights, versions = _C.ask_weights(source, timeout_s, key_files(key_file, syncer_key_file))
+            keys = key_files(key_file, syncer_key_file)
+            _shards.ask(source, timeout_s, keys, need_all=True)
+            weights, versions = _C.ask_weights(source, timeout_s, keys)
     except ValueError as error:
         return _fail(str(error), 2)
     except OSError as error:  # ConnectionError is one

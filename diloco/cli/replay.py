@@ -37,7 +37,10 @@ def run(
             raise ValueError(f"--capture {capture} is no folder; give the one that diloco-syncer was given")
         events, notes = audit.read_events(logs)
         with audit.fields_required():
+            notes += audit.missing_shards(events)
             last = rounds.find(events, until) if until else None
+            if last is not None and any("shard" in event for event in events if event["event"] == "start"):
+                events, last = rounds.as_of(events, last), None
             explained = rounds.find(events, explain) if explain else None
             report: dict[str, Any] = {"logs": [str(log) for log in logs], "notes": notes}
             lines = [f"note: {note}" for note in notes]

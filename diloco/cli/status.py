@@ -50,6 +50,7 @@ def render(syncer: str, status: dict[str, Any], console: Console) -> None:
     for line in headlines(syncer, status):
         console.print(line, markup=False, highlight=False, soft_wrap=True)
     for title, columns, rows in (
+        *([("shards", SHARD_COLUMNS, shard_rows(status))] if "shards" in status else []),
         ("learners", LEARNER_COLUMNS, learner_rows(status)),
         ("fragments", FRAGMENT_COLUMNS, fragment_rows(status)),
         ("open rounds", ROUND_COLUMNS, round_rows(status)),
@@ -107,6 +108,18 @@ def _kind(settings: dict[str, str]) -> str:
     if settings["trigger"] != "due":
         words.append(f"trigger {settings['trigger']}")
     return ", ".join(words)
+
+
+SHARD_COLUMNS = ("shard", "address", "state", "fragments", "rounds", "memory")
+
+
+def shard_rows(status: dict[str, Any]) -> list[list[str]]:
+    def state(shard: dict[str, Any]) -> list[str]:
+        if shard["error"]:
+            return ["down", "-", "-", "-"]
+        return ["up", str(shard["fragments"]), str(shard["rounds_merged"]), units.size(shard["rss_bytes"])]
+
+    return [[str(shard["index"]), shard["address"], *state(shard)] for shard in status["shards"]]
 
 
 LEARNER_COLUMNS = (

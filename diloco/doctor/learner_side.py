@@ -8,11 +8,11 @@ import math
 import os
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from diloco import config
+from diloco import _shards, config
 from diloco._native import _C
 from diloco.cli.units import bit_rate, duration, size
 from diloco.doctor import machine
@@ -48,27 +48,38 @@ class _Learner:
     def __init__(self, asked: LearnerSide) -> None:
         self.asked = asked
         self.deadline = time.monotonic() + asked.timeout_s
-        host, port = _C.parse_endpoint(asked.syncer).removeprefix("tcp://").rsplit(":", 1)
-        if host in ("*", "0.0.0.0") or port == "0":
-            raise ValueError(
-                "--syncer: expected the address that learners connect to, such as 10.0.0.1:29400, got "
-                f"'{asked.syncer}', one to listen on"
-            )
-        self.host, self.port = host, int(port)
-        self.address = f"{host}:{port}"
-        self.report = Report("learner", f"DILOCO_SYNCER={self.address} python train.py")
+        for one in asked.syncer.split(","):
+            host, port = _C.parse_endpoint(one).removeprefix("tcp://").rsplit(":", 1)
+            if host in ("*", "0.0.0.0") or port == "0":
+                raise ValueError(
+                    "--syncer: expected the address that learners connect to, such as 10.0.0.1:29400, got "
+                    f"'{one}', one to listen on"
+                )
+        self.shards = _shards.addresses(asked.syncer)
+        self.address = self.shards[0]  # of the shard that is being looked at
+        self.answers: list[_shards.Answer] = []
+        self.report = Report("learner", f"DILOCO_SYNCER={','.join(self.shards)} python train.py")
         self.status: dict[str, Any] = {}
         self.specs: list[Spec] = []
         self.link: _C.LinkProbe | None = None
         self.staging_bytes = 0
 
+    @property
+    def host(self) -> str:
+        return self.address.rsplit(":", 1)[0]
+
+    @property
+    def port(self) -> int:
+        return int(self.address.rsplit(":", 1)[1])
+
     def run(self) -> Report:
-        there = self.report.check("address", self.check_address) and self.report.check("connect", self.check_connect)
-        there = there and self.report.check("syncer", self.check_syncer)
-        if there:
+        reach = (("address", self.check_address), ("connect", self.check_connect), ("syncer", self.check_syncer))
+        there = all(self.check_shard(shard, reach) for shard in self.shards)
+        if there and self.report.check("shards", self.check_shards):
             self.report.check("clock", self.check_clock)
             self.report.check("settings", self.check_settings)
-            self.report.check("link", self.check_link)
+            for shard in self.shards:
+                self.check_shard(shard, [("link", self.check_link)])
         self.report.check("model", self.check_model)
         if self.specs and self.status:
             self.report.check("memory", self.check_memory)
@@ -77,6 +88,19 @@ class _Learner:
         if self.status and self.status["timings"]["merge_s_per_sync"] > 0:
             self.report.check("merge", self.check_merge)
         return self.report
+
+    def check_shard(self, address: str, checks: Sequence[tuple[str, Callable[[], None]]]) -> bool:
+        self.address = address
+        return all(self.report.check(name, look) for name, look in checks)
+
+    def check_shards(self) -> None:
+        try:
+            _shards.check(self.answers)
+        except ValueError as error:
+            raise Wrong(str(error)) from None
+        self.status = _shards.joined(self.answers)
+        if len(self.shards) > 1:
+            self.report.add("shards", "ok", f"the {len(self.shards)} shards of one run, in order")
 
     def left_s(self) -> float:
         return max(0.1, self.deadline - time.monotonic())
@@ -150,16 +174,17 @@ class _Learner:
 
     def check_syncer(self) -> None:
         try:
-            self.status = json.loads(_C.query_status(self.address, min(10.0, self.left_s()), self.asked.keys))
+            status = json.loads(_C.query_status(self.address, min(10.0, self.left_s()), self.asked.keys))
         except ValueError as error:  # a key file
             raise Wrong(str(error), next="diloco keygen --help") from None
         except ConnectionError as error:
             raise self._why_no_status(str(error)) from None
-        learners = self.status["learners"]
+        self.answers.append(_shards.Answer(self.address, status, ""))
+        learners = status["learners"]
         here = sum(one["state"] != "gone" for one in learners)
-        most = int(self.status["settings"]["max_learners"])
+        most = int(status["settings"]["max_learners"])
         text = (
-            f"a diloco syncer, protocol {_C.PROTOCOL_VERSION}, epoch {self.status['epoch']}, {self.status['mode']}; "
+            f"a diloco syncer, protocol {_C.PROTOCOL_VERSION}, epoch {status['epoch']}, {status['mode']}; "
             f"{here} of at most {most} learners are here"
         )
         values = {"protocol": _C.PROTOCOL_VERSION, "learners": here}
@@ -167,7 +192,7 @@ class _Learner:
             raise Wrong(
                 f"{text}: expected room for one more; let one leave, or start the syncer with a larger max_learners"
             )
-        waiting = self.status["waiting"]
+        waiting = status["waiting"]
         self.report.add("syncer", "ok", text + (f"; it waits: {waiting}" if here and waiting else ""), **values)
 
     def _why_no_status(self, said: str) -> Wrong:
@@ -230,12 +255,14 @@ class _Learner:
 
     def check_link(self) -> None:
         try:
-            link = self.link = _C.probe_link(self.address, self.left_s(), self.asked.keys)
+            link = _C.probe_link(self.address, self.left_s(), self.asked.keys)
         except ConnectionError as error:
             raise Wrong(
                 f"expected to measure the link, got: {error}. A syncer of an older version cannot be measured",
                 next=f"diloco doctor --syncer {self.address} --timeout-s {2 * self.asked.timeout_s:g}",
             ) from None
+        if self.link is None or link.up_bytes_per_s < self.link.up_bytes_per_s:  # the slowest shard's counts
+            self.link = link
         waited = f"; waited {duration(link.waited_s)} for a turn" if link.waited_s > 1 else ""
         self.report.add(
             "link",

@@ -13,6 +13,7 @@ from typing import Any
 
 from diloco._errors import logger
 from diloco._learner.context import LearnerContext
+from diloco._shards import addresses
 from diloco.recovery.line import Line, chunks
 from diloco.recovery.parcel import joined, unpack
 from diloco.recovery.state import Moments
@@ -57,7 +58,7 @@ class Donations:
         return stats["epoch"], stats["reconnects"]
 
     def _connect(self) -> tuple[Line, list[dict[str, Any]]]:
-        line = Line(self._learner.syncer, self._patience_s, self._learner.keys)
+        line = Line(addresses(self._learner.syncer)[0], self._patience_s, self._learner.keys)
         return line, json.loads(line.donors_for(self._learner.native.incarnation()))
 
     def _next_donor(self) -> dict[str, Any] | None:

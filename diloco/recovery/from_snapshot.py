@@ -64,7 +64,7 @@ def _choose(learner: LearnerContext, folder: Path) -> dict[str, Any]:
         seen, stats = learner.status(), learner.native.stats()
         began_from = seen["snapshot"]["began_from"]
         behind = any(now[1] < then[1] for now, then in zip(stats["versions"], index["versions"], strict=False))
-        taken_since = index["versions"][0][0] == stats["epoch"]
+        taken_since = index["versions"][0][0] == stats["versions"][0][0]
         if behind or not (began_from in ("", index["id"]) or taken_since):
             raise ValueError(
                 f"the run at {learner.syncer} does not come from snapshot '{folder}'; give the syncer "

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from typing import Any, TypeVar
 
@@ -26,16 +26,24 @@ class Line:
     def donors_for(self, recipient: int) -> str:
         return self._wait(lambda: self._native.donors_for(recipient))
 
-    def begin_snapshot(self) -> str:
-        return self._wait(self._native.begin_snapshot)
+    def begin_snapshot(self, colour: int = 0) -> str:
+        return self._wait(lambda: self._native.begin_snapshot(colour))
 
-    def collect_weights(self, contents: str, folder: str, stored: Callable[[list[tuple[int, int]]], None]) -> None:
+    def collect_weights(
+        self, others: Sequence[Line], contents: str, folder: str, stored: Callable[[list[tuple[int, int]]], None]
+    ) -> None:
+        """On the line to the first shard; `others` are those to the rest."""
+
         def unless_closed(table: list[tuple[int, int]]) -> None:
             if self._closed:
                 raise ConnectionError("the snapshot was interrupted")
             stored(table)
 
-        self._wait(lambda: self._native.collect_weights(contents, folder, unless_closed))
+        shards = [line._native for line in (self, *others)]
+        call = started(lambda: _C.ParcelLine.collect_weights(shards, contents, folder, unless_closed))
+        for line in (self, *others):
+            line._call = call
+        result_of(call)
 
     def _wait(self, call: Callable[[], _T]) -> _T:
         self._call = future = started(call)

@@ -14,11 +14,11 @@ import os
 import shutil
 import uuid
 from collections.abc import Callable, Iterable
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
-from diloco import config
+from diloco import _shards, config
 from diloco._arguments import address, path, seconds
 from diloco.recovery.line import Line, chunks
 
@@ -55,8 +55,11 @@ def snapshot(
     except OSError as error:
         raise OSError(f"'{target}' cannot be made ({error.strerror}); name a folder where you may write") from error
     try:
-        with closing(Line(syncer, patience_s, config.key_files(key_file, syncer_key_file))) as line:
-            index = _collect(line, draft, patience_s, progress)
+        keys = config.key_files(key_file, syncer_key_file)
+        shards = _shards.ask(syncer, patience_s, keys, need_all=True)
+        with ExitStack() as stack:
+            lines = [stack.enter_context(closing(Line(shard.address, patience_s, keys))) for shard in shards]
+            index = _collect(lines, draft, patience_s, progress)
         for name in ("lock", "manifest.before.json"):
             (draft / name).unlink(missing_ok=True)
         _write(draft / _INDEX, [json.dumps(index | {"sha256": _digest(index)}, indent=1).encode()])
@@ -93,16 +96,19 @@ def verify(folder: Path, files: dict[str, str]) -> None:
             raise ValueError(f"'{folder / name}' {fault}; restore it from a copy, or take an older snapshot")
 
 
-def _collect(line: Line, draft: Path, patience_s: float, progress: Callable[[str], None]) -> dict[str, Any]:
-    contents = line.begin_snapshot()
-    cut = json.loads(contents)
+def _collect(lines: list[Line], draft: Path, patience_s: float, progress: Callable[[str], None]) -> dict[str, Any]:
+    line, *others = lines  # the learners' state comes through the first shard
+    cut = json.loads(line.begin_snapshot())
+    for other in [json.loads(other.begin_snapshot(cut["colour"])) for other in others]:
+        for key in ("versions", "outer_steps"):  # each shard has zeros for the fragments of the others
+            cut[key] = list(map(max, cut[key], other[key]))
     merged: list[dict[int, int]] = []  # by fragment and incarnation
 
     def stored(table: list[tuple[int, int]]) -> None:
         merged.append(dict(table))
         progress(f"fragment {len(merged)} of {len(cut['versions'])}")
 
-    line.collect_weights(contents, str(draft), stored)
+    line.collect_weights(others, json.dumps(cut), str(draft), stored)
     learners, missing = {}, {}
     for number, one in enumerate(sorted(cut["learners"], key=lambda one: one["learner"])):
         name, incarnation = one["learner"], one["incarnation"]

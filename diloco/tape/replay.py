@@ -27,7 +27,7 @@ def replay(
     events = events if until is None else events[: until + 1]
     began = told = time.monotonic()
     for at, event in enumerate(events):
-        report["lives"] += event["event"] == "start"
+        report["lives"] += event["event"] == "start" and event.get("shard", [0])[0] == 0
         kind, why, cosines = machine.take(json.dumps(event), at == explained)
         report["versions"] += kind == "same"
         report["missing"] += kind == "not captured"

@@ -27,6 +27,15 @@ def find(events: list[Event], name: str) -> int:
     raise ValueError(f"the event log has no merge of round {name}{last}")
 
 
+def as_of(events: list[Event], at: int) -> list[Event]:
+    """What the shards of a syncer had written, by their machines' clocks, when the event at `at` was."""
+    times, began = [], 0.0
+    for event in events:
+        began = event["time"] - event["t"] if event["event"] == "start" else began
+        times.append(began + event["t"])
+    return [event for i, event in enumerate(events) if (times[i], i) <= (times[at], at)]
+
+
 def life_around(events: list[Event], at: int) -> list[Event]:
     """What the same process of the syncer wrote."""
     starts = [i for i, event in enumerate(events) if event["event"] == "start"]

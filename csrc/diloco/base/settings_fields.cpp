@@ -241,7 +241,7 @@ std::vector<Field> make_fields() {
           .needs_syncer(kNoWire),
       number("lanes", &S::lanes, "", between(1, 16),
              "Connections of a learner over which the chunks of a transfer are spread. More than 1 pays on links that are "
-             "long, fast and lossy; not for islands whose ranks hold parts of the model.")
+             "long, fast and lossy. Every rank of an island that holds a part of the model has so many.")
           .needs_syncer(kNoWire),
       number("payload_memory_bytes", &S::payload_memory_bytes, "bytes", at_least(0),
              "Syncer: bound on the contributions held in memory. 0: half of the machine's memory.")

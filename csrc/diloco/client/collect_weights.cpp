@@ -8,17 +8,18 @@
 
 namespace diloco {
 
-void collect_weights(ParcelLine& line, const std::string& contents, const std::string& folder,
+void collect_weights(const std::vector<ParcelLine*>& shards, const std::string& contents, const std::string& folder,
                      const std::function<void(const MergedTable&)>& stored) {
-  const auto decoded = [&](auto decode, const std::string& name) {
+  const auto decoded = [](ParcelLine& line, auto decode, const std::string& name) {
     std::string why;
     auto message = decode(line.read(name)->bytes(), &why);
     if (!message) throw TransportError(fmt::format("the syncer's parcel '{}' cannot be read: {}", name, why));
     return *std::move(message);
   };
   const auto cut = nlohmann::json::parse(contents);
-  const Welcome run = decoded(decode_welcome, "run");
-  auto model = std::make_shared<RunModel>(RunModel{run.layout, run.plan, {}});
+  const Welcome run = decoded(*shards.front(), decode_welcome, "run");
+  check_plan(run.plan, run.layout, static_cast<std::uint32_t>(shards.size()));
+  auto model = std::make_shared<RunModel>(RunModel{run.layout, with_shards(run.plan, 1), {}});
   for (const auto& extent : cut.at("extents")) model->extents.push_back({extent.at(0), extent.at(1)});
   Settings settings;
   for (const auto& [name, value] : run.settings) settings.set(name, value);
@@ -26,7 +27,8 @@ void collect_weights(ParcelLine& line, const std::string& contents, const std::s
   Disk disk;
   StateDirectory directory(folder, settings, disk);
   for (FragmentId p = 0; p < run.plan.size(); ++p) {
-    const Begin begin = decoded(decode_begin, fmt::format("begin {}", p));
+    ParcelLine& line = *shards[run.plan.fragments[p].shard];
+    const Begin begin = decoded(line, decode_begin, fmt::format("begin {}", p));
     auto state = std::make_shared<FragmentState>();
     state->version = begin.base;
     state->outer_steps = cut.at("outer_steps").at(p);

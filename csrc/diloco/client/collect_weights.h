@@ -9,9 +9,10 @@
 
 namespace diloco {
 
-// `contents`: what line.begin_snapshot() gave. `stored` is told of each fragment in turn whose tokens are in it, and may throw.
+// `shards`: a line to each. `contents`: what begin_snapshot() gave, with each fragment's outer_steps from its shard.
+// `stored` is told of each fragment in turn whose tokens are in it, and may throw.
 // One fragment is in memory at a time. Throws TransportError, StorageError.
-void collect_weights(ParcelLine& line, const std::string& contents, const std::string& folder,
+void collect_weights(const std::vector<ParcelLine*>& shards, const std::string& contents, const std::string& folder,
                      const std::function<void(const MergedTable&)>& stored);
 
 }  // namespace diloco

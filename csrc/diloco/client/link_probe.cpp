@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <array>
 #include <cstring>
+#include <deque>
 #include <functional>
 #include <string>
 #include <vector>
@@ -176,12 +177,16 @@ std::optional<Welcome> ask_run(const std::string& endpoint, Seconds timeout, con
 }
 
 RunWeights ask_weights(const std::string& endpoint, Seconds timeout, const KeyFiles& keys) {
-  Prober prober(endpoint, monotonic_now() + timeout, keys);
-  const auto run = run_of(prober, endpoint);
+  const TimePoint deadline = monotonic_now() + timeout;
+  std::deque<Prober> shards;
+  for (const std::string& address : parse_endpoints(endpoint)) shards.emplace_back(address, deadline, keys);
+  const auto run = run_of(shards.front(), endpoint);
   if (!run) throw TransportError(fmt::format("{} has no weights yet: no learner has joined", endpoint));
+  check_plan(run->plan, run->layout, static_cast<std::uint32_t>(shards.size()));
   std::vector<std::shared_ptr<const FragmentState>> fragments;
   RunWeights out{run->layout, {}, {}};
   for (FragmentId p = 0; p < run->plan.size(); ++p) {
+    Prober& prober = shards[run->plan.fragments[p].shard];
     auto state = std::make_shared<FragmentState>();
     state->theta = Buffer::make(run->plan.fragments[p].numel * sizeof(float));
     for (std::uint64_t at = 0; at < state->theta->size();) {

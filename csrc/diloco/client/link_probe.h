@@ -29,7 +29,7 @@ LinkProbe probe_link(const std::string& endpoint, Seconds timeout, const KeyFile
 std::optional<Welcome> ask_run(const std::string& endpoint, Seconds timeout, const KeyFiles& keys = {});
 
 // The global weights as they are now: each fragment of one version, whole or not at all. As slow as a measurement may be
-// (core/probe_turns.h). TransportError also if there are none yet.
+// (core/probe_turns.h). TransportError also if there are none yet. `endpoint` may list the shards.
 struct RunWeights {
   Layout layout;
   std::vector<std::vector<float>> tensors;  // f32, by tensor of the layout

@@ -20,10 +20,11 @@ ParcelLine::ParcelLine(const std::string& endpoint, Seconds patience_s, const Ke
 }
 
 std::string ParcelLine::donors_for(Incarnation recipient) { return exchange(MessageType::kDonorOffer, recipient); }
-std::string ParcelLine::begin_snapshot() { return exchange(MessageType::kMarker, 0); }
+std::string ParcelLine::begin_snapshot(std::uint32_t colour) { return exchange(MessageType::kMarker, 0, colour); }
 
-std::string ParcelLine::exchange(MessageType type, Incarnation incarnation) {
+std::string ParcelLine::exchange(MessageType type, Incarnation incarnation, std::uint32_t colour) {
   OutFrame frame;
+  frame.header.colour = colour;
   frame.header.type = type;
   frame.header.incarnation = incarnation;
   frame.header.transfer = ++asked_.transfer;

@@ -17,7 +17,7 @@ class ParcelLine {
 
   // One of these two comes first; both give the JSON of docs/protocol.md. A snapshot is held until this object ends.
   std::string donors_for(Incarnation recipient);
-  std::string begin_snapshot();
+  std::string begin_snapshot(std::uint32_t colour = 0);  // 0: a new one; else the one that the first shard has begun
 
   // Gives up the parcel before it. `holder` 0: the syncer itself.
   void ask(Incarnation holder, std::uint16_t part, std::string name);
@@ -28,7 +28,7 @@ class ParcelLine {
   BufferPtr read(std::string name);
 
  private:
-  std::string exchange(MessageType type, Incarnation incarnation);
+  std::string exchange(MessageType type, Incarnation incarnation, std::uint32_t colour = 0);
   std::optional<InFrame> answer(MessageType type, Seconds wait_s);
   void grant(std::string name);
   [[noreturn]] void throw_silent() const;

@@ -13,6 +13,7 @@ diloco_layer(core
     learner/link_table.cpp
     learner/machine.cpp
     learner/model_plan.cpp
+    learner/shard_check.cpp
     learner/staging.cpp
     learner/token_ledger.cpp
     learner/uploads.cpp
@@ -20,6 +21,7 @@ diloco_layer(core
     outbox.cpp
     parcel_desk.cpp
     part_core.cpp
+    part_link.cpp
     reassembly.cpp
     saved_run.cpp
     syncer_core.cpp

@@ -9,7 +9,7 @@ namespace {
 
 constexpr std::int64_t kNothing = std::numeric_limits<std::int64_t>::max();  // leaves the minimum to the others
 constexpr unsigned kStepBits = 42;
-constexpr std::size_t kHead = 17, kEach = 11 + kCopiesKept;
+constexpr std::size_t kHead = 13, kEachShard = 4, kEach = 11 + kCopiesKept;
 
 std::int64_t number(const Version& version) {
   return static_cast<std::int64_t>(version.epoch << kStepBits | version.n);
@@ -38,7 +38,7 @@ std::uint64_t wide(const std::int64_t* at) {
 
 }  // namespace
 
-std::size_t exchange_length(std::size_t fragments) { return kHead + kEach * fragments; }
+std::size_t exchange_length(std::size_t fragments, std::size_t shards) { return kHead + kEachShard * shards + kEach * fragments; }
 
 std::uint64_t rounding_seed(const Settings& settings, Incarnation incarnation, FragmentId fragment, std::uint64_t step) {
   if (settings.wire_rounding == Rounding::kNearest) return 0;
@@ -47,14 +47,12 @@ std::uint64_t rounding_seed(const Settings& settings, Incarnation incarnation, F
   return (x ^ (x >> 32)) * 0xd6e8feb86659fd93u | 1u;
 }
 
-std::vector<std::int64_t> encode_exchange(const IslandReport& report, const IslandOrders* orders) {
+std::vector<std::int64_t> encode_exchange(const IslandReport& report, const IslandOrders* orders, std::size_t shards) {
   const std::size_t fragments = report.ready.size();
   std::vector<std::int64_t> out;
-  out.reserve(exchange_length(fragments));
+  out.reserve(exchange_length(fragments, shards));
   const bool mine = orders != nullptr;
   put_wide(&out, mine ? orders->incarnation : 0, mine);
-  put_wide(&out, mine ? orders->session : 0, mine);
-  put_wide(&out, mine ? orders->lane_token : 0, mine);
   out.push_back(mine ? orders->more + 2 * orders->failed : kNothing);
   out.push_back(mine ? static_cast<std::int64_t>(orders->fragments.size()) : kNothing);
   out.push_back(mine ? orders->colour : kNothing);
@@ -64,6 +62,10 @@ std::vector<std::int64_t> encode_exchange(const IslandReport& report, const Isla
   put_wide(&out, mine ? orders->progress.tokens : 0, mine);
   put_wide(&out, mine ? orders->progress.clock : 0, mine);
   put_wide(&out, mine ? orders->max_tokens : 0, mine);
+  for (std::size_t shard = 0; shard < shards; ++shard) {
+    put_wide(&out, mine ? orders->sessions[shard].id : 0, mine);
+    put_wide(&out, mine ? orders->sessions[shard].lane_token : 0, mine);
+  }
   for (std::size_t p = 0; p < fragments; ++p) {
     put_version(&out, report.ready[p]);
     put_version(&out, report.arrived[p]);
@@ -82,22 +84,25 @@ std::vector<std::int64_t> encode_exchange(const IslandReport& report, const Isla
   return out;
 }
 
-IslandPlan decode_exchange(const std::vector<std::int64_t>& minimum, std::uint64_t tokens) {
+IslandPlan decode_exchange(const std::vector<std::int64_t>& minimum, std::uint64_t tokens, std::size_t shards) {
   IslandPlan plan;
   const std::int64_t* at = minimum.data();
   plan.tokens = tokens;
   plan.orders.incarnation = wide(at);
-  plan.orders.session = wide(at + 2);
-  plan.orders.lane_token = wide(at + 4);
-  plan.orders.more = (at[6] & 1) != 0;
-  plan.orders.failed = (at[6] & 2) != 0;
-  plan.orders.fragments.resize(static_cast<std::size_t>(at[7]));
-  plan.orders.colour = static_cast<std::uint32_t>(at[8]);
-  plan.leave_within_s = at[9] == kNothing ? 0.0 : static_cast<double>(at[9]) / 1000.0;
-  plan.finishing = at[10] != 0;
-  plan.orders.progress = {wide(at + 11), wide(at + 13)};
-  plan.orders.max_tokens = wide(at + 15);
+  plan.orders.more = (at[2] & 1) != 0;
+  plan.orders.failed = (at[2] & 2) != 0;
+  plan.orders.fragments.resize(static_cast<std::size_t>(at[3]));
+  plan.orders.colour = static_cast<std::uint32_t>(at[4]);
+  plan.leave_within_s = at[5] == kNothing ? 0.0 : static_cast<double>(at[5]) / 1000.0;
+  plan.finishing = at[6] != 0;
+  plan.orders.progress = {wide(at + 7), wide(at + 9)};
+  plan.orders.max_tokens = wide(at + 11);
   at += kHead;
+  plan.orders.sessions.resize(shards);
+  for (IslandOrders::Session& session : plan.orders.sessions) {
+    session = {wide(at), wide(at + 2)};
+    at += kEachShard;
+  }
   for (FragmentOrder& order : plan.orders.fragments) {
     plan.ready.push_back(common_version(at));
     plan.arrived.push_back(common_version(at + 2));

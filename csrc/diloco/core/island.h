@@ -35,8 +35,12 @@ struct FragmentOrder {
 
 struct IslandOrders {
   Incarnation incarnation = 0;    // of the island: the leader's
-  SessionId session = 0;          // 0: not connected
-  std::uint64_t lane_token = 0;
+  struct Session {
+    SessionId id = 0;             // 0: not connected
+    std::uint64_t lane_token = 0;
+    bool operator==(const Session&) const = default;
+  };
+  std::vector<Session> sessions = std::vector<Session>(1);  // by shard
   bool more = false;              // another exchange follows at this boundary (joining, lockstep)
   bool failed = false;            // the leader cannot go on (refused, gave up); the exchange's blob says why
   std::uint32_t colour = 0;       // of the newest snapshot: who has not recorded it does, before anything else
@@ -75,9 +79,9 @@ struct IslandPlan {
 std::uint64_t rounding_seed(const Settings& settings, Incarnation incarnation, FragmentId fragment, std::uint64_t step);
 
 // Numbers for an element-wise minimum. `orders`: of the leader, null elsewhere. Every rank passes the same number of
-// fragments. Versions up to epoch 2^20 and 2^42 outer steps.
-std::vector<std::int64_t> encode_exchange(const IslandReport& report, const IslandOrders* orders);
-IslandPlan decode_exchange(const std::vector<std::int64_t>& minimum, std::uint64_t tokens);
-std::size_t exchange_length(std::size_t fragments);
+// fragments and shards. Versions up to epoch 2^20 and 2^42 outer steps.
+std::vector<std::int64_t> encode_exchange(const IslandReport& report, const IslandOrders* orders, std::size_t shards = 1);
+IslandPlan decode_exchange(const std::vector<std::int64_t>& minimum, std::uint64_t tokens, std::size_t shards = 1);
+std::size_t exchange_length(std::size_t fragments, std::size_t shards = 1);
 
 }  // namespace diloco

@@ -14,7 +14,6 @@ struct LearnerCore::Impl {
 LearnerCore::LearnerCore(LearnerCoreOptions options) {
   check_layout(options.layout);
   if (options.shards == 0) throw ConfigError("shards: expected at least 1, got 0");
-  if (options.island && options.shards > 1) throw ConfigError("an island needs a syncer of one shard");
   Settings settings;  // a learner that names the budget can follow it before it has reached the syncer
   if (const auto budget = options.insisted_settings.find("max_tokens"); budget != options.insisted_settings.end()) {
     settings.set(budget->first, budget->second);

@@ -183,12 +183,12 @@ struct LearnerCoreOptions {
   Incarnation incarnation = 0;
   Layout layout;
   std::map<std::string, std::string> insisted_settings;
-  std::string endpoint_text;         // for messages
+  std::string endpoint_text;         // for messages; the shards' addresses are separated by commas
   std::uint32_t shards = 1;          // of the syncer
   Seconds give_up_after_s = 0.0;     // 0 = never
   std::uint64_t staging_bytes = 0;   // 0 = no bound but the schedule
   bool gives_state = false;          // the shell answers ParcelAsked
-  std::optional<IslandOptions> island;  // with one shard
+  std::optional<IslandOptions> island;
   std::function<std::uint64_t()> random;  // jitter of the back-off
   // Copies bytes [offset, offset + out.size()) of the anchor payload of `fragment` (called inside handle()).
   std::function<void(FragmentId fragment, std::uint64_t offset, std::span<std::byte> out)> read_anchor;

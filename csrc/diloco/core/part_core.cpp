@@ -6,8 +6,7 @@
 
 #include <fmt/format.h>
 
-#include "diloco/core/bulk_link.h"
-#include "diloco/core/liveness.h"
+#include "diloco/core/part_link.h"
 
 namespace diloco {
 namespace {
@@ -50,7 +49,10 @@ struct PartFragment {
 };
 
 struct PartCore::Impl {
-  explicit Impl(PartOptions given) : options(std::move(given)), layout(options.layout) { check_layout(layout); }
+  explicit Impl(PartOptions given) : options(std::move(given)), layout(options.layout) {
+    check_layout(layout);
+    for (std::uint32_t shard = 0; shard < options.shards; ++shard) links.emplace_back(shard, options, settings, actions);
+  }
 
   std::vector<LearnerAction> handle(const PartEvent& event, TimePoint time) {
     now = time;
@@ -58,117 +60,71 @@ struct PartCore::Impl {
     on_time();
     return std::exchange(actions, {});
   }
-  void log(LogLevel level, std::string text) { actions.push_back(Log{level, std::move(text)}); }
 
-  // ---- the connection ----
+  // ---- the connections ----
 
-  enum class State { kDown, kConnecting, kUp };
+  PartLink& link_of(FragmentId p) { return links[plan->fragments[p].shard]; }
+  bool is_of(FragmentId p, std::uint32_t shard) const { return p < fragments.size() && plan->fragments[p].shard == shard; }
 
-  void on(const ChannelUp&) {
-    if (state != State::kConnecting) return;
-    state = State::kUp;
-    failures = 0;
-    liveness.start(now, settings.heartbeat_interval_s, settings.heartbeat_timeout_s);
-    bulk.reset(settings.transfer_window_bytes());
-    for (auto& fragment : fragments) {
-      fragment.pull.reset();
-      fragment.anchor_wanted = fragment.anchor_sending = false;
+  void on(const ChannelUp& up) {
+    if (!links.at(up.shard).on_channel_up(now)) return;
+    for (FragmentId p = 0; p < fragments.size(); ++p) {
+      if (!is_of(p, up.shard)) continue;
+      fragments[p].pull.reset();
+      fragments[p].anchor_wanted = fragments[p].anchor_sending = false;
     }
-    send(MessageType::kLane, encode(Lane{options.held}), 0, settings.transfer_window_bytes(), 0, lane_token);
-    lane_token = 0;  // bound: what is lost from now on ends the session, and the leader's next one has another token
   }
-  void on(const ChannelDown& down) { lose(down.why); }
-
-  void lose(const std::string& why) {
-    if (state == State::kDown) return;
-    state = State::kDown;
-    actions.push_back(DropChannel{Channel::kBulk});
-    if (closing) return;
-    retry_at = now + back_off_s(failures++, options.random());
-    log(LogLevel::kWarning, fmt::format("part {}: no connection to the syncer ({}); it is made again with the leader's",
-                                        options.part, why));
-  }
+  void on(const ChannelDown& down) { links.at(down.shard).lose(down.why, now, closing.has_value()); }
 
   void on_time() {
     if (closing) {
       // The syncer closes the connection when the leader has said goodbye; leaving before that would end the session for
       // what the other ranks still send.
-      if (closed || (state == State::kUp && now < *closing)) return;
+      if (closed || (std::ranges::any_of(links, &PartLink::up) && now < *closing)) return;
       closed = true;
       actions.push_back(Closed{});
       return;
     }
     if (options.replica) return;
-    if (state == State::kDown && lane_token != 0 && now >= retry_at) {
-      state = State::kConnecting;
-      actions.push_back(ConnectChannel{Channel::kBulk});
-    } else if (state == State::kUp && liveness.silent(now)) {
-      lose(fmt::format("silent for {:.1f} s", settings.heartbeat_timeout_s));
-    } else if (state == State::kUp && liveness.must_speak(now)) {
-      liveness.said(now);
-      send(MessageType::kHeartbeat, {});
-    }
+    for (PartLink& link : links) link.keep_up(now);
   }
 
   TimePoint next_deadline() const {
-    constexpr TimePoint kNever = 1e300;
-    if (closed || options.replica) return kNever;
+    TimePoint at = 1e300;
+    if (closed || options.replica) return at;
     if (closing) return *closing;
-    if (state == State::kUp) return liveness.deadline();
-    return state == State::kDown && lane_token != 0 ? retry_at : kNever;
-  }
-
-  Header header_template() const {
-    Header header;
-    header.session = session;
-    header.incarnation = incarnation;
-    header.part = static_cast<std::uint16_t>(options.part);
-    header.parts = static_cast<std::uint16_t>(options.parts);
-    return header;
-  }
-
-  void send(MessageType type, std::string body, FragmentId fragment = 0, std::uint64_t offset = 0, std::uint64_t total = 0,
-            std::uint64_t transfer = 0) {
-    OutFrame frame;
-    frame.header = header_template();
-    frame.header.type = type;
-    frame.header.fragment = fragment;
-    frame.header.offset = offset;
-    frame.header.total = total;
-    frame.header.transfer = transfer;
-    frame.body = std::move(body);
-    actions.push_back(SendOn{Channel::kBulk, std::move(frame)});
+    for (const PartLink& link : links) at = std::min(at, link.next_deadline());
+    return at;
   }
 
   void on(const ChannelFrame& frame) {
-    if (state != State::kUp) return;
-    liveness.heard(now);
+    PartLink& link = links.at(frame.shard);
     const Header& header = frame.header;
-    if (header.type == MessageType::kRehello || header.type == MessageType::kGoodbye) return lose("the session is over");
-    if (header.session != session) return;
+    if (closing && (header.type == MessageType::kGoodbye || header.type == MessageType::kRehello)) return link.lose({}, now, true);
+    if (!link.accept(frame, now)) return;
     std::string why;
     const auto bad = [&](const std::string& text) {
-      lose(fmt::format("the syncer sent a bad {}: {}", message_name(header.type), text));
+      link.lose(fmt::format("the syncer sent a bad {}: {}", message_name(header.type), text), now);
     };
     switch (header.type) {
       case MessageType::kHeartbeat: break;
       case MessageType::kDonorRequest: actions.push_back(ParcelAsked{header, frame.payload}); break;
       case MessageType::kCredit:
-        bulk.grant(header.offset);
-        pump();
+        link.bulk().grant(header.offset);
+        pump(link);
         break;
       case MessageType::kPull:
         if (const auto pull = decode_pull(frame.payload, &why); !pull) bad(why);
-        else if (pull->fragment >= fragments.size()) bad("no such fragment");
-        else on_pull(header, *pull);
+        else if (!is_of(pull->fragment, frame.shard)) bad("no such fragment");
+        else on_pull(link, header, *pull);
         break;
       case MessageType::kBegin:
         if (const auto begin = decode_begin(frame.payload, &why); !begin) bad(why);
-        else if (begin->fragment >= fragments.size() || begin->kind != PayloadKind::kImage) bad("not an image of the plan");
-        else on_begin(header, *begin);
+        else if (!is_of(begin->fragment, frame.shard) || begin->kind != PayloadKind::kImage) bad("not an image of the plan");
+        else on_begin(link, header, *begin);
         break;
       case MessageType::kChunk:
-        on_transfer(bulk.chunk(header, frame.payload));
+        on_transfer(link, link.bulk().chunk(header, frame.payload));
         break;
       default: bad("not a message for a part");
     }
@@ -176,15 +132,15 @@ struct PartCore::Impl {
 
   // ---- uploads ----
 
-  void on_pull(const Header& header, const Pull& pull) {
-    bulk.grant(header.offset);
+  void on_pull(PartLink& link, const Header& header, const Pull& pull) {
+    link.bulk().grant(header.offset);
     PartFragment& fragment = fragments[pull.fragment];
     if (pull.kind == PayloadKind::kAnchor) {
       fragment.anchor_wanted = true;
       fragment.pull = pull;
       // What has been reported complete is adopted by the plan under way, if at all; then it is known which anchor this is.
       if (!fragment.pending && !fragment.adopting) send_anchor(pull.fragment);
-      return pump();
+      return pump(link);
     }
     fragment.pull = pull;
     answer(pull.fragment);
@@ -192,13 +148,13 @@ struct PartCore::Impl {
 
   void answer(FragmentId p) {
     PartFragment& fragment = fragments[p];
-    if (!fragment.pull || fragment.anchor_wanted || state != State::kUp) return;
+    if (!fragment.pull || fragment.anchor_wanted || !link_of(p).up()) return;
     const auto copy = fragment.find_copy(fragment.pull->step, fragment.pull->base);
     if (copy == fragment.copies.end()) {
       // The leader was there first; in lockstep, or when finishing, this rank may still stage at the same step.
       if (fragment.pull->step >= made || fragment.staging) return;
       fragment.pull.reset();
-      return send(MessageType::kMiss, {}, p);
+      return link_of(p).send(MessageType::kMiss, {}, p);
     }
     Begin begin;
     begin.kind = PayloadKind::kContribution;
@@ -209,46 +165,44 @@ struct PartCore::Impl {
     begin.c_steps = std::max<std::uint64_t>(copy->c_steps, 1);  // as the leader counts
     begin.clock = fragment.pull->clock;
     fragment.pull.reset();
-    bulk.queue_contribution(begin, *copy->image);
-    pump();
+    link_of(p).bulk().queue_contribution(begin, *copy->image);
+    pump(link_of(p));
   }
 
   void send_anchor(FragmentId p) {
     PartFragment& fragment = fragments[p];
     fragment.anchor_wanted = false;
     const Pull pull = *std::exchange(fragment.pull, std::nullopt);
-    if (pull.base != fragment.adopted) return send(MessageType::kMiss, {}, p);
+    if (pull.base != fragment.adopted) return link_of(p).send(MessageType::kMiss, {}, p);
     fragment.anchor_sending = true;
     Begin begin;
     begin.kind = PayloadKind::kAnchor;
     begin.fragment = p;
     begin.base = fragment.adopted;
     begin.clock = pull.clock;
-    bulk.queue_anchor(begin, payload(p, PayloadKind::kAnchor).bytes, options.read_anchor);
+    link_of(p).bulk().queue_anchor(begin, payload(p, PayloadKind::kAnchor).bytes, options.read_anchor);
   }
 
-  void pump() {
-    if (state != State::kUp) return;
-    auto batch = bulk.take(header_template(), settings.chunk_bytes);
-    for (auto& frame : batch.frames) actions.push_back(SendOn{Channel::kBulk, std::move(frame)});
-    for (const auto& [tag, end] : batch.finished) {
+  void pump(PartLink& link) {
+    for (const auto& [tag, end] : link.pump()) {
       if (tag & kAnchorTag) fragments[static_cast<FragmentId>(tag)].anchor_sending = false;
     }
   }
 
   // ---- images ----
 
-  void on_begin(const Header& header, const Begin& begin) {
+  void on_begin(PartLink& link, const Header& header, const Begin& begin) {
+    if (auto followed = link.bulk().follow(header)) return on_transfer(link, *std::move(followed));
     const PartFragment& fragment = fragments[begin.fragment];
     const auto known = [&](const std::optional<PartImage>& image) { return image && image->version >= begin.base; };
     const bool news = begin.base > fragment.adopted && !known(fragment.ready) && !known(fragment.pending);
-    on_transfer(bulk.begin(header, begin, payload(begin.fragment, PayloadKind::kImage).bytes, news, images));
+    on_transfer(link, link.bulk().begin(header, begin, payload(begin.fragment, PayloadKind::kImage).bytes, news, images));
   }
 
-  void on_transfer(Reassembly::Outcome outcome) {
-    if (!outcome.error.empty()) return lose("the syncer broke the protocol: " + outcome.error);
-    if (const auto credit = bulk.credit(outcome.complete.has_value())) {
-      send(MessageType::kCredit, {}, 0, credit->granted, credit->received);
+  void on_transfer(PartLink& link, Reassembly::Outcome outcome) {
+    if (!outcome.error.empty()) return link.lose("the syncer broke the protocol: " + outcome.error, now);
+    if (const auto credit = link.bulk().credit(outcome.complete.has_value())) {
+      link.send(MessageType::kCredit, {}, 0, credit->granted, credit->received);
     }
     if (!outcome.complete || !outcome.bytes) return;
     fragments[outcome.complete->fragment].ready = PartImage{outcome.complete->base, std::move(outcome.bytes)};
@@ -285,14 +239,7 @@ struct PartCore::Impl {
     const IslandOrders& orders = planned->orders;
     incarnation = orders.incarnation;
     cut_at(orders.colour);
-    if (orders.session != session) {
-      session = orders.session;
-      lane_token = orders.lane_token;
-      if (state != State::kDown) actions.push_back(DropChannel{Channel::kBulk});
-      state = State::kDown;
-      retry_at = now;
-      failures = 0;
-    }
+    for (std::uint32_t shard = 0; shard < links.size(); ++shard) links[shard].follow(orders.sessions[shard], incarnation, now);
     for (FragmentId p = 0; p < orders.fragments.size(); ++p) {
       PartFragment& fragment = fragments[p];
       const FragmentOrder& order = orders.fragments[p];
@@ -377,9 +324,9 @@ struct PartCore::Impl {
     for (FragmentId p = 0; p < fragments.size(); ++p) {
       PartFragment& fragment = fragments[p];
       fragment.adopting = false;
-      if (fragment.anchor_wanted && state == State::kUp) send_anchor(p);
+      if (fragment.anchor_wanted && link_of(p).up()) send_anchor(p);
     }
-    pump();
+    for (PartLink& link : links) pump(link);
   }
 
   void on(const Tick&) {}
@@ -409,14 +356,8 @@ struct PartCore::Impl {
   TimePoint now = 0.0;
   std::vector<LearnerAction> actions;
 
-  State state = State::kDown;
-  SessionId session = 0;
-  std::uint64_t lane_token = 0;  // to bind with; 0: nothing to bind
+  std::deque<PartLink> links;  // by shard
   Incarnation incarnation = 0;
-  TimePoint retry_at = 0.0;
-  unsigned failures = 0;
-  Liveness liveness;
-  BulkLink bulk;
   BufferPool images;  // that arrive
 
   std::optional<Plan> plan;
@@ -435,7 +376,7 @@ PartCore::PartCore(PartOptions options) : impl_(std::make_unique<Impl>(std::move
 PartCore::~PartCore() = default;
 std::vector<LearnerAction> PartCore::handle(const PartEvent& event, TimePoint now) { return impl_->handle(event, now); }
 TimePoint PartCore::next_deadline() const { return impl_->next_deadline(); }
-bool PartCore::connected() const { return impl_->options.replica || impl_->state == Impl::State::kUp; }
+bool PartCore::connected() const { return impl_->options.replica || std::ranges::all_of(impl_->links, &PartLink::up); }
 const Plan* PartCore::plan() const { return impl_->plan ? &*impl_->plan : nullptr; }
 const Layout& PartCore::layout() const { return impl_->layout; }
 const Settings& PartCore::settings() const { return impl_->settings; }

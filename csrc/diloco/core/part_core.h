@@ -18,6 +18,7 @@ namespace diloco {
 
 struct PartOptions {
   std::uint32_t part = 0, parts = 1;   // `part` of the rank, or of the one it is a replica of
+  std::uint32_t shards = 1;            // of the syncer
   bool replica = false;                // has no connection
   Layout layout;                       // unsharded, in this process's order
   Part held;                           // by tensor of `layout`; empty if parts = 1

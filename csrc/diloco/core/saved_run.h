@@ -60,9 +60,12 @@ struct SavedRun {
   RunModel model;
   std::vector<std::optional<SavedFragment>> fragments;  // by number in the plan
 
-  // It has every fragment that the run began with.
-  bool whole() const {
-    return std::all_of(fragments.begin(), fragments.begin() + model.plan.cycle(), [](const auto& one) { return one.has_value(); });
+  // It has every fragment of this shard that the run began with.
+  bool whole(std::uint32_t shard = 0) const {
+    for (FragmentId p = 0; p < model.plan.cycle(); ++p) {
+      if (model.plan.fragments[p].shard == shard && !fragments[p]) return false;
+    }
+    return true;
   }
 };
 

@@ -185,6 +185,11 @@ Plan make_plan(const Layout& layout, Fragmenter fragmenter, std::uint32_t num_fr
   return plan;
 }
 
+Plan with_shards(Plan plan, std::uint32_t shards) {
+  assign_shards(plan, shards);
+  return plan;
+}
+
 Plan grow_plan(const Plan& plan, const Layout& grown, Fragmenter fragmenter) {
   std::size_t known = 0;
   std::uint64_t largest = 1;

@@ -38,6 +38,8 @@ struct Plan {
 // Fragments go to the syncer's shards by LPT as well: longest first (ties: lower index) to the shard with the fewest
 // elements (ties: the fewest fragments, then the lower index). Every shard gets one, or ConfigError.
 Plan make_plan(const Layout& layout, Fragmenter fragmenter, std::uint32_t num_fragments, std::uint32_t shards = 1);
+// The same fragments, dealt to another number of shards as make_plan() does.
+Plan with_shards(Plan plan, std::uint32_t shards);
 // The plan of a layout that has grown: `plan` is that of its first tensors, and stays as it is; the others get fragments
 // behind it, which are no larger than its largest as far as tensors allow. One shard. Deterministic.
 Plan grow_plan(const Plan& plan, const Layout& grown, Fragmenter fragmenter);

@@ -62,11 +62,11 @@ void Learner::Impl::run() {
 
 void Learner::Impl::take(TransportEvent& event) {
   if (auto* frame = std::get_if<InFrame>(&event)) {
-    deliver(ChannelFrame{frame->channel, frame->header, frame->payload});
+    deliver(ChannelFrame{channel_in(frame->channel), frame->header, frame->payload, shard_in(frame->channel)});
   } else if (auto* up = std::get_if<Connected>(&event)) {
-    deliver(ChannelUp{up->channel});
+    deliver(ChannelUp{channel_in(up->channel), shard_in(up->channel)});
   } else if (auto* down = std::get_if<Disconnected>(&event)) {
-    deliver(ChannelDown{down->channel, down->why, 0, down->refused});
+    deliver(ChannelDown{channel_in(down->channel), down->why, shard_in(down->channel), down->refused});
   }
 }
 
@@ -74,11 +74,11 @@ template <class E>
 void Learner::Impl::deliver(const E& event) {
   {
     const std::lock_guard lock(mutex);
-    if constexpr (std::is_same_v<E, ChannelUp>) ever_up = true;
+    if constexpr (std::is_same_v<E, ChannelUp>) ever_up[event.shard] = true;
     // Who refuses us is there: join() waits until that is certain.
-    if constexpr (std::is_same_v<E, ChannelDown>) first_attempt_failed = first_attempt_failed || (!ever_up && !event.refused);
+    if constexpr (std::is_same_v<E, ChannelDown>) first_attempt_failed = first_attempt_failed || (!ever_up[event.shard] && !event.refused);
     if constexpr (std::is_same_v<E, ChannelFrame>) {
-      if (event.header.colour != 0) colour_heard = {event.header.colour, clock.now()};
+      if (event.header.colour != 0 && event.shard == 0) colour_heard = {event.header.colour, clock.now()};
     }
     guarded("event", [&] { feed_any(event); });
     ++io_events;
@@ -88,9 +88,9 @@ void Learner::Impl::deliver(const E& event) {
 
 void Learner::Impl::perform(const ConnectChannel& action) {
   try {
-    transport->connect(action.channel);
+    transport->connect(in_row(action.shard, action.channel));
   } catch (const TransportError& error) {
-    deliver(ChannelDown{action.channel, error.what()});
+    deliver(ChannelDown{action.channel, error.what(), action.shard});
   }
 }
 

@@ -30,7 +30,7 @@ void Learner::Impl::start_exchange(std::uint64_t tokens, bool more, bool bare) {
     };
     if (part) {
       make_report();
-      numbers = encode_exchange(report, nullptr);
+      numbers = encode_exchange(report, nullptr, shards);
     } else {
       IslandOrders orders = core->orders(plan_known && !bare);
       make_report();
@@ -39,11 +39,11 @@ void Learner::Impl::start_exchange(std::uint64_t tokens, bool more, bool bare) {
       orders.failed = refused || gave_up;
       if (orders.failed) {
         blob = (refused ? "R" : "G") + failure;
-      } else if (orders.session != 0 && orders.session != welcome_sent) {
+      } else if (orders.sessions != welcome_sent && !core->welcome().empty()) {
         blob = core->welcome();
-        welcome_sent = orders.session;
+        welcome_sent = orders.sessions;
       }
-      numbers = encode_exchange(report, &orders);
+      numbers = encode_exchange(report, &orders, shards);
     }
   }
   options.island->group->start(std::move(numbers), tokens, std::move(blob));
@@ -60,7 +60,7 @@ std::shared_ptr<const IslandPlan> Learner::Impl::end_exchange(const std::functio
   waits.total_s += took;
   waits.longest_s = std::max(waits.longest_s, took);
 
-  auto plan_now = std::make_shared<IslandPlan>(decode_exchange(result.minimum, result.tokens));
+  auto plan_now = std::make_shared<IslandPlan>(decode_exchange(result.minimum, result.tokens, shards));
   const IslandOrders& orders = plan_now->orders;
   if (orders.failed) {
     const std::string why = result.blob.substr(std::min<std::size_t>(1, result.blob.size()));

@@ -56,7 +56,7 @@ Learner::Impl::Impl(LearnerOptions given, std::shared_ptr<ParameterStore> store,
   TransportLimits limits;
   limits.chunk_bytes = kLargestChunk;
   limits.linger_s = options.linger_s;
-  transport = given_transport ? std::move(given_transport) : make_zmq_client(parse_endpoint(options.syncer), limits, read_client_keys(options.keys));
+  transport = given_transport ? std::move(given_transport) : make_zmq_client(options.syncer, limits, read_client_keys(options.keys));
   if (!options.ledger_dir.empty() && (!options.island || options.island->group->rank() == 0)) {
     ledger = LedgerFile::create(options.ledger_dir, id, incarnation, static_cast<std::uint64_t>(pid));
   }
@@ -79,6 +79,7 @@ LearnerCoreOptions Learner::Impl::core_options() {
   result.layout = mover.store().layout();
   result.insisted_settings = options.settings;
   result.endpoint_text = options.syncer;
+  result.shards = shards;
   result.give_up_after_s = options.give_up_after_s;
   result.staging_bytes = options.staging_bytes;
   result.gives_state = options.gives_state;
@@ -95,6 +96,7 @@ PartOptions Learner::Impl::part_options() {
   PartOptions result;
   result.part = options.island->rank.part;
   result.parts = options.island->rank.parts;
+  result.shards = shards;
   result.replica = options.island->rank.replica;
   result.layout = options.island->layout;
   result.held = options.island->held;

@@ -32,7 +32,7 @@ struct IslandMember {
 };
 
 struct LearnerOptions {
-  std::string syncer;                // "host:port"
+  std::string syncer;                // "host:port", or that of every shard in order, separated by commas
   std::string learner_id;            // "" = random, with a notice
   std::string run_id;
   KeyFiles keys;                     // none: the connection is neither encrypted nor authenticated
@@ -89,7 +89,7 @@ class Learner {
   // After one real optimizer step. `interrupted` is polled while lockstep holds (may throw).
   BoundaryResult boundary(const Boundary& event, const std::function<void()>& interrupted = {});
   // `append` puts tensors behind those the store has: they are part of the model from now on, and are synchronised once the
-  // run has them (core/syncer/growth.h). Training thread, between boundaries. Throws ConfigError for an island, and what
+  // run has them (core/syncer/growth.h). Training thread, between boundaries. Throws ConfigError for an island or several shards, and what
   // `append` throws; then nothing has changed.
   void grow(const std::function<void()>& append);
   // After the last step: has the syncer take what is not merged yet, and adopts what that needs, at most `within_s`. close()

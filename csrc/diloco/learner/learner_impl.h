@@ -57,7 +57,7 @@ struct Learner::Impl {
   // Sockets belong to the I/O thread; the queue keeps the core's order whichever thread fed it.
   void route(ConnectChannel& action) { outbox.emplace_back(action); }
   void route(DropChannel& action) {
-    desk.clear();
+    if (action.shard == 0) desk.clear();  // parcels go through the first shard
     outbox.emplace_back(action);
   }
   void route(SendOn& action) { outbox.emplace_back(std::move(action)); }
@@ -128,9 +128,9 @@ struct Learner::Impl {
   template <class E>
   void deliver(const E& event);
   void perform(const ConnectChannel& action);
-  void perform(const DropChannel& action) { transport->disconnect(action.channel); }
+  void perform(const DropChannel& action) { transport->disconnect(in_row(action.shard, action.channel)); }
   // A channel that is gone has its own event; the frame's loss needs no other.
-  void perform(SendOn& action) { static_cast<void>(transport->send(action.channel, std::move(action.frame))); }
+  void perform(SendOn& action) { static_cast<void>(transport->send(in_row(action.shard, action.channel), std::move(action.frame))); }
   Seconds slack() const { return settings().heartbeat_timeout_s / 4; }
 
   // A bug of ours in one event must not end the training process: say so and go on with the next one.
@@ -164,6 +164,7 @@ struct Learner::Impl {
   using Outgoing = std::variant<ConnectChannel, DropChannel, SendOn>;
 
   const LearnerOptions options;
+  const std::uint32_t shards = static_cast<std::uint32_t>(1 + std::ranges::count(options.syncer, ','));
   const pid_t pid = ::getpid();
   const std::string host, id;
   Incarnation incarnation = 0;
@@ -182,7 +183,7 @@ struct Learner::Impl {
   std::optional<RankGroup::Result> seen;   // its result, if that was looked at before the boundary that ends it
   bool plan_known = false;                 // to every rank
   bool finishing = false;                  // no more steps are made
-  SessionId welcome_sent = 0;              // session whose WELCOME the other ranks have
+  std::vector<IslandOrders::Session> welcome_sent;  // as they were when the other ranks were given the last WELCOME
   std::vector<Version> shared;             // newest version given to the replicas, per fragment
   ExchangeWaits waits;
 
@@ -212,7 +213,8 @@ struct Learner::Impl {
   std::uint64_t island_budget = 0;
   Seconds leave_within_s = 0.0;  // of ask_ranks_to_finish()
   bool refused = false, gave_up = false, core_closed = false, closed = false;
-  bool ever_up = false, first_attempt_failed = false, stop_io = false, io_ended = false;
+  std::vector<bool> ever_up = std::vector<bool>(shards);
+  bool first_attempt_failed = false, stop_io = false, io_ended = false;
 
   std::thread io;
 };

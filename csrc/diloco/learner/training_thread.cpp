@@ -165,6 +165,7 @@ bool Learner::Impl::join(Seconds timeout_s, const std::function<void()>& interru
 
 void Learner::Impl::grow(const std::function<void()>& append) {
   if (options.island) throw ConfigError("the ranks of an island cannot add parameters to what is synchronised");
+  if (shards > 1) throw ConfigError("a run with several syncer shards cannot add parameters to what is synchronised");
   finish_copies();
   const std::lock_guard lock(mutex);
   if (closed) throw std::logic_error("grow(): this learner is closed");

@@ -97,6 +97,10 @@ Replayed Replay::take(const std::string& text, bool cosines) {
 
 // Of the syncer: whatever the one before had is gone.
 void Replay::begin_life(const Line& line) {
+  sharded_ = line.json.contains("shard");
+  for (FragmentId p = 0; sharded_ && p < fragments_.size(); ++p) {
+    if (fragments_[p].state) of_other_lives_[p] = fragments_[p].state;
+  }
   settings_ = {};
   for (const auto& [name, value] : line.get<std::map<std::string, std::string>>("settings")) settings_.set(name, value);
   settings_.validate();
@@ -271,7 +275,10 @@ Parallel Replay::parallel() {
 
 std::vector<std::vector<float>> Replay::weights() const {
   std::vector<std::shared_ptr<const FragmentState>> states;
-  for (const Held& fragment : fragments_) states.push_back(fragment.state);
+  for (FragmentId p = 0; p < fragments_.size(); ++p) {
+    const bool own = fragments_[p].state || !sharded_ || !of_other_lives_.contains(p);
+    states.push_back(own ? fragments_[p].state : of_other_lives_.at(p));
+  }
   return weights_by_tensor(layout_, plan_, states);
 }
 

@@ -75,6 +75,8 @@ class Replay {
   Plan plan_;
   std::vector<Held> fragments_;
   std::uint64_t epoch_ = 0;
+  bool sharded_ = false;
+  std::map<FragmentId, std::shared_ptr<const FragmentState>> of_other_lives_;  // the newest; with several shards only
 };
 
 }  // namespace diloco

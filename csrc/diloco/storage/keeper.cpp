@@ -79,7 +79,7 @@ void Keeper::run() {
     const bool last_try = stopping_;
     lock.unlock();
 
-    if (!std::exchange(budget_said, true)) say_budget(*version.model);
+    if (!std::exchange(budget_said, true)) say_budget(*version.model, version.model->plan.fragments[version.fragment].shard);
     std::string error;
     try {
       directory_->save(version.model, version.fragment, version);
@@ -121,8 +121,8 @@ void Keeper::store_ordered(std::unique_lock<std::mutex>& lock) {
   lock.lock();
 }
 
-void Keeper::say_budget(const RunModel& model) {
-  const std::uint64_t budget = directory_->budget_bytes(model), free = directory_->free_bytes();
+void Keeper::say_budget(const RunModel& model, std::uint32_t shard) {
+  const std::uint64_t budget = directory_->budget_bytes(model, shard), free = directory_->free_bytes();
   const bool short_of = free > 0 && free < budget;
   told_.log(short_of ? LogLevel::kWarning : LogLevel::kInfo,
             fmt::format("storage: '{}' takes at most {} bytes, with free space of {} now{}", directory_->path(), budget, free,

@@ -38,7 +38,7 @@ class Keeper {
  private:
   void run();
   void store_ordered(std::unique_lock<std::mutex>& lock);
-  void say_budget(const RunModel& model);
+  void say_budget(const RunModel& model, std::uint32_t shard);
 
   const std::unique_ptr<StateDirectory> directory_;
   const Durability durability_;

@@ -37,13 +37,15 @@ std::optional<std::string> text_of(const std::string& path) {
 }
 
 // Of each fragment the newest version that verifies; the manifest then no longer names newer ones.
-std::shared_ptr<const SavedRun> read_run(const std::string& directory, Manifest& manifest, std::vector<std::string>* damage) {
+std::shared_ptr<const SavedRun> read_run(const std::string& directory, Manifest& manifest, const Wanted& wanted,
+                                         std::vector<std::string>* damage) {
   if (!manifest.model) return nullptr;
   auto run = std::make_shared<SavedRun>();
   run->epoch = manifest.epoch;
   run->model = *manifest.model;
   run->fragments.resize(manifest.fragments.size());
   for (FragmentId p = 0; p < run->fragments.size(); ++p) {
+    if (wanted && !wanted(run->model, p)) continue;
     auto& versions = manifest.fragments[p];
     std::string why;
     while (!versions.empty() && !run->fragments[p]) {
@@ -90,16 +92,6 @@ void check_same_run(const char* what, const std::string& path, const Manifest& m
   }
 }
 
-// The later word counts: an order ends when the syncer is started with another value than the one it was started with then.
-std::map<std::string, std::string> orders_that_hold(const Manifest& manifest, const Settings& settings) {
-  std::map<std::string, std::string> ordered;
-  for (const auto& [name, value] : settings.to_map()) {
-    const auto order = manifest.ordered.find(name), then = manifest.settings.find(name);
-    if (order != manifest.ordered.end() && then != manifest.settings.end() && then->second == value) ordered.insert(*order);
-  }
-  return ordered;
-}
-
 // A file does not know which optimizer it is for. Missing momentum would start at zero without a word.
 void check_outer_state(const std::string& path, const SavedRun& run, const Settings& settings) {
   for (FragmentId p = 0; p < run.fragments.size(); ++p) {
@@ -113,7 +105,7 @@ void check_outer_state(const std::string& path, const SavedRun& run, const Setti
   }
 }
 
-std::optional<ReadState> read_once(const std::string& directory) {
+std::optional<ReadState> read_once(const std::string& directory, const Wanted& wanted) {
   std::vector<std::string> damage;
   bool found = false;
   for (const char* name : {kManifest, kBefore}) {
@@ -122,7 +114,7 @@ std::optional<ReadState> read_once(const std::string& directory) {
     found = true;
     try {
       ReadState state{decode_manifest(*text), nullptr, damage, name == kBefore};
-      state.run = read_run(directory, state.manifest, &state.damage);
+      state.run = read_run(directory, state.manifest, wanted, &state.damage);
       return state;
     } catch (const StorageError& error) {
       damage.push_back(fmt::format("'{}/{}': {}", directory, name, error.what()));
@@ -138,13 +130,28 @@ std::optional<ReadState> read_once(const std::string& directory) {
 
 }  // namespace
 
-std::optional<ReadState> read_state(const std::string& directory) {
+// The later word counts: an order ends when the syncer is started with another value than the one it was started with then.
+std::map<std::string, std::string> orders_that_hold(const Manifest& manifest, const Settings& settings) {
+  std::map<std::string, std::string> ordered;
+  for (const auto& [name, value] : settings.to_map()) {
+    const auto order = manifest.ordered.find(name), then = manifest.settings.find(name);
+    if (order != manifest.ordered.end() && then != manifest.settings.end() && then->second == value) ordered.insert(*order);
+  }
+  return ordered;
+}
+
+void check_usable(const char* what, const std::string& path, const ReadState& state, const Settings& settings) {
+  check_same_run(what, path, state.manifest, settings);
+  if (state.run) check_outer_state(path, *state.run, settings);
+}
+
+std::optional<ReadState> read_state(const std::string& directory, const Wanted& wanted) {
   while (true) {
     const auto manifest = text_of(directory + "/" + kManifest);
     // A file that was removed under our eyes is no damage: whoever owns the directory has newer ones.
     const auto unchanged = [&] { return text_of(directory + "/" + kManifest) == manifest; };
     try {
-      auto state = read_once(directory);
+      auto state = read_once(directory, wanted);
       if (!state || state->damage.empty() || unchanged()) return state;
     } catch (const StorageError&) {
       if (unchanged()) throw;
@@ -152,20 +159,26 @@ std::optional<ReadState> read_state(const std::string& directory) {
   }
 }
 
-Snapshot read_snapshot(const std::string& directory, const Settings& settings) {
+Snapshot read_snapshot(const std::string& directory, const Settings& settings, Shard shard) {
+  Plan plan;
+  const auto own = [&](const RunModel& model, FragmentId p) {
+    if (plan.size() == 0) plan = with_shards(model.plan, shard.count);
+    return plan.fragments[p].shard == shard.index;
+  };
   const auto index = nlohmann::json::parse(text_of(directory + "/" + kSnapshot).value_or(""), nullptr, false);
-  const auto state = index.contains("id") && index["id"].is_string() ? read_state(directory) : std::nullopt;
+  const auto state = index.contains("id") && index["id"].is_string() ? read_state(directory, own) : std::nullopt;
   if (!state) {
     throw StorageError(fmt::format("'{}' is no snapshot: expected a folder that `diloco snapshot` wrote, with {} and {}",
                                    directory, kSnapshot, kManifest));
   }
-  if (!state->damage.empty() || state->before || !state->run || !state->run->whole()) {
+  SavedRun run = state->run ? *state->run : SavedRun{};
+  run.model.plan = plan;
+  if (!state->damage.empty() || state->before || !state->run || !run.whole(shard.index)) {
     throw StorageError(fmt::format("snapshot '{}' is damaged ({}): restore it from a copy, or take an older one", directory,
                                    state->damage.empty() ? "files are missing" : state->damage.front()));
   }
-  check_same_run("snapshot", directory, state->manifest, settings);
-  check_outer_state(directory, *state->run, settings);
-  return {index["id"], *state->run};
+  check_usable("snapshot", directory, *state, settings);
+  return {index["id"], std::move(run)};
 }
 
 StateDirectory::StateDirectory(std::string path, const Settings& settings, Disk& disk)
@@ -179,8 +192,7 @@ StateDirectory::StateDirectory(std::string path, const Settings& settings, Disk&
   if (error) throw StorageError(fmt::format("state directory '{}' cannot be made: {}", path_, error.message()));
   lock_ = std::make_unique<DirectoryLock>(path_);
   if (auto state = read_state(path_)) {
-    check_same_run("state directory", path_, state->manifest, settings);
-    if (state->run) check_outer_state(path_, *state->run, settings);
+    check_usable("state directory", path_, *state, settings);
     ordered_ = orders_that_hold(state->manifest, settings);
     overruled_ = state->manifest.ordered;
     for (const auto& [name, value] : ordered_) overruled_.erase(name);
@@ -280,12 +292,16 @@ void StateDirectory::remove_unnamed() {
   for (const auto& name : unnamed) static_cast<void>(disk_.remove(path_ + "/" + name));
 }
 
-std::uint64_t StateDirectory::budget_bytes(const RunModel& model) const {
+std::uint64_t StateDirectory::budget_bytes(const RunModel& model, std::uint32_t shard) const {
   const std::uint64_t per_parameter = sizeof(float) * (1 + outer_state_floats(outer_options(settings_)));
-  std::uint64_t largest = 0;
-  for (const auto& fragment : model.plan.fragments) largest = std::max(largest, fragment.numel);
+  std::uint64_t largest = 0, all = 0;
+  for (const auto& fragment : model.plan.fragments) {
+    if (fragment.shard != shard) continue;
+    largest = std::max(largest, fragment.numel);
+    all += fragment.numel;
+  }
   // Beside what is kept: the one being written, and the one that only the manifest before names.
-  return per_parameter * (settings_.keep_versions * model.layout.numel() + 2 * largest);
+  return per_parameter * (settings_.keep_versions * all + 2 * largest);
 }
 
 std::uint64_t StateDirectory::free_bytes() const {

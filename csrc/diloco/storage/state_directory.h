@@ -4,6 +4,7 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <memory>
 #include <optional>
 #include <set>
@@ -11,6 +12,7 @@
 #include <vector>
 
 #include "diloco/base/settings.h"
+#include "diloco/base/shard.h"
 #include "diloco/core/saved_run.h"
 #include "diloco/storage/directory_lock.h"
 #include "diloco/storage/disk.h"
@@ -27,7 +29,14 @@ struct ReadState {
 };
 // The newest manifest, and of each fragment the newest version, that verify. nullopt: nothing was ever stored here. Throws
 // StorageError if files are missing or damaged beyond that, ConfigError if they are of a newer format.
-std::optional<ReadState> read_state(const std::string& directory);
+// With `wanted`, only those fragments are read.
+using Wanted = std::function<bool(const RunModel& model, FragmentId fragment)>;
+std::optional<ReadState> read_state(const std::string& directory, const Wanted& wanted = {});
+
+// Throws ConfigError or StorageError unless a syncer with these settings can go on from what was read. `what` names it for people.
+void check_usable(const char* what, const std::string& path, const ReadState& state, const Settings& settings);
+// The stored orders of `diloco ctl set` that hold for a syncer that is started with these settings.
+std::map<std::string, std::string> orders_that_hold(const Manifest& manifest, const Settings& settings);
 
 // The syncer's part of what `diloco snapshot` wrote: such a directory with `snapshot.json` in it, which nobody writes to again.
 struct Snapshot {
@@ -35,7 +44,7 @@ struct Snapshot {
   SavedRun run;
 };
 // Throws StorageError if it is none or anything is damaged, ConfigError if it is of another run than these settings make.
-Snapshot read_snapshot(const std::string& directory, const Settings& settings);
+Snapshot read_snapshot(const std::string& directory, const Settings& settings, Shard shard = {});
 
 // One thread at a time.
 class StateDirectory {
@@ -59,7 +68,7 @@ class StateDirectory {
   // Others may have the directory from now on; nothing is saved any more.
   void release() { lock_.reset(); }
   // Most that the directory takes for such a model, and what the disk has left. 0: not known.
-  std::uint64_t budget_bytes(const RunModel& model) const;
+  std::uint64_t budget_bytes(const RunModel& model, std::uint32_t shard = 0) const;
   std::uint64_t free_bytes() const;
 
  private:

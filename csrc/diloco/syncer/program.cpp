@@ -123,6 +123,9 @@ void describe(CLI::App& app, Arguments& arguments) {
   syncer.bind = "127.0.0.1:29400";
   app.add_option("--bind", syncer.bind, "Address to listen on; port 0 lets the kernel choose [default 127.0.0.1:29400]")
       ->type_name("HOST:PORT");
+  app.add_option_function<std::string>("--shard", [&syncer](const std::string& text) { syncer.shard = parse_shard(text); },
+                                       "Be shard I of N, counted from 0; learners list the N addresses in order [default 0/1]")
+      ->type_name("I/N");
   app.add_flag("--insecure", syncer.insecure, "Allow an address that other machines can reach, without keys");
   app.add_option("--key-file", syncer.key_file, "This syncer's .secret file of `diloco keygen`; connections are then encrypted "
                                                 "[default none]")

@@ -32,6 +32,7 @@
 #include "diloco/syncer/report.h"
 #include "diloco/syncer/workers.h"
 #include "diloco/storage/keeper.h"
+#include "diloco/storage/shard_folders.h"
 
 namespace diloco {
 namespace {
@@ -95,6 +96,8 @@ struct Syncer::Impl {
     std::random_device device;
     random.seed((std::uint64_t{device()} << 32) ^ device());
     core_options.settings = settings;
+    core_options.shard = options.shard.index;
+    core_options.shards = options.shard.count;
     core_options.payload_memory_bytes =
         settings.payload_memory_bytes ? settings.payload_memory_bytes : machine_memory_bytes() / 2;
     expect_log_of_run(options.event_log, settings.run_id);
@@ -118,18 +121,24 @@ struct Syncer::Impl {
   }
 
   void open_state(SyncerCoreOptions& core_options) {
-    auto directory = std::make_unique<StateDirectory>(options.state_dir, options.settings, disk);
+    auto directory = std::make_unique<StateDirectory>(shard_folder(options.state_dir, options.shard), options.settings, disk);
     for (const auto& text : directory->damage()) log(LogLevel::kError, "storage: " + text);
     core_options.keeps_state = true;
-    core_options.saved = directory->take_run();
-    core_options.ordered = directory->ordered();
+    const GatheredRun gathered = gather_run(options.state_dir, options.shard, directory->take_run(), &options.settings);
+    for (const auto& text : gathered.damage) log(LogLevel::kError, "storage: " + text);
+    for (const auto& folder : gathered.taken_from) {
+      log(LogLevel::kInfo, fmt::format("storage: the number of shards has changed, so fragments are taken over from '{}'", folder));
+    }
+    core_options.saved = gathered.run;
+    core_options.ordered = gathered.taken_from.empty() ? directory->ordered() : gathered.ordered;
     for (const auto& [name, value] : directory->overruled()) {
       log(LogLevel::kWarning, fmt::format("the stored order {} = {} no longer holds: this syncer was started with another {} "
                                           "than the last", name, value, name));
     }
     if (core_options.saved) {
       log(LogLevel::kInfo, fmt::format("storage: '{}' has the weights of {} fragments, of epochs up to {}; learners that hold newer "
-                                       "ones bring them back", options.state_dir, core_options.saved->fragments.size(),
+                                       "ones bring them back", directory->path(),
+                                       std::ranges::count(core_options.saved->model.plan.fragments, options.shard.index, &Fragment::shard),
                                        core_options.saved->epoch));
     }
     keeper = std::make_unique<Keeper>(
@@ -143,11 +152,11 @@ struct Syncer::Impl {
   // The command line that began a run from a snapshot also starts its syncer again, later.
   void open_snapshot(SyncerCoreOptions& core_options) {
     const auto stored = core_options.saved;
-    if (stored && stored->whole()) {
+    if (stored && stored->whole(options.shard.index)) {
       return log(LogLevel::kWarning, fmt::format("snapshot '{}' is not used: the run in '{}' goes on. To go back to the snapshot, "
                                                  "give an empty state directory", options.from_snapshot, options.state_dir));
     }
-    Snapshot snapshot = read_snapshot(options.from_snapshot, options.settings);
+    Snapshot snapshot = read_snapshot(options.from_snapshot, options.settings, options.shard);
     if (stored) snapshot.run.epoch = std::max(snapshot.run.epoch, stored->epoch);
     core_options.saved = std::make_shared<SavedRun>(std::move(snapshot.run));
     core_options.from_snapshot = snapshot.id;
@@ -424,6 +433,10 @@ struct Syncer::Impl {
 
 Syncer::Syncer(SyncerOptions options, std::unique_ptr<ServerTransport> transport) {
   options.settings = checked_settings(std::move(options.settings));
+  if (options.shard.count > options.settings.num_fragments) {
+    throw ConfigError(fmt::format("{} shards need at least as many fragments, got num_fragments = {}; raise it, or use fewer shards",
+                                  options.shard.count, options.settings.num_fragments));
+  }
   impl_ = std::make_unique<Impl>(std::move(options), std::move(transport));
 }
 

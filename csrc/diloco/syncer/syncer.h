@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "diloco/base/settings.h"
+#include "diloco/base/shard.h"
 #include "diloco/core/syncer_core.h"
 #include "diloco/merge/merge.h"
 #include "diloco/syncer/capture.h"
@@ -20,6 +21,7 @@ namespace diloco {
 
 struct SyncerOptions {
   Settings settings;
+  Shard shard;
   std::string bind = "127.0.0.1:0";  // kernel-chosen port; endpoint() tells
   bool insecure = false;             // allow a bind off loopback without keys
   std::string key_file, allow_list;  // the syncer's .secret file, and who may connect; both or neither

@@ -8,6 +8,7 @@
 #include <algorithm>
 
 #include "diloco/base/errors.h"
+#include "diloco/base/shard.h"
 #include "diloco/transport/transport.h"
 
 namespace diloco {
@@ -95,6 +96,23 @@ std::vector<std::string> require_ipv4(const std::string& host) {
 }
 
 std::string parse_endpoint(const std::string& text) { return split_endpoint(text).canonical(); }
+
+std::vector<std::string> parse_endpoints(const std::string& list) {
+  std::vector<std::string> endpoints;
+  for (std::size_t begin = 0, end = 0; end < list.size() || endpoints.empty(); begin = end + 1) {
+    end = std::min(list.find(',', begin), list.size());
+    const std::string endpoint = split_remote_endpoint(list.substr(begin, end - begin)).canonical();
+    if (const auto same = std::find(endpoints.begin(), endpoints.end(), endpoint); same != endpoints.end()) {
+      throw ConfigError("the list of shards names " + endpoint + " twice, for shards " + std::to_string(same - endpoints.begin()) +
+                        " and " + std::to_string(endpoints.size()) + "; expected the address of every shard once");
+    }
+    endpoints.push_back(endpoint);
+  }
+  if (endpoints.size() > kMaxShards) {
+    throw ConfigError("expected at most " + std::to_string(kMaxShards) + " addresses of shards, got " + std::to_string(endpoints.size()));
+  }
+  return endpoints;
+}
 
 bool is_loopback_endpoint(const std::string& canonical) {
   const Endpoint endpoint = split_endpoint(canonical);

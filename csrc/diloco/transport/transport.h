@@ -109,13 +109,16 @@ class ClientTransport {
 };
 
 // ZeroMQ (zmq_server.cpp, zmq_client.cpp). Endpoints: "tcp://host:port" or "host:port"; checked and resolved before use. With
-// keys every connection is encrypted, and a server lets in only who is on its allow-list.
+// keys every connection is encrypted, and a server lets in only who is on its allow-list. A client may be given the addresses of
+// several shards as parse_endpoints() reads them; its channels are then numbered by in_row().
 std::unique_ptr<ServerTransport> make_zmq_server(const TransportLimits& limits, const std::optional<ServerKeys>& keys = {});
 std::unique_ptr<ClientTransport> make_zmq_client(const std::string& endpoint, const TransportLimits& limits,
                                                  const std::optional<ClientKeys>& keys = {});
 // Canonical "tcp://host:port" (host may be "*", port 0: for bind only), or ConfigError that suggests the right form ("expected HOST:PORT, for example
 // 127.0.0.1:29400; got 'localhost'").
 std::string parse_endpoint(const std::string& text);
+// The same for a list of addresses to connect to, separated by commas. ConfigError also if one is named twice.
+std::vector<std::string> parse_endpoints(const std::string& list);
 // True if every IPv4 address of the host is in 127/8. A name that does not resolve, and "*", are not loopback.
 bool is_loopback_endpoint(const std::string& canonical);
 std::string zmq_version_text();  // "4.3.4 (curve)"

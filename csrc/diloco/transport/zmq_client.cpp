@@ -1,5 +1,4 @@
 #include <algorithm>
-#include <array>
 
 #include "diloco/base/clock.h"
 #include "diloco/base/errors.h"
@@ -15,8 +14,23 @@ using namespace zmq_detail;
 constexpr Seconds kConnectTimeout = 5.0;
 constexpr Seconds kProbeLimit = 1.0;  // what the other side speaks, once a handshake has failed
 
+struct Remote {
+  std::string endpoint, address;
+  std::uint16_t port = 0;
+};
+
+std::vector<Remote> remotes_of(const std::string& list) {
+  std::vector<Remote> remotes;
+  for (const std::string& endpoint : parse_endpoints(list)) {
+    const Endpoint split = split_endpoint(endpoint);
+    remotes.push_back({endpoint, require_ipv4(split.host).front(), split.port});
+  }
+  return remotes;
+}
+
 // One connection: a DEALER that connects once and is thrown away when that ends.
 struct Line {
+  const Remote* remote = nullptr;
   Socket socket;
   Monitor monitor;
   TimePoint started = 0;
@@ -31,11 +45,7 @@ struct Line {
 class Client {
  public:
   Client(const std::string& endpoint, const TransportLimits& limits, const std::optional<ClientKeys>& keys)
-      : remote_(split_remote_endpoint(endpoint)),
-        endpoint_(remote_.canonical()),
-        address_(require_ipv4(remote_.host).front()),
-        limits_(limits),
-        keys_(keys) {}
+      : remotes_(remotes_of(endpoint)), limits_(limits), keys_(keys), lines_(remotes_.size() * kChannels) {}
 
   void connect(Channel channel);
   void disconnect(Channel channel) { line(channel) = close_line(std::move(line(channel)), limits_.linger_s); }
@@ -61,12 +71,11 @@ class Client {
   void explain(Line& line, const std::string& mechanism) const;
   bool drain_frames(Line& line, Channel channel, std::vector<TransportEvent>* events);
 
-  const Endpoint remote_;
-  const std::string endpoint_, address_;
+  const std::vector<Remote> remotes_;  // by shard
   const TransportLimits limits_;
   const std::optional<ClientKeys> keys_;
   Context context_;
-  std::array<Line, kChannels> lines_;  // by channel
+  std::vector<Line> lines_;  // by channel
   Waker waker_;
   TransportCounters counters_;
   bool closed_ = false;
@@ -76,12 +85,13 @@ void Client::connect(Channel channel) {
   if (closed_) return;
   disconnect(channel);
   Line& fresh = line(channel);
+  fresh.remote = &remotes_.at(shard_in(channel));
   fresh.started = monotonic_now();
   try {
     open(fresh);
   } catch (const TransportError& error) {
     fresh.ended = true;
-    fresh.why = "cannot connect to " + endpoint_ + ": " + error.what();
+    fresh.why = "cannot connect to " + fresh.remote->endpoint + ": " + error.what();
   }
 }
 
@@ -105,7 +115,7 @@ void Client::open(Line& fresh) {
                           ZMQ_EVENT_CONNECTED | ZMQ_EVENT_CLOSED | ZMQ_EVENT_DISCONNECTED |
                               ZMQ_EVENT_HANDSHAKE_SUCCEEDED | ZMQ_EVENT_HANDSHAKE_FAILED_NO_DETAIL |
                               ZMQ_EVENT_HANDSHAKE_FAILED_PROTOCOL | ZMQ_EVENT_HANDSHAKE_FAILED_AUTH);
-  if (zmq_connect(fresh.socket.get(), endpoint_.c_str()) != 0) throw TransportError(error_text());
+  if (zmq_connect(fresh.socket.get(), fresh.remote->endpoint.c_str()) != 0) throw TransportError(error_text());
 }
 
 void Client::poll(Seconds timeout, std::vector<TransportEvent>* events) {
@@ -113,7 +123,7 @@ void Client::poll(Seconds timeout, std::vector<TransportEvent>* events) {
   const std::size_t before = events->size();
   for (;;) {
     const TimePoint now = monotonic_now();
-    for (std::size_t i = 0; i < kChannels; ++i) serve(static_cast<Channel>(i), now, events);
+    for (std::size_t i = 0; i < lines_.size(); ++i) serve(static_cast<Channel>(i), now, events);
     if (events->size() > before || waker_.take() || now >= until) return;
 
     std::vector<zmq_pollitem_t> items = {{nullptr, waker_.fd(), ZMQ_POLLIN, 0}};
@@ -148,7 +158,7 @@ void Client::serve(Channel channel, TimePoint now, std::vector<TransportEvent>* 
   if (one.connected && !drain_frames(one, channel, events)) return;
   if (!one.connected && !one.ended && now >= one.started + connect_limit()) {
     one.ended = true;
-    one.why = "no answer from " + endpoint_;
+    one.why = "no answer from " + one.remote->endpoint;
   }
   if (!one.ended) return;
   events->emplace_back(Disconnected{channel, one.why, one.refused});
@@ -168,18 +178,18 @@ void Client::drain_monitor(Line& line, Channel channel, std::vector<TransportEve
       events->emplace_back(Connected{channel});
     } else if (event->event == ZMQ_EVENT_HANDSHAKE_FAILED_AUTH) {
       line.refused = true;
-      end("the key " + (keys_ ? keys_->own.open : "") + " is not on the allow-list of the syncer at " + endpoint_ +
+      end("the key " + (keys_ ? keys_->own.open : "") + " is not on the allow-list of the syncer at " + line.remote->endpoint +
           "; have its .public file added there");
     } else if (is_handshake_failure(event->event)) {
       if (!line.ended) ask_why(line);
-      end("the handshake with " + endpoint_ + " failed: not a syncer, or one that is overloaded");
+      end("the handshake with " + line.remote->endpoint + " failed: not a syncer, or one that is overloaded");
     } else if (event->event == ZMQ_EVENT_CLOSED && !line.tcp) {
       const bool quick = monotonic_now() < line.started + kConnectTimeout;
-      end(quick ? "connection refused: nothing listens at " + endpoint_ + ", or it cannot be reached"
-                : "no answer from " + endpoint_ + " within 5 s");
+      end(quick ? "connection refused: nothing listens at " + line.remote->endpoint + ", or it cannot be reached"
+                : "no answer from " + line.remote->endpoint + " within 5 s");
     } else if (event->event == ZMQ_EVENT_DISCONNECTED) {
-      end(line.connected ? "connection to " + endpoint_ + " was closed by the other side or lost"
-                         : endpoint_ + " closed the connection during the handshake");
+      end(line.connected ? "connection to " + line.remote->endpoint + " was closed by the other side or lost"
+                         : line.remote->endpoint + " closed the connection during the handshake");
     }
   }
 }
@@ -190,7 +200,7 @@ void Client::ask_why(Line& line) {
   const TimePoint now = monotonic_now();
   if (!line.tcp || now >= *line.tcp + 0.9 * limits_.first_frame_deadline_s) return;
   const TimePoint deadline = std::min(now + kProbeLimit, line.started + connect_limit());
-  line.probe = std::make_unique<GreetingProbe>(address_, remote_.port, deadline);
+  line.probe = std::make_unique<GreetingProbe>(line.remote->address, line.remote->port, deadline);
   if (line.probe->fd() < 0) line.probe.reset();
 }
 
@@ -199,13 +209,13 @@ void Client::explain(Line& line, const std::string& mechanism) const {
   line.refused = with_keys || (keys_ && mechanism == "NULL");
   if (!line.refused) return;
   if (!keys_) {
-    line.why = "the syncer at " + endpoint_ + " wants keys, and none were given here: expected key_file and syncer_key_file "
+    line.why = "the syncer at " + line.remote->endpoint + " wants keys, and none were given here: expected key_file and syncer_key_file "
                "(DILOCO_KEY_FILE, DILOCO_SYNCER_KEY_FILE)";
   } else if (with_keys) {
-    line.why = "wrong server key: the syncer at " + endpoint_ + " has another one than " + keys_->syncer + "; expected its .public "
+    line.why = "wrong server key: the syncer at " + line.remote->endpoint + " has another one than " + keys_->syncer + "; expected its .public "
                "file as syncer_key_file";
   } else {
-    line.why = "keys were given here, and the syncer at " + endpoint_ + " speaks without: start it with --key-file and "
+    line.why = "keys were given here, and the syncer at " + line.remote->endpoint + " speaks without: start it with --key-file and "
                "--allow-list, or leave the keys out where everybody on the way is trusted";
   }
 }
@@ -221,7 +231,7 @@ bool Client::drain_frames(Line& line, Channel channel, std::vector<TransportEven
     if (!header) {
       ++counters_.malformed;
       line.ended = true;
-      line.why = "malformed frame from " + endpoint_ + ": " + why;
+      line.why = "malformed frame from " + line.remote->endpoint + ": " + why;
       return true;
     }
     const auto payload = received.payload_bytes();
@@ -247,7 +257,7 @@ bool Client::send(Channel channel, OutFrame frame) {
 void Client::close() {
   if (closed_) return;
   closed_ = true;
-  for (std::size_t i = 0; i < kChannels; ++i) disconnect(static_cast<Channel>(i));
+  for (std::size_t i = 0; i < lines_.size(); ++i) disconnect(static_cast<Channel>(i));
   context_.terminate();
 }
 

@@ -37,6 +37,12 @@ std::map<std::string, std::string> read_settings(const Map& map, const char* key
   return out;
 }
 
+std::vector<std::uint64_t> read_uints(const Map& map, const char* key) {
+  std::vector<std::uint64_t> out;
+  map.each(key, [&](const json& v, const std::string& what) { out.push_back(as_uint(v, what)); });
+  return out;
+}
+
 json version_json(const Version& v) { return json::array({v.epoch, v.n}); }
 
 std::string pack(const json& body) {

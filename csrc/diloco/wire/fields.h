@@ -92,6 +92,7 @@ std::optional<T> decode_map(Bytes bytes, std::string* why, const char* message, 
   }
 }
 
+std::vector<std::uint64_t> read_uints(const Map& map, const char* key);
 std::map<std::string, std::string> read_settings(const Map& map, const char* key);
 
 json version_json(const Version& v);

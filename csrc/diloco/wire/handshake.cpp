@@ -21,12 +21,6 @@ std::vector<Version> read_versions(const Map& map, const char* key) {
   return out;
 }
 
-std::vector<std::uint64_t> read_uints(const Map& map, const char* key) {
-  std::vector<std::uint64_t> out;
-  map.each(key, [&](const json& v, const std::string& what) { out.push_back(as_uint(v, what)); });
-  return out;
-}
-
 json layout_json(const Layout& layout) {
   json tensors = json::array();
   for (const TensorSpec& t : layout.tensors) {
@@ -166,6 +160,24 @@ Part read_part(const Map& map, const char* key) {
   return part;
 }
 
+json card_json(const ShardCard& card) {
+  return {{"life", card.life},
+          {"uptime_s", card.uptime_s},
+          {"outer_steps", card.outer_steps},
+          {"siblings", card.siblings},
+          {"siblings_age_s", card.siblings_age_s},
+          {"ordered", card.ordered}};
+}
+
+ShardCard read_card(const Map& map) {
+  return {map.uint("life"),
+          map.number("uptime_s"),
+          map.uint("outer_steps"),
+          read_uints(map, "siblings"),
+          map.number("siblings_age_s"),
+          read_settings(map, "ordered")};
+}
+
 }  // namespace
 
 // ---- HELLO ----
@@ -189,6 +201,7 @@ std::string encode(const Hello& m) {
              {"codecs", m.codecs}});
   if (!m.grown_from.empty()) body["grown_from"] = m.grown_from;
   if (!m.digests.empty()) body["digests"] = m.digests;
+  if (m.shards > 1) body["shards"] = m.shards;
   if (m.can_finish) body["can_finish"] = true;
   if (m.gives_state) body["gives_state"] = true;
   if (m.ranks > 1) {
@@ -226,6 +239,7 @@ std::optional<Hello> decode_hello(Bytes bytes, std::string* why) {
     m.downlink_credit = map.uint("downlink_credit");
     if (map.has("codecs")) m.codecs = map.text("codecs", kMaxShort);
     if (map.has("grown_from")) m.grown_from = read_growth(map, "grown_from", m.layout);
+    if (map.has("shards")) m.shards = map.u32("shards");
     if (map.has("can_finish")) m.can_finish = map.boolean("can_finish");
     if (map.has("gives_state")) m.gives_state = map.boolean("gives_state");
     if (!map.has("ranks")) return;
@@ -261,6 +275,7 @@ std::string encode(const Welcome& m) {
              {"merged_to", m.merged_to},
              {"held", held}});
   if (!m.grown_from.empty()) body["grown_from"] = m.grown_from;
+  if (m.card.life != 0) body["card"] = card_json(m.card);
   return pack(body);
 }
 
@@ -280,6 +295,7 @@ std::optional<Welcome> decode_welcome(Bytes bytes, std::string* why) {
     require_same_length("versions", m.versions.size(), m.plan.fragments.size());
     m.merged_to = read_uints(map, "merged_to");
     require_same_length("merged_to", m.merged_to.size(), m.plan.fragments.size());
+    if (map.has("card")) m.card = read_card(Map(map.at("card"), "card"));
     map.each("held", [&](const json& row, const std::string& what) {
       if (!row.is_array() || row.size() != 2) throw Refused(what + " must be [fragment, to]");
       const auto fragment = as_uint(row[0], what, m.plan.fragments.size() - 1);

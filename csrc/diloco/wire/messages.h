@@ -53,6 +53,7 @@ struct Hello {
   Clock clock = 0;
   std::uint64_t downlink_credit = 0;             // bytes the syncer may send before the first CREDIT
   std::string codecs = "f32 bf16";               // names of those it knows, with spaces between; what it is without the key
+  std::uint32_t shards = 1;                      // addresses in the learner's list; not on the wire if 1
   bool can_finish = false;                       // may be sent FINISH; without the key it does not know it
   bool gives_state = false;                      // may be sent DONOR_REQUEST; the same
   // An island: processes that train one copy of the model together. Its leader says HELLO for all; part 0 is the leader's.
@@ -67,6 +68,16 @@ struct Lane {
   Part part;
 };
 
+// What a shard says of itself, so that a learner can tell whether the shards of its list are those of one run.
+struct ShardCard {
+  std::uint64_t life = 0;  // random; 0: the syncer has one shard, and nothing of this is on the wire
+  Seconds uptime_s = 0.0;
+  std::uint64_t outer_steps = 0;        // that all its fragments have had
+  std::vector<std::uint64_t> siblings;  // by shard: the lives that the last learner to say so was connected to; or empty
+  Seconds siblings_age_s = 0.0;
+  std::map<std::string, std::string> ordered;  // the settings that `diloco ctl` has changed
+};
+
 struct Welcome {
   std::uint64_t lane_token = 0;
   // The run's, as far as this learner's model has it: its first tensors. Indices in `plan` are into this one.
@@ -79,6 +90,7 @@ struct Welcome {
   // (fragment, to) of every contribution of this incarnation that is still held here: all others that were sent in
   // earlier sessions of this syncer will never be merged.
   std::vector<std::pair<FragmentId, std::uint64_t>> held;
+  ShardCard card = {};
 };
 
 // The one refusal that is not final: the learner trains on and tries again.
@@ -107,6 +119,7 @@ struct Heartbeat {
   // Learner -> syncer only: totals so far, summed over fragments.
   std::map<std::string, std::uint64_t> discarded;
   double lr = 0.0;  // of its inner optimizer; 0 = not known
+  std::vector<std::uint64_t> siblings = {};  // as in ShardCard, while it is connected to all of several shards
 };
 
 struct Arm {

@@ -149,7 +149,11 @@ std::optional<Step> decode_step(Bytes bytes, std::string* why) {
 
 namespace {
 
-std::string pack_heartbeat(const Heartbeat& m) { return pack(map_of({{"probe", m.probe}, {"discarded", m.discarded}, {"lr", m.lr}})); }
+std::string pack_heartbeat(const Heartbeat& m) {
+  json body = map_of({{"probe", m.probe}, {"discarded", m.discarded}, {"lr", m.lr}});
+  if (!m.siblings.empty()) body["siblings"] = m.siblings;
+  return pack(body);
+}
 
 // Most heartbeats say nothing. Never destroyed: I/O threads may outlive the statics.
 const std::string& plain_heartbeat() {
@@ -159,7 +163,9 @@ const std::string& plain_heartbeat() {
 
 }  // namespace
 
-std::string encode(const Heartbeat& m) { return m.probe || !m.discarded.empty() || m.lr != 0.0 ? pack_heartbeat(m) : plain_heartbeat(); }
+std::string encode(const Heartbeat& m) {
+  return m.probe || !m.discarded.empty() || m.lr != 0.0 || !m.siblings.empty() ? pack_heartbeat(m) : plain_heartbeat();
+}
 
 std::optional<Heartbeat> decode_heartbeat(Bytes bytes, std::string* why) {
   if (bytes.empty() || std::ranges::equal(bytes, std::as_bytes(std::span(plain_heartbeat())))) return Heartbeat{};
@@ -172,6 +178,7 @@ std::optional<Heartbeat> decode_heartbeat(Bytes bytes, std::string* why) {
       m.discarded[reason] = as_uint(tokens, "discarded." + reason);
     }
     m.lr = map.number("lr");
+    if (map.has("siblings")) m.siblings = read_uints(map, "siblings");
   });
 }
 

@@ -24,8 +24,7 @@ IslandPlan plan_of(const std::vector<std::vector<std::int64_t>>& ranks) {
 TEST(IslandExchange, GivesTheLeadersOrdersToAll) {
   IslandOrders orders;
   orders.incarnation = 0xfedcba9876543210;
-  orders.session = 0x8000000000000001;
-  orders.lane_token = 0xffffffffffffffff;
+  orders.sessions = {{0x8000000000000001, 0xffffffffffffffff}};
   orders.more = true;
   orders.fragments.resize(2);
   FragmentOrder& first = orders.fragments[0];
@@ -45,8 +44,7 @@ TEST(IslandExchange, GivesTheLeadersOrdersToAll) {
   EXPECT_EQ(leader.size(), exchange_length(2));
   const IslandPlan plan = plan_of({leader, other});
   EXPECT_EQ(plan.orders.incarnation, orders.incarnation);
-  EXPECT_EQ(plan.orders.session, orders.session);
-  EXPECT_EQ(plan.orders.lane_token, orders.lane_token);
+  EXPECT_EQ(plan.orders.sessions, orders.sessions);
   EXPECT_TRUE(plan.orders.more);
   EXPECT_FALSE(plan.orders.failed);
   ASSERT_EQ(plan.orders.fragments.size(), 2u);

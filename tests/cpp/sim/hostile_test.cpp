@@ -294,22 +294,6 @@ TEST_F(HostileIsland, IsAskedForOnePartEachAndMergedWhenAllAreIn) {
   EXPECT_TRUE(cuts.empty());
 }
 
-TEST_F(HostileIsland, OfSeveralPartsIsRefusedWhereLearnersHaveSeveralLanes) {
-  settings.lanes = 4;
-  make();
-  Hello hello;
-  hello.learner_id = "island";
-  hello.layout = layout;
-  hello.ranks = hello.parts = 2;
-  for (const auto& tensor : layout.tensors) hello.part.push_back(half(tensor, 0));
-  frame(10, header_of(MessageType::kHello, 1), encode(hello));
-  const OutFrame* reject = last(10, MessageType::kReject);
-  ASSERT_NE(reject, nullptr);
-  EXPECT_NE(reject->body.find("lanes = 4 is for learners of one part, and 'island' is an island of 2 parts, each with a "
-                              "connection of its own: set lanes = 1"),
-            std::string::npos);
-}
-
 TEST_F(Hostile, ALearnerIsNotAskedBeforeAllItsLanesAreThereAndALaneIsBoundOnce) {
   settings.lanes = 2;
   make();

@@ -46,12 +46,12 @@ TEST_F(ShardRefusal, OtherPlans) {
 
 TEST_F(ShardRefusal, AnotherNumberOfShards) {
   hooks.change_shard = [](std::uint32_t, SyncerCoreOptions& options) { options.shards = 3; };
-  expect_end("of syncer shard 2; 2 shard(s) are known here");
+  expect_end("this is syncer shard 0 of 3, the learner takes it for shard 0 of 2");
 }
 
 TEST_F(ShardRefusal, FewerShards) {
   hooks.change_shard = [](std::uint32_t, SyncerCoreOptions& options) { options.shards = 1, options.shard = 0; };
-  expect_end("syncer shard 1 of the 2 known here has no fragment");
+  expect_end("this is syncer shard 0 of 1, the learner takes it for shard 0 of 2");
 }
 
 TEST_F(ShardRefusal, ShardsInTheWrongOrder) {
@@ -89,6 +89,16 @@ TEST_F(ShardRefusal, NotWhenAllComeBackWithThem) {
   EXPECT_TRUE(ends(run).empty()) << ends(run)[0];
   EXPECT_EQ(run.learner(0)->stats().state, "training");
   EXPECT_EQ(run.learner(0)->settings().grace_gamma, 0.5);
+}
+
+TEST_F(ShardRefusal, NotForAnOrderThatHasReachedOneShardSoFar) {
+  Cluster& run = start();
+  run.run_until(20.0);
+  ASSERT_TRUE(run.give_order({"first", Order::kSet, {{"outer_lr", "0.5"}}, {}, 0.0}, 0).done);
+  run.start_learner(0);
+  run.run_until(30.0);
+  EXPECT_EQ(ends(run), std::vector<std::string>{});
+  EXPECT_EQ(run.learner(0)->stats().state, "training");
 }
 
 TEST_F(ShardRefusal, AShardThatComesBackWithAnotherPlan) {

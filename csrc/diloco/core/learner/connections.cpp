@@ -5,6 +5,8 @@
 #include <algorithm>
 #include <utility>
 
+#include "diloco/core/learner/shard_check.h"
+
 namespace diloco::learner_core {
 
 void Connections::on_channel_up(ShardLink& link, Channel channel) {
@@ -66,6 +68,14 @@ void Connections::on_welcome(ShardLink& link, const Header& header, Bytes payloa
   link.session = header.session;
   link.epoch = link.session_epoch = header.epoch;
   link.lane_token = welcome->lane_token;
+  if (links_.size() > 1) link.settings = from_syncer.to_map();
+  link.card = welcome->card;
+  link.card_at = now();
+  if (!std::ranges::all_of(links_, &ShardLink::ever_joined)) {
+    if (auto text = foreign_shard(links_, from_syncer.heartbeat_interval_s); !text.empty()) return refuse({"shard", std::move(text)});
+    if (auto text = untrained_shard(links_); !text.empty() && !std::exchange(said_untrained_, true))
+      log(LogLevel::kWarning, std::move(text));
+  }
   context().hear_progress({header.others_tokens, header.run_clock});
   context().set_settings(from_syncer);
   fragments_.take_plan(*welcome);
@@ -184,6 +194,7 @@ void Connections::say_hello(ShardLink& link) {
   hello.steps = steps();
   hello.clock = clock();
   hello.downlink_credit = settings().transfer_window_bytes();
+  hello.shards = options().shards;
   hello.can_finish = true;
   hello.gives_state = options().gives_state;
   if (island()) {
@@ -232,9 +243,9 @@ std::string Connections::welcome_difference(const ShardLink& link, const Welcome
   for (const auto& other : links_) {
     if (other.session == 0) continue;
     for (const auto& [name, value] : theirs.to_map()) {
-      if (const auto ours = settings().get(name); ours != value) {
-        return fmt::format("{} have different settings: {} = {} and {}; {}", names(other), name, ours, value, kDo);
-      }
+      // An order of `diloco ctl` reaches the shards one by one.
+      if (other.card.ordered.contains(name) || welcome.card.ordered.contains(name) || other.settings.at(name) == value) continue;
+      return fmt::format("{} have different settings: {} = {} and {}; {}", names(other), name, other.settings.at(name), value, kDo);
     }
   }
   return {};
@@ -284,6 +295,7 @@ void Connections::beat(ShardLink& link) {
   link.liveness.said(now());
   Heartbeat beat;
   beat.lr = counters().lr;
+  beat.siblings = siblings_of(links_);
   beat.discarded = link.discarded;
   links_.send(link, Channel::kControl, MessageType::kHeartbeat, encode(beat));
   if (!link.up()) return;

@@ -32,6 +32,7 @@ class Connections : Component {
   void leave();
 
   std::string welcome_body_;  // of the last one, for the other ranks of an island
+  bool said_untrained_ = false;
 };
 
 }  // namespace diloco::learner_core

@@ -6,10 +6,9 @@ namespace diloco::learner_core {
 
 IslandOrders IslandLead::orders(bool plan_known) {
   IslandOrders out;
-  const ShardLink& link = links_.front();
   out.incarnation = options().incarnation;
-  out.session = link.session;
-  out.lane_token = link.session == 0 ? 0 : link.lane_token;
+  out.sessions.clear();
+  for (const ShardLink& link : links_) out.sessions.push_back({link.session, link.session == 0 ? 0 : link.lane_token});
   out.progress = context().progress();
   out.max_tokens = settings().max_tokens;
   if (!plan_known || !model_.plan()) return out;

@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <string_view>
 #include <utility>
 
 namespace diloco::learner_core {
@@ -18,7 +19,9 @@ bool LinkTable::serves(const ShardLink& link, FragmentId p) const { return owns(
 // "syncer at tcp://127.0.0.1:29400", with the shard if there are several.
 std::string LinkTable::name_of(const ShardLink& link) const {
   if (links_.size() == 1) return "syncer at " + options().endpoint_text;
-  return fmt::format("shard {} of the syncer at {}", link.shard, options().endpoint_text);
+  std::string_view rest = options().endpoint_text;
+  for (std::uint32_t shard = 0; shard < link.shard; ++shard) rest.remove_prefix(rest.find(',') + 1);  // npos + 1 is 0
+  return fmt::format("shard {} of the syncer at {}", link.shard, rest.substr(0, rest.find(',')));
 }
 
 Header LinkTable::header_template(const ShardLink& link) const {
@@ -42,6 +45,7 @@ void LinkTable::send(ShardLink& link, Channel channel, MessageType type, std::st
   frame.header.total = total;
   frame.header.transfer = transfer;
   frame.header.flags = flags;
+  if (type == MessageType::kFinish && links_.size() > 1) frame.header.others_tokens = counters().others.tokens;
   if (channel != Channel::kControl) frame.header.lane = lane_of(channel);
   frame.body = std::move(body);
   emit(SendOn{channel, std::move(frame), link.shard});

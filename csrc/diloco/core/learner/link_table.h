@@ -32,10 +32,13 @@ struct ShardLink {
   std::uint64_t lane_token = 0;
   std::uint16_t lanes = 1;  // of the last WELCOME
   std::uint16_t lanes_up = 0;
-  bool let_go = false;                 // FINISH_ACK has come
-  std::optional<std::string> settled;  // and the one that ends a stay: why work is not merged; "" if all is
-  std::uint64_t epoch = 0;             // of this shard, the highest seen
-  std::uint64_t session_epoch = 0;     // of the last WELCOME
+  bool let_go = false;                          // FINISH_ACK has come
+  std::optional<std::string> settled;           // and the one that ends a stay: why work is not merged; "" if all is
+  std::uint64_t epoch = 0;                      // of this shard, the highest seen
+  std::uint64_t session_epoch = 0;              // of the last WELCOME
+  std::map<std::string, std::string> settings;  // the same, if there are several shards
+  ShardCard card;                               // the same
+  TimePoint card_at = 0.0;
   Liveness liveness;
   BulkLink bulk;
   std::vector<Adopted> unreported;                 // of the shard's fragments

@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <limits>
 #include <utility>
 
 #include "diloco/core/admission.h"
@@ -45,17 +46,17 @@ void Admission::on_hello(const FrameEvent& frame) {
                               "on both sides",
                               kProtocolVersion, header.protocol));
   }
-  if (header.shard != options().shard) {
-    return reject(peer, "shard",
-                  fmt::format("this is syncer shard {} of {}, the learner takes it for shard {}; its list "
-                              "of addresses must name the shards in order",
-                              options().shard, options().shards, header.shard));
-  }
   std::string why;
   const auto hello = decode_hello(frame.payload, &why);
   if (!hello) return reject(peer, "malformed", "HELLO: " + why);
   if (hello->role != Role::kLearner) {
     return reject(peer, "role", "only the role 'learner' is spoken; 'operator' and 'monitor' are reserved");
+  }
+  if (header.shard != options().shard || hello->shards != options().shards) {
+    return reject(peer, "shard",
+                  fmt::format("this is syncer shard {} of {}, the learner takes it for shard {} of {}; its list of addresses must name "
+                              "every shard once, in the order of their --shard",
+                              options().shard, options().shards, header.shard, hello->shards));
   }
   if (!may_be(frame.admitted_as, hello->learner_id)) {
     return reject(peer, "key",
@@ -192,12 +193,6 @@ TimePoint Admission::probes_end_at() const {
 }
 
 void Admission::admit(PeerId peer, const Header& header, const Hello& hello) {
-  if (hello.parts > 1 && settings().lanes > 1) {
-    return reject(peer, "lanes",
-                  fmt::format("lanes = {} is for learners of one part, and '{}' is an island of {} parts, each "
-                              "with a connection of its own: set lanes = 1",
-                              settings().lanes, hello.learner_id, hello.parts));
-  }
   std::size_t ranks = hello.parts;  // those of an island with a connection count as one learner each
   for (const auto& [id, session] : sessions_.all()) ranks += session.control != 0 ? session.lanes.size() : 0;
   if (ranks > settings().max_learners) {
@@ -309,6 +304,7 @@ void Admission::greet(PeerId peer, Session& session, const Growth::Fit& fits) {
     welcome.versions.push_back(fragments_[p].state ? fragments_[p].state->version : Version{});
     welcome.merged_to.push_back(account.merged_to[p]);
   }
+  if (options().shards > 1) welcome.card = card();
   session.welcomed_at = welcome.versions;
   rounds_.for_each_held([&](const Contribution& held) {
     if (held.incarnation == account.incarnation && session.has(held.begin.fragment)) {
@@ -330,6 +326,21 @@ void Admission::greet(PeerId peer, Session& session, const Growth::Fit& fits) {
                                      account.learner, settings().get("downlink_dtype")));
   }
   bootstrap_.maybe_recover(session);
+}
+
+ShardCard Admission::card() {
+  if (life_ == 0) life_ = options().random() | 1;
+  ShardCard card{life_, context().uptime(), std::numeric_limits<std::uint64_t>::max(), {}, 0.0, orders_.ordered_settings()};
+  for (FragmentId p = 0; p < fragments_.size(); ++p) {
+    const auto state = fragments_.newest(p);
+    if (fragments_.owns(p)) card.outer_steps = std::min(card.outer_steps, state ? state->version.n : 0);
+  }
+  const Session* last = nullptr;
+  for (const Session& session : sessions_.live()) {
+    if (!session.siblings.empty() && (!last || session.siblings_at > last->siblings_at)) last = &session;
+  }
+  if (last) card.siblings = last->siblings, card.siblings_age_s = now() - last->siblings_at;
+  return card;
 }
 
 void Admission::bump_epoch(std::uint64_t at_least) {

@@ -41,6 +41,7 @@ class Admission : Component {
   void admit(PeerId peer, const Header& header, const Hello& hello);
   Session& open_session(PeerId peer, const Header& header, const Hello& hello, Growth::Fit& fits);
   void greet(PeerId peer, Session& session, const Growth::Fit& fits);
+  ShardCard card();
   void bump_epoch(std::uint64_t at_least);
   void forget_run();
   void bind_part(Session& session, BulkLane& lane, const Part& part);
@@ -53,6 +54,7 @@ class Admission : Component {
   Verdicts& verdicts_;
   PayloadMemory& memory_;
   std::map<PeerId, PendingHello> pending_hellos_;
+  std::uint64_t life_ = 0;  // as in ShardCard
 };
 
 }  // namespace diloco::syncer_core

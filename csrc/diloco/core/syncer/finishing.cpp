@@ -11,6 +11,10 @@ namespace diloco::syncer_core {
 void Finishing::on_finish(Session& session, const Header& header) {
   session.account->finished = true;
   session.rest.emplace();
+  // Another shard may have heard more of a learner that was killed. All shards must find the budget spent if the learners do.
+  if (const std::uint64_t known = context().tokens_of_others(session); options().shards > 1 && header.others_tokens > known) {
+    context().progress().add(header.others_tokens - known);
+  }
   if ((header.flags & kFinishStays) != 0) session.stay = {now(), static_cast<double>(header.offset) / 1000.0};
   for (FragmentId p = 0; p < session.fragments() && !budget_.ended(); ++p) {
     if (fragments_.owns(p)) session.rest->insert(p);

@@ -29,7 +29,9 @@ std::vector<SyncerAction> Machine::handle(const SyncerEvent& event, TimePoint ti
   context().set_time(time);
   pacer_.begin_event();
   if (context().start()) {
-    record(nlohmann::json{{"event", "start"}, {"epoch", epoch()}, {"settings", settings().to_map()}});
+    nlohmann::json start{{"event", "start"}, {"epoch", epoch()}, {"settings", settings().to_map()}};
+    if (options().shards > 1) start["shard"] = {options().shard, options().shards};
+    record(std::move(start));
     orders_.obey_stored_orders();
     say_gains();
     if (fragments_.layout()) fragments_.announce_layout();  // that of an earlier life

@@ -39,6 +39,8 @@ void Presence::on_step(Session& session, const Step& step) {
 
 void Presence::on_heartbeat(Session& session, const Heartbeat& heartbeat) {
   session.account->discarded = heartbeat.discarded;
+  session.siblings = heartbeat.siblings.size() == options().shards ? heartbeat.siblings : std::vector<std::uint64_t>();
+  session.siblings_at = now();
   session.lr = heartbeat.lr;
   check_lr(session);
   if (heartbeat.probe) send(session.control, MessageType::kHeartbeat, &session, encode(Heartbeat{}));
@@ -104,7 +106,9 @@ void Presence::serve_lanes(Session& session, std::string* silent) {
       *silent = fmt::format("part {} silent", part);
     } else if (lane.liveness.must_speak(now())) {
       lane.liveness.said(now());
-      send(lane.first(), MessageType::kHeartbeat, &session, encode(Heartbeat{}));
+      for (const PeerId peer : lane.peers) {
+        if (peer != 0) send(peer, MessageType::kHeartbeat, &session, encode(Heartbeat{}));
+      }
     }
   }
 }

@@ -13,6 +13,7 @@ Round* RoundTable::find(std::uint64_t id) {
 }
 
 Round& RoundTable::add(FragmentId p, Clock clock, TimePoint opened) {
+  while ((next_round_ - 1) % options().shards != options().shard) ++next_round_;  // no two shards use the same number
   Round& round = rounds_[next_round_];
   round.id = next_round_++;
   round.fragment = p;

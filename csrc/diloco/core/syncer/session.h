@@ -27,8 +27,8 @@ struct Gathering {
   bool given_up = false;    // a part did not come or did not agree; the others' bytes are dropped
 };
 
-// What one part of a session sends and is sent. A learner of one process has one part, over `lanes` bulk connections; an
-// island one for each part of the model, each over a connection of its own.
+// What one part of a session sends and is sent, over `lanes` bulk connections. A learner of one process has one part, and an
+// island has one for each part of the model.
 struct BulkLane {
   std::vector<PeerId> peers = std::vector<PeerId>(1);  // by lane; 0 until LANE
   PeerId first() const { return peers.front(); }
@@ -36,11 +36,11 @@ struct BulkLane {
   Reassembly uplink;
   ReceiverCredit uplink_credit;
   Outbox downlink;
-  std::uint64_t acknowledged = 0;      // bytes of the downlink
-  Liveness liveness;                   // of parts after the first; that of the first is the control connection's
-  Part part;                           // what the rank holds, by tensor of the run's layout; empty: everything
-  std::vector<bool> owned;             // by tensor: taken from this part
-  std::shared_ptr<Gathering> filling;  // what the transfer under way is a part of; null: nobody wants it
+  std::uint64_t acknowledged = 0;                               // bytes of the downlink
+  Liveness liveness;                                            // of parts after the first; that of the first is the control connection's
+  Part part;                                                    // what the rank holds, by tensor of the run's layout; empty: everything
+  std::vector<bool> owned;                                      // by tensor: taken from this part
+  std::map<std::uint64_t, std::shared_ptr<Gathering>> filling;  // by transfer under way: what it is a part of, if anybody wants it
 
   PartMap map(const Layout& layout, const PayloadLayout& payload) const { return {layout, payload, part, owned}; }
 };
@@ -71,6 +71,8 @@ struct Session {
   TimePoint last_step = 0.0;
   Ema step_s{0.3}, tokens_per_s{0.2};
   LinkMeter link;
+  std::vector<std::uint64_t> siblings;  // as in its last heartbeat
+  TimePoint siblings_at = 0.0;
   double lr = 0.0;        // 0 = not known
   unsigned lr_apart = 0;  // heartbeats in a row with a learning rate far from everybody else's
 

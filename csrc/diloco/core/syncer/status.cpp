@@ -46,6 +46,7 @@ std::string Status::json_text() const {
   out["epoch"] = epoch();
   out["mode"] = settings().get("mode");
   out["quorum"] = settings().min_quorum;
+  out["shard"] = {options().shard, options().shards};
   out["uptime_s"] = context().uptime();
 
   add_learners(out);

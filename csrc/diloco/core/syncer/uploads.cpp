@@ -11,7 +11,7 @@
 namespace diloco::syncer_core {
 
 void Uploads::on_begin(Session& session, BulkLane& lane, const Header& header, const Begin& begin) {
-  if (lane.uplink.begun(header)) return on_transfer(session, lane, lane.uplink.follow(header));
+  if (lane.uplink.begun(header)) return on_transfer(session, lane, header, lane.uplink.follow(header));
   const FragmentId p = begin.fragment;
   if (!session.has(p)) {
     return violation(session, fmt::format("BEGIN for fragment {}; the plan has {}", p, session.fragments()));
@@ -50,7 +50,7 @@ void Uploads::on_begin(Session& session, BulkLane& lane, const Header& header, c
     session.screens[p] = screen;
     sink = [screen](std::uint64_t offset, Bytes bytes) { screen->arrived(offset, bytes); };
   }
-  on_transfer(session, lane, lane.uplink.begin(header, begin, expected.bytes, keep, arrivals_, std::move(sink)));
+  on_transfer(session, lane, header, lane.uplink.begin(header, begin, expected.bytes, keep, arrivals_, std::move(sink)));
 }
 
 // True if a transfer has ended or failed.
@@ -60,7 +60,7 @@ bool Uploads::on_chunk(Session& session, BulkLane& lane, const Header& header, B
   context().up_cap().pass(payload.size(), settings().bandwidth_cap_bytes_per_s, now());
   Reassembly::Outcome outcome = lane.uplink.chunk(header, payload);
   const bool ends = !outcome.error.empty() || outcome.complete;
-  on_transfer(session, lane, std::move(outcome));
+  on_transfer(session, lane, header, std::move(outcome));
   if (session.control != 0) grant(session, lane);
   return ends;
 }
@@ -165,11 +165,11 @@ void Uploads::grant(Session& session, BulkLane& lane) {
   }
 }
 
-void Uploads::on_transfer(Session& session, BulkLane& lane, Reassembly::Outcome outcome) {
+void Uploads::on_transfer(Session& session, BulkLane& lane, const Header& header, Reassembly::Outcome outcome) {
   if (!outcome.error.empty()) return violation(session, outcome.error);
   if (!outcome.complete) return;
   if (session.lanes.size() > 1) {
-    const auto all = gathered(session, lane);
+    const auto all = gathered(session, lane, header.transfer);
     if (!all) return;
     outcome.complete = all->first;
     outcome.bytes = all->second;
@@ -229,7 +229,7 @@ void Uploads::gather(Session& session, BulkLane& lane, const Header& header, con
     }
   }
   if (whole) whole->begun[part] = true;  // null: nobody wants it any more, its bytes are counted and dropped
-  lane.filling = whole;
+  if (whole) lane.filling[header.transfer] = whole;
   const auto map = std::make_shared<const PartMap>(lane.map(*fragments_.layout(), payload));
   Reassembly::Sink sink;
   if (whole) {
@@ -237,12 +237,13 @@ void Uploads::gather(Session& session, BulkLane& lane, const Header& header, con
       if (!whole->given_up) map->scatter(offset, bytes, whole->whole->data());
     };
   }
-  on_transfer(session, lane, lane.uplink.begin(header, begin, map->bytes(), std::move(sink)));
+  on_transfer(session, lane, header, lane.uplink.begin(header, begin, map->bytes(), std::move(sink)));
 }
 
 // A part is complete; the upload, if it was the last one.
-std::optional<std::pair<Begin, BufferPtr>> Uploads::gathered(Session& session, BulkLane& lane) {
-  const std::shared_ptr<Gathering> whole = std::exchange(lane.filling, nullptr);
+std::optional<std::pair<Begin, BufferPtr>> Uploads::gathered(Session& session, BulkLane& lane, std::uint64_t transfer) {
+  const auto filled = lane.filling.extract(transfer);
+  const std::shared_ptr<Gathering> whole = filled ? filled.mapped() : nullptr;
   if (!whole || whole->given_up || --whole->left > 0) return std::nullopt;
   session.gathering.erase({whole->begin.fragment, whole->begin.kind});
   return std::pair(whole->begin, std::move(whole->whole));

@@ -1,0 +1,113 @@
+#include "diloco/core/part_link.h"
+
+#include <fmt/format.h>
+
+#include <utility>
+
+namespace diloco {
+
+void PartLink::follow(const IslandOrders::Session& session, Incarnation incarnation, TimePoint now) {
+  incarnation_ = incarnation;
+  if (std::exchange(session_, session.id) == session.id) return;
+  lane_token_ = session.lane_token;
+  if (state_ != State::kDown) drop();
+  retry_at_ = now;
+  failures_ = 0;
+}
+
+bool PartLink::on_channel_up(TimePoint now) {
+  if (state_ != State::kConnecting || ++lanes_up_ < lanes_) return false;
+  state_ = State::kUp;
+  failures_ = 0;
+  liveness_.start(now, settings_.heartbeat_interval_s, settings_.heartbeat_timeout_s);
+  bulk_.reset(settings_.transfer_window_bytes());
+  bulk_.open(settings_);
+  for (std::uint16_t lane = 0; lane < lanes_; ++lane) {
+    OutFrame frame{header(MessageType::kLane, lane), encode(Lane{options_.held}), {}};
+    frame.header.offset = settings_.transfer_window_bytes();
+    frame.header.transfer = lane_token_;
+    emit(std::move(frame));
+  }
+  lane_token_ = 0;  // what is lost from now on ends the session, and the leader's next one has another token
+  return true;
+}
+
+bool PartLink::accept(const ChannelFrame& frame, TimePoint now) {
+  if (!up()) return false;
+  if (frame.channel == Channel::kBulk) liveness_.heard(now);
+  const MessageType type = frame.header.type;
+  if (type == MessageType::kRehello || type == MessageType::kGoodbye) lose("the session is over", now);
+  if ((type == MessageType::kBegin || type == MessageType::kChunk) && frame.header.lane != lane_of(frame.channel)) {
+    lose(fmt::format("a {} names lane {} and came on another connection", message_name(type), frame.header.lane), now);
+  }
+  return up() && frame.header.session == session_;
+}
+
+void PartLink::lose(const std::string& why, TimePoint now, bool quietly) {
+  if (state_ == State::kDown) return;
+  drop();
+  if (quietly) return;
+  retry_at_ = now + back_off_s(failures_++, options_.random());
+  const std::string whom = options_.shards > 1 ? fmt::format("shard {} of the syncer", shard_) : "the syncer";
+  actions_.emplace_back(Log{
+      LogLevel::kWarning, fmt::format("part {}: no connection to {} ({}); it is made again with the leader's", options_.part, whom, why)});
+}
+
+void PartLink::keep_up(TimePoint now) {
+  if (state_ == State::kDown && lane_token_ != 0 && now >= retry_at_) {
+    state_ = State::kConnecting;
+    lanes_ = static_cast<std::uint16_t>(settings_.lanes);
+    lanes_up_ = 0;
+    for (std::uint16_t lane = 0; lane < lanes_; ++lane) actions_.emplace_back(ConnectChannel{bulk_channel(lane), shard_});
+  } else if (up() && liveness_.silent(now)) {
+    lose(fmt::format("silent for {:.1f} s", settings_.heartbeat_timeout_s), now);
+  } else if (up() && liveness_.must_speak(now)) {
+    liveness_.said(now);
+    for (std::uint16_t lane = 0; lane < lanes_; ++lane) emit({header(MessageType::kHeartbeat, lane), {}, {}});
+  }
+}
+
+TimePoint PartLink::next_deadline() const {
+  constexpr TimePoint kNoDeadline = 1e300;
+  if (up()) return liveness_.deadline();
+  return state_ == State::kDown && lane_token_ != 0 ? retry_at_ : kNoDeadline;
+}
+
+void PartLink::send(MessageType type, std::string body, FragmentId fragment, std::uint64_t offset, std::uint64_t total) {
+  OutFrame frame{header(type, 0), std::move(body), {}};
+  frame.header.fragment = fragment;
+  frame.header.offset = offset;
+  frame.header.total = total;
+  emit(std::move(frame));
+}
+
+std::vector<Outbox::Finished> PartLink::pump() {
+  if (!up()) return {};
+  auto batch = bulk_.take(header(MessageType::kChunk, 0), settings_.chunk_bytes);
+  for (OutFrame& frame : batch.frames) emit(std::move(frame));
+  return std::move(batch.finished);
+}
+
+Header PartLink::header(MessageType type, std::uint16_t lane) const {
+  Header header;
+  header.type = type;
+  header.session = session_;
+  header.incarnation = incarnation_;
+  header.shard = shard_;
+  header.lane = lane;
+  header.part = static_cast<std::uint16_t>(options_.part);
+  header.parts = static_cast<std::uint16_t>(options_.parts);
+  return header;
+}
+
+void PartLink::emit(OutFrame frame) {
+  const Channel channel = bulk_channel(frame.header.lane);
+  actions_.emplace_back(SendOn{channel, std::move(frame), shard_});
+}
+
+void PartLink::drop() {
+  state_ = State::kDown;
+  for (std::uint16_t lane = 0; lane < lanes_; ++lane) actions_.emplace_back(DropChannel{bulk_channel(lane), shard_});
+}
+
+}  // namespace diloco

@@ -1,0 +1,131 @@
+#include "diloco/storage/shard_folders.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <cstdio>
+#include <filesystem>
+#include <utility>
+
+#include "diloco/base/errors.h"
+
+namespace diloco {
+namespace {
+
+struct Folder {
+  Shard shard;
+  std::string path;
+  Manifest manifest;
+  std::vector<bool> gives;  // by fragment
+
+  Version newest(FragmentId p) const {
+    return p < manifest.fragments.size() && !manifest.fragments[p].empty() ? manifest.fragments[p].front().version : Version{};
+  }
+  Version newest() const {
+    Version version;
+    for (FragmentId p = 0; p < manifest.fragments.size(); ++p) version = std::max(version, newest(p));
+    return version;
+  }
+};
+
+// The first weights of a shard that was started without its state do not replace trained ones.
+bool is_newer(const Version& a, const Version& b) { return std::pair(a.n > 0, a) > std::pair(b.n > 0, b); }
+
+// The folders that were written with another number of shards, the newest first. Only their manifests are read.
+std::vector<Folder> other_folders(const std::string& directory, std::uint32_t count) {
+  std::vector<Shard> shards = {{}};
+  std::error_code none;
+  for (const auto& entry : std::filesystem::directory_iterator(directory, none)) {
+    Shard shard;
+    const bool named = std::sscanf(entry.path().filename().c_str(), "shard-%u-of-%u", &shard.index, &shard.count) == 2;
+    if (named && shard.count > 1 && entry.path().filename() == std::filesystem::path(shard_folder(directory, shard)).filename())
+      shards.push_back(shard);
+  }
+  std::vector<Folder> folders;
+  for (const Shard shard : shards) {
+    const std::string path = shard_folder(directory, shard);
+    if (shard.count == count) continue;
+    if (auto state = read_state(path, [](const RunModel&, FragmentId) { return false; }))
+      folders.push_back({shard, path, std::move(state->manifest), {}});
+  }
+  std::ranges::sort(folders,
+                    [](const Folder& a, const Folder& b) { return std::pair(a.newest(), a.path) > std::pair(b.newest(), b.path); });
+  return folders;
+}
+
+// The longest model, since a run may have grown after an older folder was written.
+RunModel common_model(const std::vector<Folder>& folders, const SavedRun* own, const std::string& directory) {
+  const RunModel* model = own ? &own->model : &*folders.front().manifest.model;
+  for (const Folder& folder : folders) {
+    if (!folder.manifest.model) continue;
+    const RunModel& other = *folder.manifest.model;
+    const std::uint32_t both = std::min(model->plan.size(), other.plan.size());
+    const auto shared = [&](const RunModel& one) { return with_shards(first_of(one.plan, both), 1); };
+    std::string difference = first_difference(shared(*model), model->layout, shared(other), other.layout);
+    if (difference.empty() && model->plan.size() == other.plan.size()) difference = first_difference(other.layout, model->layout);
+    if (!difference.empty()) {
+      throw ConfigError(
+          fmt::format("'{}' holds another model than the rest of '{}' ({}); move it away", folder.path, directory, difference));
+    }
+    if (other.plan.size() > model->plan.size()) model = &other;
+  }
+  return *model;
+}
+
+}  // namespace
+
+std::string shard_folder(const std::string& directory, Shard shard) {
+  return shard.count == 1 ? directory : fmt::format("{}/shard-{}-of-{}", directory, shard.index, shard.count);
+}
+
+GatheredRun gather_run(const std::string& directory, Shard shard, std::shared_ptr<const SavedRun> own, const Settings* settings) {
+  std::vector<Folder> folders = other_folders(directory, shard.count);
+  if (folders.empty() || folders.front().newest().none()) return {std::move(own), {}, {}, {}};
+  auto run = std::make_shared<SavedRun>(own ? *own : SavedRun{});
+  run->model = common_model(folders, own.get(), directory);
+  run->model.plan = with_shards(run->model.plan, shard.count);
+  run->fragments.resize(run->model.plan.size());
+  for (Folder& folder : folders) {
+    folder.gives.resize(run->fragments.size());
+    run->epoch = std::max(run->epoch, folder.manifest.epoch);
+  }
+  const Folder& last = folders.front();
+  for (FragmentId p = 0; p < run->fragments.size(); ++p) {
+    if (run->model.plan.fragments[p].shard != shard.index) continue;
+    const Version held = run->fragments[p] ? run->fragments[p]->state->version : Version{};
+    if (p < last.manifest.fragments.size() && is_newer(last.newest(), held)) {
+      const Shard keeper{last.manifest.model->plan.fragments[p].shard, last.shard.count};
+      if (std::ranges::find(folders, keeper, &Folder::shard) == folders.end()) {
+        throw StorageError(
+            fmt::format("fragment {} was last stored in '{}', which is missing; copy that folder from the machine of shard {}", p,
+                        shard_folder(directory, keeper), keeper.index));
+      }
+    }
+    Folder& best = *std::ranges::min_element(folders, [p](const Folder& a, const Folder& b) { return is_newer(a.newest(p), b.newest(p)); });
+    best.gives[p] = is_newer(best.newest(p), held);
+  }
+  GatheredRun gathered{run, {}, {}, {}};
+  for (const Folder& folder : folders) {
+    if (std::ranges::count(folder.gives, true) == 0) continue;
+    const ReadState state = read_state(folder.path, [&](const RunModel&, FragmentId p) { return folder.gives.at(p); }).value();
+    if (settings) {
+      check_usable("state directory", folder.path, state, *settings);
+      gathered.ordered.merge(orders_that_hold(state.manifest, *settings));
+    }
+    for (FragmentId p = 0; state.run && p < state.run->fragments.size(); ++p) {
+      if (folder.gives[p]) run->fragments[p] = state.run->fragments[p];
+    }
+    gathered.taken_from.push_back(folder.path);
+    gathered.damage.insert(gathered.damage.end(), state.damage.begin(), state.damage.end());
+  }
+  return gathered;
+}
+
+GatheredRun read_whole_run(const std::string& directory) {
+  const auto own = read_state(directory);
+  GatheredRun gathered = gather_run(directory, {}, own ? own->run : nullptr, nullptr);
+  if (own) gathered.damage.insert(gathered.damage.begin(), own->damage.begin(), own->damage.end());
+  return gathered;
+}
+
+}  // namespace diloco

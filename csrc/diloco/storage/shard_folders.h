@@ -1,0 +1,31 @@
+// The state directory of a run whose syncer has, or once had, several shards. Shard I of N keeps its fragments in the folder
+// `shard-I-of-N` of that directory, and a syncer of one shard keeps them in the directory itself. Whoever starts takes each of its
+// fragments from the folder with the newest version, so the number of shards may change between two starts.
+#pragma once
+
+#include <map>
+#include <memory>
+#include <string>
+#include <vector>
+
+#include "diloco/storage/state_directory.h"
+
+namespace diloco {
+
+std::string shard_folder(const std::string& directory, Shard shard);
+
+struct GatheredRun {
+  std::shared_ptr<const SavedRun> run;  // with the plan for the new number of shards; null if there are no weights
+  std::vector<std::string> taken_from;  // other folders than the shard's own
+  std::vector<std::string> damage;
+  std::map<std::string, std::string> ordered;  // orders that hold in those folders
+};
+
+// `own` is what the shard's own folder holds, or null. Without `settings` nothing is checked against them. Throws StorageError if a
+// folder that is needed is missing or damaged, and ConfigError if the folders are of different runs.
+GatheredRun gather_run(const std::string& directory, Shard shard, std::shared_ptr<const SavedRun> own, const Settings* settings);
+
+// All fragments, for a reader that is no syncer.
+GatheredRun read_whole_run(const std::string& directory);
+
+}  // namespace diloco
