@@ -13,7 +13,7 @@ from diloco._tools.report import common
 def report(what: str, rows: list[Row], **values: Any) -> dict[str, Any]:
     """`ok`: every goal is reached."""
     return {
-        **common(f"diloco._tools.bench.{what}.1", " ".join(["diloco", *sys.argv[1:]]), 0),
+        **common(f"diloco.bench.{what}.1", " ".join(["diloco", *sys.argv[1:]]), 0),
         "ok": all(row.reached for row in rows),
         **values,
         "results": [row.values() for row in rows],
