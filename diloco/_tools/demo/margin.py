@@ -5,15 +5,13 @@ from __future__ import annotations
 import json
 import statistics
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from diloco._tools.demo import report
 from diloco._tools.demo.experiment import run_experiment
+from diloco._tools.demo.plan import DemoOptions
 from diloco._tools.demo.table import make_screen
 from diloco._tools.report import common
-
-if TYPE_CHECKING:
-    from diloco._tools.demo.run import DemoOptions
 
 LEAST_RATIO = 3.0
 

@@ -34,3 +34,22 @@ class Timing:
     @property
     def restart(self) -> int:
         return self.steps // 2
+
+
+@dataclass(frozen=True)
+class DemoOptions:
+    json: str | None = None
+    picture: str | None = None
+    seed: int = 0
+    steps: int | None = None  # of the fastest learner
+    quick: bool = False  # fewer steps, shorter paired run; the same checks
+    plain: bool = False
+    keep: str | None = None  # folder for logs and ledgers; else a temporary one
+    margin_seeds: int = 0  # only measure the margin of better_than_alone over so many seeds
+
+    def step_count(self) -> int:
+        return self.steps if self.steps is not None else QUICK_STEPS if self.quick else STEPS
+
+    def command(self) -> str:
+        words = ["diloco demo", f"--seed {self.seed}", f"--steps {self.step_count()}"]
+        return " ".join(words + (["--quick"] if self.quick else []))

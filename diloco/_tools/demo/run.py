@@ -12,36 +12,16 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn
 
 from diloco._tools.demo import picture, report
 from diloco._tools.demo.cluster import DemoError
-from diloco._tools.demo.plan import LEAST_STEPS, QUICK_STEPS, STEPS
+from diloco._tools.demo.plan import LEAST_STEPS, DemoOptions
 from diloco._tools.demo.table import make_screen
 from diloco._tools.picture import why_not as why_no_picture
 from diloco._tools.report import why_unwritable
-
-
-@dataclass(frozen=True)
-class DemoOptions:
-    json: str | None = None
-    picture: str | None = None
-    seed: int = 0
-    steps: int | None = None  # of the fastest learner
-    quick: bool = False  # fewer steps, shorter paired run; the same checks
-    plain: bool = False
-    keep: str | None = None  # folder for logs and ledgers; else a temporary one
-    margin_seeds: int = 0  # only measure the margin of better_than_alone over so many seeds
-
-    def step_count(self) -> int:
-        return self.steps if self.steps is not None else QUICK_STEPS if self.quick else STEPS
-
-    def command(self) -> str:
-        words = ["diloco demo", f"--seed {self.seed}", f"--steps {self.step_count()}"]
-        return " ".join(words + (["--quick"] if self.quick else []))
 
 
 def problem_with(options: DemoOptions) -> str:
