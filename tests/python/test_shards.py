@@ -78,7 +78,7 @@ def assert_same(weights, others):
 
 def finished_run(count, folder, **settings):
     with Shards(count, folder, **settings) as shards:
-        trainer = Trainer(shards.endpoint, "a", ledger_dir=folder / "ledgers")
+        trainer = Trainer(shards.endpoint, "a", ledger_dir=folder)
         train_until(lambda: min(trainer.versions()) > 2, trainer)
         trainer.opt.close(finish=True)
     return trainer
@@ -86,7 +86,7 @@ def finished_run(count, folder, **settings):
 
 def test_the_commands_show_one_run(tmp_path):
     with Shards(3, tmp_path, logs=True, preset="pretrain", max_tokens=1000) as shards:
-        trainer = Trainer(shards.endpoint, "a", ledger_dir=tmp_path / "ledgers")
+        trainer = Trainer(shards.endpoint, "a", ledger_dir=tmp_path)
         assert "outer_lr = 0.5" in diloco.ctl(shards.endpoint, outer_lr=0.5)
         assert [syncer.status()["settings"]["outer_lr"] for syncer in shards.syncers] == ["0.5"] * 3
         train_until(lambda: trainer.opt.finished, trainer)
@@ -102,9 +102,9 @@ def test_the_commands_show_one_run(tmp_path):
         assert doctor.exit_code == 0 and "the 3 shards of one run" in doctor.output, doctor.output
     assert_same(exported(tmp_path / "state", tmp_path / "stored.safetensors"), trainer.model.state_dict())
     logs = sorted(tmp_path.glob("events-*"))
-    audit = json.loads(command("audit", *logs, "--ledger-dir", tmp_path / "ledgers", "--json", "-").stdout)
+    audit = json.loads(command("audit", *logs, "--ledger-dir", tmp_path, "--json", "-").stdout)
     assert (audit["ok"], audit["ledger"]["merged"], audit["rounds"]) == (True, 4000, status["rounds_merged"])
-    partial = command("audit", *logs[:2], "--ledger-dir", tmp_path / "ledgers")
+    partial = command("audit", *logs[:2], "--ledger-dir", tmp_path)
     assert partial.exit_code == 1 and "shard 2 of 3 is missing" in partial.output
     again = tmp_path / "again.safetensors"
     assert command("replay", *logs, "--capture", tmp_path / "capture", "--out", again).exit_code == 0
