@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from diloco import config
 from diloco._native import _C
@@ -11,7 +11,8 @@ from diloco.parameters import Named, specs
 
 @dataclass(frozen=True)
 class FragmentPlan:
-    """One fragment: its tensors, elements, bytes per sync, and the step of its first one."""
+    """One fragment: its tensors, elements, bytes per sync, and the step of its first one. Of a tensor that is split
+    among several fragments it has only `rows[name]`."""
 
     fragment: int
     tensors: list[str]
@@ -19,12 +20,14 @@ class FragmentPlan:
     up_bytes: int
     down_bytes: int
     due: int
+    rows: dict[str, range] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, repr=False)
 class Explanation:
     """A plan. `str()` is the table to read; `peak_up_bytes` is the most that becomes due in one step,
-    `ideal_peak_up_bytes` the same if all fragments were equal, `oversized` names the tensors larger than their share.
+    `ideal_peak_up_bytes` the same if all fragments were equal, `oversized` names the whole tensors larger than their
+    share.
     """
 
     fragments: list[FragmentPlan]
@@ -40,6 +43,11 @@ class Explanation:
     __repr__ = __str__
 
 
+def _fragment_plan(one: _C.FragmentExplained) -> FragmentPlan:
+    rows = {name: range(*ends) for name, ends in one.rows.items()}
+    return FragmentPlan(one.fragment, one.tensors, one.numel, one.up_bytes, one.down_bytes, one.due, rows)
+
+
 def explain(model: Named, **settings: config.SettingValue) -> Explanation:
     """The plan of `model` under `settings` (docs/settings.md, and DILOCO_* variables), as the syncer makes it.
 
@@ -48,5 +56,5 @@ def explain(model: Named, **settings: config.SettingValue) -> Explanation:
     """
     texts = config.environment_settings() | config.setting_texts(settings, "explain", ("model",))
     plan, text = _C.explain_plan(specs(model), texts)
-    fragments = [FragmentPlan(f.fragment, f.tensors, f.numel, f.up_bytes, f.down_bytes, f.due) for f in plan.fragments]
+    fragments = [_fragment_plan(fragment) for fragment in plan.fragments]
     return Explanation(fragments, plan.numel, plan.peak_up_bytes, plan.ideal_peak_up_bytes, plan.oversized, text)

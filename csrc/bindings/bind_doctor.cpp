@@ -31,18 +31,20 @@ Budgets memory_budget(const std::vector<PySpec>& tensors, const TextMap& given, 
                       std::size_t learners) {
   const Settings settings = settings_of(given);
   const Layout layout = layout_of(tensors);
-  const Plan plan = make_plan(layout, settings.fragmenter, settings.num_fragments);
+  const Plan plan = make_plan(layout, settings);
   return {learner_budget(layout, plan, settings, staging_bytes), syncer_budget(layout, plan, settings, learners)};
 }
 
-// Count, rows and columns of every tensor that gets the isotropic merge.
+// Count, rows and columns of every tensor, or row range of one, that gets the isotropic merge.
 std::vector<std::tuple<std::size_t, std::size_t, std::size_t>> iso_stacks(const std::vector<PySpec>& tensors, const TextMap& given) {
   const Settings settings = settings_of(given);
   const Layout layout = layout_of(tensors);
-  const Plan whole = make_plan(layout, Fragmenter::kBalanced, 1);
-  const IsoPlan plan = iso_plan(layout, payload_layout(layout, whole, 0, PayloadKind::kContribution, settings), settings);
+  const Plan plan = make_plan(layout, settings);
   std::vector<std::tuple<std::size_t, std::size_t, std::size_t>> stacks;
-  for (const auto& [segment, stack] : plan.tensors) stacks.emplace_back(stack.count, stack.rows, stack.columns);
+  for (FragmentId p = 0; p < plan.size(); ++p) {
+    const IsoPlan iso = iso_plan(layout, payload_layout(layout, plan, p, PayloadKind::kContribution, settings), settings);
+    for (const auto& [segment, stack] : iso.tensors) stacks.emplace_back(stack.count, stack.rows, stack.columns);
+  }
   return stacks;
 }
 

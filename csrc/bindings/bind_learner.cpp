@@ -163,7 +163,10 @@ py::object take_cut(PyLearner& self) {
     for (const Cut::Sent& sent : work.sent) steps[sent.to] = sent.step;
     fragments.append(py::make_tuple(work.from, steps));
   }
-  for (const auto& one : recorded->tensors) tensors.append(py::make_tuple(one.index, one.fragment, one.step, one.values));
+  for (const auto& one : recorded->tensors) {
+    const py::object rows = one.rows ? py::object(py::make_tuple(one.rows->first, one.rows->count)) : py::object(py::none());
+    tensors.append(py::make_tuple(one.index, one.fragment, one.step, one.values, rows));
+  }
   return py::make_tuple(recorded->cut.colour, fragments, tensors);
 }
 

@@ -48,6 +48,11 @@ void bind_plan(py::module_& m) {
   py::class_<FragmentExplained>(m, "FragmentExplained")
       .def_readonly("fragment", &FragmentExplained::fragment)
       .def_readonly("tensors", &FragmentExplained::tensors)
+      .def_property_readonly("rows", [](const FragmentExplained& self) {
+        std::map<std::string, std::pair<std::int64_t, std::int64_t>> ranges;
+        for (const auto& [name, rows] : self.rows) ranges[name] = {rows.first, rows.end()};
+        return ranges;
+      })
       .def_readonly("numel", &FragmentExplained::numel)
       .def_readonly("up_bytes", &FragmentExplained::up_bytes)
       .def_readonly("down_bytes", &FragmentExplained::down_bytes)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +11,7 @@ import torch
 from diloco._errors import logger, name_list
 from diloco._learner.context import LearnerContext
 from diloco.recovery.load import Replay, steps_again
-from diloco.recovery.parcel import joined, unpack
+from diloco.recovery.parcel import Shard, joined, unpack
 from diloco.recovery.save import part_of
 from diloco.recovery.snapshot import read_index, verify
 from diloco.recovery.state import Moments, Recovery
@@ -93,24 +94,38 @@ def _load_own(learner: LearnerContext, ranks: list[bytes]) -> None:
             logger.warning("[%s] '%s' is not restored from the snapshot: %s", learner.learner_id, name, why)
 
 
+def _by_fragment(work: dict[str, Any]) -> dict[int, dict[int | None, Any]]:
+    """The copies of a parameter by fragment and step. One that is split into row ranges is in several fragments."""
+    ranges: dict[int, dict[int | None, Any]] = work.get("ranges") or {work["fragment"]: work["copies"]}
+    return ranges
+
+
+def _difference(u: Any, d: Any = None) -> Any:
+    """Of two tensors, or of two Shards of the same place."""
+    if d is None:
+        return u
+    return replace(u, values=u.values - d.values) if isinstance(u, Shard) else u - d
+
+
 @torch.no_grad()
 def _put_back(learner: LearnerContext, parts: list[dict[str, Any]], merged_to: list[int]) -> None:
     """local = Θ - (u - d): u the displacement at the cut, d the sent copy of it that the snapshot's weights contain, if
     any. So what was on its way up is kept, and what was on its way down does not count twice."""
     dropped = []
     for index, parameter in enumerate(learner.parameters):
-        works = [part["work"][parameter.name] for part in parts if parameter.name in part["work"]]
-        if not works:
-            continue
-        fragment = works[0]["fragment"]
-        settled, step_of = parts[0]["fragments"][fragment]
-        merged = merged_to[fragment] if fragment < len(merged_to) else 0
-        steps = [0, step_of.get(merged)] if merged > settled else [0]
-        if not all(step in work["copies"] for work in works for step in steps):
+        works = [_by_fragment(part["work"][parameter.name]) for part in parts if parameter.name in part["work"]]
+        kept, lost = [], 0
+        for fragment in works[0] if works else ():
+            settled, step_of = parts[0]["fragments"][fragment]
+            merged = merged_to[fragment] if fragment < len(merged_to) else 0
+            steps = [0, step_of.get(merged)] if merged > settled else [0]
+            if not all(step in work[fragment] for work in works for step in steps):
+                steps, lost = [0, 0], lost + 1  # u - u: nothing is kept
+            kept += [_difference(*(work[fragment][step] for step in steps)) for work in works]
+        if lost:
             dropped.append(parameter.name)
-            continue
-        u, *d = (part_of(joined([work["copies"][step] for work in works]), parameter) for step in steps)
-        parameter.real.copy_(learner.native.anchor(index, parameter.real) - (u - d[0] if d else u))
+        if works and lost < len(works[0]):
+            parameter.real.copy_(learner.native.anchor(index, parameter.real) - part_of(joined(kept), parameter))
     if dropped:
         logger.warning(
             "[%s] unmerged work on %s is dropped: it cannot be told from what the snapshot's weights contain",

@@ -17,6 +17,7 @@ from diloco._dist.parallelism import box_of
 from diloco._errors import logger
 from diloco._native import _C
 from diloco.island import Island
+from diloco.parameters import Parameter, travels
 from diloco.recovery.parcel import Shard, as_bytes, as_tensor, pack
 from diloco.recovery.pool import Pool, byte_count
 from diloco.recovery.room import Room
@@ -117,7 +118,9 @@ class Giver:
         """The index is asked for a step before the first moments: their room is made meanwhile."""
         if name == b"schedule":
             return True
-        self._room = self._room or Room(4 * self._c.largest_fragment() + _HEAD_BYTES)
+        if self._room is None:  # a tensor that is split among fragments is still one parcel
+            largest = max([self._c.largest_fragment(), *(one.real.numel() for one in self._state.parameters)])
+            self._room = Room(4 * largest + _HEAD_BYTES)
         return self._room.ready() or name == b"index"
 
     # ---- into a snapshot ----
@@ -132,14 +135,15 @@ class Giver:
         if not tensors:
             return  # a replica
         work: dict[str, dict[str, Any]] = {}
-        for index, fragment, sent_at, buffer in tensors:
+        for index, fragment, sent_at, buffer, rows in tensors:
             if index >= len(self._state.parameters):
                 continue  # of another pipeline stage
             parameter = self._state.parameters[index]
-            values: Any = as_tensor(buffer, torch.float32).view(parameter.real.shape)
-            if is_sharded(parameter.tensor):
-                values = Shard(values, box_of(parameter)[0], parameter.tensor.shape)
-            work.setdefault(parameter.name, {"fragment": fragment, "copies": {}})["copies"][sent_at] = values
+            if rows is None:
+                copies = work.setdefault(parameter.name, {"fragment": fragment, "copies": {}})["copies"]
+            else:
+                copies = work.setdefault(parameter.name, {"ranges": {}})["ranges"].setdefault(fragment, {})
+            copies[sent_at] = _placed(as_tensor(buffer, torch.float32), parameter, rows)
         state = {
             "account": account,
             "fragments": fragments,
@@ -157,6 +161,19 @@ class Giver:
         ranks = self._island.gather(told) if self._island else [told]
         faults: list[str] = [fault for fault, _ in ranks if fault]
         return faults[0] if faults else [base64.b64decode(text) for _, text in ranks]
+
+
+def _placed(values: torch.Tensor, parameter: Parameter, rows: tuple[int, int] | None) -> torch.Tensor | Shard:
+    """Flat values of what this process holds of a parameter, or of some of those rows (first, count), in their shape.
+    Unless they are the whole tensor they say where in it they lie."""
+    held = parameter.real.shape
+    if rows is None and not is_sharded(parameter.tensor):
+        return values.view(held)
+    offset = list(box_of(parameter)[0]) + [0] * (len(held) - parameter.tensor.dim())
+    if rows is not None:
+        offset[0] += rows[0]
+        held = torch.Size((rows[1], *held[1:]))
+    return Shard(values.view(held), offset, travels(parameter.tensor)[0])
 
 
 def _asked_for(name: bytes) -> set[str] | None:

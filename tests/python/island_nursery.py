@@ -20,6 +20,7 @@ import island_leaving  # noqa: F401
 import island_optimizers  # noqa: F401
 import island_programs  # noqa: F401
 import island_recovery  # noqa: F401
+import island_rows  # noqa: F401
 import island_stages  # noqa: F401
 import torch
 import torch._dynamo  # which the first optimizer step would load

@@ -148,8 +148,8 @@ std::vector<Field> make_fields() {
              "its speed over the fastest's, rounded down.")
           .needs_syncer(kEverybody),
       choice("fragmenter", &S::fragmenter, kFragmenters,
-             "balanced: fragments of equal size. layer: neighbouring layers together. strided: layers dealt out in turn "
-             "(Streaming DiLoCo). tensor: tensors dealt out in turn."),
+             "balanced: fragments of equal size, for which large tensors are split into row ranges. layer: neighbouring layers "
+             "together. strided: layers dealt out in turn (Streaming DiLoCo). tensor: tensors dealt out in turn."),
       number("max_inflight", &S::max_inflight, "rounds", at_least(0),
              "With mode = decoupled: rounds open at a time. 0: as many as the measured round time asks for. In lockstep all "
              "that are due.")

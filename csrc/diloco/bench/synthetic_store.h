@@ -46,19 +46,18 @@ class SyntheticStore : public ParameterStore {
   }
 
   const Layout& layout() const override { return layout_; }
-  void read(std::uint32_t tensor, float* out) override { std::fill_n(out, numel(tensor), 0.0f); }
+  void read(const Slice& slice, float* out) override { std::fill_n(out, numel(slice), 0.0f); }
   float* dense(std::uint32_t) override { return nullptr; }  // there are no values
-  bool diff(std::uint32_t tensor, const float*, Codec codec, const Loss&, std::byte* out) override {
-    encode(codec, noise_->some(turn_++, numel(tensor)), numel(tensor), out);
+  bool diff(const Slice& slice, const float*, Codec codec, const Loss&, std::byte* out) override {
+    encode(codec, noise_->some(turn_++, numel(slice)), numel(slice), out);
     return true;
   }
-  void adopt_overwrite(std::uint32_t tensor, const float* next, float* anchor) override { take(tensor, next, anchor); }
-  void adopt_blend(std::uint32_t tensor, const float* next, float, float* anchor) override { take(tensor, next, anchor); }
-  void adopt_rebase(std::uint32_t tensor, const float* next, const float*, float* anchor) override { take(tensor, next, anchor); }
+  void adopt_overwrite(const Slice& slice, const float* next, float* anchor) override { take(slice, next, anchor); }
+  void adopt_blend(const Slice& slice, const float* next, float, float* anchor) override { take(slice, next, anchor); }
+  void adopt_rebase(const Slice& slice, const float* next, const float*, float* anchor) override { take(slice, next, anchor); }
 
  private:
-  std::uint64_t numel(std::uint32_t tensor) const { return layout_.tensors[tensor].numel(); }
-  void take(std::uint32_t tensor, const float* next, float* anchor) const { std::copy_n(next, numel(tensor), anchor); }
+  void take(const Slice& slice, const float* next, float* anchor) const { std::copy_n(next, numel(slice), anchor); }
 
   Layout layout_;
   const std::shared_ptr<const NoiseTable> noise_;

@@ -275,7 +275,7 @@ struct PartCore::Impl {
     layout = welcome->layout;
     const Part held = in_order_of(layout, options.layout, options.held);
     fragments.resize(plan->size());
-    payloads = payload_layouts(held.empty() ? layout : layout_of_part(layout, held), *plan, settings);
+    payloads = payload_layouts(held.empty() ? layout : layout_of_part(layout, held), plan_of_part(*plan, held), settings);
     images.keep_at_least(largest_payload(payloads, PayloadKind::kImage));
   }
 

@@ -11,8 +11,11 @@ std::vector<std::vector<float>> weights_by_tensor(const Layout& layout, const Pl
   for (FragmentId p = 0; p < plan.size(); ++p) {
     const float* next = fragments.at(p)->theta->f32();
     for (const std::uint32_t tensor : plan.fragments[p].tensors) {
-      const std::uint64_t n = layout.tensors[tensor].numel();
-      result[tensor].assign(next, next + n);
+      const TensorSpec& spec = layout.tensors[tensor];
+      const std::optional<Rows> rows = plan.fragments[p].rows_of(tensor);
+      const std::uint64_t n = numel_of(spec, rows);
+      result[tensor].resize(spec.numel());
+      std::copy_n(next, n, result[tensor].data() + first_element(spec, rows));
       next += n;
     }
   }

@@ -1,4 +1,5 @@
 diloco_layer(fragment
-  SOURCES layout.cpp natural_order.cpp plan.cpp payload_layout.cpp schedule.cpp explain.cpp part.cpp
+  SOURCES layout.cpp natural_order.cpp rows.cpp merge_kinds.cpp balanced.cpp plan.cpp payload_layout.cpp schedule.cpp
+          explain.cpp part.cpp
   DEPENDS base kernels
   LIBS fmt::fmt)

@@ -5,6 +5,9 @@
 
 #include <algorithm>
 #include <map>
+#include <set>
+
+#include "diloco/fragment/merge_kinds.h"
 
 namespace diloco {
 namespace {
@@ -30,21 +33,36 @@ std::string tensors_text(const std::vector<std::string>& names) {
   return fmt::format("{}, and {} more", fmt::join(shown, ", "), names.size() - kShown);
 }
 
+// Ranges first, so that the few names shown have them.
+std::vector<std::string> names_with_rows(const FragmentExplained& fragment) {
+  std::vector<std::string> names;
+  for (const auto& [name, rows] : fragment.rows) names.push_back(rows_name(name, rows));
+  for (const std::string& name : fragment.tensors) {
+    if (!fragment.rows.contains(name)) names.push_back(name);
+  }
+  return names;
+}
+
 }  // namespace
 
 PlanExplained explain(const Layout& layout, const Settings& settings) {
   settings.validate();
-  const Plan plan = make_plan(layout, settings.fragmenter, settings.num_fragments);
+  const Plan plan = make_plan(layout, settings);
   PlanExplained out;
   out.numel = layout.numel();
   out.asked_fragments = settings.num_fragments;
   std::map<Clock, std::uint64_t> due_bytes;  // by clock within a period
   std::map<Clock, std::uint64_t> due_fragments;
   std::uint64_t all_bytes = 0;
+  std::set<std::uint32_t> split;
   for (FragmentId p = 0; p < plan.size(); ++p) {
     FragmentExplained fragment;
     fragment.fragment = p;
     for (const auto tensor : plan.fragments[p].tensors) fragment.tensors.push_back(layout.tensors[tensor].name);
+    for (const auto& [tensor, rows] : plan.fragments[p].rows) {
+      fragment.rows[layout.tensors[tensor].name] = rows;
+      split.insert(tensor);
+    }
     fragment.numel = plan.fragments[p].numel;
     fragment.up_bytes = payload_layout(layout, plan, p, PayloadKind::kContribution, settings).bytes;
     const PayloadKind down = settings.sends_changes() ? PayloadKind::kChange : PayloadKind::kImage;
@@ -60,9 +78,17 @@ PlanExplained explain(const Layout& layout, const Settings& settings) {
     const double even = static_cast<double>(all_bytes) / plan.size() * static_cast<double>(due_fragments[clock]);
     out.ideal_peak_up_bytes = std::max(out.ideal_peak_up_bytes, even);
   }
-  for (const auto& tensor : layout.tensors) {
+  for (std::uint32_t i = 0; i < layout.tensors.size(); ++i) {
+    const TensorSpec& tensor = layout.tensors[i];
     // numel > total / P without losing the remainder.
-    if (plan.size() > 1 && tensor.numel() > out.numel / plan.size()) out.oversized.push_back(tensor.name);
+    if (plan.size() > 1 && !split.contains(i) && tensor.numel() > out.numel / plan.size()) out.oversized.push_back(tensor.name);
+  }
+  const std::vector<std::uint32_t> indices(split.begin(), split.end());
+  const std::vector<MergeKind> kinds = merge_kinds(layout, indices, settings);
+  for (std::size_t i = 0; i < indices.size(); ++i) {
+    const TensorSpec& tensor = layout.tensors[indices[i]];
+    out.split.push_back(tensor.name);
+    if (!splits_exactly(tensor, kinds[i])) out.inexact.push_back(tensor.name);
   }
   return out;
 }
@@ -71,19 +97,24 @@ std::string to_text(const PlanExplained& plan, const Settings& settings) {
   std::string text = fmt::format("{} elements in {} fragments ({}), each synced every {} steps\n", plan.numel,
                                  plan.fragments.size(), settings.get("fragmenter"), settings.sync_every);
   if (settings.fragmenter != Fragmenter::kStrided && plan.asked_fragments > plan.fragments.size()) {
-    text += fmt::format("num_fragments = {} was asked for; there are {} tensors, and a tensor is never split\n",
+    text += fmt::format("num_fragments = {} was asked for; there are {} tensors, and never more fragments than tensors\n",
                         plan.asked_fragments, plan.fragments.size());
   }
   text += fmt::format("{:>8}  {:>8}  {:>12}  {:>10}  {:>10}  {}\n", "fragment", "due step", "elements", "up", "down", "tensors");
   for (const auto& fragment : plan.fragments) {
     text += fmt::format("{:>8}  {:>8}  {:>12}  {:>10}  {:>10}  {}\n", fragment.fragment, fragment.due, fragment.numel,
                         bytes_text(static_cast<double>(fragment.up_bytes)),
-                        bytes_text(static_cast<double>(fragment.down_bytes)), tensors_text(fragment.tensors));
+                        bytes_text(static_cast<double>(fragment.down_bytes)), tensors_text(names_with_rows(fragment)));
   }
   const double ratio =
       plan.ideal_peak_up_bytes > 0.0 ? static_cast<double>(plan.peak_up_bytes) / plan.ideal_peak_up_bytes : 1.0;
   text += fmt::format("peak: {} become due in one step, {:.2f} times what equal fragments would ({})",
                       bytes_text(static_cast<double>(plan.peak_up_bytes)), ratio, bytes_text(plan.ideal_peak_up_bytes));
+  if (!plan.split.empty()) text += fmt::format("\nsplit into row ranges: {}", tensors_text(plan.split));
+  if (!plan.inexact.empty()) {
+    text += fmt::format("\nmerged range by range, which is not the merge of the whole tensor: {}; fewer fragments keep more whole",
+                        tensors_text(plan.inexact));
+  }
   if (!plan.oversized.empty()) {
     text += fmt::format("\nlarger than an equal share of the model: {}; the peak cannot be lower, more fragments do not help",
                         tensors_text(plan.oversized));

@@ -79,6 +79,16 @@ Box whole_box(const TensorSpec& tensor) {
   return {std::vector<std::int64_t>(tensor.shape.size(), 0), tensor.shape, false};
 }
 
+Box box_within(const Box& box, const std::optional<Rows>& rows) {
+  if (!rows || box.absent) return box;
+  const std::int64_t first = std::clamp(box.offset.at(0), rows->first, rows->end());
+  const std::int64_t end = std::clamp(box.offset[0] + box.shape.at(0), rows->first, rows->end());
+  Box within = box;
+  within.offset[0] = first - rows->first;
+  within.shape[0] = end - first;
+  return within;
+}
+
 std::vector<std::uint32_t> indices_in(const Layout& run, const Layout& own) {
   std::unordered_map<std::string, std::uint32_t> by_name;
   for (std::uint32_t i = 0; i < run.tensors.size(); ++i) {
@@ -111,6 +121,19 @@ Layout layout_of_part(const Layout& layout, const Part& part) {
   return result;
 }
 
+Plan plan_of_part(const Plan& plan, const Part& part) {
+  if (part.empty()) return plan;
+  Plan result = plan;
+  for (Fragment& fragment : result.fragments) {
+    for (auto& [tensor, rows] : fragment.rows) {
+      const Box& box = part.at(tensor);
+      const Box within = box_within(box, rows);
+      rows = within.numel() == 0 ? Rows{} : Rows{rows.first + within.offset[0] - box.offset[0], within.shape[0]};
+    }
+  }
+  return result;
+}
+
 std::string parts_fault(const Layout& layout, const std::vector<Part>& parts) {
   for (std::size_t part = 0; part < parts.size(); ++part) {
     if (parts[part].size() != layout.tensors.size()) {
@@ -138,8 +161,8 @@ std::vector<std::vector<bool>> owners(const std::vector<Part>& parts) {
 
 PartMap::PartMap(const Layout& layout, const PayloadLayout& payload, const Part& part, const std::vector<bool>& owned) {
   for (const Segment& segment : payload.segments) {
-    const TensorSpec& tensor = layout.tensors.at(segment.tensor);
-    const Box& box = part.at(segment.tensor);
+    const TensorSpec tensor = block_of(layout.tensors.at(segment.tensor), segment.rows);
+    const Box box = box_within(part.at(segment.tensor), segment.rows);
     if (!by_element(segment.codec)) throw ConfigError(fmt::format("'{}' travels in blocks, which have no parts", tensor.name));
     const std::uint64_t element = codec_bytes(segment.codec, 1);
     Piece piece;

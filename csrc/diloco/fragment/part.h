@@ -22,6 +22,8 @@ struct Box {
   bool operator==(const Box&) const = default;
 };
 Box whole_box(const TensorSpec& tensor);
+// What a box has of these rows, as a box of their block (block_of). Without rows it is the box itself.
+Box box_within(const Box& box, const std::optional<Rows>& rows);
 
 // By tensor of a layout.
 using Part = std::vector<Box>;
@@ -34,6 +36,9 @@ Part in_order_of(const Layout& run, const Layout& own, const Part& part);
 
 // The tensors as one rank holds them: the same names in the same order, with the shapes of the boxes.
 Layout layout_of_part(const Layout& layout, const Part& part);
+// The plan for payloads of that layout: a row range is what the box has of it, counted from the box's first row, and may be empty.
+// `numel` stays that of the whole fragment. An empty part (everything is held) changes nothing.
+Plan plan_of_part(const Plan& plan, const Part& part);
 
 // "" if every element of every tensor is in a part, and boxes of two parts are equal or share nothing. Else the first fault,
 // naming the tensor and the parts.

@@ -67,7 +67,9 @@ PayloadLayout payload_layout(const Layout& layout, const Plan& plan, FragmentId 
     Segment segment;
     segment.tensor = index;
     segment.codec = segment_codec(kind, tensor, settings);
-    segment.numel = tensor.numel();
+    segment.rows = plan.fragments[fragment].rows_of(index);
+    segment.first = first_element(tensor, segment.rows);
+    segment.numel = numel_of(tensor, segment.rows);
     segment.element_offset = result.numel;
     segment.byte_offset = (result.bytes + kAlignment - 1) / kAlignment * kAlignment;
     result.numel += segment.numel;

@@ -10,6 +10,7 @@
 #include <tuple>
 
 #include "diloco/base/errors.h"
+#include "diloco/fragment/balanced.h"
 #include "diloco/fragment/natural_order.h"
 
 namespace diloco {
@@ -18,42 +19,12 @@ namespace {
 using Order = std::vector<std::uint32_t>;  // indices into layout.tensors
 __extension__ typedef unsigned __int128 Uint128;
 
-template <typename Less>
-Order sorted_tensors(const Layout& layout, Less less) {
+Order natural_order(const Layout& layout) {
   Order order(layout.tensors.size());
   std::iota(order.begin(), order.end(), 0u);
   std::sort(order.begin(), order.end(),
-            [&](std::uint32_t a, std::uint32_t b) { return less(layout.tensors[a], layout.tensors[b]); });
+            [&](std::uint32_t a, std::uint32_t b) { return natural_less(layout.tensors[a].name, layout.tensors[b].name); });
   return order;
-}
-
-Order natural_order(const Layout& layout) {
-  return sorted_tensors(layout, [](const TensorSpec& a, const TensorSpec& b) { return natural_less(a.name, b.name); });
-}
-
-// A bin in the queue of LPT, lightest first. Among bins of weight 0 one that holds nothing comes first: empty tensors
-// have weight 0 too, and no fragment shall be without a tensor.
-using Bin = std::tuple<std::uint64_t, bool, std::uint32_t>;  // numel, holds a tensor, index
-
-Plan balanced_plan(const Layout& layout, std::uint32_t bins) {
-  const Order order = sorted_tensors(layout, [](const TensorSpec& a, const TensorSpec& b) {
-    const std::uint64_t left = a.numel();
-    const std::uint64_t right = b.numel();
-    return left != right ? left > right : a.name < b.name;
-  });
-  Plan plan;
-  plan.fragments.resize(bins);
-  std::priority_queue<Bin, std::vector<Bin>, std::greater<>> lightest;
-  for (std::uint32_t i = 0; i < bins; ++i) lightest.emplace(0, false, i);
-  for (const std::uint32_t tensor : order) {
-    const std::uint32_t index = std::get<2>(lightest.top());
-    lightest.pop();
-    Fragment& fragment = plan.fragments[index];
-    fragment.tensors.push_back(tensor);
-    fragment.numel += layout.tensors[tensor].numel();
-    lightest.emplace(fragment.numel, true, index);
-  }
-  return plan;
 }
 
 // Cut k lies where the running size is nearest to k/runs of the total, moved where a run would get no tensor. So a run is
@@ -169,13 +140,13 @@ void check_shards(const Plan& plan, std::uint32_t shards) {
   }
 }
 
-}  // namespace
-
-Plan make_plan(const Layout& layout, Fragmenter fragmenter, std::uint32_t num_fragments, std::uint32_t shards) {
+std::uint32_t fragment_count(const Layout& layout, std::uint32_t num_fragments) {
   check_layout(layout);
   if (num_fragments == 0) throw ConfigError("num_fragments: expected at least 1, got 0");
-  const auto count = static_cast<std::uint32_t>(std::min<std::size_t>(num_fragments, layout.tensors.size()));
-  Plan plan = plan_of(layout, fragmenter, count);
+  return static_cast<std::uint32_t>(std::min<std::size_t>(num_fragments, layout.tensors.size()));
+}
+
+Plan with_order_and_shards(Plan plan, const Layout& layout, std::uint32_t shards) {
   for (Fragment& fragment : plan.fragments) {
     std::sort(fragment.tensors.begin(), fragment.tensors.end(), [&](std::uint32_t a, std::uint32_t b) {
       return layout.tensors[a].name < layout.tensors[b].name;
@@ -185,11 +156,37 @@ Plan make_plan(const Layout& layout, Fragmenter fragmenter, std::uint32_t num_fr
   return plan;
 }
 
+}  // namespace
+
+std::optional<Rows> Fragment::rows_of(std::uint32_t tensor) const {
+  const auto found = rows.find(tensor);
+  return found == rows.end() ? std::nullopt : std::optional(found->second);
+}
+
+bool Plan::has_rows() const {
+  return std::any_of(fragments.begin(), fragments.end(), [](const Fragment& fragment) { return !fragment.rows.empty(); });
+}
+
+Plan make_plan(const Layout& layout, Fragmenter fragmenter, std::uint32_t num_fragments, std::uint32_t shards) {
+  return with_order_and_shards(plan_of(layout, fragmenter, fragment_count(layout, num_fragments)), layout, shards);
+}
+
+Plan make_plan(const Layout& layout, const Settings& settings, std::uint32_t shards) {
+  if (settings.fragmenter != Fragmenter::kBalanced) return make_plan(layout, settings.fragmenter, settings.num_fragments, shards);
+  return with_order_and_shards(balanced_plan_with_rows(layout, fragment_count(layout, settings.num_fragments), settings), layout, shards);
+}
+
+Plan resume_plan(const Layout& layout, const Plan& split, const Settings& settings, std::uint32_t shards) {
+  if (!split.has_rows()) return make_plan(layout, settings.fragmenter, settings.num_fragments, shards);
+  const bool fits = settings.fragmenter == Fragmenter::kBalanced && split.size() == fragment_count(layout, settings.num_fragments);
+  return fits ? with_order_and_shards(split, layout, shards) : make_plan(layout, settings, shards);
+}
+
 Plan grow_plan(const Plan& plan, const Layout& grown, Fragmenter fragmenter) {
   std::size_t known = 0;
   std::uint64_t largest = 1;
   for (const Fragment& fragment : plan.fragments) {
-    known += fragment.tensors.size();
+    for (const std::uint32_t tensor : fragment.tensors) known = std::max<std::size_t>(known, tensor + 1);
     largest = std::max(largest, fragment.numel);
   }
   const Layout added{{grown.tensors.begin() + static_cast<std::ptrdiff_t>(known), grown.tensors.end()}};
@@ -218,24 +215,68 @@ Plan first_of(const Plan& plan, std::uint32_t fragments) {
   return out;
 }
 
+std::string rows_fault(const Plan& plan, const Layout& layout) {
+  std::map<std::uint32_t, std::vector<Rows>> split;
+  for (const Fragment& fragment : plan.fragments) {
+    for (const auto& [tensor, rows] : fragment.rows) {
+      if (tensor >= layout.tensors.size() || std::count(fragment.tensors.begin(), fragment.tensors.end(), tensor) != 1) {
+        return fmt::format("a fragment has rows of tensor {}, which is not once among its tensors", tensor);
+      }
+      split[tensor].push_back(rows);
+    }
+  }
+  for (const Fragment& fragment : plan.fragments) {
+    for (const std::uint32_t tensor : fragment.tensors) {
+      if (!split.contains(tensor) || fragment.rows.contains(tensor)) continue;
+      return fmt::format("tensor '{}' is both whole and in row ranges", layout.tensors[tensor].name);
+    }
+  }
+  for (auto& [index, ranges] : split) {
+    const TensorSpec& tensor = layout.tensors[index];
+    const std::int64_t all = tensor.shape.empty() ? 0 : tensor.shape[0];
+    std::ranges::sort(ranges, {}, &Rows::first);
+    std::int64_t next = 0;
+    for (const Rows& rows : ranges) {
+      if (rows.first != next || rows.count < 1 || rows.count > all - next) {
+        return fmt::format("tensor '{}' has {} rows; expected a range that begins at row {}, got {} rows from {}", tensor.name, all,
+                           next, rows.count, rows.first);
+      }
+      next = rows.end();
+    }
+    if (next != all) return fmt::format("rows {} to {} of tensor '{}' are in no fragment", next, all, tensor.name);
+  }
+  return {};
+}
+
+std::uint64_t numel_of(const Fragment& fragment, const Layout& layout) {
+  std::uint64_t numel = 0;
+  for (const std::uint32_t tensor : fragment.tensors) numel += numel_of(layout.tensors.at(tensor), fragment.rows_of(tensor));
+  return numel;
+}
+
+std::vector<std::string> block_names(const Fragment& fragment, const Layout& layout) {
+  std::vector<std::string> names;
+  for (const std::uint32_t tensor : fragment.tensors) names.push_back(block_of(layout.tensors.at(tensor), fragment.rows_of(tensor)).name);
+  return names;
+}
+
 void check_plan(const Plan& plan, const Layout& layout, std::uint32_t shards) {
+  if (const std::string fault = rows_fault(plan, layout); !fault.empty()) throw ConfigError("plan: " + fault);
   std::vector<bool> seen(layout.tensors.size(), false);
   for (std::uint32_t index = 0; index < plan.size(); ++index) {
     const Fragment& fragment = plan.fragments[index];
-    std::uint64_t numel = 0;
     for (const std::uint32_t tensor : fragment.tensors) {
       if (tensor >= layout.tensors.size()) {
         throw ConfigError(fmt::format("plan: fragment {} names tensor {}, the layout has {} tensors", index, tensor,
                                       layout.tensors.size()));
       }
-      if (seen[tensor]) {
+      if (seen[tensor] && !fragment.rows.contains(tensor)) {
         throw ConfigError(fmt::format("plan: tensor '{}' is in more than one place, again in fragment {}",
                                       layout.tensors[tensor].name, index));
       }
       seen[tensor] = true;
-      numel += layout.tensors[tensor].numel();
     }
-    if (numel != fragment.numel) {
+    if (const std::uint64_t numel = numel_of(fragment, layout); numel != fragment.numel) {
       throw ConfigError(fmt::format("plan: fragment {} says it has {} elements, its tensors have {}", index,
                                     fragment.numel, numel));
     }
@@ -259,11 +300,9 @@ std::string first_difference(const Plan& a, const Layout& layout_of_a, const Pla
     if (left.tensors.size() != right.tensors.size()) {
       return fmt::format("{} tensors in fragment {} and {}", left.tensors.size(), index, right.tensors.size());
     }
-    for (std::size_t i = 0; i < left.tensors.size(); ++i) {  // both sorted by name
-      const std::string& name = layout_of_a.tensors.at(left.tensors[i]).name;
-      const std::string& other = layout_of_b.tensors.at(right.tensors[i]).name;
-      if (name != other) return fmt::format("'{}' in fragment {} and '{}'", name, index, other);
-    }
+    const std::vector<std::string> names = block_names(left, layout_of_a), others = block_names(right, layout_of_b);  // both sorted
+    const auto [name, other] = std::mismatch(names.begin(), names.end(), others.begin());
+    if (name != names.end()) return fmt::format("'{}' in fragment {} and '{}'", *name, index, *other);
   }
   return {};
 }

@@ -3,12 +3,15 @@
 
 #include <array>
 #include <cstdint>
+#include <map>
+#include <optional>
 #include <string>
 #include <vector>
 
 #include "diloco/base/settings.h"
 #include "diloco/base/types.h"
 #include "diloco/fragment/layout.h"
+#include "diloco/fragment/rows.h"
 
 namespace diloco {
 
@@ -16,6 +19,8 @@ struct Fragment {
   std::vector<std::uint32_t> tensors;  // indices into layout.tensors, sorted by name: order on the wire
   std::uint64_t numel = 0;
   std::uint32_t shard = 0;  // syncer shard that owns the fragment
+  std::map<std::uint32_t, Rows> rows = {};  // of those of `tensors` that are split: what this fragment has of them
+  std::optional<Rows> rows_of(std::uint32_t tensor) const;  // none: it has the whole tensor
   bool operator==(const Fragment&) const = default;
 };
 
@@ -25,10 +30,11 @@ struct Plan {
   std::uint32_t size() const { return static_cast<std::uint32_t>(fragments.size()); }
   // Fragments that share sync_every steps (fragment/schedule.h). What is added later follows the schedule of the others.
   std::uint32_t cycle() const { return began_with > 0 ? began_with : size(); }
+  bool has_rows() const;  // some tensor is split
   bool operator==(const Plan&) const = default;
 };
 
-// Deterministic for equal layouts whatever the order of registration. A tensor is never split. At most
+// A plan of whole tensors. Deterministic for equal layouts whatever the order of registration. At most
 // min(num_fragments, number of tensors) fragments; strided: of layers.
 //   balanced: longest first into the currently lightest bin (LPT; paper App. D; peak <= 4/3 - 1/(3P) of the best).
 //   layer: consecutive tensors in natural name order ("h.2" < "h.10"), cut into P runs of near equal size.
@@ -38,17 +44,28 @@ struct Plan {
 // Fragments go to the syncer's shards by LPT as well: longest first (ties: lower index) to the shard with the fewest
 // elements (ties: the fewest fragments, then the lower index). Every shard gets one, or ConfigError.
 Plan make_plan(const Layout& layout, Fragmenter fragmenter, std::uint32_t num_fragments, std::uint32_t shards = 1);
+// The plan that a new run gets: the same, but `balanced` splits large tensors where that evens out the fragments (balanced.h).
+Plan make_plan(const Layout& layout, const Settings& settings, std::uint32_t shards = 1);
+// The plan of a run that goes on from what a learner holds, whichever version or merge rules it began with. `split` is the
+// learner's plan if that has row ranges, else empty. Settings that cannot have made it give a plan of their own.
+Plan resume_plan(const Layout& layout, const Plan& split, const Settings& settings, std::uint32_t shards = 1);
 // The plan of a layout that has grown: `plan` is that of its first tensors, and stays as it is; the others get fragments
-// behind it, which are no larger than its largest as far as tensors allow. One shard. Deterministic.
+// behind it, which are no larger than its largest as far as whole tensors allow. One shard. Deterministic.
 Plan grow_plan(const Plan& plan, const Layout& grown, Fragmenter fragmenter);
 // How many of the first fragments have none but the layout's first `tensors`.
 std::uint32_t fragments_within(const Plan& plan, std::size_t tensors);
 // The first `fragments` of a plan, whose tensors are the first ones of its layout.
 Plan first_of(const Plan& plan, std::uint32_t fragments);
-// Throws ConfigError unless every tensor of the layout is in exactly one fragment, numel adds up, and every fragment has
+// "" if the row ranges of every split tensor have each of its rows once, and no fragment has it whole. Else the first fault.
+std::string rows_fault(const Plan& plan, const Layout& layout);
+// Elements of a fragment of a plan without such a fault.
+std::uint64_t numel_of(const Fragment& fragment, const Layout& layout);
+// The names of a fragment's tensors, with the rows of those that are split: "embed.weight[0:4096]".
+std::vector<std::string> block_names(const Fragment& fragment, const Layout& layout);
+// Throws ConfigError unless every element of the layout is in exactly one fragment, numel adds up, and every fragment has
 // one of `shards` shards, every shard a fragment.
 void check_plan(const Plan& plan, const Layout& layout, std::uint32_t shards = 1);
-// "" if both plans put tensors of the same names into the same fragments of the same shards (the layouts may list them in
+// "" if both plans put the same tensors and rows into the same fragments of the same shards (the layouts may list them in
 // another order). Else the first difference, as what is so in `a` "and" in `b`: "6 fragments and 4".
 std::string first_difference(const Plan& a, const Layout& layout_of_a, const Plan& b, const Layout& layout_of_b);
 
@@ -71,6 +88,8 @@ struct Segment {
   std::uint64_t numel = 0;
   std::uint64_t element_offset = 0;  // first element in the fragment's dense f32 array
   std::uint64_t byte_offset = 0;     // first byte in the payload
+  std::optional<Rows> rows = {};     // of the tensor; none: all of it
+  std::uint64_t first = 0;           // first element in the tensor
 };
 struct PayloadLayout {
   std::vector<Segment> segments;

@@ -32,10 +32,10 @@ void Learner::Impl::record_cut(std::size_t adopted) {
   for (FragmentId p = 0; p < now.pieces.size(); ++p) {
     for (const Piece& piece : at(now.pieces[p])) {
       const auto room = [&](std::uint64_t step) {
-        recorded->tensors.push_back({piece.tensor, p, step, Buffer::make(piece.numel * sizeof(float))});
+        recorded->tensors.push_back({piece.tensor, p, step, Buffer::make(piece.numel * sizeof(float)), piece.rows});
         return recorded->tensors.back().values->f32();
       };
-      mover.copy_displacement(piece.tensor, room(0));
+      mover.copy_displacement(piece.slice(), room(0));
       for (const Cut::Sent& sent : now.action.fragments[p].sent) {
         decode(piece.codec, sent.payload->data() + piece.byte_offset, piece.numel, room(sent.step));
       }

@@ -301,7 +301,9 @@ std::string Learner::describe() const {
   Layout held = impl_->layout();  // the run's order, of an island's rank with the shapes of its part
   const auto indices = indices_in(layout, held);
   for (std::size_t i = 0; i < indices.size(); ++i) held.tensors[i].shape = layout.tensors[indices[i]].shape;
-  const LearnerBudget budget = learner_budget(held, *impl_->plan(), settings, impl_->options.staging_bytes);
+  const auto& island = impl_->options.island;
+  const Part part = island ? in_order_of(impl_->layout(), island->layout, island->held) : Part{};
+  const LearnerBudget budget = learner_budget(held, plan_of_part(*impl_->plan(), part), settings, impl_->options.staging_bytes);
   return text + fmt::format(", staged {:.1f} MiB, left out {:.1f} MiB, sent images {:.1f} MiB, arriving {:.1f} MiB; mostly {:.1f} MiB in all, at "
                             "most {:.1f} MiB; {} fragments, one sync of each per {} steps, {} steps "
                             "under way; mode {}, merge {}, adopt {}, wire {}",

@@ -63,6 +63,7 @@ struct RecordedCut {
     FragmentId fragment = 0;
     std::uint64_t step = 0;   // 0: anchor - local; else what was sent of it after that step, as the syncer decodes it
     BufferPtr values;         // dense f32
+    std::optional<Rows> rows = {};  // of the store's tensor that the fragment has; none: all
   };
   Cut cut;
   std::vector<Tensor> tensors;  // none of a replica

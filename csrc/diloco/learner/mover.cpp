@@ -31,14 +31,11 @@ std::size_t Mover::grow() {
     const std::uint64_t n = spec.numel();
     offsets.push_back(next);
     next += (n + kAlignFloats - 1) / kAlignFloats * kAlignFloats;
-    largest_ = std::max(largest_, n);
     index_.emplace(spec.name, i);
   }
   for (std::uint32_t i = known; i < layout.tensors.size(); ++i) {
     for (const std::string& alias : layout.tensors[i].aliases) index_.emplace(alias, i);
   }
-  next_scratch_.reset();  // the largest tensor may be another
-  sent_scratch_.reset();
   float* first = anchors_.emplace_back(Buffer::make(next * sizeof(float)))->f32();
   const std::lock_guard lock(anchor_mutex_);
   for (std::uint32_t i = known; i < layout.tensors.size(); ++i) {
@@ -61,7 +58,8 @@ void Mover::append_pieces(const Layout& run, const PayloadLayout& payload, std::
     if (found == index_.end()) {
       throw std::logic_error(fmt::format("the run's parameter '{}' is not in this learner's model", name));
     }
-    out->push_back({found->second, segment.codec, segment.numel, segment.byte_offset, segment.element_offset});
+    out->push_back({found->second, segment.codec, segment.numel, segment.byte_offset, segment.element_offset, segment.rows,
+                    segment.first});
   }
 }
 
@@ -76,7 +74,7 @@ void Mover::read_anchor(const Layout& run, const PayloadLayout& payload, std::ui
     const auto found = index_.find(run.tensors.at(segment.tensor).name);
     if (found == index_.end()) continue;
     const std::lock_guard lock(anchor_mutex_);
-    const auto* bytes = reinterpret_cast<const std::byte*>(anchor(found->second));
+    const auto* bytes = reinterpret_cast<const std::byte*>(anchor(found->second) + segment.first);
     std::memcpy(out.data() + (first - offset), bytes + (first - segment.byte_offset), last - first);
   }
 }
@@ -87,10 +85,15 @@ void Mover::copy_anchor(std::uint32_t tensor, float* out) {
   std::copy_n(anchor.values, anchor.numel, out);
 }
 
-void Mover::copy_displacement(std::uint32_t tensor, float* out) {
-  store_->read(tensor, out);
-  const Anchor& anchor = anchor_of_.at(tensor);
-  std::transform(anchor.values, anchor.values + anchor.numel, out, out, std::minus<>());
+void Mover::copy_displacement(const Slice& slice, float* out) {
+  store_->read(slice, out);
+  const float* from = anchor(slice.tensor) + store_->first(slice);
+  std::transform(from, from + store_->numel(slice), out, out, std::minus<>());
+}
+
+float* Mover::dense(const Piece& piece) {
+  float* values = store_->dense(piece.tensor);
+  return values == nullptr ? nullptr : values + piece.first;
 }
 
 }  // namespace diloco

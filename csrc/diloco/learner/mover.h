@@ -31,6 +31,9 @@ struct Piece {
   std::uint64_t numel = 0;
   std::uint64_t byte_offset = 0;
   std::uint64_t element_offset = 0;  // in the fragment
+  std::optional<Rows> rows = {};     // of the tensor; none: all of it
+  std::uint64_t first = 0;           // first element in the tensor
+  Slice slice() const { return {tensor, rows}; }
 };
 using Pieces = std::span<const Piece>;
 
@@ -62,8 +65,8 @@ class Mover {
 
   // One tensor's anchor, dense. Any thread.
   void copy_anchor(std::uint32_t tensor, float* out);
-  // Its anchor - local, dense. Training thread.
-  void copy_displacement(std::uint32_t tensor, float* out);
+  // anchor - local, dense. Training thread.
+  void copy_displacement(const Slice& slice, float* out);
 
   // Training thread. Returns the bytes that had to be read and written. Of tensors on a device it only begins the copies, as the
   // values are now: until finish() `out` and `image` must live, and are not to be looked at.
@@ -102,7 +105,7 @@ class Mover {
   struct Blocks {
     const StageInto* into = nullptr;
     const Piece* piece = nullptr;
-    const float* local = nullptr;  // of the tensor
+    const float* local = nullptr;  // of the piece
     std::uint64_t first = 0, count = 0;
     bool finite = true;
   };
@@ -114,8 +117,10 @@ class Mover {
     std::uint64_t count = 0;
   };
   float* anchor(std::uint32_t tensor) { return anchor_of_[tensor].values; }
+  float* anchor(const Piece& piece) { return anchor(piece.tensor) + piece.first; }
+  float* dense(const Piece& piece);  // null if its tensor is not
   const float* values(const ConstBufferPtr& payload, const Piece& piece, BufferPtr* buffer);
-  float* scratch(BufferPtr* buffer);
+  static float* scratch(BufferPtr* buffer, std::uint64_t numel);
   void next_values(const AdoptFragment& action, const Piece& image, float* out);
   bool encode_run(const StageInto& into, const Piece& piece, const float* local, std::uint64_t first, std::uint64_t count, std::byte* out);
   void add_windows(const StageInto& into, std::size_t locals, bool sums);
@@ -127,10 +132,9 @@ class Mover {
   Parallel parallel_;
   std::unordered_map<std::string, std::uint32_t> index_;  // by name and by alias
   std::vector<Anchor> anchor_of_;                         // per store tensor, in anchors_
-  std::uint64_t largest_ = 0;
   std::vector<BufferPtr> anchors_;                        // one, and one for each growth
   std::mutex anchor_mutex_;
-  BufferPtr next_scratch_, sent_scratch_;  // largest tensor; made when first needed, which dense tensors never do
+  BufferPtr next_scratch_, sent_scratch_;  // largest piece; made when first needed, which dense tensors never do
 
   // Kept for their memory.
   std::vector<const float*> locals_;  // one for each piece; null where it has been written before

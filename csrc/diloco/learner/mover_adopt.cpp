@@ -53,12 +53,12 @@ std::uint64_t Mover::adopt(const AdoptFragment& action, Pieces image, Pieces sen
     if (piece.numel == 0) continue;
     bytes += piece.numel * floats * sizeof(float) + codec_bytes(piece.codec, piece.numel);
     if (given != nullptr) bytes += codec_bytes(given->codec, given->numel);
-    float* local = store_->dense(piece.tensor);
+    float* local = dense(piece);
     if (local == nullptr && store_->on_device(piece.tensor)) {
       if (adopting_.empty()) room = store_->adoption_room(numel_of(image));
       next_values(action, piece, room.next + in_room);
       if (given != nullptr) decode(given->codec, action.sent->data() + given->byte_offset, given->numel, room.sent + in_room);
-      adopting_.push_back({piece.tensor, anchor(piece.tensor), in_room});
+      adopting_.push_back({piece.slice(), anchor(piece), in_room});
       in_room += piece.numel;
       continue;
     }
@@ -75,15 +75,14 @@ std::uint64_t Mover::adopt(const AdoptFragment& action, Pieces image, Pieces sen
         run.sent_codec = given->codec;
         run.sent = action.sent->data() + given->byte_offset + codec_bytes(given->codec, at);
       }
-      run.anchor = anchor(piece.tensor) + at;
+      run.anchor = anchor(piece) + at;
       run.local = local + at;
       runs_.push_back(run);
     }
   }
   if (!adopting_.empty()) store_->queue_adoption(adopting_, action.formula, action.blend_alpha, action.sent && !sent.empty());
   for (const QueuedAdoption& one : adopting_) {
-    const Anchor& anchor = anchor_of_[one.tensor];
-    std::copy_n(room.next + one.offset, anchor.numel, anchor.values);
+    std::copy_n(room.next + one.offset, store_->numel(one.slice), anchor(one.slice.tensor) + store_->first(one.slice));
   }
   struct {
     const std::vector<Run>& runs;
@@ -119,7 +118,7 @@ std::uint64_t Mover::adopt(const AdoptFragment& action, Pieces image, Pieces sen
 
 // What the piece is to be, dense.
 void Mover::next_values(const AdoptFragment& action, const Piece& image, float* out) {
-  const float* anchor = this->anchor(image.tensor);
+  const float* anchor = this->anchor(image);
   if (!action.image) {  // re-adoption: back to the anchor
     std::copy_n(anchor, image.numel, out);
   } else if (action.change) {
@@ -134,15 +133,15 @@ void Mover::adopt_by_store(const AdoptFragment& action, const Piece& image, cons
   if (action.image && !action.change) {
     next = values(action.image, image, &next_scratch_);
   } else {  // not in place: adopting writes the anchor that it would read
-    next_values(action, image, scratch(&next_scratch_));
+    next_values(action, image, scratch(&next_scratch_, image.numel));
     next = next_scratch_->f32();
   }
   const float* given = sent != nullptr ? values(action.sent, *sent, &sent_scratch_) : nullptr;
   switch (action.formula) {
-    case AdoptFormula::kOverwrite: return store_->adopt_overwrite(image.tensor, next, anchor(image.tensor));
+    case AdoptFormula::kOverwrite: return store_->adopt_overwrite(image.slice(), next, anchor(image));
     case AdoptFormula::kBlend:
-      return store_->adopt_blend(image.tensor, next, action.blend_alpha, anchor(image.tensor));
-    case AdoptFormula::kRebase: return store_->adopt_rebase(image.tensor, next, given, anchor(image.tensor));
+      return store_->adopt_blend(image.slice(), next, action.blend_alpha, anchor(image));
+    case AdoptFormula::kRebase: return store_->adopt_rebase(image.slice(), next, given, anchor(image));
   }
 }
 
@@ -150,12 +149,12 @@ void Mover::adopt_by_store(const AdoptFragment& action, const Piece& image, cons
 const float* Mover::values(const ConstBufferPtr& payload, const Piece& piece, BufferPtr* buffer) {
   const std::byte* at = payload->data() + piece.byte_offset;
   if (piece.codec == Codec::kF32) return reinterpret_cast<const float*>(at);
-  decode(piece.codec, at, piece.numel, scratch(buffer));
+  decode(piece.codec, at, piece.numel, scratch(buffer, piece.numel));
   return (*buffer)->f32();
 }
 
-float* Mover::scratch(BufferPtr* buffer) {
-  if (!*buffer) *buffer = Buffer::make(largest_ * sizeof(float));
+float* Mover::scratch(BufferPtr* buffer, std::uint64_t numel) {
+  if (!*buffer || (*buffer)->size() < numel * sizeof(float)) *buffer = Buffer::make(numel * sizeof(float));
   return (*buffer)->f32();
 }
 

@@ -79,12 +79,12 @@ std::uint64_t Mover::stage(std::span<const StageInto> payloads) {
     queued_.clear();
     for (const Piece& piece : into.pieces) {
       bytes += piece.numel * floats * sizeof(float) + codec_bytes(piece.codec, piece.numel);
-      const float* local = store_->dense(piece.tensor);
+      const float* local = dense(piece);
       locals_.push_back(by_element(piece.codec) ? local : nullptr);
       if (local == nullptr && plain && piece.codec != Codec::kTopK && store_->on_device(piece.tensor)) {
-        queued_.push_back({piece.tensor, anchor(piece.tensor), piece.codec, piece.byte_offset});
+        queued_.push_back({piece.slice(), anchor(piece), piece.codec, piece.byte_offset});
       } else if (local == nullptr) {
-        note(into, store_->diff(piece.tensor, anchor(piece.tensor), piece.codec, loss_of(into, piece), &into.out[piece.byte_offset]));
+        note(into, store_->diff(piece.slice(), anchor(piece), piece.codec, loss_of(into, piece), &into.out[piece.byte_offset]));
       } else if (!by_element(piece.codec)) {
         for (std::uint64_t at = 0; at < piece.numel; at += kRun) {
           blocks_.push_back({&into, &piece, local, at, std::min(kRun, piece.numel - at), true});
@@ -142,7 +142,7 @@ void Mover::write_windows() {
 bool Mover::encode_run(const StageInto& into, const Piece& piece, const float* local, std::uint64_t first, std::uint64_t count,
                        std::byte* out) {
   const Loss loss = loss_of(into, piece, first);
-  return encode_checked(piece.codec, {anchor(piece.tensor) + first, local + first, loss.residual, loss.left}, loss.at, count, loss.seed, out);
+  return encode_checked(piece.codec, {anchor(piece) + first, local + first, loss.residual, loss.left}, loss.at, count, loss.seed, out);
 }
 
 void Mover::write(Window& window) {

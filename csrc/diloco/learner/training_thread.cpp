@@ -53,7 +53,9 @@ std::uint32_t Learner::Impl::adopt_all() {
       const Adoption& adoption = adoptions[i];
       range.add_bytes(mover.adopt(adoption.action, at(adoption.image), at(adoption.sent)));
       if (!adoption.action.reset_inner_state) continue;
-      for (const Piece& piece : at(adoption.image)) pending_resets.push_back(piece.tensor);
+      for (const Piece& piece : at(adoption.image)) {
+        if (std::ranges::find(pending_resets, piece.tensor) == pending_resets.end()) pending_resets.push_back(piece.tensor);
+      }
     }
   }
   record_cut(count);

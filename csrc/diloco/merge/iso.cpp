@@ -78,16 +78,6 @@ class NewtonSchulz {
 
 }  // namespace
 
-MatrixStack MatrixStack::of(std::span<const std::int64_t> shape) {
-  const auto size = [&](std::size_t from, std::size_t to) {
-    const auto some = shape.subspan(from, to - from);
-    return static_cast<std::size_t>(std::accumulate(some.begin(), some.end(), std::int64_t{1}, std::multiplies<>()));
-  };
-  if (shape.size() < 2) return {1, 1, size(0, shape.size())};
-  if (shape.size() == 3) return {size(0, 1), size(1, 2), size(2, 3)};
-  return {1, size(0, 1), size(1, shape.size())};
-}
-
 bool IsoPlan::has(std::size_t segment) const { return std::ranges::binary_search(tensors, segment, {}, &Tensor::segment); }
 
 void make_isotropic(float* values, const MatrixStack& stack, float gain, const Parallel& parallel) {

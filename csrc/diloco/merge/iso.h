@@ -5,11 +5,10 @@
 #pragma once
 
 #include <cstddef>
-#include <cstdint>
-#include <span>
 #include <vector>
 
 #include "diloco/base/parallel.h"
+#include "diloco/fragment/merge_kinds.h"
 
 namespace diloco {
 
@@ -17,15 +16,6 @@ namespace diloco {
 // singular values of at least 1/500 of the Frobenius norm lie between 0.68 and 1.21, and smaller ones below.
 inline constexpr int kIsoIterations = 5;
 inline constexpr float kIsoA = 3.4445F, kIsoB = -4.7750F, kIsoC = 2.0315F;
-
-// A tensor as `count` row-major matrices, one after the other.
-struct MatrixStack {
-  std::size_t count = 1, rows = 1, columns = 1;
-
-  // Three dimensions are a stack, such as experts. With more, the first one is the rows, as of a convolution. A vector is one row.
-  static MatrixStack of(std::span<const std::int64_t> shape);
-  std::size_t numel() const { return count * rows * columns; }
-};
 
 // The tensors of a fragment that get the isotropic merge.
 struct IsoPlan {

@@ -112,7 +112,5 @@ MergeResult run_merge(const MergeJob& job);  // on the caller's thread, without 
 std::vector<bool> rda_segments(const Layout& layout, const PayloadLayout& payload, const Settings& settings);
 // Which tensors get the isotropic merge, by the same rules.
 IsoPlan iso_plan(const Layout& layout, const PayloadLayout& payload, const Settings& settings);
-// Texts of the rules of settings.merge_overrides that match no tensor.
-std::vector<std::string> unmatched_rules(const Layout& layout, const Settings& settings);
 
 }  // namespace diloco

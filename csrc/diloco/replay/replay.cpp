@@ -137,6 +137,10 @@ void Replay::take_plan(const Line& line) {
   for (const auto& fragment : line.json.at("fragments")) {
     Fragment& next = plan.fragments.emplace_back();
     for (const auto& name : fragment.at("tensors")) next.tensors.push_back(index.at(name));
+    const auto ranges = fragment.value("rows", nlohmann::json::object());
+    for (const auto& [name, rows] : ranges.items()) {
+      next.rows[index.at(name)] = {count_of<std::int64_t>(rows.at(0)), count_of<std::int64_t>(rows.at(1))};
+    }
     next.numel = count_of(fragment.at("numel"));
     next.shard = count_of<std::uint32_t>(fragment.at("shard"));
     shards = std::max(shards, next.shard + 1);

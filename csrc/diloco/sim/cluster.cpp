@@ -348,21 +348,14 @@ std::vector<std::string> Cluster::check() const {
 }
 
 Tensors Cluster::global_parameters() const {
-  Tensors tensors(impl_->options.layout.tensors.size());
   const Plan* plan = impl_->plan();
   if (!plan) return {};
+  std::vector<std::shared_ptr<const FragmentState>> states;
   for (FragmentId p = 0; p < plan->size(); ++p) {
     const SyncerCore* owner = impl_->syncers[plan->fragments[p].shard].core.get();
-    const auto state = owner ? owner->fragment(p) : nullptr;
-    if (!state) return {};
-    const float* values = state->theta->f32();
-    for (const auto tensor : plan->fragments[p].tensors) {
-      const auto numel = impl_->options.layout.tensors[tensor].numel();
-      tensors[tensor].assign(values, values + numel);
-      values += numel;
-    }
+    states.push_back(owner ? owner->fragment(p) : nullptr);
   }
-  return tensors;
+  return weights_by_tensor(impl_->options.layout, *plan, states);
 }
 
 double Cluster::merged_fraction(const std::string& id) const {

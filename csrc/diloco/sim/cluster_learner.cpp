@@ -65,7 +65,7 @@ void Cluster::Impl::start_learner(std::size_t i) {
     const PayloadLayout& layout = nodes[i].core->payload(p, PayloadKind::kAnchor);
     std::vector<std::byte> bytes(layout.bytes);
     for (const auto& segment : layout.segments) {
-      encode(Codec::kF32, nodes[i].anchor[segment.tensor].data(), segment.numel, bytes.data() + segment.byte_offset);
+      encode(Codec::kF32, nodes[i].anchor[segment.tensor].data() + segment.first, segment.numel, bytes.data() + segment.byte_offset);
     }
     std::copy_n(bytes.begin() + static_cast<std::ptrdiff_t>(offset), out.size(), out.begin());
   };
@@ -277,7 +277,7 @@ void Cluster::Impl::stage(std::size_t i, const Stage& stage) {
   const PayloadLayout& layout = node.core->payload(stage.fragment, PayloadKind::kContribution);
   for (const auto& segment : layout.segments) {
     const std::uint64_t at = segment.element_offset;
-    const kernels::Values values{node.anchor[segment.tensor].data(), node.local[segment.tensor].data(),
+    const kernels::Values values{node.anchor[segment.tensor].data() + segment.first, node.local[segment.tensor].data() + segment.first,
                                  stage.residual ? stage.residual->f32() + at : nullptr, stage.left ? stage.left->f32() + at : nullptr};
     encode(segment.codec, values, at, segment.numel, stage.seed, stage.out->bytes->data() + segment.byte_offset);
   }
@@ -294,13 +294,13 @@ void Cluster::Impl::apply(std::size_t i, const AdoptFragment& adopt) {
     const Segment& in = image.segments[s];
     const Segment& out = contribution.segments[s];
     const auto n = in.numel;
-    next = node.anchor[in.tensor];
+    next.assign(node.anchor[in.tensor].data() + in.first, node.anchor[in.tensor].data() + in.first + n);
     sent.resize(n);
     if (adopt.image && adopt.change) decode_onto(next.data(), in.codec, adopt.image->data() + in.byte_offset, n, next.data());
     else if (adopt.image) decode(in.codec, adopt.image->data() + in.byte_offset, n, next.data());
     if (adopt.sent) decode(out.codec, adopt.sent->data() + out.byte_offset, n, sent.data());
-    float* anchor = node.anchor[in.tensor].data();
-    float* local = node.local[in.tensor].data();
+    float* anchor = node.anchor[in.tensor].data() + in.first;
+    float* local = node.local[in.tensor].data() + in.first;
     switch (adopt.formula) {
       case AdoptFormula::kOverwrite: kernels::adopt_overwrite(next.data(), anchor, local, n); break;
       case AdoptFormula::kBlend: kernels::adopt_blend(next.data(), adopt.blend_alpha, anchor, local, n); break;

@@ -293,7 +293,7 @@ void Invariants::holds(std::size_t learner, const AdoptFragment& adopt, const Pa
   if (published == images.end()) return;  // adopted_is_published
   std::vector<std::byte> bytes(image.bytes);
   for (const Segment& segment : image.segments) {
-    encode(segment.codec, anchor[segment.tensor].data(), segment.numel, bytes.data() + segment.byte_offset);
+    encode(segment.codec, anchor[segment.tensor].data() + segment.first, segment.numel, bytes.data() + segment.byte_offset);
   }
   if (checksum(bytes) == published->second.hash) return;
   at.fail("anchor_is_shadow", fmt::format("{} adopts fragment {} version {} by {} and holds other weights than the syncer's shadow",

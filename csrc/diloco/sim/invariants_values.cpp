@@ -258,12 +258,12 @@ void Invariants::staged(std::size_t learner, const Stage& stage, const PayloadLa
     double largest = 0.0;  // in a block an element may be off by as much
     for (std::uint64_t i = 0; i < segment.numel && !by_element(segment.codec); ++i) {
       const double residual = stage.residual ? stage.residual->f32()[segment.element_offset + i] : 0.0;
-      const double size = std::abs(anchor[segment.tensor][i] - local[segment.tensor][i] + residual);
+      const double size = std::abs(anchor[segment.tensor][segment.first + i] - local[segment.tensor][segment.first + i] + residual);
       largest = std::isnan(size) ? std::numeric_limits<double>::infinity() : std::max(largest, size);
     }
     for (std::uint64_t i = 0; i < segment.numel; ++i) {
       const double residual = stage.residual ? stage.residual->f32()[segment.element_offset + i] : 0.0;
-      const double from = anchor[segment.tensor][i], to = local[segment.tensor][i], u = from - to + residual;
+      const double from = anchor[segment.tensor][segment.first + i], to = local[segment.tensor][segment.first + i], u = from - to + residual;
       const double staged = element(segment, stage.out->bytes->data(), i);
       const double allowed = (segment.codec == Codec::kBf16 ? kBf16 : kF32) * std::abs(u) + 1.01 * largest +
                              kF32 * (std::abs(from) + std::abs(to) + std::abs(residual));
@@ -291,7 +291,7 @@ void RunBooks::check_feedback(const LifeBooks& life, Share& share, const Stage& 
         return fail("feedback", fmt::format("{} begins a copy of fragment {} with the residual {}, it should be {}", life.id,
                                             stage.fragment, residual[k], expected[k]));
       }
-      const float rest = ((anchor[segment.tensor][i] - local[segment.tensor][i]) + residual[k]) - decoded[k];
+      const float rest = ((anchor[segment.tensor][segment.first + i] - local[segment.tensor][segment.first + i]) + residual[k]) - decoded[k];
       if (std::isfinite(rest) && segment.codec != Codec::kF32 && left[k] != rest) {
         return fail("feedback", fmt::format("{} stages fragment {} and says {} is left out, not {}", life.id, stage.fragment,
                                             left[k], rest));
@@ -323,7 +323,7 @@ void Invariants::check_adoption(const AdoptFragment& adopt, const PayloadLayout&
     given.assign(in.numel, 0.0f);
     if (adopt.image) decode(in.codec, adopt.image->data() + in.byte_offset, in.numel, given.data());
     for (std::uint64_t i = 0; i < in.numel; ++i) {
-      const double anchor_before = at.anchor_before[in.tensor][i], local_before = at.local_before[in.tensor][i];
+      const double anchor_before = at.anchor_before[in.tensor][in.first + i], local_before = at.local_before[in.tensor][in.first + i];
       const double next = (adopt.image && !adopt.change ? 0.0 : anchor_before) + given[i];
       const double sent = adopt.sent ? element(contribution.segments[s], adopt.sent->data(), i) : 0.0;
       double expected = next, size = std::abs(next);
@@ -336,10 +336,10 @@ void Invariants::check_adoption(const AdoptFragment& adopt, const PayloadLayout&
         size += std::abs(anchor_before) + std::abs(local_before) + std::abs(sent);
       }
       if (!std::isfinite(expected) || size > 1e37) continue;  // poisoned, and soon taken again
-      if (!(std::abs(static_cast<double>(anchor[in.tensor][i]) - next) <= kF32 * std::abs(next)) ||
-          !(std::abs(static_cast<double>(local[in.tensor][i]) - expected) <= 8 * kF32 * size)) {
+      if (!(std::abs(static_cast<double>(anchor[in.tensor][in.first + i]) - next) <= kF32 * std::abs(next)) ||
+          !(std::abs(static_cast<double>(local[in.tensor][in.first + i]) - expected) <= 8 * kF32 * size)) {
         return at.fail("adoption", fmt::format("fragment {}: an element becomes {} by adoption (anchor {}), it should be {} ({})",
-                                               adopt.fragment, local[in.tensor][i], anchor[in.tensor][i], expected, next));
+                                               adopt.fragment, local[in.tensor][in.first + i], anchor[in.tensor][in.first + i], expected, next));
       }
     }
   }

@@ -103,7 +103,7 @@ void choose_memory(Scenario& s) {
   if (!random.chance(0.15)) return;
   const ClusterOptions options = cluster_options(s);
   const Settings& settings = options.settings;
-  const Plan plan = make_plan(options.layout, settings.fragmenter, settings.num_fragments, s.shards);
+  const Plan plan = make_plan(options.layout, settings, s.shards);
   std::uint64_t largest = 0;
   for (FragmentId p = 0; p < plan.size(); ++p) {
     largest = std::max(largest, payload_layout(options.layout, plan, p, PayloadKind::kContribution, settings).bytes);

@@ -27,7 +27,7 @@ std::string header_of(const RunModel& model, FragmentId p, const SavedFragment& 
                                    ? saved.state->outer_state->size() / sizeof(float) / fragment.numel
                                    : 0;
   nlohmann::ordered_json header;
-  header["__metadata__"] = {{"format", "diloco.fragment.1"},
+  header["__metadata__"] = {{"format", fragment.rows.empty() ? "diloco.fragment.1" : "diloco.fragment.2"},
                             {"fragment", std::to_string(p)},
                             {"version", to_string(saved.state->version)},
                             {"outer_steps", std::to_string(saved.state->outer_steps)},
@@ -44,7 +44,7 @@ std::string header_of(const RunModel& model, FragmentId p, const SavedFragment& 
   for (std::uint64_t array = 0; array <= arrays; ++array) {
     const std::string kind = array == 0 ? "theta." : fmt::format("outer{}.", array - 1);
     for (const std::uint32_t index : fragment.tensors) {
-      const TensorSpec& tensor = model.layout.tensors[index];
+      const TensorSpec tensor = block_of(model.layout.tensors[index], fragment.rows_of(index));
       add(kind + tensor.name, "F32", tensor.shape, tensor.numel() * sizeof(float));
     }
   }

@@ -14,7 +14,7 @@ namespace {
 
 using nlohmann::json;
 
-constexpr int kFormat = 1;
+constexpr int kFormatOfWholeTensors = 1, kFormat = 2;  // 2 has row ranges, and is written only for a plan that has some
 constexpr int kMostLevels = 16;
 constexpr std::uint64_t kMostCount = std::uint64_t{1} << 62;  // as on the wire: counting on from it never wraps
 // Around the manifest's own object. Every byte of the file is either compared or in the checksum.
@@ -33,6 +33,7 @@ json to_json(const RunModel& model) {
   }
   for (const auto& fragment : model.plan.fragments) {
     fragments.push_back({{"tensors", fragment.tensors}, {"shard", fragment.shard}});
+    for (const auto& [tensor, rows] : fragment.rows) fragments.back()["rows"].push_back({tensor, rows.first, rows.count});
   }
   for (const auto& extent : model.extents) extents.push_back({extent.tensors, extent.fragments});
   return {{"tensors", tensors}, {"fragments", fragments}, {"began_with", model.plan.began_with}, {"extents", extents}};
@@ -88,10 +89,16 @@ RunModel model_of(const json& from) {
   std::uint32_t shards = 1;
   for (const auto& given : from.at("fragments")) {
     Fragment fragment{given.at("tensors"), 0, given.at("shard")};
-    for (const auto tensor : fragment.tensors) fragment.numel += model.layout.tensors.at(tensor).numel();
+    for (const auto& rows : given.value("rows", json::array())) {
+      if (!fragment.rows.emplace(rows.at(0).get<std::uint32_t>(), Rows{rows.at(1), rows.at(2)}).second) {
+        throw ConfigError("a fragment has two ranges of one tensor");
+      }
+    }
     shards = std::max(shards, fragment.shard + 1);
     model.plan.fragments.push_back(std::move(fragment));
   }
+  if (const std::string fault = rows_fault(model.plan, model.layout); !fault.empty()) throw ConfigError(fault);
+  for (Fragment& fragment : model.plan.fragments) fragment.numel = numel_of(fragment, model.layout);
   model.plan.began_with = from.at("began_with");
   check_plan(model.plan, model.layout, shards);
   for (const auto& extent : from.at("extents")) model.extents.push_back({extent.at(0), extent.at(1)});
@@ -115,7 +122,8 @@ std::string encode_manifest(const Manifest& manifest) {
   if (!manifest.ordered.empty()) out["ordered"] = manifest.ordered;
   if (manifest.model) out["model"] = to_json(*manifest.model);
   const std::string text = out.dump();
-  return envelope(kFormat, sum_of(text)) + text + kEnd;
+  const bool split = manifest.model && manifest.model->plan.has_rows();
+  return envelope(split ? kFormat : kFormatOfWholeTensors, sum_of(text)) + text + kEnd;
 }
 
 Manifest decode_manifest(const std::string& text) {
@@ -126,7 +134,9 @@ Manifest decode_manifest(const std::string& text) {
   }
   const std::size_t head = envelope(kFormat, 0).size(), tail = std::string(kEnd).size();
   const std::string body = text.size() > head + tail ? text.substr(head, text.size() - head - tail) : "";
-  if (text != envelope(kFormat, sum_of(body)) + body + kEnd) throw StorageError("is damaged: its checksum does not hold");
+  if (format < kFormatOfWholeTensors || text != envelope(format, sum_of(body)) + body + kEnd) {
+    throw StorageError("is damaged: its checksum does not hold");
+  }
   try {
     const json from = parse_strictly(body);
     Manifest manifest;
@@ -135,6 +145,7 @@ Manifest decode_manifest(const std::string& text) {
     manifest.settings = from.at("settings");
     if (from.contains("ordered")) manifest.ordered = from.at("ordered");
     if (from.contains("model")) manifest.model = model_of(from.at("model"));
+    if ((manifest.model && manifest.model->plan.has_rows()) != (format == kFormat)) throw ConfigError("its format is not that of its plan");
     for (const auto& versions : from.at("fragments")) {
       auto& files = manifest.fragments.emplace_back();
       for (const auto& file : versions) {

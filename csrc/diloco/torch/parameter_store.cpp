@@ -52,7 +52,12 @@ const at::Tensor& TorchParameterStore::checked(std::uint32_t tensor) const {
   return found;
 }
 
-void TorchParameterStore::read(std::uint32_t tensor, float* out) { read_tensor(checked(tensor), out); }
+at::Tensor TorchParameterStore::view(const Slice& slice) const {
+  const at::Tensor& whole = checked(slice.tensor);
+  return slice.rows ? whole.detach().narrow(0, slice.rows->first, slice.rows->count) : whole;
+}
+
+void TorchParameterStore::read(const Slice& slice, float* out) { read_tensor(view(slice), out); }
 
 float* TorchParameterStore::dense(std::uint32_t tensor) {
   return on_device(tensor) ? nullptr : dense_f32(checked(tensor));
@@ -62,25 +67,25 @@ bool TorchParameterStore::on_device(std::uint32_t tensor) {
   return streams_ != nullptr && tensors_.at(tensor).device() == streams_->device();
 }
 
-bool TorchParameterStore::diff(std::uint32_t tensor, const float* anchor, Codec codec, const Loss& loss, std::byte* out) {
-  return diff_tensor(checked(tensor), anchor, codec, loss, out, &scratch_);
+bool TorchParameterStore::diff(const Slice& slice, const float* anchor, Codec codec, const Loss& loss, std::byte* out) {
+  return diff_tensor(view(slice), anchor, codec, loss, out, &scratch_);
 }
 
-void TorchParameterStore::adopt_overwrite(std::uint32_t tensor, const float* next, float* anchor) {
-  adopt_overwrite_tensor(checked(tensor), next, anchor, &scratch_);
+void TorchParameterStore::adopt_overwrite(const Slice& slice, const float* next, float* anchor) {
+  adopt_overwrite_tensor(view(slice), next, anchor, &scratch_);
 }
 
-void TorchParameterStore::adopt_blend(std::uint32_t tensor, const float* next, float alpha, float* anchor) {
-  adopt_blend_tensor(checked(tensor), next, alpha, anchor, &scratch_);
+void TorchParameterStore::adopt_blend(const Slice& slice, const float* next, float alpha, float* anchor) {
+  adopt_blend_tensor(view(slice), next, alpha, anchor, &scratch_);
 }
 
-void TorchParameterStore::adopt_rebase(std::uint32_t tensor, const float* next, const float* sent, float* anchor) {
-  adopt_rebase_tensor(checked(tensor), next, sent, anchor, &scratch_);
+void TorchParameterStore::adopt_rebase(const Slice& slice, const float* next, const float* sent, float* anchor) {
+  adopt_rebase_tensor(view(slice), next, sent, anchor, &scratch_);
 }
 
 void TorchParameterStore::queue_diffs(std::span<const QueuedDiff> diffs, std::span<std::byte> out) {
   std::vector<DeviceStaging::Piece> pieces;
-  for (const QueuedDiff& one : diffs) pieces.push_back({checked(one.tensor), one.anchor, one.codec, one.byte_offset});
+  for (const QueuedDiff& one : diffs) pieces.push_back({view(one.slice), one.anchor, one.codec, one.byte_offset});
   staging_->begin(pieces, out);
 }
 
@@ -91,7 +96,7 @@ AdoptionRoom TorchParameterStore::adoption_room(std::uint64_t numel) { return ad
 void TorchParameterStore::queue_adoption(std::span<const QueuedAdoption> adoptions, AdoptFormula formula, float blend_alpha,
                                          bool sent) {
   std::vector<DeviceAdoption::Piece> pieces;
-  for (const QueuedAdoption& one : adoptions) pieces.push_back({checked(one.tensor), one.anchor, static_cast<std::int64_t>(one.offset)});
+  for (const QueuedAdoption& one : adoptions) pieces.push_back({view(one.slice), one.anchor, static_cast<std::int64_t>(one.offset)});
   adoption_->adopt(pieces, formula, blend_alpha, sent);
 }
 

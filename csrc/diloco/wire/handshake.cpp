@@ -82,8 +82,22 @@ json plan_json(const Plan& plan) {
   json fragments = json::array();
   for (const Fragment& f : plan.fragments) {
     fragments.push_back({{"tensors", f.tensors}, {"numel", f.numel}, {"shard", f.shard}});
+    for (const auto& [tensor, rows] : f.rows) fragments.back()["rows"].push_back(json::array({tensor, rows.first, rows.count}));
   }
   return fragments;
+}
+
+std::map<std::uint32_t, Rows> read_rows(const Map& fields, const Layout& layout) {
+  std::map<std::uint32_t, Rows> ranges;
+  if (!fields.has("rows")) return ranges;
+  fields.each("rows", [&](const json& row, const std::string& what) {
+    if (!row.is_array() || row.size() != 3) throw Refused(what + " must be [tensor, first row, rows]");
+    const auto tensor = static_cast<std::uint32_t>(as_uint(row[0], what, layout.tensors.size()));
+    const Rows rows{static_cast<std::int64_t>(as_uint(row[1], what, kMaxNumel)),
+                    static_cast<std::int64_t>(as_uint(row[2], what, kMaxNumel))};
+    if (!ranges.emplace(tensor, rows).second) throw Refused(what + " is a second range of one tensor");
+  });
+  return ranges;
 }
 
 Plan read_plan(const Map& map, const char* key, const Layout& layout) {
@@ -93,26 +107,31 @@ Plan read_plan(const Map& map, const char* key, const Layout& layout) {
   map.each(key, [&](const json& value, const std::string& what) {
     const Map fields(value, what);
     Fragment fragment;
-    std::uint64_t numel = 0;
+    fragment.rows = read_rows(fields, layout);
     fields.each("tensors", [&](const json& index, const std::string& which) {
       const std::uint64_t i = as_uint(index, which);
       if (i >= placed.size()) {
         throw Refused(which + " is " + std::to_string(i) + ", the layout has " + std::to_string(placed.size()) + " tensors");
       }
-      if (placed[i]) throw Refused("tensor '" + layout.tensors[i].name + "' is in two fragments");
-      placed[i] = true;
-      ++count;
-      numel += checked_numel(layout.tensors[i]);
       fragment.tensors.push_back(static_cast<std::uint32_t>(i));
+      if (placed[i] && !fragment.rows.contains(fragment.tensors.back())) {
+        throw Refused("tensor '" + layout.tensors[i].name + "' is in two fragments");
+      }
+      if (!placed[i]) ++count;
+      placed[i] = true;
     });
     if (fragment.tensors.empty()) throw Refused(what + " has no tensors");
     fragment.numel = fields.uint("numel");
-    if (fragment.numel != numel) {
-      throw Refused(what + ".numel is " + std::to_string(fragment.numel) + ", its tensors have " + std::to_string(numel));
-    }
     fragment.shard = fields.u32("shard");
     plan.fragments.push_back(std::move(fragment));
   });
+  if (const std::string fault = rows_fault(plan, layout); !fault.empty()) throw Refused(fault);
+  for (FragmentId p = 0; p < plan.size(); ++p) {
+    const std::uint64_t said = plan.fragments[p].numel, numel = numel_of(plan.fragments[p], layout);
+    if (said == numel) continue;
+    throw Refused(map.name(key) + "[" + std::to_string(p) + "].numel is " + std::to_string(said) + ", its tensors have " +
+                  std::to_string(numel));
+  }
   if (count != placed.size()) throw Refused("the plan leaves out tensors of the layout");
   return plan;
 }
@@ -188,6 +207,7 @@ std::string encode(const Hello& m) {
              {"downlink_credit", m.downlink_credit},
              {"codecs", m.codecs}});
   if (!m.grown_from.empty()) body["grown_from"] = m.grown_from;
+  if (m.split_plan.size() > 0) body["split_plan"] = plan_json(m.split_plan);
   if (!m.digests.empty()) body["digests"] = m.digests;
   if (m.can_finish) body["can_finish"] = true;
   if (m.gives_state) body["gives_state"] = true;
@@ -226,6 +246,11 @@ std::optional<Hello> decode_hello(Bytes bytes, std::string* why) {
     m.downlink_credit = map.uint("downlink_credit");
     if (map.has("codecs")) m.codecs = map.text("codecs", kMaxShort);
     if (map.has("grown_from")) m.grown_from = read_growth(map, "grown_from", m.layout);
+    if (map.has("split_plan")) {
+      Layout began = m.layout;
+      if (!m.grown_from.empty()) began.tensors.resize(m.grown_from.front());
+      m.split_plan = read_plan(map, "split_plan", began);
+    }
     if (map.has("can_finish")) m.can_finish = map.boolean("can_finish");
     if (map.has("gives_state")) m.gives_state = map.boolean("gives_state");
     if (!map.has("ranks")) return;

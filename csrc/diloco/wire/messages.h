@@ -45,6 +45,8 @@ struct Hello {
   // Sizes (in tensors, ascending) that the layout had before tensors were added to it while training; empty: never. Not on
   // the wire then.
   std::vector<std::uint32_t> grown_from;
+  // The plan it knows, as the run began, if that splits tensors; else empty and not on the wire. Indices are into `layout`.
+  Plan split_plan;
   std::vector<Version> adopted;                  // per fragment of the plan it knows; empty at first
   std::vector<std::uint64_t> merged_to;          // per fragment, as far as the learner knows; same length
   std::vector<Digest> digests;                   // of `adopted`; same length, or empty and not on the wire

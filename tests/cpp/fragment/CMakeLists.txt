@@ -4,6 +4,7 @@ target_sources(diloco_core_tests PRIVATE
   natural_order_test.cpp
   plan_test.cpp
   plan_property_test.cpp
+  rows_test.cpp
   explain_test.cpp
   payload_layout_test.cpp
   schedule_test.cpp)

@@ -21,8 +21,7 @@ class LateStore final : public ArrayStore {
     ++begun;
     std::vector<std::byte> made(out.size());
     for (const QueuedDiff& one : diffs) {
-      const auto& local = values[one.tensor];
-      encode(one.codec, {.anchor = one.anchor, .local = local.data()}, 0, local.size(), 0, &made[one.byte_offset]);
+      encode(one.codec, {.anchor = one.anchor, .local = local(one.slice)}, 0, numel(one.slice), 0, &made[one.byte_offset]);
     }
     copies_.push_back({std::move(made), out});
     most_under_way = std::max(most_under_way, copies_.size());
@@ -39,14 +38,13 @@ class LateStore final : public ArrayStore {
   }
   void queue_adoption(std::span<const QueuedAdoption> adoptions, AdoptFormula formula, float alpha, bool sent) override {
     for (const QueuedAdoption& one : adoptions) {
-      auto& local = values[one.tensor];
-      std::vector<float> anchor(one.anchor, one.anchor + local.size());
+      std::vector<float> anchor(one.anchor, one.anchor + numel(one.slice));
       const float* next = next_.data() + one.offset;
       switch (formula) {
-        case AdoptFormula::kOverwrite: kernels::adopt_overwrite(next, anchor.data(), local.data(), local.size()); break;
-        case AdoptFormula::kBlend: kernels::adopt_blend(next, alpha, anchor.data(), local.data(), local.size()); break;
+        case AdoptFormula::kOverwrite: kernels::adopt_overwrite(next, anchor.data(), local(one.slice), numel(one.slice)); break;
+        case AdoptFormula::kBlend: kernels::adopt_blend(next, alpha, anchor.data(), local(one.slice), numel(one.slice)); break;
         case AdoptFormula::kRebase:
-          kernels::adopt_rebase(next, sent ? sent_.data() + one.offset : nullptr, anchor.data(), local.data(), local.size());
+          kernels::adopt_rebase(next, sent ? sent_.data() + one.offset : nullptr, anchor.data(), local(one.slice), numel(one.slice));
           break;
       }
     }

@@ -35,7 +35,8 @@ struct Side {
     settings.wire_dtype = up;
     settings.downlink_dtype = down;
     const Layout& layout = mover->store().layout();
-    const Plan plan = make_plan(layout, Fragmenter::kBalanced, 1);
+    Plan plan = make_plan(layout, Fragmenter::kBalanced, 1);
+    plan.fragments[0].rows = {{0, {0, 61}}, {1, {7, 100}}};  // the other rows are never to be touched
     const auto pieces = [&](PayloadKind kind, std::vector<Piece>* out) {
       PayloadLayout payload = payload_layout(layout, plan, 0, kind, settings);
       mover->append_pieces(layout, payload, out);

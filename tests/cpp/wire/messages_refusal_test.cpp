@@ -195,6 +195,15 @@ TEST(WireRefusal, NumbersThatCountingOnWouldWrap) {
   }
 }
 
+TEST(WireRefusal, RowRanges) {
+  const auto with = [](const json& rows) { json w = welcome_json(); w["plan"][0]["rows"] = rows; return pack(w); };
+  expect_refused(decode_welcome, with(json::array({{0, 0}})), "must be [tensor, first row, rows]");
+  expect_refused(decode_welcome, with(json::array({{0, 0, 1}})), "of tensor 'w' are in no fragment");
+  expect_refused(decode_welcome, with(json::array({{0, 0, 1ull << 62}})), "expected a range that begins at row 0");
+  expect_refused(decode_welcome, with(json::array({{0, 0, 1}, {0, 1, 1}})), "a second range of one tensor");
+  expect_refused(decode_welcome, with(json::array({{1, 0, 1}})), "not once among its tensors");
+}
+
 TEST(WireRefusal, Plan) {
   const auto with = [](auto change) { json w = welcome_json(); change(w); return pack(w); };
   EXPECT_TRUE(decode_welcome(as_bytes(with([](json&) {})), nullptr).has_value());

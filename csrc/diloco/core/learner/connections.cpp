@@ -179,6 +179,7 @@ void Connections::say_hello(ShardLink& link) {
   hello.software = options().software;
   hello.highest_epoch = link.epoch;
   model_.say_layout(hello);
+  model_.say_split_plan(hello);
   hello.settings = options().insisted_settings;
   hello.tokens = tokens();
   hello.steps = steps();
@@ -221,8 +222,8 @@ std::string Connections::welcome_difference(const ShardLink& link, const Welcome
         !difference.empty()) {
       if (link.session_epoch > 0) {
         return fmt::format(
-            "the {} came back with another plan (num_fragments or fragmenter changed): {}; start this "
-            "learner again",
+            "the {} came back with another plan (num_fragments or fragmenter changed, or a new learner began a run there): {}; "
+            "start this learner again",
             links_.name_of(link), difference);
       }
       const auto other = std::ranges::find_if(links_, [](const ShardLink& known) { return known.session_epoch > 0; });

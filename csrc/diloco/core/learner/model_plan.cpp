@@ -23,7 +23,7 @@ void ModelPlan::extend(const Welcome& welcome) {
   layout_ = welcome.layout;
   run_grown_from_ = welcome.grown_from;
   const Part part = island() ? in_order_of(layout_, options().layout, options().island->part) : Part{};
-  payloads_ = payload_layouts(part.empty() ? layout_ : layout_of_part(layout_, part), *plan_, settings());
+  payloads_ = payload_layouts(part.empty() ? layout_ : layout_of_part(layout_, part), plan_of_part(*plan_, part), settings());
   images_.keep_at_least(largest_payload(payloads_, PayloadKind::kImage));
 }
 
@@ -70,6 +70,20 @@ void ModelPlan::say_layout(Hello& hello) const {
       hello.grown_from.push_back(static_cast<std::uint32_t>(hello.layout.tensors.size()));
     }
     hello.layout.tensors.push_back(own[i]);
+  }
+}
+
+// So that a syncer without state need not find the same row ranges by itself. After say_layout().
+void ModelPlan::say_split_plan(Hello& hello) const {
+  if (!plan_ || !plan_->has_rows()) return;
+  const std::size_t began = run_grown_from_.empty() ? layout_.tensors.size() : run_grown_from_.front();
+  if (began != (hello.grown_from.empty() ? hello.layout.tensors.size() : hello.grown_from.front()))
+    return;  // an island that joined a grown run
+  const std::vector<std::uint32_t> index = indices_in(hello.layout, layout_);
+  for (const Fragment& known : first_of(*plan_, plan_->cycle()).fragments) {
+    Fragment& said = hello.split_plan.fragments.emplace_back(Fragment{{}, known.numel, known.shard});
+    for (const std::uint32_t tensor : known.tensors) said.tensors.push_back(index[tensor]);
+    for (const auto& [tensor, rows] : known.rows) said.rows[index[tensor]] = rows;
   }
 }
 

@@ -28,6 +28,7 @@ class ModelPlan : InContext {
   Addition added_at(FragmentId p) const;
   bool has_grown() const;
   void say_layout(Hello& hello) const;
+  void say_split_plan(Hello& hello) const;
   Layout own_part_of(const Welcome& welcome) const;
   void say_alone(const Welcome& welcome);
 

@@ -216,11 +216,7 @@ void Admission::admit(PeerId peer, const Header& header, const Hello& hello) {
     check_layout(hello.layout);
     if (!first && bootstrap_.never_began() && !growth_.fit(hello).difference.empty()) forget_run();
     first = !fragments_.layout();
-    if (first) {
-      Layout began = hello.layout;  // what was added later is agreed on as it was then
-      if (!hello.grown_from.empty()) began.tensors.resize(hello.grown_from.front());
-      fragments_.set_layout(began);
-    }
+    if (first) fragments_.begin_with(hello);
   } catch (const std::exception& error) {
     if (first) fragments_.clear();
     return reject(peer, "layout", error.what());

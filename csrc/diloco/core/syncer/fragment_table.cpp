@@ -85,9 +85,13 @@ std::shared_ptr<const RunModel> FragmentTable::model() {
   return model_;
 }
 
-void FragmentTable::set_layout(const Layout& given) {
-  plan_ = make_plan(given, settings().fragmenter, settings().num_fragments, options().shards);
-  layout_ = given;
+// A learner that reports on fragments has a plan from an earlier life of the syncer, and cannot take another.
+void FragmentTable::begin_with(const Hello& first) {
+  Layout began = first.layout;  // what was added later is agreed on as it was then
+  if (!first.grown_from.empty()) began.tensors.resize(first.grown_from.front());
+  plan_ = first.adopted.empty() ? make_plan(began, settings(), options().shards)
+                                : resume_plan(began, first.split_plan, settings(), options().shards);
+  layout_ = std::move(began);
   extents_ = {{layout_->tensors.size(), plan_.size()}};
   slots_.clear();
   fill_slots();
@@ -124,6 +128,7 @@ void FragmentTable::announce_layout() {
     nlohmann::json names = nlohmann::json::array();
     for (const auto tensor : fragment.tensors) names.push_back(layout_->tensors[tensor].name);
     fragments.push_back({{"tensors", names}, {"numel", fragment.numel}, {"shard", fragment.shard}});
+    for (const auto& [tensor, rows] : fragment.rows) fragments.back()["rows"][layout_->tensors[tensor].name] = {rows.first, rows.count};
   }
   nlohmann::json tensors = nlohmann::json::array();
   for (const auto& tensor : layout_->tensors) {
@@ -154,8 +159,9 @@ void FragmentTable::say_isotropic() const {
   for (FragmentId p = 0; p < plan_.size(); ++p) {
     const PayloadLayout payload = payload_layout(*layout_, plan_, p, PayloadKind::kContribution, settings());
     const IsoPlan iso = iso_plan(*layout_, payload, settings());
-    isotropic += iso.tensors.size();
     for (std::size_t i = 0; i < payload.segments.size(); ++i) {
+      if (payload.segments[i].first > 0) continue;  // a split tensor counts once
+      isotropic += iso.has(i) ? 1 : 0;
       const TensorSpec& tensor = layout_->tensors[payload.segments[i].tensor];
       if (tensor.shape.size() >= 2 && !iso.has(i)) others.push_back(fmt::format("'{}'", tensor.name));
     }

@@ -77,7 +77,7 @@ class FragmentTable : InContext {
   std::uint64_t retained_bytes() const;
   std::string run_outline() const;
   std::shared_ptr<const RunModel> model();
-  void set_layout(const Layout& given);
+  void begin_with(const Hello& first);
   void take_model(const RunModel& taken);
   void append(const std::vector<TensorSpec>& tensors);
   void clear();

@@ -41,7 +41,7 @@ struct CollectiveLearner::Impl {
   Impl(Collectives given_group, Collectives given_control, CollectiveOptions given)
       : group(std::move(given_group)), control(std::move(given_control)), options(std::move(given)) {}
 
-  void start(std::vector<NamedParameter> parameters);
+  void start();
   CollectiveResult boundary(const Boundary& event, const std::function<void()>& interrupted);
   void stage(FragmentId p);
   void send(FragmentId p, Sent sent);
@@ -52,9 +52,9 @@ struct CollectiveLearner::Impl {
   void count_bad(const std::vector<int>& refused);
   void warn(const Merged& merged);
   bool load(const CollectiveState& state);
-  std::string unfit(const CollectiveState& state) const;
+  static std::string unfit(const CollectiveState& state, const CollectivePlan& plan);
   static std::string weights_of(const CollectiveState& state);
-  std::vector<std::vector<std::string>> names_by_fragment() const;
+  void take_plan(CollectivePlan given);
   void discard(DiscardReason reason, std::uint64_t from, std::uint64_t to) {
     if (to > from) discarded[reason_name(reason)] += to - from;
   }
@@ -81,6 +81,7 @@ struct CollectiveLearner::Impl {
   const Collectives group, control;
   const CollectiveOptions options;
   const pid_t pid = ::getpid();
+  std::vector<NamedParameter> parameters;
   CollectivePlan plan;
   std::unique_ptr<CollectiveNumbers> numbers;
   std::vector<Account> accounts;  // by fragment
@@ -100,7 +101,12 @@ struct CollectiveLearner::Impl {
   bool closed = false;
 };
 
-void CollectiveLearner::Impl::start(std::vector<NamedParameter> parameters) {
+void CollectiveLearner::Impl::take_plan(CollectivePlan given) {
+  numbers = options.on_device ? device_numbers(given, parameters) : host_numbers(given, parameters);
+  plan = std::move(given);
+}
+
+void CollectiveLearner::Impl::start() {
   // What this rank refuses is told to all before it is thrown: the others would wait for it.
   std::string problem;
   Layout layout;
@@ -108,8 +114,7 @@ void CollectiveLearner::Impl::start(std::vector<NamedParameter> parameters) {
   try {
     settings = collective_settings(options.settings);
     layout = TorchParameterStore(parameters).layout();
-    plan = make_collective_plan(layout, settings, group.rank(), group.size());
-    numbers = options.on_device ? device_numbers(plan, std::move(parameters)) : host_numbers(plan, std::move(parameters));
+    take_plan(make_collective_plan(layout, make_plan(layout, settings), settings, group.rank(), group.size()));
   } catch (const ConfigError& error) {
     problem = error.what();
   }
@@ -259,17 +264,9 @@ void CollectiveLearner::Impl::warn(const Merged& merged) {
                               std::to_string(low->lr) + ": do they follow different schedules?");
 }
 
-std::vector<std::vector<std::string>> CollectiveLearner::Impl::names_by_fragment() const {
-  std::vector<std::vector<std::string>> out(plan.size());
-  for (FragmentId p = 0; p < plan.size(); ++p) {
-    for (const auto tensor : plan.plan.fragments[p].tensors) out[p].push_back(plan.layout.tensors[tensor].name);
-  }
-  return out;
-}
-
-// Why the state is none of this run; "" if it is.
-std::string CollectiveLearner::Impl::unfit(const CollectiveState& state) const {
-  if (state.plan != names_by_fragment() || state.fragments.size() != plan.size() ||
+// Why the state is none of a run with this plan; "" if it is.
+std::string CollectiveLearner::Impl::unfit(const CollectiveState& state, const CollectivePlan& plan) {
+  if (state.plan != names_by_fragment(plan.plan, plan.layout) || state.fragments.size() != plan.size() ||
       state.accounts.size() != plan.size()) {
     return "the state is of other fragments (" + std::to_string(state.plan.size()) + " of them, here " +
            std::to_string(plan.size()) + "); load it with the model, fragmenter and num_fragments it was saved with";
@@ -311,7 +308,8 @@ std::string CollectiveLearner::Impl::weights_of(const CollectiveState& state) {
 bool CollectiveLearner::Impl::load(const CollectiveState& state) {
   // Each rank tells: "o" if the state is its own, the step, and the weights or, after a "!", what is wrong.
   const bool own = state.rank == group.rank() && state.ranks == group.size();
-  const std::string problem = unfit(state);
+  CollectivePlan of_state = plan_for_state(plan, state.plan);
+  const std::string problem = unfit(state, of_state);
   const auto texts = exchange_texts(control, std::string(own ? "o " : "x ") + std::to_string(state.clock) + " " +
                                                  (problem.empty() ? weights_of(state) : "!" + problem));
   bool exact = true;
@@ -336,6 +334,7 @@ bool CollectiveLearner::Impl::load(const CollectiveState& state) {
     if (account.sent) wait(account.sent->pending, {});  // all ranks drop it together
     account = {};
   }
+  if (of_state.plan != plan.plan) take_plan(std::move(of_state));
   for (FragmentId p = 0; p < plan.size(); ++p) numbers->load(p, state.fragments[p]);
   clock = exact ? state.clock : std::stoull(first_step);
   merges = state.merges;
@@ -360,7 +359,8 @@ bool CollectiveLearner::Impl::load(const CollectiveState& state) {
 CollectiveLearner::CollectiveLearner(std::vector<NamedParameter> parameters, Collectives group, Collectives control,
                                      CollectiveOptions options)
     : impl_(std::make_unique<Impl>(std::move(group), std::move(control), std::move(options))) {
-  impl_->start(std::move(parameters));
+  impl_->parameters = std::move(parameters);
+  impl_->start();
 }
 
 CollectiveLearner::~CollectiveLearner() {
@@ -449,7 +449,7 @@ CollectiveState CollectiveLearner::save() const {
   const Impl& self = *impl_;
   CollectiveState out;
   out.clock = self.clock;
-  out.plan = self.names_by_fragment();
+  out.plan = names_by_fragment(self.plan.plan, self.plan.layout);
   out.outer_optimizer = self.plan.settings.get("outer_optimizer");
   out.rank = self.plan.rank;
   out.ranks = self.plan.ranks;

@@ -1,6 +1,7 @@
 #include "diloco/torch/collective/collective_plan.h"
 
 #include <cctype>
+#include <sstream>
 #include <utility>
 
 #include "diloco/base/errors.h"
@@ -17,6 +18,35 @@ void replace_all(std::string& text, const std::string& what, const std::string& 
   for (auto at = text.find(what); at != std::string::npos; at = text.find(what, at + by.size())) {
     text.replace(at, what.size(), by);
   }
+}
+
+// The reverse of names_by_fragment(); empty if the names are no plan of this layout.
+Plan plan_named(const std::vector<std::vector<std::string>>& names, const Layout& layout) {
+  std::map<std::string, std::uint32_t> index;
+  for (std::uint32_t i = 0; i < layout.tensors.size(); ++i) index[layout.tensors[i].name] = i;
+  Plan plan;
+  for (const auto& of_fragment : names) {
+    Fragment& fragment = plan.fragments.emplace_back();
+    for (const std::string& name : of_fragment) {
+      const std::size_t bracket = index.contains(name) ? std::string::npos : name.rfind('[');
+      const auto found = index.find(name.substr(0, bracket));
+      if (found == index.end()) return {};
+      fragment.tensors.push_back(found->second);
+      if (bracket == std::string::npos) continue;
+      std::int64_t first = 0, end = 0;
+      char colon = 0;
+      if (!(std::istringstream(name.substr(bracket + 1)) >> first >> colon >> end) || first < 0 || end < first) return {};
+      fragment.rows[found->second] = {first, end - first};
+    }
+  }
+  if (!rows_fault(plan, layout).empty()) return {};
+  for (Fragment& fragment : plan.fragments) fragment.numel = numel_of(fragment, layout);
+  try {
+    check_plan(plan, layout);
+  } catch (const ConfigError&) {
+    return {};
+  }
+  return plan;
 }
 
 }  // namespace
@@ -56,14 +86,13 @@ Work work_of(const Settings& settings, std::uint64_t tokens, std::uint64_t steps
   return {tokens, steps, tokens > 0 ? contribution_weight(settings.weights, tokens, steps, 0.0, 0) : 0.0, lr};
 }
 
-CollectivePlan make_collective_plan(Layout layout, Settings settings, int rank, int ranks) {
+CollectivePlan make_collective_plan(Layout layout, Plan plan, Settings settings, int rank, int ranks) {
   CollectivePlan out;
   out.layout = std::move(layout);
   out.settings = std::move(settings);
   out.rank = rank;
   out.ranks = ranks;
-  check_layout(out.layout);
-  out.plan = make_plan(out.layout, out.settings.fragmenter, out.settings.num_fragments);
+  out.plan = std::move(plan);
   for (FragmentId p = 0; p < out.plan.size(); ++p) {
     FragmentMessage message;
     const auto payload = [&](PayloadKind kind) { return payload_layout(out.layout, out.plan, p, kind, out.settings); };
@@ -77,6 +106,18 @@ CollectivePlan make_collective_plan(Layout layout, Settings settings, int rank, 
     out.messages.push_back(std::move(message));
   }
   return out;
+}
+
+std::vector<std::vector<std::string>> names_by_fragment(const Plan& plan, const Layout& layout) {
+  std::vector<std::vector<std::string>> names;
+  for (const Fragment& fragment : plan.fragments) names.push_back(block_names(fragment, layout));
+  return names;
+}
+
+CollectivePlan plan_for_state(const CollectivePlan& current, const std::vector<std::vector<std::string>>& names) {
+  const Settings& settings = current.settings;
+  Plan plan = resume_plan(current.layout, plan_named(names, current.layout), settings);
+  return make_collective_plan(current.layout, std::move(plan), settings, current.rank, current.ranks);
 }
 
 std::string first_difference(const Layout& layout, const std::map<std::string, std::string>& settings, int rank,

@@ -45,8 +45,13 @@ struct CollectivePlan {
   std::uint32_t size() const { return plan.size(); }
 };
 
-// Throws ConfigError if the layout is not usable.
-CollectivePlan make_collective_plan(Layout layout, Settings settings, int rank, int ranks);
+// `plan`: one of this layout.
+CollectivePlan make_collective_plan(Layout layout, Plan plan, Settings settings, int rank, int ranks);
+
+// How a saved state describes its plan.
+std::vector<std::vector<std::string>> names_by_fragment(const Plan& plan, const Layout& layout);
+// The plan for a state that describes its own so: it keeps its row ranges, or its whole tensors, whatever `current` has.
+CollectivePlan plan_for_state(const CollectivePlan& current, const std::vector<std::vector<std::string>>& names);
 
 // "" if both are of one run: same settings, same layout. Else the first difference in one clause that names both ranks:
 // "rank 1 has sync_every = 8, rank 0 has 4".

@@ -86,7 +86,7 @@ class DeviceNumbers final : public CollectiveNumbers {
     const Scope scope(device_);
     const PayloadLayout& layout = plan_.messages[p].anchor;
     at::Tensor bytes = zeros(layout.bytes);
-    for (const Segment& segment : layout.segments) part(bytes, segment).copy_(anchors_[segment.tensor]);
+    for (const Segment& segment : layout.segments) part(bytes, segment).copy_(anchor_of(segment));
     return bytes;
   }
 
@@ -241,14 +241,19 @@ class DeviceNumbers final : public CollectiveNumbers {
   std::vector<at::Tensor> parameters_of(FragmentId p) const {
     std::vector<at::Tensor> out;
     for (const Segment& segment : plan_.messages[p].contribution.segments) {
-      out.push_back(parameters_[segment.tensor].detach());
+      const at::Tensor whole = parameters_[segment.tensor].detach();
+      out.push_back(segment.rows ? whole.narrow(0, segment.rows->first, segment.rows->count) : whole);
     }
     return out;
   }
 
+  at::Tensor anchor_of(const Segment& segment) const {
+    return anchors_[segment.tensor].narrow(0, static_cast<std::int64_t>(segment.first), static_cast<std::int64_t>(segment.numel));
+  }
+
   std::vector<at::Tensor> anchors_of(FragmentId p) const {
     std::vector<at::Tensor> out;
-    for (const Segment& segment : plan_.messages[p].contribution.segments) out.push_back(anchors_[segment.tensor]);
+    for (const Segment& segment : plan_.messages[p].contribution.segments) out.push_back(anchor_of(segment));
     return out;
   }
 

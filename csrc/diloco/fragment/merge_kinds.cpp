@@ -1,0 +1,74 @@
+#include "diloco/fragment/merge_kinds.h"
+
+#include <algorithm>
+#include <functional>
+#include <numeric>
+#include <regex>
+
+#include "diloco/base/merge_rules.h"
+
+namespace diloco {
+namespace {
+
+bool matches(const TensorSpec& tensor, const std::regex& pattern) {
+  if (std::regex_search(tensor.name, pattern)) return true;
+  // A tied output head is an embedding under whichever of its names it is listed.
+  return std::any_of(tensor.aliases.begin(), tensor.aliases.end(),
+                     [&](const std::string& alias) { return std::regex_search(alias, pattern); });
+}
+
+// Such a matrix is a small output layer or a router under a name that no rule knows. It has few singular values to even out,
+// and iso_gain makes it overshoot.
+bool is_thin(const TensorSpec& tensor) {
+  const MatrixStack stack = MatrixStack::of(tensor.shape);
+  const std::size_t side = std::min(stack.rows, stack.columns);
+  return side < 16 && std::max(stack.rows, stack.columns) >= 8 * side;
+}
+
+// The user's rules come first and those of pretrain stay behind them, or naming one more layer would give the embeddings iso_gain.
+std::vector<MergeRule> rules_of(const Settings& settings) {
+  std::vector<MergeRule> rules = merge_rules(settings.merge_overrides);
+  if (settings.preset != Preset::kPretrain) return rules;
+  Settings pretrain;
+  pretrain.set("preset", "pretrain");
+  if (pretrain.merge_overrides == settings.merge_overrides) return rules;
+  for (MergeRule& rule : merge_rules(pretrain.merge_overrides)) rules.push_back(std::move(rule));
+  return rules;
+}
+
+}  // namespace
+
+MatrixStack MatrixStack::of(std::span<const std::int64_t> shape) {
+  const auto size = [&](std::size_t from, std::size_t to) {
+    const auto some = shape.subspan(from, to - from);
+    return static_cast<std::size_t>(std::accumulate(some.begin(), some.end(), std::int64_t{1}, std::multiplies<>()));
+  };
+  if (shape.size() < 2) return {1, 1, size(0, shape.size())};
+  if (shape.size() == 3) return {size(0, 1), size(1, 2), size(2, 3)};
+  return {1, size(0, 1), size(1, shape.size())};
+}
+
+std::vector<MergeKind> merge_kinds(const Layout& layout, std::span<const std::uint32_t> tensors, const Settings& settings) {
+  std::vector<MergeKind> kinds;
+  const std::vector<MergeRule> rules = rules_of(settings);
+  for (const std::uint32_t index : tensors) {
+    const TensorSpec& tensor = layout.tensors.at(index);
+    const auto rule = std::find_if(rules.begin(), rules.end(), [&](const MergeRule& r) { return matches(tensor, r.name); });
+    const bool hidden = tensor.shape.size() >= 2 && !(settings.merge == MergeKind::kIso && is_thin(tensor));
+    const MergeKind usual = hidden ? settings.merge : MergeKind::kMean;
+    kinds.push_back(rule != rules.end() ? rule->merge : usual);
+  }
+  return kinds;
+}
+
+std::vector<std::string> unmatched_rules(const Layout& layout, const Settings& settings) {
+  std::vector<std::string> texts;
+  for (const MergeRule& rule : merge_rules(settings.merge_overrides)) {
+    const bool any =
+        std::any_of(layout.tensors.begin(), layout.tensors.end(), [&](const TensorSpec& tensor) { return matches(tensor, rule.name); });
+    if (!any) texts.push_back(rule.text);
+  }
+  return texts;
+}
+
+}  // namespace diloco
