@@ -11,8 +11,8 @@ import torch
 from ranks import RankOptimizer, gloo_groups, on_all, recording_groups
 from recovering import assert_equal, meanwhile
 from safetensors.torch import load_file
-from toys import LOCKSTEP
 from torch import nn
+from toys import LOCKSTEP
 
 import diloco
 from diloco.cli.export import run_export

@@ -65,16 +65,16 @@ class Store : public ParameterStore {
     }
   }
   const Layout& layout() const override { return layout_; }
-  void read(const Slice& slice, float* out) override { std::fill_n(out, numel(slice), 0.0f); }
+  void read(const TensorRows& slice, float* out) override { std::fill_n(out, numel(slice), 0.0f); }
   float* dense(std::uint32_t) override { return nullptr; }
-  bool diff(const Slice& slice, const float*, Codec codec, const Loss&, std::byte* out) override {
+  bool diff(const TensorRows& slice, const float*, Codec codec, const Loss&, std::byte* out) override {
     encode(codec, delta_.data(), numel(slice), out);
     staged = monotonic_now();
     return true;
   }
-  void adopt_overwrite(const Slice&, const float*, float*) override { adopt(); }
-  void adopt_blend(const Slice&, const float*, float, float*) override { adopt(); }
-  void adopt_rebase(const Slice&, const float*, const float*, float*) override { adopt(); }
+  void adopt_overwrite(const TensorRows&, const float*, float*) override { adopt(); }
+  void adopt_blend(const TensorRows&, const float*, float, float*) override { adopt(); }
+  void adopt_rebase(const TensorRows&, const float*, const float*, float*) override { adopt(); }
   void adopt() {
     if (adopted < staged) adopted = monotonic_now();
   }

@@ -15,16 +15,16 @@ class Model : public ParameterStore {
     for (std::uint64_t i = 0; i < elements; ++i) values_->f32()[i] = 1.0f + static_cast<float>(i % 1000) * 1e-6f;
   }
   const Layout& layout() const override { return layout_; }
-  void read(const Slice& slice, float* out) override {
+  void read(const TensorRows& slice, float* out) override {
     const float* values = dense(slice.tensor) + first(slice);
     // Not the same: there is something to send.
     for (std::uint64_t i = 0; i < numel(slice); ++i) out[i] = values[i] + 1e-3f;
   }
   float* dense(std::uint32_t tensor) override { return values_->f32() + tensor * tensor_; }
-  bool diff(const Slice&, const float*, Codec, const Loss&, std::byte*) override { return false; }
-  void adopt_overwrite(const Slice&, const float*, float*) override {}
-  void adopt_blend(const Slice&, const float*, float, float*) override {}
-  void adopt_rebase(const Slice&, const float*, const float*, float*) override {}
+  bool diff(const TensorRows&, const float*, Codec, const Loss&, std::byte*) override { return false; }
+  void adopt_overwrite(const TensorRows&, const float*, float*) override {}
+  void adopt_blend(const TensorRows&, const float*, float, float*) override {}
+  void adopt_rebase(const TensorRows&, const float*, const float*, float*) override {}
 
  private:
   BufferPtr values_;

@@ -46,18 +46,18 @@ class SyntheticStore : public ParameterStore {
   }
 
   const Layout& layout() const override { return layout_; }
-  void read(const Slice& slice, float* out) override { std::fill_n(out, numel(slice), 0.0f); }
+  void read(const TensorRows& slice, float* out) override { std::fill_n(out, numel(slice), 0.0f); }
   float* dense(std::uint32_t) override { return nullptr; }  // there are no values
-  bool diff(const Slice& slice, const float*, Codec codec, const Loss&, std::byte* out) override {
+  bool diff(const TensorRows& slice, const float*, Codec codec, const Loss&, std::byte* out) override {
     encode(codec, noise_->some(turn_++, numel(slice)), numel(slice), out);
     return true;
   }
-  void adopt_overwrite(const Slice& slice, const float* next, float* anchor) override { take(slice, next, anchor); }
-  void adopt_blend(const Slice& slice, const float* next, float, float* anchor) override { take(slice, next, anchor); }
-  void adopt_rebase(const Slice& slice, const float* next, const float*, float* anchor) override { take(slice, next, anchor); }
+  void adopt_overwrite(const TensorRows& slice, const float* next, float* anchor) override { take(slice, next, anchor); }
+  void adopt_blend(const TensorRows& slice, const float* next, float, float* anchor) override { take(slice, next, anchor); }
+  void adopt_rebase(const TensorRows& slice, const float* next, const float*, float* anchor) override { take(slice, next, anchor); }
 
  private:
-  void take(const Slice& slice, const float* next, float* anchor) const { std::copy_n(next, numel(slice), anchor); }
+  void take(const TensorRows& slice, const float* next, float* anchor) const { std::copy_n(next, numel(slice), anchor); }
 
   Layout layout_;
   const std::shared_ptr<const NoiseTable> noise_;

@@ -85,7 +85,7 @@ void Mover::copy_anchor(std::uint32_t tensor, float* out) {
   std::copy_n(anchor.values, anchor.numel, out);
 }
 
-void Mover::copy_displacement(const Slice& slice, float* out) {
+void Mover::copy_displacement(const TensorRows& slice, float* out) {
   store_->read(slice, out);
   const float* from = anchor(slice.tensor) + store_->first(slice);
   std::transform(from, from + store_->numel(slice), out, out, std::minus<>());

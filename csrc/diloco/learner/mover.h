@@ -33,7 +33,7 @@ struct Piece {
   std::uint64_t element_offset = 0;  // in the fragment
   std::optional<Rows> rows = {};     // of the tensor; none: all of it
   std::uint64_t first = 0;           // first element in the tensor
-  Slice slice() const { return {tensor, rows}; }
+  TensorRows slice() const { return {tensor, rows}; }
 };
 using Pieces = std::span<const Piece>;
 
@@ -66,7 +66,7 @@ class Mover {
   // One tensor's anchor, dense. Any thread.
   void copy_anchor(std::uint32_t tensor, float* out);
   // anchor - local, dense. Training thread.
-  void copy_displacement(const Slice& slice, float* out);
+  void copy_displacement(const TensorRows& slice, float* out);
 
   // Training thread. Returns the bytes that had to be read and written. Of tensors on a device it only begins the copies, as the
   // values are now: until finish() `out` and `image` must live, and are not to be looked at.

@@ -23,21 +23,21 @@ struct Loss {
 };
 
 // A tensor of the store, or some of its rows. Arrays that go with it begin at its first element.
-struct Slice {
-  Slice(std::uint32_t of_tensor = 0, std::optional<Rows> its_rows = {}) : tensor(of_tensor), rows(its_rows) {}
+struct TensorRows {
+  TensorRows(std::uint32_t of_tensor = 0, std::optional<Rows> its_rows = {}) : tensor(of_tensor), rows(its_rows) {}
   std::uint32_t tensor;
   std::optional<Rows> rows;
 };
 
 // A tensor of a fragment that is staged, or adopted, by its device. `anchor`, dense, is read before the call returns.
 struct QueuedDiff {
-  Slice slice;
+  TensorRows slice;
   const float* anchor = nullptr;
   Codec codec = Codec::kF32;
   std::uint64_t byte_offset = 0;  // in the payload
 };
 struct QueuedAdoption {
-  Slice slice;
+  TensorRows slice;
   const float* anchor = nullptr;
   std::uint64_t offset = 0;  // in the room
 };
@@ -52,18 +52,18 @@ class ParameterStore {
   virtual ~ParameterStore() = default;
   // Tensors by their index in layout(): the order the user registered them. Pointers are fetched anew on every call.
   virtual const Layout& layout() const = 0;
-  std::uint64_t first(const Slice& slice) const { return first_element(layout().tensors[slice.tensor], slice.rows); }
-  std::uint64_t numel(const Slice& slice) const { return numel_of(layout().tensors[slice.tensor], slice.rows); }
+  std::uint64_t first(const TensorRows& slice) const { return first_element(layout().tensors[slice.tensor], slice.rows); }
+  std::uint64_t numel(const TensorRows& slice) const { return numel_of(layout().tensors[slice.tensor], slice.rows); }
   // out[0, numel) <- its values as f32, logical (row-major) order.
-  virtual void read(const Slice& slice, float* out) = 0;
+  virtual void read(const TensorRows& slice, float* out) = 0;
   // The values of the whole tensor if they lie in host memory as f32 in logical order, else null. Valid until the boundary ends.
   virtual float* dense(std::uint32_t tensor) = 0;
   // out <- encode(anchor - local). True if all that it decodes to is finite.
-  virtual bool diff(const Slice& slice, const float* anchor, Codec codec, const Loss& loss, std::byte* out) = 0;
+  virtual bool diff(const TensorRows& slice, const float* anchor, Codec codec, const Loss& loss, std::byte* out) = 0;
   // local <- next + beta-formula; anchor <- next. `sent` may be null. See kernels.h adopt_*.
-  virtual void adopt_overwrite(const Slice& slice, const float* next, float* anchor) = 0;
-  virtual void adopt_blend(const Slice& slice, const float* next, float alpha, float* anchor) = 0;
-  virtual void adopt_rebase(const Slice& slice, const float* next, const float* sent, float* anchor) = 0;
+  virtual void adopt_overwrite(const TensorRows& slice, const float* next, float* anchor) = 0;
+  virtual void adopt_blend(const TensorRows& slice, const float* next, float alpha, float* anchor) = 0;
+  virtual void adopt_rebase(const TensorRows& slice, const float* next, const float* sent, float* anchor) = 0;
 
   // Of tensors on a device, a fragment in one call each, so that neither host nor device stands still; of all others none.
   virtual bool on_device(std::uint32_t) { return false; }

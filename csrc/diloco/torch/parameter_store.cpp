@@ -52,12 +52,12 @@ const at::Tensor& TorchParameterStore::checked(std::uint32_t tensor) const {
   return found;
 }
 
-at::Tensor TorchParameterStore::view(const Slice& slice) const {
+at::Tensor TorchParameterStore::view(const TensorRows& slice) const {
   const at::Tensor& whole = checked(slice.tensor);
   return slice.rows ? whole.detach().narrow(0, slice.rows->first, slice.rows->count) : whole;
 }
 
-void TorchParameterStore::read(const Slice& slice, float* out) { read_tensor(view(slice), out); }
+void TorchParameterStore::read(const TensorRows& slice, float* out) { read_tensor(view(slice), out); }
 
 float* TorchParameterStore::dense(std::uint32_t tensor) {
   return on_device(tensor) ? nullptr : dense_f32(checked(tensor));
@@ -67,19 +67,19 @@ bool TorchParameterStore::on_device(std::uint32_t tensor) {
   return streams_ != nullptr && tensors_.at(tensor).device() == streams_->device();
 }
 
-bool TorchParameterStore::diff(const Slice& slice, const float* anchor, Codec codec, const Loss& loss, std::byte* out) {
+bool TorchParameterStore::diff(const TensorRows& slice, const float* anchor, Codec codec, const Loss& loss, std::byte* out) {
   return diff_tensor(view(slice), anchor, codec, loss, out, &scratch_);
 }
 
-void TorchParameterStore::adopt_overwrite(const Slice& slice, const float* next, float* anchor) {
+void TorchParameterStore::adopt_overwrite(const TensorRows& slice, const float* next, float* anchor) {
   adopt_overwrite_tensor(view(slice), next, anchor, &scratch_);
 }
 
-void TorchParameterStore::adopt_blend(const Slice& slice, const float* next, float alpha, float* anchor) {
+void TorchParameterStore::adopt_blend(const TensorRows& slice, const float* next, float alpha, float* anchor) {
   adopt_blend_tensor(view(slice), next, alpha, anchor, &scratch_);
 }
 
-void TorchParameterStore::adopt_rebase(const Slice& slice, const float* next, const float* sent, float* anchor) {
+void TorchParameterStore::adopt_rebase(const TensorRows& slice, const float* next, const float* sent, float* anchor) {
   adopt_rebase_tensor(view(slice), next, sent, anchor, &scratch_);
 }
 

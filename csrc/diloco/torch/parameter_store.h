@@ -35,12 +35,12 @@ class TorchParameterStore final : public ParameterStore {
   void append(std::vector<NamedParameter> parameters);
 
   const Layout& layout() const override { return layout_; }
-  void read(const Slice& slice, float* out) override;
+  void read(const TensorRows& slice, float* out) override;
   float* dense(std::uint32_t tensor) override;
-  bool diff(const Slice& slice, const float* anchor, Codec codec, const Loss& loss, std::byte* out) override;
-  void adopt_overwrite(const Slice& slice, const float* next, float* anchor) override;
-  void adopt_blend(const Slice& slice, const float* next, float alpha, float* anchor) override;
-  void adopt_rebase(const Slice& slice, const float* next, const float* sent, float* anchor) override;
+  bool diff(const TensorRows& slice, const float* anchor, Codec codec, const Loss& loss, std::byte* out) override;
+  void adopt_overwrite(const TensorRows& slice, const float* next, float* anchor) override;
+  void adopt_blend(const TensorRows& slice, const float* next, float alpha, float* anchor) override;
+  void adopt_rebase(const TensorRows& slice, const float* next, const float* sent, float* anchor) override;
   bool on_device(std::uint32_t tensor) override;
   void queue_diffs(std::span<const QueuedDiff> diffs, std::span<std::byte> out) override;
   void finish_diffs() override;
@@ -49,7 +49,7 @@ class TorchParameterStore final : public ParameterStore {
 
  private:
   const at::Tensor& checked(std::uint32_t tensor) const;
-  at::Tensor view(const Slice& slice) const;  // shares the parameter's memory
+  at::Tensor view(const TensorRows& slice) const;  // shares the parameter's memory
 
   std::vector<at::Tensor> tensors_;
   Layout layout_;

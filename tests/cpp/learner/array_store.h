@@ -31,23 +31,23 @@ class ArrayStore : public ParameterStore {
   }
 
   const Layout& layout() const override { return layout_; }
-  void read(const Slice& slice, float* out) override {
+  void read(const TensorRows& slice, float* out) override {
     std::copy_n(local(slice), numel(slice), out);
   }
   float* dense(std::uint32_t tensor) override { return all_dense ? values[tensor].data() : nullptr; }
-  bool diff(const Slice& slice, const float* anchor, Codec codec, const Loss& loss, std::byte* out) override {
+  bool diff(const TensorRows& slice, const float* anchor, Codec codec, const Loss& loss, std::byte* out) override {
     return encode_checked(codec, {anchor, local(slice), loss.residual, loss.left}, loss.at, numel(slice), loss.seed, out);
   }
-  void adopt_overwrite(const Slice& slice, const float* next, float* anchor) override {
+  void adopt_overwrite(const TensorRows& slice, const float* next, float* anchor) override {
     kernels::adopt_overwrite(next, anchor, local(slice), numel(slice));
   }
-  void adopt_blend(const Slice& slice, const float* next, float alpha, float* anchor) override {
+  void adopt_blend(const TensorRows& slice, const float* next, float alpha, float* anchor) override {
     kernels::adopt_blend(next, alpha, anchor, local(slice), numel(slice));
   }
-  void adopt_rebase(const Slice& slice, const float* next, const float* sent, float* anchor) override {
+  void adopt_rebase(const TensorRows& slice, const float* next, const float* sent, float* anchor) override {
     kernels::adopt_rebase(next, sent, anchor, local(slice), numel(slice));
   }
-  float* local(const Slice& slice) { return values[slice.tensor].data() + first(slice); }
+  float* local(const TensorRows& slice) { return values[slice.tensor].data() + first(slice); }
 
   std::vector<std::vector<float>> values;  // by index in layout(); the test's to change between calls
   bool all_dense = true;                   // else everything is done by the functions above
