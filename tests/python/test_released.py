@@ -27,9 +27,9 @@ def test_every_released_name_flag_and_report_key_is_still_offered(commit):
     assert sorted(set(released) - surface.offered()) == []
 
 
-@pytest.mark.parametrize("commit", COMMITS)
-def test_what_a_release_stored_opens_whole_and_training_continues(commit):
-    run_program("read", RELEASED / commit)
+@pytest.mark.parametrize("sample", [*COMMITS, "row-ranges"])
+def test_what_a_release_stored_opens_whole_and_training_continues(sample):
+    run_program("read", RELEASED / sample)
 
 
 def test_a_released_program_still_stores_a_whole_run(tmp_path):
