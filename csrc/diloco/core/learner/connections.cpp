@@ -221,10 +221,11 @@ std::string Connections::welcome_difference(const ShardLink& link, const Welcome
     if (const auto difference = first_difference(known(*model_.plan()), model_.layout(), known(welcome.plan), welcome.layout);
         !difference.empty()) {
       if (link.session_epoch > 0) {
-        return fmt::format(
-            "the {} came back with another plan (num_fragments or fragmenter changed, or a new learner began a run there): {}; "
-            "start this learner again",
-            links_.name_of(link), difference);
+        const bool other_rows = model_.plan()->size() == welcome.plan.size() && (model_.plan()->has_rows() || welcome.plan.has_rows());
+        const char* cause = other_rows ? "fragmenter changed, or a new learner joined it first and large tensors were split anew"
+                                       : "num_fragments or fragmenter changed";
+        return fmt::format("the {} came back with another plan ({}): {}; start this learner again", links_.name_of(link), cause,
+                           difference);
       }
       const auto other = std::ranges::find_if(links_, [](const ShardLink& known) { return known.session_epoch > 0; });
       return fmt::format("{} have different plans (num_fragments, fragmenter or number of shards): {}; {}", names(*other), difference, kDo);
