@@ -120,7 +120,7 @@ struct PartCore::Impl {
         break;
       case MessageType::kBegin:
         if (const auto begin = decode_begin(frame.payload, &why); !begin) bad(why);
-        else if (!is_of(begin->fragment, frame.shard) || begin->kind != PayloadKind::kImage) bad("not an image of the plan");
+        else if (!is_of(begin->fragment, frame.shard) || !is_version(begin->kind)) bad("not an image of the plan");
         else on_begin(link, header, *begin);
         break;
       case MessageType::kChunk:
@@ -191,12 +191,14 @@ struct PartCore::Impl {
 
   // ---- images ----
 
+  bool is_version(PayloadKind kind) const { return kind == PayloadKind::kImage || (kind == PayloadKind::kChange && settings.sends_changes()); }
+
   void on_begin(PartLink& link, const Header& header, const Begin& begin) {
     if (auto followed = link.bulk().follow(header)) return on_transfer(link, *std::move(followed));
     const PartFragment& fragment = fragments[begin.fragment];
     const auto known = [&](const std::optional<PartImage>& image) { return image && image->version >= begin.base; };
     const bool news = begin.base > fragment.adopted && !known(fragment.ready) && !known(fragment.pending);
-    on_transfer(link, link.bulk().begin(header, begin, payload(begin.fragment, PayloadKind::kImage).bytes, news, images));
+    on_transfer(link, link.bulk().begin(header, begin, payload(begin.fragment, begin.kind).bytes, news, images));
   }
 
   void on_transfer(PartLink& link, Reassembly::Outcome outcome) {
@@ -205,7 +207,9 @@ struct PartCore::Impl {
       link.send(MessageType::kCredit, {}, 0, credit->granted, credit->received);
     }
     if (!outcome.complete || !outcome.bytes) return;
-    fragments[outcome.complete->fragment].ready = PartImage{outcome.complete->base, std::move(outcome.bytes)};
+    // The leader has checked that a change is one to what all ranks hold.
+    const Begin& begin = *outcome.complete;
+    fragments[begin.fragment].ready = PartImage{begin.base, std::move(outcome.bytes), begin.kind == PayloadKind::kChange};
   }
 
   void on(const ReplicaImage& image) {
@@ -229,7 +233,7 @@ struct PartCore::Impl {
     layout = welcome->layout;
     const Part held = in_order_of(layout, options.layout, options.held);
     fragments.resize(plan->size());
-    payloads = payload_layouts(held.empty() ? layout : layout_of_part(layout, held), *plan, settings);
+    payloads = payload_layouts(layout, *plan, settings, held);
     images.keep_at_least(largest_payload(payloads, PayloadKind::kImage));
   }
 

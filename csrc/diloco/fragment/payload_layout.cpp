@@ -7,8 +7,6 @@
 namespace diloco {
 namespace {
 
-constexpr std::uint64_t kAlignment = 64;
-
 Codec of_wire_dtype(WireDtype dtype, const TensorSpec& tensor) {
   switch (dtype) {
     case WireDtype::kF32: return Codec::kF32;
@@ -67,9 +65,11 @@ PayloadLayout payload_layout(const Layout& layout, const Plan& plan, FragmentId 
     Segment segment;
     segment.tensor = index;
     segment.codec = segment_codec(kind, tensor, settings);
-    segment.numel = tensor.numel();
+    segment.rows = plan.fragments[fragment].rows_of(index);
+    segment.first = first_element(tensor, segment.rows);
+    segment.numel = numel_of(tensor, segment.rows);
     segment.element_offset = result.numel;
-    segment.byte_offset = (result.bytes + kAlignment - 1) / kAlignment * kAlignment;
+    segment.byte_offset = segment_start(result.bytes);
     result.numel += segment.numel;
     result.bytes = segment.byte_offset + codec_bytes(segment.codec, segment.numel);
     result.segments.push_back(segment);

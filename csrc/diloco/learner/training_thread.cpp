@@ -50,10 +50,13 @@ std::uint32_t Learner::Impl::adopt_all() {
     PhaseClock::Range range(phases, Phase::kAdopt);
     for (std::size_t i = 0; i < count; ++i) {
       record_cut(i);
-      const Adoption& adoption = adoptions[i];
+      Adoption& adoption = adoptions[i];
+      if (adoption.part_of_change) adoption.action.image = adoption.part_of_change->decode(adoption.action.image->data());
       range.add_bytes(mover.adopt(adoption.action, at(adoption.image), at(adoption.sent)));
       if (!adoption.action.reset_inner_state) continue;
-      for (const Piece& piece : at(adoption.image)) pending_resets.push_back(piece.tensor);
+      for (const Piece& piece : at(adoption.image)) {
+        if (std::ranges::find(pending_resets, piece.tensor) == pending_resets.end()) pending_resets.push_back(piece.tensor);
+      }
     }
   }
   record_cut(count);

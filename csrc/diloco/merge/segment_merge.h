@@ -11,7 +11,7 @@
 #include <span>
 #include <vector>
 
-#include "diloco/fragment/plan.h"
+#include "diloco/codec/parts.h"
 #include "diloco/kernels/kernels.h"
 
 namespace diloco {
@@ -22,6 +22,8 @@ struct SegmentMember {
   const std::byte* payload = nullptr;  // first byte of the tensor's segment; may be unaligned
   double weight = 0.0;                 // normalised: the weights of a merge add up to its share, which is 1 in a complete round
   double norm = 0.0;                   // l2 of the segment
+  const PartedLayout* parted = nullptr;  // if given, `payload` is all that it lays out, and the tensor is its `segment`
+  std::size_t segment = 0;
 };
 using SegmentMembers = std::span<const SegmentMember>;
 
@@ -43,7 +45,7 @@ class Terms {
 
  private:
   std::vector<kernels::WeightedPayload> members_;
-  std::vector<Codec> codecs_;
+  std::vector<SegmentMember> sources_;
   bool by_element_ = true;
 };
 // sum_i w_i v_i. One member: v exactly.

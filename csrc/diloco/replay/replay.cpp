@@ -10,6 +10,7 @@
 
 #include "diloco/base/errors.h"
 #include "diloco/codec/codec.h"
+#include "diloco/merge/arrival_screen.h"
 #include "diloco/core/saved_run.h"
 #include "diloco/merge/init_fragment.h"
 #include "diloco/replay/captured.h"
@@ -87,6 +88,7 @@ Replayed Replay::take(const std::string& text, bool cosines) {
     if (event == "epoch") begin_epoch(line.get<std::uint64_t>("epoch"));
     if (event == "forget") forget_model();
     if (event == "plan") take_plan(line);
+    if (event == "parts") take_parts(line);
     if (event == "init") return take_init(line);
     if (event == "merge") return take_merge(line, cosines);
     return {};
@@ -111,6 +113,7 @@ void Replay::forget_model() {
   layout_ = {};
   plan_ = {};
   fragments_.clear();
+  parts_.clear();
 }
 
 // As the core does it: versions go on under another name, and nothing that started from earlier ones is merged any more.
@@ -141,6 +144,10 @@ void Replay::take_plan(const Line& line) {
   for (const auto& fragment : line.json.at("fragments")) {
     Fragment& next = plan.fragments.emplace_back();
     for (const auto& name : fragment.at("tensors")) next.tensors.push_back(index.at(name));
+    const auto ranges = fragment.value("rows", nlohmann::json::object());
+    for (const auto& [name, rows] : ranges.items()) {
+      next.rows[index.at(name)] = {count_of<std::int64_t>(rows.at(0)), count_of<std::int64_t>(rows.at(1))};
+    }
     next.numel = count_of(fragment.at("numel"));
     next.shard = count_of<std::uint32_t>(fragment.at("shard"));
     shards = std::max(shards, next.shard + 1);
@@ -156,6 +163,18 @@ void Replay::take_plan(const Line& line) {
   for (FragmentId p = 0; p < plan_.size(); ++p) {
     if (!fragments_[p].state) fragments_[p] = {fragment_format(layout_, plan_, p, settings_), nullptr, nullptr, {}};
   }
+}
+
+void Replay::take_parts(const Line& line) {
+  std::vector<Part> parts;
+  for (const auto& boxes : line.json.at("parts")) {
+    Part& part = parts.emplace_back();
+    for (const auto& box : boxes) part.push_back(box.empty() ? Box{{}, {}, true} : Box{box.at(0), box.at(1), false});
+  }
+  Layout own = layout_;  // without what the run has added since the island was made
+  own.tensors.resize(std::min(parts.at(0).size(), own.tensors.size()));
+  if (const std::string fault = parts_fault(own, parts); !fault.empty()) throw ConfigError(fault);
+  parts_[line.get<std::string>("incarnation")] = std::move(parts);
 }
 
 Replay::Held& Replay::held_of(const Line& line) {
@@ -216,17 +235,22 @@ Replayed Replay::take_merge(const Line& line, bool cosines) {
       fragment.state = nullptr;
       return {Kind::kNotCaptured, payload.trouble, {}};
     }
-    if (payload.bytes->size() != job.in.bytes) {
-      return differs("bytes of a contribution", std::to_string(job.in.bytes), std::to_string(payload.bytes->size()));
+    std::shared_ptr<const PartedLayout> parted;
+    if (member.value("parted", false)) {
+      const std::vector<Part>& parts = parts_.at(member.at("incarnation"));
+      parted = std::make_shared<PartedLayout>(layout_, job.in, parts, owners(parts));
+    }
+    if (const std::uint64_t bytes = parted ? parted->bytes() : job.in.bytes; payload.bytes->size() != bytes) {
+      return differs("bytes of a contribution", std::to_string(bytes), std::to_string(payload.bytes->size()));
     }
     const Version base = Line::version_of(member.at("base"));
     weights.push_back(member.value("discount", 1.0) *
                       member_weight(settings_, count_of(member.at("to")) - count_of(member.at("from")),
                                     count_of(member.at("steps")), base, before));
     const auto image = fragment.retained.find(base);
-    std::vector<double> norms = screen(job.in, payload.bytes->data()).norms;
+    std::vector<double> norms = (parted ? ArrivalScreen(*parted) : ArrivalScreen(job.in)).finish(payload.bytes->data()).norms;
     job.members.push_back({member.at("learner"), std::move(payload.bytes), weights.back(), std::move(norms),
-                           image == fragment.retained.end() ? nullptr : image->second});
+                           image == fragment.retained.end() ? nullptr : image->second, parted});
   }
   if (job.members.empty()) throw ConfigError("a merge without members");
   normalise(weights);
@@ -261,7 +285,10 @@ std::vector<double> Replay::cosines_of(MergeJob job) const {
   std::transform(before, before + job.in.numel, after, merged.begin(), std::minus<>());
   std::vector<double> cosines;
   for (const MergeMember& member : job.members) {
-    decode_payload(job.in, member.payload->data(), one.data());
+    if (!member.parted) decode_payload(job.in, member.payload->data(), one.data());
+    for (std::size_t i = 0; member.parted && i < job.in.segments.size(); ++i) {
+      member.parted->decode(member.payload->data(), i, 0, job.in.segments[i].numel, one.data() + job.in.segments[i].element_offset);
+    }
     const double norms = std::sqrt(dot(one, one) * dot(merged, merged));
     cosines.push_back(norms > 0.0 ? dot(one, merged) / norms : 0.0);
   }

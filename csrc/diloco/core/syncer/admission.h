@@ -45,6 +45,7 @@ class Admission : Component {
   void bump_epoch(std::uint64_t at_least);
   void forget_run();
   void bind_part(Session& session, BulkLane& lane, const Part& part);
+  void lay_out_blocks(Session& session, const std::vector<Part>& parts, const std::vector<std::vector<bool>>& owned);
   void complete_lanes(Session& session);
 
   Bootstrap& bootstrap_;

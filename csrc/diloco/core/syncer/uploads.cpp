@@ -182,9 +182,13 @@ void Uploads::on_transfer(Session& session, BulkLane& lane, const Header& header
   session.link.upload_ended(p);
   session.reserved -= fragments_[p].contribution.bytes;
   const Account& account = *session.account;
+  const auto parted = session.parted_of(p, begin.kind);
   const JobId job = rounds_.start_job(
-      {p, 0, {account.learner, account.incarnation, begin, outcome.bytes, {}, session.pulled_at[p], now(), session.pulled_from[p]}});
+      {p,
+       0,
+       {account.learner, account.incarnation, begin, outcome.bytes, {}, session.pulled_at[p], now(), session.pulled_from[p], parted}});
   std::shared_ptr<ArrivalScreen> screen = std::exchange(session.screens[p], nullptr);
+  if (parted) screen = std::make_shared<ArrivalScreen>(*parted);
   if (!screen) screen = std::make_shared<ArrivalScreen>(fragments_[p].contribution);  // gathered from parts
   emit(RunScreen{job, std::move(screen), std::move(outcome.bytes)});
 }
@@ -194,6 +198,8 @@ void Uploads::gather(Session& session, BulkLane& lane, const Header& header, con
   const FragmentId p = begin.fragment;
   const auto part = static_cast<std::size_t>(&lane - session.lanes.data());
   const PayloadLayout& payload = begin.kind == PayloadKind::kAnchor ? fragments_[p].anchor : fragments_[p].contribution;
+  const auto parted = session.parted_of(p, begin.kind);
+  if (!parted && has_blocks(payload)) return violation(session, fmt::format("BEGIN for fragment {} before all parts are connected", p));
   const auto key = std::pair(p, begin.kind);
   const auto found = session.gathering.find(key);
   std::shared_ptr<Gathering> whole = found == session.gathering.end() ? nullptr : found->second;
@@ -201,7 +207,7 @@ void Uploads::gather(Session& session, BulkLane& lane, const Header& header, con
     if (whole) return violation(session, fmt::format("fragment {} is begun twice", p));
     whole = std::make_shared<Gathering>();
     whole->begin = begin;
-    whole->whole = Buffer::make(payload.bytes);
+    whole->whole = Buffer::make(parted ? parted->bytes() : payload.bytes);
     whole->left = static_cast<std::uint32_t>(session.lanes.size());
     whole->begun.resize(session.lanes.size());
     session.gathering[key] = whole;
@@ -230,14 +236,16 @@ void Uploads::gather(Session& session, BulkLane& lane, const Header& header, con
   }
   if (whole) whole->begun[part] = true;  // null: nobody wants it any more, its bytes are counted and dropped
   if (whole) lane.filling[header.transfer] = whole;
-  const auto map = std::make_shared<const PartMap>(lane.map(*fragments_.layout(), payload));
+  const auto map = parted ? nullptr : std::make_shared<const PartMap>(lane.map(*fragments_.layout(), payload));
   Reassembly::Sink sink;
   if (whole) {
-    sink = [map, whole](std::uint64_t offset, std::span<const std::byte> bytes) {
-      if (!whole->given_up) map->scatter(offset, bytes, whole->whole->data());
+    sink = [parted, map, whole, part](std::uint64_t offset, std::span<const std::byte> bytes) {
+      if (whole->given_up) return;
+      parted ? parted->keep(part, offset, bytes, whole->whole->data()) : map->scatter(offset, bytes, whole->whole->data());
     };
   }
-  on_transfer(session, lane, header, lane.uplink.begin(header, begin, map->bytes(), std::move(sink)));
+  on_transfer(session, lane, header,
+              lane.uplink.begin(header, begin, parted ? parted->bytes_sent_by(part) : map->bytes(), std::move(sink)));
 }
 
 // A part is complete; the upload, if it was the last one.

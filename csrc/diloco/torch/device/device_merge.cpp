@@ -41,7 +41,7 @@ bool can_do(const MergeJob& job) {
   }
   const auto weighs = [](const MergeMember& member) { return std::isfinite(member.weight) && member.weight > 0.0; };
   return job.members.size() <= kernels::cuda::kMembers && std::any_of(job.members.begin(), job.members.end(), weighs) &&
-         std::all_of(job.members.begin(), job.members.end(), [&](const MergeMember& m) { return weighs(m) && !m.base_image; });
+         std::all_of(job.members.begin(), job.members.end(), [&](const MergeMember& m) { return weighs(m) && !m.base_image && !m.parted; });
 }
 
 // Guards, for a thread of the syncer's: the device, and on an accelerator a stream of its own, beside the training's.
