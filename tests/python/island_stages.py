@@ -1,5 +1,6 @@
 """What the ranks of islands run in the tests of pipeline stages, of replicas that differ, and of the end of a run."""
 
+import hashlib
 import time
 import zlib
 from collections import OrderedDict
@@ -10,6 +11,7 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FullyShardedDataParallel, ShardingStrategy, fully_shard
 from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
+from torch.distributed.tensor import DTensor, distribute_tensor
 from torch.nn.parallel import DistributedDataParallel
 
 import diloco
@@ -189,3 +191,31 @@ def to_the_end(how, syncer, learner_id, step_s):
     seen.append(opt.progress)
     opt.close(finish=True)
     say("done", progress=seen, weights=weights_of(model), stats=opt.stats())
+
+
+@program
+def count_up(how, syncer, learner_id, steps):
+    """Every step adds the same random matrix. Reports the traffic of the second half and the error of the weights."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(1000, 1203, bias=False), nn.Linear(1203, 300))
+    start = [p.detach().clone() for p in model.parameters()]
+    slopes = [torch.randn_like(p) for p in start]
+    model = shard(model, how)
+    inner = torch.optim.SGD(model.parameters(), lr=1.0)
+    opt = diloco.DiLoCoOptimizer(inner, model, syncer, learner_id=learner_id, tokens=lambda: 1, join_timeout_s=60)
+    Here.store.wait(["command"])
+    traffic = []
+    for step in range(1, steps + 1):
+        for p, slope in zip(model.parameters(), slopes, strict=True):
+            p.grad = distribute_tensor(-slope, p.device_mesh, p.placements) if isinstance(p, DTensor) else -slope
+        opt.step()
+        if step in (steps // 2, steps):
+            traffic.append(opt.stats()["bytes_in"] + opt.stats()["bytes_out"])
+    opt.close(finish=True)
+    weights = list(opt.learner.anchor_state_dict(full=True).values())
+    errors = [
+        float((w - s - steps * slope).norm() / (steps * slope).norm())
+        for w, s, slope in zip(weights, start, slopes, strict=True)
+    ]
+    digest = hashlib.sha256(b"".join(w.numpy().tobytes() for w in weights)).hexdigest()
+    say("done", traffic=traffic[1] - traffic[0], numel=sum(map(torch.numel, start)), error=max(errors), digest=digest)

@@ -100,7 +100,8 @@ def test_who_does_not_say_which_codecs_it_knows_knows_two(syncer: SyncerProcess)
         assert "it knows f32 bf16, this syncer" in refusal(peer.rest())["text"]
 
 
-def test_an_island_with_parts_of_the_model_is_refused_blocks(syncer: SyncerProcess) -> None:
+def test_an_island_with_parts_of_the_model_is_refused_error_feedback(process) -> None:
+    syncer = process(SyncerProcess, wire_dtype="int4", adopt="overwrite", error_feedback="true")
     whole = [{"offset": [0] * len(one["shape"]), "shape": one["shape"]} for one in LAYOUT]
     hello = hello_body(
         LAYOUT, "sharded", codecs=ALL, ranks=2, parts=2, part=[[one["offset"], one["shape"]] for one in whole]
@@ -109,7 +110,7 @@ def test_an_island_with_parts_of_the_model_is_refused_blocks(syncer: SyncerProce
         peer.send("hello", pack(hello), incarnation=5)
         refused = refusal(peer.rest())
     assert refused["code"] == "settings", refused
-    assert "wire_dtype = int4 encodes tensors in blocks, which have no parts" in refused["text"]
+    assert "error_feedback = true keeps what a whole copy left out" in refused["text"]
     assert "DDP" in refused["text"]
 
 

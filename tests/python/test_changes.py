@@ -93,8 +93,7 @@ def test_a_syncer_that_lost_everything_goes_on_from_the_shadow(run):
     run.end(again, *learners)
 
 
-def test_an_island_of_parts_is_sent_whole_versions(ranks):
-    """Its ranks hold parts of tensors. The DDP island and the single process beside it follow changes."""
+def test_islands_of_every_kind_follow_changes(ranks):
     steps, merges = 12, 3
     with diloco.Syncer(**LOCKSTEP | {"downlink_dtype": "int8", "min_quorum": 3}, shutdown_s=0.5) as syncer:
         jobs = [
@@ -104,7 +103,7 @@ def test_an_island_of_parts_is_sent_whole_versions(ranks):
         for job in jobs:
             assert job.finish()[0]["stats"]["contributions_merged"] == merges
         sent = syncer.status()["downlink"]
-    assert sent == {"images": 3 + merges, "changes": 2 * merges}
+    assert sent == {"images": 3, "changes": 3 * merges}
 
 
 @pytest.mark.parametrize(
@@ -120,3 +119,29 @@ def test_an_island_of_parts_is_sent_whole_versions(ranks):
 def test_what_makes_no_sense_is_refused(settings, text):
     with pytest.raises(ValueError, match=text):
         diloco.Syncer(**settings)
+
+
+@pytest.mark.parametrize("kinds", [(("fsdp", 3), ("ddp", 2), ("alone", 1)), (("hsdp", 4),)], ids=["mixed", "hsdp"])
+def test_with_int4_both_ways_a_sharded_island_moves_little_and_trains_with_the_others(ranks, kinds):
+    """The larger matrix is split into row ranges, and no rank's rows begin with a block."""
+    steps, every = 16, 2
+    settings = {"wire_dtype": "int4", "downlink_dtype": "int4", "merge": "mean", "adopt": "rebase", "lanes": 2}
+    settings |= {
+        "mode": "lockstep",
+        "sync_every": every,
+        "overlap_steps": 0,
+        "num_fragments": 2,
+        "chunk_bytes": 1 << 16,
+    }
+    with diloco.Syncer(min_quorum=len(kinds), shutdown_s=0.5, **settings) as syncer:
+        jobs = [
+            ranks("count_up", size, how=how, syncer=syncer.endpoint, learner_id=how, steps=steps) for how, size in kinds
+        ]
+        for job in jobs:
+            job.tell("go")
+        islands = [job.finish() for job in jobs]
+    assert len({report["digest"] for reports in islands for report in reports}) == 1
+    # One sync's rounding is left: a tenth of 2 of the 16 steps, in each direction.
+    assert islands[0][0]["error"] < 0.03
+    syncs = steps // 2 // every
+    assert 1.0 < sum(report["traffic"] for report in islands[0]) / syncs / islands[0][0]["numel"] <= 1.2

@@ -73,7 +73,9 @@ def test_work_that_cannot_be_merged_is_named_and_stays_in_the_model(caplog):
     assert values(model.state_dict()) == {30.0}
 
 
-@pytest.mark.parametrize("settings", [{}, {"preset": "pretrain"}, {"downlink_dtype": "int4"}], ids=str)
+@pytest.mark.parametrize(
+    "settings", [{}, {"preset": "pretrain"}, {"wire_dtype": "int4", "downlink_dtype": "int4"}], ids=str
+)
 def test_at_the_end_of_the_budget_islands_and_single_processes_hold_the_exported_model(ranks, tmp_path, settings):
     budget, log, capture = 150 * BATCH, tmp_path / "events.jsonl", tmp_path / "capture"
     with diloco.Syncer(

@@ -2,9 +2,11 @@
 
 import json
 import re
+import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 import torch
@@ -242,3 +244,15 @@ def test_islands_of_every_kind_end_with_the_exported_model(ranks, tmp_path, sett
         final, status = exported(shards.endpoint, tmp_path / "model.safetensors"), shards.status()
     assert all(report["weights"] == {name: tensor.tolist() for name, tensor in final.items()} for report in reports)
     assert status["ended"] and all(row["merged_fraction"] > 0 for row in status["learners"])
+
+
+def test_the_state_directory_of_521c019_goes_on_with_shards(tmp_path):
+    shutil.copytree(Path(__file__).parents[1] / "released" / "521c019" / "state", tmp_path / "state")
+    stored = exported(tmp_path / "state", tmp_path / "stored.safetensors")
+    began = json.loads((tmp_path / "state" / "manifest.json").read_text())["manifest"]["settings"]
+    kept = ("run_id", "num_fragments", "fragmenter", "outer_optimizer", "outer_momentum", "outer_lr")
+    with Shards(2, tmp_path, **{name: began[name] for name in kept}) as shards:
+        tensors = {name: torch.zeros_like(tensor, requires_grad=True) for name, tensor in stored.items()}
+        with diloco.Learner(tensors, shards.endpoint, run_id=began["run_id"]):
+            assert_same(tensors, stored)
+    assert {folder.name for folder in (tmp_path / "state").glob("shard-*")} == {"shard-0-of-2", "shard-1-of-2"}
