@@ -35,6 +35,7 @@ class Bins {
   void deal(std::uint32_t tensor, std::int64_t blocks) {
     const std::int64_t rows = blocks > 1 ? layout_.tensors[tensor].shape[0] : 0;
     std::vector<Share> shares;
+    shares.reserve(static_cast<std::size_t>(blocks));
     for (std::int64_t i = 0; i < blocks; ++i) shares.push_back({take_lightest(), rows / blocks + (i < rows % blocks ? 1 : 0)});
     put(tensor, std::move(shares));
   }
