@@ -202,7 +202,7 @@ def test_export_state_directory_and_replay_give_whole_tensors(syncer, tmp_path):
 def test_a_run_keeps_its_plan_over_restarts_with_and_without_state(syncer, cleanup, tmp_path, split):
     """The later syncers have merge rules under which they would make the other plan."""
     first, later = ({}, KEEPS_WHOLE) if split else (KEEPS_WHOLE, {"merge_overrides": "embed=mean"})
-    live = syncer(options=["--state-dir", str(tmp_path)], shutdown_s=0.5, **PLAIN | first)
+    live = syncer(options=["--state-dir", str(tmp_path), "--durability", "merge"], shutdown_s=0.5, **PLAIN | first)
     walker = Walker(live, whole_numbers())
     cleanup.callback(walker.learner.close, 0.5)
     walker.step_until_merged()
