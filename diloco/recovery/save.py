@@ -7,17 +7,15 @@ so a state says which rank saved it. One that all ranks saved together says none
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from diloco._dist.dtensor import is_sharded, like, local, whole
 from diloco._errors import describe_tensor
+from diloco._learner.context import LearnerContext
 from diloco.parameters import Parameter
-
-if TYPE_CHECKING:
-    from diloco._learner.context import LearnerContext
 
 FORMAT = 2
 NOT_SAVED = "the saved state has the global weights in their place and none of the unmerged updates"
