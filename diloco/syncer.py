@@ -35,7 +35,7 @@ class Syncer:
         from_snapshot: folder of diloco.snapshot() to begin from, unless state_dir has a run.
         capture: with event_log: folder that keeps what is merged, for `diloco replay`.
         endpoint_file: file that gets the real endpoint once bound.
-        merge_threads: threads that check and merge contributions. 0 takes one, or all cores with the isotropic merge.
+        merge_threads: threads that check and merge contributions. 0 takes one for every core.
         merge_device: device that merges, like "cuda"; default: host memory. The weights are the same, except for
             the last bits of the isotropic merge. It pays for that merge, or where the bus is faster than the
             memory of the cores.

@@ -1,5 +1,7 @@
 #include "diloco/base/types.h"
 
+#include <sys/mman.h>
+
 #include <atomic>
 #include <cstdlib>
 #include <limits>
@@ -19,6 +21,13 @@ std::size_t stagger(std::size_t bytes) {
   return bytes < kStaggerFrom ? 0 : made.fetch_add(kStaggerStep, std::memory_order_relaxed) % kPage;
 }
 
+// The first touch of a large buffer costs more than copying it, unless it comes in huge pages. The kernel may ignore the advice.
+void advise_huge_pages(std::byte* data, std::size_t bytes) {
+  constexpr std::size_t kHugePage = 2 << 20;
+  const std::size_t head = (kHugePage - reinterpret_cast<std::uintptr_t>(data) % kHugePage) % kHugePage;
+  if (bytes >= 2 * kHugePage) ::madvise(data + head, (bytes - head) / kHugePage * kHugePage, MADV_HUGEPAGE);
+}
+
 }  // namespace
 
 std::string to_string(const Version& version) {
@@ -36,6 +45,7 @@ Buffer::Buffer(std::size_t bytes) : raw_(nullptr), data_(nullptr), size_(bytes),
   if (raw_ == nullptr) throw std::bad_alloc();
   const auto address = reinterpret_cast<std::uintptr_t>(raw_);
   data_ = static_cast<std::byte*>(raw_) + shift + (kAlignment - address % kAlignment) % kAlignment;
+  advise_huge_pages(data_, bytes);
 }
 
 Buffer::~Buffer() { std::free(raw_); }

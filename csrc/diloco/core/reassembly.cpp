@@ -6,7 +6,15 @@
 
 #include <fmt/format.h>
 
+#include "diloco/kernels/kernels.h"
+
 namespace diloco {
+namespace {
+
+// A transfer of this size does not stay in the caches until it is read, so it is written past them.
+constexpr std::uint64_t kStreamFromBytes = 4 << 20;
+
+}  // namespace
 
 void Reassembly::reset(std::uint32_t lanes, std::uint64_t chunk_bytes) {
   lanes_.assign(lanes, {});
@@ -92,7 +100,8 @@ Reassembly::Outcome Reassembly::chunk(const Header& header, std::span<const std:
             {}, {}};
   }
   if (open.sink) open.sink(lane.at, payload);
-  if (open.bytes) std::memcpy(open.bytes->data() + lane.at, payload.data(), payload.size());
+  if (open.bytes && open.total >= kStreamFromBytes) kernels::stream(payload.data(), payload.size(), open.bytes->data() + lane.at);
+  else if (open.bytes) std::memcpy(open.bytes->data() + lane.at, payload.data(), payload.size());
   open.left -= payload.size();
   lane.at += lanes_.size() > 1 ? lanes_.size() * chunk_bytes_ : payload.size();
   if (lane.at >= open.total) lane.transfer = 0;

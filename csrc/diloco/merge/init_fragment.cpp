@@ -19,8 +19,12 @@ InitResult run_init(const InitJob& job, BufferPool& pool) {
   if (job.payload) {
     result.finite = screen(job.in, job.payload->data()).finite;
     if (!result.finite) return result;
-    state->theta = pool.make(job.in.numel * sizeof(float));
-    decode_payload(job.in, job.payload->data(), state->theta->f32());
+    if (is_dense(job.in) && job.payload->size() == job.in.numel * sizeof(float)) {
+      state->theta = std::const_pointer_cast<Buffer>(job.payload);  // a state is never written again
+    } else {
+      state->theta = pool.make(job.in.numel * sizeof(float));
+      decode_payload(job.in, job.payload->data(), state->theta->f32());
+    }
   }
   if (job.payload && state->outer_state && job.version.n > job.saved->version.n) {
     const Buffer& stored = *job.saved->outer_state;
@@ -29,8 +33,7 @@ InitResult run_init(const InitJob& job, BufferPool& pool) {
     fade_outer_state(job.outer, state->outer_steps, job.version.n - job.saved->version.n, state->outer_state->f32(), job.in.numel);
   }
   if (const auto floats = outer_state_floats(job.outer); floats > 0 && !state->outer_state) {
-    state->outer_state = pool.make(floats * job.in.numel * sizeof(float));
-    std::fill_n(state->outer_state->data(), state->outer_state->size(), std::byte{0});
+    state->outer_state = Buffer::make(floats * job.in.numel * sizeof(float));  // zeros that no page holds yet
   }
   result.finite = true;
   BufferPtr bytes = state->theta;

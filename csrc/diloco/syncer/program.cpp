@@ -148,7 +148,7 @@ void describe(CLI::App& app, Arguments& arguments) {
       ->type_name("bytes");
   app.add_option("--endpoint-file", syncer.endpoint_file, "Write the real endpoint here once bound [default none]")
       ->type_name("FILE");
-  app.add_option("--merge-threads", syncer.merge_threads, "Threads that screen and merge [default 1; with merge = iso, all cores]")
+  app.add_option("--merge-threads", syncer.merge_threads, "Threads that screen and merge [default: one for every core]")
       ->type_name("COUNT")
       ->check(CLI::Range(1, 256));
   app.add_option("--shutdown-s", syncer.shutdown_s, "After SIGTERM: how long open rounds may finish [default 10]")

@@ -1,7 +1,6 @@
 #include "diloco/syncer/syncer.h"
 
 #include <fmt/format.h>
-#include <sched.h>
 #include <pthread.h>
 #include <unistd.h>
 
@@ -21,6 +20,7 @@
 #include <variant>
 
 #include "diloco/base/core_clock.h"
+#include "diloco/base/cores.h"
 #include "diloco/base/errors.h"
 #include "diloco/base/merge_rules.h"
 #include "diloco/base/log_line.h"
@@ -36,14 +36,6 @@
 
 namespace diloco {
 namespace {
-
-// The other merge rules wait for memory, so a second thread adds little to them.
-unsigned merge_threads_of(const SyncerOptions& options) {
-  if (options.merge_threads > 0) return options.merge_threads;
-  cpu_set_t cores;
-  const bool every_core = merges_isotropically(options.settings) && ::sched_getaffinity(0, sizeof(cores), &cores) == 0;
-  return every_core ? static_cast<unsigned>(CPU_COUNT(&cores)) : 1;
-}
 
 constexpr Seconds kStopSlack = 1.0;       // past the time stop() allows, the loop ends whatever the core says
 constexpr std::uint64_t kControlBytes = 16 << 20;  // unsent beside chunks: a WELCOME is about as long as a HELLO
@@ -79,7 +71,7 @@ struct Syncer::Impl {
       : options(std::move(given)),
         event_log(options.event_log),
         capture(checked_capture(options), [this](const std::string& why) { post([this, why] { say_capture_ended(why); }); }),
-        workers(merge_threads_of(options)) {
+        workers(options.merge_threads > 0 ? options.merge_threads : usable_cores()) {
     const Settings& settings = options.settings;
     const std::string bind = checked_bind(options);
     SyncerCoreOptions core_options;

@@ -25,7 +25,7 @@ struct SyncerOptions {
   std::string bind = "127.0.0.1:0";  // kernel-chosen port; endpoint() tells
   bool insecure = false;             // allow a bind off loopback without keys
   std::string key_file, allow_list;  // the syncer's .secret file, and who may connect; both or neither
-  unsigned merge_threads = 0;  // 0: one, or with the isotropic merge one for every core
+  unsigned merge_threads = 0;  // 0: one for every core
   // Does the rounds' arithmetic with the result of run_merge(), on the workers; null = run_merge().
   std::function<MergeResult(const MergeJob&, BufferPool&, const Parallel&)> merge;
   std::string event_log;             // file, appended; "" = none

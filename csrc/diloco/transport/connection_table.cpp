@@ -57,6 +57,12 @@ void ConnectionTable::on_monitor_drained() {
   }
 }
 
+bool ConnectionTable::unreported(int fd) const {
+  if (has(fd) || address_of(fd).empty()) return false;
+  const auto ended = just_ended_.find(fd);
+  return ended == just_ended_.end() || ended->second.socket != socket_of(fd);
+}
+
 // First frame under this routing id: finds the connection it came by. libzmq tells descriptors only, and reuses them;
 // ACCEPTED comes before any frame of a connection, so the monitor is read first.
 Peer& ConnectionTable::introduce(const std::string& routing_id, int fd) {

@@ -25,6 +25,8 @@ class ConnectionTable {
   void on_accepted(int fd);
   std::optional<std::string> on_disconnected(int fd);
   void on_monitor_drained();
+  bool has(int fd) const { return connections_.contains(fd); }
+  bool unreported(int fd) const;  // a connection is open on this descriptor, and the monitor has not reported it yet
 
   // What the ROUTER delivers. The monitor must be drained before introduce().
   Peer& introduce(const std::string& routing_id, int fd);

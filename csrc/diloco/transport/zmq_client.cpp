@@ -74,7 +74,7 @@ class Client {
   const std::vector<Remote> remotes_;  // by shard
   const TransportLimits limits_;
   const std::optional<ClientKeys> keys_;
-  Context context_;
+  Context context_{keys_ || remotes_.size() > 1 ? 4U : 1U};  // one thread keeps up with one plain connection
   std::vector<Line> lines_;  // by channel
   Waker waker_;
   TransportCounters counters_;

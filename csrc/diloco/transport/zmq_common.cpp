@@ -10,6 +10,7 @@
 #include <cstring>
 
 #include "diloco/base/clock.h"
+#include "diloco/base/cores.h"
 #include "diloco/base/errors.h"
 #include "diloco/transport/frame_check.h"
 
@@ -84,11 +85,12 @@ void check_zmq_version(int major, int minor, int patch) {
                     "expected 4.3.3 or newer; update the library");
 }
 
-Context::Context() {
+Context::Context(unsigned most_threads) {
   int major, minor, patch;
   zmq_version(&major, &minor, &patch);
   check_zmq_version(major, minor, patch);
   handle_ = zmq_ctx_new();
+  zmq_ctx_set(handle_, ZMQ_IO_THREADS, static_cast<int>(std::min(usable_cores(), most_threads)));
   keep_freed_chunks();
 }
 

@@ -15,6 +15,8 @@ namespace {
 
 using namespace zmq_detail;
 
+constexpr unsigned kMostIoThreads = 16;
+constexpr Seconds kAcceptanceLimit = 0.25;
 constexpr Seconds kLookEvery = 0.1;   // at how much has come without making a message
 
 class Server {
@@ -51,6 +53,7 @@ class Server {
 
  private:
   void drain_monitor();
+  void await_acceptance(int fd);
   void on_disconnected(int fd);
   void check_key(const std::string& routing_id, Peer& peer);
   void check_keys();
@@ -58,7 +61,7 @@ class Server {
   void on_message(const Received& received, std::vector<TransportEvent>* events);
 
   const TransportLimits limits_;
-  Context context_;
+  Context context_{kMostIoThreads};
   Socket router_;
   std::unique_ptr<ZapHandler> zap_;  // null without keys
   TurnedAwayLines turned_away_;
@@ -69,6 +72,7 @@ class Server {
   std::uint64_t keys_checked_ = 0;  // with this edition of the allow-list
 
   ConnectionTable table_{limits_};
+  std::set<int> ended_early_;  // descriptors whose DISCONNECTED has overtaken their ACCEPTED
   TimePoint next_look_ = 0, last_drained_ = 0;
 };
 
@@ -128,11 +132,26 @@ void Server::drain_monitor() {
     if (event->event == ZMQ_EVENT_ACCEPTED) {
       on_disconnected(event->value);  // libzmq has used the descriptor again
       table_.on_accepted(event->value);
+      if (ended_early_.erase(event->value) > 0) on_disconnected(event->value);
     }
     if (event->event == ZMQ_EVENT_HANDSHAKE_FAILED_PROTOCOL) turned_away_.handshake_failed(event->value, zap_ != nullptr);
-    if (event->event == ZMQ_EVENT_DISCONNECTED) on_disconnected(event->value);
+    if (event->event == ZMQ_EVENT_DISCONNECTED) {
+      if (!table_.has(event->value)) ended_early_.insert(event->value);
+      on_disconnected(event->value);
+    }
   }
   table_.on_monitor_drained();
+}
+
+// libzmq reports ACCEPTED after it has handed the connection to another I/O thread, so the first frame can overtake the report.
+void Server::await_acceptance(int fd) {
+  drain_monitor();
+  const TimePoint until = monotonic_now() + kAcceptanceLimit;
+  while (table_.unreported(fd) && monotonic_now() < until) {
+    zmq_pollitem_t item{monitor_.get(), 0, ZMQ_POLLIN, 0};
+    wait(&item, 1, until);
+    drain_monitor();
+  }
 }
 
 void Server::on_disconnected(int fd) {
@@ -169,8 +188,9 @@ bool Server::drain_router(std::vector<TransportEvent>* events) {
 void Server::on_message(const Received& received, std::vector<TransportEvent>* events) {
   const auto found = table_.peers().find(received.routing_id);
   const bool known = found != table_.peers().end();
-  if (!known) drain_monitor();
-  Peer& peer = known ? found->second : table_.introduce(received.routing_id, received.header ? received.header->source_fd() : -1);
+  const int fd = !known && received.header ? received.header->source_fd() : -1;
+  if (!known) await_acceptance(fd);
+  Peer& peer = known ? found->second : table_.introduce(received.routing_id, fd);
   if (!known && zap_ && received.header) {
     peer.key = received.header->user_id();
     check_key(received.routing_id, peer);

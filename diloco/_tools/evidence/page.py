@@ -9,7 +9,7 @@ from typing import Any
 from diloco._tools.evidence.stats import CONTRADICTED, NOT_RESOLVED, REPRODUCED
 from diloco._tools.evidence.table import Table
 
-MARK = "<!-- Written by `diloco evidence` from docs/evidence.json; change the code in diloco/evidence. -->"
+MARK = "<!-- Written by `diloco evidence` from docs/evidence.json; change the code in diloco/_tools/evidence. -->"
 
 INTRO = """\
 What the papers say, and what this project says of itself, tried with learners that really train, in simulated time: the
