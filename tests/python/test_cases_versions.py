@@ -160,17 +160,17 @@ def test_only_the_answer_to_its_own_finish_lets_a_learner_go(syncer, cleanup):
     def answer() -> None:
         with raw.control:
             raw.control.expect("finish")
-            raw.control.send("finish_ack", session=6, epoch=1, offset=2)
-            raw.control.send("finish_ack", session=7, epoch=1, offset=1)
+            raw.control.send("finish_ack", session=6, epoch=1, offset=2, flags=1)
+            raw.control.send("finish_ack", session=7, epoch=1, offset=1, flags=1)
             for number in (1, 2):  # it is still there
                 pull = {"kind": 0, "fragment": 0, "round": number, "clock": 1, "merged_to": 0, "held_to": 0}
                 raw.control.send("pull", pack(pull), session=7, epoch=1, offset=1 << 20)
                 assert raw.bulk.expect("begin").body()["round"] == number
-            raw.control.send("finish_ack", session=7, epoch=1, offset=2)
+            raw.control.send("finish_ack", session=7, epoch=1, offset=2, flags=1)  # settled
             raw.control.expect("goodbye")
 
     raw.publish(5)
-    raw.control.send("finish_ack", session=7, epoch=1, offset=1)
+    raw.control.send("finish_ack", session=7, epoch=1, offset=1, flags=1)
     raw.publish(6)
     answering = raw.pool.submit(answer)
     raw.joining.result().close(100, finish=True)

@@ -34,7 +34,9 @@ def assert_equal(found: dict[str, torch.Tensor], expected: dict[str, torch.Tenso
 
 
 def warnings_of(job: Job) -> list[str]:
-    return [event["text"] for rank in range(job.ranks) for event in job.events("warning", rank)]
+    """Without those that only say that the other job is slow."""
+    texts = [event["text"] for rank in range(job.ranks) for event in job.events("warning", rank)]
+    return [text for text in texts if "in lockstep, waiting for" not in text]
 
 
 @pytest.mark.parametrize(

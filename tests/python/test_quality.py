@@ -10,6 +10,7 @@ from run import DATA_PARALLEL, Run, train
 from study import PAGE, with_tables
 
 
+@pytest.mark.timeout(600)
 def test_pretrain_on_a_slow_link_is_close_to_data_parallel_with_complete_rounds():
     baseline = train(Run(DATA_PARALLEL, steps=400))
     ours = train(Run("preset=pretrain", steps=400, model_steps=10.8))

@@ -178,6 +178,20 @@ TEST(EndOfRun, ADeadLearnerIsNotWaitedFor) {
   expect_sound(cluster);
 }
 
+TEST(Stay, InLockstepALearnerThatPausesBeforeItsLastStepsIsWaitedFor) {
+  ClusterOptions options = with_settings({1.0, 1.0}, {{"mode", "lockstep"}, {"min_quorum", "2"}});
+  options.learners[1].pauses = {{49.5, 90.0}};
+  Cluster cluster(options);
+  cluster.run_until(50.5);
+  cluster.finish_learner(0, kStayS, true);
+  cluster.run_until(92.0);
+  cluster.finish_learner(1, kStayS, true);
+  cluster.run_until(95.0);
+  expect_final_model(cluster, 0);
+  expect_final_model(cluster, 1);
+  EXPECT_FALSE(said(cluster, "export"));
+}
+
 TEST(Stay, WorkComesBackWithTheScheduledRoundsWhileOthersTrain) {
   for (const auto& settings : std::vector<std::map<std::string, std::string>>{{}, {{"min_quorum", "2"}}, {{"mode", "lockstep"}}}) {
     SCOPED_TRACE(nlohmann::json(settings).dump());

@@ -70,7 +70,7 @@ void Finishing::answer_stays() {
     for (FragmentId p = 0; p < session.fragments() && back; ++p) {
       if (fragments_[p].state) back = session.adopted[p] >= (scheduled ? account.merged_in[p] : fragments_[p].state->version);
     }
-    if (!back || (held && scheduled)) continue;
+    if (!back || (held && (scheduled || lockstep_goes_on()))) continue;
     session.stay.reset();
     send(session.control, MessageType::kFinishAck, &session, held && !budget_.ended() ? why_unmerged() : std::string(), 0, session.steps)
         .flags = budget_.ended() ? kFinishSettled | kFinishRunEnded : kFinishSettled;
@@ -98,6 +98,16 @@ bool Finishing::schedule_runs() const {
   return !context().paused() &&
          std::ranges::any_of(sessions_.all(), [this](const auto& entry) { return sessions_.makes_steps(entry.second); }) &&
          sessions_.clock_now();
+}
+
+// In lockstep a learner that evaluates or saves between two steps is waited for, also by those that have finished.
+bool Finishing::lockstep_goes_on() const {
+  constexpr Seconds kLongestPauseS = 300.0;
+  if (settings().mode != Mode::kLockstep || budget_.ended() || context().paused() || context().shutdown_at()) return false;
+  return std::ranges::any_of(sessions_.all(), [this](const auto& entry) {
+    const Session& session = entry.second;
+    return session.control != 0 && !session.rest && session.steps > 0 && now() < session.last_step + kLongestPauseS;
+  });
 }
 
 bool Finishing::last_rounds_are_due() const {

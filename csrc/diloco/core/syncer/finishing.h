@@ -23,6 +23,7 @@ class Finishing : Component {
  private:
   bool owes(const Session& session, FragmentId p) const;
   bool schedule_runs() const;
+  bool lockstep_goes_on() const;
   bool last_rounds_are_due() const;
   std::size_t last_quorum(FragmentId p) const;
   void open_last_round(FragmentId p);
