@@ -97,8 +97,8 @@ def test_at_the_end_of_the_budget_islands_and_single_processes_hold_the_exported
             assert report["weights"] == {name: tensor.tolist() for name, tensor in final.items()}
             assert report["progress"] == reports[0]["progress"] == sorted(report["progress"])
             assert report["progress"][-1] == 1.0
-    assert max(len(set(reports[0]["progress"])) for reports in islands) > 3  # the slowest may make only a few steps
             assert report["stats"]["run_tokens"] == status["run_tokens"]
+    assert max(len(set(reports[0]["progress"])) for reports in islands) > 3  # the slowest may make only a few steps
     assert status["ended"] and status["ledger"]["merged"] == status["ledger"]["processed"]
     assert status["run_tokens"] == sum(reports[0]["stats"]["tokens"] for reports in islands) >= budget
     assert not [warning for job in jobs for warning in job.events("warning")]
