@@ -73,7 +73,9 @@ def test_work_that_cannot_be_merged_is_named_and_stays_in_the_model(caplog):
     assert values(model.state_dict()) == {30.0}
 
 
-@pytest.mark.parametrize("settings", [{}, {"preset": "pretrain"}, {"downlink_dtype": "int4"}], ids=str)
+@pytest.mark.parametrize(
+    "settings", [{}, {"preset": "pretrain"}, {"wire_dtype": "int4", "downlink_dtype": "int4"}], ids=str
+)
 def test_at_the_end_of_the_budget_islands_and_single_processes_hold_the_exported_model(ranks, tmp_path, settings):
     budget, log, capture = 150 * BATCH, tmp_path / "events.jsonl", tmp_path / "capture"
     with diloco.Syncer(
@@ -94,8 +96,9 @@ def test_at_the_end_of_the_budget_islands_and_single_processes_hold_the_exported
         for report in reports:
             assert report["weights"] == {name: tensor.tolist() for name, tensor in final.items()}
             assert report["progress"] == reports[0]["progress"] == sorted(report["progress"])
-            assert report["progress"][-1] == 1.0 and len(set(report["progress"])) > 3
+            assert report["progress"][-1] == 1.0
             assert report["stats"]["run_tokens"] == status["run_tokens"]
+    assert max(len(set(reports[0]["progress"])) for reports in islands) > 3  # the slowest may make only a few steps
     assert status["ended"] and status["ledger"]["merged"] == status["ledger"]["processed"]
     assert status["run_tokens"] == sum(reports[0]["stats"]["tokens"] for reports in islands) >= budget
     assert not [warning for job in jobs for warning in job.events("warning")]

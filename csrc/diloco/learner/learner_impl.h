@@ -20,6 +20,7 @@
 
 #include "diloco/base/core_clock.h"
 #include "diloco/base/log_line.h"
+#include "diloco/codec/parts.h"
 #include "diloco/core/part_core.h"
 #include "diloco/learner/learner.h"
 #include "diloco/learner/ledger_file.h"
@@ -155,6 +156,7 @@ struct Learner::Impl {
   struct Adoption {
     AdoptFragment action;
     Range image, sent;
+    std::optional<PartOfChange> part_of_change;  // decodes action.image before the mover sees it
   };
   struct Cutting {
     Cut action;

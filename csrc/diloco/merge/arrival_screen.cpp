@@ -23,15 +23,19 @@ void block_squares(Codec codec, const std::byte* payload, std::uint64_t n, doubl
   }
 }
 
-ArrivalScreen::ArrivalScreen(const PayloadLayout& layout) {
-  std::size_t blocks = 0;
-  parts_.reserve(layout.segments.size());
-  for (const Segment& segment : layout.segments) {
-    parts_.push_back({segment, blocks, codec_bytes(segment.codec, kBlock), codec_bytes(segment.codec, segment.numel)});
-    blocks += (segment.numel + kBlock - 1) / kBlock;
-  }
-  squares_.resize(blocks);
-  done_.resize(blocks);
+ArrivalScreen::ArrivalScreen(const PayloadLayout& layout) : norms_(layout.segments.size()) {
+  parts_.reserve(norms_);
+  for (const Segment& segment : layout.segments) add(segment, parts_.size());
+}
+
+ArrivalScreen::ArrivalScreen(const PartedLayout& layout) : norms_(layout.segments()) {
+  for (const auto& piece : layout.pieces()) add({.codec = piece.codec, .numel = piece.box.size(), .byte_offset = piece.kept_at}, piece.segment);
+}
+
+void ArrivalScreen::add(const Segment& segment, std::size_t norm) {
+  parts_.push_back({segment, squares_.size(), codec_bytes(segment.codec, kBlock), codec_bytes(segment.codec, segment.numel), norm});
+  squares_.resize(squares_.size() + (segment.numel + kBlock - 1) / kBlock);
+  done_.resize(squares_.size());
 }
 
 void ArrivalScreen::square(std::size_t index, std::uint64_t offset, std::span<const std::byte> bytes) {
@@ -66,16 +70,18 @@ void ArrivalScreen::arrived(std::uint64_t offset, std::span<const std::byte> byt
 ScreenResult ArrivalScreen::finish(const std::byte* payload) {
   ScreenResult result;
   result.finite = true;
-  result.norms.reserve(parts_.size());
+  result.norms.resize(norms_);
   for (std::size_t i = 0; i < parts_.size(); ++i) {
     const Part& part = parts_[i];
     const Segment& segment = part.segment;
     square(i, segment.byte_offset, {payload + segment.byte_offset, part.bytes});
     const auto first = squares_.begin() + static_cast<std::ptrdiff_t>(part.first);
     const auto blocks = static_cast<std::ptrdiff_t>((segment.numel + kBlock - 1) / kBlock);
-    const double squared = std::accumulate(first, first + blocks, 0.0);
+    result.norms[part.norm] += std::accumulate(first, first + blocks, 0.0);
+  }
+  for (double& squared : result.norms) {
     result.finite = result.finite && std::isfinite(squared);
-    result.norms.push_back(std::sqrt(squared));
+    squared = std::sqrt(squared);
   }
   return result;
 }

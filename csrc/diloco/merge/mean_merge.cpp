@@ -11,8 +11,8 @@ using kernels::kBlock;
 void Terms::add(const SegmentMember& member, float weight) {
   if (weight == 0.0f) return;
   members_.push_back({member.payload, member.codec == Codec::kBf16, weight});
-  codecs_.push_back(member.codec);
-  by_element_ = by_element_ && diloco::by_element(member.codec);
+  sources_.push_back(member);
+  by_element_ = by_element_ && diloco::by_element(member.codec) && !member.parted;
 }
 
 void Terms::sum(std::uint64_t begin, std::uint64_t count, float* sum, double* squares) const {
@@ -21,7 +21,9 @@ void Terms::sum(std::uint64_t begin, std::uint64_t count, float* sum, double* sq
   for (std::uint64_t at = 0; at < count; at += kBlock) {
     const std::uint64_t n = std::min(kBlock, count - at);
     for (std::size_t i = 0; i < members_.size(); ++i) {
-      decode(codecs_[i], members_[i].payload + codec_bytes(codecs_[i], begin + at), n, decoded.data());
+      const SegmentMember& from = sources_[i];
+      if (from.parted) from.parted->decode(from.payload, from.segment, begin + at, n, decoded.data());
+      else decode(from.codec, from.payload + codec_bytes(from.codec, begin + at), n, decoded.data());
       if (i == 0) kernels::scale(decoded.data(), members_[i].weight, sum + at, n);
       else kernels::add_scaled(decoded.data(), members_[i].weight, sum + at, n);
     }

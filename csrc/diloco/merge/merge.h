@@ -24,6 +24,8 @@
 
 namespace diloco {
 
+class PartedLayout;
+
 // Bytes to be sent in chunks, with the checksum of every chunk (xxh3-64), or without: then who sends a chunk takes it.
 struct Image {
   ConstBufferPtr bytes;
@@ -61,6 +63,8 @@ struct MergeMember {
   // anchor = syncer, of a member that is behind: the image (layout MergeJob::out) of the version it started from. Its
   // displacement is then taken against the previous theta instead: payload + (theta - image).
   ConstBufferPtr base_image;
+  // Of an island whose ranks have encoded their parts in blocks: the layout of `payload`. Its norms must be known.
+  std::shared_ptr<const PartedLayout> parted = nullptr;
 };
 
 struct MergeJob {
@@ -112,7 +116,5 @@ MergeResult run_merge(const MergeJob& job);  // on the caller's thread, without 
 std::vector<bool> rda_segments(const Layout& layout, const PayloadLayout& payload, const Settings& settings);
 // Which tensors get the isotropic merge, by the same rules.
 IsoPlan iso_plan(const Layout& layout, const PayloadLayout& payload, const Settings& settings);
-// Texts of the rules of settings.merge_overrides that match no tensor.
-std::vector<std::string> unmatched_rules(const Layout& layout, const Settings& settings);
 
 }  // namespace diloco

@@ -9,7 +9,7 @@
 namespace diloco::learner_core {
 
 void Downloads::on_begin(ShardLink& link, const Header& header, const Begin& begin) {
-  if (begin.kind != PayloadKind::kImage && !(begin.kind == PayloadKind::kChange && takes_changes())) {
+  if (begin.kind != PayloadKind::kImage && !(begin.kind == PayloadKind::kChange && settings().sends_changes())) {
     return connections_.broken(link, header.type, "not an image");
   }
   if (auto followed = link.bulk.follow(header)) return on_transfer(link, *std::move(followed));
@@ -42,8 +42,6 @@ void Downloads::on_transfer(ShardLink& link, Reassembly::Outcome outcome) {
   fragments_[begin.fragment].ready =
       ReadyImage{begin.base, begin.clock, std::move(outcome.bytes), begin.merged, begin.previous, begin.digest};
 }
-
-bool Downloads::takes_changes() const { return settings().sends_changes() && (!island() || options().island->parts == 1); }
 
 // Why a new version cannot be adopted; "" if it can. What is added to other weights than it was taken from would never be
 // right again: the session ends, and HELLO tells what is held.

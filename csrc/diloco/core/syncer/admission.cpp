@@ -21,16 +21,8 @@ bool knows(const std::string& codecs, const std::string& codec) {
   return codec == "param" || fmt::format(" {} ", codecs).find(fmt::format(" {} ", codec)) != std::string::npos;
 }
 
-// Why no island whose ranks hold parts of the model can take part with these settings, or "". It is sent whole versions, which
-// have parts whatever downlink_dtype is.
+// Why no island whose ranks hold parts of the model can take part with these settings, or "".
 std::string parts_refusal(const Settings& settings) {
-  const std::string wire = settings.get("wire_dtype");
-  if (wire != "f32" && wire != "bf16") {
-    return fmt::format(
-        "wire_dtype = {} encodes tensors in blocks, which have no parts, and the ranks of this island hold parts of "
-        "them (FSDP); set wire_dtype = bf16 on the syncer, or hold whole copies (DDP)",
-        wire);
-  }
   if (!settings.error_feedback) return {};
   return "error_feedback = true keeps what a whole copy left out, and the ranks of this island hold parts of the model (FSDP); set "
          "adopt = rebase on the syncer, which needs none, or hold whole copies (DDP)";
@@ -212,11 +204,7 @@ void Admission::admit(PeerId peer, const Header& header, const Hello& hello) {
     check_layout(hello.layout);
     if (!first && bootstrap_.never_began() && !growth_.fit(hello).difference.empty()) forget_run();
     first = !fragments_.layout();
-    if (first) {
-      Layout began = hello.layout;  // what was added later is agreed on as it was then
-      if (!hello.grown_from.empty()) began.tensors.resize(hello.grown_from.front());
-      fragments_.set_layout(began);
-    }
+    if (first) fragments_.begin_with(hello);
   } catch (const std::exception& error) {
     if (first) fragments_.clear();
     return reject(peer, "layout", error.what());
@@ -321,11 +309,6 @@ void Admission::greet(PeerId peer, Session& session, const Growth::Fit& fits) {
                         {"epoch", epoch()}});
   log(LogLevel::kInfo, fmt::format("learner '{}' joined ({}, pid {})", account.learner, account.host, account.pid));
   growth_.say_fit(account.learner, fits);
-  if (session.lanes.size() > 1 && settings().sends_changes()) {
-    log(LogLevel::kInfo, fmt::format("learner '{}' is sent whole versions in f32: its ranks hold parts of the model, and "
-                                     "downlink_dtype = {} encodes whole tensors",
-                                     account.learner, settings().get("downlink_dtype")));
-  }
   bootstrap_.maybe_recover(session);
 }
 
@@ -387,6 +370,21 @@ void Admission::bind_part(Session& session, BulkLane& lane, const Part& part) {
   for (std::size_t i = 0; i < part.size(); ++i) lane.part[session.tensors[i]] = part[i];
 }
 
+// A replay needs the parts, too, to read such contributions.
+void Admission::lay_out_blocks(Session& session, const std::vector<Part>& parts, const std::vector<std::vector<bool>>& owned) {
+  for (FragmentId p = 0; p < session.fragments(); ++p) {
+    if (!fragments_.owns(p) || !has_blocks(fragments_[p].contribution)) continue;
+    session.parted[p] = std::make_shared<PartedLayout>(*fragments_.layout(), fragments_[p].contribution, parts, owned);
+  }
+  if (session.parted.empty()) return;
+  nlohmann::json all = nlohmann::json::array();
+  for (const Part& part : parts) {
+    nlohmann::json& boxes = all.emplace_back(nlohmann::json::array());
+    for (const Box& box : part) boxes.push_back(box.absent ? nlohmann::json::array() : nlohmann::json::array({box.offset, box.shape}));
+  }
+  record(nlohmann::json{{"event", "parts"}, {"incarnation", hex(session.account->incarnation)}, {"parts", all}});
+}
+
 void Admission::complete_lanes(Session& session) {
   if (session.lanes.size() > 1) {
     std::vector<Part> parts;
@@ -400,6 +398,7 @@ void Admission::complete_lanes(Session& session) {
     }
     const auto owned = owners(parts);
     for (std::size_t part = 0; part < owned.size(); ++part) session.lanes[part].owned = owned[part];
+    lay_out_blocks(session, parts, owned);
     log(LogLevel::kInfo, fmt::format("learner '{}': all {} parts of its {} ranks are connected", session.account->learner,
                                      session.lanes.size(), session.ranks));
   }

@@ -91,32 +91,23 @@ void Publisher::queue_image(Session& session, FragmentId p) {
   transfer.fragment = p;
   transfer.kind = PayloadKind::kImage;
   transfer.version = slot.state->version;
-  // A change is encoded of whole tensors; the parts of an island may be any of one.
-  const bool follows = slot.change && slot.change->previous == session.adopted[p] && session.lanes.size() == 1;
+  const bool follows = slot.change && slot.change->previous == session.adopted[p];
+  const Image& whole = follows ? slot.change->bytes : slot.image;
+  const PayloadLayout& layout = follows ? slot.change_layout : slot.image_layout;
   transfer.tag = p | (follows ? kChangeTag : 0);
-  const auto push = [&session](BulkLane& lane, const Transfer& one) {
-    if (!lane.downlink.push(one)) session.link.queued(one.total);  // else it has replaced one
-  };
-  if (follows) {
-    transfer.begin = slot.change->begin;
-    transfer.image = slot.change->bytes;
-    transfer.total = slot.change_layout.bytes;
-    push(session.lanes.front(), transfer);
-    return;
-  }
-  transfer.begin = slot.begin;
+  transfer.begin = follows ? slot.change->begin : slot.begin;
   for (BulkLane& lane : session.lanes) {
     if (lane.part.empty()) {
-      transfer.image = slot.image;
-      transfer.total = slot.image_layout.bytes;
+      transfer.image = whole;
+      transfer.total = layout.bytes;
     } else {
-      auto map = std::make_shared<const PartMap>(lane.map(*fragments_.layout(), slot.image_layout));
+      auto map = std::make_shared<const PartMap>(lane.map(*fragments_.layout(), layout));
       transfer.total = map->bytes();
-      transfer.read = [map, bytes = slot.image.bytes](std::uint64_t offset, std::span<std::byte> out) {
+      transfer.read = [map, bytes = whole.bytes](std::uint64_t offset, std::span<std::byte> out) {
         map->gather(bytes->data(), offset, out);
       };
     }
-    push(lane, transfer);
+    if (!lane.downlink.push(transfer)) session.link.queued(transfer.total);  // else it has replaced one
   }
 }
 
