@@ -14,7 +14,7 @@
 #   PYTHON          an interpreter with diloco, at the same path on all nodes (.venv/bin/python)
 #   STEPS           steps of each learner (200)
 #   RESTARTS        how often a learner is started again (3)
-#   SYNCER_ADDRESS  IPv4 address of the first node on the network to use (the first of `hostname -I`)
+#   SYNCER_ADDRESS  IPv4 or IPv6 address of the first node on the network to use (the first of `hostname -I`)
 #   RUN_DIR         folder for event log, output and keys, the same on all nodes (diloco-<job id>)
 #SBATCH --job-name=diloco
 #SBATCH --nodes=2
@@ -31,6 +31,7 @@ PYTHON=${PYTHON:-.venv/bin/python}
 STEPS=${STEPS:-200}
 RESTARTS=${RESTARTS:-3}
 SYNCER_ADDRESS=${SYNCER_ADDRESS:-$(hostname -I | cut -d ' ' -f 1)}
+case $SYNCER_ADDRESS in [!\[]*:* | :*) SYNCER_ADDRESS="[$SYNCER_ADDRESS]" ;; esac # IPv6 goes in brackets
 RUN_DIR=${RUN_DIR:-diloco-$SLURM_JOB_ID}
 mkdir -p "$RUN_DIR"
 

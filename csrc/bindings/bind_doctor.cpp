@@ -6,6 +6,7 @@
 #include "diloco/merge/merge.h"
 #include "diloco/client/link_probe.h"
 #include "diloco/transport/allow_list.h"
+#include "diloco/transport/endpoint.h"
 
 namespace diloco::bindings {
 namespace {
@@ -105,6 +106,11 @@ void bind_doctor(py::module_& m) {
     const auto keys = read_server_keys(key_file, allow_list);
     return keys ? AllowList(keys->allow_list).size() : 0;
   }, py::arg("key_file"), py::arg("allow_list"));
+  m.def("resolve_host", [](const std::string& host) {
+    std::string why;
+    std::vector<std::string> addresses = resolve_host(host, &why);
+    return std::make_pair(addresses, why);
+  }, py::arg("host"), GilFree());
   m.def("probe_link", [](const std::string& endpoint, double timeout_s, const PyKeys& keys) {
     return probe_link(endpoint, timeout_s, key_files(keys));
   }, py::arg("endpoint"), py::arg("timeout_s"), py::arg("keys"), GilFree());

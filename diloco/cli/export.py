@@ -19,7 +19,7 @@ def run_export(
     try:
         if Path(source).is_dir():
             weights, versions, damage = _C.read_stored_weights(source)
-        elif "/" in source or ":" not in source:
+        elif "/" in source.removeprefix("tcp://") or ":" not in source:
             return _fail(f"'{source}' is no folder, and no HOST:PORT of a syncer", 2)
         else:
             keys = key_files(key_file, syncer_key_file)

@@ -103,7 +103,7 @@ class TapConnection:
 class Tap:
     def __init__(self, target: str, *, forgets_after_s: float | None = None) -> None:
         host, port = target.removeprefix("tcp://").rsplit(":", 1)
-        self.target = (host, int(port))
+        self.target = (host.strip("[]"), int(port))
         self.forgets_after_s = forgets_after_s
         self.connections: list[TapConnection] = []
         self._listener = socket.create_server(("127.0.0.1", 0))

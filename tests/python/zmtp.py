@@ -69,7 +69,7 @@ class RawPeer:
         self._buffer = b""
         if isinstance(at, str):
             host, port = at.rsplit(":", 1)
-            self.socket = socket.create_connection((host, int(port)), timeout=timeout_s)
+            self.socket = socket.create_connection((host.strip("[]"), int(port)), timeout=timeout_s)
         else:
             self.socket = at
             self.socket.settimeout(timeout_s)

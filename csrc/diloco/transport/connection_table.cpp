@@ -1,11 +1,13 @@
 #include "diloco/transport/connection_table.h"
 
+#include <sys/socket.h>
 #include <unistd.h>
 
 #include <algorithm>
 #include <utility>
 
 #include "diloco/base/clock.h"
+#include "diloco/transport/endpoint.h"
 #include "diloco/transport/tcp_bytes.h"
 
 namespace diloco::zmq_detail {
@@ -222,12 +224,9 @@ bool ConnectionTable::is_local(PeerId id) const {
   if (connection == connections_.end() || connection->second.doubtful || !connection->second.socket.open()) return false;
   const int own = ::fcntl(connection->first, F_DUPFD_CLOEXEC, 0);
   if (own < 0) return false;
-  sockaddr_in address{};
-  socklen_t size = sizeof address;
-  const bool told = socket_of(own) == connection->second.socket && ::getpeername(own, reinterpret_cast<sockaddr*>(&address), &size) == 0 &&
-                    address.sin_family == AF_INET;
+  const bool local = socket_of(own) == connection->second.socket && is_loopback_address(address_of(own));
   ::close(own);
-  return told && ntohl(address.sin_addr.s_addr) >> 24 == IN_LOOPBACKNET;
+  return local;
 }
 
 void ConnectionTable::serve_deadlines(TimePoint now) {

@@ -11,7 +11,7 @@ namespace diloco::zmq_detail {
 
 class GreetingProbe {
  public:
-  GreetingProbe(const std::string& address, std::uint16_t port, TimePoint deadline);  // dotted IPv4; does not wait
+  GreetingProbe(const std::string& address, std::uint16_t port, TimePoint deadline);  // numeric address; does not wait
   ~GreetingProbe();
   GreetingProbe(const GreetingProbe&) = delete;
   GreetingProbe& operator=(const GreetingProbe&) = delete;

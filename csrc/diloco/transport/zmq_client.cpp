@@ -23,7 +23,7 @@ std::vector<Remote> remotes_of(const std::string& list) {
   std::vector<Remote> remotes;
   for (const std::string& endpoint : parse_endpoints(list)) {
     const Endpoint split = split_endpoint(endpoint);
-    remotes.push_back({endpoint, require_ipv4(split.host).front(), split.port});
+    remotes.push_back({endpoint, require_address(split.host), split.port});
   }
   return remotes;
 }
@@ -101,6 +101,8 @@ void Client::open(Line& fresh) {
                                           max_payload_bytes(MessageType::kStatusReply, limits_.chunk_bytes),
                                           limits_.chunk_bytes});
   set_common_options(fresh.socket, largest, limits_.first_frame_deadline_s);
+  // libzmq resolves the name at every attempt. With this option it would prefer IPv6 for a name that has both kinds of address.
+  fresh.socket.set(ZMQ_IPV6, is_ipv6(fresh.remote->address));
   fresh.socket.set(ZMQ_CONNECT_TIMEOUT, static_cast<int>(kConnectTimeout * 1000));
   if (keys_) {
     fresh.socket.set_text(ZMQ_CURVE_SERVERKEY, keys_->syncer);

@@ -147,7 +147,6 @@ void Socket::close(Seconds linger) {
 void set_common_options(Socket& socket, std::uint64_t max_frame_bytes, Seconds handshake_limit) {
   socket.set(ZMQ_SNDHWM, 0);
   socket.set(ZMQ_RCVHWM, 0);
-  socket.set(ZMQ_IPV6, 0);
   // Until close() says otherwise. A listener keeps the value that its socket has when it is bound and gives it to
   // connections that are lost: with the default, for ever, the frames queued for one would hold up close() for ever.
   socket.set(ZMQ_LINGER, 0);

@@ -2,13 +2,9 @@
 // routing ids, which it makes up; connection_table.h finds out what belongs together.
 #pragma once
 
-#include <arpa/inet.h>
 #include <fcntl.h>
-#include <netinet/in.h>
-#include <sys/socket.h>
 #include <sys/stat.h>
 
-#include <array>
 #include <atomic>
 #include <cstdint>
 #include <memory>
@@ -33,16 +29,6 @@ inline SocketId socket_of(int fd) {
   struct statx info {};
   if (::statx(fd, "", AT_EMPTY_PATH, STATX_INO, &info) != 0) return {};
   return {info.stx_dev_major, info.stx_dev_minor, info.stx_ino};
-}
-
-// Dotted IPv4 address of the other end, or "".
-inline std::string address_of(int fd) {
-  sockaddr_in peer{};
-  socklen_t size = sizeof peer;
-  std::array<char, INET_ADDRSTRLEN> text{};
-  if (::getpeername(fd, reinterpret_cast<sockaddr*>(&peer), &size) != 0 || peer.sin_family != AF_INET) return {};
-  ::inet_ntop(AF_INET, &peer.sin_addr, text.data(), text.size());
-  return text.data();
 }
 
 // A ROUTER's own routing ids are a zero byte and a counter: of two on one descriptor the higher is the newer.

@@ -76,9 +76,10 @@ std::string Server::bind(const std::string& text) {
   if (!router_) throw TransportError("this transport is closed");
   Endpoint endpoint = split_endpoint(text);
   const std::string asked = endpoint.canonical();
-  if (endpoint.host != "*") endpoint.host = require_ipv4(endpoint.host).front();
-  const std::string port = endpoint.port == 0 ? "*" : std::to_string(endpoint.port);
-  if (zmq_bind(router_.get(), ("tcp://" + endpoint.host + ":" + port).c_str()) == 0) return router_.last_endpoint();
+  if (endpoint.host != "*") endpoint.host = require_address(endpoint.host);
+  router_.set(ZMQ_IPV6, is_ipv6(endpoint.host));  // libzmq then lets [::] take IPv4 connections too
+  const std::string port = std::to_string(endpoint.port);
+  if (zmq_bind(router_.get(), endpoint.canonical().c_str()) == 0) return router_.last_endpoint();
   switch (zmq_errno()) {
     case EADDRINUSE:
       throw TransportError("cannot listen on " + asked + ": port " + port +

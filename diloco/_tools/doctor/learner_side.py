@@ -6,6 +6,7 @@ import errno
 import json
 import math
 import os
+import shlex
 import socket
 import time
 from collections.abc import Callable, Sequence
@@ -49,14 +50,15 @@ class _Learner:
         self.asked = asked
         self.deadline = time.monotonic() + asked.timeout_s
         for one in asked.syncer.split(","):
-            host, port = _C.parse_endpoint(one).removeprefix("tcp://").rsplit(":", 1)
-            if host in ("*", "0.0.0.0") or port == "0":
+            host, port = machine.split_endpoint(one)
+            if host in machine.EVERYWHERE or port == 0:
                 raise ValueError(
                     "--syncer: expected the address that learners connect to, such as 10.0.0.1:29400, got "
                     f"'{one}', one to listen on"
                 )
         self.shards = _shards.addresses(asked.syncer)
         self.address = self.shards[0]  # of the shard that is being looked at
+        self.resolved = ""  # the address of its host that learners dial
         self.answers: list[_shards.Answer] = []
         self.report = Report("learner", f"DILOCO_SYNCER={','.join(self.shards)} python train.py")
         self.status: dict[str, Any] = {}
@@ -66,11 +68,11 @@ class _Learner:
 
     @property
     def host(self) -> str:
-        return self.address.rsplit(":", 1)[0]
+        return machine.split_endpoint(self.address)[0]
 
     @property
     def port(self) -> int:
-        return int(self.address.rsplit(":", 1)[1])
+        return machine.split_endpoint(self.address)[1]
 
     def run(self) -> Report:
         reach = (("address", self.check_address), ("connect", self.check_connect), ("syncer", self.check_syncer))
@@ -110,10 +112,11 @@ class _Learner:
             addresses = machine.resolve(self.host)
         except OSError as error:
             raise Wrong(
-                f"expected the name or IPv4 address of the syncer's host, got '{self.host}', which does not resolve "
-                f"({error.strerror}); check the spelling, or give its IPv4 address",
-                next=f"getent ahostsv4 {self.host}",
+                f"expected the name or IP address of the syncer's host, got '{self.host}', which does not resolve "
+                f"({error.strerror}); check the spelling, or give its IP address",
+                next=f"getent ahosts {self.host}",
             ) from None
+        self.resolved = addresses[0]
         named = self.host not in (*addresses, "localhost")
         text = f"{self.host} is {', '.join(addresses)}" if named else self.host
         if named and all(machine.is_loopback(one) for one in addresses):
@@ -130,17 +133,17 @@ class _Learner:
     def check_connect(self) -> None:
         start = time.monotonic()
         try:
-            with socket.create_connection((self.host, self.port), timeout=min(_CONNECT_S, self.left_s())) as opened:
+            with socket.create_connection((self.resolved, self.port), min(_CONNECT_S, self.left_s())) as opened:
                 took = time.monotonic() - start
-                local, _ = opened.getsockname()
-                remote, _ = opened.getpeername()
+                local, _ = socket.getnameinfo(opened.getsockname(), socket.NI_NUMERICHOST)
         except OSError as error:
             raise Wrong(*self._why_no_connection(error, time.monotonic() - start)) from None
         interface = machine.interface_of(local)
         self.report.add(
             "connect",
             "ok",
-            f"{remote} port {self.port} answers in {duration(took)}; from here by {local} ({interface or 'unknown'})",
+            f"{self.resolved} port {self.port} answers in {duration(took)}; from here by {local} "
+            f"({interface or 'unknown'})",
             local_address=local,
             interface=interface,
             connect_s=took,
@@ -150,15 +153,16 @@ class _Learner:
         """The text and the next command."""
         where = f"expected a syncer at {self.address}, got "
         if error.errno == errno.ECONNREFUSED:
-            if machine.is_loopback(machine.resolve(self.host)[0]):
+            if machine.is_loopback(self.resolved):
                 return (
                     f"{where}'connection refused': nothing listens on that port of this machine; start diloco-syncer",
-                    f"diloco-syncer --bind {self.address}",
+                    f"diloco-syncer --bind {shlex.quote(self.address)}",
                 )
+            bind = shlex.quote(f"{machine.all_addresses_like(self.resolved)}:{self.port}")
             return (
                 f"{where}'connection refused': the host is there and nothing listens on the port (or only on its "
                 "loopback); start diloco-syncer there, off loopback with --bind and keys",
-                f"diloco doctor --bind 0.0.0.0:{self.port}   # on the syncer's machine",
+                f"diloco doctor --bind {bind}   # on the syncer's machine",
             )
         if isinstance(error, TimeoutError) or error.errno == errno.ETIMEDOUT:
             return (
@@ -169,7 +173,7 @@ class _Learner:
         return (
             f"{where}'{error.strerror or error}': no way leads there from this machine; check address, interface and "
             f"routes",
-            f"ip route get {self.host}",
+            f"ip route get {self.resolved.replace('%', ' oif ')}",
         )
 
     def check_syncer(self) -> None:

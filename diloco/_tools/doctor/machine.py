@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import array
 import fcntl
+import ipaddress
 import resource
 import socket
 import struct
 from pathlib import Path
 from typing import NamedTuple
 
+from diloco._native import _C
+
 _SIOCGIFCONF = 0x8912
 _IFREQ = struct.Struct("16s16s8x")  # struct ifreq on 64-bit Linux: name, sockaddr, rest of the union
 _CGROUP = Path("sys/fs/cgroup")
+EVERYWHERE = ("*", "0.0.0.0", "::")  # hosts that can only be bound
 
 
 class Memory(NamedTuple):
@@ -23,7 +27,7 @@ class Memory(NamedTuple):
 
 
 class Interface(NamedTuple):
-    """One IPv4 address of this machine."""
+    """One address of this machine. A link-local IPv6 address ends with "%" and the name."""
 
     name: str
     address: str
@@ -87,7 +91,20 @@ def _read(path: Path) -> str:
 
 
 def interfaces() -> list[Interface]:
-    """Every IPv4 address of this machine, of interfaces that are up."""
+    """Every address of this machine, of interfaces that are up; those of IPv4 first."""
+    return _ipv4_interfaces() + _ipv6_interfaces()
+
+
+def _ipv6_interfaces() -> list[Interface]:
+    found = []
+    for line in _read(Path("/proc/thread-self/net/if_inet6")).splitlines():
+        digits, *_, name = line.split()
+        address = ipaddress.IPv6Address(int(digits, 16))
+        found.append(Interface(name, f"{address}%{name}" if address.is_link_local else str(address)))
+    return found
+
+
+def _ipv4_interfaces() -> list[Interface]:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
         size = 1 << 14
         while True:
@@ -112,7 +129,26 @@ def interface_of(address: str) -> str:
 
 
 def is_loopback(address: str) -> bool:
-    return address.startswith("127.")
+    return address.startswith(("127.", "::ffff:127.")) or address == "::1"
+
+
+def is_ipv6(host: str) -> bool:
+    return ":" in host
+
+
+def all_addresses_like(address: str) -> str:
+    """What --bind takes for every address of the same kind."""
+    return "[::]" if is_ipv6(address) else "0.0.0.0"
+
+
+def split_endpoint(text: str) -> tuple[str, int]:
+    """Host, without brackets, and port. ValueError if it is malformed."""
+    host, port = _C.parse_endpoint(text).removeprefix("tcp://").rsplit(":", 1)
+    return host.strip("[]"), int(port)
+
+
+def endpoint(host: str, port: int) -> str:
+    return f"[{host}]:{port}" if is_ipv6(host) else f"{host}:{port}"
 
 
 def open_files_limit() -> int:
@@ -122,6 +158,8 @@ def open_files_limit() -> int:
 
 
 def resolve(host: str) -> list[str]:
-    """IPv4 addresses of a name. OSError whose text says why there are none."""
-    found = socket.getaddrinfo(host, None, socket.AF_INET, socket.SOCK_STREAM)
-    return list(dict.fromkeys(str(entry[4][0]) for entry in found))
+    """The addresses of a name that syncer and learners go by. OSError whose text says why there are none."""
+    addresses, why = _C.resolve_host(host)
+    if not addresses:
+        raise OSError(0, why)
+    return addresses

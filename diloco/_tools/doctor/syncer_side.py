@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import errno
 import json
+import shlex
 import socket
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -52,9 +54,8 @@ def check_syncer(asked: SyncerSide) -> Report:
 class _Syncer:
     def __init__(self, asked: SyncerSide) -> None:
         self.asked = asked
-        host, port = _C.parse_endpoint(asked.bind).removeprefix("tcp://").rsplit(":", 1)
-        self.host, self.port = host, int(port)
-        self.everywhere = host in ("*", "0.0.0.0")
+        self.host, self.port = machine.split_endpoint(asked.bind)
+        self.everywhere = self.host in machine.EVERYWHERE
         self.addresses: list[str] = []  # it would listen on
         self.settings: dict[str, str] = {}
         self.specs: list[Spec] = []
@@ -63,7 +64,8 @@ class _Syncer:
 
     def command(self) -> str:
         """As it is going to be started."""
-        words = ["diloco-syncer", "--bind", f"{self.host}:{self.port}"]
+        bind = machine.endpoint(self.host, self.port)
+        words = ["diloco-syncer", "--bind", shlex.quote(bind) if machine.is_ipv6(self.host) else bind]
         words += ["--insecure"] if self.asked.insecure else []
         words += ["--key-file", self.asked.key_file] if self.asked.key_file else []
         words += ["--allow-list", self.asked.allow_list] if self.asked.allow_list else []
@@ -103,6 +105,9 @@ class _Syncer:
 
     def check_address(self) -> None:
         ours = machine.interfaces()
+        if self.everywhere:  # [::] takes both kinds. A link-local address is written differently on every host.
+            ours = [one for one in ours if not machine.is_ipv6(one.address) or self.host == "::"]
+            ours = [one for one in ours if "%" not in one.address]
         listed = ", ".join(f"{one.address} ({one.name})" for one in ours)
         if self.everywhere:
             self.addresses = [one.address for one in ours]
@@ -114,13 +119,13 @@ class _Syncer:
         except OSError as error:
             raise Wrong(
                 f"--bind: expected an address of this machine ({listed}), got '{self.host}', which does not resolve "
-                f"({error.strerror}); give one of them, or 0.0.0.0 for all"
+                f"({error.strerror}); give one of them, or {machine.all_addresses_like(self.host)} for all"
             ) from None
         interface = machine.interface_of(address)
         if not interface and not machine.is_loopback(address):
             raise Wrong(
-                f"--bind: expected an address of this machine ({listed}), got {address}; give one of them, or 0.0.0.0 "
-                "for all"
+                f"--bind: expected an address of this machine ({listed}), got {address}; give one of them, or "
+                f"{machine.all_addresses_like(address)} for all"
             )
         self.addresses = [address]
         name = "" if self.host == address else f"{self.host} is "
@@ -132,15 +137,15 @@ class _Syncer:
         if all(machine.is_loopback(address) for address in self.addresses):
             text = (
                 "loopback: only processes of this machine get there; learners on other hosts need an SSH tunnel, or "
-                f"--bind 0.0.0.0:{self.port} and keys"
+                f"--bind {machine.all_addresses_like(self.host)}:{self.port} and keys"
             )
-            if not self.host.startswith(("127.", "localhost")):
+            if not self.host.startswith(("127.", "::", "localhost")):
                 text = (
                     f"the name '{self.host}' leads to {text}. Perhaps a line in /etc/hosts is meant for something else"
                 )
             return self.report.add("reach", "note", text, loopback=True)
         others = [address for address in self.addresses if not machine.is_loopback(address)]
-        where = ", ".join(f"{address}:{self.port}" for address in others)
+        where = ", ".join(machine.endpoint(address, self.port) for address in others)
         if self.allowed:
             text = f"learners dial {where}: open that TCP port, and no other, in the firewall"
             return self.report.add("reach", "ok", text, loopback=False)
@@ -159,11 +164,14 @@ class _Syncer:
         )
 
     def check_port(self) -> None:
-        host = "" if self.everywhere else self.addresses[0]
+        host = self.host.replace("*", "0.0.0.0") if self.everywhere else self.addresses[0]
         try:
-            with socket.socket() as tried:
+            family, *_, where = socket.getaddrinfo(host, self.port, flags=socket.AI_NUMERICHOST)[0]
+            with socket.socket(family) as tried:
+                if family == socket.AF_INET6:
+                    tried.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
                 tried.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                tried.bind((host, self.port))
+                tried.bind(where)
                 tried.listen()
         except OSError as error:
             raise self._why_not_bound(error) from None
@@ -175,12 +183,13 @@ class _Syncer:
             return Wrong(f"{expected}; choose a port above 1023")
         if error.errno != errno.EADDRINUSE:
             return Wrong(expected)
-        try:
-            host = "127.0.0.1" if self.everywhere else self.addresses[0]
-            status = json.loads(_C.query_status(f"{host}:{self.port}", _QUESTION_S, config.key_files(None, None)))
-            whose = f"a diloco syncer with {len(status['learners'])} learners already listens there"
-        except ConnectionError:
-            whose = "another program listens there"
+        whose = "another program listens there"
+        for host in filter(machine.is_loopback, self.addresses) if self.everywhere else self.addresses:
+            with suppress(ConnectionError):
+                there = machine.endpoint(host, self.port)
+                status = json.loads(_C.query_status(there, _QUESTION_S, config.key_files(None, None)))
+                whose = f"a diloco syncer with {len(status['learners'])} learners already listens there"
+                break
         return Wrong(
             f"{expected}: {whose}; end it, or choose another port",
             next=f"ss -ltnp 'sport = :{self.port}'",

@@ -21,6 +21,7 @@ TEST(Endpoint, CanonicalForm) {
   EXPECT_EQ(parse_endpoint("127.0.0.1:29400"), "tcp://127.0.0.1:29400");
   EXPECT_EQ(parse_endpoint("tcp://127.0.0.1:29400"), "tcp://127.0.0.1:29400");
   EXPECT_EQ(parse_endpoint("node-7.cluster_a.example:1"), "tcp://node-7.cluster_a.example:1");
+  EXPECT_EQ(parse_endpoint("[0:0::1]:29400"), "tcp://[::1]:29400");
   EXPECT_EQ(parse_endpoint("*:0"), "tcp://*:0");
   EXPECT_EQ(parse_endpoint("host:65535"), "tcp://host:65535");
 }
@@ -29,7 +30,7 @@ TEST(Endpoint, MalformedTextsSuggestTheForm) {
   const std::vector<std::string> wrong = {
       "", "localhost", "localhost:", ":29400", "localhost:port", "localhost:65536", "localhost:-1", "localhost:+1",
       "localhost:12345678901234567890", "localhost: 29400", "local host:29400", "localhost:29400 ", "localhost:29400/x",
-      "http://localhost:29400", "ipc:///tmp/x", "tcp://", "tcp://localhost", "[::1]:29400", "::1:29400", "a:b:1",
+      "http://localhost:29400", "ipc:///tmp/x", "tcp://", "tcp://localhost", "[::1]", "[::1:29400", "[host]:1", "::1:29400", "a:b:1",
       "local\nhost:1", "höst:1", std::string(300, 'a') + ":1", "**:1"};
   for (const std::string& text : wrong) {
     const std::string said = complaint<ConfigError>([&] { parse_endpoint(text); });
@@ -38,13 +39,15 @@ TEST(Endpoint, MalformedTextsSuggestTheForm) {
   }
   EXPECT_NE(complaint<ConfigError>([] { parse_endpoint("localhost"); }).find("the port is missing"), std::string::npos);
   EXPECT_THROW(parse_endpoint(std::string("local\0host:1", 12)), ConfigError);
-  EXPECT_NE(complaint<ConfigError>([] { parse_endpoint("[::1]:1"); }).find("IPv6"), std::string::npos);
+  EXPECT_NE(complaint<ConfigError>([] { parse_endpoint("::1:1"); }).find("in brackets"), std::string::npos);
 }
 
 TEST(Endpoint, Loopback) {
   EXPECT_TRUE(is_loopback_endpoint("tcp://127.0.0.1:1"));
   EXPECT_TRUE(is_loopback_endpoint("tcp://127.8.9.10:1"));
   EXPECT_TRUE(is_loopback_endpoint("tcp://localhost:1"));
+  EXPECT_TRUE(is_loopback_endpoint("tcp://[::1]:1"));
+  EXPECT_FALSE(is_loopback_endpoint("tcp://[::]:1"));
   EXPECT_FALSE(is_loopback_endpoint("tcp://*:1"));
   EXPECT_FALSE(is_loopback_endpoint("tcp://0.0.0.0:1"));
   EXPECT_FALSE(is_loopback_endpoint("tcp://10.0.0.1:1"));
