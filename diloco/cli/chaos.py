@@ -21,6 +21,9 @@ def chaos(
     in_process: Annotated[
         bool, typer.Option("--in-process", help="Use relays in this process, not network namespaces, even as root.")
     ] = False,
+    shards: Annotated[
+        int, typer.Option(metavar="N", help="Shards of the syncer, at most 4; its kills and stops hit one of them.")
+    ] = 1,
     mtbi_chip_s: Annotated[
         float, typer.Option(metavar="S", help="Mean time between interruptions of one chip.")
     ] = FailureModel.mtbi_chip_s,
@@ -49,4 +52,4 @@ def chaos(
     except ValueError as error:
         say(str(error))
         raise typer.Exit(2) from None
-    raise typer.Exit(run_chaos(ChaosOptions(kills, seed, model, in_process, json_file, picture, keep)))
+    raise typer.Exit(run_chaos(ChaosOptions(kills, seed, model, in_process, json_file, picture, keep, shards)))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import math
+import shutil
 import signal
 from collections import Counter
 from contextlib import ExitStack, closing
@@ -38,6 +39,12 @@ def test_twenty_kills_come_with_every_kind_of_fault():
     assert Counter(fault.target == SYNCER for fault in script if fault.kind.startswith("kill")) == {True: 2, False: 16}
 
 
+def test_shards_change_only_whom_the_faults_of_the_syncer_hit():
+    script = draw(30, 0, FailureModel(), job.LEARNERS, shards=3)
+    assert [replace(fault, shard=0) for fault in script] == draw(30, 0, FailureModel(), job.LEARNERS)
+    assert sorted(fault.shard for fault in script if fault.target == SYNCER and "kill" in fault.kind) == [0, 1, 2]
+
+
 def test_the_papers_parameters_set_the_times():
     assert FailureModel(speedup=1).gap_s == pytest.approx(26.3, abs=0.05)
     model = FailureModel(mtbi_chip_s=1e6, chips=1000, downscale_s=50, upscale_s=70, repair_s=1, speedup=10)
@@ -54,6 +61,7 @@ def test_the_papers_parameters_set_the_times():
         (["--chips", "0"], "--chips must be a finite number above 0, got 0"),
         (["--repair-s", "nan"], "--repair-s must be a finite number above 0, got nan"),
         (["--speed-variance", "1"], "--speed-variance must be at least 0 and below 1"),
+        (["--shards", "5"], "--shards must be from 1 to 4"),
         (["--json", "/no/such/file.json"], "cannot be written"),
         (["--picture", "x.nonsense"], "is no kind of picture"),
         (["--keep", str(Path(__file__).parent)], "is not empty"),
@@ -148,7 +156,7 @@ def test_a_crash_or_a_standstill_is_a_violation(tmp_path, monkeypatch):
         run.learners[name].send(signal.SIGKILL)
         assert await violated(run.next_round()) == "no_crash"
         run.learners.pop(name).process.close()
-        run.syncer.kill()
+        run.shards[0].process.kill()
         assert await violated(run.next_round()) == "no_crash"
 
     with ExitStack() as stack, closing(cluster.Cluster(Record(tmp_path), forks(), Network(False, stack), 0, 0)) as run:
@@ -185,3 +193,27 @@ def test_a_run_without_root_is_reported_and_damage_to_its_files_is_found(tmp_pat
     for path in (*record.capture.iterdir(), *record.state.glob("fragment-0000-*")):
         path.write_bytes(path.read_bytes()[::-1])
     assert violated(read_back(record)) == {"ledger", "replay", "storage"}
+
+
+@pytest.mark.timeout(240)
+def test_shards_are_killed_one_at_a_time_and_checked_as_one_run(tmp_path, monkeypatch):
+    script = [Fault(0, "kill", SYNCER, 0.1, shard=0), Fault(0, "kill_on_full_disk", SYNCER, 0.1, shard=1)]
+    monkeypatch.setattr(command, "draw", lambda *_: script)
+    monkeypatch.setattr(job, "LEAST_TOKENS", 1)
+    monkeypatch.setattr(experiment, "LAST_MERGES", 4)
+    monkeypatch.setattr("diloco._tools.chaos.outcome.POINTS", 4)
+    monkeypatch.setattr(invariants, "LOSS_TOLERANCE", -1.0)  # so short a run cannot be compared
+    file, folder = tmp_path / "report.json", tmp_path / "kept"
+    done = CliRunner().invoke(app, f"chaos --in-process --shards 2 --json {file} --keep {folder}")
+    assert "ok       one_run" in done.output, done.output
+    report = json.loads(file.read_text())
+    assert [one["invariant"] for one in report["violations"]] == ["loss"], done.output
+    assert [fault["shard"] for fault in report["faults"] if fault["kind"] == "kill"] == [0, 1]
+    assert (report["shards"], report["kills_of_syncer_in_round"], len(report["fragment_versions"])) == (2, 2, 4)
+    assert report["curves"]["disturbed"][-1][0] == report["merged_tokens"]
+
+    record = Record(folder / "reference", shards=2)
+    assert invariants.violations_of(read_back(record)) == []
+    shutil.rmtree(record.state / "shard-1-of-2")
+    record.event_logs[1].write_text("")
+    assert {one.invariant for one in invariants.violations_of(read_back(record))} == {"ledger", "storage"}

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import signal
 import sys
 import time
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
+from functools import partial
 
 from diloco._tools.chaos import job
 from diloco._tools.chaos.disk import Disk
@@ -47,56 +49,96 @@ class Life:
         self.process.send_signal(number)
 
 
+@dataclass
+class Shard:
+    """One shard of the syncer, or all of it, through its lives."""
+
+    index: int
+    log: LiveLog
+    process: Process = field(init=False)  # the newest life
+    port: int = 0
+    lives: int = 0
+    up: bool = False
+
+
+def _has_merged(log: LiveLog, pid: int, times: int) -> bool:
+    return log.merges[pid] >= times
+
+
 class Cluster:
     """Starts the syncer at once. Whatever waits raises Violated if it waits in vain or a process ends by itself."""
 
     def __init__(self, record: Record, forks: ForkServer, network: Network, seed: int, speed_variance: float) -> None:
         record.ledgers.mkdir(parents=True)
         self.record, self.network = record, network
-        self.disk = Disk(record.state)
-        self.log = LiveLog(record.events)
+        self.disk = Disk(record.state, record.shards)
+        self.shards = [Shard(index, LiveLog(path)) for index, path in enumerate(record.event_logs)]
         self.learners: dict[str, Life] = {}  # the newest life of each
         self._forks = forks
         self._seed, self._speed_variance = seed, speed_variance
         self._routes: dict[str, tuple[str, str]] = {}
         self._starts: Counter[str] = Counter()
-        self._port = 0
         self._began = time.monotonic()
-        self.start_syncer()
+        try:
+            for shard in self.shards:
+                self.start_syncer(shard)
+        except BaseException:
+            self.close()
+            raise
 
     def now(self) -> float:
         """Seconds of the run."""
         return time.monotonic() - self._began
 
-    def start_syncer(self) -> None:
+    @property
+    def tokens(self) -> float:
+        """Merged so far."""
+        return sum(shard.log.tokens for shard in self.shards)
+
+    def merges(self, pid: int) -> int:
+        return sum(shard.log.merges[pid] for shard in self.shards)
+
+    def nans(self, pid: int) -> int:
+        return sum(shard.log.nans[pid] for shard in self.shards)
+
+    def _ports(self) -> list[int]:
+        return [shard.port for shard in self.shards]
+
+    def _name(self, shard: Shard) -> str:
+        return SYNCER if len(self.shards) == 1 else f"{SYNCER}-{shard.index}"
+
+    def start_syncer(self, shard: Shard) -> None:
+        count = len(self.shards)
+        turn = shard.lives if count == 1 else self._seed  # the shards of a run must have the same settings
         options = job.SETTINGS | {
-            "durability": DURABILITIES[self._starts[SYNCER] % len(DURABILITIES)],
-            "event-log": str(self.record.events),
+            "durability": DURABILITIES[turn % len(DURABILITIES)],
+            "event-log": str(self.record.event_logs[shard.index]),
             "state-dir": str(self.disk.path),
             "capture": str(self.record.capture),
+            "shard": f"{shard.index}/{count}",
         }
-        self._starts[SYNCER] += 1
-        argv = [syncer_program(), *self.network.bind_options(self._port), *(f"--{k}={v}" for k, v in options.items())]
-        self.syncer = Process(argv, name="syncer", place=self.network.syncer_host)
-        self._syncer_up = True
-        self._port = int(self.syncer.wait_line("listening on ", stream="stdout").rsplit(":", 1)[1])
+        shard.lives += 1
+        argv = [syncer_program(), *self.network.bind_options(shard.port), *(f"--{k}={v}" for k, v in options.items())]
+        shard.process = Process(argv, name=self._name(shard), place=self.network.syncer_host)
+        shard.up = True
+        shard.port = int(shard.process.wait_line("listening on ", stream="stdout").rsplit(":", 1)[1])
 
-    def kill_syncer(self) -> None:
+    def kill_syncer(self, shard: Shard) -> None:
         """SIGKILL, if it still runs; keeps what it has said. Idempotent."""
-        if not self._syncer_up:
+        if not shard.up:
             return
-        self._syncer_up = False
-        self.syncer.close()
-        self.log.read()
-        self.log.open_rounds.clear()
-        lines = self.syncer.stderr_lines
+        shard.up = False
+        shard.process.close()
+        shard.log.read()
+        shard.log.open_rounds.clear()
+        lines = shard.process.stderr_lines
         self.record.violations += [Violation("no_crash", line) for line in lines if "please report" in line]
-        with (self.record.folder / "syncer.log").open("a") as file:
+        with (self.record.folder / f"{self._name(shard)}.log").open("a") as file:
             file.writelines(line + "\n" for line in lines)
 
     async def start_learner(self, name: str) -> None:
         if name not in self._routes:
-            self._routes[name] = await self.network.route(name, self._port)
+            self._routes[name] = await self.network.route(name, self._ports())
         address, host = self._routes[name]
         config = LearnerConfig(
             learner=name,
@@ -121,16 +163,30 @@ class Cluster:
         await self.until(lambda: life.status is not None, f"{name} (pid {life.pid}) to end")
         life.process.close()
 
+    async def check_status(self) -> None:
+        """For a time at which everybody is back."""
+        try:
+            status = await asyncio.to_thread(self.network.status, self._ports(), PATIENCE_S)
+        except (ValueError, ConnectionError) as error:
+            raise Violated("one_run", str(error)) from None
+        shown = [row["index"] for row in status["fragments"]], sorted(row["id"] for row in status["learners"])
+        expected = list(range(job.FRAGMENTS)), sorted(self.learners)
+        if shown != expected:
+            raise Violated("one_run", f"expected the fragments and learners {expected} in the status, got {shown}")
+
     async def finish(self) -> None:
         """Ends everything in order; the syncer first, so that the last rounds are as full as the others."""
-        self.syncer.terminate()
-        if await asyncio.to_thread(self.syncer.wait) != 0:
-            raise Violated("no_crash", self.syncer.tail())
-        self.kill_syncer()
+        for shard in self.shards:
+            shard.process.terminate()
+        for shard in self.shards:
+            if await asyncio.to_thread(shard.process.wait) != 0:
+                raise Violated("no_crash", shard.process.tail())
+            self.kill_syncer(shard)
         await asyncio.gather(*(self.end_learner(name, signal.SIGTERM) for name in self.learners))
 
     def close(self) -> None:
-        self.kill_syncer()
+        for shard in self.shards:
+            self.kill_syncer(shard)
         for life in self.learners.values():
             life.process.close()
         self.disk.close()
@@ -148,22 +204,32 @@ class Cluster:
             await asyncio.sleep(POLL_S)
 
     async def next_round(self) -> None:
+        """Until every shard has ended one."""
         self.look()
-        before = self.log.published
-        await self.until(lambda: self.log.published > before, "a round to end")
+        before = [(shard.log, shard.log.published) for shard in self.shards]
+        await self.until(lambda: all(log.published > count for log, count in before), "a round to end")
 
     async def merged(self, name: str, more: int = 0) -> None:
         """Until the present life of a learner has been merged at all, and `more` times from now on."""
         pid = self.learners[name].pid
-        wanted = max(1, self.log.merges[pid] + more)
-        await self.until(lambda: self.log.merges[pid] >= wanted, f"{name} (pid {pid}) to be merged")
+        wanted = max(1, self.merges(pid) + more)
+        await self.until(lambda: self.merges(pid) >= wanted, f"{name} (pid {pid}) to be merged")
+
+    async def merged_everywhere(self, name: str, more: int) -> None:
+        """Until every shard has made its share of `more` merges with the present life of a learner."""
+        pid, each = self.learners[name].pid, math.ceil(more / len(self.shards))
+        for shard, wanted in [(shard, shard.log.merges[pid] + each) for shard in self.shards]:
+            what = f"{name} (pid {pid}) to be merged by {self._name(shard)}"
+            await self.until(partial(_has_merged, shard.log, pid, wanted), what)
 
     def look(self) -> None:
         """Takes in what the syncer has logged, and sees who has ended."""
-        self.log.read()
+        for shard in self.shards:
+            shard.log.read()
         for life in self.learners.values():
             if life.status not in (None, life.expected):
                 life.process.wait()  # for the rest of its output
                 raise Violated("no_crash", life.process.tail(10))
-        if self._syncer_up and not self.syncer.running:
-            raise Violated("no_crash", self.syncer.tail())
+        for shard in self.shards:
+            if shard.up and not shard.process.running:
+                raise Violated("no_crash", shard.process.tail())

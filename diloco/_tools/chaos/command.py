@@ -33,12 +33,14 @@ class ChaosOptions:
     json: str | None = None
     picture: str | None = None
     keep: Path | None = None
+    shards: int = 1
 
     def command(self) -> str:
         """That draws the same script."""
         usual = asdict(FailureModel())
         words = [f"--{name.replace('_', '-')} {v}" for name, v in asdict(self.model).items() if v != usual[name]]
         words += ["--in-process"] if self.in_process else []
+        words += [f"--shards {self.shards}"] if self.shards > 1 else []
         return " ".join([f"diloco chaos --kills {self.kills} --seed {self.seed}", *words])
 
 
@@ -48,6 +50,8 @@ def say(sentence: str) -> None:
 
 def problem_with(options: ChaosOptions) -> str:
     """Why these options cannot work, or "". Makes the folder of --keep."""
+    if not 1 <= options.shards <= job.FRAGMENTS:
+        return f"--shards must be from 1 to {job.FRAGMENTS}, the number of the job's fragments, got {options.shards}"
     if options.json and (reason := why_unwritable(options.json)):
         return f"--json {options.json} cannot be written: {reason}; choose another file"
     if options.picture and (reason := why_no_picture(options.picture)):
@@ -89,7 +93,7 @@ def measure(options: ChaosOptions, folder: Path) -> dict[str, Any]:
     began = time.monotonic()
     torch.set_num_threads(1)
     model, seed = options.model, options.seed
-    script = draw(options.kills, seed, model, job.LEARNERS)
+    script = draw(options.kills, seed, model, job.LEARNERS, options.shards)
     no_namespaces = "as asked" if options.in_process else missing()
     print(
         f"{options.kills} kills in about {options.kills * model.gap_s:.0f} s: {model.chips:,} chips as "
@@ -97,7 +101,7 @@ def measure(options: ChaosOptions, folder: Path) -> dict[str, Any]:
         + (f"in this process ({no_namespaces})" if no_namespaces else "of namespaces"),
         flush=True,
     )
-    first, second = asyncio.run(run_both(script, seed, model.speed_variance, not no_namespaces, folder))
+    first, second = asyncio.run(run_both(script, seed, model.speed_variance, not no_namespaces, folder, options.shards))
     print("auditing and replaying\n", flush=True)
     disturbed = read_back(first)
     measured = report.build(disturbed, read_back(second, disturbed.tokens) if second else None)

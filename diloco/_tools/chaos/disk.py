@@ -13,9 +13,9 @@ _MOUNT = 'mount -t tmpfs -o size=8m tmpfs "$1" && echo mounted && exec cat'
 
 
 class Disk:
-    """The syncer is given `path`; after close() what it stored is in `folder`."""
+    """The syncer is given `path`, every shard of it; after close() what it stored is in `folder`."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, shards: int) -> None:
         folder.mkdir()
         self._folder = self.path = folder.resolve()
         self._holder = Process(["env", "unshare", "-rm", "sh", "-c", _MOUNT, "sh", str(self._folder)], name="disk")
@@ -23,20 +23,24 @@ class Disk:
             self._holder.wait_line("mounted", stream="stdout")
             self.path = Path(f"/proc/{self._holder.pid}/root{self._folder}")
         self._mounted = self.path != self._folder
-        self._obstacle = self.path / ("ballast" if self._mounted else "manifest.next.json")
+        self._ballast = self.path / "ballast"
+        folders = [self.path / f"shard-{i}-of-{shards}" for i in range(shards)] if shards > 1 else [self.path]
+        self._obstacles = [] if self._mounted else [one / "manifest.next.json" for one in folders]
 
     def fill(self) -> None:
         """To be repeated: the syncer makes room by removing old versions."""
-        with suppress(OSError):
-            if not self._mounted:
-                return self._obstacle.mkdir()
-            with self._obstacle.open("ab", buffering=0) as file:
+        for obstacle in self._obstacles:
+            with suppress(OSError):
+                obstacle.mkdir()
+        if self._mounted:
+            with suppress(OSError), self._ballast.open("ab", buffering=0) as file:
                 while True:
                     file.write(bytes(1 << 20))
 
     def free(self) -> None:
-        with suppress(FileNotFoundError, NotADirectoryError):
-            (self._obstacle.unlink if self._mounted else self._obstacle.rmdir)()
+        for remove in (self._ballast.unlink, *(obstacle.rmdir for obstacle in self._obstacles)):
+            with suppress(FileNotFoundError, NotADirectoryError):
+                remove()
 
     def close(self) -> None:
         self.free()

@@ -19,11 +19,11 @@ PROGRESS_S = 10.0
 
 
 async def run_both(
-    script: list[Fault], seed: int, speed_variance: float, namespaces: bool, folder: Path
+    script: list[Fault], seed: int, speed_variance: float, namespaces: bool, folder: Path, shards: int
 ) -> tuple[Record, Record | None]:
     """The disturbed run and its reference; none if the first one broke. ProcessError or HostError if they cannot be
     set up. No process is left, however it ends."""
-    disturbed, reference = Record(folder / "disturbed"), Record(folder / "reference")
+    disturbed, reference = (Record(folder / name, shards=shards) for name in ("disturbed", "reference"))
     with ExitStack() as stack:
         forks = stack.enter_context(ForkServer())
         network = Network(namespaces, stack)
@@ -32,9 +32,9 @@ async def run_both(
             await run(first, script, job.LEAST_TOKENS)
         if disturbed.violations:
             return disturbed, None
-        print(f"the reference: {first.log.tokens:,.0f} tokens without faults", flush=True)
+        print(f"the reference: {first.tokens:,.0f} tokens without faults", flush=True)
         with closing(Cluster(reference, forks, network, seed, speed_variance)) as second:
-            await run(second, [], first.log.tokens)
+            await run(second, [], first.tokens)
     return disturbed, reference
 
 
@@ -46,9 +46,11 @@ async def run(cluster: Cluster, script: list[Fault], tokens: float) -> None:
             await cluster.start_learner(name)
         await cluster.next_round()
         await carry_out(cluster, script)
-        await asyncio.gather(*(cluster.merged(name, LAST_MERGES) for name in job.LEARNERS))
+        await asyncio.gather(*(cluster.merged_everywhere(name, LAST_MERGES) for name in job.LEARNERS))
         await train_to(cluster, tokens)
         record.seconds = cluster.now()
+        if record.shards > 1:
+            await cluster.check_status()
         await cluster.finish()
     except Violated as error:
         record.violations.append(error.violation)
@@ -59,7 +61,7 @@ async def run(cluster: Cluster, script: list[Fault], tokens: float) -> None:
 
 async def train_to(cluster: Cluster, tokens: float) -> None:
     told = cluster.now()
-    while (done := cluster.log.tokens / tokens) < 1:
+    while (done := cluster.tokens / tokens) < 1:
         if cluster.now() - told > PROGRESS_S:
             told = cluster.now()
             print(f"{told:7.1f} s  {done:.0%} of the tokens, about {told / done - told:.0f} s left", flush=True)

@@ -1,4 +1,5 @@
-"""Carries out a script. Faults of one process or one link follow each other; all others overlap as they are drawn."""
+"""Carries out a script. Faults of one learner, of one link, or of the syncer with all its shards follow each other;
+all others overlap as they are drawn."""
 
 from __future__ import annotations
 
@@ -7,7 +8,7 @@ import signal
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 
-from diloco._tools.chaos.cluster import POLL_S, Cluster
+from diloco._tools.chaos.cluster import POLL_S, Cluster, Shard
 from diloco._tools.chaos.learner import REPORT_EVERY
 from diloco._tools.chaos.record import Hit
 from diloco._tools.chaos.script import NETWORK_FAULTS, SYNCER, Fault
@@ -36,16 +37,21 @@ async def carry_out(cluster: Cluster, script: list[Fault]) -> None:
 
 
 @contextmanager
-def logged(cluster: Cluster, kind: str, target: str) -> Iterator[None]:
+def logged(cluster: Cluster, kind: str, target: str, shard: int = 0) -> Iterator[None]:
     """Prints and records a fault that lasts as long as the block."""
     cluster.look()
-    log = cluster.log
     if target == SYNCER:
-        pid, phase = cluster.syncer.pid, next(iter(log.open_rounds.values()), "idle")
+        pid, phase = (
+            cluster.shards[shard].process.pid,
+            next(iter(cluster.shards[shard].log.open_rounds.values()), "idle"),
+        )
     else:
         pid = cluster.learners[target].pid
-        phase = "merged" if log.merges[pid] else "joined" if log.joins[pid] else "starting"
+        joined = any(one.log.joins[pid] for one in cluster.shards)
+        phase = "merged" if cluster.merges(pid) else "joined" if joined else "starting"
     hit = Hit(kind, target, pid, phase, round(cluster.now(), 3), 0.0)
+    if target == SYNCER and len(cluster.shards) > 1:
+        hit.shard, target = shard, f"shard {shard}"
     cluster.record.hits.append(hit)
     what = f"kill {len(cluster.record.kills)}" if kind == "kill" else kind
     print(f"{hit.at_s:7.1f} s  {what:<10} {target:<10} pid {pid:<8} {phase}", flush=True)
@@ -91,11 +97,13 @@ async def stop_learner(cluster: Cluster, fault: Fault) -> None:
 
 async def poison(cluster: Cluster, fault: Fault) -> None:
     await cluster.merged(fault.target)
-    life, nans = cluster.learners[fault.target], cluster.log.nans
+    life = cluster.learners[fault.target]
     with logged(cluster, "nan", fault.target):
-        before = nans[life.pid]
+        before = cluster.nans(life.pid)
         life.send(signal.SIGUSR1)
-        await cluster.until(lambda: nans[life.pid] > before, f"the NaN of {fault.target} to be refused", "quarantine")
+        await cluster.until(
+            lambda: cluster.nans(life.pid) > before, f"the NaN of {fault.target} to be refused", "quarantine"
+        )
         await cluster.merged(fault.target, more=2)  # one may have been sent before the NaN
 
 
@@ -114,32 +122,50 @@ async def partition(cluster: Cluster, fault: Fault) -> None:
 
 
 async def stop_syncer(cluster: Cluster, fault: Fault) -> None:
-    with logged(cluster, "stop", SYNCER):
-        cluster.syncer.pause()
+    with logged(cluster, "stop", SYNCER, fault.shard):
+        cluster.shards[fault.shard].process.pause()
         await train_on(cluster, cluster.learners, fault)
-        cluster.syncer.resume()
-
-
-async def kill_in_a_round(cluster: Cluster, fault: Fault) -> None:
-    def caught() -> bool:
-        """A round takes milliseconds: only the log of a stopped syncer proves that one is still open."""
-        if cluster.log.open_rounds:
-            cluster.syncer.pause()
-            cluster.log.read()
-            if cluster.log.open_rounds:
-                return True
-            cluster.syncer.resume()
-        return False
-
-    await cluster.until(caught, "the syncer to open a round")
-    with logged(cluster, "kill", SYNCER):
-        cluster.kill_syncer()
-        await train_on(cluster, cluster.learners, fault)
+        cluster.shards[fault.shard].process.resume()
 
 
 @asynccontextmanager
-async def disk_full(cluster: Cluster) -> AsyncIterator[None]:
-    """No version can be stored. The block begins once the syncer has complained."""
+async def killed_in_a_round(cluster: Cluster, fault: Fault) -> AsyncIterator[None]:
+    """The block begins once the learners have trained on without the shard."""
+    shard = cluster.shards[fault.shard]
+
+    def caught() -> bool:
+        """A round takes milliseconds: only the log of a stopped syncer proves that one is still open."""
+        if shard.log.open_rounds:
+            shard.process.pause()
+            shard.log.read()
+            if shard.log.open_rounds:
+                return True
+            shard.process.resume()
+        return False
+
+    await cluster.until(caught, "the syncer to open a round")
+    with logged(cluster, "kill", SYNCER, fault.shard):
+        cluster.kill_syncer(shard)
+        await train_on(cluster, cluster.learners, fault)
+        yield
+
+
+async def others_merge_on(cluster: Cluster) -> None:
+    """Until every shard that is up has ended a round. A new learner needs all shards to join, so that cannot be
+    expected once nobody trains any more."""
+    before = [(shard.log, shard.log.published) for shard in cluster.shards if shard.up]
+    await cluster.until(
+        lambda: (
+            all(log.published > count for log, count in before)
+            or not any(life.steps and life.status is None for life in cluster.learners.values())
+        ),
+        "the other shards to merge while one is dead",
+    )
+
+
+@asynccontextmanager
+async def disk_full(cluster: Cluster, fault: Fault) -> AsyncIterator[None]:
+    """No shard can store a version. The block begins once the one that is hit has complained."""
 
     async def keep_full() -> None:
         while True:
@@ -147,39 +173,41 @@ async def disk_full(cluster: Cluster) -> AsyncIterator[None]:
             await asyncio.sleep(POLL_S)
 
     await cluster.next_round()
-    with logged(cluster, "full_disk", SYNCER):
+    with logged(cluster, "full_disk", SYNCER, fault.shard):
         filling = asyncio.create_task(keep_full())
         try:
-            await cluster.until(lambda: cannot_store(cluster), "the syncer to say that the disk is full")
+            shard = cluster.shards[fault.shard]
+            await cluster.until(lambda: cannot_store(shard), "the syncer to say that the disk is full")
             yield
         finally:
             filling.cancel()
             cluster.disk.free()
     await cluster.until(
-        lambda: not cluster.syncer.running or not cannot_store(cluster),
+        lambda: not any(shard.up and cannot_store(shard) for shard in cluster.shards),
         "the syncer to store versions again",
     )
 
 
-def cannot_store(cluster: Cluster) -> bool:
-    """Whether that is the last thing that the syncer has said about its storage."""
-    return "cannot be" in next((line for line in reversed(cluster.syncer.stderr_lines) if "storage: " in line), "")
+def cannot_store(shard: Shard) -> bool:
+    """Whether that is the last thing that it has said about its storage."""
+    return "cannot be" in next((line for line in reversed(shard.process.stderr_lines) if "storage: " in line), "")
 
 
 async def fill_disk(cluster: Cluster, fault: Fault) -> None:
-    async with disk_full(cluster):
+    async with disk_full(cluster, fault):
         await train_on(cluster, cluster.learners, fault)
 
 
 async def kill_syncer(cluster: Cluster, fault: Fault) -> None:
-    await kill_in_a_round(cluster, fault)
-    cluster.start_syncer()
+    async with killed_in_a_round(cluster, fault):
+        await others_merge_on(cluster)
+    cluster.start_syncer(cluster.shards[fault.shard])
 
 
 async def kill_on_full_disk(cluster: Cluster, fault: Fault) -> None:
-    async with disk_full(cluster):
-        await kill_in_a_round(cluster, fault)
-    cluster.start_syncer()
+    async with disk_full(cluster, fault), killed_in_a_round(cluster, fault):
+        pass
+    cluster.start_syncer(cluster.shards[fault.shard])
 
 
 OF_LEARNER = {

@@ -24,6 +24,7 @@ INVARIANTS = {
     "storage": "the state directory ends undamaged, with the last weights",
     "loss": f"the held-out loss is at most {100 * LOSS_TOLERANCE:g} % above the reference at equal merged tokens",
 }
+OF_SHARDS = {"one_run": "after the faults the shards show one run in the status, with every fragment and learner"}
 
 
 def ledger(run: Outcome) -> Iterator[str]:
@@ -31,9 +32,11 @@ def ledger(run: Outcome) -> Iterator[str]:
 
 
 def versions(run: Outcome) -> Iterator[str]:
-    epoch, newest = 0, {}
+    epoch, newest, shard = 0, {}, None
     for event in run.events:
-        if event["event"] == "epoch":
+        if event["event"] == "start" and event.get("shard") != shard:  # the next log: every shard has its own epochs
+            epoch, shard = 0, event.get("shard")
+        elif event["event"] == "epoch":
             if event["epoch"] <= epoch:
                 yield f"epoch {event['epoch']} follows epoch {epoch}"
             epoch = event["epoch"]

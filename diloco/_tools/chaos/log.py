@@ -1,4 +1,4 @@
-"""Follows the event log that all lives of the syncer append to."""
+"""Follows the event log that all lives of a shard of the syncer append to."""
 
 from __future__ import annotations
 

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from contextlib import ExitStack, closing
+from functools import partial
+from typing import Any
 
+from diloco import _shards
 from diloco._tools.chaos.job import LEARNERS
 from diloco._tools.chaos.relay import Relay
 from diloco.testing import Host, Link, connect
@@ -29,12 +32,18 @@ class Network:
         """For diloco-syncer. Nothing but the learners' links leads into its namespace."""
         return ["--bind", f"0.0.0.0:{port}", "--insecure"] if self.syncer_host else ["--bind", f"127.0.0.1:{port}"]
 
-    async def route(self, learner: str, port: int) -> tuple[str, str]:
-        """The address at which a learner finds the syncer that listens on `port`, and its namespace, or ""."""
+    async def route(self, learner: str, ports: list[int]) -> tuple[str, str]:
+        """The addresses at which a learner finds the shards that listen on `ports`, and its namespace, or ""."""
         link = self.links[learner]
         if isinstance(link, Relay):
-            return f"127.0.0.1:{await link.listen(port)}", ""
-        return f"{link.address(link.a)}:{port}", link.b.path
+            link.close()  # what led to an earlier run
+            return ",".join([f"127.0.0.1:{await link.listen(port)}" for port in ports]), ""
+        return ",".join(f"{link.address(link.a)}:{port}" for port in ports), link.b.path
+
+    def status(self, ports: list[int], timeout_s: float) -> dict[str, Any]:
+        """As `diloco status` has it on the syncer's machine."""
+        ask = partial(_shards.ask, ",".join(f"127.0.0.1:{port}" for port in ports), timeout_s, ("", ""), need_all=True)
+        return _shards.joined(self.syncer_host.call(ask) if self.syncer_host else ask())
 
     def shape(self, learner: str, delay_ms: float = DELAY_MS, loss: float = 0.0) -> None:
         """Without values: healthy again."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+from bisect import insort
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -16,6 +17,7 @@ from diloco._tools.chaos.log import tokens_of
 from diloco._tools.chaos.record import Record
 from diloco._tools.demo import data
 from diloco._tools.demo.model import held_out_loss
+from diloco._tools.replay.rounds import as_of, times_of
 from diloco.testing.child import Event
 
 WINDOWS = 4096  # of held-out text
@@ -25,7 +27,7 @@ POINTS = 60  # of a curve
 @dataclass
 class Outcome:
     record: Record
-    events: list[Event]
+    events: list[Event]  # the logs of all shards, one after the other
     audit: dict[str, Any]
     replay_trouble: str = ""  # about the first version that is not made again bit for bit
     weights: dict[str, torch.Tensor] = field(default_factory=dict)  # after the whole replay
@@ -42,38 +44,67 @@ class Outcome:
         return self.curve[-1][1] if self.curve else math.nan
 
 
+class Tape:
+    """A replay of the logs of all shards, one log after the other."""
+
+    def __init__(self, record: Record) -> None:
+        self._replay = _C.Replay(str(record.capture), 1)
+        self._shard = 0
+        self._begun: dict[int, set[int]] = {}  # by shard: fragments that have weights in its newest life
+
+    def take(self, event: Event) -> str:
+        """Why the version of this event is not made again bit for bit, or ""."""
+        _, why, _ = self._replay.take(json.dumps(event), False)
+        if event["event"] == "start":
+            self._shard = event.get("shard", [0])[0]
+            self._begun[self._shard] = set()
+        elif event["event"] == "init":
+            self._begun[self._shard].add(event["fragment"])
+        return why
+
+    def weights(self) -> dict[str, torch.Tensor]:
+        """Empty unless every fragment has some."""
+        whole = sum(map(len, self._begun.values())) == job.FRAGMENTS
+        return {name: tensor for name, tensor, *_ in self._replay.weights()} if whole else {}
+
+
+def weights_as_of(record: Record, events: list[Event], at: int) -> dict[str, torch.Tensor]:
+    """Of all shards when the event at `at` was written. That takes a replay of its own."""
+    tape = Tape(record)
+    return {} if any(map(tape.take, as_of(events, at))) else tape.weights()
+
+
 def read_back(record: Record, until_tokens: float = math.inf) -> Outcome:
     """The curve ends with the merge that reaches `until_tokens`, or the last. AuditError if a file is unreadable."""
-    events, notes = audit.read_events([record.events])
+    events, notes = audit.read_events(record.event_logs)
     outcome = Outcome(record, events, audit.audit(events, audit.read_ledgers(record.ledgers), notes))
-    points = points_of(audit.digest(events, []).merges, min(until_tokens, outcome.tokens))
+    merges = audit.digest(events, []).merges
+    if record.shards > 1:
+        times = dict(zip(map(id, events), times_of(events), strict=True))
+        merges.sort(key=lambda merge: times[id(merge)])
+    points = points_of(merges, min(until_tokens, outcome.tokens), math.ceil(POINTS / record.shards))
     windows = data.held_out_windows(data.load_part(data.HELD_OUT, len(job.LEARNERS)), WINDOWS, job.CONTEXT)
-    model, replay = job.make_model(0), _C.Replay(str(record.capture), 1)
-    begun: set[int] = set()  # fragments that have weights in this life of the syncer
-    for event in events:
-        _, why, _ = replay.take(json.dumps(event), False)
-        if why:
+    model, tape = job.make_model(0), Tape(record)
+    for at, event in enumerate(events):
+        if why := tape.take(event):
             outcome.replay_trouble = f"fragment {event['fragment']}, version {event['version']}: {why}"
             return outcome
-        if event["event"] == "start":
-            begun.clear()
-        elif event["event"] == "init":
-            begun.add(event["fragment"])
-        elif id(event) in points and len(begun) == job.FRAGMENTS:
-            model.load_state_dict({name: tensor for name, tensor, *_ in replay.weights()})
-            outcome.curve.append((points[id(event)], held_out_loss(model, windows, batch=256)))
-    if len(begun) == job.FRAGMENTS:
-        outcome.weights = {name: tensor for name, tensor, *_ in replay.weights()}
+        if id(event) not in points:
+            continue
+        if weights := tape.weights() if record.shards == 1 else weights_as_of(record, events, at):
+            model.load_state_dict(weights)
+            insort(outcome.curve, (points[id(event)], held_out_loss(model, windows, batch=256)))
+    outcome.weights = tape.weights()
     return outcome
 
 
-def points_of(merges: list[Event], end: float) -> dict[int, float]:
+def points_of(merges: list[Event], end: float, count: int) -> dict[int, float]:
     """Tokens so far, by the id() of merges that are spread evenly up to the first one that reaches `end` tokens."""
     points: dict[int, float] = {}
     tokens = 0.0
     for merge in merges:
         tokens += tokens_of(merge)
-        if tokens >= end * (len(points) + 1) / POINTS:
+        if tokens >= end * (len(points) + 1) / count:
             points[id(merge)] = tokens
         if tokens >= end:
             break

@@ -30,6 +30,7 @@ class Hit:
     phase: str  # of a learner: starting, joined, merged; of the syncer: idle, or of its round: collecting, storing
     at_s: float
     until_s: float
+    shard: int | None = None  # of a syncer that has several
 
 
 @dataclass
@@ -38,14 +39,18 @@ class Record:
     hits: list[Hit] = field(default_factory=list)
     violations: list[Violation] = field(default_factory=list)  # seen while it ran
     seconds: float = 0.0
+    shards: int = 1
 
     @property
     def kills(self) -> list[Hit]:
         return [hit for hit in self.hits if hit.kind == "kill"]
 
     @property
-    def events(self) -> Path:
-        return self.folder / "events.jsonl"
+    def event_logs(self) -> list[Path]:
+        """By shard."""
+        if self.shards == 1:
+            return [self.folder / "events.jsonl"]
+        return [self.folder / f"events-{shard}.jsonl" for shard in range(self.shards)]
 
     @property
     def ledgers(self) -> Path:

@@ -19,20 +19,19 @@ class Relay:
         self._dice = random.Random(0)
         self._plugged = asyncio.Event()
         self._plugged.set()
-        self._server: asyncio.Server | None = None
+        self._servers: list[asyncio.Server] = []
         self._connections: set[asyncio.Task[None]] = set()
 
     async def listen(self, target_port: int) -> int:
-        """Relays to this port of 127.0.0.1 from now on; returns its own."""
+        """Relays to this port of 127.0.0.1 from now on, beside others; returns its own."""
 
         def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             task = asyncio.create_task(self._connect(reader, writer, target_port))
             self._connections.add(task)
             task.add_done_callback(self._connections.discard)
 
-        self.close()
-        self._server = await asyncio.start_server(accept, "127.0.0.1", 0)
-        return int(self._server.sockets[0].getsockname()[1])
+        self._servers.append(await asyncio.start_server(accept, "127.0.0.1", 0))
+        return int(self._servers[-1].sockets[0].getsockname()[1])
 
     def change(self, *, delay_ms: float, loss: float) -> None:
         """For both directions; `loss` is a probability per piece that is read."""
@@ -45,8 +44,8 @@ class Relay:
         self._plugged.set()
 
     def close(self) -> None:
-        if self._server:
-            self._server.close()
+        while self._servers:
+            self._servers.pop().close()
         for task in self._connections:
             task.cancel()
 

@@ -7,7 +7,7 @@ from collections import Counter
 from dataclasses import asdict
 from typing import Any
 
-from diloco._tools.chaos.invariants import INVARIANTS, violations
+from diloco._tools.chaos.invariants import INVARIANTS, OF_SHARDS, violations
 from diloco._tools.chaos.outcome import Outcome
 from diloco._tools.chaos.script import SYNCER
 
@@ -21,6 +21,7 @@ def build(disturbed: Outcome, reference: Outcome | None) -> dict[str, Any]:
     versions = {e["fragment"]: e["version"] for e in disturbed.events if e["event"] in ("init", "published")}
     undisturbed_rate = reference.tokens / reference.record.seconds if reference and reference.tokens else math.nan
     return {
+        "shards": record.shards,
         "kills": len(record.kills),
         "kills_of_merged_learners": sum(hit.phase == "merged" for hit in record.kills),
         "kills_of_syncer_in_round": sum(hit.target == SYNCER and hit.phase != "idle" for hit in record.kills),
@@ -56,7 +57,7 @@ def text(report: dict[str, Any]) -> str:
         f"{report['undisturbed_s']:.0f} s undisturbed; network: {report['network']}",
         "",
     ]
-    for name, promise in INVARIANTS.items():
+    for name, promise in (INVARIANTS | (OF_SHARDS if report["shards"] > 1 else {})).items():
         broken = [one["text"] for one in report["violations"] if one["invariant"] == name]
         lines.append(f"{'VIOLATED' if broken else 'ok':<9}{name:<14}{promise}")
         lines += [f"         {sentence}" for sentence in broken[:SHOWN]]

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import random
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 
 from diloco._tools.lab.parameters import value
 
@@ -51,11 +52,13 @@ class Fault:
     target: str  # a learner's id, or SYNCER
     lasts_s: float  # at least; of a kill: until the process is started again
     again_s: float | None = None  # of a learner's kill: its next life is killed as well, so long after its start
+    shard: int = 0  # of the syncer: the one that is hit
 
 
-def draw(kills: int, seed: int, model: FailureModel, learners: Sequence[str]) -> list[Fault]:
+def draw(kills: int, seed: int, model: FailureModel, learners: Sequence[str], shards: int = 1) -> list[Fault]:
     """Faults in order of time, with exactly `kills` kills: a tenth of them of the syncer, a tenth of learners that have
-    only just been started, the rest of learners that have been merged."""
+    only just been started, the rest of learners that have been merged. The kills of the syncer go round its
+    shards, and so do its other faults."""
     dice = random.Random(seed)
     horizon_s = kills * model.gap_s
     down_s, up_s = model.downscale_s / model.speedup, model.upscale_s / model.speedup
@@ -76,4 +79,8 @@ def draw(kills: int, seed: int, model: FailureModel, learners: Sequence[str]) ->
         for kind, target in (*others, ("stop", SYNCER), ("full_disk", SYNCER)):
             faults.append(Fault(moment(), kind, target, dice.uniform(*OTHER_FAULT_S)))
         faults.append(Fault(moment(), "nan", dice.choice(learners), 0.0))
-    return sorted(faults)
+    turns = {deadly: itertools.count(dice.randrange(shards)) for deadly in (True, False)}
+    return [
+        replace(fault, shard=next(turns[fault.kind.startswith("kill")]) % shards) if fault.target == SYNCER else fault
+        for fault in sorted(faults)
+    ]

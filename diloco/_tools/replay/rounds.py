@@ -27,12 +27,18 @@ def find(events: list[Event], name: str) -> int:
     raise ValueError(f"the event log has no merge of round {name}{last}")
 
 
-def as_of(events: list[Event], at: int) -> list[Event]:
-    """What the shards of a syncer had written, by their machines' clocks, when the event at `at` was."""
+def times_of(events: list[Event]) -> list[float]:
+    """When each was written, by the clock of its machine."""
     times, began = [], 0.0
     for event in events:
         began = event["time"] - event["t"] if event["event"] == "start" else began
         times.append(began + event["t"])
+    return times
+
+
+def as_of(events: list[Event], at: int) -> list[Event]:
+    """What the shards of a syncer had written, by their machines' clocks, when the event at `at` was."""
+    times = times_of(events)
     return [event for i, event in enumerate(events) if (times[i], i) <= (times[at], at)]
 
 
