@@ -90,9 +90,9 @@ def _read(path: Path) -> str:
         return ""
 
 
-def interfaces() -> list[Interface]:
-    """Every address of this machine, of interfaces that are up; those of IPv4 first."""
-    return _ipv4_interfaces() + _ipv6_interfaces()
+def interfaces(*, ipv6: bool = False) -> list[Interface]:
+    """Every IPv4 address of this machine, of interfaces that are up, and with `ipv6` those of IPv6 after them."""
+    return _ipv4_interfaces() + (_ipv6_interfaces() if ipv6 else [])
 
 
 def _ipv6_interfaces() -> list[Interface]:
@@ -125,7 +125,7 @@ def _ipv4_interfaces() -> list[Interface]:
 
 def interface_of(address: str) -> str:
     """Name of the interface that has this address, or ""."""
-    return next((one.name for one in interfaces() if one.address == address), "")
+    return next((one.name for one in interfaces(ipv6=True) if one.address == address), "")
 
 
 def is_loopback(address: str) -> bool:

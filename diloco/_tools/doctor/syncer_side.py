@@ -104,9 +104,8 @@ class _Syncer:
         )
 
     def check_address(self) -> None:
-        ours = machine.interfaces()
-        if self.everywhere:  # [::] takes both kinds. A link-local address is written differently on every host.
-            ours = [one for one in ours if not machine.is_ipv6(one.address) or self.host == "::"]
+        ours = machine.interfaces(ipv6=self.host == "::" or not self.everywhere)
+        if self.everywhere:  # a link-local address is written differently on every host
             ours = [one for one in ours if "%" not in one.address]
         listed = ", ".join(f"{one.address} ({one.name})" for one in ours)
         if self.everywhere:
