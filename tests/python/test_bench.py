@@ -53,6 +53,8 @@ def test_every_row_of_merge_is_there_with_its_goal(tmp_path: Path) -> None:
     assert status == (0 if all(row["reached"] for row in report["results"]) else 1)
     assert screen.count("goal") == 1
     assert screen.count(">=") + screen.count("<=") == len(ROWS)
+    means = [(row["yardstick_text"], row["goal"]) for row in report["results"] if "merge_mean" in row["name"]]
+    assert means == [("read", 0.95)] * 2
 
 
 def test_memory_gives_read_copy_and_triad_by_threads() -> None:
@@ -107,6 +109,9 @@ def test_every_row_of_overhead_is_there_with_its_goal(tmp_path: Path, monkeypatc
     for row in report["results"]:
         assert row.keys() >= KEYS
         assert min(row["goal"], row["value"], row["yardstick"], row["ratio"]) > 0
+        assert row["yardstick_text"] != row["unit"]  # something that was measured, not one millisecond
+        if row["name"] != "overhead_share":  # in per cent
+            assert row["ratio"] == pytest.approx(row["value"] / row["yardstick"])  # of one turn
     assert status == (0 if all(row["reached"] for row in report["results"]) else 1)
 
 

@@ -120,26 +120,28 @@ def _rows(options: Options, shape: Shape) -> Iterator[Row]:
     native.add_memory(options.megabytes)
     native.add_merge(options.elements, shape.tensor, MEMBERS, shape.bf16)
     in_torch = TorchMerge(options.elements, shape)
-    runs = {name: partial(native.run, name) for name in ("triad", "mean", "rda", "rda from memory")}
+    runs = {name: partial(native.run, name) for name in ("read", "triad", "mean", "rda", "rda from memory")}
     seconds = in_turn({**runs, "torch": in_torch.run}, options.turns)
     size = native.bytes()
     if shape.size == "1m":
         text = f"mean + Nesterov, {shape.text}"
-        yield _beside_triad(seconds, size, "mean", f"merge_mean_{shape.dtype}", text, 1.2)
+        yield _beside_memory(seconds, size, "mean", "read", f"merge_mean_{shape.dtype}", text, 0.95)
     if shape.size == "1m" and shape.bf16:
         text = f"RDA + Nesterov from memory, {shape.text}"
-        yield _beside_triad(seconds, size, "rda from memory", "merge_rda_bf16", text, 1.0)
+        yield _beside_memory(seconds, size, "rda from memory", "triad", "merge_rda_bf16", text, 1.0)
         text = f"RDA from last byte to weights, {shape.text}"
         yield _times(seconds, "rda", "mean", "merge_rda_arrived_bf16", text, "<=", 1.5, "weighted mean")
     name, text = f"merge_rda_torch_{shape.size}_{shape.dtype}", f"RDA + Nesterov from memory, {shape.text}"
     yield _times(seconds, "torch", "rda from memory", name, text, ">=", shape.torch_goal, "eager torch in place")
 
 
-def _beside_triad(seconds: Seconds, size: dict[str, int], what: str, name: str, text: str, goal: float) -> Row:
-    """Bytes a second beside those of the triad."""
-    ratio = ratios(seconds["triad"], seconds[what], size[what] / size["triad"])
-    speed = {key: size[key] / statistics.median(seconds[key]) / 1e9 for key in (what, "triad")}
-    return Row.beside(name, text, speed[what], "GB/s", speed["triad"], "triad", ratio, ">=", goal)
+def _beside_memory(
+    seconds: Seconds, size: dict[str, int], what: str, beside: str, name: str, text: str, goal: float
+) -> Row:
+    """Bytes a second beside those of a plain pass over memory."""
+    ratio = ratios(seconds[beside], seconds[what], size[what] / size[beside])
+    speed = {key: size[key] / statistics.median(seconds[key]) / 1e9 for key in (what, beside)}
+    return Row.beside(name, text, speed[what], "GB/s", speed[beside], beside, ratio, ">=", goal)
 
 
 def _times(

@@ -142,10 +142,7 @@ def _kill(syncer: SyncerProcess, stays: LearnerProcess, victim: LearnerProcess) 
 
 def _blocked_rows(before: Event, cycles: list[list[Event]]) -> Iterator[Row]:
     """Of each cycle: time blocked, scaled to one synchronisation of every fragment; the bytes that had to be moved."""
-    blocked, copying, longest, shares, steps = [], [], [], [], []
-    copy_rate = statistics.median(
-        pair["copy_bytes_per_s"] for cycle in cycles for pair in cycle if pair["copy_bytes_per_s"]
-    )
+    blocked, moved, longest, usual, shares, steps = [], [], [], [], [], []
     for cycle in cycles:
         grown = {
             name: cycle[-1][name] - before[name] for name in ("adoptions", "stage_memory_bytes", "adopt_memory_bytes")
@@ -154,23 +151,24 @@ def _blocked_rows(before: Event, cycles: list[list[Event]]) -> Iterator[Row]:
         before = cycle[-1]
         seconds = [pair["blocked_s"] for pair in cycle]
         blocked.append(sum(seconds) / syncs)
-        copying.append((grown["stage_memory_bytes"] + grown["adopt_memory_bytes"]) / syncs / copy_rate)
+        moved.append((grown["stage_memory_bytes"] + grown["adopt_memory_bytes"]) / syncs)
         longest.append(max(seconds))
+        usual.append(statistics.median(seconds))
         steps.append(statistics.fmean(pair["bare_s"] for pair in cycle))
         shares.append(100 * statistics.fmean(seconds) / steps[-1])
     value = 1e3 * statistics.median(blocked)
     text = "blocked for a full sync, 11.2 M parameters"
-    in_ms = _range([1e3 * each for each in blocked])
-    yield Row.beside("overhead_blocked", text, value, "ms", 1.0, "ms", in_ms, "<=", 12.0)
-    over = _range([a / b for a, b in zip(blocked, copying, strict=True)])
-    moved = 1e3 * statistics.median(copying)
-    yield Row.beside(
-        "overhead_blocked_copy", text, value, "ms", moved, "its bytes, copied by one thread", over, "<=", 1.6
-    )
-    worst = _range([1e3 * each for each in longest])
-    yield Row.beside(
-        "overhead_longest_block", "longest block of a full sync", worst[1], "ms", 1.0, "ms", worst, "<=", 1.0
-    )
+    for name, rate, beside, goal in (
+        ("overhead_blocked", "triad_bytes_per_s", "its bytes, at the triad of one thread", 1.1),
+        ("overhead_blocked_copy", "copy_bytes_per_s", "its bytes, copied by one thread", 1.6),
+    ):
+        per_s = statistics.median(pair[rate] for cycle in cycles for pair in cycle if pair[rate])
+        moving = [size / per_s for size in moved]
+        yardstick = 1e3 * statistics.median(moving)
+        yield Row.beside(name, text, value, "ms", yardstick, beside, ratios(blocked, moving), "<=", goal)
+    worst, middle = 1e3 * statistics.median(longest), 1e3 * statistics.median(usual)
+    text, over = "longest block of a full sync", ratios(longest, usual)
+    yield Row.beside("overhead_longest_block", text, worst, "ms", middle, "its median block", over, "<=", 2.0)
     step, each = 1e3 * statistics.median(steps), 1e3 * statistics.median(blocked) / SYNC_EVERY
     text = "blocked at each step, % of a bare one"
     yield Row.beside("overhead_share", text, each, "ms", step, "% of a bare step", _range(shares), "<=", 0.25)
@@ -187,7 +185,9 @@ def _kill_rows(calm: list[Event], kills: list[Killed]) -> Iterator[Row]:
     back = [killed.back_s for killed in kills]
     start = statistics.median(killed.start_s for killed in kills)
     text = f"killed one back: first merge, after {start:.1f} s of interpreter and model"
-    yield Row.beside("overhead_rejoin", text, statistics.median(back), "s", 1.0, "s", _range(back), "<=", 1.0)
+    step = statistics.median(pair["wrapped_s"] + pair["bare_s"] for pair in calm)  # from one boundary to the next
+    over = _range([each / step for each in back])
+    yield Row.beside("overhead_rejoin", text, statistics.median(back), "s", step, "a step of its loop", over, "<=", 3.0)
 
 
 def _range(values: list[float]) -> tuple[float, float, float]:

@@ -19,7 +19,7 @@ from torch.nn import functional
 
 VOCABULARY, CONTEXT, BATCH = 2048, 64, 4
 WIDTH, BLOCKS, HEADS = 320, 8, 5
-COPY_EVERY = 4  # pairs between two looks at how fast memory is copied
+COPY_EVERY = 4  # pairs between two looks at how fast memory is
 COPY_MEGABYTES = 48  # of each array: more than caches hold
 
 
@@ -83,7 +83,7 @@ def main(syncer: str, learner_id: str, seed: int) -> None:
     draw = torch.Generator().manual_seed(seed)
     memory = _C.Workloads(1)
     memory.add_memory(COPY_MEGABYTES)
-    copied = memory.bytes()["copy"]
+    moved = memory.bytes()
     say("ready", parameters=sum(p.numel() for p in wrapped.model.parameters()))
     wrapper = diloco.DiLoCoOptimizer(
         wrapped.inner, wrapped.model, syncer=syncer, learner_id=learner_id, tokens=lambda: BATCH * CONTEXT
@@ -95,7 +95,7 @@ def main(syncer: str, learner_id: str, seed: int) -> None:
         tokens = torch.randint(VOCABULARY, (BATCH, CONTEXT + 1), generator=draw)
         order = (wrapped, bare) if pair % 2 == 0 else (bare, wrapped)
         took = {trainer: trainer.step(tokens) for trainer in order}
-        copy_s = memory.run("copy") if pair % COPY_EVERY == 0 else 0.0
+        rates = {name: moved[name] / memory.run(name) for name in ("copy", "triad") if pair % COPY_EVERY == 0}
         stats = wrapper.stats()
         names = (
             "steps",
@@ -111,7 +111,8 @@ def main(syncer: str, learner_id: str, seed: int) -> None:
             wrapped_s=took[wrapped][0],
             bare_s=took[bare][0],
             blocked_s=took[wrapped][1],
-            copy_bytes_per_s=copied / copy_s if copy_s else None,
+            copy_bytes_per_s=rates.get("copy"),
+            triad_bytes_per_s=rates.get("triad"),
             **{name: stats[name] for name in names},
         )
         pair += 1
