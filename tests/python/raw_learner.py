@@ -47,18 +47,25 @@ class RawLearner:
         self.fragments = len(self.welcome["plan"])
         self.versions: dict[int, tuple[int, int]] = {}
         self.sizes: dict[int, int] = {}
-        self.clock = self.steps = self.tokens = self.transfer = 0
+        self.clock = self.steps = self.tokens = self.transfer = self.received = 0
 
     def say(self, kind: str | int, payload: bytes = b"", on: RawPeer | None = None, **fields: Any) -> None:
         fields = {"session": self.session, "epoch": self.epoch, "incarnation": self.incarnation} | fields
         (on or self.control).send(kind, payload, **fields)
+
+    def read_chunk(self) -> bytes:
+        """The next chunk. The syncer is told that it has arrived, and is granted no more than it has been."""
+        data = self.bulk.expect("chunk").payload
+        self.received += len(data)
+        self.say("credit", total=self.received)
+        return data
 
     def image(self) -> tuple[dict[str, Any], bytes]:
         """The next image: its announcement and its bytes."""
         begin = self.bulk.expect("begin")
         data = b""
         while len(data) < begin.header["total"]:
-            data += self.bulk.expect("chunk").payload
+            data += self.read_chunk()
         body = begin.body()
         self.clock = max(self.clock, body["clock"])
         self.versions[body["fragment"]] = tuple(body["base"])

@@ -574,7 +574,7 @@ def test_a_learner_that_stops_reading_gets_the_newest_version_next(cluster: Clus
         raw.say("credit", offset=1 << 20)
         data = b""
         while len(data) < first.header["total"]:
-            data += raw.bulk.expect("chunk").payload
+            data += raw.read_chunk()
         for _ in range(raw.fragments):
             raw.image()
         assert raw.versions.keys() == set(range(raw.fragments))

@@ -71,6 +71,18 @@ def test_a_slow_reader_and_200_idle_connections_hold_up_no_round(run, process, s
     assert more <= bound
 
 
+def test_who_does_not_read_is_sent_one_window_whatever_its_hello_grants(run, process):
+    """A HELLO grants the default of 8 MiB, which would hold every version that is made here."""
+    window = 4096
+    syncer = run.syncer(chunk_bytes=window // 4, credit_window_bytes=window, **PATIENT)
+    start_light(process, syncer.endpoint, parameters=4 * window)
+    with RawLearner(syncer.endpoint, layout_at(syncer), "slow", downlink_credit=8 * MIB) as slow:
+        slow.bulk.expect("begin")
+        syncer.wait_merges(FIRST, 12)
+        slow.control.close()
+        assert sum(len(message.payload) for message in slow.bulk.rest() if message.name == "chunk") == window
+
+
 def test_a_crowd_returns_to_a_restarted_syncer(run, process, sized, record_property):
     """F075: everybody is back by itself, in the same life, and merged."""
     count = sized("learners", 32, 500)

@@ -224,9 +224,9 @@ void ShardInvariants::from_learner(std::size_t learner, const OutFrame& frame) {
       break;
     case MessageType::kCredit:
       if (SessionBooks* session = at.session(header.session)) {
-        const std::uint64_t window = sender_window(at.settings);
+        const std::uint64_t first = Settings{}.transfer_window_bytes();  // granted in HELLO, before the settings are known
         const std::uint64_t received = session->down.received;
-        if (header.total != received || header.offset > std::max(window, received + at.settings.transfer_window_bytes())) {
+        if (header.total != received || header.offset > std::max(first, received + at.settings.transfer_window_bytes())) {
           at.fail("credit", fmt::format("{} grants {} bytes and says it has {}; it has {}", life.id, header.offset,
                                         header.total, received));
         }

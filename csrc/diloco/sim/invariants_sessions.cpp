@@ -326,7 +326,7 @@ void ShardInvariants::from_syncer(PeerId peer, const OutFrame& frame) {
     case MessageType::kChunk: {
       CreditBooks& down = session->down;
       down.sent += frame.slice.size;
-      const std::uint64_t window = sender_window(at.settings);
+      const std::uint64_t window = at.settings.transfer_window_bytes();
       if (down.sent > down.granted || down.sent - down.acknowledged > window) {
         at.fail("credit", fmt::format("{} has been sent {} bytes of weights; granted are {}, acknowledged {}",
                                       session->life->id, down.sent, down.granted, down.acknowledged));

@@ -25,7 +25,6 @@
 #include "diloco/base/merge_rules.h"
 #include "diloco/base/log_line.h"
 #include "diloco/core/admission.h"
-#include "diloco/core/credit.h"
 #include "diloco/syncer/descriptors.h"
 #include "diloco/syncer/event_log.h"
 #include "diloco/syncer/line_sum.h"
@@ -88,7 +87,7 @@ struct Syncer::Impl {
     TransportLimits limits;
     limits.chunk_bytes = settings.chunk_bytes;
     limits.max_peers = most_connections();
-    limits.max_unsent_bytes = sender_window(settings) + kControlBytes;
+    limits.max_unsent_bytes = settings.transfer_window_bytes() + kControlBytes;
     const auto keys = read_server_keys(options.key_file, options.allow_list);
     transport = given_transport ? std::move(given_transport) : make_zmq_server(limits, keys);
     endpoint = transport->bind(bind);

@@ -17,7 +17,7 @@ TEST_F(Hostile, NoCreditBuysMoreThanTheSyncersOwnWindow) {
   upload(11, 1, holder, 1, 2, {});
   ASSERT_TRUE(core->fragment(0) && core->fragment(1));
 
-  const std::uint64_t window = sender_window(settings);
+  const std::uint64_t window = settings.transfer_window_bytes();
   const SessionId greedy = join(20, 2, std::uint64_t{1} << 60, "greedy");
   ASSERT_NE(greedy, 0u);
   EXPECT_EQ(chunk_bytes_to(21), window);

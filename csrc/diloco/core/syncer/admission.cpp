@@ -143,7 +143,7 @@ void Admission::on_lane(const FrameEvent& frame) {
   sessions_.bind(peer, session);
   if (header.part > 0) {
     lane->liveness.start(now(), settings().heartbeat_interval_s, settings().heartbeat_timeout_s);
-    lane->downlink.reset(header.offset, sender_window(settings()));
+    lane->downlink.reset(header.offset, settings().transfer_window_bytes());
     std::string why;
     const auto body = decode_lane(frame.payload, &why);
     if (!body) return violation(session, "LANE: " + why);
@@ -278,7 +278,7 @@ Session& Admission::open_session(PeerId peer, const Header& header, const Hello&
     lane.uplink.reset(settings().lanes, settings().chunk_bytes);
     lane.uplink_credit.reset(settings().transfer_window_bytes(), settings().transfer_window_bytes());
   }
-  session.lanes.front().downlink.reset(hello.downlink_credit, sender_window(settings()));
+  session.lanes.front().downlink.reset(hello.downlink_credit, settings().transfer_window_bytes());
   if (hello.parts > 1) bind_part(session, session.lanes.front(), hello.part);
   sessions_.bind(peer, session);
 
