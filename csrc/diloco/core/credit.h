@@ -12,12 +12,6 @@
 
 namespace diloco {
 
-// The window of a sender in a run of these settings. A receiver's first grant is said before it knows the run's window,
-// from the default one.
-inline std::uint64_t sender_window(const Settings& settings) {
-  return std::max(settings.transfer_window_bytes(), Settings{}.transfer_window_bytes());
-}
-
 class SenderCredit {
  public:
   void reset(std::uint64_t granted, std::uint64_t window) {

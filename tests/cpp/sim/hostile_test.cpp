@@ -1,5 +1,4 @@
 // Peers that say what no learner says, told to the bare core.
-#include "diloco/core/credit.h"
 #include "resident.h"
 #include "sim/bare_syncer.h"
 
