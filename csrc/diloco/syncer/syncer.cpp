@@ -25,7 +25,6 @@
 #include "diloco/base/merge_rules.h"
 #include "diloco/base/log_line.h"
 #include "diloco/core/admission.h"
-#include "diloco/core/credit.h"
 #include "diloco/syncer/descriptors.h"
 #include "diloco/syncer/event_log.h"
 #include "diloco/syncer/line_sum.h"
@@ -80,7 +79,7 @@ struct Syncer::Impl {
     TransportLimits limits;
     limits.chunk_bytes = settings.chunk_bytes;
     limits.max_peers = most_connections();
-    limits.max_unsent_bytes = sender_window(settings) + kControlBytes;
+    limits.max_unsent_bytes = settings.transfer_window_bytes() + kControlBytes;
     const auto keys = read_server_keys(options.key_file, options.allow_list);
     transport = given_transport ? std::move(given_transport) : make_zmq_server(limits, keys);
     endpoint = transport->bind(bind);
@@ -196,7 +195,7 @@ struct Syncer::Impl {
   // A name that a line in /etc/hosts leads to this machine itself: nobody else gets there, and nothing else would say so.
   void say_loopback_name() {
     const std::string bind = parse_endpoint(options.bind), host = bind.substr(6, bind.rfind(':') - 6);  // after tcp://
-    const bool address = host.find_first_not_of("0123456789.") == std::string::npos;
+    const bool address = host.starts_with('[') || host.find_first_not_of("0123456789.") == std::string::npos;
     if (address || host == "localhost" || !is_loopback_endpoint(bind)) return;
     log(LogLevel::kWarning, fmt::format("bind '{}' leads to a loopback address, {} (a line in /etc/hosts?): learners on other "
                                         "machines do not get there; bind an address of this machine, or 0.0.0.0",
