@@ -2,7 +2,7 @@
 # toolkit even for a CPU-only build, and adds flags nobody here needs.
 find_package(Python3 3.11 REQUIRED COMPONENTS Interpreter Development.Module)
 execute_process(
-  COMMAND ${Python3_EXECUTABLE} -c "import torch; print(torch.__path__[0], torch.__version__, sep=';')"
+  COMMAND ${Python3_EXECUTABLE} -c "import torch; print(torch.__path__[0], torch.__version__, torch.version.cuda or 'NO', sep=';')"
   OUTPUT_VARIABLE torch_found OUTPUT_STRIP_TRAILING_WHITESPACE ERROR_QUIET RESULT_VARIABLE torch_result)
 if(NOT torch_result EQUAL 0)
   message(FATAL_ERROR "${Python3_EXECUTABLE} cannot import torch; install torch 2.11 or newer there, or configure "
@@ -10,6 +10,7 @@ if(NOT torch_result EQUAL 0)
 endif()
 list(GET torch_found 0 TORCH_ROOT)
 list(GET torch_found 1 torch_version)
+list(GET torch_found 2 TORCH_CUDA_VERSION)
 if(torch_version VERSION_LESS 2.11)
   message(FATAL_ERROR "${Python3_EXECUTABLE} has torch ${torch_version}; 2.11 or newer is needed.")
 endif()

@@ -11,7 +11,7 @@ from diloco import config
 from diloco._dist import groups
 from diloco._dist.groups import Group
 from diloco._dist.parallelism import refuse_parts_as_learners
-from diloco._learner.collective import CollectiveRuntime
+from diloco._learner.collective import CollectiveRuntime, kernels_run
 from diloco._learner.options import Selection, select
 from diloco._values.masters import Masters
 from diloco.learner import Learner
@@ -52,7 +52,10 @@ class CollectiveLearner(Learner):
         data = groups.of_learners(group, backend)
         refuse_parts_as_learners(*selection, data)
         on_device = groups.merges_on_device(data, [p.tensor for p in selection.parameters])
-        runtime = CollectiveRuntime(selection, data, groups.control_of(data), on_device, texts)
+        control = groups.control_of(data)
+        if on_device and not kernels_run(selection.parameters[0].real.device, control):
+            data, on_device = groups.control_of(data), False
+        runtime = CollectiveRuntime(selection, data, control, on_device, texts)
         self._begin(runtime, selection, named_parameters, masters)
 
     def stats(self) -> dict[str, Any]:

@@ -53,6 +53,13 @@ def environment_settings() -> dict[str, str]:
     )
 
 
+def take_own_settings(texts: dict[str, str]) -> dict[str, int]:
+    """Removes the settings that each learner chooses for itself from `texts`, and gives their values."""
+    defaults = _C.complete_settings({})
+    names = ("staging_bytes", "staging_threads", "device_buffer_bytes")
+    return {name: int(texts.pop(name, defaults[name])) for name in names}
+
+
 def argument(value: str | None, variable: str, default: str) -> str:
     return value if value is not None else os.environ.get(variable, default)
 

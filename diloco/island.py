@@ -103,7 +103,7 @@ class Island:
     def broadcast(self, data: torch.Tensor | None) -> torch.Tensor:
         """Rank 0's bytes (uint8, flat, on the CPU), on all ranks. Collective."""
         size = self.from_leader(None if data is None else len(data))
-        data = torch.empty(size, dtype=torch.uint8) if data is None else data
+        data = torch.empty(size, dtype=torch.uint8, device="cpu") if data is None else data
         with all_come("recover"):
             self.talk.broadcast([data]).wait()
         return data

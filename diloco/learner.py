@@ -290,6 +290,7 @@ def disconnected_stats(steps: int, tokens: int) -> dict[str, Any]:
             *("staged_bytes", "residual_bytes", "sent_image_bytes", "arriving_bytes"),
             *("bytes_in", "bytes_out", "malformed_frames"),
             *("blocked_calls", "stage_memory_bytes", "adopt_memory_bytes"),
+            *("device_buffer_bytes", "device_waits", "device_backlog"),
             *("rank", "ranks", "rank_exchanges", "rank_waits"),
         ],
         0,

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds with the CUDA kernels, for GPUs that need not be here, against whatever torch is installed; imports the module and asks
 # the dispatcher for them. nvcc is the one on PATH, else one from pinned packages in an environment of its own. Without either the
-# check is skipped and says so, or fails if CI=true. Needs `make setup` to have run.
+# check is skipped and says so, or fails if CI=true. A kernel that spills registers fails it. Needs `make setup` to have run.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 root=$PWD
@@ -24,7 +24,7 @@ fi
 echo "cuda: $nvcc, $("$nvcc" --version | grep -o 'release [0-9.]*')"
 
 cmake -S . -B $build -G Ninja -DPython3_EXECUTABLE="$python" -DDILOCO_USE_CUDA=ON \
-  -DCMAKE_CUDA_COMPILER="$nvcc" -DCMAKE_CUDA_FLAGS="-Werror all-warnings" >/dev/null
+  -DCMAKE_CUDA_COMPILER="$nvcc" -DCMAKE_CUDA_FLAGS="-Werror all-warnings -Xptxas --warn-on-spills,--warning-as-error" >/dev/null
 cmake --build $build --parallel "$(nproc)" --target diloco_python >$build/log || { cat $build/log; exit 1; }
 rm -rf $build/package && mkdir -p $build/package
 cp -r diloco $build/package/ && rm -f $build/package/diloco/_C.*.so

@@ -66,12 +66,12 @@ class ProfilerRanges final : public PhaseObserver {
 
 class PyLearner : public Held<Learner> {
  public:
-  PyLearner(const std::vector<PyParameter>& parameters, LearnerOptions options, const PyIsland* island) {
+  PyLearner(const std::vector<PyParameter>& parameters, LearnerOptions options, std::uint64_t ring_bytes, const PyIsland* island) {
     std::vector<NamedParameter> named = named_parameters(parameters);
     options.phases = std::make_shared<ProfilerRanges>();
     options.log = into_log();
     const py::gil_scoped_release release;
-    auto store = store_ = std::make_shared<TorchParameterStore>(std::move(named));
+    auto store = store_ = std::make_shared<TorchParameterStore>(std::move(named), ring_bytes);
     if (island != nullptr) {
       Layout layout;
       for (std::size_t i = 0; i < island->order.size(); ++i) {
@@ -98,8 +98,8 @@ class PyLearner : public Held<Learner> {
 std::unique_ptr<PyLearner> make_learner(const std::vector<PyParameter>& parameters, std::string syncer,
                                         std::string learner_id, std::string run_id,
                                         std::map<std::string, std::string> settings, double give_up_after_s,
-                                        std::uint64_t staging_bytes, std::uint32_t staging_threads, std::string ledger_dir,
-                                        double linger_s, const PyKeys& keys, const PyIsland* island) {
+                                        std::uint64_t staging_bytes, std::uint32_t staging_threads,
+                                        std::uint64_t device_buffer_bytes, std::string ledger_dir, double linger_s, const PyKeys& keys, const PyIsland* island) {
   LearnerOptions options;
   options.syncer = std::move(syncer);
   options.learner_id = std::move(learner_id);
@@ -112,7 +112,7 @@ std::unique_ptr<PyLearner> make_learner(const std::vector<PyParameter>& paramete
   options.linger_s = linger_s;
   options.gives_state = true;
   options.keys = key_files(keys);
-  return std::make_unique<PyLearner>(parameters, std::move(options), island);
+  return std::make_unique<PyLearner>(parameters, std::move(options), device_buffer_bytes, island);
 }
 
 bool join(PyLearner& self, double timeout_s, const py::object& while_waiting) {
@@ -128,17 +128,16 @@ at::Tensor anchor(PyLearner& self, std::uint32_t index, const at::Tensor& like) 
 }
 
 // Fragments adopted, parameters whose inner state must be reset, whether log lines, a cut or requests wait to be taken, tokens
-// counted, and how long finish() may take if this learner is to leave.
-std::tuple<std::uint32_t, std::vector<std::uint32_t>, bool, std::uint64_t, double> boundary(PyLearner& self,
-                                                                                            std::uint64_t tokens, double lr,
-                                                                                            const py::object& while_waiting) {
+// counted, how long finish() may take if this learner is to leave, and how long it waited for the training's own work on the device.
+std::tuple<std::uint32_t, std::vector<std::uint32_t>, bool, std::uint64_t, double, double> boundary(
+    PyLearner& self, std::uint64_t tokens, double lr, const py::object& while_waiting) {
   ProfilerRanges profiler;
   profiler.begin("diloco::boundary");
   const auto interrupted = callback_with_gil(while_waiting);
   const py::gil_scoped_release release;
   BoundaryResult result = self.get().boundary({tokens, lr}, interrupted);
   return {result.adopted, std::move(result.reset_inner_state), result.state_wanted || !self.log().empty(), result.tokens,
-          result.asked_to_finish};
+          result.asked_to_finish, result.step_wait_s};
 }
 
 bool finish(PyLearner& self, double within_s, const py::object& while_waiting, bool stays) {
@@ -196,6 +195,10 @@ py::dict stats_dict(PyLearner& self) {
   out["rank_waits"] = waits.waited;
   out["rank_waits_s"] = waits.total_s;
   out["rank_waits_longest_s"] = waits.longest_s;
+  const DeviceCounts device = self.get().device_counts();
+  out["device_buffer_bytes"] = device.buffer_bytes;
+  out["device_waits"] = device.waits;
+  out["device_backlog"] = device.backlog;
   out["stage_s"] = phases.stage_s;
   out["adopt_s"] = phases.adopt_s;
   out["hold_s"] = phases.hold_s;
@@ -242,7 +245,7 @@ void bind_learner(py::module_& m) {
   py::class_<PyLearner>(m, "Learner")
       .def(py::init(&make_learner), py::arg("parameters"), py::arg("syncer"), py::arg("learner_id"), py::arg("run_id"),
            py::arg("settings"), py::arg("give_up_after_s"), py::arg("staging_bytes"), py::arg("staging_threads"),
-           py::arg("ledger_dir"), py::arg("linger_s"), py::arg("keys"), py::arg("island"))
+           py::arg("device_buffer_bytes"), py::arg("ledger_dir"), py::arg("linger_s"), py::arg("keys"), py::arg("island"))
       .def("join", &join, py::arg("timeout_s"), py::arg("while_waiting"))
       .def("boundary", &boundary, py::arg("tokens"), py::arg("lr"), py::arg("while_waiting"))
       .def("grow", &PyLearner::grow, py::arg("parameters"))

@@ -92,8 +92,8 @@ def gather(group: ProcessGroup, value: Any) -> list[Any]:
     """Every rank's value, by rank: what JSON can say, in which there is no code. Tuples arrive as lists. Collective;
     RuntimeError if a rank is gone."""
     data = torch.frombuffer(bytearray(json.dumps(value).encode()), dtype=torch.uint8)
-    sizes = [int(size) for size in _all_gather(group, torch.tensor([len(data)]))]
-    padded = torch.zeros(max(sizes), dtype=torch.uint8)
+    sizes = [int(size) for size in _all_gather(group, torch.tensor([len(data)], device="cpu"))]
+    padded = torch.zeros(max(sizes), dtype=torch.uint8, device="cpu")
     padded[: len(data)] = data
     rows = _all_gather(group, padded)
     return [json.loads(row[:size].numpy().tobytes()) for row, size in zip(rows, sizes, strict=True)]

@@ -17,6 +17,7 @@ from torch.distributed import ProcessGroup
 
 from diloco._dist.island_model import KEEP_NAMES, Copy
 from diloco._errors import name_list
+from diloco._values.download import Download
 from diloco.parameters import Parameter
 
 _EVERY = 16  # steps between two checks, after checks at steps 1, 2, 4 and 8
@@ -51,30 +52,36 @@ class ReplicaCheck:
         self._moved = self._projection.new_zeros(len(copies))
         self._began_apart = self._projection.new_zeros(len(copies))
         self._steps = self._checks = 0
+        self._read: list[tuple[int, list[int], Download]] = []
         self._pending: list[tuple[int, list[int], Tensor, dist.Work]] = []
 
     def differing(self) -> list[Copy]:
         """The copies that are not equal now. Drift is measured from here on. It waits for all ranks."""
         if not self._copies:
             return []
-        self._last, work = self._compare(list(range(len(self._copies))))
+        rows = list(range(len(self._copies)))
+        self._last, work = self._compare(rows, self._sums(rows))
         work.wait()
         self._began_apart = _spread(self._last).nan_to_num(0.0, 0.0, 0.0)
         apart = self._began_apart > _ROUNDING * _size(self._last)
         return [copy for copy, differs in zip(self._copies, apart.tolist(), strict=True) if differs]
 
     def before_boundary(self) -> None:
-        """Begins a check, if one is due. An adoption could hide the drift, so the values are read before it."""
+        """Begins a check, if one is due. An adoption could hide the drift, so the values are read before it.
+        They are compared one step later, when they have come from the device."""
         self._steps += 1
+        if self._read:
+            step, rows, sums = self._read.pop()
+            self._pending.append((step, rows, *self._compare(rows, sums)))
         early = self._steps < _EVERY and self._steps.bit_count() == 1
         if self._copies and (early or self._steps % _EVERY == 0):
             rows = self._turns[self._checks % len(self._turns)]
             self._checks += 1
-            self._pending.append((self._steps, rows, *self._compare(rows)))
+            self._read.append((self._steps, rows, self._sums(rows)))
 
     def after_boundary(self) -> None:
-        """Ends the check of the step before, which all ranks have made by now. ValueError if replicas have drifted."""
-        if not self._pending or self._pending[0][0] == self._steps:
+        """Ends a comparison that all ranks have begun by now. ValueError if replicas have drifted."""
+        if not self._pending or self._pending[0][0] + 1 == self._steps:
             return
         step, rows, now, work = self._pending.pop(0)
         work.wait()
@@ -87,13 +94,15 @@ class ReplicaCheck:
             raise ValueError(f"after step {step} {describe(drifted)}; expected equal ones. {REMEDY}")
 
     @torch.no_grad()
-    def _compare(self, rows: list[int]) -> tuple[Tensor, dist.Work]:
+    def _sums(self, rows: list[int]) -> Download:
+        return Download([_column_sums(self._own[row].real) for row in rows if row in self._own])
+
+    def _compare(self, rows: list[int], sums: Download) -> tuple[Tensor, dist.Work]:
         """Values that are not finite are left out: the syncer refuses those, and all ranks then start anew."""
         extremes = self._projection.new_full((len(rows), 2, _PROJECTIONS), -math.inf)
         held = [place for place, row in enumerate(rows) if row in self._own]
         if held:
-            sums = [_column_sums(self._own[rows[place]].real) for place in held]
-            sketches = torch.stack([one.cpu() for one in sums]).double() @ self._projection
+            sketches = torch.stack(sums.get()).double() @ self._projection
             extremes[held] = torch.stack([sketches, -sketches], dim=1).nan_to_num(-math.inf, -math.inf, -math.inf)
         options = dist.AllreduceOptions()
         options.reduceOp = dist.ReduceOp.MAX  # type: ignore[assignment]

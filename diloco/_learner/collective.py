@@ -8,6 +8,7 @@ import torch
 from torch.distributed import ProcessGroup
 
 from diloco._dist.dtensor import is_sharded
+from diloco._dist.rendezvous import gather
 from diloco._errors import logger
 from diloco._learner.context import LearnerContext
 from diloco._learner.options import Selection
@@ -15,6 +16,26 @@ from diloco._learner.runtime import Runtime
 from diloco._learner.timing import Timing
 from diloco._native import _C
 from diloco.recovery.save import NOT_SAVED, check_format, counters_only, trained_weights
+
+
+def kernels_run(device: torch.device, control: ProcessGroup) -> bool:
+    """Whether our kernels run on the devices of all ranks, which call this together. If not, a warning says why."""
+    why = ""
+    try:
+        torch.ops.diloco.fragment_norms(torch.zeros(64, dtype=torch.uint8, device=device), [0], [16], [0]).cpu()
+    except NotImplementedError:
+        why = "this build of diloco has none for it"
+    except RuntimeError as error:
+        why = str(error).splitlines()[0]
+    failed = [f"rank {rank}: {text}" for rank, text in enumerate(gather(control, why)) if text]
+    if failed:
+        logger.warning(
+            "the kernels cannot run on %s (%s), so fragments are merged in host memory and travel over Gloo, which is "
+            "slower. Install diloco again where nvcc matches torch's CUDA, with this GPU in TORCH_CUDA_ARCH_LIST",
+            device.type,
+            failed[0],
+        )
+    return not failed
 
 
 class CollectiveContext(LearnerContext):

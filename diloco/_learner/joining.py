@@ -27,8 +27,7 @@ def join(selection: Selection, options: LearnerOptions) -> Runtime:
     texts = config.environment_settings() | config.setting_texts(options.settings, "a learner", OPTIONS)
     from_environment = texts.pop("run_id", "")
     run_id = from_environment if options.run_id is None else text("run_id", options.run_id)
-    staging_bytes = int(texts.pop("staging_bytes", "0"))
-    staging_threads = int(texts.pop("staging_threads", "1"))
+    own = config.take_own_settings(texts)
     syncer = address("syncer", config.argument(options.syncer, "DILOCO_SYNCER", config.DEFAULT_SYNCER))
     name = text("learner_id", config.argument(options.learner_id, "DILOCO_LEARNER_ID", config.default_learner_id()))
     model, parameters = selection
@@ -42,12 +41,11 @@ def join(selection: Selection, options: LearnerOptions) -> Runtime:
             run_id=run_id,
             settings=texts,
             give_up_after_s=give_up_after_s,
-            staging_bytes=staging_bytes,
-            staging_threads=staging_threads,
             ledger_dir=ledger_dir,
             linger_s=EXIT_FLUSH_S,
             keys=keys,
             island=island.native if island else None,
+            **own,
         )
 
     context = LearnerContext(model, parameters, timing, connect, island=island, syncer=syncer, keys=keys)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
@@ -43,6 +44,11 @@ class Drained(SystemExit):
         return f"learner '{self.learner_id}' was asked to leave the run"
 
 
+def _capture_check(parameters: list[Parameter]) -> Callable[[], bool] | None:
+    kind = next((parameter.real.device.type for parameter in parameters if not parameter.real.is_cpu), "")
+    return getattr(getattr(torch, kind, None), "is_current_stream_capturing", None)
+
+
 class Runtime:
     """Learner is its public face, and DiLoCoOptimizer drives it directly. It has no giver without a syncer."""
 
@@ -51,6 +57,7 @@ class Runtime:
         self.came_round = False  # at the last step
         self._views = [parameter for parameter in context.parameters if parameter.real is not parameter.tensor]
         self._adopted = self._fragments = 0  # adoptions since all places were looked at; how many make a round
+        self._capturing = _capture_check(context.parameters)
         self._carried: list[Tensor] = []  # resets that resuming brought, for the next step to tell
 
     def attach(self, optimizer: Optimizer, masters: Masters = None) -> None:
@@ -75,6 +82,12 @@ class Runtime:
         context = self.context
         start = time.perf_counter()
         news, adopted = True, 1  # log lines, or somebody wants state; a boundary that raises may have adopted, too
+        if self._capturing is not None and self._capturing():
+            raise RuntimeError(
+                "step() is being captured into a graph, whose replays would never synchronise. Capture the inner "
+                "optimizer's step, and call diloco.Learner.step() after each replay"
+            )
+        step_wait_s = 0.0  # for the training's own work on its device, which is no time of ours
         # All of this runs with a cold cache, after a step of training: it costs ten times what it seems to.
         context.watch.look()
         for parameter in self._views:
@@ -89,7 +102,8 @@ class Runtime:
             context.island.before_boundary()
         try:
             try:
-                adopted, reset, news, counted, leave_within_s = context.native.boundary(tokens, lr, self._while_held)
+                done = context.native.boundary(tokens, lr, self._while_held)
+                adopted, reset, news, counted, leave_within_s, step_wait_s = done
             finally:
                 context.weights.after_boundary(adopted=adopted > 0)
             if context.island is not None:
@@ -100,7 +114,7 @@ class Runtime:
         finally:
             if news:
                 context.write_log()
-            context.timing.called(time.perf_counter() - start)
+            context.timing.called(time.perf_counter() - start - step_wait_s)
         self.came_round = adopted > 0 and self._comes_round(adopted)
         if self.came_round:
             context.watch.look_at_all()

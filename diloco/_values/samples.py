@@ -7,6 +7,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from diloco._values.download import Download
 from diloco.parameters import Parameter
 
 _ELEMENTS = 32
@@ -27,12 +28,12 @@ def window(values: Tensor, like: Tensor) -> Tensor:
 class Sample(NamedTuple):
     """The windows of all parameters at one moment."""
 
-    parts: list[Tensor]  # one for each device and dtype
+    parts: Download  # one for each device and dtype
     layout: list[tuple[int, int]]  # the index of the parameter and the length of each window, in the order of `parts`
 
     def flat(self) -> Tensor:
         """All elements as float32 on the CPU. This waits for the device."""
-        return torch.cat([part.to("cpu", torch.float32) for part in self.parts])
+        return torch.cat([part.float() for part in self.parts.get()])
 
     def by_parameter(self) -> dict[int, Tensor]:
         indices, lengths = zip(*self.layout, strict=True)
@@ -52,7 +53,7 @@ class Sampler:
     def take(self) -> Sample:
         if len(self._tensors) != len(self._parameters) or list(map(Tensor.data_ptr, self._tensors)) != self._addresses:
             self._locate()
-        return Sample([torch.cat(windows) for windows in self._windows], self._layout)
+        return Sample(Download([torch.cat(windows) for windows in self._windows]), self._layout)
 
     def _locate(self) -> None:
         self._tensors = [parameter.real for parameter in self._parameters]

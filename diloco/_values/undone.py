@@ -14,7 +14,7 @@ from diloco._values.samples import Sample
 _AT_ONCE, _REPEATEDLY = 0.01, 0.25
 _ELEMENTS = 16  # that the adoptions must have changed, so that chance is ruled out
 _IN_A_ROW = 6
-_LONGEST_WAIT = 256  # steps between two evaluations, each of which waits for the device
+_LONGEST_WAIT = 256  # steps between two evaluations
 _FAR = 0.1  # of the squared norm of the weights; no single step covers such a distance
 
 
@@ -62,10 +62,12 @@ class UndoWatch:
         if self._left > 0:
             return []
         self._wait = self._left = min(2 * self._wait, _LONGEST_WAIT)
-        return self.evaluate()
+        return self.evaluate(leave_newest=self._collected[-1][-1] is now and now.parts.queued)
 
-    def evaluate(self) -> list[int]:
-        collected, self._collected = self._collected, []
+    def evaluate(self, *, leave_newest: bool = False) -> list[int]:
+        """With `leave_newest` it does not wait for the samples that a device is still taking."""
+        count = len(self._collected) - leave_newest
+        collected, self._collected = self._collected[:count], self._collected[count:]
         found: set[int] = set()
         for samples in collected:
             outcomes = _outcomes(*samples)

@@ -86,7 +86,7 @@ def unpack(parcel: bytes | Path) -> Any:
 
 def as_tensor(buffer: _C.Buffer | bytearray, dtype: torch.dtype = torch.uint8) -> Tensor:
     """The same memory, flat."""
-    return torch.frombuffer(buffer, dtype=dtype) if len(buffer) else torch.empty(0, dtype=dtype)
+    return torch.frombuffer(buffer, dtype=dtype) if len(buffer) else torch.empty(0, dtype=dtype, device="cpu")
 
 
 def as_bytes(buffer: _C.Buffer) -> bytes:

@@ -197,6 +197,31 @@ def test_cuda_without_nvcc_stops_with_one_sentence(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.parametrize(
+    ("torch_cuda", "nvcc", "architectures", "said"),
+    [
+        ("NO", "13.0", "", "kernels: OFF"),
+        ("13.0", "13.1", "", "kernels: ON 80;90;100"),
+        ("12.8", "12.9", "8.6 9.0a;12.0+PTX", "kernels: ON 86-real;90a-real;120"),
+        ("12.8", "13.0", "", "same major version as torch's CUDA 12.8, and .* is of release 13.0.*kernels: OFF"),
+        ("12.6", "12.6", "", "nvcc 12.8 or newer.*kernels: OFF"),
+        ("13.0", "13.0", "Hopper", "expected compute capabilities like .* got 'Hopper'"),
+    ],
+)
+def test_the_kernels_are_built_for_a_cuda_torch_with_a_matching_nvcc(torch_cuda, nvcc, architectures, said, tmp_path):
+    (tmp_path / "nvcc").write_text(f"#!/bin/sh\necho Cuda compilation tools, release {nvcc}, V{nvcc}.88\n")
+    (tmp_path / "nvcc").chmod(0o755)
+    script = tmp_path / "choose.cmake"
+    script.write_text(
+        f"cmake_minimum_required(VERSION 3.25)\ninclude({ROOT}/cmake/DilocoCudaChoice.cmake)\n"
+        'message("kernels: ${DILOCO_USE_CUDA} ${CMAKE_CUDA_ARCHITECTURES}")'
+    )
+    command = ["cmake", "-DDILOCO_USE_CUDA=AUTO", f"-DTORCH_CUDA_VERSION={torch_cuda}", "-P", script]
+    env = {"PATH": os.environ["PATH"], "CUDACXX": str(tmp_path / "nvcc"), "TORCH_CUDA_ARCH_LIST": architectures}
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, env=env)
+    assert re.search(said, " ".join(done.stderr.split()))
+
+
 def test_setup_py_stays_thin() -> None:
     assert len((ROOT / "setup.py").read_text().splitlines()) <= 60
 

@@ -86,6 +86,7 @@ struct Settings {
   std::uint64_t bandwidth_cap_bytes_per_s = 0;  // syncer: to all learners together, and from them; 0 = none
   std::uint32_t max_full_transfers = 16;   // syncer: learners that are sent the whole model at a time
   std::uint64_t staging_bytes = 0;         // learner: bound on armed copies; 0 = what the schedule asks for
+  std::uint64_t device_buffer_bytes = 512 << 20;  // learner: of the ring on its device, and of that in pinned memory
   std::uint32_t staging_threads = 1;       // learner: that stage and adopt, the training thread among them
 
   // Storage, with a state directory.

@@ -255,6 +255,9 @@ std::vector<Field> make_fields() {
       number("staging_bytes", &S::staging_bytes, "bytes", at_least(0),
              "Learner: bound on the copies kept ready to be sent. 0: what the schedule asks for.")
           .needs_syncer(kNoWire),
+      number("device_buffer_bytes", &S::device_buffer_bytes, "bytes", at_least(kMiB),
+             "Learner on a GPU: the device memory, and the pinned host memory, through which fragments pass. Training waits only if "
+             "the fragments of one step need more, at 4 bytes a parameter."),
       number("staging_threads", &S::staging_threads, "threads", between(1, 256),
              "Learner: threads that copy and adopt at a step boundary, the training thread among them."),
       choice("durability", &S::durability, kDurabilities,

@@ -38,6 +38,13 @@ std::uint64_t wide(const std::int64_t* at) {
 
 }  // namespace
 
+bool IslandPlan::copies_may_be_late() const {
+  for (std::size_t p = 0; p < orders.fragments.size(); ++p) {
+    if (orders.fragments[p].stage && !orders.fragments[p].prepare && go(p)) return false;
+  }
+  return true;
+}
+
 std::size_t exchange_length(std::size_t fragments, std::size_t shards) { return kHead + kEachShard * shards + kEach * fragments; }
 
 std::uint64_t rounding_seed(const Settings& settings, Incarnation incarnation, FragmentId fragment, std::uint64_t step) {
@@ -75,7 +82,7 @@ std::vector<std::int64_t> encode_exchange(const IslandReport& report, const Isla
     put(order ? number(order->adopt) : 0);
     put(order ? static_cast<std::int64_t>(order->formula) : 0);
     put(order ? static_cast<std::int64_t>(order->sent_step) : 0);
-    put(order ? order->back + 2 * order->dropped : 0);
+    put(order ? order->back + 2 * order->dropped + 4 * order->prepare : 0);
     const bool change = p < report.change.size() && report.change[p];
     out.push_back(mine ? (order && order->reset_inner_state) + 2 * change : kNothing);
     put(order ? number(order->sent_base) : 0);
@@ -112,6 +119,7 @@ IslandPlan decode_exchange(const std::vector<std::int64_t>& minimum, std::uint64
     order.sent_step = static_cast<std::uint64_t>(at[7]);
     order.back = (at[8] & 1) != 0;
     order.dropped = (at[8] & 2) != 0;
+    order.prepare = (at[8] & 4) != 0;
     order.reset_inner_state = (at[9] & 1) != 0;
     plan.change.push_back((at[9] & 2) != 0);
     order.sent_base = version_of(at[10]);

@@ -24,6 +24,7 @@ struct FragmentOrder {
   bool stage = false;
   // Adopt, if every rank has reported this version; none: nothing, unless `back`.
   Version adopt;
+  bool prepare = false;          // the adoption is only announced, for the next boundary
   bool back = false;             // back to the anchor, whatever anybody has
   AdoptFormula formula = AdoptFormula::kRebase;
   std::uint64_t sent_step = 0;   // copy (by the step it was staged after) that the version contains; 0 = none
@@ -73,6 +74,8 @@ struct IslandPlan {
     const FragmentOrder& order = orders.fragments[p];
     return order.back || (!order.adopt.none() && ready[p] == order.adopt);
   }
+  // No fragment is both staged and adopted, so copies may be finished during the next step.
+  bool copies_may_be_late() const;
 };
 
 // Of stochastic rounding: the same at all ranks, another for every copy. 0: to nearest.

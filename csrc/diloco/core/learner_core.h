@@ -11,9 +11,9 @@
 //   handle(Boundary) -> Stage...        execute, then
 //   handle(StagesDone) -> Adopt..., or `holding()` in lockstep: wait and handle(Recheck) until it is false
 //   execute the Adopts, then handle(AdoptsDone).
-// Where copies are still being made when the training goes on (not in lockstep, not in an island): handle(Boundary) -> Stage...,
-// begin them, handle(Recheck) -> Adopt... of other fragments, execute, handle(AdoptsDone); at the next boundary first end them,
-// handle(CopiesDone), then handle(Boundary).
+// Where copies are still being made when the training goes on (not in lockstep): begin them, handle(StagesDone{late}) -> Adopt... of
+// other fragments; at the next boundary first end them, handle(CopiesDone), then handle(Boundary). A learner that `prepares` is told
+// of each adoption one boundary ahead.
 //
 // As the leader of an island it only counts at Boundary, and stages and adopts what the plan of the last exchange says:
 //   handle(Boundary), handle(IslandPlanned) -> Stage... on all ranks, handle(StagesDone) -> Adopt... on all ranks,
@@ -65,9 +65,11 @@ struct IslandPlanned {  // leader of an island: what all ranks do now
 struct Grow {  // the model has these tensors, too, from now on; the anchors are their values now. One shard, no island
   std::vector<TensorSpec> tensors;
 };
-struct StagesDone {};
+struct StagesDone {
+  bool late = false;  // the copies are only begun, and CopiesDone follows
+};
 struct Recheck {};  // lockstep, while holding()
-struct CopiesDone {};  // of a boundary that went on to Recheck while its copies were still being made; before the next Boundary
+struct CopiesDone {};  // of a boundary whose StagesDone was late; before the next Boundary
 struct AdoptsDone {};
 struct JoinAdopt {};  // before the first step: adopt whatever has arrived (no step is counted); ends with AdoptsDone
 // No more steps: whatever is not merged yet is to reach the syncer, at most within `within_s`. The training thread stages and
@@ -130,6 +132,9 @@ struct AdoptFragment {  // training thread: local <- formula(next, local, anchor
   ConstBufferPtr sent;         // rebase: contribution payload that was merged, or null
   bool reset_inner_state = false;
 };
+struct PrepareAdoption {  // this will probably be asked for at the next boundary; nothing changes yet
+  AdoptFragment adoption;
+};
 struct Discard {  // ledger: tokens [from, to) on the fragment will never be merged (kInFlight: may still be)
   FragmentId fragment = 0;
   std::uint64_t from = 0, to = 0;
@@ -167,8 +172,8 @@ struct ParcelAsked {  // a DONOR_REQUEST, for the shell's ParcelDesk; `name` liv
   Header header;
   std::span<const std::byte> name;
 };
-using LearnerAction = std::variant<ConnectChannel, DropChannel, SendOn, Stage, AdoptFragment, Discard, Progress,
-                                   Rejected, GaveUp, Closed, Cut, ParcelAsked, Log>;
+using LearnerAction = std::variant<ConnectChannel, DropChannel, SendOn, Stage, AdoptFragment, PrepareAdoption, Discard,
+                                   Progress, Rejected, GaveUp, Closed, Cut, ParcelAsked, Log>;
 
 // Processes that train one copy of the model together.
 struct IslandOptions {
@@ -187,6 +192,7 @@ struct LearnerCoreOptions {
   std::uint32_t shards = 1;          // of the syncer
   Seconds give_up_after_s = 0.0;     // 0 = never
   std::uint64_t staging_bytes = 0;   // 0 = no bound but the schedule
+  bool prepares = false;             // its copies are late, and it wants a PrepareAdoption first
   bool gives_state = false;          // the shell answers ParcelAsked
   std::optional<IslandOptions> island;
   std::function<std::uint64_t()> random;  // jitter of the back-off

@@ -282,13 +282,19 @@ struct PartCore::Impl {
     return fragment.pool.emplace_back(make_staged_image(payload(p, PayloadKind::kContribution).bytes));
   }
 
-  void on(const StagesDone&) {
-    const auto plan_now = std::exchange(planned, nullptr);
+  void on(const CopiesDone&) {
     for (FragmentId p = 0; p < fragments.size(); ++p) {
       PartFragment& fragment = fragments[p];
       if (fragment.staging) fragment.keep(*std::exchange(fragment.staging, std::nullopt));
       answer(p);
-      if (plan_now && p < plan_now->orders.fragments.size() && plan_now->go(p)) adopt(p, plan_now->orders.fragments[p]);
+    }
+  }
+
+  void on(const StagesDone& done) {
+    if (!done.late) on(CopiesDone{});
+    const auto plan_now = std::exchange(planned, nullptr);
+    for (FragmentId p = 0; plan_now && p < std::min(fragments.size(), plan_now->orders.fragments.size()); ++p) {
+      if (plan_now->go(p)) adopt(p, plan_now->orders.fragments[p]);
     }
   }
 
@@ -307,8 +313,6 @@ struct PartCore::Impl {
       }
       action.image = fragment.pending->bytes;
       action.change = fragment.pending->change;
-      fragment.pending.reset();
-      fragment.adopted = order.adopt;
     }
     if (order.sent_step != 0) {
       const auto copy = fragment.find_copy(order.sent_step, order.sent_base);
@@ -317,8 +321,13 @@ struct PartCore::Impl {
                                            "longer here", options.part, to_string(order.adopt), p, order.sent_step));
       }
       if (order.formula == AdoptFormula::kRebase) action.sent = copy->image->bytes;
-      fragment.from_steps = order.sent_step;
     }
+    if (order.prepare) return actions.push_back(PrepareAdoption{std::move(action)});
+    if (!order.back) {
+      fragment.pending.reset();
+      fragment.adopted = order.adopt;
+    }
+    if (order.sent_step != 0) fragment.from_steps = order.sent_step;
     if (order.dropped) fragment.from_steps = made;
     fragment.adopting = true;
     actions.push_back(std::move(action));

@@ -40,7 +40,7 @@ struct ReplicaImage {  // broadcast by the rank this one is a replica of
   BufferPtr bytes;
   bool change = false;  // to the adopted version, not an image
 };
-using PartEvent = std::variant<ChannelUp, ChannelDown, ChannelFrame, PartWelcome, PartPlanned, StagesDone, AdoptsDone,
+using PartEvent = std::variant<ChannelUp, ChannelDown, ChannelFrame, PartWelcome, PartPlanned, StagesDone, CopiesDone, AdoptsDone,
                                ReplicaImage, Tick, CloseEvent>;
 
 class PartCore {

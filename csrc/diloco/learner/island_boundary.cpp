@@ -82,6 +82,8 @@ std::shared_ptr<const IslandPlan> Learner::Impl::end_exchange(const std::functio
 
 void Learner::Impl::carry_out(const std::shared_ptr<const IslandPlan>& plan_now, bool step, double lr,
                               BoundaryResult* result) {
+  finish_copies();
+  const bool late = step && mover.device() && !lockstep() && plan_now->copies_may_be_late();
   {
     const std::lock_guard lock(mutex);
     if (step) {
@@ -95,13 +97,14 @@ void Learner::Impl::carry_out(const std::shared_ptr<const IslandPlan>& plan_now,
       feed(IslandPlanned{plan_now});
     }
   }
-  stage_all(false);
+  if (!late) stage_all();
   share_images(*plan_now);
-  {
+  if (!late) {
     const std::lock_guard lock(mutex);
     feed_any(StagesDone{});
+    preparations.clear();
   }
-  const std::uint32_t adopted = adopt_all();
+  const std::uint32_t adopted = late ? queue_on_device() : adopt_all();
   result->adopted += adopted;
   const std::lock_guard lock(mutex);
   adopted_count += adopted;
@@ -228,6 +231,7 @@ void Learner::Impl::island_finish(Seconds within_s, const std::function<void()>&
     if (monotonic_now() > deadline) throw TransportError(fmt::format("not all ranks were there within {:g} s", within_s));
   };
   finishing = true;
+  finish_copies();
   BoundaryResult ignored;
   const auto of_last_step = exchanging ? end_exchange(in_time) : nullptr;
   {

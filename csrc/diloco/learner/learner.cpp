@@ -82,6 +82,7 @@ LearnerCoreOptions Learner::Impl::core_options() {
   result.shards = shards;
   result.give_up_after_s = options.give_up_after_s;
   result.staging_bytes = options.staging_bytes;
+  result.prepares = mover.device() != nullptr;
   result.gives_state = options.gives_state;
   result.random = [this] { return random(); };
   result.read_anchor = read_anchor();
@@ -127,7 +128,7 @@ void Learner::Impl::route(Stage& action) {
   stages.push_back(Staging{std::move(action), pieces_to_stage, settings().chunk_bytes});
 }
 
-void Learner::Impl::route(AdoptFragment& action) {
+Learner::Impl::Adoption Learner::Impl::adoption_of(AdoptFragment action) {
   Adoption adoption;
   if (action.change && options.island && !options.island->held.empty()) {
     adoption.part_of_change.emplace(layout(), payload_layout(layout(), *plan(), action.fragment, PayloadKind::kChange, settings()),
@@ -137,8 +138,11 @@ void Learner::Impl::route(AdoptFragment& action) {
   adoption.image = pieces_of(action.fragment, action.change && !adoption.part_of_change ? PayloadKind::kChange : PayloadKind::kImage);
   if (action.sent) adoption.sent = pieces_of(action.fragment, PayloadKind::kContribution);
   adoption.action = std::move(action);
-  adoptions.push_back(std::move(adoption));
+  return adoption;
 }
+
+void Learner::Impl::route(AdoptFragment& action) { adoptions.push_back(adoption_of(std::move(action))); }
+void Learner::Impl::route(PrepareAdoption& action) { preparations.push_back(adoption_of(std::move(action.adoption))); }
 
 void Learner::Impl::route(Discard& action) {
   if (ledger) ledger->discard(action.fragment, action.from, action.to, action.reason);
@@ -205,8 +209,10 @@ BoundaryResult Learner::boundary(const Boundary& event, const std::function<void
   impl_->check_process("boundary()");
   impl_->deliver_logs();
   BoundaryResult result;
+  const Seconds waited_s = impl_->step_wait_s();
   if (impl_->options.island) impl_->island_boundary(event, interrupted, &result);
   else impl_->boundary(event, interrupted, &result);
+  result.step_wait_s = impl_->step_wait_s() - waited_s;
   return result;
 }
 
@@ -272,6 +278,10 @@ std::uint64_t Learner::tokens_under_way(const std::function<void()>& interrupted
 }
 
 ExchangeWaits Learner::exchange_waits() const { return impl_->waits; }
+DeviceCounts Learner::device_counts() const {
+  const DeviceMover* device = impl_->mover.device();
+  return device ? DeviceCounts{device->ring_bytes(), device->waits(), device->backlog()} : DeviceCounts{};
+}
 PhaseSums Learner::phase_sums() const { return impl_->phases.sums(); }
 
 std::string Learner::learner_id() const { return impl_->id; }
@@ -302,6 +312,10 @@ std::string Learner::describe() const {
                                  "host memory",
                                  impl_->id, impl_->options.syncer, layout.tensors.size(), layout.numel(),
                                  static_cast<double>(impl_->mover.anchor_bytes()) * mib);
+  if (const DeviceMover* device = impl_->mover.device()) {
+    text += fmt::format(", asynchronous copies through {0:.1f} MiB on {1} and {0:.1f} MiB of pinned memory",
+                        static_cast<double>(device->ring_bytes()) * mib, device->device_name());
+  }
   if (impl_->plan() == nullptr) return text + "; the plan comes with the syncer's welcome";
   const LearnerStats stats = impl_->core ? impl_->core->stats() : LearnerStats{};
   const Settings& settings = impl_->settings();

@@ -54,6 +54,12 @@ struct BoundaryResult {
   Seconds asked_to_finish = 0.0;                 // an operator or a rank wants finish(), in so much time, and close(); 0: nobody
   bool state_wanted = false;                     // take_cut() or wanted_parcels() has something
   std::uint64_t tokens = 0;                      // counted at this boundary: in an island those of all ranks, of the last step
+  Seconds step_wait_s = 0.0;                     // of the call, waiting for what the training itself had queued on its device
+};
+
+// Of a learner on a device: the size of its ring, how often the training thread has waited for a copy, and the jobs that its worker has.
+struct DeviceCounts {
+  std::uint64_t buffer_bytes = 0, waits = 0, backlog = 0;
 };
 
 // This process at the cut of a snapshot.
@@ -118,6 +124,7 @@ class Learner {
   // Tokens of the island's last step if no boundary has counted them yet. Waits until all ranks have made that step.
   std::uint64_t tokens_under_way(const std::function<void()>& interrupted = {});
   ExchangeWaits exchange_waits() const;
+  DeviceCounts device_counts() const;  // any thread
   PhaseSums phase_sums() const;  // any thread
   std::string learner_id() const;
   Incarnation incarnation() const;

@@ -64,6 +64,7 @@ struct Learner::Impl {
   void route(SendOn& action) { outbox.emplace_back(std::move(action)); }
   void route(Stage& action);
   void route(AdoptFragment& action);
+  void route(PrepareAdoption& action);
   void route(Discard& action);
   void route(Progress& action);
   void route(Rejected& action);
@@ -92,8 +93,10 @@ struct Learner::Impl {
   void deliver_logs();
   void check_process(const char* call) const;
   // Outside the mutex: only this thread touches stages, adoptions and pieces until it feeds the core again.
-  // True if copies are left to be ended at the next boundary, which only a boundary that need not answer now allows.
-  bool stage_all(bool may_be_late);
+  void stage_all(bool late = false);  // `late`: the copies are only begun, and finish_copies() ends them
+  // A decoupled boundary of a learner on a device, from StagesDone on. Returns the number of fragments adopted.
+  std::uint32_t queue_on_device();
+  Seconds step_wait_s() const { return mover.device() ? mover.device()->step_wait_s() : 0.0; }
   void finish_copies();
   std::uint32_t adopt_all();
   // Lockstep only. Returns when the due fragments are here, with the number adopted meanwhile; `interrupted` may throw.
@@ -158,6 +161,7 @@ struct Learner::Impl {
     Range image, sent;
     std::optional<PartOfChange> part_of_change;  // decodes action.image before the mover sees it
   };
+  Adoption adoption_of(AdoptFragment action);
   struct Cutting {
     Cut action;
     std::vector<Range> pieces;  // by fragment
@@ -170,6 +174,7 @@ struct Learner::Impl {
   const pid_t pid = ::getpid();
   const std::string host, id;
   Incarnation incarnation = 0;
+  std::vector<Stage> copying;  // training thread: what the worker of the mover reads and writes, so it outlives that
   StagingThreads threads;
   Mover mover;
   std::unique_ptr<ClientTransport> transport;  // I/O thread, but for wake()
@@ -178,6 +183,7 @@ struct Learner::Impl {
   std::thread::id trains;  // makes the steps
   std::vector<std::uint32_t> pending_resets;
   std::optional<RecordedCut> recorded;
+  bool copies_late = false, said_small_ring = false;
   PhaseClock phases;
 
   // Training thread, of an island's rank.
@@ -192,8 +198,7 @@ struct Learner::Impl {
   // Filled under the mutex by the training thread's own feed(), then read by that thread alone.
   std::vector<Staging> stages;
   std::vector<StageInto> into;  // kept for its memory
-  std::vector<StagedImagePtr> copying;  // what a device writes
-  std::vector<Adoption> adoptions;
+  std::vector<Adoption> adoptions, preparations;
   std::optional<Cutting> cutting;
   std::vector<Piece> pieces;
 

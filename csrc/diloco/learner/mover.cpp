@@ -18,6 +18,22 @@ constexpr std::uint64_t kAlignFloats = 16;  // 64 bytes
 Mover::Mover(std::shared_ptr<ParameterStore> store, Parallel parallel)
     : store_(std::move(store)), parallel_(std::move(parallel)) {
   grow();
+  if (DeviceSlabs* slabs = store_->slabs()) device_ = std::make_unique<DeviceMover>(*slabs, anchor_mutex_, parallel_);
+}
+
+std::unique_lock<std::mutex> Mover::lock_anchors() {
+  std::unique_lock lock(anchor_mutex_);
+  if (device_) device_->settle_anchors();
+  return lock;
+}
+
+std::vector<DeviceMover::Item> Mover::device_items(Pieces pieces, Pieces sent) {
+  std::vector<DeviceMover::Item> items;
+  for (std::size_t i = 0; device_ && i < pieces.size(); ++i) {
+    if (!store_->on_device(pieces[i].tensor)) continue;
+    items.push_back({pieces[i], i < sent.size() ? std::optional(sent[i]) : std::nullopt, anchor(pieces[i])});
+  }
+  return items;
 }
 
 std::size_t Mover::grow() {
@@ -73,20 +89,21 @@ void Mover::read_anchor(const Layout& run, const PayloadLayout& payload, std::ui
     if (first >= last) continue;
     const auto found = index_.find(run.tensors.at(segment.tensor).name);
     if (found == index_.end()) continue;
-    const std::lock_guard lock(anchor_mutex_);
+    const auto lock = lock_anchors();
     const auto* bytes = reinterpret_cast<const std::byte*>(anchor(found->second) + segment.first);
     std::memcpy(out.data() + (first - offset), bytes + (first - segment.byte_offset), last - first);
   }
 }
 
 void Mover::copy_anchor(std::uint32_t tensor, float* out) {
-  const std::lock_guard lock(anchor_mutex_);
+  const auto lock = lock_anchors();
   const Anchor& anchor = anchor_of_.at(tensor);
   std::copy_n(anchor.values, anchor.numel, out);
 }
 
 void Mover::copy_displacement(const TensorRows& slice, float* out) {
   store_->read(slice, out);
+  const auto lock = lock_anchors();
   const float* from = anchor(slice.tensor) + store_->first(slice);
   std::transform(from, from + store_->numel(slice), out, out, std::minus<>());
 }

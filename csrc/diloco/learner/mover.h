@@ -3,7 +3,8 @@
 //
 // stage() and adopt() are one pass each over tensors that are dense in memory: every value is read and written once, in
 // pieces that stay in the cache for all that is done with them, on the threads that the caller lends. What comes out does
-// not depend on how many there are. Nothing is allocated once every fragment has been staged and adopted.
+// not depend on how many there are. Nothing is allocated once every fragment has been staged and adopted. Tensors on a
+// device are handed to a DeviceMover.
 //
 // The anchors are written by adopt() on the training thread and those threads, and read by read_anchor() on whichever
 // thread feeds the core; a mutex held for one fragment at a time keeps them apart.
@@ -18,33 +19,10 @@
 #include <vector>
 
 #include "diloco/base/parallel.h"
-#include "diloco/core/learner_core.h"
-#include "diloco/kernels/kernels.h"
-#include "diloco/learner/parameter_store.h"
+#include "diloco/learner/device_mover.h"
+#include "diloco/learner/pieces.h"
 
 namespace diloco {
-
-// One tensor's segment of a payload, in the store's terms.
-struct Piece {
-  std::uint32_t tensor = 0;  // index in the store's layout
-  Codec codec = Codec::kF32;
-  std::uint64_t numel = 0;
-  std::uint64_t byte_offset = 0;
-  std::uint64_t element_offset = 0;  // in the fragment
-  std::optional<Rows> rows = {};     // of the tensor; none: all of it
-  std::uint64_t first = 0;           // first element in the tensor
-  TensorRows slice() const { return {tensor, rows}; }
-};
-using Pieces = std::span<const Piece>;
-
-// One payload for stage() to write.
-struct StageInto {
-  Pieces pieces;
-  std::span<std::byte> out;        // as long as the payload, whose padding is zero
-  Loss loss = {};                  // of the fragment, dense
-  StagedImage* image = nullptr;    // if given: gets checksums of chunks of `chunk_bytes`, and whether all is finite
-  std::uint64_t chunk_bytes = 0;
-};
 
 class Mover {
  public:
@@ -71,19 +49,20 @@ class Mover {
   // Training thread. Returns the bytes that had to be read and written. Of tensors on a device it only begins the copies, as the
   // values are now: until finish() `out` and `image` must live, and are not to be looked at.
   std::uint64_t stage(std::span<const StageInto> payloads);
-  bool under_way() const { return !late_.empty(); }
-  void finish();
+  bool under_way() const { return device_ && device_->under_way(); }
+  void finish() {
+    if (device_) device_->finish();
+  }
   // `image` pieces describe the image or change (or, for a re-adoption without one, any payload of the fragment); `sent`
   // those of the contribution, same tensors in the same order, or none.
-  // Returns the bytes that had to be read and written.
-  std::uint64_t adopt(const AdoptFragment& action, Pieces image, Pieces sent);
+  // `part_of_change`, if given, decodes the image first. Returns the bytes that had to be read and written.
+  std::uint64_t adopt(const AdoptFragment& given, Pieces image, Pieces sent, const PartOfChange* part_of_change = nullptr);
+
+  DeviceMover* device() const { return device_.get(); }  // null if the store has no ring
+  // The pieces that are on its device. `sent` is empty, or has the same tensors in the same order.
+  std::vector<DeviceMover::Item> device_items(Pieces pieces, Pieces sent = {});
 
  private:
-  static constexpr std::uint64_t kRun = 16 * kernels::kBlock;  // elements a thread does at a time
-  // Elements between two looks at something else: all that is read and written stays in the first-level cache, and the processor
-  // fetches the next ones meanwhile.
-  static constexpr std::uint64_t kHot = kernels::kBlock / 2;
-
   struct Anchor {
     float* values = nullptr;
     std::uint64_t numel = 0;
@@ -96,11 +75,6 @@ class Mover {
     bool sums = true;  // checksums are taken now
     bool finite = true;
   };
-  // A payload that a device writes.
-  struct Late {
-    StageInto into;
-    std::vector<Piece> pieces;
-  };
   // Elements [first, first + count) of a piece that is encoded in blocks: whole blocks of it.
   struct Blocks {
     const StageInto* into = nullptr;
@@ -109,13 +83,7 @@ class Mover {
     std::uint64_t first = 0, count = 0;
     bool finite = true;
   };
-  // A run of elements that are adopted.
-  struct Run {
-    const std::byte *next = nullptr, *sent = nullptr;  // null: the anchor; nothing
-    Codec next_codec = Codec::kF32, sent_codec = Codec::kF32;
-    float *anchor = nullptr, *local = nullptr;
-    std::uint64_t count = 0;
-  };
+  std::unique_lock<std::mutex> lock_anchors();  // and brings them up to date
   float* anchor(std::uint32_t tensor) { return anchor_of_[tensor].values; }
   float* anchor(const Piece& piece) { return anchor(piece.tensor) + piece.first; }
   float* dense(const Piece& piece);  // null if its tensor is not
@@ -140,10 +108,9 @@ class Mover {
   std::vector<const float*> locals_;  // one for each piece; null where it has been written before
   std::vector<Blocks> blocks_;
   std::vector<Window> windows_;
-  std::vector<Run> runs_;
-  std::vector<QueuedDiff> queued_;
-  std::vector<QueuedAdoption> adopting_;
-  std::vector<Late> late_;
+  std::vector<AdoptRun> runs_;
+
+  std::unique_ptr<DeviceMover> device_;  // last: its worker uses the anchors
 };
 
 }  // namespace diloco

@@ -11,15 +11,6 @@
 namespace diloco {
 namespace {
 
-// Elements [at, at + n) of a run as f32: in place if they are, else decoded into `scratch`.
-const float* decoded(const std::byte* bytes, Codec codec, std::uint64_t at, std::uint64_t n, float* scratch) {
-  if (bytes == nullptr) return nullptr;
-  const std::byte* first = bytes + codec_bytes(codec, at);
-  if (codec == Codec::kF32) return reinterpret_cast<const float*>(first);
-  decode(codec, first, n, scratch);
-  return scratch;
-}
-
 void check_fits(const ConstBufferPtr& payload, const Piece& piece) {
   const std::size_t bytes = codec_bytes(piece.codec, piece.numel);
   if (piece.byte_offset + bytes > payload->size()) {
@@ -28,91 +19,43 @@ void check_fits(const ConstBufferPtr& payload, const Piece& piece) {
   }
 }
 
-std::uint64_t numel_of(Pieces pieces) {
-  std::uint64_t numel = 0;
-  for (const Piece& piece : pieces) numel += piece.numel;
-  return numel;
-}
-
 }  // namespace
 
-std::uint64_t Mover::adopt(const AdoptFragment& action, Pieces image, Pieces sent) {
+std::uint64_t Mover::adopt(const AdoptFragment& given, Pieces image, Pieces sent, const PartOfChange* part_of_change) {
+  if (!given.sent) sent = {};
+  const auto items = device_items(image, sent);
+  const auto applied = device_ ? device_->adopt_prepared(given, items.size()) : std::nullopt;
+  AdoptFragment action = applied.value_or(given);
+  if (!applied && part_of_change != nullptr) action.image = part_of_change->decode(given.image->data());
+  for (const Piece& piece : action.image ? image : Pieces()) check_fits(action.image, piece);
+  for (const Piece& piece : sent) check_fits(action.sent, piece);
+  if (device_ && !applied) device_->adopt_now(action, items);
+
   // Both are written; the local values are read but for `overwrite`, the anchor for `rebase`.
   const std::uint64_t floats = action.formula == AdoptFormula::kOverwrite ? 2 : action.formula == AdoptFormula::kBlend ? 3 : 4;
   std::uint64_t bytes = 0;
   runs_.clear();
-  adopting_.clear();
-  AdoptionRoom room;
-  std::uint64_t in_room = 0;
-  const std::lock_guard lock(anchor_mutex_);
+  std::unique_lock lock(anchor_mutex_, std::defer_lock);  // only for host tensors: the worker may hold it for a whole pass
   for (std::size_t i = 0; i < image.size(); ++i) {
     const Piece& piece = image[i];
-    const Piece* given = action.sent && i < sent.size() ? &sent[i] : nullptr;
-    if (action.image) check_fits(action.image, piece);
-    if (given != nullptr) check_fits(action.sent, *given);
+    const Piece* sent_piece = i < sent.size() ? &sent[i] : nullptr;
     if (piece.numel == 0) continue;
     bytes += piece.numel * floats * sizeof(float) + codec_bytes(piece.codec, piece.numel);
-    if (given != nullptr) bytes += codec_bytes(given->codec, given->numel);
+    if (sent_piece != nullptr) bytes += codec_bytes(sent_piece->codec, sent_piece->numel);
+    if (store_->on_device(piece.tensor)) continue;
+    if (!lock) lock.lock();
     float* local = dense(piece);
-    if (local == nullptr && store_->on_device(piece.tensor)) {
-      if (adopting_.empty()) room = store_->adoption_room(numel_of(image));
-      next_values(action, piece, room.next + in_room);
-      if (given != nullptr) decode(given->codec, action.sent->data() + given->byte_offset, given->numel, room.sent + in_room);
-      adopting_.push_back({piece.slice(), anchor(piece), in_room});
-      in_room += piece.numel;
-      continue;
-    }
     if (local == nullptr) {
-      adopt_by_store(action, piece, given);
+      adopt_by_store(action, piece, sent_piece);
       continue;
     }
-    for (std::uint64_t at = 0; at < piece.numel; at += kRun) {
-      Run run;
-      run.count = std::min(kRun, piece.numel - at);
-      run.next_codec = piece.codec;
-      if (action.image) run.next = action.image->data() + piece.byte_offset + codec_bytes(piece.codec, at);
-      if (given != nullptr) {
-        run.sent_codec = given->codec;
-        run.sent = action.sent->data() + given->byte_offset + codec_bytes(given->codec, at);
-      }
+    for (std::uint64_t at = 0; at < piece.numel; at += kRunElements) {
+      AdoptRun& run = runs_.emplace_back(action, piece, sent_piece, at, std::min(kRunElements, piece.numel - at));
       run.anchor = anchor(piece) + at;
       run.local = local + at;
-      runs_.push_back(run);
     }
   }
-  if (!adopting_.empty()) store_->queue_adoption(adopting_, action.formula, action.blend_alpha, action.sent && !sent.empty());
-  for (const QueuedAdoption& one : adopting_) {
-    std::copy_n(room.next + one.offset, store_->numel(one.slice), anchor(one.slice.tensor) + store_->first(one.slice));
-  }
-  struct {
-    const std::vector<Run>& runs;
-    const AdoptFragment& action;
-  } pass{runs_, action};
-  parallel_(runs_.size(), [&pass](std::size_t i) {
-    const Run& run = pass.runs[i];
-    alignas(64) float next_block[kernels::kBlock], sent_block[kernels::kBlock];
-    const bool change = pass.action.change && run.next != nullptr;
-    const bool any_length = by_element(run.next_codec) && by_element(run.sent_codec);
-    const std::uint64_t step = any_length ? kHot : kernels::kBlock;
-    for (std::uint64_t at = 0; at < run.count; at += step) {
-      const std::uint64_t n = std::min(step, run.count - at);
-      float *anchor = run.anchor + at, *local = run.local + at;
-      const float* next = anchor;
-      if (change) {
-        decode_onto(anchor, run.next_codec, run.next + codec_bytes(run.next_codec, at), n, next_block);
-        next = next_block;
-      } else if (run.next != nullptr) {
-        next = decoded(run.next, run.next_codec, at, n, next_block);
-      }
-      switch (pass.action.formula) {
-        case AdoptFormula::kOverwrite: kernels::adopt_overwrite(next, anchor, local, n); break;
-        case AdoptFormula::kBlend: kernels::adopt_blend(next, pass.action.blend_alpha, anchor, local, n); break;
-        case AdoptFormula::kRebase:
-          kernels::adopt_rebase(next, decoded(run.sent, run.sent_codec, at, n, sent_block), anchor, local, n);
-          break;
-      }
-    }
-  });
+  parallel_(runs_.size(), [this, &action](std::size_t i) { adopt_run(action, runs_[i]); });
   return bytes;
 }
 

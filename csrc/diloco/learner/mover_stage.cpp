@@ -47,15 +47,6 @@ class ChunkSums {
   Checksum sum_;
 };
 
-// Of a piece's elements from `first` on.
-Loss loss_of(const StageInto& into, const Piece& piece, std::uint64_t first = 0) {
-  Loss own = into.loss;
-  own.at = piece.element_offset + first;
-  if (own.residual) own.residual += own.at;
-  if (own.left) own.left += own.at;
-  return own;
-}
-
 void note(const StageInto& into, bool finite) {
   if (into.image != nullptr) into.image->finite = into.image->finite && finite;
 }
@@ -73,28 +64,24 @@ std::uint64_t Mover::stage(std::span<const StageInto> payloads) {
       into.image->checksums.resize((into.out.size() + into.chunk_bytes - 1) / into.chunk_bytes);
       into.image->finite = true;
     }
-    const bool plain = into.loss.residual == nullptr && into.loss.left == nullptr && into.loss.seed == 0;
     const std::uint64_t floats = 2 + (into.loss.residual != nullptr) + (into.loss.left != nullptr);
     const std::size_t locals = locals_.size();
-    queued_.clear();
+    bool late = false;
     for (const Piece& piece : into.pieces) {
       bytes += piece.numel * floats * sizeof(float) + codec_bytes(piece.codec, piece.numel);
       const float* local = dense(piece);
       locals_.push_back(by_element(piece.codec) ? local : nullptr);
-      if (local == nullptr && plain && piece.codec != Codec::kTopK && store_->on_device(piece.tensor)) {
-        queued_.push_back({piece.slice(), anchor(piece), piece.codec, piece.byte_offset});
+      if (local == nullptr && store_->on_device(piece.tensor)) {
+        late = true;
       } else if (local == nullptr) {
         note(into, store_->diff(piece.slice(), anchor(piece), piece.codec, loss_of(into, piece), &into.out[piece.byte_offset]));
       } else if (!by_element(piece.codec)) {
-        for (std::uint64_t at = 0; at < piece.numel; at += kRun) {
-          blocks_.push_back({&into, &piece, local, at, std::min(kRun, piece.numel - at), true});
+        for (std::uint64_t at = 0; at < piece.numel; at += kRunElements) {
+          blocks_.push_back({&into, &piece, local, at, std::min(kRunElements, piece.numel - at), true});
         }
       }
     }
-    add_windows(into, locals, queued_.empty());
-    if (queued_.empty()) continue;
-    store_->queue_diffs(queued_, into.out);
-    late_.push_back({into, {into.pieces.begin(), into.pieces.end()}});
+    add_windows(into, locals, !late);
   }
   parallel_(blocks_.size(), [this](std::size_t i) {
     Blocks& run = blocks_[i];
@@ -103,24 +90,10 @@ std::uint64_t Mover::stage(std::span<const StageInto> payloads) {
   });
   write_windows();
   for (const Blocks& run : blocks_) note(*run.into, run.finite);
-  return bytes;
-}
-
-void Mover::finish() {
-  if (late_.empty()) return;
-  store_->finish_diffs();
-  locals_.clear();
-  windows_.clear();
-  for (Late& late : late_) {
-    late.into.pieces = late.pieces;
-    for (const Piece& piece : late.pieces) {
-      note(late.into, all_finite(piece.codec, &late.into.out[piece.byte_offset], piece.numel));
-    }
-    add_windows(late.into, locals_.size(), true);
-    locals_.resize(locals_.size() + late.pieces.size(), nullptr);
+  for (const StageInto& into : payloads) {  // last: from here on the worker has the payload
+    if (auto items = device_items(into.pieces); !items.empty()) device_->stage(into, std::move(items));
   }
-  write_windows();
-  late_.clear();
+  return bytes;
 }
 
 void Mover::add_windows(const StageInto& into, std::size_t locals, bool sums) {
@@ -149,7 +122,7 @@ void Mover::write(Window& window) {
   const StageInto& into = *window.into;
   ChunkSums sums(into, window.begin, window.sums);
   // Written here first, where the checksum reads it, and from here past the caches: nobody on this core is about to read it.
-  alignas(64) std::byte hot[kHot * sizeof(float)];
+  alignas(64) std::byte hot[kHotElements * sizeof(float)];
   for (std::size_t i = 0; i < into.pieces.size(); ++i) {
     const Piece& piece = into.pieces[i];
     const std::uint64_t offset = piece.byte_offset;
@@ -160,8 +133,8 @@ void Mover::write(Window& window) {
     const std::uint64_t first = window.begin > offset ? (window.begin - offset) / size : 0;
     const std::uint64_t last = std::min(piece.numel, (window.end - offset) / size);
     if (first < last) sums.advance(offset + first * size);  // the padding before it, and what was encoded in blocks
-    for (std::uint64_t e = first; e < last; e += kHot) {
-      const std::uint64_t n = std::min(kHot, last - e);
+    for (std::uint64_t e = first; e < last; e += kHotElements) {
+      const std::uint64_t n = std::min(kHotElements, last - e);
       window.finite &= encode_run(into, piece, local, e, n, hot);
       sums.add({hot, n * size});
       kernels::stream(hot, n * size, &into.out[offset + e * size]);

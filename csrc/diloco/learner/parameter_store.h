@@ -11,6 +11,7 @@
 #include "diloco/core/island.h"
 #include "diloco/fragment/layout.h"
 #include "diloco/fragment/plan.h"
+#include "diloco/learner/device_slabs.h"
 
 namespace diloco {
 
@@ -27,24 +28,6 @@ struct TensorRows {
   TensorRows(std::uint32_t of_tensor = 0, std::optional<Rows> its_rows = {}) : tensor(of_tensor), rows(its_rows) {}
   std::uint32_t tensor;
   std::optional<Rows> rows;
-};
-
-// A tensor of a fragment that is staged, or adopted, by its device. `anchor`, dense, is read before the call returns.
-struct QueuedDiff {
-  TensorRows slice;
-  const float* anchor = nullptr;
-  Codec codec = Codec::kF32;
-  std::uint64_t byte_offset = 0;  // in the payload
-};
-struct QueuedAdoption {
-  TensorRows slice;
-  const float* anchor = nullptr;
-  std::uint64_t offset = 0;  // in the room
-};
-// Where the new values of tensors that are adopted together are put, and of what was sent, dense f32 one behind the other.
-struct AdoptionRoom {
-  float* next = nullptr;
-  float* sent = nullptr;
 };
 
 class ParameterStore {
@@ -65,14 +48,9 @@ class ParameterStore {
   virtual void adopt_blend(const TensorRows& slice, const float* next, float alpha, float* anchor) = 0;
   virtual void adopt_rebase(const TensorRows& slice, const float* next, const float* sent, float* anchor) = 0;
 
-  // Of tensors on a device, a fragment in one call each, so that neither host nor device stands still; of all others none.
+  // The ring of a device, or null. Tensors that are on_device() pass through it, and are neither dense() nor asked for a diff().
+  virtual DeviceSlabs* slabs() { return nullptr; }
   virtual bool on_device(std::uint32_t) { return false; }
-  // Begins out[byte_offset ...] <- encode(anchor - local), of the values as they are now; finish_diffs() ends all that was begun.
-  virtual void queue_diffs(std::span<const QueuedDiff>, std::span<std::byte> /*out*/) {}
-  virtual void finish_diffs() {}
-  // Room for `numel` values, to be filled before queue_adoption(), which leaves the anchors to the caller.
-  virtual AdoptionRoom adoption_room(std::uint64_t /*numel*/) { return {}; }
-  virtual void queue_adoption(std::span<const QueuedAdoption>, AdoptFormula, float /*blend_alpha*/, bool /*sent*/) {}
 };
 
 }  // namespace diloco

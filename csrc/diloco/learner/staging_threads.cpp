@@ -17,6 +17,8 @@ StagingThreads::~StagingThreads() {
 
 void StagingThreads::run(std::size_t count, const std::function<void(std::size_t)>& body) {
   if (threads_.empty() || count <= 1) return serially(count, body);
+  const std::unique_lock first(caller_, std::try_to_lock);
+  if (!first) return serially(count, body);
   {
     const std::lock_guard lock(mutex_);
     body_ = &body;

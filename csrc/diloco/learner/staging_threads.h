@@ -19,8 +19,8 @@ class StagingThreads {
   ~StagingThreads();
   StagingThreads(const StagingThreads&) = delete;
 
-  // base/parallel.h; one caller at a time, who works along and never waits for a thread that has not woken up. Allocates
-  // nothing.
+  // base/parallel.h; the caller works along and never waits for a thread that has not woken up. A second caller at the same
+  // time works alone. Allocates nothing.
   void run(std::size_t count, const std::function<void(std::size_t)>& body);
   // run(), for who is lent them; not longer than they live.
   Parallel parallel() {
@@ -31,6 +31,7 @@ class StagingThreads {
   void serve();
   void work(const std::function<void(std::size_t)>& body);
 
+  std::mutex caller_;
   std::mutex mutex_;  // guards body_, turn_, working_, stopping_
   std::condition_variable begun_, ended_;
   const std::function<void(std::size_t)>* body_ = nullptr;  // while there is something to do

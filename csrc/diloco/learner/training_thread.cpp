@@ -11,8 +11,8 @@
 
 namespace diloco {
 
-bool Learner::Impl::stage_all(bool may_be_late) {
-  if (stages.empty()) return false;
+void Learner::Impl::stage_all(bool late) {
+  if (stages.empty()) return;
   PhaseClock::Range range(phases, Phase::kStage);
   into.clear();
   for (const Staging& staging : stages) {
@@ -20,28 +20,53 @@ bool Learner::Impl::stage_all(bool may_be_late) {
     const Loss loss{action.residual ? action.residual->f32() : nullptr, action.left ? action.left->f32() : nullptr, action.seed};
     StagedImage& image = *action.out;
     into.push_back({at(staging.pieces), {image.bytes->data(), image.bytes->size()}, loss, &image, staging.chunk_bytes});
+    if (mover.device()) copying.push_back(action);
   }
   range.add_bytes(mover.stage(into));
-  const bool late = may_be_late && mover.under_way();
-  if (late) {
-    for (const Staging& staging : stages) copying.push_back(staging.action.out);
-  } else {
+  copies_late = late;
+  if (!late) {
     mover.finish();
+    copying.clear();
   }
   stages.clear();
-  return late;
 }
 
 // What the last boundary has begun: it is a step behind by now.
 void Learner::Impl::finish_copies() {
-  if (!mover.under_way()) return;
+  if (!mover.device()) return;
   {
     const PhaseClock::Range range(phases, Phase::kStage);
     mover.finish();
   }
   copying.clear();
+  if (!std::exchange(copies_late, false)) return;
   const std::lock_guard lock(mutex);
-  feed(CopiesDone{});
+  feed_any(CopiesDone{});
+  wake_if_needed();
+}
+
+// Adoptions first: what was prepared for them occupies the ring, which the copies need next.
+std::uint32_t Learner::Impl::queue_on_device() {
+  {
+    const std::lock_guard lock(mutex);
+    feed_any(StagesDone{/*late=*/true});
+  }
+  const std::uint32_t adopted = adopt_all();
+  stage_all(/*late=*/true);
+  std::vector<DeviceMover::Adoption> next;
+  for (Adoption& one : preparations) {
+    next.push_back({std::move(one.action), mover.device_items(at(one.image), at(one.sent)), std::move(one.part_of_change)});
+  }
+  preparations.clear();
+  pieces.clear();
+  mover.device()->prepare(std::move(next));
+  if (const std::uint64_t wanted = mover.device()->wanted_bytes(); wanted > 0 && !std::exchange(said_small_ring, true)) {
+    const std::lock_guard lock(mutex);
+    keep_log({LogLevel::kWarning, fmt::format("the fragments of one step need {} bytes of the device buffer, which has {}, so training "
+                                              "waits for such steps. Raise device_buffer_bytes or num_fragments",
+                                              wanted, mover.device()->ring_bytes())});
+  }
+  return adopted;
 }
 
 std::uint32_t Learner::Impl::adopt_all() {
@@ -51,8 +76,8 @@ std::uint32_t Learner::Impl::adopt_all() {
     for (std::size_t i = 0; i < count; ++i) {
       record_cut(i);
       Adoption& adoption = adoptions[i];
-      if (adoption.part_of_change) adoption.action.image = adoption.part_of_change->decode(adoption.action.image->data());
-      range.add_bytes(mover.adopt(adoption.action, at(adoption.image), at(adoption.sent)));
+      const PartOfChange* part_of_change = adoption.part_of_change ? &*adoption.part_of_change : nullptr;
+      range.add_bytes(mover.adopt(adoption.action, at(adoption.image), at(adoption.sent), part_of_change));
       if (!adoption.action.reset_inner_state) continue;
       for (const Piece& piece : at(adoption.image)) {
         if (std::ranges::find(pending_resets, piece.tensor) == pending_resets.end()) pending_resets.push_back(piece.tensor);
@@ -61,7 +86,7 @@ std::uint32_t Learner::Impl::adopt_all() {
   }
   record_cut(count);
   adoptions.clear();
-  pieces.clear();
+  if (stages.empty() && preparations.empty()) pieces.clear();
   return count;
 }
 
@@ -71,7 +96,7 @@ std::uint32_t Learner::Impl::hold(std::unique_lock<std::mutex>& lock, const std:
     // Whoever joined after a staging clock stages while it waits.
     if (!stages.empty()) {
       lock.unlock();
-      stage_all(false);
+      stage_all();
       lock.lock();
       feed(StagesDone{});
       continue;
@@ -102,21 +127,22 @@ std::uint32_t Learner::Impl::hold(std::unique_lock<std::mutex>& lock, const std:
 
 void Learner::Impl::boundary(const Boundary& event, const std::function<void()>& interrupted, BoundaryResult* result) {
   finish_copies();
-  bool may_be_late = false;
+  bool late = false;
   {
     const std::lock_guard lock(mutex);
     if (closed) throw std::logic_error("boundary(): this learner is closed; create a new one to train on");
     throw_if_failed();
     trains = std::this_thread::get_id();
     feed(event);
-    may_be_late = settings().mode == Mode::kDecoupled;
+    late = mover.device() && settings().mode == Mode::kDecoupled;
   }
-  const bool late = stage_all(may_be_late);
   std::exception_ptr interruption;
-  {
+  if (late) {
+    result->adopted = queue_on_device();
+  } else {
+    stage_all();
     std::unique_lock lock(mutex);
-    if (late) feed(Recheck{});
-    else feed(StagesDone{});
+    feed(StagesDone{});
     try {
       result->adopted = hold(lock, interrupted);
     } catch (...) {

@@ -80,6 +80,7 @@ void Cluster::Impl::start_learner(std::size_t i) {
   core.endpoint_text = "sim";
   core.shards = options.shards;
   core.staging_bytes = options.settings.staging_bytes;
+  core.prepares = node.spec.late_copies;
   core.random = Stream(draw(options.seed, Purpose::kLearnerCore, i, node.life));
   core.read_anchor = [this, i](FragmentId p, std::uint64_t offset, std::span<std::byte> out) {
     const PayloadLayout& layout = nodes[i].core->payload(p, PayloadKind::kAnchor);
@@ -162,8 +163,7 @@ void Cluster::Impl::step(std::size_t i) {
   if (std::exchange(node.copying, false)) feed_learner(i, CopiesDone{});
   feed_learner(i, Boundary{tokens});
   node.copying = node.spec.late_copies && options.settings.mode == Mode::kDecoupled;
-  if (node.copying) feed_learner(i, Recheck{});
-  else feed_learner(i, StagesDone{});
+  feed_learner(i, StagesDone{node.copying});
   finish_boundary(i);
 }
 

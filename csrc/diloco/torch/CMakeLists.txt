@@ -2,7 +2,7 @@
 add_library(diloco_torch OBJECT
   tensor_access.cpp parameter_store.cpp process_group.cpp rank_group.cpp
   ops/checks.cpp ops/fragment_ops.cpp ops/merge_ops.cpp ops/iso_ops.cpp ops/device_ops.cpp ops/operators.cpp ops/ops.cpp
-  device/device_merge.cpp device/device_streams.cpp device/device_staging.cpp device/device_adoption.cpp
+  device/device_merge.cpp device/torch_slabs.cpp
   collective/agreement.cpp collective/collective_plan.cpp collective/collective.cpp collective/host_numbers.cpp
   collective/device_numbers.cpp)
 add_library(diloco::torch ALIAS diloco_torch)

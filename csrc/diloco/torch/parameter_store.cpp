@@ -1,27 +1,20 @@
 #include "diloco/torch/parameter_store.h"
 
+#include <ATen/DeviceAccelerator.h>
+
 #include <algorithm>
 
 #include "diloco/base/errors.h"
-#include "diloco/torch/ops/operators.h"
+#include "diloco/torch/device/torch_slabs.h"
 
 namespace diloco {
 
-namespace {
-
-// Null if no tensor is on a device that has our operators.
-std::shared_ptr<DeviceStreams> streams_for(const std::vector<at::Tensor>& tensors) {
-  for (const at::Tensor& tensor : tensors) {
-    if (!tensor.is_cpu() && has_operators(tensor.device())) return streams_of(tensor.device());
-  }
-  return nullptr;
-}
-
-}  // namespace
-
-TorchParameterStore::TorchParameterStore(std::vector<NamedParameter> parameters, std::shared_ptr<DeviceStreams> streams)
-    : streams_(std::move(streams)) {
+TorchParameterStore::TorchParameterStore(std::vector<NamedParameter> parameters, std::uint64_t ring_bytes) {
   append(std::move(parameters));
+  const auto first = std::ranges::find_if(tensors_, [](const at::Tensor& one) { return at::accelerator::isAccelerator(one.device().type()); });
+  if (ring_bytes == 0 || first == tensors_.end()) return;
+  device_ = first->device();
+  slabs_ = make_slabs(*device_, ring_bytes, layout_.numel(), [this](std::uint32_t tensor) -> const at::Tensor& { return checked(tensor); });
 }
 
 void TorchParameterStore::append(std::vector<NamedParameter> parameters) {
@@ -34,10 +27,6 @@ void TorchParameterStore::append(std::vector<NamedParameter> parameters) {
   check_layout(layout);
   layout_ = std::move(layout);
   for (auto& parameter : parameters) tensors_.push_back(std::move(parameter.tensor));
-  if (!streams_) streams_ = streams_for(tensors_);
-  if (!streams_ || staging_) return;
-  staging_.emplace(streams_);
-  adoption_.emplace(streams_);
 }
 
 const at::Tensor& TorchParameterStore::checked(std::uint32_t tensor) const {
@@ -64,7 +53,7 @@ float* TorchParameterStore::dense(std::uint32_t tensor) {
 }
 
 bool TorchParameterStore::on_device(std::uint32_t tensor) {
-  return streams_ != nullptr && tensors_.at(tensor).device() == streams_->device();
+  return slabs_ != nullptr && tensors_.at(tensor).device() == device_;
 }
 
 bool TorchParameterStore::diff(const TensorRows& slice, const float* anchor, Codec codec, const Loss& loss, std::byte* out) {
@@ -81,23 +70,6 @@ void TorchParameterStore::adopt_blend(const TensorRows& slice, const float* next
 
 void TorchParameterStore::adopt_rebase(const TensorRows& slice, const float* next, const float* sent, float* anchor) {
   adopt_rebase_tensor(view(slice), next, sent, anchor, &scratch_);
-}
-
-void TorchParameterStore::queue_diffs(std::span<const QueuedDiff> diffs, std::span<std::byte> out) {
-  std::vector<DeviceStaging::Piece> pieces;
-  for (const QueuedDiff& one : diffs) pieces.push_back({view(one.slice), one.anchor, one.codec, one.byte_offset});
-  staging_->begin(pieces, out);
-}
-
-void TorchParameterStore::finish_diffs() { staging_->finish(); }
-
-AdoptionRoom TorchParameterStore::adoption_room(std::uint64_t numel) { return adoption_->room(static_cast<std::int64_t>(numel)); }
-
-void TorchParameterStore::queue_adoption(std::span<const QueuedAdoption> adoptions, AdoptFormula formula, float blend_alpha,
-                                         bool sent) {
-  std::vector<DeviceAdoption::Piece> pieces;
-  for (const QueuedAdoption& one : adoptions) pieces.push_back({view(one.slice), one.anchor, static_cast<std::int64_t>(one.offset)});
-  adoption_->adopt(pieces, formula, blend_alpha, sent);
 }
 
 }  // namespace diloco

@@ -12,8 +12,6 @@
 #include <vector>
 
 #include "diloco/learner/parameter_store.h"
-#include "diloco/torch/device/device_adoption.h"
-#include "diloco/torch/device/device_staging.h"
 #include "diloco/torch/tensor_access.h"
 
 namespace diloco {
@@ -27,9 +25,9 @@ struct NamedParameter {
 class TorchParameterStore final : public ParameterStore {
  public:
   // Throws ConfigError for a dtype that cannot travel, and for what check_layout refuses.
-  // `streams`: of the device whose tensors it moves itself; null: of the first device that has our operators, if any tensor is on
-  // one. Tensors of further devices are copied to the host one by one.
-  explicit TorchParameterStore(std::vector<NamedParameter> parameters, std::shared_ptr<DeviceStreams> streams = nullptr);
+  // `ring_bytes`: the size of the ring on the device of the first tensor that is on an accelerator; 0 for none. Tensors of further
+  // devices are copied to the host one by one.
+  explicit TorchParameterStore(std::vector<NamedParameter> parameters, std::uint64_t ring_bytes = 0);
 
   // Further ones, behind those there are. Throws as the constructor, and then nothing has changed.
   void append(std::vector<NamedParameter> parameters);
@@ -42,10 +40,7 @@ class TorchParameterStore final : public ParameterStore {
   void adopt_blend(const TensorRows& slice, const float* next, float alpha, float* anchor) override;
   void adopt_rebase(const TensorRows& slice, const float* next, const float* sent, float* anchor) override;
   bool on_device(std::uint32_t tensor) override;
-  void queue_diffs(std::span<const QueuedDiff> diffs, std::span<std::byte> out) override;
-  void finish_diffs() override;
-  AdoptionRoom adoption_room(std::uint64_t numel) override;
-  void queue_adoption(std::span<const QueuedAdoption> adoptions, AdoptFormula formula, float blend_alpha, bool sent) override;
+  DeviceSlabs* slabs() override { return slabs_.get(); }
 
  private:
   const at::Tensor& checked(std::uint32_t tensor) const;
@@ -54,9 +49,8 @@ class TorchParameterStore final : public ParameterStore {
   std::vector<at::Tensor> tensors_;
   Layout layout_;
   Scratch scratch_;
-  std::shared_ptr<DeviceStreams> streams_;  // null: no device
-  std::optional<DeviceStaging> staging_;
-  std::optional<DeviceAdoption> adoption_;
+  std::optional<at::Device> device_;  // of the ring
+  std::unique_ptr<DeviceSlabs> slabs_;
 };
 
 }  // namespace diloco

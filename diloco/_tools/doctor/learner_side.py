@@ -12,6 +12,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+import torch
+
 from diloco import _shards, config
 from diloco._native import _C
 from diloco._tools.doctor import machine
@@ -62,7 +64,7 @@ class _Learner:
         self.status: dict[str, Any] = {}
         self.specs: list[Spec] = []
         self.link: _C.LinkProbe | None = None
-        self.staging_bytes = 0
+        self.own = config.take_own_settings({})
 
     @property
     def host(self) -> str:
@@ -239,8 +241,7 @@ class _Learner:
             ours = config.environment_settings()
         except ValueError as error:
             raise Wrong(str(error), next="env | grep DILOCO_") from None
-        self.staging_bytes = int(ours.pop("staging_bytes", "0"))
-        ours.pop("staging_threads", None)
+        self.own = config.take_own_settings(ours)
         run_id = self.status["settings"]["run_id"]
         theirs = {**self.status["settings"], "run_id": run_id or ours.get("run_id", "")}
         for name, value in {"run_id": "", **ours}.items():
@@ -306,13 +307,13 @@ class _Learner:
 
     def check_memory(self) -> None:
         settings = self.status["settings"]
-        budget, _ = _C.memory_budget(self.specs, settings, self.staging_bytes, 1)
+        budget, _ = _C.memory_budget(self.specs, settings, self.own["staging_bytes"], 1)
         have = self.asked.memory()
         text = (
             f"{size(budget.usual())} of host memory most of the time (anchors {size(budget.anchors)}, staged and sent "
             f"copies {size(budget.copies)}, left out {size(budget.residuals)}, arriving {size(budget.arriving)}), at "
             f"most {size(budget.most())}, beside the model and its optimizer; {size(have.available)} are available, "
-            f"bound by {have.bound}"
+            f"bound by {have.bound}{_device_path(self.own['device_buffer_bytes'])}"
         )
         values: dict[str, Any] = {
             "usual_bytes": budget.usual(),
@@ -390,3 +391,14 @@ class _Learner:
 def _describe(tensors: list[Spec]) -> str:
     count = sum(math.prod(shape) for _, shape, _, _ in tensors)
     return f"{len(tensors)} tensors, {count} parameters, fingerprint {fingerprint(tensors)}"
+
+
+def _device_path(buffer_bytes: int) -> str:
+    device = torch.accelerator.current_accelerator(check_available=True)
+    if device is None:
+        return ""
+    kernels = "has" if torch._C._dispatch_has_kernel_for_dispatch_key("diloco::rda_merge", "CUDA") else "has no"
+    return (
+        f". Parameters on {device.type} are copied asynchronously through at most {size(buffer_bytes)} of device "
+        f"memory and as much pinned memory. This build {kernels} CUDA kernels for collective mode and merge_device"
+    )

@@ -6,7 +6,8 @@ target_sources(diloco_core_tests PRIVATE
   merge_kernels_test.cpp
   matmul_test.cpp
   clones_test.cpp
-  cuda_bodies_test.cpp)
+  cuda_bodies_test.cpp
+  cuda_threads_test.cpp)
 
 # The kernels once more per instruction set, in namespaces of their own, to compare their bits.
 if(CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64")

@@ -8,33 +8,21 @@
 #include <memory>
 #include <string>
 
-#include "diloco/kernels/cuda/launcher.h"
+#include "kernels/any_launcher.h"
 
 namespace diloco::test {
 
 enum class Order { kForward, kBackward };
 
-class HostLauncher final : public kernels::cuda::Launcher {
+class HostLauncher final : public AnyLauncher<HostLauncher> {
  public:
   explicit HostLauncher(Order order = Order::kForward) : order_(order) {}
-
-  void run(const kernels::cuda::FragmentDiff& body) override { blocks_of(body); }
-  void run(const kernels::cuda::FragmentAdopt& body) override { blocks_of(body); }
-  void run(const kernels::cuda::Convert& body) override { blocks_of(body); }
-  void run(const kernels::cuda::Quantise& body) override { blocks_of(body); }
-  void run(const kernels::cuda::Dequantise& body) override { blocks_of(body); }
-  void run(const kernels::cuda::OuterStep& body) override { blocks_of(body); }
-  void run(const kernels::cuda::MemberNorms& body) override { blocks_of(body); }
-  void run(const kernels::cuda::MemberProducts& body) override { blocks_of(body); }
-  void run(const kernels::cuda::MergeFactors& body) override { blocks_of(body); }
-  void run(const kernels::cuda::TensorNorms& body) override { blocks_of(body); }
-  void run(const kernels::cuda::DirectionSum& body) override { blocks_of(body); }
-  void run(const kernels::cuda::MergeGain& body) override { blocks_of(body); }
-  void run(const kernels::cuda::Combine& body) override { blocks_of(body); }
 
   int launches = 0;
 
  private:
+  friend AnyLauncher;
+
   struct Block {
     std::uint64_t index;
     Order order;
@@ -46,7 +34,7 @@ class HostLauncher final : public kernels::cuda::Launcher {
   };
 
   template <class Body>
-  void blocks_of(const Body& body) {
+  void launch(const Body& body) {
     ++launches;
     const auto shared = std::make_unique<typename Body::Shared>();
     const std::uint64_t count = body.blocks();

@@ -100,9 +100,7 @@ void Adoptions::adopt(FragmentId p) {
   adopt_as(p, image, adoption_of(p, image));
 }
 
-void Adoptions::adopt_as(FragmentId p, const ReadyImage& image, const AdoptPlan& how) {
-  LearnerFragment& fragment = fragments_[p];
-  const std::uint64_t merged_to = merged_of(image.merged, options().incarnation);
+AdoptFragment Adoptions::action_of(FragmentId p, const ReadyImage& image, const AdoptPlan& how) const {
   AdoptFragment action;
   action.fragment = p;
   action.version = image.version;
@@ -112,6 +110,23 @@ void Adoptions::adopt_as(FragmentId p, const ReadyImage& image, const AdoptPlan&
   action.blend_alpha = static_cast<float>(settings().blend_alpha);
   action.reset_inner_state = how.reset;
   if (how.merged && how.formula == AdoptFormula::kRebase) action.sent = how.merged->staged.image->bytes;
+  return action;
+}
+
+bool Adoptions::announces(FragmentId p) const {
+  return options().prepares && settings().mode == Mode::kDecoupled && steps() > 0 && !context().finish_by() && !fragments_[p].readopt;
+}
+
+void Adoptions::prepare(FragmentId p, const ReadyImage& image, const AdoptPlan& how) {
+  fragments_[p].prepared_step = steps();
+  emit(PrepareAdoption{action_of(p, image, how)});
+}
+
+void Adoptions::adopt_as(FragmentId p, const ReadyImage& image, const AdoptPlan& how) {
+  LearnerFragment& fragment = fragments_[p];
+  const std::uint64_t merged_to = merged_of(image.merged, options().incarnation);
+  AdoptFragment action = action_of(p, image, how);
+  fragment.prepared_step.reset();
 
   if (staging_.feedback_bytes(p) > 0) fragment.ledger.commit_residual(merged_to);
   if (merged_to < fragment.ledger.merged_to()) {
@@ -168,12 +183,16 @@ void Adoptions::readopt(FragmentId p) {
   emit(std::move(action));
 }
 
-void Adoptions::adopt_ready() {
+void Adoptions::adopt_ready(bool at_once) {
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
-    if (fragments_[p].adopting || fragments_[p].staging) continue;
-    if (wants_adoption(p))
+    const LearnerFragment& fragment = fragments_[p];
+    if (fragment.adopting) continue;
+    const bool wanted = wants_adoption(p);
+    if (wanted && !at_once && announces(p) && fragment.ready && (fragment.staging || fragment.prepared_step != steps() - 1))
+      prepare(p, *fragment.ready, adoption_of(p, *fragment.ready));
+    else if (wanted && !fragment.staging)
       adopt(p);
-    else if (fragments_[p].readopt && !fragments_[p].anchor_sending)
+    else if (fragment.readopt && !fragment.anchor_sending && !fragment.staging)
       readopt(p);
   }
 }

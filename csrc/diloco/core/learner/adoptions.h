@@ -17,12 +17,16 @@ class Adoptions : Component {
   AdoptPlan adoption_of(FragmentId p, const ReadyImage& image) const;
   void adopt(FragmentId p);
   void adopt_as(FragmentId p, const ReadyImage& image, const AdoptPlan& how);
+  bool announces(FragmentId p) const;  // its adoption is announced one boundary ahead
+  void prepare(FragmentId p, const ReadyImage& image, const AdoptPlan& how);
   void readopt(FragmentId p);
-  void adopt_ready();
+  void adopt_ready(bool at_once);
   void on_adopts_done();
   std::uint64_t count() const { return count_; }
 
  private:
+  AdoptFragment action_of(FragmentId p, const ReadyImage& image, const AdoptPlan& how) const;
+
   Staging& staging_;
   Uploads& uploads_;
   std::uint64_t count_ = 0;

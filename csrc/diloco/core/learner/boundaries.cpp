@@ -24,8 +24,8 @@ void Boundaries::on_boundary(const Boundary& boundary) {
   }
 }
 
-void Boundaries::on_stages_done() {
-  staging_.on_copies_done();
+void Boundaries::on_stages_done(bool late) {
+  if (!late) staging_.on_copies_done();
   if (settings().mode == Mode::kLockstep) {
     for (auto& link : links_) links_.report(link);  // the syncer opens the round at this clock while we hold
   }
@@ -49,7 +49,7 @@ void Boundaries::on_recheck() {
     if (fragments_[p].pull && tokens() <= fragments_[p].ledger.from()) fragments_.miss(p);  // no step will come that it could wait for
   }
   if (island()) return;  // orders() tells all ranks
-  if (!holding_) return adoptions_.adopt_ready();
+  if (!holding_) return adoptions_.adopt_ready(/*at_once=*/false);
   // Rounds that are late (of who has just joined, after a restart of the syncer, for want of memory) go on meanwhile:
   // those waited for may not open before them.
   for (FragmentId p = 0; p < fragments_.size(); ++p) {

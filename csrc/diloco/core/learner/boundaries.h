@@ -16,7 +16,7 @@ class Boundaries : Component {
       : Component(base), staging_(staging), adoptions_(adoptions), lead_(lead) {}
 
   void on_boundary(const Boundary& boundary);
-  void on_stages_done();
+  void on_stages_done(bool late);
   void on_recheck();
   std::string holding_for() const;
   bool holding() const { return holding_ && !context().out(); }

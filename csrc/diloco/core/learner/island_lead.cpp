@@ -20,12 +20,13 @@ IslandOrders IslandLead::orders(bool plan_known) {
     if (fragment.ready && (!fragment.pending || fragment.ready->version > fragment.pending->version)) {
       fragment.pending = *std::exchange(fragment.ready, std::nullopt);
     }
-    order.stage = staging_.wants_staging(p);
+    order.stage = !fragment.staging && staging_.wants_staging(p);
     // Back first, whatever has arrived: a version may not be at all ranks yet, and what stays poisoned in one fragment is
     // in all of them after the next step.
     if (!fragment.readopt && adoptions_.wants_adoption(p)) {
       fragment.ordered = adoptions_.adoption_of(p, *fragment.pending);
       order.adopt = fragment.pending->version;
+      order.prepare = adoptions_.announces(p) && (order.stage || fragment.prepared_step != steps());
     } else if (fragment.readopt && !fragment.anchor_sending) {
       fragment.ordered = AdoptPlan{AdoptFormula::kOverwrite, {}, fragment.readopt, true, true};
       order.back = true;
@@ -85,6 +86,8 @@ void IslandLead::adopt_planned() {
     if (!how || !plan_now->go(p)) continue;
     if (how->back) {
       adoptions_.readopt(p);
+    } else if (plan_now->orders.fragments[p].prepare) {
+      adoptions_.prepare(p, *fragments_[p].pending, *how);
     } else {
       const ReadyImage image = *std::exchange(fragments_[p].pending, std::nullopt);
       adoptions_.adopt_as(p, image, *how);

@@ -22,11 +22,11 @@ std::vector<LearnerAction> Machine::handle(const LearnerEvent& event, TimePoint 
         if constexpr (std::is_same_v<E, Boundary>) boundaries_.on_boundary(e);
         if constexpr (std::is_same_v<E, IslandPlanned>) lead_.on_island_planned(e);
         if constexpr (std::is_same_v<E, Grow>) connections_.on_grow(e);
-        if constexpr (std::is_same_v<E, StagesDone>) boundaries_.on_stages_done();
+        if constexpr (std::is_same_v<E, StagesDone>) boundaries_.on_stages_done(e.late);
         if constexpr (std::is_same_v<E, Recheck>) boundaries_.on_recheck();
         if constexpr (std::is_same_v<E, CopiesDone>) staging_.on_copies_done();
         if constexpr (std::is_same_v<E, AdoptsDone>) adoptions_.on_adopts_done();
-        if constexpr (std::is_same_v<E, JoinAdopt>) adoptions_.adopt_ready();
+        if constexpr (std::is_same_v<E, JoinAdopt>) adoptions_.adopt_ready(/*at_once=*/true);
         if constexpr (std::is_same_v<E, FinishEvent>) leaving_.on_finish(e);
         if constexpr (std::is_same_v<E, CloseEvent>) leaving_.on_close(e);
       },

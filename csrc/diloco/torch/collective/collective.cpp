@@ -165,8 +165,7 @@ void CollectiveLearner::Impl::stage(FragmentId p) {
 }
 
 void CollectiveLearner::Impl::send(FragmentId p, Sent sent) {
-  sent.pending = options.on_device ? group.start_all_gather(sent.rows, sent.rows[static_cast<std::size_t>(group.rank())])
-                                   : group.start_exchange(sent.rows);
+  sent.pending = group.start_exchange(sent.rows);  // in place: NCCL would gather a list into a second copy
   bytes_out += plan.messages[p].bytes * static_cast<std::uint64_t>(group.size() - 1);
   accounts[p].sent = std::move(sent);
 }

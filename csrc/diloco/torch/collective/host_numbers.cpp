@@ -34,7 +34,7 @@ class HostNumbers final : public CollectiveNumbers {
  public:
   HostNumbers(const CollectivePlan& plan, std::vector<NamedParameter> parameters)
       : plan_(plan), threads_(plan.settings.staging_threads),
-        mover_(std::make_shared<TorchParameterStore>(std::move(parameters)), threads_.parallel()),
+        mover_(std::make_shared<TorchParameterStore>(std::move(parameters), plan.settings.device_buffer_bytes), threads_.parallel()),
         fragments_(plan.size()) {
     for (FragmentId p = 0; p < plan_.size(); ++p) {
       mover_.append_pieces(plan_.layout, message(p).contribution, &fragments_[p].contribution);

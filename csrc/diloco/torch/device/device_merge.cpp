@@ -49,8 +49,10 @@ class Scope {
  public:
   explicit Scope(const at::Device& device) : device_(device) {
     if (device.is_cpu()) return;
-    const c10::impl::VirtualGuardImpl guard(device.type());
-    stream_.emplace(guard.getStreamFromGlobalPool(device, false));
+    // The allocator caches blocks by stream, so a new stream for every merge would keep a working set each.
+    thread_local std::optional<c10::Stream> own;
+    if (!own || own->device() != device) own = c10::impl::VirtualGuardImpl(device.type()).getStreamFromGlobalPool(device, false);
+    stream_.emplace(*own);
   }
 
  private:

@@ -1,0 +1,169 @@
+#include "diloco/torch/device/torch_slabs.h"
+
+#include <ATen/core/grad_mode.h>
+#include <ATen/ops/add.h>
+#include <ATen/ops/empty.h>
+#include <c10/core/Event.h>
+#include <c10/core/InferenceMode.h>
+#include <c10/core/StreamGuard.h>
+#include <c10/core/impl/VirtualGuardImpl.h>
+
+#include <algorithm>
+#include <chrono>
+#include <string>
+#include <thread>
+#include <utility>
+#include <vector>
+
+#include "diloco/base/errors.h"
+#include "diloco/kernels/kernels.h"
+
+namespace diloco {
+namespace {
+
+constexpr std::uint64_t kSlabs = 32;
+
+// Calls body(part of the tensor, part of `flat` in the same shape) for views that cover the tensor's elements from `first` on, in
+// logical order, as many as `flat` has. Nothing is copied, whatever the strides.
+template <class Body>
+void each_view(const at::Tensor& tensor, std::int64_t first, const at::Tensor& flat, const Body& body) {
+  if (tensor.is_contiguous() || tensor.dim() == 1) return body(tensor.view({-1}).narrow(0, first, flat.numel()), flat);
+  const std::int64_t row = tensor.numel() / tensor.size(0);
+  for (std::int64_t done = 0; done < flat.numel();) {
+    const std::int64_t at = first + done, left = flat.numel() - done;
+    if (at % row == 0 && left >= row) {
+      const at::Tensor rows = tensor.narrow(0, at / row, left / row);
+      body(rows, flat.narrow(0, done, rows.numel()).view(rows.sizes()));
+      done += rows.numel();
+    } else {
+      const std::int64_t count = std::min(left, row - at % row);
+      each_view(tensor.select(0, at / row), at % row, flat.narrow(0, done, count), body);
+      done += count;
+    }
+  }
+}
+
+// Event::synchronize() would keep a core spinning for up to a whole step.
+void await(const c10::Event& event) {
+  while (!event.query()) std::this_thread::sleep_for(std::chrono::microseconds(100));
+}
+
+at::Tensor pinned_floats(std::int64_t count, const at::Device& device) {
+  const auto options = at::TensorOptions().dtype(at::kFloat);
+  try {
+    return at::empty({count}, options.pinned_memory(true));
+  } catch (const c10::Error& error) {
+    TORCH_WARN("diloco: ", 4 * count, " bytes of pinned host memory are not available, so copies to and from ", device,
+               " use ordinary memory and are slower. Give the job more memory, or lower device_buffer_bytes. ",
+               error.what_without_backtrace());
+    return at::empty({count}, options);
+  }
+}
+
+class TorchSlabs final : public DeviceSlabs {
+ public:
+  TorchSlabs(const at::Device& device, std::uint64_t elements, TensorOf tensor_of)
+      : device_(device),
+        streams_(device.type()),
+        downloads_(streams_.getStreamFromGlobalPool(device, false)),
+        uploads_(streams_.getStreamFromGlobalPool(device, false)),
+        elements_(elements),
+        tensor_of_(std::move(tensor_of)) {
+    const c10::InferenceMode off(false);
+    const c10::DeviceGuard on(device);
+    const auto each = static_cast<std::int64_t>(elements), all = static_cast<std::int64_t>(kSlabs) * each;
+    const at::Tensor there = at::empty({all}, at::TensorOptions().dtype(at::kFloat).device(device));
+    const at::Tensor here = pinned_floats(all, device);
+    for (std::int64_t at = 0; at < all; at += each) {
+      slabs_.push_back({there.narrow(0, at, each), here.narrow(0, at, each), c10::Event(device.type()), c10::Event(device.type())});
+      slabs_.back().used.record(streams_.getStream(device));  // queued work may still use the memory under its former owner
+    }
+  }
+  // The allocator knows nothing of the transfers, and would give the memory away under them.
+  ~TorchSlabs() override {
+    try {
+      for (const Slab& slab : slabs_) await(slab.transferred);
+    } catch (const std::exception& error) {
+      TORCH_WARN("diloco: ", device_, " failed during the last transfers: ", error.what());
+    }
+  }
+
+  std::string device_name() const override { return device_.str(); }
+  std::size_t count() const override { return slabs_.size(); }
+  std::uint64_t elements() const override { return elements_; }
+  float* host(std::size_t slab) override { return static_cast<float*>(slabs_[slab].host.data_ptr()); }
+
+  void gather(std::size_t slab, std::span<const Stretch> stretches) override {
+    use(slabs_[slab], stretches, [](const at::Tensor& parameter, const at::Tensor& values) { values.copy_(parameter); });
+  }
+  void apply(std::size_t slab, std::span<const Stretch> stretches, float keep) override {
+    use(slabs_[slab], stretches, [keep](at::Tensor parameter, const at::Tensor& values) {
+      if (keep == 0.0f)
+        parameter.copy_(values);  // also over values that are not finite
+      else
+        at::add_out(parameter, values, parameter, keep);
+    });
+  }
+  void download(std::size_t slab, std::uint64_t elements) override {
+    transfer(slabs_[slab], downloads_, slabs_[slab].device, slabs_[slab].host, elements);
+  }
+  void upload(std::size_t slab, std::uint64_t elements) override {
+    transfer(slabs_[slab], uploads_, slabs_[slab].host, slabs_[slab].device, elements);
+  }
+  void await_use(std::size_t slab) override { await(slabs_[slab].used); }
+  void await_transfer(std::size_t slab) override { await(slabs_[slab].transferred); }
+
+ private:
+  struct Slab {
+    at::Tensor device, host;
+    c10::Event used, transferred;
+  };
+
+  template <class Body>
+  void use(Slab& slab, std::span<const Stretch> stretches, const Body& body) {
+    const at::NoGradGuard no_grad;
+    const c10::DeviceGuard on(device_);
+    const c10::Stream training = streams_.getStream(device_);
+    slab.transferred.block(training);
+    slab.used.block(training);  // the user may have changed streams
+    for (const Stretch& stretch : stretches) {
+      const at::Tensor values = slab.device.narrow(0, static_cast<std::int64_t>(stretch.offset), static_cast<std::int64_t>(stretch.count));
+      each_view(tensor_of_(stretch.tensor).detach(), static_cast<std::int64_t>(stretch.first), values, body);
+    }
+    slab.used.record(training);
+  }
+
+  static void transfer(Slab& slab, const c10::Stream& stream, const at::Tensor& from, const at::Tensor& to, std::uint64_t elements) {
+    const c10::StreamGuard on(stream);
+    slab.used.block(stream);
+    const auto count = static_cast<std::int64_t>(elements);
+    to.narrow(0, 0, count).copy_(from.narrow(0, 0, count), /*non_blocking=*/true);
+    slab.transferred.record(stream);
+  }
+
+  const at::Device device_;
+  const c10::impl::VirtualGuardImpl streams_;
+  const c10::Stream downloads_, uploads_;
+  const std::uint64_t elements_;
+  const TensorOf tensor_of_;
+  std::vector<Slab> slabs_;
+};
+
+}  // namespace
+
+std::unique_ptr<DeviceSlabs> make_slabs(const at::Device& device, std::uint64_t bytes, std::uint64_t numel, TensorOf tensor_of) {
+  // Twice the model leaves room for slabs that a fragment fills only in part.
+  const std::uint64_t blocks = std::min(bytes / sizeof(float) / kSlabs / kernels::kBlock, 2 * numel / kSlabs / kernels::kBlock + 1);
+  try {
+    return std::make_unique<TorchSlabs>(device, std::max<std::uint64_t>(blocks, 1) * kernels::kBlock, std::move(tensor_of));
+  } catch (const c10::OutOfMemoryError&) {
+    throw ConfigError("device_buffer_bytes = " + std::to_string(bytes) + ": " + device.str() +
+                      " has not that much memory free. Lower the setting, or wrap the optimizer before the memory is taken");
+  } catch (const c10::Error& error) {
+    TORCH_WARN("diloco: ", device, " offers no streams and events, so every copy from it blocks the training. ",
+               error.what_without_backtrace());
+    return nullptr;
+  }
+}
+
+}  // namespace diloco

@@ -1,0 +1,200 @@
+"""One process of test_device.py, on the mock device or on a GPU. Its argument is the order, as JSON.
+
+Every step adds the same small integers to the weights, so all sums are exact. With an outer step of half the
+pseudo-gradient, the final weights are half of all steps' sum, whenever the rounds took place.
+"""
+
+import json
+import logging
+import os
+import sys
+import time
+
+import mock_device
+import torch
+from torch import distributed, nn
+
+import diloco
+
+PATIENCE_S = 120
+
+
+def say(event, **more):
+    print(json.dumps({"event": event, **more}), flush=True)
+
+
+class Counter(nn.Module):
+    def __init__(self, shapes):
+        super().__init__()
+        self.weights = nn.ParameterList(torch.zeros(shape) for shape in shapes)
+        self.increments = [increment_of(weight) for weight in self.weights]
+
+    def forward(self):
+        return -sum((weight * one.to(weight.device)).sum() for weight, one in zip(self.weights, self.increments, strict=True))
+
+
+def increment_of(tensor):
+    generator = torch.Generator("cpu").manual_seed(tensor.numel())
+    return torch.randint(-1, 2, tensor.shape, generator=generator, device="cpu").to(tensor.dtype)
+
+
+def odd_tensors(device):
+    """One of every kind that a fragment may hold."""
+    return {
+        "embed.weight": torch.zeros(1201, 250).to(device),  # split into rows
+        "transposed": torch.zeros(130, 301).to(device).t(),
+        "channels_last": torch.zeros(33, 17, 5, 7).to(device).permute(0, 3, 1, 2),
+        "half": torch.zeros(77, 129, dtype=torch.bfloat16).to(device),
+        "double": torch.zeros(301, dtype=torch.float64).to(device),
+        "scalar": torch.zeros(()).to(device),
+        "on_host": torch.zeros(50, 31),
+        **{f"layer{index}": torch.zeros(200, 201 + index).to(device) for index in range(4)},
+    }
+
+
+def wrong_elements(tensors, steps):
+    whole = [tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor for tensor in tensors]
+    return sum(int((one.detach().cpu() != increment_of(one) * steps / 2).sum()) for one in whole)
+
+
+class Waits:
+    """Counts the waits inside step boundaries. Between two of them the device and the worker have all the time they need."""
+
+    def __init__(self, learner, device):
+        self.learner, self.mock, self.of_steps = learner, device == "mock", []
+
+    def count(self):
+        return self.learner.stats()["device_waits"] + (torch.ops.mock.waits() if self.mock else 0)
+
+    def during(self, boundary):
+        before = self.count()
+        boundary()
+        self.of_steps.append(self.count() - before)
+        torch.accelerator.current_stream().synchronize()
+        deadline = time.monotonic() + PATIENCE_S
+        time.sleep(0.005)
+        while self.learner.stats()["device_backlog"] > 0:
+            assert time.monotonic() < deadline
+            time.sleep(0.001)
+
+
+def peaks(device):
+    """Bytes on the device and pinned bytes since the last call."""
+    if device == "mock":
+        return torch.ops.mock.take_device_peak(), torch.ops.mock.take_pinned_peak()
+    peak = torch.cuda.max_memory_allocated(), torch.cuda.host_memory_stats().get("allocated_bytes.peak", 0)
+    torch.cuda.reset_peak_memory_stats()
+    return peak
+
+
+def single(device, syncer, steps, paced=True, ignored_stream=None, **options):
+    tensors = {name: tensor.requires_grad_() for name, tensor in odd_tensors(device).items()}
+    increments = [increment_of(tensor).to(tensor.device) for tensor in tensors.values()]
+    learner = diloco.Learner(tensors, syncer, learner_id="a", **options)
+    if ignored_stream is not None:
+        torch.ops.mock.ignore_waits(ignored_stream)
+    peaks(device)
+    own, waits = peaks(device)[0] - learner.stats()["device_buffer_bytes"], Waits(learner, device)
+    with torch.no_grad():
+        for _ in range(steps):
+            for tensor, increment in zip(tensors.values(), increments, strict=True):
+                tensor.add_(increment)
+            waits.during(learner.step) if paced else learner.step()
+    adoptions = learner.stats()["adoptions"]
+    learner.close(20, finish=True)
+    on_device, pinned = peaks(device)
+    say("done", wrong=wrong_elements(tensors.values(), steps), waits=waits.of_steps, adoptions=adoptions,
+        extra=on_device - own, pinned=pinned, ring=learner.stats()["device_buffer_bytes"])  # fmt: skip
+
+
+def island(device, syncer, steps, kind):
+    model = Counter([(301, 250), (200, 201), (7, 3), (200, 203), (1,), (199, 204)]).to(device)
+    model.increments = [one.to(device) for one in model.increments]
+    if kind == "ddp":
+        model = nn.parallel.DistributedDataParallel(model)
+    else:
+        from torch.distributed.device_mesh import DeviceMesh
+        from torch.distributed.fsdp import fully_shard
+
+        fully_shard(model, mesh=DeviceMesh.from_group(distributed.group.WORLD, device))
+    torch.set_default_device(device)
+    inner = torch.optim.SGD(model.parameters(), lr=1.0)
+    with diloco.Learner(model, syncer, learner_id=kind) as learner:
+        waits = Waits(learner, device)
+        for _ in range(steps):
+            inner.zero_grad()
+            model().backward()
+            inner.step()
+            waits.during(learner.step)
+        adoptions = learner.stats()["adoptions"]
+        learner.close(60, finish=True)
+    say("done", wrong=wrong_elements(model.parameters(), steps), waits=waits.of_steps, adoptions=adoptions)
+
+
+def collective(device, settings, fail_kernels=False):
+    """The same run through host memory and on the device."""
+    if fail_kernels and distributed.get_rank() == 1:
+        torch.ops.mock.fail_kernels()
+    weights = {}
+    for place in ("cpu", device):
+        torch.manual_seed(distributed.get_rank())
+        tensors = {f"w{rows}": torch.randn(rows, 67).to(place).requires_grad_() for rows in (90, 5, 130, 64)}
+        steps = [[torch.randn_like(one, device="cpu").to(place) for one in tensors.values()] for _ in range(13)]
+        group = distributed.new_group(backend="gloo") if place == "cpu" else None
+        with diloco.CollectiveLearner(tensors, group=group, **settings) as learner, torch.no_grad():
+            for changes in steps:
+                for tensor, change in zip(tensors.values(), changes, strict=True):
+                    tensor.add_(change)
+                learner.step(8)
+            weights[place], merges = [one.cpu() for one in tensors.values()], learner.stats()["merges"]
+    launches = torch.ops.mock.launches() if device == "mock" else None
+    say("done", equal=all(map(torch.equal, *weights.values())), merges=merges, launches=launches)
+
+
+def stall(device, syncer, steps, scale):
+    """A model of 1 B parameters and steps of 1 s in modelled time, on 1/`scale` of the bytes."""
+    torch.ops.mock.scale(scale)
+    tensors = {f"w{index}": torch.zeros(10**9 // scale // 48).to(device).requires_grad_() for index in range(48)}
+    with diloco.Learner(tensors, syncer, learner_id="a", device_buffer_bytes=(512 << 20) // scale) as learner:
+        waits, began, before = Waits(learner, device), torch.ops.mock.stream_time(), learner.stats()["adoptions"]
+        for _ in range(steps):
+            torch.ops.mock.work(1.0)
+            waits.during(learner.step)
+        share, adoptions = (torch.ops.mock.stream_time() - began) / steps - 1, learner.stats()["adoptions"] - before
+    say("done", share=share, adoptions=adoptions, waits=waits.of_steps)
+
+
+def captured(device, syncer):
+    capturing = []
+    torch.get_device_module(device).is_current_stream_capturing = lambda: bool(capturing)
+    with diloco.Learner({"w": torch.zeros(8).to(device).requires_grad_()}, syncer, learner_id="a") as learner:
+        capturing.append(True)
+        try:
+            learner.step()
+        except RuntimeError as error:
+            say("done", text=str(error), steps=learner.stats()["steps"])
+
+
+class Say(logging.Handler):
+    def emit(self, record):
+        say("log", level=record.levelname, text=record.getMessage())
+
+
+def main(program, device, rank, ranks, store, arguments):
+    torch.set_num_threads(1)
+    logging.getLogger("diloco").addHandler(Say())
+    logging.getLogger("diloco").setLevel(logging.INFO)
+    mock_device.install() if device == "mock" else torch.cuda.set_device(rank)
+    if ranks > 1:
+        backend = "gloo" if device == "mock" else "nccl"
+        distributed.init_process_group(backend, init_method=f"file://{store}", rank=rank, world_size=ranks)
+        if device == "mock":
+            mock_device.attach_collectives()
+    globals()[program](device, **arguments)
+    if ranks > 1:
+        distributed.barrier(distributed.new_group(backend="gloo"))
+    os._exit(0)  # the streams of the mock device never end
+
+
+if __name__ == "__main__":
+    main(**json.loads(sys.argv[1]))
