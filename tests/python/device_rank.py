@@ -30,7 +30,9 @@ class Counter(nn.Module):
         self.increments = [increment_of(weight) for weight in self.weights]
 
     def forward(self):
-        return -sum((weight * one.to(weight.device)).sum() for weight, one in zip(self.weights, self.increments, strict=True))
+        return -sum(
+            (weight * one.to(weight.device)).sum() for weight, one in zip(self.weights, self.increments, strict=True)
+        )
 
 
 def increment_of(tensor):

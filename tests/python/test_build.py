@@ -249,6 +249,8 @@ def test_nothing_in_the_package_runs_what_it_reads() -> None:
                 continue
             name = ast.unparse(node.func)
             stands_in_for_python = path.name == "fork_parent.py"  # it runs the program of its own command line
-            assert (name not in ("eval", "exec") or stands_in_for_python) and name.rsplit(".", 1)[-1] not in methods, where
+            assert (name not in ("eval", "exec") or stands_in_for_python) and name.rsplit(".", 1)[-1] not in methods, (
+                where
+            )
             if name == "torch.load":
                 assert "weights_only=True" in ast.unparse(node), where

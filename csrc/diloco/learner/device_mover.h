@@ -53,12 +53,12 @@ class DeviceMover {
   std::optional<AdoptFragment> adopt_prepared(const AdoptFragment& action, std::size_t items);
   void adopt_now(const AdoptFragment& action, const std::vector<Item>& items);
 
-  Seconds step_wait_s() const { return step_wait_s_; }     // waited for what the training itself had queued on the device
+  Seconds step_wait_s() const { return step_wait_s_; }          // waited for what the training itself had queued on the device
   std::uint64_t wanted_bytes() const { return wanted_bytes_; }  // the ring that the largest boundary would have needed, if larger
 
   // ---- any thread ----
 
-  void settle_anchors();  // with the anchor mutex: advances the anchors that the worker has not come to
+  void settle_anchors();                          // with the anchor mutex: advances the anchors that the worker has not come to
   std::uint64_t waits() const { return waits_; }  // of the training thread, for the device or the worker
   std::uint64_t backlog() const { return worker_.backlog(); }
   std::string device_name() const { return slabs_.device_name(); }

@@ -26,7 +26,7 @@ class DeviceSlabs {
   virtual float* host(std::size_t slab) = 0;
 
   // The training thread queues these on its stream, and waits for nothing.
-  virtual void gather(std::size_t slab, std::span<const Stretch> stretches) = 0;            // slab <- parameters
+  virtual void gather(std::size_t slab, std::span<const Stretch> stretches) = 0;             // slab <- parameters
   virtual void apply(std::size_t slab, std::span<const Stretch> stretches, float keep) = 0;  // parameters <- keep * parameters + slab
 
   // Any thread queues these, each on a stream of its own. They move the first `elements` of the slab.

@@ -32,9 +32,9 @@ using Pieces = std::span<const Piece>;
 // One payload for stage() to write.
 struct StageInto {
   Pieces pieces;
-  std::span<std::byte> out;        // as long as the payload, whose padding is zero
-  Loss loss = {};                  // of the fragment, dense
-  StagedImage* image = nullptr;    // if given: gets checksums of chunks of `chunk_bytes`, and whether all is finite
+  std::span<std::byte> out;      // as long as the payload, whose padding is zero
+  Loss loss = {};                // of the fragment, dense
+  StagedImage* image = nullptr;  // if given: gets checksums of chunks of `chunk_bytes`, and whether all is finite
   std::uint64_t chunk_bytes = 0;
 };
 

@@ -72,7 +72,8 @@ struct Side {
     Plan plan = make_plan(store->layout(), Fragmenter::kBalanced, 1);
     plan.fragments[0].rows = {{0, {11, 261}}};  // the other rows are never to be touched
     const PayloadLayout sent = payload_layout(store->layout(), plan, 0, PayloadKind::kContribution, settings);
-    image_layout = payload_layout(store->layout(), plan, 0, settings.sends_changes() ? PayloadKind::kChange : PayloadKind::kImage, settings);
+    image_layout =
+        payload_layout(store->layout(), plan, 0, settings.sends_changes() ? PayloadKind::kChange : PayloadKind::kImage, settings);
     mover.append_pieces(store->layout(), sent, &contribution);
     mover.append_pieces(store->layout(), image_layout, &image);
     staged.bytes = Buffer::make(sent.bytes);

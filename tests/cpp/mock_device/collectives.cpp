@@ -48,7 +48,8 @@ class StreamBackend final : public c10d::Backend {
   const std::string getBackendName() const override { return "mock"; }
 
   WorkPtr broadcast(Tensors& tensors, const c10d::BroadcastOptions& options) override {
-    return queue(tensors, [this, options, values = Tensors{on_host(tensors.at(0))}]() mutable { gloo_->broadcast(values, options)->wait(); });
+    return queue(tensors,
+                 [this, options, values = Tensors{on_host(tensors.at(0))}]() mutable { gloo_->broadcast(values, options)->wait(); });
   }
   WorkPtr allreduce(Tensors& tensors, const c10d::AllreduceOptions& options) override {
     return queue(tensors, [this, op = options.reduceOp, values = on_host(tensors.at(0))] { reduce(values, op); });

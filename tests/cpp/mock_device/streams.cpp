@@ -84,7 +84,9 @@ int next_pool_stream() {
   return 1 + taken++ % (kStreams - 2);
 }
 
-void enqueue(int stream, double duration_s, std::function<void()> work) { stream_of(stream).enqueue(host_time_s, duration_s, std::move(work)); }
+void enqueue(int stream, double duration_s, std::function<void()> work) {
+  stream_of(stream).enqueue(host_time_s, duration_s, std::move(work));
+}
 
 Point end_of(int stream) { return stream_of(stream).end(stream); }
 

@@ -19,7 +19,7 @@ struct Point {
   double time_s = 0.0;
 };
 
-int& current_stream();  // of the calling thread
+int& current_stream();   // of the calling thread
 int next_pool_stream();  // neither the first, which is the default, nor the last, which is for collectives
 
 void enqueue(int stream, double duration_s, std::function<void()> work);

@@ -44,7 +44,7 @@ struct LearnerFragment {
   // orders() and the plan that contains them.
   std::optional<ReadyImage> pending;
   std::optional<AdoptPlan> ordered;
-  std::uint64_t staged_step = 0;  // step at which staging was last ordered
+  std::uint64_t staged_step = 0;               // step at which staging was last ordered
   std::optional<std::uint64_t> prepared_step;  // at which its next adoption was announced
   bool armed = false;
   bool adopting = false;

@@ -9,8 +9,7 @@
 namespace diloco::on_device {
 
 template <class OnItsStream>
-void fragment_diff(at::TensorList params, at::TensorList anchors, at::Tensor& out, at::IntArrayRef byte_offsets,
-                   at::IntArrayRef codecs) {
+void fragment_diff(at::TensorList params, at::TensorList anchors, at::Tensor& out, at::IntArrayRef byte_offsets, at::IntArrayRef codecs) {
   OnItsStream launcher(out);
   device_ops::fragment_diff(launcher, params, anchors, out, byte_offsets, codecs);
 }
@@ -38,22 +37,21 @@ void fragment_decode(const at::Tensor& payload, at::Tensor& dense, at::IntArrayR
 }
 
 template <class OnItsStream>
-at::Tensor fragment_norms(const at::Tensor& payload, at::IntArrayRef byte_offsets, at::IntArrayRef numels,
-                            at::IntArrayRef codecs) {
+at::Tensor fragment_norms(const at::Tensor& payload, at::IntArrayRef byte_offsets, at::IntArrayRef numels, at::IntArrayRef codecs) {
   OnItsStream launcher(payload);
   return device_ops::fragment_norms(launcher, payload, byte_offsets, numels, codecs);
 }
 
 template <class OnItsStream>
-void mean_merge(at::TensorList payloads, const at::Tensor& weights, at::Tensor& out, at::IntArrayRef byte_offsets,
-                at::IntArrayRef numels, at::IntArrayRef codecs) {
+void mean_merge(at::TensorList payloads, const at::Tensor& weights, at::Tensor& out, at::IntArrayRef byte_offsets, at::IntArrayRef numels,
+                at::IntArrayRef codecs) {
   OnItsStream launcher(out);
   device_ops::mean_merge(launcher, payloads, weights, out, byte_offsets, numels, codecs);
 }
 
 template <class OnItsStream>
-void rda_merge(at::TensorList payloads, const at::Tensor& weights, at::Tensor& out, at::IntArrayRef byte_offsets,
-               at::IntArrayRef numels, at::IntArrayRef codecs, const c10::List<bool>& rda, bool gram) {
+void rda_merge(at::TensorList payloads, const at::Tensor& weights, at::Tensor& out, at::IntArrayRef byte_offsets, at::IntArrayRef numels,
+               at::IntArrayRef codecs, const c10::List<bool>& rda, bool gram) {
   OnItsStream launcher(out);
   device_ops::rda_merge(launcher, payloads, weights, out, byte_offsets, numels, codecs, rda, gram);
 }
