@@ -23,8 +23,8 @@ HEADING_OF_SETTINGS = "Settings of the run"
 
 SETTINGS_INTRO = """\
 Settings live on the syncer and reach every learner when it joins. A learner may name some of its own; they must equal
-the syncer's, or it is refused with both values. `staging_bytes`, `staging_threads` and `device_buffer_bytes` are the exceptions: they are the
-learner's own.
+the syncer's, or it is refused with both values. `staging_bytes`, `staging_threads` and `device_buffer_bytes`
+are the exceptions: they are the learner's own.
 
 | where | form |
 |---|---|

@@ -81,10 +81,8 @@ def test_two_ranks_over_nccl(run: str, pair: Pair) -> None:
 @needs_nccl
 @needs_two_gpus
 @pytest.mark.skipif(KERNELS, reason="this build of diloco has CUDA kernels")
-def test_nccl_without_kernels_is_refused_in_one_sentence(pair: Pair) -> None:
-    refused = pair("refused", "nccl", ("cuda:0", "cuda:1"), RUNS["diloco"])
-    for one in refused:
-        assert "has no kernel of diloco::fragment_diff" in one["text"] and "a gloo group" in one["text"]
+def test_nccl_without_kernels_goes_through_host_memory(pair: Pair) -> None:
+    assert_as_on_the_cpu(pair, pair("done", "nccl", ("cuda:0", "cuda:1"), RUNS["diloco"]), RUNS["diloco"])
 
 
 @needs_a_gpu

@@ -60,7 +60,7 @@ def wrong_elements(tensors, steps):
 
 
 class Waits:
-    """Counts the waits inside step boundaries. Between two of them the device and the worker have all the time they need."""
+    """Counts the waits inside step boundaries. Between two, the device and the worker get the time they need."""
 
     def __init__(self, learner, device):
         self.learner, self.mock, self.of_steps = learner, device == "mock", []

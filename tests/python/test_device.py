@@ -1,4 +1,4 @@
-"""The production path for parameters on an accelerator: on the mock device everywhere, and on GPUs where there are some."""
+"""The production path for parameters on an accelerator: on the mock device, and on GPUs where there are some."""
 
 import json
 import os

@@ -9,52 +9,14 @@
 #include <vector>
 
 #include "diloco/learner/mover.h"
-#include "learner/array_store.h"
+#include "learner/ring_store.h"
 
 namespace diloco::device_mover_test {
 namespace {
 
-// All tensors but the last are on a device that does everything at once.
-class RingStore final : public testing::ArrayStore, DeviceSlabs {
- public:
-  explicit RingStore(std::size_t slabs)
-      : ArrayStore({{"a", {300, 90}}, {"b", {130, 3}}, {"c", {17}}, {"d", {0, 4}}, {"host", {50}}}),
-        there_(slabs, std::vector<float>(elements())),
-        here_(there_) {}
+using testing::RingStore;
 
-  DeviceSlabs* slabs() override { return there_.empty() ? nullptr : this; }
-  bool on_device(std::uint32_t tensor) override { return !there_.empty() && tensor + 1 < values.size(); }
-  float* dense(std::uint32_t tensor) override { return on_device(tensor) ? nullptr : values[tensor].data(); }
-
-  bool lost = false;
-
- private:
-  std::string device_name() const override { return "arrays"; }
-  std::size_t count() const override { return there_.size(); }
-  std::uint64_t elements() const override { return 2 * kernels::kBlock; }
-  float* host(std::size_t slab) override { return here_[slab].data(); }
-  void gather(std::size_t slab, std::span<const Stretch> stretches) override {
-    for (const Stretch& one : stretches) std::copy_n(&values[one.tensor][one.first], one.count, &there_[slab][one.offset]);
-  }
-  void apply(std::size_t slab, std::span<const Stretch> stretches, float keep) override {
-    for (const Stretch& one : stretches) {
-      for (std::uint64_t i = 0; i < one.count; ++i) {
-        float& value = values[one.tensor][one.first + i];
-        value = there_[slab][one.offset + i] + (keep == 0.0f ? 0.0f : keep * value);
-      }
-    }
-  }
-  void download(std::size_t slab, std::uint64_t count) override {
-    if (lost) throw std::runtime_error("the device is lost");
-    std::copy_n(there_[slab].begin(), count, here_[slab].begin());
-  }
-  void upload(std::size_t slab, std::uint64_t count) override { std::copy_n(here_[slab].begin(), count, there_[slab].begin()); }
-  void await_use(std::size_t) override {}
-  void await_transfer(std::size_t) override {}
-
-  std::vector<std::vector<float>> there_, here_;
-};
-
+const std::vector<testing::NamedShape> kShapes{{"a", {300, 90}}, {"b", {130, 3}}, {"c", {17}}, {"d", {0, 4}}, {"host", {50}}};
 constexpr std::size_t kNoRing = 0, kSmallRing = 2, kLargeRing = 8;
 
 struct Side {
@@ -65,7 +27,7 @@ struct Side {
   Mover mover{store};
   std::mt19937 random{3};
 
-  Side(std::size_t slabs, WireDtype up, WireDtype down = WireDtype::kF32) : store(std::make_shared<RingStore>(slabs)) {
+  Side(std::size_t slabs, WireDtype up, WireDtype down = WireDtype::kF32) : store(std::make_shared<RingStore>(kShapes, slabs)) {
     Settings settings;
     settings.wire_dtype = up;
     settings.downlink_dtype = down;
