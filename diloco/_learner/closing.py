@@ -83,7 +83,9 @@ class Closing:
                     context.syncer,
                     stats["steps"],
                 )
-            if context.island is None or context.rank == 0:
+            if finish and tail == 0 and (context.island is None or context.rank == 0):
+                logger.info("[%s] closed; no work is left to merge", context.learner_id)
+            elif context.island is None or context.rank == 0:
                 fate = "were not merged yet; what was delivered will be" if finish else "are not merged"
                 logger.info(
                     "[%s] closed; the last %d tokens (summed over fragments) %s", context.learner_id, tail, fate

@@ -60,11 +60,15 @@ class Copies:
         if self.given is None and all(parameter.real.element_size() > 2 for parameter in self._parameters):
             self.places = {}
             return
+        candidates = self._candidates()
+        if self.given is None and not any(any(self._held(place, wider=True)) for place in candidates.values()):
+            self.places, self._undecided = {}, False
+            return  # without waiting for the sample, which a device may still be taking
         values = sample.by_parameter()
         if not all(one.isfinite().all() for one in values.values()):
             return  # after a NaN every moment equals its parameter
         self.places, self._undecided = {}, False
-        for name, place in self._candidates().items():
+        for name, place in candidates.items():
             windows = self._matching(place, values, wider=name != _GIVEN)
             finer = any(not torch.equal(own.float(), values[index]) for index, own in (windows or {}).items())
             if name == _GIVEN:

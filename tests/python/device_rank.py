@@ -55,8 +55,14 @@ def odd_tensors(device):
 
 
 def wrong_elements(tensors, steps):
-    whole = [tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor for tensor in tensors]
-    return sum(int((one.detach().cpu() != increment_of(one) * steps / 2).sum()) for one in whole)
+    wrong = 0
+    for tensor in tensors:
+        expected = increment_of(tensor) * steps / 2
+        if hasattr(tensor, "to_local"):  # FSDP2 gives each rank a chunk of the rows, or none
+            chunks = (*expected.chunk(distributed.get_world_size()), expected[:0])
+            tensor, expected = tensor.to_local(), chunks[distributed.get_rank()]
+        wrong += int((tensor.detach().cpu() != expected).sum())
+    return wrong
 
 
 class Waits:

@@ -49,4 +49,6 @@ def install():
 
 def attach_collectives():
     """Lets the default group, which is Gloo's, move tensors of the device as NCCL would."""
-    torch.ops.mock.attach(distributed.group.WORLD.boxed(), distributed.new_group(backend="gloo").boxed())
+    world, name = distributed.group.WORLD, distributed.group.WORLD.group_name
+    torch.ops.mock.attach(world.boxed(), distributed.new_group(backend="gloo").boxed())
+    world._set_group_name(name)  # on the new backend, too

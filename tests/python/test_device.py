@@ -93,13 +93,13 @@ def test_collective_mode_runs_the_kernels_and_gives_the_bits_of_the_host(device,
     settings = {"sync_every": 4, "num_fragments": 2, "overlap_steps": 1}
     for report in job("collective", device, ranks=2, settings=settings):
         assert report["equal"] and report["merges"] >= 5
-        assert "on the device" in report["log"] and report["launches"] != 0
+        assert "merging on the device" in report["log"] and report["launches"] != 0
 
 
 def test_kernels_that_fail_on_one_rank_send_all_ranks_through_host_memory(job):
     reports = job("collective", ranks=2, settings={"sync_every": 4, "num_fragments": 2}, fail_kernels=True)
     for report in reports:
-        assert report["equal"] and "on the device" not in report["log"]
+        assert report["equal"] and "merging on the device" not in report["log"]
         assert "rank 1: no kernel image" in report["log"]
 
 

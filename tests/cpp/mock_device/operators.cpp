@@ -1,6 +1,7 @@
 // The operators of torch on the mock device. Those that write into tensors they are given are queued on the current stream, and run
 // there by their CPU bodies. Most others come down to these. The rest go through the host, and wait.
 #include <ATen/EmptyTensor.h>
+#include <ATen/core/LegacyTypeDispatch.h>
 #include <ATen/core/grad_mode.h>
 #include <ATen/native/CPUFallback.h>
 #include <ATen/ops/_reshape_alias_native.h>

@@ -1,4 +1,5 @@
 // Peers that say what no learner says, told to the bare core.
+#include "diloco/core/credit.h"
 #include "resident.h"
 #include "sim/bare_syncer.h"
 
