@@ -8,13 +8,23 @@ import subprocess
 import sys
 from pathlib import Path
 
-# Asked before anything else, so that a build without torch ends with this sentence and not with CMake's.
-COMMANDS_THAT_BUILD = {"dist_info", "bdist_wheel", "editable_wheel", "build_ext"}
-if COMMANDS_THAT_BUILD & set(sys.argv) and importlib.util.find_spec("torch") is None:
-    sys.exit(
-        "diloco is compiled against the torch you already have: install torch 2.11 or newer, setuptools and wheel "
-        "in this environment, then add --no-build-isolation to the pip command."
-    )
+
+def environment_with_torch() -> dict[str, str]:
+    builds = {"dist_info", "bdist_wheel", "editable_wheel", "build_ext"} & set(sys.argv)
+    if not builds or importlib.util.find_spec("torch") is not None:
+        return dict(os.environ)
+    # pip hides the target environment from an isolated build through these variables. A child without them sees it.
+    outside = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "PYTHONNOUSERSITE")}
+    look = "import importlib.util, sys; sys.exit(importlib.util.find_spec('torch') is None)"
+    if subprocess.run([sys.executable, "-P", "-c", look], env=outside, check=False).returncode != 0:
+        sys.exit(
+            f"diloco is compiled against the torch you already have, and {sys.executable} has none: install torch 2.11 "
+            "or newer first. With uv: `uv pip install torch setuptools`, then `uv pip install --no-build-isolation .`"
+        )
+    return outside
+
+
+ENVIRONMENT = environment_with_torch()  # first, so that a build without torch ends with that sentence, not with CMake's
 
 from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
@@ -40,9 +50,9 @@ class CMakeBuild(build_ext):
     @staticmethod
     def _call(command: list[str]) -> None:
         try:
-            subprocess.run(command, check=True)
+            subprocess.run(command, env=ENVIRONMENT, check=True)
         except FileNotFoundError:
-            sys.exit("diloco needs cmake 3.25 or newer and a C++20 compiler; `make setup` names the system packages.")
+            sys.exit("diloco needs cmake 3.25 or newer: `apt-get install cmake g++`, or conda with environment.yml.")
         except subprocess.CalledProcessError as error:
             sys.exit(f"diloco was not built: `{shlex.join(command)}` ended with status {error.returncode}.")
 

@@ -9,6 +9,7 @@ import re
 import shutil
 import subprocess
 import sys
+import venv
 from pathlib import Path
 
 import pytest
@@ -164,13 +165,14 @@ def test_types_are_shipped() -> None:
 
 
 def test_build_without_torch_stops_with_one_sentence(tmp_path: Path) -> None:
-    # As under build isolation: setuptools can be imported, torch cannot.
+    # As under build isolation in an environment without torch: only setuptools can be imported.
+    venv.create(tmp_path / "empty")
     for name in ("setuptools", "_distutils_hack"):
         spec = importlib.util.find_spec(name)
         assert spec and spec.origin
         (tmp_path / name).symlink_to(Path(spec.origin).parent)
     result = subprocess.run(
-        [sys.executable, "-S", "setup.py", "dist_info", "--output-dir", str(tmp_path)],
+        [tmp_path / "empty/bin/python", "setup.py", "dist_info", "--output-dir", str(tmp_path)],
         cwd=ROOT,
         env={"PYTHONPATH": str(tmp_path), "PATH": os.environ["PATH"]},
         capture_output=True,
@@ -195,6 +197,16 @@ def test_cuda_without_nvcc_stops_with_one_sentence(tmp_path: Path) -> None:
     assert (
         "DILOCO_USE_CUDA=ON needs nvcc of CUDA 12.8 or newer, and none is on PATH, in CUDACXX or in CUDA_HOME" in said
     )
+
+
+def test_missing_libraries_are_named_with_the_apt_and_the_conda_line(tmp_path: Path) -> None:
+    hidden = ["-DCMAKE_DISABLE_FIND_PACKAGE_fmt=ON", "-DZMQ_LIBRARY=OFF"]
+    command = ["cmake", "-S", ROOT, "-B", tmp_path, "-DDILOCO_BUILD_PYTHON=OFF", *hidden]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert done.returncode != 0 and done.stderr.count("CMake Error") == 1
+    assert "not found: fmt, ZeroMQ." in " ".join(done.stderr.split())
+    assert "apt-get install libfmt-dev libzmq3-dev\n" in done.stderr
+    assert "conda install -c conda-forge fmt zeromq\n" in done.stderr
 
 
 def test_setup_py_stays_thin() -> None:

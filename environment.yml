@@ -1,0 +1,21 @@
+# The compiler and the libraries that diloco is built with, for machines where you have no root:
+#
+#   conda env create -f environment.yml && conda activate diloco
+#   pip install torch && pip install .
+name: diloco
+channels:
+  - conda-forge
+  - nodefaults
+dependencies:
+  - python=3.11
+  - pip
+  - cxx-compiler
+  - gxx=15
+  - cmake>=3.25
+  - ninja
+  - cli11=2
+  - fmt=12
+  - nlohmann_json=3
+  - tomlplusplus=3
+  - xxhash=0.8
+  - zeromq=4.3
