@@ -1,4 +1,4 @@
-# torch as two imported targets. Not find_package(Torch): that one refuses a CUDA wheel on a machine without the
+# torch as imported targets. Not find_package(Torch): that one refuses a CUDA wheel on a machine without the
 # toolkit even for a CPU-only build, and adds flags nobody here needs.
 find_package(Python3 3.11 REQUIRED COMPONENTS Interpreter Development.Module)
 execute_process(
@@ -15,12 +15,23 @@ if(torch_version VERSION_LESS 2.11)
 endif()
 message(STATUS "torch ${torch_version} in ${TORCH_ROOT}")
 
+# The headers are reached through a link in the build directory, so that ccache finds its entries for the same torch in any
+# environment. The link's name has the version, so that another version is compiled again.
+string(MAKE_C_IDENTIFIER "v${torch_version}" torch_folder)
+set(torch_link ${PROJECT_BINARY_DIR}/${torch_folder}/torch)
+file(MAKE_DIRECTORY ${PROJECT_BINARY_DIR}/${torch_folder})
+file(CREATE_LINK ${TORCH_ROOT} ${torch_link} SYMBOLIC RESULT link_result)
+if(NOT link_result EQUAL 0)
+  set(torch_link ${TORCH_ROOT})
+endif()
+
 # The include directory comes first on the command line, so torch's own copy of pybind11 is the one found: another
 # pybind11 compiles too, and then refuses a ProcessGroup argument at call time.
+add_library(torch_headers INTERFACE IMPORTED)
+target_include_directories(torch_headers SYSTEM INTERFACE ${torch_link}/include ${torch_link}/include/torch/csrc/api/include)
+
 add_library(torch INTERFACE IMPORTED)
-target_include_directories(torch SYSTEM INTERFACE
-  ${TORCH_ROOT}/include ${TORCH_ROOT}/include/torch/csrc/api/include)
-target_link_libraries(torch INTERFACE ${TORCH_ROOT}/lib/libtorch_cpu.so ${TORCH_ROOT}/lib/libc10.so)
+target_link_libraries(torch INTERFACE torch_headers ${TORCH_ROOT}/lib/libtorch_cpu.so ${TORCH_ROOT}/lib/libc10.so)
 
 add_library(torch_python INTERFACE IMPORTED)
 target_link_libraries(torch_python INTERFACE torch ${TORCH_ROOT}/lib/libtorch_python.so)

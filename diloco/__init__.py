@@ -5,20 +5,31 @@ Use in training code::
     opt = diloco.DiLoCoOptimizer(optimizer, model, syncer="127.0.0.1:29400")
 """
 
-from diloco import console, data, integrations, logs, metrics
-from diloco._native import __version__
-from diloco.collective import CollectiveDiLoCoOptimizer, CollectiveLearner
+import sys
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+from diloco._light import __version__
 from diloco.ctl import ctl
-from diloco.explain import Explanation, explain
-from diloco.learner import Drained, Learner, StepResult
-from diloco.optimizer import DiLoCoOptimizer
-from diloco.parameters import shard_seed
-from diloco.recovery.snapshot import snapshot
-from diloco.recovery.state import Recovery
-from diloco.schedule import ProgressLR
-from diloco.sigterm import leave_on_sigterm
 from diloco.status import status
-from diloco.syncer import Syncer
+
+# Most verbs of the command need no torch, which takes seconds to import. While `python -m diloco` imports this package,
+# sys.argv[0] is "-m" and stands in the place of the module's name.
+_IN_THE_COMMAND = "diloco_commands" in sys.modules or (
+    sys.argv[:1] == ["-m"] and sys.orig_argv[-len(sys.argv) :][:1] in (["diloco"], ["-mdiloco"])
+)
+
+if TYPE_CHECKING or not _IN_THE_COMMAND:
+    from diloco._training import *
+else:
+
+    def __getattr__(name: str) -> object:
+        if name not in __all__:
+            raise AttributeError(f"module 'diloco' has no attribute {name!r}")
+        training = import_module("diloco._training")
+        globals().update({one: getattr(training, one) for one in training.__all__})
+        return globals()[name]
+
 
 __all__ = [
     "CollectiveDiLoCoOptimizer",

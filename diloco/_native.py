@@ -9,7 +9,7 @@ try:
 except ImportError as error:
     raise ImportError(
         f"the native part of diloco (diloco._C) could not be loaded: {error}. It has to be built for this Python and "
-        f"this torch ({torch.__version__}): run `pip install --no-build-isolation .` in the checkout, and start Python "
+        f"this torch ({torch.__version__}): run `pip install .` in the checkout, and start Python "
         "from another folder unless the installation is editable."
     ) from error
 
@@ -23,7 +23,7 @@ def _minor(version: str) -> str:
 if _minor(_C.TORCH_VERSION) != _minor(torch.__version__):
     raise ImportError(
         f"diloco was built for torch {_C.TORCH_VERSION} and this is torch {torch.__version__}; "
-        "rebuild it with `pip install --no-build-isolation --force-reinstall .`"
+        "rebuild it with `pip install --force-reinstall --no-deps --no-cache-dir .`"
     )
 
 __version__: str = _C.__version__

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from diloco._interruptible import result_of, started
-from diloco._native import _C
+from diloco._light import light
 
 Status = dict[str, Any]
 _STATES = ("live", "stalled", "gone")
@@ -23,13 +23,13 @@ class Answer(NamedTuple):
 
 def addresses(syncer: str) -> list[str]:
     """As "host:port", by shard. ValueError for one that is malformed or named twice."""
-    return [one.removeprefix("tcp://") for one in _C.parse_endpoints(syncer)]
+    return [one.removeprefix("tcp://") for one in light.parse_endpoints(syncer)]
 
 
 def ask(syncer: str, timeout_s: float, keys: tuple[str, str], *, need_all: bool) -> list[Answer]:
     """ValueError if the list is not that of one run. ConnectionError if no shard answers, or with `need_all` if one
     does not."""
-    calls = {one: started(partial(_C.query_status, one, timeout_s, keys)) for one in addresses(syncer)}
+    calls = {one: started(partial(light.query_status, one, timeout_s, keys)) for one in addresses(syncer)}
     answers = [_answer(address, call) for address, call in calls.items()]
     check(answers)
     silent = [(index, answer.error) for index, answer in enumerate(answers) if answer.error]
@@ -65,7 +65,7 @@ def check(answers: Sequence[Answer]) -> None:
 
 
 def _why_foreign(one: Status, other: Status) -> str:
-    live = {setting.name for setting in _C.settings_table() if setting.live}
+    live = {setting.name for setting in light.settings_table() if setting.live}
     for name, value in one["settings"].items():
         if name not in live and other["settings"][name] != value:
             return f"{name} is '{value}' and '{other['settings'][name]}'"

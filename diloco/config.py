@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import enum
+import logging
 import os
-import socket
+import sys
 from collections.abc import Mapping
 from functools import cache
 from typing import TypeAlias
 
-import numpy as np
-
 from diloco._arguments import path
-from diloco._native import _C
+from diloco._light import light
 
 SettingValue: TypeAlias = str | int | float | bool | enum.Enum
 
@@ -23,6 +22,8 @@ _OTHER_VARIABLES = (
     "DILOCO_SYNCER_KEY_FILE",
     "DILOCO_KEY_FILE",
     "DILOCO_LEARNER_ID",
+    "DILOCO_SHARE",
+    "DILOCO_LAUNCHED",
     "DILOCO_LEDGER_DIR",
     "DILOCO_LOG_LEVEL",
     "DILOCO_BUILD_DIR",
@@ -33,27 +34,43 @@ _OTHER_VARIABLES = (
 
 @cache
 def setting_names() -> tuple[str, ...]:
-    return tuple(info.name for info in _C.settings_table())
+    return tuple(info.name for info in light.settings_table())
 
 
 def setting_texts(given: Mapping[str, SettingValue], function: str, arguments: tuple[str, ...]) -> dict[str, str]:
     """Checked settings as canonical text. An unknown name is a TypeError, as for any keyword, with the nearest one."""
     for name in given:
         if name not in setting_names():
-            near = _C.suggest(name, [*setting_names(), *arguments])
+            near = light.suggest(name, [*setting_names(), *arguments])
             advice = f"did you mean {near}?" if near else "docs/settings.md lists the settings"
             raise TypeError(f"{function} got an unexpected argument '{name}'; {advice}")
-    return _C.check_settings({name: _text(value) for name, value in given.items()})
+    return light.check_settings({name: _text(value) for name, value in given.items()})
 
 
 def environment_settings() -> dict[str, str]:
     """Settings named by DILOCO_* variables. ValueError for an unknown variable, with the nearest known one."""
-    return _C.settings_from_environment(
+    return light.settings_from_environment(
         {name: value for name, value in os.environ.items() if name.startswith("DILOCO_")}, list(_OTHER_VARIABLES)
     )
 
 
+def torchrun_hint(port: int) -> str:
+    """For the end of a message about a port that another program has."""
+    if not DEFAULT_SYNCER.endswith(f":{port}"):
+        return ""
+    return f". Port {port} is also the default of torchrun's c10d rendezvous; give one of the two another port"
+
+
+def launched() -> bool:
+    """Whether `diloco launch` has started this process."""
+    return os.environ.get("DILOCO_LAUNCHED") == "1"
+
+
 def argument(value: str | None, variable: str, default: str) -> str:
+    """Under `diloco launch` the variable wins, so that a script with a fixed address or id runs unchanged."""
+    if value is not None and launched() and (imposed := os.environ.get(variable, value)) != value:
+        logging.getLogger("diloco").warning("diloco launch replaces the script's %r by %s=%s", value, variable, imposed)
+        return imposed
     return value if value is not None else os.environ.get(variable, default)
 
 
@@ -62,21 +79,14 @@ def key_files(
 ) -> tuple[str, str]:
     """The .secret file of whoever connects and the syncer's .public file, "" for none."""
     return (
-        path("key_file", key_file, os.environ.get("DILOCO_KEY_FILE", "")),
-        path("syncer_key_file", syncer_key_file, os.environ.get("DILOCO_SYNCER_KEY_FILE", "")),
+        light.link_target(path("key_file", key_file, os.environ.get("DILOCO_KEY_FILE", ""))),
+        light.link_target(path("syncer_key_file", syncer_key_file, os.environ.get("DILOCO_SYNCER_KEY_FILE", ""))),
     )
 
 
-def default_learner_id() -> str:
-    """Host, launcher's run and rank under torchrun, so that a restarted process keeps its name; else "" (random)."""
-    run = os.environ.get("TORCHELASTIC_RUN_ID", "none")
-    if run == "none":
-        return ""
-    return f"{socket.gethostname()}-{run}-{os.environ.get('RANK', '0')}"[-64:]
-
-
 def _text(value: SettingValue) -> str:
-    if isinstance(value, np.generic):
+    numpy = sys.modules.get("numpy")  # the command line does not import it
+    if numpy is not None and isinstance(value, numpy.generic):
         value = value.item()
     if isinstance(value, bool):
         return "true" if value else "false"

@@ -10,7 +10,7 @@ from functools import partial
 from diloco import _shards, config
 from diloco._arguments import address, seconds, text
 from diloco._interruptible import interruptible
-from diloco._native import _C
+from diloco._light import light
 
 # Orders about one learner go to the shards that know it.
 _TO_SOME: dict[str, Callable[[_shards.Status, str], bool]] = {
@@ -54,7 +54,7 @@ def ctl(
         shards = [one for one in shards if _TO_SOME[order](answers[one[0]].status, learner)] or shards[:1]
     replies: list[str] = []
     for index, shard in shards:
-        give = partial(_C.give_order, shard, order, texts, learner, within_s, order_id, timeout_s, keys)
+        give = partial(light.give_order, shard, order, texts, learner, within_s, order_id, timeout_s, keys)
         try:
             replies.append(interruptible(give))
         except (ValueError, ConnectionError) as error:

@@ -6,6 +6,8 @@ loader = diloco.data.ShareLoader(dataset, share=(0, 2), batch_size=32)
 from __future__ import annotations
 
 import operator
+import os
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import count, islice
@@ -20,11 +22,20 @@ from diloco.collective import CollectiveLearner
 from diloco.learner import Learner, runtime_of
 from diloco.optimizer import DiLoCoOptimizer
 
-__all__ = ["ShareLoader"]
+__all__ = ["ShareLoader", "share"]
 
 _T = TypeVar("_T")
 _Position: TypeAlias = tuple[int, int]  # the epoch, and how many samples of the share the ranks have taken in it
 _MEASURED_BATCHES = 32
+
+
+def share() -> tuple[int, int]:
+    """This learner's `(index, count)`, from DILOCO_SHARE=INDEX/COUNT, which `diloco launch` sets. Without it (0, 1)."""
+    given = os.environ.get("DILOCO_SHARE", "").strip() or "0/1"
+    found = re.fullmatch(r"([0-9]+)/([0-9]+)", given)
+    if not found or int(found[1]) >= int(found[2]):
+        raise ValueError(f"DILOCO_SHARE: expected INDEX/COUNT with INDEX below COUNT, such as 0/2; got {given!r}")
+    return int(found[1]), int(found[2])
 
 
 class ShareLoader:

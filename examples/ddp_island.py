@@ -1,26 +1,23 @@
-"""Two islands: each is a DDP job of two ranks that train one copy of a model, and one learner of the run.
+"""An island: a DDP job whose ranks train one copy of a model, and one learner of the run.
 
-python examples/ddp_island.py    a syncer and two islands, checked at the end
-torchrun --nproc-per-node 2 examples/ddp_island.py --syncer 127.0.0.1:29400 --learner-id a
-                                 one island of the run at that address
+diloco launch --learners 2 --ranks 2 --out run examples/ddp_island.py
 
 To a DDP script two things are added: the wrapper around the optimizer, and the tokens of this rank's batch. Rank 0
 sends and receives for all of its island.
 """
 
+import argparse
 import datetime
-import sys
 from itertools import chain, islice, repeat
+from pathlib import Path
 
-import common
 import torch
 from torch import distributed, nn
 from torch.nn.parallel import DistributedDataParallel
 
 import diloco
 
-RANKS, BATCH, LENGTH, WIDTH = 2, 8, 32, 64
-LAUNCH = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", str(RANKS))
+BATCH, LENGTH, WIDTH = 8, 32, 64
 
 
 class Net(nn.Module):
@@ -28,10 +25,10 @@ class Net(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.embed = nn.Embedding(128, WIDTH)
+        self.embed = nn.Embedding(256, WIDTH)
         layer = nn.TransformerEncoderLayer(WIDTH, 4, 4 * WIDTH, dropout=0.0, batch_first=True, norm_first=True)
         self.layers = nn.TransformerEncoder(layer, 2, enable_nested_tensor=False)
-        self.head = nn.Linear(WIDTH, 128)
+        self.head = nn.Linear(WIDTH, 256)
         self.register_buffer("mask", nn.Transformer.generate_square_subsequent_mask(LENGTH), persistent=False)
 
     def forward(self, rows: torch.Tensor) -> torch.Tensor:
@@ -39,35 +36,44 @@ class Net(nn.Module):
         return nn.functional.cross_entropy(logits.flatten(0, 1), rows[:, 1:].flatten())
 
 
-def train(run: common.Run) -> None:
+def train(options: argparse.Namespace) -> None:
     rank = distributed.get_rank()
     torch.manual_seed(0)
     net = Net()
     model = DistributedDataParallel(net)
+    rows = torch.tensor(list(options.text.read_bytes())).unfold(0, LENGTH + 1, 1)
     # The ranks divide the island's share among them.
-    loader = diloco.data.ShareLoader(run.text.unfold(0, LENGTH + 1, 1), run.share, BATCH, drop_last=True)
+    loader = diloco.data.ShareLoader(rows, diloco.data.share(), BATCH, drop_last=True)
     inner = torch.optim.AdamW(net.parameters(), lr=3e-3)
     # On all ranks.
-    with diloco.DiLoCoOptimizer(inner, net, run.syncer, learner_id=run.learner_id) as optimizer:
-        run.wait_for_others()
-        for batch in islice(chain.from_iterable(repeat(loader)), run.steps):  # epoch after epoch
+    with diloco.DiLoCoOptimizer(inner, net, options.syncer, learner_id=options.learner_id) as optimizer:
+        loader.resume(optimizer, tokens=LENGTH)  # after a restart it continues its share
+        for step, batch in enumerate(islice(chain.from_iterable(repeat(loader)), options.steps), 1):
             loss = model(batch)
             optimizer.zero_grad()
             loss.backward()
             optimizer.add_tokens(BATCH * LENGTH)  # of this rank; those of all ranks are added up
             optimizer.step()
             if rank == 0:
-                run.report(loss.item(), optimizer.stats())
+                print(f"step {step}: loss {loss.item():.4f}")
+            if optimizer.finished:  # the run's token budget is spent
+                break
+        optimizer.close(finish=True)  # the model has the global weights now
         sent = optimizer.stats()["bytes_out"] / 2**20
-    print(f"[{run.learner_id}] rank {rank} of {distributed.get_world_size()} sent {sent:.2f} MiB", flush=True)
+    print(f"rank {rank} of {distributed.get_world_size()} sent {sent:.2f} MiB", flush=True)
 
 
 def main() -> None:
-    run = common.start(launch=LAUNCH, sync_every=8, num_fragments=4)
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--syncer", metavar="HOST:PORT", help="not needed under diloco launch")
+    parser.add_argument("--learner-id", help="not needed under diloco launch")
+    parser.add_argument("--steps", type=int, default=200)
+    parser.add_argument("--text", type=Path, default=argparse.__file__, help="a file to learn; default: Python source")
+    options = parser.parse_args()
     # The timeout is how long an island stands still when one of its ranks is lost, before it ends.
     distributed.init_process_group("gloo", timeout=datetime.timedelta(minutes=2))
     try:
-        train(run)
+        train(options)
     finally:
         distributed.destroy_process_group()
 

@@ -1,18 +1,15 @@
-"""Two learners that fine-tune one model with LoRA (peft): only the adapters travel, the base model never does.
+"""A learner that fine-tunes a model with LoRA (peft): only the adapters travel, the base model never does.
 
-python examples/finetune_lora.py                                          a syncer and two learners, checked
-python examples/finetune_lora.py --syncer 127.0.0.1:29400 --learner-id a  one learner of the run at that address
+diloco launch --learners 2 --preset finetune --out run examples/finetune_lora.py
 
 The base must be the same on all learners; here it is random numbers from one seed, yours comes from_pretrained().
 Needs: pip install transformers peft
 """
 
-import common
-
-run = common.start(sync_every=8, num_fragments=4)
-
+import argparse
 import tempfile
 from itertools import chain, islice, repeat
+from pathlib import Path
 
 import torch
 from peft import LoraConfig, PeftModel, get_peft_model
@@ -21,13 +18,19 @@ from transformers import LlamaConfig, LlamaForCausalLM
 import diloco
 
 LENGTH, BATCH = 64, 8
-diloco.leave_on_sigterm()  # a job that is ended early says goodbye
+
+parser = argparse.ArgumentParser()
+parser.add_argument("--syncer", metavar="HOST:PORT", help="not needed under diloco launch")
+parser.add_argument("--learner-id", help="not needed under diloco launch")
+parser.add_argument("--steps", type=int, default=200)
+parser.add_argument("--text", type=Path, default=argparse.__file__, help="a file to learn; default: Python source")
+options = parser.parse_args()
 
 
 def make_base() -> LlamaForCausalLM:
     torch.manual_seed(0)
     config = LlamaConfig(
-        vocab_size=128,
+        vocab_size=256,
         hidden_size=64,
         intermediate_size=128,
         num_hidden_layers=2,
@@ -40,27 +43,28 @@ def make_base() -> LlamaForCausalLM:
 
 model = get_peft_model(make_base(), LoraConfig(r=8, lora_alpha=32, target_modules="all-linear", task_type="CAUSAL_LM"))
 trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
-optimizer = diloco.DiLoCoOptimizer(
-    torch.optim.AdamW(trained, lr=1e-2), model, run.syncer, learner_id=run.learner_id, tokens=lambda: BATCH * LENGTH
-)
-run.wait_for_others()
+inner = torch.optim.AdamW(trained, lr=1e-2)
+optimizer = diloco.DiLoCoOptimizer(inner, model, options.syncer, learner_id=options.learner_id)
 
-torch.manual_seed(run.seed)
-loader = diloco.data.ShareLoader(run.text.unfold(0, LENGTH, 16), run.share, BATCH, drop_last=True)
+rows = torch.tensor(list(options.text.read_bytes())).unfold(0, LENGTH, 16)
+loader = diloco.data.ShareLoader(rows, diloco.data.share(), BATCH, drop_last=True)
 loader.resume(optimizer, tokens=LENGTH)  # after a restart it continues its share
-for batch in islice(chain.from_iterable(repeat(loader)), run.steps):  # epoch after epoch
+for step, batch in enumerate(islice(chain.from_iterable(repeat(loader)), options.steps), 1):  # epoch after epoch
     loss = model(input_ids=batch, labels=batch).loss
     optimizer.zero_grad()
     loss.backward()
     torch.nn.utils.clip_grad_norm_(trained, 1.0)
+    optimizer.add_tokens(batch.numel())
     optimizer.step()
-    run.report(loss.item(), optimizer.stats())
+    print(f"step {step}: loss {loss.item():.4f}")
+    if optimizer.finished:  # the run's token budget is spent
+        break
 optimizer.close(finish=True)  # the model has the global adapters now
 
 # They are saved in peft's own form.
 travelled = optimizer.learner.anchor_state_dict()
 every = sum(parameter.numel() for parameter in model.parameters())
-print(f"[{run.learner_id}] {sum(map(torch.numel, travelled.values())):,} of {every:,} parameters travelled")
+print(f"{sum(map(torch.numel, travelled.values())):,} of {every:,} parameters travelled")
 with tempfile.TemporaryDirectory() as folder:
     model.save_pretrained(folder)
     again = PeftModel.from_pretrained(make_base(), folder).state_dict()

@@ -19,9 +19,6 @@ import tempfile
 from multiprocessing.synchronize import Barrier
 from pathlib import Path
 
-# One of the examples is called like a library: what follows must not look for modules in this directory.
-sys.path[:] = [entry for entry in sys.path if Path(entry or ".").resolve() != Path(__file__).resolve().parent]
-
 import torch
 import transformers
 from transformers import AutoTokenizer, GPT2LMHeadModel, Trainer, TrainerCallback, TrainingArguments

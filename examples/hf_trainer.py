@@ -1,16 +1,13 @@
-"""Two Hugging Face Trainers that train one language model: a config object and text made on the spot, no download.
+"""A Hugging Face Trainer as a learner. The model is made from a config object, so nothing is downloaded.
 
-python examples/hf_trainer.py                                          a syncer and two learners, checked at the end
-python examples/hf_trainer.py --syncer 127.0.0.1:29400 --learner-id a  one learner of the run at that address
+diloco launch --learners 2 --out run examples/hf_trainer.py
 
 Needs: pip install transformers accelerate
 """
 
-import common
-
-run = common.start(sync_every=8, num_fragments=4)
-
+import argparse
 import tempfile
+from pathlib import Path
 
 import torch
 from transformers import LlamaConfig, LlamaForCausalLM, PrinterCallback, Trainer, TrainerCallback, TrainingArguments
@@ -19,11 +16,16 @@ import diloco
 from diloco.integrations.transformers import join
 
 LENGTH = 64
-diloco.leave_on_sigterm()  # a job that is ended early says goodbye
 
-torch.manual_seed(run.seed)
+parser = argparse.ArgumentParser()
+parser.add_argument("--syncer", metavar="HOST:PORT", help="not needed under diloco launch")
+parser.add_argument("--learner-id", help="not needed under diloco launch")
+parser.add_argument("--steps", type=int, default=200)
+parser.add_argument("--text", type=Path, default=argparse.__file__, help="a file to learn; default: Python source")
+options = parser.parse_args()
+
 config = LlamaConfig(
-    vocab_size=128,
+    vocab_size=256,
     hidden_size=64,
     intermediate_size=128,
     num_hidden_layers=2,
@@ -31,23 +33,20 @@ config = LlamaConfig(
     max_position_embeddings=LENGTH,
 )
 model = LlamaForCausalLM(config)
-rows = run.text.unfold(0, LENGTH, 16)
+rows = torch.tensor(list(options.text.read_bytes())).unfold(0, LENGTH, 16)
 data = [{"input_ids": row, "labels": row} for row in rows]
 
 
 class Report(TrainerCallback):
-    def on_train_begin(self, *_, **__):
-        run.wait_for_others()
-
     def on_log(self, args, state, control, logs, **_):
         if "loss" in logs:
-            run.report(logs["loss"], learner.optimizer.stats())
+            print(f"step {state.global_step}: loss {logs['loss']:.4f}")
 
 
 with tempfile.TemporaryDirectory() as folder:
     arguments = TrainingArguments(
         folder,
-        max_steps=run.steps,
+        max_steps=options.steps,
         per_device_train_batch_size=4,
         gradient_accumulation_steps=2,
         learning_rate=3e-3,
@@ -60,6 +59,6 @@ with tempfile.TemporaryDirectory() as folder:
     )
     trainer = Trainer(model=model, args=arguments, train_dataset=data, callbacks=[Report()])
     trainer.remove_callback(PrinterCallback)
-    learner = join(trainer, run.syncer, learner_id=run.learner_id, share=run.share)
+    join(trainer, options.syncer, learner_id=options.learner_id, share=diloco.data.share())
     trainer.train()
     trainer.save_model()  # train() has left the global weights in the model

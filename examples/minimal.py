@@ -1,28 +1,26 @@
 """A small training script with diloco in it: the three marked lines. Without them it is an ordinary one.
 
-python examples/minimal.py                                          a syncer and two learners, checked at the end
-python examples/minimal.py --syncer 127.0.0.1:29400 --learner-id a  one learner of the run at that address
-
-For the second form, start `diloco-syncer --preset pretrain` first and give each learner `--steps 500`. The first form
-makes only 60 steps, which is too few for that preset.
+diloco launch --learners 2 --preset pretrain --out run examples/minimal.py
 """
 
-import common
-
-run = common.start(sync_every=8, num_fragments=4)  # where the syncer is, and how long to train
+import argparse
 
 import torch
 
 import diloco  # <- diloco
 
-torch.manual_seed(run.seed)
+parser = argparse.ArgumentParser()
+parser.add_argument("--syncer", metavar="HOST:PORT", help="not needed under diloco launch")
+parser.add_argument("--learner-id", help="not needed under diloco launch")
+parser.add_argument("--steps", type=int, default=500)
+options = parser.parse_args()
+
 model = torch.nn.Sequential(torch.nn.Linear(16, 512), torch.nn.Tanh(), torch.nn.Linear(512, 512), torch.nn.Tanh())
 model.add_module("head", torch.nn.Linear(512, 1))  # the preset recognises the output layer by its name
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-optimizer = diloco.DiLoCoOptimizer(optimizer, model, run.syncer, learner_id=run.learner_id)  # <- diloco
-run.wait_for_others()
+optimizer = diloco.DiLoCoOptimizer(optimizer, model, options.syncer, learner_id=options.learner_id)  # <- diloco
 
-for _ in range(run.steps):
+for step in range(1, options.steps + 1):
     x = torch.randn(256, 16)
     y = torch.sin(x[:, :4]).sum(dim=1, keepdim=True)
     loss = torch.nn.functional.mse_loss(model(x), y)
@@ -30,4 +28,4 @@ for _ in range(run.steps):
     loss.backward()
     optimizer.add_tokens(len(x))  # <- diloco
     optimizer.step()
-    run.report(loss.item())
+    print(f"step {step}: loss {loss.item():.4f}")

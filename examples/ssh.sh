@@ -8,7 +8,7 @@
 # connection breaks, is started again under its old name; the others train on meanwhile.
 #
 # Environment:
-#   SCRIPT    what a learner runs, with --syncer, --learner-id, --steps and --wait-for (examples/hf_trainer.py)
+#   SCRIPT    what a learner runs, with --syncer, --learner-id and --steps (examples/hf_trainer.py)
 #   DIR       folder on the hosts that SCRIPT and PYTHON are relative to (this repository's path here)
 #   PYTHON    the interpreter there, of an environment with diloco (.venv/bin/python)
 #   STEPS     steps of each learner (200)
@@ -48,8 +48,8 @@ echo "syncer on port $port, event log $RUN_DIR/events.jsonl"
 # -tt: a learner whose connection is gone gets a hang-up and ends, instead of holding the GPU for nobody.
 learner() {
   local host=$1 id=${1##*@}-$2 try command child=
-  command="cd $(printf %q "$DIR") && exec $(printf %q "$PYTHON") $(printf %q "$SCRIPT")"
-  command+=" --syncer 127.0.0.1:$port --learner-id $(printf %q "$id") --steps $STEPS --wait-for $hosts"
+  command="cd $(printf %q "$DIR") && DILOCO_SHARE=$2/$hosts exec $(printf %q "$PYTHON") $(printf %q "$SCRIPT")"
+  command+=" --syncer 127.0.0.1:$port --learner-id $(printf %q "$id") --steps $STEPS"
   trap 'kill "$child" 2>/dev/null; exit 1' TERM
   for try in $(seq 0 "$RESTARTS"); do
     ssh -tt -o BatchMode=yes -o ExitOnForwardFailure=yes -o ServerAliveInterval=15 -o ServerAliveCountMax=4 \

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Builds the wheel, repairs it, installs it with torch alone in an empty environment, and runs it outside the checkout.
+# Then it installs the last commit there from a git URL, and runs that; ccache has the objects of the first build.
 # The repaired wheel is left in wheelhouse/. Needs `make setup` to have run.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -10,7 +11,7 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
 rm -rf build/lib.* build/bdist.*  # setuptools would put what an earlier build left there into the wheel
-$python -m pip wheel -q --no-build-isolation --no-deps -w "$work/raw" .
+$python -m pip wheel -q --no-deps -w "$work/raw" .
 # torch brings its own libraries; a second copy in the process would be another torch.
 auditwheel repair --exclude 'libtorch*' --exclude 'libc10*' -w "$work/repaired" "$work"/raw/diloco-*.whl >/dev/null 2>"$work/log" ||
   { cat "$work/log"; exit 1; }
@@ -29,13 +30,13 @@ cd /
 run() { env -i HOME="$work" PATH="$clean:/usr/bin:/bin" TERM=dumb "$@"; }
 package=$(run python -c 'import diloco, os; print(os.path.dirname(diloco.__file__))')
 case $package in "$work"/*) ;; *) echo "wheel: imported $package instead of the installed one"; exit 1 ;; esac
-for file in "$package"/bin/diloco-syncer "$package"/bin/diloco-fleet "$package"/_C.*.so; do
+for file in "$package"/bin/diloco-syncer "$package"/bin/diloco-fleet "$package"/_C*.so; do
   # auditwheel looks after extension modules; for the programs beside them this is the proof.
   wrong=$(run ldd "$file" | grep -E 'not found|lib(zmq|fmt|sodium|xxhash)' | grep -v "$work" || true)
   if [[ $file == *.so ]]; then wrong=$(echo "$wrong" | grep -v -E 'lib(torch|c10)' || true); fi
   if [ -n "$wrong" ]; then printf 'wheel: %s does not use the bundled libraries:\n%s\n' "$file" "$wrong"; exit 1; fi
 done
-for file in py.typed _C.pyi; do [ -f "$package/$file" ] || { echo "wheel: $file is missing"; exit 1; }; done
+for file in py.typed _C.pyi _C_light.pyi; do [ -f "$package/$file" ] || { echo "wheel: $file is missing"; exit 1; }; done
 run diloco --version
 run diloco-syncer --version
 run "$package/bin/diloco-syncer" --version
@@ -49,10 +50,25 @@ failed = {name for name, check in json.load(open(sys.argv[1]))["checks"].items()
 sys.exit(not (failed and failed <= {"kill_unnoticed", "blocked"}))
 CHECK
 }
-demo || { only_times_failed && echo "wheel: only times were missed; once more" && demo; } ||
-  { echo "wheel: diloco demo --quick failed"; exit 1; }
+check_demo() {
+  demo || { only_times_failed && echo "wheel: only times were missed; once more" && demo; } ||
+    { echo "wheel: diloco demo --quick failed"; exit 1; }
+}
+check_launch() {
+  rm -rf "$work/run" && cp "$root/examples/minimal.py" "$work/train.py"
+  run diloco launch --learners 1 --out "$work/run" "$work/train.py" --steps 30
+  [ -s "$work/run/model.safetensors" ]
+}
+check_launch
+check_demo
 # Goals are for a quiet machine and the whole benchmark; here every row must be there (else: status 2).
 status=0
 run diloco bench all --quick --json "$work/bench.json" --picture "$work/bench.png" || status=$?
 if [ $status -gt 1 ] || [ ! -s "$work/bench.png" ]; then echo "wheel: diloco bench all --quick failed ($status)"; exit 1; fi
 echo "wheel: installed outside the checkout, runs"
+
+"$clean/python" -m pip uninstall -qq -y diloco
+"$clean/python" -m pip install -qq --disable-pip-version-check "git+file://$root"
+check_launch
+check_demo
+echo "wheel: installed from a git URL without flags, runs"

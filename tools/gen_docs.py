@@ -14,7 +14,7 @@ from typing import Any
 
 import typer.main
 
-from diloco import _C
+from diloco._light import light
 from diloco.cli import app
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -57,7 +57,7 @@ def code(text: str) -> str:
     return f"`{text.replace('|', chr(92) + '|')}`"
 
 
-def allowed(info: _C.SettingInfo) -> str:
+def allowed(info: light.SettingInfo) -> str:
     if info.choices:
         return ", ".join(code(choice) for choice in info.choices)
     words = [word for word in (info.type if info.type == "text" else "", info.range) if word]
@@ -74,18 +74,18 @@ def settings_page() -> str:
         "| setting | default | allowed | what it does |",
         "|---|---|---|---|",
     ]
-    for info in _C.settings_table():
+    for info in light.settings_table():
         default = code(info.default_value) if info.default_value else "none"
         lines.append(f"| `{info.name}` | {default} | {allowed(info)} | {info.help.replace('|', chr(92) + '|')} |")
     return "\n".join([*lines, *presets_section()]) + "\n"
 
 
 def presets_section() -> list[str]:
-    presets = _C.presets()
+    presets = light.presets()
     columns = {preset.name: dict(preset.values) for preset in presets}
     lines = ["", PRESETS_INTRO, "| setting | " + " | ".join(f"`{name}`" for name in columns) + " |"]
     lines.append("|---" * (len(columns) + 1) + "|")
-    for info in _C.settings_table():
+    for info in light.settings_table():
         cells = [code(values[info.name]) if info.name in values else "" for values in columns.values()]
         if any(cells):
             lines.append(f"| `{info.name}` | " + " | ".join(cells) + " |")

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # `make setup`: system packages, .venv with torch, the package built in place. Seconds when nothing changed.
-# `tools/setup.sh test` also installs the extra `test` (75 MB to download, 360 MB unpacked, 20 s), for `make test`.
+# `tools/setup.sh test` also installs the extra `test` (90 MB to download, 480 MB unpacked, 25 s), for `make test`.
 #   PYTHON      interpreter the environment is made from (default: python3)
 #   CMAKE_ARGS  further arguments to the configure step
 set -euo pipefail
@@ -15,6 +15,8 @@ stop() { printf 'setup: %s\n' "$*" >&2; exit 1; }
 system_packages() {
   local wanted=(g++ cmake ninja-build ccache libzmq3-dev libfmt-dev nlohmann-json3-dev libxxhash-dev
                 libcli11-dev libtomlplusplus-dev libgtest-dev iproute2 iptables libfaketime)
+  # Only root can run the test on Slurm, and only that test needs these.
+  if [ "${1:-}" = test ] && [ "$(id -u)" -eq 0 ]; then wanted+=(slurmctld slurmd slurm-client munge); fi
   if ! "$PYTHON" -c 'import ensurepip, venv' 2>/dev/null; then wanted+=(python3 python3-venv); fi
   if ! "$PYTHON" -c 'import os, sysconfig; os.stat(sysconfig.get_path("include") + "/Python.h")' 2>/dev/null; then
     wanted+=(python3-dev)
@@ -90,7 +92,7 @@ test_packages() {
   wanted=$("$VENV_PYTHON" -c 'import tomllib
 for name in tomllib.load(open("pyproject.toml", "rb"))["project"]["optional-dependencies"]["test"]: print(name)')
   if [ -f "$mark" ] && [ "$wanted" = "$(cat "$mark")" ]; then return; fi
-  say "installing what the integrations are tested with: about 75 MB, 360 MB unpacked"
+  say "installing what the integrations are tested with: about 90 MB, 480 MB unpacked"
   "$VENV_PYTHON" -c 'import numpy, torch
 print(f"torch=={torch.__version__}\nnumpy=={numpy.__version__}")' > .venv/diloco-constraints.txt
   # shellcheck disable=SC2086
@@ -98,7 +100,7 @@ print(f"torch=={torch.__version__}\nnumpy=={numpy.__version__}")' > .venv/diloco
   echo "$wanted" > "$mark"
 }
 
-system_packages
+system_packages "${1:-}"
 if [ ! -x "$VENV_PYTHON" ]; then
   say "creating .venv from $("$PYTHON" --version)"
   "$PYTHON" -m venv .venv

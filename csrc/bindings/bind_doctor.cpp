@@ -2,6 +2,7 @@
 #include <pybind11/stl.h>
 
 #include "bindings.h"
+#include "diloco/syncer/link_target.h"
 #include "diloco/core/memory_budget.h"
 #include "diloco/merge/merge.h"
 #include "diloco/client/link_probe.h"
@@ -102,7 +103,7 @@ void bind_doctor(py::module_& m) {
     return std::make_pair(both.learner, both.syncer);
   }, py::arg("tensors"), py::arg("settings"), py::arg("staging_bytes"), py::arg("learners"));
   m.def("allowed_keys", [](const std::string& key_file, const std::string& allow_list) {
-    const auto keys = read_server_keys(key_file, allow_list);
+    const auto keys = read_server_keys(link_target(key_file), link_target(allow_list));
     return keys ? AllowList(keys->allow_list).size() : 0;
   }, py::arg("key_file"), py::arg("allow_list"));
   m.def("probe_link", [](const std::string& endpoint, double timeout_s, const PyKeys& keys) {

@@ -1,4 +1,4 @@
-// diloco._C.Syncer over the syncer shell, the whole command-line program, and the status query.
+// diloco._C.Syncer over the syncer shell, and the global weights as tensors.
 #include <pybind11/stl.h>
 #include <torch/csrc/utils/pybind.h>
 #include <unistd.h>
@@ -11,7 +11,6 @@
 #include "diloco/storage/shard_folders.h"
 #include "diloco/client/link_probe.h"
 #include "named_weights.h"
-#include "diloco/client/status_query.h"
 #include "diloco/syncer/syncer.h"
 #include "diloco/torch/device/device_merge.h"
 
@@ -101,23 +100,6 @@ std::tuple<NamedWeights, Versions, std::vector<std::string>> read_stored_weights
   return {named_weights(model.layout, weights_by_tensor(model.layout, model.plan, fragments)), versions, state.damage};
 }
 
-int run_program(std::vector<std::string> arguments) {
-  std::vector<char*> argv;
-  for (auto& argument : arguments) argv.push_back(argument.data());
-  argv.push_back(nullptr);
-  return run_syncer_program(static_cast<int>(arguments.size()), argv.data());
-}
-
-std::string order(const std::string& endpoint, const std::string& name, std::map<std::string, std::string> settings,
-                  std::string learner, double within_s, std::string id, double timeout_s, const PyKeys& keys) {
-  Ctl ctl{std::move(id), Order::kSet, std::move(settings), std::move(learner), within_s};
-  while (order_name(ctl.order) != name) {
-    if (ctl.order == Order::kReadmit) throw ConfigError("unknown order '" + name + "'");
-    ctl.order = static_cast<Order>(static_cast<int>(ctl.order) + 1);
-  }
-  return give_order(endpoint, std::move(ctl), timeout_s, key_files(keys));
-}
-
 }  // namespace
 
 void bind_syncer(py::module_& m) {
@@ -131,16 +113,8 @@ void bind_syncer(py::module_& m) {
       .def("stop", &stop, py::arg("shutdown_s"), GilFree())
       .def("running", [](PySyncer& self) { return self.get().running(); })
       .def("weights", &weights, GilFree());
-  m.def("run_syncer_program", &run_program, py::arg("arguments"), GilFree());
-  m.def("query_status", [](const std::string& endpoint, double timeout_s, const PyKeys& keys) {
-    return query_status(endpoint, timeout_s, key_files(keys));
-  }, py::arg("endpoint"), py::arg("timeout_s"), py::arg("keys"), GilFree());
-  m.def("parse_endpoints", &parse_endpoints, py::arg("list"));
-  m.def("write_key_files", &write_key_files, py::arg("folder"), py::arg("name"));
   m.def("ask_weights", &ask_run_weights, py::arg("endpoint"), py::arg("timeout_s"), py::arg("keys"), GilFree());
   m.def("read_stored_weights", &read_stored_weights, py::arg("directory"), GilFree());
-  m.def("give_order", &order, py::arg("endpoint"), py::arg("order"), py::arg("settings"), py::arg("learner"),
-        py::arg("within_s"), py::arg("id"), py::arg("timeout_s"), py::arg("keys"), GilFree());
 }
 
 }  // namespace diloco::bindings

@@ -1,36 +1,17 @@
-// diloco._C: module, versions, and the one place where C++ errors become Python types:
-//   ConfigError -> ValueError, TransportError -> ConnectionError, StorageError -> OSError, any other std::exception ->
-//   RuntimeError.
+// diloco._C: the module that is linked against torch, and its versions.
 #include "bindings.h"
 
 #include <torch/csrc/distributed/c10d/ProcessGroup.hpp>
 #include <torch/csrc/utils/pybind.h>
 #include <torch/version.h>
 
-#include <exception>
-
-#include "diloco/base/errors.h"
 #include "diloco/base/version.h"
 #include "diloco/transport/transport.h"
 #include "diloco/wire/header.h"
+#include "translate_errors.h"
 
 namespace diloco::bindings {
 namespace {
-
-// A message may quote bytes of a damaged file.
-py::object text_of(const std::exception& error) { return py::bytes(error.what()).attr("decode")("utf-8", "backslashreplace"); }
-
-void translate_errors(std::exception_ptr thrown) {
-  try {
-    if (thrown) std::rethrow_exception(thrown);
-  } catch (const ConfigError& error) {
-    py::set_error(PyExc_ValueError, text_of(error));
-  } catch (const TransportError& error) {
-    py::set_error(PyExc_ConnectionError, text_of(error));
-  } catch (const StorageError& error) {
-    py::set_error(PyExc_OSError, text_of(error));
-  }
-}
 
 // Only a call with a real group shows whether _C and torch were built with the same pybind11.
 py::tuple rank_size(const c10::intrusive_ptr<c10d::ProcessGroup>& group) {
@@ -49,12 +30,9 @@ PYBIND11_MODULE(_C, m) {
   m.attr("__version__") = kVersion;
   m.attr("PROTOCOL_VERSION") = static_cast<int>(kProtocolVersion);
   m.attr("TORCH_VERSION") = TORCH_VERSION;
-  m.attr("PYBIND11_INTERNALS_VERSION") = PYBIND11_INTERNALS_VERSION;
-  m.attr("ZMQ_VERSION") = zmq_version_text();
   m.def("parse_endpoint", &parse_endpoint, py::arg("text"));
   m.def("rank_size", &bindings::rank_size, py::arg("group"));
 
-  bindings::bind_settings(m);
   bindings::bind_plan(m);
   bindings::bind_doctor(m);
   bindings::bind_parcels(m);

@@ -7,6 +7,7 @@ import time
 
 from diloco import config
 from diloco._arguments import address, path, seconds, text
+from diloco._default_id import default_learner_id
 from diloco._errors import logger
 from diloco._learner.closing import EXIT_FLUSH_S
 from diloco._learner.context import LearnerContext
@@ -30,7 +31,9 @@ def join(selection: Selection, options: LearnerOptions) -> Runtime:
     staging_bytes = int(texts.pop("staging_bytes", "0"))
     staging_threads = int(texts.pop("staging_threads", "1"))
     syncer = address("syncer", config.argument(options.syncer, "DILOCO_SYNCER", config.DEFAULT_SYNCER))
-    name = text("learner_id", config.argument(options.learner_id, "DILOCO_LEARNER_ID", config.default_learner_id()))
+    unnamed = options.learner_id is None and "DILOCO_LEARNER_ID" not in os.environ
+    default_id = default_learner_id(syncer) if unnamed else ""
+    name = text("learner_id", config.argument(options.learner_id, "DILOCO_LEARNER_ID", default_id))
     model, parameters = selection
     island = make_island(options.island, model, parameters, name, texts | {"shards": str(1 + syncer.count(","))})
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import importlib.util
+import runpy
 import signal
 from collections.abc import Callable
 from pathlib import Path
@@ -9,9 +11,11 @@ from typing import Annotated
 
 import typer
 
+from diloco._light import light
 from diloco.cli.bench import app as bench_app
 from diloco.cli.chaos import chaos
 from diloco.cli.ctl import give
+from diloco.cli.launch import launch
 from diloco.cli.simulate import app as simulate_app
 from diloco.cli.status import show_status
 
@@ -36,14 +40,18 @@ _UNPARSED = {"allow_extra_args": True, "ignore_unknown_options": True, "help_opt
 
 
 def version_text() -> str:
-    import torch
-
-    from diloco._native import _C, __version__
-
     return (
-        f"diloco {__version__} (protocol {_C.PROTOCOL_VERSION}, torch {torch.__version__}, "
-        f"libzmq {_C.ZMQ_VERSION}, pybind11 internals {_C.PYBIND11_INTERNALS_VERSION})"
+        f"diloco {light.__version__} (protocol {light.PROTOCOL_VERSION}, torch {_torch_version()}, "
+        f"libzmq {light.ZMQ_VERSION}, pybind11 internals {light.PYBIND11_INTERNALS_VERSION})"
     )
+
+
+def _torch_version() -> str:
+    """As torch.__version__, which the package's metadata has without the kind of build."""
+    torch = importlib.util.find_spec("torch")
+    if torch is None or torch.origin is None:
+        return "not installed"
+    return str(runpy.run_path(str(Path(torch.origin).with_name("version.py")))["__version__"])
 
 
 def _print_version(wanted: bool) -> None:
@@ -59,6 +67,9 @@ def _top(
     ] = False,
 ) -> None:
     pass
+
+
+app.command("launch", context_settings={"allow_interspersed_args": False})(launch)
 
 
 @app.command("status")
@@ -270,7 +281,8 @@ def _demo(
     ] = 0,
 ) -> None:
     """Train a small model with 4 learners of unequal speed, kill one, and compare with data-parallel training."""
-    from diloco._tools.demo.run import DemoOptions, run_demo
+    from diloco._tools.demo.plan import DemoOptions
+    from diloco._tools.demo.run import run_demo
 
     options = DemoOptions(
         json=json_file,
@@ -330,9 +342,7 @@ def _evidence(
 
 
 def _run_syncer(arguments: list[str]) -> int:
-    from diloco._native import _C
-
-    return _C.run_syncer_program(["diloco syncer", *arguments])
+    return light.run_syncer_program(["diloco syncer", *arguments])
 
 
 def _run_audit(arguments: list[str]) -> int:

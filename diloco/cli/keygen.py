@@ -5,14 +5,14 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
+from diloco._light import light
+
 
 def make_keys(names: list[str], folder: Path) -> int:
     """Exit status: 0; 2 for a bad name, a folder that cannot be written, or files that exist already."""
-    from diloco._native import _C
-
     for name in names:
         try:
-            key = _C.write_key_files(str(folder), name)
+            key = light.write_key_files(str(folder), name)
         except ValueError as error:
             print(f"diloco keygen: {error}", file=sys.stderr)
             return 2

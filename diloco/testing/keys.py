@@ -19,11 +19,11 @@ class Keys:
     """What `diloco keygen` makes for a syncer and these learners, and an allow-list with all of them."""
 
     def __init__(self, folder: str | os.PathLike[str], *learners: str) -> None:
-        from diloco._native import _C
+        from diloco._light import light
 
         self.folder = Path(folder)
         for name in ("syncer", _MONITOR, *learners):
-            _C.write_key_files(str(self.folder), name)
+            light.write_key_files(str(self.folder), name)
         self.allow_list = self.folder / "allowed"
         self.allow(_MONITOR, *learners)
 

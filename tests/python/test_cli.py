@@ -20,6 +20,7 @@ from rich.console import Console
 from toys import QUICK, dead_address, small_model
 
 import diloco
+from diloco._light import light
 from diloco._tools.units import duration, size
 from diloco.cli.status import fragment_rows, headlines, render
 
@@ -58,7 +59,7 @@ def test_every_verb_explains_itself(verb: str) -> None:
 
 def test_syncer_help_has_every_setting() -> None:
     text = run("syncer", "--help").stdout
-    for info in diloco._native._C.settings_table():
+    for info in light.settings_table():
         assert "--" + info.name.replace("_", "-") in text
 
 
@@ -198,13 +199,12 @@ def test_example_runs_without_a_syncer(form: str, tmp_path: Path) -> None:
     """The marked lines in it and nobody there, or the ordinary script that is left without them: both train."""
     script = MINIMAL
     if form == "without":
-        (tmp_path / "common.py").write_text((MINIMAL.parent / "common.py").read_text())
         script = tmp_path / "minimal.py"
         script.write_text(without_diloco()[0])
     with dead_address() as address:
-        done = run_python(script, "--syncer", address, "--learner-id", "a", "--losses", tmp_path / "losses")
+        done = run_python(script, "--syncer", address, "--learner-id", "a", "--steps", 60)
     assert done.returncode == 0, done.stderr
-    losses = [float(line) for line in (tmp_path / "losses").read_text().split()]
+    losses = [float(loss) for loss in re.findall(r"loss (\S+)", done.stdout)]
     assert len(losses) == 60
     assert sum(losses[-20:]) < 0.9 * sum(losses[:20])
 

@@ -15,7 +15,8 @@ from torch import nn
 from toys import LOCKSTEP, QUICK, loss_of, small_model, train_step, train_together
 
 import diloco
-from diloco import _C, audit
+from diloco import audit
+from diloco._light import light
 
 
 def merges_in(log: Path) -> list[dict[str, Any]]:
@@ -92,7 +93,7 @@ def test_a_learner_in_lockstep_whose_syncer_goes_says_that_it_waits(caplog: pyte
             steps.result(30)
 
 
-@pytest.mark.parametrize("preset", [preset.name for preset in _C.presets()])
+@pytest.mark.parametrize("preset", [preset.name for preset in light.presets()])
 def test_every_preset_trains_and_its_account_is_exact(preset: str, tmp_path: Path) -> None:
     models: list[nn.Module] = [small_model(), small_model()]
     before = sum(loss_of(models[0], 5000 + i).item() for i in range(10))

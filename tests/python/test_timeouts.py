@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import diloco
-from diloco._native import _C
+from diloco._light import light
 from diloco.testing import ProcessError
 
 OPERATIONS = Path(__file__).parents[2] / "docs" / "operations.md"
@@ -19,7 +19,7 @@ OPERATIONS = Path(__file__).parents[2] / "docs" / "operations.md"
 def test_one_table_has_every_timeout() -> None:
     """F085: settings in seconds, arguments in seconds, and their defaults."""
     section = OPERATIONS.read_text().split("## Timeouts\n")[1].split("\n## ")[0]
-    settings = [info.name for info in _C.settings_table() if info.unit == "s"]
+    settings = [info.name for info in light.settings_table() if info.unit == "s"]
     arguments = [
         name
         for function in (diloco.Learner.__init__, diloco.Learner.close, diloco.Syncer.__init__)
@@ -32,7 +32,7 @@ def test_one_table_has_every_timeout() -> None:
         assert name in section, name
     assert "--shutdown-s" in section
     for name in ("heartbeat_interval_s", "heartbeat_timeout_s"):
-        default = next(info.default_value for info in _C.settings_table() if info.name == name)
+        default = next(info.default_value for info in light.settings_table() if info.name == name)
         assert re.search(rf"^\| `{name}` \| {default} s \|", section, re.MULTILINE), name
 
 

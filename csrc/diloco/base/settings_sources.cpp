@@ -21,6 +21,14 @@ const std::vector<std::string> kDevelopment = {"DILOCO_BUILD_DIR", "DILOCO_SOAK"
   throw ConfigError(fmt::format("{}:{}: {}", path, line, what));
 }
 
+// Kubernetes gives every pod such variables for each service of its namespace, for example one named diloco-syncer.
+bool describes_a_service(const std::string& variable, const std::string& value) {
+  if (variable.ends_with("_SERVICE_HOST") || variable.find("_SERVICE_PORT") != std::string::npos) return true;
+  if (variable.ends_with("_PORT") && value.find("://") != std::string::npos) return true;
+  const auto port = variable.rfind("_PORT_");  // NAME_PORT_29400_TCP, and that with _ADDR, _PORT or _PROTO
+  return port != std::string::npos && variable.find_first_of("0123456789", port) == port + 6;
+}
+
 std::string read_file(const std::string& path) {
   std::ifstream in(path);
   in.peek();  // a directory opens and fails here
@@ -105,7 +113,7 @@ void apply_environment(Settings& settings, const std::map<std::string, std::stri
       } catch (const ConfigError& error) {
         throw ConfigError(fmt::format("environment variable {}: {}", variable, error.what()));
       }
-    } else if (std::find(others.begin(), others.end(), variable) == others.end()) {
+    } else if (std::find(others.begin(), others.end(), variable) == others.end() && !describes_a_service(variable, value)) {
       throw ConfigError(fmt::format("environment variable {} is not a setting; {}", variable,
                                     advice(variable, others)));
     }

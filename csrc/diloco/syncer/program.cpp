@@ -1,5 +1,6 @@
 #include <fcntl.h>
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 #include <poll.h>
 #include <sys/prctl.h>
 #include <unistd.h>
@@ -31,7 +32,8 @@ constexpr int kTroubleAtStart = 1;
 // Variables of this project that are no settings.
 const std::vector<std::string> kOtherVariables = {
     "DILOCO_BUILD_DIR", "DILOCO_KEY_FILE", "DILOCO_LEARNER_ID", "DILOCO_LEDGER_DIR", "DILOCO_LOG_LEVEL",
-    "DILOCO_SANITIZE",  "DILOCO_SOAK",     "DILOCO_SYNCER",     "DILOCO_SYNCER_KEY_FILE"};
+    "DILOCO_SANITIZE",  "DILOCO_SOAK",     "DILOCO_SYNCER",     "DILOCO_SYNCER_KEY_FILE",
+    "DILOCO_LAUNCHED",  "DILOCO_SHARE"};
 const std::vector<std::string> kLevels = {"debug", "info", "warning", "error"};
 
 struct Arguments {

@@ -29,6 +29,7 @@
 #include "diloco/syncer/descriptors.h"
 #include "diloco/syncer/event_log.h"
 #include "diloco/syncer/line_sum.h"
+#include "diloco/syncer/link_target.h"
 #include "diloco/syncer/report.h"
 #include "diloco/syncer/workers.h"
 #include "diloco/storage/keeper.h"
@@ -62,6 +63,17 @@ std::string checked_bind(const SyncerOptions& options) {
   return canonical;
 }
 
+std::string bind_naming_torchrun(ServerTransport& transport, const std::string& address) {
+  try {
+    return transport.bind(address);
+  } catch (const TransportError& error) {
+    const std::string_view text = error.what();
+    if (text.find("port 29400 is already in use") == std::string_view::npos) throw;
+    throw TransportError(fmt::format("{}. Port 29400 is also the default of torchrun's c10d rendezvous: if a torchrun job runs here, "
+                                     "give it another port with --rdzv-endpoint HOST:PORT", text));
+  }
+}
+
 CaptureOptions checked_capture(const SyncerOptions& options) {
   if (options.capture.folder.empty() || !options.event_log.empty()) return options.capture;
   throw ConfigError("capture: payloads are of use only with the event log that names them; give --event-log FILE (event_log=) too");
@@ -89,9 +101,13 @@ struct Syncer::Impl {
     limits.chunk_bytes = settings.chunk_bytes;
     limits.max_peers = most_connections();
     limits.max_unsent_bytes = sender_window(settings) + kControlBytes;
-    const auto keys = read_server_keys(options.key_file, options.allow_list);
+    const auto keys = read_server_keys(link_target(options.key_file), link_target(options.allow_list));
+    if (keys && keys->allow_list != options.allow_list) {
+      log(LogLevel::kWarning, fmt::format("allow-list '{}' is a symbolic link, which is followed once: changes are noticed in '{}'",
+                                          options.allow_list, keys->allow_list));
+    }
     transport = given_transport ? std::move(given_transport) : make_zmq_server(limits, keys);
-    endpoint = transport->bind(bind);
+    endpoint = bind_naming_torchrun(*transport, bind);
 
     std::random_device device;
     random.seed((std::uint64_t{device()} << 32) ^ device());

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from diloco import _shards, config
+from diloco._light import light
 from diloco._native import _C
 from diloco._tools.doctor import machine
 from diloco._tools.doctor.merge import report_merge
@@ -174,7 +175,7 @@ class _Learner:
 
     def check_syncer(self) -> None:
         try:
-            status = json.loads(_C.query_status(self.address, min(10.0, self.left_s()), self.asked.keys))
+            status = json.loads(light.query_status(self.address, min(10.0, self.left_s()), self.asked.keys))
         except ValueError as error:  # a key file
             raise Wrong(str(error), next="diloco keygen --help") from None
         except ConnectionError as error:
@@ -211,14 +212,15 @@ class _Learner:
                         protocol=protocol,
                     )
         return Wrong(
-            f"expected a diloco syncer at {self.address}, got something else that listens there: {said}",
+            f"expected a diloco syncer at {self.address}, got something else that listens there: {said}"
+            + config.torchrun_hint(self.port),
             next=f"ss -ltnp 'sport = :{self.port}'   # on the syncer's machine",
         )
 
     def check_clock(self) -> None:
         before = time.time()
         try:
-            now = json.loads(_C.query_status(self.address, min(10.0, self.left_s()), self.asked.keys)).get("time")
+            now = json.loads(light.query_status(self.address, min(10.0, self.left_s()), self.asked.keys)).get("time")
         except ConnectionError as error:
             raise Wrong(str(error)) from None
         after = time.time()

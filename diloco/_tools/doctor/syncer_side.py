@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from diloco import config
+from diloco._light import light
 from diloco._native import _C
 from diloco._tools.doctor import machine
 from diloco._tools.doctor.merge import iso_seconds, report_merge
@@ -177,12 +178,12 @@ class _Syncer:
             return Wrong(expected)
         try:
             host = "127.0.0.1" if self.everywhere else self.addresses[0]
-            status = json.loads(_C.query_status(f"{host}:{self.port}", _QUESTION_S, config.key_files(None, None)))
+            status = json.loads(light.query_status(f"{host}:{self.port}", _QUESTION_S, config.key_files(None, None)))
             whose = f"a diloco syncer with {len(status['learners'])} learners already listens there"
         except ConnectionError:
             whose = "another program listens there"
         return Wrong(
-            f"{expected}: {whose}; end it, or choose another port",
+            f"{expected}: {whose}; end it, or choose another port{config.torchrun_hint(self.port)}",
             next=f"ss -ltnp 'sport = :{self.port}'",
         )
 

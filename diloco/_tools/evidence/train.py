@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from diloco._native import _C
+from diloco._light import light
 from diloco._tools.evidence import data
 from diloco._tools.evidence.model import TinyModel, loss_of
 from diloco.config import SettingValue, setting_texts
@@ -44,7 +44,7 @@ CLASSIC: dict[str, SettingValue] = {
 
 @cache
 def default_texts() -> dict[str, str]:
-    return {info.name: info.default_value for info in _C.settings_table()}
+    return {info.name: info.default_value for info in light.settings_table()}
 
 
 def without_defaults(settings: Mapping[str, SettingValue]) -> Settings:

@@ -1,25 +1,30 @@
-"""Two Lightning Trainers that train one network. The LightningModule knows nothing of diloco.
+"""A Lightning Trainer as a learner. The LightningModule knows nothing of diloco.
 
-python examples/lightning.py                                          a syncer and two learners, checked at the end
-python examples/lightning.py --syncer 127.0.0.1:29400 --learner-id a  one learner of the run at that address
+diloco launch --learners 2 --out run examples/lightning_trainer.py
 
 Needs: pip install lightning
 """
 
-import common
-
-run = common.start(sync_every=8, num_fragments=4)
-
+import argparse
 import logging
+from pathlib import Path
 
 import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
 from torch.utils.data import DataLoader, TensorDataset
 
+import diloco
 from diloco.integrations.lightning import DiLoCoCallback
 
 LENGTH, WIDTH = 16, 512
 logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
+
+parser = argparse.ArgumentParser()
+parser.add_argument("--syncer", metavar="HOST:PORT", help="not needed under diloco launch")
+parser.add_argument("--learner-id", help="not needed under diloco launch")
+parser.add_argument("--steps", type=int, default=200)
+parser.add_argument("--text", type=Path, default=argparse.__file__, help="a file to learn; default: Python source")
+options = parser.parse_args()
 
 
 class NextByte(LightningModule):
@@ -28,13 +33,13 @@ class NextByte(LightningModule):
     def __init__(self) -> None:
         super().__init__()
         self.net = torch.nn.Sequential(
-            torch.nn.Embedding(128, 32),
+            torch.nn.Embedding(256, 32),
             torch.nn.Flatten(),
             torch.nn.Linear(LENGTH * 32, WIDTH),
             torch.nn.GELU(),
             torch.nn.Linear(WIDTH, WIDTH),
             torch.nn.GELU(),
-            torch.nn.Linear(WIDTH, 128),
+            torch.nn.Linear(WIDTH, 256),
         )
 
     def training_step(self, batch, _):
@@ -43,24 +48,20 @@ class NextByte(LightningModule):
 
     def configure_optimizers(self):
         optimizer = torch.optim.AdamW(self.parameters(), lr=3e-3)
-        scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, run.steps)
+        scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, options.steps)
         return {"optimizer": optimizer, "lr_scheduler": {"scheduler": scheduler, "interval": "step"}}
 
 
 class Report(Callback):
-    def on_train_start(self, *_):
-        run.wait_for_others()
-
     def on_train_batch_end(self, trainer, module, outputs, batch, batch_index):
-        run.report(outputs["loss"].item(), learner.optimizer.stats())
+        print(f"step {trainer.global_step}: loss {outputs['loss'].item():.4f}")
 
 
-torch.manual_seed(run.seed)
-rows = run.text.unfold(0, LENGTH + 1, 1)
+rows = torch.tensor(list(options.text.read_bytes())).unfold(0, LENGTH + 1, 1)
 data = DataLoader(TensorDataset(rows), batch_size=256, shuffle=True)
-learner = DiLoCoCallback(run.syncer, learner_id=run.learner_id, share=run.share)
+learner = DiLoCoCallback(options.syncer, learner_id=options.learner_id, share=diloco.data.share())
 trainer = Trainer(
-    max_steps=run.steps,
+    max_steps=options.steps,
     gradient_clip_val=1.0,
     callbacks=[learner, Report()],
     accelerator="auto" if torch.cuda.is_available() else "cpu",

@@ -1,0 +1,64 @@
+// diloco._C_light: what the command line needs without torch. That is settings, keys, status, orders and the syncer's program.
+#include <pybind11/stl.h>
+
+#include <map>
+#include <string>
+#include <utility>
+#include <vector>
+
+#include "bindings.h"
+#include "diloco/base/version.h"
+#include "diloco/client/status_query.h"
+#include "diloco/syncer/link_target.h"
+#include "diloco/syncer/syncer.h"
+#include "diloco/transport/transport.h"
+#include "diloco/wire/header.h"
+#include "translate_errors.h"
+
+namespace diloco::bindings {
+namespace {
+
+int run_program(std::vector<std::string> arguments) {
+  std::vector<char*> argv;
+  argv.reserve(arguments.size() + 1);
+  for (auto& argument : arguments) argv.push_back(argument.data());
+  argv.push_back(nullptr);
+  return run_syncer_program(static_cast<int>(arguments.size()), argv.data());
+}
+
+std::string status(const std::string& endpoint, double timeout_s, const PyKeys& keys) {
+  return query_status(endpoint, timeout_s, key_files(keys));
+}
+
+std::string order(const std::string& endpoint, const std::string& name, std::map<std::string, std::string> settings, std::string learner,
+                  double within_s, std::string id, double timeout_s, const PyKeys& keys) {
+  Ctl ctl{std::move(id), Order::kSet, std::move(settings), std::move(learner), within_s};
+  while (order_name(ctl.order) != name) {
+    if (ctl.order == Order::kReadmit) throw ConfigError("unknown order '" + name + "'");
+    ctl.order = static_cast<Order>(static_cast<int>(ctl.order) + 1);
+  }
+  return give_order(endpoint, std::move(ctl), timeout_s, key_files(keys));
+}
+
+void bind_light(py::module_& m) {
+  m.doc() = "Native part of diloco that needs no torch. Use the names of the package `diloco` instead.";
+  py::register_local_exception_translator(&translate_errors);
+
+  m.attr("__version__") = kVersion;
+  m.attr("PROTOCOL_VERSION") = static_cast<int>(kProtocolVersion);
+  m.attr("PYBIND11_INTERNALS_VERSION") = PYBIND11_INTERNALS_VERSION;
+  m.attr("ZMQ_VERSION") = zmq_version_text();
+  bind_settings(m);
+  m.def("parse_endpoints", &parse_endpoints, py::arg("list"));
+  m.def("write_key_files", &write_key_files, py::arg("folder"), py::arg("name"));
+  m.def("link_target", &link_target, py::arg("path"));
+  m.def("query_status", &status, py::arg("endpoint"), py::arg("timeout_s"), py::arg("keys"), GilFree());
+  m.def("give_order", &order, py::arg("endpoint"), py::arg("order"), py::arg("settings"), py::arg("learner"), py::arg("within_s"),
+        py::arg("id"), py::arg("timeout_s"), py::arg("keys"), GilFree());
+  m.def("run_syncer_program", &run_program, py::arg("arguments"), GilFree());
+}
+
+}  // namespace
+}  // namespace diloco::bindings
+
+PYBIND11_MODULE(_C_light, m) { diloco::bindings::bind_light(m); }

@@ -1,0 +1,27 @@
+"""Under `diloco launch`, a script that does not close its learner still delivers its last steps."""
+
+from __future__ import annotations
+
+import atexit
+import signal
+import sys
+import threading
+
+from diloco import config
+from diloco._learner import exit
+from diloco.sigterm import leave_on_sigterm
+
+_DELIVER_S = 15.0  # with the ranks' time to meet, this stays below the 30 s that torchrun and Slurm give before SIGKILL
+
+
+def deliver_when_the_process_ends() -> None:
+    if not config.launched():
+        return
+    if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+        leave_on_sigterm(_DELIVER_S)
+    atexit.register(_deliver)
+
+
+def _deliver() -> None:
+    if not hasattr(sys, "last_value"):  # after an exception the weights may be those of half a step
+        exit.close_learners(lambda: _DELIVER_S)

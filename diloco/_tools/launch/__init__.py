@@ -1,0 +1,6 @@
+"""`diloco launch`: one script as a whole run.
+
+`run` starts the syncer's `shards` and one `child` for each learner, lets the `supervisor` watch them on a `display`,
+and saves the model. A learner's process is `island`, which is torchrun. Where it runs is a `placement`: `local`,
+`slurm` or `kubernetes`. On a cluster, `run` itself is started by `__main__` inside the job.
+"""

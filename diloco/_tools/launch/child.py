@@ -1,0 +1,92 @@
+"""One process of the run with its log file, over all its restarts."""
+
+from __future__ import annotations
+
+import enum
+import os
+import signal
+import subprocess
+import time
+from collections.abc import Mapping
+from pathlib import Path
+
+from diloco._tools.launch.tied import tied
+
+_TAIL_BYTES, _TAIL_LINES = 16384, 40
+_LONGEST_PAUSE_S = 30.0
+
+
+class State(enum.StrEnum):
+    RUNNING = "running"
+    RESTARTING = "restarting"
+    DONE = "done"
+    STOPPED = "stopped"
+    FAILED = "failed"
+
+
+class Child:
+    """It has a session of its own, so Ctrl-C reaches only the launcher, and it gets SIGTERM if the launcher dies."""
+
+    def __init__(self, name: str, command: list[str], environment: Mapping[str, str], log: Path) -> None:
+        self.name, self.command, self.log = name, command, log
+        self.state = State.RUNNING
+        self.restarts = 0
+        self.terminated = False
+        self._environment = environment
+        self._restart_at = 0.0
+        self._start()
+
+    def _start(self) -> None:
+        with self.log.open("ab") as log:
+            log.write(time.strftime(f"--- %F %T diloco launch starts {self.name}\n").encode())
+            log.flush()
+            self._log_from = log.tell()
+            self._process = subprocess.Popen(
+                tied(self.command, signal.SIGTERM),
+                env=self._environment,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+
+    @property
+    def active(self) -> bool:
+        return self.state in (State.RUNNING, State.RESTARTING)
+
+    @property
+    def returncode(self) -> int | None:
+        return self._process.poll()
+
+    def has_ended(self) -> bool:
+        """Whether its process is gone, and `state` does not say so yet."""
+        return self.state is State.RUNNING and self.returncode is not None
+
+    def restart_soon(self) -> None:
+        self.state = State.RESTARTING
+        self._restart_at = time.monotonic() + min(_LONGEST_PAUSE_S, 0.5 * 2 ** min(self.restarts, 10))
+
+    def restart_if_due(self) -> None:
+        if self.state is State.RESTARTING and time.monotonic() >= self._restart_at:
+            self.state = State.RUNNING
+            self.restarts += 1
+            self._start()
+
+    def terminate(self) -> None:
+        """Only once, since a second SIGTERM would cut the delivery short."""
+        if not self.terminated:
+            self.terminated = True
+            self._process.terminate()
+
+    def kill(self) -> None:
+        self._process.kill()
+        self._process.wait()
+
+    def report(self, why: str) -> str:
+        return f"{why}. The end of {self.log}:\n{self.last_output()}"
+
+    def last_output(self) -> str:
+        """The end of what it has written since it was last started."""
+        with self.log.open("rb") as log:
+            log.seek(max(self._log_from, os.fstat(log.fileno()).st_size - _TAIL_BYTES))
+            return "\n".join(log.read(_TAIL_BYTES).decode(errors="replace").splitlines()[-_TAIL_LINES:])

@@ -1,0 +1,92 @@
+"""The progress of a launched run: a live table on a terminal, and plain lines elsewhere."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections import deque
+from contextlib import suppress
+from typing import NamedTuple
+
+from rich.console import Console, Group, RenderableType
+from rich.live import Live
+from rich.progress_bar import ProgressBar
+from rich.table import Table
+from rich.text import Text
+
+from diloco._tools import units
+
+_RATE_WINDOW_S = 60.0
+_LINE_EVERY_S = 30.0
+_CONTROL = re.compile(r"\x1b\[[0-9;]*m|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+
+
+class Row(NamedTuple):
+    name: str
+    state: str
+    step: int
+    tokens_per_s: float
+    restarts: int
+
+
+class _Console(Console):
+    def on_broken_pipe(self) -> None:
+        self.quiet = True
+
+
+class Display:
+    """A terminal that goes away does not keep the run from being saved."""
+
+    def __init__(self) -> None:
+        self._console = _Console(markup=False, highlight=False, emoji=False)
+        self._live = Live(console=self._console, auto_refresh=False, transient=True)
+        self._samples: deque[tuple[float, int]] = deque()
+        self._line_at, self._states = 0.0, [""]
+
+    def say(self, text: str) -> None:
+        with suppress(OSError):
+            self._console.print(Text(_CONTROL.sub("", text)), soft_wrap=True)
+
+    def show(self, tokens: int, budget: int, waiting: str, rows: list[Row]) -> None:
+        headline = self._headline(tokens, budget)
+        states = [row.state for row in rows]
+        if self._console.is_interactive:
+            with suppress(OSError):
+                self._live.start()
+                self._live.update(_picture(headline, tokens, budget, waiting, rows), refresh=True)
+        elif states != self._states or time.monotonic() >= self._line_at:
+            self._line_at, self._states = time.monotonic() + _LINE_EVERY_S, states
+            parts = [headline, ", ".join(f"{row.name} {row.state}" for row in rows), waiting and f"waiting: {waiting}"]
+            self.say(time.strftime("%T ") + "; ".join(filter(None, parts)))
+
+    def close(self) -> None:
+        with suppress(OSError):
+            self._live.stop()
+
+    def _headline(self, tokens: int, budget: int) -> str:
+        parts = [f"{tokens:,} of {budget:,} tokens ({min(1, tokens / budget):.1%})" if budget else f"{tokens:,} tokens"]
+        if rate := self._rate(tokens):
+            parts.append(f"{rate:,.0f} tokens/s")
+            if tokens < budget:
+                parts.append(f"{units.duration((budget - tokens) / rate)} left")
+        return ", ".join(parts)
+
+    def _rate(self, tokens: int) -> float:
+        now, samples = time.monotonic(), self._samples
+        if len(samples) == 1 and samples[0][1] == tokens:  # the start of the learners is no part of the rate
+            samples.clear()
+        samples.append((now, tokens))
+        while now - samples[0][0] > _RATE_WINDOW_S:
+            samples.popleft()
+        then, before = samples[0]
+        return max(0, tokens - before) / (now - then) if now > then else 0.0
+
+
+def _picture(headline: str, tokens: int, budget: int, waiting: str, rows: list[Row]) -> RenderableType:
+    table = Table("learner", "state", "step", "tokens/s", "restarts", box=None, pad_edge=False)
+    for row in rows:
+        table.add_row(row.name, row.state, f"{row.step:,}", f"{row.tokens_per_s:,.0f}", str(row.restarts))
+    bar = Table.grid()
+    if budget:
+        bar.add_row(ProgressBar(budget, tokens, width=60))
+    return Group(Text(headline), bar, table, *([Text(f"waiting: {waiting}")] if waiting else []))

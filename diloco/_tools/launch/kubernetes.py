@@ -1,0 +1,114 @@
+"""A run as Kubernetes manifests. One Job has the launcher with the syncer, and an indexed Job has the learners."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from diloco import config
+from diloco._tools.launch import island, keys
+from diloco._tools.launch.options import LaunchError, LaunchOptions
+from diloco._tools.launch.placement import Placement, variables_of_learner
+
+Manifest = dict[str, Any]
+_RUN, _SECRETS = Path("/diloco/run"), Path("/diloco/secrets")
+_FIRST_PORT = 29410  # clear of torchrun's defaults
+_SAVE_S = 120
+_VOLUME = "100Gi"
+_WARNING = "These manifests are checked against the schemas of Kubernetes, and have never been run on a cluster."
+
+
+def write(options: LaunchOptions, image: str) -> int:
+    try:
+        options = replace(options, settings=config.environment_settings() | options.settings)
+    except ValueError as error:
+        raise LaunchError(str(error)) from None
+    if options.settings.get("max_tokens", "0") == "0":
+        raise LaunchError("--kubernetes: expected --max-tokens, by which the syncer's Job knows when the run is over")
+    options.make_directory()
+    keys.make_keys(options.keys)
+    file = Path(options.out, "kubernetes.json")
+    text = json.dumps({"apiVersion": "v1", "kind": "List", "items": manifests(options, image)}, indent=1)
+    file.touch(mode=0o600)  # it has the secret keys
+    file.write_text(f"{text}\n")
+    print(f"Wrote {file}, which contains secret keys. Start the run with `kubectl apply -f {file}`.\n{_WARNING}")
+    return 0
+
+
+def placement(options: LaunchOptions) -> Placement:
+    """Inside the syncer's pod."""
+    return Placement([], os.environ["SYNCER_SERVICE"], Path(os.environ["SYNCER_KEYS"]), _FIRST_PORT)
+
+
+def manifests(options: LaunchOptions, image: str) -> list[Manifest]:
+    run = "diloco-" + re.sub(r"[^a-z0-9]+", "-", Path(options.out).absolute().name.lower())[:36].strip("-")
+    syncer, learners = f"{run}-syncer", f"{run}-learners"
+    ports = range(_FIRST_PORT, _FIRST_PORT + options.shards)
+    secrets = _contents(options.keys, keys.SYNCER_FILES)
+    inside = replace(options, out=str(_RUN))
+    if options.config:
+        secrets["settings.toml"] = Path(options.config).read_text()
+        inside = replace(inside, config=str(_SECRETS / "settings.toml"))
+
+    launcher = ["python", "-P", "-m", "diloco._tools.launch", "kubernetes", inside.as_json()]
+    syncer_pod = _pod(syncer, image, launcher, {"SYNCER_SERVICE": syncer, "SYNCER_KEYS": str(_SECRETS)}, _SAVE_S)
+    syncer_pod["spec"]["volumes"].append({"name": "run", "persistentVolumeClaim": {"claimName": run}})
+    syncer_pod["spec"]["containers"][0]["volumeMounts"].append({"name": "run", "mountPath": str(_RUN)})
+
+    address = ",".join(f"{syncer}:{port}" for port in ports)
+    variables = variables_of_learner("$(INDEX)", options.learners, address, _SECRETS)
+    learner_pod = _pod(learners, image, island.command("python", options.ranks, options.program), variables, 40)
+    learner_pod["spec"]["volumes"].append({"name": "shm", "emptyDir": {"medium": "Memory"}})  # NCCL and DataLoader
+    container = learner_pod["spec"]["containers"][0]
+    container["volumeMounts"].append({"name": "shm", "mountPath": "/dev/shm"})
+    index = {"fieldRef": {"fieldPath": "metadata.annotations['batch.kubernetes.io/job-completion-index']"}}
+    container["env"].insert(0, {"name": "INDEX", "valueFrom": index})
+    if gpus := options.ranks if options.gpus is None else options.gpus:
+        container["resources"] = {"limits": {"nvidia.com/gpu": str(gpus)}}
+
+    # Evictions do not count as failures, and a pod is replaced only when its predecessor has ended.
+    disruption = {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]}
+    job = {"podFailurePolicy": {"rules": [disruption]}, "podReplacementPolicy": "Failed"}
+    each_alone = {"completionMode": "Indexed", "backoffLimitPerIndex": options.max_restarts}
+    each_alone |= {"completions": options.learners, "parallelism": options.learners}
+    volume = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": _VOLUME}}}
+    service = {"selector": {"app": syncer}, "ports": [{"name": f"shard-{p - _FIRST_PORT}", "port": p} for p in ports]}
+    return [
+        _object("Secret", syncer, stringData=secrets),
+        _object("Secret", learners, stringData=_contents(options.keys, keys.LEARNER_FILES)),
+        _object("PersistentVolumeClaim", run, spec=volume),
+        _object("Service", syncer, spec=service),
+        _object("Job", syncer, spec=job | {"backoffLimit": options.max_restarts, "template": syncer_pod}),
+        _object("Job", learners, spec=job | each_alone | {"template": learner_pod}),
+    ]
+
+
+def _contents(directory: Path, names: tuple[str, ...]) -> dict[str, str]:
+    return {name: (directory / name).read_text() for name in names}
+
+
+def _object(kind: str, name: str, **body: Any) -> Manifest:
+    metadata = {"name": name, "annotations": {"diloco/status": _WARNING}}
+    return {"apiVersion": "batch/v1" if kind == "Job" else "v1", "kind": kind, "metadata": metadata, **body}
+
+
+def _pod(name: str, image: str, command: list[str], variables: dict[str, str], grace_s: int) -> Manifest:
+    """It mounts the Secret of its own name."""
+    container = {
+        "name": "diloco",
+        "image": image,
+        "command": [word.replace("$", "$$") for word in command],  # Kubernetes expands $(NAME)
+        "env": [{"name": variable, "value": value} for variable, value in variables.items()],
+        "volumeMounts": [{"name": "secrets", "mountPath": str(_SECRETS), "readOnly": True}],
+    }
+    spec = {
+        "restartPolicy": "Never",
+        "terminationGracePeriodSeconds": grace_s,
+        "containers": [container],
+        "volumes": [{"name": "secrets", "secret": {"secretName": name, "defaultMode": 0o400}}],
+    }
+    return {"metadata": {"labels": {"app": name}}, "spec": spec}

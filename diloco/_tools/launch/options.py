@@ -1,0 +1,93 @@
+"""What the user asked for, checked, and the files of the run's directory."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass, field
+from decimal import Decimal, InvalidOperation
+from pathlib import Path
+
+from diloco import config
+
+
+class LaunchError(Exception):
+    """The run cannot start. `status` is the exit status: 2 for what was typed, 1 for trouble."""
+
+    def __init__(self, text: str, status: int = 2) -> None:
+        super().__init__(text)
+        self.status = status
+
+
+@dataclass(frozen=True)
+class LaunchOptions:
+    program: list[str]  # Python's arguments: the script, or -m and a module, and what follows
+    out: str
+    learners: int
+    ranks: int
+    shards: int
+    gpus: int | None  # of each learner
+    max_restarts: int
+    stop_s: float
+    settings: dict[str, str] = field(default_factory=dict)
+    config: str | None = None
+
+    @property
+    def names(self) -> list[str]:
+        return [learner_name(index) for index in range(self.learners)]
+
+    @property
+    def state(self) -> Path:
+        return Path(self.out, "state")
+
+    @property
+    def model(self) -> Path:
+        return Path(self.out, "model.safetensors")
+
+    @property
+    def keys(self) -> Path:
+        return Path(self.out, "keys").absolute()
+
+    def log(self, name: str) -> Path:
+        return Path(self.out, "logs", f"{name}.log")
+
+    def make_directory(self) -> None:
+        try:
+            Path(self.out, "logs").mkdir(parents=True, exist_ok=True)
+        except OSError as error:
+            raise LaunchError(f"cannot make --out {self.out}: {error.strerror}; choose another directory") from None
+
+    def as_json(self) -> str:
+        return json.dumps(asdict(self))
+
+
+def learner_name(index: int | str) -> str:
+    return f"learner-{index}"
+
+
+def checked_settings(pairs: list[str], preset: str | None, max_tokens: str | None) -> dict[str, str]:
+    """The settings of the command line, as the syncer spells them."""
+    given = {}
+    for pair in pairs:
+        name, equals, value = pair.partition("=")
+        if not equals:
+            raise LaunchError(f"--setting: expected NAME=VALUE, for example sync_every=50; got '{pair}'")
+        given[name.strip().replace("-", "_")] = value.strip()
+    for name, flag in (("preset", preset), ("max_tokens", max_tokens)):
+        if flag is not None and given.setdefault(name, flag) != flag:
+            raise LaunchError(f"{name} is given twice, as '{flag}' and as '{given[name]}'; leave one out")
+    if "max_tokens" in given:
+        given["max_tokens"] = _token_count(given["max_tokens"])
+    try:
+        return config.setting_texts(given, "--setting", ())
+    except (TypeError, ValueError) as error:
+        raise LaunchError(str(error)) from None
+
+
+def _token_count(text: str) -> str:
+    try:
+        count = Decimal(text)
+        if 0 <= count < 2**63 and count == int(count):
+            return str(int(count))
+    except InvalidOperation:
+        pass
+    raise LaunchError(f"--max-tokens: expected a whole number of tokens, such as 1e9 or 500000; got '{text}'")

@@ -1,0 +1,35 @@
+"""Where the syncer listens and how each learner is started: all that differs between one machine and a cluster."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from diloco._tools.launch.keys import learner_variables
+from diloco._tools.launch.options import learner_name
+
+
+@dataclass(frozen=True)
+class Seat:
+    """How one learner is started: words before its command, and variables of its own."""
+
+    prefix: list[str] = field(default_factory=list)
+    variables: dict[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class Placement:
+    seats: list[Seat]  # empty if the cluster starts and restarts the learners
+    host: str = "127.0.0.1"  # of the syncer, for the learners
+    keys: Path | None = None  # with keys the syncer listens on all interfaces
+    first_port: int = 0  # of shard 0; with 0 the kernel chooses every port
+
+
+def variables_of_learner(index: int | str, learners: int, syncer: str, keys: Path | None) -> dict[str, str]:
+    return {
+        "DILOCO_LAUNCHED": "1",
+        "DILOCO_SYNCER": syncer,
+        "DILOCO_LEARNER_ID": learner_name(index),
+        "DILOCO_SHARE": f"{index}/{learners}",
+        **(learner_variables(keys) if keys else {}),
+    }

@@ -1,0 +1,163 @@
+"""A launched run from its start to the saved model and the summary."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import shutil
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+
+from diloco._tools import units
+from diloco._tools.launch import island
+from diloco._tools.launch.child import Child, State
+from diloco._tools.launch.display import Display
+from diloco._tools.launch.options import LaunchError, LaunchOptions
+from diloco._tools.launch.placement import Placement, variables_of_learner
+from diloco._tools.launch.shards import Shards, Status
+from diloco._tools.launch.signals import counted_signals
+from diloco._tools.launch.strays import no_process_left
+from diloco._tools.launch.supervisor import Supervisor
+
+_FIRST_ANSWER_S = 60.0
+
+
+def run(options: LaunchOptions, placement: Placement) -> int:
+    """The exit status: 0, 1 for a failure, or 128 plus the signal that stopped the run. LaunchError before a start."""
+    options.make_directory()
+    began = time.monotonic()
+    with _alone_in(Path(options.out)), counted_signals() as signals, closing(Display()) as display:
+        fresh = not options.state.exists()
+        with no_process_left():
+            shards = Shards(options, placement, lambda: bool(signals))
+            first = _first_status(options, shards)
+            Path(options.out, "address").write_text(f"{shards.address}\n")
+            finished = 0 < int(first["settings"]["max_tokens"]) <= first["run_tokens"]
+            display.say(_opening(options, shards.address, first["run_tokens"], finished))
+            learners = [] if finished else _start_learners(options, placement, shards.address)
+            supervisor = Supervisor(options, shards, learners, first, display, signals)
+            if not finished:
+                supervisor.run()
+            display.close()
+            insisted = max(1, len(signals))
+            shards.stop(lambda: len(signals) > insisted)
+        failure = supervisor.failure or ("" if signals or finished else _unfinished(supervisor, learners))
+        if fresh and not supervisor.merged:
+            _forget_first_weights(options)
+        else:
+            display.say(_summary(supervisor, first, time.monotonic() - began))
+            failure = "\n".join(filter(None, [failure, _save(options, display)]))
+        if failure:
+            raise LaunchError(failure, 1)
+        if signals and not supervisor.spent:
+            display.say("The same command continues the run.")
+            return 128 + signals[0]
+    return 0
+
+
+@contextmanager
+def _alone_in(directory: Path) -> Iterator[None]:
+    with (directory / ".lock").open("a") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:  # some cluster file systems have no locks
+            if error.errno == errno.EWOULDBLOCK:
+                raise LaunchError(
+                    f"another launch is running in {directory}; stop it, or choose another --out", 1
+                ) from None
+        yield
+
+
+def _first_status(options: LaunchOptions, shards: Shards) -> Status:
+    try:
+        status = shards.status(_FIRST_ANSWER_S)
+    except (ConnectionError, ValueError) as error:
+        raise LaunchError(f"the syncer does not answer: {error}", 1) from None
+    least, most = status["quorum"], int(status["settings"]["max_learners"])
+    if not least <= options.learners <= most:
+        raise LaunchError(
+            f"--learners: expected from min_quorum = {least} to max_learners = {most}, got {options.learners}; change "
+            "it, or that setting"
+        )
+    return status
+
+
+def _opening(options: LaunchOptions, address: str, tokens: int, finished: bool) -> str:
+    if finished:
+        return f"The run in {options.out} has spent its budget already. A larger --max-tokens trains it further."
+    verb = f"Continuing the run after {tokens:,} tokens" if tokens else "Starting a run"
+    return (
+        f"{verb} with {options.learners} learner(s) of {options.ranks} rank(s). The syncer is at {address}, and the "
+        f"logs are in {options.log('').parent}."
+    )
+
+
+def _start_learners(options: LaunchOptions, placement: Placement, address: str) -> list[Child]:
+    # A learner whose variables disagree with the syncer's settings or keys would be refused.
+    replaced = {f"DILOCO_{name.upper()}" for name in [*options.settings, "key_file", "syncer_key_file"]}
+    inherited = {name: value for name, value in os.environ.items() if name not in replaced}
+    command = island.command(sys.executable, options.ranks, options.program)
+    learners = []
+    for index, (name, seat) in enumerate(zip(options.names, placement.seats, strict=False)):
+        variables = inherited | seat.variables | variables_of_learner(index, options.learners, address, placement.keys)
+        learners.append(Child(name, [*seat.prefix, *command], variables, options.log(name)))
+    return learners
+
+
+def _unfinished(supervisor: Supervisor, learners: list[Child]) -> str:
+    """Why a run whose learners have all ended is no success, or ""."""
+    failed = [child for child in learners if child.state is State.FAILED]
+    if failed and not supervisor.spent:
+        return failed[0].report(f"{failed[0].name} did not finish")
+    if learners and not supervisor.merged:
+        return learners[0].report(
+            "the script ended, and none of its work was merged; expected steps of a diloco.DiLoCoOptimizer, and "
+            "close(finish=True) where the script closes it"
+        )
+    return ""
+
+
+def _summary(supervisor: Supervisor, first: Status, seconds: float) -> str:
+    status, rows = supervisor.status, supervisor.rows()
+    tokens, ledger = status["run_tokens"], status["ledger"]
+    lines = [f"The run has trained on {tokens:,} tokens"]
+    lines[0] += f" of a budget of {supervisor.budget:,}." if supervisor.budget else "."
+    if ledger["processed"]:
+        merged = 1000 * ledger["merged"] // ledger["processed"] / 10
+        lines.append(
+            f"This launch added {tokens - first['run_tokens']:,} in {units.duration(seconds)}, with "
+            f"{sum(row.restarts for row in rows)} restart(s) of learners. Since its last start the syncer has merged "
+            f"{merged:g}% of their work, in {status['rounds_merged']:,} rounds."
+        )
+    if failed := [row.name for row in rows if row.state == State.FAILED]:
+        lines.append(f"Lost on the way: {', '.join(failed)}.")
+    return "\n".join(lines)
+
+
+def _forget_first_weights(options: LaunchOptions) -> None:
+    """Nothing was trained, and the corrected script may have another model or other weights to start from."""
+    from diloco._native import _C
+
+    with suppress(OSError):
+        if not any(outer_steps for _, outer_steps in _C.read_stored_weights(str(options.state))[1]):
+            shutil.rmtree(options.state)
+
+
+def _save(options: LaunchOptions, display: Display) -> str:
+    """Why the model could not be saved, or ""."""
+    from diloco._native import _C
+    from diloco._tools.weights_file import write_safetensors
+
+    try:
+        weights, _, damage = _C.read_stored_weights(str(options.state))
+        for text in damage:
+            display.say(text)
+        write_safetensors(options.model, weights)
+    except (OSError, ValueError) as error:
+        return f"the model was not saved: {error}. `diloco export {options.state} FILE` tries again"
+    display.say(f"The model is in {options.model} ({units.size(options.model.stat().st_size)}).")
+    return ""

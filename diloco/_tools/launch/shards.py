@@ -1,0 +1,92 @@
+"""The syncer of a launched run: one native process for each shard."""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import diloco
+from diloco._tools.launch.child import Child
+from diloco._tools.launch.options import LaunchError, LaunchOptions
+from diloco._tools.launch.placement import Placement
+
+Status = dict[str, Any]
+_PROGRAM = Path(diloco.__file__).parent / "bin" / "diloco-syncer"
+_ANSWER_S = 2.0
+
+
+def syncer_command(options: LaunchOptions, placement: Placement, index: int, port: int) -> list[str]:
+    suffix = f"-{index}" if options.shards > 1 else ""
+    command = [str(_PROGRAM), "--bind", f"{'0.0.0.0' if placement.keys else placement.host}:{port}"]
+    command += ["--shard", f"{index}/{options.shards}", "--state-dir", str(options.state)]
+    command += ["--event-log", str(Path(options.out, f"events{suffix}.jsonl"))]
+    command += ["--endpoint-file", str(_endpoint_file(options, index))]
+    if placement.keys:
+        command += ["--key-file", str(placement.keys / "syncer.secret")]
+        command += ["--allow-list", str(placement.keys / "allowed")]
+    if options.config:
+        command += ["--config", options.config]
+    for name, value in options.settings.items():
+        command += [f"--{name.replace('_', '-')}", value]
+    return command
+
+
+def _endpoint_file(options: LaunchOptions, index: int) -> Path:
+    return Path(options.out, f".endpoint-{index}")
+
+
+class Shards:
+    """Starts all shards and returns when they listen. A shard that is restarted takes its first port again."""
+
+    def __init__(self, options: LaunchOptions, placement: Placement, abandoned: Callable[[], bool]) -> None:
+        self.children: list[Child] = []
+        for index in range(options.shards):
+            _endpoint_file(options, index).unlink(missing_ok=True)
+            name = f"syncer-{index}" if options.shards > 1 else "syncer"
+            command = syncer_command(options, placement, index, placement.first_port and placement.first_port + index)
+            self.children.append(Child(name, command, os.environ, options.log(name)))
+        ports = [_port(child, _endpoint_file(options, index), abandoned) for index, child in enumerate(self.children)]
+        for index, child in enumerate(self.children):
+            child.command = syncer_command(options, placement, index, ports[index])
+        self.address = ",".join(f"{placement.host}:{port}" for port in ports)
+        self._loopback = ",".join(f"127.0.0.1:{port}" for port in ports)
+        self._keys: dict[str, Any] = {
+            "key_file": placement.keys / "operator.secret" if placement.keys else "",
+            "syncer_key_file": placement.keys / "syncer.public" if placement.keys else "",
+        }
+
+    def status(self, timeout_s: float = _ANSWER_S) -> Status:
+        """ConnectionError if no shard answers. ValueError for the moment in which shards know different learners."""
+        return diloco.status(self._loopback, timeout_s, **self._keys)
+
+    def drain(self, learner: str, within_s: float) -> bool:
+        """Whether the learner was asked to deliver its work and leave."""
+        try:
+            diloco.ctl(self._loopback, "drain", learner, within_s=within_s, timeout_s=_ANSWER_S, **self._keys)
+        except (ConnectionError, ValueError):  # it has just left, or the syncer is being restarted
+            return False
+        return True
+
+    def stop(self, abandoned: Callable[[], bool]) -> None:
+        """Returns when they have stored the weights and ended."""
+        for child in self.children:
+            child.terminate()
+        while any(child.returncode is None for child in self.children) and not abandoned():
+            time.sleep(0.02)
+        for child in self.children:
+            child.kill()
+
+
+def _port(child: Child, file: Path, abandoned: Callable[[], bool]) -> int:
+    while not file.exists():
+        if (code := child.returncode) is not None:
+            said = re.sub(r"(?m)^diloco-syncer: error: ", "", child.last_output())
+            raise LaunchError(f"the syncer did not start: {said}", 2 if code == 2 else 1)
+        if abandoned():
+            raise LaunchError("stopped before the syncer had started", 1)
+        time.sleep(0.01)
+    return int(file.read_text().rpartition(":")[2])

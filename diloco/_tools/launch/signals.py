@@ -1,0 +1,27 @@
+"""The signals that stop a run, counted instead of raised."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+
+@contextmanager
+def counted_signals() -> Iterator[list[int]]:
+    """The list grows by the number of each one. SIGHUP stays ignored under nohup."""
+    received: list[int] = []
+    numbers = [signal.SIGINT, signal.SIGTERM]
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
+        numbers.append(signal.SIGHUP)
+
+    def count(number: int, _: object) -> None:
+        if number == signal.SIGINT or not received:  # only a user insists; schedulers and shells repeat themselves
+            received.append(number)
+
+    before = {number: signal.signal(number, count) for number in numbers}
+    try:
+        yield received
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)

@@ -1,0 +1,73 @@
+"""A run as one Slurm job. The launcher and the syncer are its batch step, and each learner is a step on a node."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from diloco._tools.launch.keys import make_keys
+from diloco._tools.launch.options import LaunchError, LaunchOptions
+from diloco._tools.launch.placement import Placement, Seat
+
+_SAVE_S = 120  # for the last rounds and the model, after the learners have left
+_SHARES_A_NODE = re.compile(r"-c|--cpus-per-|--oversubscribe|-s$")
+
+
+def submit(options: LaunchOptions, sbatch: list[str]) -> int:
+    if not shutil.which("sbatch"):
+        raise LaunchError("--slurm: expected sbatch on PATH; run this on a login node of the cluster")
+    options.make_directory()
+    make_keys(options.keys)
+    script = Path(options.out, "job.sh")
+    script.write_text(job_script(options, sbatch))
+    job = _ask("sbatch", "--parsable", *sbatch, str(script.absolute())).partition(";")[0]
+    print(
+        f"Submitted Slurm job {job} with {options.learners} node(s). Its progress is in {options.log('launch')}.\n"
+        f"`scancel --batch --signal=TERM {job}` stops it and saves the model."
+    )
+    return 0
+
+
+def job_script(options: LaunchOptions, sbatch: list[str]) -> str:
+    """Options on sbatch's command line, which are the user's, win over these."""
+    log = str(options.log("launch").absolute()).replace("%", "%%")
+    wanted = ["--job-name=diloco", f"--nodes={options.learners}", "--ntasks-per-node=1", "--no-kill", "--requeue"]
+    wanted += [f"--output={shlex.quote(log)}", "--open-mode=append"]
+    wanted.append(f"--signal=B:TERM@{min(65535, round(options.stop_s) + _SAVE_S)}")
+    if not any(_SHARES_A_NODE.match(word) for word in sbatch):
+        wanted.append("--exclusive")
+    if options.gpus:
+        wanted.append(f"--gpus-per-node={options.gpus}")
+    command = [sys.executable, "-P", "-m", "diloco._tools.launch", "slurm", options.as_json()]
+    lines = ["#!/bin/sh", *(f"#SBATCH {option}" for option in wanted)]
+    return "\n".join([*lines, f"cd {shlex.quote(os.getcwd())} || exit 1", f"exec {shlex.join(command)}", ""])
+
+
+def placement(options: LaunchOptions) -> Placement:
+    """Inside the job."""
+    nodes = _ask("scontrol", "show", "hostnames", os.environ["SLURM_JOB_NODELIST"]).split()
+    if len(nodes) < options.learners:
+        raise LaunchError(f"expected a node for each of {options.learners} learners, got {len(nodes)}; drop --nodes")
+    here = os.environ["SLURMD_NODENAME"]
+    address = re.search(r"\bNodeAddr=(\S+)", _ask("scontrol", "show", "node", here))
+    # --whole: all that the job has on the node. Depending on its version, Slurm would give the task one CPU.
+    step = ["srun", "--nodes=1", "--ntasks=1", "--whole", "--cpu-bind=none", "--export=ALL", "--unbuffered"]
+    if options.gpus == 0:
+        step.append("--gres=none")
+    seats = [
+        Seat([*step, f"--nodelist={node}", f"--job-name={name}"])
+        for name, node in zip(options.names, nodes, strict=False)
+    ]
+    return Placement(seats, address[1] if address else here, options.keys)
+
+
+def _ask(*command: str) -> str:
+    done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
+    if done.returncode != 0:
+        raise LaunchError(f"`{shlex.join(command)}` failed: {done.stderr.strip()}", 1)
+    return done.stdout.strip()

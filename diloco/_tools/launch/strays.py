@@ -1,0 +1,38 @@
+"""Ends whatever the launcher's children have left behind, such as a script's own subprocesses."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import signal
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+_PR_SET_CHILD_SUBREAPER = 36
+
+
+@contextmanager
+def no_process_left() -> Iterator[None]:
+    """Orphans among the descendants become children of this process, and all new children are killed at the end."""
+    earlier = _children()  # a shell that became this process by exec may have had some
+    ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1))
+    try:
+        yield
+    finally:
+        while left := _children() - earlier:
+            for pid in left:
+                try:
+                    os.kill(pid, signal.SIGKILL)
+                    os.waitpid(pid, 0)
+                except OSError:  # it runs as another user
+                    earlier.add(pid)
+
+
+def _children() -> set[int]:
+    found = set()
+    for file in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError, IndexError):
+            if int((file / "stat").read_bytes().rpartition(b")")[2].split()[1]) == os.getpid():
+                found.add(int(file.name))
+    return found

@@ -1,0 +1,209 @@
+"""Watches the processes of a run until it is over: restarts what dies, and sends the learners home at the end."""
+
+from __future__ import annotations
+
+import math
+import time
+from contextlib import suppress
+
+from diloco._tools.launch.child import Child, State
+from diloco._tools.launch.display import Display, Row
+from diloco._tools.launch.island import SCRIPT_FAILED, describe_end
+from diloco._tools.launch.options import LaunchOptions
+from diloco._tools.launch.shards import Shards, Status
+
+_POLL_S = 0.25
+_STEPS_PAST_BUDGET = 4  # a script that asks `optimizer.finished` has left its loop after at most two
+_AFTER_SIGTERM_S = 35.0  # torchrun gives its ranks 30 s
+_LAST_ROUNDS_S = 3.0  # without a merge for this long, and some round times, the rest cannot be merged
+
+
+class Supervisor:
+    """`learners` is empty where the cluster starts them. They are then left running when the launcher is stopped."""
+
+    def __init__(
+        self,
+        options: LaunchOptions,
+        shards: Shards,
+        learners: list[Child],
+        status: Status,
+        display: Display,
+        signals: list[int],
+    ) -> None:
+        self.status = status  # the last one that the syncer gave
+        self.failure = ""
+        self.merged = False  # whether a round of this launch has been
+        self._options, self._shards, self._display, self._signals = options, shards, display, signals
+        self._learners = {child.name: child for child in learners}
+        self._stopping_since = math.inf
+        self._earlier: dict[str, str] = {}  # by learner, the incarnation of a process that has died
+        self._step_at_budget: dict[str, int] = {}  # by incarnation
+        self._drained: set[str] = set()  # incarnations
+        self._killed: set[str] = set()
+
+    @property
+    def budget(self) -> int:
+        return int(self.status["settings"]["max_tokens"])
+
+    @property
+    def spent(self) -> bool:
+        return bool(0 < self.budget <= self.status["run_tokens"])
+
+    @property
+    def _stopping(self) -> bool:
+        return self._stopping_since < math.inf
+
+    def run(self) -> None:
+        while True:
+            # Before the status is asked for, which then has the last steps of these learners.
+            ended = [child for child in self._learners.values() if child.has_ended()]
+            self._ask()
+            if self._signals and not self._stopping:
+                self._stop("stopping: the learners deliver their work. Press Ctrl-C again to save without it")
+            for child in ended:
+                self._learner_ended(child)
+            self._tend_shards()
+            if self._stopping:
+                self._send_all_home()
+            elif self.spent:
+                self._send_home_past_budget()
+            for child in self._learners.values():
+                if child.state is State.RESTARTING and (self._stopping or self.spent):
+                    child.state = State.STOPPED
+                child.restart_if_due()
+            waiting = self.status["waiting"] if self._connected() and not self.spent else ""
+            self._display.show(self.status["run_tokens"], self.budget, waiting, self.rows())
+            if self._over():
+                return self._wait_for_last_rounds()
+            time.sleep(_POLL_S)
+
+    def rows(self) -> list[Row]:
+        known = {row["id"]: row for row in self.status["learners"]}
+        rows = []
+        for name in self._options.names:
+            row, child = self._row(name), self._learners.get(name)
+            rate = row["tokens_per_s"] if row and row["state"] == "live" else 0.0
+            step = known[name]["step"] if name in known else 0
+            rows.append(Row(name, self._state(row, child), step, rate, child.restarts if child else 0))
+        return rows
+
+    def _state(self, row: Status | None, child: Child | None) -> str:
+        if child and child.state is not State.RUNNING:
+            return child.state
+        if row is None or (row["step"] == 0 and row["state"] != "gone"):
+            return "starting"
+        if row["incarnation"] in self._drained:
+            return "leaving"
+        return {"live": "training", "gone": "disconnected"}.get(row["state"], str(row["state"]))
+
+    def _row(self, name: str) -> Status | None:
+        """What the syncer knows of the learner's present process."""
+        rows = (row for row in self.status["learners"] if row["id"] == name)
+        return next((row for row in rows if row["incarnation"] != self._earlier.get(name)), None)
+
+    def _connected(self) -> list[Status]:
+        return [row for name in self._options.names if (row := self._row(name)) and row["state"] != "gone"]
+
+    def _ask(self) -> bool:
+        with suppress(ConnectionError, ValueError):
+            self.status = self._shards.status()
+            self.merged = self.merged or self.status["rounds_merged"] > 0
+            return True
+        return False
+
+    def _over(self) -> bool:
+        if self._learners:
+            return not any(child.active for child in self._learners.values())
+        return self._stopping or (self.spent and not self._connected())
+
+    def _stop(self, text: str) -> None:
+        self._stopping_since = min(self._stopping_since, time.monotonic())
+        self._display.say(text)
+
+    def _fail(self, why: str, child: Child) -> None:
+        self.failure = self.failure or child.report(why)
+
+    def _learner_ended(self, child: Child) -> None:
+        code = child.returncode
+        assert code is not None
+        how = "failed" if code == SCRIPT_FAILED else "died"
+        if self._stopping:
+            child.state = State.FAILED if child.name in self._killed else State.STOPPED
+        elif code == 0:
+            child.state = State.DONE
+        elif code == SCRIPT_FAILED and not self.merged:
+            child.state = State.FAILED
+            self._fail(f"{child.name} failed before the first round", child)
+            self._stop(f"stopping: {child.name} failed")
+        elif self.spent:
+            child.state = State.FAILED
+            self._display.say(f"{child.name} {how} after the budget was spent; see {child.log}")
+            if code == SCRIPT_FAILED:
+                self._fail(f"{child.name} failed after the budget was spent", child)
+        elif not self._restart(child, how):
+            self._give_up(child)
+        if child.state is State.RESTARTING and (row := self._row(child.name)):
+            self._earlier[child.name] = row["incarnation"]
+
+    def _restart(self, child: Child, how: str) -> bool:
+        most = self._options.max_restarts
+        if child.restarts >= most:
+            child.state = State.FAILED
+            self._display.say(f"{child.name} {how}, and its {most} restarts are used up; see {child.log}")
+            return False
+        self._display.say(f"{child.name} {how}; restart {child.restarts + 1} of {most}; see {child.log}")
+        child.restart_soon()
+        return True
+
+    def _give_up(self, child: Child) -> None:
+        left = sum(one.state is not State.FAILED for one in self._learners.values())
+        if left < self.status["quorum"]:
+            quorum = f"min_quorum is {self.status['quorum']}"
+            self._fail(f"{child.name} has no restart left; {left} learners remain, and {quorum}", child)
+            self._stop("stopping: too few learners are left")
+
+    def _tend_shards(self) -> None:
+        for child in self._shards.children:
+            if child.state is State.RUNNING and (code := child.returncode) is not None:
+                if self._stopping:  # some schedulers signal every process of a job
+                    child.state = State.STOPPED
+                elif not self._restart(child, describe_end(code)):
+                    self._fail(f"{child.name} has no restart left", child)
+                    self._stop("stopping: the syncer is lost")
+            child.restart_if_due()
+
+    def _drain(self, row: Status) -> None:
+        if row["incarnation"] not in self._drained and self._shards.drain(row["id"], self._options.stop_s):
+            self._drained.add(row["incarnation"])
+
+    def _send_home_past_budget(self) -> None:
+        """Ends the loop of a script that does not ask whether the budget is spent."""
+        for row in self._connected():
+            if row["step"] >= self._step_at_budget.setdefault(row["incarnation"], row["step"]) + _STEPS_PAST_BUDGET:
+                self._drain(row)
+
+    def _send_all_home(self) -> None:
+        overdue_s = time.monotonic() - self._stopping_since - self._options.stop_s
+        syncer_runs = all(child.active for child in self._shards.children)
+        for child in self._learners.values():
+            if child.state is not State.RUNNING:
+                continue
+            row = self._row(child.name)
+            if len(self._signals) > 1 or overdue_s > _AFTER_SIGTERM_S:
+                self._killed.add(child.name)
+                child.kill()
+            elif row is None or row["step"] == 0 or overdue_s > 0 or not syncer_runs:
+                child.terminate()
+            elif row["state"] != "gone":
+                self._drain(row)
+
+    def _wait_for_last_rounds(self) -> None:
+        """What the learners have delivered is merged only after they have left."""
+        merged, since = -1, 0.0
+        while len(self._signals) < 2 and self._ask() and self.status["ledger"]["in_flight"] > 0:
+            timings = self.status["timings"]
+            if self.status["rounds_merged"] != merged:
+                merged, since = self.status["rounds_merged"], time.monotonic()
+            elif time.monotonic() - since > _LAST_ROUNDS_S + 3 * (timings["merge_s_per_sync"] or 0):
+                return
+            time.sleep(_POLL_S / 5)

@@ -1,0 +1,22 @@
+"""Becomes a program that gets a signal when its parent dies: python tied.py SIGNAL PARENT_PID PROGRAM ARGUMENT ..."""
+
+import ctypes
+import os
+import signal
+import sys
+
+_PR_SET_PDEATHSIG = 1
+
+
+def tied(command: list[str], number: signal.Signals) -> list[str]:
+    """`command`, to be started by the main thread of this process."""
+    return [sys.executable, "-I", "-S", __file__, str(int(number)), str(os.getpid()), *command]
+
+
+if __name__ == "__main__":
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(int(sys.argv[1])))
+    if os.getppid() != int(sys.argv[2]):
+        sys.exit("its parent has ended already")
+    for ignored_by_python in (signal.SIGPIPE, signal.SIGXFSZ):
+        signal.signal(ignored_by_python, signal.SIG_DFL)
+    os.execvp(sys.argv[3], sys.argv[3:])

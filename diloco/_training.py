@@ -1,0 +1,37 @@
+"""The names of the package that need torch."""
+
+from diloco import _launched, console, data, integrations, logs, metrics
+from diloco.collective import CollectiveDiLoCoOptimizer, CollectiveLearner
+from diloco.explain import Explanation, explain
+from diloco.learner import Drained, Learner, StepResult
+from diloco.optimizer import DiLoCoOptimizer
+from diloco.parameters import shard_seed
+from diloco.recovery.snapshot import snapshot
+from diloco.recovery.state import Recovery
+from diloco.schedule import ProgressLR
+from diloco.sigterm import leave_on_sigterm
+from diloco.syncer import Syncer
+
+__all__ = [
+    "CollectiveDiLoCoOptimizer",
+    "CollectiveLearner",
+    "DiLoCoOptimizer",
+    "Drained",
+    "Explanation",
+    "Learner",
+    "ProgressLR",
+    "Recovery",
+    "StepResult",
+    "Syncer",
+    "console",
+    "data",
+    "explain",
+    "integrations",
+    "leave_on_sigterm",
+    "logs",
+    "metrics",
+    "shard_seed",
+    "snapshot",
+]
+
+_launched.deliver_when_the_process_ends()

@@ -1,0 +1,95 @@
+"""`diloco launch`: its options."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+from typing import Annotated
+
+import typer
+
+
+def launch(
+    script: Annotated[str, typer.Argument(metavar="SCRIPT", help="Your training script. Options go before it.")],
+    arguments: Annotated[list[str] | None, typer.Argument(metavar="ARGS", help="The script's own arguments.")] = None,
+    out: Annotated[
+        str, typer.Option(metavar="DIRECTORY", help="Where model, state and logs go. A run that is there continues.")
+    ] = "diloco-run",
+    learners: Annotated[int, typer.Option(min=1, metavar="N", help="Learners, each of them one torchrun job.")] = 2,
+    ranks: Annotated[int, typer.Option(min=1, metavar="N", help="Processes of each learner.")] = 1,
+    max_tokens: Annotated[
+        str | None, typer.Option(metavar="N", help="The token budget, such as 1e9. Without it the script decides.")
+    ] = None,
+    preset: Annotated[
+        str | None, typer.Option(metavar="NAME", help="The syncer's preset, usually pretrain or finetune.")
+    ] = None,
+    setting: Annotated[
+        list[str] | None, typer.Option(metavar="NAME=VALUE", help="Another setting of the syncer; may be repeated.")
+    ] = None,
+    config: Annotated[str | None, typer.Option(metavar="FILE.toml", help="A file with settings of the syncer.")] = None,
+    shards: Annotated[int, typer.Option(min=1, max=256, metavar="N", help="Processes of the syncer.")] = 1,
+    gpus: Annotated[
+        int | None,
+        typer.Option(min=0, metavar="N", help="GPUs of each learner, or 0 for the CPU. The default is an equal share."),
+    ] = None,
+    max_restarts: Annotated[
+        int, typer.Option(min=0, metavar="N", help="How often each learner and each shard is restarted.")
+    ] = 3,
+    stop_s: Annotated[
+        float, typer.Option(min=1, max=86400, metavar="S", help="How long learners may take to deliver and leave.")
+    ] = 60.0,
+    module: Annotated[bool, typer.Option("--module", "-m", help="SCRIPT is a module, as for python -m.")] = False,
+    slurm: Annotated[
+        bool, typer.Option("--slurm", help="Submit the run as a job with a node for each learner.")
+    ] = False,
+    sbatch: Annotated[
+        list[str] | None,
+        typer.Option(metavar="OPTIONS", help="With --slurm: options for sbatch, such as '--time=8:00:00 -p gpu'."),
+    ] = None,
+    kubernetes: Annotated[
+        str | None, typer.Option(metavar="IMAGE", help="Only write Kubernetes manifests, which use this image.")
+    ] = None,
+) -> None:
+    """Run a training script as a whole run: start the syncer and the learners, restart what dies, save the model."""
+    from diloco._tools.launch import kubernetes as manifests
+    from diloco._tools.launch import local
+    from diloco._tools.launch import slurm as job
+    from diloco._tools.launch.options import LaunchError, LaunchOptions, checked_settings
+    from diloco._tools.launch.run import run
+
+    try:
+        if slurm and kubernetes is not None:
+            raise LaunchError("expected --slurm or --kubernetes, got both")
+        if sbatch and not slurm:
+            raise LaunchError("--sbatch has no effect without --slurm; add that, or leave it out")
+        if not module and kubernetes is None and not os.path.exists(script):
+            raise LaunchError(f"expected a Python script, and there is no file '{script}'; for a module add --module")
+        if config is not None and not os.path.isfile(config):
+            raise LaunchError(f"--config: expected a TOML file, and there is no file '{config}'")
+        if gpus and gpus < ranks:
+            raise LaunchError(f"--gpus: expected 0, or at least one for each of {ranks} ranks; got {gpus}")
+        try:
+            sbatch_words = shlex.split(" ".join(sbatch or []))
+        except ValueError as error:
+            raise LaunchError(f"--sbatch: expected options as a shell reads them; {error}") from None
+        options = LaunchOptions(
+            program=[*(["-m"] if module else []), script, *(arguments or [])],
+            out=out,
+            learners=learners,
+            ranks=ranks,
+            shards=shards,
+            gpus=gpus,
+            max_restarts=max_restarts,
+            stop_s=stop_s,
+            settings=checked_settings(setting or [], preset, max_tokens),
+            config=config,
+        )
+        if kubernetes is not None:
+            status = manifests.write(options, kubernetes)
+        else:
+            status = job.submit(options, sbatch_words) if slurm else run(options, local.placement(options))
+    except (LaunchError, OSError) as error:
+        print(f"diloco launch: {error}", file=sys.stderr)
+        status = error.status if isinstance(error, LaunchError) else 1
+    raise typer.Exit(status)

@@ -1,0 +1,173 @@
+"""`diloco launch` on one machine."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+from pathlib import Path
+
+import pytest
+import torch
+from ended import gone
+from launch import run_diloco
+from launched import SCRIPT, SMALL, assert_delivered, events, logs, saved_model, seen_by, training, until
+from safetensors.torch import load_file
+
+import diloco
+from diloco._tools.launch import local
+from diloco._tools.launch.display import Display, Row
+from diloco._tools.launch.options import LaunchError, LaunchOptions, checked_settings
+
+
+def syncer_pids(launcher: int) -> list[int]:
+    children = Path(f"/proc/{launcher}/task/{launcher}/children").read_text().split()
+    return [int(pid) for pid in children if Path(f"/proc/{pid}/comm").read_text() == "diloco-syncer\n"]
+
+
+@pytest.mark.timeout(300)
+def test_a_run_survives_kills_is_saved_at_ctrl_c_and_continues_to_its_budget(program, nobody, tmp_path) -> None:
+    out = tmp_path / "run"
+    command = ["launch", "--learners", 2, "--shards", 2, "--max-tokens", "2e7", "--out", out, *SMALL]
+    command += [SCRIPT, nobody, tmp_path]
+    first = program(*command, module="diloco")
+    killed, other = training(out, "learner-0"), training(out, "learner-1")
+    assert [seen_by(out, one)["share"] for one in (killed, other)] == [[0, 2], [1, 2]]
+    assert "replaces the script's 'fixed' by DILOCO_LEARNER_ID=learner-0" in (out / "logs/learner-0.log").read_text()
+    assert "another launch is running" in run_diloco(*command).stderr
+
+    os.kill(killed["pid"], signal.SIGKILL)
+    os.kill(syncer_pids(first.pid)[0], signal.SIGKILL)
+    first.wait_line("learner-0 died; restart 1 of 3", stream="stdout")
+    first.wait_line("was killed by signal 9 (Killed); restart 1 of 3", stream="stdout")
+    again = training(out, "learner-0", life=2)
+    assert [shard["error"] for shard in diloco.status((out / "address").read_text().strip())["shards"]] == ["", ""]
+
+    first.send_signal(signal.SIGINT)
+    assert first.wait() == 130, logs(out)
+    for one in (again, other):
+        assert_delivered(out, one)
+        assert gone(one["pid"], 0)
+    assert "1 restart(s) of learners" in "\n".join(first.stdout_lines)
+    stopped = saved_model(out)
+    assert run_diloco("export", out / "state", tmp_path / "stored").returncode == 0
+    torch.testing.assert_close(stopped, load_file(tmp_path / "stored"), rtol=0, atol=0)
+    (tokens,) = re.findall(r"has trained on ([\d,]+) tokens", "\n".join(first.stdout_lines))
+
+    (tmp_path / "hurry").touch()
+    second = run_diloco(*command)
+    assert second.returncode == 0, second.stderr + logs(out)
+    assert f"Continuing the run after {tokens} tokens" in second.stdout
+    assert re.search(r"of 20,000,000 tokens \(100.0%\), [\d,]+ tokens/s", second.stdout)
+    for join in events(out, "join")[-2:]:
+        assert_delivered(out, join)
+    final = saved_model(out)
+    assert not torch.equal(final["0.weight"], stopped["0.weight"])
+
+    joins = len(events(out, "join"))
+    third = run_diloco(*command)
+    assert third.returncode == 0 and "has spent its budget already" in third.stdout, third.stderr
+    assert len(events(out, "join")) == joins
+    torch.testing.assert_close(saved_model(out), final, rtol=0, atol=0)
+
+
+FAILS = """
+import os, subprocess, sys, torch, diloco
+stray = subprocess.Popen(["sleep", "600"], start_new_session=True)
+open(sys.argv[1], "w").write(f"{os.getpid()} {stray.pid}")
+learner = diloco.Learner(torch.nn.Linear(2, 2))
+raise KeyError(sys.argv[2:])
+"""
+
+
+def test_a_script_that_fails_at_once_is_reported_with_its_error_and_leaves_nothing(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(FAILS)
+    as_typed = ["--n", "--out", "$$ ${local_rank}", "[/x]"]
+    done = run_diloco("launch", "--learners", 1, "train.py", "pids", *as_typed, cwd=tmp_path)
+    assert done.returncode == 1
+    assert done.stderr.splitlines()[-2:] == [f"KeyError: {as_typed}", "diloco launch: rank 0 exited with status 1"]
+    assert done.stderr.count("Traceback") == 1
+    assert "restart" not in done.stdout
+    assert all(gone(int(pid), 0) for pid in (tmp_path / "pids").read_text().split())
+    assert not (tmp_path / "diloco-run/state").exists() and not (tmp_path / "diloco-run/model.safetensors").exists()
+
+
+def test_restarts_have_a_limit(tmp_path: Path) -> None:
+    (tmp_path / "dies.py").write_text("import os; print('one life', flush=True); os.kill(os.getpid(), 9)")
+    done = run_diloco("launch", "--learners", 1, "--max-restarts", 1, "--module", "dies", cwd=tmp_path)
+    assert done.returncode == 1
+    assert "learner-0 has no restart left" in done.stderr and "rank 0 was killed by signal 9" in done.stderr
+    assert (tmp_path / "diloco-run/logs/learner-0.log").read_text().count("one life") == 2
+
+
+def test_a_script_without_diloco_is_no_success(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text("")
+    done = run_diloco("launch", "--learners", 1, "train.py", cwd=tmp_path)
+    assert done.returncode == 1 and "none of its work was merged" in done.stderr
+
+
+def test_no_process_outlives_a_killed_launcher(program, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text("import os, time; print('pids', os.getpid(), os.getppid()); time.sleep(600)")
+    launcher = program("launch", "--learners", 1, "train.py", module="diloco", cwd=tmp_path)
+    (found,) = until(lambda: re.findall(r"pids (\d+) (\d+)\n", logs(tmp_path / "diloco-run")), launcher.tail)
+    pids = [*map(int, found), *syncer_pids(launcher.pid)]
+    launcher.kill()
+    assert len(pids) == 3 and all(map(gone, pids))
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        (["absent.py"], "there is no file 'absent.py'"),
+        (["--max-tokens", "1.5", SCRIPT], "expected a whole number of tokens"),
+        (["--max-tokens", "nan", SCRIPT], "expected a whole number of tokens"),
+        (["--setting", "sync_evry=3", SCRIPT], "did you mean sync_every?"),
+        (["--setting", "sync_every", SCRIPT], "expected NAME=VALUE"),
+        (["--preset", "pretrain", "--setting", "preset=finetune", SCRIPT], "preset is given twice"),
+        (["--setting", "sync_every=2", SCRIPT], "the syncer did not start: overlap_steps"),
+        (["--setting", "min_quorum=3", SCRIPT], "expected from min_quorum = 3"),
+        (["--gpus", "1", "--ranks", "2", SCRIPT], "at least one for each of 2 ranks"),
+        (["--sbatch", "--time=1", SCRIPT], "no effect without --slurm"),
+        (["--kubernetes", "image", SCRIPT], "expected --max-tokens"),
+        (["--out", SCRIPT, SCRIPT], "cannot make --out"),
+    ],
+)
+def test_what_cannot_work_is_refused_before_a_learner_starts(words: list[str], said: str, tmp_path: Path) -> None:
+    done = run_diloco("launch", *words, cwd=tmp_path)
+    assert done.returncode == 2 and said in done.stderr, done.stderr
+    assert not list(tmp_path.glob("*/logs/learner*"))
+
+
+@pytest.mark.parametrize("text", ["1e9", "1_000_000_000", " 1000000000", "0.1E10"])
+def test_spellings_of_a_budget(text: str) -> None:
+    assert checked_settings([], None, text) == {"max_tokens": "1000000000"}
+
+
+def test_each_learner_gets_its_share_of_the_gpus(monkeypatch: pytest.MonkeyPatch) -> None:
+    def shares(visible: str, learners: int, ranks: int, gpus: int | None = None) -> list[str]:
+        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
+        options = LaunchOptions([], "", learners, ranks, shards=1, gpus=gpus, max_restarts=0, stop_s=1)
+        return [seat.variables["CUDA_VISIBLE_DEVICES"] for seat in local.placement(options).seats]
+
+    assert shares("4,5, 6,7,GPU-a", 2, 2) == ["4,5", "6,7"]
+    assert shares("0,1,2,3", 2, 1) == ["0,1", "2,3"]
+    assert shares("0,1,2,3", 2, 1, gpus=1) == ["0", "1"]
+    assert shares("0,0", 2, 1) == ["0", "0"]
+    assert shares("0,1", 2, 4, gpus=0) == shares("", 2, 4) == shares("-1", 2, 4) == ["", ""]
+    with pytest.raises(LaunchError, match="need 4, and 3 are visible"):
+        shares("0,1,2", 2, 2)
+
+
+def test_a_terminal_shows_tokens_rate_time_left_and_every_learner(monkeypatch, capsys) -> None:
+    for name, value in {"FORCE_COLOR": "1", "TERM": "xterm", "COLUMNS": "120"}.items():
+        monkeypatch.setenv(name, value)
+    display, rows = Display(), [Row("learner-0", "training", 1200, 50.0, 0), Row("learner-1", "restarting", 7, 0, 2)]
+    for now, tokens in ((0.0, 100), (50.0, 100), (60.0, 1100)):  # the first 50 s are the start of the learners
+        with monkeypatch.context() as patch:
+            patch.setattr("time.monotonic", lambda now=now: now)
+            display.show(tokens, 4400, "for a[/x]", rows)
+    display.close()
+    shown = re.sub(r"\x1b\[[0-9;?]*[a-zA-Z]", "", capsys.readouterr().out)
+    assert "1,100 of 4,400 tokens (25.0%), 100 tokens/s, 33.0 s left" in shown
+    assert re.search(r"learner-0 +training +1,200 +50 +0 *\nlearner-1 +restarting +7 +0 +2", shown)
+    assert "waiting: for a[/x]" in shown
