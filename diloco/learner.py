@@ -36,8 +36,8 @@ class Learner:
             part, complex ones as their real view.
         syncer: "host:port" of the syncer, or of all its shards in order, separated by commas; default DILOCO_SYNCER,
             then 127.0.0.1:29400.
-        learner_id: at most 64 bytes of text, unique in the run; default DILOCO_LEARNER_ID, then host, job and rank under
-            torchrun, then random.
+        learner_id: at most 64 bytes of text, unique in the run; default DILOCO_LEARNER_ID, then a name that
+            survives a restart under torchrun, then random.
         run_id: must equal the syncer's, if that has one; default DILOCO_RUN_ID.
         ledger_dir: folder for the exact account of tokens, a small file that survives SIGKILL; default
             DILOCO_LEDGER_DIR, then none.

@@ -41,7 +41,8 @@ def test_a_slurm_job_continues_after_a_requeue_and_a_lost_node_costs_one_learner
     cluster.ask("scontrol", "requeue", job)
     stays, lost = (training(out, name, life=2) for name in ("learner-0", "learner-1"))
     progress = out / "logs/launch.log"
-    assert "The model is in" in progress.read_text() and "Continuing the run after" in progress.read_text()
+    for text in ("merged 100% of their work", "The model is in", "Continuing the run after"):
+        assert text in progress.read_text(), logs(out)
 
     cluster.ask("scontrol", "update", "nodename=n2", "state=down", "reason=test")
     assert gone(lost["pid"], 60)

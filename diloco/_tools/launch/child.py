@@ -25,14 +25,21 @@ class State(enum.StrEnum):
 
 
 class Child:
-    """It has a session of its own, so Ctrl-C reaches only the launcher, and it gets SIGTERM if the launcher dies."""
+    """It has a session of its own, so Ctrl-C reaches only the launcher, and it gets `ended_by` if the launcher dies."""
 
-    def __init__(self, name: str, command: list[str], environment: Mapping[str, str], log: Path) -> None:
+    def __init__(
+        self,
+        name: str,
+        command: list[str],
+        environment: Mapping[str, str],
+        log: Path,
+        ended_by: signal.Signals = signal.SIGTERM,
+    ) -> None:
         self.name, self.command, self.log = name, command, log
         self.state = State.RUNNING
         self.restarts = 0
-        self.terminated = False
-        self._environment = environment
+        self._terminated = False
+        self._environment, self._ended_by = environment, ended_by
         self._restart_at = 0.0
         self._start()
 
@@ -42,7 +49,7 @@ class Child:
             log.flush()
             self._log_from = log.tell()
             self._process = subprocess.Popen(
-                tied(self.command, signal.SIGTERM),
+                tied(self.command, self._ended_by),
                 env=self._environment,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
@@ -73,10 +80,10 @@ class Child:
             self._start()
 
     def terminate(self) -> None:
-        """Only once, since a second SIGTERM would cut the delivery short."""
-        if not self.terminated:
-            self.terminated = True
-            self._process.terminate()
+        """Only once, since a second signal would cut the delivery short."""
+        if not self._terminated:
+            self._terminated = True
+            self._process.send_signal(self._ended_by)
 
     def kill(self) -> None:
         self._process.kill()

@@ -17,6 +17,7 @@ import diloco
 from diloco._tools.launch.tied import tied
 
 SCRIPT_FAILED = 70
+FINISHED = "diloco launch: all ranks have finished"  # srun ends with status 0 when its node is lost, too
 _KILLED = 1
 _WAIT_FOR_SYNCER_S = 600.0
 
@@ -69,6 +70,7 @@ def _torchrun(ranks: int, program: list[str], scratch: str) -> int:
         # torchrun ends the other ranks with SIGTERM. After any other signal, their errors are only its consequence.
         by_itself = max(codes) > 0 and all(code > 0 or code == -signal.SIGTERM for code in codes)
         return SCRIPT_FAILED if by_itself else _KILLED
+    print(FINISHED, file=sys.stderr)
     return 0
 
 

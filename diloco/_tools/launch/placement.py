@@ -23,6 +23,7 @@ class Placement:
     host: str = "127.0.0.1"  # of the syncer, for the learners
     keys: Path | None = None  # with keys the syncer listens on all interfaces
     first_port: int = 0  # of shard 0; with 0 the kernel chooses every port
+    signals_all: bool = False  # whether the cluster ends a run with SIGTERM to all of its processes at once
 
 
 def variables_of_learner(index: int | str, learners: int, syncer: str, keys: Path | None) -> dict[str, str]:

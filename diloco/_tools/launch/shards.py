@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import signal
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -44,11 +45,12 @@ class Shards:
 
     def __init__(self, options: LaunchOptions, placement: Placement, abandoned: Callable[[], bool]) -> None:
         self.children: list[Child] = []
+        ended_by = signal.SIGINT if placement.signals_all else signal.SIGTERM  # it must outlast the learners' delivery
         for index in range(options.shards):
             _endpoint_file(options, index).unlink(missing_ok=True)
             name = f"syncer-{index}" if options.shards > 1 else "syncer"
             command = syncer_command(options, placement, index, placement.first_port and placement.first_port + index)
-            self.children.append(Child(name, command, os.environ, options.log(name)))
+            self.children.append(Child(name, command, os.environ, options.log(name), ended_by))
         ports = [_port(child, _endpoint_file(options, index), abandoned) for index, child in enumerate(self.children)]
         for index, child in enumerate(self.children):
             child.command = syncer_command(options, placement, index, ports[index])

@@ -63,7 +63,7 @@ def placement(options: LaunchOptions) -> Placement:
         Seat([*step, f"--nodelist={node}", f"--job-name={name}"])
         for name, node in zip(options.names, nodes, strict=False)
     ]
-    return Placement(seats, address[1] if address else here, options.keys)
+    return Placement(seats, address[1] if address else here, options.keys, signals_all=True)
 
 
 def _ask(*command: str) -> str:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
+import signal
 import time
 from contextlib import suppress
 
 from diloco._tools.launch.child import Child, State
 from diloco._tools.launch.display import Display, Row
-from diloco._tools.launch.island import SCRIPT_FAILED, describe_end
+from diloco._tools.launch.island import FINISHED, SCRIPT_FAILED, describe_end
 from diloco._tools.launch.options import LaunchOptions
 from diloco._tools.launch.shards import Shards, Status
 
@@ -59,7 +60,8 @@ class Supervisor:
             ended = [child for child in self._learners.values() if child.has_ended()]
             self._ask()
             if self._signals and not self._stopping:
-                self._stop("stopping: the learners deliver their work. Press Ctrl-C again to save without it")
+                hint = ". Press Ctrl-C again to save without it" if self._signals[0] == signal.SIGINT else ""
+                self._stop(f"stopping: the learners deliver their work{hint}" if self._learners else "stopping")
             for child in ended:
                 self._learner_ended(child)
             self._tend_shards()
@@ -129,7 +131,7 @@ class Supervisor:
         how = "failed" if code == SCRIPT_FAILED else "died"
         if self._stopping:
             child.state = State.FAILED if child.name in self._killed else State.STOPPED
-        elif code == 0:
+        elif code == 0 and FINISHED in child.last_output():
             child.state = State.DONE
         elif code == SCRIPT_FAILED and not self.merged:
             child.state = State.FAILED
@@ -165,7 +167,7 @@ class Supervisor:
     def _tend_shards(self) -> None:
         for child in self._shards.children:
             if child.state is State.RUNNING and (code := child.returncode) is not None:
-                if self._stopping:  # some schedulers signal every process of a job
+                if self._stopping:
                     child.state = State.STOPPED
                 elif not self._restart(child, describe_end(code)):
                     self._fail(f"{child.name} has no restart left", child)

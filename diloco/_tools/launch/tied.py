@@ -9,7 +9,8 @@ _PR_SET_PDEATHSIG = 1
 
 
 def tied(command: list[str], number: signal.Signals) -> list[str]:
-    """`command`, to be started by the main thread of this process."""
+    """`command`, to be started by the main thread of this process. A program that is tied by SIGINT is ended by that
+    signal alone: SIGTERM is blocked in it."""
     return [sys.executable, "-I", "-S", __file__, str(int(number)), str(os.getpid()), *command]
 
 
@@ -17,6 +18,8 @@ if __name__ == "__main__":
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(int(sys.argv[1])))
     if os.getppid() != int(sys.argv[2]):
         sys.exit("its parent has ended already")
+    if int(sys.argv[1]) == signal.SIGINT:
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
     for ignored_by_python in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(ignored_by_python, signal.SIG_DFL)
     os.execvp(sys.argv[3], sys.argv[3:])
