@@ -9,8 +9,7 @@ channels:
 dependencies:
   - python=3.11
   - pip
-  - cxx-compiler
-  - gxx=15
+  - gxx_linux-64=12  # the version that every change is tested with
   - cmake>=3.25
   - ninja
   - cli11=2
