@@ -9,11 +9,11 @@ channels:
 dependencies:
   - python=3.11
   - pip
-  - gxx_linux-64=12  # the version that every change is tested with
+  - gxx_linux-64=12  # this and fmt are the versions that every change is tested with
   - cmake>=3.25
   - ninja
   - cli11=2
-  - fmt=12
+  - fmt=9
   - nlohmann_json=3
   - tomlplusplus=3
   - xxhash=0.8

@@ -54,6 +54,13 @@ def environment_settings() -> dict[str, str]:
     )
 
 
+def take_own_settings(texts: dict[str, str]) -> dict[str, int]:
+    """Removes the settings that each learner chooses for itself from `texts`, and gives their values."""
+    defaults = {info.name: info.default_value for info in light.settings_table()}
+    names = ("staging_bytes", "staging_threads", "device_buffer_bytes")
+    return {name: int(texts.pop(name, defaults[name])) for name in names}
+
+
 def torchrun_hint(port: int) -> str:
     """For the end of a message about a port that another program has."""
     if not DEFAULT_SYNCER.endswith(f":{port}"):

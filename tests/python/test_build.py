@@ -199,6 +199,31 @@ def test_cuda_without_nvcc_stops_with_one_sentence(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.parametrize(
+    ("torch_cuda", "nvcc", "architectures", "said"),
+    [
+        ("NO", "13.0", "", "kernels: OFF"),
+        ("13.0", "13.1", "", "kernels: ON 80;90;100"),
+        ("12.8", "12.9", "8.6 9.0a;12.0+PTX", "kernels: ON 86-real;90a-real;120"),
+        ("12.8", "13.0", "", "same major version as torch's CUDA 12.8, and .* is of release 13.0.*kernels: OFF"),
+        ("12.6", "12.6", "", "nvcc 12.8 or newer.*kernels: OFF"),
+        ("13.0", "13.0", "Hopper", "expected compute capabilities like .* got 'Hopper'"),
+    ],
+)
+def test_the_kernels_are_built_for_a_cuda_torch_with_a_matching_nvcc(torch_cuda, nvcc, architectures, said, tmp_path):
+    (tmp_path / "nvcc").write_text(f"#!/bin/sh\necho Cuda compilation tools, release {nvcc}, V{nvcc}.88\n")
+    (tmp_path / "nvcc").chmod(0o755)
+    script = tmp_path / "choose.cmake"
+    script.write_text(
+        f"cmake_minimum_required(VERSION 3.25)\ninclude({ROOT}/cmake/DilocoCudaChoice.cmake)\n"
+        'message("kernels: ${DILOCO_USE_CUDA} ${CMAKE_CUDA_ARCHITECTURES}")'
+    )
+    command = ["cmake", "-DDILOCO_USE_CUDA=AUTO", f"-DTORCH_CUDA_VERSION={torch_cuda}", "-P", script]
+    env = {"PATH": os.environ["PATH"], "CUDACXX": str(tmp_path / "nvcc"), "TORCH_CUDA_ARCH_LIST": architectures}
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, env=env)
+    assert re.search(said, " ".join(done.stderr.split()))
+
+
 def test_missing_libraries_are_named_with_the_apt_and_the_conda_line(tmp_path: Path) -> None:
     hidden = ["-DCMAKE_DISABLE_FIND_PACKAGE_fmt=ON", "-DZMQ_LIBRARY=OFF"]
     command = ["cmake", "-S", ROOT, "-B", tmp_path, "-DDILOCO_BUILD_PYTHON=OFF", *hidden]
@@ -235,6 +260,9 @@ def test_nothing_in_the_package_runs_what_it_reads() -> None:
             if not isinstance(node, ast.Call):
                 continue
             name = ast.unparse(node.func)
-            assert name not in ("eval", "exec") and name.rsplit(".", 1)[-1] not in methods, where
+            stands_in_for_python = path.name == "fork_parent.py"  # it runs the program of its own command line
+            assert (name not in ("eval", "exec") or stands_in_for_python) and name.rsplit(".", 1)[-1] not in methods, (
+                where
+            )
             if name == "torch.load":
                 assert "weights_only=True" in ast.unparse(node), where

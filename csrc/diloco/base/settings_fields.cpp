@@ -149,8 +149,8 @@ std::vector<Field> make_fields() {
              "its speed over the fastest's, rounded down.")
           .needs_syncer(kEverybody),
       choice("fragmenter", &S::fragmenter, kFragmenters,
-             "balanced: fragments of equal size. layer: neighbouring layers together. strided: layers dealt out in turn "
-             "(Streaming DiLoCo). tensor: tensors dealt out in turn."),
+             "balanced: fragments of equal size, for which large tensors are split into row ranges. layer: neighbouring layers "
+             "together. strided: layers dealt out in turn (Streaming DiLoCo). tensor: tensors dealt out in turn."),
       number("max_inflight", &S::max_inflight, "rounds", at_least(0),
              "With mode = decoupled: rounds open at a time. 0: as many as the measured round time asks for. In lockstep all "
              "that are due.")
@@ -256,6 +256,9 @@ std::vector<Field> make_fields() {
       number("staging_bytes", &S::staging_bytes, "bytes", at_least(0),
              "Learner: bound on the copies kept ready to be sent. 0: what the schedule asks for.")
           .needs_syncer(kNoWire),
+      number("device_buffer_bytes", &S::device_buffer_bytes, "bytes", at_least(kMiB),
+             "Learner on a GPU: the device memory, and the pinned host memory, through which fragments pass. Training waits only if "
+             "the fragments of one step need more, at 4 bytes a parameter."),
       number("staging_threads", &S::staging_threads, "threads", between(1, 256),
              "Learner: threads that copy and adopt at a step boundary, the training thread among them."),
       choice("durability", &S::durability, kDurabilities,

@@ -120,7 +120,7 @@ struct PartCore::Impl {
         break;
       case MessageType::kBegin:
         if (const auto begin = decode_begin(frame.payload, &why); !begin) bad(why);
-        else if (!is_of(begin->fragment, frame.shard) || begin->kind != PayloadKind::kImage) bad("not an image of the plan");
+        else if (!is_of(begin->fragment, frame.shard) || !is_version(begin->kind)) bad("not an image of the plan");
         else on_begin(link, header, *begin);
         break;
       case MessageType::kChunk:
@@ -191,12 +191,14 @@ struct PartCore::Impl {
 
   // ---- images ----
 
+  bool is_version(PayloadKind kind) const { return kind == PayloadKind::kImage || (kind == PayloadKind::kChange && settings.sends_changes()); }
+
   void on_begin(PartLink& link, const Header& header, const Begin& begin) {
     if (auto followed = link.bulk().follow(header)) return on_transfer(link, *std::move(followed));
     const PartFragment& fragment = fragments[begin.fragment];
     const auto known = [&](const std::optional<PartImage>& image) { return image && image->version >= begin.base; };
     const bool news = begin.base > fragment.adopted && !known(fragment.ready) && !known(fragment.pending);
-    on_transfer(link, link.bulk().begin(header, begin, payload(begin.fragment, PayloadKind::kImage).bytes, news, images));
+    on_transfer(link, link.bulk().begin(header, begin, payload(begin.fragment, begin.kind).bytes, news, images));
   }
 
   void on_transfer(PartLink& link, Reassembly::Outcome outcome) {
@@ -205,7 +207,9 @@ struct PartCore::Impl {
       link.send(MessageType::kCredit, {}, 0, credit->granted, credit->received);
     }
     if (!outcome.complete || !outcome.bytes) return;
-    fragments[outcome.complete->fragment].ready = PartImage{outcome.complete->base, std::move(outcome.bytes)};
+    // The leader has checked that a change is one to what all ranks hold.
+    const Begin& begin = *outcome.complete;
+    fragments[begin.fragment].ready = PartImage{begin.base, std::move(outcome.bytes), begin.kind == PayloadKind::kChange};
   }
 
   void on(const ReplicaImage& image) {
@@ -229,7 +233,7 @@ struct PartCore::Impl {
     layout = welcome->layout;
     const Part held = in_order_of(layout, options.layout, options.held);
     fragments.resize(plan->size());
-    payloads = payload_layouts(held.empty() ? layout : layout_of_part(layout, held), *plan, settings);
+    payloads = payload_layouts(layout, *plan, settings, held);
     images.keep_at_least(largest_payload(payloads, PayloadKind::kImage));
   }
 
@@ -278,13 +282,19 @@ struct PartCore::Impl {
     return fragment.pool.emplace_back(make_staged_image(payload(p, PayloadKind::kContribution).bytes));
   }
 
-  void on(const StagesDone&) {
-    const auto plan_now = std::exchange(planned, nullptr);
+  void on(const CopiesDone&) {
     for (FragmentId p = 0; p < fragments.size(); ++p) {
       PartFragment& fragment = fragments[p];
       if (fragment.staging) fragment.keep(*std::exchange(fragment.staging, std::nullopt));
       answer(p);
-      if (plan_now && p < plan_now->orders.fragments.size() && plan_now->go(p)) adopt(p, plan_now->orders.fragments[p]);
+    }
+  }
+
+  void on(const StagesDone& done) {
+    if (!done.late) on(CopiesDone{});
+    const auto plan_now = std::exchange(planned, nullptr);
+    for (FragmentId p = 0; plan_now && p < std::min(fragments.size(), plan_now->orders.fragments.size()); ++p) {
+      if (plan_now->go(p)) adopt(p, plan_now->orders.fragments[p]);
     }
   }
 
@@ -303,8 +313,6 @@ struct PartCore::Impl {
       }
       action.image = fragment.pending->bytes;
       action.change = fragment.pending->change;
-      fragment.pending.reset();
-      fragment.adopted = order.adopt;
     }
     if (order.sent_step != 0) {
       const auto copy = fragment.find_copy(order.sent_step, order.sent_base);
@@ -313,8 +321,13 @@ struct PartCore::Impl {
                                            "longer here", options.part, to_string(order.adopt), p, order.sent_step));
       }
       if (order.formula == AdoptFormula::kRebase) action.sent = copy->image->bytes;
-      fragment.from_steps = order.sent_step;
     }
+    if (order.prepare) return actions.push_back(PrepareAdoption{std::move(action)});
+    if (!order.back) {
+      fragment.pending.reset();
+      fragment.adopted = order.adopt;
+    }
+    if (order.sent_step != 0) fragment.from_steps = order.sent_step;
     if (order.dropped) fragment.from_steps = made;
     fragment.adopting = true;
     actions.push_back(std::move(action));

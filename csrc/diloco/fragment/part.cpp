@@ -8,11 +8,10 @@
 #include <unordered_map>
 
 #include "diloco/base/errors.h"
+#include "diloco/kernels/kernels.h"
 
 namespace diloco {
 namespace {
-
-constexpr std::uint64_t kAlignment = 64;
 
 bool inside(const Box& box, const TensorSpec& tensor) {
   const std::size_t dims = tensor.shape.size();
@@ -79,6 +78,16 @@ Box whole_box(const TensorSpec& tensor) {
   return {std::vector<std::int64_t>(tensor.shape.size(), 0), tensor.shape, false};
 }
 
+Box box_within(const Box& box, const std::optional<Rows>& rows) {
+  if (!rows || box.absent) return box;
+  const std::int64_t first = std::clamp(box.offset.at(0), rows->first, rows->end());
+  const std::int64_t end = std::clamp(box.offset[0] + box.shape.at(0), rows->first, rows->end());
+  Box within = box;
+  within.offset[0] = first - rows->first;
+  within.shape[0] = end - first;
+  return within;
+}
+
 std::vector<std::uint32_t> indices_in(const Layout& run, const Layout& own) {
   std::unordered_map<std::string, std::uint32_t> by_name;
   for (std::uint32_t i = 0; i < run.tensors.size(); ++i) {
@@ -111,6 +120,19 @@ Layout layout_of_part(const Layout& layout, const Part& part) {
   return result;
 }
 
+Plan plan_of_part(const Plan& plan, const Part& part) {
+  if (part.empty()) return plan;
+  Plan result = plan;
+  for (Fragment& fragment : result.fragments) {
+    for (auto& [tensor, rows] : fragment.rows) {
+      const Box& box = part.at(tensor);
+      const Box within = box_within(box, rows);
+      rows = within.numel() == 0 ? Rows{} : Rows{rows.first + within.offset[0] - box.offset[0], within.shape[0]};
+    }
+  }
+  return result;
+}
+
 std::string parts_fault(const Layout& layout, const std::vector<Part>& parts) {
   for (std::size_t part = 0; part < parts.size(); ++part) {
     if (parts[part].size() != layout.tensors.size()) {
@@ -136,58 +158,51 @@ std::vector<std::vector<bool>> owners(const std::vector<Part>& parts) {
   return result;
 }
 
+PayloadLayouts payload_layouts(const Layout& layout, const Plan& plan, const Settings& settings, const Part& part) {
+  if (part.empty()) return payload_layouts(layout, plan, settings);
+  PayloadLayouts payloads = payload_layouts(layout_of_part(layout, part), plan_of_part(plan, part), settings);
+  for (FragmentId p = 0; p < plan.size(); ++p) {
+    const PartMap cut(layout, payload_layout(layout, plan, p, PayloadKind::kChange, settings), part);
+    payloads[p][static_cast<std::size_t>(PayloadKind::kChange)] = {{}, 0, cut.bytes()};
+  }
+  return payloads;
+}
+
+BoxRuns runs_of(const Layout& layout, const Segment& segment, const Part& part, std::uint64_t unit) {
+  const Box box = box_within(part.at(segment.tensor), segment.rows);
+  if (box.absent) return {};
+  return {block_of(layout.tensors.at(segment.tensor), segment.rows).shape, box.offset, box.shape, unit};
+}
+
+std::pair<std::uint64_t, std::uint64_t> covering_blocks(const BoxRuns& box, const Segment& segment) {
+  using kernels::kBlock;
+  return {box.first() / kBlock * kBlock, std::min((box.end() + kBlock - 1) / kBlock * kBlock, segment.numel)};
+}
+
 PartMap::PartMap(const Layout& layout, const PayloadLayout& payload, const Part& part, const std::vector<bool>& owned) {
   for (const Segment& segment : payload.segments) {
-    const TensorSpec& tensor = layout.tensors.at(segment.tensor);
-    const Box& box = part.at(segment.tensor);
-    if (!by_element(segment.codec)) throw ConfigError(fmt::format("'{}' travels in blocks, which have no parts", tensor.name));
-    const std::uint64_t element = codec_bytes(segment.codec, 1);
-    Piece piece;
-    piece.begin = (bytes_ + kAlignment - 1) / kAlignment * kAlignment;
-    piece.bytes = box.numel() * element;
-    bytes_ = piece.begin + piece.bytes;
+    Piece& piece = pieces_.emplace_back();
+    piece.begin = segment_start(bytes_);
     piece.whole = segment.byte_offset;
     piece.owned = owned.empty() || owned[segment.tensor];
-    if (piece.bytes == 0) continue;
-    // From the innermost dimension outwards: as long as a dimension is held whole, the next one's runs lie together.
-    std::uint64_t stride = element;
-    piece.run = element;
-    bool together = true;
-    for (std::size_t d = tensor.shape.size(); d-- > 0;) {
-      const auto size = static_cast<std::uint64_t>(box.shape[d]);
-      piece.whole += static_cast<std::uint64_t>(box.offset[d]) * stride;
-      if (together) {
-        piece.run *= size;
-      } else {
-        piece.counts.push_back(size);
-        piece.strides.push_back(stride);
-      }
-      together = together && box.shape[d] == tensor.shape[d];
-      stride *= static_cast<std::uint64_t>(tensor.shape[d]);
+    if (by_element(segment.codec)) {
+      piece.bytes = runs_of(layout, segment, part, codec_bytes(segment.codec, 1));
+    } else {
+      const auto bytes = [&](std::uint64_t n) { return std::array{static_cast<std::int64_t>(codec_bytes(segment.codec, n))}; };
+      const auto [first, end] = covering_blocks(runs_of(layout, segment, part), segment);
+      piece.bytes = BoxRuns(bytes(segment.numel), bytes(first), bytes(end - first));
     }
-    pieces_.push_back(std::move(piece));
+    bytes_ = piece.begin + piece.bytes.size();
   }
 }
 
 template <class F>
 void PartMap::each(std::uint64_t offset, std::uint64_t size, bool owned_only, F&& copy) const {
-  const std::uint64_t end = offset + size;
   for (const Piece& piece : pieces_) {
-    if (piece.begin >= end || piece.begin + piece.bytes <= offset || (owned_only && !piece.owned)) continue;
-    std::uint64_t at = std::max(offset, piece.begin) - piece.begin;  // in the segment
-    const std::uint64_t stop = std::min(end, piece.begin + piece.bytes) - piece.begin;
-    while (at < stop) {
-      const std::uint64_t run = at / piece.run, within = at % piece.run;
-      const std::uint64_t length = std::min(piece.run - within, stop - at);
-      std::uint64_t whole = piece.whole + within;
-      std::uint64_t rest = run;
-      for (std::size_t d = 0; d < piece.counts.size(); ++d) {
-        whole += rest % piece.counts[d] * piece.strides[d];
-        rest /= piece.counts[d];
-      }
-      copy(piece.begin + at, whole, length);
-      at += length;
-    }
+    if (piece.begin >= offset + size || (owned_only && !piece.owned)) continue;
+    const std::uint64_t from = std::max(offset, piece.begin) - piece.begin;
+    piece.bytes.each(from, std::min(offset + size - piece.begin, piece.bytes.size()),
+                     [&](std::uint64_t own, std::uint64_t place, std::uint64_t length) { copy(piece.begin + own, piece.whole + place, length); });
   }
 }
 

@@ -4,12 +4,14 @@
 #pragma once
 
 #include <memory>
+#include <optional>
 #include <span>
 
 #include "diloco/base/types.h"
 #include "diloco/core/island.h"
 #include "diloco/fragment/layout.h"
 #include "diloco/fragment/plan.h"
+#include "diloco/learner/device_slabs.h"
 
 namespace diloco {
 
@@ -21,22 +23,11 @@ struct Loss {
   std::uint64_t seed = 0, at = 0;
 };
 
-// A tensor of a fragment that is staged, or adopted, by its device. `anchor`, dense, is read before the call returns.
-struct QueuedDiff {
-  std::uint32_t tensor = 0;
-  const float* anchor = nullptr;
-  Codec codec = Codec::kF32;
-  std::uint64_t byte_offset = 0;  // in the payload
-};
-struct QueuedAdoption {
-  std::uint32_t tensor = 0;
-  const float* anchor = nullptr;
-  std::uint64_t offset = 0;  // in the room
-};
-// Where the new values of tensors that are adopted together are put, and of what was sent, dense f32 one behind the other.
-struct AdoptionRoom {
-  float* next = nullptr;
-  float* sent = nullptr;
+// A tensor of the store, or some of its rows. Arrays that go with it begin at its first element.
+struct TensorRows {
+  TensorRows(std::uint32_t of_tensor = 0, std::optional<Rows> its_rows = {}) : tensor(of_tensor), rows(its_rows) {}
+  std::uint32_t tensor;
+  std::optional<Rows> rows;
 };
 
 class ParameterStore {
@@ -44,25 +35,22 @@ class ParameterStore {
   virtual ~ParameterStore() = default;
   // Tensors by their index in layout(): the order the user registered them. Pointers are fetched anew on every call.
   virtual const Layout& layout() const = 0;
-  // out[0, numel) <- the tensor's values as f32, logical (row-major) order.
-  virtual void read(std::uint32_t tensor, float* out) = 0;
-  // The values themselves if they lie in host memory as f32 in logical order, else null. Valid until the boundary ends.
+  std::uint64_t first(const TensorRows& slice) const { return first_element(layout().tensors[slice.tensor], slice.rows); }
+  std::uint64_t numel(const TensorRows& slice) const { return numel_of(layout().tensors[slice.tensor], slice.rows); }
+  // out[0, numel) <- its values as f32, logical (row-major) order.
+  virtual void read(const TensorRows& slice, float* out) = 0;
+  // The values of the whole tensor if they lie in host memory as f32 in logical order, else null. Valid until the boundary ends.
   virtual float* dense(std::uint32_t tensor) = 0;
   // out <- encode(anchor - local). True if all that it decodes to is finite.
-  virtual bool diff(std::uint32_t tensor, const float* anchor, Codec codec, const Loss& loss, std::byte* out) = 0;
+  virtual bool diff(const TensorRows& slice, const float* anchor, Codec codec, const Loss& loss, std::byte* out) = 0;
   // local <- next + beta-formula; anchor <- next. `sent` may be null. See kernels.h adopt_*.
-  virtual void adopt_overwrite(std::uint32_t tensor, const float* next, float* anchor) = 0;
-  virtual void adopt_blend(std::uint32_t tensor, const float* next, float alpha, float* anchor) = 0;
-  virtual void adopt_rebase(std::uint32_t tensor, const float* next, const float* sent, float* anchor) = 0;
+  virtual void adopt_overwrite(const TensorRows& slice, const float* next, float* anchor) = 0;
+  virtual void adopt_blend(const TensorRows& slice, const float* next, float alpha, float* anchor) = 0;
+  virtual void adopt_rebase(const TensorRows& slice, const float* next, const float* sent, float* anchor) = 0;
 
-  // Of tensors on a device, a fragment in one call each, so that neither host nor device stands still; of all others none.
+  // The ring of a device, or null. Tensors that are on_device() pass through it, and are neither dense() nor asked for a diff().
+  virtual DeviceSlabs* slabs() { return nullptr; }
   virtual bool on_device(std::uint32_t) { return false; }
-  // Begins out[byte_offset ...] <- encode(anchor - local), of the values as they are now; finish_diffs() ends all that was begun.
-  virtual void queue_diffs(std::span<const QueuedDiff>, std::span<std::byte> /*out*/) {}
-  virtual void finish_diffs() {}
-  // Room for `numel` values, to be filled before queue_adoption(), which leaves the anchors to the caller.
-  virtual AdoptionRoom adoption_room(std::uint64_t /*numel*/) { return {}; }
-  virtual void queue_adoption(std::span<const QueuedAdoption>, AdoptFormula, float /*blend_alpha*/, bool /*sent*/) {}
 };
 
 }  // namespace diloco

@@ -54,8 +54,9 @@ void check_job(const MergeJob& job) {
   if (!(job.share > 0.0 && job.share <= 1.0)) throw ConfigError(fmt::format("merge: expected a share in (0, 1], got {}", job.share));
   for (const MergeMember& member : job.members) {
     const std::size_t size = member.payload ? member.payload->size() : 0;
-    expect(size >= job.in.bytes, "bytes of a payload", job.in.bytes, size);
-    expect(member.norms.empty() || member.norms.size() == segments, "norms of a payload", segments, member.norms.size());
+    const std::uint64_t needed = member.parted ? member.parted->bytes() : job.in.bytes;
+    expect(size >= needed, "bytes of a payload", needed, size);
+    expect((member.norms.empty() && !member.parted) || member.norms.size() == segments, "norms of a payload", segments, member.norms.size());
     if (member.base_image) {
       expect(member.base_image->size() >= job.out.bytes, "bytes of a base image", job.out.bytes, member.base_image->size());
     }
@@ -101,7 +102,8 @@ Tensor members_of(const MergeJob& job, std::size_t index, double total) {
     if (!has_weight(member)) continue;
     const Segment& segment = job.in.segments[index];
     const double norm = member.norms.empty() ? kUnknown : member.norms[index];
-    members.push_back({segment.codec, member.payload->data() + segment.byte_offset, member.weight / total, norm});
+    const std::byte* payload = member.payload->data() + (member.parted ? 0 : segment.byte_offset);
+    members.push_back({segment.codec, payload, member.weight / total, norm, member.parted.get(), index});
   }
   return members;
 }
@@ -132,13 +134,14 @@ void shift(const MergeJob& job, std::size_t index, const Parallel& parallel, std
       const auto* theta = reinterpret_cast<const std::byte*>(job.previous->theta->f32() + segment.element_offset);
       const std::byte* base = job.members[m].base_image->data() + image.byte_offset;
       Terms terms;
-      terms.add({segment.codec, member.payload, 0.0, 0.0}, 1.0f);
+      terms.add(member, 1.0f);
       terms.add({Codec::kF32, theta, 0.0, 0.0}, 1.0f);
       terms.add({image.codec, base, 0.0, 0.0}, -1.0f);
       terms.sum(begin, count, room[m].data() + begin);
       squares[block] = kernels::norm_squared_f32(room[m].data() + begin, count);
     });
     member.codec = Codec::kF32;
+    member.parted = nullptr;
     member.payload = reinterpret_cast<const std::byte*>(room[m].data());
     member.norm = std::sqrt(std::accumulate(squares.begin(), squares.end(), 0.0));
   }

@@ -11,6 +11,7 @@
 #include <string>
 #include <vector>
 
+#include "diloco/codec/parts.h"
 #include "diloco/base/buffer_pool.h"
 #include "diloco/base/settings.h"
 #include "diloco/base/types.h"
@@ -61,6 +62,7 @@ class Replay {
   void forget_model();
   void begin_epoch(std::uint64_t epoch);
   void take_plan(const Line& line);
+  void take_parts(const Line& line);
   Replayed take_init(const Line& line);
   Replayed take_merge(const Line& line, bool cosines);
   Held& held_of(const Line& line);
@@ -75,6 +77,7 @@ class Replay {
   Plan plan_;
   std::vector<Held> fragments_;
   std::uint64_t epoch_ = 0;
+  std::map<std::string, std::vector<Part>> parts_;  // by incarnation, of islands that send blocks
   bool sharded_ = false;
   std::map<FragmentId, std::shared_ptr<const FragmentState>> of_other_lives_;  // the newest; with several shards only
 };

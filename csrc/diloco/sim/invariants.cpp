@@ -224,9 +224,9 @@ void ShardInvariants::from_learner(std::size_t learner, const OutFrame& frame) {
       break;
     case MessageType::kCredit:
       if (SessionBooks* session = at.session(header.session)) {
-        const std::uint64_t window = sender_window(at.settings);
+        const std::uint64_t first = Settings{}.transfer_window_bytes();  // granted in HELLO, before the settings are known
         const std::uint64_t received = session->down.received;
-        if (header.total != received || header.offset > std::max(window, received + at.settings.transfer_window_bytes())) {
+        if (header.total != received || header.offset > std::max(first, received + at.settings.transfer_window_bytes())) {
           at.fail("credit", fmt::format("{} grants {} bytes and says it has {}; it has {}", life.id, header.offset,
                                         header.total, received));
         }
@@ -293,7 +293,7 @@ void Invariants::holds(std::size_t learner, const AdoptFragment& adopt, const Pa
   if (published == images.end()) return;  // adopted_is_published
   std::vector<std::byte> bytes(image.bytes);
   for (const Segment& segment : image.segments) {
-    encode(segment.codec, anchor[segment.tensor].data(), segment.numel, bytes.data() + segment.byte_offset);
+    encode(segment.codec, anchor[segment.tensor].data() + segment.first, segment.numel, bytes.data() + segment.byte_offset);
   }
   if (checksum(bytes) == published->second.hash) return;
   at.fail("anchor_is_shadow", fmt::format("{} adopts fragment {} version {} by {} and holds other weights than the syncer's shadow",

@@ -1,7 +1,6 @@
 #include "diloco/syncer/syncer.h"
 
 #include <fmt/format.h>
-#include <sched.h>
 #include <pthread.h>
 #include <unistd.h>
 
@@ -21,11 +20,11 @@
 #include <variant>
 
 #include "diloco/base/core_clock.h"
+#include "diloco/base/cores.h"
 #include "diloco/base/errors.h"
 #include "diloco/base/merge_rules.h"
 #include "diloco/base/log_line.h"
 #include "diloco/core/admission.h"
-#include "diloco/core/credit.h"
 #include "diloco/syncer/descriptors.h"
 #include "diloco/syncer/event_log.h"
 #include "diloco/syncer/line_sum.h"
@@ -37,14 +36,6 @@
 
 namespace diloco {
 namespace {
-
-// The other merge rules wait for memory, so a second thread adds little to them.
-unsigned merge_threads_of(const SyncerOptions& options) {
-  if (options.merge_threads > 0) return options.merge_threads;
-  cpu_set_t cores;
-  const bool every_core = merges_isotropically(options.settings) && ::sched_getaffinity(0, sizeof(cores), &cores) == 0;
-  return every_core ? static_cast<unsigned>(CPU_COUNT(&cores)) : 1;
-}
 
 constexpr Seconds kStopSlack = 1.0;       // past the time stop() allows, the loop ends whatever the core says
 constexpr std::uint64_t kControlBytes = 16 << 20;  // unsent beside chunks: a WELCOME is about as long as a HELLO
@@ -91,7 +82,7 @@ struct Syncer::Impl {
       : options(std::move(given)),
         event_log(options.event_log),
         capture(checked_capture(options), [this](const std::string& why) { post([this, why] { say_capture_ended(why); }); }),
-        workers(merge_threads_of(options)) {
+        workers(options.merge_threads > 0 ? options.merge_threads : usable_cores()) {
     const Settings& settings = options.settings;
     const std::string bind = checked_bind(options);
     SyncerCoreOptions core_options;
@@ -100,7 +91,7 @@ struct Syncer::Impl {
     TransportLimits limits;
     limits.chunk_bytes = settings.chunk_bytes;
     limits.max_peers = most_connections();
-    limits.max_unsent_bytes = sender_window(settings) + kControlBytes;
+    limits.max_unsent_bytes = settings.transfer_window_bytes() + kControlBytes;
     const auto keys = read_server_keys(link_target(options.key_file), link_target(options.allow_list));
     if (keys && keys->allow_list != options.allow_list) {
       log(LogLevel::kWarning, fmt::format("allow-list '{}' is a symbolic link, which is followed once: changes are noticed in '{}'",
@@ -220,7 +211,7 @@ struct Syncer::Impl {
   // A name that a line in /etc/hosts leads to this machine itself: nobody else gets there, and nothing else would say so.
   void say_loopback_name() {
     const std::string bind = parse_endpoint(options.bind), host = bind.substr(6, bind.rfind(':') - 6);  // after tcp://
-    const bool address = host.find_first_not_of("0123456789.") == std::string::npos;
+    const bool address = host.starts_with('[') || host.find_first_not_of("0123456789.") == std::string::npos;
     if (address || host == "localhost" || !is_loopback_endpoint(bind)) return;
     log(LogLevel::kWarning, fmt::format("bind '{}' leads to a loopback address, {} (a line in /etc/hosts?): learners on other "
                                         "machines do not get there; bind an address of this machine, or 0.0.0.0",

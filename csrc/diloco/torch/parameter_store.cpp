@@ -1,27 +1,20 @@
 #include "diloco/torch/parameter_store.h"
 
+#include <ATen/DeviceAccelerator.h>
+
 #include <algorithm>
 
 #include "diloco/base/errors.h"
-#include "diloco/torch/ops/operators.h"
+#include "diloco/torch/device/torch_slabs.h"
 
 namespace diloco {
 
-namespace {
-
-// Null if no tensor is on a device that has our operators.
-std::shared_ptr<DeviceStreams> streams_for(const std::vector<at::Tensor>& tensors) {
-  for (const at::Tensor& tensor : tensors) {
-    if (!tensor.is_cpu() && has_operators(tensor.device())) return streams_of(tensor.device());
-  }
-  return nullptr;
-}
-
-}  // namespace
-
-TorchParameterStore::TorchParameterStore(std::vector<NamedParameter> parameters, std::shared_ptr<DeviceStreams> streams)
-    : streams_(std::move(streams)) {
+TorchParameterStore::TorchParameterStore(std::vector<NamedParameter> parameters, std::uint64_t ring_bytes) {
   append(std::move(parameters));
+  const auto first = std::ranges::find_if(tensors_, [](const at::Tensor& one) { return at::accelerator::isAccelerator(one.device().type()); });
+  if (ring_bytes == 0 || first == tensors_.end()) return;
+  device_ = first->device();
+  slabs_ = make_slabs(*device_, ring_bytes, layout_.numel(), [this](std::uint32_t tensor) -> const at::Tensor& { return checked(tensor); });
 }
 
 void TorchParameterStore::append(std::vector<NamedParameter> parameters) {
@@ -34,10 +27,6 @@ void TorchParameterStore::append(std::vector<NamedParameter> parameters) {
   check_layout(layout);
   layout_ = std::move(layout);
   for (auto& parameter : parameters) tensors_.push_back(std::move(parameter.tensor));
-  if (!streams_) streams_ = streams_for(tensors_);
-  if (!streams_ || staging_) return;
-  staging_.emplace(streams_);
-  adoption_.emplace(streams_);
 }
 
 const at::Tensor& TorchParameterStore::checked(std::uint32_t tensor) const {
@@ -52,47 +41,35 @@ const at::Tensor& TorchParameterStore::checked(std::uint32_t tensor) const {
   return found;
 }
 
-void TorchParameterStore::read(std::uint32_t tensor, float* out) { read_tensor(checked(tensor), out); }
+at::Tensor TorchParameterStore::view(const TensorRows& slice) const {
+  const at::Tensor& whole = checked(slice.tensor);
+  return slice.rows ? whole.detach().narrow(0, slice.rows->first, slice.rows->count) : whole;
+}
+
+void TorchParameterStore::read(const TensorRows& slice, float* out) { read_tensor(view(slice), out); }
 
 float* TorchParameterStore::dense(std::uint32_t tensor) {
   return on_device(tensor) ? nullptr : dense_f32(checked(tensor));
 }
 
 bool TorchParameterStore::on_device(std::uint32_t tensor) {
-  return streams_ != nullptr && tensors_.at(tensor).device() == streams_->device();
+  return slabs_ != nullptr && tensors_.at(tensor).device() == device_;
 }
 
-bool TorchParameterStore::diff(std::uint32_t tensor, const float* anchor, Codec codec, const Loss& loss, std::byte* out) {
-  return diff_tensor(checked(tensor), anchor, codec, loss, out, &scratch_);
+bool TorchParameterStore::diff(const TensorRows& slice, const float* anchor, Codec codec, const Loss& loss, std::byte* out) {
+  return diff_tensor(view(slice), anchor, codec, loss, out, &scratch_);
 }
 
-void TorchParameterStore::adopt_overwrite(std::uint32_t tensor, const float* next, float* anchor) {
-  adopt_overwrite_tensor(checked(tensor), next, anchor, &scratch_);
+void TorchParameterStore::adopt_overwrite(const TensorRows& slice, const float* next, float* anchor) {
+  adopt_overwrite_tensor(view(slice), next, anchor, &scratch_);
 }
 
-void TorchParameterStore::adopt_blend(std::uint32_t tensor, const float* next, float alpha, float* anchor) {
-  adopt_blend_tensor(checked(tensor), next, alpha, anchor, &scratch_);
+void TorchParameterStore::adopt_blend(const TensorRows& slice, const float* next, float alpha, float* anchor) {
+  adopt_blend_tensor(view(slice), next, alpha, anchor, &scratch_);
 }
 
-void TorchParameterStore::adopt_rebase(std::uint32_t tensor, const float* next, const float* sent, float* anchor) {
-  adopt_rebase_tensor(checked(tensor), next, sent, anchor, &scratch_);
-}
-
-void TorchParameterStore::queue_diffs(std::span<const QueuedDiff> diffs, std::span<std::byte> out) {
-  std::vector<DeviceStaging::Piece> pieces;
-  for (const QueuedDiff& one : diffs) pieces.push_back({checked(one.tensor), one.anchor, one.codec, one.byte_offset});
-  staging_->begin(pieces, out);
-}
-
-void TorchParameterStore::finish_diffs() { staging_->finish(); }
-
-AdoptionRoom TorchParameterStore::adoption_room(std::uint64_t numel) { return adoption_->room(static_cast<std::int64_t>(numel)); }
-
-void TorchParameterStore::queue_adoption(std::span<const QueuedAdoption> adoptions, AdoptFormula formula, float blend_alpha,
-                                         bool sent) {
-  std::vector<DeviceAdoption::Piece> pieces;
-  for (const QueuedAdoption& one : adoptions) pieces.push_back({checked(one.tensor), one.anchor, static_cast<std::int64_t>(one.offset)});
-  adoption_->adopt(pieces, formula, blend_alpha, sent);
+void TorchParameterStore::adopt_rebase(const TensorRows& slice, const float* next, const float* sent, float* anchor) {
+  adopt_rebase_tensor(view(slice), next, sent, anchor, &scratch_);
 }
 
 }  // namespace diloco

@@ -12,8 +12,6 @@
 #include <vector>
 
 #include "diloco/learner/parameter_store.h"
-#include "diloco/torch/device/device_adoption.h"
-#include "diloco/torch/device/device_staging.h"
 #include "diloco/torch/tensor_access.h"
 
 namespace diloco {
@@ -27,35 +25,32 @@ struct NamedParameter {
 class TorchParameterStore final : public ParameterStore {
  public:
   // Throws ConfigError for a dtype that cannot travel, and for what check_layout refuses.
-  // `streams`: of the device whose tensors it moves itself; null: of the first device that has our operators, if any tensor is on
-  // one. Tensors of further devices are copied to the host one by one.
-  explicit TorchParameterStore(std::vector<NamedParameter> parameters, std::shared_ptr<DeviceStreams> streams = nullptr);
+  // `ring_bytes`: the size of the ring on the device of the first tensor that is on an accelerator; 0 for none. Tensors of further
+  // devices are copied to the host one by one.
+  explicit TorchParameterStore(std::vector<NamedParameter> parameters, std::uint64_t ring_bytes = 0);
 
   // Further ones, behind those there are. Throws as the constructor, and then nothing has changed.
   void append(std::vector<NamedParameter> parameters);
 
   const Layout& layout() const override { return layout_; }
-  void read(std::uint32_t tensor, float* out) override;
+  void read(const TensorRows& slice, float* out) override;
   float* dense(std::uint32_t tensor) override;
-  bool diff(std::uint32_t tensor, const float* anchor, Codec codec, const Loss& loss, std::byte* out) override;
-  void adopt_overwrite(std::uint32_t tensor, const float* next, float* anchor) override;
-  void adopt_blend(std::uint32_t tensor, const float* next, float alpha, float* anchor) override;
-  void adopt_rebase(std::uint32_t tensor, const float* next, const float* sent, float* anchor) override;
+  bool diff(const TensorRows& slice, const float* anchor, Codec codec, const Loss& loss, std::byte* out) override;
+  void adopt_overwrite(const TensorRows& slice, const float* next, float* anchor) override;
+  void adopt_blend(const TensorRows& slice, const float* next, float alpha, float* anchor) override;
+  void adopt_rebase(const TensorRows& slice, const float* next, const float* sent, float* anchor) override;
   bool on_device(std::uint32_t tensor) override;
-  void queue_diffs(std::span<const QueuedDiff> diffs, std::span<std::byte> out) override;
-  void finish_diffs() override;
-  AdoptionRoom adoption_room(std::uint64_t numel) override;
-  void queue_adoption(std::span<const QueuedAdoption> adoptions, AdoptFormula formula, float blend_alpha, bool sent) override;
+  DeviceSlabs* slabs() override { return slabs_.get(); }
 
  private:
   const at::Tensor& checked(std::uint32_t tensor) const;
+  at::Tensor view(const TensorRows& slice) const;  // shares the parameter's memory
 
   std::vector<at::Tensor> tensors_;
   Layout layout_;
   Scratch scratch_;
-  std::shared_ptr<DeviceStreams> streams_;  // null: no device
-  std::optional<DeviceStaging> staging_;
-  std::optional<DeviceAdoption> adoption_;
+  std::optional<at::Device> device_;  // of the ring
+  std::unique_ptr<DeviceSlabs> slabs_;
 };
 
 }  // namespace diloco

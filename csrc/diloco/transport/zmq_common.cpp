@@ -10,6 +10,7 @@
 #include <cstring>
 
 #include "diloco/base/clock.h"
+#include "diloco/base/cores.h"
 #include "diloco/base/errors.h"
 #include "diloco/transport/frame_check.h"
 
@@ -84,11 +85,12 @@ void check_zmq_version(int major, int minor, int patch) {
                     "expected 4.3.3 or newer; update the library");
 }
 
-Context::Context() {
+Context::Context(unsigned most_threads) {
   int major, minor, patch;
   zmq_version(&major, &minor, &patch);
   check_zmq_version(major, minor, patch);
   handle_ = zmq_ctx_new();
+  zmq_ctx_set(handle_, ZMQ_IO_THREADS, static_cast<int>(std::min(usable_cores(), most_threads)));
   keep_freed_chunks();
 }
 
@@ -147,7 +149,6 @@ void Socket::close(Seconds linger) {
 void set_common_options(Socket& socket, std::uint64_t max_frame_bytes, Seconds handshake_limit) {
   socket.set(ZMQ_SNDHWM, 0);
   socket.set(ZMQ_RCVHWM, 0);
-  socket.set(ZMQ_IPV6, 0);
   // Until close() says otherwise. A listener keeps the value that its socket has when it is bound and gives it to
   // connections that are lost: with the default, for ever, the frames queued for one would hold up close() for ever.
   socket.set(ZMQ_LINGER, 0);

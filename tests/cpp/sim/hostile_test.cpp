@@ -1,5 +1,4 @@
 // Peers that say what no learner says, told to the bare core.
-#include "diloco/core/credit.h"
 #include "resident.h"
 #include "sim/bare_syncer.h"
 
@@ -17,7 +16,7 @@ TEST_F(Hostile, NoCreditBuysMoreThanTheSyncersOwnWindow) {
   upload(11, 1, holder, 1, 2, {});
   ASSERT_TRUE(core->fragment(0) && core->fragment(1));
 
-  const std::uint64_t window = sender_window(settings);
+  const std::uint64_t window = settings.transfer_window_bytes();
   const SessionId greedy = join(20, 2, std::uint64_t{1} << 60, "greedy");
   ASSERT_NE(greedy, 0u);
   EXPECT_EQ(chunk_bytes_to(21), window);

@@ -16,7 +16,6 @@ class Downloads : Component {
   void on_transfer(ShardLink& link, Reassembly::Outcome outcome);
 
  private:
-  bool takes_changes() const;
   std::string unfit(const Begin& begin) const;
   bool is_news(const Begin& begin) const;
   bool has_other_weights(const Begin& begin) const;

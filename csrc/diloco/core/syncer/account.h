@@ -8,6 +8,7 @@
 #include <string>
 #include <vector>
 
+#include "diloco/codec/parts.h"
 #include "diloco/wire/messages.h"
 
 namespace diloco::syncer_core {
@@ -18,10 +19,11 @@ struct Contribution {
   Begin begin;
   ConstBufferPtr payload;
   std::vector<double> norms;
-  TimePoint asked = 0.0, arrived = 0.0;  // the PULL it answers was sent; its last byte was here
-  Version asked_from;                    // what the learner had adopted when it was asked
-  double discount = 1.0;                 // on its weight, in the round that merges it
-  bool given_up = false;                 // its learner has said MISS: no newer copy of its work contains this one
+  TimePoint asked = 0.0, arrived = 0.0;                  // the PULL it answers was sent; its last byte was here
+  Version asked_from;                                    // what the learner had adopted when it was asked
+  std::shared_ptr<const PartedLayout> parted = nullptr;  // as in MergeMember
+  double discount = 1.0;                                 // on its weight, in the round that merges it
+  bool given_up = false;                                 // its learner has said MISS: no newer copy of its work contains this one
   std::uint64_t bytes() const { return payload ? payload->size() : 0; }
   double norm() const { return std::sqrt(std::inner_product(norms.begin(), norms.end(), norms.begin(), 0.0)); }
 };

@@ -137,6 +137,7 @@ void Merging::on_merge_done(const MergeDone& done) {
                        {"weight", round.weights[i]},
                        {"norm", total_norm(member.norms)},
                        {"answer_s", member.arrived - member.asked}});
+    if (member.parted) members.back()["parted"] = true;
     if (member.discount != 1.0) members.back()["discount"] = member.discount;
     if (done.result.sums) members.back()["payload"] = hex(done.result.sums->payloads[i]);
   }
@@ -217,7 +218,8 @@ void Merging::close_round(Round& round, const std::string& reason) {
     const double weight = member.discount * member_weight(settings(), member.begin.to - member.begin.from, member.begin.c_steps,
                                                           member.begin.base, slot.state->version);
     const auto base = slot.retained.find(member.begin.base);
-    job.members.push_back({member.learner, member.payload, weight, member.norms, base == slot.retained.end() ? nullptr : base->second});
+    job.members.push_back(
+        {member.learner, member.payload, weight, member.norms, base == slot.retained.end() ? nullptr : base->second, member.parted});
     round.weights.push_back(weight);
     ledger_.account(member.incarnation).merged_in[p] = job.next_version;  // not pulled again before it has adopted this
   }

@@ -57,6 +57,7 @@ struct Session {
   std::vector<TensorSpec> beyond;      // what it has added next, and the run does not have; by name
   bool beyond_adopted = false;         // it has a version of that: an earlier life of the syncer had it
   std::map<std::pair<FragmentId, PayloadKind>, std::shared_ptr<Gathering>> gathering;
+  std::map<FragmentId, std::shared_ptr<const PartedLayout>> parted;  // of its contributions, where they have blocks
   // Newest version sent of each fragment. Where a change may follow, and of an island, the next one is sent when this one has
   // been adopted: it may then be a change to it, and all ranks adopt the same.
   std::vector<Version> sent;
@@ -111,6 +112,9 @@ struct Session {
   BulkLane* lane_of(PeerId peer) {
     const auto found = std::ranges::find_if(lanes, [peer](const BulkLane& lane) { return std::ranges::count(lane.peers, peer) > 0; });
     return found == lanes.end() ? nullptr : &*found;
+  }
+  std::shared_ptr<const PartedLayout> parted_of(FragmentId fragment, PayloadKind kind) const {
+    return kind == PayloadKind::kContribution && parted.contains(fragment) ? parted.at(fragment) : nullptr;
   }
   ReceiverCredit& uplink_credit() { return lanes.front().uplink_credit; }
 };

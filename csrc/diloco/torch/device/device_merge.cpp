@@ -41,7 +41,7 @@ bool can_do(const MergeJob& job) {
   }
   const auto weighs = [](const MergeMember& member) { return std::isfinite(member.weight) && member.weight > 0.0; };
   return job.members.size() <= kernels::cuda::kMembers && std::any_of(job.members.begin(), job.members.end(), weighs) &&
-         std::all_of(job.members.begin(), job.members.end(), [&](const MergeMember& m) { return weighs(m) && !m.base_image; });
+         std::all_of(job.members.begin(), job.members.end(), [&](const MergeMember& m) { return weighs(m) && !m.base_image && !m.parted; });
 }
 
 // Guards, for a thread of the syncer's: the device, and on an accelerator a stream of its own, beside the training's.
@@ -49,8 +49,10 @@ class Scope {
  public:
   explicit Scope(const at::Device& device) : device_(device) {
     if (device.is_cpu()) return;
-    const c10::impl::VirtualGuardImpl guard(device.type());
-    stream_.emplace(guard.getStreamFromGlobalPool(device, false));
+    // The allocator caches blocks by stream, so a new stream for every merge would keep a working set each.
+    thread_local std::optional<c10::Stream> own;
+    if (!own || own->device() != device) own = c10::impl::VirtualGuardImpl(device.type()).getStreamFromGlobalPool(device, false);
+    stream_.emplace(*own);
   }
 
  private:
