@@ -27,7 +27,7 @@ cmake -S . -B $build -G Ninja -DPython3_EXECUTABLE="$python" -DDILOCO_USE_CUDA=O
   -DCMAKE_CUDA_COMPILER="$nvcc" -DCMAKE_CUDA_FLAGS="-Werror all-warnings -Xptxas --warn-on-spills,--warning-as-error" >/dev/null
 cmake --build $build --parallel "$(nproc)" --target diloco_python >$build/log || { cat $build/log; exit 1; }
 rm -rf $build/package && mkdir -p $build/package
-cp -r diloco $build/package/ && rm -f $build/package/diloco/_C.*.so
+cp -r diloco $build/package/ && rm -f $build/package/diloco/_C*.so
 cmake --install $build --component python --prefix $build/package >/dev/null
 cd $build/package  # not the checkout, whose module has no CUDA kernels
 PYTHONPATH=$PWD $python - <<'CHECK'

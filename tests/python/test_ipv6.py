@@ -11,6 +11,7 @@ from toys import QUICK, small_model
 from typer.testing import CliRunner
 
 import diloco
+from diloco._light import light
 from diloco._native import _C
 from diloco._tools.doctor import LearnerSide, SyncerSide, check_learner, check_syncer
 from diloco.cli import app
@@ -76,7 +77,7 @@ def test_an_address_has_one_form(text, canonical):
 )
 def test_a_wrong_address_is_refused_with_the_reason(text, why):
     with pytest.raises(ValueError, match=re.escape(why)):
-        _C.parse_endpoints(text)
+        light.parse_endpoints(text)
 
 
 @pytest.mark.parametrize("address", ["::", OWN, "::ffff:0.0.0.0"])

@@ -106,6 +106,29 @@ def test_a_script_without_diloco_is_no_success(tmp_path: Path) -> None:
     assert done.returncode == 1 and "none of its work was merged" in done.stderr
 
 
+HANGS = """
+import time, torch, diloco
+learner = diloco.Learner(torch.nn.Linear(2, 2))
+while not learner.stats()["contributions_merged"]:
+    learner.step(tokens=1)
+    time.sleep(0.01)
+time.sleep(600)
+"""
+
+
+def test_a_second_ctrl_c_saves_without_the_learner_that_does_not_leave(program, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(HANGS)
+    launcher = program("launch", "--learners", 1, "--stop-s", 600, *SMALL, "train.py", module="diloco", cwd=tmp_path)
+    launcher.wait_line("learner-0 stalled", stream="stdout")
+    launcher.send_signal(signal.SIGINT)
+    launcher.wait_line("learner-0 leaving", stream="stdout")
+    launcher.send_signal(signal.SIGINT)
+    assert launcher.wait() == 130, launcher.tail()
+    assert "Lost on the way: learner-0." in launcher.stdout_lines
+    assert gone(events(tmp_path / "diloco-run", "join")[0]["pid"], 0)
+    assert set(load_file(tmp_path / "diloco-run/model.safetensors")) == {"weight", "bias"}
+
+
 def test_no_process_outlives_a_killed_launcher(program, tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text("import os, time; print('pids', os.getpid(), os.getppid()); time.sleep(600)")
     launcher = program("launch", "--learners", 1, "train.py", module="diloco", cwd=tmp_path)

@@ -16,7 +16,8 @@ from launched import SCRIPT, SMALL, assert_delivered, events, logs, saved_model,
 from slurm_cluster import Cluster
 
 from diloco._tools.launch.options import LaunchOptions
-from diloco._tools.launch.slurm import job_script
+from diloco._tools.launch.placement import Placement
+from diloco._tools.launch.slurm import dialled_as, job_script
 from diloco.testing import Process
 
 
@@ -60,6 +61,12 @@ def test_a_job_takes_whole_nodes_unless_the_user_asks_for_cpus() -> None:
     assert {"--exclusive", "--nodes=4", "--gpus-per-node=8", "--signal=B:TERM@180"} <= wanted
     for own in (["-c", "4"], ["--cpus-per-task=4"]):
         assert "--exclusive" not in job_script(options, own)
+
+
+@pytest.mark.parametrize(("node", "host", "bind"), [("127.0.0.1", "127.0.0.1", "0.0.0.0"), ("::1", "[::1]", "[::]")])
+def test_the_syncer_listens_on_the_kind_of_address_that_its_node_has(node: str, host: str, bind: str) -> None:
+    placement = Placement([], dialled_as(node), Path("keys"))
+    assert (placement.host, placement.bind) == (host, bind)
 
 
 def write_manifests(tmp_path: Path, *words: object) -> dict[tuple[str, str], Any]:

@@ -11,6 +11,6 @@ if __name__ == "__main__":
     options = LaunchOptions(**json.loads(sys.argv[2]))
     try:
         sys.exit(run(options, {"slurm": slurm.placement, "kubernetes": kubernetes.placement}[sys.argv[1]](options)))
-    except LaunchError as error:
+    except (LaunchError, OSError) as error:
         print(f"diloco launch: {error}", file=sys.stderr)
-        sys.exit(error.status)
+        sys.exit(error.status if isinstance(error, LaunchError) else 1)

@@ -25,6 +25,12 @@ class Placement:
     first_port: int = 0  # of shard 0; with 0 the kernel chooses every port
     signals_all: bool = False  # whether the cluster ends a run with SIGTERM to all of its processes at once
 
+    @property
+    def bind(self) -> str:
+        if self.keys is None:
+            return self.host
+        return "[::]" if self.host.startswith("[") else "0.0.0.0"
+
 
 def variables_of_learner(index: int | str, learners: int, syncer: str, keys: Path | None) -> dict[str, str]:
     return {

@@ -22,7 +22,7 @@ _ANSWER_S = 2.0
 
 def syncer_command(options: LaunchOptions, placement: Placement, index: int, port: int) -> list[str]:
     suffix = f"-{index}" if options.shards > 1 else ""
-    command = [str(_PROGRAM), "--bind", f"{'0.0.0.0' if placement.keys else placement.host}:{port}"]
+    command = [str(_PROGRAM), "--bind", f"{placement.bind}:{port}"]
     command += ["--shard", f"{index}/{options.shards}", "--state-dir", str(options.state)]
     command += ["--event-log", str(Path(options.out, f"events{suffix}.jsonl"))]
     command += ["--endpoint-file", str(_endpoint_file(options, index))]

@@ -6,6 +6,7 @@ import os
 import re
 import shlex
 import shutil
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -63,7 +64,13 @@ def placement(options: LaunchOptions) -> Placement:
         Seat([*step, f"--nodelist={node}", f"--job-name={name}"])
         for name, node in zip(options.names, nodes, strict=False)
     ]
-    return Placement(seats, address[1] if address else here, options.keys, signals_all=True)
+    return Placement(seats, dialled_as(address[1] if address else here), options.keys, signals_all=True)
+
+
+def dialled_as(node: str) -> str:
+    """A node without an IPv4 address is named by its IPv6 address, in brackets."""
+    found = socket.getaddrinfo(node, None)
+    return node if any(family == socket.AF_INET for family, *_ in found) else f"[{found[0][4][0]}]"
 
 
 def _ask(*command: str) -> str:
