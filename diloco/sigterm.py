@@ -10,6 +10,7 @@ import threading
 import time
 from types import FrameType
 
+from diloco import config
 from diloco._arguments import seconds
 from diloco._errors import logger
 from diloco._learner import exit
@@ -21,9 +22,9 @@ _GOODBYE_S = 1.0  # for what follows the delivery
 def leave_on_sigterm(flush_s: float = 2.0, *, meet_s: float = 10.0) -> None:
     """From now on SIGTERM ends the open learners of this process in good order: the work that is not merged yet is
     delivered, in at most `flush_s` seconds together, the learners say goodbye, and then the process ends as SIGTERM
-    does. A second SIGTERM ends it at once. What does not arrive in time is lost, and counted. If other
-    values have been swapped into the parameters, the next step has half of `flush_s` to come; without it the work since
-    the last contribution is not delivered.
+    does. A second SIGTERM ends it at once, except under `diloco launch`. What does not arrive in time is lost, and
+    counted. If other values have been swapped into the parameters, the next step has half of `flush_s` to come; without
+    it the work since the last contribution is not delivered.
 
     The ranks of an island first train on to a common step, at most the second from now, and have `meet_s` seconds for
     that; then the process ends without delivering. One rank's signal is enough: the others raise `diloco.Drained`.
@@ -64,7 +65,8 @@ class _Leave:
         if self._deadline is None and not in_a_step() and exit.one_holds_other_values():
             self._wait_for_a_step()
             return
-        signal.signal(number, signal.SIG_DFL)
+        # A launched rank may get one signal from Slurm and one from torchrun, and is killed if it takes too long.
+        signal.signal(number, (lambda *_: None) if config.launched() else signal.SIG_DFL)
         if in_a_step():  # half-changed weights are nobody's work
             exit.after_step = self._leave
         else:

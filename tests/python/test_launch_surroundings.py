@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import socket
 
 import pytest
@@ -46,3 +47,22 @@ def test_a_taken_default_port_names_torchrun(host) -> None:
     assert syncer.returncode == doctor.returncode == 1
     for text in (syncer.stderr, " ".join(doctor.stdout.split())):
         assert "29400 is also the default of torchrun's c10d rendezvous" in text
+
+
+SIGNALLED_TWICE = """
+import signal, torch, diloco
+class Inner(torch.optim.SGD):
+    def step(self, closure=None):
+        for _ in range(2):
+            signal.raise_signal(signal.SIGTERM)
+model = torch.nn.Linear(2, 2)
+diloco.leave_on_sigterm(30)
+diloco.DiLoCoOptimizer(Inner(model.parameters()), model, tokens=lambda: 1).step()
+"""
+
+
+def test_a_launched_rank_delivers_although_slurm_and_torchrun_both_signal_it(syncer, program) -> None:
+    running = syncer()
+    rank = program(code=SIGNALLED_TWICE, env={"DILOCO_LAUNCHED": "1", "DILOCO_SYNCER": running.endpoint})
+    assert rank.wait() == -signal.SIGTERM, rank.tail()
+    assert running.wait_for("leave")["why"] == "said goodbye"
