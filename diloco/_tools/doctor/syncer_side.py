@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from diloco import config
+from diloco._light import light
 from diloco._native import _C
 from diloco._tools.doctor import machine
 from diloco._tools.doctor.merge import iso_seconds, report_merge
@@ -186,11 +187,11 @@ class _Syncer:
         for host in filter(machine.is_loopback, self.addresses) if self.everywhere else self.addresses:
             with suppress(ConnectionError):
                 there = machine.endpoint(host, self.port)
-                status = json.loads(_C.query_status(there, _QUESTION_S, config.key_files(None, None)))
+                status = json.loads(light.query_status(there, _QUESTION_S, config.key_files(None, None)))
                 whose = f"a diloco syncer with {len(status['learners'])} learners already listens there"
                 break
         return Wrong(
-            f"{expected}: {whose}; end it, or choose another port",
+            f"{expected}: {whose}; end it, or choose another port{config.torchrun_hint(self.port)}",
             next=f"ss -ltnp 'sport = :{self.port}'",
         )
 

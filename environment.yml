@@ -1,0 +1,20 @@
+# The compiler and the libraries that diloco is built with, for machines where you have no root:
+#
+#   conda env create -f environment.yml && conda activate diloco
+#   pip install torch && pip install .
+name: diloco
+channels:
+  - conda-forge
+  - nodefaults
+dependencies:
+  - python=3.11
+  - pip
+  - gxx_linux-64=12  # this and fmt are the versions that every change is tested with
+  - cmake>=3.25
+  - ninja
+  - cli11=2
+  - fmt=9
+  - nlohmann_json=3
+  - tomlplusplus=3
+  - xxhash=0.8
+  - zeromq=4.3
