@@ -121,7 +121,8 @@ class LearnerContext:
     def fill(self) -> None:
         """Memory that had no values (to_empty() after the meta device) may hold NaN; NaN - NaN is no displacement."""
         for index, parameter in enumerate(self.parameters):
-            if not torch.isfinite(parameter.real).all():
+            values = parameter.real.detach()
+            if values.numel() and not torch.stack(values.aminmax()).isfinite().all():  # no copy of its size
                 parameter.real.copy_(self.native.anchor(index, parameter.real))
 
     # ---- the other ranks, and the syncer ----

@@ -55,10 +55,10 @@ def test_order_and_devices() -> None:
     assert records[0] == records[1]
     calls = [entry[0] for entry in records[0]]
     assert calls[:2] == ["broadcast"] * 2  # rank 0's weights, fragment by fragment
-    assert calls[2:] == ["all_gather"] * 5  # at steps 1, 3, 5, 7, 9: adoption is at 2 and 4, 6 and 8, 10
+    assert calls[2:] == ["broadcast"] * 10  # from both ranks at steps 1, 3, 5, 7, 9
     assert {entry[1:3] for entry in records[0]} == {("cpu", torch.uint8)}
-    assert records[0][2] == records[0][4] == records[0][6] and records[0][3] == records[0][5]  # fragments in turn
-    assert sum(entry[3] for entry in records[0][2:]) == stats[0]["bytes_out"]
+    assert records[0][2] == records[0][6] == records[0][10] and records[0][4] == records[0][8]  # fragments in turn
+    assert sum(entry[3] for entry in records[0][2::2]) == stats[0]["bytes_out"]
     assert stats[0]["merges"] == 4  # the fifth is under way
 
 

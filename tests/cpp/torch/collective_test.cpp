@@ -174,10 +174,10 @@ TEST(CollectiveLearner, OnADeviceTheHostNeverWaits) {
     for (const auto& call : rank.group->calls) {
       EXPECT_EQ(call.work->host_waits, 0) << call.op;
       EXPECT_EQ(call.dtype, at::kByte);
-      EXPECT_EQ(call.op, &call < &rank.group->calls[1] ? "broadcast" : "all_gather");
+      EXPECT_EQ(call.op, "broadcast");
       stream_waits += call.work->stream_waits;
     }
-    EXPECT_EQ(stream_waits, 4);  // the first weights, and one for each merge
+    EXPECT_EQ(stream_waits, 1 + 3 * static_cast<int>(job.ranks.size()));  // the first weights, and every rank's row of each merge
   }
 }
 
