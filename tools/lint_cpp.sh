@@ -19,7 +19,9 @@ for file in "${files[@]}"; do
   if [[ $file == *.cpp ]]; then echo "#include \"$file\"  // NOLINT(bugprone-suspicious-include)" >>"$units/${folder//\//-}.cpp"; fi
 done
 torch=$(grep -om1 -- '-isystem [^ ]*/torch/include' "$build/compile_commands.json")
+python=$($bin/python -c 'import sysconfig; print(sysconfig.get_path("include"))')
 linted=$(printf '%s\n' "${files[@]}" | paste -sd'|')
 # shellcheck disable=SC2086
 ls -S "$units"/*.cpp | xargs -P "$(nproc)" -I{} \
-  $bin/clang-tidy --quiet --config-file=.clang-tidy --header-filter="($linted)\$" {} -- -std=c++20 -I. -Icsrc -Itests/cpp $torch
+  $bin/clang-tidy --quiet --config-file=.clang-tidy --header-filter="($linted)\$" {} -- -std=c++20 -I. -Icsrc -Itests/cpp $torch \
+  -isystem "$python"
