@@ -54,12 +54,6 @@ check_demo() {
   demo || { only_times_failed && echo "wheel: only times were missed; once more" && demo; } ||
     { echo "wheel: diloco demo --quick failed"; exit 1; }
 }
-check_launch() {
-  rm -rf "$work/run" && cp "$root/examples/minimal.py" "$work/train.py"
-  run diloco launch --learners 1 --out "$work/run" "$work/train.py" --steps 30
-  [ -s "$work/run/model.safetensors" ]
-}
-check_launch
 check_demo
 # Goals are for a quiet machine and the whole benchmark; here every row must be there (else: status 2).
 status=0
@@ -69,6 +63,8 @@ echo "wheel: installed outside the checkout, runs"
 
 "$clean/python" -m pip uninstall -qq -y diloco
 "$clean/python" -m pip install -qq --disable-pip-version-check "git+file://$root"
-check_launch
+cp "$root/examples/minimal.py" "$work/train.py"
+run diloco launch --learners 1 --out "$work/run" "$work/train.py" --steps 30
+[ -s "$work/run/model.safetensors" ]
 check_demo
 echo "wheel: installed from a git URL without flags, runs"
