@@ -194,14 +194,15 @@ class DiLoCoOptimizer(Optimizer):
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """The inner optimizer's step, then the boundary: count, stage, adopt, report. Returns the closure's loss."""
         # Every line here runs with a cold cache, after a whole step of training: it costs ten times what it seems to.
-        closure, initialising = eager()(self._begin_step, closure)
+        call = eager()
+        closure, initialising = call(self._begin_step, closure)
         try:
             # Called with as few arguments as possible: not every optimizer outside torch takes a closure.
             loss = self._inner.step() if closure is None else self._inner.step(closure)
         finally:
             self._stepping = False
         if not initialising:
-            eager()(self._boundary)
+            call(self._boundary)
         if self._optimizer_step_post_hooks:
             for hook in self._optimizer_step_post_hooks.values():
                 hook(self, (self,), {"closure": closure})

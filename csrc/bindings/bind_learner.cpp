@@ -14,6 +14,7 @@
 #include "diloco/learner/learner.h"
 #include "diloco/torch/parameter_store.h"
 #include "diloco/torch/rank_group.h"
+#include "diloco/torch/windows.h"
 #include "training_side.h"
 
 namespace diloco::bindings {
@@ -238,6 +239,12 @@ py::dict to_dict(const LearnerStats& stats) {
 }
 
 void bind_learner(py::module_& m) {
+  py::class_<Windows>(m, "Windows")
+      .def(py::init<std::vector<at::Tensor>, std::vector<std::vector<at::Tensor>>>(), py::arg("tensors"), py::arg("groups"))
+      .def("take", &Windows::take);
+  m.def("adoption_distances", &adoption_distances, py::arg("layout"), py::arg("earlier"), py::arg("before"), py::arg("after"),
+        py::arg("stepped"));
+
   py::class_<PyIsland>(m, "Island")
       .def(py::init(&make_island), py::arg("plan"), py::arg("replicas"), py::arg("any_replicas"), py::arg("part"),
            py::arg("parts"), py::arg("replica"), py::arg("stage"), py::arg("stages"), py::arg("order"), py::arg("shapes"),

@@ -44,8 +44,9 @@ class Copies:
 
     def search_between_steps(self, samples: list[Sample]) -> None:
         """Adds the places that hold copies of the weights as they were at one of the `samples`, in any precision."""
-        references = [sample.by_parameter() for sample in samples]
-        for name, place in self._candidates().items():
+        candidates = self._candidates()
+        references = [sample.by_parameter() for sample in samples if candidates]
+        for name, place in candidates.items():
             known = name in self.places or name in self._expected
             trusted = (known or _is_called_master(name)) and any(self._held(place, wider=True))
             if trusted or any(_is_telling(self._matching(place, values, wider=False)) for values in references):

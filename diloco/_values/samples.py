@@ -7,6 +7,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from diloco import _C
 from diloco._values.download import Download
 from diloco.parameters import Parameter
 
@@ -33,7 +34,8 @@ class Sample(NamedTuple):
 
     def flat(self) -> Tensor:
         """All elements as float32 on the CPU. This waits for the device."""
-        return torch.cat([part.float() for part in self.parts.get()])
+        parts = [part.float() for part in self.parts.get()]
+        return parts[0] if len(parts) == 1 else torch.cat(parts)
 
     def by_parameter(self) -> dict[int, Tensor]:
         indices, lengths = zip(*self.layout, strict=True)
@@ -45,21 +47,18 @@ class Sampler:
 
     def __init__(self, parameters: list[Parameter]) -> None:
         self._parameters = parameters
-        self._tensors: list[Tensor] = []
-        self._addresses: list[int] = []
-        self._windows: list[list[Tensor]] = []
+        self._windows = _C.Windows([], [])
         self._layout: list[tuple[int, int]] = []
 
     def take(self) -> Sample:
-        if len(self._tensors) != len(self._parameters) or list(map(Tensor.data_ptr, self._tensors)) != self._addresses:
+        while len(self._layout) != len(self._parameters) or (parts := self._windows.take()) is None:
             self._locate()
-        return Sample(Download([torch.cat(windows) for windows in self._windows]), self._layout)
+        return Sample(Download(parts), self._layout)
 
     def _locate(self) -> None:
-        self._tensors = [parameter.real for parameter in self._parameters]
-        self._addresses = [tensor.data_ptr() for tensor in self._tensors]
+        tensors = [parameter.real for parameter in self._parameters]
         groups: dict[object, dict[int, Tensor]] = {}
-        for index, tensor in enumerate(self._tensors):
+        for index, tensor in enumerate(tensors):
             groups.setdefault((tensor.device, tensor.dtype), {})[index] = window(tensor, tensor)
-        self._windows = [list(group.values()) for group in groups.values()]
+        self._windows = _C.Windows(tensors, [list(group.values()) for group in groups.values()])
         self._layout = [(index, len(values)) for group in groups.values() for index, values in group.items()]

@@ -37,7 +37,10 @@ class SwapGuard:
             return set()
         for parameter in self._parameters:
             parameter.follow()
-        now, changed = self._sampler.take().by_parameter(), set()
+        sample = self._sampler.take()
+        if sample.layout == self.trained.layout and torch.equal(sample.flat(), self.trained.flat()):
+            return set()
+        now, changed = sample.by_parameter(), set()
         for index, then in self.trained.by_parameter().items():
             if now[index].shape != then.shape:
                 changed.add(index)

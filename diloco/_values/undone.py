@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import NamedTuple
 
-import torch
-
+from diloco import _C
 from diloco._values.samples import Sample
 
 # A step has undone an adoption if its squared distance to the values before the adoption is at most this share of its
@@ -102,11 +101,5 @@ def _outcomes(earlier: Sample, before: Sample, after: Sample, stepped: Sample) -
     """By index, for the parameters that the adoption changed."""
     if not earlier.layout == before.layout == after.layout == stepped.layout:
         return {}
-    old, new, now = before.flat(), after.flat(), stepped.flat()
-    continued = now - (old - earlier.flat())
-    terms = torch.stack([(old != new).float(), now - old, now - new, continued - old, continued - new], dim=1).square()
-    lengths = torch.tensor([length for _, length in before.layout], device="cpu")
-    rows = torch.segment_reduce(terms, "sum", lengths=lengths, initial=0.0)
-    changed = rows[:, 0].nonzero().flatten()
-    pairs = zip(changed.tolist(), rows[changed].tolist(), strict=True)
-    return {before.layout[at][0]: _Outcome(*row) for at, row in pairs}
+    distances = _C.adoption_distances(before.layout, earlier.flat(), before.flat(), after.flat(), stepped.flat())
+    return {index: _Outcome(*sums) for index, sums in distances.items()}

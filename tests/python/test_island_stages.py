@@ -130,14 +130,15 @@ def test_in_collective_mode_stages_and_shards_are_not_averaged_as_learners(ranks
 @pytest.mark.parametrize(
     ("case", "name", "step"),
     [
-        ("workers", "w00", 2),
-        ("bf16", "w00", 2),
-        ("opposite", "w00", 2),
-        ("tied_apart", "tied", 2),
-        ("one_row_late", "w37", 65),
+        ("workers", "w00", 3),
+        ("bf16", "w00", 3),
+        ("opposite", "w00", 3),
+        ("tied_apart", "tied", 3),
+        ("one_row_late", "w37", 66),
     ],
 )
 def test_replicas_that_drift_apart_raise_on_all_ranks_at_one_step(ranks, nobody, case, name, step):
+    """The check reads after steps 1, 2, 4, 8, 16, 32, ... One more step downloads the result, and one compares it."""
     job = ranks("pushes", 2, syncer=nobody, case=case, steps=100)
     job.finish()
     for raised in job.every("raised"):

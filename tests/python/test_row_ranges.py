@@ -208,9 +208,9 @@ def test_a_run_keeps_its_plan_over_restarts_with_and_without_state(syncer, clean
     walker.step_until_merged()
     plan = plan_of(live)
     assert is_split(live) == split
-    assert json.loads((tmp_path / "manifest.json").read_text())["format"] == (2 if split else 1)
     for changes in (later, {"options": []}):
         live.stop()
+        assert json.loads((tmp_path / "manifest.json").read_text())["format"] == (2 if split else 1)
         live = cleanup.enter_context(live.restart(**changes))
         walker.step_until(lambda live=live: any(event["event"] == "merge" for event in list(live.events)))
         assert plan_of(live) == plan

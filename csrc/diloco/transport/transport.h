@@ -119,7 +119,7 @@ std::unique_ptr<ClientTransport> make_zmq_client(const std::string& endpoint, co
 std::string parse_endpoint(const std::string& text);
 // The same for a list of addresses to connect to, separated by commas. ConfigError also if one is named twice.
 std::vector<std::string> parse_endpoints(const std::string& list);
-// True if every IPv4 address of the host is in 127/8. A name that does not resolve, and "*", are not loopback.
+// True if every address of the host is in 127/8 or is ::1. A name that does not resolve, and "*", are not loopback.
 bool is_loopback_endpoint(const std::string& canonical);
 std::string zmq_version_text();  // "4.3.4 (curve)"
 

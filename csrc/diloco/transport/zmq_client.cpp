@@ -76,7 +76,7 @@ class Client {
   const std::optional<ClientKeys> keys_;
   Context context_{keys_ || remotes_.size() > 1 ? 4U : 1U};  // one thread keeps up with one plain connection
   std::vector<Line> lines_;  // by channel
-  Waker waker_;
+  Waker waker_{std::chrono::microseconds(500)};  // longer than what remains of a step boundary in Python
   TransportCounters counters_;
   bool closed_ = false;
 };

@@ -272,7 +272,7 @@ bool is_handshake_failure(int event) {
          event == ZMQ_EVENT_HANDSHAKE_FAILED_AUTH;
 }
 
-Waker::Waker() : fd_(::timerfd_create(CLOCK_MONOTONIC, TFD_NONBLOCK | TFD_CLOEXEC)) {
+Waker::Waker(std::chrono::microseconds delay) : delay_(delay), fd_(::timerfd_create(CLOCK_MONOTONIC, TFD_NONBLOCK | TFD_CLOEXEC)) {
   if (fd_ < 0) throw TransportError(std::string("cannot make a timerfd: ") + std::strerror(errno));
 }
 
@@ -281,7 +281,7 @@ Waker::~Waker() { ::close(fd_); }
 void Waker::wake() {
   if (armed_.exchange(true, std::memory_order_acq_rel)) return;
   itimerspec soon{};
-  soon.it_value.tv_nsec = kDelayNanoseconds;
+  soon.it_value.tv_nsec = delay_.count();
   ::timerfd_settime(fd_, 0, &soon, nullptr);
 }
 

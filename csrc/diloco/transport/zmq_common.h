@@ -7,6 +7,7 @@
 #include <zmq.h>
 
 #include <atomic>
+#include <chrono>
 #include <cstdint>
 #include <limits>
 #include <memory>
@@ -152,12 +153,12 @@ class Monitor {
 };
 bool is_handshake_failure(int event);
 
-// Wakes a poll from any thread, 50 us later and by a timer. Waking another thread directly would be a scheduling point
+// Wakes a poll from any thread, after a delay and by a timer. Waking another thread directly would be a scheduling point
 // in the caller, which is the training thread at the end of a boundary: on a busy machine it lost its core there in one
 // step of fifteen, and half of all its time in DiLoCo with it (docs/decisions.md).
 class Waker {
  public:
-  Waker();
+  explicit Waker(std::chrono::microseconds delay);  // below a second
   ~Waker();
   Waker(const Waker&) = delete;
   Waker& operator=(const Waker&) = delete;
@@ -166,7 +167,7 @@ class Waker {
   int fd() const { return fd_; }
 
  private:
-  static constexpr long kDelayNanoseconds = 50'000;
+  std::chrono::nanoseconds delay_;
   int fd_;
   std::atomic<bool> armed_ = false;
 };

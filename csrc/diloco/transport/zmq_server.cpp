@@ -67,7 +67,7 @@ class Server {
   TurnedAwayLines turned_away_;
   const ZapHandler::Say say_ = [this](const std::string& text) { turned_away_.say(text); };
   Monitor monitor_;
-  Waker waker_;
+  Waker waker_{std::chrono::microseconds(50)};
   TransportCounters counters_;
   std::uint64_t keys_checked_ = 0;  // with this edition of the allow-list
 

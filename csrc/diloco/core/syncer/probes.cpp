@@ -4,6 +4,7 @@
 
 #include <algorithm>
 #include <cmath>
+#include <cstring>
 #include <utility>
 
 diloco::ConstBufferPtr diloco::probe_bytes() {
