@@ -38,7 +38,7 @@ def make_targets(root: Path) -> set[str]:
 
 
 def ci_gates(root: Path) -> set[str]:
-    return set(re.findall(r'^gate "([^",]+)', (root / ".ci" / "run").read_text(), re.MULTILINE))
+    return set(re.findall(r'^ *gate "([^",]+)', (root / ".ci" / "run").read_text(), re.MULTILINE))
 
 
 def promises(text: str) -> list[tuple[int, str]]:

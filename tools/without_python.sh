@@ -1,8 +1,10 @@
 #!/usr/bin/env bash
 # Configures, builds and tests the torch-free part in an environment that has no Python to be found. Arguments: the
-# build folder, then further arguments to the configure step.
+# build folder, then further arguments to the configure step. With --build-only before them it runs no test.
 set -euo pipefail
 cd "$(dirname "$0")/.."
+tests=true
+if [ "$1" = --build-only ]; then tests=false && shift; fi
 build=$1
 shift
 tools=$PWD/$build-path  # kept: CMake remembers where it found its compiler
@@ -19,4 +21,4 @@ if grep -i -E 'torch|python' "$build/CMakeCache.txt" | grep -v -E '^//|DILOCO_BU
   exit 1
 fi
 bare "$build/csrc/diloco/syncer/diloco-syncer" --version
-bare tools/ctest.sh "$build"
+if $tests; then bare tools/ctest.sh "$build"; fi

@@ -13,6 +13,8 @@ def gone(pid: int, timeout_s: float = 20.0) -> bool:
     except ProcessLookupError:
         return True
     try:
-        return bool(select.select([fd], [], [], timeout_s)[0])
+        ended = select.poll()  # select() refuses the high descriptors of a worker that has run many tests.
+        ended.register(fd, select.POLLIN)
+        return bool(ended.poll(1000 * timeout_s))
     finally:
         os.close(fd)

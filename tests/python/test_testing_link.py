@@ -236,7 +236,9 @@ sys.stdin.read()
         fds = [os.pidfd_open(pid) for pid in pids]
         parent.kill()
     for fd in fds:
-        assert select.select([fd], [], [], 20)[0]
+        ended = select.poll()
+        ended.register(fd, select.POLLIN)
+        assert ended.poll(20_000)
         os.close(fd)
     users = [path for path in os.listdir("/proc") if path.isdigit() and _netns(path) == f"net:[{namespace}]"]
     assert users == []
