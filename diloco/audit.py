@@ -23,6 +23,7 @@ import argparse
 import json
 import math
 import os
+import re
 import struct
 import sys
 import zlib
@@ -35,6 +36,7 @@ from typing import Any
 MAGIC = b"DLCOLED1"
 HEADER = struct.Struct("<8sQQQQQQQ64s")
 ENTRY = struct.Struct("<QQQQ")
+LONGEST_LINE_MIB, MOST_NESTING = 64, 64  # of an event
 MOST_SHARDS = 1024
 REASONS = ("overwritten", "blended", "carry_limit", "lost", "stale", "nonfinite", "refused", "in_flight", "absent")
 
@@ -103,7 +105,10 @@ class Log:
 
 def read_ledger(path: Path) -> Ledger:
     """Reads one ledger file; raises AuditError if it is not one."""
-    raw = path.read_bytes()
+    with path.open("rb") as file:
+        raw = file.read(128)
+        if len(raw) == 128 and raw.startswith(MAGIC):
+            raw += file.read(min(HEADER.unpack_from(raw)[4] * ENTRY.size, path.stat().st_size))
     if len(raw) < 128:
         raise AuditError(f"{path.name}: {len(raw)} bytes, a ledger file has at least 128")
     magic, incarnation, tokens, fragments, entries, state, pid, _, learner = HEADER.unpack_from(raw)
@@ -141,6 +146,31 @@ def read_ledgers(directory: Path) -> list[Ledger]:
     return [read_ledger(p) for p in sorted(directory.glob("*.ledger")) if was_begun(p)]
 
 
+def read_lines(path: Path) -> Iterator[bytes]:
+    """The lines of an event log, with their ends. AuditError for one that is too long or nested too deeply."""
+    with path.open("rb") as file:
+        for number, line in enumerate(iter(lambda: file.readline((LONGEST_LINE_MIB << 20) + 1), b""), 1):
+            if len(line) > LONGEST_LINE_MIB << 20:
+                limit = f"longer than the limit of {LONGEST_LINE_MIB} MiB"
+            elif is_too_deep(line):
+                limit = f"nested deeper than the limit of {MOST_NESTING} levels"
+            else:
+                yield line.removeprefix(b"\xef\xbb\xbf")
+                continue
+            raise AuditError(f"{path.name} line {number} is {limit}; give the syncer's --event-log file")
+
+
+def is_too_deep(line: bytes) -> bool:
+    if line.count(b"[") + line.count(b"{") <= MOST_NESTING:
+        return False
+    depth = 0
+    for token in re.finditer(rb'"(?:[^"\\]++|\\.)*+"?|([\[{])|([\]}])', line):
+        depth += bool(token[1]) - bool(token[2])
+        if depth > MOST_NESTING:
+            return True
+    return False
+
+
 def read_events(paths: Iterable[Path]) -> tuple[list[dict[str, Any]], list[str]]:
     """Events of all files in order, and notes. A torn last line of a file is tolerated; any other bad line is not, nor
     one with a wrong checksum."""
@@ -148,7 +178,7 @@ def read_events(paths: Iterable[Path]) -> tuple[list[dict[str, Any]], list[str]]
     notes: list[str] = []
     for path in paths:
         try:
-            lines = path.read_bytes().split(b"\n")
+            lines = [line.removesuffix(b"\n") for line in read_lines(path)]
         except OSError as error:
             raise AuditError(f"{path}: {error.strerror}; give the syncer's --event-log file") from error
         for number, line in enumerate(lines, 1):

@@ -47,6 +47,19 @@ def setting_texts(given: Mapping[str, SettingValue], function: str, arguments: t
     return light.check_settings({name: _text(value) for name, value in given.items()})
 
 
+def variable(name: str, default: str = "") -> str:
+    """The value of a variable without the white space around it. An empty variable counts as unset."""
+    return os.environ.get(name, "").strip() or default
+
+
+def document(file: str | os.PathLike[str], kind: str, most_mebibytes: int = 1) -> str:
+    """The text of a TOML or JSON file. ValueError if it cannot be read, is too large, or is nested too deeply."""
+    try:
+        return light.read_document(os.fsencode(file), kind, most_mebibytes).decode()
+    except UnicodeDecodeError as error:
+        raise ValueError(f"the {kind} {os.fspath(file)} is not UTF-8 text: {error.reason}") from None
+
+
 def environment_settings() -> dict[str, str]:
     """Settings named by DILOCO_* variables. ValueError for an unknown variable, with the nearest known one."""
     return light.settings_from_environment(
@@ -70,15 +83,15 @@ def torchrun_hint(port: int) -> str:
 
 def launched() -> bool:
     """Whether `diloco launch` has started this process."""
-    return os.environ.get("DILOCO_LAUNCHED") == "1"
+    return variable("DILOCO_LAUNCHED") == "1"
 
 
-def argument(value: str | None, variable: str, default: str) -> str:
+def argument(value: str | None, name: str, default: str) -> str:
     """Under `diloco launch` the variable wins, so that a script with a fixed address or id runs unchanged."""
-    if value is not None and launched() and (imposed := os.environ.get(variable, value)) != value:
-        logging.getLogger("diloco").warning("diloco launch replaces the script's %r by %s=%s", value, variable, imposed)
+    if value is not None and launched() and (imposed := variable(name, value)) != value:
+        logging.getLogger("diloco").warning("diloco launch replaces the script's %r by %s=%s", value, name, imposed)
         return imposed
-    return value if value is not None else os.environ.get(variable, default)
+    return value if value is not None else variable(name, default)
 
 
 def key_files(
@@ -86,8 +99,8 @@ def key_files(
 ) -> tuple[str, str]:
     """The .secret file of whoever connects and the syncer's .public file, "" for none."""
     return (
-        light.link_target(path("key_file", key_file, os.environ.get("DILOCO_KEY_FILE", ""))),
-        light.link_target(path("syncer_key_file", syncer_key_file, os.environ.get("DILOCO_SYNCER_KEY_FILE", ""))),
+        light.link_target(path("key_file", key_file, variable("DILOCO_KEY_FILE"))),
+        light.link_target(path("syncer_key_file", syncer_key_file, variable("DILOCO_SYNCER_KEY_FILE"))),
     )
 
 

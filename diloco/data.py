@@ -6,7 +6,6 @@ loader = diloco.data.ShareLoader(dataset, share=(0, 2), batch_size=32)
 from __future__ import annotations
 
 import operator
-import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -19,6 +18,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Sa
 from diloco._arguments import index_and_count
 from diloco._errors import logger
 from diloco.collective import CollectiveLearner
+from diloco.config import variable
 from diloco.learner import Learner, runtime_of
 from diloco.optimizer import DiLoCoOptimizer
 
@@ -31,7 +31,7 @@ _MEASURED_BATCHES = 32
 
 def share() -> tuple[int, int]:
     """This learner's `(index, count)`, from DILOCO_SHARE=INDEX/COUNT, which `diloco launch` sets. Without it (0, 1)."""
-    given = os.environ.get("DILOCO_SHARE", "").strip() or "0/1"
+    given = variable("DILOCO_SHARE", "0/1")
     found = re.fullmatch(r"([0-9]+)/([0-9]+)", given)
     if not found or int(found[1]) >= int(found[2]):
         raise ValueError(f"DILOCO_SHARE: expected INDEX/COUNT with INDEX below COUNT, such as 0/2; got {given!r}")

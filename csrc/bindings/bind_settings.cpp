@@ -4,6 +4,8 @@
 #include "bindings.h"
 #include "diloco/base/presets.h"
 #include "diloco/base/settings.h"
+#include "diloco/base/text_file.h"
+#include "diloco/base/typed_text.h"
 
 namespace diloco::bindings {
 namespace {
@@ -28,7 +30,7 @@ TextMap settings_from_environment(const TextMap& environment, const std::vector<
   for (const auto& info : settings_table()) {
     std::string variable = "DILOCO_";
     for (const char c : info.name) variable += static_cast<char>(std::toupper(static_cast<unsigned char>(c)));
-    if (environment.contains(variable)) found[info.name] = settings.get(info.name);
+    if (environment.contains(variable) && !trimmed(environment.at(variable)).empty()) found[info.name] = settings.get(info.name);
   }
   return found;
 }
@@ -54,6 +56,11 @@ void bind_settings(py::module_& m) {
   m.def("settings_table", [] { return settings_table(); });
   m.def("check_settings", &check_settings, py::arg("given"));
   m.def("settings_from_environment", &settings_from_environment, py::arg("environment"), py::arg("also_allowed"));
+  m.def("parse_count", &parse_count, py::arg("text"));
+  m.def(
+      "read_document",
+      [](const std::string& path, const std::string& kind, std::size_t most) { return py::bytes(read_document(path, kind, most)); },
+      py::arg("path"), py::arg("kind"), py::arg("most_mebibytes"));
   m.def("suggest", &suggest, py::arg("wrong"), py::arg("known"));
 }
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import time
 
 from diloco import config
@@ -24,13 +23,13 @@ def join(selection: Selection, options: LearnerOptions) -> Runtime:
     keys = config.key_files(options.key_file, options.syncer_key_file)
     give_up_after_s = seconds("give_up_after_s", options.give_up_after_s)
     join_timeout_s = seconds("join_timeout_s", options.join_timeout_s)
-    ledger_dir = path("ledger_dir", options.ledger_dir, os.environ.get("DILOCO_LEDGER_DIR", ""))
+    ledger_dir = path("ledger_dir", options.ledger_dir, config.variable("DILOCO_LEDGER_DIR"))
     texts = config.environment_settings() | config.setting_texts(options.settings, "a learner", OPTIONS)
     from_environment = texts.pop("run_id", "")
     run_id = from_environment if options.run_id is None else text("run_id", options.run_id)
     own = config.take_own_settings(texts)
     syncer = address("syncer", config.argument(options.syncer, "DILOCO_SYNCER", config.DEFAULT_SYNCER))
-    unnamed = options.learner_id is None and "DILOCO_LEARNER_ID" not in os.environ
+    unnamed = options.learner_id is None and not config.variable("DILOCO_LEARNER_ID")
     default_id = default_learner_id(syncer) if unnamed else ""
     name = text("learner_id", config.argument(options.learner_id, "DILOCO_LEARNER_ID", default_id))
     model, parameters = selection

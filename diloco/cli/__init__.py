@@ -14,12 +14,14 @@ import typer
 from diloco._light import light
 from diloco.cli.bench import app as bench_app
 from diloco.cli.chaos import chaos
+from diloco.cli.counts import CountsGroup
 from diloco.cli.ctl import give
 from diloco.cli.launch import launch
 from diloco.cli.simulate import app as simulate_app
 from diloco.cli.status import show_status
 
 app = typer.Typer(
+    cls=CountsGroup,
     add_completion=False,
     no_args_is_help=True,
     pretty_exceptions_enable=False,

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Protocol, TypeVar
 
 import typer
 
+from diloco.cli.counts import CountsGroup
+
 if TYPE_CHECKING:
     from diloco._tools.bench.rows import Row
 
@@ -32,7 +34,7 @@ _JsonFile = Annotated[
     str | None, typer.Option("--json", metavar="FILE", help="Write the report as JSON; - for stdout.")
 ]
 
-app = typer.Typer(no_args_is_help=True, help="Measurements on this machine.")
+app = typer.Typer(cls=CountsGroup, no_args_is_help=True, help="Measurements on this machine.")
 
 
 @app.callback()

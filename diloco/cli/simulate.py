@@ -10,13 +10,15 @@ from typing import Annotated, Any, Literal
 
 import typer
 
+from diloco.cli.counts import CountsGroup
 from diloco.cli.lab import add_to
+from diloco.config import document
 
 SCHEMA = "diloco.simulate.cluster.1"
 CHUNK_EVENTS = 200_000  # events between two looks at Ctrl-C
 PROGRESS_S = 10.0
 
-app = typer.Typer(no_args_is_help=True, help="Simulations under a virtual clock.")
+app = typer.Typer(cls=CountsGroup, no_args_is_help=True, help="Simulations under a virtual clock.")
 
 
 @app.callback()
@@ -68,7 +70,7 @@ def run(
             raise ValueError("--shrink prints a scenario on stdout, so --json expects a file, got -")
         if json_file and json_file != "-" and (reason := why_unwritable(json_file)):
             raise ValueError(f"--json {json_file} cannot be written: {reason}; choose another file")
-        scenario = replay.read_text() if replay else None
+        scenario = document(replay, "scenario", 16) if replay else None
         report = (
             json.loads(_C.replay_scenario(scenario)) if scenario is not None else many(events, seed, mode == "small")
         )

@@ -20,6 +20,7 @@ from typing import Any
 
 from diloco import _shards, config
 from diloco._arguments import address, path, seconds
+from diloco.config import document
 from diloco.recovery.line import Line, chunks
 
 FORMAT = 1
@@ -74,7 +75,7 @@ def snapshot(
 def read_index(folder: Path) -> dict[str, Any]:
     """ValueError if it is no snapshot, of a newer format, or damaged."""
     try:
-        index: dict[str, Any] = dict(json.loads((folder / _INDEX).read_bytes()))
+        index: dict[str, Any] = dict(json.loads(document(folder / _INDEX, "index", 256)))
     except (OSError, ValueError, TypeError) as error:
         raise ValueError(f"'{folder}' is no snapshot: expected a folder of `diloco snapshot` ({error})") from error
     if index.pop("sha256", None) != _digest(index):

@@ -5,23 +5,43 @@
 #include <algorithm>
 
 #include "diloco/base/errors.h"
+#include "diloco/base/typed_text.h"
 
 namespace diloco {
 namespace {
 
+// std::regex recurses for each group and each character of a pattern.
+void check_limits(std::string_view pattern) {
+  constexpr std::size_t kMostCharacters = 16384, kMostGroups = 200;
+  std::size_t depth = 0, deepest = 0;
+  bool in_class = false;
+  for (std::size_t i = 0; i < pattern.size(); ++i) {
+    const char c = pattern[i];
+    if (c == '\\') ++i;
+    if (c == '[' || c == ']') in_class = c == '[';
+    if (c == '(' && !in_class) deepest = std::max(deepest, ++depth);
+    if (c == ')' && !in_class && depth > 0) --depth;
+  }
+  if (pattern.size() <= kMostCharacters && deepest <= kMostGroups) return;
+  throw ConfigError(fmt::format("merge_overrides must have patterns of at most {} characters and {} nested groups, got one of {} and {}; "
+                                "split it into several rules", kMostCharacters, kMostGroups, pattern.size(), deepest));
+}
+
 MergeRule merge_rule(const std::string& text) {
   const std::map<std::string, MergeKind> kinds = {{"mean", MergeKind::kMean}, {"rda", MergeKind::kRda}, {"iso", MergeKind::kIso}};
   const std::size_t equals = text.rfind('=');
-  const std::string kind = equals == std::string::npos ? "" : text.substr(equals + 1);
+  const std::string kind = equals == std::string::npos ? "" : lower_case(trimmed(text.substr(equals + 1)));
   if (equals == 0 || !kinds.contains(kind)) {
     throw ConfigError(fmt::format("merge_overrides must be rules REGEX=mean, REGEX=rda or REGEX=iso, separated by semicolons, "
                                   "got \"{}\"", text));
   }
+  const std::string pattern(trimmed(text.substr(0, equals)));
+  check_limits(pattern);
   try {
-    return {text, std::regex(text.substr(0, equals)), kinds.at(kind)};
+    return {text, std::regex(pattern), kinds.at(kind)};
   } catch (const std::regex_error& error) {
     throw ConfigError(fmt::format("merge_overrides must have a regular expression (ECMAScript) before \"={}\", got \"{}\": {}",
-                                  kind, text.substr(0, equals), error.what()));
+                                  kind, pattern, error.what()));
   }
 }
 
@@ -31,7 +51,8 @@ std::vector<MergeRule> merge_rules(const std::string& text) {
   std::vector<MergeRule> rules;
   for (std::size_t begin = 0; begin < text.size();) {
     const std::size_t end = std::min(text.find(';', begin), text.size());
-    rules.push_back(merge_rule(text.substr(begin, end - begin)));
+    const std::string rule(trimmed(text.substr(begin, end - begin)));
+    if (!rule.empty()) rules.push_back(merge_rule(rule));
     begin = end + 1;
   }
   return rules;

@@ -43,7 +43,7 @@ void Settings::set(const std::string& name, const std::string& value) {
   const auto& f = detail::field(name);
   const std::string allowed = f.set(*this, value);
   if (allowed.empty()) {
-    if (name == "preset") detail::apply_preset(*this, value);
+    if (name == "preset") detail::apply_preset(*this, f.get(*this));
     else given.insert(name);
     return;
   }

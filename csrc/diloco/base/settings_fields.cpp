@@ -4,10 +4,12 @@
 #include <fmt/ranges.h>
 
 #include <algorithm>
-#include <charconv>
 #include <cmath>
 #include <string_view>
 #include <type_traits>
+#include <utility>
+
+#include "diloco/base/typed_text.h"
 
 namespace diloco::detail {
 namespace {
@@ -57,15 +59,20 @@ Names<WireDtype> downlink_names() {  // param is not of the wire's own
 const Names<WireDtype> kDownlink = downlink_names();
 
 template <typename T>
-std::string parse_number(const std::string& text, T& out) {
-  T value{};
-  const auto [end, error] = std::from_chars(text.data(), text.data() + text.size(), value);
-  if (error == std::errc() && end == text.data() + text.size()) {
-    out = value;
-    return "";
+std::string parse_number(const std::string& text, bool bytes, T& out) {
+  if constexpr (std::is_integral_v<T>) {
+    const auto value = bytes ? parse_size(text) : parse_count(text);
+    if (!value || !std::in_range<T>(*value)) {
+      return fmt::format("a whole number up to {}{}", std::numeric_limits<T>::max(), bytes ? ", or a size such as 8MiB" : "");
+    }
+    out = static_cast<T>(*value);
+  } else {
+    const auto value = parse_real(text);
+    const auto size = bytes ? parse_size(text) : std::nullopt;
+    if (!value && !size) return "a number";
+    out = value ? *value : static_cast<T>(*size);
   }
-  if constexpr (std::is_integral_v<T>) return fmt::format("a whole number up to {}", std::numeric_limits<T>::max());
-  return "a number";
+  return "";
 }
 
 template <typename T>
@@ -73,7 +80,8 @@ Field number(const char* name, T Settings::*member, const char* unit, Range rang
   Field f;
   f.info = {name, std::is_integral_v<T> ? "integer" : "number", unit, "", {}, help, range.text()};
   f.range = range;
-  f.set = [member](Settings& s, const std::string& text) { return parse_number(text, s.*member); };
+  const bool bytes = f.info.unit.starts_with("bytes");
+  f.set = [member, bytes](Settings& s, const std::string& text) { return parse_number(text, bytes, s.*member); };
   f.get = [member](const Settings& s) { return fmt::format("{}", s.*member); };
   f.number = [member](const Settings& s) { return static_cast<double>(s.*member); };
   return f;
@@ -86,7 +94,7 @@ Field choice(const char* name, E Settings::*member, const Names<E>& names, const
   for (const auto& n : names) f.info.choices.emplace_back(n.name);
   f.set = [member, &names, choices = f.info.choices](Settings& s, const std::string& text) {
     for (const auto& n : names) {
-      if (text == n.name) {
+      if (lower_case(trimmed(text)) == n.name) {
         s.*member = n.value;
         return std::string();
       }

@@ -5,10 +5,12 @@
 #include <charconv>
 
 #include "diloco/base/errors.h"
+#include "diloco/base/typed_text.h"
 
 namespace diloco {
 
-Shard parse_shard(const std::string& text) {
+Shard parse_shard(const std::string& typed) {
+  const std::string_view text = trimmed(typed);
   Shard shard{0, 0};
   const char* const end = text.data() + text.size();
   const auto [slash, error] = std::from_chars(text.data(), end, shard.index);

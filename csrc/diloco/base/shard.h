@@ -14,6 +14,6 @@ struct Shard {
 };
 
 // Reads "I/N". Throws ConfigError.
-Shard parse_shard(const std::string& text);
+Shard parse_shard(const std::string& typed);
 
 }  // namespace diloco

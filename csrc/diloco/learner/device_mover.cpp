@@ -118,7 +118,7 @@ void DeviceMover::prepare(std::vector<Adoption> adoptions) {
 std::optional<AdoptFragment> DeviceMover::adopt_prepared(const AdoptFragment& action, std::size_t items) {
   const auto found = std::ranges::find_if(prepared_, [&](const auto& one) { return one->adoption.action.fragment == action.fragment; });
   if (found == prepared_.end()) return std::nullopt;
-  const std::shared_ptr<Prepared> one = *found;
+  const std::shared_ptr<Prepared> one = std::move(*found);
   prepared_.erase(found);
   if (!same_adoption(one->adoption.action, action) || one->adoption.items.size() != items) return std::nullopt;
   await_job(one->job);

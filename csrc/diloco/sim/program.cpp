@@ -7,6 +7,7 @@
 #include <sstream>
 
 #include "diloco/base/errors.h"
+#include "diloco/base/text_file.h"
 #include "diloco/sim/simulate.h"
 
 namespace diloco::sim {
@@ -19,14 +20,6 @@ struct Arguments {
   std::string json, scenario;
   bool shrink = false, lines = false;
 };
-
-std::string read_file(const std::string& path) {
-  std::ifstream file(path);
-  std::stringstream text;
-  text << file.rdbuf();
-  if (!file) throw ConfigError("cannot read " + path);
-  return text.str();
-}
 
 void write_file(const std::string& path, const std::string& text) {
   std::ofstream file(path);
@@ -77,12 +70,12 @@ int run(Arguments& arguments) {
   arguments.simulate.values = arguments.mode == "small";
   arguments.simulate.progress = progress_line(arguments.simulate.events);
   if (arguments.lines && !arguments.scenario.empty()) {
-    for (const auto& line : run_scenario(scenario_from_json(read_file(arguments.scenario)), 0, true).lines) {
+    for (const auto& line : run_scenario(scenario_from_json(read_document(arguments.scenario, "scenario", 16)), 0, true).lines) {
       std::printf("%s\n", line.c_str());
     }
   }
   const SimulateReport report = arguments.scenario.empty() ? simulate(arguments.simulate)
-                                                           : replay(scenario_from_json(read_file(arguments.scenario)));
+                                                           : replay(scenario_from_json(read_document(arguments.scenario, "scenario", 16)));
   if (arguments.json == "-") std::printf("%s\n", to_json(report).c_str());
   else print(report);
   if (!arguments.json.empty() && arguments.json != "-") write_file(arguments.json, to_json(report));
@@ -90,7 +83,7 @@ int run(Arguments& arguments) {
   if (arguments.shrink) {
     const std::uint64_t seed = report.violations.front().seed;
     const Scenario small = shrink(arguments.scenario.empty() ? random_scenario(seed, arguments.simulate.values)
-                                                             : scenario_from_json(read_file(arguments.scenario)));
+                                                             : scenario_from_json(read_document(arguments.scenario, "scenario", 16)));
     const Outcome outcome = run_scenario(small);
     std::printf("%s\n", fmt::format("# {} events until: {}\n{}", outcome.events,
                                     outcome.violations.empty() ? "nothing" : outcome.violations.front().text,

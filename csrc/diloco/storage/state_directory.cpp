@@ -28,6 +28,7 @@ constexpr const char* kFragment = "fragment-";
 std::optional<std::string> text_of(const std::string& path) {
   try {
     RegularFile file(path);
+    if (file.left() > (256 << 20)) return "";  // far more than any manifest has, so it counts as damaged
     std::string text(file.left(), '\0');
     file.read(text.data(), text.size());
     return text;

@@ -8,6 +8,8 @@
 #include <cstring>
 #include <filesystem>
 #include <fstream>
+#include <memory>
+#include <string_view>
 #include <utility>
 
 #include <nlohmann/json.hpp>
@@ -24,10 +26,16 @@ void for_each_earlier(const std::string& path, const std::string& event, F&& vis
   std::error_code none;
   if (!std::filesystem::is_regular_file(path, none)) return;  // a pipe would be waited on for ever
   std::ifstream file(path);
-  for (std::string line; std::getline(file, line);) {
+  constexpr std::size_t kLongestLine = 64 << 20;
+  const auto buffer = std::make_unique_for_overwrite<char[]>(kLongestLine + 1);  // only the pages that lines reach are touched
+  while (file.getline(buffer.get(), kLongestLine + 1)) {
+    const std::string_view line(buffer.get(), static_cast<std::size_t>(file.gcount()) - !file.eof());
     if (line.find("\"event\":\"" + event + "\"") == std::string::npos) continue;
     const auto json = nlohmann::json::parse(line, nullptr, /*allow_exceptions=*/false);
     if (json.is_object()) visit(json);
+  }
+  if (static_cast<std::size_t>(file.gcount()) == kLongestLine) {
+    throw ConfigError("event log '" + path + "' has a line longer than the limit of 64 MiB, so no syncer wrote it; name another file");
   }
 }
 

@@ -17,6 +17,7 @@
 
 #include "diloco/base/errors.h"
 #include "diloco/base/log_line.h"
+#include "diloco/base/typed_text.h"
 #include "diloco/base/version.h"
 #include "diloco/syncer/syncer.h"
 #include "diloco/wire/header.h"
@@ -107,6 +108,17 @@ std::string option_name(const std::string& setting) {
   return name;
 }
 
+// CLI11 would read -1 as the largest unsigned number, and 010 as 8.
+CLI::Validator whole_number(std::optional<std::uint64_t> (*parse)(std::string_view), std::uint64_t least, std::uint64_t most) {
+  const auto read = [=](std::string& text) {
+    const auto value = parse(text);
+    if (!value || *value < least || *value > most) return fmt::format("expected a whole number from {} to {}, got '{}'", least, most, text);
+    text = std::to_string(*value);
+    return std::string();
+  };
+  return CLI::Validator(read, "");
+}
+
 void add_setting_options(CLI::App& app, Arguments& arguments) {
   for (const SettingInfo& info : settings_table()) {
     std::string kind = info.unit.empty() ? info.type : info.unit;
@@ -147,19 +159,20 @@ void describe(CLI::App& app, Arguments& arguments) {
       ->type_name("FOLDER");
   app.add_option("--capture-bytes", syncer.capture.limit_bytes,
                  "Most that --capture may take; then it ends and the run goes on [default half of what is free]")
-      ->type_name("bytes");
+      ->type_name("bytes")
+      ->transform(whole_number(parse_size, 0, UINT64_MAX));
   app.add_option("--endpoint-file", syncer.endpoint_file, "Write the real endpoint here once bound [default none]")
       ->type_name("FILE");
   app.add_option("--merge-threads", syncer.merge_threads, "Threads that screen and merge [default: one for every core]")
       ->type_name("COUNT")
-      ->check(CLI::Range(1, 256));
+      ->transform(whole_number(parse_count, 1, 256));
   app.add_option("--shutdown-s", syncer.shutdown_s, "After SIGTERM: how long open rounds may finish [default 10]")
       ->type_name("s")
       ->check(CLI::NonNegativeNumber);
   app.add_option("--config", arguments.config, "Settings as `name = value` lines [default none]")->type_name("FILE.toml");
   app.add_option("--log-level", arguments.log_level, "Least important line to print [default info]")
       ->type_name(fmt::format("{}", fmt::join(kLevels, "|")))
-      ->check(CLI::IsMember(kLevels));
+      ->transform(CLI::IsMember(kLevels, CLI::ignore_case));
   app.add_flag("--die-with-parent", arguments.die_with_parent, "End (as after SIGTERM) when the parent process ends");
   app.set_version_flag("--version", fmt::format("diloco {}, protocol {}, libzmq {}", kVersion, kProtocolVersion,
                                                 zmq_version_text()),
@@ -185,7 +198,8 @@ std::map<std::string, std::string> environment() {
   for (char** entry = environ; *entry != nullptr; ++entry) {
     const std::string text = *entry;
     const auto equals = text.find('=');
-    if (equals != std::string::npos) result[text.substr(0, equals)] = text.substr(equals + 1);
+    const std::string value(trimmed(equals == std::string::npos ? "" : text.substr(equals + 1)));
+    if (!value.empty()) result[text.substr(0, equals)] = value;
   }
   return result;
 }

@@ -48,18 +48,15 @@ void AllowList::read() {
   std::unordered_map<std::string, std::string> ids;
   std::string line;
   for (int number = 1; std::getline(text, line); ++number) {
-    const auto end = line.find_last_not_of(" \t\r");
-    if (end == std::string::npos || line == "#" || line.starts_with("# ")) continue;
-    line.resize(end + 1);
-    const auto space = line.find_first_of(" \t");
-    const std::string key = line.substr(0, space);
+    const KeyLine read = split_key_line(line);
+    if (read.key.empty()) continue;
     const auto refuse = [&](const std::string& problem) {
       throw ConfigError("allow-list '" + path_ + "' line " + std::to_string(number) +
                         ": expected `KEY LEARNER_ID`, as in the .public files of `diloco keygen`; " + problem);
     };
-    if (!is_key(key)) refuse("its first word is not a key");
-    if (space == std::string::npos) refuse("the learner id is missing");
-    if (!ids.emplace(key, line.substr(line.find_first_not_of(" \t", space))).second) {
+    if (!is_key(read.key)) refuse("its first word is not a key");
+    if (read.rest.empty()) refuse("the learner id is missing");
+    if (!ids.emplace(read.key, read.rest).second) {
       refuse("the key is on an earlier line; a * at the end of an id stands for any rest");
     }
   }

@@ -8,6 +8,7 @@
 #include <algorithm>
 
 #include "diloco/base/errors.h"
+#include "diloco/base/typed_text.h"
 #include "diloco/base/shard.h"
 #include "diloco/transport/transport.h"
 
@@ -80,9 +81,9 @@ std::vector<std::string> addresses_in(int family, const std::string& host, std::
 }  // namespace
 
 Endpoint split_endpoint(const std::string& text) {
-  std::string rest = text;
+  std::string rest(trimmed(text));
   if (const auto scheme = rest.find("://"); scheme != std::string::npos) {
-    if (rest.substr(0, scheme) != "tcp") refuse(text, "only tcp:// is supported");
+    if (lower_case(rest.substr(0, scheme)) != "tcp") refuse(text, "only tcp:// is supported");
     rest = rest.substr(scheme + 3);
   }
   if (rest.starts_with('[')) {

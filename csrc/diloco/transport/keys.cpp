@@ -12,6 +12,8 @@
 #include <sstream>
 
 #include "diloco/base/errors.h"
+#include "diloco/base/text_file.h"
+#include "diloco/base/typed_text.h"
 
 namespace diloco {
 namespace {
@@ -59,9 +61,11 @@ void write_new_file(const std::string& path, mode_t mode, const std::string& tex
 
 std::string read_syncer_key(const std::string& path) {
   std::istringstream text(read_guarded_file(path, false));
-  std::string key;
-  text >> key;
-  if (is_key(key)) return key;
+  for (std::string line; std::getline(text, line);) {
+    const KeyLine read = split_key_line(line);
+    if (is_key(read.key)) return read.key;
+    if (!read.key.empty()) break;
+  }
   refuse(path, "has no public key: expected the syncer's .public file, which begins with 40 characters of Z85 text; "
                "`diloco keygen syncer` made it beside the syncer's .secret file, which stays with the syncer");
 }
@@ -71,6 +75,19 @@ std::string read_syncer_key(const std::string& path) {
 bool is_key(const std::string& text) {
   std::array<std::uint8_t, 32> bytes;
   return text.size() == kKeyCharacters && zmq_z85_decode(bytes.data(), text.c_str()) != nullptr;
+}
+
+KeyLine split_key_line(std::string_view line) {
+  line = trimmed(line);
+  const std::string key(line.substr(0, line.find_first_of(" \t")));
+  if (key.starts_with('#') && !is_key(key)) return {};
+  const std::string_view rest = trimmed(line.substr(key.size()));
+  const auto blank = [&](std::size_t at) { return at == rest.size() || rest[at] == ' ' || rest[at] == '\t'; };
+  for (std::size_t at = rest.find('#'); at != std::string_view::npos; at = rest.find('#', at + 1)) {
+    const bool number = !blank(at + 1) && rest[at + 1] >= '0' && rest[at + 1] <= '9';
+    if (at == 0 ? blank(1) : blank(at - 1) && !number) return {key, std::string(trimmed(rest.substr(0, at)))};
+  }
+  return {key, std::string(rest)};
 }
 
 KeyPair make_key_pair() {
@@ -106,13 +123,15 @@ std::string read_guarded_file(const std::string& path, bool secret) {
   const ssize_t got = ::read(file.get(), text.data(), text.size());
   if (got < 0) refuse(path, std::string("cannot be read: ") + std::strerror(errno));
   text.resize(static_cast<std::size_t>(got));
-  return text;
+  return plain_text(text, "key file '" + path + "'");
 }
 
 KeyPair read_key_pair(const std::string& path) {
   std::istringstream text(read_guarded_file(path, true));
   KeyPair pair;
-  for (std::string name, key; text >> name >> key;) {
+  for (std::string line; std::getline(text, line);) {
+    const auto [word, key] = split_key_line(line);
+    const std::string name = lower_case(word);
     if (name == "public") pair.open = key;
     if (name == "secret") pair.secret = key;
   }
@@ -156,6 +175,9 @@ std::string write_key_files(const std::string& folder, const std::string& name) 
                       "beginning with '.' or '-'; got '" + name + "'");
   }
   const KeyPair pair = make_key_pair();
+  if (const std::string read = split_key_line(pair.open + " " + name).rest; read != trimmed(name)) {
+    throw ConfigError("keygen: an allow-list would read '" + name + "' as '" + read + "' and a comment; choose a name without ' #'");
+  }
   const std::string stem = folder + "/" + name;
   if (::access((stem + ".public").c_str(), F_OK) == 0) {
     refuse(stem + ".public", "exists already and is not replaced; choose another name or folder");

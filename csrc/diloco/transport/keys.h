@@ -11,6 +11,7 @@
 
 #include <optional>
 #include <string>
+#include <string_view>
 
 namespace diloco {
 
@@ -47,5 +48,12 @@ std::string write_key_files(const std::string& folder, const std::string& name);
 // link, no pipe.
 std::string read_guarded_file(const std::string& path, bool secret);
 bool is_key(const std::string& text);
+
+// The first word of a line and what follows it, without comments. A comment begins with a # at the start of the line or after a
+// space. Keys may contain a #, and so may ids such as `node #1`, in which a digit follows it.
+struct KeyLine {
+  std::string key, rest;
+};
+KeyLine split_key_line(std::string_view line);
 
 }  // namespace diloco

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import difflib
 import math
+import re
 import tomllib
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from diloco._tools.lab.parameters import value
+from diloco.config import document
 
 
 @dataclass(frozen=True)
@@ -99,12 +101,13 @@ def unknown(kind: str, name: str, names: list[str]) -> ValueError:
 
 def read(path: Path) -> dict[str, Any]:
     """The tables of the file as they stand."""
+    text = document(path, "config file")
     try:
-        return tomllib.loads(path.read_text())
-    except (OSError, UnicodeDecodeError) as error:
-        raise ValueError(f"{path} cannot be read: {getattr(error, 'strerror', None) or 'it is no text'}") from None
+        return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        raise ValueError(f"{path} is no TOML: {error}") from None
+        bare = re.search(r"^\s*(\w+)\s*=\s*(?!true|false|inf|nan)([A-Za-z]\w*)\s*(#.*)?$", text, re.MULTILINE)
+        advice = f"; text needs quotes, as in {bare[1]} = '{bare[2]}'" if bare else ""
+        raise ValueError(f"{path} is no TOML: {error}{advice}") from None
 
 
 def whole(given: dict[str, Any], needed: bool = True) -> dict[str, dict[str, Any]]:

@@ -15,6 +15,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+from diloco import audit
 from diloco._tools.lab.config import FIELDS, GIVEN_TO_TRACE, combined, unknown, whole
 from diloco._tools.lab.core import Spec, run_all
 
@@ -45,22 +46,24 @@ class Recorded:
 def lines_of(path: Path) -> list[dict[str, Any]]:
     """The events. ValueError, with the line, for a file that is torn or no event log."""
     try:
-        written = path.read_bytes()
+        lines = list(audit.read_lines(path))
+    except audit.AuditError as error:
+        raise ValueError(str(error)) from None
     except OSError as error:
         raise ValueError(f"{path} cannot be read: {error.strerror}") from None
     events: list[dict[str, Any]] = []
-    for number, line in enumerate(written.splitlines(), start=1):
+    for number, line in enumerate(lines, start=1):
         try:
             event = json.loads(line)
             ok = isinstance(event, dict) and isinstance(event["event"], str) and isinstance(event["t"], int | float)
         except (ValueError, KeyError):
             ok = False
         if not ok:
-            raise ValueError(f"{path} line {number} is torn or no event of a syncer's log: {line[:60]!r}")
+            raise ValueError(f"{path} line {number} is torn or no event of a syncer's log: {line.rstrip()[:60]!r}")
         events.append(event)
     if not events or events[0]["event"] != "start":
         raise ValueError(f"{path} line 1 is not the start of a syncer's event log")
-    if not written.endswith(b"\n"):
+    if not lines[-1].endswith(b"\n"):
         raise ValueError(f"{path} line {len(events)} is torn: it has no end of line")
     return events
 

@@ -34,13 +34,15 @@ at::Tensor empty_strided(at::IntArrayRef size, at::IntArrayRef stride, std::opti
   return at::detail::empty_strided_generic(size, stride, device_allocator(), kKeys, c10::dtype_or_default(dtype));
 }
 
-const at::Tensor& resize(const at::Tensor& tensor, at::IntArrayRef size, std::optional<at::MemoryFormat>) {
+// NOLINTBEGIN(bugprone-return-const-ref-from-parameter): the dispatcher prescribes this signature
+const at::Tensor& resize_in_place(const at::Tensor& tensor, at::IntArrayRef size, std::optional<at::MemoryFormat>) {
   if (tensor.sizes() == size) return tensor;
   tensor.unsafeGetTensorImpl()->set_sizes_contiguous(size);
   const auto bytes = static_cast<std::size_t>((tensor.storage_offset() + tensor.numel()) * tensor.element_size());
   if (bytes > tensor.storage().nbytes()) resize_storage(tensor.storage(), bytes);
   return tensor;
 }
+// NOLINTEND(bugprone-return-const-ref-from-parameter)
 
 // As in CUDA, the host waits for a copy unless it is non-blocking and its host memory is pinned.
 at::Tensor copy_from(const at::Tensor& from, const at::Tensor& to, bool non_blocking) {
@@ -57,7 +59,7 @@ at::Tensor copy_from(const at::Tensor& from, const at::Tensor& to, bool non_bloc
 }
 
 at::Tensor copy_from_and_resize(const at::Tensor& from, const at::Tensor& to) {
-  return copy_from(from, resize(to, from.sizes(), {}), false);
+  return copy_from(from, resize_in_place(to, from.sizes(), {}), false);
 }
 
 bool is_written(const c10::Argument& argument) { return argument.alias_info() != nullptr && argument.alias_info()->isWrite(); }
@@ -103,7 +105,7 @@ void queue_or_wait(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
 TORCH_LIBRARY_IMPL(aten, PrivateUse1, m) {
   m.impl("empty.memory_format", empty);
   m.impl("empty_strided", empty_strided);
-  m.impl("resize_", resize);
+  m.impl("resize_", resize_in_place);
   m.impl("_copy_from", copy_from);
   m.impl("_copy_from_and_resize", copy_from_and_resize);
   m.impl("as_strided", at::native::as_strided_tensorimpl);

@@ -111,6 +111,19 @@ TEST_F(KeyFileTest, BothFilesOrNeither) {
   expect_words(refused([&] { read_server_keys("", syncer); }), {"got only --allow-list"});
 }
 
+TEST_F(KeyFileTest, CommentsAndSpacesAreNoPartOfAnAllowList) {
+  const std::string a = "abcd#" + make_key_pair().open.substr(5), b = make_key_pair().open;
+  const std::vector<std::pair<std::string, std::string>> ids = {
+      {"alice  # gpu box", "alice"}, {"alice\t#gpu", "alice"}, {"alice #", "alice"}, {"a#b", "a#b"}, {"node #1 # old", "node #1"}, {"#x", "#x"}};
+  for (const auto& [typed, id] : ids) {
+    const AllowList list(write("allowed", "\xEF\xBB\xBF#team a\r  # indented\n\t" + a + " " + typed + "\r\n#" + b + " bob\n", 0644));
+    ASSERT_TRUE(list.ids_of(a)) << typed;
+    EXPECT_EQ(*list.ids_of(a), id);
+    EXPECT_EQ(list.ids_of(b), nullptr);
+  }
+  expect_words(refused([&] { AllowList{write("bad", a + " # alice\n", 0644)}; }), {"the learner id is missing"});
+}
+
 TEST_F(KeyFileTest, AnAllowListIsTheLearnersPublicFiles) {
   const std::string a = make_key_pair().open, b = make_key_pair().open;
   const AllowList list(write("allowed", "# machines of the lab\n\n" + a + " node 7 \n" + b + "\tpool-*\r\n", 0644));

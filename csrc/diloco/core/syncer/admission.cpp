@@ -388,6 +388,7 @@ void Admission::lay_out_blocks(Session& session, const std::vector<Part>& parts,
 void Admission::complete_lanes(Session& session) {
   if (session.lanes.size() > 1) {
     std::vector<Part> parts;
+    parts.reserve(session.lanes.size());
     for (const BulkLane& lane : session.lanes) parts.push_back(lane.part);
     Layout own = *fragments_.layout();  // without what the run has added since
     own.tensors.resize(session.tensors.size());

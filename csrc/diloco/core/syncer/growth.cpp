@@ -14,6 +14,7 @@ namespace {
 
 std::string names_of(const std::vector<TensorSpec>& tensors) {
   std::vector<std::string> names;
+  names.reserve(tensors.size());
   for (const TensorSpec& tensor : tensors) names.push_back(tensor.name);
   return name_list(names);
 }
