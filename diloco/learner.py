@@ -166,6 +166,15 @@ class Learner:
     def _checked_step(self, tokens: int, lr: float) -> StepResult:
         return self._runtime.step(token_count(tokens), float(lr))
 
+    def report_loss(self, loss: float | Tensor) -> None:
+        """Reports a training loss for the syncer's page, its metrics and `diloco status --watch`. Training does not
+        depend on it.
+
+        Call it as often as you like. The values are averaged, and a tensor is read at most twice a second. An island
+        reports what its rank 0 is given.
+        """
+        eager()(self._runtime.context.report_loss, loss)
+
     def add_parameters(self, named_parameters: Named) -> None:
         """Tensors that the model has got since: a new head, thawed layers. Those known already are passed over.
 

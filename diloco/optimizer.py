@@ -294,6 +294,12 @@ class DiLoCoOptimizer(Optimizer):
         self._counts_tokens = True
         self._pending_tokens += token_count(n)
 
+    def report_loss(self, loss: float | torch.Tensor) -> None:
+        """Reports a training loss for the syncer's page, its metrics and `diloco status --watch`; see
+        Learner.report_loss()."""
+        if self._learner is not None:
+            self._learner.report_loss(loss)
+
     # ---- the learner ----
 
     @property

@@ -55,6 +55,7 @@ for step, batch in enumerate(islice(chain.from_iterable(repeat(loader)), options
     loss.backward()
     torch.nn.utils.clip_grad_norm_(trained, 1.0)
     optimizer.add_tokens(batch.numel())
+    optimizer.report_loss(loss)  # for the syncer's page
     optimizer.step()
     print(f"step {step}: loss {loss.item():.4f}")
     if optimizer.finished:  # the run's token budget is spent

@@ -60,6 +60,7 @@ def train(options: argparse.Namespace) -> None:
             optimizer.zero_grad()
             loss.backward()
             optimizer.add_tokens(BATCH * LENGTH)  # of this rank; those of all ranks are added up
+            optimizer.report_loss(loss)  # for the syncer's page
             optimizer.step()
             if rank == 0:
                 print(f"step {step}: loss {loss.item():.4f}")

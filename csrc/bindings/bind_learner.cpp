@@ -248,6 +248,7 @@ void bind_learner(py::module_& m) {
            py::arg("device_buffer_bytes"), py::arg("ledger_dir"), py::arg("linger_s"), py::arg("keys"), py::arg("island"))
       .def("join", &join, py::arg("timeout_s"), py::arg("while_waiting"))
       .def("boundary", &boundary, py::arg("tokens"), py::arg("lr"), py::arg("while_waiting"))
+      .def("report_loss", [](PyLearner& self, double loss) { self.get().report_loss(loss); }, py::arg("loss"), GilFree())
       .def("grow", &PyLearner::grow, py::arg("parameters"))
       .def("beyond_run", [](PyLearner& self) { return self.get().beyond_run(); })
       .def("tokens_under_way", &tokens_under_way, py::arg("while_waiting"))

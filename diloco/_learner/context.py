@@ -15,6 +15,7 @@ from torch import Tensor
 from diloco import _shards
 from diloco._dist.dtensor import whole
 from diloco._errors import logger
+from diloco._learner.loss import LossMean
 from diloco._learner.timing import Timing
 from diloco._learner.watch import Watch
 from diloco._native import _C
@@ -58,6 +59,7 @@ class LearnerContext:
         self.state.foreign = frozenset(spec.name for spec in island.foreign) if island else frozenset()
         self.watch = Watch(model, parameters)
         self.before = Counters()
+        self._loss = LossMean()
         self.recent: deque[int] = deque(maxlen=_STEPS_KEPT)  # token counts of the last steps
         self.steps = 0  # begun in this life
         self.closed = False  # also in a forked child, where it cannot be used
@@ -69,6 +71,11 @@ class LearnerContext:
 
     def budget(self) -> tuple[int, int]:
         return self.native.budget()
+
+    def report_loss(self, loss: float | Tensor) -> None:
+        mean = self._loss.add(loss)
+        if mean is not None and self.syncer and not self.closed:
+            self.native.report_loss(mean)
 
     def ever_adopted(self) -> bool:
         """Whether the anchors are global weights, which they remain while the syncer is away."""

@@ -18,6 +18,7 @@ import torch
 from torch.optim.lr_scheduler import LRScheduler
 
 from diloco._errors import logger
+from diloco._learner.loss import is_loss
 from diloco.data import ShareLoader
 from diloco.integrations._finish import checked_limit, finish, reshard
 from diloco.integrations._missing import missing
@@ -237,6 +238,9 @@ class DiLoCoCallback(Callback):
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
+        if isinstance(outputs, Mapping) and is_loss(loss := outputs.get("loss")):
+            # Lightning has divided it by the number of accumulated batches.
+            self.optimizer.report_loss(loss * trainer.accumulate_grad_batches)
         if spent := self.optimizer.finished:
             trainer.should_stop = True
             trainer.fit_loop.min_epochs = trainer.fit_loop.epoch_loop.min_steps = None  # or Lightning would go on

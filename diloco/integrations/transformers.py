@@ -182,6 +182,7 @@ class DiLoCoCallback(TrainerCallback):
     ) -> None:
         if logs is None or "loss" not in logs or self._optimizer is None:
             return
+        self._optimizer.report_loss(float(logs["loss"]))
         metrics = flatten(self._optimizer.stats())
         self._hidden = metrics.keys() - _PRINTED
         state.log_history[-1].update(metrics)

@@ -204,6 +204,7 @@ def run(options: argparse.Namespace) -> None:
         opt.zero_grad()
         loss.backward()  # type: ignore[no-untyped-call]
         opt.add_tokens(options.batch)
+        opt.report_loss(loss)
         inner_before, call_began = inner_clock.seconds, time.perf_counter()
         opt.step()
         end = time.perf_counter()

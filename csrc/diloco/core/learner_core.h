@@ -59,6 +59,9 @@ struct Boundary {  // one real optimizer step has been made with this many token
   std::uint64_t tokens = 1;
   double lr = 0.0;  // of the inner optimizer; 0 = not known
 };
+struct LossReported {  // heartbeats carry it from now on
+  double loss = 0.0;
+};
 struct IslandPlanned {  // leader of an island: what all ranks do now
   std::shared_ptr<const IslandPlan> plan;
 };
@@ -84,7 +87,7 @@ struct CloseEvent {
   std::uint64_t tokens = 0;  // likewise, if no FinishEvent has brought them
 };
 using LearnerEvent = std::variant<ChannelUp, ChannelDown, ChannelFrame, Boundary, IslandPlanned, Grow, StagesDone, Recheck,
-                                  CopiesDone, AdoptsDone, JoinAdopt, Tick, FinishEvent, CloseEvent>;
+                                  CopiesDone, AdoptsDone, JoinAdopt, Tick, FinishEvent, CloseEvent, LossReported>;
 
 // ---- actions ----
 struct ConnectChannel {

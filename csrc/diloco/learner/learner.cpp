@@ -229,6 +229,14 @@ bool Learner::finish(Seconds within_s, const std::function<void()>& interrupted,
   return finished;
 }
 
+void Learner::report_loss(double loss) {
+  impl_->check_process("report_loss()");
+  const std::lock_guard lock(impl_->mutex);
+  if (!impl_->core) return;
+  impl_->feed(LossReported{loss});
+  impl_->wake_if_needed();
+}
+
 void Learner::ask_ranks_to_finish(Seconds within_s) {
   impl_->check_process("ask_ranks_to_finish()");
   const std::lock_guard lock(impl_->mutex);

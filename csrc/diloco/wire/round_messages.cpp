@@ -1,5 +1,7 @@
 // The messages of a running session: STEP, HEARTBEAT, ARM, PULL, BEGIN, VERDICT and GOODBYE.
 #include <algorithm>
+#include <cmath>
+#include <limits>
 #include <set>
 
 #include "diloco/wire/fields.h"
@@ -152,6 +154,8 @@ namespace {
 std::string pack_heartbeat(const Heartbeat& m) {
   json body = map_of({{"probe", m.probe}, {"discarded", m.discarded}, {"lr", m.lr}});
   if (!m.siblings.empty()) body["siblings"] = m.siblings;
+  if (m.loss && std::isfinite(*m.loss)) body["loss"] = *m.loss;
+  if (m.loss && !std::isfinite(*m.loss)) body["loss_not_finite"] = true;  // a body may hold only finite numbers
   return pack(body);
 }
 
@@ -164,7 +168,7 @@ const std::string& plain_heartbeat() {
 }  // namespace
 
 std::string encode(const Heartbeat& m) {
-  return m.probe || !m.discarded.empty() || m.lr != 0.0 || !m.siblings.empty() ? pack_heartbeat(m) : plain_heartbeat();
+  return m.probe || !m.discarded.empty() || m.lr != 0.0 || !m.siblings.empty() || m.loss ? pack_heartbeat(m) : plain_heartbeat();
 }
 
 std::optional<Heartbeat> decode_heartbeat(Bytes bytes, std::string* why) {
@@ -179,6 +183,11 @@ std::optional<Heartbeat> decode_heartbeat(Bytes bytes, std::string* why) {
     }
     m.lr = map.number("lr");
     if (map.has("siblings")) m.siblings = read_uints(map, "siblings");
+    if (map.has("loss")) {
+      if (!map.at("loss").is_number()) throw Refused("loss must be a number");
+      m.loss = map.at("loss").get<double>();
+    }
+    if (map.has("loss_not_finite") && map.boolean("loss_not_finite")) m.loss = std::numeric_limits<double>::quiet_NaN();
   });
 }
 

@@ -298,6 +298,7 @@ void Connections::beat(ShardLink& link) {
   link.liveness.said(now());
   Heartbeat beat;
   beat.lr = counters().lr;
+  beat.loss = counters().loss;
   beat.siblings = siblings_of(links_);
   beat.discarded = link.discarded;
   links_.send(link, Channel::kControl, MessageType::kHeartbeat, encode(beat));

@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <functional>
 #include <numeric>
 #include <utility>
 
@@ -182,6 +183,7 @@ void Merging::on_persisted(FragmentId p) {
   slot.round = round.id;
   slot.clock = round.clock;
   ++rounds_merged_;
+  count_members(round);
   round_s_.add(now() - round.opened);
   publisher_.time_delivery(p, round.closed_at);
   record(nlohmann::json{{"event", "published"}, {"round", round.id}, {"fragment", p}, {"version", to_json(slot.state->version)}});
@@ -256,6 +258,22 @@ void Merging::count_missed(const Round& round) {
                                          pacer_.active() && settings().grace_cap_s == 0.0 ? "a faster link, or shorter steps,"
                                                                                           : "a longer grace window, or a faster link,"));
   }
+}
+
+void Merging::count_members(const Round& round) {
+  constexpr double kWeight = 0.1;  // of one round in Session::in_rounds
+  const auto is_member = [&](const std::string& id) { return std::ranges::binary_search(round.members, id, {}, &Contribution::learner); };
+  auto missing = static_cast<std::uint64_t>(std::ranges::count_if(round.pulled, std::not_fn(is_member)));
+  for (Session& session : sessions_.live()) {
+    // With trigger = arrival a round expects only the one contribution that made it.
+    if (round.only != 0 || session.steps == 0 || session.rest || !session.has(round.fragment)) continue;
+    const bool member = is_member(session.account->learner);
+    session.in_rounds += kWeight * ((member ? 1.0 : 0.0) - session.in_rounds);
+    missing += !member && !round.pulled.contains(session.account->learner);
+  }
+  completeness_.complete_rounds += missing == 0;
+  completeness_.expected += round.members.size() + missing;
+  completeness_.contributions += round.members.size();
 }
 
 void Merging::say_same_data(const Round& round) {

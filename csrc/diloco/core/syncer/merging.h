@@ -12,6 +12,11 @@
 
 namespace diloco::syncer_core {
 
+// Sums over the merged rounds. A round expects the learners that it has pulled or merged, and all that are training.
+struct Completeness {
+  std::uint64_t complete_rounds = 0, expected = 0, contributions = 0;
+};
+
 class Merging : Component {
  public:
   Merging(const Component& base, Collector& collector, Publisher& publisher, Verdicts& verdicts, Pacer& pacer, PayloadMemory& memory)
@@ -23,12 +28,14 @@ class Merging : Component {
   void on_merge_done(const MergeDone& done);
   void on_persisted(FragmentId p);
   std::uint64_t merged() const { return rounds_merged_; }
+  const Completeness& completeness() const { return completeness_; }
   Seconds quorum_s() const { return xi_quorum_.value_or(0.0); }
   Seconds round_s() const { return round_s_.value_or(0.0); }
 
  private:
   void close_round(Round& round, const std::string& reason);
   void count_missed(const Round& round);
+  void count_members(const Round& round);
   void say_same_data(const Round& round);
   void collect_again(Round& round);
 
@@ -38,6 +45,7 @@ class Merging : Component {
   Pacer& pacer_;
   PayloadMemory& memory_;
   std::uint64_t rounds_merged_ = 0;
+  Completeness completeness_;
   Ema xi_quorum_{0.3}, round_s_{0.3};  // from the opening of a round to its quorum, and to its version
   bool same_data_warned_ = false;
 };

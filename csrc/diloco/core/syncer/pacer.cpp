@@ -159,13 +159,17 @@ const Pacing& Pacer::pacing() {
   for (const auto& [id, session] : sessions_.all()) {
     if (trains(session)) learners.push_back({session.link.cost(), session.step_s.value_or(0.0)});
   }
+  return pacing_now_.emplace(learners, traffic_per_sync(), settings());
+}
+
+Traffic Pacer::traffic_per_sync() const {
   Traffic all;
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
     if (!fragments_.owns(p)) continue;
     all.up += traffic_of(p).up;
     all.down += traffic_of(p).down;
   }
-  return pacing_now_.emplace(learners, all, settings());
+  return all;
 }
 
 Seconds Pacer::step_of(const Session& session) { return session.step_s.value_or(pacing().step_s()); }

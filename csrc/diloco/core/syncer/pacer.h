@@ -25,6 +25,7 @@ class Pacer : Component {
   std::vector<FragmentId> next_in_backlog(const Session& session, Seconds step) const;
   double share_of(const Round& round, double members_weight);
   Seconds merge_s_per_sync() const;
+  Traffic traffic_per_sync() const;  // of the fragments of this shard
   void time_merge(const Round& round);
   LogLevel pace_level() const;
   void say_pace(double gap, Seconds round_s);

@@ -42,6 +42,7 @@ void Presence::on_heartbeat(Session& session, const Heartbeat& heartbeat) {
   session.siblings = heartbeat.siblings.size() == options().shards ? heartbeat.siblings : std::vector<std::uint64_t>();
   session.siblings_at = now();
   session.lr = heartbeat.lr;
+  session.account->loss = heartbeat.loss;
   check_lr(session);
   if (heartbeat.probe) send(session.control, MessageType::kHeartbeat, &session, encode(Heartbeat{}));
 }

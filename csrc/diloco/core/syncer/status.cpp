@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <cmath>
 
 #include "diloco/core/syncer/event_line.h"
 
@@ -54,6 +55,8 @@ std::string Status::json_text() const {
   out["rounds"] = rounds_json();
   out["waiting"] = waiting_text();
   out["rounds_merged"] = merging_.merged();
+  const Completeness& merged = merging_.completeness();
+  out["completeness"] = {{"complete_rounds", merged.complete_rounds}, {"expected", merged.expected}, {"contributions", merged.contributions}};
   out["run_tokens"] = context().progress().tokens;
   std::map<std::string, std::uint64_t> trained;
   for (const auto& [incarnation, row] : ledger_.trained()) trained[row.learner] += row.tokens;
@@ -140,6 +143,7 @@ void Status::add_learners(nlohmann::json& out) const {
     count(account);
     for (const auto& held : account.mailbox) in_flight += held ? held->begin.to - held->begin.from : 0;
   }
+  const Traffic traffic = pacer_.traffic_per_sync();
   json learners = json::array();
   for (const auto& [incarnation, account] : ledger_.accounts()) {
     if (ledger_.is_superseded(incarnation)) continue;
@@ -147,6 +151,8 @@ void Status::add_learners(nlohmann::json& out) const {
     const Session* session = it == live.end() ? nullptr : it->second;
     const std::uint64_t tokens = processed_by(account, fragments_.owned(account.fragments));
     const Sums& sums = by_learner.at(account.learner);
+    const LinkCost cost = session ? session->link.cost() : LinkCost{};
+    const bool finite = !account.loss || std::isfinite(*account.loss);
     learners.push_back({{"id", account.learner},
                         {"incarnation", hex(incarnation)},
                         {"host", account.host},
@@ -157,6 +163,12 @@ void Status::add_learners(nlohmann::json& out) const {
                         {"tokens", account.tokens},
                         {"tokens_per_s", session ? session->tokens_per_s.value_or(0.0) : 0.0},
                         {"step_s", session ? session->step_s.value_or(0.0) : 0.0},
+                        {"loss", account.loss && finite ? json(*account.loss) : json()},
+                        {"loss_finite", finite},
+                        {"in_rounds", session ? session->in_rounds : 0.0},
+                        {"upload_s_per_sync", traffic.up_s(cost)},
+                        {"download_s_per_sync", traffic.down_s(cost)},
+                        {"finished", account.finished},
                         {"last_contact_s", now() - account.last_contact},
                         {"versions", versions_json(account.adopted)},
                         {"merged_fraction", tokens > 0 ? static_cast<double>(account.merged_tokens) / static_cast<double>(tokens) : 0.0},
