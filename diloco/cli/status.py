@@ -8,9 +8,10 @@ from pathlib import Path
 from typing import Any
 
 from rich.console import Console
-from rich.table import Table
+from rich.table import Column, Table
 
 from diloco._tools import units
+from diloco._tools.terminal import LiteralConsole
 
 
 def show_status(
@@ -37,7 +38,7 @@ def show_status(
         return 0
     if json_file is not None:
         json_file.write_text(text, encoding="utf-8")
-    render(syncer, status, Console())
+    render(syncer, status, LiteralConsole())
     return 0
 
 
@@ -48,7 +49,7 @@ def _fail(text: str, code: int) -> int:
 
 def render(syncer: str, status: dict[str, Any], console: Console) -> None:
     for line in headlines(syncer, status):
-        console.print(line, markup=False, highlight=False, soft_wrap=True)
+        console.print(line, soft_wrap=True)
     for title, columns, rows in (
         *([("shards", SHARD_COLUMNS, shard_rows(status))] if "shards" in status else []),
         ("learners", LEARNER_COLUMNS, learner_rows(status)),
@@ -56,15 +57,19 @@ def render(syncer: str, status: dict[str, Any], console: Console) -> None:
         ("open rounds", ROUND_COLUMNS, round_rows(status)),
     ):
         if console.is_terminal:
-            table = Table(*columns, title=f"{title} ({len(rows)})", title_justify="left")
+            table = Table(
+                *(Column(name, overflow="fold") for name in columns),
+                title=f"{title} ({len(rows)})",
+                title_justify="left",
+            )
             for row in rows:
                 table.add_row(*row)
             console.print(table)
         else:
-            console.print(f"{title} ({len(rows)})", markup=False, highlight=False)
+            console.print(f"{title} ({len(rows)})")
             for row in rows:
                 pairs = (f"{column}={value}" for column, value in zip(columns, row, strict=True))
-                console.print("  " + " ".join(pairs), markup=False, highlight=False, soft_wrap=True)
+                console.print("  " + " ".join(pairs), soft_wrap=True)
 
 
 def headlines(syncer: str, status: dict[str, Any]) -> list[str]:

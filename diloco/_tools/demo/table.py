@@ -86,7 +86,9 @@ class RichScreen:
     def __init__(self) -> None:
         from rich.live import Live
 
-        self._live = Live(refresh_per_second=4, transient=True)
+        from diloco._tools.terminal import LiteralConsole
+
+        self._live = Live(console=LiteralConsole(), refresh_per_second=4, transient=True)
 
     def __enter__(self) -> RichScreen:
         self._live.__enter__()
@@ -96,7 +98,7 @@ class RichScreen:
         self._live.__exit__(kind, error, tb)
 
     def say(self, text: str) -> None:
-        self._live.console.print(text, highlight=False)
+        self._live.console.print(text)
 
     def show(self, record: Record, phase: Phase) -> None:
         from rich.console import Group

@@ -8,13 +8,14 @@ from collections import deque
 from contextlib import suppress
 from typing import NamedTuple
 
-from rich.console import Console, Group, RenderableType
+from rich.console import Group, RenderableType
 from rich.live import Live
 from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
 from diloco._tools import units
+from diloco._tools.terminal import LiteralConsole
 
 _RATE_WINDOW_S = 60.0
 _LINE_EVERY_S = 30.0
@@ -29,7 +30,7 @@ class Row(NamedTuple):
     restarts: int
 
 
-class _Console(Console):
+class _Console(LiteralConsole):
     def on_broken_pipe(self) -> None:
         self.quiet = True
 
@@ -38,7 +39,7 @@ class Display:
     """A terminal that goes away does not keep the run from being saved."""
 
     def __init__(self) -> None:
-        self._console = _Console(markup=False, highlight=False, emoji=False)
+        self._console = _Console()
         self._live = Live(console=self._console, auto_refresh=False, transient=True)
         self._samples: deque[tuple[float, int]] = deque()
         self._line_at, self._states = 0.0, [""]
