@@ -14,6 +14,7 @@ dependencies:
   - ninja
   - cli11=2
   - fmt=9
+  - libevent=2.1
   - nlohmann_json=3
   - tomlplusplus=3
   - xxhash=0.8

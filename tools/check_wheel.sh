@@ -32,7 +32,7 @@ package=$(run python -c 'import diloco, os; print(os.path.dirname(diloco.__file_
 case $package in "$work"/*) ;; *) echo "wheel: imported $package instead of the installed one"; exit 1 ;; esac
 for file in "$package"/bin/diloco-syncer "$package"/bin/diloco-fleet "$package"/_C*.so; do
   # auditwheel looks after extension modules; for the programs beside them this is the proof.
-  wrong=$(run ldd "$file" | grep -E 'not found|lib(zmq|fmt|sodium|xxhash)' | grep -v "$work" || true)
+  wrong=$(run ldd "$file" | grep -E 'not found|lib(zmq|fmt|sodium|xxhash|event)' | grep -v "$work" || true)
   if [[ $file == *.so ]]; then wrong=$(echo "$wrong" | grep -v -E 'lib(torch|c10)' || true); fi
   if [ -n "$wrong" ]; then printf 'wheel: %s does not use the bundled libraries:\n%s\n' "$file" "$wrong"; exit 1; fi
 done

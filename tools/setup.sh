@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # `make setup`: system packages, .venv with torch, the package built in place. Seconds when nothing changed.
-# `tools/setup.sh test` also installs the extra `test` (90 MB to download, 480 MB unpacked, 25 s), for `make test`.
+# `tools/setup.sh test` also installs the extra `test` (90 MB to download, 480 MB unpacked, 25 s), Prometheus and, as root,
+# headless Chromium, for `make test`.
 #   PYTHON      interpreter the environment is made from (default: python3)
 #   CMAKE_ARGS  further arguments to the configure step
 set -euo pipefail
@@ -14,9 +15,11 @@ stop() { printf 'setup: %s\n' "$*" >&2; exit 1; }
 
 system_packages() {
   local wanted=(g++ cmake ninja-build ccache libzmq3-dev libfmt-dev nlohmann-json3-dev libxxhash-dev
-                libcli11-dev libtomlplusplus-dev libgtest-dev iproute2 iptables libfaketime)
+                libcli11-dev libtomlplusplus-dev libevent-dev libgtest-dev iproute2 iptables libfaketime)
   # Only root can run the test on Slurm, and only that test needs these.
   if [ "${1:-}" = test ] && [ "$(id -u)" -eq 0 ]; then wanted+=(slurmctld slurmd slurm-client munge); fi
+  # The test of the syncer's page is skipped without a browser, so only root installs one unasked.
+  if [ "${1:-}" = test ] && [ "$(id -u)" -eq 0 ]; then wanted+=(chromium-headless-shell fonts-dejavu-core); fi
   if ! "$PYTHON" -c 'import ensurepip, venv' 2>/dev/null; then wanted+=(python3 python3-venv); fi
   if ! "$PYTHON" -c 'import os, sysconfig; os.stat(sysconfig.get_path("include") + "/Python.h")' 2>/dev/null; then
     wanted+=(python3-dev)
@@ -100,6 +103,22 @@ print(f"torch=={torch.__version__}\nnumpy=={numpy.__version__}")' > .venv/diloco
   echo "$wanted" > "$mark"
 }
 
+# Debian's prometheus and promtool, unpacked into .venv/bin: installing the package would start a service.
+prometheus_programs() {
+  if [ -x .venv/bin/promtool ] || command -v promtool >/dev/null || ! command -v apt-get >/dev/null; then return; fi
+  say "unpacking Debian's Prometheus: 20 MB, 95 MB unpacked"
+  local work
+  work=$(mktemp -d)
+  download() { (cd "$work" && apt-get download -qq prometheus 2>/dev/null); }
+  if download || { [ "$(id -u)" -eq 0 ] && apt-get update -qq && download; }; then
+    dpkg-deb -x "$work"/prometheus_*.deb "$work"
+    mv "$work"/usr/bin/{prometheus,promtool} .venv/bin/
+  else
+    say "apt-get cannot download prometheus, so its tests are skipped; run apt-get update as root, then make again"
+  fi
+  rm -rf "$work"
+}
+
 system_packages "${1:-}"
 if [ ! -x "$VENV_PYTHON" ]; then
   say "creating .venv from $("$PYTHON" --version)"
@@ -118,5 +137,8 @@ else
   pip install -q --no-build-isolation --no-deps -e .
   fingerprint | sha256sum > "$stamp"
 fi
-if [ "${1:-}" = test ]; then test_packages; fi
+if [ "${1:-}" = test ]; then
+  test_packages
+  prometheus_programs
+fi
 say "ready; .venv/bin/diloco --help"

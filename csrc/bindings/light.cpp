@@ -12,6 +12,7 @@
 #include "diloco/syncer/link_target.h"
 #include "diloco/syncer/syncer.h"
 #include "diloco/transport/transport.h"
+#include "diloco/watch/run_view.h"
 #include "diloco/wire/header.h"
 #include "translate_errors.h"
 
@@ -40,6 +41,13 @@ std::string order(const std::string& endpoint, const std::string& name, std::map
   return give_order(endpoint, std::move(ctl), timeout_s, key_files(keys));
 }
 
+std::string update_view(watch::RunView& view, const std::vector<std::pair<std::string, std::string>>& statuses_and_errors, double now) {
+  std::vector<watch::ShardAnswer> answers;
+  answers.reserve(statuses_and_errors.size());
+  for (const auto& [status, error] : statuses_and_errors) answers.push_back({status, error});
+  return view.update(answers, now);
+}
+
 void bind_light(py::module_& m) {
   m.doc() = "Native part of diloco that needs no torch. Use the names of the package `diloco` instead.";
   py::register_local_exception_translator(&translate_errors);
@@ -55,6 +63,8 @@ void bind_light(py::module_& m) {
   m.def("query_status", &status, py::arg("endpoint"), py::arg("timeout_s"), py::arg("keys"), GilFree());
   m.def("give_order", &order, py::arg("endpoint"), py::arg("order"), py::arg("settings"), py::arg("learner"), py::arg("within_s"),
         py::arg("id"), py::arg("timeout_s"), py::arg("keys"), GilFree());
+  py::class_<watch::RunView>(m, "RunView").def(py::init<>()).def("update", &update_view, py::arg("answers"), py::arg("now"));
+  m.def("pause_between_statuses", &watch::pause_between_statuses, py::arg("status_bytes"));
   m.def("run_syncer_program", &run_program, py::arg("arguments"), GilFree());
 }
 

@@ -1,6 +1,6 @@
 # The torch-free layers, in dependency order: each may use only layers above it in this list.
 set(DILOCO_TORCH_FREE_LAYERS
-  base kernels fragment codec outer wire merge quorum core storage transport sim lab client syncer replay learner bench)
+  base kernels fragment codec outer wire merge quorum core storage transport sim lab client watch syncer replay learner bench)
 foreach(layer IN LISTS DILOCO_TORCH_FREE_LAYERS)
   add_subdirectory(${layer})
 endforeach()
@@ -10,7 +10,7 @@ endif()
 
 # Most of the time of these goes into the same headers (JSON, fmt, torch), so their sources are compiled ten at a time. Names in
 # their anonymous namespaces must differ from file to file.
-foreach(layer IN ITEMS base wire merge core storage sim client syncer learner bench torch)
+foreach(layer IN ITEMS base wire merge core storage sim client watch syncer learner bench torch)
   if(TARGET diloco_${layer})
     set_target_properties(diloco_${layer} PROPERTIES UNITY_BUILD ON UNITY_BUILD_BATCH_SIZE 10)
   endif()

@@ -83,8 +83,17 @@ def _status(
     ] = 5.0,
     key_file: _KeyFile = None,
     syncer_key_file: _SyncerKeyFile = None,
+    watch: Annotated[
+        bool, typer.Option("--watch", help="Show progress, loss, a timeline and what limits the run, until Ctrl-C.")
+    ] = False,
 ) -> None:
     """Print how a running syncer is: learners, fragments, rounds and what they wait for, ledger, memory."""
+    if watch and json_file is not None:
+        raise typer.BadParameter("--json writes one status, and --watch shows many; leave out one of them")
+    if watch:
+        from diloco.cli.watch import watch_status
+
+        raise typer.Exit(watch_status(syncer, timeout_s, key_file, syncer_key_file))
     raise typer.Exit(show_status(syncer, json_file, timeout_s, key_file, syncer_key_file))
 
 

@@ -17,7 +17,7 @@ add_subdirectory(support)
 # The virtual cluster is one thread, which cannot race.
 set(one_thread sim lab)
 # The cores are mostly tested from sim: their inputs are what the virtual cluster makes.
-foreach(layer IN ITEMS base kernels fragment codec outer wire merge quorum core storage transport sim lab client syncer replay learner)
+foreach(layer IN ITEMS base kernels fragment codec outer wire merge quorum core storage transport sim lab client watch syncer replay learner)
   target_link_libraries(diloco_core_tests PRIVATE diloco::${layer})
   if(DILOCO_SANITIZE STREQUAL "thread" AND layer IN_LIST one_thread)
     continue()

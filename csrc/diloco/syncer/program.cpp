@@ -18,7 +18,9 @@
 #include "diloco/base/errors.h"
 #include "diloco/base/log_line.h"
 #include "diloco/base/version.h"
+#include "diloco/syncer/report.h"
 #include "diloco/syncer/syncer.h"
+#include "diloco/watch/dashboard.h"
 #include "diloco/wire/header.h"
 
 extern char** environ;
@@ -38,6 +40,7 @@ const std::vector<std::string> kLevels = {"debug", "info", "warning", "error"};
 
 struct Arguments {
   SyncerOptions syncer;
+  watch::HttpOptions http;
   std::map<std::string, std::string> settings;  // as given on the command line
   std::string config;
   std::string log_level;
@@ -150,6 +153,14 @@ void describe(CLI::App& app, Arguments& arguments) {
       ->type_name("bytes");
   app.add_option("--endpoint-file", syncer.endpoint_file, "Write the real endpoint here once bound [default none]")
       ->type_name("FILE");
+  auto* http = app.add_option("--http", arguments.http.address,
+                              "Serve a read-only page and /metrics here; its URL also goes to the --endpoint-file plus .http [default none]")
+                   ->type_name("HOST:PORT");
+  app.add_flag("--http-public", arguments.http.is_public, "Allow an --http address that other machines can reach; HTTP has no keys")
+      ->needs(http);
+  app.add_option("--http-shards", arguments.http.shards, "The --http addresses of the other shards, for the page [default none]")
+      ->type_name("HOST:PORT,...")
+      ->needs(http);
   app.add_option("--merge-threads", syncer.merge_threads, "Threads that screen and merge [default: one for every core]")
       ->type_name("COUNT")
       ->check(CLI::Range(1, 256));
@@ -228,8 +239,16 @@ void serve(Arguments arguments) {
   const Seconds shutdown_s = arguments.syncer.shutdown_s;
   const auto log = logger(arguments.log_level);
   arguments.syncer.log = log;
+  watch::DashboardPort http = watch::open_dashboard_port(arguments.http, arguments.syncer.shard.count);
+  const std::string endpoint_file = arguments.syncer.endpoint_file;
+  if (http.server && !endpoint_file.empty()) write_endpoint_file(endpoint_file + ".http", http.server->url());
   Syncer syncer(std::move(arguments.syncer));
   std::printf("listening on %s\n", syncer.endpoint().c_str());
+  std::optional<watch::Dashboard> dashboard;
+  if (http.server) {
+    dashboard.emplace(std::move(http), [&syncer] { return syncer.status_json(); });
+    std::printf("dashboard at %s\n", dashboard->url().c_str());
+  }
   std::fflush(stdout);
   const int number = signals.wait();
   log(LogLevel::kInfo, fmt::format("{}: finishing open rounds, at most {:g} s; a second signal ends at once",

@@ -6,6 +6,7 @@ import errno
 import fcntl
 import os
 import shutil
+import socket
 import sys
 import time
 from collections.abc import Iterator
@@ -38,6 +39,8 @@ def run(options: LaunchOptions, placement: Placement) -> int:
             Path(options.out, "address").write_text(f"{shards.address}\n")
             finished = 0 < int(first["settings"]["max_tokens"]) <= first["run_tokens"]
             display.say(_opening(options, shards.address, first["run_tokens"], finished))
+            if not finished:
+                display.say(_where_to_watch(shards.urls))
             learners = [] if finished else _start_learners(options, placement, shards.address)
             supervisor = Supervisor(options, shards, learners, first, display, signals)
             if not finished:
@@ -94,6 +97,11 @@ def _opening(options: LaunchOptions, address: str, tokens: int, finished: bool) 
         f"{verb} with {options.learners} learner(s) of {options.ranks} rank(s). The syncer is at {address}, and the "
         f"logs are in {options.log('').parent}."
     )
+
+
+def _where_to_watch(urls: list[str]) -> str:
+    metrics = ", ".join(f"{url}metrics" for url in urls)
+    return f"Watch it at {urls[0]} on {socket.gethostname()}. Prometheus can scrape {metrics}"
 
 
 def _start_learners(options: LaunchOptions, placement: Placement, address: str) -> list[Child]:

@@ -6,9 +6,10 @@ import os
 import re
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
+from urllib.parse import urlsplit
 
 import diloco
 from diloco._tools.launch.child import Child
@@ -20,9 +21,19 @@ _PROGRAM = Path(diloco.__file__).parent / "bin" / "diloco-syncer"
 _ANSWER_S = 2.0
 
 
-def syncer_command(options: LaunchOptions, placement: Placement, index: int, port: int) -> list[str]:
+class Ports(NamedTuple):
+    syncer: int
+    http: int = 0
+
+
+def syncer_command(
+    options: LaunchOptions, placement: Placement, index: int, ports: Ports, others: Sequence[Ports] = ()
+) -> list[str]:
+    """With the ports of all `others`, this shard's page shows the whole run."""
     suffix = f"-{index}" if options.shards > 1 else ""
-    command = [str(_PROGRAM), "--bind", f"{placement.bind}:{port}"]
+    command = [str(_PROGRAM), "--bind", f"{placement.bind}:{ports.syncer}", "--http", f"127.0.0.1:{ports.http}"]
+    if others:
+        command += ["--http-shards", ",".join(f"127.0.0.1:{other.http}" for other in others)]
     command += ["--shard", f"{index}/{options.shards}", "--state-dir", str(options.state)]
     command += ["--event-log", str(Path(options.out, f"events{suffix}.jsonl"))]
     command += ["--endpoint-file", str(_endpoint_file(options, index))]
@@ -44,18 +55,16 @@ class Shards:
     """Starts all shards and returns when they listen. A shard that is restarted takes its first port again."""
 
     def __init__(self, options: LaunchOptions, placement: Placement, abandoned: Callable[[], bool]) -> None:
-        self.children: list[Child] = []
-        ended_by = signal.SIGINT if placement.signals_all else signal.SIGTERM  # it must outlast the learners' delivery
-        for index in range(options.shards):
-            _endpoint_file(options, index).unlink(missing_ok=True)
-            name = f"syncer-{index}" if options.shards > 1 else "syncer"
-            command = syncer_command(options, placement, index, placement.first_port and placement.first_port + index)
-            self.children.append(Child(name, command, os.environ, options.log(name), ended_by))
-        ports = [_port(child, _endpoint_file(options, index), abandoned) for index, child in enumerate(self.children)]
+        # Shard 0 serves the page of the whole run, so it starts when the ports of the others are known.
+        rest = {index: _start(options, placement, index, ()) for index in range(1, options.shards)}
+        others = [_ports(child, _endpoint_file(options, index), abandoned) for index, child in rest.items()]
+        self.children = [_start(options, placement, 0, others), *rest.values()]
+        ports = [_ports(self.children[0], _endpoint_file(options, 0), abandoned), *others]
         for index, child in enumerate(self.children):
-            child.command = syncer_command(options, placement, index, ports[index])
-        self.address = ",".join(f"{placement.host}:{port}" for port in ports)
-        self._loopback = ",".join(f"127.0.0.1:{port}" for port in ports)
+            child.command = syncer_command(options, placement, index, ports[index], () if index else others)
+        self.address = ",".join(f"{placement.host}:{one.syncer}" for one in ports)
+        self.urls = [f"http://127.0.0.1:{one.http}/" for one in ports]
+        self._loopback = ",".join(f"127.0.0.1:{one.syncer}" for one in ports)
         self._keys: dict[str, Any] = {
             "key_file": placement.keys / "operator.secret" if placement.keys else "",
             "syncer_key_file": placement.keys / "syncer.public" if placement.keys else "",
@@ -83,7 +92,16 @@ class Shards:
             child.kill()
 
 
-def _port(child: Child, file: Path, abandoned: Callable[[], bool]) -> int:
+def _start(options: LaunchOptions, placement: Placement, index: int, others: Sequence[Ports]) -> Child:
+    _endpoint_file(options, index).unlink(missing_ok=True)
+    name = f"syncer-{index}" if options.shards > 1 else "syncer"
+    ports = Ports(placement.first_port and placement.first_port + index)
+    ended_by = signal.SIGINT if placement.signals_all else signal.SIGTERM  # it must outlast the learners' delivery
+    command = syncer_command(options, placement, index, ports, others)
+    return Child(name, command, os.environ, options.log(name), ended_by)
+
+
+def _ports(child: Child, file: Path, abandoned: Callable[[], bool]) -> Ports:
     while not file.exists():
         if (code := child.returncode) is not None:
             said = re.sub(r"(?m)^diloco-syncer: error: ", "", child.last_output())
@@ -91,4 +109,6 @@ def _port(child: Child, file: Path, abandoned: Callable[[], bool]) -> int:
         if abandoned():
             raise LaunchError("stopped before the syncer had started", 1)
         time.sleep(0.01)
-    return int(file.read_text().rpartition(":")[2])
+    syncer, http = (urlsplit(path.read_text().strip()).port for path in (file, Path(f"{file}.http")))
+    assert syncer and http
+    return Ports(syncer, http)

@@ -1,0 +1,108 @@
+#include "diloco/watch/dashboard.h"
+
+#include <fmt/format.h>
+#include <pthread.h>
+
+#include <chrono>
+#include <utility>
+
+#include "diloco/base/clock.h"
+#include "diloco/base/errors.h"
+#include "diloco/transport/transport.h"
+#include "diloco/watch/http_client.h"
+#include "diloco/watch/page.h"
+#include "diloco/watch/prometheus.h"
+
+namespace diloco::watch {
+namespace {
+
+constexpr Seconds kStaleAfter = 15.0;  // without the sample that was due
+
+HttpReply prepared(const char* type, std::string_view body) { return {200, type, std::make_shared<const std::string>(body)}; }
+
+const std::map<std::string, HttpReply>& page_files() {
+  static const std::map<std::string, HttpReply> files{{"/", prepared("text/html", kPageHtml)},
+                                                      {"/dashboard.css", prepared("text/css", kPageCss)},
+                                                      {"/dashboard.js", prepared("text/javascript", kPageJs)}};
+  return files;
+}
+
+std::vector<Endpoint> other_shards(const std::string& list, std::size_t shard_count) {
+  std::vector<Endpoint> shards;
+  if (list.empty()) return shards;
+  try {
+    for (const std::string& address : parse_endpoints(list)) shards.push_back(split_endpoint(address));
+  } catch (const ConfigError& error) {
+    throw ConfigError(fmt::format("--http-shards: {}", error.what()));
+  }
+  if (shards.size() + 1 == shard_count) return shards;
+  throw ConfigError(fmt::format("--http-shards: expected the --http addresses of the {} other shard(s), got {}; check it against --shard",
+                                shard_count - 1, shards.size()));
+}
+
+}  // namespace
+
+DashboardPort open_dashboard_port(const HttpOptions& options, std::size_t shard_count) {
+  if (options.address.empty()) return {};
+  std::vector<Endpoint> shards = other_shards(options.shards, shard_count);
+  return {std::make_unique<HttpServer>(options.address, options.is_public), std::move(shards)};
+}
+
+Dashboard::Dashboard(DashboardPort port, std::function<std::string()> status) : status_(std::move(status)), port_(std::move(port)) {
+  const Seconds pause = sample();
+  port_.server->serve([this](const std::string& path) { return reply_to(path); });
+  sampler_ = std::thread([this, pause] { keep_sampling(pause); });
+}
+
+Dashboard::~Dashboard() {
+  {
+    const std::lock_guard lock(mutex_);
+    stopping_ = true;
+  }
+  stop_asked_.notify_one();
+  sampler_.join();
+}
+
+bool Dashboard::stops_within(Seconds pause) {
+  std::unique_lock lock(mutex_);
+  return stop_asked_.wait_for(lock, std::chrono::duration<double>(pause), [this] { return stopping_; });
+}
+
+void Dashboard::keep_sampling(Seconds pause) {
+  ::pthread_setname_np(::pthread_self(), "diloco-watch");
+  while (!stops_within(pause)) {
+    try {
+      pause = sample();
+    } catch (const std::exception& error) {  // the run matters more than its page
+      const std::lock_guard lock(mutex_);
+      trouble_ = error.what();
+    }
+  }
+}
+
+Seconds Dashboard::sample() {
+  std::vector<ShardAnswer> answers = fetch_statuses(port_.other_shards);
+  const std::string status = status_();
+  const Seconds pause = pause_between_statuses(status.size());
+  answers.insert(answers.begin(), {status, ""});
+  std::map<std::string, HttpReply> replies{{kStatusPath, prepared("application/json", status)},
+                                           {"/metrics", prepared("text/plain; version=0.0.4", prometheus_text(status))},
+                                           {"/view.json", prepared("application/json", view_.update(answers, monotonic_now()))}};
+  const std::lock_guard lock(mutex_);
+  prepared_.swap(replies);
+  trouble_.clear();
+  stale_at_ = monotonic_now() + pause + kStaleAfter;
+  return pause;
+}
+
+HttpReply Dashboard::reply_to(const std::string& path) {
+  if (const auto file = page_files().find(path); file != page_files().end()) return file->second;
+  const std::lock_guard lock(mutex_);
+  if (monotonic_now() > stale_at_) {
+    return text_reply(503, fmt::format("There is no recent status: {}.\n", trouble_.empty() ? "the syncer does not answer" : trouble_));
+  }
+  const auto found = prepared_.find(path);
+  return found != prepared_.end() ? found->second : text_reply(404, "Expected the path /, /metrics, /status.json or /view.json.\n");
+}
+
+}  // namespace diloco::watch

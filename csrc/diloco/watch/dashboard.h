@@ -1,0 +1,65 @@
+// What `diloco-syncer --http` serves: the page, the view of the run behind it, this shard's status, and its metrics.
+//
+// Threads: a sampler asks the syncer and the other shards about once a second and prepares every reply. The server's thread only
+// sends prepared replies, so no request ever reaches the syncer's I/O thread.
+#pragma once
+
+#include <condition_variable>
+#include <functional>
+#include <map>
+#include <memory>
+#include <mutex>
+#include <string>
+#include <thread>
+#include <vector>
+
+#include "diloco/transport/endpoint.h"
+#include "diloco/watch/http_server.h"
+#include "diloco/watch/run_view.h"
+
+namespace diloco::watch {
+
+struct HttpOptions {
+  std::string address;     // HOST:PORT; "" = no server
+  bool is_public = false;  // allow an address off loopback
+  std::string shards;      // the HTTP addresses of the other shards, separated by commas
+};
+
+// The port and the checked options. It is made before the syncer, so that a wrong option is refused before anything is stored.
+struct DashboardPort {
+  std::unique_ptr<HttpServer> server;  // null without an address
+  std::vector<Endpoint> other_shards;
+};
+// Throws ConfigError and TransportError.
+DashboardPort open_dashboard_port(const HttpOptions& options, std::size_t shard_count);
+
+class Dashboard {
+ public:
+  // `status` returns the syncer's status as JSON text. It is called here, and then on the sampler's thread until the destructor returns.
+  Dashboard(DashboardPort port, std::function<std::string()> status);
+  ~Dashboard();
+  Dashboard(const Dashboard&) = delete;
+
+  std::string url() const { return port_.server->url(); }
+
+ private:
+  bool stops_within(Seconds pause);
+  void keep_sampling(Seconds pause);
+  Seconds sample();  // returns the pause before the next one
+  HttpReply reply_to(const std::string& path);
+
+  std::function<std::string()> status_;
+  RunView view_;  // the sampler's
+
+  std::mutex mutex_;  // guards the next four
+  std::map<std::string, HttpReply> prepared_;
+  TimePoint stale_at_ = 0.0;
+  std::string trouble_;
+  bool stopping_ = false;
+  std::condition_variable stop_asked_;
+
+  DashboardPort port_;  // after what its thread uses
+  std::thread sampler_;
+};
+
+}  // namespace diloco::watch

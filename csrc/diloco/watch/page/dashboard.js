@@ -1,0 +1,148 @@
+// Draws view.json (see run_view.h). All text becomes text nodes, so a learner id is never read as HTML.
+"use strict";
+
+const REFRESH_MS = 1000;
+const PATIENCE_MS = 10000;
+const WIDTH = 1000; // of every drawing, in its own units
+const HEIGHT = 100;
+
+const byId = (id) => document.getElementById(id);
+
+function filled(node, attributes, children) {
+  for (const [name, value] of Object.entries(attributes)) node.setAttribute(name, value);
+  node.append(...children);
+  return node;
+}
+const html = (tag, attributes, ...children) => filled(document.createElement(tag), attributes, children);
+const svg = (tag, attributes, ...children) =>
+  filled(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
+const drawing = (shapes) => svg("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none" }, ...shapes);
+
+// ---- numbers as text; null is a value that is not known ----
+
+const known = (format) => (value) => (value === null ? "–" : format(value));
+const count = known((value) => value.toLocaleString("en-US", value < 100 ? { maximumSignificantDigits: 3 } : { maximumFractionDigits: 0 }));
+const precise = known((value) => value.toPrecision(4));
+const percent = known((value) => `${Math.round(100 * value)}%`);
+const bitRate = known((bytes) => {
+  const power = Math.max(0, Math.min(3, Math.floor(Math.log10(8 * bytes) / 3)));
+  return `${count((8 * bytes) / 1000 ** power)} ${["", "k", "M", "G"][power]}bit/s`;
+});
+
+function duration(seconds) {
+  if (seconds < 1) return `${Math.round(1000 * seconds)} ms`;
+  if (seconds < 120) return `${seconds.toFixed(seconds < 10 ? 1 : 0)} s`;
+  return seconds < 7200 ? `${Math.round(seconds / 60)} min` : `${(seconds / 3600).toFixed(1)} h`;
+}
+
+// ---- charts ----
+
+const timeAxis = (now) => html("div", { class: "axis" }, html("span", {}, `${duration(now.at_s)} ago`), html("span", {}, "now"));
+const xOf = (at, now) => (WIDTH * at) / (now.at_s || 1);
+
+// `lines` maps keys of the history to CSS classes. The scale includes the values of `including`.
+function chart(history, { title, value, note, lines, format, including }) {
+  const now = history.at(-1);
+  const values = Object.keys(lines).flatMap((key) => history.map((point) => point[key]).filter((one) => one !== null));
+  const low = Math.min(...values, ...including);
+  const high = Math.max(...values, ...including);
+  const paths = Object.entries(lines).map(([key, style]) => {
+    const steps = history.map((point, index) => {
+      if (point[key] === null) return "";
+      const to = `${xOf(point.at_s, now)} ${HEIGHT * (high > low ? (high - point[key]) / (high - low) : 1)}`;
+      return index > 0 && history[index - 1][key] !== null ? `L${to}` : `M${to}h0`;
+    });
+    return svg("path", { class: style, d: steps.join("") });
+  });
+  const tick = (at) => html("div", { class: "axis" }, values.length ? format(at) : "\u00a0");
+  const bottom = html("div", { class: "axis" }, tick(low), html("span", {}, `last ${duration(now.at_s)}`));
+  return html("section", {}, html("h2", {}, title), html("strong", {}, value), html("small", {}, note), tick(high), drawing(paths), bottom);
+}
+
+function lossNote(view, now) {
+  if (view.learners.some((learner) => !learner.loss_finite)) return "A learner reports a loss that is not finite.";
+  return now.loss === null ? "No training learner calls optimizer.report_loss(loss)." : "mean of the learners, with the lowest and highest";
+}
+
+function charts(view, now) {
+  return [
+    { title: "Loss", value: precise(now.loss), note: lossNote(view, now),
+      lines: { loss_min: "faint", loss_max: "faint", loss: "" }, format: precise, including: [] },
+    { title: "Tokens per second", value: count(now.tokens_per_s), note: "of all learners",
+      lines: { tokens_per_s: "" }, format: count, including: [0] },
+    { title: "Completeness of rounds", value: percent(now.completeness), note: "of the expected contributions were in their round",
+      lines: { completeness: "" }, format: percent, including: [0, 1] },
+    { title: "Link use of the syncer", value: `${bitRate(now.bytes_in_per_s)} in`, note: `${bitRate(now.bytes_out_per_s)} out (amber)`,
+      lines: { bytes_out_per_s: "second", bytes_in_per_s: "" }, format: bitRate, including: [0] },
+    { title: "Effective sync interval", value: `${count(now.effective_sync_every)} steps`,
+      note: `${view.sync_interval_s ? `${duration(view.sync_interval_s)}; ` : ""}sync_every is ${view.sync_every}`,
+      lines: { effective_sync_every: "" }, format: count, including: [0, 2 * view.sync_every] },
+  ].map((one) => chart(view.history, one));
+}
+
+// ---- the timeline ----
+
+function bar(from, to, now, style, top = 0, height = HEIGHT) {
+  const width = Math.max(xOf(to - from, now), 3);
+  return svg("rect", { class: style, x: Math.min(xOf(from, now), WIDTH - width), width, y: top, height });
+}
+
+function learnerRow(learner, now) {
+  const bars = learner.timeline.map(([at, state], index) => bar(at, learner.timeline[index + 1]?.[0] ?? now.at_s, now, state));
+  const loss = learner.loss_finite ? precise(learner.loss) : "not finite";
+  const numbers = [count(learner.step), count(learner.tokens_per_s), loss, percent(learner.in_rounds), percent(learner.link_use)];
+  const cells = [...numbers, drawing(bars)].map((content) => html("td", {}, content));
+  return html("tr", {}, html("td", {}, learner.id), html("td", { class: learner.state }, learner.state), ...cells);
+}
+
+// One bar for each sample with merged rounds, divided into the complete and the incomplete ones.
+function roundRows(view, now) {
+  const bars = view.history.slice(1).flatMap((point, index) => {
+    const before = view.history[index];
+    if (point.rounds === before.rounds) return [];
+    const incomplete = (HEIGHT * (point.incomplete_rounds - before.incomplete_rounds)) / (point.rounds - before.rounds);
+    const from = before.at_s + 0.15 * (point.at_s - before.at_s);
+    return [bar(from, point.at_s, now, "late", 0, incomplete), bar(from, point.at_s, now, "training", incomplete, HEIGHT - incomplete)];
+  });
+  const row = (text, content) => html("tr", {}, html("td", { colspan: 7 }, text), html("td", {}, content));
+  return [row("rounds", drawing(bars)), row(view.learners_omitted ? `${view.learners_omitted} more learners are not shown.` : "", timeAxis(now))];
+}
+
+// ---- the page ----
+
+function progressText(view) {
+  if (!view.budget) return `${count(view.tokens)} tokens; the run has no budget (max_tokens)`;
+  const share = Math.floor(1000 * Math.min(1, view.tokens / view.budget)) / 10;
+  return `${count(view.tokens)} of ${count(view.budget)} tokens (${share}%)${view.left_s === null ? "" : `, ${duration(view.left_s)} left`}`;
+}
+
+function draw(view) {
+  const now = view.history.at(-1);
+  document.title = `diloco ${view.run_id}`;
+  byId("run").textContent = view.run_id;
+  byId("summary").textContent =
+    `${view.learners_training} training · ${view.shards_answering} of ${view.shards} syncer shards · ` +
+    `${count(view.rounds_merged)} rounds merged since the syncer started`;
+  byId("limit").textContent = view.limit.sentence;
+  byId("limit").className = view.limit.cause;
+  byId("tokens").textContent = progressText(view);
+  Object.assign(byId("bar"), { hidden: !view.budget, max: view.budget || 1, value: view.tokens });
+  byId("charts").replaceChildren(...charts(view, now));
+  byId("learners").replaceChildren(...view.learners.map((learner) => learnerRow(learner, now)));
+  byId("rounds").replaceChildren(...roundRows(view, now));
+}
+
+async function refresh() {
+  try {
+    const reply = await fetch("view.json", { signal: AbortSignal.timeout(PATIENCE_MS) });
+    if (!reply.ok) throw new Error(await reply.text());
+    draw(await reply.json());
+    byId("offline").hidden = true;
+  } catch (error) {
+    byId("offline").textContent = `The syncer does not answer, so this page is out of date (${error.message.trim()}). It keeps trying.`;
+    byId("offline").hidden = false;
+  }
+  setTimeout(refresh, REFRESH_MS);
+}
+
+refresh();

@@ -1,0 +1,68 @@
+// A whole run at one moment, put together from the statuses of its syncer shards.
+#pragma once
+
+#include <cstdint>
+#include <map>
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "diloco/base/types.h"
+
+namespace diloco::watch {
+
+struct ShardAnswer {
+  std::string status;  // JSON text, or "" if the shard did not answer
+  std::string error;   // why it did not, with its address
+};
+
+// From the best to the worst. A late learner trains, and most rounds close without it.
+enum class LearnerState { kTraining, kLate, kStarting, kStalled, kFinished, kGone, kUnknown };
+const char* state_name(LearnerState state);
+
+struct LearnerRow {
+  std::string id;
+  LearnerState state = LearnerState::kUnknown;
+  std::uint64_t step = 0;
+  double tokens_per_s = 0.0;
+  std::optional<double> in_rounds;  // the share of recent rounds with its contribution
+  Seconds step_s = 0.0, last_contact_s = 0.0;
+  Seconds upload_s = 0.0, download_s = 0.0;  // what one sync of the whole model takes on its link
+  std::optional<double> loss;                // NaN if it is not finite
+
+  bool trains() const { return state <= LearnerState::kLate; }
+  Seconds link_s() const { return upload_s > download_s ? upload_s : download_s; }
+};
+
+// They count from the start of the shard's process, except for `run_tokens`.
+struct ShardCounters {
+  Seconds uptime_s = 0.0;
+  std::uint64_t epoch = 0, run_tokens = 0, bytes_in = 0, bytes_out = 0;
+  std::uint64_t rounds = 0, incomplete_rounds = 0, expected = 0, contributions = 0;
+};
+
+struct WaitingRound {
+  Seconds age_s = 0.0;
+  std::vector<std::string> learners;
+};
+
+// Times are those of the slowest shard.
+struct RunState {
+  std::string run_id, waiting;
+  std::uint32_t shard_count = 0;                  // 0 if no shard answered
+  std::map<std::uint32_t, ShardCounters> shards;  // those that answered, by index
+  std::vector<std::string> errors;                // why answers are missing or left out
+  bool lockstep = false, ended = false;
+  std::uint64_t tokens = 0, budget = 0, sync_every = 0;
+  double effective_sync_every = 0.0;
+  Seconds step_s = 0.0, round_s = 0.0, merge_s_per_sync = 0.0;
+  WaitingRound oldest_round;                   // of those that wait for a learner
+  std::map<std::string, LearnerRow> learners;  // by id
+
+  Seconds sync_interval_s() const { return effective_sync_every * step_s; }
+};
+
+// The answers may be in any order. One that is no status, or of another run than the first, is left out and named in `errors`.
+RunState join_shards(const std::vector<ShardAnswer>& answers);
+
+}  // namespace diloco::watch

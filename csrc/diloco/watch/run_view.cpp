@@ -1,0 +1,150 @@
+#include "diloco/watch/run_view.h"
+
+#include <algorithm>
+#include <cmath>
+#include <nlohmann/json.hpp>
+
+#include "diloco/fragment/natural_order.h"
+#include "diloco/watch/limit.h"
+
+namespace diloco::watch {
+namespace {
+
+constexpr Seconds kForgetAfter = 600.0;  // a learner that no shard knows
+
+nlohmann::json or_null(std::optional<double> value) { return value && std::isfinite(*value) ? nlohmann::json(*value) : nlohmann::json(); }
+
+nlohmann::json learner_json(const LearnerRow& row, const RunState& run) {
+  const bool measured = row.trains() && row.link_s() > 0.0 && run.sync_interval_s() > 0.0;
+  return {{"id", row.id},
+          {"state", state_name(row.state)},
+          {"step", row.step},
+          {"tokens_per_s", row.tokens_per_s},
+          {"loss", or_null(row.loss)},
+          {"loss_finite", std::isfinite(row.loss.value_or(0.0))},
+          {"in_rounds", row.state <= LearnerState::kStalled && row.step > 0 ? or_null(row.in_rounds) : nullptr},
+          {"link_use", measured ? or_null(std::min(1.0, row.link_s() / run.sync_interval_s())) : nullptr}};
+}
+
+// Where there is no room for all: first the learners in trouble, last those that left long ago.
+int urgency(const LearnerRow& row) {
+  if (row.state >= LearnerState::kFinished) return row.state == LearnerState::kGone && row.last_contact_s < kForgetAfter ? 2 : 0;
+  return row.state == LearnerState::kTraining && std::isfinite(row.loss.value_or(0.0)) ? 1 : 3;
+}
+
+}  // namespace
+
+Seconds pause_between_statuses(std::size_t status_bytes) {
+  constexpr double kBytesPerSecond = 64 << 10;
+  return std::clamp(static_cast<double>(status_bytes) / kBytesPerSecond, 1.0, 15.0);
+}
+
+std::string RunView::update(const std::vector<ShardAnswer>& answers, TimePoint now) {
+  if (!began_) began_ = now;
+  const RunState run = join_shards(answers);
+  remember(measure(run, now - *began_));
+  follow_learners(run, now - *began_);
+  return json_text(run);
+}
+
+RunView::Point RunView::measure(const RunState& run, Seconds at) {
+  Point point;
+  point.at = at;
+  point.recent = rates_.add(run);
+  point.rounds = rates_.rounds();
+  point.incomplete_rounds = rates_.incomplete_rounds();
+  if (run.step_s > 0.0) point.effective_sync_every = run.effective_sync_every;
+  double sum = 0.0, count = 0.0;
+  for (const auto& [id, row] : run.learners) {
+    if (!row.trains() || !row.loss || !std::isfinite(*row.loss)) continue;
+    sum += *row.loss;
+    count += 1.0;
+    point.loss = sum / count;
+    point.loss_min = std::min(point.loss_min.value_or(*row.loss), *row.loss);
+    point.loss_max = std::max(point.loss_max.value_or(*row.loss), *row.loss);
+  }
+  return point;
+}
+
+void RunView::remember(const Point& point) {
+  const std::size_t size = history_.size();
+  if (size >= 2 && history_[size - 1].at - history_[size - 2].at < spacing_) history_.pop_back();
+  if (history_.size() == kMostPoints) {
+    for (std::size_t i = 0; i < kMostPoints / 2; ++i) history_[i] = history_[2 * i];
+    history_.resize(kMostPoints / 2);
+    spacing_ = point.at / static_cast<double>(history_.size());
+  }
+  history_.push_back(point);
+}
+
+void RunView::follow_learners(const RunState& run, Seconds at) {
+  for (auto& [id, track] : tracks_) {
+    track.row.state = LearnerState::kUnknown;
+    track.row.tokens_per_s = 0.0;
+  }
+  for (const auto& [id, row] : run.learners) tracks_[id].row = row;
+  for (auto& [id, track] : tracks_) {
+    if (track.changes.empty() || track.changes.back().second != track.row.state) track.changes.emplace_back(at, track.row.state);
+    if (track.changes.size() > kMostChanges) track.changes.pop_front();
+  }
+  std::erase_if(tracks_, [at](const auto& entry) {
+    return entry.second.row.state == LearnerState::kUnknown && at - entry.second.changes.back().first > kForgetAfter;
+  });
+}
+
+std::vector<const RunView::Track*> RunView::shown_learners() const {
+  std::vector<const Track*> shown;
+  shown.reserve(tracks_.size());
+  for (const auto& [id, track] : tracks_) shown.push_back(&track);
+  const auto by_id = [](const Track* a, const Track* b) { return natural_less(a->row.id, b->row.id); };
+  std::ranges::sort(shown, by_id);
+  std::ranges::stable_sort(shown, std::greater(), [](const Track* track) { return urgency(track->row); });
+  shown.resize(std::min(shown.size(), kMostLearners));
+  std::ranges::sort(shown, by_id);
+  return shown;
+}
+
+std::string RunView::json_text(const RunState& run) const {
+  using nlohmann::json;
+  json history = json::array();
+  for (const Point& point : history_) {
+    history.push_back({{"at_s", point.at},
+                       {"tokens_per_s", or_null(point.recent.tokens_per_s)},
+                       {"bytes_in_per_s", or_null(point.recent.bytes_in_per_s)},
+                       {"bytes_out_per_s", or_null(point.recent.bytes_out_per_s)},
+                       {"completeness", or_null(point.recent.completeness)},
+                       {"loss", or_null(point.loss)},
+                       {"loss_min", or_null(point.loss_min)},
+                       {"loss_max", or_null(point.loss_max)},
+                       {"effective_sync_every", or_null(point.effective_sync_every)},
+                       {"rounds", point.rounds},
+                       {"incomplete_rounds", point.incomplete_rounds}});
+  }
+  json learners = json::array();
+  for (const Track* track : shown_learners()) {
+    json row = learner_json(track->row, run);
+    for (const auto& [at, state] : track->changes) row["timeline"].push_back({at, state_name(state)});
+    learners.push_back(std::move(row));
+  }
+  std::uint64_t rounds = 0;
+  for (const auto& [index, shard] : run.shards) rounds += shard.rounds;
+  const double rate = history_.back().recent.tokens_per_s.value_or(0.0);
+  const Limit limit = what_limits(run);
+  const json view{{"run_id", run.run_id},
+                  {"shards", run.shard_count},
+                  {"shards_answering", run.shards.size()},
+                  {"limit", {{"cause", limit.cause}, {"sentence", limit.sentence}}},
+                  {"tokens", run.tokens},
+                  {"budget", run.budget},
+                  {"left_s", run.budget > run.tokens && rate > 0.0 ? json(static_cast<double>(run.budget - run.tokens) / rate) : json()},
+                  {"rounds_merged", rounds},
+                  {"sync_every", run.sync_every},
+                  {"sync_interval_s", run.sync_interval_s()},
+                  {"learners_training", std::ranges::count_if(run.learners, [](const auto& entry) { return entry.second.trains(); })},
+                  {"learners_omitted", tracks_.size() - learners.size()},
+                  {"learners", learners},
+                  {"history", history}};
+  return view.dump(-1, ' ', false, json::error_handler_t::replace);
+}
+
+}  // namespace diloco::watch

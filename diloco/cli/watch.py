@@ -1,0 +1,164 @@
+"""`diloco status --watch`: the view of the syncer's page, for a terminal."""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from rich.console import Console, Group, RenderableType
+from rich.live import Live
+from rich.progress_bar import ProgressBar
+from rich.table import Column, Table
+from rich.text import Text
+
+from diloco import _shards, config
+from diloco._light import light
+from diloco._tools import units
+from diloco._tools.terminal import LiteralConsole
+
+View = dict[str, Any]
+_LEVELS = "▁▂▃▄▅▆▇█"
+_CELLS = 24  # of a chart or a timeline
+_MARKS = {"training": ("=", "blue"), "late": ("~", "yellow"), "stalled": ("!", "magenta"), "gone": ("x", "red")}
+_LEGEND = "= training, or complete rounds   ~ late, or incomplete rounds   ! stalled   x gone"
+_LINE_EVERY_S = 10.0
+
+
+def watch_status(syncer: str, timeout_s: float, key_file: str | None, syncer_key_file: str | None) -> int:
+    """Runs until Ctrl-C. Exit status: 0; 1 if no shard answers at first; 2 for a wrong address or key file."""
+    console = LiteralConsole()
+    try:
+        views = _views(syncer, timeout_s, config.key_files(key_file, syncer_key_file))
+        (_redraw if console.is_interactive else _print_lines)(views, console)
+    except (ValueError, ConnectionError) as error:
+        print(f"diloco status: {error}", file=sys.stderr)
+        return 2 if isinstance(error, ValueError) else 1
+    except KeyboardInterrupt:
+        pass
+    return 0
+
+
+def _views(syncer: str, timeout_s: float, keys: tuple[str, str]) -> Iterator[View]:
+    view = light.RunView()
+    answers = _shards.ask(syncer, timeout_s, keys, need_all=False)
+    while True:
+        texts = [(json.dumps(answer.status) if answer.status else "", answer.error) for answer in answers]
+        yield json.loads(view.update(texts, time.monotonic()))
+        time.sleep(light.pause_between_statuses(max(len(status) for status, _ in texts)))
+        try:
+            answers = _shards.ask(syncer, timeout_s, keys, need_all=False)
+        except (ConnectionError, ValueError) as error:  # a syncer that restarts comes back
+            answers = [_shards.Answer(syncer, {}, str(error))]
+
+
+def _redraw(views: Iterator[View], console: Console) -> None:
+    with Live(console=console, auto_refresh=False) as live:
+        for view in views:
+            live.update(picture(view, ascii_only=console.options.ascii_only), refresh=True)
+
+
+def _print_lines(views: Iterator[View], console: Console) -> None:
+    """For a log: a line when the limit or a learner's state changes, and otherwise every ten seconds."""
+    before, due = None, 0.0
+    for view in views:
+        states = ", ".join(f"{learner['id']} {learner['state']}" for learner in view["learners"])
+        if (states, view["limit"]["cause"]) != before or time.monotonic() >= due:
+            before, due = (states, view["limit"]["cause"]), time.monotonic() + _LINE_EVERY_S
+            figures = [_progress(view), *(f"{name} {text}" for name, text, _ in _figures(view)), states]
+            known = "; ".join(filter(None, figures)) + ". " if view["shards"] else ""
+            console.print(f"{time.strftime('%T')} {known}{view['limit']['sentence']}", soft_wrap=True)
+
+
+def picture(view: View, *, ascii_only: bool = False) -> RenderableType:
+    limit = Text(view["limit"]["sentence"], style="bold")
+    if not view["shards"]:
+        return limit
+    progress = Table.grid(padding=(0, 2))
+    progress.add_row(_progress(view), ProgressBar(view["budget"], view["tokens"], _CELLS) if view["budget"] else "")
+    figures = Table.grid(padding=(0, 2))
+    for name, text, key in _figures(view):
+        figures.add_row(name, text, "" if ascii_only else _chart(view["history"], key))
+    span = f"The timeline covers {units.duration(view['history'][-1]['at_s'])}."
+    omitted = f" {view['learners_omitted']} more learners are not shown." if view["learners_omitted"] else ""
+    return Group(limit, progress, "", figures, "", _learners(view), Text(f"{span}{omitted}\n{_LEGEND}", style="dim"))
+
+
+def _number(value: float | None, form: str) -> str:
+    return "-" if value is None else format(value, form)
+
+
+def _progress(view: View) -> str:
+    tokens, budget = view["tokens"], view["budget"]
+    if not budget:
+        return f"{tokens:,} tokens"
+    left = "" if view["left_s"] is None else f", {units.duration(view['left_s'])} left"
+    return f"{tokens:,} of {budget:,} tokens ({min(1, tokens / budget):.1%}){left}"
+
+
+def _figures(view: View) -> list[tuple[str, str, str]]:
+    """The name of each, its present value, and its key in the history."""
+    now = view["history"][-1]
+    rates = [now["bytes_in_per_s"], now["bytes_out_per_s"]]
+    interval = f"{_number(now['effective_sync_every'], ',.0f')} steps (sync_every = {view['sync_every']})"
+    return [
+        ("loss", _number(now["loss"], ".4g"), "loss"),
+        ("tokens/s", _number(now["tokens_per_s"], ",.0f"), "tokens_per_s"),
+        ("completeness", _number(now["completeness"], ".0%"), "completeness"),
+        ("link use", "-" if None in rates else "{} in, {} out".format(*map(units.bit_rate, rates)), "bytes_in_per_s"),
+        ("sync interval", interval, "effective_sync_every"),
+    ]
+
+
+def _resampled(history: Sequence[View]) -> list[View]:
+    """The points at the _CELLS + 1 borders of the cells."""
+    borders = (history[-1]["at_s"] * (border / _CELLS) for border in range(_CELLS + 1))
+    return [next(point for point in history if point["at_s"] >= at) for at in borders]
+
+
+def _chart(history: Sequence[View], key: str) -> str:
+    values = [point[key] for point in _resampled(history)[1:]]
+    known = [value for value in values if value is not None] or [0.0]
+    low = min(known) if key == "loss" else 0.0
+    scale = (len(_LEVELS) - 1) / ((max(known) - low) or 1.0)
+    return "".join(" " if value is None else _LEVELS[round((value - low) * scale)] for value in values)
+
+
+def _timeline(states: Sequence[str]) -> Text:
+    return Text.assemble(*(_MARKS.get(state, (".", "dim")) for state in states))
+
+
+def _learners(view: View) -> Table:
+    numbers = (Column(name, justify="right") for name in ("step", "tokens/s", "loss", "in rounds", "link"))
+    columns = Column("learner", overflow="fold"), "state", *numbers, Column("timeline", no_wrap=True)
+    table = Table(*columns, box=None, pad_edge=False, padding=(0, 1, 0, 0))
+    points = _resampled(view["history"])
+    for row in view["learners"]:
+        states = [next((s for at, s in reversed(row["timeline"]) if at <= point["at_s"]), "") for point in points[1:]]
+        table.add_row(
+            row["id"],
+            row["state"],
+            f"{row['step']:,}",
+            f"{row['tokens_per_s']:,.0f}",
+            _number(row["loss"], ".4g") if row["loss_finite"] else "not finite",
+            _number(row["in_rounds"], ".0%"),
+            _number(row["link_use"], ".0%"),
+            _timeline(states),
+        )
+    table.add_row("rounds", *[""] * 6, _timeline(_round_states(points)))
+    return table
+
+
+def _round_states(points: Sequence[View]) -> list[str]:
+    states, before = [""], points[0]
+    for point in points[1:]:
+        if point is before:  # the history has fewer points than there are cells
+            states.append(states[-1])
+        elif point["incomplete_rounds"] > before["incomplete_rounds"]:
+            states.append("late")
+        else:
+            states.append("training" if point["rounds"] > before["rounds"] else "")
+        before = point
+    return states[1:]

@@ -1,0 +1,1 @@
+target_sources(diloco_core_tests PRIVATE dashboard_test.cpp)
