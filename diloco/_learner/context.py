@@ -73,8 +73,7 @@ class LearnerContext:
         return self.native.budget()
 
     def report_loss(self, loss: float | Tensor) -> None:
-        mean = self._loss.add(loss)
-        if mean is not None and self.syncer and not self.closed:
+        if self.syncer and self.rank == 0 and not self.closed and (mean := self._loss.add(loss)) is not None:
             self.native.report_loss(mean)
 
     def ever_adopted(self) -> bool:

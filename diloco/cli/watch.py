@@ -6,6 +6,7 @@ import json
 import sys
 import time
 from collections.abc import Iterator, Sequence
+from itertools import pairwise
 from typing import Any
 
 from rich.console import Console, Group, RenderableType
@@ -23,7 +24,7 @@ View = dict[str, Any]
 _LEVELS = "▁▂▃▄▅▆▇█"
 _CELLS = 24  # of a chart or a timeline
 _MARKS = {"training": ("=", "blue"), "late": ("~", "yellow"), "stalled": ("!", "magenta"), "gone": ("x", "red")}
-_LEGEND = "= training, or complete rounds   ~ late, or incomplete rounds   ! stalled   x gone"
+_LEGEND = "= training or complete   ~ late or incomplete   ! stalled   x gone"
 _LINE_EVERY_S = 10.0
 
 
@@ -136,7 +137,7 @@ def _learners(view: View) -> Table:
     table = Table(*columns, box=None, pad_edge=False, padding=(0, 1, 0, 0))
     points = _resampled(view["history"])
     for row in view["learners"]:
-        states = [next((s for at, s in reversed(row["timeline"]) if at <= point["at_s"]), "") for point in points[1:]]
+        states = [_state_in(row["timeline"], start["at_s"], end["at_s"]) for start, end in pairwise(points)]
         table.add_row(
             row["id"],
             row["state"],
@@ -149,6 +150,13 @@ def _learners(view: View) -> Table:
         )
     table.add_row("rounds", *[""] * 6, _timeline(_round_states(points)))
     return table
+
+
+def _state_in(timeline: Sequence[tuple[float, str]], start: float, end: float) -> str:
+    """The worst state of a cell, so that a short stall stays visible in a long run."""
+    begun = [(at, state) for at, state in timeline if at <= end]
+    states = [state for at, state in begun if at > start] or [state for _, state in begun[-1:]]
+    return next((state for state in reversed(_MARKS) if state in states), "")
 
 
 def _round_states(points: Sequence[View]) -> list[str]:

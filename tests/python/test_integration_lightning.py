@@ -90,6 +90,13 @@ def test_our_metrics_reach_its_loggers(nobody: str, tmp_path: Path) -> None:
     assert all(float(line["goodput/wall_s"]) > 0 for line in lines)
 
 
+def test_the_loss_is_reported_undivided(nobody: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    reported: list[float] = []
+    monkeypatch.setattr(diloco.Learner, "report_loss", lambda _, loss: reported.append(float(loss)))
+    _, module = fit(DiLoCoCallback(nobody), max_steps=2, accumulate_grad_batches=3)
+    assert len(reported) == 6 and reported == pytest.approx(module.losses)
+
+
 @pytest.mark.parametrize("resumed", [False, True])
 def test_a_returning_learner_goes_on_at_the_donors_step(syncer: Any, tmp_path: Path, resumed: bool) -> None:
     live, saved, ends = syncer(sync_every=4, num_fragments=2), str(tmp_path / "saved.ckpt"), []

@@ -86,6 +86,15 @@ def test_our_metrics_are_in_its_logs_and_reports(make: Callable[..., Trainer], n
     assert "train/steps" not in trainer.state.log_history[-1]  # the closing line, without a loss, is left alone
 
 
+def test_the_logged_loss_is_reported(make: Callable[..., Trainer], nobody: str, monkeypatch: Any) -> None:
+    reported: list[float] = []
+    monkeypatch.setattr(diloco.Learner, "report_loss", lambda _, loss: reported.append(loss))
+    trainer = make()
+    join(trainer, nobody)
+    trainer.train()
+    assert len(reported) == 4 and reported == [line["loss"] for line in trainer.state.log_history if "loss" in line]
+
+
 def test_a_returning_learner_goes_on_at_the_donors_step(make: Callable[..., Trainer], syncer: Any) -> None:
     live, first, second = syncer(sync_every=4, num_fragments=2), make(logging_steps=1), make(logging_steps=1)
     donor = join(first, live.endpoint, learner_id="a", recover=True)

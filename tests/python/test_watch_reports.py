@@ -7,7 +7,7 @@ import math
 import pytest
 import torch
 from launched import until
-from watching import QUICK
+from watching import QUICK, url_of, view_at
 
 import diloco
 from diloco._learner.loss import LossMean
@@ -62,3 +62,26 @@ def test_rounds_without_a_frozen_learner_are_incomplete(syncer, learner) -> None
     assert before["completeness"]["complete_rounds"] > 0
     frozen.kill()
     until(lambda: running.status()["completeness"]["complete_rounds"] > before["completeness"]["complete_rounds"])
+
+
+@pytest.mark.netns
+def test_a_narrow_link_is_named_as_the_limit(syncer, learner, host, link) -> None:
+    here, there = host("syncer"), host("a")
+    cable = link(there, here, rate_mbit=5)
+    running = syncer(bind="0.0.0.0:0", insecure=True, place=here, options=["--http", "127.0.0.1:0"], **QUICK)
+    learner(f"{cable.address(here)}:{running.port}", "a", place=there, width=384)
+
+    def view():
+        return here.call(lambda: view_at(url_of(running)))
+
+    until(
+        lambda: "The network limits the run: learner 'a'" in view()["limit"]["sentence"], lambda: str(view()["limit"])
+    )
+
+
+def test_a_learner_that_delivers_its_work_is_finished_and_not_lost(syncer) -> None:
+    running = syncer(options=["--http", "127.0.0.1:0"], **QUICK)
+    with diloco.Learner(torch.nn.Linear(2, 2), running.endpoint) as one:
+        one.step(10)
+        one.close(finish=True)
+    until(lambda: [row["state"] for row in view_at(url_of(running))["learners"]] == ["finished"])

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import copy
 import json
+from itertools import pairwise
 
 import pytest
 import torch
 
 import diloco
 from diloco._light import light
+from diloco._tools.terminal import LiteralConsole
+from diloco.cli.watch import picture
 
 
 @pytest.fixture(scope="module")
@@ -114,13 +117,22 @@ def test_the_timeline_has_each_change_also_while_the_syncer_is_away(status) -> N
     assert seen["learners"][0]["timeline"] == states
 
 
+def test_the_terminal_keeps_a_short_stall_visible(status) -> None:
+    view, console = light.RunView(), LiteralConsole(width=80)
+    for now in range(97):
+        seen = update(view, now, status(a={"state": "stalled" if now == 50 else "live"}))
+    with console.capture() as printed:
+        console.print(picture(seen, ascii_only=True))
+    assert f" {'=' * 12}!{'=' * 11}" in printed.get() and printed.get().isascii()
+
+
 def test_a_long_run_keeps_its_whole_history_in_bounded_space(status) -> None:
     view, answers = light.RunView(), [(json.dumps(status(a={})), "")]
     for now in range(1000):
         text = view.update(answers, now)
     times = [point["at_s"] for point in json.loads(text)["history"]]
     assert len(times) <= 600 and (times[0], times[-1]) == (0, 999)
-    assert max(b - a for a, b in zip(times, times[1:], strict=False)) <= 8  # noqa: RUF007
+    assert max(b - a for a, b in pairwise(times)) <= 8
 
 
 def test_of_many_learners_those_in_trouble_are_shown(status) -> None:

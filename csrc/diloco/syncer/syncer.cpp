@@ -16,6 +16,7 @@
 #include <mutex>
 #include <random>
 #include <thread>
+#include <tuple>
 #include <utility>
 #include <variant>
 
@@ -354,8 +355,9 @@ struct Syncer::Impl {
   }
 
   std::string status_of(const std::string& core_json) {
-    return complete_status(core_json, transport->counters(), keeper ? keeper->status_json() : "null", capture.status_json());
+    return complete_status(core_json, transport->counters(), storage_status(), capture.status_json());
   }
+  std::string storage_status() const { return keeper ? keeper->status_json() : "null"; }
 
   // ---- any thread ----
 
@@ -459,9 +461,12 @@ Syncer::~Syncer() {
 std::string Syncer::endpoint() const { return impl_->endpoint; }
 
 std::string Syncer::status_json() {
-  return impl_->ask([this] {
-    return impl_->status_of(impl_->core->status_json(impl_->clock.now()));
+  // Parsing the core's text again takes as long as making it, so that is left to the caller's thread.
+  const auto [core, counters, storage, capture] = impl_->ask([&impl = *impl_] {
+    return std::tuple(impl.core->status_json(impl.clock.now()), impl.transport->counters(), impl.storage_status(),
+                      impl.capture.status_json());
   });
+  return complete_status(core, counters, storage, capture);
 }
 
 void Syncer::stop(Seconds shutdown_s) {

@@ -237,6 +237,7 @@ TEST(WireRefusal, OtherBodies) {
   expect_refused(decode_heartbeat, pack({{"probe", false}, {"discarded", {{"lost", -1}}}, {"lr", 0.1}}), "discarded.lost");
   expect_refused(decode_heartbeat, pack({{"probe", false}, {"discarded", json::object()}, {"lr", -1.0}}), "lr must be a number");
   expect_refused(decode_heartbeat, pack({{"probe", false}, {"discarded", json::object()}, {"lr", "fast"}}), "lr must be a number");
+  expect_refused(decode_heartbeat, pack({{"probe", false}, {"discarded", json::object()}, {"lr", 0.1}, {"loss", "low"}}), "loss must be");
   expect_refused(decode_reject, pack({{"code", "x"}, {"text", std::string(16385, 'x')}}), "text has 16385 bytes");
 }
 
