@@ -133,7 +133,7 @@ def _timeline(states: Sequence[str]) -> Text:
 
 def _learners(view: View) -> Table:
     numbers = (Column(name, justify="right") for name in ("step", "tokens/s", "loss", "in rounds", "link"))
-    columns = Column("learner", overflow="fold"), "state", *numbers, Column("timeline", no_wrap=True)
+    columns = Column("learner", overflow="fold"), Column("state"), *numbers, Column("timeline", no_wrap=True)
     table = Table(*columns, box=None, pad_edge=False, padding=(0, 1, 0, 0))
     points = _resampled(view["history"])
     for row in view["learners"]:

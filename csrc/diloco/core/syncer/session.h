@@ -74,8 +74,8 @@ struct Session {
   LinkMeter link;
   std::vector<std::uint64_t> siblings;  // as in its last heartbeat
   TimePoint siblings_at = 0.0;
-  double lr = 0.0;        // 0 = not known
-  unsigned lr_apart = 0;  // heartbeats in a row with a learning rate far from everybody else's
+  double lr = 0.0;         // 0 = not known
+  unsigned lr_apart = 0;   // heartbeats in a row with a learning rate far from everybody else's
   double in_rounds = 1.0;  // moving average of whether a round had its contribution
 
   // Per fragment of the plan, whether its model has it or not.

@@ -56,7 +56,8 @@ std::string Status::json_text() const {
   out["waiting"] = waiting_text();
   out["rounds_merged"] = merging_.merged();
   const Completeness& merged = merging_.completeness();
-  out["completeness"] = {{"complete_rounds", merged.complete_rounds}, {"expected", merged.expected}, {"contributions", merged.contributions}};
+  out["completeness"] = {
+      {"complete_rounds", merged.complete_rounds}, {"expected", merged.expected}, {"contributions", merged.contributions}};
   out["run_tokens"] = context().progress().tokens;
   std::map<std::string, std::uint64_t> trained;
   for (const auto& [incarnation, row] : ledger_.trained()) trained[row.learner] += row.tokens;
