@@ -2,6 +2,8 @@
 
 #include <gtest/gtest.h>
 
+#include <cmath>
+
 #include "wire/wire_samples.h"
 
 namespace diloco::wire_test {
@@ -155,8 +157,8 @@ TEST(WireMessages, PullVerdictHeartbeatArmRejectGoodbyeKeepEveryField) {
               std::tie(v.fragment, v.from, v.to, v.reason, v.readopt, v.text));
     const Heartbeat h = any_heartbeat(random);
     const Heartbeat heartbeat = decode_heartbeat(as_bytes(encode(h)), nullptr).value();
-    EXPECT_EQ(std::tie(heartbeat.probe, heartbeat.discarded, heartbeat.lr, heartbeat.loss),
-              std::tie(h.probe, h.discarded, h.lr, h.loss));
+    EXPECT_EQ(std::tie(heartbeat.probe, heartbeat.discarded, heartbeat.lr),
+              std::tie(h.probe, h.discarded, h.lr));
     const Arm a = any_arm(random);
     EXPECT_EQ(decode_arm(as_bytes(encode(a)), nullptr).value().fragments, a.fragments);
     const Reject r{any_text(random, 20), any_text(random, 90)};
@@ -165,6 +167,18 @@ TEST(WireMessages, PullVerdictHeartbeatArmRejectGoodbyeKeepEveryField) {
     const Goodbye g{any_text(random, 90)};
     EXPECT_EQ(decode_goodbye(as_bytes(encode(g)), nullptr).value().reason, g.reason);
   }
+}
+
+TEST(WireMessages, AHeartbeatCarriesAnyLossOrNone) {
+  const auto carried = [](std::optional<double> loss) {
+    Heartbeat beat;
+    beat.loss = loss;
+    return decode_heartbeat(as_bytes(encode(beat)), nullptr).value().loss;
+  };
+  EXPECT_EQ(carried(std::nullopt), std::nullopt);
+  EXPECT_EQ(carried(0.0), 0.0);
+  EXPECT_EQ(carried(-1e300), -1e300);
+  EXPECT_TRUE(std::isnan(carried(HUGE_VAL).value()));
 }
 
 TEST(WireMessages, AnEmptyHeartbeatIsOne) {

@@ -151,7 +151,6 @@ inline Heartbeat any_heartbeat(Random& random) {
     m.discarded[reason_name(static_cast<DiscardReason>(i))] = any_uint(random);
   }
   m.lr = static_cast<double>(below(random, 1000)) / 1000.0;
-  if (m.lr > 0.5) m.loss = 0.75 - m.lr;
   return m;
 }
 
