@@ -1,14 +1,15 @@
-# Each target does all the set-up it needs on a fresh machine. CONTRIBUTING.md explains them.
-.PHONY: help setup demo test test-gpu soak soak-peers race
+# Each target does all the set-up it needs on a fresh machine.
+.PHONY: help setup demo test docs test-gpu soak soak-peers race
 
 help:
-	@echo "make setup  system packages, .venv, torch, build (quick when nothing changed)"
-	@echo "make demo   the training run to watch: 4 learners, one of them killed, compared with data-parallel"
-	@echo "make test   C++ and Python tests"
-	@echo "make test-gpu   every test of a device, and the GPU benchmark, on a machine that has one"
-	@echo "make soak   long proofs; writes a report under docs/soak/"
-	@echo "make soak-peers   beside torchft and DiLoCo by hand; writes benchmarks/RESULTS-peers.md"
-	@echo "make race   time to a fixed loss on slow links, beside DDP and torchft; writes benchmarks/RESULTS-race.md"
+	@echo "make setup       install system packages and torch, create .venv, and build"
+	@echo "make demo        train four learners, kill one, and compare with data-parallel training"
+	@echo "make test        run the C++ and Python tests"
+	@echo "make docs        build the manual in build/site/"
+	@echo "make test-gpu    run the device tests and the GPU benchmark on a machine with a GPU"
+	@echo "make soak        run the long tests; the report goes to build/soak/"
+	@echo "make soak-peers  compare with torchft and DiLoCo by hand; writes benchmarks/RESULTS-peers.md"
+	@echo "make race        as root, race DDP and torchft on slow links; writes benchmarks/RESULTS-race.md"
 
 setup:
 	@tools/setup.sh
@@ -18,6 +19,9 @@ demo: setup
 
 test:
 	@tools/run_tests.sh $(ARGS)
+
+docs:
+	@tools/check_docs.sh
 
 test-gpu:
 	@tools/test_gpu.sh $(ARGS)

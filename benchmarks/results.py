@@ -7,18 +7,20 @@ import sys
 from pathlib import Path
 from typing import Any
 
-HEAD = """# Results
+HEAD = """# Benchmark table
 
 `diloco bench all --json FILE --picture benchmarks/RESULTS.png`, then `python benchmarks/results.py FILE`. Each row is
-measured beside a yardstick of the same run; the ratio is the median over the turns, with its range. Only ratios mean
-anything: memory of shared machines changes its speed by half for minutes. docs/benchmarks.md says what each row is.
+measured in turns with a baseline, and its ratio is the median over the turns, with the range. Only the ratios are
+meaningful, because the memory speed of a shared machine varies by half. [Performance](../docs/results/performance.md)
+explains the goals and the misses.
 
 ![How far each row is from its goal](RESULTS.png)
 """
 FLEET = """
 ## One syncer as the fleet and the model grow
 
-[docs/fleet.md](../docs/fleet.md) has the model of cost. Fleets that do not fit this machine's memory are left out.
+[Performance](../docs/results/performance.md#many-learners) explains the cost model.
+Fleets that do not fit this machine's memory are left out.
 
 | learners | parameters | rounds/s | CPU ms a round | by the model | peak MB | p99 of an answer, ms | least merged |
 |---|---|---|---|---|---|---|---|
@@ -54,10 +56,10 @@ def page(report: dict[str, Any]) -> str:
     rows = report["results"]
     where = (
         f"Machine: {machine['cpu']}, {machine['cores']} cores, {machine['memory_bytes'] / 2**30:.0f} GiB, "
-        f"{machine['os']}. Commit {report['commit'][:12] or 'of an installed package'}. {software}. "
+        f"{machine['os']}. {software}. "
         f"{sum(row['reached'] for row in rows)} of {len(rows)} goals reached."
     )
-    table = ["| row | what | measured | yardstick | ratio | goal | reached |", "|---|---|---|---|---|---|---|"]
+    table = ["| row | what | measured | baseline | ratio | goal | reached |", "|---|---|---|---|---|---|---|"]
     problems = [f"- {problem}" for problem in report["problems"]]
     return "\n".join([HEAD, where, "", *table, *map(line, rows), *(["", *problems] if problems else []), fleet(report)])
 

@@ -1,4 +1,4 @@
-"""Classic and Streaming DiLoCo inside one torchrun job, without a syncer: docs/collective.md."""
+"""Classic and Streaming DiLoCo inside one torchrun job, without a syncer: docs/guides/collective.md."""
 
 from __future__ import annotations
 

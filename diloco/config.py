@@ -42,7 +42,7 @@ def setting_texts(given: Mapping[str, SettingValue], function: str, arguments: t
     for name in given:
         if name not in setting_names():
             near = light.suggest(name, [*setting_names(), *arguments])
-            advice = f"did you mean {near}?" if near else "docs/settings.md lists the settings"
+            advice = f"did you mean {near}?" if near else "docs/reference/settings.md lists the settings"
             raise TypeError(f"{function} got an unexpected argument '{name}'; {advice}")
     return light.check_settings({name: _text(value) for name, value in given.items()})
 

@@ -49,7 +49,7 @@ def _fragment_plan(one: _C.FragmentExplained) -> FragmentPlan:
 
 
 def explain(model: Named, **settings: config.SettingValue) -> Explanation:
-    """The plan of `model` under `settings` (docs/settings.md, and DILOCO_* variables), as the syncer makes it.
+    """The plan of `model` under `settings` (docs/reference/settings.md, and DILOCO_* variables), as the syncer makes it.
 
     Nothing is started, and values do not matter: a model on the meta device will do. ValueError for settings that do
     not fit together.

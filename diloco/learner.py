@@ -48,7 +48,7 @@ class Learner:
         island: the process group, or one dimension of a device mesh, whose ranks train one copy of the model together
             and are this learner; all of them make it, step it and close it. Default: the default group, where
             torch.distributed has more than one rank. False: this process is a learner by itself.
-        masters: master weights that the optimizer updates and writes into the model (docs/optimizers.md). A mapping
+        masters: master weights that the optimizer updates and writes into the model (docs/reference/optimizers.md). A mapping
             from parameters or their names to masters synchronises the masters in their own precision. A function from
             a parameter to its master or None serves masters that are made later, or that each rank has only some of.
         settings: names of the settings table. They live on the syncer; one given here must equal the syncer's, or
@@ -233,7 +233,7 @@ class Learner:
         trained tensors as they are (not copied), counters. Tensors, numbers, text, lists and dictionaries only.
 
         Waits for nobody; rank 0 of an island, until all ranks have made the last step. Save it together with the model
-        and the optimizer, between two steps. In an island it is this rank's: docs/islands.md says what to save.
+        and the optimizer, between two steps. In an island it is this rank's: docs/guides/islands.md says what to save.
         """
         return self._runtime.state_dict()
 

@@ -35,7 +35,8 @@ def flatten(stats: Mapping[str, Any], status: Mapping[str, Any] | None = None, *
         status: `diloco.status()`; adds what only the syncer knows, under `outer/` and `sync/`.
         train: values of your own, such as loss=2.3, under `train/`.
 
-    The keys are the same for every learner, setting and state; what a learner has none of is 0. Docs: operations.md.
+    The keys are the same for every learner, setting and state; what a learner has none of is 0.
+    docs/reference/status.md lists them.
     """
     versions = [n for _, n in stats["versions"]]
     goodput, discarded = stats["goodput"], stats["discarded"]

@@ -44,7 +44,7 @@ class DiLoCoOptimizer(Optimizer):
         tokens: called once per step, returns the number of tokens the step trained on. Or call `add_tokens(n)` for
             every micro-batch. Without either each step counts as one token.
         masters: see `Learner`. Float32 master weights of a 16-bit model are usually found without it, both inside the
-            optimizer and as the tensors that it was made over (docs/optimizers.md).
+            optimizer and as the tensors that it was made over (docs/reference/optimizers.md).
         settings: see `Learner`, and there for all other arguments.
 
     `param_groups`, `state` and `defaults` are the inner optimizer's own; of several, `param_groups` are those of all in

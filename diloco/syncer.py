@@ -26,7 +26,7 @@ class Syncer:
 
     Args:
         bind: "host:port"; port 0 lets the kernel choose, `endpoint` tells which.
-        shard: "I/N" makes this shard I of N, counted from 0 (docs/shards.md).
+        shard: "I/N" makes this shard I of N, counted from 0 (docs/guides/shards.md).
         insecure: allow an address other than loopback without keys. Anyone who reaches the port may then take part.
         key_file: this syncer's .secret file of `diloco keygen`; connections are then encrypted, and only who is on the
         allow_list may connect: a file with the learners' .public files, one line each.

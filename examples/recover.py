@@ -1,4 +1,4 @@
-"""A learner that can be killed at any time, and a run that can begin again from a snapshot (docs/recovery.md).
+"""A learner that can be killed at any time, and a run that can begin again from a snapshot (docs/guides/recovery.md).
 
 diloco-syncer &
 python examples/recover.py a & python examples/recover.py b &   # kill one, start it again: the other is its donor

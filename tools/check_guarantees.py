@@ -1,4 +1,4 @@
-"""Checks docs/guarantees.md and docs/stacks.md: every promise names its proof, and every proof named exists.
+"""Checks that every promise on the pages of PAGES names a proof, and that every named proof exists.
 
 A promise is a list item ("- ...") or a table row. Its proofs stand in backticks, in one of these forms:
   `test_file.py::test_name`   a Python test (the file's name, or its path from the root)
@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-PAGES = ("docs/guarantees.md", "docs/stacks.md")
+PAGES = ("docs/dev/guarantees.md", "docs/reference/stacks.md")
 PYTHON_TEST = re.compile(r"^(?:tests/python/)?(\w+\.py)::(?:\w+::)*(\w+)")
 CPP_TEST = re.compile(r"^(?:\w+/)?([A-Z]\w+)\.([A-Z]\w*)")
 

@@ -1,6 +1,6 @@
-"""Writes docs/settings.md and docs/cli.md from the code: the settings table, and what the programs say to --help.
+"""Writes the generated pages of the manual: settings, commands and cluster file from the code, and the guarantees.
 
-python tools/gen_docs.py           writes both files
+python tools/gen_docs.py           writes the pages
 python tools/gen_docs.py --check   writes nothing; exit status 1, naming the file, if one is not what the code says
 """
 
@@ -8,6 +8,7 @@ import difflib
 import os
 import subprocess
 import sys
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -15,41 +16,74 @@ from typing import Any
 import typer.main
 
 from diloco._light import light
+from diloco._tools.lab.config import fields_table
 from diloco.cli import app
 
 ROOT = Path(__file__).resolve().parent.parent
-MARK = "<!-- Written by tools/gen_docs.py from the code; change it there. -->"
+MARK = "<!-- Written by tools/gen_docs.py. Change its source, not this page. -->"
 HEADING_OF_SETTINGS = "Settings of the run"
 
 SETTINGS_INTRO = """\
-Settings live on the syncer and reach every learner when it joins. A learner may name some of its own; they must equal
-the syncer's, or it is refused with both values. `staging_bytes`, `staging_threads` and `device_buffer_bytes`
-are the exceptions: they are the learner's own.
+Settings belong to the syncer, which sends them to every learner. A learner that is given a different value is refused.
+The exceptions are `staging_bytes`, `staging_threads` and `device_buffer_bytes`, which each learner sets for itself.
 
-| where | form |
+| Source | Form |
 |---|---|
-| program | `diloco-syncer --sync-every 24` (underscores become dashes) |
-| Python | `diloco.Syncer(sync_every=24)`, `diloco.DiLoCoOptimizer(..., sync_every=24)` |
-| environment | `DILOCO_SYNC_EVERY=24` |
-| file | `sync_every = 24` in the TOML file of `diloco-syncer --config FILE.toml`; no sections |
+| Command line | `diloco-syncer --sync-every 24`, or `diloco launch --setting sync_every=24` |
+| Python | `diloco.Syncer(sync_every=24)` |
+| Environment | `DILOCO_SYNC_EVERY=24` |
+| File | `sync_every = 24` in the TOML file of `--config`, without sections |
 
-An argument wins over the environment, the environment over the file. A name that is no setting, and a `DILOCO_*`
-variable that is none, is an error that suggests the nearest one. Times end in `_s` and are seconds, sizes end in
-`_bytes`. What the settings do together is told in [concepts.md](concepts.md).
+An argument overrides the environment, which overrides the file. An unknown name or `DILOCO_*` variable is an error.
+`diloco ctl set` can change the settings marked *live* during a run. [The algorithm](../design/algorithm.md) explains
+how the settings work together.
 """
 
 PRESETS_INTRO = """\
-## Presets: which settings make which paper
+## Presets
 
-Use `pretrain` to train from scratch and `finetune` for trained weights; the others reproduce papers.
-`preset = NAME` (`diloco-syncer --preset streaming`, `diloco.Syncer(preset="streaming")`)
-gives the settings of its column to every setting that is not given itself, wherever it comes from; an empty cell is the
-default.
+Use `pretrain` to train from scratch and `finetune` for trained weights. The others reproduce papers. A preset supplies
+the values in its column for every setting that you do not set yourself. An empty cell means the default.
 """
 
 CLI_INTRO = """\
-`diloco` is the Python command, `diloco-syncer` the native syncer without Python (also installed by the package).
-Exit statuses and messages: [operations.md](operations.md).
+The package installs two commands: `diloco`, and the native `diloco-syncer`.
+[Timeouts and exit codes](timeouts.md#exit-codes) lists their exit statuses.
+"""
+
+CLUSTER_INTRO = """\
+`diloco simulate run --config FILE.toml` reads this description of a cluster. [Sizing](../guides/sizing.md) shows how to
+use it.
+
+```toml
+[fleet]
+chips = 4096
+
+[model]
+parameters = 7e9
+tokens_per_step = 4e6
+
+[network]
+gbit_per_s = 10
+```
+"""
+
+GUARANTEES_INTRO = """\
+Each promise names the tests that prove it, and `tools/check_guarantees.py` checks that they exist. Names with `::` are
+Python tests, `.ci/run: name` is a CI gate, and the other names are C++ tests or make targets. To add a promise, edit
+`docs/dev/guarantees.toml`.
+"""
+
+NOT_PROMISED = """\
+## Not promised
+
+- Nothing is promised on real GPUs or on a Kubernetes cluster.
+- A run is [not protected](../../SECURITY.md) against its own learners.
+- Without `--state-dir`, [progress can be lost](../design/failures.md#the-syncer-fails) if the syncer and the learners
+  die together, or if a learner returns late.
+- If a run has two syncers with separate state directories, only the weights of one of them continue.
+- The lab [does not reproduce](../results/lab.md#bandwidth) the bandwidth table of eager updates.
+- Training does not converge under every combination of settings.
 """
 
 
@@ -71,38 +105,39 @@ def settings_page() -> str:
         "# Settings",
         "",
         SETTINGS_INTRO,
-        "| setting | default | allowed | what it does |",
+        "| Setting | Default | Allowed | Meaning |",
         "|---|---|---|---|",
     ]
     for info in light.settings_table():
         default = code(info.default_value) if info.default_value else "none"
-        lines.append(f"| `{info.name}` | {default} | {allowed(info)} | {info.help.replace('|', chr(92) + '|')} |")
+        name = f"`{info.name}`" + (" (live)" if info.live else "")
+        lines.append(f"| {name} | {default} | {allowed(info)} | {info.help.replace('|', chr(92) + '|')} |")
     return "\n".join([*lines, *presets_section()]) + "\n"
 
 
 def presets_section() -> list[str]:
     presets = light.presets()
     columns = {preset.name: dict(preset.values) for preset in presets}
-    lines = ["", PRESETS_INTRO, "| setting | " + " | ".join(f"`{name}`" for name in columns) + " |"]
+    lines = ["", PRESETS_INTRO, "| Setting | " + " | ".join(f"`{name}`" for name in columns) + " |"]
     lines.append("|---" * (len(columns) + 1) + "|")
     for info in light.settings_table():
         cells = [code(values[info.name]) if info.name in values else "" for values in columns.values()]
         if any(cells):
             lines.append(f"| `{info.name}` | " + " | ".join(cells) + " |")
-    lines += ["", "Where the numbers come from:", ""]
+    lines += ["", "The values have these sources:", ""]
     lines += [f"* `{preset.name}`, {preset.source}. {preset.reason}" for preset in presets]
     return lines
 
 
 def verb_rows(command: Any) -> list[str]:
     """One table row per option of a verb."""
-    rows = ["| option | default | what it does |", "|---|---|---|"]
+    rows = ["| Option | Default | Meaning |", "|---|---|---|"]
     for parameter in command.params:
         flag = bool(getattr(parameter, "is_flag", False))
         argument = parameter.param_type_name == "argument"
         value = parameter.metavar or parameter.name.upper()
         name = value if argument else parameter.opts[0] + ("" if flag else f" {value}")
-        default = "off" if flag else "none" if parameter.default is None else code(str(parameter.default))
+        default = "off" if flag else "none" if parameter.default in (None, "") else code(str(parameter.default))
         rows.append(f"| {code(name)} | {default} | {parameter.help} |")
     return rows
 
@@ -134,8 +169,8 @@ def cli_page() -> str:
         lines += [f"## diloco {name}", "", command.help, ""]
         if name == "syncer":
             own, _, _ = program_help([sys.executable, "-m", "diloco", "syncer"]).partition(HEADING_OF_SETTINGS)
-            lines += ["The same program as `diloco-syncer`.", "", *fenced(own), ""]
-            lines += ["Each setting is an option too: [settings.md](settings.md)."]
+            lines += ["This is the same program as `diloco-syncer`.", "", *fenced(own), ""]
+            lines += ["Every [setting](settings.md) is an option too."]
         elif name == "audit":
             lines += fenced(program_help([sys.executable, str(ROOT / "diloco" / "audit.py")]))
         else:
@@ -144,13 +179,33 @@ def cli_page() -> str:
     return "\n".join(lines)
 
 
+def cluster_page() -> str:
+    return "\n".join([MARK, "", "# Cluster file", "", CLUSTER_INTRO, fields_table(), ""])
+
+
+def guarantees_page() -> str:
+    lines = [MARK, "", "# Guarantees", "", GUARANTEES_INTRO]
+    for section, promises in tomllib.loads((ROOT / "docs" / "dev" / "guarantees.toml").read_text()).items():
+        rows = [f"| {promise} | {', '.join(map(code, proofs))} |" for promise, proofs in promises.items()]
+        lines += [f"## {section}", "", "| Promise | Proof |", "|---|---|", *rows, ""]
+    return "\n".join([*lines, NOT_PROMISED])
+
+
+PAGES = {
+    "docs/reference/settings.md": settings_page,
+    "docs/reference/cli.md": cli_page,
+    "docs/reference/cluster.md": cluster_page,
+    "docs/dev/guarantees.md": guarantees_page,
+}
+
+
 def main(arguments: list[str]) -> int:
     if arguments not in ([], ["--check"]):
         print(__doc__, file=sys.stderr)
         return 2
     stale = 0
-    for name, text in (("docs/settings.md", settings_page()), ("docs/cli.md", cli_page())):
-        path = ROOT / name
+    for name, page in PAGES.items():
+        path, text = ROOT / name, page()
         if not arguments:
             path.write_text(text)
             print(f"{name} written")
@@ -164,7 +219,7 @@ def main(arguments: list[str]) -> int:
             )
             print("\n".join(list(difference)[:20]))
     if arguments and not stale:
-        print("docs/settings.md and docs/cli.md are what the code says")
+        print("the generated pages are up to date")
     return stale
 
 

@@ -1,6 +1,6 @@
-"""Breaks the core on purpose and shows that the virtual cluster notices: docs/mutations.md.
+"""Breaks the core on purpose and shows that the virtual cluster notices: docs/dev/mutations.md.
 
-    tools/mutations.py            all mutations and both controls; writes docs/mutations.md
+    tools/mutations.py            all mutations and both controls; writes docs/dev/mutations.md
     tools/mutations.py --quick    five mutations and one control; writes nothing
     tools/mutations.py NAME ...   these
 
@@ -381,12 +381,13 @@ def judge(mutation: Mutation) -> Result:
 
 def page(results: list[Result]) -> str:
     lines = [
+        "<!-- Written by tools/mutations.py. -->",
+        "",
         "# Mutations",
         "",
-        "Made by `tools/mutations.py`, a part of `make soak`. Each row breaks a copy of the core in one to three lines",
-        f"the virtual cluster (seed {SEED}, at most {EVENTS:,} events, small tensors) must report an invariant, by",
-        "name. Controls change lines without changing what they mean and must survive. [simulate.md](simulate.md)",
-        "explains the invariants.",
+        "`tools/mutations.py` breaks a copy of the core in one to three lines for each row. The virtual cluster must",
+        f"then report the expected [invariant](invariants.md), with seed {SEED} and within {EVENTS:,} events. A control",
+        "changes lines without changing their meaning, and must survive.",
         "",
         "| breaks | how | source | caught by | at event |",
         "|---|---|---|---|---|",
@@ -418,7 +419,7 @@ def main(argv: list[str]) -> int:
     bad = [result for result in results if result.problem]
     print(f"mutations: {len(results) - len(bad)} of {len(results)} as expected, {time.monotonic() - began:.0f} s")
     if chosen == MUTATIONS:
-        (ROOT / "docs" / "mutations.md").write_text(page(results))
+        (ROOT / "docs" / "dev" / "mutations.md").write_text(page(results))
     return 1 if bad else 0
 
 

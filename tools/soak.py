@@ -1,12 +1,12 @@
 """`make soak`: tests that are larger with DILOCO_SOAK=1, the demo's margin, long links, mutations, evidence,
-fuzzing; with a report, docs/soak/<date>-<commit>.md.
+fuzzing. The report goes to build/soak/<date>-<commit>.md, outside version control.
 
     tools/soak.py [cpp] [python] [margin] [links] [mutations] [evidence] [fleet] [donor] [fuzz] [chaos]
 
 Without a name: all.
 
-mutations writes docs/mutations.md as well, evidence docs/evidence.md and docs/evidence.json, chaos
-docs/soak/chaos.txt, .json and .png.
+mutations also rewrites docs/dev/mutations.md, and evidence rewrites docs/evidence.md and docs/evidence.json. chaos
+leaves chaos.txt, .json and .png beside the report; they are the source of docs/results/faults.md.
 
 Exit status 0 only if each part ran something and nothing failed.
 """
@@ -32,6 +32,7 @@ from diloco._tools.chaos.report import text as chaos_text
 from diloco._tools.report import machine, software
 
 ROOT = Path(__file__).resolve().parent.parent
+REPORTS = ROOT / "build" / "soak"
 BUILD = ROOT / os.environ.get("DILOCO_BUILD_DIR", f"build/{sys.implementation.cache_tag}")
 PART_LIMIT_S = 4 * 3600
 MARGIN_SEEDS = 5
@@ -177,7 +178,7 @@ def links(folder: Path, *options: str) -> Part:
 
 
 def mutations(folder: Path) -> Part:
-    """`tools/mutations.py`: every one of them; writes docs/mutations.md."""
+    """`tools/mutations.py`: every one of them; writes docs/dev/mutations.md."""
     began = time.monotonic()
     status = call(sys.executable, ROOT / "tools" / "mutations.py", soak=False)
     result = "passed" if status == 0 else f"exit status {status}"
@@ -236,7 +237,7 @@ def fuzz(folder: Path, *names: str) -> Part:
 def chaos(folder: Path) -> Part:
     """`diloco chaos`: fails on a violation, too few kills of a kind, too much time, or too low a loss."""
     words = ["chaos", "--kills", str(CHAOS_AT_LEAST["kills"]), "--seed", "0"]
-    name, file, kept = " ".join(["diloco", *words]), folder / "chaos.json", ROOT / "docs" / "soak" / "chaos.json"
+    name, file, kept = " ".join(["diloco", *words]), folder / "chaos.json", REPORTS / "chaos.json"
     began = time.monotonic()
     files = ["--json", file, "--picture", kept.with_suffix(".png")]
     status = call(sys.executable, "-m", "diloco", *words, *files, soak=False)
@@ -276,10 +277,10 @@ PARTS: dict[str, Callable[..., Part]] = {
 
 
 def commit() -> str:
-    """The commit that is checked out, with "-dirty" if files differ from it; earlier soak reports do not count."""
+    """The commit that is checked out, with "-dirty" if files differ from it."""
     command = ["git", "describe", "--always", "--abbrev=8", "--exclude=*"]
     name = subprocess.run(command, cwd=ROOT, capture_output=True, text=True).stdout.strip() or "uncommitted"
-    command = ["git", "status", "--porcelain", "--", ".", ":!docs/soak"]
+    command = ["git", "status", "--porcelain"]
     changed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True).stdout.strip()
     return f"{name}-dirty" if changed else name
 
@@ -320,6 +321,7 @@ def main(argv: list[str]) -> int:
     if unknown := set(names) - set(PARTS):
         parser.error(f"no part {', '.join(sorted(unknown))}; expected {', '.join(PARTS)}")
     of, date = commit(), datetime.date.today().isoformat()
+    REPORTS.mkdir(parents=True, exist_ok=True)
     parts = []
     with tempfile.TemporaryDirectory() as folder:
         for name in names:
@@ -328,8 +330,7 @@ def main(argv: list[str]) -> int:
             if only.get(name):
                 parts[-1].name += f" (only {', '.join(Path(one).stem for one in only[name])})"
             parts[-1].seconds = time.monotonic() - began
-    target = ROOT / "docs" / "soak" / ("-".join([date, of, *(names if names != list(PARTS) else [])]) + ".md")
-    target.parent.mkdir(parents=True, exist_ok=True)
+    target = REPORTS / ("-".join([date, of, *(names if names != list(PARTS) else [])]) + ".md")
     target.write_text(report(of, date, parts))
     print(f"soak: report in {target.relative_to(ROOT)}")
     return 0 if all(part.ok for part in parts) else 1

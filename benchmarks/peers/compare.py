@@ -157,7 +157,7 @@ def report(stragglers: list[dict[str, Any]], kills: list[dict[str, Any]], comman
     lines = [
         "# Beside torchft and DiLoCo by hand",
         "",
-        f"`{command}`, commit {here['commit']}; {machine['cpu']}, {machine['cores']} cores, torch {software['torch']}. "
+        f"`{command}` on {machine['cpu']}, {machine['cores']} cores, torch {software['torch']}. "
         "Two learners on one machine, 4.2 M parameters, one thread each, a sync every 24 steps; one run of each.",
         "",
     ]

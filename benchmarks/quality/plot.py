@@ -1,4 +1,4 @@
-"""The plot of docs/quality.md."""
+"""The plot of docs/results/quality.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Trains what results.json lacks, then rewrites the tables of docs/quality.md and its plot.
+"""Trains what results.json lacks, then rewrites the tables of docs/results/quality.md and its plot.
 
     .venv/bin/python benchmarks/quality/study.py [--workers N] [TABLE ...]
 
@@ -19,7 +19,7 @@ from plot import draw
 from results import Results
 from tables import TABLES
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "quality.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "results" / "quality.md"
 
 
 def with_tables(page: str, results: Results, names: Iterable[str] = TABLES) -> str:

@@ -1,4 +1,4 @@
-"""The tables of docs/quality.md. Each one asks for the runs that it shows."""
+"""The tables of docs/results/quality.md. Each one asks for the runs that it shows."""
 
 from __future__ import annotations
 

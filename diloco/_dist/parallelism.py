@@ -67,7 +67,7 @@ def refuse_parts_as_learners(model: Named, parameters: list[Parameter], learners
             raise ValueError(
                 f"ranks {both[0]} and {both[1]} {how}, and would be averaged as learners; expected the same "
                 "parameters on every rank of the group. Pass the group of the ranks that hold the same, or make them "
-                "an island of a run with a syncer (docs/islands.md)"
+                "an island of a run with a syncer (docs/guides/islands.md)"
             )
 
 

@@ -25,7 +25,7 @@ Anchors = Callable[[], Iterator[tuple[Parameter, Tensor]]]  # the global weights
 
 _PASS_MASTERS = (
     "The optimizer or the training loop seems to write its own copy of the weights into the model. Pass that copy as "
-    "masters= (docs/optimizers.md)"
+    "masters= (docs/reference/optimizers.md)"
 )
 
 

@@ -44,7 +44,7 @@ def add_to(app: typer.Typer) -> None:
     @app.command("run")
     def _run(
         config: Annotated[
-            Path | None, typer.Option(metavar="FILE.toml", help="The cluster; docs/lab.md has every name.")
+            Path | None, typer.Option(metavar="FILE.toml", help="The cluster; see docs/reference/cluster.md.")
         ] = None,
         trace: Annotated[
             Path | None,

@@ -3,7 +3,7 @@
     diloco.integrations.transformers   Hugging Face Trainer
     diloco.integrations.lightning      Lightning Trainer
 
-Loops over accelerate, and loops of your own, need nothing from here: docs/integrations.md shows them.
+Loops over accelerate, and loops of your own, need nothing from here: docs/guides/frameworks.md shows them.
 """
 
 from importlib import import_module

@@ -64,7 +64,7 @@ def join(
         recover: given to all learners, one that joins a run under way without a checkpoint takes moments, scheduler
             and `global_step` from another (DiLoCoOptimizer.recover(), which has `patience_s`).
 
-    Raises ValueError for DeepSpeed, FSDP1 and the other set-ups that docs/integrations.md lists as refused.
+    Raises ValueError for DeepSpeed, FSDP1 and the other set-ups that docs/reference/stacks.md lists as refused.
     """
     refuse_unsupported(trainer)
     callback, share = DiLoCoCallback(finish_s=finish_s), checked(share)

@@ -1,5 +1,5 @@
 """State that only learners have (moments, schedulers, positions in the data), to a learner that returns and into
-snapshots. docs/recovery.md has it for users.
+snapshots. docs/guides/recovery.md has it for users.
 
     state ──► giver ──► parcel ══ syncer ══► line ─┬─► from_donor ──────────────► recover ──► state
                                                    └─► snapshot ──► from_snapshot ──┘

@@ -2,7 +2,7 @@
 
 A resumed learner is a new incarnation: the syncer gives it the global weights. What its last life had trained and not
 had merged is put back on top of them, if it is certain that nothing of it is in them or on its way; work that may be
-there already is dropped, so that nothing counts twice. docs/concepts.md says what is exact.
+there already is dropped, so that nothing counts twice. docs/design/failures.md says what is exact.
 
 In an island the leader decides, and all ranks do it together.
 """

@@ -1,4 +1,4 @@
-"""The arrows of csrc/README.md: between the Python modules, and between the classes of the two cores."""
+"""The arrows of docs/dev/architecture.md: between the Python modules, and between the classes of the two cores."""
 
 import ast
 import re

@@ -86,7 +86,9 @@ def test_bind_off_loopback_has_to_be_asked_for() -> None:
 def test_unknown_setting(make: Callable[..., Any]) -> None:
     with pytest.raises(TypeError, match=r"unexpected argument 'sync_evry'; did you mean sync_every\?"):
         make(sync_evry=3)
-    with pytest.raises(TypeError, match=r"unexpected argument 'zzzzzz'; docs/settings\.md lists the settings"):
+    with pytest.raises(
+        TypeError, match=r"unexpected argument 'zzzzzz'; docs/reference/settings\.md lists the settings"
+    ):
         make(zzzzzz=3)
 
 

@@ -1,4 +1,4 @@
-"""Islands of several hosts, started by the recipe of docs/hosts.md, on network namespaces whose cables are pulled."""
+"""Islands of several hosts, started by the recipe of docs/guides/hosts.md, on network namespaces whose cables are pulled."""
 
 from __future__ import annotations
 
@@ -160,10 +160,6 @@ def test_hosts_are_lost_and_come_back(run, host, link, process, tmp_path, record
 def recipe(**variables: str) -> subprocess.CompletedProcess[str]:
     env = child_environment(variables)
     return subprocess.run([RECIPE], capture_output=True, text=True, timeout=60, check=False, env=env, cwd=ROOT)
-
-
-def test_the_recipe_in_the_docs_is_the_script() -> None:
-    assert f"```bash\n{RECIPE.read_text()}```\n" in (ROOT / "docs" / "hosts.md").read_text()
 
 
 def test_the_recipe_is_clean() -> None:

@@ -21,7 +21,7 @@ from diloco._tools.lab.goodput import closed_form
 from diloco._tools.lab.table import text
 from diloco.sim import LearnerSpec, VirtualCluster
 
-DOCS = Path(__file__).resolve().parents[2] / "docs" / "lab.md"
+DOCS = Path(__file__).resolve().parents[2] / "docs"
 
 
 def run(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
@@ -289,11 +289,11 @@ def test_what_is_missing_is_named_and_everything_has_help() -> None:
     with pytest.raises(ValueError, match=r"\[fleet\] chips is missing; expected a whole number at least 1"):
         whole({})
     assert all(field.help for fields in FIELDS.values() for field in fields.values())
-    assert fields_table() in DOCS.read_text()
+    assert fields_table() in (DOCS / "reference" / "cluster.md").read_text()
 
 
 def test_the_page_has_every_table_and_every_calibrated_number() -> None:
-    page = DOCS.read_text()
+    page = (DOCS / "results" / "lab.md").read_text()
     assert all(f"`{name}`" in page for name in TABLES)
     for name in ("downscale_s", "upscale_s", "restart_s", "repair_s", "scavenged_churn_s", "scavenged_gather_s"):
         assert f"{parameters.value(name):g} s" in page, name

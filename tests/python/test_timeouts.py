@@ -13,12 +13,12 @@ import diloco
 from diloco._light import light
 from diloco.testing import ProcessError
 
-OPERATIONS = Path(__file__).parents[2] / "docs" / "operations.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "timeouts.md"
 
 
 def test_one_table_has_every_timeout() -> None:
     """F085: settings in seconds, arguments in seconds, and their defaults."""
-    section = OPERATIONS.read_text().split("## Timeouts\n")[1].split("\n## ")[0]
+    section = PAGE.read_text().split("## Timeouts\n")[1].split("\n## ")[0]
     settings = [info.name for info in light.settings_table() if info.unit == "s"]
     arguments = [
         name

@@ -1,4 +1,4 @@
-// The error taxonomy (csrc/README.md has the table).
+// The error taxonomy (docs/dev/architecture.md has the table).
 //
 // ConfigError: a wrong argument or setting; the message says what was expected, what came, and what to do.
 // TransportError: the transport cannot do what was asked (port in use, name does not resolve).

@@ -8,7 +8,7 @@ const std::vector<PresetInfo>& presets() {
        "ours",
        "For training from scratch. The isotropic merge with Nesterov momentum on hidden matrices, and a plain average with a lower "
        "rate on embeddings, heads and routers. Weights return as bf16, so both directions carry the same bytes. The values were "
-       "tuned on one small task and confirmed on two others; docs/quality.md has the results.",
+       "tuned on one small task and confirmed on two others; docs/results/quality.md has the results.",
        {{"mode", "decoupled"},       {"sync_every", "16"},           {"num_fragments", "16"},
         {"merge", "iso"},            {"iso_gain", "3"},              {"outer_optimizer", "nesterov"},
         {"outer_lr", "0.7"},         {"outer_momentum", "0.6"},      {"adopt", "rebase"},

@@ -14,7 +14,7 @@ struct PresetInfo {
   std::vector<std::pair<std::string, std::string>> values;  // setting -> canonical text; all others keep their default
 };
 
-// Without "none". docs/settings.md is generated from it.
+// Without "none". docs/reference/settings.md is generated from it.
 const std::vector<PresetInfo>& presets();
 
 }  // namespace diloco

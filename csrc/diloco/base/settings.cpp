@@ -21,7 +21,7 @@ const Field& field(const std::string& name) {
   }
   const std::string near = suggest(name, field_names());
   throw ConfigError(fmt::format("unknown setting \"{}\"; {}", name,
-                                near.empty() ? "docs/settings.md lists them all" : "did you mean " + near + "?"));
+                                near.empty() ? "docs/reference/settings.md lists them all" : "did you mean " + near + "?"));
 }
 
 // Every setting that was not given: the preset's value, else the default.

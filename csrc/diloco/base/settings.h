@@ -1,5 +1,5 @@
 // All settings of a run, in one table: the C++ programs' options, the Python keyword arguments, the environment
-// (DILOCO_<NAME>), the TOML file and docs/settings.md are generated from it.
+// (DILOCO_<NAME>), the TOML file and docs/reference/settings.md are generated from it.
 //
 // Settings live on the syncer and reach learners with WELCOME. A learner may name algorithm settings of its own;
 // they must equal the syncer's or the learner is refused, naming both.

@@ -128,7 +128,7 @@ std::vector<Field> make_fields() {
   std::vector<Field> all = {
       choice("preset", &S::preset, kPresets,
              "A recipe for all settings that are not given: pretrain for training from scratch, finetune, or that of a paper. "
-             "docs/settings.md has the table."),
+             "docs/reference/settings.md has the table."),
       number("sync_every", &S::sync_every, "steps", at_least(1), "Inner steps between two syncs of one fragment (H)."),
       number("num_fragments", &S::num_fragments, "", between(1, 65536),
              "Parts the model is synced in (P). At most as many as there are tensors are used."),

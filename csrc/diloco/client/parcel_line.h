@@ -15,7 +15,7 @@ class ParcelLine {
   // `patience_s`: how long the syncer may be silent when it is the one to answer.
   ParcelLine(const std::string& endpoint, Seconds patience_s, const KeyFiles& keys);
 
-  // One of these two comes first; both give the JSON of docs/protocol.md. A snapshot is held until this object ends.
+  // One of these two comes first; both give the JSON of docs/reference/protocol.md. A snapshot is held until this object ends.
   std::string donors_for(Incarnation recipient);
   std::string begin_snapshot(std::uint32_t colour = 0);  // 0: a new one; else the one that the first shard has begun
 

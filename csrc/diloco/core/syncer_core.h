@@ -4,7 +4,7 @@
 // A round reads open -> pull -> collect -> quorum and grace -> merge -> outer step -> persist -> publish.
 // A core is one shard of the syncer: it makes the plan of all fragments and serves those that the plan gives to its
 // shard. Clocks, rounds, versions, epochs and sessions of other shards are none of its concern.
-// Design: docs/concepts.md. Not thread-safe: one owner.
+// Design: docs/design/algorithm.md. Not thread-safe: one owner.
 #pragma once
 
 #include <cstdint>

@@ -72,7 +72,7 @@ void check_plan(const Plan& plan, const Layout& layout, std::uint32_t shards = 1
 std::string first_difference(const Plan& a, const Layout& layout_of_a, const Plan& b, const Layout& layout_of_b);
 
 // How the elements of one tensor are encoded inside a payload: in blocks of kernels::kBlock elements, each by itself
-// (kernels/kernels.h has the formats, docs/protocol.md their bytes).
+// (kernels/kernels.h has the formats, docs/reference/protocol.md their bytes).
 enum class Codec : std::uint8_t {
   kF32 = 0, kBf16 = 1, kInt8 = 2, kInt4 = 3, kInt2 = 4, kSign1 = 5, kE3m0 = 6, kTopK = 7
 };

@@ -1,4 +1,4 @@
-// When a fragment is due, in clock ticks (inner steps). Pure arithmetic; design: docs/concepts.md "Schedule".
+// When a fragment is due, in clock ticks (inner steps). Pure arithmetic; design: docs/design/algorithm.md.
 #pragma once
 
 #include <cstdint>

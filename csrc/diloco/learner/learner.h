@@ -110,7 +110,7 @@ class Learner {
   void close(Seconds flush_s);
   bool closed() const;
 
-  // For snapshots and learners that return (docs/recovery.md). Training thread; none of them waits.
+  // For snapshots and learners that return (docs/guides/recovery.md). Training thread; none of them waits.
   std::optional<RecordedCut> take_cut();               // once; in an island after the same boundary on all ranks
   bool snapshot_goes_on(std::uint32_t colour) const;  // false: nobody will ask for that record any more
   std::vector<ParcelRequest> wanted_parcels() const;  // each until it is given or declined, or its reader has gone

@@ -1,5 +1,5 @@
 // The rules of grace = auto, as pure functions of what was measured: whose links set the pace, when those links have room for
-// another round, and how long a round waits for an upload. docs/concepts.md gives the reasons.
+// another round, and how long a round waits for an upload. docs/design/algorithm.md gives the reasons.
 #pragma once
 
 #include <cstdint>

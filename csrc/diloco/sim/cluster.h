@@ -2,7 +2,7 @@
 // seed. Learners are arrays that walk towards a target, so that merges and adoptions move real numbers. The syncer is one
 // shard or several, each with a clock, lives and an event log of its own, and with two connections from every learner.
 //
-// Single-threaded. The invariants of docs/simulate.md are checked after every event; violations() and check() tell.
+// Single-threaded. The invariants of docs/dev/invariants.md are checked after every event; violations() and check() tell.
 #pragma once
 
 #include <cstdint>

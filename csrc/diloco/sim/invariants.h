@@ -1,6 +1,6 @@
 // What must hold after every event of a simulation, whatever the network and the faults do. Told what passes between the
 // nodes and what the nodes do; keeps its own books from that and calls no decision of the cores, so that a mistake in
-// there cannot excuse itself. docs/simulate.md has the list of names.
+// there cannot excuse itself. docs/dev/invariants.md has the list of names.
 //
 // Costs a constant number of operations an event (amortised). Single-threaded, driven by the cluster.
 #pragma once

@@ -1,5 +1,5 @@
 // finite, and with check_values: merge_value, displacement, adoption. The numbers once more, in double precision and by
-// the formulas of docs/concepts.md.
+// the formulas of docs/design/algorithm.md.
 #include <algorithm>
 #include <cmath>
 #include <cstring>

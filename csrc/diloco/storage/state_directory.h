@@ -1,6 +1,6 @@
 // A directory with the state of one run: `lock`, `manifest.json`, the manifest before it, and a file for each version of a
 // fragment that one of the two names. A file is written and synced before a manifest names it, and removed after no manifest
-// does, so whenever the process or the machine ends there is a whole state. docs/operations.md has it for people.
+// does, so whenever the process or the machine ends there is a whole state. docs/reference/files.md has it for people.
 #pragma once
 
 #include <cstdint>

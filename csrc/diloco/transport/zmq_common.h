@@ -154,7 +154,7 @@ bool is_handshake_failure(int event);
 
 // Wakes a poll from any thread, 50 us later and by a timer. Waking another thread directly would be a scheduling point
 // in the caller, which is the training thread at the end of a boundary: on a busy machine it lost its core there in one
-// step of fifteen, and half of all its time in DiLoCo with it (docs/decisions.md).
+// step of fifteen, and half of all its time in DiLoCo with it (docs/design/decisions.md).
 class Waker {
  public:
   Waker();

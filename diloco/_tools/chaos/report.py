@@ -1,4 +1,18 @@
-"""The report of a run, for programs and for people."""
+"""The report of a run, as JSON and as text. Beside the keys of every report, the JSON has:
+
+kills: their number, which includes `kills_of_merged_learners` and `kills_of_syncer_in_round`.
+violations: a list of {invariant, text}, from both runs.
+ledger: the audit's ledger, summed over fragments.
+goodput: merged tokens per second, as a fraction of the undisturbed run's.
+loss: `end` and `undisturbed`, the held-out loss in nats per byte after `merged_tokens`. `curves` has its history.
+faults: `kind`, `target`, `pid`, `at_s`, `until_s`, `shard` (or null) and `phase`. A learner's phase is starting, joined
+    or merged, and the syncer's is idle, collecting or storing.
+rounds, void_merges, fragment_versions: the merges that count, those that a restart undid, and the last versions.
+wall_s, disturbed_s, undisturbed_s: the duration of the command and of each run.
+failure_model, network, shards: the failure parameters, "namespaces" or "in-process", and the number of shards.
+
+Values that need the undisturbed run are null if the first run broke off.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +30,7 @@ SHOWN = 5  # violations of one invariant on the screen
 
 
 def build(disturbed: Outcome, reference: Outcome | None) -> dict[str, Any]:
-    """What was measured (docs/chaos.md has the keys); NaN where there is no reference to compare with."""
+    """What was measured; NaN where there is no reference to compare with."""
     record = disturbed.record
     versions = {e["fragment"]: e["version"] for e in disturbed.events if e["event"] in ("init", "published")}
     undisturbed_rate = reference.tokens / reference.record.seconds if reference and reference.tokens else math.nan

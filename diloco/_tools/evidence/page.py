@@ -12,16 +12,15 @@ from diloco._tools.evidence.table import Table
 MARK = "<!-- Written by `diloco evidence` from docs/evidence.json; change the code in diloco/_tools/evidence. -->"
 
 INTRO = """\
-What the papers say, and what this project says of itself, tried with learners that really train, in simulated time: the
-production code runs in the virtual cluster (`diloco.sim`), only clock and network are made up. The model is a residual
-MLP of 0.11 M parameters, the text comes from Markov chains of order two with eight topics, 640 steps of 128 symbols per
-learner, AdamW with a cosine schedule. The loss is that of the *outer* parameters on held-out text, in nats per symbol,
-lower is better; a table gives its mean over the seeds and their standard deviation.
+`diloco evidence` tests the claims of the papers, and of this project, with small learners that really train. The
+production code runs in the virtual cluster, where only the clock and the network are simulated. The model is a residual
+MLP of 0.11 M parameters, and the text comes from second-order Markov chains with eight topics. Each learner makes 640
+steps of 128 symbols, with AdamW and a cosine schedule. The tables give the held-out loss of the global weights in nats
+per symbol, as the mean and standard deviation over seeds. Lower is better.
 
-**What this can and cannot show.** Everything is small and short: a verdict here says whether an effect is there at this
-size, not how large it is at billions of parameters. A claim is a range for a quantity that is computed seed by seed,
-with everything else equal; the interval is its bootstrap interval over seeds (percentiles, {level:.0%}; with so few
-seeds such intervals are somewhat too narrow).
+**These runs are small and short.** A verdict says whether an effect exists at this size, not how large it is at
+billions of parameters. A claim is a range for a quantity that is computed for each seed, with everything else equal.
+The interval is the {level:.0%} bootstrap interval over seeds, which is somewhat too narrow with so few of them.
 
 * `{reproduced}`: the whole interval lies in the range.
 * `{contradicted}`: the whole interval lies outside of it.
@@ -44,7 +43,7 @@ def page(report: dict[str, Any], tables: tuple[Table, ...]) -> str:
         "",
         INTRO.format(level=report["level"], reproduced=REPRODUCED, contradicted=CONTRADICTED, unresolved=NOT_RESOLVED),
         f"{report['seeds']} seed{'s' if report['seeds'] != 1 else ''}, {report['wall_s'] / 60:.0f} minutes, "
-        f"commit {report['commit'][:8] or 'unknown'}, {machine['cpu']}, {machine['cores']} cores, "
+        f"{machine['cpu']}, {machine['cores']} cores, "
         f"torch {software['torch']}. {sum(verdicts.values())} claims: "
         + ", ".join(f"{verdicts[one]} {one}" for one in (REPRODUCED, CONTRADICTED, NOT_RESOLVED))
         + ".",
@@ -86,7 +85,7 @@ def table_lines(table: Table, values: dict[str, Any]) -> list[str]:
         texts = [claim["text"], claim["source"], claim["quantity"], mean, interval, f"**{claim['verdict']}**"]
         lines.append("| " + " | ".join(map(cell, texts)) + " |")
     if "commit" in values:  # made alone, after the others
-        lines += ["", f"Recorded at commit {values['commit'][:8]}, {values['seeds']} seeds."]
+        lines += ["", f"This table was recorded separately, with {values['seeds']} seeds."]
     if table.notes:
         lines += ["", table.notes]
     return lines

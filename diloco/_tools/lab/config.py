@@ -47,24 +47,24 @@ def calibrated(name: str, **more: Any) -> Field:
 FIELDS: dict[str, dict[str, Field]] = {
     "fleet": {
         "chips": Field(None, 1, 1e9, whole=True, help="accelerators of all islands together"),
-        "chips_per_slice": Field(8, 1, 1e6, whole=True, help="that fail and return together: a host, a pod slice"),
+        "chips_per_slice": Field(8, 1, 1e6, whole=True, help="chips that fail and return together, such as a host"),
         "mtbi_chip_s": calibrated(
             "mtbi_chip_s", above=True, unit="s", help="mean time between interruptions of one chip"
         ),
-        "downscale_s": calibrated("downscale_s", unit="s", help="an island stops so long when it loses a slice"),
-        "upscale_s": calibrated("upscale_s", unit="s", help="and so long when one comes back"),
+        "downscale_s": calibrated("downscale_s", unit="s", help="pause of an island when it loses a slice"),
+        "upscale_s": calibrated("upscale_s", unit="s", help="pause of an island when a slice returns"),
         "repair_s": calibrated("repair_s", above=True, unit="s", help="mean time until a slice is back"),
         "repair": Field(
-            "exponential", choices=("exponential", "fixed", "weibull"), help="how that time is distributed"
+            "exponential", choices=("exponential", "fixed", "weibull"), help="distribution of the repair time"
         ),
-        "restart_s": calibrated("restart_s", unit="s", help="a job without elasticity stops so long at every failure"),
+        "restart_s": calibrated("restart_s", unit="s", help="pause of a non-elastic job at every failure"),
         "step_jitter": calibrated("jitter", high=0.9, help="a step takes 1 +- this times step_s"),
     },
     "model": {
-        "parameters": Field(None, 1, 1e14, help="that are trained"),
-        "layers": Field(32, 1, 10000, whole=True, help="for the data-parallel comparison"),
-        "step_s": Field(1.0, above=True, high=86400, unit="s", help="of an inner step of one island"),
-        "tokens_per_step": Field(None, 1, 1e12, help="of all islands together, when everything runs"),
+        "parameters": Field(None, 1, 1e14, help="trainable parameters"),
+        "layers": Field(32, 1, 10000, whole=True, help="layers, for the data-parallel comparison"),
+        "step_s": Field(1.0, above=True, high=86400, unit="s", help="duration of an inner step"),
+        "tokens_per_step": Field(None, 1, 1e12, help="tokens of all islands together, without failures"),
     },
     "run": {
         "learners": Field(8, 1, 256, whole=True, help="islands: M"),
@@ -73,16 +73,16 @@ FIELDS: dict[str, dict[str, Field]] = {
         "num_fragments": calibrated("num_fragments", low=1, high=1000, whole=True, help="P"),
         "overlap_steps": calibrated("overlap_steps", high=1000, whole=True, unit="steps", help="tau"),
         "grace": Field("adaptive", choices=("adaptive", "auto", "none"), help="whether a merge waits for more than K"),
-        "wire_bits": Field(16, 1, 32, help="of a parameter on the uplink: 16 bf16, 8 int8, 4 int4"),
+        "wire_bits": Field(16, 1, 32, help="uplink bits per parameter, such as 16 for bf16"),
     },
     "network": {
-        "gbit_per_s": Field(10.0, above=True, high=1e6, unit="Gbit/s", help="of an island, in each direction"),
-        "delay_s": Field(0.02, high=60, unit="s", help="to the syncer, one way"),
+        "gbit_per_s": Field(10.0, above=True, high=1e6, unit="Gbit/s", help="bandwidth of an island in each direction"),
+        "delay_s": Field(0.02, high=60, unit="s", help="one-way delay to the syncer"),
     },
     "goal": {
-        "goodput": Field(90.0, above=True, high=99.99, unit="%", help="the cheapest M and K for it are looked for")
+        "goodput": Field(90.0, above=True, high=99.99, unit="%", help="target for the search of the cheapest M and K")
     },
-    "simulate": {"hours": Field(4.0, 0.1, 1000, unit="h", help="of simulated time")},
+    "simulate": {"hours": Field(4.0, 0.1, 1000, unit="h", help="simulated time")},
 }
 GIVEN_TO_TRACE = {"run", "network"}  # what a trace may be replayed with
 
@@ -148,8 +148,8 @@ def combined(config: dict[str, dict[str, Any]]) -> None:
 
 
 def fields_table() -> str:
-    """For docs/lab.md."""
-    lines = ["| section | name | default | allowed | |", "|---|---|---|---|---|"]
+    """For docs/reference/cluster.md."""
+    lines = ["| Section | Name | Default | Allowed | Meaning |", "|---|---|---|---|---|"]
     for section, fields in FIELDS.items():
         for name, field in fields.items():
             default = "must be given" if field.default is None else f"{field.default}" + (f" {field.unit}".rstrip())

@@ -48,9 +48,7 @@ PARAMETERS: dict[str, Parameter] = {
     "jitter": Parameter(
         0.1, "of a step", "published", "Decoupled DiLoCo, heterogeneous learners: variance of 10 % that was injected"
     ),
-    "step_s": Parameter(
-        4, "s", "chosen", "goodput hardly depends on it (docs/lab.md); longer steps are fewer events of the core"
-    ),
+    "step_s": Parameter(4, "s", "chosen", "goodput hardly depends on it; longer steps are fewer events of the core"),
     "sync_every": Parameter(24, "steps", "published", "Decoupled DiLoCo: H = P = 24"),
     "num_fragments": Parameter(24, "", "published", "Decoupled DiLoCo: P = 24"),
     "overlap_steps": Parameter(2, "steps", "published", "Decoupled DiLoCo: tau = 2"),

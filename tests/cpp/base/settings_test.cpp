@@ -71,7 +71,7 @@ TEST(Settings, EveryChoiceIsAccepted) {
 
 TEST(Settings, UnknownNameGetsASuggestion) {
   EXPECT_EQ(refusal({{"sync_evry", "3"}}), "unknown setting \"sync_evry\"; did you mean sync_every?");
-  EXPECT_EQ(refusal({{"zebra", "3"}}), "unknown setting \"zebra\"; docs/settings.md lists them all");
+  EXPECT_EQ(refusal({{"zebra", "3"}}), "unknown setting \"zebra\"; docs/reference/settings.md lists them all");
   EXPECT_THROW(Settings{}.get("zebra"), ConfigError);
 }
 
@@ -158,7 +158,7 @@ TEST(Settings, CombinationsWithoutSenseNameBothSides) {
   for (const auto& c : cases) EXPECT_EQ(refusal(c.pairs).substr(0, c.message.size()), c.message);
 }
 
-// The rule of docs/operations.md, Timeouts: whatever the order of the others, a heartbeat may be late once.
+// The rule of docs/reference/timeouts.md: whatever the order of the others, a heartbeat may be late once.
 TEST(Settings, TimeoutsInEveryOrderAreTakenOrRefusedByTheRule) {
   const std::vector<double> values = {0.05, 0.1, 0.25, 1, 2, 5, 7.5, 60, 3600};
   int taken = 0, refused = 0;

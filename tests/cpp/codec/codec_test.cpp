@@ -34,7 +34,7 @@ TEST(Codec, Sizes) {
 
 constexpr Codec kAll[] = {Codec::kF32, Codec::kBf16, Codec::kInt8, Codec::kInt4, Codec::kInt2, Codec::kSign1, Codec::kE3m0, Codec::kTopK};
 
-// docs/protocol.md: what a block of 4096 elements takes, and a tensor of 4096 k + rest.
+// docs/reference/protocol.md: what a block of 4096 elements takes, and a tensor of 4096 k + rest.
 TEST(Codec, BlocksHaveAsManyBytesEach) {
   const std::uint64_t block[] = {16384, 8192, 4160, 2112, 1088, 576, 2112, 256};
   const std::uint64_t of_130[] = {520, 260, 2 * 130, 2 * 66, 2 * 34, 2 * 18, 2 * 66, 2 + 2 * 5};
@@ -96,7 +96,7 @@ TEST(Codec, WhatIsNotFiniteIsFoundInEveryCodec) {
   }
 }
 
-// How much of a normal distribution is lost, in squares: what docs/concepts.md says.
+// How much of a normal distribution is lost, in squares: what docs/design/compression.md says.
 TEST(Codec, ShareThatIsLeftOut) {
   const std::uint64_t n = 1 << 18;
   const Floats values = test::random_floats(n, 9);

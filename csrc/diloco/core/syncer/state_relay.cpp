@@ -143,7 +143,7 @@ void StateRelay::withdraw(Relay& relay) {
 
 // A shard's part of a snapshot of the whole system: a coloured cut (Lai and Yang, 1987). While a shard holds a cut all its frames
 // carry the colour, and whoever meets a newer colour records its state before it acts. Published versions never change, so to
-// record is to keep references. docs/recovery.md.
+// record is to keep references. docs/design/failures.md.
 //
 // With one shard every cut begins here: a learner's newer colour is of an earlier life, and only must not be used again.
 void StateRelay::meet_colour(std::uint32_t met) {

@@ -1,4 +1,4 @@
-// What `diloco status` shows, and the warning when nothing can be merged. docs/operations.md explains every key.
+// What `diloco status` shows, and the warning when nothing can be merged. docs/reference/status.md explains every key.
 // It only reads the components that it is given.
 #pragma once
 

@@ -12,7 +12,7 @@ TABLE = Table(
     title="Failures of 1.2 million chips",
     intro="A fleet of 1.2 million chips, each interrupted once a year: a failure every 26 s. It is one elastic "
     "data-parallel job, or M learners with 1/M of it and 1/M of the batch each; a learner that a failure hits stops as "
-    "in [the lab](lab.md), and the same chips fail at the same times in every row of a seed. All train for the same "
+    "in [the lab](results/lab.md), and the same chips fail at the same times in every row of a seed. All train for the same "
     "time, 640 steps of a second; together they make 1024 symbols a step when nothing has failed. H = 24, 8 fragments, "
     "rebase, outer SGD with lr 1; one learning rate for all batches.",
     rows=(
@@ -54,5 +54,5 @@ TABLE = Table(
     curve_at=(100.0, 200.0, 300.0, 400.0, 500.0, 600.0, 640.0),
     notes="The paper's figures are task averages of a model of 5 billion parameters after a trillion tokens. The "
     "learning rate is not tuned to the batch, 8 times as large for a data-parallel job as for a learner of M = 8. "
-    "[quality.md](quality.md) compares the loss with tuned data-parallel training.",
+    "[Model quality](results/quality.md) compares the loss with tuned data-parallel training.",
 )

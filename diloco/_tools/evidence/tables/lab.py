@@ -86,9 +86,9 @@ CLAIMS = (
 TABLE = Table(
     name="lab",
     title="Goodput, scavenging, bandwidth",
-    intro="The models of [the lab](lab.md) beside the papers' figures. Failures and step times are drawn, the "
+    intro="The models of [the lab](results/lab.md) beside the papers' figures. Failures and step times are drawn, the "
     "production cores merge in simulated time; nothing is trained. The parameters, published or calibrated, are in "
-    "[lab.md](lab.md#parameters); `diloco simulate table` prints the whole tables.",
+    "[the lab](results/lab.md#parameters); `diloco simulate table` prints the whole tables.",
     rows=tuple(Row(name, config) for name, config in rows().items()),
     columns=(
         GOODPUT,

@@ -1,0 +1,100 @@
+# `make docs` builds the site. Pages keep their paths in the repository, so links work in both places (tools/site_hooks.py).
+site_name: diloco
+site_dir: build/site
+strict: true
+use_directory_urls: false
+hooks: [tools/site_hooks.py]
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+theme:
+  name: material
+  font: false
+  features: [navigation.sections, content.code.copy]
+
+markdown_extensions:
+  - admonition
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+      toc_depth: 3
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            allow_inspection: false
+            docstring_options: {warn_missing_types: false}
+            docstring_section_style: list
+            filters: ["!^_"]
+            heading_level: 3
+            members_order: source
+            merge_init_into_class: true
+            show_bases: false
+            show_root_heading: true
+            show_source: false
+
+nav:
+  - Overview: README.md
+  - docs/tutorial.md
+  - Guides:
+      - docs/guides/install.md
+      - docs/guides/training.md
+      - docs/guides/data.md
+      - docs/guides/frameworks.md
+      - docs/guides/islands.md
+      - docs/guides/gpus.md
+      - docs/guides/recovery.md
+      - docs/guides/collective.md
+      - docs/guides/launch.md
+      - docs/guides/hosts.md
+      - docs/guides/shards.md
+      - docs/guides/sizing.md
+      - docs/guides/operate.md
+      - docs/guides/troubleshooting.md
+  - Reference:
+      - docs/reference/python.md
+      - Command line: docs/reference/cli.md
+      - Settings: docs/reference/settings.md
+      - docs/reference/stacks.md
+      - docs/reference/optimizers.md
+      - docs/reference/status.md
+      - docs/reference/files.md
+      - Cluster file: docs/reference/cluster.md
+      - docs/reference/timeouts.md
+      - docs/reference/protocol.md
+      - docs/reference/compatibility.md
+      - docs/reference/glossary.md
+      - SECURITY.md
+      - CHANGELOG.md
+  - Design:
+      - docs/design/algorithm.md
+      - docs/design/failures.md
+      - docs/design/compression.md
+      - docs/design/memory.md
+      - docs/design/decisions.md
+      - docs/design/comparison.md
+  - Results:
+      - docs/results/quality.md
+      - The race: benchmarks/RESULTS-race.md
+      - Stragglers and crashes: benchmarks/RESULTS-peers.md
+      - docs/results/faults.md
+      - docs/results/performance.md
+      - benchmarks/RESULTS.md
+      - docs/results/lab.md
+      - The papers' claims: docs/evidence.md
+  - Contributors:
+      - CONTRIBUTING.md
+      - docs/dev/architecture.md
+      - docs/dev/testing.md
+      - docs/dev/invariants.md
+      - Guarantees: docs/dev/guarantees.md
+      - Mutations: docs/dev/mutations.md
+      - tests/released/README.md
