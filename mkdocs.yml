@@ -12,12 +12,10 @@ validation:
   anchors: warn
 
 theme:
-  name: material
-  font: false
-  features: [navigation.sections, content.code.copy]
+  name: readthedocs
+  highlightjs: false
 
 markdown_extensions:
-  - admonition
   - pymdownx.superfences
   - toc:
       permalink: true
@@ -33,7 +31,7 @@ plugins:
             allow_inspection: false
             docstring_options: {warn_missing_types: false}
             docstring_section_style: list
-            filters: ["!^_"]
+            filters: ["!^_", "!^on_", "!^(moved|state_before_last_batch)$"]
             heading_level: 3
             members_order: source
             merge_init_into_class: true

@@ -22,20 +22,23 @@ _ARGUMENTS = ("group", "backend", "tokens", "masters")
 
 
 class CollectiveLearner(Learner):
-    """One rank of a run without a syncer: the ranks of a process group are the learners and merge among themselves.
+    """One rank of a run without a syncer. The ranks of a process group are the learners, and merge among themselves.
+
+    The constructor returns when all ranks have called it and agree. They then have rank 0's weights. Every rank must
+    make the same number of steps, on one thread.
 
     Args:
-        named_parameters: the model, or pairs of name and tensor. Trainable floating-point and complex tensors take
-            part, complex ones as their real view.
-        group: a ProcessGroup, or one dimension of a DeviceMesh (`mesh["replicate"]`); default: all ranks of the job.
-        backend: "gloo" or "nccl", for a new group of all ranks; without it the group's own.
-        masters: see Learner.
-        settings: names of the settings table, the same on every rank; default DILOCO_<NAME>, then the preset, then
-            the table. `mode` is lockstep. Settings that only a syncer reads are refused.
+        named_parameters: The model, or pairs of name and tensor.
+        group: A ProcessGroup, or one dimension of a DeviceMesh. The default is all ranks of the job.
+        backend: "gloo" or "nccl" creates a new group of all ranks with that backend.
+        masters: As for `Learner`.
+        **settings: Settings, which must be equal on all ranks. The defaults come from `DILOCO_*` variables and the
+            preset. `mode` is lockstep, and settings that only a syncer reads are refused.
 
-    The constructor returns when all ranks have called it and agree; they then have rank 0's weights. Every rank must
-    make the same number of steps. Raises ValueError (on all ranks, where they disagree), TypeError (unknown option),
-    ConnectionError (a rank has died, or the group's timeout is over): nothing goes on after that. Training thread only.
+    Raises:
+        ValueError: The ranks disagree. All of them raise it.
+        TypeError: A setting is unknown.
+        ConnectionError: A rank has died, or the group has timed out. The run cannot continue.
     """
 
     def __init__(
@@ -59,18 +62,23 @@ class CollectiveLearner(Learner):
         self._begin(runtime, selection, named_parameters, masters)
 
     def stats(self) -> dict[str, Any]:
-        """The rank's account: state, steps, tokens, merges, versions, bytes, and time spent in here and waiting."""
+        """Returns this rank's state, steps, tokens, merges, versions, traffic, and the time that it was blocked."""
         return {"learner_id": self.learner_id, "rank": self.rank, "ranks": self.ranks, **self._runtime.context.counts()}
 
     def state_dict(self) -> dict[str, Any]:
-        """This rank's part of a checkpoint: global weights, outer optimizer, versions and counters, which are equal on
-        all ranks, and this rank's parameters and contributions under way. Local. Read it, do not write into it."""
+        """Returns this rank's checkpoint, without waiting for other ranks. Do not modify it.
+
+        The global weights, outer optimizer and versions in it are equal on all ranks. The parameters, counters and
+        contributions in flight are this rank's.
+        """
         return super().state_dict()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """All ranks at the same time, each with what it saved at the same step; the run then goes on as if it had never
-        stopped. On another number of ranks, or with another rank's state, it goes on from the global weights, and work
-        that was not merged yet is dropped. ValueError, on all ranks, if the states are not of one step."""
+        """Loads a checkpoint. All ranks call this together, each with the state that it saved at the same step.
+
+        With another number of ranks or another rank's state, training continues from the global weights, and unmerged
+        updates are dropped. If the states are from different steps, all ranks raise ValueError.
+        """
         super().load_state_dict(state_dict)
 
     def __repr__(self) -> str:
@@ -78,14 +86,13 @@ class CollectiveLearner(Learner):
 
 
 class CollectiveDiLoCoOptimizer(DiLoCoOptimizer):
-    """DiLoCoOptimizer without a syncer: wraps `optimizer`, and the ranks of one torchrun job are the learners.
+    """A `DiLoCoOptimizer` without a syncer, whose learners are the ranks of one torchrun job.
 
-    Args:
-        optimizer, model, tokens, masters: see DiLoCoOptimizer.
-        group, backend, settings: see CollectiveLearner.
+    It waits for all ranks at fixed steps. Every rank saves its own `state_dict()`, which includes the global weights,
+    the outer optimizer and the rank's parameters. All ranks load together.
 
-    Unlike DiLoCoOptimizer it waits: at fixed steps, for all ranks. `state_dict()` holds the global weights, the outer
-    optimizer and this rank's parameters too; every rank saves its own, and load_state_dict is called by all ranks.
+    `optimizer`, `model`, `tokens` and `masters` are as for `DiLoCoOptimizer`. `group`, `backend` and the settings are
+    as for `CollectiveLearner`.
     """
 
     def __init__(

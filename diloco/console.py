@@ -11,13 +11,13 @@ import torch
 
 
 class Console:
-    """Makes one line per call, with the speed since the last one.
+    """Formats one progress line per call.
 
     `step:   20  loss:  2.3145  tps: 12,345  memory:  0.41GiB  merged:   12  goodput: 98.7%`
 
-    tps: tokens per second; memory: the most so far, of the GPU if there is one, else of the process; merged:
-    contributions of this learner that are in a published version; goodput: the share of wall time that was the
-    script's own, and was not lost.
+    `tps` is tokens per second since the last line. `memory` is the peak of the GPU, or of the process if there is none.
+    `merged` counts this learner's merged contributions. `goodput` is the share of wall time spent on training whose
+    tokens were not discarded.
     """
 
     def __init__(self) -> None:
@@ -25,7 +25,7 @@ class Console:
         self._at = time.perf_counter()
 
     def line(self, step: int, loss: float, stats: Mapping[str, Any]) -> str:
-        """The line for `optimizer.stats()` of now."""
+        """Returns the line for the current `optimizer.stats()`."""
         now = time.perf_counter()
         speed = (stats["tokens"] - self._tokens) / max(now - self._at, 1e-9)
         self._tokens, self._at = stats["tokens"], now

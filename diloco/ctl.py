@@ -1,4 +1,4 @@
-"""diloco.ctl(): orders to a running syncer."""
+"""diloco.ctl(): control commands for a running syncer."""
 
 from __future__ import annotations
 
@@ -31,17 +31,21 @@ def ctl(
     syncer_key_file: str | os.PathLike[str] | None = None,
     **settings: config.SettingValue,
 ) -> str:
-    """What `diloco ctl` does, from the syncer's own machine or with the operator's key; returns what holds now, as a
-    sentence.
+    """Sends a control command, as `diloco ctl` does, and returns the syncer's answer.
 
-    "set" changes settings while the run goes on, all that are named or none: ctl("127.0.0.1:29400", outer_lr=0.5).
-    "pause" and "resume" are for merging. "drain" sends a learner home, which may take `within_s` seconds to bring the
-    rest of its work. "readmit" lets the name of a learner in again that was sent away. An order with the id of an
-    earlier one does nothing twice.
+    Call it on the syncer's machine or with the operator's key. For a sharded syncer, list the addresses of all shards.
+    Every command but "drain" needs all of them to answer.
 
-    For a sharded syncer, list the addresses of all shards. Every order but "drain" needs all of them to answer.
+    - "set" changes all the given settings or none, as in `ctl("127.0.0.1:29400", outer_lr=0.5)`.
+    - "pause" and "resume" stop and resume merging.
+    - "drain" makes `learner` send its remaining updates within `within_s` seconds and exit.
+    - "readmit" lets an ejected `learner` join again.
 
-    Raises ValueError with the syncer's reason if it refuses, ConnectionError if nobody answers within `timeout_s`.
+    A command that repeats an earlier `order_id` is answered without running again.
+
+    Raises:
+        ValueError: The syncer refuses the command.
+        ConnectionError: No answer came within `timeout_s`.
     """
     texts = config.setting_texts(settings, "an order", ())
     keys = config.key_files(key_file, syncer_key_file)

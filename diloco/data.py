@@ -30,7 +30,7 @@ _MEASURED_BATCHES = 32
 
 
 def share() -> tuple[int, int]:
-    """This learner's `(index, count)`, from DILOCO_SHARE=INDEX/COUNT, which `diloco launch` sets. Without it (0, 1)."""
+    """Returns this learner's `(index, count)` from `DILOCO_SHARE`, which `diloco launch` sets, or else `(0, 1)`."""
     given = os.environ.get("DILOCO_SHARE", "").strip() or "0/1"
     found = re.fullmatch(r"([0-9]+)/([0-9]+)", given)
     if not found or int(found[1]) >= int(found[2]):
@@ -52,13 +52,14 @@ class ShareLoader:
         dataset: a map-style or an iterable dataset, the same on all learners. Every rank reads all of an iterable one
             and keeps its own samples, so it must yield the same order everywhere. Its `set_epoch` is called if it has
             one, `shuffle` does not apply to it, and at most one worker reads it.
-        share: `(index, count)`: this learner's number, from 0, and the number of learners.
+        share: `(index, count)`, this learner's number, from 0, and the number of learners.
         batch_size: samples in a batch of one rank.
-        shuffle, seed: the order of the dataset; give all learners the same.
+        shuffle: whether each epoch has a new random order. Give all learners the same value.
+        seed: the seed of that order. Give all learners the same value.
         drop_last: leaves out the last step of an epoch unless all ranks have a full batch.
         ranks: `(rank, count)` among the data-parallel ranks of this learner. The default is that of the default process
             group. Ranks that compute on the same batch (tensor or pipeline parallel) pass the same rank.
-        options: passed on to DataLoader, such as `collate_fn`, `num_workers` and `pin_memory`.
+        **options: passed on to DataLoader, such as `collate_fn`, `num_workers` and `pin_memory`.
     """
 
     def __init__(

@@ -25,9 +25,11 @@ class FragmentPlan:
 
 @dataclass(frozen=True, repr=False)
 class Explanation:
-    """A plan. `str()` is the table to read; `peak_up_bytes` is the most that becomes due in one step,
-    `ideal_peak_up_bytes` the same if all fragments were equal, `oversized` names the whole tensors larger than their
-    share.
+    """A fragment plan. Print it to get a table.
+
+    `peak_up_bytes` is the largest upload that falls due in one step, and `ideal_peak_up_bytes` is that of equal
+    fragments. `oversized` names the unsplit tensors that exceed a fragment's share, and `fragments[p].rows` has a
+    fragment's row ranges.
     """
 
     fragments: list[FragmentPlan]
@@ -49,10 +51,10 @@ def _fragment_plan(one: _C.FragmentExplained) -> FragmentPlan:
 
 
 def explain(model: Named, **settings: config.SettingValue) -> Explanation:
-    """The plan of `model` under `settings` (docs/reference/settings.md, and DILOCO_* variables), as the syncer makes it.
+    """Returns the fragment plan that the syncer would make for `model` under the given settings.
 
-    Nothing is started, and values do not matter: a model on the meta device will do. ValueError for settings that do
-    not fit together.
+    Nothing is started, and a model on the meta device is enough. `DILOCO_*` variables apply. Settings that conflict
+    raise ValueError.
     """
     texts = config.environment_settings() | config.setting_texts(settings, "explain", ("model",))
     plan, text = _C.explain_plan(specs(model), texts)

@@ -29,33 +29,40 @@ _FLUSH_S, _FINISH_S = 5.0, 600.0
 
 
 class Learner:
-    """One learner of a run.
+    """One learner of a run, for loops without an optimizer object. `DiLoCoOptimizer` is built on it.
+
+    The constructor connects to the syncer and loads the global weights. Use a learner from one thread only.
 
     Args:
-        named_parameters: the model, or pairs of name and tensor. Trainable floating-point and complex tensors take
-            part, complex ones as their real view.
-        syncer: "host:port" of the syncer, or of all its shards in order, separated by commas; default DILOCO_SYNCER,
-            then 127.0.0.1:29400.
-        learner_id: at most 64 bytes of text, unique in the run; default DILOCO_LEARNER_ID, then a name that
-            survives a restart under torchrun, then random.
-        run_id: must equal the syncer's, if that has one; default DILOCO_RUN_ID.
-        ledger_dir: folder for the exact account of tokens, a small file that survives SIGKILL; default
-            DILOCO_LEDGER_DIR, then none.
-        key_file: where the syncer wants keys, this learner's .secret file of `diloco keygen`, and
-        syncer_key_file: the syncer's .public file; default DILOCO_KEY_FILE and DILOCO_SYNCER_KEY_FILE, then no keys.
-        give_up_after_s: raise ConnectionError after so long without a syncer; 0 = never, train on alone.
-        join_timeout_s: how long the constructor waits for the global weights; an unreachable syncer ends the wait.
-        island: the process group, or one dimension of a device mesh, whose ranks train one copy of the model together
-            and are this learner; all of them make it, step it and close it. Default: the default group, where
-            torch.distributed has more than one rank. False: this process is a learner by itself.
-        masters: master weights that the optimizer updates and writes into the model (docs/reference/optimizers.md). A mapping
-            from parameters or their names to masters synchronises the masters in their own precision. A function from
-            a parameter to its master or None serves masters that are made later, or that each rank has only some of.
-        settings: names of the settings table. They live on the syncer; one given here must equal the syncer's, or
-            the learner is refused, naming both.
+        named_parameters: The model, or pairs of name and tensor. Trainable floating-point and complex tensors are
+            synchronised.
+        syncer: The syncer's "host:port", or the comma-separated addresses of all its shards in order. The default is
+            `DILOCO_SYNCER`, and then 127.0.0.1:29400.
+        **options: The arguments below, and any setting (docs/reference/settings.md). A setting must equal the syncer's,
+            or the learner is refused.
 
-    Raises ValueError (refused, wrong option), TypeError (unknown option), ConnectionError (gave up). One thread, the
-    training thread, may use it; the network has a thread of its own that never touches Python.
+    Keyword Args:
+        learner_id: A name of at most 64 bytes that is unique in the run. The default is `DILOCO_LEARNER_ID`, then under
+            torchrun a name that survives a restart, and otherwise a random one.
+        run_id: Must equal the syncer's `run_id`, if that is set. The default is `DILOCO_RUN_ID`.
+        ledger_dir: The directory for this learner's token ledger, which `diloco audit` reads. The default is
+            `DILOCO_LEDGER_DIR`, and otherwise no ledger file is written.
+        key_file: This learner's `.secret` file from `diloco keygen`. The default is `DILOCO_KEY_FILE`.
+        syncer_key_file: The syncer's `.public` file. The default is `DILOCO_SYNCER_KEY_FILE`.
+        give_up_after_s: Raises ConnectionError after this long without a syncer. The default, 0, never gives up.
+        join_timeout_s: How long the constructor waits for the global weights, by default 10 s. It does not wait for an
+            unreachable syncer.
+        island: The process group, or one dimension of a device mesh, whose ranks form this learner. They create, step
+            and close it together. The default is the default process group. False makes this process a learner by
+            itself.
+        masters: The optimizer's master weights (docs/reference/optimizers.md). A mapping from parameters or names to
+            masters synchronises the masters in their own precision. A function from a parameter to its master or None
+            suits masters that are created later or exist on some ranks only.
+
+    Raises:
+        ValueError: An option is invalid, or the syncer refuses the learner.
+        TypeError: An option is unknown.
+        ConnectionError: `give_up_after_s` has passed.
     """
 
     @takes_options
@@ -87,29 +94,31 @@ class Learner:
 
     @property
     def closed(self) -> bool:
-        """Whether it has left the run. In a forked child it counts as closed."""
+        """Whether the learner has left the run. It counts as closed in a forked child."""
         return self._runtime.context.closed
 
     @property
     def incarnation(self) -> str:
-        """Of this life of the learner, 16 hex digits; one for all ranks of an island."""
+        """16 hex digits that change at every restart, and are the same on all ranks of an island."""
         return f"{self._runtime.context.native.incarnation():016x}"
 
     @property
     def max_tokens(self) -> int:
-        """The token budget of the run; 0 if it has none, or if that is not known before the syncer has been reached."""
+        """The run's token budget. It is 0 if there is none, or if the syncer has not been reached yet."""
         return self._runtime.context.budget()[1]
 
     @property
     def progress(self) -> float:
-        """How much of `max_tokens` all learners together have spent, from 0 to 1; 0 without a budget. It never goes
-        back, and between two steps it is the same on all ranks of an island."""
+        """The share of `max_tokens` that all learners together have spent, from 0 to 1.
+
+        It is 0 without a budget and never decreases. Between two steps it is the same on all ranks of an island.
+        """
         tokens, budget = self._runtime.context.budget()
         return min(1.0, tokens / budget) if budget else 0.0
 
     @property
     def finished(self) -> bool:
-        """Whether the budget is spent. Then leave the loop and call close(finish=True). False without a budget."""
+        """Whether the budget is spent. Then leave the loop and call `close(finish=True)`."""
         tokens, budget = self._runtime.context.budget()
         return 0 < budget <= tokens
 
@@ -122,24 +131,28 @@ class Learner:
         snapshot: str | os.PathLike[str] | None = None,
         patience_s: float = 30.0,
     ) -> Recovery:
-        """Takes the state that the global weights do not have from a snapshot, else from learners that are training
-        (Decoupled DiLoCo, App. E.3); with neither it stays fresh, and the log says why. In a new run it returns at
-        once. From then on this learner gives the same things to others and to snapshots.
+        """Restores the optimizer state from a snapshot, or else from a running learner, the donor.
 
-        Call it in every life, before the first step, on all ranks of an island. It waits for the state: a donor copies
-        one fragment's worth at each of its steps.
+        Call it on every learner before the first step, and on all ranks of an island. It also lets this learner serve
+        as a donor and appear in snapshots. In a new run it returns at once. Otherwise it waits while the donor copies
+        about one fragment's worth of state per step. Without a source the state stays fresh, and the log gives the
+        reason.
 
         Args:
-            optimizer: whose moments are taken, and given.
-            shared: by name, objects with state_dict() and load_state_dict() that are alike on all learners and follow
-                the optimizer's step: schedulers, a GradScaler. With any, the learning rates are taken, too.
-            own: the same for what is this process's alone, like its position in the data. Only snapshots have it.
-            snapshot: folder of `diloco snapshot`; for this learner's first life under a syncer that began from it, and
-                later where there is no donor.
-            patience_s: how long the syncer, or a silent donor, is waited for. More than two steps take.
+            optimizer: The optimizer whose state is restored, and later given to others.
+            shared: Named objects with `state_dict()` and `load_state_dict()` that are alike on all learners, such as
+                schedulers or a GradScaler. If there are any, the groups' `lr`, `momentum`, `betas` and `weight_decay`
+                are restored too.
+            own: Such objects that belong to this process, such as a data loader. Only snapshots contain them.
+            snapshot: A directory from `diloco snapshot`. It is used at this learner's first start under a syncer that
+                began from it, and later if there is no donor. A warning names its learners that have not joined after
+                `patience_s`.
+            patience_s: How long to wait for the syncer or a silent donor. Keep it above the time of two steps.
 
-        Raises RuntimeError (after a step), TypeError (a state that cannot travel), ValueError (collective mode; a
-        snapshot that is damaged or does not fit, or no syncer for it).
+        Raises:
+            RuntimeError: A step has been made already.
+            TypeError: A state contains a value that cannot be transferred.
+            ValueError: The snapshot is damaged, belongs to another run or has no syncer, or this is collective mode.
         """
         runtime, context = self._runtime, self._runtime.context
         if runtime.giver is None:
@@ -154,11 +167,11 @@ class Learner:
         return runtime.recover(shared or {}, own or {}, folder, patience_s)
 
     def step(self, tokens: int = 1, *, lr: float = 0.0) -> StepResult:
-        """After each real optimizer step, with the number of tokens (or samples) it trained on.
+        """Call this after each optimizer step, with the number of tokens or samples that the step trained on.
 
-        Counts, stages, adopts and reports; waits for nobody, except in lockstep mode. A step of 0 tokens is a step
-        without weight: it counts as one, and what it changed travels with the tokens of the next. With `lr`, the inner
-        learning rate, the syncer can warn when a learner's schedule is not that of the others.
+        It stages due pseudo-gradients and adopts new weights, and blocks only in lockstep mode. The update of a step
+        with 0 tokens is sent with the tokens of the next. If you pass the learning rate as `lr`, the syncer warns when
+        it differs from that of the other learners.
         """
         result: StepResult = eager()(self._checked_step, tokens, lr)
         return result
@@ -167,12 +180,14 @@ class Learner:
         return self._runtime.step(token_count(tokens), float(lr))
 
     def add_parameters(self, named_parameters: Named) -> None:
-        """Tensors that the model has got since: a new head, thawed layers. Those known already are passed over.
+        """Synchronises tensors that were added or unfrozen since the start. Known tensors are skipped.
 
-        The run takes them once another learner has added the same ones (the only learner's at once); until then, and
-        where nobody else does, this learner trains them alone, and the log says so. What a learner has added must be
-        in the model from the start in its next life. ValueError in an island or in collective mode, whose ranks cannot
-        do this together.
+        The syncer accepts them once another learner has added the same ones, or at once from a learner that has been
+        alone for a minute or from the start. Until then this learner trains them alone, with a warning. After a
+        restart, accepted tensors must be in the model from the start.
+
+        Raises:
+            ValueError: This is an island, collective mode, or a run with a sharded syncer.
         """
         context = self._runtime.context
         if why := context.cannot_grow():
@@ -183,12 +198,10 @@ class Learner:
         self._runtime.add(new)
 
     def stats(self) -> dict[str, Any]:
-        """The learner's account: state, steps, tokens, adoptions, versions, bytes, time spent in here, and under
-        "goodput" where all its time went (diloco._learner.goodput.goodput defines the terms).
+        """Returns the learner's counters, memory and timings. docs/reference/status.md explains the keys.
 
-        `total_steps` and `total_tokens` include the lives a loaded state came from. The keys are always the same. In an
-        island, steps and tokens are the island's on every rank, tokens without those of the last step (but in
-        lockstep and after close()); only rank 0 knows what became of them.
+        The keys are always the same. In an island, every rank reports the island's steps and tokens. The tokens lag by
+        one step, except in lockstep and after `close()`. Only rank 0 knows which of them were merged.
         """
         return {
             "learner_id": self.learner_id,
@@ -200,28 +213,29 @@ class Learner:
         }
 
     def take_blocked(self) -> list[float]:
-        """Seconds spent in each call since this was last asked (at most 65536 of them), joining included."""
+        """Returns the seconds that each call blocked since the last time this was called, for at most 65536 calls."""
         return self._runtime.context.timing.take_calls()
 
     def anchor_state_dict(self, *, aliases: bool = True, full: bool = False) -> dict[str, Tensor]:
-        """The global weights as this learner last received them (at first: as they were when it was made), copied.
+        """Returns a copy of the global weights as last received, or of the initial weights before that.
 
-        Has every synchronised tensor under the names that the model's state_dict has without wrappers; buffers and
-        frozen tensors are not in it. The names of a tied tensor share one tensor, so torch.save keeps one copy. Without
-        `aliases` each is there once, under its first name, as safetensors wants it.
+        It has every synchronised tensor, under the names of the model without its wrappers. Buffers and frozen tensors
+        are not included.
 
-        In an island a DTensor has this rank's part, and no rank waits for another. `full`: whole tensors on the CPU in
-        place of DTensors, and those of all pipeline stages; all ranks of an island call it together, and the same
-        comes out on each.
+        Args:
+            aliases: Whether a tied tensor appears under all its names. Pass False for safetensors, which needs each
+                tensor once.
+            full: In an island, gathers whole tensors of all pipeline stages on the CPU, and must be called on all
+                ranks. Otherwise a DTensor has this rank's shard, and no rank waits.
         """
         return self._runtime.context.anchor_state_dict(aliases=aliases, full=full)
 
     def global_weights(self) -> AbstractContextManager[None]:
-        """A context manager that puts the global weights, as anchor_state_dict() gives them, into the model for
-        evaluation or saving. The local weights wait in host memory and are restored bit for bit when the block ends.
+        """A context manager that swaps the global weights into the model, for evaluation or saving.
 
-        Blocks may be nested. Inside one, state_dict() and close() work on the local weights, and step(), recover() and
-        load_state_dict() raise RuntimeError. No rank of an island waits for another.
+        The local weights wait in host memory and are restored bit for bit when the block ends, also after an exception.
+        Blocks may be nested, and no rank of an island waits for another. Inside one, `state_dict()` and `close()` use
+        the local weights. `step()`, `recover()`, `load_state_dict()` and adding parameters raise RuntimeError.
         """
         context = self._runtime.context
         if not context.ever_adopted():
@@ -229,35 +243,35 @@ class Learner:
         return context.weights.showing_global()
 
     def state_dict(self) -> dict[str, Any]:
-        """What the next life of this learner needs: the global weights as last received with their versions, the
-        trained tensors as they are (not copied), counters. Tensors, numbers, text, lists and dictionaries only.
+        """Returns what a restart needs: the anchors with their versions, the trained tensors and the counters.
 
-        Waits for nobody; rank 0 of an island, until all ranks have made the last step. Save it together with the model
-        and the optimizer, between two steps. In an island it is this rank's: docs/guides/islands.md says what to save.
+        Save it with the model and the optimizer, between two steps. The trained tensors are not copied. In an island it
+        is this rank's state (docs/guides/islands.md), and rank 0 waits until all ranks have made the last step.
         """
         return self._runtime.state_dict()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Takes up what state_dict() saved: counters, and on top of the global weights the work that had not been
-        merged; that work counts again in this life. What may have been merged is dropped, and the log says so.
+        """Restores the counters, and puts the unmerged updates on top of the current global weights.
 
-        After joining, before the first step. Asks the syncer for its status, and waits at most a few seconds. All
-        ranks of an island load together. ValueError (on all of them) for a state of another model or format, naming
-        the first difference.
+        Updates that may have been merged are dropped, with a warning. Call it before the first step, on all ranks of an
+        island together. It waits up to 3 s for the syncer's status.
+
+        Raises:
+            ValueError: The state has another model or format. The message names the first difference.
         """
         self._runtime.context.weights.check_open("load_state_dict()")
         self._runtime.load_state_dict(state_dict)
 
     def close(self, flush_s: float | None = None, *, finish: bool = False) -> None:
-        """Leaves the run within `flush_s`: by default 5 s, or 600 s with `finish`. Idempotent.
+        """Leaves the run. A second call does nothing.
 
-        Without `finish`, the steps since the syncer last asked are left out. With it they are delivered, and the call
-        returns when they are merged and back. The model, its master weights and anchor_state_dict() then hold the
-        global weights; at the end of the budget, those are the final model on all learners. Finish on the training
-        thread, and in an island on all ranks after the same step.
-
-        If the work does not come back, a warning says why, and the model keeps its local weights so that a checkpoint
-        loses nothing. Values that were swapped into the parameters after the last step are never delivered.
+        Args:
+            flush_s: The time limit. The default is 5 s, or 600 s with `finish`.
+            finish: Sends the steps that no round has requested yet, and waits until they are merged. The model, its
+                master weights and `anchor_state_dict()` then hold the global weights, which at the end of the budget
+                are the same on all learners. If the merge does not come back, a warning gives the reason, and the model
+                keeps its local weights for a checkpoint. Values that were swapped into the parameters are never sent.
+                Finish on the training thread, and in an island on all ranks after the same step.
         """
         flush_s = (_FINISH_S if finish else _FLUSH_S) if flush_s is None else seconds("flush_s", flush_s)
         self._runtime.closing.close(flush_s, finish)

@@ -14,7 +14,7 @@ class _Line(logging.Formatter):
 
 
 def log_to_stderr(level: str | int = "INFO") -> None:
-    """Sends the logger `diloco` to stderr in the project's format. For programs; a library leaves logging alone."""
+    """Prints the logger `diloco` to stderr, as `HH:MM:SS diloco LEVEL [source] text`."""
     logger = logging.getLogger("diloco")
     logger.setLevel(level.upper() if isinstance(level, str) else level)
     if not any(isinstance(handler.formatter, _Line) for handler in logger.handlers):

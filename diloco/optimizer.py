@@ -35,23 +35,22 @@ _wrapped: weakref.WeakKeyDictionary[Optimizer, weakref.ref[DiLoCoOptimizer]] = w
 
 
 class DiLoCoOptimizer(Optimizer):
-    """Wraps `optimizer`; use it in its place. Schedulers, GradScaler, closures, hooks, checkpoints work on it.
+    """Wraps a torch optimizer and makes the process a learner. Use it in place of that optimizer.
+
+    Schedulers, GradScaler, closures, hooks and checkpoints work on the wrapper. `param_groups`, `state` and `defaults`
+    are the inner optimizer's own, and its other public methods, such as `train()` and `eval()`, are forwarded. Global
+    step hooks run once per step. A copy or an unpickled wrapper is disconnected: it steps, but takes no part in the
+    run.
 
     Args:
-        optimizer: the inner optimizer, made from parameters of `model`; or a list of them over different parameters,
-            say Muon for matrices and AdamW for the rest, which then make one step together.
-        model: gives the parameters their names; pairs of name and tensor will do.
-        tokens: called once per step, returns the number of tokens the step trained on. Or call `add_tokens(n)` for
-            every micro-batch. Without either each step counts as one token.
-        masters: see `Learner`. Float32 master weights of a 16-bit model are usually found without it, both inside the
-            optimizer and as the tensors that it was made over (docs/reference/optimizers.md).
-        settings: see `Learner`, and there for all other arguments.
-
-    `param_groups`, `state` and `defaults` are the inner optimizer's own; of several, `param_groups` are those of all in
-    order (the same dictionaries) and `defaults` the first one's. A scheduler may be made on the wrapper or on any inner
-    optimizer. A copy (copy.deepcopy, pickle) is disconnected: it steps, but takes no part in the run. Global step hooks
-    of torch run once per step, as the inner optimizer's. The inner optimizer's other public methods, like train(),
-    eval() and consolidate_state_dict(), can be called on the wrapper.
+        optimizer: The inner optimizer, over parameters of `model`. A list of optimizers over different parameters steps
+            as one. It has the groups of all of them in order, and the `defaults` of the first.
+        model: The model, or pairs of name and tensor. It gives the parameters their names.
+        syncer: The syncer's address, as for `Learner`.
+        tokens: A function that returns the number of tokens of the current step. The alternative is to call
+            `add_tokens()` for every micro-batch. Without either, each step counts as one token.
+        **options: The keyword arguments of `Learner`. Float32 master weights of a 16-bit model are usually found
+            without `masters=` (docs/reference/optimizers.md).
     """
 
     _inner: Optimizer
@@ -142,7 +141,7 @@ class DiLoCoOptimizer(Optimizer):
 
     @property
     def inner(self) -> Optimizer:
-        """The wrapped optimizer; of several, one that makes them step together."""
+        """The wrapped optimizer. For a list of optimizers, this is one that steps them together."""
         return self._inner
 
     def __getattr__(self, name: str) -> Any:
@@ -157,8 +156,12 @@ class DiLoCoOptimizer(Optimizer):
         self._inner.zero_grad(set_to_none=set_to_none)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """Adds a group to the inner optimizer. Its trainable parameters are synchronised once another learner has added
-        the same ones (see Learner.add_parameters); they need a name, in the model or given with the group."""
+        """Adds a group to the inner optimizer.
+
+        Its parameters are synchronised once another learner has added the same ones (see `Learner.add_parameters`).
+        They need a name, either in the model or as pairs of name and tensor in the group. With a list of optimizers,
+        add the group to one of them instead.
+        """
         self._inner.add_param_group(param_group)
         if self._learner is not None:
             self._take_in(self._runtime.context, self._inner.param_groups[-1]["params"])
@@ -192,7 +195,7 @@ class DiLoCoOptimizer(Optimizer):
     # ---- stepping ----
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """The inner optimizer's step, then the boundary: count, stage, adopt, report. Returns the closure's loss."""
+        """Runs the inner step, then stages due pseudo-gradients and adopts new weights. Returns the closure's loss."""
         # Every line here runs with a cold cache, after a whole step of training: it costs ten times what it seems to.
         closure, initialising = eager()(self._begin_step, closure)
         try:
@@ -250,7 +253,7 @@ class DiLoCoOptimizer(Optimizer):
         if result.reset:
             refused = set(result.reset)
             outcome = self._reset.apply([p for p in self._runtime.context.parameters if p.tensor in refused])
-            self._runtime.context.warn(f"a contribution was refused; the global values are back and {outcome}")
+            self._runtime.context.warn(f"a contribution was refused; the global weights were reloaded and {outcome}")
 
     def _look_at_groups(self, learner: LearnerContext) -> None:
         """What is synchronised must be what is trained. Not at every step: it walks over all parameters."""
@@ -287,7 +290,7 @@ class DiLoCoOptimizer(Optimizer):
         return 1
 
     def add_tokens(self, n: int) -> None:
-        """Counts `n` tokens (or samples) towards the next step. Those of a step that GradScaler skips move on."""
+        """Counts `n` tokens or samples for the next step. If GradScaler skips that step, they count for the next."""
         eager()(self._add_tokens, n)
 
     def _add_tokens(self, n: int) -> None:
@@ -306,12 +309,12 @@ class DiLoCoOptimizer(Optimizer):
 
     @property
     def progress(self) -> float:
-        """How much of the run's budget, the setting `max_tokens`, is spent, from 0 to 1; see Learner.progress."""
+        """The share of the token budget that is spent, from 0 to 1. See `Learner.progress`."""
         return 0.0 if self._learner is None else self._learner.progress
 
     @property
     def finished(self) -> bool:
-        """Whether the run's budget is spent: `while not optimizer.finished: ...`, then close(finish=True)."""
+        """Whether the token budget is spent. Then leave the loop and call `close(finish=True)`."""
         return self._learner is not None and self._learner.finished
 
     def recover(
@@ -322,22 +325,28 @@ class DiLoCoOptimizer(Optimizer):
         snapshot: str | os.PathLike[str] | None = None,
         patience_s: float = 30.0,
     ) -> Recovery:
-        """Before the first step: moments, schedulers and the step count, from a snapshot or from a learner that is
-        training. `first = opt.recover(shared={"scheduler": scheduler}).step`; see Learner.recover()."""
+        """Restores the optimizer state, schedulers and step count from a running learner or a snapshot.
+
+        Call it before the first step, as in `first = optimizer.recover(shared={"scheduler": scheduler}).step`.
+        `Learner.recover` describes the arguments.
+        """
         return self.learner.recover(shared=shared, own=own, snapshot=snapshot, patience_s=patience_s)
 
     def global_weights(self) -> AbstractContextManager[None]:
-        """`with optimizer.global_weights():` evaluates or saves the global weights; see Learner.global_weights()."""
+        """A context manager that swaps the global weights into the model. See `Learner.global_weights`."""
         return self.learner.global_weights()
 
     def stats(self) -> dict[str, Any]:
-        """See Learner.stats(), and `stepped_directly`: steps of an inner optimizer that were not this one's."""
+        """Returns `Learner.stats()`, and under `stepped_directly` the inner steps that bypassed the wrapper."""
         stats = disconnected_stats(**self._earlier) if self._learner is None else self._learner.stats()
         return stats | {"stepped_directly": self._stepped_directly}
 
     def close(self, flush_s: float | None = None, *, finish: bool = False) -> None:
-        """Leaves the run; no step() may follow. With `finish` it waits until all of this learner's work is merged and
-        back, and leaves the global weights in the model. See Learner.close()."""
+        """Leaves the run. No step may follow.
+
+        With `finish`, it waits until this learner's updates are merged, and leaves the global weights in the model. See
+        `Learner.close`.
+        """
         if self._learner is not None:
             self._learner.close(flush_s, finish=finish)
             for handle in self._handles:
@@ -354,11 +363,11 @@ class DiLoCoOptimizer(Optimizer):
     # ---- saving, loading, copying ----
 
     def outer_state(self, *, full: bool = False) -> OuterState:
-        """What is this wrapper's own, apart from the inner optimizer's: an object with state_dict() and
-        load_state_dict(), which torch.distributed.checkpoint saves and loads beside the optimizer's state.
+        """Returns the learner's state as an object that `torch.distributed.checkpoint` can save and load.
 
-        All ranks of an island call them together; the same comes out on each. `full`: whole tensors on the CPU in place
-        of DTensors, for one file that rank 0 writes."""
+        All ranks of an island call its `state_dict()` and `load_state_dict()` together, and get the same result. With
+        `full`, it has whole tensors on the CPU instead of DTensors, for one file that rank 0 writes.
+        """
         return OuterState(partial(self._outer_state_together, full), self._load_outer_state_dict)
 
     def _outer_state_dict(self) -> dict[str, Any]:
@@ -384,8 +393,10 @@ class DiLoCoOptimizer(Optimizer):
         self._counts_tokens |= self._pending_tokens > 0
 
     def state_dict(self) -> dict[str, Any]:
-        """The inner optimizer's, and under "diloco" this wrapper's own (see Learner.state_dict). torch.load reads it
-        with weights_only=True."""
+        """Returns the inner optimizer's state, with `Learner.state_dict()` under the key "diloco".
+
+        `torch.load` reads it with `weights_only=True`.
+        """
         for hook in self._optimizer_state_dict_pre_hooks.values():
             hook(self)
         state = without_numpy(dict(self._inner.state_dict()))
@@ -399,8 +410,11 @@ class DiLoCoOptimizer(Optimizer):
         return state
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Takes what state_dict() gave, or a plain state_dict of the inner optimizer. All ranks of an island load
-        together."""
+        """Loads the result of `state_dict()`, or a plain state dict of the inner optimizer.
+
+        State is matched by parameter name, or by position if the checkpoint has no names. All ranks of an island load
+        together.
+        """
         state_dict = dict(state_dict)
         for pre_hook in self._optimizer_load_state_dict_pre_hooks.values():
             changed = pre_hook(self, state_dict)
@@ -435,8 +449,8 @@ class DiLoCoOptimizer(Optimizer):
     def _say_fresh_window(self, learner: LearnerContext) -> None:
         self._forgotten = False
         logger.warning(
-            "[%s] the state_dict that was loaded has no 'diloco' entry: a fresh window starts from the global weights, "
-            "and work that was not merged when it was saved is not put back",
+            "[%s] the state_dict that was loaded has no 'diloco' entry: training continues from the global weights, "
+            "without the checkpoint's unmerged updates",
             learner.learner_id,
         )
 

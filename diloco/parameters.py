@@ -216,9 +216,9 @@ def notice_buffers(model: Named) -> None:
 
 
 def shard_seed(learner_id: str, seed: int = 0) -> int:
-    """A seed for data order and dropout that differs between learners and is the same after a restart.
+    """Returns a seed that differs between learners and stays the same after a restart.
 
-    Learners started with one common seed would all draw the same batches: the compute of many for the data of one.
+    Use it for dropout and generated data. To divide a dataset, use `diloco.data.ShareLoader`.
     """
     digest = hashlib.blake2b(f"{seed}:{learner_id}".encode(), digest_size=8).digest()
     return int.from_bytes(digest, "little") >> 1  # torch.manual_seed takes 63 bits without wrapping

@@ -20,22 +20,22 @@ _DECAYS: dict[str, Callable[[float], float]] = {
 
 
 class ProgressLR(LRScheduler):
-    """Sets the learning rate from how much of the run's budget, the setting `max_tokens`, all learners have spent.
+    """Sets the learning rate from the share of the token budget, `max_tokens`, that all learners have spent.
 
-    It does not count steps, so a slow learner, a fast one and one that has just joined all use the same rate. Call
-    `step()` after each step of the optimizer, as for any scheduler.
+    It does not count steps, so slow, fast and restarted learners all use the same rate. Call `step()` after each
+    optimizer step, as for any scheduler. Until the syncer has been reached it keeps the initial rate, unless the
+    learner was given `max_tokens` too.
 
     Args:
-        optimizer: a DiLoCoOptimizer; or any optimizer, together with `learner`.
-        warmup: the share of the budget over which the rate rises linearly from 0 to the optimizer's own.
-        decay: "cosine", "linear", or a function that takes how much of the decay is done, from 0 to 1, and falls from 1
-            to 0.
-        final: the rate at the end, as a share of the optimizer's own.
-        decay_from: the share of the budget at which the decay begins; by default, right after the warm-up.
-        learner: the Learner of a loop that does not use DiLoCoOptimizer.
+        optimizer: A `DiLoCoOptimizer`, or any optimizer together with `learner`.
+        warmup: The share of the budget over which the rate rises linearly from 0 to the optimizer's own.
+        decay: "cosine", "linear", or a function that falls from 1 to 0 as its argument goes from 0 to 1.
+        final: The rate at the end, as a share of the optimizer's own.
+        decay_from: The share of the budget at which the decay begins. By default it follows the warm-up.
+        learner: The `Learner` of a loop that does not use `DiLoCoOptimizer`.
 
-    Raises ValueError if the run has no budget. Until the syncer has been reached the rate is that of the beginning,
-    unless the learner was given `max_tokens` too.
+    Raises:
+        ValueError: The run has no budget.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""diloco.leave_on_sigterm(): a polite end for learners whose launcher says SIGTERM first and SIGKILL later."""
+"""diloco.leave_on_sigterm(): a graceful shutdown for learners whose launcher sends SIGTERM before SIGKILL."""
 
 from __future__ import annotations
 
@@ -20,22 +20,23 @@ _GOODBYE_S = 1.0  # for what follows the delivery
 
 
 def leave_on_sigterm(flush_s: float = 2.0, *, meet_s: float = 10.0) -> None:
-    """From now on SIGTERM ends the open learners of this process in good order: the work that is not merged yet is
-    delivered, in at most `flush_s` seconds together, the learners say goodbye, and then the process ends as SIGTERM
-    does. A second SIGTERM ends it at once, except under `diloco launch`. What does not arrive in time is lost, and
-    counted. If other values have been swapped into the parameters, the next step has half of `flush_s` to come; without
-    it the work since the last contribution is not delivered.
+    """Makes SIGTERM send the remaining updates of this process's learners before the process ends by that signal.
 
-    The ranks of an island first train on to a common step, at most the second from now, and have `meet_s` seconds for
-    that; then the process ends without delivering. One rank's signal is enough: the others raise `diloco.Drained`.
-    Further SIGTERMs change nothing then, as a rank may get one from the scheduler and one from torchrun.
+    Call it once, in the main thread. Without it, SIGTERM ends the process at once, and its unsent updates are lost. The
+    handler waits for the current torch call and optimizer step. A second SIGTERM ends the process at once, except in an
+    island or under `diloco launch`.
 
-    Without this call SIGTERM is left alone: the process is gone without a goodbye, the syncer sees the connection
-    break, and what was not delivered whole is lost. For programs; call it once, in the main thread. The handler runs
-    as soon as the main thread is back from the torch call it is in.
+    The ranks of an island first train to a common step, at most two steps later. A signal to one rank is enough, and
+    the others then raise `diloco.Drained`.
 
-    Raises RuntimeError if SIGTERM has a handler already, as under Lightning, whose callback closes by itself: call
-    close() from that handler, or from what it starts.
+    Args:
+        flush_s: The time limit for sending. If other values are swapped into the parameters, the learner waits half of
+            it for its next step, and otherwise sends nothing.
+        meet_s: The time limit for the ranks of an island to reach their common step.
+
+    Raises:
+        RuntimeError: SIGTERM has a handler already. Call `close()` from that handler instead, as the Lightning callback
+            does.
     """
     flush_s, meet_s = seconds("flush_s", flush_s), seconds("meet_s", meet_s)
     if threading.current_thread() is not threading.main_thread():

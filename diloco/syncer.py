@@ -22,28 +22,30 @@ _ARGUMENTS = (
 
 
 class Syncer:
-    """Holds the global weights, merges what learners send. Its threads never touch Python.
+    """Runs a syncer inside this process, on threads that never take the GIL.
 
     Args:
-        bind: "host:port"; port 0 lets the kernel choose, `endpoint` tells which.
+        bind: The "host:port" to listen on. With port 0 the kernel chooses, and `endpoint` has the result.
         shard: "I/N" makes this shard I of N, counted from 0 (docs/guides/shards.md).
-        insecure: allow an address other than loopback without keys. Anyone who reaches the port may then take part.
-        key_file: this syncer's .secret file of `diloco keygen`; connections are then encrypted, and only who is on the
-        allow_list may connect: a file with the learners' .public files, one line each.
-        event_log: file that gets one JSON line per event, appended.
-        state_dir: folder where the global weights are stored; a syncer that is given it again goes on from there.
-        from_snapshot: folder of diloco.snapshot() to begin from, unless state_dir has a run.
-        capture: with event_log: folder that keeps what is merged, for `diloco replay`.
-        endpoint_file: file that gets the real endpoint once bound.
-        merge_threads: threads that check and merge contributions. 0 takes one for every core.
-        merge_device: device that merges, like "cuda"; default: host memory. The weights are the same, except for
-            the last bits of the isotropic merge. It pays for that merge, or where the bus is faster than the
-            memory of the cores.
-        shutdown_s: how long stop() lets open rounds finish.
-        settings: names of the settings table; DILOCO_<NAME> variables count where no argument is given.
+        insecure: Allows an address other than loopback without keys. Anyone who reaches the port can then join.
+        key_file: The syncer's `.secret` file from `diloco keygen`. Connections are then encrypted.
+        allow_list: A file with the public keys that may connect, one per line.
+        event_log: A file to which one JSON line is appended per event.
+        state_dir: A directory in which the global weights are stored, and from which the syncer resumes.
+        from_snapshot: A snapshot to start from, unless `state_dir` holds a run.
+        capture: A directory that keeps every merged contribution for `diloco replay`. It needs `event_log`.
+        endpoint_file: A file that receives the address once the port is bound.
+        merge_threads: The threads that validate and merge contributions. 0 means one per core.
+        merge_device: A device for merging, such as "cuda". The results are the same, except for the last bits of the
+            isotropic merge. It pays off for that merge, or if the bus is faster than host memory.
+        shutdown_s: How long `stop()` waits for open rounds.
+        **settings: Any setting (docs/reference/settings.md). `DILOCO_*` variables supply those that are not given.
 
-    Raises ValueError (wrong setting, state of another run), TypeError (unknown setting), ConnectionError (port in use),
-    OSError (state_dir is in use by another syncer, damaged, or cannot be written).
+    Raises:
+        ValueError: A setting is invalid, or the stored state belongs to another run.
+        TypeError: A setting is unknown.
+        ConnectionError: The port is in use.
+        OSError: `state_dir` is in use, damaged or unwritable.
     """
 
     def __init__(
@@ -85,7 +87,7 @@ class Syncer:
 
     @property
     def endpoint(self) -> str:
-        """Address as learners want it, "host:port"."""
+        """The "host:port" to give to learners."""
         return self._c.endpoint().removeprefix("tcp://")
 
     @property
@@ -93,13 +95,15 @@ class Syncer:
         return self._c.running()
 
     def status(self) -> dict[str, Any]:
-        """What `diloco status` shows."""
+        """Returns the status, as `diloco.status()` does."""
         out: dict[str, Any] = json.loads(self._c.status_json())
         return out
 
     def weights(self) -> dict[str, Tensor]:
-        """A float32 copy of the global weights by name, tied names included; empty until a learner has joined.
-        ValueError for one of several shards, which has only its own fragments."""
+        """Returns a float32 copy of the global weights by name, including tied names.
+
+        It is empty until a learner has joined. One of several shards raises ValueError.
+        """
         if self.status()["shard"][1] > 1:
             raise ValueError("one shard has only a part of the weights; run `diloco export` with all addresses")
         out: dict[str, Tensor] = {}
@@ -108,7 +112,7 @@ class Syncer:
         return out
 
     def stop(self, shutdown_s: float | None = None) -> None:
-        """Finishes open rounds or gives up after `shutdown_s`; ends all threads. Idempotent."""
+        """Waits up to `shutdown_s` for open rounds, and ends all threads. A second call does nothing."""
         self._c.stop(self._shutdown_s if shutdown_s is None else seconds("shutdown_s", shutdown_s))
 
     def __enter__(self) -> Syncer:

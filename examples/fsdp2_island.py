@@ -3,7 +3,7 @@
 diloco launch --learners 2 --ranks 2 --out run examples/fsdp2_island.py
 
 To an FSDP2 script two things are added: the wrapper around the optimizer, and the tokens of this rank's batch. Every
-rank sends and receives its own half. An island may have any number of ranks, on one host or several (docs/guides/hosts.md),
+rank sends and receives its own half. An island may have any number of ranks, on one host or several,
 and the islands of a run need not be alike.
 """
 

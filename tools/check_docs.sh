@@ -3,7 +3,7 @@
 # The API reference is read from the sources, so this needs neither torch nor a build.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-generator=(mkdocs==1.6.1 mkdocs-material==9.8.3 mkdocstrings==1.0.8 mkdocstrings-python==2.0.12 mkdocs-autorefs==1.4.5
+generator=(mkdocs==1.6.1 mkdocstrings==1.0.8 mkdocstrings-python==2.0.12 mkdocs-autorefs==1.4.5
            griffelib==2.5.0 markdown==3.11.4 pymdown-extensions==14.0.1)
 stamp=.venv/diloco-docs.stamp
 

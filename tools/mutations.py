@@ -386,7 +386,7 @@ def page(results: list[Result]) -> str:
         "# Mutations",
         "",
         "`tools/mutations.py` breaks a copy of the core in one to three lines for each row. The virtual cluster must",
-        f"then report the expected [invariant](invariants.md), with seed {SEED} and within {EVENTS:,} events. A control",
+        f"report the expected [invariant](invariants.md), with seed {SEED} and within {EVENTS:,} events. A control",
         "changes lines without changing their meaning, and must survive.",
         "",
         "| breaks | how | source | caught by | at event |",

@@ -77,8 +77,7 @@ class Closing:
             tail = stats["tokens_outstanding"]
             if stats.get("epoch") == 0 and context.rank == 0:  # without a syncer there are no epochs
                 logger.warning(
-                    "[%s] closed without ever having reached the syncer at %s: %d steps were made alone, and nothing "
-                    "was merged",
+                    "[%s] closed without ever having reached the syncer at %s, so none of its %d steps were merged",
                     context.learner_id,
                     context.syncer,
                     stats["steps"],

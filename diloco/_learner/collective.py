@@ -78,7 +78,8 @@ class CollectiveRuntime(Runtime):
             if is_sharded(parameter.tensor):
                 raise ValueError(
                     f"parameter '{parameter.name}' is sharded over several processes; expected a whole copy of the "
-                    "model on every rank. A sharded model can be an island of a run with a syncer (docs/guides/islands.md)"
+                    "model on every rank. A sharded model can be an island of a run with a syncer "
+                    "(docs/guides/islands.md)"
                 )
 
         def connect() -> _C.Learner:

@@ -76,15 +76,14 @@ def _wait_for_weights(context: LearnerContext, timeout_s: float) -> None:
         context.fill()
         if any(n > 0 for _, n in stats["versions"]):
             logger.info(
-                "[%s] the run is under way: the model has its global weights now, in place of those it had. To go "
-                "on with work of an earlier life, load that learner's saved state; recover() takes moments and "
-                "schedule from a learner that is training",
+                "[%s] joined a run in progress and loaded its global weights. To restore unmerged updates, load this "
+                "learner's checkpoint. recover() copies the optimizer state and schedule from a running learner",
                 context.learner_id,
             )
     elif stats["state"] == "joining":  # the core itself says when nobody is there
         logger.warning(
-            "[%s] the global weights of the syncer at %s were not here after %g s; training starts from the local "
-            "ones and joins as soon as they are",
+            "[%s] the global weights of the syncer at %s did not arrive within %g s. Training starts from the local "
+            "weights, and the learner joins when they arrive",
             context.learner_id,
             context.syncer,
             timeout_s,

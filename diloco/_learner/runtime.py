@@ -25,16 +25,23 @@ from diloco.recovery.state import Recovery, Stateful
 
 
 class StepResult(NamedTuple):
-    """What a step boundary did."""
+    """The result of `Learner.step()`.
 
-    adopted: int  # fragments taken over from the syncer
-    reset: list[Tensor]  # parameters whose inner optimizer state must be reset: their last delta was not finite
+    Attributes:
+        adopted: The number of fragments that were adopted.
+        reset: The parameters whose optimizer state you must reset, because a contribution was rejected.
+    """
+
+    adopted: int
+    reset: list[Tensor]
 
 
 class Drained(SystemExit):
-    """This learner was sent home, by `diloco ctl drain` or by SIGTERM to another rank of its island: its work is
-    delivered (or the log says why not), it is closed, and the step at which that happened raises this. Unless it is
-    caught, the program ends with status 0."""
+    """Raised by `step()` after a drain request: `diloco ctl drain`, or SIGTERM on another rank of the island.
+
+    The learner has tried to send its remaining updates, has logged any failure, and is closed. This is a SystemExit
+    with status 0.
+    """
 
     def __init__(self, learner_id: str) -> None:
         super().__init__(0)

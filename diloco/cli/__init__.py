@@ -29,12 +29,10 @@ app.add_typer(simulate_app, name="simulate")
 app.add_typer(bench_app, name="bench")
 _KeyFile = Annotated[
     str | None,
-    typer.Option(
-        metavar="FILE", help="The .secret file of who asks, as `diloco keygen` made it; default DILOCO_KEY_FILE."
-    ),
+    typer.Option(metavar="FILE", help="Your .secret file from `diloco keygen`. Default: DILOCO_KEY_FILE."),
 ]
 _SyncerKeyFile = Annotated[
-    str | None, typer.Option(metavar="FILE", help="The syncer's .public file; default DILOCO_SYNCER_KEY_FILE.")
+    str | None, typer.Option(metavar="FILE", help="The syncer's .public file. Default: DILOCO_SYNCER_KEY_FILE.")
 ]
 _UNPARSED = {"allow_extra_args": True, "ignore_unknown_options": True, "help_option_names": []}
 
@@ -91,9 +89,9 @@ def _status(
 @app.command("keygen")
 def _keygen(
     names: Annotated[list[str], typer.Argument(metavar="NAME", help="Learner ids, and a name for the syncer.")],
-    folder: Annotated[Path, typer.Option(metavar="FOLDER", help="Where the files go; it must exist.")] = Path("."),
+    folder: Annotated[Path, typer.Option(metavar="FOLDER", help="An existing directory for the files.")] = Path("."),
 ) -> None:
-    """Make keys for encrypted connections: NAME.secret, for its owner alone, and NAME.public, to give away."""
+    """Create key pairs for encrypted connections: NAME.secret to keep, and NAME.public to share."""
     from diloco.cli.keygen import make_keys
 
     raise typer.Exit(make_keys(names, folder))
@@ -105,16 +103,14 @@ def _export(
         str,
         typer.Argument(metavar="HOST:PORT|FOLDER", help="A running syncer, a --state-dir or a snapshot."),
     ],
-    file: Annotated[
-        Path, typer.Argument(metavar="FILE.safetensors", help="Where the model goes; replaced as a whole.")
-    ],
+    file: Annotated[Path, typer.Argument(metavar="FILE.safetensors", help="The output file, replaced atomically.")],
     timeout_s: Annotated[
-        float, typer.Option("--timeout-s", min=1.0, help="From a syncer: how long it may take, in s; about 8 MiB/s.")
+        float, typer.Option("--timeout-s", min=1.0, help="Time limit for a running syncer, which sends 8 MiB/s.")
     ] = 3600.0,
     key_file: _KeyFile = None,
     syncer_key_file: _SyncerKeyFile = None,
 ) -> None:
-    """Write the global model as safetensors, with the names and dtypes of your parameters. The run goes on."""
+    """Write the global weights as safetensors, with the names and dtypes of your parameters."""
     from diloco.cli.export import run_export
 
     raise typer.Exit(run_export(source, file, timeout_s, key_file, syncer_key_file))
@@ -123,14 +119,14 @@ def _export(
 @app.command("snapshot")
 def _snapshot(
     syncer: Annotated[str, typer.Argument(metavar="HOST:PORT", help="Address of the syncer.")],
-    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="Where the snapshot goes; it must not exist.")],
+    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="A new directory for the snapshot.")],
     patience_s: Annotated[
-        float, typer.Option("--patience-s", min=0.1, help="A learner that sends nothing for so long is left out, in s.")
+        float, typer.Option("--patience-s", min=0.1, help="Leave out a learner that is silent for this many seconds.")
     ] = 60.0,
     key_file: _KeyFile = None,
     syncer_key_file: _SyncerKeyFile = None,
 ) -> None:
-    """Write the state of the syncer and of all learners, consistent with each other. The run goes on."""
+    """Write a consistent snapshot of the syncer and all learners while they train."""
     from diloco.cli.snapshot import run_snapshot
 
     before = signal.signal(signal.SIGTERM, signal.default_int_handler)  # like Ctrl-C, it leaves no partial folder
@@ -144,14 +140,14 @@ def _snapshot(
 def _ctl(
     order: Annotated[str, typer.Argument(metavar="ORDER", help="set, pause, resume, drain or readmit.")],
     what: Annotated[
-        list[str] | None, typer.Argument(metavar="WHAT", help="set: NAME=VALUE ...; drain, readmit: a learner's id.")
+        list[str] | None, typer.Argument(metavar="WHAT", help="NAME=VALUE pairs for set, or else a learner id.")
     ] = None,
     syncer: Annotated[str, typer.Option(metavar="HOST:PORT", help="Address of the syncer.")] = "127.0.0.1:29400",
     within_s: Annotated[
-        float, typer.Option("--within-s", min=0.0, help="drain: how long the rest of its work may take, in s.")
+        float, typer.Option("--within-s", min=0.0, help="Seconds that a drained learner has to send its updates.")
     ] = 30.0,
     order_id: Annotated[
-        str, typer.Option("--id", metavar="TEXT", help="Of this order; given again it does nothing twice.")
+        str, typer.Option("--id", metavar="TEXT", help="An id for safe retries: each id runs only once.")
     ] = "",
     timeout_s: Annotated[
         float, typer.Option("--timeout-s", min=0.1, help="How long to wait for the answer, in s.")
@@ -159,8 +155,9 @@ def _ctl(
     key_file: _KeyFile = None,
     syncer_key_file: _SyncerKeyFile = None,
 ) -> None:
-    """Change a running syncer, from its own machine or with the operator's key: settings, merging paused and resumed, a
-    learner sent home."""
+    """Change settings, pause or resume merging, or drain or readmit a learner. Run it on the syncer's machine or with
+    the operator's key.
+    """
     keys = {"key_file": key_file, "syncer_key_file": syncer_key_file}
     raise typer.Exit(give(syncer, order, what or [], within_s, order_id, timeout_s, keys))
 
@@ -169,45 +166,41 @@ def _ctl(
 def _doctor(
     syncer: Annotated[
         str | None,
-        typer.Option(metavar="HOST:PORT", help="Look at this machine as a learner's, for the syncer at that address."),
+        typer.Option(metavar="HOST:PORT", help="Check this machine as a learner of the syncer at this address."),
     ] = None,
     model: Annotated[
         str | None,
-        typer.Option(
-            metavar="MODULE:FUNCTION|FILE", help="What will be trained: a function that returns it, or its state_dict."
-        ),
+        typer.Option(metavar="MODULE:FUNCTION|FILE", help="A function that returns the model, or a state_dict file."),
     ] = None,
     step_s: Annotated[
-        float, typer.Option("--step-s", min=0.0, metavar="S", help="Length of one step; default the run's, else 1 s.")
+        float, typer.Option("--step-s", min=0.0, metavar="S", help="Seconds per step. Default: the run's, or 1.")
     ] = 0.0,
     bind: Annotated[
         str | None,
-        typer.Option(
-            metavar="HOST:PORT", help="Without --syncer: where diloco-syncer will listen; default 127.0.0.1:29400."
-        ),
+        typer.Option(metavar="HOST:PORT", help="The address that diloco-syncer will bind. Default: 127.0.0.1:29400."),
     ] = None,
-    insecure: Annotated[bool, typer.Option("--insecure", help="As diloco-syncer will be given it.")] = False,
+    insecure: Annotated[bool, typer.Option("--insecure", help="The same as for diloco-syncer.")] = False,
     key_file: Annotated[
         str | None,
         typer.Option(metavar="FILE", help="The .secret file of this machine: the learner's, or the syncer's."),
     ] = None,
     syncer_key_file: _SyncerKeyFile = None,
-    allow_list: Annotated[str | None, typer.Option(metavar="FILE", help="As diloco-syncer will be given it.")] = None,
+    allow_list: Annotated[str | None, typer.Option(metavar="FILE", help="The same as for diloco-syncer.")] = None,
     learners: Annotated[
-        int, typer.Option(min=0, metavar="N", help="Learners expected at a time; default min_quorum.")
+        int, typer.Option(min=0, metavar="N", help="The expected number of learners. Default: min_quorum.")
     ] = 0,
     setting: Annotated[
-        list[str] | None, typer.Option(metavar="NAME=VALUE", help="As diloco-syncer will be given it; may be repeated.")
+        list[str] | None, typer.Option(metavar="NAME=VALUE", help="A setting of the syncer; may be repeated.")
     ] = None,
-    config: Annotated[Path | None, typer.Option(metavar="FILE.toml", help="As diloco-syncer will be given it.")] = None,
+    config: Annotated[Path | None, typer.Option(metavar="FILE.toml", help="The same as for diloco-syncer.")] = None,
     timeout_s: Annotated[
-        float, typer.Option("--timeout-s", min=1.0, help="With --syncer: how long all questions to it may take, in s.")
+        float, typer.Option("--timeout-s", min=1.0, help="Time limit in seconds for all requests to the syncer.")
     ] = 60.0,
     json_file: Annotated[
         str | None, typer.Option("--json", metavar="FILE", help="Write the report as JSON; - for stdout.")
     ] = None,
 ) -> None:
-    """Say whether this machine is ready: with --syncer, to be a learner of it; without, to be the syncer."""
+    """Check whether this machine is ready to run a syncer, or with --syncer, a learner."""
     from diloco.cli.doctor import run_doctor
 
     raise typer.Exit(
@@ -231,20 +224,18 @@ def _doctor(
 
 @app.command("replay")
 def _replay(
-    logs: Annotated[
-        list[Path], typer.Argument(metavar="EVENTS", help="Event log of the syncer; of several lives, oldest first.")
-    ],
+    logs: Annotated[list[Path], typer.Argument(metavar="EVENTS", help="The syncer's event logs, oldest first.")],
     capture: Annotated[
-        Path | None, typer.Option(metavar="FOLDER", help="What diloco-syncer --capture kept; --explain does without.")
+        Path | None, typer.Option(metavar="FOLDER", help="The directory of diloco-syncer --capture.")
     ] = None,
-    threads: Annotated[int, typer.Option(min=1, max=256, metavar="N", help="Threads that merge; the same bits.")] = 1,
+    threads: Annotated[int, typer.Option(min=1, max=256, metavar="N", help="Threads for merging.")] = 1,
     until: Annotated[
         str | None,
-        typer.Option(metavar="ROUND", help="Stop after this one: 17, or 2.17 for the one of epoch 2; default the end."),
+        typer.Option(metavar="ROUND", help="Stop after this round, such as 17, or 2.17 in syncer epoch 2."),
     ] = None,
     explain: Annotated[
         str | None,
-        typer.Option(metavar="ROUND", help="Say who was in with which weight, norm, cosine, and how late others were."),
+        typer.Option(metavar="ROUND", help="Show this round's members, weights, norms, cosines and delays."),
     ] = None,
     json_file: Annotated[
         str | None, typer.Option("--json", metavar="FILE", help="Write the report as JSON; - for stdout.")
@@ -253,7 +244,7 @@ def _replay(
         Path | None, typer.Option(metavar="FILE", help="Write the weights at the end, as .safetensors or a torch file.")
     ] = None,
 ) -> None:
-    """Make every version of a run again from its event log and what was captured, and compare it bit for bit."""
+    """Recompute every version of a run from its event log and capture, and compare it bit for bit."""
     from diloco.cli.replay import run
 
     raise typer.Exit(run(logs, capture, threads, until, explain, json_file, out))
@@ -263,18 +254,16 @@ def _replay(
 def _demo(
     json_file: Annotated[str | None, typer.Option("--json", metavar="FILE", help="Write the report as JSON.")] = None,
     picture: Annotated[
-        str | None, typer.Option("--picture", metavar="FILE", help="Write the picture: loss curves and timeline.")
+        str | None, typer.Option("--picture", metavar="FILE", help="Plot the loss curves and the timeline.")
     ] = None,
     seed: Annotated[int, typer.Option(help="Seed of the model and the data order.")] = 0,
     steps: Annotated[
         int | None, typer.Option(metavar="N", help="Steps of the fastest learner; default as needed for the checks.")
     ] = None,
-    quick: Annotated[
-        bool, typer.Option("--quick", help="Fewer steps and a shorter paired run; the same checks.")
-    ] = False,
-    plain: Annotated[bool, typer.Option("--plain", help="Lines instead of a live table.")] = False,
+    quick: Annotated[bool, typer.Option("--quick", help="Run the same checks with fewer steps.")] = False,
+    plain: Annotated[bool, typer.Option("--plain", help="Print lines instead of a live table.")] = False,
     keep: Annotated[
-        str | None, typer.Option(metavar="FOLDER", help="Keep logs and ledgers here; default a temporary folder.")
+        str | None, typer.Option(metavar="FOLDER", help="Keep the logs and ledgers in this directory.")
     ] = None,
     margin_seeds: Annotated[
         int, typer.Option(metavar="N", help="Only measure the margin over a single learner, with N seeds; 0 = no.")
@@ -304,27 +293,27 @@ app.command("chaos")(chaos)
 def _evidence(
     tables: Annotated[list[str] | None, typer.Argument(metavar="TABLE", help="Tables to make; default all.")] = None,
     seeds: Annotated[int, typer.Option(min=0, metavar="N", help="Seeds of each row; 0 = as many as the page has.")] = 0,
-    quick: Annotated[bool, typer.Option("--quick", help="Two seeds: a look, no evidence.")] = False,
+    quick: Annotated[bool, typer.Option("--quick", help="Use only two seeds, for a first look.")] = False,
     check: Annotated[
-        bool, typer.Option("--check", help="Make one row of each table again and compare it with FOLDER/evidence.json.")
+        bool, typer.Option("--check", help="Recompute one row of each table and compare it with FOLDER/evidence.json.")
     ] = False,
     page: Annotated[
-        bool, typer.Option("--page", help="Only write FOLDER/evidence.md again from FOLDER/evidence.json.")
+        bool, typer.Option("--page", help="Only regenerate FOLDER/evidence.md from FOLDER/evidence.json.")
     ] = False,
     write: Annotated[
         bool,
         typer.Option(
             "--write",
-            help="Write FOLDER/evidence.md and FOLDER/evidence.json, of named tables only; else print the page.",
+            help="Update FOLDER/evidence.md and FOLDER/evidence.json instead of printing the page.",
         ),
     ] = False,
     json_file: Annotated[
         str | None, typer.Option("--json", metavar="FILE", help="Also write the report as JSON.")
     ] = None,
-    folder: Annotated[str, typer.Option(metavar="FOLDER", help="Where the page and its numbers are.")] = "docs",
+    folder: Annotated[str, typer.Option(metavar="FOLDER", help="The directory of the page and its data.")] = "docs",
     workers: Annotated[int, typer.Option(metavar="N", help="Processes; 0 = one per core.")] = 0,
 ) -> None:
-    """Try the papers' claims with small learners in simulated time; 20 to 40 minutes on 2 cores."""
+    """Test the papers' claims with small learners in simulated time. All tables take about 50 minutes on 2 cores."""
     from diloco._tools.evidence.command import EvidenceOptions, run_evidence
 
     options = EvidenceOptions(

@@ -27,12 +27,12 @@ class Sharding(enum.StrEnum):
     FSDP2 = "fsdp2"
 
 
-_Quick = Annotated[bool, typer.Option("--quick", help="Smaller and shorter: for a first look, and for CI.")]
+_Quick = Annotated[bool, typer.Option("--quick", help="Use smaller sizes and fewer runs.")]
 _JsonFile = Annotated[
     str | None, typer.Option("--json", metavar="FILE", help="Write the report as JSON; - for stdout.")
 ]
 
-app = typer.Typer(no_args_is_help=True, help="Measurements on this machine.")
+app = typer.Typer(no_args_is_help=True, help="Run benchmarks on this machine.")
 
 
 @app.callback()
@@ -50,25 +50,25 @@ def _islands(
     ] = None,
     million: Annotated[float, typer.Option(min=0.001, metavar="M", help="Parameters of the model, in millions.")] = 1.5,
     steps: Annotated[int, typer.Option(min=6, metavar="N", help="Timed steps of each island.")] = 12,
-    seed: Annotated[int, typer.Option(min=0, help="Of the model and its data.")] = 0,
+    seed: Annotated[int, typer.Option(min=0, help="Seed of the model and its data.")] = 0,
     json_file: _JsonFile = None,
 ) -> None:
-    """What the ranks of an island pay for being one learner: time and peak memory of each, beside an island without a
-    syncer and one with the bare optimizer."""
+    """Measure the time and peak memory of each rank of an island, against the same island without diloco."""
     raise typer.Exit(run_islands(ranks, [one.value for one in sharding or ()], million, steps, seed, json_file))
 
 
 @app.command("memory")
 def _memory(
     threads: Annotated[
-        list[int] | None, typer.Option(min=1, max=256, metavar="N", help="May be repeated. Default 1, and all cores.")
+        list[int] | None,
+        typer.Option(min=1, max=256, metavar="N", help="Threads; may be repeated. Default: 1 and all."),
     ] = None,
-    megabytes: Annotated[int, typer.Option(min=1, metavar="MB", help="Of each of three arrays.")] = 256,
-    turns: Annotated[int, typer.Option(min=1, metavar="N", help="Timed runs of each.")] = 9,
+    megabytes: Annotated[int, typer.Option(min=1, metavar="MB", help="Size of each of the three arrays.")] = 256,
+    turns: Annotated[int, typer.Option(min=1, metavar="N", help="Timed runs per measurement.")] = 9,
     quick: _Quick = False,
     json_file: _JsonFile = None,
 ) -> None:
-    """What memory gives: read, copy and triad as STREAM counts them. The yardstick of other benchmarks."""
+    """Measure read, copy and STREAM triad bandwidth, which other benchmarks use as a baseline."""
     raise typer.Exit(run_memory(threads, megabytes, min(turns, 3) if quick else turns, json_file))
 
 
@@ -94,15 +94,17 @@ def _merge(
     millions: Annotated[
         float, typer.Option("--elements", min=0.02, metavar="M", help="Elements of the fragment, in millions.")
     ] = 16.0,
-    threads: Annotated[int | None, typer.Option(min=1, max=256, metavar="N", help="Default: all cores.")] = None,
-    megabytes: Annotated[int, typer.Option(min=1, metavar="MB", help="Of each array of the triad.")] = 256,
-    turns: Annotated[int, typer.Option(min=1, metavar="N", help="Timed runs of each.")] = 9,
+    threads: Annotated[
+        int | None, typer.Option(min=1, max=256, metavar="N", help="Threads. Default: all cores.")
+    ] = None,
+    megabytes: Annotated[int, typer.Option(min=1, metavar="MB", help="Size of each STREAM triad array.")] = 256,
+    turns: Annotated[int, typer.Option(min=1, metavar="N", help="Timed runs per measurement.")] = 9,
     quick: _Quick = False,
     json_file: _JsonFile = None,
 ) -> None:
-    """Merge and outer step of one fragment of 8 learners: mean and RDA, beside memory's triad and beside eager torch,
-    all in turn. Exit status 1 if a goal is missed. Bytes are those that must be moved, without what a plain store reads
-    of its line first; the triad has plain stores."""
+    """Time the merge and outer step of one fragment from 8 learners, against memory bandwidth and eager torch. Only the
+    bytes that must move are counted. Exits with 1 if a goal is missed.
+    """
     if quick:
         millions, megabytes, turns = min(millions, 8.0), min(megabytes, 128), min(turns, 3)
     raise typer.Exit(run_merge(millions, threads, megabytes, turns, json_file))
@@ -141,12 +143,13 @@ def _run_rows(
 def _all(
     quick: _Quick = False,
     picture: Annotated[
-        str | None, typer.Option(metavar="FILE", help="Write a picture; its kind follows the name's ending.")
+        str | None, typer.Option(metavar="FILE", help="Write a plot, in the format of the file extension.")
     ] = None,
     json_file: _JsonFile = None,
 ) -> None:
-    """Every benchmark but `islands`, one after the other: under 12 minutes, with --quick under 5. Exit status 1 if a
-    goal is missed, 2 if a row is missing."""
+    """Run every benchmark except `islands`, in under 12 minutes, or under 5 with --quick. Exits with 1 if a goal is
+    missed, and with 2 if a row is missing.
+    """
     raise typer.Exit(run_all(quick, picture, json_file))
 
 
@@ -178,14 +181,15 @@ def run_all(quick: bool, picture: str | None, json_file: str | None) -> int:
 
 @app.command("codec")
 def _codec(
-    millions: Annotated[float, typer.Option("--elements", min=0.02, metavar="M", help="In millions.")] = 16.0,
-    megabytes: Annotated[int, typer.Option(min=1, metavar="MB", help="Of each array of the triad.")] = 256,
-    turns: Annotated[int, typer.Option(min=1, metavar="N", help="Timed runs of each.")] = 9,
+    millions: Annotated[float, typer.Option("--elements", min=0.02, metavar="M", help="Millions of elements.")] = 16.0,
+    megabytes: Annotated[int, typer.Option(min=1, metavar="MB", help="Size of each STREAM triad array.")] = 256,
+    turns: Annotated[int, typer.Option(min=1, metavar="N", help="Timed runs per measurement.")] = 9,
     quick: _Quick = False,
     json_file: _JsonFile = None,
 ) -> None:
-    """Encoding of contributions with one thread: int8 and int4 with error feedback beside memory's triad, and what each
-    codec takes beside what it saves on a link of 1 Gbit/s. Exit status 1 if a goal is missed."""
+    """Time each codec on one thread, against memory bandwidth and against the time that it saves at 1 Gbit/s. Exits
+    with 1 if a goal is missed.
+    """
     if quick:
         millions, megabytes, turns = min(millions, 4.0), min(megabytes, 128), min(turns, 3)
     raise typer.Exit(run_codec(millions, megabytes, turns, json_file))
@@ -200,16 +204,17 @@ def run_codec(millions: float, megabytes: int, turns: int, json_file: str | None
     return _run_rows("codec", options, measure, json_file, values)
 
 
-_Mebibytes = Annotated[int, typer.Option("--mebibytes", min=1, max=4096, metavar="MIB", help="Of the fragment in f32.")]
-_Turns = Annotated[int, typer.Option(min=1, metavar="N", help="Timed runs of each.")]
+_Mebibytes = Annotated[int, typer.Option("--mebibytes", min=1, max=4096, metavar="MIB", help="Fragment size in f32.")]
+_Turns = Annotated[int, typer.Option(min=1, metavar="N", help="Timed runs per measurement.")]
 
 
 @app.command("transport")
 def _transport(
     mebibytes: _Mebibytes = 64, turns: _Turns = 15, quick: _Quick = False, json_file: _JsonFile = None
 ) -> None:
-    """What the transport gives over loopback: one learner's fragment in chunks under credit, beside raw TCP that copies
-    as many bytes out; and what encryption costs. Exit status 1 if a goal is missed."""
+    """Time one fragment's transfer over loopback against raw TCP, and measure the cost of encryption. Exits with 1 if a
+    goal is missed.
+    """
     raise typer.Exit(run_transport(mebibytes, min(turns, 5) if quick else turns, json_file))
 
 
@@ -225,9 +230,9 @@ def run_transport(mebibytes: int, turns: int, json_file: str | None) -> int:
 def _exchange(
     mebibytes: _Mebibytes = 64, turns: _Turns = 15, quick: _Quick = False, json_file: _JsonFile = None
 ) -> None:
-    """From the deltas of 2 learners that are ready to the new weights at both, a syncer on the same cores: beside
-    raw TCP that moves as many bytes and merges nothing, and beside an all-reduce of Gloo. Exit status 1 if a goal is
-    missed."""
+    """Time a round from two learners' pseudo-gradients to their new weights, against raw TCP and Gloo's all-reduce.
+    Exits with 1 if a goal is missed.
+    """
     raise typer.Exit(run_exchange(mebibytes, min(turns, 5) if quick else turns, json_file))
 
 
@@ -241,16 +246,16 @@ def run_exchange(mebibytes: int, turns: int, json_file: str | None) -> int:
 
 @app.command("fleet")
 def _fleet(
-    learners: Annotated[int, typer.Option(min=2, max=256, metavar="M", help="Of the largest fleet.")] = 200,
+    learners: Annotated[int, typer.Option(min=2, max=256, metavar="M", help="Size of the largest fleet.")] = 200,
     million: Annotated[
         float, typer.Option(min=0.6, metavar="M", help="Parameters of the fleets' model, in millions; two fragments.")
     ] = 1.05,
     quick: _Quick = False,
     json_file: _JsonFile = None,
 ) -> None:
-    """What one syncer carries: fleets of up to 200 light learners (no torch) against a real syncer process. Rounds a
-    second, fairness, tail latency, memory, and CPU time beside a model of cost; models of growing size; the rate of the
-    virtual cluster. Exit status 1 if a goal is missed."""
+    """Load a real syncer with up to 200 synthetic learners, and measure its round rate, fairness, tail latency, memory
+    and CPU time. Exits with 1 if a goal is missed.
+    """
     raise typer.Exit(run_fleet(learners, million, quick, json_file))
 
 
@@ -282,12 +287,13 @@ def _overhead(
     cycles: Annotated[int, typer.Option(min=1, metavar="N", help="Full synchronisations that are measured.")] = 3,
     kills: Annotated[int, typer.Option(min=1, metavar="N", help="Times a learner is killed and started again.")] = 3,
     turns: Annotated[int, typer.Option(min=1, metavar="N", help="Timed runs of staging and the triad.")] = 9,
-    megabytes: Annotated[int, typer.Option(min=1, metavar="MB", help="Of each array of the triad.")] = 256,
+    megabytes: Annotated[int, typer.Option(min=1, metavar="MB", help="Size of each STREAM triad array.")] = 256,
     quick: _Quick = False,
     json_file: _JsonFile = None,
 ) -> None:
-    """What a learner costs its training thread, beside a bare optimizer in the same process, and what a kill costs the
-    others. A syncer and two learners of 11.2 M parameters run as processes. Exit status 1 if a goal is missed."""
+    """Measure how long a learner of 11.2 M parameters blocks its training thread, and how a kill affects the other
+    learner. Exits with 1 if a goal is missed.
+    """
     if quick:
         cycles, kills, turns, megabytes = min(cycles, 1), min(kills, 1), min(turns, 3), min(megabytes, 128)
     raise typer.Exit(run_overhead(cycles, kills, turns, megabytes, json_file))

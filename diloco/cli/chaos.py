@@ -11,10 +11,10 @@ from diloco._tools.chaos.script import FailureModel
 
 
 def chaos(
-    kills: Annotated[int, typer.Option(min=1, metavar="N", help="SIGKILLs; other faults come in proportion.")] = 20,
+    kills: Annotated[int, typer.Option(min=1, metavar="N", help="Number of kills. Other faults scale with it.")] = 20,
     seed: Annotated[int, typer.Option(min=0, metavar="S", help="Seed of the script, the model and the data.")] = 0,
     json_file: Annotated[str | None, typer.Option("--json", metavar="FILE", help="Write the report as JSON.")] = None,
-    picture: Annotated[str | None, typer.Option(metavar="FILE", help="Write the picture: loss and faults.")] = None,
+    picture: Annotated[str | None, typer.Option(metavar="FILE", help="Plot the loss and the faults.")] = None,
     keep: Annotated[
         Path | None, typer.Option(metavar="FOLDER", help="Keep the run's files here; default only after a violation.")
     ] = None,
@@ -27,7 +27,7 @@ def chaos(
     mtbi_chip_s: Annotated[
         float, typer.Option(metavar="S", help="Mean time between interruptions of one chip.")
     ] = FailureModel.mtbi_chip_s,
-    chips: Annotated[int, typer.Option(metavar="N", help="Chips that the learners stand for.")] = FailureModel.chips,
+    chips: Annotated[int, typer.Option(metavar="N", help="Chips in the modelled fleet.")] = FailureModel.chips,
     speed_variance: Annotated[
         float, typer.Option(metavar="SHARE", help="A step takes up to this share more or less time.")
     ] = FailureModel.speed_variance,
@@ -44,7 +44,7 @@ def chaos(
         float, typer.Option(metavar="FACTOR", help="The four times above are divided by this.")
     ] = FailureModel.speedup,
 ) -> None:
-    """Train a small model under kills, stops, bad links, a full disk and NaNs; check that nothing is lost."""
+    """Train a small model under kills, stops, bad links, a full disk and NaNs; check the invariants."""
     from diloco._tools.chaos.command import ChaosOptions, run_chaos, say
 
     try:

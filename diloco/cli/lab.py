@@ -8,8 +8,8 @@ from typing import Annotated
 import typer
 
 Json = Annotated[str | None, typer.Option("--json", metavar="FILE", help="Write the report as JSON; - for stdout.")]
-Picture = Annotated[str | None, typer.Option("--picture", metavar="FILE", help="Write a picture.")]
-Seed = Annotated[int, typer.Option(min=0, max=2**31, metavar="S", help="Of everything that is drawn.")]
+Picture = Annotated[str | None, typer.Option("--picture", metavar="FILE", help="Write a plot.")]
+Seed = Annotated[int, typer.Option(min=0, max=2**31, metavar="S", help="The random seed.")]
 Workers = Annotated[int, typer.Option(min=0, max=1024, metavar="N", help="Simulations at a time; 0 = one per core.")]
 
 
@@ -28,13 +28,13 @@ def add_to(app: typer.Typer) -> None:
         picture: Picture = None,
         workers: Workers = 0,
         min_quorum: Annotated[
-            int, typer.Option(min=1, max=256, metavar="K", help="Tables 1a, 1b, 11: another K, at most M in each row.")
+            int, typer.Option(min=1, max=256, metavar="K", help="Use this quorum in tables 1a, 1b and 11.")
         ] = 1,
         no_returns: Annotated[
-            bool, typer.Option("--no-returns", help="Tables 1a, 1b, 11: slices that failed never come back.")
+            bool, typer.Option("--no-returns", help="In tables 1a, 1b and 11, never repair a failed slice.")
         ] = False,
     ) -> None:
-        """Print a table of the papers: ours beside theirs, the difference, and whether it is within the limits."""
+        """Simulate a table from the papers, and compare it with the published values."""
         from diloco._tools.lab.command import run_table
         from diloco._tools.lab.goodput import Switches
 
@@ -48,14 +48,14 @@ def add_to(app: typer.Typer) -> None:
         ] = None,
         trace: Annotated[
             Path | None,
-            typer.Option(metavar="FILE", help="Event log of a run: its step times, answers and absences, once more."),
+            typer.Option(metavar="FILE", help="Simulate the learners of the run in this event log."),
         ] = None,
         seed: Seed = 0,
         json_file: Json = None,
         picture: Picture = None,
         workers: Workers = 0,
     ) -> None:
-        """Say what a cluster of your own would do: goodput, uptime, bandwidth, tokens a day, what to improve."""
+        """Estimate the goodput, uptime, bandwidth and tokens per day of your own cluster."""
         from diloco._tools.lab.own import run_own
 
         raise typer.Exit(run_own(config, trace, seed, json_file, picture, workers))

@@ -27,14 +27,14 @@ def _group() -> None:
 @app.command("cluster")
 def _cluster(
     events: Annotated[
-        int, typer.Option(min=1, metavar="N", help="Events (messages, timers, steps), at least.")
+        int, typer.Option(min=1, metavar="N", help="The minimum number of messages, timers and steps.")
     ] = 1_000_000,
     seed: Annotated[
         int, typer.Option(min=0, max=2**62, metavar="S", help="Seed of the first scenario; the next has S + 1.")
     ] = 1,
     mode: Annotated[
         Literal["none", "small"],
-        typer.Option(help="none: fast, tensors hardly move. small: every merge is recomputed."),
+        typer.Option(help="none is fast. small uses small tensors and recomputes every merge."),
     ] = "none",
     json_file: Annotated[
         str | None, typer.Option("--json", metavar="FILE", help="Write the report as JSON; - for stdout.")
@@ -46,10 +46,10 @@ def _cluster(
         bool, typer.Option("--shrink", help="Print the smallest scenario found with the same first violation.")
     ] = False,
     floor: Annotated[
-        float, typer.Option(min=0.0, metavar="RATE", help="Fail below so many events a second and core. 0: never.")
+        float, typer.Option(min=0.0, metavar="RATE", help="Fail below this many events per second and core.")
     ] = 0.0,
 ) -> None:
-    """Run learners and syncer through random schedules of faults and check what must always hold."""
+    """Simulate learners and a syncer under random faults, and check the invariants after every event."""
     raise typer.Exit(run(events, seed, mode, json_file, replay, shrink, floor))
 
 

@@ -40,8 +40,7 @@ _OUTER_STATE = "diloco_outer_state"  # in a checkpoint of ModelParallelStrategy:
 
 
 def count_tokens(batch: Any) -> int:
-    """Elements of `input_ids` if the batch has that name, or of its first tensor if that holds token ids (integers,
-    two dimensions or more); else the number of samples, the first dimension."""
+    """Counts the elements of `input_ids`, or of a first integer tensor with two or more dimensions, or else samples."""
     if isinstance(batch, Mapping) and "input_ids" in batch:
         return int(batch["input_ids"].numel())
     while isinstance(batch, (Mapping, list, tuple)) and batch:
@@ -57,24 +56,25 @@ def count_tokens(batch: Any) -> int:
 
 
 class DiLoCoCallback(Callback):
-    """Wraps the optimizer that configure_optimizers() made, counts tokens, logs our metrics, and stops when the run's
-    token budget is spent. When fit() returns, this learner's work is merged and the module has the global weights.
-    After an exception or SIGTERM the learner leaves without waiting for a merge.
+    """Makes a Lightning Trainer a learner, without changes to the module.
+
+    It wraps the optimizer from `configure_optimizers()` after a checkpoint's weights are loaded, counts tokens, and
+    stops at the token budget. It sends diloco's metrics to every logger each `log_every_n_steps` steps. When `fit()`
+    returns, this learner's updates are merged and the module has the global weights. After an exception or SIGTERM the
+    learner leaves without waiting for a merge. FSDPStrategy and DeepSpeedStrategy raise ValueError.
 
     Args:
-        syncer, options: those of DiLoCoOptimizer. The module needs no change; if configure_optimizers() returns a
-            DiLoCoOptimizer itself, that one is used and no option may be given here.
-        tokens: gives the number of tokens (or samples) of a batch; default `count_tokens`.
-        share: `(index, count)` trains on that share of the DataLoader's dataset (diloco.data.ShareLoader), and
-            continues it after a restart. False states that the learners' data differ already. Without either, fit()
-            warns, unless its loader is a ShareLoader.
-        schedule: makes a scheduler from the DiLoCoOptimizer, such as diloco.ProgressLR, which then follows every step.
-        finish_s: how long the end of training waits for the last merge; the default is that of close(finish=True).
-        recover: given to all learners, one that joins a run under way without a checkpoint takes moments, schedulers
-            and `global_step` from another (DiLoCoOptimizer.recover(), which has `patience_s`).
-
-    The optimizer is wrapped after Lightning has loaded a checkpoint's weights. Our metrics (diloco.metrics) go to
-    every logger of the Trainer, each `log_every_n_steps` steps. FSDPStrategy and DeepSpeedStrategy raise ValueError.
+        syncer: The syncer's address, as for `Learner`.
+        tokens: A function that returns the number of tokens in a batch. The default is `count_tokens`.
+        share: `(index, count)` trains on that share of the dataset, and continues it after a restart. False states that
+            the learners' data already differ. Without either, `fit()` warns, unless its loader is a ShareLoader.
+        schedule: A function that creates a per-step scheduler from the wrapper, such as `diloco.ProgressLR`.
+        finish_s: How long the end of training waits for the last merge. The default is 600 s.
+        recover: Whether a learner that joins without a checkpoint copies the optimizer state, the schedulers and
+            `global_step` from a donor. Set it on all learners.
+        patience_s: How long `recover` waits for the syncer or a silent donor.
+        **options: The keyword arguments of `Learner`. Give none if `configure_optimizers()` itself returns a
+            `DiLoCoOptimizer`.
     """
 
     def __init__(
@@ -99,7 +99,7 @@ class DiLoCoCallback(Callback):
 
     @property
     def optimizer(self) -> DiLoCoOptimizer:
-        """The wrapper that steps; there from the beginning of fit() on, and after its end."""
+        """The `DiLoCoOptimizer`, which exists from the start of `fit()` on."""
         if self._optimizer is None:
             raise RuntimeError("the Trainer has no DiLoCoOptimizer yet; expected a call of fit() before")
         return self._optimizer

@@ -49,22 +49,27 @@ def join(
     patience_s: float = 30.0,
     **options: Any,
 ) -> DiLoCoCallback:
-    """Makes `trainer` a learner from its next train() on; returns the callback that was added to it.
+    """Makes `trainer` a learner from its next `train()` on, and returns the callback that it adds.
 
-    The optimizer, the Trainer's own or one that was handed to it, is wrapped when train() has sharded the model and
-    loaded the checkpoint it resumes from. When train() returns, this learner's work is merged and the model has the
-    global weights. train() may be called again; it then joins again.
+    The Trainer's optimizer is wrapped once `train()` has sharded the model and loaded its checkpoint. When `train()`
+    returns, this learner's updates are merged and the model has the global weights. Another `train()` joins the run
+    again. After an exception the learner leaves without waiting for a merge.
 
     Args:
-        syncer, options: those of DiLoCoOptimizer.
-        share: `(index, count)` trains on that share of the dataset (diloco.data.ShareLoader), and continues it after a
-            restart. False states that the learners' data differ already. Without either, train() warns.
-        schedule: makes a scheduler from the DiLoCoOptimizer, such as diloco.ProgressLR, which replaces the Trainer's.
-        finish_s: how long the end of training waits for the last merge; the default is that of close(finish=True).
-        recover: given to all learners, one that joins a run under way without a checkpoint takes moments, scheduler
-            and `global_step` from another (DiLoCoOptimizer.recover(), which has `patience_s`).
+        trainer: The Trainer.
+        syncer: The syncer's address, as for `Learner`.
+        share: `(index, count)` trains on that share of the dataset, and continues it after a restart. It turns on
+            `ignore_data_skip`. False states that the learners' data already differ. Without either, `train()` warns.
+        schedule: A function that creates a scheduler from the wrapper, such as `diloco.ProgressLR`. That scheduler
+            replaces the Trainer's.
+        finish_s: How long the end of training waits for the last merge. The default is 600 s.
+        recover: Whether a learner that joins without a checkpoint copies the optimizer state, the scheduler and
+            `global_step` from a donor. Set it on all learners.
+        patience_s: How long `recover` waits for the syncer or a silent donor.
+        **options: The keyword arguments of `Learner`.
 
-    Raises ValueError for DeepSpeed, FSDP1 and the other set-ups that docs/reference/stacks.md lists as refused.
+    Raises:
+        ValueError: The Trainer uses DeepSpeed, FSDP1 or another set-up that docs/reference/stacks.md lists as refused.
     """
     refuse_unsupported(trainer)
     callback, share = DiLoCoCallback(finish_s=finish_s), checked(share)
@@ -86,14 +91,14 @@ def join(
 
 
 class DiLoCoCallback(TrainerCallback):
-    """Counts tokens, puts our metrics into the Trainer's logs, stops when the run's token budget is spent, and ends
-    training with the global weights in the model, for which it waits at most `finish_s`.
+    """Counts tokens, logs diloco's metrics, stops at the token budget, and ends with the global weights in the model.
 
-    `join` adds it. By hand it serves a Trainer(optimizers=(DiLoCoOptimizer(...), None), callbacks=[DiLoCoCallback()])
-    that is not sharded and does not resume; callbacks that report, such as TensorBoard's, then do not see our metrics.
+    `join` adds this callback. You can also add it yourself to a Trainer that was given a `DiLoCoOptimizer` in
+    `optimizers=`. That Trainer cannot be sharded or resumed, and its reporting callbacks do not see the metrics.
 
-    Tokens are counted by the Trainer: `include_num_input_tokens_seen` becomes "all" if it was off ("non_padding" leaves
-    padding out). The metrics of diloco.metrics come with every training loss; the console shows three of them.
+    The Trainer counts the tokens, so `include_num_input_tokens_seen` becomes "all" if it was off. If a batch has no
+    main input, samples are counted, with a warning. The metrics are added to every logged training loss and to
+    `state.log_history`, and the console shows three of them.
     """
 
     def __init__(self, *, finish_s: float | None = None) -> None:
@@ -108,7 +113,7 @@ class DiLoCoCallback(TrainerCallback):
 
     @property
     def optimizer(self) -> DiLoCoOptimizer:
-        """The wrapper that steps; there from the beginning of train() on, and after its end."""
+        """The `DiLoCoOptimizer`, which exists from the start of `train()` on."""
         if self._optimizer is None:
             raise RuntimeError("the Trainer has no DiLoCoOptimizer yet; expected a call of train() before")
         return self._optimizer

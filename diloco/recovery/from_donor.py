@@ -48,7 +48,7 @@ class Donations:
                 return
             except Exception as error:  # lost, silent, or whatever a peer's bytes make of the checks
                 self._trouble[name] = str(error)
-                self._say(f"donor '{name}' is given up with {len(self._missing)} parameter(s) to go: {error}")
+                self._say(f"donor '{name}' failed with {len(self._missing)} parameter(s) left: {error}")
         trouble = "; ".join(f"'{name}': {why}" for name, why in self._trouble.items())
         yield {"trouble": trouble or "no other learner is training"}
 
@@ -132,7 +132,7 @@ class Donations:
             yield batch
             if (now := time.monotonic()) >= said + _PROGRESS_S:
                 said, rest_s = now, (now - began) * (len(batches) / done - 1)
-                self._say(f"moments: {done} of {len(batches)} parcels are here, about {rest_s:.0f} s to go")
+                self._say(f"optimizer state: received {done} of {len(batches)} chunks, about {rest_s:.0f} s left")
 
     def _say(self, text: str) -> None:
         logger.warning("[%s] %s", self._learner.learner_id, text)

@@ -124,8 +124,8 @@ def _take_up(learner: LearnerContext, state: dict[str, Any], stats: dict[str, An
         return [0] * len(again) if seen.get("mode") == "lockstep" else []
     logger.log(
         logging.INFO if again else logging.DEBUG,  # accelerate loads a new optimizer's own state into it
-        "[%s] resumed: the work of the last %d steps (%d tokens), not merged when the state was saved, is on top of "
-        "the global weights and counts again in this life",
+        "[%s] resumed: the checkpoint's unmerged updates of %d steps (%d tokens) were applied on top of the global "
+        "weights",
         learner.learner_id,
         len(again),
         sum(again),

@@ -52,8 +52,8 @@ def recover(learner: LearnerContext, snapshot: Path | None, patience_s: float) -
     if snapshot and choice:
         restored, _ = restore(learner, snapshot, choice)
         logger.warning(
-            "[%s] no donor (%s): moments and schedule are those of '%s' at step %d in snapshot '%s', whatever the run "
-            "has done since",
+            "[%s] no donor (%s): the optimizer state and schedule are those of '%s' at step %d in snapshot '%s', and "
+            "may be outdated",
             learner.learner_id,
             news["trouble"],
             choice["whose"],
@@ -62,8 +62,8 @@ def recover(learner: LearnerContext, snapshot: Path | None, patience_s: float) -
         )
         return Recovered(restored)
     logger.warning(
-        "[%s] no donor (%s): training begins with fresh moments for %d of %d parameters, and its schedule at step 0. "
-        "If there is a snapshot of this run, give it as snapshot=",
+        "[%s] no donor (%s): the optimizer state of %d of %d parameters starts fresh, and the schedule starts at step "
+        "0. If this run has a snapshot, pass it as snapshot=",
         learner.learner_id,
         news["trouble"],
         len(learner.parameters) - len(moments),

@@ -166,8 +166,8 @@ def _check_own(learner: LearnerContext, state: dict[str, Any]) -> None:
     saver = state.get("rank", 0)
     if learner.rank == 0 and "window" not in state:
         raise ValueError(
-            f"this is what rank {saver} of {state['ranks']} saved, and only rank 0 has the account; load rank 0's "
-            "state on rank 0"
+            f"rank 0 was given the checkpoint of rank {saver} (world size {state['ranks']}). Only rank 0's checkpoint "
+            "contains the token ledger; load that one on rank 0"
         )
     foreign = learner.state.foreign
     saved = {name: describe_tensor(tensor) for name, tensor in state["weights"].items() if name not in foreign}

@@ -35,13 +35,19 @@ def snapshot(
     syncer_key_file: str | os.PathLike[str] | None = None,
     progress: Callable[[str], None] = lambda _: None,
 ) -> dict[str, Any]:
-    """What `diloco snapshot` does, from the syncer's own machine or with the operator's key. The run goes on.
+    """Writes a consistent snapshot of the syncer and all learners while they train, as `diloco snapshot` does.
 
-    `folder` must not exist, and appears whole or not at all. Returns what its snapshot.json says: `versions` of the
-    fragments, `learners` by id, and under `missing` by id why a learner is not in it: it died meanwhile, or sent
-    nothing for `patience_s` seconds. Learners answer at their steps, so do not call this on a training thread.
+    Call it on the syncer's machine or with the operator's key, and not on a training thread, because learners answer at
+    their steps. `folder` must not exist, and appears whole or not at all.
 
-    Raises ConnectionError (no syncer, it refuses or is lost), OSError (the folder), ValueError (address, key files).
+    Returns:
+        The content of `snapshot.json`. It has the fragments' `versions` and the `learners` by id. `missing` has the
+            reason for each learner that died or was silent for `patience_s` seconds.
+
+    Raises:
+        ConnectionError: The syncer is unreachable, refuses or is lost.
+        OSError: The directory cannot be created.
+        ValueError: The address or a key file is invalid.
     """
     syncer, patience_s = address("syncer", syncer), seconds("patience_s", patience_s, zero=False)
     if not callable(progress):

@@ -33,11 +33,17 @@ class Stateful(Protocol):
 
 
 class Recovery(NamedTuple):
-    """What recover() did."""
+    """The result of `recover()`.
+
+    Attributes:
+        source: Where the state came from.
+        step: The step at which the loop should continue, or 0 for fresh state.
+        learners: The ids of the learners that supplied the state, in order.
+    """
 
     source: Literal["snapshot", "donor", "fresh"]
-    step: int  # inner steps that the state stands for: where the loop goes on; 0 if fresh
-    learners: tuple[str, ...]  # whose state it is, in the order in which they gave it
+    step: int
+    learners: tuple[str, ...]
 
 
 @dataclass

@@ -21,15 +21,15 @@ _ARGUMENTS = ("learners", "model", "layout", "begin", "step", "settings", "seed"
 
 
 class VirtualCluster:
-    """A syncer and learners in virtual time.
+    """Runs a syncer and learners in virtual time, on one thread.
 
-    Give `model`, a function from the learner's number to a new module, or `layout`, names with shapes. `begin` is
-    called when a life of a learner begins and `step` for each of its steps, both with its number and its module (with
-    `layout`: its tensors by name). `step` returns the tokens of the step, or None for the LearnerSpec's. What a
-    callback raises comes out of the method that was running; the cluster is of no use afterwards. Callbacks may read
-    the cluster but not run it.
+    Pass `model`, a function from a learner's number to a new module, or `layout`, a mapping from names to shapes.
+    `begin` is called at each start of a learner, and `step` for each of its steps. Both get the learner's number and
+    its module, or with `layout` its tensors by name. `step` returns the step's tokens, or None for those of the
+    LearnerSpec. Without `step`, the parameters move towards the LearnerSpec's `target` at `learning_rate`.
 
-    Without `step` the parameters walk towards the LearnerSpec's `target` at `learning_rate`.
+    Callbacks may read the cluster but not run it. If one raises, the exception propagates, and the cluster is unusable
+    afterwards.
     """
 
     def __init__(
@@ -102,7 +102,7 @@ class VirtualCluster:
         return self.cluster.now()
 
     def kill_learner(self, learner: int) -> None:
-        """SIGKILL: its connections are reset."""
+        """Simulates SIGKILL, which resets its connections."""
         self._not_in_callback()
         if not self.cluster.learner_alive(learner):  # IndexError for one that does not exist
             return
@@ -111,7 +111,7 @@ class VirtualCluster:
         self._let_go(learner)
 
     def start_learner(self, learner: int) -> None:
-        """A new incarnation of a learner that is dead, with a new module."""
+        """Restarts a dead learner with a new module."""
         self._not_in_callback()
         if self.cluster.learner_alive(learner):
             raise ValueError(f"learner {learner} is alive; kill it first")
@@ -119,12 +119,12 @@ class VirtualCluster:
         self.cluster.start_learner(learner, self._begin_life)
 
     def freeze_learner(self, learner: int, frozen: bool = True) -> None:
-        """SIGSTOP, SIGCONT: silent, with its connections open."""
+        """Simulates SIGSTOP or SIGCONT. A frozen learner is silent, with its connections open."""
         self._not_in_callback()
         self.cluster.freeze_learner(learner, frozen)
 
     def partition_learner(self, learner: int, cut_off: bool = True) -> None:
-        """Its frames are held back in both directions, and nobody is told."""
+        """Silently holds back the learner's messages in both directions."""
         self._not_in_callback()
         self.cluster.partition_learner(learner, cut_off)
 
@@ -139,12 +139,12 @@ class VirtualCluster:
         self.cluster.kill_syncer()
 
     def start_syncer(self) -> None:
-        """A new one without state."""
+        """Starts a new syncer without state."""
         self._not_in_callback()
         self.cluster.start_syncer()
 
     def stop_syncer(self, give_up_after_s: float = 10.0) -> None:
-        """SIGTERM."""
+        """Simulates SIGTERM."""
         self._not_in_callback()
         self.cluster.stop_syncer(give_up_after_s)
 
@@ -163,7 +163,7 @@ class VirtualCluster:
         return json.loads(text) if text else None
 
     def records(self) -> list[str]:
-        """The lines of the event log, of all lives of the syncer."""
+        """Returns the event log of all syncer processes so far."""
         new = self.cluster.records(len(self._records))
         self._records += new
         self._merge_lines += [line for line in map(json.loads, new) if line["event"] == "merge"]
@@ -199,7 +199,7 @@ class VirtualCluster:
         return self.cluster.log_lines()
 
     def steps(self, learner: int) -> int:
-        """Of the current life."""
+        """Returns the steps of the learner's current incarnation."""
         return self.cluster.steps(learner)
 
     def longest_hold(self, learner: int) -> float:
@@ -207,11 +207,11 @@ class VirtualCluster:
         return self.cluster.longest_hold(learner)
 
     def merged_fraction(self, learner_id: str) -> float:
-        """Share of a learner's tokens that was merged, over all its lives, averaged over fragments."""
+        """Returns the merged share of a learner's tokens, over all its incarnations and fragments."""
         return self.cluster.merged_fraction(learner_id)
 
     def ledger(self, learner: int | str) -> Ledger:
-        """Where a learner's tokens are, over all its lives. The learner by number or id."""
+        """Returns the token ledger of a learner, given by number or id, over all its incarnations."""
         names = [spec.id for spec in self.specs]
         if isinstance(learner, str):
             learner = names.index(learner)
@@ -236,7 +236,7 @@ class VirtualCluster:
         return [([self._names[i] for i in tensors], numel) for tensors, numel in self.cluster.fragments()]
 
     def peak_payload_bytes(self) -> int:
-        """Most that the syncer held of contributions."""
+        """Returns the peak memory that the syncer used for contributions."""
         return self.cluster.peak_payload_bytes()
 
     def parameters(self, learner: int) -> dict[str, Tensor]:
@@ -248,7 +248,7 @@ class VirtualCluster:
         return dict(zip(self._names, self.cluster.global_parameters(), strict=False))
 
     def check(self) -> list[str]:
-        """Violated invariants, one sentence each; empty is good."""
+        """Returns one sentence for each violated invariant."""
         return self.cluster.check()
 
     # ---- inside ----

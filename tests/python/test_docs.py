@@ -9,6 +9,7 @@ import signal
 import sys
 from collections.abc import Callable, Iterable
 from pathlib import Path
+from typing import Any
 
 import pytest
 from launch import forks, run_diloco, run_python
@@ -68,7 +69,7 @@ def test_the_install_steps_match_the_set_up() -> None:
 def test_the_readme_trains_and_saves_a_model(tmp_path: Path) -> None:
     _, launch = blocks(README, "sh")
     (tmp_path / "examples").symlink_to(ROOT / "examples")
-    done = run_diloco(*shlex.split(launch, comments=True)[1:], cwd=tmp_path)
+    done = run_diloco(*shlex.split(launch, comments=True)[1:], "--steps", 100, cwd=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr + logs(tmp_path / "run1")
     assert load_file(tmp_path / "run1" / "model.safetensors")
 
@@ -86,37 +87,38 @@ def test_the_three_lines_of_the_readme_make_a_learner(syncer: Callable[..., Proc
 def test_the_tutorial_survives_a_kill_and_ends_with_a_better_model(
     tmp_path: Path, sized: Callable[[str, int, int], int]
 ) -> None:
-    """Only the budget is smaller than on the page. Learner 0 is suspended, or it would spend that budget alone."""
+    """The budget is smaller than on the page. Each learner is suspended while the other starts, or it would spend that
+    budget alone. The first one to be merged is killed."""
     _, launch, status, kill, check = (block.strip() for block in blocks(TUTORIAL, "sh"))
     for name, script in zip(("finetune.py", "check.py"), blocks(TUTORIAL, "python"), strict=True):
         (tmp_path / name).write_text(script)
     assert (status, kill) == ("diloco status $(cat run1/address)", "kill -9 PID") and " 32000 " in launch
-    arguments = shlex.split(launch.replace("32000", str(sized("tokens", 2000, 32000))))
+    arguments = shlex.split(launch.replace("32000", str(sized("tokens", 2500, 32000))))
     out = tmp_path / "run1"
 
     with Process([sys.executable, "-m", *arguments], name="launch", forks=forks(), cwd=tmp_path) as launcher:
 
-        def pid(learner: str, start: int) -> int:
-            def joined() -> list[int]:
-                assert launcher.returncode is None, launcher.tail() + logs(out)
-                pids = dict.fromkeys(join["pid"] for join in events(out, "join") if join["learner"] == learner)
-                return list(pids)[start:]
+        def wait_for(found: Callable[[], list[Any]]) -> Any:
+            until(lambda: found() or not launcher.running, lambda: logs(out), timeout_s=500)
+            assert found(), launcher.tail() + logs(out)
+            return found()[0]
 
-            return int(until(joined, lambda: logs(out), timeout_s=500)[0])
+        def joins(learner: str) -> list[dict[str, Any]]:
+            return list({join["pid"]: join for join in events(out, "join") if join["learner"] == learner}.values())
 
-        survivor, victim = pid("learner-0", 0), pid("learner-1", 0)
-        until(lambda: events(out, "merge"), lambda: logs(out))
-        os.kill(survivor, signal.SIGSTOP)
-        try:
-            shown = run_diloco("status", (out / "address").read_text().strip()).stdout
-            assert re.search(rf"learner-1.*\b{victim}\b", shown), shown
-            os.kill(victim, signal.SIGKILL)
-            pid("learner-1", 1)
-        finally:
-            os.kill(survivor, signal.SIGCONT)
+        victim = wait_for(lambda: events(out, "merge"))["members"][0]["learner"]
+        (survivor,) = {"learner-0", "learner-1"} - {victim}
+        victim_pid = joins(victim)[0]["pid"]
+        os.kill(victim_pid, signal.SIGSTOP)
+        survivor_pid = wait_for(lambda: joins(survivor))["pid"]
+        os.kill(survivor_pid, signal.SIGSTOP)
+        shown = run_diloco("status", (out / "address").read_text().strip()).stdout
+        os.kill(victim_pid, signal.SIGKILL)
+        restarted = wait_for(lambda: joins(victim)[1:])["incarnation"]
+        os.kill(survivor_pid, signal.SIGCONT)
         assert launcher.wait(500) == 0, launcher.tail() + logs(out)
-    assert any("learner-1 died; restart 1 of 3" in line for line in launcher.stdout_lines)
-    restarted = [join for join in events(out, "join") if join["learner"] == "learner-1"][-1]["incarnation"]
+    assert re.search(rf"{victim}.*\b{victim_pid}\b", shown), shown
+    assert any(f"{victim} died; restart 1 of 3" in line for line in launcher.stdout_lines)
     assert any(one["incarnation"] == restarted for merge in events(out, "merge") for one in merge["members"]), logs(out)
 
     done = run_python(*shlex.split(check)[1:], cwd=tmp_path)

@@ -1,4 +1,4 @@
-"""Islands of several hosts, started by the recipe of docs/guides/hosts.md, on network namespaces whose cables are pulled."""
+"""Islands of several hosts, started by examples/hosts/node.sh, on network namespaces whose cables are pulled."""
 
 from __future__ import annotations
 

@@ -107,7 +107,7 @@ def test_what_each_rank_must_load(ranks: Start, tmp_path: Path, nobody: str) -> 
     words = {
         "rank 0's on all": r"rank 1: this is what rank 0 of 2 saved: its own parts of DTensors .*"
         r"Expected those of rank 1 of 2; save with torch.distributed.checkpoint, or outer_state\(full=True\)",
-        "rank 1's on rank 0": r"rank 0: this is what rank 1 of 2 saved, and only rank 0 has the account",
+        "rank 1's on rank 0": r"rank 0: rank 0 was given the checkpoint of rank 1 \(world size 2\)",
         "none on rank 1": r"ranks of this island load different states: rank 0 one with weights, rank 1 no 'diloco'",
         "other model on rank 1": r"rank 1: this state_dict is of another model: parameter '0.weight' is float32 \(2,\)",
     }

@@ -104,7 +104,7 @@ def test_a_silent_donor_is_replaced_after_the_deadline(live, trainer, caplog, mo
     monkeypatch.setattr(a.opt.learner._runtime.giver, "answer", lambda _: None)
     c = trainer(live, "c")
     assert meanwhile(lambda: c.recover(patience_s=2.0), a.idle, b.idle).learners == ("b",)
-    assert "donor 'a' is given up with 4 parameter(s) to go: it has sent nothing for 2 s" in caplog.text
+    assert "donor 'a' failed with 4 parameter(s) left: it has sent nothing for 2 s" in caplog.text
     assert_equal(c.moments(), b.moments())
 
 
@@ -128,7 +128,7 @@ def test_fresh_moments_are_the_last_resort_and_said_aloud(live, donor, trainer, 
     assert "no donor ('a': it trains with AdamW, this learner with SGD momentum)" in caplog.text
     a.opt.close()
     assert b.recover() == ("fresh", 0, ())
-    assert "(no other learner is training): training begins with fresh moments for 4 of 4 parameters" in caplog.text
+    assert "(no other learner is training): the optimizer state of 4 of 4 parameters starts fresh" in caplog.text
     b.train_until_merged()
 
 

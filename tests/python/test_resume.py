@@ -142,7 +142,7 @@ def test_unmerged_work_is_put_on_top_of_what_others_made_meanwhile(
         until_merged(second, 4, running, 3)
         assert second.opt.stats()["contributions_merged"] >= 1
         second.opt.close()
-    assert "the work of the last 2 steps (32 tokens), not merged when the state was saved, is on top" in caplog.text
+    assert "unmerged updates of 2 steps (32 tokens) were applied on top" in caplog.text
     audit(log, ledgers=tmp_path)
 
 

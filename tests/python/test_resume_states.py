@@ -33,14 +33,14 @@ def test_without_the_wrappers_state_a_fresh_window_starts_and_it_is_said(caplog:
         same(second.weights(), running.weights())
         caplog.clear()
         second.train(7, 10)
-        assert caplog.text.count("a fresh window starts from the global weights") == 1
+        assert caplog.text.count("without the checkpoint's unmerged updates") == 1
         assert running.status()["rounds_merged"] == 2
         assert second.opt.stats()["total_steps"] == 4
         second.opt.close()
         caplog.set_level(logging.INFO, "diloco")
         third = Life(running.endpoint, {"model": saved["model"]})
         same(third.weights(), running.weights())
-        assert "the run is under way: the model has its global weights now, in place of those it had" in caplog.text
+        assert "joined a run in progress and loaded its global weights" in caplog.text
         third.opt.close()
 
 
@@ -218,7 +218,7 @@ def test_the_outer_state_loaded_apart_is_not_missed(caplog: pytest.LogCaptureFix
         second = Life(running.endpoint, saved)
         second.opt.outer_state().load_state_dict(outer)
         second.train(7, 8)
-        assert "a fresh window starts" not in caplog.text
+        assert "has no 'diloco' entry" not in caplog.text
         assert running.status()["rounds_merged"] == 2
         assert second.opt.stats()["total_steps"] == 8
         second.opt.close()

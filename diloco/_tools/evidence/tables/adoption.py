@@ -8,7 +8,7 @@ UNEQUAL = BASE.but(speeds=(1.0, 1.05, 1.18, 3.0))
 ADOPT = Table(
     name="adopt",
     title="Overwrite, blend, rebase",
-    intro="4 learners that need 1, 1.05, 1.18 and 3 s for a step, ±5 %; H = 24, 8 fragments.",
+    intro="Four learners take 1, 1.05, 1.18 and 3 s per step, ±5 %, with H = 24 and 8 fragments.",
     rows=tuple(Row(adopt, UNEQUAL.but(adopt=adopt)) for adopt in ("overwrite", "blend", "rebase")),
     columns=(LOSS, MERGED, Column("least_merged", "tokens merged of the worst learner", 1, percent=True)),
     claims=(
@@ -35,7 +35,8 @@ SCHEMES = ("layer", "strided", "tensor", "balanced")
 FRAGMENTS = Table(
     name="fragments",
     title="Fragment schemes",
-    intro="M = 4, equal speeds, H = 24, 8 fragments of 24 tensors. The largest fragment sets the peak of the traffic.",
+    intro="Four equal learners train with H = 24, and 24 tensors in 8 fragments. The largest fragment sets the peak "
+    "of the traffic.",
     rows=tuple(Row(scheme, BASE.but(fragmenter=scheme)) for scheme in SCHEMES),
     columns=(LOSS, Column("largest_fragment", "elements of the largest fragment", 0)),
     claims=(
@@ -59,8 +60,8 @@ FRAGMENTS = Table(
         ),
     ),
     check="layer",
-    notes="`layer` keeps neighbouring tensors together and cuts between any two of them, so it is more even here than "
-    "the paper's fragments of whole layers; `tensor` and `strided` deal out in turn, and two large matrices meet.",
+    notes="`layer` can split between any two tensors, so it is more even here than the paper's fragments of whole "
+    "layers. `tensor` and `strided` deal out in turn, which puts two large matrices into one fragment.",
 )
 
 STALE = UNEQUAL.but(delay_s=1.0)
@@ -72,9 +73,9 @@ ANCHORS = tuple(
 ANCHOR = Table(
     name="anchor",
     title="Anchor of the outer gradient, with stale learners",
-    intro="The four unequal learners of the table before, and every message takes 1 s, so contributions come from "
-    "versions that are not the newest. `syncer` (the paper): relative to the newest version. `learner`: relative to "
-    "the version that the learner had adopted.",
+    intro="Four learners have unequal speeds and every message takes 1 s, so contributions start from outdated "
+    "versions. With `syncer`, as in the paper, the pseudo-gradient is relative to the newest version. With "
+    "`learner`, it is relative to the version that the learner adopted.",
     rows=ANCHORS,
     columns=(LOSS, MERGED),
     claims=(

@@ -25,8 +25,9 @@ QUORUM = {
 TABLE = Table(
     name="async",
     title="Asynchronous outer steps",
-    intro="4 learners of speeds 1, 1.05, 1.18 and 1.5, H = 24, one fragment, mean, overwrite. `async`: "
-    "`trigger = arrival`, each contribution is an outer step of its own and only its sender is answered.",
+    intro="Four learners of speeds 1, 1.05, 1.18 and 1.5 train with H = 24, one fragment, the mean and `overwrite`. "
+    "The `async` rows use `trigger = arrival`, where each contribution is its own outer step and only its "
+    "sender is answered.",
     rows=tuple(Row(name, config) for name, config in (NAIVE | DELAYED | SGD | QUORUM).items()),
     columns=(LOSS, Column("rounds", "outer steps", 0), Column("members", "members", 2)),
     claims=(
@@ -61,6 +62,6 @@ TABLE = Table(
             "loss of the best SGD - delayed Nesterov",
         ),
     ),
-    notes="Naive Nesterov with lr 0.7 diverges here: four updates in the time of a round, each with all the momentum.",
+    notes="Plain Nesterov with rate 0.7 diverges here, because it applies the full momentum four times per round.",
     check="async delayed_nesterov 0.9, lr 0.7",
 )

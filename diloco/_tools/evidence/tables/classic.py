@@ -44,11 +44,11 @@ START = {"pretrained 25 %": NESTEROV.but(pretrain=STEPS // 4)}
 TABLE = Table(
     name="classic",
     title="Classic DiLoCo",
-    intro="M = 4, H = 16, 40 rounds, averaging (outer SGD with lr 1) where nothing else is said. `2, then 4` and so "
-    "on: learners that start or are killed during the run, 3 learner-runs of compute each; these and the rows of "
-    "missed rounds run decoupled with tau = 2 and 1 s of grace, since in lockstep all would wait. Missed: each learner "
-    "is cut off from each round with this chance, from 1.5 s before to 3 s after it, with data that is not iid; what "
-    "it had to send is late, not lost, and merged in the next round.",
+    intro="Unless a row says otherwise, four learners train for 40 rounds with H = 16 and plain averaging. In rows "
+    "such as `2, then 4`, learners start or are killed during the run, and the total compute is that of three "
+    "learners. In the rows with missed rounds, the data is not iid, and each learner is disconnected with the "
+    "given probability from 1.5 s before a round to 3 s after it. Its update is then merged in the next round. "
+    "Both kinds of row run decoupled, with tau = 2 and 1 s of grace, because lockstep would block.",
     rows=tuple(Row(name, config) for name, config in (SHARES | OUTER | ALONE | COMPUTE | MISSES | START).items()),
     columns=(
         LOSS,
@@ -112,8 +112,8 @@ TABLE = Table(
         ),
     ),
     check="M = 4, iid",
-    notes="2, degradation with H, is the table of intervals. Not tested: 8, synchronising the inner optimizer's state, "
-    "which this project does not do, and 10, decay of the outer learning rate. On 4: the outer gradients of one "
-    "learner agree from round to round, and on such ones momentum 0.9 with lr 0.7 ends at a gain of 7; 40 rounds are "
-    "few for it.",
+    notes="Claim 2, the degradation with H, is tested under 'Steps between two rounds'. Claims 8 and 10 are not "
+    "tested: synchronising the inner optimizer's state, and decaying the outer learning rate. For claim 4, a "
+    "learner's pseudo-gradients agree from round to round, so momentum 0.9 with rate 0.7 reaches a gain of 7, "
+    "and 40 rounds are too few for that.",
 )

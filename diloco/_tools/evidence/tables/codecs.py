@@ -58,9 +58,9 @@ def worse(codec: str, source: str) -> Claim:
 TABLE = Table(
     name="codecs",
     title="Codecs",
-    intro="M = 4, H = 24, 8 fragments. Contributions travel as the row says, 1-D tensors as f32; the way back is f32. "
-    "With `overwrite`, with and without error feedback, and with `rebase`, where a learner keeps what the syncer did "
-    "not get.",
+    intro="Four learners train with H = 24 and 8 fragments. Each row sets the uplink codec, while 1-D tensors and "
+    "the downlink use f32. The rows use `overwrite`, with and without error feedback, or `rebase`, where a "
+    "learner keeps the encoding error.",
     rows=(
         Row("f32", OVERWRITE),
         *(Row(codec, OVERWRITE.but(wire_dtype=codec)) for codec in CODECS),

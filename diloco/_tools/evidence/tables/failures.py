@@ -10,11 +10,11 @@ LEARNERS = (1, 2, 4, 8)
 TABLE = Table(
     name="failures",
     title="Failures of 1.2 million chips",
-    intro="A fleet of 1.2 million chips, each interrupted once a year: a failure every 26 s. It is one elastic "
-    "data-parallel job, or M learners with 1/M of it and 1/M of the batch each; a learner that a failure hits stops as "
-    "in [the lab](results/lab.md), and the same chips fail at the same times in every row of a seed. All train for the same "
-    "time, 640 steps of a second; together they make 1024 symbols a step when nothing has failed. H = 24, 8 fragments, "
-    "rebase, outer SGD with lr 1; one learning rate for all batches.",
+    intro="Each of 1.2 million chips is interrupted once a year, which gives a failure every 26 s. They form one "
+    "elastic data-parallel job, or M learners with 1/M of the chips and of the batch each. A failure pauses a "
+    "learner as in [the lab](results/lab.md), and all rows of a seed have the same failures. All train for 640 "
+    "steps of one second, at 1024 symbols per step in total, with H = 24, 8 fragments, `rebase`, outer SGD at "
+    "rate 1, and one inner learning rate.",
     rows=(
         Row("data-parallel, no failures", FailureConfig(0, 0.0)),
         Row("data-parallel, elastic", FailureConfig(0, CHIPS)),

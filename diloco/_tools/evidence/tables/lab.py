@@ -86,9 +86,9 @@ CLAIMS = (
 TABLE = Table(
     name="lab",
     title="Goodput, scavenging, bandwidth",
-    intro="The models of [the lab](results/lab.md) beside the papers' figures. Failures and step times are drawn, the "
-    "production cores merge in simulated time; nothing is trained. The parameters, published or calibrated, are in "
-    "[the lab](results/lab.md#parameters); `diloco simulate table` prints the whole tables.",
+    intro="This table compares the models of [the lab](results/lab.md) with the papers' figures. Failures and step "
+    "times are sampled, and the production cores merge in simulated time without training. `diloco simulate "
+    "table` prints the whole tables.",
     rows=tuple(Row(name, config) for name, config in rows().items()),
     columns=(
         GOODPUT,
@@ -100,6 +100,6 @@ TABLE = Table(
     ),
     claims=CLAIMS,
     check="M = 4, 2.4M chips",
-    notes="The table of eager updates cannot be had from a model in which H alone sets how often a layer is exchanged: "
-    "at 99 % its figures fall by 12, 4.7 and 2.3 times for the models from H = 30 to H = 100, the bits by 3.3 times.",
+    notes="The table of eager updates [cannot be reproduced](results/lab.md#bandwidth) by a model in which H alone "
+    "sets the traffic.",
 )

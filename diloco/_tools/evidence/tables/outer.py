@@ -16,9 +16,9 @@ ADAM = {
 TABLE = Table(
     name="outer",
     title="Outer optimizers",
-    intro="M = 4, equal speeds, H = 24, 8 fragments, RDA, about 26 outer steps on each fragment: a short run, in which "
-    "the long-run gain of momentum 0.9 (ten outer steps) is only just reached. Adam as DiLoCo 2023 tried it: beta2 "
-    "0.95, epsilon 0.1, which is above most of Delta, so that it acts like SGD with momentum and lr / 0.1.",
+    intro="Four equal learners train with H = 24, 8 fragments and RDA. Each fragment gets about 26 outer steps, so "
+    "momentum 0.9 only just reaches its long-run gain. Adam has DiLoCo's beta2 of 0.95 and epsilon of 0.1. "
+    "That epsilon exceeds most of Delta, so Adam acts like SGD with momentum and a rate of lr / 0.1.",
     rows=tuple(Row(name, config) for name, config in (SGD | NESTEROV | ADAM).items()),
     columns=(LOSS, Column("norm", "norm of Delta")),
     claims=(

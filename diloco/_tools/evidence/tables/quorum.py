@@ -20,8 +20,9 @@ ROWS = tuple(
 TABLE = Table(
     name="quorum",
     title="Quorum and grace with unequal learners",
-    intro="8 learners, four of them 18 % slower, every step ±10 %; all train for the same time. Goodput is the advance "
-    "of the syncer's clock T_K over the steps of the fastest learner. The paper adopts by overwriting.",
+    intro="Four of the 8 learners are 18 % slower, every step varies by ±10 %, and all train for the same time. "
+    "Goodput here is the advance of the syncer's clock T_K over the steps of the fastest learner. The paper "
+    "adopts by overwriting.",
     rows=ROWS,
     columns=(GOODPUT, LOSS, MERGED, Column("members", "members of a round", 2)),
     claims=(
@@ -67,7 +68,6 @@ TABLE = Table(
         ),
     ),
     check="K = 1, grace, overwrite",
-    notes="Without grace a round closes with the first answer. What the others send lies in their mailboxes and is "
-    "merged in the next round, with work that is H older by then; with rebase none of it is lost, but fragments take "
-    "outer steps for one learner's work in between.",
+    notes="Without grace, a round closes with the first contribution. The others are merged in the next round, H "
+    "steps later. Rebase loses none of them, but some outer steps then rest on a single learner's update.",
 )

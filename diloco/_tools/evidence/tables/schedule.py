@@ -31,7 +31,8 @@ def nesterov(every: int, momentum: float) -> Config:
 INTERVALS = Table(
     name="interval",
     title="Steps between two rounds",
-    intro="M = 4, equal tokens, plain averaging (outer SGD with lr 1), lockstep, one fragment.",
+    intro="Four learners train on equal tokens in lockstep, with one fragment and plain averaging (outer SGD at rate "
+    "1).",
     rows=tuple(Row(f"H = {every}", averaging(every)) for every in EVERY),
     columns=(LOSS, Column("rounds", "rounds", 0)),
     claims=(
@@ -56,7 +57,8 @@ INTERVALS = Table(
 MOMENTUM = Table(
     name="momentum",
     title="Outer momentum by steps between two rounds",
-    intro="M = 4, equal tokens, lockstep. Nesterov has lr 0.7; the first row of each H averages (lr 1, no momentum).",
+    intro="Four learners train on equal tokens in lockstep. Nesterov has rate 0.7. The first row of each H is plain "
+    "averaging, with rate 1 and no momentum.",
     rows=tuple(
         row
         for every in MOMENTUM_EVERY
