@@ -331,7 +331,7 @@ def test_below_the_quorum_it_trains_on_alone_and_nothing_is_merged(capfd: pytest
         while status["learners"][0]["step"] < 30:
             status = syncer.status()
         assert status["rounds_merged"] == 0
-        assert "1 of 2 learners are here (min_quorum); no outer step until then" in status["waiting"]
+        assert "1 of 2 learners are connected (min_quorum); no outer step until then" in status["waiting"]
         assert opt.stats()["state"] == "training"
     for ours, theirs in zip(model.parameters(), plain.parameters(), strict=True):
         assert torch.equal(ours, theirs)

@@ -98,7 +98,7 @@ def test_settings_come_from_arguments_environment_and_presets(job: None, monkeyp
     monkeypatch.setenv("DILOCO_OVERLAP_STEPS", "3")
     with wrapped(preset="streaming", sync_every=10) as opt:
         text = opt.learner._runtime.context.native.describe()
-    assert "one sync of each per 10 steps, 3 steps under way" in text and "adopt blend" in text
+    assert "one sync of each per 10 steps, 3 steps of overlap" in text and "adopt blend" in text
 
 
 def test_settings_that_mean_nothing_here_are_refused_by_name(job: None, monkeypatch: pytest.MonkeyPatch) -> None:

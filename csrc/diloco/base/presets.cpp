@@ -44,8 +44,8 @@ const std::vector<PresetInfo>& presets() {
       {"async",
        "Asynchronous Local-SGD (2024)",
        "Each learner is merged alone when it has made its steps, and answered alone. Delayed Nesterov with c = 0; "
-       "outer_delay should be the number of learners, 4 in the paper's main runs. Learners train on while the answer is "
-       "under way; the paper's wait for it.",
+       "outer_delay should be the number of learners, 4 in the paper's main runs. Learners keep training while the answer is in flight, "
+       "whereas those of the paper wait.",
        {{"mode", "decoupled"},       {"trigger", "arrival"},         {"step_counts", "dylu"},
         {"sync_every", "50"},        {"num_fragments", "1"},         {"overlap_steps", "0"},
         {"grace", "none"},           {"weights", "equal"},           {"merge", "mean"},
@@ -54,8 +54,8 @@ const std::vector<PresetInfo>& presets() {
         {"adopt", "overwrite"}}},
       {"finetune",
        "ours",
-       "Fine-tuning is short and starts from good weights: an outer momentum would still be gathering speed, or "
-       "overshoot, when it ends. So: plain averages (outer step of 1 without momentum), often, nothing thrown away.",
+       "Fine-tuning is short and starts from good weights, so outer momentum would either not build up or overshoot. This preset averages "
+       "often, without momentum, and drops no updates.",
        {{"mode", "decoupled"},       {"sync_every", "16"},           {"num_fragments", "8"},
         {"overlap_steps", "2"},      {"merge", "mean"},              {"outer_optimizer", "sgd"},
         {"outer_lr", "1"},           {"adopt", "rebase"}}},

@@ -127,22 +127,23 @@ std::vector<Field> make_fields() {
   constexpr double kMiB = 1 << 20;
   std::vector<Field> all = {
       choice("preset", &S::preset, kPresets,
-             "A recipe for all settings that are not given: pretrain for training from scratch, finetune, or that of a paper. "
+             "Supplies the settings that you do not set: pretrain for training from scratch, finetune for trained weights, or those of a "
+             "paper. "
              "docs/reference/settings.md has the table."),
       number("sync_every", &S::sync_every, "steps", at_least(1), "Inner steps between two syncs of one fragment (H)."),
       number("num_fragments", &S::num_fragments, "", between(1, 65536),
-             "Parts the model is synced in (P). At most as many as there are tensors are used."),
+             "Number of fragments (P). It is capped at the number of tensors."),
       number("overlap_steps", &S::overlap_steps, "steps", at_least(0),
-             "Steps a fragment may be under way while training goes on (tau). Must be below sync_every."),
+             "Steps during which a fragment may be in flight (tau). Must be below sync_every."),
       choice("mode", &S::mode, kModes,
-             "decoupled: nobody waits, fragments are adopted on arrival. lockstep: learners wait for each due fragment, "
+             "decoupled: learners never wait, and adopt fragments on arrival. lockstep: learners wait for each due fragment, "
              "as in classic and Streaming DiLoCo."),
       choice("offsets", &S::offsets, kOffsets,
              "Adoption steps in lockstep. staggered: spread over the first sync_every steps. streaming: the first "
              "fragment at sync_every, the others after it."),
       choice("trigger", &S::trigger, kTriggers,
-             "due: the syncer's clock opens rounds that collect from all learners. arrival: each learner by its own step "
-             "count, merged alone and answered alone (Async Local-SGD); needs grace = none and min_quorum = 1.")
+             "due: the syncer's clock opens rounds that collect from all learners. arrival: each learner is merged and answered alone, by "
+             "its own step count (Async Local-SGD), which needs grace = none and min_quorum = 1.")
           .needs_syncer(kEverybody),
       choice("step_counts", &S::step_counts, kStepCounts,
              "With trigger = arrival. fixed: every learner makes sync_every steps between its syncs. dylu: sync_every times "
@@ -152,15 +153,14 @@ std::vector<Field> make_fields() {
              "balanced: fragments of equal size, for which large tensors are split into row ranges. layer: neighbouring layers "
              "together. strided: layers dealt out in turn (Streaming DiLoCo). tensor: tensors dealt out in turn."),
       number("max_inflight", &S::max_inflight, "rounds", at_least(0),
-             "With mode = decoupled: rounds open at a time. 0: as many as the measured round time asks for. In lockstep all "
-             "that are due.")
+             "Maximum number of open rounds in decoupled mode. 0 derives it from the measured round time. Lockstep opens all due rounds.")
           .needs_syncer(kEverybody),
       number("max_tokens", &S::max_tokens, "tokens", at_least(0),
              "The token budget of the run, summed over all learners. optimizer.progress and optimizer.finished follow it, and "
              "at its end all learners get the same final model. 0: no budget.")
           .needs_syncer("every rank makes the same number of steps"),
       number("min_quorum", &S::min_quorum, "learners", at_least(1),
-             "Contributions needed before a round may be merged (K). With fewer learners the syncer waits and says so.")
+             "Contributions needed before a round may be merged (K). With fewer learners the syncer waits and logs a warning.")
           .live().needs_syncer(kEverybody),
       choice("grace", &S::grace, kGraces,
              "How long a round waits for the other learners once it has its quorum. auto: while their uploads make progress; "
@@ -182,79 +182,79 @@ std::vector<Field> make_fields() {
              "Weights are divided by 1 + this * the versions a contribution is behind. 0: no discount.")
           .needs_syncer(kUpToDate),
       number("max_staleness", &S::max_staleness, "versions", at_least(0),
-             "Contributions further behind are refused. 0: none is; with anchor = syncer, which keeps so many versions of "
-             "every fragment in memory, 8.")
+             "Contributions that are more versions behind are rejected. 0 means no limit, or 8 with anchor = syncer, which keeps that many "
+             "versions of every fragment in memory.")
           .needs_syncer(kUpToDate),
       choice("anchor", &S::anchor, kAnchors,
-             "What a contribution is a change against. learner: the version the learner last adopted. syncer: the newest "
-             "version, as in Decoupled DiLoCo; the same for a learner that is up to date.")
+             "The reference of the pseudo-gradient. learner: the version that the learner last adopted. syncer: the newest version, as in "
+             "Decoupled DiLoCo. They agree for a learner that is up to date.")
           .needs_syncer(kUpToDate),
       choice("merge", &S::merge, kMerges,
-             "How matrices are merged. rda: directions and norms are averaged apart. mean: weighted mean. iso: the singular "
+             "How matrices are merged. rda: directions and norms are averaged separately. mean: weighted mean. iso: the singular "
              "values of the weighted mean are replaced by their average (IsoLoCo). 1-D tensors are averaged."),
       text("merge_overrides", &S::merge_overrides,
-           "Other rules for some tensors: REGEX=mean, REGEX=rda or REGEX=iso (ECMAScript), separated by semicolons. The first "
-           "one that matches the name anywhere holds, for 1-D tensors too. The rule of preset = pretrain still follows yours."),
+           "Other rules for some tensors: REGEX=mean, REGEX=rda or REGEX=iso (ECMAScript), separated by semicolons. The first rule that "
+           "matches anywhere in the name applies, also to 1-D tensors. The rule of preset = pretrain comes after yours."),
       number("iso_gain", &S::iso_gain, "", {.low = 0, .high = 1e3, .low_open = true},
              "Factor on the result of the isotropic merge, which is shorter than the mean. Tensors with that merge have the outer "
              "learning rate outer_lr * iso_gain."),
-      choice("outer_optimizer", &S::outer_optimizer, kOuters, "Optimizer the syncer applies to the merged change."),
+      choice("outer_optimizer", &S::outer_optimizer, kOuters, "The optimizer that the syncer applies to the merged pseudo-gradient."),
       number("outer_lr", &S::outer_lr, "", {.low = 0, .high = 1e3, .low_open = true}, "Learning rate of the outer optimizer.")
           .live(),
       number("outer_momentum", &S::outer_momentum, "", {.low = 0, .high = 1, .high_open = true},
              "Momentum of nesterov and delayed_nesterov, which need one (0.9 in the DiLoCo papers); beta1 of adam; sgd has "
              "none."),
       number("outer_beta2", &S::outer_beta2, "", {.low = 0, .high = 1, .low_open = true, .high_open = true},
-             "adam: decay of the squared change (DiLoCo tried 0.95 and 0.999)."),
+             "Beta2 of the outer adam (DiLoCo tried 0.95 and 0.999)."),
       number("outer_epsilon", &S::outer_epsilon, "", {.low = 0, .high = 1e3, .low_open = true},
-             "adam: added to the root of the squared change; DiLoCo needed 0.1."),
+             "Epsilon of the outer adam; DiLoCo needed 0.1."),
       number("outer_delay", &S::outer_delay, "outer steps", between(1, 65536),
              "delayed_nesterov: outer steps between two updates of the momentum (N); about the number of learners."),
       number("outer_delay_c", &S::outer_delay_c, "", between(0, 1),
              "delayed_nesterov: share of the momentum applied in the outer steps between; at most 1 / outer_delay."),
       choice("adopt", &S::adopt, kAdopts,
-             "What a learner does with its work since it sent. rebase: keeps it on top of the new weights. overwrite: "
-             "drops it. blend: keeps the share blend_alpha of its distance."),
+             "What a learner does with its unmerged updates when new weights arrive. rebase: keeps them on top. overwrite: drops them. "
+             "blend: interpolates with blend_alpha."),
       number("blend_alpha", &S::blend_alpha, "", between(0, 1),
              "Weight of the local parameters with adopt = blend. 1: new weights are never taken."),
       number("max_carry_steps", &S::max_carry_steps, "steps", at_least(0),
-             "Unmerged work older than this is dropped. 0: 4 * sync_every, except for a learner that was in the last round.")
+             "Unmerged updates older than this are dropped. 0 means 4 * sync_every, without a limit for a learner that was in the last "
+             "round.")
           .needs_syncer(kUpToDate),
       choice("wire_dtype", &S::wire_dtype, kUplink,
-             "Element type of contributions; 1-D tensors always travel as f32. int8, int4, int2, sign1, e3m0: so many bits and a "
-             "scale for 128 elements. topk: the largest 127 of each 4096. With adopt = rebase what they leave out stays "
-             "with the learner; else see error_feedback."),
+             "Codec of the pseudo-gradients; 1-D tensors always use f32. int8, int4, int2, sign1 and e3m0 quantise with one scale per 128 "
+             "elements. topk keeps the largest 127 of each 4096. With adopt = rebase the error stays with the learner; otherwise see "
+             "error_feedback."),
       choice("wire_rounding", &S::wire_rounding, kRoundings,
-             "With wire_dtype = bf16. stochastic: up or down at random, right on average; the same bits for the same "
-             "contribution."),
+             "Rounding for wire_dtype = bf16. stochastic is unbiased, and gives the same bits for the same contribution."),
       choice("error_feedback", &S::error_feedback, kSwitch,
-             "With adopt = overwrite or blend. true: what wire_dtype leaves out of a merged contribution is added to the next "
-             "one; 4 bytes per parameter for it and for every copy of a fragment. int2, sign1 and topk need it there."),
+             "With adopt = overwrite or blend, adds the encoding error of a merged contribution to the next one, which int2, sign1 and "
+             "topk need. It costs 4 bytes per parameter, and as much for every staged copy."),
       choice("downlink_dtype", &S::downlink_dtype, kDownlink,
-             "Element type of new weights. param: bf16 for parameters in bf16, f32 for all others. int8, int4, int2, sign1, e3m0, topk "
-             "(see wire_dtype): learners that are up to date are sent the change since the version before, all others the whole "
-             "in f32. What a change leaves out is in the next one. Costs the syncer 4 bytes per parameter."),
+             "Codec of the new weights. param uses bf16 for bf16 parameters and f32 for all others. With int8, int4, int2, sign1, e3m0 or "
+             "topk, up-to-date learners get a delta with error feedback, and others get full f32 weights. That costs the syncer 4 bytes "
+             "per parameter."),
       number("chunk_bytes", &S::chunk_bytes, "bytes", between(64, 64 * kMiB), "Size of the pieces fragments are sent in.")
           .needs_syncer(kNoWire),
       number("credit_window_bytes", &S::credit_window_bytes, "bytes", at_least(64),
-             "Bytes a receiver lets a sender have under way on one lane. All lanes together should cover bandwidth times round "
+             "Bytes that may be in flight on one lane. All lanes together should cover bandwidth times round "
              "trip.")
           .needs_syncer(kNoWire),
       number("lanes", &S::lanes, "", between(1, 16),
-             "Connections of a learner over which the chunks of a transfer are spread. More than 1 pays on links that are "
-             "long, fast and lossy. Every rank of an island that holds a part of the model has so many.")
+             "Connections of a learner over which the chunks of a transfer are spread. More than 1 helps on long, fast and lossy links. In "
+             "an island, every shard of the model has this many.")
           .needs_syncer(kNoWire),
       number("payload_memory_bytes", &S::payload_memory_bytes, "bytes", at_least(0),
              "Syncer: bound on the contributions held in memory. 0: half of the machine's memory.")
           .needs_syncer(kNoWire),
       number("bandwidth_cap_bytes_per_s", &S::bandwidth_cap_bytes_per_s, "bytes/s", at_least(0),
-             "Syncer: what it sends to all learners together, and as much what it lets them send. 0: no bound.")
+             "Limit on the syncer's total bulk traffic, in each direction. 0: no limit.")
           .live().needs_syncer(kNoWire),
       number("max_full_transfers", &S::max_full_transfers, "learners", at_least(1),
-             "Syncer: so many learners that join or return are sent the model at a time; the others wait their turn.")
+             "Number of joining learners that may download the whole model at once. The others keep training while they wait.")
           .live().needs_syncer(kNoWire),
       number("staging_bytes", &S::staging_bytes, "bytes", at_least(0),
-             "Learner: bound on the copies kept ready to be sent. 0: what the schedule asks for.")
+             "Limit on a learner's staged copies. 0: as much as the schedule needs.")
           .needs_syncer(kNoWire),
       number("device_buffer_bytes", &S::device_buffer_bytes, "bytes", at_least(kMiB),
              "Learner on a GPU: the device memory, and the pinned host memory, through which fragments pass. Training waits only if "
@@ -262,14 +262,14 @@ std::vector<Field> make_fields() {
       number("staging_threads", &S::staging_threads, "threads", between(1, 256),
              "Learner: threads that copy and adopt at a step boundary, the training thread among them."),
       choice("durability", &S::durability, kDurabilities,
-             "With --state-dir. async: versions are stored while training goes on; what a killed syncer had not stored comes back "
-             "from the learners. merge: a version is stored before any learner has it, and rounds wait for the disk."),
+             "With --state-dir. async: versions are stored in the background, and a restarted syncer recovers newer ones from the "
+             "learners. merge: a version is stored before any learner has it, and rounds wait for the disk."),
       number("keep_versions", &S::keep_versions, "versions", between(1, 1000),
-             "With --state-dir: versions kept of each fragment. The one before is there in case the disk damages the newest."),
+             "With --state-dir: versions kept of each fragment. An older one is used if the newest is damaged."),
       number("max_learners", &S::max_learners, "learners", between(1, 65536), "Learners beyond this number are refused.")
           .needs_syncer(kEverybody),
       number("max_bad_payloads", &S::max_bad_payloads, "", at_least(1),
-             "Contributions that make no sense (NaN, infinity, too large) after which a learner is sent away."),
+             "Number of invalid contributions (NaN, infinity, too large) after which a learner is ejected."),
       number("max_norm_ratio", &S::max_norm_ratio, "", at_least(0),
              "A contribution is refused if its norm is more than this times the median of the last ones merged into its "
              "fragment. 0: any finite norm will do.")
@@ -278,7 +278,7 @@ std::vector<Field> make_fields() {
              "A contribution that claims more is refused: tokens are its weight in a merge. The default is far above any batch.")
           .live().needs_syncer(kEverybody),
       number("readmit_after_s", &S::readmit_after_s, "s", at_least(0),
-             "How long nobody may join under the name of a learner that was sent away. 0: its next life may at once.")
+             "How long an ejected learner's id is refused. 0: it may rejoin as soon as it is restarted.")
           .needs_syncer(kEverybody),
       number("heartbeat_interval_s", &S::heartbeat_interval_s, "s", {.low = 0, .high = 3600, .low_open = true},
              "Time between two heartbeats.")
@@ -286,7 +286,7 @@ std::vector<Field> make_fields() {
       number("heartbeat_timeout_s", &S::heartbeat_timeout_s, "s", {.low = 0, .high = 86400, .low_open = true},
              "Silence after which a peer counts as gone. At least twice heartbeat_interval_s.")
           .needs_syncer(kTimeout),
-      text("run_id", &S::run_id, "Name of the run: learners must give the same. Empty: any learner is welcome.")
+      text("run_id", &S::run_id, "Name of the run, which learners must match. If it is empty, any learner is accepted.")
           .needs_syncer("the launcher names the run"),
   };
   const Settings defaults;

@@ -125,7 +125,7 @@ void Keeper::say_budget(const RunModel& model, std::uint32_t shard) {
   const std::uint64_t budget = directory_->budget_bytes(model, shard), free = directory_->free_bytes();
   const bool short_of = free > 0 && free < budget;
   told_.log(short_of ? LogLevel::kWarning : LogLevel::kInfo,
-            fmt::format("storage: '{}' takes at most {} bytes, with free space of {} now{}", directory_->path(), budget, free,
+            fmt::format("storage: '{}' takes at most {} bytes, and {} bytes are free{}", directory_->path(), budget, free,
                         short_of ? ": not enough; make room, or lower keep_versions" : ""));
 }
 

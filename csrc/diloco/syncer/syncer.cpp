@@ -143,8 +143,8 @@ struct Syncer::Impl {
                                           "than the last", name, value, name));
     }
     if (core_options.saved) {
-      log(LogLevel::kInfo, fmt::format("storage: '{}' has the weights of {} fragments, of epochs up to {}; learners that hold newer "
-                                       "ones bring them back", directory->path(),
+      log(LogLevel::kInfo, fmt::format("storage: '{}' has the weights of {} fragments, of epochs up to {}; newer ones will be recovered "
+                                       "from the learners", directory->path(),
                                        std::ranges::count(core_options.saved->model.plan.fragments, options.shard.index, &Fragment::shard),
                                        core_options.saved->epoch));
     }

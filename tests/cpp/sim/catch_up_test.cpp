@@ -67,7 +67,7 @@ TEST(Crowd, ReturnsInTurnsWhileRoundsGoOn) {
   options.delay_s = 0.2;
   Cluster cluster(options);
   const auto crowds_served = [&] {
-    return std::ranges::count_if(cluster.log_lines(), [](const std::string& line) { return line.starts_with("all learners have had"); });
+    return std::ranges::count_if(cluster.log_lines(), [](const std::string& line) { return line.starts_with("all waiting learners have been served"); });
   };
   cluster.run_until(50.0);
   ASSERT_EQ(crowds_served(), 1);

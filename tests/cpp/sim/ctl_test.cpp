@@ -59,7 +59,7 @@ TEST(Orders, ThatMakeNoSenseChangeNothing) {
       {{{"outer_lr", "fast"}}, "outer_lr must be a number, got \"fast\""},
       {{{"outer_lr", "0.5"}, {"min_quorum", "9"}}, "min_quorum must be at most max_learners"},  // all or none
       {{{"grace", "fixed"}}, "grace = fixed needs grace_s above 0"},
-      {{{"sync_every", "5"}}, "sync_every cannot be changed while the run goes on; expected"},
+      {{{"sync_every", "5"}}, "sync_every cannot be changed during a run; expected"},
       {{{"outer_lrr", "1"}}, "did you mean outer_lr?"},
       {{}, "no setting was named"},
   };

@@ -28,7 +28,7 @@ TEST(Joins, AHundredThatCrashBlockNoQuorum) {
   Cluster cluster(options);
   cluster.run_until(20.0);
   const auto waiting = [&] { return status(cluster)["waiting"].get<std::string>(); };
-  EXPECT_NE(waiting().find("1 of 2 learners are here (min_quorum)"), std::string::npos) << waiting();
+  EXPECT_NE(waiting().find("1 of 2 learners are connected (min_quorum)"), std::string::npos) << waiting();
   cluster.kill_learner(0);
   cluster.run_until(25.0);
   for (std::size_t i = 1; i <= kCrashes; ++i) {

@@ -98,7 +98,7 @@ TEST(QuorumCases, ALearnerThatDiesDuringTheWaitDoesNotHoldTheOthersUp) {
   cluster.kill_learner(1);
   cluster.run_until(300.0);
   EXPECT_EQ(merges_after(cluster, 210.0), 0u);  // one is not
-  EXPECT_GE(lines_with(cluster, "waiting: 1 of 2 learners are here"), 1u);
+  EXPECT_GE(lines_with(cluster, "waiting: 1 of 2 learners are connected"), 1u);
   cluster.kill_learner(2);  // the last one
   cluster.run_until(330.0);
   for (std::size_t i = 0; i < 3; ++i) {

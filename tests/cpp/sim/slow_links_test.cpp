@@ -78,7 +78,7 @@ TEST(SlowLinks, RoundsAreCompleteAndNothingIsWasted) {
     expect_sound(cluster);
     EXPECT_GE(share_with(cluster, 4), 0.98);
     expect_nothing_wasted(cluster, 4);
-    EXPECT_FALSE(logged(cluster, "is due since"));
+    EXPECT_FALSE(logged(cluster, "has been due for"));
   }
 }
 

@@ -163,8 +163,8 @@ void Connections::lose(ShardLink& link, const std::string& why, bool at_once) {
   ++link.failures;
   if (!link.told_away && !context().closing()) {
     link.told_away = true;
-    const char* meanwhile = settings().mode == Mode::kLockstep ? "in lockstep training waits for it" : "training goes on locally";
-    log(LogLevel::kWarning, fmt::format("no {} ({}); {}, and it is tried again by itself", links_.name_of(link), why, meanwhile));
+    const char* meanwhile = settings().mode == Mode::kLockstep ? "in lockstep training waits for it" : "training continues locally";
+    log(LogLevel::kWarning, fmt::format("no {} ({}); {}, and the learner keeps retrying", links_.name_of(link), why, meanwhile));
   }
 }
 
@@ -289,8 +289,8 @@ void Connections::say_versions(const ShardLink& link, const Welcome& welcome) {
                                         links_.name_of(link), rolled_back.count, rolled_back.first));
   }
   if (gone_on.count > 0) {
-    log(LogLevel::kInfo, fmt::format("the {} has gone on with {} fragment(s) ({}): they are adopted as they arrive", links_.name_of(link),
-                                     gone_on.count, gone_on.first));
+    log(LogLevel::kInfo, fmt::format("the {} has newer versions of {} fragment(s) ({}): they are adopted as they arrive",
+                                     links_.name_of(link), gone_on.count, gone_on.first));
   }
 }
 

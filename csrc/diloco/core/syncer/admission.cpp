@@ -85,7 +85,7 @@ void Admission::on_hello(const FrameEvent& frame) {
   }
   if (const auto left_s = verdicts_.keeps_out(hello->learner_id)) {
     return reject(peer, "ejected",
-                  fmt::format("learner '{}' was sent away and may join again in {:.0f} s (readmit_after_s), or "
+                  fmt::format("learner '{}' was ejected and may join again in {:.0f} s (readmit_after_s), or "
                               "after `diloco ctl readmit {}`",
                               hello->learner_id, *left_s, hello->learner_id));
   }
@@ -331,7 +331,8 @@ void Admission::bump_epoch(std::uint64_t at_least) {
   const bool first = epoch() == 0;
   context().next_epoch(at_least);
   if (first) return;
-  log(LogLevel::kWarning, fmt::format("a learner has seen a later epoch; this syncer goes on as epoch {}", epoch()));
+  log(LogLevel::kWarning,
+      fmt::format("a learner has seen a later epoch, which is normal after a restart; the syncer epoch is now {}", epoch()));
   for (auto& [incarnation, account] : ledger_.accounts()) {  // bases of an earlier epoch are not merged
     for (FragmentId p = 0; p < account.mailbox.size(); ++p) verdicts_.refuse_held(account, p, "the epoch has changed");
   }

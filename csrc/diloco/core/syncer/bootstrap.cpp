@@ -72,8 +72,8 @@ void Bootstrap::maybe_recover(Session& session) {
     FragmentSlot& slot = fragments_[p];
     if (!slot.state || reported <= slot.origin) continue;
     if (slot.gone_on()) {
-      log(LogLevel::kWarning, fmt::format("fragment {}: learner '{}' holds the later version {}, but this syncer has already gone on from "
-                                          "{}; that progress is lost",
+      log(LogLevel::kWarning, fmt::format("fragment {}: learner '{}' holds the later version {}, but this syncer has already "
+                                          "continued from {}; that progress is lost",
                                           p, session.account->learner, to_string(reported), to_string(slot.origin)));
       continue;
     }
@@ -86,7 +86,9 @@ void Bootstrap::maybe_recover(Session& session) {
         if (other.island() || other.control == 0) continue;
         if (other.lanes.front().downlink.drop(p)) other.sent[p] = other.adopted[p];
       }
-      for (auto& [incarnation, account] : ledger_.accounts()) verdicts_.refuse_held(account, p, "the weights it started from gave way");
+      for (auto& [incarnation, account] : ledger_.accounts()) {
+        verdicts_.refuse_held(account, p, "its base version was replaced by newer weights recovered from another learner");
+      }
     }
   }
   bool missing = false;

@@ -188,7 +188,7 @@ void Finishing::end_run() {
 }
 
 std::string Finishing::why_unmerged() const {
-  if (context().paused()) return "merging is paused by an order";
+  if (context().paused()) return "merging is paused";
   if (context().shutdown_at()) return "the syncer is stopping";
   if (settings().mode == Mode::kLockstep && !last_rounds_are_due()) return "in lockstep its rounds wait for learners that make no steps";
   return fmt::format("fewer than min_quorum = {} learners are training or have finished", settings().min_quorum);

@@ -21,7 +21,7 @@ void check_live(const std::string& name) {
   }
   if (std::find(live.begin(), live.end(), name) != live.end()) return;
   const std::string near = suggest(name, live);
-  throw ConfigError(fmt::format("{} cannot be changed while the run goes on; expected {}{}", name, fmt::join(live, ", "),
+  throw ConfigError(fmt::format("{} cannot be changed during a run; expected {}{}", name, fmt::join(live, ", "),
                                 near.empty() ? "" : fmt::format("; did you mean {}?", near)));
 }
 
@@ -43,7 +43,7 @@ void Orders::on_ctl(const FrameEvent& frame) {
       reply.text = fmt::format("order '{}' was given before and said something else; give this one an id of its own", order->id);
     }
   }
-  if (!reply.done) log(LogLevel::kWarning, "refused an order: " + reply.text);
+  if (!reply.done) log(LogLevel::kWarning, "refused a control command: " + reply.text);
   send(frame.peer, MessageType::kCtlReply, nullptr, encode(reply));
 }
 
@@ -115,17 +115,17 @@ std::string Orders::carry_out(const Ctl& order) {
       return change_settings(order.settings);
     case Order::kPause:
       context().set_paused(true);
-      return fmt::format("merging is paused: no round is opened; {} that are open end first, learners train on{}", rounds_.size(),
+      return fmt::format("merging is paused: no round is opened; {} that are open end first, learners keep training{}", rounds_.size(),
                          settings().mode == Mode::kLockstep ? " to the next step at which they wait" : "");
     case Order::kResume:
       context().set_paused(false);
       for (auto& slot : fragments_) slot.opened_at = 0;  // how long it was says nothing about the network
-      return "merging goes on";
+      return "merging has resumed";
     case Order::kDrain:
       return drain(order.learner, order.within_s);
     case Order::kReadmit: {
       if (!verdicts_.readmit(order.learner)) {
-        throw ConfigError(fmt::format("nobody named '{}' is kept out; `diloco status` has the list", order.learner));
+        throw ConfigError(fmt::format("no learner named '{}' is locked out; `diloco status` has the list", order.learner));
       }
       return fmt::format("learner '{}' may join again", order.learner);
     }

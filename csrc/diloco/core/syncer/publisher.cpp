@@ -178,7 +178,7 @@ void Publisher::give_turns() {
     crowded_since_ = now();
     log(LogLevel::kInfo, fmt::format("learners are sent the weights {} at a time (max_full_transfers)", turns_.size()));
   } else if (turns_.empty() && crowded_since_) {
-    log(LogLevel::kInfo, fmt::format("all learners have had their turn at the weights, after {:.1f} s", now() - *crowded_since_));
+    log(LogLevel::kInfo, fmt::format("all waiting learners have been served the weights, after {:.1f} s", now() - *crowded_since_));
     crowded_since_.reset();
   }
 }

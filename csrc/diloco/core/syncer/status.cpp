@@ -94,17 +94,17 @@ void Status::say_waiting() {
 std::string Status::waiting_text() const {
   const std::size_t live = sessions_.live_count();
   if (budget_.ended()) return fmt::format("the run has ended: its budget of max_tokens = {} is spent", settings().max_tokens);
-  if (context().paused()) return "merging is paused by an order; `diloco ctl resume` lets it go on";
+  if (context().paused()) return "merging is paused; `diloco ctl resume` resumes it";
   if (!fragments_.layout()) return "no learner has joined yet";
   if (const auto missing = fragments_.without_weights(); missing > 0) {
     return fmt::format("{} of {} fragments have no weights yet", missing, fragments_.owned());
   }
   if (live < settings().min_quorum) {
-    return fmt::format("{} of {} learners are here (min_quorum); no outer step until then, {}", live, settings().min_quorum,
-                       settings().mode == Mode::kLockstep ? "in lockstep they wait" : "learners train on locally");
+    return fmt::format("{} of {} learners are connected (min_quorum); no outer step until then, {}", live, settings().min_quorum,
+                       settings().mode == Mode::kLockstep ? "in lockstep they wait" : "learners keep training locally");
   }
   if (!sessions_.clock_now()) {
-    return fmt::format("fewer than {} learners (min_quorum) have made a step lately", settings().min_quorum);
+    return fmt::format("too few learners are making steps (min_quorum = {}); this is normal while they start", settings().min_quorum);
   }
   // Rounds that follow each other as fast as the links allow are not stuck; say_pace() reports them.
   const auto uploads = [](const auto& entry) {
@@ -114,7 +114,7 @@ std::string Status::waiting_text() const {
                                          std::ranges::any_of(sessions_.all(), uploads));
   for (FragmentId p = 0; p < fragments_.size() && !paced; ++p) {
     if (fragments_[p].due_since != 0.0 && now() - fragments_[p].due_since > 1.0) {
-      return fmt::format("fragment {} is due since {:.1f} s: {} round(s) open, {} of {} payload bytes held", p,
+      return fmt::format("fragment {} has been due for {:.1f} s: {} round(s) open, {} of {} payload bytes held", p,
                          now() - fragments_[p].due_since, rounds_.size(), memory_.bytes_held(), options().payload_memory_bytes);
     }
   }

@@ -438,7 +438,7 @@ std::string CollectiveLearner::describe() const {
          self.numbers->place() + ": " + std::to_string(self.plan.layout.tensors.size()) + " tensors, " +
          std::to_string(self.plan.layout.numel()) + " parameters in " + std::to_string(self.plan.size()) +
          " fragments, one sync of each per " + std::to_string(settings.sync_every) + " steps, " +
-         std::to_string(settings.overlap_steps) + " steps under way; " + std::to_string(all * others) +
+         std::to_string(settings.overlap_steps) + " steps of overlap; " + std::to_string(all * others) +
          " bytes to the others per " + std::to_string(settings.sync_every) + " steps, at most " +
          std::to_string(largest * others) + " for one fragment; merge " + settings.get("merge") + ", adopt " +
          settings.get("adopt") + ", wire " + settings.get("wire_dtype");
