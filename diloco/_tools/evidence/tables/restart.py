@@ -22,10 +22,10 @@ MARGIN = 0.03
 TABLE = Table(
     name="restart",
     title="Restart of the syncer",
-    intro=f"M = 4, H = 24, 8 fragments. The syncer is killed at step {DEATH:.0f} and started again 5 s later without "
-    "state. `newest anchors`: all learners bring theirs. `120 steps back`: one learner had been stopped at step "
-    f"{DEATH - BACK:.0f} and is the only one that reaches the new syncer in its first 15 s, so the weights are 120 "
-    "steps old when the others, who hold newer ones, return. `stopped learner` is that run without the syncer's death.",
+    intro=f"Four learners train with H = 24 and 8 fragments. The syncer is killed at step {DEATH:.0f} and restarted "
+    "5 s later without state. In `newest anchors`, all learners reconnect at once. In `120 steps back`, a learner that "
+    f"was suspended at step {DEATH - BACK:.0f} is the only one to reach the new syncer in its first 15 s, so the "
+    "recovered weights are 120 steps old. `stopped learner` is that run without the syncer crash.",
     rows=(
         Row("undisturbed", BASE.but(curve=True)),
         Row("newest anchors", BASE.but(curve=True, script=CRASH)),

@@ -133,11 +133,12 @@ def percent(metric: str, heading: str) -> Column:
 TABLE = Table(
     name="starvation",
     title="Nobody is starved",
-    intro=f"Learners whose steps take 1, 3, 1.18, 1.5, 1.05 times {STEP_S} s in turn; H = {EVERY}, {FRAGMENTS} "
-    f"fragments, rebase, {STEPS} steps of the fastest, nothing trained. Transfer: how long each message is on its way, "
-    f"in steps of the fastest. The last learner is cut off from step {AWAY_FROM} for {AWAY} steps; its columns are "
-    "about the time since. Joined: share of the merged rounds; effective H: mean steps in a merged contribution; each "
-    "the worst of its kind. What became of each learner's tokens is in evidence.json.",
+    intro=f"The learners' steps take 1, 3, 1.18, 1.5 and 1.05 times {STEP_S} s in turn. The fastest makes {STEPS} "
+    f"steps, with H = {EVERY}, {FRAGMENTS} fragments, `rebase` and no training. Transfer is each message's delay, in "
+    f"steps of the fastest learner. The last learner is disconnected at step {AWAY_FROM} for {AWAY} steps, and its "
+    "columns cover the time after that. Joined is the share of the merged rounds that a learner took part in, and "
+    "effective H is the mean number of steps in a merged contribution. Each column shows the worst learner of its "
+    "kind. evidence.json has each learner's ledger.",
     rows=rows(),
     columns=(
         percent("fast_joined", "fastest: joined"),
