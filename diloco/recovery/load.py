@@ -2,7 +2,7 @@
 
 A resumed learner is a new incarnation: the syncer gives it the global weights. What its last life had trained and not
 had merged is put back on top of them, if it is certain that nothing of it is in them or on its way; work that may be
-there already is dropped, so that nothing counts twice. docs/concepts.md says what is exact.
+there already is dropped, so that nothing counts twice. docs/design/failures.md says what is exact.
 
 In an island the leader decides, and all ranks do it together.
 """
@@ -124,8 +124,8 @@ def _take_up(learner: LearnerContext, state: dict[str, Any], stats: dict[str, An
         return [0] * len(again) if seen.get("mode") == "lockstep" else []
     logger.log(
         logging.INFO if again else logging.DEBUG,  # accelerate loads a new optimizer's own state into it
-        "[%s] resumed: the work of the last %d steps (%d tokens), not merged when the state was saved, is on top of "
-        "the global weights and counts again in this life",
+        "[%s] resumed: the checkpoint's unmerged updates of %d steps (%d tokens) were applied on top of the global "
+        "weights",
         learner.learner_id,
         len(again),
         sum(again),

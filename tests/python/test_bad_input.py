@@ -63,7 +63,7 @@ def test_unreachable_host_is_said_and_training_goes_on(caplog: pytest.LogCapture
     with dead_address() as address, diloco.DiLoCoOptimizer(inner, model, syncer=address, tokens=lambda: 1) as opt:
         train_step(model, opt, 0)
     assert f"no syncer at {address}" in caplog.text
-    assert "training goes on locally, and it is tried again by itself" in caplog.text
+    assert "training continues locally, and the learner keeps retrying" in caplog.text
 
 
 def test_port_in_use(running: Callable[..., diloco.Syncer]) -> None:
@@ -86,7 +86,9 @@ def test_bind_off_loopback_has_to_be_asked_for() -> None:
 def test_unknown_setting(make: Callable[..., Any]) -> None:
     with pytest.raises(TypeError, match=r"unexpected argument 'sync_evry'; did you mean sync_every\?"):
         make(sync_evry=3)
-    with pytest.raises(TypeError, match=r"unexpected argument 'zzzzzz'; docs/settings\.md lists the settings"):
+    with pytest.raises(
+        TypeError, match=r"unexpected argument 'zzzzzz'; docs/reference/settings\.md lists the settings"
+    ):
         make(zzzzzz=3)
 
 

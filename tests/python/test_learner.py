@@ -95,7 +95,7 @@ def test_comes_back_by_itself() -> None:
 def test_who_never_joined_says_so_at_the_end(syncer: diloco.Syncer, caplog: pytest.LogCaptureFixture) -> None:
     with dead_address() as address, diloco.Learner(small_model(), address, learner_id="alone") as learner:
         learner.step()
-    expected = f"[alone] closed without ever having reached the syncer at {address}: 1 steps were made alone"
+    expected = f"[alone] closed without ever having reached the syncer at {address}, so none of its 1 steps"
     assert [r.levelname for r in caplog.records if r.message.startswith(expected)] == ["WARNING"]
     caplog.clear()
     with diloco.Learner(small_model(), syncer.endpoint):
@@ -123,7 +123,7 @@ def test_lockstep_says_what_it_waits_for(caplog: pytest.LogCaptureFixture) -> No
             assert time.monotonic() < deadline
             time.sleep(0.01)
         assert "fewer than min_quorum = 2 are here (`diloco status` says which)" in caplog.text
-        waiting = "1 of 2 learners are here (min_quorum); no outer step until then, in lockstep they wait"
+        waiting = "1 of 2 learners are connected (min_quorum); no outer step until then, in lockstep they wait"
         assert syncer.status()["waiting"] == waiting
         assert not ended
     thread.join(30)
