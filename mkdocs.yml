@@ -55,6 +55,7 @@ nav:
       - docs/guides/hosts.md
       - docs/guides/shards.md
       - docs/guides/sizing.md
+      - docs/guides/watch.md
       - docs/guides/operate.md
       - docs/guides/troubleshooting.md
   - Reference:

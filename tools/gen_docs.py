@@ -37,6 +37,10 @@ The exceptions are `staging_bytes`, `staging_threads` and `device_buffer_bytes`,
 An argument overrides the environment, which overrides the file. An unknown name or `DILOCO_*` variable is an error.
 `diloco ctl set` can change the settings marked *live* during a run. [The algorithm](../design/algorithm.md) explains
 how the settings work together.
+
+Whole numbers may be written as `1000`, `1_000` or `1e3`. Sizes may also end in `kB`, `MB`, `GB` or `TB`, which count in
+thousands, or in `KiB`, `MiB`, `GiB` or `TiB`. Choices ignore letter case. In the file, text needs quotes, as in
+`preset = "finetune"`. An empty variable counts as unset. [Files have limits](files.md#limits-on-input).
 """
 
 PRESETS_INTRO = """\
