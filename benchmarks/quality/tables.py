@@ -71,6 +71,21 @@ def other_tasks(results: Results) -> Table:
         yield [*task, *each, beside(statistics.mean(ours), statistics.mean(baseline))]
 
 
+def by_wire(results: Results) -> Table:
+    yield ["task", "`bf16`", "`int4`, the preset's", "`int2`"]
+    main = {"main task": [Run(PRETRAIN)], "main task, 48 steps for the model": [Run(PRETRAIN, model_steps=48.0)]}
+    best = {name: results.at_best_lr(Run(DATA_PARALLEL, name, learners)) for name, learners in CONFIRMATIONS.items()}
+    others = {TASKS[name].description: [replace(run, seed=seed) for seed in SEEDS] for name, run in best.items()}
+    for name, runs in (main | others).items():
+        methods = [on_wire("bf16"), PRETRAIN, *([on_wire("int2")] if name in main else [])]
+        baseline, *rest = (statistics.mean(results.losses(*(replace(r, method=m) for r in runs))) for m in methods)
+        yield [name, f"{baseline:.3f}", *(beside(loss, baseline) for loss in rest), *[""] * (2 - len(rest))]
+
+
+def on_wire(codec: str) -> str:
+    return f"{PRETRAIN} wire_dtype={codec} downlink_dtype={codec}"
+
+
 def by_inner_optimizer(results: Results) -> Table:
     yield ["inner optimizer", "learning rate", "data-parallel", "`preset = pretrain`", "no preset"]
     for name, muon in (("AdamW", False), ("Muon", True)):
@@ -80,5 +95,6 @@ def by_inner_optimizer(results: Results) -> Table:
 
 
 TABLES: dict[str, Callable[[Results], Table]] = {
-    table.__name__: table for table in (other_tasks, by_learners, by_link, one_slow_link, by_inner_optimizer, by_grace)
+    table.__name__: table
+    for table in (other_tasks, by_learners, by_link, one_slow_link, by_inner_optimizer, by_grace, by_wire)
 }

@@ -34,7 +34,14 @@ RUNS: dict[str, dict[str, Any]] = {
         "outer_momentum": 0.9,
         "wire_dtype": "f32",
     },
-    "pretrain": {"preset": "pretrain", "mode": "lockstep", "sync_every": 4, "num_fragments": 2, "overlap_steps": 1},
+    "pretrain": {
+        "preset": "pretrain",
+        "downlink_dtype": "bf16",
+        "mode": "lockstep",
+        "sync_every": 4,
+        "num_fragments": 2,
+        "overlap_steps": 1,
+    },
     "adam_blend": {
         "mode": "lockstep",
         "sync_every": 4,

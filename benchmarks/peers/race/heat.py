@@ -15,7 +15,7 @@ import torch
 from benchmarks.peers.compare import ROOT, TORCHFT
 from benchmarks.peers.race.contestants import Seat
 from benchmarks.peers.race.inner import held_out_loss
-from benchmarks.peers.race.rules import LEARNERS, PRESET, Heat, Record
+from benchmarks.peers.race.rules import LEARNERS, PRESET, WIRE, Heat, Record
 from benchmarks.peers.race.star import Star
 from diloco.testing import Process, SyncerProcess
 
@@ -35,7 +35,14 @@ def start_server(contestant: str, star: Star, stack: ExitStack) -> Process | Non
         return None
     if contestant == "ours":
         server = stack.enter_context(
-            SyncerProcess(bind=f"0.0.0.0:{PORT}", insecure=True, place=star.hub, preset=PRESET)
+            SyncerProcess(
+                bind=f"0.0.0.0:{PORT}",
+                insecure=True,
+                place=star.hub,
+                preset=PRESET,
+                wire_dtype=WIRE,
+                downlink_dtype=WIRE,
+            )
         )
     else:
         options = ["--bind", f"0.0.0.0:{PORT}", "--min_replicas", str(LEARNERS), "--quorum_tick_ms", "10"]

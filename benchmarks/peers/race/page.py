@@ -92,7 +92,7 @@ def method(results: Record) -> str:
         the global weights that it holds every few steps, and the copies are evaluated after the run. The time
         to the target is the first crossing, interpolated linearly.""",
         f"""**diloco** runs with `preset = {rules.PRESET}` and the task's default learning rate of {rules.DEFAULT_LR}.
-        Nothing is tuned for the race, but the preset was tuned on this task.""",
+        Both directions carry {rules.WIRE} in place of the preset's int4. The preset was tuned on this task.""",
         """**DDP** runs over Gloo with `bf16_compress_hook`. The model fills less than one bucket, so the all-reduce
         does not overlap with the backward pass. A perfect overlap would save less than the compute time.""",
         f"""**torchft** is `{TORCHFT_RELEASE}` over Gloo, with bucketed all-reduces and the best settings of the search

@@ -13,6 +13,7 @@ STEP_S = 0.07
 SLOWDOWNS = {"equal": 1, "straggler": 2}  # by scenario: the last learner's step time over that of the others
 CONTESTANTS = ("ours", "torchft", "ddp")
 PRESET = "pretrain"
+WIRE = "bf16"  # as DDP has it
 DEFAULT_LR = 6e-3  # The task's default, which this package runs with.
 Record = dict[str, Any]  # a part of the JSON file of results
 

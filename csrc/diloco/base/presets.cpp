@@ -7,12 +7,12 @@ const std::vector<PresetInfo>& presets() {
       {"pretrain",
        "ours",
        "For training from scratch. The isotropic merge with Nesterov momentum on hidden matrices, and a plain average with a lower "
-       "rate on embeddings, heads and routers. Weights return as bf16, so both directions carry the same bytes. The values were "
+       "rate on embeddings, heads and routers. Both directions carry int4, the cheapest codec that costs no loss. The values were "
        "tuned on one small task and confirmed on two others; docs/results/quality.md has the results.",
        {{"mode", "decoupled"},       {"sync_every", "16"},           {"num_fragments", "16"},
         {"merge", "iso"},            {"iso_gain", "3"},              {"outer_optimizer", "nesterov"},
         {"outer_lr", "0.7"},         {"outer_momentum", "0.6"},      {"adopt", "rebase"},
-        {"downlink_dtype", "bf16"},
+        {"wire_dtype", "int4"},      {"downlink_dtype", "int4"},
         {"merge_overrides", R"(embed|(^|[._])emb|wte|wpe|lm_head|(^|\.)(head|output|classifier|router|gate)\.weight$|^fc\.weight$=mean)"}}},
       {"decoupled",
        "Decoupled DiLoCo (2026)",

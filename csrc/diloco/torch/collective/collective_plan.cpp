@@ -69,6 +69,7 @@ Settings collective_settings(const std::map<std::string, std::string>& given) {
     throw ConfigError("without a syncer all ranks meet at fixed steps, got " + from +
                       ", where nobody waits; use preset = diloco or streaming or pretrain, mode = lockstep, or a syncer");
   }
+  if (settings.sends_changes() && !given.contains("downlink_dtype")) settings.set("downlink_dtype", "param");  // a preset's
   if (settings.sends_changes()) {
     throw ConfigError("downlink_dtype = " + settings.get("downlink_dtype") + " means nothing without a syncer, every rank makes "
                       "the new weights itself; use param, f32 or bf16");
