@@ -70,6 +70,7 @@ TextMap settings_from_file(const std::string& path) {
   apply_toml_file(settings, path);
   TextMap found;
   for (const auto& name : settings.given) found[name] = settings.get(name);
+  if (settings.preset != Preset::kNone) found["preset"] = settings.get("preset");  // `given` never has it
   return found;
 }
 
