@@ -39,8 +39,9 @@ An argument overrides the environment, which overrides the file. An unknown name
 how the settings work together.
 
 Whole numbers may be written as `1000`, `1_000` or `1e3`. Sizes may also end in `kB`, `MB`, `GB` or `TB`, which count in
-thousands, or in `KiB`, `MiB`, `GiB` or `TiB`. Choices ignore letter case. In the file, text needs quotes, as in
-`preset = "finetune"`. An empty variable counts as unset. [Files have limits](files.md#limits-on-input).
+thousands, or in `KiB`, `MiB`, `GiB` or `TiB`. `Mb` and `32.000` are ambiguous and refused. Choices ignore
+letter case. In the file, text needs quotes, as in `preset = "finetune"`.
+An empty variable counts as unset. [Files have limits](files.md#limits-on-input).
 """
 
 PRESETS_INTRO = """\

@@ -16,6 +16,7 @@ from diloco._learner import exit
 from diloco._learner.closing import Closing
 from diloco._learner.context import LearnerContext
 from diloco._values.masters import Masters
+from diloco.config import launched
 from diloco.parameters import Parameter
 from diloco.recovery.giver import Giver
 from diloco.recovery.load import Replay, load
@@ -127,7 +128,8 @@ class Runtime:
             context.watch.look_at_all()
         if leave_within_s > 0.0:
             self.closing.leave(leave_within_s)
-            who = "`diloco ctl drain`" + (" or SIGTERM to another rank" if context.ranks > 1 else "")
+            who = "diloco launch" if launched() else "`diloco ctl drain`"
+            who += " or SIGTERM to another rank" if context.ranks > 1 else ""
             logger.warning("[%s] has left the run, as %s asked", context.learner_id, who)
             raise Drained(context.learner_id)
         if exit.after_step is not None:

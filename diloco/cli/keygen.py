@@ -14,7 +14,7 @@ def make_keys(names: list[str], folder: Path) -> int:
         try:
             key = light.write_key_files(str(folder), name)
         except ValueError as error:
-            print(f"diloco keygen: {error}", file=sys.stderr)
+            print(f"diloco keygen: {str(error).removeprefix('keygen: ')}", file=sys.stderr)
             return 2
         print(f"{folder / name}.secret (keep it), {folder / name}.public: {key}")
     return 0

@@ -24,7 +24,7 @@ def show_status(
 
     # Refused before anything is asked.
     if json_file is not None and not to_stdout and (reason := why_unwritable(str(json_file))):
-        return _fail(f"cannot write --json {json_file}: {reason}; choose a file in a folder you may write", 2)
+        return _fail(f"cannot write --json {json_file}: {reason}; choose a file in a writable directory", 2)
 
     try:
         status = diloco.status(syncer, timeout_s, key_file=key_file, syncer_key_file=syncer_key_file)
@@ -75,7 +75,7 @@ def render(syncer: str, status: dict[str, Any], console: Console) -> None:
 def headlines(syncer: str, status: dict[str, Any]) -> list[str]:
     ledger, timings, memory = status["ledger"], status["timings"], status["memory"]
     discarded = ", ".join(f"{reason} {tokens}" for reason, tokens in ledger["discarded"].items() if tokens) or "none"
-    since = ", merged by this life of the syncer" if status["epoch"] > 1 else ""
+    since = ", merged since the syncer restarted" if status["epoch"] > 1 else ""
     lines = [
         f"syncer {syncer}: epoch {status['epoch']}, {_kind(status['settings'])}, quorum {status['quorum']}, "
         f"up {units.duration(status['uptime_s'])}, {status['rounds_merged']} rounds merged",
@@ -83,7 +83,8 @@ def headlines(syncer: str, status: dict[str, Any]) -> list[str]:
         f"+ {ledger['in_flight']} in flight + {ledger['outstanding']} outstanding + discarded ({discarded})",
         f"times: step {units.duration(timings['step_s'])}, quorum {units.duration(timings['quorum_s'])}, "
         f"sync {units.duration(timings['sync_s'])}, round {units.duration(timings['round_s'])}; "
-        f"effective H {status['effective']['sync_every']:.4g}, tau {status['effective']['overlap_steps']:.3g}",
+        f"effective sync_every {status['effective']['sync_every']:.4g}, "
+        f"overlap_steps {status['effective']['overlap_steps']:.3g}",
         f"bytes: {units.size(status['bytes']['in'])} in, {units.size(status['bytes']['out'])} out; "
         f"memory: {units.size(memory['payload_bytes'])} of {units.size(memory['payload_limit_bytes'])} for "
         f"contributions, {units.size(memory['rss_bytes'])} in all",
@@ -98,9 +99,9 @@ def headlines(syncer: str, status: dict[str, Any]) -> list[str]:
     if refused := ", ".join(f"{cause} {count}" for cause, count in status["refused"].items()):
         lines.append(f"contributions refused: {refused}")
     if away := ", ".join(f"{learner} for {units.duration(left)}" for learner, left in status["sent_away"].items()):
-        lines.append(f"sent away: {away}")
+        lines.append(f"ejected: {away}")
     if status.get("stale"):
-        lines.append(f"stale: {status['stale']}, and was turned away; the syncer's log says what to do")
+        lines.append(f"stale: {status['stale']}, and was rejected; the syncer's log says what to do")
     if status.get("waiting"):
         lines.append(f"waiting: {status['waiting']}")
     return lines

@@ -113,6 +113,10 @@ def test_other_mistakes_in_files_are_named(tmp_path):
     assert from_file(tmp_path, "run_id = 7")["run_id"] == "7"
     with pytest.raises(ValueError, match=r':1: max_tokens must be a whole number .* got "1B"'):
         from_file(tmp_path, "max_tokens = 1B")
+    with pytest.raises(ValueError, match=r'such as 1000 or 1e6, got "32.000"'):
+        from_file(tmp_path, "max_tokens = 32.000")
+    with pytest.raises(ValueError, match=r"write preset = 'finetune'"):
+        from_file(tmp_path, "preset = \u201cfinetune\u201d")
     with pytest.raises(ValueError, match=r":2: .*redefine"):
         from_file(tmp_path, "credit_window_bytes = 8MiB\ncredit_window_bytes = 4MiB")
     (tmp_path / "lab.toml").write_text("[run]\ngrace = auto\n")
@@ -151,13 +155,18 @@ def refusal(*argv):
     return lines[0]
 
 
+def test_a_pattern_that_no_learner_could_receive_is_refused_at_the_start(tmp_path):
+    (tmp_path / "run.toml").write_text(r'merge_overrides = "\bhead\b=mean"')
+    assert "in single quotes" in refusal(syncer_program(), "--config", tmp_path / "run.toml")
+
+
 def test_a_negative_size_is_refused_with_the_range():
     assert f"from 0 to {2**64 - 1}, got '-1'" in refusal(syncer_program(), "--capture-bytes", "-1")
 
 
 @pytest.mark.parametrize("pattern", ["(" * 20_000 + ")" * 20_000, "(" * 201 + ")" * 201, "a" * 100_000], ids=len)
 def test_a_pattern_has_limits(pattern):
-    assert "at most 16384 characters and 200 nested" in refusal(syncer_program(), f"--merge-overrides={pattern}=mean")
+    assert "at most 16384 bytes and 200 nested" in refusal(syncer_program(), f"--merge-overrides={pattern}=mean")
 
 
 @pytest.mark.parametrize(

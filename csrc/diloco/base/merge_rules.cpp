@@ -10,21 +10,25 @@
 namespace diloco {
 namespace {
 
-// std::regex recurses for each group and each character of a pattern.
-void check_limits(std::string_view pattern) {
-  constexpr std::size_t kMostCharacters = 16384, kMostGroups = 200;
+// The whole text must fit into a handshake, and std::regex recurses for each group.
+void check_limits(std::string_view text) {
+  constexpr std::size_t kMostBytes = 16384, kMostGroups = 200;
   std::size_t depth = 0, deepest = 0;
   bool in_class = false;
-  for (std::size_t i = 0; i < pattern.size(); ++i) {
-    const char c = pattern[i];
+  for (std::size_t i = 0; i < text.size(); ++i) {
+    const char c = text[i];
+    if ((static_cast<unsigned char>(c) < ' ' || c == '\x7f') && c != '\n' && c != '\t') {
+      throw ConfigError(fmt::format("merge_overrides must have no control characters, got 0x{:02x} at byte {}; in TOML, write a pattern "
+                                    "with backslashes in single quotes", static_cast<int>(c), i));
+    }
     if (c == '\\') ++i;
     if (c == '[' || c == ']') in_class = c == '[';
     if (c == '(' && !in_class) deepest = std::max(deepest, ++depth);
     if (c == ')' && !in_class && depth > 0) --depth;
   }
-  if (pattern.size() <= kMostCharacters && deepest <= kMostGroups) return;
-  throw ConfigError(fmt::format("merge_overrides must have patterns of at most {} characters and {} nested groups, got one of {} and {}; "
-                                "split it into several rules", kMostCharacters, kMostGroups, pattern.size(), deepest));
+  if (text.size() <= kMostBytes && deepest <= kMostGroups) return;
+  throw ConfigError(fmt::format("merge_overrides must have at most {} bytes and {} nested groups, got {} and {}; "
+                                "use shorter patterns", kMostBytes, kMostGroups, text.size(), deepest));
 }
 
 MergeRule merge_rule(const std::string& text) {
@@ -36,18 +40,18 @@ MergeRule merge_rule(const std::string& text) {
                                   "got \"{}\"", text));
   }
   const std::string pattern(trimmed(text.substr(0, equals)));
-  check_limits(pattern);
   try {
     return {text, std::regex(pattern), kinds.at(kind)};
   } catch (const std::regex_error& error) {
-    throw ConfigError(fmt::format("merge_overrides must have a regular expression (ECMAScript) before \"={}\", got \"{}\": {}",
-                                  kind, pattern, error.what()));
+    throw ConfigError(fmt::format("merge_overrides must have a regular expression (ECMAScript) before \"={}\", got \"{}\": {}{}",
+                                  kind, pattern, error.what(), pattern.starts_with('*') ? " (write .* for any text)" : ""));
   }
 }
 
 }  // namespace
 
 std::vector<MergeRule> merge_rules(const std::string& text) {
+  check_limits(text);
   std::vector<MergeRule> rules;
   for (std::size_t begin = 0; begin < text.size();) {
     const std::size_t end = std::min(text.find(';', begin), text.size());

@@ -63,13 +63,13 @@ std::string parse_number(const std::string& text, bool bytes, T& out) {
   if constexpr (std::is_integral_v<T>) {
     const auto value = bytes ? parse_size(text) : parse_count(text);
     if (!value || !std::in_range<T>(*value)) {
-      return fmt::format("a whole number up to {}{}", std::numeric_limits<T>::max(), bytes ? ", or a size such as 8MiB" : "");
+      return fmt::format("a whole number up to {}{}", std::numeric_limits<T>::max(), bytes ? ", such as 8MiB or 8MB" : ", such as 1000 or 1e6");
     }
     out = static_cast<T>(*value);
   } else {
     const auto value = parse_real(text);
     const auto size = bytes ? parse_size(text) : std::nullopt;
-    if (!value && !size) return "a number";
+    if (!value && !size) return bytes ? "a number of bytes, such as 1e8 or 100MB" : "a number";
     out = value ? *value : static_cast<T>(*size);
   }
   return "";

@@ -31,7 +31,10 @@ BareLine bare_line(std::string_view line) {
 
 bool takes_text(const SettingInfo& info) { return info.type == "text" || (info.type == "choice" && info.choices.front() != "false"); }
 
-[[noreturn]] void refuse_bare(const BareLine& bare) {
+[[noreturn]] void refuse_bare(BareLine bare) {
+  for (const std::string_view curly : {"\u201c", "\u201d", "\u2018", "\u2019"}) {
+    if (const std::size_t at = bare.value.find(curly); at != std::string::npos) bare.value.erase(at, curly.size());
+  }
   throw ConfigError(fmt::format("{0} is text, and text needs quotes: write {0} = '{1}'", bare.name, bare.value));
 }
 
@@ -85,8 +88,9 @@ class SettingsFile {
   [[nodiscard]] std::string text_of(const toml::node& node, const std::string& name, std::size_t line) const {
     if (const auto* text = node.as_string()) return text->get();
     if (node.is_table() || node.is_array()) {
-      throw ConfigError(fmt::format("expected `name = value` with a number or a text, got a {} called {}; settings have no sections",
-                                    node.is_table() ? "section" : "list", name));
+      throw ConfigError(
+          fmt::format("expected `name = value` with a number or a text, got a {} called {}; {}", node.is_table() ? "section" : "list", name,
+                      node.is_table() ? "settings have no sections" : "several rules go into one text, separated by semicolons"));
     }
     std::string value;
     if (const auto* integer = node.as_integer()) value = fmt::format("{}", integer->get());

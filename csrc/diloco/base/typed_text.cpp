@@ -41,6 +41,7 @@ std::optional<std::uint64_t> whole_multiple(std::string_view text, std::uint64_t
     digits.resize(e);
   }
   if (const std::size_t point = digits.find('.'); point != std::string::npos) {
+    if (unit == 1 && exponent == 0 && digits.size() - point == 4) return std::nullopt;  // 32.000 may mean 32000
     digits.erase(point, 1);
     exponent -= static_cast<std::int64_t>(digits.size() - point);
   }
@@ -84,9 +85,12 @@ std::optional<std::uint64_t> parse_size(std::string_view text) {
                                                                                         {"gb", 1'000'000'000},
                                                                                         {"tb", 1'000'000'000'000},
                                                                                         {"b", 1}}};
-  const std::string lower = lower_case(trimmed(text));
+  text = trimmed(text);
+  const std::string lower = lower_case(text);
   for (const auto& [name, bytes] : kUnits) {
-    if (lower.ends_with(name)) return whole_multiple(lower.substr(0, lower.size() - name.size()), bytes);
+    if (!lower.ends_with(name)) continue;
+    const bool bits = text.ends_with('b') && !text.ends_with(name);  // as in 100Mb
+    return bits ? std::nullopt : whole_multiple(lower.substr(0, lower.size() - name.size()), bytes);
   }
   return parse_count(lower);
 }

@@ -141,30 +141,30 @@ void describe(CLI::App& app, Arguments& arguments) {
   app.add_option("--bind", syncer.bind, "Address to listen on; port 0 lets the kernel choose [default 127.0.0.1:29400]")
       ->type_name("HOST:PORT");
   app.add_option_function<std::string>("--shard", [&syncer](const std::string& text) { syncer.shard = parse_shard(text); },
-                                       "Be shard I of N, counted from 0; learners list the N addresses in order [default 0/1]")
+                                       "Run as shard I of N, counted from 0; learners list the N addresses in order [default 0/1]")
       ->type_name("I/N");
   app.add_flag("--insecure", syncer.insecure, "Allow an address that other machines can reach, without keys");
   app.add_option("--key-file", syncer.key_file, "This syncer's .secret file of `diloco keygen`; connections are then encrypted "
                                                 "[default none]")
       ->type_name("FILE");
-  app.add_option("--allow-list", syncer.allow_list, "Who may connect: the learners' .public files, one line each [default none]")
+  app.add_option("--allow-list", syncer.allow_list, "The keys that may connect: the learners' .public files, one line each [default none]")
       ->type_name("FILE");
   app.add_option("--event-log", syncer.event_log, "Append one JSON line per decision to this file [default none]")
       ->type_name("FILE");
   app.add_option("--state-dir", syncer.state_dir,
-                 "Store the global weights here, and go on from what is there; made if missing [default none]")
+                 "Store the global weights in this directory, and resume from it; it is created if missing [default none]")
       ->type_name("FOLDER");
   app.add_option("--from-snapshot", syncer.from_snapshot,
-                 "Begin from what `diloco snapshot` wrote, unless --state-dir has a run; only read [default none]")
+                 "Start from this snapshot, unless --state-dir has a run; the snapshot is not changed [default none]")
       ->type_name("FOLDER");
   app.add_option("--capture", syncer.capture.folder,
-                 "With --event-log: keep what is merged in this folder, for `diloco replay` [default none]")
+                 "With --event-log: keep the merged contributions in this directory, for `diloco replay` [default none]")
       ->type_name("FOLDER");
   app.add_option("--capture-bytes", syncer.capture.limit_bytes,
-                 "Most that --capture may take; then it ends and the run goes on [default half of what is free]")
+                 "Size limit of --capture; at the limit, capturing stops and the run continues [default half the free space]")
       ->type_name("bytes")
       ->transform(whole_number(parse_size, 0, UINT64_MAX));
-  app.add_option("--endpoint-file", syncer.endpoint_file, "Write the real endpoint here once bound [default none]")
+  app.add_option("--endpoint-file", syncer.endpoint_file, "Write the address, with the chosen port, to this file [default none]")
       ->type_name("FILE");
   auto* http = app.add_option("--http", arguments.http.address,
                               "Serve a read-only page and /metrics here; its URL also goes to the --endpoint-file plus .http [default none]")
@@ -174,17 +174,17 @@ void describe(CLI::App& app, Arguments& arguments) {
   app.add_option("--http-shards", arguments.http.shards, "The --http addresses of the other shards, for the page [default none]")
       ->type_name("HOST:PORT,...")
       ->needs(http);
-  app.add_option("--merge-threads", syncer.merge_threads, "Threads that screen and merge [default: one for every core]")
+  app.add_option("--merge-threads", syncer.merge_threads, "Threads that validate and merge [default: one for every core]")
       ->type_name("COUNT")
       ->transform(whole_number(parse_count, 1, 256));
   app.add_option("--shutdown-s", syncer.shutdown_s, "After SIGTERM: how long open rounds may finish [default 10]")
       ->type_name("s")
       ->check(CLI::NonNegativeNumber);
   app.add_option("--config", arguments.config, "Settings as `name = value` lines [default none]")->type_name("FILE.toml");
-  app.add_option("--log-level", arguments.log_level, "Least important line to print [default info]")
+  app.add_option("--log-level", arguments.log_level, "Lowest level of log lines to print [default info]")
       ->type_name(fmt::format("{}", fmt::join(kLevels, "|")))
       ->transform(CLI::IsMember(kLevels, CLI::ignore_case));
-  app.add_flag("--die-with-parent", arguments.die_with_parent, "End (as after SIGTERM) when the parent process ends");
+  app.add_flag("--die-with-parent", arguments.die_with_parent, "Shut down, as after SIGTERM, when the parent process exits");
   app.set_version_flag("--version", fmt::format("diloco {}, protocol {}, libzmq {}", kVersion, kProtocolVersion,
                                                 zmq_version_text()),
                        "Print the versions of the package, the protocol and libzmq");

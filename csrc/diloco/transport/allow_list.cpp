@@ -57,7 +57,8 @@ void AllowList::read() {
     if (!is_key(read.key)) refuse("its first word is not a key");
     if (read.rest.empty()) refuse("the learner id is missing");
     if (!ids.emplace(read.key, read.rest).second) {
-      refuse("the key is on an earlier line; a * at the end of an id stands for any rest");
+      throw ConfigError("allow-list '" + path_ + "' line " + std::to_string(number) +
+                        ": this key is also on an earlier line; keep one line, with an id such as node-* if it serves several learners");
     }
   }
   ids_ = std::move(ids);

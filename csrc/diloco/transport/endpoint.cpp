@@ -153,6 +153,7 @@ std::vector<std::string> parse_endpoints(const std::string& list) {
   std::vector<std::string> endpoints;
   for (std::size_t begin = 0, end = 0; end < list.size() || endpoints.empty(); begin = end + 1) {
     end = std::min(list.find(',', begin), list.size());
+    if (list.find(',') != std::string::npos && trimmed(list.substr(begin, end - begin)).empty()) refuse(list, "an address beside a comma is missing");
     const std::string endpoint = split_remote_endpoint(list.substr(begin, end - begin)).canonical();
     if (const auto same = std::find(endpoints.begin(), endpoints.end(), endpoint); same != endpoints.end()) {
       throw ConfigError("the list of shards names " + endpoint + " twice, for shards " + std::to_string(same - endpoints.begin()) +

@@ -60,7 +60,11 @@ class Supervisor:
             ended = [child for child in self._learners.values() if child.has_ended()]
             self._ask()
             if self._signals and not self._stopping:
-                hint = ". Press Ctrl-C again to save without it" if self._signals[0] == signal.SIGINT else ""
+                hint = (
+                    ". Press Ctrl-C again to save the model without waiting"
+                    if self._signals[0] == signal.SIGINT
+                    else ""
+                )
                 self._stop(f"stopping: the learners deliver their work{hint}" if self._learners else "stopping")
             for child in ended:
                 self._learner_ended(child)
@@ -94,7 +98,7 @@ class Supervisor:
             return child.state
         if row is None or (row["step"] == 0 and row["state"] != "gone"):
             return "starting"
-        if row["incarnation"] in self._drained:
+        if row["incarnation"] in self._drained or row["finished"]:
             return "leaving"
         return {"live": "training", "gone": "disconnected"}.get(row["state"], str(row["state"]))
 

@@ -73,9 +73,9 @@ TEST_F(TomlFile, FirstWrongLineIsReported) {
 
 TEST_F(TomlFile, BadValueNamesFileAndLine) {
   write("run_id = 'x'\nsync_every = 1.5\n");
-  EXPECT_EQ(source_refusal(), path_ + ":2: sync_every must be a whole number up to 4294967295, got \"1.5\"");
+  EXPECT_EQ(source_refusal(), path_ + ":2: sync_every must be a whole number up to 4294967295, such as 1000 or 1e6, got \"1.5\"");
   write("sync_every = true\n");
-  EXPECT_EQ(source_refusal(), path_ + ":1: sync_every must be a whole number up to 4294967295, got \"true\"");
+  EXPECT_EQ(source_refusal(), path_ + ":1: sync_every must be a whole number up to 4294967295, such as 1000 or 1e6, got \"true\"");
 }
 
 TEST_F(TomlFile, SectionsAndListsAreRefused) {
@@ -126,7 +126,7 @@ TEST(Environment, UnknownNameGetsASuggestion) {
 
 TEST(Environment, BadValueNamesTheVariable) {
   EXPECT_EQ(source_refusal({{"DILOCO_SYNC_EVERY", "often"}}),
-            "environment variable DILOCO_SYNC_EVERY: sync_every must be a whole number up to 4294967295, got "
+            "environment variable DILOCO_SYNC_EVERY: sync_every must be a whole number up to 4294967295, such as 1000 or 1e6, got "
             "\"often\"");
   EXPECT_NE(source_refusal({{"DILOCO_SYNC_EVERY", ""}}), "");
 }

@@ -76,7 +76,7 @@ TEST(Settings, UnknownNameGetsASuggestion) {
 }
 
 TEST(Settings, BadTextSaysWhatIsAllowed) {
-  EXPECT_EQ(refusal({{"sync_every", "x"}}), "sync_every must be a whole number up to 4294967295, got \"x\"");
+  EXPECT_EQ(refusal({{"sync_every", "x"}}), "sync_every must be a whole number up to 4294967295, such as 1000 or 1e6, got \"x\"");
   EXPECT_EQ(refusal({{"outer_lr", "fast"}}), "outer_lr must be a number, got \"fast\"");
   EXPECT_EQ(refusal({{"adopt", "rebas"}}),
             "adopt must be one of rebase, overwrite, blend, got \"rebas\"; did you mean rebase?");

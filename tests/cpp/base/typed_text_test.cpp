@@ -16,8 +16,9 @@ TEST(TypedText, CountsAreReadExactly) {
                                     Typed{"9007199254740993.0", 9007199254740993}, Typed{"18446744073709551615", UINT64_MAX}}) {
     EXPECT_EQ(parse_count(text), value) << text;
   }
-  for (const char* text : {"",      ".",     "e3", "1e", "-1",   "+-1",  "1.5",   "1e-1", "1e20", "1e99999", "18446744073709551616",
-                           "1,000", "1 000", "_1", "1_", "1__0", "0x10", "1.2.3", "1B",   "8MiB", "inf",     "nan"}) {
+  for (const char* text :
+       {"",      ".",  "e3", "1e",   "-1",   "+-1",   "1.5", "1e-1", "1e20", "1e99999", "18446744073709551616", "1,000", "32.000",
+        "1 000", "_1", "1_", "1__0", "0x10", "1.2.3", "1B",  "8MiB", "inf",  "nan"}) {
     EXPECT_EQ(parse_count(text), std::nullopt) << text;
   }
 }
@@ -27,7 +28,8 @@ TEST(TypedText, SizesHaveDecimalAndBinaryUnits) {
                                     Typed{"64B", 64}, Typed{"1e3kB", 1000000}, Typed{"1TiB", 1ULL << 40}, Typed{"1_024", 1024}}) {
     EXPECT_EQ(parse_size(text), value) << text;
   }
-  for (const char* text : {"MiB", "8M", "-1MiB", "0.1KiB", "8MiBs", "16777216TiB"}) EXPECT_EQ(parse_size(text), std::nullopt) << text;
+  for (const char* text : {"MiB", "8M", "-1MiB", "0.1KiB", "8MiBs", "100Mb", "1Gib", "16777216TiB"})
+    EXPECT_EQ(parse_size(text), std::nullopt) << text;
 }
 
 TEST(TypedText, RealsMayHaveUnderscoresAndSpaces) {

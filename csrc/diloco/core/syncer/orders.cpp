@@ -20,7 +20,8 @@ void check_live(const std::string& name) {
     if (info.live) live.push_back(info.name);
   }
   if (std::find(live.begin(), live.end(), name) != live.end()) return;
-  const std::string near = suggest(name, live);
+  const bool exists = std::ranges::any_of(settings_table(), [&](const SettingInfo& info) { return info.name == name; });
+  const std::string near = exists ? "" : suggest(name, live);
   throw ConfigError(fmt::format("{} cannot be changed during a run; expected {}{}", name, fmt::join(live, ", "),
                                 near.empty() ? "" : fmt::format("; did you mean {}?", near)));
 }
@@ -163,7 +164,7 @@ std::string Orders::change_settings(const std::map<std::string, std::string>& wa
   // A round keeps the quorum it was opened with, unless fewer will do now: it may wait for somebody who will not come.
   for (auto& [number, round] : rounds_.all()) round.quorum = std::min(round.quorum, fragments_.quorum_of(round.fragment));
   context().up_cap() = context().down_cap() = {};
-  if (changes.empty()) return "nothing has changed: that is what the run has";
+  if (changes.empty()) return "nothing has changed: the run has these values already";
   return fmt::format("{}", fmt::join(changes, ", "));
 }
 

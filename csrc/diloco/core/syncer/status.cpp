@@ -108,7 +108,7 @@ std::string Status::waiting_text() const {
                        settings().mode == Mode::kLockstep ? "in lockstep they wait" : "learners keep training locally");
   }
   if (!sessions_.clock_now()) {
-    return fmt::format("too few learners are making steps (min_quorum = {}); this is normal while they start", settings().min_quorum);
+    return fmt::format("too few learners are making steps (min_quorum = {}); they are starting or stalled", settings().min_quorum);
   }
   // Rounds that follow each other as fast as the links allow are not stuck; say_pace() reports them.
   const auto uploads = [](const auto& entry) {
