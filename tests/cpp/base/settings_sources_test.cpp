@@ -128,7 +128,7 @@ TEST(Environment, BadValueNamesTheVariable) {
   EXPECT_EQ(source_refusal({{"DILOCO_SYNC_EVERY", "often"}}),
             "environment variable DILOCO_SYNC_EVERY: sync_every must be a whole number up to 4294967295, such as 1000 or 1e6, got "
             "\"often\"");
-  EXPECT_NE(source_refusal({{"DILOCO_SYNC_EVERY", ""}}), "");
+  EXPECT_EQ(source_refusal({{"DILOCO_SYNC_EVERY", ""}}), "");  // as if unset
 }
 
 }  // namespace
