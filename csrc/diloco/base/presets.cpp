@@ -7,7 +7,7 @@ const std::vector<PresetInfo>& presets() {
       {"pretrain",
        "ours",
        "For training from scratch. The isotropic merge with Nesterov momentum on hidden matrices, and a plain average with a lower "
-       "rate on embeddings, heads and routers. Both directions carry int4, the cheapest codec that costs no loss. The values were "
+       "rate on embeddings, heads and routers. Both directions carry int4, the cheapest codec that costs little loss. The values were "
        "tuned on one small task and confirmed on two others; docs/results/quality.md has the results.",
        {{"mode", "decoupled"},       {"sync_every", "16"},           {"num_fragments", "16"},
         {"merge", "iso"},            {"iso_gain", "3"},              {"outer_optimizer", "nesterov"},
