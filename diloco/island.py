@@ -9,6 +9,7 @@ elements of every parameter; ranks that hold the same are replicas, and the firs
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -115,10 +116,11 @@ def all_come(what: str) -> Iterator[None]:
     try:
         yield
     except RuntimeError as error:
-        reason = str(error).split("\n", 1)[0]
+        # The words of csrc/diloco/torch/process_group.cpp, since either side may be the first to notice.
+        reason = re.sub(r"^\[.*?\] |(\. |\n).*", "", str(error), flags=re.DOTALL)
         raise ConnectionError(
-            f"a rank of this island has ended, or did not come within the process group's timeout ({reason}). Expected "
-            f"all ranks to {what} together; end all of them and start again"
+            f"a rank of the group has ended or is late ({reason}). Expected all ranks to {what} together, within the "
+            "process group's timeout; end all ranks, start them again and resume from a checkpoint"
         ) from error
 
 

@@ -55,7 +55,7 @@ def test_a_group_without_this_process_is_refused(refusals: Job) -> None:
 def test_a_rank_that_makes_no_learner_is_waited_for_until_the_groups_timeout(ranks: Start, nobody: str) -> None:
     job = ranks("one_forgets", 2, syncer=nobody, timeout_s=2.0)
     text = job.wait("gave_up", timeout_s=30)["text"]
-    assert "a rank of this island has ended, or did not come within the process group's timeout" in text
+    assert "a rank of the group has ended or is late" in text and "within the process group's timeout" in text
     assert "(rank 1 was not there after 2 s)" in text
     assert "Expected all ranks to make their learner together" in text
     job.tell("over")

@@ -207,7 +207,7 @@ def test_a_table_that_misses_says_so() -> None:
         (("table", "1a", "--json", "/no/such/file.json"), "cannot be written"),
         (("table", "1a", "--picture", "x.nonsense"), "is no kind of picture"),
         (("run",), "expected --config FILE.toml, --trace FILE, or both"),
-        (("run", "--config", "/no/such/file.toml"), "cannot be read: No such file"),
+        (("run", "--config", "/no/such/file.toml"), "cannot read the config file /no/such/file.toml"),
     ],
 )
 def test_bad_arguments_are_refused_in_a_sentence(arguments: tuple[str, ...], words: str) -> None:

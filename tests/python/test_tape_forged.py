@@ -7,7 +7,7 @@ from diloco.cli import app
 
 LINES = {
     "repeated_key": ('{"event":"merge","round":1,"round":2}', "line 1: not an event"),
-    "deep_nesting": ("[" * 100_000, "line 1: not an event"),
+    "deep_nesting": ("[" * 100_000, "line 1 is nested deeper than the limit of 64 levels"),
     "control_character": ('{"event":"a\x01"}', "line 1: not an event"),
     "nan": ('{"event":"merge","members":[{"weight":NaN}]}', "line 1: 'members' is not as a syncer writes it"),
     "huge_number": ('{"event":"merge","fragment":1e999}', "line 1: 'fragment' is not as a syncer writes it"),
