@@ -10,7 +10,7 @@
 namespace diloco {
 
 Shard parse_shard(const std::string& typed) {
-  const std::string_view text = trimmed(typed);
+  const std::string text(trimmed(typed));
   Shard shard{0, 0};
   const char* const end = text.data() + text.size();
   const auto [slash, error] = std::from_chars(text.data(), end, shard.index);
