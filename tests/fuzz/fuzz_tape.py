@@ -12,10 +12,11 @@ from pathlib import Path
 import atheris
 
 # Both modules need the standard library only; importing them through the package would load torch.
-sys.path.append(str(Path(__file__).resolve().parents[2] / "diloco"))
-with atheris.instrument_imports(include=["audit", "tape"]):
+PACKAGE = Path(__file__).resolve().parents[2] / "diloco"
+sys.path += [str(PACKAGE), str(PACKAGE / "_tools" / "replay")]
+with atheris.instrument_imports(include=["audit", "rounds"]):
     import audit
-    from tape import rounds
+    import rounds
 
 TAPE = Path(f"/proc/self/fd/{os.memfd_create('tape')}")
 LEDGERS = [audit.Ledger("a.ledger", "a", "0a", tokens=64, fragments=0, closed=False, pid=1)]

@@ -27,8 +27,9 @@ void for_each_earlier(const std::string& path, const std::string& event, F&& vis
   if (!std::filesystem::is_regular_file(path, none)) return;  // a pipe would be waited on for ever
   std::ifstream file(path);
   constexpr std::size_t kLongestLine = 64 << 20;
-  const auto buffer = std::make_unique_for_overwrite<char[]>(kLongestLine + 1);  // only the pages that lines reach are touched
-  while (file.getline(buffer.get(), kLongestLine + 1)) {
+  const std::size_t room = std::min<std::uintmax_t>(std::filesystem::file_size(path, none), kLongestLine) + 1;
+  const auto buffer = std::make_unique_for_overwrite<char[]>(room);  // only the pages that lines reach are touched
+  while (file.getline(buffer.get(), static_cast<std::streamsize>(room))) {
     const std::string_view line(buffer.get(), static_cast<std::size_t>(file.gcount()) - !file.eof());
     if (line.find("\"event\":\"" + event + "\"") == std::string::npos) continue;
     const auto json = nlohmann::json::parse(line, nullptr, /*allow_exceptions=*/false);
