@@ -137,3 +137,10 @@ def test_the_comparison_would_notice_another_merge() -> None:
     with torch.no_grad():
         found, other = next(mean[0].parameters()), next(rda[0].parameters())
         assert float((found - other).norm() / other.norm()) > 1e-3
+
+
+def test_the_compressed_downlink_of_pretrain_gives_way_without_a_syncer() -> None:
+    settings = {"preset": "pretrain", "sync_every": 4, "num_fragments": 2, "overlap_steps": 1}
+    _, _, weights = without_syncer(settings)
+    _, _, wanted = without_syncer(settings | {"downlink_dtype": "param"})
+    torch.testing.assert_close(weights, wanted, rtol=0, atol=0)

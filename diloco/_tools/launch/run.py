@@ -138,8 +138,8 @@ def _summary(supervisor: Supervisor, first: Status, seconds: float) -> str:
         merged = 1000 * ledger["merged"] // ledger["processed"] / 10
         lines.append(
             f"This launch added {tokens - first['run_tokens']:,} in {units.duration(seconds)}, with "
-            f"{sum(row.restarts for row in rows)} restart(s) of learners. The syncer merged "
-            f"{merged:g}% of their work, in {status['rounds_merged']:,} rounds."
+            f"{sum(row.restarts for row in rows)} restart(s) of learners. Since the syncer last started, it has "
+            f"merged {merged:g}% of their work, in {status['rounds_merged']:,} rounds."
         )
     if failed := [row.name for row in rows if row.state == State.FAILED]:
         lines.append(f"Lost on the way: {', '.join(failed)}.")
