@@ -7,7 +7,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from diloco import _C
+from diloco._native import _C
 from diloco._values.download import Download
 from diloco.parameters import Parameter
 

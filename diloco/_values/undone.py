@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import NamedTuple
 
-from diloco import _C
+from diloco._native import _C
 from diloco._values.samples import Sample
 
 # A step has undone an adoption if its squared distance to the values before the adoption is at most this share of its

@@ -225,7 +225,7 @@ void resolve(Arguments& arguments) {
   settings.validate();
   if (arguments.log_level.empty()) {
     const auto given = variables.find("DILOCO_LOG_LEVEL");
-    arguments.log_level = given == variables.end() ? "info" : CLI::detail::to_lower(given->second);
+    arguments.log_level = given == variables.end() ? "info" : lower_case(given->second);
     if (std::find(kLevels.begin(), kLevels.end(), arguments.log_level) == kLevels.end()) {
       throw ConfigError(fmt::format("DILOCO_LOG_LEVEL is '{}'; expected one of {}", given->second,
                                     fmt::join(kLevels, ", ")));

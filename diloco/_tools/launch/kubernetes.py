@@ -13,7 +13,6 @@ from diloco import config
 from diloco._tools.launch import island, keys
 from diloco._tools.launch.options import LaunchError, LaunchOptions
 from diloco._tools.launch.placement import Placement, variables_of_learner
-from diloco.config import document
 
 Manifest = dict[str, Any]
 _RUN, _SECRETS = Path("/diloco/run"), Path("/diloco/secrets")
@@ -52,7 +51,7 @@ def manifests(options: LaunchOptions, image: str) -> list[Manifest]:
     secrets = _contents(options.keys, keys.SYNCER_FILES)
     inside = replace(options, out=str(_RUN))
     if options.config:
-        secrets["settings.toml"] = document(options.config, "settings file")
+        secrets["settings.toml"] = config.document(options.config, "settings file")
         inside = replace(inside, config=str(_SECRETS / "settings.toml"))
 
     launcher = ["python", "-P", "-m", "diloco._tools.launch", "kubernetes", inside.as_json()]
