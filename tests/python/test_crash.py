@@ -12,6 +12,7 @@ import time
 
 import pytest
 
+import diloco
 from diloco.testing import ProcessError, SyncerProcess, TinyLearner
 
 pytestmark = pytest.mark.timeout(300)
@@ -52,6 +53,27 @@ def quiet_memory(syncer: SyncerProcess, *learners: TinyLearner) -> int:
     for one in learners:
         one.tell("go")
     return memory
+
+
+def settled_memory(syncer: SyncerProcess, *learners: TinyLearner) -> int:
+    """The same in a state that can be compared: a complete round has filled the syncer's pool of upload buffers, it
+    holds no payload, and every version is delivered."""
+
+    def drained():
+        status = syncer.status()
+        newest = [one["version"] for one in status["fragments"]]
+        delivered = all(one["versions"] == newest for one in status["learners"] if one["state"] != "gone")
+        return delivered and not status["rounds"] and status
+
+    def attempt():
+        syncer.wait_for("merge", lambda event: len(event["members"]) == len(learners), start=syncer.mark())
+        diloco.ctl(syncer.endpoint, "pause", timeout_s=30)
+        late = until(learners[0], drained, "the end of all rounds")["memory"]["payload_bytes"]  # for the next round
+        memory = None if late else quiet_memory(syncer, *learners)
+        diloco.ctl(syncer.endpoint, "resume", timeout_s=30)
+        return memory
+
+    return until(learners[0], attempt, "a syncer without payloads", tries=20)
 
 
 def kill_in_phase(phase: str, run, syncer, tap) -> TinyLearner:
@@ -130,7 +152,7 @@ def test_random_kills_under_load(run, sized, record_property):
     for name in "abxy":
         syncer.wait_merges(name, 2, start=0)
     fragment = 4 * max(one["numel"] for one in syncer.status()["fragments"])
-    before = quiet_memory(syncer, *steady, *victims.values())
+    before = settled_memory(syncer, *steady, *victims.values())
     starts = [one.mark() for one in steady]
     dice = random.Random(20)
     kills = sized("kills", 6, 100)
@@ -144,7 +166,7 @@ def test_random_kills_under_load(run, sized, record_property):
         syncer.wait_merges(name)
     calls = [never_stopped(one, start) for one, start in zip(steady, starts, strict=True)]
     record_property("longest call s", round(max(calls), 4))
-    after = quiet_memory(syncer, *steady, *victims.values())
+    after = settled_memory(syncer, *steady, *victims.values())
     record_property("memory above before MiB", round((after - before) / 2**20, 2))
     assert after <= before + fragment, f"{before=} {after=} {fragment=}"
     report = run.end(syncer, *steady, *victims.values())

@@ -124,7 +124,7 @@ def test_what_each_rank_must_load(ranks: Start, tmp_path: Path, nobody: str) -> 
     error = job.wait("error", 1)
     assert error["type"] == "FileNotFoundError"
     assert str(tmp_path / "x.1") in error["text"]
-    assert "a rank of this island has ended" in job.wait("alone", errors=False)["text"]
+    assert "a rank of the group has ended" in job.wait("alone", errors=False)["text"]
 
 
 @pytest.mark.parametrize("how", ["ddp", "fsdp", "mixture"])

@@ -134,8 +134,11 @@ TEST(DeviceMover, AdoptsAsTheHostDoesAndWaitsOnlyWithoutAPreparation) {
 TEST(DeviceMover, AFailedCopyIsNeverReportedAsFinished) {
   Side ring(kLargeRing, WireDtype::kBf16);
   ring.store->lost = true;
-  ring.stage();
-  EXPECT_THROW(ring.mover.finish(), std::runtime_error);
+  const auto copy = [&] {
+    ring.stage();  // It throws already if the worker fails before the last slab is filled.
+    ring.mover.finish();
+  };
+  EXPECT_THROW(copy(), std::runtime_error);
   EXPECT_THROW(ring.mover.finish(), std::runtime_error);
 }
 
