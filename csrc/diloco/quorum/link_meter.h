@@ -40,9 +40,12 @@ class LinkMeter {
   void acknowledged(std::uint64_t bytes, TimePoint now);
   // What is queued now is the model that a learner needs when it joins or returns.
   void mark_joining() { joined_at_byte_ = sent_ + unsent_; }
+  // What is queued now is the run's first weights, which all learners download at the same time.
+  void mark_first_weights() { first_weights_end_ = sent_ + unsent_; }
 
   LinkCost cost() const { return {up_.per_byte(), down_.per_byte()}; }
   bool joining() const { return acknowledged_ < std::min(joined_at_byte_, sent_ + unsent_); }
+  std::uint64_t first_weights_left() const { return std::max(acknowledged_, std::min(first_weights_end_, sent_ + unsent_)) - acknowledged_; }
   std::uint64_t bytes_in_flight() const { return sent_ - acknowledged_; }
   std::uint64_t largest_owed() const;  // bytes that one upload still lacks
   Seconds round_trip_s() const { return round_trip_s_.value_or(0.0); }
@@ -74,7 +77,7 @@ class LinkMeter {
   std::map<FragmentId, std::uint64_t> owed_;  // bytes that have not arrived
   std::deque<Batch> unacknowledged_;
   std::uint64_t unsent_ = 0, sent_ = 0, acknowledged_ = 0;
-  std::uint64_t joined_at_byte_ = 0;
+  std::uint64_t joined_at_byte_ = 0, first_weights_end_ = 0;
   bool asked_while_idle_ = false;
   std::optional<Seconds> round_trip_s_;  // the shortest time from a PULL to its BEGIN
   TimePoint progress_at_ = 0.0, acknowledged_at_ = 0.0;

@@ -35,7 +35,7 @@ Pacing::Pacing(std::span<const LearnerSpeed> learners, const Traffic& model, con
     median_.*direction = median(values);
     values.clear();
   }
-  for (const LearnerSpeed& learner : learners) values.push_back(cycle_s(learner.link));
+  for (const LearnerSpeed& learner : learners) values.push_back(cycle_s(learner.link, learner.backlog));
   longest_cycle_s_ = std::max({settings.sync_every * step_s_, 2.0 * median(values), ranked(values, last_of_quorum)});
 }
 
@@ -43,9 +43,9 @@ LinkCost Pacing::expected(const LinkCost& measured) const {
   return {measured.up > 0.0 ? measured.up : median_.up, measured.down > 0.0 ? measured.down : median_.down};
 }
 
-Seconds Pacing::cycle_s(const LinkCost& measured) const {
+Seconds Pacing::cycle_s(const LinkCost& measured, std::uint64_t backlog) const {
   const LinkCost cost = expected(measured);
-  return std::max(model_.up_s(cost), model_.down_s(cost));
+  return std::max(model_.up_s(cost), Traffic{0, model_.down + backlog}.down_s(cost));
 }
 
 TimePoint room_at(const LinkMeter& link, const LinkCost& cost, std::span<const OpenRound> open, const Traffic& next, Seconds slack_s) {

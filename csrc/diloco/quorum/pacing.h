@@ -14,7 +14,8 @@ namespace diloco {
 
 struct LearnerSpeed {
   LinkCost link;
-  Seconds step_s = 0.0;  // 0: not known yet
+  Seconds step_s = 0.0;       // 0: not known yet
+  std::uint64_t backlog = 0;  // bytes of the first weights that it has yet to download
 };
 
 // Which learners rounds are paced by. Every other one contributes when it can and is not waited for.
@@ -31,11 +32,14 @@ class Pacing {
   // A direction that has not been measured is taken to be like the median link's.
   LinkCost expected(const LinkCost& measured) const;
   // A link keeps up if it carries the model within sync_every steps, or within twice the time that the median link needs.
-  // The fastest min_quorum links always do.
-  bool keeps_up(const LinkCost& measured) const { return cycle_s(measured) <= longest_cycle_s_; }
+  // The fastest min_quorum links always do. A backlog adds to the time. A link that has kept up so far may take a quarter longer,
+  // or one at the limit would change sides with every measurement.
+  bool keeps_up(const LinkCost& measured, std::uint64_t backlog = 0, bool so_far = false) const {
+    return cycle_s(measured, backlog) <= (so_far ? 1.25 : 1.0) * longest_cycle_s_;
+  }
 
  private:
-  Seconds cycle_s(const LinkCost& measured) const;
+  Seconds cycle_s(const LinkCost& measured, std::uint64_t backlog) const;
 
   Traffic model_;
   LinkCost median_;

@@ -65,6 +65,9 @@ TEST(Pacing, ALinkKeepsUpWithTheScheduleOrWithTheMedianLink) {
   EXPECT_FALSE(stretched.steps_in_time(7.0));
   EXPECT_TRUE(stretched.keeps_up(links[2]));
   EXPECT_FALSE(stretched.keeps_up(links[3]));
+  EXPECT_FALSE(stretched.keeps_up(links[2], 700));  // while it downloads the first weights
+  EXPECT_FALSE(pacing(450, 1).keeps_up(links[3]));
+  EXPECT_TRUE(pacing(450, 1).keeps_up(links[3], 0, /*so_far=*/true));
   EXPECT_TRUE(stretched.keeps_up({}));  // not measured yet
   EXPECT_TRUE(pacing(500, 1).keeps_up(links[3]));
   EXPECT_TRUE(pacing(24, 4).keeps_up(links[3]));  // no round closes without it

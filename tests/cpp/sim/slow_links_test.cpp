@@ -159,6 +159,49 @@ TEST(SlowLinks, AJoinerDoesNotHoldUpRoundsWhileItDownloadsTheModel) {
   EXPECT_EQ(cluster.merges().back().members.size(), 4U);
 }
 
+// Both directions carry int4. The last learner's link needs 0.8 of the interval for that, and six intervals for the whole model.
+ClusterOptions with_one_narrow_link(std::uint32_t fragments, TimePoint start) {
+  ClusterOptions options = on_slow_links(0.0);
+  options.layout.tensors.clear();
+  for (int i = 0; i < 12; ++i) options.layout.tensors.push_back({"w" + std::to_string(i), {16, 256}, Dtype::kF32, {}});
+  options.settings.num_fragments = fragments;
+  options.settings.wire_dtype = options.settings.downlink_dtype = WireDtype::kInt4;
+  const double rate = 4.0 * static_cast<double>(options.layout.numel()) / (6 * 24.0);
+  options.bytes_per_s = 8 * rate;
+  options.learners[3].link = Link{0.1, 0.0, rate, rate};
+  options.learners[3].start_s = start;
+  return options;
+}
+
+void expect_equal_members_at_the_end(const Cluster& cluster, std::size_t rounds) {
+  const auto lines = merge_lines(cluster);
+  for (std::size_t i = lines.size() - rounds; i < lines.size(); ++i) {
+    ASSERT_EQ(lines[i]["members"].size(), 4U);
+    EXPECT_NEAR(lines[i]["members"][3]["weight"].get<double>(), 0.25, 0.03);
+  }
+}
+
+TEST(SlowLinks, ALearnerThatNeedsTheWholeModelCatchesUpWhileRoundsGoOn) {
+  for (const TimePoint start : {0.0, 100.0}) {
+    SCOPED_TRACE(start);
+    Cluster cluster(with_one_narrow_link(12, start));
+    cluster.run_until(kEnd);
+    expect_sound(cluster);
+    EXPECT_LT(cluster.merges().front().at, 2 * 24.0);
+    EXPECT_LT(std::ranges::max(intervals(cluster, 0.0)), 2 * 24.0);
+    expect_equal_members_at_the_end(cluster, 24);
+    EXPECT_FALSE(logged(cluster, "only a faster link"));
+  }
+}
+
+TEST(SlowLinks, RoundsPauseOnceForALearnerThatNeedsTheOnlyFragmentWhole) {
+  Cluster cluster(with_one_narrow_link(1, 100.0));
+  cluster.run_until(kEnd);
+  expect_sound(cluster);
+  EXPECT_EQ(std::ranges::count_if(intervals(cluster, 0.0), [](Seconds interval) { return interval > 3 * 24.0; }), 1);
+  expect_equal_members_at_the_end(cluster, 6);
+}
+
 TEST(SlowLinks, LittleMoreIsStagedThanIsSent) {
   for (const double load : {0.0, 1.0, 4.0}) {
     for (const char* setting : {"auto", "adaptive", "arrival", "quorum"}) {

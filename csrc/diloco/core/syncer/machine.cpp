@@ -228,6 +228,7 @@ void Machine::on_tick() {
   finishing_.collect_rest();
   finishing_.open_last_rounds();
   merging_.check_rounds(step);
+  publisher_.catch_up();
   finishing_.answer_stays();
   collector_.update_armed(clock, step);
   status_.say_waiting();

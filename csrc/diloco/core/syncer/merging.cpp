@@ -201,6 +201,7 @@ void Merging::close_round(Round& round, const std::string& reason) {
   round.phase = RoundPhase::kMerging;
   round.closed_at = now();
   round.reason = reason;
+  pacer_.note_who_keeps_up();
   count_missed(round);
   for (auto& [incarnation, account] : ledger_.accounts()) {
     if (!account.mailbox[p] || (round.only != 0 && incarnation != round.only)) continue;
@@ -215,8 +216,7 @@ void Merging::close_round(Round& round, const std::string& reason) {
   job.next_version = {epoch(), slot.state->version.n + 1};
   round.weights.clear();
   for (auto& member : round.members) {
-    const Session* session = sessions_.of_incarnation(member.incarnation);
-    member.discount = session && pacer_.lags(*session) ? lag_discount(slot.state->version.n - member.begin.base.n) : 1.0;
+    member.discount = pacer_.discount_of(member);
     const double weight = member.discount * member_weight(settings(), member.begin.to - member.begin.from, member.begin.c_steps,
                                                           member.begin.base, slot.state->version);
     const auto base = slot.retained.find(member.begin.base);
@@ -241,7 +241,7 @@ void Merging::count_missed(const Round& round) {
   for (Session& session : sessions_.live()) {
     if (!round.pulled.contains(session.account->learner)) continue;
     unsigned& missed = session.missed[round.fragment];
-    missed = round.waiting.contains(session.id) ? missed + 1 : 0;
+    missed = round.waiting.contains(session.id) && session.link.first_weights_left() == 0 ? missed + 1 : 0;
     const auto late = std::count_if(session.missed.begin(), session.missed.end(), [](unsigned n) { return n >= kSayAt; });
     if (missed != kSayAt || late > 1) continue;
     if (pacer_.lags(session)) {

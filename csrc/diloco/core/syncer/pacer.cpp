@@ -25,7 +25,36 @@ bool Pacer::links_delay(FragmentId p) {
 
 bool Pacer::has_delayed(TimePoint due_since) const { return active() && due_since <= links_busy_at_ && due_since < now(); }
 
-bool Pacer::lags(const Session& session) { return active() && session.steps > 0 && !pacing().keeps_up(session.link.cost()); }
+bool Pacer::lags(const Session& session) { return active() && session.steps > 0 && !keeps_up(session); }
+
+void Pacer::note_who_keeps_up() {
+  for (Session& session : sessions_.live()) session.kept_up = active() && trains(session) && keeps_up(session);
+}
+
+// A learner that has missed a change needs the fragment whole, which takes several times as long. If all such fragments were queued
+// at once, every round would wait for them.
+bool Pacer::catches_up_in_turns(const Session& session) const {
+  return active() && settings().sends_changes() && session.steps > 0 && !session.rest && session.link.cost().down > 0.0;
+}
+
+bool Pacer::has_room_for_whole(const Session& session) {
+  if (!catches_up_in_turns(session)) return true;
+  return session.downlink_idle() && !downlink_is_full(session) && now() >= session.whole_again_at;
+}
+
+// Whole fragments take a third of the link's time, unless they are short against a step. Rounds go on in between.
+void Pacer::expect_whole(Session& session, FragmentId p) {
+  if (!active()) return;
+  expect_adoption(session, p);
+  session.whole_again_at = now() + 3.0 * Traffic{0, fragments_[p].image_layout.bytes}.down_s(session.link.cost()) - step_of(session);
+}
+
+double Pacer::discount_of(const Contribution& member) {
+  const Session* session = sessions_.of_incarnation(member.incarnation);
+  const FragmentId p = member.begin.fragment;
+  const bool late = session && (lags(*session) || (catches_up_in_turns(*session) && missed_change(member.begin.base, p)));
+  return late ? lag_discount(fragments_[p].state->version.n - member.begin.base.n) : 1.0;
+}
 
 // Versions for a link that lags wait in its outbox, where newer ones replace them. In the buffers of the network they would
 // only grow older. The end of a version is always acknowledged, so sending resumes.
@@ -34,8 +63,10 @@ bool Pacer::downlink_is_full(const Session& session) {
   return !session.delivered_at_byte.empty() && in_flight.down_s(session.link.cost()) > session.link.round_trip_s() + pacing().step_s();
 }
 
-// The session is waited for until then, at twice the expected time of the download.
+// The session is waited for until then, at twice the expected time of the download. It must have begun, or an idle link would seem
+// to have been carrying it since its last transfer.
 void Pacer::expect_adoption(Session& session, FragmentId p) {
+  if (!active()) return;
   const LinkCost cost = pacing().expected(session.link.cost());
   // Before the first download has been timed, the uplink is the best guess.
   const TimePoint delivered = session.link.downlink_free_at({cost.up, cost.down > 0.0 ? cost.down : cost.up});
@@ -49,7 +80,7 @@ void Pacer::follow_uploads(Round& round) {
     const Session* found = sessions_.find_live(id);
     if (!found || sessions_.stalled(*found)) continue;
     const Session& session = *found;
-    if (!pacing().keeps_up(session.link.cost())) continue;
+    if (!keeps_up(session)) continue;
     until = std::max(until, round.window_end);
     if (!pacing().steps_in_time(session.step_s.value_or(0.0))) continue;
     const Seconds patience =
@@ -88,6 +119,7 @@ double Pacer::share_of(const Round& round, double members_weight) {
   double missing = 0.0;
   for (const auto& [id, session] : sessions_.all()) {
     if (!session.has(p) || session.adopted[p].epoch != epoch() || session.rest || !sets_pace(session)) continue;
+    if (missed_change(session.adopted[p], p)) continue;  // its work will get little weight
     const Account& account = *session.account;
     const auto is_this = [&](const Contribution& member) { return member.incarnation == account.incarnation; };
     if (account.tokens <= account.merged_to[p] || std::ranges::any_of(round.members, is_this)) continue;
@@ -157,7 +189,7 @@ const Pacing& Pacer::pacing() {
   std::vector<LearnerSpeed> learners;
   learners.reserve(sessions_.size());
   for (const auto& [id, session] : sessions_.all()) {
-    if (trains(session)) learners.push_back({session.link.cost(), session.step_s.value_or(0.0)});
+    if (trains(session)) learners.push_back({session.link.cost(), session.step_s.value_or(0.0), session.link.first_weights_left()});
   }
   return pacing_now_.emplace(learners, traffic_per_sync(), settings());
 }
@@ -172,10 +204,16 @@ Traffic Pacer::traffic_per_sync() const {
   return all;
 }
 
+bool Pacer::keeps_up(const Session& session) {
+  return pacing().keeps_up(session.link.cost(), session.link.first_weights_left(), session.kept_up);
+}
+
+bool Pacer::missed_change(Version held, FragmentId p) const { return settings().sends_changes() && held.n + 1 < fragments_[p].state->version.n; }
+
 Seconds Pacer::step_of(const Session& session) { return session.step_s.value_or(pacing().step_s()); }
 
 bool Pacer::sets_pace(const Session& session) {
-  return trains(session) && pacing().steps_in_time(session.step_s.value_or(0.0)) && pacing().keeps_up(session.link.cost());
+  return trains(session) && pacing().steps_in_time(session.step_s.value_or(0.0)) && keeps_up(session);
 }
 
 // Contributions would only grow older in a queue of merges.
@@ -193,13 +231,16 @@ TimePoint Pacer::links_ready_at(FragmentId p) {
   for (const auto& [number, round] : rounds_.all()) open.push_back({round.opened, traffic_of(round.fragment)});
   TimePoint at = 0.0;
   for (const auto& [id, session] : sessions_.all()) {
-    if (!session.has(p) || !sets_pace(session)) continue;
+    if (!session.has(p) || session.waits_for_whole(p) || !sets_pace(session)) continue;
     at = std::max(at, room_at(session.link, pacing().expected(session.link.cost()), open, traffic_of(p), pacing().step_s()));
     // Its uplink is busy with the run's first weights.
     const auto from_it = [&](const FragmentSlot& slot) { return slot.init_from == session.id; };
     if (std::ranges::any_of(fragments_, from_it)) at = std::max(at, now() + settings().heartbeat_interval_s);
     // It can only be asked once it has adopted the version that holds its last contribution.
-    if (session.adopted[p] < session.account->merged_in[p]) at = std::max(at, session.adopts_by[p]);
+    const bool cannot_be_asked = session.adopted[p] < session.account->merged_in[p];
+    // Another version would replace the change that waits for it, and it would need the fragment whole.
+    const bool would_miss = settings().sends_changes() && session.held_back.contains(p);
+    if (cannot_be_asked || would_miss) at = std::max(at, session.adopts_by[p]);
   }
   return at;
 }

@@ -19,6 +19,11 @@ class Pacer : Component {
   bool links_delay(FragmentId p);
   bool has_delayed(TimePoint due_since) const;
   bool lags(const Session& session);
+  void note_who_keeps_up();
+  bool catches_up_in_turns(const Session& session) const;
+  bool has_room_for_whole(const Session& session);
+  void expect_whole(Session& session, FragmentId p);
+  double discount_of(const Contribution& member);
   bool downlink_is_full(const Session& session);
   void expect_adoption(Session& session, FragmentId p);
   void follow_uploads(Round& round);
@@ -38,6 +43,8 @@ class Pacer : Component {
   Traffic traffic_of(FragmentId p) const;
   bool trains(const Session& session) const;
   const Pacing& pacing();
+  bool keeps_up(const Session& session);
+  bool missed_change(Version held, FragmentId p) const;
   Seconds step_of(const Session& session);
   bool sets_pace(const Session& session);
   TimePoint merger_ready_at();

@@ -49,8 +49,9 @@ void Publisher::publish(FragmentId p, std::uint64_t round, Clock clock, Incarnat
     if (!session.whole) continue;
     if (only != 0 && session.account->incarnation != only && !(session.stay && session.let_go)) continue;
     queue_image(session, p);
-    if (pacer_.active()) pacer_.expect_adoption(session, p);
+    if (round == 0 && settings().sends_changes()) session.link.mark_first_weights();
     pump(session);
+    pacer_.expect_adoption(session, p);
   }
 }
 
@@ -76,26 +77,35 @@ void Publisher::prune_retained(FragmentId p) {
 }
 
 void Publisher::queue_image(Session& session, FragmentId p) {
+  if (!session.has(p) || session.adopted[p] >= fragments_[p].state->version) return;
+  // One that has not begun gives way; of an island some ranks may have begun it.
+  const bool gives_way = !session.island() && session.lanes.front().downlink.waits(p);
+  const bool on_its_way = session.sent[p] > session.adopted[p] && !gives_way;
+  const bool has_missed_one = session.adopted[p].epoch == epoch() && !follows(session, p);
+  if (!on_its_way && !(has_missed_one && pacer_.catches_up_in_turns(session))) return enqueue(session, p);
+  session.held_back.insert(p);
+  if (gives_way && session.lanes.front().downlink.drop(p)) session.sent[p] = session.adopted[p];
+}
+
+// Whether the newest version can be sent as a change.
+bool Publisher::follows(const Session& session, FragmentId p) const {
   const FragmentSlot& slot = fragments_[p];
-  if (!session.has(p) || session.adopted[p] >= slot.state->version) return;
-  if (session.island() || settings().sends_changes()) {
-    // One that has not begun gives way; of an island some ranks may have begun it.
-    const bool gives_way = !session.island() && session.lanes.front().downlink.waits(p);
-    if (session.sent[p] > session.adopted[p] && !gives_way) {
-      session.held_back.insert(p);
-      return;
-    }
-    session.sent[p] = slot.state->version;
-  }
+  return slot.change && slot.change->previous == session.adopted[p];
+}
+
+void Publisher::enqueue(Session& session, FragmentId p) {
+  const FragmentSlot& slot = fragments_[p];
+  if (session.island() || settings().sends_changes()) session.sent[p] = slot.state->version;
+  session.held_back.erase(p);
   Transfer transfer;
   transfer.fragment = p;
   transfer.kind = PayloadKind::kImage;
   transfer.version = slot.state->version;
-  const bool follows = slot.change && slot.change->previous == session.adopted[p];
-  const Image& whole = follows ? slot.change->bytes : slot.image;
-  const PayloadLayout& layout = follows ? slot.change_layout : slot.image_layout;
-  transfer.tag = p | (follows ? kChangeTag : 0);
-  transfer.begin = follows ? slot.change->begin : slot.begin;
+  const bool change = follows(session, p);
+  const Image& whole = change ? slot.change->bytes : slot.image;
+  const PayloadLayout& layout = change ? slot.change_layout : slot.image_layout;
+  transfer.tag = p | (change ? kChangeTag : 0);
+  transfer.begin = change ? slot.change->begin : slot.begin;
   for (BulkLane& lane : session.lanes) {
     if (lane.part.empty()) {
       transfer.image = whole;
@@ -116,6 +126,29 @@ void Publisher::send_held_back(Session& session, FragmentId p) {
   if (!session.whole || !fragments_[p].state || session.sent[p] > session.adopted[p] || session.held_back.erase(p) == 0) return;
   queue_image(session, p);
   pump(session);
+  pacer_.expect_adoption(session, p);
+}
+
+// Learners that have missed a change are sent one whole fragment at a time.
+void Publisher::catch_up() {
+  if (!settings().sends_changes()) return;
+  for (Session& session : sessions_.live()) {
+    for (auto p = furthest_behind(session); p && pacer_.has_room_for_whole(session); p = furthest_behind(session)) {
+      enqueue(session, *p);
+      pump(session);
+      pacer_.expect_whole(session, *p);
+    }
+  }
+}
+
+std::optional<FragmentId> Publisher::furthest_behind(const Session& session) const {
+  std::optional<FragmentId> found;
+  for (const FragmentId p : session.held_back) {
+    const auto& state = fragments_[p].state;
+    if (!state || !session.waits_for_whole(p) || session.adopted[p] >= state->version) continue;
+    if (!found || session.adopted[p] < session.adopted[*found]) found = p;
+  }
+  return found;
 }
 
 void Publisher::pump(Session& session) {
@@ -214,7 +247,7 @@ std::uint64_t Publisher::send_images(Session& session, std::uint64_t at_most) {
       ++(tag & kChangeTag ? changes_sent_ : images_sent_);
     }
   }
-  session.link.sent(bytes, std::ranges::all_of(session.lanes, [](const BulkLane& lane) { return lane.downlink.idle(); }), now());
+  session.link.sent(bytes, session.downlink_idle(), now());
   return bytes;
 }
 
@@ -235,11 +268,9 @@ bool Publisher::turn_goes_on(Turn& turn) {
   if (!found) return false;
   const Session& session = *found;
   std::uint64_t sent = 0;
-  bool idle = true, more_to_come = false;
-  for (const BulkLane& lane : session.lanes) {
-    sent += lane.downlink.bytes_sent();
-    idle = idle && lane.downlink.idle();
-  }
+  for (const BulkLane& lane : session.lanes) sent += lane.downlink.bytes_sent();
+  const bool idle = session.downlink_idle();
+  bool more_to_come = false;
   for (FragmentId p = 0; p < session.fragments(); ++p) more_to_come = more_to_come || (fragments_.owns(p) && !fragments_[p].state);
   if (sent >= turn.lacks || (idle && !more_to_come)) return false;
   if (idle || sent >= turn.sent + settings().transfer_window_bytes()) {

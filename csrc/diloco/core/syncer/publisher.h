@@ -21,6 +21,7 @@ class Publisher : Component {
   void prune_retained(FragmentId p);
   void queue_image(Session& session, FragmentId p);
   void send_held_back(Session& session, FragmentId p);
+  void catch_up();
   void pump(Session& session);
   void pump_by_turns();
   void on_credit(Session& session, BulkLane& lane, const Header& header);
@@ -39,6 +40,9 @@ class Publisher : Component {
     std::uint64_t lacks = 0, sent = 0;  // bytes: when it came; when `until` was set
     TimePoint until = 0.0;
   };
+  bool follows(const Session& session, FragmentId p) const;
+  void enqueue(Session& session, FragmentId p);
+  std::optional<FragmentId> furthest_behind(const Session& session) const;
   std::uint64_t send_images(Session& session, std::uint64_t at_most);
   void note_delivery(Session& session, std::uint64_t received);
   bool turn_goes_on(Turn& turn);

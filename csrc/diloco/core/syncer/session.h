@@ -61,7 +61,8 @@ struct Session {
   // Newest version sent of each fragment. Where a change may follow, and of an island, the next one is sent when this one has
   // been adopted: it may then be a change to it, and all ranks adopt the same.
   std::vector<Version> sent;
-  std::set<FragmentId> held_back;  // a newer one waits for that
+  std::set<FragmentId> held_back;  // a newer one waits for that, or a whole one for its turn between the changes
+  TimePoint whole_again_at = 0.0;  // it is sent no other whole fragment before
   bool waits_for_turn = false;     // in the Publisher's queue: it is sent no weights yet
   Account* account = nullptr;
   Liveness liveness;
@@ -72,6 +73,7 @@ struct Session {
   TimePoint last_step = 0.0;
   Ema step_s{0.3}, tokens_per_s{0.2};
   LinkMeter link;
+  bool kept_up = false;  // its link, when the last round closed
   std::vector<std::uint64_t> siblings;  // as in its last heartbeat
   TimePoint siblings_at = 0.0;
   double lr = 0.0;         // 0 = not known
@@ -109,6 +111,10 @@ struct Session {
   bool has(FragmentId fragment) const { return fragment < fragments(); }
   std::size_t lanes_bound() const {
     return static_cast<std::size_t>(std::count_if(lanes.begin(), lanes.end(), [](const BulkLane& lane) { return lane.bound(); }));
+  }
+  bool waits_for_whole(FragmentId fragment) const { return held_back.contains(fragment) && sent[fragment] <= adopted[fragment]; }
+  bool downlink_idle() const {
+    return std::ranges::all_of(lanes, [](const BulkLane& lane) { return lane.downlink.idle(); });
   }
   BulkLane* lane_of(PeerId peer) {
     const auto found = std::ranges::find_if(lanes, [peer](const BulkLane& lane) { return std::ranges::count(lane.peers, peer) > 0; });
