@@ -130,7 +130,7 @@ class CollectiveRuntime(Runtime):
         context.write_log()
         if not exact:
             logger.warning(
-                "[%s] the state of rank %d of %d is loaded on rank %d of %d: training goes on from the global weights "
+                "[%s] the state of rank %d of %d is loaded on rank %d of %d: training continues from the global weights "
                 "of step %d; work that was not merged then is dropped",
                 context.learner_id,
                 state["rank"],

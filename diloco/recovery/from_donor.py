@@ -91,7 +91,7 @@ class Donations:
             max((size for _, _, size in items), default=0)
             > os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") // 4
         ):
-            raise ValueError("one of its moments is more than a quarter of this machine's memory")
+            raise ValueError("one tensor of its optimizer state is more than a quarter of this machine's memory")
         left = Counter(name for name, _, _ in items)
         begun: Moments = {}
         for batch in self._with_progress(_batches(items, 4 * self._learner.native.largest_fragment())):

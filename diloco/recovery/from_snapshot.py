@@ -59,7 +59,7 @@ def _choose(learner: LearnerContext, folder: Path) -> dict[str, Any]:
         index = read_index(folder)
         if not learner.has_global_weights():
             raise ValueError(
-                f"snapshot '{folder}' goes on top of the run's weights, and they have not come; start the syncer at "
+                f"snapshot '{folder}' needs the run's weights, and they have not arrived; start the syncer at "
                 f"{learner.syncer} with --from-snapshot, or raise patience_s"
             )
         seen, stats = learner.status(), learner.native.stats()

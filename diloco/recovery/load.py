@@ -51,7 +51,7 @@ def load(learner: LearnerContext, state: dict[str, Any]) -> Replay:
         if state["steps"] > 0:  # accelerate loads a new optimizer's own state into it, which has no work to lose
             learner.warn(
                 f"loaded without a syncer ({stats['state']}): work that was not merged when the state was saved cannot "
-                "be put on top of global weights now; training goes on from the weights the model has"
+                "be put on top of global weights now; training continues from the model's weights"
             )
     return Replay(state, replayed)
 
@@ -114,8 +114,8 @@ def _take_up(learner: LearnerContext, state: dict[str, Any], stats: dict[str, An
     again = steps_again(state, stats, seen.get("mode"))
     if dropped:
         logger.warning(
-            "[%s] resumed: the work that was not merged when the state was saved is dropped for %d of %d tensors (%s): "
-            "it has been merged since, or may be",
+            "[%s] resumed: the checkpoint's unmerged updates are dropped for %d of %d tensors (%s): "
+            "they have been merged since, or may be",
             learner.learner_id,
             len(dropped),
             len(learner.parameters) + len(learner.state.foreign),

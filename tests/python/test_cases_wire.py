@@ -614,7 +614,7 @@ def test_a_monitor_measures_without_joining(cluster: Cluster) -> None:
             other.send("probe")
             reply = other.expect("probe_reply")
             assert reply.header["flags"] == 2
-            assert b"somebody else is measuring" in reply.payload
+            assert b"another client is measuring" in reply.payload
             assert 0 < reply.header["offset"] <= 2000
         peer.send("probe", bytes(limit + 1))
         assert peer.rest() == []  # over the limit of its type

@@ -114,7 +114,7 @@ def test_another_number_of_ranks_goes_on_from_the_global_weights(
     files, _, _ = saved_run(tmp_path, SETTINGS, 8)
     state = torch.load(files[0], weights_only=True)["optimizer"]["diloco"]["collective"]
     models, optimizers = resumed([files[rank % 2] for rank in range(ranks)], SETTINGS)
-    assert "training goes on from the global weights of step 8" in caplog.text
+    assert "training continues from the global weights of step 8" in caplog.text
     theta = torch.cat([fragment["theta"] for fragment in state["fragments"]]).sort().values
     for model, optimizer in zip(models, optimizers, strict=True):
         held = torch.cat([p.detach().flatten() for p in model.parameters()]).sort().values
@@ -196,7 +196,7 @@ def test_a_rank_that_is_a_step_behind_stays_so(tmp_path: Path, caplog: pytest.Lo
     anchors = [optimizer.learner.anchor_state_dict() for optimizer in optimizers]
     assert all(torch.equal(values, anchors[1][name]) for name, values in anchors[0].items())
     on_all(2, lambda rank: optimizers[rank].load_state_dict(states[rank]))
-    assert "rank 1 goes on from its step 14, rank 0 from step 15" in caplog.text
+    assert "rank 1 continues from its step 14, rank 0 from step 15" in caplog.text
     assert [optimizer.stats()["clock"] for optimizer in optimizers] == [15, 14]
     for optimizer in optimizers:
         optimizer.close()

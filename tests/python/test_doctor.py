@@ -262,7 +262,7 @@ def test_a_link_that_is_too_slow(running: diloco.Syncer, monkeypatch: pytest.Mon
     # Fast enough on average, not within the overlap: nobody waits, so it is only told.
     report = learner(running, step_s=up / 100 / 4 * 1.01)
     assert report.ready
-    assert "it is adopted later, nobody waits" in found(report, "bandwidth").text
+    assert "it is adopted later, and no learner waits" in found(report, "bandwidth").text
 
 
 def test_a_window_that_is_too_small_for_the_round_trip(monkeypatch: pytest.MonkeyPatch) -> None:

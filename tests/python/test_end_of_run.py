@@ -69,7 +69,7 @@ def test_work_that_cannot_be_merged_is_named_and_stays_in_the_model(caplog):
             opt.step()
         opt.close(finish=True)
     (said,) = warnings(caplog)
-    assert "last 30 tokens is delivered, but has not come back merged: fewer than min_quorum = 2" in said
+    assert "last 30 tokens are delivered, but have not returned merged: fewer than min_quorum = 2" in said
     assert values(model.state_dict()) == {30.0}
 
 

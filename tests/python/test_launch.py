@@ -106,7 +106,7 @@ def test_restarts_have_a_limit(tmp_path: Path) -> None:
 def test_a_script_without_diloco_is_no_success(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text("")
     done = run_diloco("launch", "--learners", 1, "train.py", cwd=tmp_path)
-    assert done.returncode == 1 and "none of its work was merged" in done.stderr
+    assert done.returncode == 1 and "none of its updates were merged" in done.stderr
 
 
 HANGS = """

@@ -160,7 +160,7 @@ def test_work_that_was_merged_after_the_save_is_not_put_back(caplog: pytest.LogC
         assert second.opt.stats()["total_steps"] == 2
         assert second.opt.stats()["tokens_outstanding"] == 0
         second.opt.close()
-    assert "is dropped for 4 of 4 tensors" in caplog.text
+    assert "are dropped for 4 of 4 tensors" in caplog.text
 
 
 def test_a_fragment_under_way_is_applied_once(caplog: pytest.LogCaptureFixture) -> None:
@@ -185,7 +185,7 @@ def test_a_fragment_under_way_is_applied_once(caplog: pytest.LogCaptureFixture) 
         second.train(8, 16)
         second.opt.close()
         assert running.status()["rounds_merged"] == 2
-    assert "is dropped for 4 of 4 tensors" in caplog.text
+    assert "are dropped for 4 of 4 tensors" in caplog.text
 
 
 def test_work_that_the_syncer_may_still_merge_is_not_put_back(
@@ -209,7 +209,7 @@ def test_work_that_the_syncer_may_still_merge_is_not_put_back(
         first.opt.close()
         second = Life(running.endpoint, saved)
         same(second.weights(), start)
-        assert "is dropped for 4 of 4 tensors" in caplog.text
+        assert "are dropped for 4 of 4 tensors" in caplog.text
         while running.status()["rounds_merged"] == 0:  # now the other one has work, and the round closes
             assert time.monotonic() < deadline
             with torch.no_grad():

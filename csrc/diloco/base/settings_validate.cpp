@@ -41,7 +41,7 @@ void check_schedule(const Settings& s) {
   require(s.trigger == Trigger::kDue || s.min_quorum == 1,
           "trigger = arrival needs min_quorum = 1, got {}; each learner is merged alone", s.min_quorum);
   require(s.trigger == Trigger::kDue || s.grace == Grace::kNone,
-          "trigger = arrival needs grace = none; nobody is waited for when each learner is merged alone");
+          "trigger = arrival needs grace = none; no learner is waited for when each is merged alone");
   require(s.trigger == Trigger::kArrival || s.step_counts == StepCounts::kFixed,
           "step_counts = dylu needs trigger = arrival; with trigger = due every learner joins every round");
   require(s.max_carry_steps == 0 || s.max_carry_steps >= s.sync_every,
@@ -103,7 +103,7 @@ void check_used(const Settings& s) {
 void check_wire(const Settings& s) {
   require(!s.sends_changes() || s.trigger == Trigger::kDue,
           "downlink_dtype = {} needs trigger = due; with trigger = arrival a learner is sent its own merges only, and a change "
-          "takes nobody further who has missed the version before: use f32, bf16 or param",
+          "is of no use to a learner that missed the previous version: use f32, bf16 or param",
           s.get("downlink_dtype"));
   require(s.wire_rounding == Rounding::kNearest || s.wire_dtype == WireDtype::kBf16,
           "wire_rounding = stochastic needs wire_dtype = bf16, got {}; leave it out", s.get("wire_dtype"));

@@ -122,7 +122,7 @@ class Exchange {
     side_by_side(static_cast<unsigned>(learners_.size()), [this](unsigned i) {
       const TimePoint late = monotonic_now() + kPatience;
       learners_[i]->boundary({}, [late] {
-        if (monotonic_now() > late) throw TransportError("the exchange of the benchmark stands still; please report this");
+        if (monotonic_now() > late) throw TransportError("the exchange of the benchmark has stalled; please report this");
       });
     });
     TimePoint ready = std::numeric_limits<double>::infinity(), done = 0.0;

@@ -124,7 +124,7 @@ class Ours {
   void wait() {
     std::vector<TransportEvent> events;
     client_->poll(kPatience, &events);
-    if (events.empty()) throw TransportError("the transport of the benchmark stands still; please report this");
+    if (events.empty()) throw TransportError("the transport of the benchmark has stalled; please report this");
     for (const TransportEvent& event : events) {
       if (std::holds_alternative<Connected>(event)) connected_ = true;
       if (const auto* down = std::get_if<Disconnected>(&event)) throw TransportError("loopback: " + down->why);

@@ -13,7 +13,7 @@ void collect_weights(const std::vector<ParcelLine*>& shards, const std::string& 
   const auto decoded = [](ParcelLine& line, auto decode, const std::string& name) {
     std::string why;
     auto message = decode(line.read(name)->bytes(), &why);
-    if (!message) throw TransportError(fmt::format("the syncer's parcel '{}' cannot be read: {}", name, why));
+    if (!message) throw TransportError(fmt::format("the syncer's state chunk '{}' cannot be read: {}", name, why));
     return *std::move(message);
   };
   const auto cut = nlohmann::json::parse(contents);

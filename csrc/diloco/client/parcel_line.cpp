@@ -65,7 +65,7 @@ std::optional<InFrame> ParcelLine::next(Seconds wait_s) {
   if (chunk) {
     const std::uint64_t total = total_.value_or(chunk->header.total), bytes = chunk->payload.size();
     if (chunk->header.offset != received_ || bytes != std::min(kParcelChunkBytes, total - received_)) {
-      throw TransportError(fmt::format("it sent {} bytes at {} of a parcel of {}; expected the whole chunk at {}", bytes,
+      throw TransportError(fmt::format("it sent {} bytes at {} of a state chunk of {}; expected the whole chunk at {}", bytes,
                                        chunk->header.offset, total, received_));
     }
     total_ = total;

@@ -227,7 +227,7 @@ bool Learner::Impl::finish(Seconds within_s, const std::function<void()>& interr
   if (options.island) {
     const auto give_up = [this](const std::exception& error) {
       const std::lock_guard lock(mutex);
-      keep_log({LogLevel::kWarning, fmt::format("the island leaves without the rest of its work: {}", error.what())});
+      keep_log({LogLevel::kWarning, fmt::format("the island leaves without uploading its remaining updates: {}", error.what())});
     };
     try {
       island_finish(within_s, interrupted, stays);

@@ -92,7 +92,7 @@ void Keeper::run() {
       const char* means = last_try ? "; the syncer is stopping: this version is lost"
                           : durability_ == Durability::kMerge
                               ? "; no new weights are sent until it can be stored (durability = merge)"
-                              : "; training goes on, and what is merged from now on would be lost with this syncer";
+                              : "; training continues, and what is merged from now on would be lost with this syncer";
       told_.log(LogLevel::kError, fmt::format("storage: {}{}", error, means));
     }
     if (error.empty() && pause > 0.0) told_.log(LogLevel::kInfo, "storage: versions are stored again");

@@ -60,7 +60,7 @@ std::shared_ptr<const SavedRun> read_run(const std::string& directory, Manifest&
     }
     if (why.empty()) continue;
     if (!run->fragments[p]) throw StorageError(why);
-    damage->push_back(fmt::format("fragment {} goes on from version {}, as newer ones are lost ({})", p,
+    damage->push_back(fmt::format("fragment {} continues from version {}, as newer ones are lost ({})", p,
                                   to_string(versions.front().version), why));
   }
   return run;

@@ -123,7 +123,7 @@ struct Syncer::Impl {
     const std::uint64_t limit = open_files_limit(), room = room_for_connections(limit);
     if (wanted <= room) return wanted;
     log(LogLevel::kWarning, fmt::format("the limit of {} open files is too low for max_learners = {}: connections beyond {} are "
-                                        "turned away; raise it with `ulimit -n {}`, or lower max_learners",
+                                        "rejected; raise it with `ulimit -n {}`, or lower max_learners",
                                         limit, settings.max_learners, room, wanted + kOtherDescriptors));
     return static_cast<std::uint32_t>(room);
   }
@@ -161,7 +161,7 @@ struct Syncer::Impl {
   void open_snapshot(SyncerCoreOptions& core_options) {
     const auto stored = core_options.saved;
     if (stored && stored->whole(options.shard.index)) {
-      return log(LogLevel::kWarning, fmt::format("snapshot '{}' is not used: the run in '{}' goes on. To go back to the snapshot, "
+      return log(LogLevel::kWarning, fmt::format("snapshot '{}' is not used: the run in '{}' continues. To go back to the snapshot, "
                                                  "give an empty state directory", options.from_snapshot, options.state_dir));
     }
     Snapshot snapshot = read_snapshot(options.from_snapshot, options.settings, options.shard);
@@ -220,8 +220,8 @@ struct Syncer::Impl {
   }
 
   void say_capture_ended(const std::string& why) {
-    log(LogLevel::kError, fmt::format("nothing more is kept in '{}': {}; the run goes on, and `diloco replay` reaches as far as "
-                                      "this", options.capture.folder, why));
+    log(LogLevel::kError, fmt::format("nothing more is kept in '{}': {}; the run continues, and `diloco replay` can replay it up to "
+                                      "here", options.capture.folder, why));
   }
 
   // Whether its sender may give orders (`diloco ctl`): whoever is on this machine, or has the operator's key.

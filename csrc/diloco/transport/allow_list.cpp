@@ -13,7 +13,7 @@ namespace diloco {
 AllowList::AllowList(std::string path) : path_(std::move(path)) {
   read();
   if (!ids_.empty()) return;
-  throw ConfigError("allow-list '" + path_ + "' names no key, so nobody could connect: add the .public files of the learners");
+  throw ConfigError("allow-list '" + path_ + "' names no key, so no learner could connect: add the .public files of the learners");
 }
 
 const std::string* AllowList::ids_of(const std::string& key) const {

@@ -49,7 +49,7 @@ class Descriptor {
 void write_new_file(const std::string& path, mode_t mode, const std::string& text) {
   const Descriptor file(::open(path.c_str(), O_WRONLY | O_CREAT | O_EXCL | O_NOFOLLOW | O_CLOEXEC, mode));
   if (file.get() < 0 && errno == EEXIST) {
-    refuse(path, "exists already and is not replaced: who knows its keys would be locked out; choose another name or folder");
+    refuse(path, "exists already and is not replaced: peers that know its keys would be locked out; choose another name or folder");
   }
   if (file.get() < 0) refuse(path, std::string("cannot be written: ") + std::strerror(errno) + "; choose a folder you may write");
   const bool written = ::write(file.get(), text.data(), text.size()) == static_cast<ssize_t>(text.size());
@@ -161,7 +161,7 @@ std::optional<ServerKeys> read_server_keys(const std::string& key_file, const st
   if (key_file.empty() && allow_list.empty()) return std::nullopt;
   if (key_file.empty() || allow_list.empty()) {
     throw ConfigError(std::string("keys: expected both or neither of --key-file (the syncer's own .secret file) and --allow-list "
-                                  "(the .public files of everybody who may connect, in one file); got only ") +
+                                  "(the .public files of all peers that may connect, in one file); got only ") +
                       (key_file.empty() ? "--allow-list" : "--key-file"));
   }
   return ServerKeys{read_key_pair(key_file), allow_list};

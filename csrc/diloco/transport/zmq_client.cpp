@@ -217,8 +217,8 @@ void Client::explain(Line& line, const std::string& mechanism) const {
     line.why = "wrong server key: the syncer at " + line.remote->endpoint + " has another one than " + keys_->syncer + "; expected its .public "
                "file as syncer_key_file";
   } else {
-    line.why = "keys were given here, and the syncer at " + line.remote->endpoint + " speaks without: start it with --key-file and "
-               "--allow-list, or leave the keys out where everybody on the way is trusted";
+    line.why = "keys were given here, and the syncer at " + line.remote->endpoint + " uses none: start it with --key-file and "
+               "--allow-list, or leave the keys out if the whole network is trusted";
   }
 }
 

@@ -371,7 +371,11 @@ class _Learner:
         trip = largest.up_bytes / ways["up"][1] + largest.down_bytes / ways["down"][1] + self.link.round_trip_s
         values |= {"fragment_s": trip}
         if trip > tau * step_s:
-            late = "learners wait for it" if settings["mode"] == "lockstep" else "it is adopted later, nobody waits"
+            late = (
+                "learners wait for it"
+                if settings["mode"] == "lockstep"
+                else "it is adopted later, and no learner waits"
+            )
             text += (
                 f"; the largest fragment takes {duration(trip)} both ways, overlap_steps = {tau} leave "
                 f"{duration(tau * step_s)}: {late}"

@@ -259,7 +259,7 @@ class _Syncer:
         }
         text = (
             f"{size(base)} for weights, outer state and merging, and contributions of {learners} learners: at least "
-            f"{size(budget.least)}, {size(budget.comfortable)} so that nobody waits for a turn; {text}"
+            f"{size(budget.least)}, {size(budget.comfortable)} so that no learner waits for a turn; {text}"
         )
         if budget.least > payload:
             raise Wrong(

@@ -125,7 +125,7 @@ def sentence_of_five_billion(table: Table) -> list[Check]:
     sustained = fragment_gbit(5e9, 16.0, fragments, 1, 1.0)
     together = needed(job((32, 5e9, 1.0), METHODS["data-parallel"]), (0.95,))[0]
     table.more["five_billion"] = {"decoupled_gbit_per_s": decoupled, "data_parallel_gbit_per_s": together}
-    table.notes.append(f"Two fragments are under way at a time then: {sustained:.1f} Gbit/s in each direction.")
+    table.notes.append(f"Two fragments are in flight at a time then: {sustained:.1f} Gbit/s in each direction.")
     return [
         Check(
             f"5 billion parameters, 1 s: a fragment within tau = {tau} steps needs {decoupled:.2f} Gbit/s "

@@ -123,7 +123,7 @@ def _unfinished(supervisor: Supervisor, learners: list[Child]) -> str:
         return failed[0].report(f"{failed[0].name} did not finish")
     if learners and not supervisor.merged:
         return learners[0].report(
-            "the script ended, and none of its work was merged; expected steps of a diloco.DiLoCoOptimizer, and "
+            "the script ended, and none of its updates were merged; expected steps of a diloco.DiLoCoOptimizer, and "
             "close(finish=True) where the script closes it"
         )
     return ""

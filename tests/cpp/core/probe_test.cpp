@@ -99,7 +99,7 @@ TEST_F(Probe, TheBudgetIsCountedBothWaysAndRefills) {
 
 TEST_F(Probe, OnePeerAtATimeUntilItIsGone) {
   EXPECT_EQ(probe(1, 0, 0).header.flags, 0);
-  EXPECT_NE(text_of(probe(2, 0, 0)).find("somebody else"), std::string::npos);
+  EXPECT_NE(text_of(probe(2, 0, 0)).find("another client"), std::string::npos);
   core->handle(PeerGoneEvent{1, "closed"}, now);
   EXPECT_EQ(probe(2, 0, 0).header.flags, 0);
 }

@@ -73,7 +73,7 @@ TEST_F(KeyedRun, KeysThatDoNotFitAreAnErrorAtTheStart) {
   expect_words(refusal("a", {file("a.secret"), file("stranger.public")}), {"wrong server key"});
   expect_words(refusal("a", {}), {"wants keys, and none were given here"});
   serve(false);
-  expect_words(refusal("a", keys_of("a")), {"speaks without"});
+  expect_words(refusal("a", keys_of("a")), {"uses none"});
 }
 
 TEST_F(KeyedRun, AKeyStandsForItsLearnerAlone) {

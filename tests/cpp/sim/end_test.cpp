@@ -159,7 +159,7 @@ TEST(EndOfRun, ALearnerThatComesTooLateGetsTheSameModelAndIsTold) {
     Cluster cluster(with_settings({1.0, 1.0}, {{"max_tokens", "10000"}, {"mode", mode}}));
     follow_budget(cluster, {0}, 150.0);  // the other one does not look at the budget
     expect_final_model(cluster, 0);
-    EXPECT_TRUE(said(cluster, "learner-1: the run's budget of max_tokens = 10000 is spent and this learner trains on"));
+    EXPECT_TRUE(said(cluster, "learner-1: the run's budget of max_tokens = 10000 is spent and this learner keeps training"));
     cluster.finish_learner(1, kStayS, true);
     cluster.run_until(160.0);
     expect_final_model(cluster, 0);
@@ -230,7 +230,7 @@ TEST(Stay, ItIsToldAtOnceWhyItsWorkWillNotBeMerged) {
   alone.finish_learner(0, kStayS, true);
   alone.run_until(22.0);
   EXPECT_EQ(alone.learner(0)->stats().state, "closed");
-  EXPECT_TRUE(said(alone, "last 2000 tokens is delivered, but has not come back merged: fewer than min_quorum = 2"));
+  EXPECT_TRUE(said(alone, "last 2000 tokens are delivered, but have not returned merged: fewer than min_quorum = 2"));
   EXPECT_TRUE(alone.merges().empty());
 
   Cluster paused(cluster_of({1.0, 1.0}));
@@ -238,7 +238,7 @@ TEST(Stay, ItIsToldAtOnceWhyItsWorkWillNotBeMerged) {
   ASSERT_TRUE(paused.give_order({"pause", Order::kPause, {}, {}, 0.0}).done);
   paused.finish_learner(0, kStayS, true);
   paused.run_until(22.0);
-  EXPECT_TRUE(said(paused, "has not come back merged: merging is paused"));
+  EXPECT_TRUE(said(paused, "have not returned merged: merging is paused"));
 }
 
 TEST(Stay, ItEndsWithItsTimeLimitOrWithoutASyncer) {
@@ -248,11 +248,11 @@ TEST(Stay, ItEndsWithItsTimeLimitOrWithoutASyncer) {
   cluster.finish_learner(1, kStayS, true);
   cluster.run_until(52.6);
   EXPECT_EQ(cluster.learner(0)->stats().state, "closed");
-  EXPECT_TRUE(said(cluster, "has not come back merged: the time limit (flush_s) is over"));
+  EXPECT_TRUE(said(cluster, "have not returned merged: the time limit (flush_s) is over"));
   cluster.kill_syncer();
   cluster.run_until(65.0);
   EXPECT_EQ(cluster.learner(1)->stats().state, "closed");
-  EXPECT_TRUE(said(cluster, "has not come back merged: the syncer is away"));
+  EXPECT_TRUE(said(cluster, "have not returned merged: the syncer is away"));
 }
 
 // `idle(learner, step)`: that step has no tokens.

@@ -83,7 +83,7 @@ TEST(Keeper, ADiskThatIsFullIsSaidAndTriedAgainAndNewerVersionsReplaceOlderOnes)
     t.disk.refused.wait(0);
     t.put(0, 2);
     t.wait([&] { return t.lines_with("No space left on device") == 1; });
-    EXPECT_EQ(t.lines_with(durability == Durability::kMerge ? "no new weights are sent" : "training goes on"), 1u);
+    EXPECT_EQ(t.lines_with(durability == Durability::kMerge ? "no new weights are sent" : "training continues"), 1u);
     EXPECT_TRUE(t.persisted.empty());
     t.disk.full = false;
     t.wait([&] { return t.lines_with("stored again") == 1; });

@@ -69,7 +69,7 @@ std::string Boundaries::holding_for() const {
 void Boundaries::say_over_budget() {
   constexpr std::uint64_t kSayAt = 8;  // a loop that looks at the budget may still make a step or two
   if (!context().budget_spent() || ++steps_over_budget_ != kSayAt) return;
-  log(LogLevel::kWarning, fmt::format("the run's budget of max_tokens = {} is spent and this learner trains on, so its work may be "
+  log(LogLevel::kWarning, fmt::format("the run's budget of max_tokens = {} is spent and this learner keeps training, so its updates may be "
                                       "dropped. Leave the loop when optimizer.finished is true, then call close(finish=True)",
                                       settings().max_tokens));
 }

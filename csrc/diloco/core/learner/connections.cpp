@@ -114,7 +114,7 @@ void Connections::keep_up(ShardLink& link) {
     link.attempt_deadline = now() + settings().heartbeat_timeout_s * (1 + std::min(link.failures, 5u));  // a slow link needs longer
     emit(ConnectChannel{Channel::kControl, link.shard});
   } else if (!link.up() && now() >= link.attempt_deadline) {
-    lose(link, "no answer to the greeting", false);
+    lose(link, "no answer to the handshake", false);
   } else if (link.up() && link.liveness.silent(now())) {
     lose(link, fmt::format("silent for {:.1f} s", settings().heartbeat_timeout_s), true);
   } else if (link.welcomed() && link.liveness.must_speak(now())) {

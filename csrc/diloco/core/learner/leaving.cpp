@@ -35,7 +35,7 @@ void Leaving::on_finish_ack(ShardLink& link, const ChannelFrame& frame) {
     fragments_.drop_local_work(p, DiscardReason::kStale);
   }
   if (late == 0) return;
-  log(LogLevel::kWarning, fmt::format("the run had ended before this learner finished, so the work of its last {} tokens is dropped. "
+  log(LogLevel::kWarning, fmt::format("the run had ended before this learner finished, so the updates of its last {} tokens are dropped. "
                                       "It has the final weights, as the others do",
                                       late));
 }
@@ -72,7 +72,7 @@ void Leaving::count_late(std::uint64_t late_tokens) {
 void Leaving::say_unfinished() {
   if (const auto owed = std::ranges::find(links_, false, &ShardLink::let_go); owed != links_.end()) {
     if (tokens() == 0) return;
-    log(LogLevel::kWarning, fmt::format("leaving before the {} has all the work: {}; the rest is lost", links_.name_of(*owed),
+    log(LogLevel::kWarning, fmt::format("leaving before the {} has all updates: {}; the rest are lost", links_.name_of(*owed),
                                         owed->up() ? "delivery has not ended in time (flush_s)" : "it is away"));
     return;
   }
@@ -88,9 +88,9 @@ void Leaving::say_unfinished() {
                                         why));
     return;
   }
-  log(LogLevel::kWarning, fmt::format("the work of the last {} tokens is delivered, but has not come back merged: {}. The model keeps its "
-                                      "local weights, and the global ones here lack that work. `diloco export` has it once the syncer "
-                                      "has merged it",
+  log(LogLevel::kWarning, fmt::format("the updates of the last {} tokens are delivered, but have not returned merged: {}. The model keeps "
+                                      "its local weights, and its copy of the global ones lacks these updates. `diloco export` has them once "
+                                      "the syncer has merged them",
                                       unmerged, why));
 }
 

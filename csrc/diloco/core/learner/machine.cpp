@@ -116,7 +116,7 @@ void Machine::on_frame(const ChannelFrame& frame) {
   }
   if (header.type == MessageType::kRehello) {
     const bool may_have_grown = model_.layout().tensors.size() < options().layout.tensors.size();
-    return may_have_grown ? connections_.greet_again(link) : connections_.lose(link, "it asks for a new greeting", true);
+    return may_have_grown ? connections_.greet_again(link) : connections_.lose(link, "it asks for a new handshake", true);
   }
   if (header.shard != link.shard) {
     return connections_.broken(link, header.type,

@@ -120,7 +120,7 @@ void Staging::say_poisoned(FragmentId p, bool finite) {
   if (finite || poisoned_) return;
   poisoned_ = true;  // until the global weights have been taken again
   log(LogLevel::kWarning,
-      fmt::format("after step {} the work on fragment {} is not finite: the syncer will refuse it, and then the global weights "
+      fmt::format("after step {} the update of fragment {} is not finite: the syncer will refuse it, and then the global weights "
                   "are taken again, with fresh optimizer state. Look at the loss and the learning rate",
                   steps(), p));
 }

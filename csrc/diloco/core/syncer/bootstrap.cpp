@@ -48,7 +48,7 @@ bool Bootstrap::fenced_by(PeerId peer, Incarnation incarnation, const Hello& hel
   if (fenced_.size() < kFencedKept) fenced_[incarnation] = further;
   const std::string text = fmt::format(
       "the syncer is stale: {}. If the run has another syncer, stop this one. Else start it again while that learner can reach it: "
-      "the newest version that it hears of within 3 s goes on, all others are lost. To give up the learner's weights, start the "
+      "the newest version that it hears of within 3 s is kept, and all others are lost. To give up the learner's weights, start the "
       "learner again",
       further);
   if (now() < say_fenced_at_) {

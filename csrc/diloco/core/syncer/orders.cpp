@@ -178,7 +178,7 @@ std::string Orders::drain(const std::string& learner, Seconds within_s) {
                       learner, session.account->host, session.account->pid));
     }
     send(session.control, MessageType::kFinish, &session, {}, 0, static_cast<std::uint64_t>(1000.0 * within_s));
-    return fmt::format("learner '{}' leaves {}; it may take {:g} s to bring the rest of its work", learner,
+    return fmt::format("learner '{}' leaves {}; it may take {:g} s to upload its remaining updates", learner,
                        session.island() ? "with all its ranks within two steps" : "after its present step", within_s);
   }
   throw ConfigError(fmt::format("no learner named '{}' is here; `diloco status` has the list", learner));

@@ -57,7 +57,7 @@ void Probes::on_probe(const FrameEvent& frame) {
     case ProbeTurns::Answer::kGranted:
       break;
     case ProbeTurns::Answer::kOtherPeer:
-      return refuse("somebody else is measuring", again_s);
+      return refuse("another client is measuring", again_s);
     case ProbeTurns::Answer::kPause:
       return refuse(fmt::format("one peer may measure for {:g} s at a time", kProbeTurnS), again_s);
     case ProbeTurns::Answer::kBudget:

@@ -211,7 +211,7 @@ void StateRelay::give_own_parcel(const FrameEvent& frame) {
   send_chunks();
   for (const ParcelRequest& request : cut_->desk.wanted()) {
     const auto parcel = cut_->parcels.find(request.name);
-    chunks = parcel == cut_->parcels.end() ? cut_->desk.decline(request.ticket, "the snapshot has no such parcel")
+    chunks = parcel == cut_->parcels.end() ? cut_->desk.decline(request.ticket, "the snapshot has no such state chunk")
                                            : cut_->desk.give(request.ticket, parcel->second);
     send_chunks();
   }
@@ -219,7 +219,7 @@ void StateRelay::give_own_parcel(const FrameEvent& frame) {
 
 void StateRelay::drop_idle_cut() {
   if (!cut_ || now() < cut_->used_at + kCutKeptS) return;
-  log(LogLevel::kWarning, fmt::format("snapshot {} is given up: nobody has asked for it in {:g} s", cut_->colour, kCutKeptS));
+  log(LogLevel::kWarning, fmt::format("snapshot {} is discarded: no client has asked for it in {:g} s", cut_->colour, kCutKeptS));
   if (cut_->reader) {
     emit(CutPeer{*cut_->reader, "it does not collect its snapshot"});
     on_reader_gone(*cut_->reader);

@@ -72,7 +72,7 @@ void agree(const Collectives& group, const Layout& layout, const Settings& setti
   for (std::size_t rank = 0; rank < texts.size(); ++rank) {
     std::string why;
     const auto hello = decode_hello(std::as_bytes(std::span(texts[rank])), &why);
-    if (!hello) throw ConfigError("rank " + std::to_string(rank) + " sent no greeting of this package: " + why + advice());
+    if (!hello) throw ConfigError("rank " + std::to_string(rank) + " sent no handshake of this package: " + why + advice());
     if (!first) first = hello;
     if (hello->software != first->software) {
       throw ConfigError("rank " + std::to_string(rank) + " runs " + hello->software + ", rank 0 runs " +

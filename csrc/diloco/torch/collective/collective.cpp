@@ -324,7 +324,7 @@ bool CollectiveLearner::Impl::load(const CollectiveState& state) {
                         "); load what all ranks saved at the same step");
     }
     if (step != first_step) {  // so it is where GradScaler has skipped a step on some ranks
-      log(LogLevel::kWarning, name + " goes on from its step " + step + ", rank 0 from step " + first_step);
+      log(LogLevel::kWarning, name + " continues from its step " + step + ", rank 0 from step " + first_step);
     }
     exact = exact && texts[rank].starts_with("o");
   }

@@ -67,7 +67,7 @@ Settings collective_settings(const std::map<std::string, std::string>& given) {
   if (settings.mode != Mode::kLockstep) {
     const std::string from = given.contains("mode") ? "mode = decoupled" : "preset = " + settings.get("preset");
     throw ConfigError("without a syncer all ranks meet at fixed steps, got " + from +
-                      ", where nobody waits; use preset = diloco or streaming or pretrain, mode = lockstep, or a syncer");
+                      ", where no learner waits; use preset = diloco or streaming or pretrain, mode = lockstep, or a syncer");
   }
   if (settings.sends_changes() && !given.contains("downlink_dtype")) settings.set("downlink_dtype", "param");  // a preset's
   if (settings.sends_changes()) {
