@@ -22,7 +22,8 @@ echo "wheel: $(basename "$wheel"), $(stat -c %s "$wheel") bytes"
 torch=$($python -c 'import torch; print(torch.__version__)')
 "$(readlink -f "$python")" -m venv "$work/venv"
 clean=$work/venv/bin
-"$clean/python" -m pip install -qq --disable-pip-version-check "torch==$torch" numpy rich typer matplotlib safetensors
+# Python compiles the small part of them that is imported.
+"$clean/python" -m pip install -qq --disable-pip-version-check --no-compile "torch==$torch" numpy rich typer matplotlib safetensors
 "$clean/python" -m pip install -qq --disable-pip-version-check --no-deps "$wheel"
 
 cd /
@@ -41,18 +42,11 @@ run diloco --version
 run diloco-syncer --version
 run "$package/bin/diloco-syncer" --version
 run "$package/bin/diloco-fleet" --version
-demo() { rm -f "$work/demo.json" && run diloco demo --quick --json "$work/demo.json"; }
-# Two of the demo's checks compare times, which a busy machine can spoil. Only they get a second run, in which all must hold.
-only_times_failed() {
-  [ -s "$work/demo.json" ] && "$python" - "$work/demo.json" <<'CHECK'
-import json, sys
-failed = {name for name, check in json.load(open(sys.argv[1]))["checks"].items() if not check["ok"]}
-sys.exit(not (failed and failed <= {"kill_unnoticed", "blocked"}))
-CHECK
-}
 check_demo() {
-  demo || { only_times_failed && echo "wheel: only times were missed; once more" && demo; } ||
-    { echo "wheel: diloco demo --quick failed"; exit 1; }
+  local status=0
+  rm -f "$work/demo.json"
+  run diloco demo --quick --json "$work/demo.json" || status=$?
+  "$python" "$root/tools/judge_demo.py" "$work/demo.json" $status
 }
 check_demo
 # Goals are for a quiet machine and the whole benchmark; here every row must be there (else: status 2).

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import json
 import os
 import re
 import subprocess
@@ -99,6 +100,27 @@ def test_totals_fail_on_failures_and_on_zero_tests(tmp_path: Path, attributes: s
 def test_totals_fail_without_a_report(tmp_path: Path) -> None:
     assert load("test_totals").main([f"X={tmp_path / 'none.xml'}"]) == 1
     assert load("test_totals").main([]) == 1
+
+
+@pytest.mark.parametrize(
+    ("missed", "status", "verdict"),
+    [
+        ((), 0, 0),
+        (("blocked", "kill_unnoticed"), 1, 0),
+        (("ledger_exact",), 1, 1),
+        (("blocked", "ledger_exact"), 1, 1),
+        ((), 1, 1),
+        (("blocked",), 139, 1),
+    ],
+)
+def test_ci_judges_a_demo_by_all_but_its_times(missed, status, verdict, tmp_path: Path, capsys) -> None:
+    report, judge = tmp_path / "demo.json", load("judge_demo")
+    assert judge.main(report, status) == 1
+    names = ("kill_unnoticed", "ledger_exact", "blocked")
+    checks = {name: {"ok": name not in missed, "text": f"text of {name}"} for name in names}
+    report.write_text(json.dumps({"checks": checks}))
+    assert judge.main(report, status) == verdict
+    assert {"kill_unnoticed", "blocked"} <= set(re.findall(r"text of (\w+)", capsys.readouterr().out))
 
 
 SOAK_XML = """<testsuites><testsuite>
