@@ -5,13 +5,14 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 bin=.venv/bin
 build=${DILOCO_BUILD_DIR:-build/$($bin/python -c 'import sys; print(sys.implementation.cache_tag)')}
-$bin/python -m pip install -q --disable-pip-version-check 'clang-format==19.1.*' 'clang-tidy==19.1.*'
+$bin/python -m pip install -q --disable-pip-version-check 'clang-format==19.1.*' 'clang-tidy==22.1.*'
 
 mapfile -t files < <(git ls-files '*.cpp' '*.h' | grep -vxFf tools/unlinted_cpp.txt)
 if [ "${1:-}" = --fix ]; then exec $bin/clang-format -i "${files[@]}"; fi
 $bin/clang-format --dry-run --Werror "${files[@]}"
 
-# Most of clang-tidy's time goes into library headers, so the sources of a folder are read as one.
+# From version 22 on, clang-tidy runs no checks on library headers. It still has to parse them, so the sources of a folder
+# are read as one.
 units=$(mktemp -d)
 trap 'rm -rf "$units"' EXIT
 for file in "${files[@]}"; do
