@@ -2,7 +2,8 @@ target_sources(diloco_core_tests PRIVATE replay_test.cpp)
 
 # The replay once more per instruction set. Which clone of a kernel runs is settled when a program is loaded, by the CPU it finds,
 # and cannot be chosen: so each program has the files with clones compiled for one set, in place of the library's.
-if(CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64")
+# Only the Python tests run them, and those use no sanitizer build.
+if(CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64" AND NOT DILOCO_SANITIZE)
   set(layers ${PROJECT_SOURCE_DIR}/csrc/diloco)
   set(cloned ${layers}/outer/outer.cpp)
   foreach(name IN ITEMS adopt bf16 fragment_diff matmul merge merge_step norm quantise stream topk)
