@@ -137,6 +137,8 @@ else
   pip install -q --no-build-isolation --no-deps -e .
   fingerprint | sha256sum > "$stamp"
 fi
+# As pip does for an installed package. Where Python may not write bytecode itself, every process would compile it again.
+"$VENV_PYTHON" -m compileall -q diloco
 if [ "${1:-}" = test ]; then
   test_packages
   prometheus_programs

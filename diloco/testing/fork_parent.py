@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import builtins
 import ctypes
 import fcntl
@@ -17,6 +18,7 @@ import sys
 import threading
 from contextlib import suppress
 from types import CodeType, ModuleType
+from typing import Any
 
 import torch
 
@@ -36,10 +38,12 @@ def main() -> None:
         sys.exit(f"a preloaded module has started a thread, which no fork would have: {threading.enumerate()[1:]}")
     gc.collect()
     gc.freeze()  # Otherwise the collections of each fork would copy all these pages.
+    gc.enable()
     server = os.getpid()
     print(json.dumps({"event": "ready"}), flush=True)
     line, *fds = _serve(orders)
-    _run(_become(server, line, fds))
+    order = _become(server, line, fds)
+    (_run_and_end_quickly if order["end_quickly"] else _run)(order["words"])
 
 
 def _serve(orders: socket.socket) -> list[int]:
@@ -81,14 +85,14 @@ def _reap(lines: dict[int, int]) -> None:
         os.close(line)
 
 
-def _become(server: int, line: int, fds: list[int]) -> list[str]:
-    """Gives this process what a newly started one would have. Returns its command line after `python`."""
+def _become(server: int, line: int, fds: list[int]) -> dict[str, Any]:
+    """Gives this process what a newly started one would have. Returns its order."""
     _libc.prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL))
     if os.getppid() != server:
         os._exit(1)
     os.setsid()
     with socket.socket(fileno=line) as caller, caller.makefile() as text:
-        order = json.loads(text.readline())
+        order: dict[str, Any] = json.loads(text.readline())
         caller.sendall(f"pid {os.getpid()}\n".encode())
     # Out of the way first: a descriptor may have arrived under the number that another one is to get.
     aside = [fcntl.fcntl(fd, fcntl.F_DUPFD, max(order["fds"]) + 1) for fd in fds]
@@ -108,8 +112,7 @@ def _become(server: int, line: int, fds: list[int]) -> list[str]:
     torch.default_generator.seed()  # The module `random` does so by itself.
     if numpy_random := sys.modules.get("numpy.random"):
         numpy_random.seed()
-    words: list[str] = order["words"]
-    return words
+    return order
 
 
 def _run(words: list[str]) -> None:
@@ -133,6 +136,23 @@ def _run(words: list[str]) -> None:
         with open(words[0], "rb") as file:
             code = compile(file.read(), names["__file__"], "exec", dont_inherit=True)
     exec(code, names)
+
+
+def _run_and_end_quickly(words: list[str]) -> None:
+    """A program that ends with an exception or a message is left to the interpreter."""
+    status = 0
+    try:
+        _run(words)
+    except SystemExit as left:
+        if not isinstance(left.code, int | None):
+            raise
+        status = left.code or 0
+    threading._shutdown()  # type: ignore[attr-defined]
+    atexit._run_exitfuncs()
+    sys.stdout.flush()
+    sys.stderr.flush()
+    _libc.fflush(None)
+    os._exit(status)
 
 
 def _load_module(name: str, program: ModuleType) -> CodeType:

@@ -34,17 +34,28 @@ class ForkServer:
     `preload`: modules that it imports beside torch and diloco; they must not start threads. The first step of any
     optimizer would import the default one. `env`: more variables, for it and every Process that is given it.
 
+    `end_quickly`: modules that close all they open. Run with `-m`, they exit after their threads and `atexit`
+    functions, without taking the interpreter and torch apart, which takes longer than many programs do.
+
     What a fork cannot be is started in the ordinary way: another program than this interpreter, one with options of
     the interpreter, with other values of variables that are read at the start, or in a place that is more than a
     network namespace. `Process.forked` says which it was.
     """
 
-    def __init__(self, preload: Sequence[str] = ("torch._dynamo",), *, env: Mapping[str, str] | None = None) -> None:
+    def __init__(
+        self,
+        preload: Sequence[str] = ("torch._dynamo",),
+        *,
+        env: Mapping[str, str] | None = None,
+        end_quickly: Sequence[str] = (),
+    ) -> None:
         self.env = dict(env or {})
+        self._end_quickly = tuple(end_quickly)
         self._environment = child_environment(env)
         self._orders, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with theirs:
-            code = "from diloco.testing.fork_parent import main; main()"
+            # Imports leave little garbage, and looking for it is a fifth of their time.
+            code = "import gc; gc.disable(); from diloco.testing.fork_parent import main; main()"
             argv = [sys.executable, "-P", "-c", code, str(theirs.fileno()), *preload]
             self._server = Process(argv, name="fork server", env=env, pass_fds=[theirs.fileno()])
 
@@ -73,8 +84,9 @@ class ForkServer:
             return None
         self.wait_ready()
         order = {"words": argv[1:], "env": changes, "cwd": os.path.abspath(cwd or "."), "network": network}
+        quick = argv[1] == "-m" and argv[2] in self._end_quickly
         try:
-            return Fork(self._orders, order, pass_fds)
+            return Fork(self._orders, {**order, "end_quickly": quick}, pass_fds)
         except OSError as error:
             raise ProcessError(f"no fork for {' '.join(argv)}: {error}\n{self._server.tail()}") from error
 

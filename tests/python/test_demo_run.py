@@ -46,7 +46,8 @@ def wait_for(what: str, condition: object) -> None:
 @pytest.fixture
 def demo(program: Callable[..., Process], tmp_path: Path) -> Process:
     """A demo whose learners have begun to train; its folder is tmp_path / "work"."""
-    process = program("demo", "--plain", "--keep", tmp_path / "work", module="diloco")
+    whole_exit = "from diloco.cli import main; main()"  # A thread that is left in torch aborts at the very end.
+    process = program("demo", "--plain", "--keep", tmp_path / "work", code=whole_exit)
     files = [tmp_path / "work" / f"learner-{number}.0.progress" for number in range(4)]
     wait_for(
         "the first steps",

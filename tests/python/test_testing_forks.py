@@ -60,6 +60,26 @@ def test_a_fork_sees_and_ends_as_a_new_interpreter_does(how, process, tmp_path, 
     assert fork.stderr_lines == new.stderr_lines == ["last words"]
 
 
+def test_a_quick_end_leaves_out_only_the_finalizers(cleanup, process, tmp_path):
+    server = cleanup.enter_context(ForkServer(preload=(), end_quickly=["quick"]))
+    for module, ending, status, finalized in [
+        ("quick", "", 0, False),
+        ("quick", "sys.exit(3)", 3, False),
+        ("quick", "sys.exit('last words')", 1, True),
+        ("quick", "raise KeyboardInterrupt", -signal.SIGINT, True),
+        ("other", "", 0, True),
+    ]:
+        (tmp_path / f"{module}.py").write_text(ABOUT_ITSELF.replace('sys.exit("last words")', ending))
+        fork = process(Process, [sys.executable, "-m", module], name=module, cwd=tmp_path, forks=server)
+        fork.close_stdin()
+        assert fork.wait() == status, fork.tail()
+        assert fork.stdout_lines[1:] == ["thread", "atexit"] + ["finalizer"] * finalized
+
+
+def test_a_fork_collects_garbage():
+    assert run_python("-c", "import gc; print(gc.isenabled())").stdout == "True\n"
+
+
 def test_forks_draw_different_random_numbers():
     code = "import numpy, random, torch; print(random.random(), numpy.random.rand(), torch.rand(1).double().item())"
     first, second = (run_python("-c", code).stdout.split() for _ in range(2))
