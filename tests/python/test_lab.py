@@ -53,25 +53,24 @@ def test_without_returns_the_table_breaks() -> None:
 
 
 def test_cells_of_table_1a_come_from_the_core() -> None:
-    rows = {("elastic", 1): [(1_200_000, 58.0)], ("decoupled", 8): [(1_200_000, 88.0), (2_400_000, None)]}
-    (parallel,), cells = goodput.cells(rows, 1, 0)
+    rows = {("elastic", 1): [(2_400_000, 40.0)], ("decoupled", 8): [(2_400_000, 80.0)]}
+    (parallel,), (cell,) = goodput.cells(rows, 1, 0)
     assert parallel["pass"] and "core_events" not in parallel
-    for cell in cells:
-        assert (cell["system"], cell["learners"]) == ("decoupled", 8)
-        assert cell["hours"] >= 4.0 and cell["failures"] >= 100
-        assert cell["core_events"] > 100_000
-        assert cell["goodput"] - 1.0 < cell["merged_goodput"] <= cell["goodput"]
-        assert abs(cell["goodput"] - cell["closed_form"]) < 3.0
-        assert cell["uptime"] >= 99.9
-    assert cells[0]["pass"] and cells[1]["pass"] is None
-    assert cells[0]["goodput"] > parallel["goodput"] + 20.0
+    assert (cell["system"], cell["learners"], cell["pass"]) == ("decoupled", 8, True)
+    assert cell["hours"] >= 4.0 and cell["failures"] >= 100
+    assert cell["core_events"] > 100_000
+    assert cell["goodput"] - 1.0 < cell["merged_goodput"] <= cell["goodput"]
+    assert abs(cell["goodput"] - cell["closed_form"]) < 3.0
+    assert cell["uptime"] >= 99.9
+    assert cell["goodput"] > parallel["goodput"] + 20.0
 
 
 def test_a_table_without_returns_or_with_a_larger_quorum(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(goodput, "LEAST_HOURS", 1.0)
     monkeypatch.setattr(goodput, "LEARNER_HOURS", 1.0)
-    rows = {("decoupled", 4): [(2_400_000, 73.0)]}
+    rows = {("decoupled", 4): [(2_400_000, None)]}
     ((plain,),) = goodput.cells(rows, 0, 0)
+    assert plain["pass"] is None  # There is no figure to compare it with.
     ((lasting,),) = goodput.cells(rows, 0, 0, goodput.Switches(returns=False))
     ((patient,),) = goodput.cells(rows, 0, 0, goodput.Switches(quorum=8))
     assert lasting["goodput"] > plain["goodput"] + 3.0 and lasting["closed_form"] > plain["closed_form"] + 3.0
@@ -88,7 +87,27 @@ def test_every_cell_has_four_hours_and_a_hundred_failures() -> None:
             assert expected * closed_form(chips, m, hours) / 100.0 >= 90.0
 
 
-def test_table_11_and_the_length_of_its_cells() -> None:
+def without_the_cores(spec: dict[str, Any]) -> dict[str, float]:
+    """Goodput follows from the failures alone, so those are sampled and nothing is merged."""
+    lives = [
+        goodput.goodput({"failures": one["failures"], "horizon_s": spec["horizon_s"], "seed": one["seed"]})
+        for one in spec["learners"]
+    ]
+    result = dict.fromkeys(("uptime", "core_events", "merged_goodput", "outer_progress", "merges", "members"), math.nan)
+    result["goodput"] = sum(life["goodput"] for life in lives) / len(lives)
+    result["failures"] = sum(life["failures"] for life in lives)
+    return result
+
+
+def test_table_11_and_the_length_of_its_cells(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its runs are a column of table 1a, which `.ci/run` gives to the cores."""
+
+    def run_all(specs: list[dict[str, Any]], _workers: int) -> list[dict[str, float]]:
+        chips = published.CHIPS[3]
+        assert specs == [goodput.decoupled_spec(chips, m, 0, goodput.hours_of(chips, m)) for m in (2, 4, 8, 16)]
+        return list(map(without_the_cores, specs))
+
+    monkeypatch.setattr(goodput, "run_all", run_all)
     table = goodput.table_11(0, 0)
     assert table.ok, text(table, "goodput", 1)
     assert [cell["paper"] for cell in table.cells] == [70, 82, 88, 93]
