@@ -16,6 +16,7 @@ import pytest
 import torch
 from launch import run_diloco as run
 from launch import run_python
+from launched import until
 from rich.console import Console
 from toys import QUICK, dead_address, small_model
 
@@ -32,6 +33,7 @@ def running() -> Iterator[diloco.Syncer]:
         diloco.Learner(small_model(), syncer.endpoint, learner_id="learner-a") as learner,
     ):
         learner.step(tokens=5)
+        until(lambda: syncer.status()["ledger"]["processed"])
         yield syncer
 
 

@@ -8,6 +8,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -23,8 +24,9 @@ def below(pid: int) -> list[int]:
     """Living descendants of a process."""
     found = []
     for task in Path(f"/proc/{pid}/task").glob("*/children"):
-        for child in task.read_text().split():
-            found += [int(child), *below(int(child))]
+        with suppress(FileNotFoundError, ProcessLookupError):  # The thread has ended meanwhile.
+            for child in task.read_text().split():
+                found += [int(child), *below(int(child))]
     return found
 
 

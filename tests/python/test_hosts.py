@@ -73,8 +73,8 @@ def lines(*nodes: Process) -> dict[Process, int]:
 
 def undisturbed(process: Process, start: int) -> None:
     """Its steps since then waited neither for the syncer nor for another island's timeout."""
+    process.wait_for("step", lambda _: len(steps(process, start)) >= 20, start=start)
     made = steps(process, start)
-    assert len(made) >= 20
     assert made[-1]["longest_call_s"] < 1.0
     assert max(step["gap_s"] for step in made) < TIMEOUT_S / 2
 

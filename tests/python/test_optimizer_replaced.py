@@ -4,9 +4,11 @@ F044)."""
 from __future__ import annotations
 
 import copy
+import cProfile
+import gc
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import pytest
@@ -154,17 +156,21 @@ def test_replaced_memory_is_followed() -> None:
         torch.testing.assert_close(model["complex"].detach(), torch.full((2,), 1.6, dtype=torch.complex64))
 
 
-def test_looking_costs_next_to_nothing() -> None:
-    """At every step: far below 0.3 % of a millisecond, whatever the size of the model."""
-    model = nn.Sequential(*(nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2)) for _ in range(200)))
-    watch = Watch(model, collect(model))
-    best = float("inf")
-    for _ in range(20):
-        start = time.perf_counter()
-        for _ in range(100):
-            watch.look()
-        best = min(best, (time.perf_counter() - start) / 100)
-    assert best < 3e-6, best
+def test_looking_costs_next_to_nothing(cleanup: ExitStack) -> None:
+    """At every step: a few calls, whatever the size of the model."""
+
+    def calls_of_each_look(layers: int) -> list[int]:
+        model = nn.Sequential(*(nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2)) for _ in range(layers)))
+        watch, calls = Watch(model, collect(model)), []
+        for _ in range(400):  # enough to have looked at everything
+            with cProfile.Profile() as profile:
+                watch.look()
+            calls.append(sum(entry.callcount for entry in profile.getstats()))
+        return calls
+
+    cleanup.callback(gc.enable)
+    gc.disable()  # A collection would call the finalizers of other tests' objects.
+    assert max(calls_of_each_look(200)) == max(calls_of_each_look(2)) <= 10
 
 
 # ---- frozen and unfrozen ----
