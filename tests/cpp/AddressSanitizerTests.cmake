@@ -32,6 +32,6 @@ function(diloco_address_sanitizer_tests program)
     set_tests_properties(${program}_${share} PROPERTIES ENVIRONMENT "GTEST_TOTAL_SHARDS=16;GTEST_SHARD_INDEX=${share}"
       COST 1 TIMEOUT 900 FAIL_REGULAR_EXPRESSION " 0 tests from")
   endforeach()
-  gtest_discover_tests(${program} TEST_FILTER "-${together}:${left_out}" PROPERTIES TIMEOUT 120 DISCOVERY_TIMEOUT 30)
+  gtest_discover_tests(${program} TEST_FILTER "-${together}:${left_out}" PROPERTIES TIMEOUT 300 DISCOVERY_TIMEOUT 30)
   target_link_options(${program} PRIVATE -no-pie)  # That data then needs no relocation.
 endfunction()

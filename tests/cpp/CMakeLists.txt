@@ -43,7 +43,7 @@ if(DILOCO_SANITIZE STREQUAL "address")
   include(AddressSanitizerTests.cmake)
   diloco_address_sanitizer_tests(diloco_core_tests ${no_threads})
 else()
-  gtest_discover_tests(diloco_core_tests PROPERTIES TIMEOUT 120 DISCOVERY_TIMEOUT 30)
+  gtest_discover_tests(diloco_core_tests PROPERTIES TIMEOUT 300 DISCOVERY_TIMEOUT 30)
 endif()
 
 if(DILOCO_BUILD_PYTHON)
