@@ -8,6 +8,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -23,8 +24,9 @@ def below(pid: int) -> list[int]:
     """Living descendants of a process."""
     found = []
     for task in Path(f"/proc/{pid}/task").glob("*/children"):
-        for child in task.read_text().split():
-            found += [int(child), *below(int(child))]
+        with suppress(FileNotFoundError, ProcessLookupError):  # The thread has ended meanwhile.
+            for child in task.read_text().split():
+                found += [int(child), *below(int(child))]
     return found
 
 
@@ -46,7 +48,8 @@ def wait_for(what: str, condition: object) -> None:
 @pytest.fixture
 def demo(program: Callable[..., Process], tmp_path: Path) -> Process:
     """A demo whose learners have begun to train; its folder is tmp_path / "work"."""
-    process = program("demo", "--plain", "--keep", tmp_path / "work", module="diloco")
+    whole_exit = "from diloco.cli import main; main()"  # A thread that is left in torch aborts at the very end.
+    process = program("demo", "--plain", "--keep", tmp_path / "work", code=whole_exit)
     files = [tmp_path / "work" / f"learner-{number}.0.progress" for number in range(4)]
     wait_for(
         "the first steps",
