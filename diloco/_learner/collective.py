@@ -130,8 +130,8 @@ class CollectiveRuntime(Runtime):
         context.write_log()
         if not exact:
             logger.warning(
-                "[%s] the state of rank %d of %d is loaded on rank %d of %d: training continues from the global weights "
-                "of step %d; work that was not merged then is dropped",
+                "[%s] the state of rank %d of %d is loaded on rank %d of %d: training continues from the global "
+                "weights of step %d; updates that were not merged then are dropped",
                 context.learner_id,
                 state["rank"],
                 state["ranks"],

@@ -25,7 +25,8 @@ class LateLoad:
         learner.weights.loaded_by_user()
         logger.warning(
             "[%s] weights were loaded into a model that is in a run: unless the learner's saved state is loaded next, "
-            "their difference to the global weights counts as its update. Load the model first, then wrap the optimizer",
+            "their difference to the global weights counts as its update. Load the model first, then wrap the "
+            "optimizer",
             learner.learner_id,
         )
 

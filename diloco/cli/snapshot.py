@@ -32,9 +32,7 @@ def run_snapshot(syncer: str, folder: Path, patience_s: float, key_file: str | N
         _say("nothing was written: interrupted")
         return 130
     for name, why in index["missing"].items():
-        _say(
-            f"learner '{name}' is not in it ({why}); in a run that begins from it, it takes another learner's optimizer state"
-        )
+        _say(f"learner '{name}' is not in it ({why}); after a restore it takes another learner's optimizer state")
     size = sum(file.stat().st_size for file in folder.iterdir())
     print(f"{folder}: {len(index['versions'])} fragments and {len(index['learners'])} learner(s), {size} bytes")
     return 3 if index["missing"] else 0

@@ -45,7 +45,9 @@ class LinkMeter {
 
   LinkCost cost() const { return {up_.per_byte(), down_.per_byte()}; }
   bool joining() const { return acknowledged_ < std::min(joined_at_byte_, sent_ + unsent_); }
-  std::uint64_t first_weights_left() const { return std::max(acknowledged_, std::min(first_weights_end_, sent_ + unsent_)) - acknowledged_; }
+  std::uint64_t first_weights_left() const {
+    return std::max(acknowledged_, std::min(first_weights_end_, sent_ + unsent_)) - acknowledged_;
+  }
   std::uint64_t bytes_in_flight() const { return sent_ - acknowledged_; }
   std::uint64_t largest_owed() const;  // bytes that one upload still lacks
   Seconds round_trip_s() const { return round_trip_s_.value_or(0.0); }

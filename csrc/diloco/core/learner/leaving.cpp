@@ -88,10 +88,11 @@ void Leaving::say_unfinished() {
                                         why));
     return;
   }
-  log(LogLevel::kWarning, fmt::format("the updates of the last {} tokens are delivered, but have not returned merged: {}. The model keeps "
-                                      "its local weights, and its copy of the global ones lacks these updates. `diloco export` has them once "
-                                      "the syncer has merged them",
-                                      unmerged, why));
+  log(LogLevel::kWarning,
+      fmt::format("the updates of the last {} tokens are delivered, but have not returned merged: {}. The model keeps "
+                  "its local weights, and its copy of the global ones lacks these updates. `diloco export` has them once "
+                  "the syncer has merged them",
+                  unmerged, why));
 }
 
 }  // namespace diloco::learner_core

@@ -208,7 +208,9 @@ bool Pacer::keeps_up(const Session& session) {
   return pacing().keeps_up(session.link.cost(), session.link.first_weights_left(), session.kept_up);
 }
 
-bool Pacer::missed_change(Version held, FragmentId p) const { return settings().sends_changes() && held.n + 1 < fragments_[p].state->version.n; }
+bool Pacer::missed_change(Version held, FragmentId p) const {
+  return settings().sends_changes() && held.n + 1 < fragments_[p].state->version.n;
+}
 
 Seconds Pacer::step_of(const Session& session) { return session.step_s.value_or(pacing().step_s()); }
 

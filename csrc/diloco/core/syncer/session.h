@@ -73,7 +73,7 @@ struct Session {
   TimePoint last_step = 0.0;
   Ema step_s{0.3}, tokens_per_s{0.2};
   LinkMeter link;
-  bool kept_up = false;  // its link, when the last round closed
+  bool kept_up = false;                 // its link, when the last round closed
   std::vector<std::uint64_t> siblings;  // as in its last heartbeat
   TimePoint siblings_at = 0.0;
   double lr = 0.0;         // 0 = not known
