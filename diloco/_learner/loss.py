@@ -9,6 +9,8 @@ from collections.abc import Callable
 
 from torch import Tensor
 
+from diloco._values.download import Download
+
 _EVERY_S = 0.5
 
 
@@ -26,16 +28,18 @@ def _scalar(loss: Tensor) -> Tensor:
 
 
 class LossMean:
-    """Averages the reported values, and reads the mean at most twice a second: reading a tensor waits for its GPU."""
+    """Averages the reported values, and reads the mean at most twice a second. It never waits for a device: a mean
+    that is still on its way from one is returned by a later call."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._sum: float | Tensor = 0.0
         self._count = 0
         self._read_at = -math.inf
+        self._reading: Download | None = None
 
     def add(self, loss: float | Tensor) -> float | None:
-        """The mean since the last one that was returned, or None if it is not due yet."""
+        """The next mean, or None if it is not due or has not arrived yet."""
         if not is_loss(loss):
             got = f"a {loss.dtype} tensor of shape {list(loss.shape)}" if isinstance(loss, Tensor) else repr(loss)
             raise TypeError(
@@ -44,8 +48,17 @@ class LossMean:
             )
         self._sum = self._sum + (_scalar(loss) if isinstance(loss, Tensor) else float(loss))
         self._count += 1
-        if (now := self._clock()) - self._read_at < _EVERY_S:
-            return None
-        mean = float(self._sum) / self._count
+        arrived = self._take() if self._reading is not None and self._reading.arrived else None
+        if self._reading is not None or (now := self._clock()) - self._read_at < _EVERY_S:
+            return arrived
+        mean = self._sum / self._count
         self._sum, self._count, self._read_at = 0.0, 0, now
-        return mean
+        if not isinstance(mean, Tensor):
+            return mean
+        self._reading = Download([mean])
+        return arrived if self._reading.queued else self._take()
+
+    def _take(self) -> float:
+        assert self._reading is not None
+        (mean,), self._reading = self._reading.get(), None
+        return float(mean)

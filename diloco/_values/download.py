@@ -23,6 +23,11 @@ class Download:
         """Whether get() may have to wait."""
         return bool(self._events)
 
+    @property
+    def arrived(self) -> bool:
+        """Whether get() returns at once."""
+        return all(event.query() for event in self._events)
+
     def get(self) -> list[Tensor]:
         """The values on the CPU. This waits until they have arrived."""
         for event in self._events:
