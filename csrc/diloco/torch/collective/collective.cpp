@@ -114,7 +114,9 @@ void CollectiveLearner::Impl::start() {
   try {
     settings = collective_settings(options.settings);
     layout = TorchParameterStore(parameters).layout();
-    take_plan(make_collective_plan(layout, make_plan(layout, settings), settings, group.rank(), group.size()));
+    CollectivePlan first = make_collective_plan(layout, make_plan(layout, settings), settings, group.rank(), group.size());
+    if (options.on_device) expect_device_memory(first, parameters.at(0).tensor.device());
+    take_plan(std::move(first));
   } catch (const ConfigError& error) {
     problem = error.what();
   }

@@ -67,6 +67,8 @@ class CollectiveNumbers {
 };
 
 std::unique_ptr<CollectiveNumbers> host_numbers(const CollectivePlan& plan, std::vector<NamedParameter> parameters);
+// Throws ConfigError if the device has not the memory free that device_numbers() keeps and that its largest merge takes.
+void expect_device_memory(const CollectivePlan& plan, const at::Device& device);
 // Throws ConfigError if the parameters are on several devices, or this build has no kernels for theirs.
 std::unique_ptr<CollectiveNumbers> device_numbers(const CollectivePlan& plan, std::vector<NamedParameter> parameters);
 

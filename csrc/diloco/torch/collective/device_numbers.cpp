@@ -17,6 +17,7 @@
 #include <algorithm>
 #include <cstring>
 #include <optional>
+#include <numeric>
 #include <string>
 #include <utility>
 
@@ -264,6 +265,32 @@ class DeviceNumbers final : public CollectiveNumbers {
 };
 
 }  // namespace
+
+void expect_device_memory(const CollectivePlan& plan, const at::Device& device) {
+  const std::uint64_t outer = outer_state_floats(outer_options(plan.settings)) * sizeof(float);
+  std::vector<std::uint64_t> blocks;  // in the sizes that will be asked for, since free memory need not be in one piece
+  for (const TensorSpec& tensor : plan.layout.tensors) blocks.push_back(tensor.numel() * sizeof(float));
+  for (const FragmentMessage& message : plan.messages) {
+    blocks.insert(blocks.end(), {message.anchor.numel * sizeof(float), message.anchor.numel * outer});
+  }
+  const std::uint64_t kept = std::reduce(blocks.begin(), blocks.end());
+  // The merge of the largest fragment: all ranks' messages, their mean, and the next weights, outer state and image.
+  const FragmentMessage& largest = *std::ranges::max_element(plan.messages, {}, &FragmentMessage::bytes);
+  const std::uint64_t numel = largest.anchor.numel;
+  blocks.insert(blocks.end(), {largest.bytes * static_cast<std::uint64_t>(plan.ranks), numel * sizeof(float), numel * sizeof(float),
+                               numel * outer, largest.image.bytes});
+  try {
+    std::vector<at::Tensor> trial;
+    for (const std::uint64_t bytes : blocks) {
+      trial.push_back(at::empty({static_cast<std::int64_t>(bytes)}, at::device(device).dtype(at::kByte)));
+    }
+  } catch (const c10::OutOfMemoryError&) {
+    throw ConfigError("collective mode needs " + std::to_string(kept) + " bytes on " + device.str() + " for the global state and " +
+                      std::to_string(std::reduce(blocks.begin(), blocks.end()) - kept) +
+                      " more for a merge, and the device has not that much memory free. Raise num_fragments to shrink the merge, or pass "
+                      "backend=\"gloo\" to keep both in host memory");
+  }
+}
 
 std::unique_ptr<CollectiveNumbers> device_numbers(const CollectivePlan& plan, std::vector<NamedParameter> parameters) {
   expect_codecs(plan);
