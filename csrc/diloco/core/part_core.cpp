@@ -327,7 +327,13 @@ struct PartCore::Impl {
       fragment.pending.reset();
       fragment.adopted = order.adopt;
     }
-    if (order.sent_step != 0) fragment.from_steps = order.sent_step;
+    if (order.sent_step != 0) {
+      fragment.from_steps = order.sent_step;
+      // No later version can contain the merged copy anew, or an earlier one. Their memory serves the next copy.
+      std::erase_if(fragment.copies, [&](const PartCopy& copy) {
+        return copy.step < order.sent_step || (copy.step == order.sent_step && copy.base == order.sent_base);
+      });
+    }
     if (order.dropped) fragment.from_steps = made;
     fragment.adopting = true;
     actions.push_back(std::move(action));
