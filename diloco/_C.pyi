@@ -91,6 +91,17 @@ def explain_plan(
     tensors: list[tuple[str, list[int], str, list[str]]], settings: dict[str, str]
 ) -> tuple[PlanExplained, str]: ...
 
+class SharedAnchors:
+    def __init__(
+        self, tensors: Sequence[tuple[int, int]], rank: int, ranks: int, timeout_s: float, address: str
+    ) -> None: ...
+    def address(self) -> str: ...
+
+class Split:
+    def __init__(
+        self, group: ProcessGroup, cuts: Sequence[Sequence[int]], anchors: SharedAnchors, buffer: Tensor
+    ) -> None: ...
+
 class Island:
     def __init__(
         self,
@@ -105,6 +116,7 @@ class Island:
         order: Sequence[int],
         shapes: Sequence[Sequence[int]],
         held: Sequence[tuple[Sequence[int], Sequence[int]] | None],
+        split: Split | None,
     ) -> None: ...
 
 class Windows:

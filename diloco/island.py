@@ -1,7 +1,7 @@
 """Islands: several processes that train one copy of a model together and are one learner. Each holds some of the
 elements of every parameter; ranks that hold the same are replicas, and the first of them exchanges for the others.
 
-  DDP                       everything on every rank: rank 0 exchanges
+  DDP                       everything on every rank: rank 0 exchanges, or each rank some rows (_dist/split.py)
   FSDP2, tensor parallel    DTensors with shards: every rank exchanges its own
   HSDP                      the first replica of every shard exchanges
   pipeline stages           each stage has tensors of its own, spread over its ranks in any of these ways
@@ -26,6 +26,7 @@ from diloco._dist.island_model import Copy, Holding, IslandModel, Spec, collisio
 from diloco._dist.parallelism import box_of, refuse_fsdp1, stage_indices
 from diloco._dist.rendezvous import Meeting, gather
 from diloco._dist.replicas import REMEDY, ReplicaCheck, describe
+from diloco._dist.split import Split, split_work
 from diloco._errors import logger
 from diloco._native import _C
 from diloco.parameters import Named, Parameter
@@ -46,6 +47,7 @@ class Island:
     model: IslandModel
     foreign: list[Spec]  # tensors of other pipeline stages
     replicas: ReplicaCheck
+    split: Split | None  # if the replicas split the work
 
     def placeholders(self) -> list[tuple[str, torch.Tensor, list[str]]]:
         """Empty tensors for those of other stages: the native learner is given them behind this rank's own."""
@@ -133,7 +135,14 @@ def _group(ranks: Ranks) -> ProcessGroup | None:
 
 
 def make_island(
-    ranks: Ranks, model: Named, parameters: list[Parameter], learner_id: str, settings: dict[str, str]
+    ranks: Ranks,
+    model: Named,
+    parameters: list[Parameter],
+    learner_id: str,
+    settings: dict[str, str],
+    *,
+    split_replicas: bool,
+    device_buffer_bytes: int,
 ) -> Island | None:
     """Collective over the island's ranks. ValueError on all of them, naming the first difference, if they disagree on
     the model or the settings, or if a parameter cannot be taken apart; ConnectionError if they do not all come."""
@@ -149,15 +158,22 @@ def make_island(
     with all_come("make their learner"):
         meeting = Meeting(group)
         talk = meeting.group("talk", range(meeting.size))
+        settings = settings | {"split_replicas": str(split_replicas)}
         everybody = gather(talk, {"learner_id": learner_id, "settings": settings} | _describe(model, parameters))
         _check_agreement(everybody)
         whole = IslandModel([Holding.from_json(sent["holding"]) for sent in everybody])
         replicas = ReplicaCheck(talk, whole.copies(), parameters)
-        _say_differences(replicas.differing(), whole, everybody[0]["learner_id"])
+        learner_id, differing = everybody[0]["learner_id"], replicas.differing()
+        _say_differences(differing, whole, learner_id)
+        split = None
+        if split_replicas:
+            apart = "they begin with different values" if differing else ""
+            split = _split_or_warn(apart or split_work(group, talk, whole, parameters, device_buffer_bytes), learner_id)
         own = {parameter.name for parameter in parameters}
         foreign = [spec for spec in whole.specs if spec.name not in own]
-        native = _native(meeting, whole, [parameter.name for parameter in parameters] + [s.name for s in foreign])
-    return Island(meeting.rank, meeting.size, native, everybody[0]["learner_id"], talk, whole, foreign, replicas)
+        names = [parameter.name for parameter in parameters] + [spec.name for spec in foreign]
+        native = _native(meeting, whole, names, split)
+    return Island(meeting.rank, meeting.size, native, learner_id, talk, whole, foreign, replicas, split)
 
 
 def _describe(model: Named, parameters: list[Parameter]) -> dict[str, Any]:
@@ -200,23 +216,36 @@ def _say_differences(copies: list[Copy], whole: IslandModel, learner_id: str) ->
         logger.warning("[%s] %s, which the run's weights will replace. %s", learner_id, describe(copies), REMEDY)
 
 
-def _native(meeting: Meeting, whole: IslandModel, names: list[str]) -> _C.Island:
+def _split_or_warn(split: Split | str, learner_id: str) -> Split | None:
+    if isinstance(split, Split):
+        return split
+    logger.warning(
+        "[%s] split_replicas has no effect, and every rank keeps host memory for all that it holds. Expected equal "
+        "copies of the whole model on the ranks of one host, but %s",
+        learner_id,
+        split,
+    )
+    return None
+
+
+def _native(meeting: Meeting, whole: IslandModel, names: list[str], split: Split | None) -> _C.Island:
     """`names`: of the tensors that this rank's native learner is given."""
     kinds = list(dict.fromkeys(whole.boxes))  # in rank order
-    part_of = [kinds.index(boxes) for boxes in whole.boxes]
-    part = part_of[meeting.rank]
+    part_of = list(range(meeting.size)) if split else [kinds.index(boxes) for boxes in whole.boxes]
+    part, parts = part_of[meeting.rank], len(set(part_of))
     replicas = [rank for rank in range(meeting.size) if part_of[rank] == part]
     index = {name: number for number, name in enumerate(names)}
     return _C.Island(
         plan=meeting.group("plan", range(meeting.size)),
         replicas=meeting.group(f"part {part}", replicas) if len(replicas) > 1 else None,
-        any_replicas=len(kinds) < meeting.size,
+        any_replicas=parts < meeting.size,
         part=part,
-        parts=len(kinds),
+        parts=parts,
         replica=replicas[0] != meeting.rank,
         stage=whole.stage_of[meeting.rank],
         stages=whole.stages,
         order=[index[spec.name] for spec in whole.specs],
         shapes=[spec.shape for spec in whole.specs],
-        held=kinds[part] if len(kinds) > 1 else (),
+        held=split.boxes if split else kinds[part] if parts > 1 else (),
+        split=split.native if split else None,
     )

@@ -55,6 +55,8 @@ class Learner:
         island: The process group, or one dimension of a device mesh, whose ranks form this learner. They create, step
             and close it together. The default is the default process group. False makes this process a learner by
             itself.
+        split_replicas: Whether the DDP ranks of one host split the transfers and the host memory among them
+            (docs/guides/islands.md). The default is False.
         masters: The optimizer's master weights (docs/reference/optimizers.md). A mapping from parameters or names to
             masters synchronises the masters in their own precision. A function from a parameter to its master or None
             suits masters that are created later or exist on some ranks only.
@@ -183,8 +185,8 @@ class Learner:
         """Reports a training loss for the syncer's page, its metrics and `diloco status --watch`. Training does not
         depend on it.
 
-        Call it as often as you like. The values are averaged, and a tensor is read at most twice a second. An island
-        reports what its rank 0 is given.
+        Call it as often as you like. The values are averaged, and a tensor is read at most twice a second, without
+        waiting for its device. An island reports what its rank 0 is given.
         """
         eager()(self._runtime.context.report_loss, loss)
 
@@ -235,7 +237,8 @@ class Learner:
             aliases: Whether a tied tensor appears under all its names. Pass False for safetensors, which needs each
                 tensor once.
             full: In an island, gathers whole tensors of all pipeline stages on the CPU, and must be called on all
-                ranks. Otherwise a DTensor has this rank's shard, and no rank waits.
+                ranks. Otherwise a DTensor has this rank's shard, and no rank waits, except that with `split_replicas`
+                the last step's adoptions must have ended on all ranks.
         """
         return self._runtime.context.anchor_state_dict(aliases=aliases, full=full)
 

@@ -14,11 +14,39 @@
 #include "diloco/learner/learner.h"
 #include "diloco/torch/parameter_store.h"
 #include "diloco/torch/rank_group.h"
+#include "diloco/torch/row_exchange.h"
 #include "diloco/torch/windows.h"
 #include "training_side.h"
 
 namespace diloco::bindings {
 namespace {
+
+// Of replicas that split the work. `group` is the user's, which moves tensors on their device.
+struct PySplit {
+  c10::intrusive_ptr<c10d::ProcessGroup> group;
+  std::vector<RowCuts> cuts;  // by parameter
+  std::shared_ptr<SharedAnchors> anchors;
+  at::Tensor buffer;
+};
+
+std::shared_ptr<SharedAnchors> make_shared_anchors(const std::vector<std::pair<std::uint64_t, std::uint64_t>>& sizes, std::uint32_t rank,
+                                                   std::uint32_t ranks, double timeout_s, std::string address) {
+  std::vector<SharedAnchors::Tensor> tensors;
+  for (const auto& [numel, first_own] : sizes) tensors.push_back({numel, first_own});
+  return std::make_shared<SharedAnchors>(tensors, rank, ranks, timeout_s, std::move(address));
+}
+
+// Leaves this rank's rows to the parameters, and gives what exchanges them.
+RowExchange split_rows(const PySplit& split, std::vector<NamedParameter>* parameters) {
+  const Collectives group(split.group);
+  std::vector<at::Tensor> tensors;
+  for (NamedParameter& parameter : *parameters) {
+    const RowCuts& cuts = split.cuts.at(tensors.size());
+    parameter.rows = Rows{cuts.at(group.rank()), cuts.at(group.rank() + 1) - cuts.at(group.rank())};
+    tensors.push_back(parameter.tensor);
+  }
+  return {group, std::move(tensors), split.cuts, split.buffer};
+}
 
 // One of several processes that are a learner together; the process groups are its own and on the CPU.
 struct PyIsland {
@@ -29,6 +57,7 @@ struct PyIsland {
   std::vector<std::uint32_t> order;               // this rank's parameters, in the order that all ranks share
   std::vector<std::vector<std::int64_t>> shapes;  // unsharded, in that order
   Part held;                                      // likewise
+  std::optional<PySplit> split;
 };
 
 using PyBox = std::optional<std::pair<std::vector<std::int64_t>, std::vector<std::int64_t>>>;  // none: of another stage
@@ -37,13 +66,15 @@ std::unique_ptr<PyIsland> make_island(c10::intrusive_ptr<c10d::ProcessGroup> pla
                                       std::optional<c10::intrusive_ptr<c10d::ProcessGroup>> replicas, bool any_replicas,
                                       std::uint32_t part, std::uint32_t parts, bool replica, std::uint32_t stage,
                                       std::uint32_t stages, std::vector<std::uint32_t> order,
-                                      std::vector<std::vector<std::int64_t>> shapes, const std::vector<PyBox>& held) {
+                                      std::vector<std::vector<std::int64_t>> shapes, const std::vector<PyBox>& held,
+                                      std::optional<PySplit> split) {
   auto island = std::make_unique<PyIsland>();
   island->plan = std::move(plan);
   if (replicas) island->replicas = std::move(*replicas);
   island->any_replicas = any_replicas;
   island->rank = {part, parts, replica};
   island->shapes = std::move(shapes);
+  island->split = std::move(split);
   island->stage = stage;
   island->stages = stages;
   island->order = std::move(order);
@@ -72,6 +103,8 @@ class PyLearner : public Held<Learner> {
     options.phases = std::make_shared<ProfilerRanges>();
     options.log = into_log();
     const py::gil_scoped_release release;
+    std::function<void(std::span<const TensorRows>)> exchange_rows;
+    if (island != nullptr && island->split) exchange_rows = split_rows(*island->split, &named);
     auto store = store_ = std::make_shared<TorchParameterStore>(std::move(named), ring_bytes);
     if (island != nullptr) {
       Layout layout;
@@ -81,7 +114,8 @@ class PyLearner : public Held<Learner> {
       }
       options.island =
           IslandMember{make_rank_group(island->plan, island->replicas, island->any_replicas, island->stage, island->stages),
-                       island->rank, std::move(layout), island->held};
+                       island->rank, std::move(layout), island->held, island->split ? island->split->anchors : nullptr,
+                       std::move(exchange_rows)};
     }
     learner_ = std::make_unique<Learner>(std::move(options), std::move(store));
   }
@@ -245,10 +279,16 @@ void bind_learner(py::module_& m) {
   m.def("adoption_distances", &adoption_distances, py::arg("layout"), py::arg("earlier"), py::arg("before"), py::arg("after"),
         py::arg("stepped"));
 
+  py::class_<SharedAnchors, std::shared_ptr<SharedAnchors>>(m, "SharedAnchors")
+      .def(py::init(&make_shared_anchors), py::arg("tensors"), py::arg("rank"), py::arg("ranks"), py::arg("timeout_s"), py::arg("address"))
+      .def("address", &SharedAnchors::address);
+  py::class_<PySplit>(m, "Split")
+      .def(py::init<c10::intrusive_ptr<c10d::ProcessGroup>, std::vector<RowCuts>, std::shared_ptr<SharedAnchors>, at::Tensor>(),
+           py::arg("group"), py::arg("cuts"), py::arg("anchors"), py::arg("buffer"));
   py::class_<PyIsland>(m, "Island")
       .def(py::init(&make_island), py::arg("plan"), py::arg("replicas"), py::arg("any_replicas"), py::arg("part"),
            py::arg("parts"), py::arg("replica"), py::arg("stage"), py::arg("stages"), py::arg("order"), py::arg("shapes"),
-           py::arg("held"));
+           py::arg("held"), py::arg("split"));
   py::class_<PyLearner>(m, "Learner")
       .def(py::init(&make_learner), py::arg("parameters"), py::arg("syncer"), py::arg("learner_id"), py::arg("run_id"),
            py::arg("settings"), py::arg("give_up_after_s"), py::arg("staging_bytes"), py::arg("staging_threads"),

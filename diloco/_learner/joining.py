@@ -33,7 +33,19 @@ def join(selection: Selection, options: LearnerOptions) -> Runtime:
     default_id = default_learner_id(syncer) if unnamed else ""
     name = text("learner_id", config.argument(options.learner_id, "DILOCO_LEARNER_ID", default_id))
     model, parameters = selection
-    island = make_island(options.island, model, parameters, name, texts | {"shards": str(1 + syncer.count(","))})
+    if not isinstance(options.split_replicas, bool):
+        raise TypeError(f"split_replicas: expected True or False, got {options.split_replicas!r}")
+    island = make_island(
+        options.island,
+        model,
+        parameters,
+        name,
+        texts | {"shards": str(1 + syncer.count(","))},
+        split_replicas=options.split_replicas,
+        device_buffer_bytes=own["device_buffer_bytes"],
+    )
+    if island and island.split:
+        own["device_buffer_bytes"] = island.split.ring_bytes
 
     def connect() -> _C.Learner:
         return _C.Learner(

@@ -27,6 +27,7 @@ class LearnerOptions:
     give_up_after_s: float = 0.0
     join_timeout_s: float = 10.0
     island: Ranks = None
+    split_replicas: bool = False
     masters: Masters = None
     settings: Mapping[str, config.SettingValue] = field(default_factory=dict)  # all other keywords
 

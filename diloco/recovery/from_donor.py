@@ -84,6 +84,8 @@ class Donations:
         self._state.check_outline(indices[0]["outline"])
         if indices[0]["outline"].get("pipeline"):  # each stage knows its own parameters
             indices = self._read_parts(donor, lines, "index")
+        if indices[0].get("whole"):  # replicas that split the work: the first part has all the state
+            lines = lines[:1]
         masters = [str(name) for index in indices for name in index["outline"].get("masters", ())]
         once = {(item[0], *item[1]): item for index in indices for item in index["items"]}
         items: list[Item] = [item for item in once.values() if item[0] in self._missing]

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 
 from diloco._dist.dtensor import is_sharded
+from diloco._dist.island_model import Box
 from diloco._dist.parallelism import box_of
 from diloco._errors import logger
 from diloco._native import _C
@@ -38,6 +39,7 @@ class _Kept:
 class Giver:
     def __init__(self, native: _C.Learner, state: State, island: Island | None) -> None:
         self._c, self._state, self._island = native, state, island
+        self._split = island.split if island else None
         self.pool = Pool(state, island)  # while it is active, after_step() is due at every step
         self._room: Room | None = None  # as long as a donation lasts
         self.kept: _Kept | None = None  # while there is one, after_step() is due at every step
@@ -105,7 +107,7 @@ class Giver:
                 for parameter, values in moments.items()
                 for keys in _together(values, budget)
             ]
-            return {"outline": self._state.outline(), "items": items}
+            return {"outline": self._state.outline(), "items": items, "whole": self._split is not None}
         batch = [
             None if parameter in self._state.foreign else {key: moments[parameter][key] for key in keys}
             for parameter, keys in json.loads(name)
@@ -134,16 +136,21 @@ class Giver:
             moments = {}
         if not tensors:
             return  # a replica
+        if self._split and self._island and self._island.rank > 0:
+            moments = {}  # rank 0 has them whole
         work: dict[str, dict[str, Any]] = {}
         for index, fragment, sent_at, buffer, rows in tensors:
             if index >= len(self._state.parameters):
                 continue  # of another pipeline stage
             parameter = self._state.parameters[index]
+            box = self._split.boxes[index] if self._split else _held_box(parameter)
+            if box is None:
+                continue  # another rank's scalar
             if rows is None:
                 copies = work.setdefault(parameter.name, {"fragment": fragment, "copies": {}})["copies"]
             else:
                 copies = work.setdefault(parameter.name, {"ranges": {}})["ranges"].setdefault(fragment, {})
-            copies[sent_at] = _placed(as_tensor(buffer, torch.float32), parameter, rows)
+            copies[sent_at] = _placed(as_tensor(buffer, torch.float32), parameter, box, rows)
         state = {
             "account": account,
             "fragments": fragments,
@@ -163,17 +170,20 @@ class Giver:
         return faults[0] if faults else [base64.b64decode(text) for _, text in ranks]
 
 
-def _placed(values: torch.Tensor, parameter: Parameter, rows: tuple[int, int] | None) -> torch.Tensor | Shard:
-    """Flat values of what this process holds of a parameter, or of some of those rows (first, count), in their shape.
-    Unless they are the whole tensor they say where in it they lie."""
-    held = parameter.real.shape
-    if rows is None and not is_sharded(parameter.tensor):
-        return values.view(held)
-    offset = list(box_of(parameter)[0]) + [0] * (len(held) - parameter.tensor.dim())
+def _held_box(parameter: Parameter) -> Box:
+    """In the real view, which has one more dimension than a complex tensor."""
+    return box_of(parameter)[0] + (0,) * (parameter.real.dim() - parameter.tensor.dim()), tuple(parameter.real.shape)
+
+
+def _placed(values: torch.Tensor, parameter: Parameter, box: Box, rows: tuple[int, int] | None) -> torch.Tensor | Shard:
+    """Flat values of a box of a parameter, or of some of its rows (first, count), in their shape. Unless they are the
+    whole tensor they say where in it they lie."""
+    offset, shape = list(box[0]), list(box[1])
+    if rows is None and not is_sharded(parameter.tensor) and box[1] == parameter.real.shape:
+        return values.view(shape)
     if rows is not None:
-        offset[0] += rows[0]
-        held = torch.Size((rows[1], *held[1:]))
-    return Shard(values.view(held), offset, travels(parameter.tensor)[0])
+        offset[0], shape[0] = offset[0] + rows[0], rows[1]
+    return Shard(values.view(shape), offset, travels(parameter.tensor)[0])
 
 
 def _asked_for(name: bytes) -> set[str] | None:

@@ -19,6 +19,7 @@ import island_optimizers  # noqa: F401
 import island_programs  # noqa: F401
 import island_recovery  # noqa: F401
 import island_rows  # noqa: F401
+import island_split  # noqa: F401
 import island_stages  # noqa: F401
 import torch
 import torch.distributed as dist

@@ -74,7 +74,7 @@ def shard(model: nn.Module, how: str, group: dist.ProcessGroup | None = None) ->
         "replicas",
     ):  # replicas that do not talk to each other: the same data makes them equal
         return model
-    if how == "ddp":
+    if how in ("ddp", "split"):
         return DistributedDataParallel(model, process_group=group)
     if how == "tp":
         plan = {"0": ColwiseParallel(), "2": RowwiseParallel()}
@@ -146,6 +146,7 @@ def same(left: list[torch.Tensor], right: list[torch.Tensor]) -> bool:
 def wrap(model: nn.Module, how: str, kind: str, syncer: str, **options: Any) -> diloco.DiLoCoOptimizer:
     tokens = tokens_of_rank(how, options.get("island"))
     inner = OPTIMIZERS[kind](model.parameters())
+    options = {"split_replicas": how == "split"} | options
     opt = diloco.DiLoCoOptimizer(inner, model, syncer, tokens=lambda: tokens, **options)
     say("joined", incarnation=opt.learner.incarnation, stats=opt.stats(), how=how)
     return opt

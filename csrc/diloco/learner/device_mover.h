@@ -11,9 +11,11 @@
 
 #include <atomic>
 #include <cstdint>
+#include <functional>
 #include <memory>
 #include <mutex>
 #include <optional>
+#include <utility>
 #include <vector>
 
 #include "diloco/base/parallel.h"
@@ -53,6 +55,9 @@ class DeviceMover {
   std::optional<AdoptFragment> adopt_prepared(const AdoptFragment& action, std::size_t items);
   void adopt_now(const AdoptFragment& action, const std::vector<Item>& items);
 
+  // Runs a job on the worker, behind all that has been begun.
+  HostWorker::Job queue(std::function<void()> job) { return worker_.submit(std::move(job)); }
+
   Seconds step_wait_s() const { return step_wait_s_; }          // waited for what the training itself had queued on the device
   std::uint64_t wanted_bytes() const { return wanted_bytes_; }  // the ring that the largest boundary would have needed, if larger
 
@@ -60,6 +65,7 @@ class DeviceMover {
 
   void settle_anchors();                          // with the anchor mutex: advances the anchors that the worker has not come to
   std::uint64_t waits() const { return waits_; }  // of the training thread, for the device or the worker
+  void await_queued(HostWorker::Job job) { worker_.wait(job); }
   std::uint64_t backlog() const { return worker_.backlog(); }
   std::string device_name() const { return slabs_.device_name(); }
   std::uint64_t ring_bytes() const { return slabs_.count() * slabs_.elements() * sizeof(float); }

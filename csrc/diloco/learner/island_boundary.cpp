@@ -81,9 +81,11 @@ std::shared_ptr<const IslandPlan> Learner::Impl::end_exchange(const std::functio
 }
 
 void Learner::Impl::carry_out(const std::shared_ptr<const IslandPlan>& plan_now, bool step, double lr,
-                              BoundaryResult* result) {
+                              const std::function<void()>& interrupted, BoundaryResult* result) {
   finish_copies();
   const bool late = step && mover.device() && !lockstep() && plan_now->copies_may_be_late();
+  const std::vector<TensorRows> split_rows = splits() ? rows_adopted(*plan_now) : std::vector<TensorRows>();
+  if (!split_rows.empty()) mover.begin_adopting(late, interrupted);  // before the core hears of the plan: a rank may not come
   {
     const std::lock_guard lock(mutex);
     if (step) {
@@ -105,6 +107,11 @@ void Learner::Impl::carry_out(const std::shared_ptr<const IslandPlan>& plan_now,
     preparations.clear();
   }
   const std::uint32_t adopted = late ? queue_on_device() : adopt_all();
+  if (!split_rows.empty()) {
+    const PhaseClock::Range range(phases, Phase::kAdopt);
+    mover.end_adopting(late);
+    options.island->exchange_rows(split_rows);
+  }
   result->adopted += adopted;
   const std::lock_guard lock(mutex);
   adopted_count += adopted;
@@ -112,6 +119,18 @@ void Learner::Impl::carry_out(const std::shared_ptr<const IslandPlan>& plan_now,
   result->asked_to_finish = plan_now->leave_within_s;
   feed_any(AdoptsDone{});
   wake_if_needed();
+}
+
+std::vector<TensorRows> Learner::Impl::rows_adopted(const IslandPlan& plan_now) {
+  std::vector<Piece> whole;
+  const std::lock_guard lock(mutex);
+  for (FragmentId p = 0; p < plan_now.orders.fragments.size(); ++p) {
+    if (!plan_now.go(p) || plan_now.orders.fragments[p].prepare) continue;
+    mover.append_pieces(layout(), payload_layout(layout(), *plan(), p, PayloadKind::kAnchor, settings()), &whole);
+  }
+  std::vector<TensorRows> rows;
+  for (const Piece& piece : whole) rows.push_back(piece.slice());
+  return rows;
 }
 
 // A version that has arrived at every rank with a connection goes to the replicas. All ranks see this in the same plan.
@@ -153,7 +172,7 @@ bool Learner::Impl::island_join(Seconds timeout_s, const std::function<void()>& 
   if (exchanging) {
     const auto plan_now = end_exchange(interrupted);
     if (core) uncounted = plan_now->tokens;  // the next step's boundary counts them
-    carry_out(plan_now, false, 0.0, &ignored);
+    carry_out(plan_now, false, 0.0, interrupted, &ignored);
   }
   bool joined = false;
   while (true) {
@@ -165,7 +184,7 @@ bool Learner::Impl::island_join(Seconds timeout_s, const std::function<void()>& 
     }
     start_exchange(0, more, false);
     const auto plan_now = end_exchange(interrupted);
-    carry_out(plan_now, false, 0.0, &ignored);
+    carry_out(plan_now, false, 0.0, interrupted, &ignored);
     if (!plan_now->orders.more) break;
     if (interrupted) interrupted();
     if (core) wait_for_news(kNewsS);
@@ -194,14 +213,14 @@ void Learner::Impl::island_boundary(const Boundary& event, const std::function<v
   }
   if (exchanging) {
     const auto plan_now = end_exchange(interrupted);
-    carry_out(plan_now, true, event.lr, result);
+    carry_out(plan_now, true, event.lr, interrupted, result);
   }
   if (!lockstep()) {
     start_exchange(event.tokens, false, false);
   } else {
     // First the tokens: what is staged at this step stands for them too.
     start_exchange(event.tokens, true, true);
-    carry_out(end_exchange(interrupted), true, event.lr, result);
+    carry_out(end_exchange(interrupted), true, event.lr, interrupted, result);
     for (bool first = true;; first = false) {
       bool more = first;
       if (core) {
@@ -211,7 +230,7 @@ void Learner::Impl::island_boundary(const Boundary& event, const std::function<v
       }
       start_exchange(0, more, false);
       const auto plan_now = end_exchange(interrupted);
-      carry_out(plan_now, false, 0.0, result);
+      carry_out(plan_now, false, 0.0, interrupted, result);
       if (!plan_now->orders.more) break;
       if (interrupted && (!first || result->state_wanted)) interrupted();  // signals; who asks for state may be waited for
       if (!core || first) continue;
@@ -240,7 +259,7 @@ void Learner::Impl::island_finish(Seconds within_s, const std::function<void()>&
     counted_tokens += tokens;
     if (core) feed(FinishEvent{deadline - monotonic_now(), tokens, stays});
   }
-  if (of_last_step) carry_out(of_last_step, false, 0.0, &ignored);
+  if (of_last_step) carry_out(of_last_step, false, 0.0, in_time, &ignored);
   while (true) {
     bool more = true;
     if (core) {
@@ -251,7 +270,7 @@ void Learner::Impl::island_finish(Seconds within_s, const std::function<void()>&
     start_exchange(0, more, false);
     const auto plan_now = end_exchange(in_time);
     if (!plan_now->finishing) throw TransportError("other ranks train on; expected all to finish after the same step");
-    carry_out(plan_now, false, 0.0, &ignored);
+    carry_out(plan_now, false, 0.0, in_time, &ignored);
     if (!plan_now->orders.more) return;
     if (interrupted) interrupted();
     if (core) wait_for_news(kNewsS);

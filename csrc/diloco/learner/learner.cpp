@@ -49,7 +49,7 @@ Learner::Impl::Impl(LearnerOptions given, std::shared_ptr<ParameterStore> store,
                     std::unique_ptr<ClientTransport> given_transport)
     : options(std::move(given)), host(host_name()), id(checked_id(options.learner_id, host)),
       threads(options.staging_threads),
-      mover(std::move(store), threads.parallel()),
+      mover(std::move(store), threads.parallel(), options.island ? options.island->anchors : nullptr),
       phases(options.phases) {
   while (incarnation == 0) incarnation = random_u64();
   random.seed(random_u64());
@@ -296,7 +296,10 @@ std::string Learner::learner_id() const { return impl_->id; }
 
 Incarnation Learner::incarnation() const { return impl_->incarnation; }
 
-void Learner::read_anchor(std::uint32_t tensor, float* out) const { impl_->mover.copy_anchor(tensor, out); }
+void Learner::read_anchor(std::uint32_t tensor, float* out) const {
+  if (impl_->splits()) impl_->check_process("reading the global weights");  // they would change under a forked child
+  impl_->mover.copy_anchor(tensor, out);
+}
 
 std::vector<std::uint32_t> Learner::beyond_run() const {
   impl_->check_process("beyond_run()");

@@ -18,6 +18,7 @@
 #include "diloco/learner/parameter_store.h"
 #include "diloco/learner/phases.h"
 #include "diloco/learner/rank_group.h"
+#include "diloco/learner/shared_anchors.h"
 #include "diloco/transport/transport.h"
 
 namespace diloco {
@@ -29,6 +30,10 @@ struct IslandMember {
   Rank rank;
   Layout layout;  // unsharded, in the same order on all ranks; the store's tensors of these names have the shapes of `held`
   Part held;      // by tensor; empty if the island has one part
+  // Of replicas that split the work, else both null. The store has this rank's rows, and after every adoption all ranks call
+  // `exchange_rows` with what was adopted of the whole tensors.
+  std::shared_ptr<SharedAnchors> anchors = {};
+  std::function<void(std::span<const TensorRows>)> exchange_rows = {};
 };
 
 struct LearnerOptions {

@@ -121,7 +121,10 @@ struct Learner::Impl {
   // `bare`: orders nothing, because this step has not been counted yet.
   void start_exchange(std::uint64_t tokens, bool more, bool bare);
   std::shared_ptr<const IslandPlan> end_exchange(const std::function<void()>& interrupted);
-  void carry_out(const std::shared_ptr<const IslandPlan>& plan, bool step, double lr, BoundaryResult* result);
+  void carry_out(const std::shared_ptr<const IslandPlan>& plan, bool step, double lr, const std::function<void()>& interrupted,
+                 BoundaryResult* result);
+  bool splits() const { return options.island && options.island->anchors; }
+  std::vector<TensorRows> rows_adopted(const IslandPlan& plan);  // of the whole tensors
   void share_images(const IslandPlan& plan);
   void wait_for_news(Seconds at_most);
 

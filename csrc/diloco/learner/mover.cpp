@@ -15,16 +15,35 @@ constexpr std::uint64_t kAlignFloats = 16;  // 64 bytes
 
 }  // namespace
 
-Mover::Mover(std::shared_ptr<ParameterStore> store, Parallel parallel)
-    : store_(std::move(store)), parallel_(std::move(parallel)) {
+Mover::Mover(std::shared_ptr<ParameterStore> store, Parallel parallel, std::shared_ptr<SharedAnchors> shared)
+    : store_(std::move(store)), parallel_(std::move(parallel)), shared_(std::move(shared)) {
   grow();
   if (DeviceSlabs* slabs = store_->slabs()) device_ = std::make_unique<DeviceMover>(*slabs, anchor_mutex_, parallel_);
 }
 
 std::unique_lock<std::mutex> Mover::lock_anchors() {
-  std::unique_lock lock(anchor_mutex_);
-  if (device_) device_->settle_anchors();
-  return lock;
+  while (true) {
+    const HostWorker::Job begun = begun_;
+    await_meeting(begun);
+    std::unique_lock lock(anchor_mutex_);
+    if (begun != begun_) continue;
+    if (device_) device_->settle_anchors();
+    return lock;
+  }
+}
+
+void Mover::await_meeting(HostWorker::Job meeting) {
+  if (meeting != 0) device_->await_queued(meeting);
+}
+
+void Mover::begin_adopting(bool late, const std::function<void()>& interrupted) {
+  if (!late) return shared_->begin_writing(interrupted);
+  last_meeting_ = begun_ = device_->queue([this] { shared_->begin_writing({}); });
+}
+
+void Mover::end_adopting(bool late) {
+  if (!late) return shared_->end_writing();
+  last_meeting_ = device_->queue([this] { shared_->end_writing(); });
 }
 
 std::vector<DeviceMover::Item> Mover::device_items(Pieces pieces, Pieces sent) {
@@ -52,10 +71,10 @@ std::size_t Mover::grow() {
   for (std::uint32_t i = known; i < layout.tensors.size(); ++i) {
     for (const std::string& alias : layout.tensors[i].aliases) index_.emplace(alias, i);
   }
-  float* first = anchors_.emplace_back(Buffer::make(next * sizeof(float)))->f32();
+  float* first = shared_ ? nullptr : anchors_.emplace_back(Buffer::make(next * sizeof(float)))->f32();
   const std::lock_guard lock(anchor_mutex_);
   for (std::uint32_t i = known; i < layout.tensors.size(); ++i) {
-    anchor_of_.push_back({first + offsets[i - known], layout.tensors[i].numel()});
+    anchor_of_.push_back({shared_ ? shared_->own(i) : first + offsets[i - known], layout.tensors[i].numel()});
     store_->read(i, anchor(i));
   }
   return known;
@@ -64,6 +83,7 @@ std::size_t Mover::grow() {
 std::uint64_t Mover::anchor_bytes() const {
   std::uint64_t bytes = 0;
   for (const BufferPtr& anchors : anchors_) bytes += anchors->size();
+  if (shared_) bytes += store_->layout().numel() * sizeof(float);
   return bytes;
 }
 
@@ -96,6 +116,11 @@ void Mover::read_anchor(const Layout& run, const PayloadLayout& payload, std::ui
 }
 
 void Mover::copy_anchor(std::uint32_t tensor, float* out) {
+  if (shared_) {
+    await_meeting(last_meeting_);
+    std::ranges::copy(shared_->whole(tensor), out);
+    return;
+  }
   const auto lock = lock_anchors();
   const Anchor& anchor = anchor_of_.at(tensor);
   std::copy_n(anchor.values, anchor.numel, out);

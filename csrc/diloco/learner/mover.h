@@ -10,7 +10,9 @@
 // thread feeds the core; a mutex held for one fragment at a time keeps them apart.
 #pragma once
 
+#include <atomic>
 #include <cstdint>
+#include <functional>
 #include <memory>
 #include <mutex>
 #include <span>
@@ -21,13 +23,15 @@
 #include "diloco/base/parallel.h"
 #include "diloco/learner/device_mover.h"
 #include "diloco/learner/pieces.h"
+#include "diloco/learner/shared_anchors.h"
 
 namespace diloco {
 
 class Mover {
  public:
   // Copies the parameters into the anchors. Throws ConfigError if the layout is not usable.
-  explicit Mover(std::shared_ptr<ParameterStore> store, Parallel parallel = serially);
+  // `shared`, if given, has the anchors, and the store has this rank's rows of them.
+  explicit Mover(std::shared_ptr<ParameterStore> store, Parallel parallel = serially, std::shared_ptr<SharedAnchors> shared = nullptr);
 
   const ParameterStore& store() const { return *store_; }
   std::uint64_t anchor_bytes() const;
@@ -41,7 +45,7 @@ class Mover {
   // Copies bytes [offset, offset + out.size()) of the anchor payload.
   void read_anchor(const Layout& run, const PayloadLayout& payload, std::uint64_t offset, std::span<std::byte> out);
 
-  // One tensor's anchor, dense. Any thread.
+  // One tensor's anchor, dense; of shared anchors with the rows of all ranks. Any thread.
   void copy_anchor(std::uint32_t tensor, float* out);
   // anchor - local, dense. Training thread.
   void copy_displacement(const TensorRows& slice, float* out);
@@ -57,6 +61,10 @@ class Mover {
   // those of the contribution, same tensors in the same order, or none.
   // `part_of_change`, if given, decodes the image first. Returns the bytes that had to be read and written.
   std::uint64_t adopt(const AdoptFragment& given, Pieces image, Pieces sent, const PartOfChange* part_of_change = nullptr);
+
+  // Around the adoptions of a boundary into shared anchors: the meetings of shared_anchors.h. The worker of the device holds `late` ones.
+  void begin_adopting(bool late, const std::function<void()>& interrupted);
+  void end_adopting(bool late);
 
   DeviceMover* device() const { return device_.get(); }  // null if the store has no ring
   // The pieces that are on its device. `sent` is empty, or has the same tensors in the same order.
@@ -84,6 +92,7 @@ class Mover {
     bool finite = true;
   };
   std::unique_lock<std::mutex> lock_anchors();  // and brings them up to date
+  void await_meeting(HostWorker::Job meeting);
   float* anchor(std::uint32_t tensor) { return anchor_of_[tensor].values; }
   float* anchor(const Piece& piece) { return anchor(piece.tensor) + piece.first; }
   float* dense(const Piece& piece);  // null if its tensor is not
@@ -101,6 +110,8 @@ class Mover {
   std::unordered_map<std::string, std::uint32_t> index_;  // by name and by alias
   std::vector<Anchor> anchor_of_;                         // per store tensor, in anchors_
   std::vector<BufferPtr> anchors_;                        // one, and one for each growth
+  std::shared_ptr<SharedAnchors> shared_;                 // in place of anchors_
+  std::atomic<HostWorker::Job> begun_ = 0, last_meeting_ = 0;  // late ones: the last begin_adopting(), and the last of both kinds
   std::mutex anchor_mutex_;
   BufferPtr next_scratch_, sent_scratch_;  // largest piece; made when first needed, which dense tensors never do
 

@@ -43,7 +43,10 @@ std::uint64_t Mover::adopt(const AdoptFragment& given, Pieces image, Pieces sent
     bytes += piece.numel * floats * sizeof(float) + codec_bytes(piece.codec, piece.numel);
     if (sent_piece != nullptr) bytes += codec_bytes(sent_piece->codec, sent_piece->numel);
     if (store_->on_device(piece.tensor)) continue;
-    if (!lock) lock.lock();
+    if (!lock) {
+      await_meeting(begun_);
+      lock.lock();
+    }
     float* local = dense(piece);
     if (local == nullptr) {
       adopt_by_store(action, piece, sent_piece);

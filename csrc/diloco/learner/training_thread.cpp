@@ -259,6 +259,7 @@ void Learner::Impl::close(Seconds flush_s) {
   } catch (const std::exception& error) {  // the device may be gone; what was copied is lost, and the rest is not
     write_stderr(log_line("ERROR", id, fmt::format("close(): copies from the device are lost: {}", error.what())));
   }
+  if (splits()) options.island->anchors->leave();
   const std::uint64_t tokens = options.island ? last_tokens(flush_s) : 0;
   {
     std::unique_lock lock(mutex);

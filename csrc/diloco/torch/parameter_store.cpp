@@ -8,43 +8,48 @@
 #include "diloco/torch/device/torch_slabs.h"
 
 namespace diloco {
+namespace {
+
+at::Tensor rows_of_tensor(const at::Tensor& tensor, const std::optional<Rows>& rows) {
+  if (!rows || (tensor.dim() == 0 && rows->count == 1)) return tensor;
+  return (tensor.dim() == 0 ? tensor.detach().unsqueeze(0) : tensor.detach()).narrow(0, rows->first, rows->count);
+}
+
+}  // namespace
 
 TorchParameterStore::TorchParameterStore(std::vector<NamedParameter> parameters, std::uint64_t ring_bytes) {
   append(std::move(parameters));
-  const auto first = std::ranges::find_if(tensors_, [](const at::Tensor& one) { return at::accelerator::isAccelerator(one.device().type()); });
+  const auto first =
+      std::ranges::find_if(tensors_, [](const Given& one) { return at::accelerator::isAccelerator(one.tensor.device().type()); });
   if (ring_bytes == 0 || first == tensors_.end()) return;
-  device_ = first->device();
-  slabs_ = make_slabs(*device_, ring_bytes, layout_.numel(), [this](std::uint32_t tensor) -> const at::Tensor& { return checked(tensor); });
+  device_ = first->tensor.device();
+  slabs_ = make_slabs(*device_, ring_bytes, layout_.numel(), [this](std::uint32_t tensor) { return checked(tensor); });
 }
 
 void TorchParameterStore::append(std::vector<NamedParameter> parameters) {
   Layout layout = layout_;
   for (auto& parameter : parameters) {
-    const auto sizes = parameter.tensor.sizes();
-    layout.tensors.push_back({parameter.name, {sizes.begin(), sizes.end()},
+    layout.tensors.push_back({parameter.name, rows_of_tensor(parameter.tensor, parameter.rows).sizes().vec(),
                               dtype_of(parameter.tensor, parameter.name), std::move(parameter.aliases)});
   }
   check_layout(layout);
   layout_ = std::move(layout);
-  for (auto& parameter : parameters) tensors_.push_back(std::move(parameter.tensor));
+  for (const auto& parameter : parameters) tensors_.push_back({parameter.tensor, parameter.tensor.sizes().vec(), parameter.rows});
 }
 
-const at::Tensor& TorchParameterStore::checked(std::uint32_t tensor) const {
-  const at::Tensor& found = tensors_.at(tensor);
+at::Tensor TorchParameterStore::checked(std::uint32_t tensor) const {
+  const auto& [found, shape, rows] = tensors_.at(tensor);
   const TensorSpec& spec = layout_.tensors[tensor];
-  if (!std::equal(spec.shape.begin(), spec.shape.end(), found.sizes().begin(), found.sizes().end()) ||
+  if (!std::equal(shape.begin(), shape.end(), found.sizes().begin(), found.sizes().end()) ||
       dtype_of(found, spec.name) != spec.dtype) {
-    throw ConfigError("parameter '" + spec.name + "' was " + dtype_name(spec.dtype) + " " + shape_text(spec.shape) +
+    throw ConfigError("parameter '" + spec.name + "' was " + dtype_name(spec.dtype) + " " + shape_text(shape) +
                       " when it was handed over and is " + dtype_name(dtype_of(found, spec.name)) + " " +
                       shape_text(found.sizes().vec()) + " now. Convert the model first, then wrap the optimizer.");
   }
-  return found;
+  return rows_of_tensor(found, rows);
 }
 
-at::Tensor TorchParameterStore::view(const TensorRows& slice) const {
-  const at::Tensor& whole = checked(slice.tensor);
-  return slice.rows ? whole.detach().narrow(0, slice.rows->first, slice.rows->count) : whole;
-}
+at::Tensor TorchParameterStore::view(const TensorRows& slice) const { return rows_of_tensor(checked(slice.tensor), slice.rows); }
 
 void TorchParameterStore::read(const TensorRows& slice, float* out) { read_tensor(view(slice), out); }
 
@@ -53,7 +58,7 @@ float* TorchParameterStore::dense(std::uint32_t tensor) {
 }
 
 bool TorchParameterStore::on_device(std::uint32_t tensor) {
-  return slabs_ != nullptr && tensors_.at(tensor).device() == device_;
+  return slabs_ != nullptr && tensors_.at(tensor).tensor.device() == device_;
 }
 
 bool TorchParameterStore::diff(const TensorRows& slice, const float* anchor, Codec codec, const Loss& loss, std::byte* out) {

@@ -20,6 +20,7 @@ struct NamedParameter {
   std::string name;
   at::Tensor tensor;
   std::vector<std::string> aliases;  // other names of the same tensor
+  std::optional<Rows> rows = {};     // the store has only these; a tensor without dimensions counts as one row
 };
 
 class TorchParameterStore final : public ParameterStore {
@@ -43,10 +44,15 @@ class TorchParameterStore final : public ParameterStore {
   DeviceSlabs* slabs() override { return slabs_.get(); }
 
  private:
-  const at::Tensor& checked(std::uint32_t tensor) const;
+  at::Tensor checked(std::uint32_t tensor) const;  // what the store has of it
   at::Tensor view(const TensorRows& slice) const;  // shares the parameter's memory
 
-  std::vector<at::Tensor> tensors_;
+  struct Given {
+    at::Tensor tensor;
+    std::vector<std::int64_t> shape;  // when it was handed over
+    std::optional<Rows> rows;
+  };
+  std::vector<Given> tensors_;
   Layout layout_;
   Scratch scratch_;
   std::optional<at::Device> device_;  // of the ring

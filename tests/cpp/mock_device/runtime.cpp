@@ -9,6 +9,7 @@
 #include <atomic>
 #include <cstdlib>
 #include <cstring>
+#include <limits>
 #include <map>
 #include <mutex>
 #include <utility>
@@ -29,8 +30,9 @@ class CountingAllocator final : public c10::Allocator {
 
   c10::DataPtr allocate(std::size_t bytes) override {
     if (bytes == 0) return {nullptr, nullptr, deleter_, device_};
-    void* data = std::memset(std::aligned_alloc(64, (bytes + 63) / 64 * 64), 0xff, bytes);
     const std::lock_guard lock(mutex_);
+    TORCH_CHECK_WITH(OutOfMemoryError, live_ + bytes <= capacity_, "the mock device is out of memory");
+    void* data = std::memset(std::aligned_alloc(64, (bytes + 63) / 64 * 64), 0xff, bytes);
     blocks_[static_cast<const char*>(data)] = bytes;
     live_ += bytes;
     peak_ = std::max(peak_, live_);
@@ -54,6 +56,10 @@ class CountingAllocator final : public c10::Allocator {
     const auto behind = blocks_.upper_bound(address);
     return behind != blocks_.begin() && address < std::prev(behind)->first + std::prev(behind)->second;
   }
+  void leave_free(std::size_t bytes) {
+    const std::lock_guard lock(mutex_);
+    capacity_ = live_ + bytes;
+  }
   std::int64_t take_peak() {
     const std::lock_guard lock(mutex_);
     return static_cast<std::int64_t>(std::exchange(peak_, live_));
@@ -64,7 +70,7 @@ class CountingAllocator final : public c10::Allocator {
   const c10::DeleterFnPtr deleter_;
   std::mutex mutex_;
   std::map<const char*, std::size_t> blocks_;
-  std::size_t live_ = 0, peak_ = 0;
+  std::size_t live_ = 0, peak_ = 0, capacity_ = std::numeric_limits<std::size_t>::max();
 };
 
 CountingAllocator* const kOnDevice = new CountingAllocator(kDevice, [](void* data) { kOnDevice->release(data); });
@@ -147,6 +153,7 @@ TORCH_LIBRARY_FRAGMENT(mock, m) {
   m.def("stream_time", [] { return end_of(current_stream()).time_s; });
   m.def("waits", [] { return static_cast<std::int64_t>(waits_of_this_thread()); });
   m.def("ignore_waits", [](std::int64_t stream) { ignore_waits_of(static_cast<int>(stream)); });
+  m.def("leave_free", [](std::int64_t bytes) { kOnDevice->leave_free(static_cast<std::size_t>(bytes)); });
   m.def("take_device_peak", [] { return kOnDevice->take_peak(); });
   m.def("take_pinned_peak", [] { return kPinned->take_peak(); });
 }

@@ -25,7 +25,7 @@ bool knows(const std::string& codecs, const std::string& codec) {
 std::string parts_refusal(const Settings& settings) {
   if (!settings.error_feedback) return {};
   return "error_feedback = true keeps what a whole copy left out, and the ranks of this island hold parts of the model (FSDP); set "
-         "adopt = rebase on the syncer, which needs none, or hold whole copies (DDP)";
+         "adopt = rebase on the syncer, which needs none, or hold whole copies (DDP without split_replicas)";
 }
 
 }  // namespace

@@ -11,7 +11,7 @@
 
 namespace diloco {
 
-using TensorOf = std::function<const at::Tensor&(std::uint32_t tensor)>;
+using TensorOf = std::function<at::Tensor(std::uint32_t tensor)>;
 
 // Allocates at most `bytes` on the device and as much pinned memory, and less for a small model of `numel` elements. Returns null,
 // with a warning, if the device has no streams. Throws ConfigError if it has not that much memory free.
