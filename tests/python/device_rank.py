@@ -4,11 +4,15 @@ Every step adds the same small integers to the weights, so all sums are exact. W
 pseudo-gradient, the final weights are half of all steps' sum, whenever the rounds took place.
 """
 
+import ctypes
 import json
 import logging
 import os
+import re
 import sys
 import time
+from functools import partial
+from pathlib import Path
 
 import mock_device
 import torch
@@ -118,7 +122,7 @@ def single(device, syncer, steps, paced=True, ignored_stream=None, **options):
 def island(device, syncer, steps, kind):
     model = Counter([(301, 250), (200, 201), (7, 3), (200, 203), (1,), (199, 204)]).to(device)
     model.increments = [one.to(device) for one in model.increments]
-    if kind == "ddp":
+    if kind in ("ddp", "split"):
         model = nn.parallel.DistributedDataParallel(model)
     else:
         from torch.distributed.device_mesh import DeviceMesh
@@ -127,7 +131,7 @@ def island(device, syncer, steps, kind):
         fully_shard(model, mesh=DeviceMesh.from_group(distributed.group.WORLD, device))
     torch.set_default_device(device)
     inner = torch.optim.SGD(model.parameters(), lr=1.0)
-    with diloco.Learner(model, syncer, learner_id=kind) as learner:
+    with diloco.Learner(model, syncer, learner_id=kind, split_replicas=kind == "split") as learner:
         waits = Waits(learner, device)
         for _ in range(steps):
             inner.zero_grad()
@@ -137,6 +141,27 @@ def island(device, syncer, steps, kind):
         adoptions = learner.stats()["adoptions"]
         learner.close(60, finish=True)
     say("done", wrong=wrong_elements(model.parameters(), steps), waits=waits.of_steps, adoptions=adoptions)
+
+
+def replicas(device, syncer, steps):
+    """The ranks make the same steps without a collective of their own, so one may be a boundary ahead. They take turns
+    at reading the global weights late."""
+    tensors = {name: tensor.requires_grad_() for name, tensor in odd_tensors(device).items()}
+    increments, seen = [increment_of(tensor).to(tensor.device) for tensor in tensors.values()], []
+    learner = diloco.Learner(tensors, syncer, learner_id="a", split_replicas=True, device_buffer_bytes=4 << 20)
+    with torch.no_grad():
+        for step in range(steps):
+            for tensor, increment in zip(tensors.values(), increments, strict=True):
+                tensor.add_(increment)
+            learner.step()
+            if step % distributed.get_world_size() == distributed.get_rank():
+                time.sleep(0.02)
+            anchors = learner.anchor_state_dict().values()
+            seen.append(
+                [[float(one.cpu().double().abs().sum()) for one in kind] for kind in (anchors, tensors.values())]
+            )
+    learner.close(60, finish=True)
+    say("done", wrong=wrong_elements(tensors.values(), steps), seen=seen)
 
 
 def collective(device, settings, fail_kernels=False):
@@ -170,6 +195,58 @@ def stall(device, syncer, steps, scale):
             waits.during(learner.step)
         share, adoptions = (torch.ops.mock.stream_time() - began) / steps - 1, learner.stats()["adoptions"] - before
     say("done", share=share, adoptions=adoptions, waits=waits.of_steps)
+
+
+def host_bytes():
+    """What malloc has given out, without the mock device's own memory, and this process's share of shared anchors."""
+
+    class Arenas(ctypes.Structure):
+        _fields_ = [("counts", ctypes.c_size_t * 10)]
+
+    mallinfo2 = ctypes.CDLL(None).mallinfo2
+    mallinfo2.restype = Arenas
+    torch.accelerator.synchronize()
+    arenas, (_, on_device) = mallinfo2(), [torch.ops.mock.take_device_peak() for _ in range(2)]
+    mapped, in_use = arenas.counts[4], arenas.counts[7]  # hblkhd and uordblks
+    shared = re.findall(r"^(\w+)-(\w+) .*diloco-anchors", Path("/proc/self/maps").read_text(), re.MULTILINE)
+    ranks = distributed.get_world_size() if distributed.is_initialized() else 1
+    return mapped + in_use - on_device + sum(int(end, 16) - int(begin, 16) for begin, end in shared) // ranks
+
+
+def memory(device, syncer, steps, **options):
+    """A model and a ring in the proportions of 1 B parameters and the default ring."""
+    tensors = {f"w{index}": torch.zeros(256, 1024).to(device).requires_grad_() for index in range(48)}
+    before, own, most, extra = host_bytes(), peaks(device)[0], 0, 0
+    with diloco.Learner(tensors, syncer, learner_id="a", device_buffer_bytes=6 << 20, **options) as learner:
+        for _ in range(steps):
+            learner.step()
+            extra = max(extra, peaks(device)[0] - own)
+            most = max(most, host_bytes() - before)
+    say("done", host_bytes=most, extra=extra, sent=learner.stats()["bytes_out"])
+
+
+def loss(device, syncer):
+    """The mock device runs nothing until it is asked to, so the first loss is not there when it is reported."""
+    one = torch.ones(()).to(device)
+    with diloco.Learner({"w": torch.zeros(8).to(device).requires_grad_()}, syncer, learner_id="a") as learner:
+        waits, deadline = Waits(learner, device), time.monotonic() + PATIENCE_S
+        while (shown := diloco.status(syncer)["learners"][0]["loss"]) is None:
+            assert time.monotonic() < deadline
+            waits.during(partial(learner.report_loss, one * 2.5))
+    say("done", loss=shown, waits=waits.of_steps)
+
+
+def too_large(device, limit, syncer=None, **options):
+    """On rank 0 the device has only `limit` bytes beside the model."""
+    tensors = {f"w{index}": torch.zeros(512, 512).to(device).requires_grad_() for index in range(4)}
+    if syncer or distributed.get_rank() == 0:
+        torch.ops.mock.leave_free(limit)
+    try:
+        diloco.Learner(tensors, syncer, **options) if syncer else diloco.CollectiveLearner(tensors, **options)
+    except ValueError as error:
+        say("done", text=str(error))
+    else:
+        say("done", text="")
 
 
 def captured(device, syncer):

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from launch import forks
 
 from diloco.testing import LearnerProcess, SyncerProcess
 
@@ -35,7 +36,9 @@ def job(tmp_path):
             script = Path(__file__).with_name("device_rank.py")
             processes = [
                 stack.enter_context(
-                    LearnerProcess(json.dumps(order | {"rank": rank, "arguments": arguments}), script=script)
+                    LearnerProcess(
+                        json.dumps(order | {"rank": rank, "arguments": arguments}), script=script, forks=forks()
+                    )
                 )
                 for rank in range(ranks)
             ]
@@ -80,12 +83,32 @@ def test_a_missing_wait_shows_as_wrong_values(stream, job):
 
 
 @pytest.mark.parametrize("device", MOCK_OR_GPU)
-@pytest.mark.parametrize("kind", ["ddp", "fsdp2"])
+@pytest.mark.parametrize("kind", ["ddp", "split", "fsdp2"])
 def test_an_island_is_exact_and_never_waits(kind, device, job):
     for report in job("island", device, ranks=2, run_settings=EXACT | SCHEDULE, steps=STEPS, kind=kind):
         assert report["wrong"] == 0
         assert report["adoptions"] >= 12
         assert not any(report["waits"][FIRST_STEPS:])
+
+
+@pytest.mark.parametrize("device", MOCK_OR_GPU)
+def test_replicas_that_split_the_work_agree_at_every_step(device, job):
+    first, second = job("replicas", device, ranks=2, run_settings=EXACT | SCHEDULE, steps=STEPS)
+    assert first["wrong"] == second["wrong"] == 0
+    assert first["seen"] == second["seen"] and any(first["seen"][-1][0])
+
+
+def test_four_replicas_that_split_the_work_take_the_host_memory_of_one_process(job, record_property):
+    """In lockstep, where the number of staged copies does not depend on the machine's load."""
+    order = {"run_settings": {"mode": "lockstep"}, "steps": 50}
+    (alone,), island = job("memory", **order), job("memory", ranks=4, split_replicas=True, **order)
+    ratio = sum(report["host_bytes"] for report in island) / alone["host_bytes"]
+    record_property("host memory against one process", ratio)
+    assert ratio <= 1.3
+    for report in island:
+        assert report["host_bytes"] > 12 << 20  # the count includes its quarter of the anchors
+        assert report["sent"] == pytest.approx(alone["sent"] / 4, rel=0.1)
+        assert report["extra"] <= 6 << 20  # its device_buffer_bytes
 
 
 @pytest.mark.parametrize("device", MOCK_OR_GPU)
@@ -108,6 +131,24 @@ def test_the_training_stream_of_a_billion_parameters_waits_at_most_one_percent(j
     record_property("modelled share", report["share"])
     assert report["adoptions"] >= 24 and not any(report["waits"][FIRST_STEPS:])
     assert 0 < report["share"] <= 0.01
+
+
+def test_a_device_without_room_for_the_ring_is_refused(job):
+    (report,) = job("too_large", run_settings={}, limit=1 << 20)
+    assert "device_buffer_bytes = 536870912: mock:0 has not that much memory free" in report["text"]
+
+
+def test_one_device_without_room_for_a_merge_is_refused_on_all_ranks(job):
+    """The global state of the 4 MiB model fits: anchors, weights and momentum."""
+    for report in job(
+        "too_large", ranks=2, limit=16 << 20, num_fragments=1, outer_optimizer="nesterov", outer_momentum=0.9
+    ):
+        assert f"rank 0: collective mode needs {12 << 20} bytes on mock:0 for the global state and" in report["text"]
+
+
+def test_a_loss_reaches_the_syncer_without_a_wait(job):
+    (report,) = job("loss", run_settings={})
+    assert report["loss"] == 2.5 and not any(report["waits"])
 
 
 def test_a_step_inside_a_graph_capture_is_refused(job):
