@@ -246,8 +246,8 @@ class Learner:
         """A context manager that swaps the global weights into the model, for evaluation or saving.
 
         The local weights wait in host memory and are restored bit for bit when the block ends, also after an exception.
-        Blocks may be nested, and no rank of an island waits for another. Inside one, `state_dict()` and `close()` use
-        the local weights. `step()`, `recover()`, `load_state_dict()` and adding parameters raise RuntimeError.
+        Blocks may be nested, and one rank of an island may enter one alone. Inside one, `state_dict()` and `close()`
+        use the local weights. `step()`, `recover()`, `load_state_dict()` and adding parameters raise RuntimeError.
         """
         context = self._runtime.context
         if not context.ever_adopted():

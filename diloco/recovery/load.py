@@ -215,8 +215,8 @@ def _both_versions(state: dict[str, Any], stats: dict[str, Any]) -> str:
         return "none" if not versions else "epoch {}, version {}".format(*max(tuple(v) for v in versions))
 
     return (
-        f"the state was saved at {newest(state['versions'])} and the syncer is at {newest(stats['versions'])}, which "
-        "does not come after it: the syncer was started anew, or went back"
+        f"the state was saved at {newest(state['versions'])} and the syncer is at {newest(stats['versions'])}: the "
+        "syncer has restarted since, or went back to older weights"
     )
 
 
@@ -237,7 +237,7 @@ def _roll_back(learner: LearnerContext, state: dict[str, Any], stats: dict[str, 
     for anchor, parameter in zip(anchors, learner.parameters, strict=True):
         parameter.real.copy_(anchor)
     logger.warning(
-        "[%s] %s; this learner starts from the syncer's weights, work that was not merged then is dropped",
+        "[%s] %s; this learner starts from the syncer's weights, and the checkpoint's unmerged updates are dropped",
         learner.learner_id,
         _both_versions(state, stats),
     )

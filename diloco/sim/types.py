@@ -10,7 +10,7 @@ class LearnerSpec:
     """One learner. `target` is where its data pulls every parameter in a cluster without a model.
 
     `delay_s` (one way) and `bytes_per_s` (in each direction; 0 is unlimited) give it a link of its own. With None it
-    has the cluster's value.
+    has the cluster's value. `pauses` are (start, end) times between which it makes no steps and stays connected.
     """
 
     id: str
@@ -19,7 +19,7 @@ class LearnerSpec:
     tokens_per_step: int = 100
     jitter: float = 0.0  # a step takes step_s * (1 + uniform(-jitter, jitter))
     target: float = 1.0
-    pauses: tuple[tuple[float, float], ...] = ()  # [from, to): makes no steps; its connections live on
+    pauses: tuple[tuple[float, float], ...] = ()
     delay_s: float | None = None
     bytes_per_s: float | None = None
 

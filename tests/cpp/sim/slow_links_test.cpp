@@ -202,6 +202,20 @@ TEST(SlowLinks, RoundsPauseOnceForALearnerThatNeedsTheOnlyFragmentWhole) {
   expect_equal_members_at_the_end(cluster, 6);
 }
 
+TEST(SlowLinks, ALinkThatIsTooSlowForTheChangesStillGetsEveryFragmentInTurn) {
+  auto options = with_one_narrow_link(12, 0.0);
+  const double rate = options.bytes_per_s / 16;  // 12 intervals for the whole model
+  options.learners[3].link = Link{0.1, 0.0, rate, rate};
+  Cluster cluster(options);
+  cluster.run_until(kEnd);
+  expect_sound(cluster);
+  EXPECT_NEAR(mean_interval(cluster), 24.0, 0.5);
+  const auto now = status(cluster);
+  for (std::size_t p = 0; p < 12; ++p) {
+    EXPECT_LE(now["fragments"][p]["version"][1].get<int>() - now["learners"][3]["versions"][p][1].get<int>(), 16) << p;
+  }
+}
+
 TEST(SlowLinks, LittleMoreIsStagedThanIsSent) {
   for (const double load : {0.0, 1.0, 4.0}) {
     for (const char* setting : {"auto", "adaptive", "arrival", "quorum"}) {

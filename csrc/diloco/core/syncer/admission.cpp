@@ -24,8 +24,8 @@ bool knows(const std::string& codecs, const std::string& codec) {
 // Why no island whose ranks hold parts of the model can take part with these settings, or "".
 std::string parts_refusal(const Settings& settings) {
   if (!settings.error_feedback) return {};
-  return "error_feedback = true keeps what a whole copy left out, and the ranks of this island hold parts of the model (FSDP); set "
-         "adopt = rebase on the syncer, which needs none, or hold whole copies (DDP without split_replicas)";
+  return "error_feedback = true keeps what a whole copy left out, and the ranks of this island send parts of the model (FSDP or "
+         "split_replicas); start the syncer with adopt = rebase and without error_feedback, or use DDP without split_replicas";
 }
 
 }  // namespace

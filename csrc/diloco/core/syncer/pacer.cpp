@@ -32,15 +32,13 @@ void Pacer::note_who_keeps_up() {
 }
 
 // A learner that has missed a change needs the fragment whole, which takes several times as long. If all such fragments were queued
-// at once, every round would wait for them.
-bool Pacer::catches_up_in_turns(const Session& session) const {
-  return active() && settings().sends_changes() && session.steps > 0 && !session.rest && session.link.cost().down > 0.0;
+// at once, every round would wait for them. A link that is too slow even for the changes is not waited for, so it gets them at once.
+bool Pacer::catches_up_in_turns(const Session& session) {
+  if (!active() || !settings().sends_changes() || session.steps == 0 || session.rest) return false;
+  return session.link.cost().down > 0.0 && pacing().keeps_up(session.link.cost(), 0, session.kept_up);
 }
 
-bool Pacer::has_room_for_whole(const Session& session) {
-  if (!catches_up_in_turns(session)) return true;
-  return session.downlink_idle() && !downlink_is_full(session) && now() >= session.whole_again_at;
-}
+bool Pacer::has_room_for_whole(const Session& session) { return now() >= session.whole_again_at || !catches_up_in_turns(session); }
 
 // Whole fragments take a third of the link's time, unless they are short against a step. Rounds go on in between.
 void Pacer::expect_whole(Session& session, FragmentId p) {

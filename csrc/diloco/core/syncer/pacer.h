@@ -20,7 +20,7 @@ class Pacer : Component {
   bool has_delayed(TimePoint due_since) const;
   bool lags(const Session& session);
   void note_who_keeps_up();
-  bool catches_up_in_turns(const Session& session) const;
+  bool catches_up_in_turns(const Session& session);
   bool has_room_for_whole(const Session& session);
   void expect_whole(Session& session, FragmentId p);
   double discount_of(const Contribution& member);
