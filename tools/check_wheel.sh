@@ -22,8 +22,7 @@ echo "wheel: $(basename "$wheel"), $(stat -c %s "$wheel") bytes"
 torch=$($python -c 'import torch; print(torch.__version__)')
 "$(readlink -f "$python")" -m venv "$work/venv"
 clean=$work/venv/bin
-# Python compiles the small part of them that is imported.
-"$clean/python" -m pip install -qq --disable-pip-version-check --no-compile "torch==$torch" numpy rich typer matplotlib safetensors
+"$clean/python" -m pip install -qq --disable-pip-version-check "torch==$torch" numpy rich typer matplotlib safetensors
 "$clean/python" -m pip install -qq --disable-pip-version-check --no-deps "$wheel"
 
 cd /
