@@ -48,10 +48,10 @@ check_demo() {
   "$python" "$root/tools/judge_demo.py" "$work/demo.json" $status
 }
 check_demo
-# Goals are for a quiet machine and the whole benchmark; here every row must be there (else: status 2).
+# The tests run every benchmark, so one is enough here. Status 1 is a missed goal, and goals are for a quiet machine.
 status=0
-run diloco bench all --quick --json "$work/bench.json" --picture "$work/bench.png" || status=$?
-if [ $status -gt 1 ] || [ ! -s "$work/bench.png" ]; then echo "wheel: diloco bench all --quick failed ($status)"; exit 1; fi
+run diloco bench codec --quick --json "$work/bench.json" || status=$?
+if [ $status -gt 1 ] || [ ! -s "$work/bench.json" ]; then echo "wheel: diloco bench codec --quick failed ($status)"; exit 1; fi
 echo "wheel: installed outside the checkout, runs"
 
 "$clean/python" -m pip uninstall -qq -y diloco

@@ -3,9 +3,11 @@
 # Such a program has so much data for its checks that it takes longer to start and end than most tests take. So the tests of
 # the named layers, which use no threads or sockets of the product, share a few processes. Every other test has its own.
 function(diloco_address_sanitizer_tests program)
-  # Two seeds of what is random, and none of the long runs that only gather statistics.
+  # One or two seeds of what is random, and none of the long runs that only gather statistics.
   set(left_out Seeds/*/??* Parts/*/??*
-    SlowLinks.LittleMore* SlowLinks.RoundsAreComplete* Feedback.ChangesOnly* Feedback.FewBits* Hostile.ALifeThatIsOverCostsLittle*)
+    SlowLinks.LittleMore* SlowLinks.RoundsAreComplete* Feedback.ChangesOnly* Feedback.FewBits* Hostile.ALifeThatIsOverCostsLittle*
+    SlowLinks.EquationThree* SlowLinks.OneSlowLink* SlowLinks.TheInterval* QuorumCases.AsynchronousMomentum* LabDecoupled.AQuorumOfAll*
+    Parts/RandomScenarios.*/1 Seeds/RandomShardScenarios.*/1)
   foreach(seed RANGE 2 9)
     list(APPEND left_out Seeds/*/${seed} Parts/*/${seed})
   endforeach()
