@@ -38,7 +38,11 @@ bool Pacer::catches_up_in_turns(const Session& session) {
   return session.link.cost().down > 0.0 && pacing().keeps_up(session.link.cost(), 0, session.kept_up);
 }
 
-bool Pacer::has_room_for_whole(const Session& session) { return now() >= session.whole_again_at || !catches_up_in_turns(session); }
+// Behind a download that is still queued, whole fragments would pile up.
+bool Pacer::has_room_for_whole(const Session& session) {
+  if (!catches_up_in_turns(session)) return true;
+  return session.downlink_idle() && !downlink_is_full(session) && now() >= session.whole_again_at;
+}
 
 // Whole fragments take a third of the link's time, unless they are short against a step. Rounds go on in between.
 void Pacer::expect_whole(Session& session, FragmentId p) {
