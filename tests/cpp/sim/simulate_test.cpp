@@ -18,6 +18,7 @@ namespace {
 
 constexpr std::uint64_t kParts = 8;  // tests that ctest can run side by side, with seeds of their own
 constexpr std::uint64_t kSeedsApart = 1'000'000;
+constexpr std::uint64_t kTwiceEvery = 16;
 // A sanitizer is slower by this much at least; more of the same shows it little that is new.
 #if defined(__SANITIZE_ADDRESS__)
 constexpr std::uint64_t kSlower = 20;
@@ -30,6 +31,12 @@ constexpr std::uint64_t kEventsOfOne = 0;  // all
 void expect_sound(const SimulateReport& report) {
   for (const auto& [seed, violation] : report.violations) {
     ADD_FAILURE() << violation.invariant << " with seed " << seed << " at event " << violation.event << ": " << violation.text;
+  }
+}
+
+void expect_sound(const Scenario& scenario, const Outcome& outcome) {
+  for (const auto& violation : outcome.violations) {
+    ADD_FAILURE() << violation.invariant << " with seed " << scenario.seed << " at event " << violation.event << ": " << violation.text;
   }
 }
 
@@ -51,14 +58,14 @@ TEST_P(RandomScenarios, WithSmallTensors) {
   const auto schedules = static_cast<std::uint64_t>(testing::sized("schedules", 1000 / kParts, 20'000 / kParts)) / kSlower;
   SimulateReport all;
   for (std::uint64_t i = 0; i < schedules; ++i) {
-    SimulateOptions options;
-    options.events = 1;  // one scenario
-    options.values = true;
-    options.seed = 1 + GetParam() * kSeedsApart + i;
-    const SimulateReport report = simulate(options);
-    expect_sound(report);
+    const Scenario scenario = random_scenario(1 + GetParam() * kSeedsApart + i, true);
+    const Outcome outcome = run_scenario(scenario);
+    expect_sound(scenario, outcome);
+    if (i % kTwiceEvery == 0) {
+      EXPECT_EQ(run_scenario(scenario).hash, outcome.hash) << "seed " << scenario.seed << " is not deterministic";
+    }
     if (HasFailure()) return;
-    for (const auto& [kind, count] : report.faults) all.faults[kind] += count;
+    for (const auto& [kind, count] : outcome.faults) all.faults[kind] += count;
   }
   if (schedules >= 100) {
     EXPECT_EQ(all.faults.size(), kFaultKinds) << "a kind of fault never happened";
@@ -71,11 +78,7 @@ TEST_P(RandomScenarios, WithStoredVersions) {
   for (std::uint64_t i = 0; i < schedules; ++i) {
     Scenario scenario = random_scenario(1 + GetParam() * kSeedsApart + i, i % 2 == 0);
     scenario.keeps_state = true;
-    const Outcome outcome = run_scenario(scenario, 20'000);
-    for (const auto& violation : outcome.violations) {
-      ADD_FAILURE() << "seed " << scenario.seed << ", event " << violation.event << ": " << violation.invariant << ": "
-                    << violation.text;
-    }
+    expect_sound(scenario, run_scenario(scenario, 20'000));
     if (HasFailure()) return;
   }
 }
