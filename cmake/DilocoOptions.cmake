@@ -46,6 +46,11 @@ endif()
 if(DILOCO_SANITIZE STREQUAL "thread" AND DILOCO_BUILD_PYTHON)
   message(FATAL_ERROR "DILOCO_SANITIZE=thread is for the torch-free part; add -DDILOCO_BUILD_PYTHON=OFF.")
 endif()
+if(DILOCO_SANITIZE AND CMAKE_CXX_COMPILER_ID MATCHES "Clang")
+  string(TOUPPER ${DILOCO_SANITIZE} sanitizer)
+  target_compile_definitions(diloco_flags INTERFACE __SANITIZE_${sanitizer}__ DILOCO_NO_CLONES=)  # g++ defines the first itself.
+  target_compile_options(diloco_flags INTERFACE -Wno-psabi -Wno-deprecated-declarations)  # of libstdc++ 12's own stable_sort
+endif()
 if(DILOCO_BUILD_FUZZERS)
   list(APPEND DILOCO_SANITIZE_FLAGS -fsanitize=fuzzer-no-link)
 endif()

@@ -22,13 +22,14 @@ echo "wheel: $(basename "$wheel"), $(stat -c %s "$wheel") bytes"
 torch=$($python -c 'import torch; print(torch.__version__)')
 "$(readlink -f "$python")" -m venv "$work/venv"
 clean=$work/venv/bin
-"$clean/python" -m pip install -qq --disable-pip-version-check "torch==$torch" numpy rich typer matplotlib safetensors
+"$clean/python" -m pip install -qq --disable-pip-version-check --no-compile "torch==$torch" numpy rich typer matplotlib safetensors
 "$clean/python" -m pip install -qq --disable-pip-version-check --no-deps "$wheel"
 
 cd /
 # The programs may find neither the checkout nor anything of the system's beside the C and C++ run time.
 run() { env -i HOME="$work" PATH="$clean:/usr/bin:/bin" TERM=dumb "$@"; }
-package=$(run python -c 'import diloco, os; print(os.path.dirname(diloco.__file__))')
+# The first import also writes the bytecode of what the demo's learners need, so that they start at once.
+package=$(run python -c 'import diloco, os, torch._dynamo; print(os.path.dirname(diloco.__file__))')
 case $package in "$work"/*) ;; *) echo "wheel: imported $package instead of the installed one"; exit 1 ;; esac
 for file in "$package"/bin/diloco-syncer "$package"/bin/diloco-fleet "$package"/_C*.so; do
   # auditwheel looks after extension modules; for the programs beside them this is the proof.

@@ -12,14 +12,8 @@ python=.venv/bin/python
 stop() { printf 'fuzz: %s\n' "$*" >&2; exit 2; }
 
 install_missing() {
-  local packages=(clang-19 libclang-rt-19-dev llvm-19)  # the last one names the functions in a stack trace
   [ -x $python ] || stop "there is no $python; run \`make setup\` first"
-  if command -v dpkg >/dev/null && ! dpkg -s "${packages[@]}" >/dev/null 2>&1; then
-    [ "$(id -u)" -eq 0 ] || stop "packages are missing; run this as root: apt-get update && apt-get install -y ${packages[*]}"
-    echo "fuzz: installing ${packages[*]}"
-    apt-get update -qq
-    DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${packages[@]}" >/dev/null
-  fi
+  tools/install_clang.sh
   [ -d $build/python/atheris ] ||
     $python -m pip --disable-pip-version-check install -q --only-binary :all: --target $build/python 'atheris>=3,<4'
 }

@@ -5,8 +5,7 @@
 add_library(fuzzed STATIC)
 set_target_properties(fuzzed PROPERTIES UNITY_BUILD ON UNITY_BUILD_MODE GROUP)
 target_include_directories(fuzzed PUBLIC ${PROJECT_SOURCE_DIR}/csrc ${PROJECT_SOURCE_DIR}/tests/cpp)
-target_compile_definitions(fuzzed PUBLIC DILOCO_NO_CLONES _GLIBCXX_ASSERTIONS)
-target_compile_options(fuzzed PRIVATE -Wno-psabi)
+target_compile_definitions(fuzzed PUBLIC _GLIBCXX_ASSERTIONS)
 target_link_libraries(fuzzed PUBLIC diloco_flags fmt::fmt nlohmann_json::nlohmann_json diloco::xxhash Threads::Threads)
 
 function(fuzzed_sources group folder)

@@ -126,7 +126,7 @@ void ShardInvariants::runs_merge(const RunMerge& merge, const MergeResult& resul
   if (p == at.fragments.size()) return at.fail("merge_value", "a merge starts from weights that are not the syncer's");
   FragmentBooks& books = at.fragments[p];
   if (!books.round || books.closing) return at.fail("one_round", fmt::format("fragment {} is merged without a round", p));
-  auto& closing = books.closing.emplace();
+  auto& closing = books.closing.emplace(FragmentBooks::Closing{});
   closing.at = at.syncer_now;
   closing.job = merge.job;
   closing.outstanding = at.asked(p);
