@@ -11,6 +11,7 @@ What a factory made is ended after the test, newest first; if the test failed, i
 from __future__ import annotations
 
 import functools
+import gc
 import json
 import math
 import os
@@ -42,6 +43,17 @@ if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
 SOAK = os.environ.get("DILOCO_SOAK") == "1"
 SOAK_LIMIT_S = 1800
 _processes = pytest.StashKey[list[Process]]()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Any:
+    """The frameworks that the tests import make a million lasting objects, which no garbage collection need visit."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def pytest_configure(config: pytest.Config) -> None:
