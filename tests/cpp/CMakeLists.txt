@@ -42,6 +42,9 @@ endif()
 if(DILOCO_SANITIZE STREQUAL "address")
   include(AddressSanitizerTests.cmake)
   diloco_address_sanitizer_tests(diloco_core_tests ${no_threads})
+elseif(DILOCO_SANITIZE STREQUAL "thread")  # Two long tests start no thread, although their file does.
+  gtest_discover_tests(diloco_core_tests TEST_FILTER "-RunMerge.WayToMemory*:RunMerge.AnImageThatWouldBeThetaAgain*"
+    PROPERTIES TIMEOUT 300 DISCOVERY_TIMEOUT 30)
 else()
   gtest_discover_tests(diloco_core_tests PROPERTIES TIMEOUT 300 DISCOVERY_TIMEOUT 30)
 endif()

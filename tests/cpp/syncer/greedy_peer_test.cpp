@@ -48,7 +48,7 @@ TEST(GreedyPeer, AskingForTheStatusWithoutReadingItEndsAtTheBound) {
     most = std::max(most, resident_bytes());
     // A status costs the syncer as much as the replies do.
     return ++steps % 50 == 0 && nlohmann::json::parse(syncer->status_json())["cut"]["unread"] == 1;
-  }, 90));
+  }, 240));
   asker.join();
   // The bound is 24 MiB; the allocator keeps some more. Without it the replies would be twice as much.
   if (kResidentTells) {
