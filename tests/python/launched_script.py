@@ -24,8 +24,10 @@ tokens = 0
 try:
     while True:
         inputs = torch.randn(16, 4)
+        # With noise the weights keep moving, however long a test lets the script train.
+        targets = inputs.sum(dim=1, keepdim=True) + 0.1 * torch.randn(16, 1)
         optimizer.zero_grad()
-        torch.nn.functional.mse_loss(model(inputs), inputs.sum(dim=1, keepdim=True)).backward()
+        torch.nn.functional.mse_loss(model(inputs), targets).backward()
         count = 10**6 if (directory / "hurry").exists() else 1
         tokens += count
         optimizer.add_tokens(count)
