@@ -49,7 +49,8 @@ endif()
 if(DILOCO_SANITIZE AND CMAKE_CXX_COMPILER_ID MATCHES "Clang")
   string(TOUPPER ${DILOCO_SANITIZE} sanitizer)
   target_compile_definitions(diloco_flags INTERFACE __SANITIZE_${sanitizer}__ DILOCO_NO_CLONES=)  # g++ defines the first itself.
-  target_compile_options(diloco_flags INTERFACE -Wno-psabi -Wno-deprecated-declarations)  # of libstdc++ 12's own stable_sort
+  # clang warns of a deprecated call inside libstdc++ 12's stable_sort.
+  target_compile_options(diloco_flags INTERFACE -Wno-psabi -Wno-deprecated-declarations)
 endif()
 if(DILOCO_BUILD_FUZZERS)
   list(APPEND DILOCO_SANITIZE_FLAGS -fsanitize=fuzzer-no-link)

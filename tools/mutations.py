@@ -68,7 +68,8 @@ MUTATIONS = [
         "a round closes with one contribution too few",
         "quorum",
         "return round.complete >= round.quorum && (",
-        "return round.complete + 1 >= round.quorum && (round.complete < round.quorum || ",
+        # A round without any contribution would crash the core before an invariant could report it.
+        "return round.complete > 0 && round.complete + 1 >= round.quorum && (round.complete < round.quorum || ",
         ("quorum",),
     ),
     Mutation(
@@ -278,7 +279,7 @@ MUTATIONS = [
         "changes",
         "  slot.change.reset();\n",
         "  const Image stale = slot.change ? slot.change->bytes : round.result.change;\n  slot.change.reset();\n"
-        "  if (stale.bytes) round.result.change = stale;\n",
+        "  if (stale.bytes) found->result.change = stale;\n",
         ("anchor_is_shadow",),
     ),
     Mutation(
@@ -365,6 +366,8 @@ def judge(mutation: Mutation) -> Result:
             status, violations = run(build(mutation, folder), folder)
         except subprocess.TimeoutExpired:
             return Result(mutation, "", 0, f"ran for more than {LIMIT_S} s")
+        except subprocess.CalledProcessError as error:
+            return Result(mutation, "", 0, f"does not build:\n{error.stderr.decode(errors='replace')}")
     named = [one for one in violations if one["invariant"] in mutation.caught_by]
     first = (named or violations or [{"invariant": "", "event": 0}])[0]
     result = Result(mutation, str(first["invariant"]), int(str(first["event"])), "")

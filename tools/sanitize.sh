@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # tools/sanitize.sh address|thread [--build-only]: builds the C++ tests with a sanitizer, in build/address or build/thread, and
-# runs them. It needs `make setup`. The compiler is clang, whose instrumented code is several times as fast as that of g++.
+# runs them. It needs `make setup`. The compiler is clang, whose instrumented code takes about half the time of g++'s.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 case "$*" in
