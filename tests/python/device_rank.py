@@ -70,7 +70,8 @@ def wrong_elements(tensors, steps):
 
 
 class Waits:
-    """Counts the waits inside step boundaries. Between two, the device and the worker get the time they need."""
+    """Counts the waits inside step boundaries. Between two, the device, the worker and the syncer get the time they
+    need, as they would in a real step."""
 
     def __init__(self, learner, device):
         self.learner, self.mock, self.of_steps = learner, device == "mock", []
@@ -84,10 +85,19 @@ class Waits:
         self.of_steps.append(self.count() - before)
         torch.accelerator.current_stream().synchronize()
         deadline = time.monotonic() + PATIENCE_S
-        time.sleep(0.005)
-        while self.learner.stats()["device_backlog"] > 0:
+        while not self.at_rest():
             assert time.monotonic() < deadline
             time.sleep(0.001)
+
+    def at_rest(self):
+        """The worker is idle, and the syncer has heard of the step and merged what it was sent. An island's other ranks
+        wait for rank 0 in the next step."""
+        own = self.learner.stats()
+        if own["device_backlog"] > 0 or own["rank"] > 0:
+            return own["device_backlog"] == 0
+        status = diloco.status(own["syncer"])
+        merged = status["rounds_merged"] >= self.learner.stats()["contributions_sent"]
+        return merged and status["learners"][0]["clock"] >= own["clock"]
 
 
 def peaks(device):
