@@ -3,6 +3,7 @@
 set -uo pipefail
 cd "$(dirname "$0")/.."
 tools/setup.sh test || exit 1
+unset PYTHONDONTWRITEBYTECODE  # hundreds of processes would compile the same modules
 python=.venv/bin/python
 build=${DILOCO_BUILD_DIR:-build/$($python -c 'import sys; print(sys.implementation.cache_tag)')}
 

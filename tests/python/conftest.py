@@ -32,6 +32,7 @@ import torch
 from launch import forks
 from recovering import Trainer
 from toys import dead_address
+from warm_starts import relayed_to
 
 import diloco.testing
 from diloco.testing import Host, LearnerProcess, Link, Process, SyncerProcess, Tap, TinyLearner, connect, missing
@@ -182,6 +183,15 @@ def program(process: Callable[..., Any]) -> Callable[..., LearnerProcess]:
     """program(code="...") or program(script=path) or program(module=name): any Python program, as a fork. With
     `forks=None` it is a new interpreter."""
     return functools.partial(process, LearnerProcess, forks=forks())
+
+
+@pytest.fixture
+def warm_starts(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Python programs that other programs start are forks, too. warm_starts.py says how they differ."""
+    with relayed_to(forks()) as variables:
+        for name, value in variables.items():
+            monkeypatch.setenv(name, value)
+        yield
 
 
 @pytest.fixture

@@ -97,6 +97,7 @@ OVERHEAD = [
 ]
 
 
+@pytest.mark.timeout(300)
 def test_every_row_of_overhead_is_there_with_its_goal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("FRAGMENTS", "SYNC_EVERY"):
         monkeypatch.setattr(overhead, name, COPY_EVERY)  # a shorter cycle may have no look at the yardstick

@@ -49,6 +49,7 @@ def test_a_rank_that_is_gone_is_an_error_of_one_sentence_within_the_timeout(
     assert survivor.wait(30) == 3
 
 
+@pytest.mark.usefixtures("warm_starts")
 def test_the_example_starts_torchrun_on_itself() -> None:
     done = run_python("examples/streaming_collective.py", "--steps", 60, cwd=ROOT, timeout_s=90)
     assert done.returncode == 0, done.stdout + done.stderr

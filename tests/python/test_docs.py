@@ -66,6 +66,7 @@ def test_the_install_steps_match_the_set_up() -> None:
     assert f"torch=={version}" in blocks(README, "sh")[0].split()
 
 
+@pytest.mark.usefixtures("warm_starts")
 def test_the_readme_trains_and_saves_a_model(tmp_path: Path) -> None:
     _, launch = blocks(README, "sh")
     (tmp_path / "examples").symlink_to(ROOT / "examples")
@@ -84,6 +85,7 @@ def test_the_three_lines_of_the_readme_make_a_learner(syncer: Callable[..., Proc
 
 
 @pytest.mark.timeout(600)  # the first run downloads the model
+@pytest.mark.usefixtures("warm_starts")
 def test_the_tutorial_survives_a_kill_and_ends_with_a_better_model(
     tmp_path: Path, sized: Callable[[str, int, int], int]
 ) -> None:

@@ -214,6 +214,7 @@ def test_but_changes_fields_and_settings() -> None:
 # ---- running, page and check ----
 
 
+@pytest.mark.usefixtures("warm_starts")
 def test_equal_units_are_run_once() -> None:
     double = Table(**{**TINY.__dict__, "name": "double", "seeds": 1})
     units = units_of([TINY, double], 3)

@@ -26,6 +26,7 @@ def run(*argv: object, **environment: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize("name", CHECKED)
+@pytest.mark.usefixtures("warm_starts")
 def test_example(name: str, sized: Sized, tmp_path: Path) -> None:
     launch_example(name, sized("steps", 60, 200), tmp_path)
 
@@ -80,6 +81,7 @@ def together(events: list[dict[str, Any]]) -> int:
     return sum(event["event"] == "merge" and len(event["members"]) == 2 for event in events)
 
 
+@pytest.mark.usefixtures("warm_starts")
 def test_the_ssh_recipe_runs(tmp_path: Path) -> None:
     done, calls, events = recipe("ssh.sh", FAKE_SSH, "ssh", tmp_path, "alice@gpu1", "gpu2")
     assert done.returncode == 0, done.stdout + done.stderr

@@ -11,6 +11,7 @@ from launched import launch_example
 
 
 @pytest.mark.parametrize("name", ["ddp", "fsdp2"])
+@pytest.mark.usefixtures("warm_starts")
 def test_islands(name: str, sized: Callable[[str, int, int], int], tmp_path: Path) -> None:
     for log in launch_example(f"{name}_island", sized("steps", 60, 200), tmp_path, ranks=2):
         # Of a DDP island rank 0 sends the model, of an FSDP2 island each rank its half.

@@ -81,6 +81,7 @@ def undisturbed(process: Process, start: int) -> None:
 
 @pytest.mark.netns
 @pytest.mark.timeout(300)
+@pytest.mark.usefixtures("warm_starts")
 def test_hosts_are_lost_and_come_back(run, host, link, process, tmp_path, record_property) -> None:
     site = Site(run, host, link, tmp_path)
     syncer = site.syncer

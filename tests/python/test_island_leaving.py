@@ -37,6 +37,7 @@ def test_no_token_is_lost(run, ranks, cleanup, how, signalled):
     assert_all_is_merged(run, syncer)
 
 
+@pytest.mark.usefixtures("warm_starts")
 def test_sigterm_to_torchrun_loses_no_token(run, cleanup):
     syncer = run.syncer(**SETTINGS)
     options = {"syncer": syncer.endpoint, "learner_id": "a", "ledger_dir": str(run.ledgers)}

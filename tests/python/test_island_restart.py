@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 from island_ranks import Job, TorchrunJob
 from zmtp import RawPeer, pack
 
@@ -24,6 +25,7 @@ def longest_call(job: Job, first: float, last: float) -> float:
     return max(one["longest_s"] for one in job.events("call") if first <= one["at"] < last)
 
 
+@pytest.mark.usefixtures("warm_starts")
 def test_torchrun_restarts_an_island_whose_rank_was_killed(run: Any, ranks: Start, process: Any) -> None:
     syncer = run.syncer()
     common = {"syncer": syncer.endpoint, "ledger_dir": str(run.ledgers), "step_s": STEP_S}

@@ -36,6 +36,7 @@ def results() -> Record:
 
 
 @pytest.mark.netns
+@pytest.mark.usefixtures("warm_starts")
 def test_ours_and_ddp_train_through_the_harness() -> None:
     heats = [
         Heat("ours", "straggler", 50.0, 64, step_s=0.04, save_every=32),

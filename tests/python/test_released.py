@@ -27,10 +27,12 @@ def test_every_released_name_flag_and_report_key_is_still_offered(commit):
 
 
 @pytest.mark.parametrize("sample", [*COMMITS, "row-ranges"])
+@pytest.mark.usefixtures("warm_starts")
 def test_what_a_release_stored_opens_whole_and_training_continues(sample):
     run_program("read", RELEASED / sample)
 
 
+@pytest.mark.usefixtures("warm_starts")
 def test_a_released_program_still_stores_a_whole_run(tmp_path):
     run_program("write", tmp_path / "run")
     stored = {path.name for path in (tmp_path / "run").iterdir()}
