@@ -36,6 +36,12 @@ class SmallOptions(fleet.Options):
         return replace(SMALL, settings={"outer_optimizer": "nesterov", "outer_momentum": 0.9})
 
 
+def test_the_syncer_keeps_its_memory_bound_while_its_threads_replace_the_weights() -> None:
+    cell = fleet.Options().memory_cell()
+    stretch = measure(cell)
+    assert fleet.STATE_BYTES * cell.parameters < stretch.peak_bytes <= fleet.memory_bound(cell, stretch)
+
+
 def test_a_fleet_trains_without_torch_and_its_account_is_exact(tmp_path: Path) -> None:
     log = tmp_path / "events.jsonl"
     with SyncerProcess(event_log=log, sync_every=4, num_fragments=2) as syncer:

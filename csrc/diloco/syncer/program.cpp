@@ -1,6 +1,7 @@
 #include <fcntl.h>
 #include <fmt/format.h>
 #include <fmt/ranges.h>
+#include <malloc.h>
 #include <poll.h>
 #include <sys/prctl.h>
 #include <unistd.h>
@@ -273,6 +274,10 @@ void serve(Arguments arguments) {
 }  // namespace
 
 int run_syncer_program(int argc, char** argv) {
+#ifdef M_ARENA_MAX
+  // Any worker allocates a fragment's next version. With an arena each, none could reuse what the version before it has freed.
+  ::mallopt(M_ARENA_MAX, 1);
+#endif
   const std::string name = argc > 0 ? std::filesystem::path(argv[0]).filename().string() : "diloco-syncer";
   CLI::App app{"Holds the global weights of a Decoupled DiLoCo run, merges what learners send, and sends back the result."};
   app.name(name);
