@@ -94,13 +94,7 @@ def _become(server: int, line: int, fds: list[int]) -> dict[str, Any]:
     with socket.socket(fileno=line) as caller, caller.makefile() as text:
         order: dict[str, Any] = json.loads(text.readline())
         caller.sendall(f"pid {os.getpid()}\n".encode())
-    # Out of the way first: a descriptor may have arrived under the number that another one is to get.
-    aside = [fcntl.fcntl(fd, fcntl.F_DUPFD, max(order["fds"]) + 1) for fd in fds]
-    for fd in fds:
-        os.close(fd)
-    for fd, number in zip(aside, order["fds"], strict=True):
-        os.dup2(fd, number)
-        os.close(fd)
+    _renumber(fds, order["fds"])
     for name, value in order["env"].items():
         if value is None:
             os.environ.pop(name, None)
@@ -113,6 +107,16 @@ def _become(server: int, line: int, fds: list[int]) -> dict[str, Any]:
     if numpy_random := sys.modules.get("numpy.random"):
         numpy_random.seed()
     return order
+
+
+def _renumber(fds: list[int], numbers: list[int]) -> None:
+    # Out of the way first: a descriptor may have arrived under the number that another one is to get.
+    aside = [fcntl.fcntl(fd, fcntl.F_DUPFD, max(numbers) + 1) for fd in fds]
+    for fd in fds:
+        os.close(fd)
+    for fd, number in zip(aside, numbers, strict=True):
+        os.dup2(fd, number)
+        os.close(fd)
 
 
 def _run(words: list[str]) -> None:

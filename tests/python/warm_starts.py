@@ -6,7 +6,6 @@ through its stand-in, so tests of process trees must not use this.
 """
 
 import ctypes
-import fcntl
 import json
 import os
 import signal
@@ -20,7 +19,7 @@ from pathlib import Path
 
 from diloco import _launched
 from diloco.testing import Process, child_environment
-from diloco.testing.fork_parent import _run
+from diloco.testing.fork_parent import _renumber, _run
 
 
 @contextmanager
@@ -65,12 +64,7 @@ def relayed_to(forks):
 
 
 def take_over(order, fds):
-    aside = [fcntl.fcntl(fd, fcntl.F_DUPFD, max(*order["fds"], *fds) + 1) for fd in fds]
-    for fd in fds:
-        os.close(fd)
-    for fd, number in zip(aside, order["fds"], strict=True):
-        os.dup2(fd, number)
-        os.close(fd)
+    _renumber(fds, order["fds"])
     stand_in = Path(f"/proc/{order['stand_in']}")
     directory = (stand_in / "cwd").readlink()
     for kind in ("ns/net", "ns/uts", "ns/mnt"):
