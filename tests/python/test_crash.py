@@ -18,6 +18,7 @@ from diloco.testing import ProcessError, SyncerProcess, TinyLearner
 pytestmark = pytest.mark.timeout(300)
 # Whatever is freed goes back to the kernel, so that resident memory is what the syncer really holds.
 EXACT_MEMORY = {"MALLOC_MMAP_THRESHOLD_": "65536", "MALLOC_ARENA_MAX": "1"}
+PADDING = 1024  # elements that align the tensors of a fragment, at most
 PHASES = ("before_hello", "mid_first_upload", "mid_upload", "mid_download", "idle")
 
 
@@ -39,7 +40,8 @@ def until(learner: TinyLearner, condition, what: str, tries: int = 200):
 
 
 def quiet_memory(syncer: SyncerProcess, *learners: TinyLearner) -> int:
-    """Resident memory of the syncer while all learners make a pause and no round is open."""
+    """Resident memory of the syncer while all learners make a pause and no round is open. Its buffer pools hold
+    whatever the last rounds gave back, so they are left out and checked against their own limits."""
     marks = [one.mark() for one in learners]
     for one in learners:
         one.tell("idle")
@@ -49,15 +51,16 @@ def quiet_memory(syncer: SyncerProcess, *learners: TinyLearner) -> int:
         status = syncer.status()
         if not status["rounds"]:
             break
-    memory = syncer.memory_bytes()
     for one in learners:
         one.tell("go")
-    return memory
+    largest = max(one["numel"] for one in status["fragments"]) + PADDING
+    uploads, version = 2 * largest * len(status["learners"]), 2 * 4 * largest  # in bf16; weights and image in fp32
+    assert status["memory"]["idle_bytes"] <= uploads + version
+    return int(status["memory"]["rss_bytes"] - status["memory"]["idle_bytes"])
 
 
 def settled_memory(syncer: SyncerProcess, *learners: TinyLearner) -> int:
-    """The same in a state that can be compared: a complete round has filled the syncer's pool of upload buffers, it
-    holds no payload, and every version is delivered."""
+    """The same in a state that can be compared: the syncer holds no payload, and every version is delivered."""
 
     def drained():
         status = syncer.status()
@@ -66,7 +69,7 @@ def settled_memory(syncer: SyncerProcess, *learners: TinyLearner) -> int:
         return delivered and not status["rounds"] and status
 
     def attempt():
-        syncer.wait_for("merge", lambda event: len(event["members"]) == len(learners), start=syncer.mark())
+        syncer.wait_for("merge", start=syncer.mark())
         diloco.ctl(syncer.endpoint, "pause", timeout_s=30)
         late = until(learners[0], drained, "the end of all rounds")["memory"]["payload_bytes"]  # for the next round
         memory = None if late else quiet_memory(syncer, *learners)

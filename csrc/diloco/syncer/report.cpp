@@ -35,7 +35,7 @@ double wall_time() {
 }  // namespace
 
 std::string complete_status(const std::string& json, const TransportCounters& counters, const std::string& storage,
-                            const std::string& capture) {
+                            const std::string& capture, std::uint64_t idle_bytes) {
   nlohmann::json status = nlohmann::json::parse(json, nullptr, false);
   if (!status.is_object()) return json;
   status["bytes"] = {{"in", counters.bytes_in}, {"out", counters.bytes_out}};
@@ -44,6 +44,7 @@ std::string complete_status(const std::string& json, const TransportCounters& co
                    {"turned_away", counters.turned_away}};
   if (!status["memory"].is_object()) status["memory"] = nlohmann::json::object();
   status["memory"]["rss_bytes"] = resident_bytes();
+  status["memory"]["idle_bytes"] = status["memory"].value("idle_bytes", std::uint64_t{0}) + idle_bytes;
   const auto& stored = status["storage"] = nlohmann::json::parse(storage, nullptr, false);
   if (stored.is_object() && stored["rounds_wait"].get<bool>()) {
     status["waiting"] = "versions cannot be stored (durability = merge): " + stored["error"].get<std::string>();

@@ -355,7 +355,7 @@ struct Syncer::Impl {
   }
 
   std::string status_of(const std::string& core_json) {
-    return complete_status(core_json, transport->counters(), storage_status(), capture.status_json());
+    return complete_status(core_json, transport->counters(), storage_status(), capture.status_json(), buffers.idle_bytes());
   }
   std::string storage_status() const { return keeper ? keeper->status_json() : "null"; }
 
@@ -466,7 +466,7 @@ std::string Syncer::status_json() {
     return std::tuple(impl.core->status_json(impl.clock.now()), impl.transport->counters(), impl.storage_status(),
                       impl.capture.status_json());
   });
-  return complete_status(core, counters, storage, capture);
+  return complete_status(core, counters, storage, capture, impl_->buffers.idle_bytes());
 }
 
 void Syncer::stop(Seconds shutdown_s) {

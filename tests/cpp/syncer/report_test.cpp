@@ -27,6 +27,11 @@ TEST(Report, StatusGetsBytesAndResidentMemory) {
   EXPECT_GT(status["memory"]["rss_bytes"].get<std::uint64_t>(), 1u << 20);
 }
 
+TEST(Report, IdleBuffersOfTheCoreAndTheShellAreAddedUp) {
+  const auto status = nlohmann::json::parse(complete_status(R"({"memory":{"idle_bytes":5}})", {}, "null", "", 7));
+  EXPECT_EQ(status["memory"]["idle_bytes"], 12);
+}
+
 TEST(Report, RoundsThatWaitForTheDiskAreSaid) {
   const auto status = nlohmann::json::parse(complete_status("{}", {}, R"({"error":"no space","rounds_wait":true})"));
   EXPECT_EQ(status["waiting"], "versions cannot be stored (durability = merge): no space");

@@ -56,7 +56,7 @@ class Machine final : Evictions, public Component {
   Merging merging_{*this, collector_, publisher_, verdicts_, pacer_, memory_};
   Finishing finishing_{*this, merging_, collector_, publisher_, memory_};
   Admission admission_{*this, bootstrap_, growth_, orders_, publisher_, verdicts_, memory_};
-  Status status_{*this, merging_, bootstrap_, relay_, publisher_, verdicts_, pacer_, memory_};
+  Status status_{*this, merging_, bootstrap_, relay_, publisher_, verdicts_, pacer_, memory_, uploads_};
 
   bool mid_transfer_ = false;  // the present frame is a chunk that ends nothing
   TimePoint next_tick_ = 0.0;  // when time alone changes something

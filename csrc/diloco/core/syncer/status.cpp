@@ -75,7 +75,8 @@ std::string Status::json_text() const {
   out["downlink"] = {{"images", publisher_.images_sent()}, {"changes", publisher_.changes_sent()}};
   out["memory"] = {{"payload_bytes", memory_.bytes_held()},
                    {"payload_limit_bytes", options().payload_memory_bytes},
-                   {"retained_bytes", fragments_.retained_bytes()}};
+                   {"retained_bytes", fragments_.retained_bytes()},
+                   {"idle_bytes", uploads_.idle_bytes()}};
   const Seconds step = sessions_.xi_step();
   out["timings"] = {{"step_s", step},
                     {"quorum_s", merging_.quorum_s()},

@@ -8,13 +8,14 @@
 #include "diloco/core/syncer/bootstrap.h"
 #include "diloco/core/syncer/merging.h"
 #include "diloco/core/syncer/state_relay.h"
+#include "diloco/core/syncer/uploads.h"
 
 namespace diloco::syncer_core {
 
 class Status : Component {
  public:
   Status(const Component& base, Merging& merging, Bootstrap& bootstrap, StateRelay& relay, Publisher& publisher, Verdicts& verdicts,
-         Pacer& pacer, PayloadMemory& memory)
+         Pacer& pacer, PayloadMemory& memory, const Uploads& uploads)
       : Component(base),
         merging_(merging),
         bootstrap_(bootstrap),
@@ -22,7 +23,8 @@ class Status : Component {
         publisher_(publisher),
         verdicts_(verdicts),
         pacer_(pacer),
-        memory_(memory) {}
+        memory_(memory),
+        uploads_(uploads) {}
 
   std::string json_text() const;
   void say_waiting();
@@ -41,6 +43,7 @@ class Status : Component {
   Verdicts& verdicts_;
   Pacer& pacer_;
   PayloadMemory& memory_;
+  const Uploads& uploads_;
   Reminder stuck_;  // that nothing can be merged
 };
 

@@ -2,6 +2,7 @@
 // unsharded layout as it arrives; from there on an island is a learner like any other. It calls Bootstrap and Verdicts.
 #pragma once
 
+#include <cstdint>
 #include <optional>
 #include <string>
 #include <utility>
@@ -19,6 +20,7 @@ class Uploads : Component {
   void on_miss(Session& session, const BulkLane& lane, FragmentId p, bool idle);
   void on_screen_done(const ScreenDone& done);
   void grant(Session& session, BulkLane& lane);
+  std::uint64_t idle_bytes() const { return arrivals_.idle_bytes(); }
 
  private:
   struct Implausible {
