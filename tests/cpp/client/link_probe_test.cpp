@@ -88,15 +88,17 @@ TEST(LinkProbe, SaysWhenItIsNotLetInTime) {
   const auto syncer = running_syncer();
   probe_link(syncer->endpoint(), 60);
   probe_link(syncer->endpoint(), 60);  // the budget is as good as used up now
-  try {
-    const TimePoint start = monotonic_now();
-    while (monotonic_now() < start + 30) probe_link(syncer->endpoint(), 0.3);
-    FAIL() << "measured without end";
-  } catch (const TransportError& error) {
-    const std::string text = error.what();
-    EXPECT_NE(text.find("measuring may take"), std::string::npos) << text;
-    EXPECT_NE(text.find("try again later"), std::string::npos) << text;
-  }
+  // So short a measurement may also run out of time, or find that the turn of the one before has not ended yet.
+  std::string text = "measured without end";
+  const auto refused_for_the_budget = [&] {
+    try {
+      probe_link(syncer->endpoint(), 0.3);
+    } catch (const TransportError& error) {
+      text = error.what();
+    }
+    return text.find("measuring may take") != std::string::npos && text.find("try again later") != std::string::npos;
+  };
+  EXPECT_TRUE(wait_until(refused_for_the_budget)) << text;
 }
 
 TEST(LinkProbe, NobodyThere) {

@@ -99,7 +99,7 @@ TEST_P(Transport, SlowReaderWithinItsCreditIsNotCut) {
 // More frames than the server lets wait for it, and then the end: all of them come, and come first.
 TEST_P(Transport, AnEndBehindALongQueueComesLast) {
   ServerNode server(world);
-  ClientNode client(world, server.endpoint);
+  ClientNode client(world, server.endpoint, long_linger());
   join(server, client, Channel::kBulk, 1);
   for (std::uint64_t i = 0; i < 3000; ++i) {
     ASSERT_TRUE(client->send(Channel::kBulk, chunk({pattern(1000), 0, 1000}, i)));

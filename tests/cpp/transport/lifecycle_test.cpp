@@ -201,7 +201,7 @@ TEST_P(Transport, ClientBeforeServerIsRefusedAndWorksOnRetry) {
 
 TEST_P(Transport, LingerDeliversWhatIsQueued) {
   ServerNode server(world);
-  ClientNode client(world, server.endpoint);
+  ClientNode client(world, server.endpoint, long_linger());
   join(server, client, Channel::kBulk, 1);
   const auto buffer = pattern(1 << 20);
   std::thread closer;
@@ -214,7 +214,7 @@ TEST_P(Transport, LingerDeliversWhatIsQueued) {
 }
 
 TEST_P(Transport, ServerLingerDeliversWhatIsQueued) {
-  ServerNode server(world);
+  ServerNode server(world, long_linger());
   ClientNode client(world, server.endpoint);
   join(server, client, Channel::kBulk, 1);
   const auto buffer = pattern(1 << 20);

@@ -147,6 +147,13 @@ inline bool run_until(const std::vector<Node*>& nodes, const std::function<bool(
   return true;
 }
 
+// For an end whose close() must deliver all that is queued, however slowly the other end reads.
+inline TransportLimits long_linger() {
+  TransportLimits limits;
+  limits.linger_s = 60;
+  return limits;
+}
+
 // Polls for a stretch of time in which something must *not* happen.
 inline void run_for(const std::vector<Node*>& nodes, Seconds duration) {
   const TimePoint end = monotonic_now() + duration;
