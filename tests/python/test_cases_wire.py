@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 from launch import forks
+from light import events_of
 from raw_learner import ANCHOR, IMAGE, RawLearner, hello_body, layout_of, step_body
 from zmtp import Message, RawPeer, checksum, frame, header, pack
 
@@ -48,6 +49,16 @@ class Cluster:
         """Why the syncer thinks that this learner has left."""
         return self.syncer.wait_for("leave", lambda event: event["learner"] == learner_id, start=start)["why"]
 
+    def settle(self) -> None:
+        """Until only the steady learner is connected, every event up to then has been read, and two more rounds are
+        merged. The log is read by a thread, which may be any number of events behind the syncer."""
+        status = self.syncer.status()
+        while any(row["state"] != "gone" for row in status["learners"] if row["id"] != "steady"):
+            status = self.syncer.status()
+        while len(events_of(self.syncer, "merge")) <= status["rounds_merged"]:
+            self.syncer.wait_merges("steady")
+        self.syncer.wait_merges("steady", 2)
+
 
 @pytest.fixture(scope="module")
 def whole() -> Iterator[Cluster]:
@@ -60,7 +71,8 @@ def cluster(whole: Cluster) -> Iterator[Cluster]:
     """The running cluster; afterwards everybody else must have been left alone."""
     events, steps = whole.syncer.mark(), whole.steady.mark()
     yield whole
-    whole.syncer.wait_merges("steady", 2)
+    whole.settle()
+    whole.steady.wait_for("step", start=whole.steady.mark())
     left = [event for event in whole.syncer.events[events:] if event["event"] == "leave"]
     assert "steady" not in {event["learner"] for event in left}
     made = [event for event in whole.steady.events[steps:] if event["event"] == "step"]
@@ -510,6 +522,7 @@ def test_a_contribution_that_is_not_finite_is_refused_and_told(cluster: Cluster,
         refused = refusal(raw.control.rest())
     assert refused["code"] == "ejected"
     assert "sent 3 contributions that were not finite (max_bad_payloads)" in refused["text"]
+    cluster.left("raw", start)
     events = [event for event in cluster.syncer.events[start:] if event["event"] in ("merge", "refuse")]
     assert [event["reason"] for event in events if event["event"] == "refuse"] == ["nonfinite"] * 3
     assert "raw" not in {m["learner"] for event in events if event["event"] == "merge" for m in event["members"]}
@@ -523,6 +536,7 @@ def test_a_base_of_an_earlier_epoch_is_stale(cluster: Cluster) -> None:
         verdict = raw.control.expect("verdict").body()
         assert (verdict["reason"], verdict["readopt"]) == (4, False)  # stale
         assert "is of another epoch" in verdict["text"]
+    cluster.left("raw", start)
     merged = [event for event in cluster.syncer.events[start:] if event["event"] == "merge"]
     assert "raw" not in {member["learner"] for event in merged for member in event["members"]}
 
