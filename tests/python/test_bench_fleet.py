@@ -165,6 +165,8 @@ def test_a_syncer_that_is_not_there_is_trouble_and_no_hang() -> None:
 
 
 def test_a_measured_stretch_is_of_a_run_that_went_on() -> None:
+    """Also if no round falls into the time that the cell asks for."""
+    assert measure(replace(SMALL, seconds=0.0)).rounds >= 3
     one = measure(SMALL)
     assert one.rounds > 0
     assert one.members >= one.rounds

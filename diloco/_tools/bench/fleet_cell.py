@@ -8,7 +8,7 @@ import math
 import tempfile
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -20,6 +20,7 @@ from diloco.testing.processes import syncer_program
 
 LEARNERS_PER_PROCESS = 8  # FleetOptions::kMostLearners
 _JOIN_S = 90.0
+_LEAST_ROUNDS = 3  # of a stretch, which lasts longer than its cell says if they take longer
 
 
 @dataclass(frozen=True)
@@ -102,9 +103,12 @@ def measure(cell: Cell) -> Stretch:
             fleet.wait_for("ready", timeout_s=_JOIN_S + 10)
         for fleet in fleets:
             fleet.tell("start")
-        _until_all_have_merged(cell, endpoint)
+        # After that, buffers and averages are what they are going to be.
+        _until(lambda: min(_versions(endpoint)) >= 3, "not every fragment was merged three times")
         before = _Sample(syncer, fleets, endpoint)
+        enough = sum(_versions(endpoint)) + _LEAST_ROUNDS
         threading.Event().wait(cell.seconds)
+        _until(lambda: sum(_versions(endpoint)) >= enough, f"fewer than {_LEAST_ROUNDS} rounds were merged")
         after = _Sample(syncer, fleets, endpoint)
         for fleet in fleets:
             fleet.close_stdin()
@@ -140,14 +144,18 @@ def _fleets(cell: Cell, endpoint: str, folder: Path) -> Iterator[Process]:
         yield Process([fleet_program(), *words], name=f"fleet from {first}")
 
 
-def _until_all_have_merged(cell: Cell, endpoint: str, timeout_s: float = 60.0) -> None:
-    """Every fragment three times: buffers and averages are what they are going to be."""
+def _versions(endpoint: str) -> list[int]:
+    """How often each fragment has been merged."""
+    return [one["version"][1] for one in diloco.status(endpoint)["fragments"]]
+
+
+def _until(holds: Callable[[], bool], failure: str, timeout_s: float = 60.0) -> None:
     deadline = time.monotonic() + timeout_s
     while time.monotonic() < deadline:
-        if all(one["version"][1] >= 3 for one in diloco.status(endpoint)["fragments"]):
+        if holds():
             return
         threading.Event().wait(0.05)
-    raise TimeoutError(f"not every fragment was merged three times within {timeout_s:g} s")
+    raise TimeoutError(f"{failure} within {timeout_s:g} s")
 
 
 class _Sample:
