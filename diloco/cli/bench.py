@@ -51,7 +51,7 @@ def _islands(
         list[Sharding] | None, typer.Option(help="Kind of island; may be repeated. Default both.")
     ] = None,
     million: Annotated[float, typer.Option(min=0.001, metavar="M", help="Parameters of the model, in millions.")] = 1.5,
-    steps: Annotated[int, typer.Option(min=6, metavar="N", help="Timed steps of each island.")] = 12,
+    steps: Annotated[int, typer.Option(min=6, metavar="N", help="Timed steps of each island, at least.")] = 12,
     seed: Annotated[int, typer.Option(min=0, help="Seed of the model and its data.")] = 0,
     json_file: _JsonFile = None,
 ) -> None:

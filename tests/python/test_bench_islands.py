@@ -55,7 +55,7 @@ def test_the_numbers_agree_with_each_other(tiny: tuple[dict[str, Any], str]) -> 
         assert sum(held) == report["parameters"] * (one["ranks"] if one["sharding"] == "ddp" else 1)
         assert one["rounds_merged"] > 0
         for each in one["per_rank"]:
-            assert each["steps"] == 6 + TURN
+            assert each["steps"] == (1 + one["turns"]) * TURN >= 6 + TURN
             assert each["rank_exchanges"] == (each["steps"] if one["ranks"] > 1 else 0)
             assert 0 <= each["rank_waits"] <= each["rank_exchanges"]
             assert each["blocked_s_per_step"] > 0

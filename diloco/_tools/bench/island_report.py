@@ -41,6 +41,7 @@ def island(one: Measured) -> dict[str, Any]:
         "sharding": one.sharding,
         "ranks": one.ranks,
         "rounds_merged": one.rounds_merged,
+        "turns": len(one.turns["joined"]),
         "step_s": step_s,
         "ratios": {
             f"{over}_to_{under}": ratio(one.turns[over], one.turns[under])

@@ -8,6 +8,7 @@ freed memory is given back at once; then time, as fast as they can.
 
 from __future__ import annotations
 
+import itertools
 import json
 import socket
 import sys
@@ -39,7 +40,7 @@ class Options:
     shardings: tuple[str, ...] = SHARDINGS
     ranks: tuple[int, ...] = (1, 2, 4)
     parameters: int = 1_500_000
-    steps: int = 12  # that are timed, of each island
+    steps: int = 12  # that are timed, of each island, at least
     seed: int = 0
 
 
@@ -131,6 +132,19 @@ def sync(island: Ranks, syncer: SyncerProcess) -> None:
     island.train(SYNC_EVERY)
 
 
+def turns(least: int, syncer: SyncerProcess) -> Iterator[int]:
+    """Their numbers. There are more until a round has both begun and ended in them, or no sync would be measured."""
+    under_way = syncer.status()["rounds_merged"] + FRAGMENTS  # a fragment has one round at a time
+    yield from range(least)
+    deadline = time.monotonic() + FIRST_SYNCS_S
+    for turn in itertools.count(least):
+        if syncer.status()["rounds_merged"] > under_way:
+            return
+        if time.monotonic() > deadline:
+            raise BenchError(f"too few rounds were merged within {FIRST_SYNCS_S:g} s\n{syncer.tail()}")
+        yield turn
+
+
 def measure_all(options: Options, say: Callable[[str], None]) -> list[Measured]:
     """Raises BenchError. `say` is told what is measured."""
     out = []
@@ -170,7 +184,7 @@ def measure(forks: ForkServer, options: Options, sharding: str, ranks: int) -> M
                     sync(island, syncer)
                 island.tell(PEAK)
                 out.peaks[variant] = island.answers()
-            for turn in range(1 + options.steps // TURN):
+            for turn in turns(1 + options.steps // TURN, syncer):
                 for variant in VARIANTS if turn % 2 else reversed(VARIANTS):
                     slowest = islands[variant].train(TURN)
                     if turn:  # the first one is to get under way
