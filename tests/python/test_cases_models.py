@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 import torch
+from launched import until
 from torch import nn
 from toys import LOCKSTEP, batch, loss_of, small_model, train_together
 
@@ -240,9 +241,10 @@ def test_a_lone_learner_goes_on_learning(tmp_path: Path, leaves: bool) -> None:
     """Its outer gradient is its own displacement, never zero, and the global loss falls."""
     log = tmp_path / "events"
     model = small_model()
-    with diloco.Syncer(**LOCKSTEP | {"min_quorum": 1}, event_log=log, shutdown_s=0.5) as syncer:
+    with diloco.Syncer(**LOCKSTEP, event_log=log, shutdown_s=0.5) as syncer:
         if leaves:
             train_together(syncer.endpoint, [model, small_model()], 20)  # both close; one comes back
+        diloco.ctl(syncer.endpoint, min_quorum=1, timeout_s=30)
         before, known = mean_loss(model), syncer.status()["rounds_merged"]
         train_together(syncer.endpoint, [model], 80)
         found = small_model()
@@ -260,10 +262,11 @@ def test_the_other_one_leaves_in_mid_round(tmp_path: Path) -> None:
     log = tmp_path / "events"
     models: list[nn.Module] = [small_model(), small_model()]
 
-    settings = LOCKSTEP | {"min_quorum": 1, "heartbeat_interval_s": 0.1, "heartbeat_timeout_s": 1.0}
+    settings = LOCKSTEP | {"min_quorum": 1}
     with diloco.Syncer(**settings, event_log=log, shutdown_s=0.5) as syncer, Together(syncer.endpoint, models) as both:
         for index in (1, 0):  # who has not made a step yet has no work, and is not waited for
             both.train(1, loss_of, only=index)
+        until(lambda: all(row["step"] for row in syncer.status()["learners"]))
         both.train(7, loss_of)
         before = mean_loss(models[0])
         both.train(2, loss_of, only=1)

@@ -7,6 +7,7 @@ import pytest
 import safetensors.torch
 import torch
 from island_task import BATCH
+from launched import until
 from raw_learner import RawLearner, layout_of
 from torch import nn
 from toys import LOCKSTEP, QUICK, small_model, train_step
@@ -45,6 +46,8 @@ def test_after_finishing_the_model_and_the_syncer_have_every_step(quorum, caplog
         for _ in range(50):
             a.step()
             b.step()
+        # The syncer waits only for learners of whose steps it has heard.
+        until(lambda: all(row["step"] for row in syncer.status()["learners"]))
         with ThreadPoolExecutor(1) as pool:  # finishing belongs to the thread that made the last step
             other = pool.submit(lambda: (a.step(), a.close(finish=True)))
             b.step()

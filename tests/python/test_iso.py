@@ -67,6 +67,7 @@ def test_a_pretrain_run_with_an_incomplete_round_replays_bit_for_bit(run, tmp_pa
     capture = tmp_path / "capture"
     syncer = run.syncer(preset="pretrain", options=["--capture", str(capture)])
     a, b = (run.learner(syncer, name, seed=ord(name), step_time_s=0.01) for name in "ab")
+    syncer.wait_for("merge", lambda merge: len(merge["members"]) == 2)  # only a learner that trains is missed
     syncer.wait_merges("b", 8)
     b.pause()
     syncer.wait_merges("a", 8)
