@@ -16,30 +16,25 @@ import diloco
 from diloco.testing import SyncerProcess, TinyLearner
 
 HELD_S = 5
-SILENCE = {"heartbeat_interval_s": 0.2, "heartbeat_timeout_s": 1.0}  # one fifth of the silence that Python makes
+SILENCE = {"heartbeat_interval_s": 0.2, "heartbeat_timeout_s": HELD_S / 2}
 
 
 def hold_the_lock() -> None:
     """sleep() through PyDLL, which keeps the lock, for HELD_S; checks that no other Python thread ran meanwhile."""
-    turns = 0
+    turns = [time.monotonic()]
     ended = threading.Event()
 
-    def count() -> None:
-        nonlocal turns
-        for turns in itertools.count(1):  # noqa: B007 (read by the other thread)
-            if ended.wait(0.001):
-                return
+    def note_turns() -> None:
+        while not ended.wait(0.001):
+            turns.append(time.monotonic())
+        turns.append(time.monotonic())
 
-    witness = threading.Thread(target=count)
+    witness = threading.Thread(target=note_turns)
     witness.start()
-    while turns < 3:
-        time.sleep(0.001)
-    before = turns
     assert ctypes.PyDLL(None).sleep(HELD_S) == 0
-    after = turns  # nobody else has had the lock yet
     ended.set()
     witness.join()
-    assert after - before < 50  # some thousand, were the lock free
+    assert max(later - earlier for earlier, later in itertools.pairwise(turns)) >= HELD_S
 
 
 def lines(syncer: SyncerProcess, event: str) -> list[dict[str, Any]]:
