@@ -62,6 +62,9 @@ def test_a_rank_without_its_connection_keeps_the_island_out_until_it_is_back(run
     cut = syncer.wait_for("leave", lambda event: event["learner"] == "island", start=start)
     assert cut["why"]
     syncer.wait_for("join", lambda event: event["learner"] == "island", start=start)
+    for p in range(4):  # What it had delivered before the cut goes into the fragment's next round at the latest.
+        opened = syncer.wait_for("open", lambda event, p=p: event["fragment"] == p and event["t"] > cut["t"])
+        syncer.wait_for("merge", lambda event, opened=opened: event["round"] == opened["round"])
     back = syncer.mark()
     syncer.wait_merges("other", 8)
     merged = [event for event in syncer.events[back:] if event["event"] == "merge"]
@@ -87,7 +90,8 @@ def test_a_syncer_without_state_takes_the_weights_from_the_parts(ranks: Start, h
         island = ranks("train", 2, how=how, learner_id="island", syncer=address, step_s=STEP_S)
         until(lambda: first.status()["rounds_merged"] >= 6)
         begin = first.weights()
-        until(lambda: first.status()["rounds_merged"] >= 10)
+        later = first.status()["rounds_merged"] + 4
+        until(lambda: first.status()["rounds_merged"] >= later)
         assert any(not torch.equal(first.weights()[name], tensor) for name, tensor in begin.items())
         island.tell("freeze")
         island.wait("told")

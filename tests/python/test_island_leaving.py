@@ -10,7 +10,7 @@ from island_ranks import TorchrunJob
 
 import diloco
 
-SETTINGS = {"sync_every": 12, "num_fragments": 3, "max_carry_steps": 10**6}
+SETTINGS = {"sync_every": 12, "num_fragments": 3, "max_carry_steps": 10**6, "heartbeat_timeout_s": 5}
 
 
 def assert_all_is_merged(run, syncer):

@@ -5,6 +5,7 @@ import re
 import pytest
 import torch
 from island_task import BATCH, backward, make_model
+from launched import until
 from toys import LOCKSTEP, QUICK, alone
 
 import diloco
@@ -77,6 +78,7 @@ def test_a_pipeline_recovers_from_a_pipeline_and_from_a_snapshot(ranks, tmp_path
         donor = ranks("pipeline_recovers", 2, syncer=syncer.endpoint, steps=30, learner_id="donor")
         trained = donor.every("trained")
         assert [len(one["moments"]) for one in trained] == [2, 4]
+        until(lambda: syncer.status()["rounds_merged"] >= 2)  # in a new run no donor is asked
         diloco.snapshot(syncer.endpoint, tmp_path / "snapshot")
         late = ranks("pipeline_recovers", 2, syncer=syncer.endpoint, steps=0, learner_id="late")
         assert {one["source"] for one in late.every("recovered")} == {"donor"}

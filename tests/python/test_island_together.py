@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 from island_ranks import Job
 from island_task import BATCH
+from launched import until
 from toys import LOCKSTEP, QUICK
 
 import diloco
@@ -119,7 +122,16 @@ def test_accumulation_and_skipped_steps_are_those_of_the_bare_script(
 def test_ranks_of_a_balanced_island_do_not_wait(ranks: Start, record_property: Callable[..., None]) -> None:
     """An exchange of one step ends behind the next one."""
     with diloco.Syncer(**QUICK, shutdown_s=0.5) as syncer:
-        reports = ranks("train", 2, how="ddp", syncer=syncer.endpoint, steps=100, step_s=0.005).finish()
+        job = ranks("train", 2, how="ddp", syncer=syncer.endpoint, step_s=0.005)
+        job.every("joined")
+
+        def far_enough() -> bool:
+            (row,) = syncer.status()["learners"]
+            return row["step"] >= 100 and all(n >= 2 for _, n in row["versions"])
+
+        until(far_enough)
+        job.tell("stop")
+        reports = job.finish()
     for stats in (done["stats"] for done in reports):
         record_property(f"rank {stats['rank']}", f"{stats['rank_waits']} of {stats['rank_exchanges']} exchanges")
         assert stats["rank_exchanges"] >= 100
@@ -127,14 +139,37 @@ def test_ranks_of_a_balanced_island_do_not_wait(ranks: Start, record_property: C
     assert reports[0]["stats"]["contributions_merged"] >= 4
 
 
-def test_a_rank_that_is_a_step_behind_is_waited_for(ranks: Start, record_property: Callable[..., None]) -> None:
-    """Ranks that have no collectives of their own, one of them slow: the others wait at their boundaries for it."""
+RANK = """
+import json, sys, torch, torch.distributed as dist, diloco
+
+rank, store, syncer, steps = int(sys.argv[1]), sys.argv[2], sys.argv[3], int(sys.argv[4])
+dist.init_process_group("gloo", init_method="file://" + store, rank=rank, world_size=2)
+torch.manual_seed(0)
+with diloco.Learner(torch.nn.Linear(4, 4), syncer, learner_id="a") as learner:
+    for step in range(steps):
+        if rank == 1:
+            input()
+        print(json.dumps({"event": "boundary", "step": step}), flush=True)
+        learner.step(1)
+print(json.dumps({"event": "done", **learner.stats()}), flush=True)
+"""
+
+
+def test_a_rank_that_is_a_step_behind_is_waited_for(
+    program: Callable[..., Any], tmp_path: Path, record_property: Callable[..., None]
+) -> None:
+    """Ranks that have no collectives of their own. The slow one begins a step when the other has made that step and
+    has come to its next boundary."""
+    steps = 40
     with diloco.Syncer(**QUICK, shutdown_s=0.5) as syncer:
-        each = [{"step_s": 0.002}, {"step_s": 0.02}]
-        job = ranks("train", 2, each=each, how="replicas", syncer=syncer.endpoint, steps=40)
-        fast, slow = (done["stats"] for done in job.finish())
+        both = [program(rank, tmp_path / "store", syncer.endpoint, steps, code=RANK) for rank in range(2)]
+        for ahead in [*range(1, steps), steps - 1]:
+            both[0].wait_for("boundary", lambda event, ahead=ahead: event["step"] == ahead)
+            time.sleep(0.02)  # the pace of the slow one's step
+            both[1].tell("step")
+        fast, slow = (rank.wait_for("done") for rank in both)
     for stats in (fast, slow):
         record_property(f"rank {stats['rank']}", f"{stats['rank_waits']} waits, {stats['rank_waits_s']:.3f} s")
     assert fast["rank_waits"] > fast["rank_exchanges"] / 2
     assert fast["rank_waits_s"] > 2 * slow["rank_waits_s"]
-    assert fast["steps"] == slow["steps"] == 40
+    assert fast["steps"] == slow["steps"] == steps
