@@ -14,6 +14,9 @@ import diloco
 from diloco.cli.ctl import give
 from diloco.testing import Keys, SyncerProcess
 
+# The work of a learner that has missed rounds is kept, however many steps it makes meanwhile.
+KEEPS_ALL = {"sync_every": 30, "max_carry_steps": 10**6}
+
 
 def command(syncer: SyncerProcess, order: str, *what: str) -> int:
     """`diloco ctl`, without the time that a program takes to start."""
@@ -83,7 +86,7 @@ def test_an_order_is_done_once_and_its_id_is_its_own(run):
 
 def test_a_drained_learner_brings_all_its_work_and_ends(run):
     """`diloco ctl drain`: every token of it is merged, and the program ends with status 0."""
-    syncer = run.syncer(sync_every=30)
+    syncer = run.syncer(**KEEPS_ALL)
     stays, leaves = (run.learner(syncer, name, seed=i) for i, name in enumerate("ab"))
     syncer.wait_merges("b", 2, start=0)
     leaves.steps(7)
@@ -98,7 +101,7 @@ def test_a_drained_learner_brings_all_its_work_and_ends(run):
 
 def test_sigterm_in_mid_window_loses_no_token(run, program):
     """F082, F099: the last windows of two learners that end at different steps; nobody is left to open a round."""
-    syncer = run.syncer(sync_every=30)
+    syncer = run.syncer(**KEEPS_ALL)
     code = """
 import sys, diloco, torch
 from diloco.testing.tiny_learner import Task, make_model, loss_of, say
