@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 from collections.abc import Callable
 from pathlib import Path
@@ -24,6 +25,12 @@ def whole(ranks: Start, path: Path, how: str, size: int, kind: str, **settings: 
     with syncer(**ALONE | settings) as running:
         reports = ranks("whole_run", size, how=how, kind=kind, syncer=running.endpoint, path=str(path)).finish()
         return torch.load(f"{path}.whole"), running.weights(), reports
+
+
+@pytest.fixture(scope="module")
+def uninterrupted(ranks: Start, tmp_path_factory: pytest.TempPathFactory) -> Callable[..., tuple[Any, Any, Any]]:
+    """uninterrupted("fsdp", 2): whole(), once for each shape."""
+    return functools.cache(lambda how, size: whole(ranks, tmp_path_factory.mktemp("whole") / "x", how, size, "adamw"))
 
 
 def halves(
@@ -65,9 +72,9 @@ def halves(
     ids=lambda value: value if isinstance(value, str) else "{}{}".format(*value),
 )
 def test_a_resumed_island_is_the_uninterrupted_run(
-    ranks: Start, tmp_path: Path, saver: str, before: tuple[str, int], after: tuple[str, int]
+    ranks: Start, uninterrupted: Any, tmp_path: Path, saver: str, before: tuple[str, int], after: tuple[str, int]
 ) -> None:
-    weights, theta, reports = whole(ranks, tmp_path / "x", *before, "adamw")
+    weights, theta, reports = uninterrupted(*before)
     found, found_theta, found_reports = halves(ranks, tmp_path / "x", saver, before, after, "adamw")
     equal_ranks = before == after
     for name, tensor in weights.items():  # another world size adds the same numbers up in another order
