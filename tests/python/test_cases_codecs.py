@@ -207,7 +207,7 @@ def test_a_chunk_from_the_syncer_of_another_length_than_its_header_says(
     with closing(liar):
         model = make_model(WIDTH, DEPTH, 3)
         before = [parameter.detach().clone() for parameter in model.parameters()]
-        learner = diloco.Learner(model, liar.address, learner_id="lied to", join_timeout_s=2.0)
+        learner = diloco.Learner(model, liar.address, learner_id="lied to", join_timeout_s=0.1)
         try:
             deadline = 200
             while learner.stats()["malformed_frames"] == 0 and deadline > 0:
