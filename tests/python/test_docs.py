@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 from launch import forks, run_diloco, run_python
-from launched import events, logs, until
+from launched import events, logs, merged_to, until
 from safetensors.torch import load_file
 
 from diloco.testing import Process
@@ -90,7 +90,7 @@ def test_the_tutorial_survives_a_kill_and_ends_with_a_better_model(
     tmp_path: Path, sized: Callable[[str, int, int], int]
 ) -> None:
     """The budget is smaller than on the page. Each learner is suspended while the other starts, or it would spend that
-    budget alone. The first one to be merged is killed."""
+    budget alone. The first one to be merged is killed, and must be merged again."""
     _, launch, status, kill, check = (block.strip() for block in blocks(TUTORIAL, "sh"))
     for name, script in zip(("finetune.py", "check.py"), blocks(TUTORIAL, "python"), strict=True):
         (tmp_path / name).write_text(script)
@@ -117,11 +117,11 @@ def test_the_tutorial_survives_a_kill_and_ends_with_a_better_model(
         shown = run_diloco("status", (out / "address").read_text().strip()).stdout
         os.kill(victim_pid, signal.SIGKILL)
         restarted = wait_for(lambda: joins(victim)[1:])["incarnation"]
+        wait_for(lambda: list(merged_to(out, restarted)))
         os.kill(survivor_pid, signal.SIGCONT)
         assert launcher.wait(500) == 0, launcher.tail() + logs(out)
     assert re.search(rf"{victim}.*\b{victim_pid}\b", shown), shown
     assert any(f"{victim} died; restart 1 of 3" in line for line in launcher.stdout_lines)
-    assert any(one["incarnation"] == restarted for merge in events(out, "merge") for one in merge["members"]), logs(out)
 
     done = run_python(*shlex.split(check)[1:], cwd=tmp_path)
     assert done.returncode == 0, done.stderr

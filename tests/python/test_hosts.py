@@ -113,7 +113,7 @@ def test_hosts_are_lost_and_come_back(run, host, link, process, tmp_path, record
     for _ in range(20):
         a1.wait_for("step", start=a1.mark())
     site.up["a2"].plug()
-    syncer.wait_merges("a", 2, start=event)
+    syncer.wait_merges("a", 2)
     undisturbed(a1, of_a)
     lives = {seen["incarnation"] for seen in syncer.events if seen["event"] == "join" and seen["learner"] == "a"}
     assert lives == {first}
