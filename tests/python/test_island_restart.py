@@ -27,7 +27,7 @@ def longest_call(job: Job, first: float, last: float) -> float:
 
 @pytest.mark.usefixtures("warm_starts")
 def test_torchrun_restarts_an_island_whose_rank_was_killed(run: Any, ranks: Start, process: Any) -> None:
-    syncer = run.syncer()
+    syncer = run.syncer(heartbeat_timeout_s=60)  # a killed rank's connections close; nobody is silent
     common = {"syncer": syncer.endpoint, "ledger_dir": str(run.ledgers), "step_s": STEP_S}
     other = ranks("train", 1, how="alone", data=1, learner_id="other", **common)
     island = process(TorchrunJob, "train", 2, how="fsdp", learner_id="island", **common)
@@ -93,7 +93,9 @@ def test_a_rank_that_outlives_its_island_is_not_heard(run: Any, ranks: Start, ta
     old = first.wait("joined")["incarnation"]
     held = relay.hold("up", message="chunk", at=200).wait()  # of rank 1: nobody else goes through the relay
     os.kill(first.pid(1), signal.SIGSTOP)
+    start = syncer.mark()
     first.kill(0)
+    syncer.wait_for("leave", start=start)  # until then the rest of the upload would be welcome
     start = syncer.mark()
     held.release()
     second = ranks("train", 2, how="fsdp", syncer=syncer.endpoint, **common)
