@@ -55,6 +55,13 @@ def equality(variants: list[tuple[str, str]], syncer: str) -> None:
     say("done")
 
 
+def is_behind(syncer: str, own: dict[str, Any]) -> bool:
+    """Whether the syncer has yet to hear of the last step, or to end a merge."""
+    status = diloco.status(syncer)
+    merging = any(one["complete"] for one in status["rounds"])
+    return merging or status["learners"][0]["clock"] < own["clock"]
+
+
 @program
 def beside_the_bare_one(how: str, kind: str, syncer: str, steps: int, step_s: float) -> None:
     """The bare script, and the wrapped one as the only learner of a run that merges behind its back."""
@@ -69,6 +76,8 @@ def beside_the_bare_one(how: str, kind: str, syncer: str, steps: int, step_s: fl
             backward(model, step, how)
             optimizer.step()
             time.sleep(step_s if wrapped else 0.0)  # so that rounds come and go between the steps
+            while wrapped and Here.rank == 0 and is_behind(syncer, optimizer.stats()):
+                time.sleep(0.001)
         found.append(held(model))
     optimizer.close()
     apart = max(float((a - b).abs().max()) for a, b in zip(*found, strict=True) if a.numel())

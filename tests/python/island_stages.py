@@ -180,8 +180,9 @@ def to_the_end(how, syncer, learner_id, step_s):
     model = shard(make_model(how), how)
     opt = wrap(model, how, "adamw", syncer, learner_id=learner_id)
     scheduler, seen = diloco.ProgressLR(opt), []
-    Here.store.wait(["command"])
     while not opt.finished:
+        if len(seen) == 1:  # The end of the budget waits only for learners that have made a step.
+            Here.store.wait(["command"])
         opt.zero_grad()
         backward(model, len(seen), how)
         opt.step()

@@ -90,6 +90,7 @@ def test_at_the_end_of_the_budget_islands_and_single_processes_hold_the_exported
         ]
         for job in jobs:
             job.every("joined")
+        until(lambda: all(row["step"] for row in syncer.status()["learners"]))
         for job in jobs:
             job.tell("go")
         islands = [job.finish() for job in jobs]
