@@ -6,6 +6,7 @@ import functools
 import json
 import os
 import random
+import re
 import shutil
 import subprocess
 import sys
@@ -194,7 +195,7 @@ def test_bad_tapes_are_told_apart(tape: Tape, tmp_path: Path) -> None:
     assert "is torn and was left out" in other.replay()
 
     flipped = bytearray(log)
-    flipped[log.index(b'"steps":') + 8] ^= 1
+    flipped[re.search(rb'"steps":\d+', log).end() - 1] ^= 1  # the last digit: a leading 0 would be no JSON
     other.logs[0].write_bytes(flipped)
     assert "was changed or damaged: its checksum is another one" in other.replay(status=1)
 
