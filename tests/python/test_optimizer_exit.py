@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 import sys
 import time
@@ -247,21 +248,22 @@ def test_data_loader_workers_by_fork(run: Run) -> None:
     program = """
 from torch.utils.data import DataLoader, TensorDataset
 model, opt = make()
-merged = [opt.stats()["contributions_merged"]]
 for epoch in range(2):
     data = TensorDataset(torch.randn(64, 6), torch.randn(64, 2))
     for inputs, targets in DataLoader(data, batch_size=2, num_workers=4, multiprocessing_context="fork"):
         opt.zero_grad()
         torch.nn.functional.mse_loss(model(inputs), targets).backward()
         opt.step()
-    train(model, opt, 20)
-    merged.append(opt.stats()["contributions_merged"])
-assert merged[0] < merged[1] < merged[2], merged
+    merged = opt.stats()["contributions_merged"]
+    while opt.stats()["contributions_merged"] == merged:
+        train(model, opt, 4)
 assert opt.stats()["reconnects"] == 0
+print("steps", opt.stats()["steps"], file=sys.stderr)
 """
     with diloco.Syncer(**QUICK, shutdown_s=0.5) as syncer:
-        assert_clean(run(program, syncer.endpoint), 0)
-        assert syncer.status()["ledger"]["processed"] == 16 * (64 + 40) * 2
+        assert_clean(done := run(program, syncer.endpoint), 0)
+        (steps,) = re.findall(r"(?m)^steps (\d+)$", done.stderr)
+        assert syncer.status()["ledger"]["processed"] == 16 * int(steps) * 2
 
 
 # The clock is the machine's, so the parent can compare.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -64,13 +65,12 @@ class One:
         return len(versions) == fragments and all(version[1] >= n for version in versions)
 
 
-def train(ones: list[One], until: Callable[[], bool], steps: int = 4000) -> None:
-    for _ in range(steps):
-        if until():
-            return
+def train(ones: list[One], until: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + 60
+    while not until():
+        assert time.monotonic() < deadline, [one.opt.stats()["versions"] for one in ones]
         for one in ones:
             one.step()
-    raise AssertionError([one.opt.stats()["versions"] for one in ones])
 
 
 def test_what_both_add_is_synchronised(tmp_path: Path, audit: Callable[..., dict[str, Any]]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -246,7 +247,8 @@ def test_changed_parameter_is_refused_by_name() -> None:
     with diloco.Syncer(shutdown_s=0.5, sync_every=1, overlap_steps=0) as syncer, wrap(model, syncer.endpoint) as opt:
         model.to(torch.bfloat16)
         with pytest.raises(ValueError, match=r"parameter '0.*' was float32 .* and is bfloat16 .* now"):
-            for _ in range(200):
+            deadline = time.monotonic() + 20  # it is noticed when the syncer asks for the parameter
+            while time.monotonic() < deadline:
                 opt.zero_grad()
                 model(torch.ones(1, 6, dtype=torch.bfloat16)).sum().backward()
                 opt.step()

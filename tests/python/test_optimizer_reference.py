@@ -44,6 +44,9 @@ def test_one_learner_is_the_inner_optimizer(kind: str, mode: str) -> None:
                 pair.step(step)
                 if mode == "free":
                     let_it_hear(syncer, step + 1)
+            while mode == "free" and pair.opt.stats()["contributions_merged"] < 5:  # hearing is not merging
+                time.sleep(0.05)
+                pair.step(step := step + 1)
             stats = pair.opt.stats()
     assert stats["contributions_merged"] >= (24 if mode == "lockstep" else 5)
     assert max(p.abs().max() for p in pair.model.parameters()) < 2

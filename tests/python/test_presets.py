@@ -117,13 +117,20 @@ def test_every_preset_trains_and_its_account_is_exact(preset: str, tmp_path: Pat
 
 
 def train(address: str, model: nn.Module, learner_id: str, folder: Path) -> None:
+    """120 steps. At least every eighth is followed by a merge, however slow the syncer is."""
     inner = torch.optim.SGD(model.parameters(), lr=0.02)
     with diloco.DiLoCoOptimizer(
         inner, model, address, learner_id=learner_id, tokens=lambda: 16, ledger_dir=folder
     ) as optimizer:
-        for step in range(120):
-            train_step(model, optimizer, step + 1000 * int(learner_id[-1]))
-            time.sleep(0.002)  # so that rounds find their way between the steps
+        for first in range(0, 120, 8):
+            merged = optimizer.stats()["contributions_merged"]
+            for step in range(first, first + 8):
+                train_step(model, optimizer, step + 1000 * int(learner_id[-1]))
+                time.sleep(0.002)  # so that rounds find their way between the steps
+            optimizer.zero_grad()
+            while optimizer.stats()["contributions_merged"] == merged:
+                optimizer.step()  # without gradients
+                time.sleep(0.002)
 
 
 def test_sync_every_1_is_large_batch_sgd() -> None:

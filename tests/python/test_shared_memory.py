@@ -13,13 +13,14 @@ import json, pathlib, sys, torch, diloco
 from torch.utils.data import DataLoader, TensorDataset
 torch.set_num_threads(1)
 model = torch.nn.Sequential(torch.nn.Linear(16, 2048), torch.nn.Tanh(), torch.nn.Linear(2048, 1024))
-data = TensorDataset(torch.randn(320, 16), torch.zeros(320, 1024))
+data = TensorDataset(torch.randn(96, 16), torch.zeros(96, 1024))
 optimizer = diloco.DiLoCoOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), model, sys.argv[1])
-for inputs, targets in DataLoader(data, batch_size=4, num_workers=2):
-    torch.nn.functional.mse_loss(model(inputs), targets).backward()
-    optimizer.add_tokens(len(inputs))
-    optimizer.step()
-    optimizer.zero_grad()
+while optimizer.stats()["contributions_merged"] < 2:
+    for inputs, targets in DataLoader(data, batch_size=4, num_workers=2):
+        torch.nn.functional.mse_loss(model(inputs), targets).backward()
+        optimizer.add_tokens(len(inputs))
+        optimizer.step()
+        optimizer.zero_grad()
 mapped = {line.split()[5] for line in open("/proc/self/maps") if "/dev/shm" in line}
 stats = optimizer.stats()
 print(json.dumps({"event": "done", "merged": stats["contributions_merged"], "mapped": sorted(mapped),
