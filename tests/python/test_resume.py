@@ -103,14 +103,13 @@ def test_one_of_two_in_lockstep_resumes_in_mid_window() -> None:
 FREE = QUICK | {"num_fragments": 1, "overlap_steps": 0}
 
 
-def until_merged(life: Life, rounds: int, running: diloco.Syncer, first: int) -> int:
-    """Trains until so many rounds are merged. The next step's number."""
+def until_merged(life: Life, contributions: int, first: int) -> None:
+    """Trains from step `first` until this life has heard that so many of its contributions are merged."""
     deadline, step = time.monotonic() + 30, first
-    while running.status()["rounds_merged"] < rounds:
-        assert time.monotonic() < deadline, running.status()
+    while life.opt.stats()["contributions_merged"] < contributions:
+        assert time.monotonic() < deadline, life.opt.stats()
         life.train(step, step)
         step += 1
-    return step
 
 
 def test_unmerged_work_is_put_on_top_of_what_others_made_meanwhile(
@@ -129,7 +128,7 @@ def test_unmerged_work_is_put_on_top_of_what_others_made_meanwhile(
         first.opt.close()
         saved = first.save()
         other = Life(running.endpoint, learner_id="b")
-        until_merged(other, 2, running, 100)
+        until_merged(other, 2, 100)
         other.opt.close()
         second = Life(running.endpoint, saved)
         theta = second.opt.learner.anchor_state_dict()
@@ -139,8 +138,7 @@ def test_unmerged_work_is_put_on_top_of_what_others_made_meanwhile(
         stats = second.opt.stats()
         assert (stats["tokens"], stats["total_steps"], stats["total_tokens"]) == (32, 2, 32)
         assert stats["tokens_outstanding"] == 32
-        until_merged(second, 4, running, 3)
-        assert second.opt.stats()["contributions_merged"] >= 1
+        until_merged(second, 2, 3)
         second.opt.close()
     assert "unmerged updates of 2 steps (32 tokens) were applied on top" in caplog.text
     audit(log, ledgers=tmp_path)
@@ -152,7 +150,7 @@ def test_work_that_was_merged_after_the_save_is_not_put_back(caplog: pytest.LogC
         first = Life(running.endpoint)
         first.train(1, 2)
         saved = first.save()
-        until_merged(first, 2, running, 3)
+        until_merged(first, 2, 3)
         first.opt.close()
         second = Life(running.endpoint, saved)
         same(second.weights(), second.opt.learner.anchor_state_dict())
