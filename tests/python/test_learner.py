@@ -115,7 +115,8 @@ def test_lockstep_says_what_it_waits_for(caplog: pytest.LogCaptureFixture) -> No
             ended.append(error)
 
     with diloco.Syncer(**LOCKSTEP | {"min_quorum": 2}, shutdown_s=0.5) as syncer:
-        held = diloco.Learner(small_model(), syncer.endpoint, learner_id="a", give_up_after_s=0.2)
+        # The limit also covers the first connection. It is shorter than the 5 s after which a wait is reported.
+        held = diloco.Learner(small_model(), syncer.endpoint, learner_id="a", give_up_after_s=3.0)
         thread = threading.Thread(target=train, args=[held])
         thread.start()
         deadline = time.monotonic() + 30
@@ -133,14 +134,15 @@ def test_lockstep_says_what_it_waits_for(caplog: pytest.LogCaptureFixture) -> No
 
 def test_gives_up_when_asked_to() -> None:
     with dead_address() as address:
-        model = small_model()
+        model, began = small_model(), time.monotonic()
         with (
+            pytest.raises(ConnectionError, match=address),  # from the constructor, if that takes as long
             diloco.Learner(model, address, give_up_after_s=0.3) as learner,
-            pytest.raises(ConnectionError, match=address),
         ):
             while True:
                 learner.step()
                 threading.Event().wait(0.01)
+        assert time.monotonic() - began >= 0.3
 
 
 def test_arguments_come_from_the_environment(syncer: diloco.Syncer, monkeypatch: pytest.MonkeyPatch) -> None:
