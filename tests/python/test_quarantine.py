@@ -27,7 +27,7 @@ for step in range(1, 10**9):
 
 def test_one_huge_weight_is_refused_and_nobody_else_notices(run, program):
     """F102: a weight becomes 1e30. The tensor is named, the global weights stay, the learner is healed."""
-    syncer = run.syncer()
+    syncer = run.syncer(max_carry_steps=10**6)  # or a round that it misses may drop the weight before it is sent
     well = run.learner(syncer, "well")
     sick = program(syncer.endpoint, run.ledgers, code=HUGE_ONCE, name="sick")
     sick.wait_for("broken")
