@@ -1,16 +1,16 @@
 """The test kit's hosts and links do what they say, measured with sockets of our own inside the namespaces."""
 
 import os
-import select
 import socket
 import subprocess
-import sys
 import threading
 import time
 
 import pytest
+from ended import gone
+from launched import until
 
-from diloco.testing import Host, LearnerProcess, child_environment, connect
+from diloco.testing import Host, LearnerProcess, connect
 
 pytestmark = pytest.mark.netns
 
@@ -175,8 +175,10 @@ def test_unplug_stops_traffic_and_plug_resumes_it(host, link, delay_ms):
     outbox, inbox = udp_pair(cable, a, b)
     send_until_arrived(outbox, inbox, b"before")
     cable.unplug()
-    for number in range(20):
-        outbox.send(b"lost %d" % number)  # no error: it just vanishes
+    for _ in range(20):
+        outbox.send(bytes(1400))  # no error: it just vanishes
+    if delay_ms:  # what the forwarder still has would arrive once the cable is back
+        until(lambda: cable.stats()["a"]["bytes"] >= 20 * 1400)
     inbox.settimeout(0.1)
     with pytest.raises(TimeoutError):
         while inbox.recv(100) == b"before":
@@ -219,27 +221,23 @@ def test_processes_run_in_a_host_with_its_own_names(host, process, tmp_path):
     assert child.kill() == -9  # the process itself, not a wrapper around it
 
 
-def test_nothing_is_left_after_a_killed_test_run():
+def test_nothing_is_left_after_a_killed_test_run(program, cleanup):
     run = """
-import os, sys
+import json, os, sys
 from diloco.testing import Host, LearnerProcess, connect
 a, b = Host("a"), Host("b")
 cable = connect(a, b, delay_ms=1)
 child = LearnerProcess(code="import sys; sys.stdin.read()", place=a)
-print(child.pid, cable._forwarder.pid, os.stat(a.path).st_ino, flush=True)
+print(json.dumps({"event": "up", "pids": [child.pid, cable._forwarder.pid], "host": a.path}), flush=True)
 sys.stdin.read()
 """
-    with subprocess.Popen(
-        [sys.executable, "-c", run], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=child_environment()
-    ) as parent:
-        *pids, namespace = (int(word) for word in parent.stdout.readline().split())
-        fds = [os.pidfd_open(pid) for pid in pids]
-        parent.kill()
-    for fd in fds:
-        ended = select.poll()
-        ended.register(fd, select.POLLIN)
-        assert ended.poll(20_000)
-        os.close(fd)
+    parent = program(code=run)
+    up = parent.wait_for("up")
+    held = os.open(up["host"], os.O_RDONLY)  # or another test's new namespace may get its number
+    cleanup.callback(os.close, held)
+    namespace = os.fstat(held).st_ino
+    parent.kill()
+    assert all(map(gone, up["pids"]))
     users = [path for path in os.listdir("/proc") if path.isdigit() and _netns(path) == f"net:[{namespace}]"]
     assert users == []
 

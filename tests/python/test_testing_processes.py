@@ -1,13 +1,13 @@
 """The test kit's processes: waiting, signals, exit statuses, no orphans."""
 
 import signal
-import subprocess
 import sys
 
 import pytest
 from ended import gone
+from launch import forks
 
-from diloco.testing import Process, ProcessError, child_environment, describe_exit
+from diloco.testing import LearnerProcess, Process, ProcessError, child_environment, describe_exit
 
 PRINTER = """
 import json, sys, time
@@ -108,20 +108,16 @@ def test_memory_is_read_from_the_kernel(program):
     assert child.memory_bytes("VmHWM") >= child.memory_bytes()
 
 
-def test_no_orphan_survives_its_parent():
-    parent = """
+def test_no_orphan_survives_its_parent(process):
+    code = """
 import sys
 from diloco.testing import LearnerProcess
 child = LearnerProcess(code="import sys; sys.stdin.read()")
-print(child.pid, flush=True)
+print('{"event": "up", "pid": %d}' % child.pid, flush=True)
 sys.stdin.read()
 """
-    command = [sys.executable, "-c", parent]
-    with subprocess.Popen(
-        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=child_environment()
-    ) as process:
-        pid = int(process.stdout.readline())
-        assert not gone(pid, 0)
-        process.kill()
-        process.wait()
-        assert gone(pid)
+    parent = process(LearnerProcess, code=code, forks=forks())
+    pid = parent.wait_for("up")["pid"]
+    assert not gone(pid, 0)
+    parent.kill()
+    assert gone(pid)

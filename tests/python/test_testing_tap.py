@@ -5,6 +5,7 @@ import socket
 import threading
 
 import pytest
+from launched import until
 
 from diloco.testing import Tap
 from diloco.testing.tap import MESSAGES
@@ -120,5 +121,5 @@ def test_what_follows_a_long_silence_is_lost_without_a_word():
         client = stack.enter_context(socket.create_connection((host, int(port)), timeout=20))
         server = stack.enter_context(listener.accept()[0])
         client.sendall(b"hello")
+        until(lambda: tap.connections and tap.connections[0].forgotten)
         assert nothing_comes(server)
-        assert tap.connections[0].forgotten
