@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
 import time
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import pytest
+from launch import run_python
 from raw_learner import RawLearner, hello_body, layout_of
 from toys import QUICK, small_model
 from zmtp import RawPeer, pack
@@ -69,7 +67,7 @@ def test_crashed_joins_block_no_quorum(process: Any, syncer: Any, program: Any, 
     assert sum(event["why"].startswith("silent for") for event in leaves) >= silent
 
 
-def test_a_life_is_numbered_at_random_and_not_from_the_launcher(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_life_is_numbered_at_random_and_not_from_the_launcher(monkeypatch: pytest.MonkeyPatch, nobody: str) -> None:
     """F079: the launcher's restart count is no part of it, whether it differs or, as after a lost node, does not."""
     seen = set()
     with diloco.Syncer(**QUICK, shutdown_s=0.2) as syncer:
@@ -83,11 +81,9 @@ def test_a_life_is_numbered_at_random_and_not_from_the_launcher(monkeypatch: pyt
         learners = syncer.status()["learners"]
     assert len(seen) == 3
     assert [one["lives"] for one in learners] == [3]
-    code = "import diloco, toys; print(diloco.Learner(toys.small_model(), '127.0.0.1:9', join_timeout_s=0).incarnation)"
-    env = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
-    other = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True, env=env
-    )
+    code = f"import diloco, toys; print(diloco.Learner(toys.small_model(), {nobody!r}, join_timeout_s=0).incarnation)"
+    other = run_python("-c", code, cwd=Path(__file__).parent)
+    assert other.returncode == 0, other.stderr
     assert other.stdout.strip() not in seen  # another process of the same name, rank and count
 
 
