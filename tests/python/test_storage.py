@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from launched import until
 from light import end_light, events_of, start_light, wait_all_merged
 from safetensors import safe_open
 from safetensors.torch import load_file, load_model
@@ -23,7 +24,7 @@ from diloco._tools.weights_file import write_safetensors
 from diloco.audit import read_events
 from diloco.cli.export import run_export
 from diloco.testing import ProcessError
-from diloco.testing.tiny_learner import make_model
+from diloco.testing.tiny_learner import fingerprint, make_model
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -36,6 +37,13 @@ def stored(folder: Path) -> dict[str, torch.Tensor]:
 
 def stored_versions(folder: Path) -> list[tuple[int, int]]:
     return _C.read_stored_weights(str(folder))[1]
+
+
+def wait_all_stored(syncer) -> None:
+    """Rounds need not wait for the disk. Fragments are stored in turn, and one may be under way."""
+    status = syncer.status()
+    goal = status["storage"]["stored"] + len(status["fragments"]) + 1
+    until(lambda: syncer.status()["storage"]["stored"] >= goal, syncer.tail)
 
 
 def published(syncer) -> dict[int, int]:
@@ -55,8 +63,7 @@ def test_a_run_outlives_all_its_processes(run, tmp_path):
     learners = [run.learner(old, name, seed=i) for i, name in enumerate("ab")]
     first_loss = learners[0].wait_for("joined")["held_out"]
     for one in learners:
-        old.wait_merges(one.learner_id, 4, start=0)
-        one.steps(100)
+        old.wait_merges(one.learner_id, 100, start=0)  # steps would say nothing of the global weights
     assert old.kill() == -signal.SIGKILL
     for one in learners:
         one.kill()
@@ -72,6 +79,7 @@ def test_a_run_outlives_all_its_processes(run, tmp_path):
     assert min(version[0] for version in joined["versions"]) > max(epoch for epoch, _ in versions)
     model = make_model(64, 2, 0)
     model.load_state_dict(before)
+    assert joined["fingerprint"] == fingerprint(model)
     assert joined["held_out"] < 0.7 * first_loss
     new.wait_merges("c", 4)
     run.end(new, late)
@@ -120,6 +128,7 @@ def test_what_was_not_stored_comes_back_from_the_learners(run, tmp_path):
     learners = [run.learner(old, name, seed=i) for i, name in enumerate("ab")]
     for one in learners:
         old.wait_merges(one.learner_id, 4, start=0)
+    wait_all_stored(old)
     assert old.status()["storage"]["error"] == ""
     old.kill()
     subprocess.run(["cp", "-r", folder, copy], check=True)
@@ -182,6 +191,7 @@ def test_a_full_disk_stops_no_training_and_is_said(run, small_disk):
     syncer = run.syncer(options=["--state-dir", str(small_disk / "state")])
     learner = run.learner(syncer, "a")
     syncer.wait_merges("a", 4, start=0)
+    wait_all_stored(syncer)
     while not syncer.status()["storage"]["error"]:  # what it removes itself is filled, too
         fill(filler)
         learner.steps(3)
