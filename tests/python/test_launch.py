@@ -57,12 +57,14 @@ def test_a_run_survives_kills_is_saved_at_ctrl_c_and_continues_to_its_budget(pro
     torch.testing.assert_close(stopped, load_file(tmp_path / "stored"), rtol=0, atol=0)
     (tokens,) = re.findall(r"has trained on ([\d,]+) tokens", "\n".join(first.stdout_lines))
 
-    (tmp_path / "hurry").touch()
-    second = run_diloco(*command)
-    assert second.returncode == 0, second.stderr + logs(out)
-    assert f"Continuing the run after {tokens} tokens" in second.stdout
-    assert re.search(r"of 20,000,000 tokens \(100.0%\), [\d,]+ tokens/s", second.stdout)
-    for join in events(out, "join")[-2:]:
+    second = program(*command, module="diloco")
+    last = training(out, "learner-0", life=3), training(out, "learner-1", life=2)
+    (tmp_path / "hurry").touch()  # only now, or one learner may spend the budget while the other starts
+    assert second.wait() == 0, second.tail() + logs(out)
+    said = "\n".join(second.stdout_lines)
+    assert f"Continuing the run after {tokens} tokens" in said
+    assert re.search(r"of 20,000,000 tokens \(100.0%\), [\d,]+ tokens/s", said)
+    for join in last:
         assert_delivered(out, join)
     final = saved_model(out)
     assert not torch.equal(final["0.weight"], stopped["0.weight"])
@@ -95,6 +97,7 @@ def test_a_script_that_fails_at_once_is_reported_with_its_error_and_leaves_nothi
     assert not (tmp_path / "diloco-run/state").exists() and not (tmp_path / "diloco-run/model.safetensors").exists()
 
 
+@pytest.mark.usefixtures("warm_starts")
 def test_restarts_have_a_limit(tmp_path: Path) -> None:
     (tmp_path / "dies.py").write_text("import os; print('one life', flush=True); os.kill(os.getpid(), 9)")
     done = run_diloco("launch", "--learners", 1, "--max-restarts", 1, "--module", "dies", cwd=tmp_path)
@@ -103,6 +106,7 @@ def test_restarts_have_a_limit(tmp_path: Path) -> None:
     assert (tmp_path / "diloco-run/logs/learner-0.log").read_text().count("one life") == 2
 
 
+@pytest.mark.usefixtures("warm_starts")
 def test_a_script_without_diloco_is_no_success(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text("")
     done = run_diloco("launch", "--learners", 1, "train.py", cwd=tmp_path)
