@@ -5,6 +5,7 @@ import time
 from typing import NamedTuple
 
 import pytest
+from light import FIRST, end_light, start_light
 
 from diloco.testing import Host, Link, ProcessError, SyncerProcess, TinyLearner, syncer_program
 
@@ -105,7 +106,7 @@ def test_a_slow_downlink_slows_nobody_else(run, central, site):
     run.end(central, fast.learner, slow.learner)
 
 
-def test_the_default_is_loopback_which_no_other_host_can_reach(run, host, link, tmp_path):
+def test_the_default_is_loopback_which_no_other_host_can_reach(run, process, host, link, tmp_path):
     """F077: the host name resolves to 127.0.1.1; the syncer neither binds nor advertises what a name resolves to."""
     hosts_file = tmp_path / "hosts"
     hosts_file.write_text("127.0.0.1 localhost\n127.0.1.1 trainer\n")
@@ -114,15 +115,16 @@ def test_the_default_is_loopback_which_no_other_host_can_reach(run, host, link, 
     syncer = run.syncer(place=server)
     assert syncer.endpoint.startswith("127.0.0.1:")
     assert not [line for line in syncer.stdout_lines + syncer.stderr_lines if "127.0.1.1" in line]
-    here = run.learner(syncer, "here", place=server)
-    syncer.wait_merges("here", 1, start=0)
+    here = start_light(process, syncer.endpoint, place=server, ledger_dir=run.ledgers)
+    syncer.wait_merges(FIRST, 1, start=0)
     there = run.learner(f"{cable.address(server)}:{syncer.port}", "there", place=other)
     assert there.wait_for("joined")["state"] != "training"
-    there.steps(20)  # alone, and it has said so
-    assert [line for line in there.stderr_lines if cable.address(server) in line]
-    assert [one["id"] for one in syncer.status()["learners"]] == ["here"]
+    there.steps(20)  # alone, and it says so
+    there.wait_line(cable.address(server))
+    assert [one["id"] for one in syncer.status()["learners"]] == [FIRST]
     there.close()
-    run.end(syncer, here)
+    end_light(here)
+    run.end(syncer)
 
 
 @pytest.mark.parametrize("bind", ["0.0.0.0:0", "10.77.0.1:0", "*:0"])
