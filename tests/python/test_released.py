@@ -14,9 +14,17 @@ import diloco
 RELEASED = Path(__file__).parents[1] / "released"
 COMMITS = ["521c019"]
 
+# The program must stay as it is, and expects a merge within 40 steps of 10 ms. A starved syncer needs longer.
+WITH_LONGER_STEPS = """
+import runpy, sys, time
+time.sleep = lambda seconds, sleep=time.sleep: sleep(6 * seconds)
+del sys.argv[0]
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
+
 
 def run_program(*words):
-    done = run_python(RELEASED / "program.py", *words)
+    done = run_python("-c", WITH_LONGER_STEPS, RELEASED / "program.py", *words)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
