@@ -2,35 +2,44 @@
 
 namespace diloco::wire_detail {
 
-std::uint64_t as_uint(const json& value, const std::string& what, std::uint64_t max) {
-  // Other encoders may use the signed forms for small positive numbers.
-  const bool negative = value.is_number_integer() && !value.is_number_unsigned() && value.get<std::int64_t>() < 0;
-  if (!value.is_number_integer() || negative) throw Refused(what + " must be a non-negative integer");
-  const auto n = value.get<std::uint64_t>();
+std::uint64_t as_uint(const Value& value, const std::string& what, std::uint64_t max) {
+  if (!value.get_if<std::uint64_t>()) throw Refused(what + " must be a non-negative integer");
+  const auto n = std::get<std::uint64_t>(value.content);
   if (n > max) throw Refused(what + " is " + std::to_string(n) + ", at most " + std::to_string(max) + " is allowed");
   return n;
 }
 
-std::string as_text(const json& value, const std::string& what, std::size_t max, bool lines) {
-  if (!value.is_string()) throw Refused(what + " must be text");
-  const auto& text = value.get_ref<const std::string&>();
+std::string as_text(const Value& value, const std::string& what, std::size_t max, bool lines) {
+  if (!value.get_if<std::string_view>()) throw Refused(what + " must be text");
+  const auto text = std::get<std::string_view>(value.content);
   if (text.size() > max) {
     throw Refused(what + " has " + std::to_string(text.size()) + " bytes, at most " + std::to_string(max) + " are allowed");
   }
   if (!is_clean_text(text, lines)) throw Refused(what + " has control characters or is not UTF-8");
-  return text;
+  return std::string(text);
 }
 
-Version as_version(const json& value, const std::string& what) {
-  if (!value.is_array() || value.size() != 2) throw Refused(what + " must be [epoch, n]");
-  return {as_uint(value[0], what, kMaxVersion), as_uint(value[1], what, kMaxVersion)};
+Version as_version(const Value& value, const std::string& what) {
+  const auto pair = as_tuple(value, what, 2, "[epoch, n]");
+  return {as_uint(pair[0], what, kMaxVersion), as_uint(pair[1], what, kMaxVersion)};
+}
+
+std::optional<double> as_number(const Value& value) {
+  if (const auto* n = value.get_if<std::uint64_t>()) return static_cast<double>(*n);
+  if (const auto* x = value.get_if<double>()) return *x;
+  return std::nullopt;
+}
+
+Value::List as_tuple(const Value& value, const std::string& what, std::size_t size, const char* form) {
+  const auto* list = value.get_if<Value::List>();
+  if (!list || list->size() != size) throw Refused(what + " must be " + form);
+  return *list;
 }
 
 std::map<std::string, std::string> read_settings(const Map& map, const char* key) {
   std::map<std::string, std::string> out;
-  const json& value = map.at(key);
-  if (!value.is_object()) throw Refused(map.name(key) + " must be a map");
-  for (const auto& [name, text] : value.items()) {
+  for (const Value& text : Map(map.at(key), map.name(key)).entries()) {
+    const std::string name(text.key);
     if (name.size() > kMaxShort || !is_clean_text(name, false)) throw Refused(map.name(key) + " has a bad name");
     out[name] = as_text(text, map.name(key) + "." + name, kMaxLong, true);
   }
@@ -39,7 +48,7 @@ std::map<std::string, std::string> read_settings(const Map& map, const char* key
 
 std::vector<std::uint64_t> read_uints(const Map& map, const char* key) {
   std::vector<std::uint64_t> out;
-  map.each(key, [&](const json& v, const std::string& what) { out.push_back(as_uint(v, what)); });
+  map.each(key, [&](const Value& v, const std::string& what) { out.push_back(as_uint(v, what)); });
   return out;
 }
 

@@ -17,7 +17,7 @@ json versions_json(const std::vector<Version>& versions) {
 
 std::vector<Version> read_versions(const Map& map, const char* key) {
   std::vector<Version> out;
-  map.each(key, [&](const json& v, const std::string& what) { out.push_back(as_version(v, what)); });
+  map.each(key, [&](const Value& v, const std::string& what) { out.push_back(as_version(v, what)); });
   return out;
 }
 
@@ -43,17 +43,17 @@ std::uint64_t checked_numel(const TensorSpec& tensor) {
   return numel;
 }
 
-TensorSpec read_tensor(const json& value, const std::string& what) {
+TensorSpec read_tensor(const Value& value, const std::string& what) {
   const Map map(value, what);
   TensorSpec t;
   t.name = map.text("name", kMaxName);
   if (t.name.empty()) throw Refused(what + ".name is empty");
-  map.each("shape", [&](const json& dim, const std::string& which) {
+  map.each("shape", [&](const Value& dim, const std::string& which) {
     t.shape.push_back(static_cast<std::int64_t>(as_uint(dim, which, kMaxNumel)));
   });
   if (t.shape.size() > kMaxDims) throw Refused(what + ".shape has more than " + std::to_string(kMaxDims) + " numbers");
   t.dtype = map.choice("dtype", Dtype::kF64);
-  map.each("aliases", [&](const json& alias, const std::string& which) { t.aliases.push_back(as_text(alias, which, kMaxName)); });
+  map.each("aliases", [&](const Value& alias, const std::string& which) { t.aliases.push_back(as_text(alias, which, kMaxName)); });
   return t;
 }
 
@@ -61,7 +61,7 @@ Layout read_layout(const Map& map, const char* key) {
   Layout layout;
   std::set<std::string> names;
   std::uint64_t total = 0;
-  map.each(key, [&](const json& value, const std::string& what) {
+  map.each(key, [&](const Value& value, const std::string& what) {
     TensorSpec tensor = read_tensor(value, what);
     if (!names.insert(tensor.name).second) throw Refused("tensor '" + tensor.name + "' appears twice");
     const std::uint64_t numel = checked_numel(tensor);
@@ -84,8 +84,8 @@ json plan_json(const Plan& plan) {
 std::map<std::uint32_t, Rows> read_rows(const Map& fields, const Layout& layout) {
   std::map<std::uint32_t, Rows> ranges;
   if (!fields.has("rows")) return ranges;
-  fields.each("rows", [&](const json& row, const std::string& what) {
-    if (!row.is_array() || row.size() != 3) throw Refused(what + " must be [tensor, first row, rows]");
+  fields.each("rows", [&](const Value& value, const std::string& what) {
+    const auto row = as_tuple(value, what, 3, "[tensor, first row, rows]");
     const auto tensor = static_cast<std::uint32_t>(as_uint(row[0], what, layout.tensors.size()));
     const Rows rows{static_cast<std::int64_t>(as_uint(row[1], what, kMaxNumel)),
                     static_cast<std::int64_t>(as_uint(row[2], what, kMaxNumel))};
@@ -98,11 +98,11 @@ Plan read_plan(const Map& map, const char* key, const Layout& layout) {
   Plan plan;
   std::vector<bool> placed(layout.tensors.size(), false);
   std::size_t count = 0;
-  map.each(key, [&](const json& value, const std::string& what) {
+  map.each(key, [&](const Value& value, const std::string& what) {
     const Map fields(value, what);
     Fragment fragment;
     fragment.rows = read_rows(fields, layout);
-    fields.each("tensors", [&](const json& index, const std::string& which) {
+    fields.each("tensors", [&](const Value& index, const std::string& which) {
       const std::uint64_t i = as_uint(index, which);
       if (i >= placed.size()) {
         throw Refused(which + " is " + std::to_string(i) + ", the layout has " + std::to_string(placed.size()) + " tensors");
@@ -132,7 +132,7 @@ Plan read_plan(const Map& map, const char* key, const Layout& layout) {
 
 std::vector<std::uint32_t> read_growth(const Map& map, const char* key, const Layout& layout) {
   std::vector<std::uint32_t> sizes;
-  map.each(key, [&](const json& value, const std::string& what) {
+  map.each(key, [&](const Value& value, const std::string& what) {
     const std::uint64_t size = as_uint(value, what);
     if (size <= (sizes.empty() ? 0 : sizes.back()) || size >= layout.tensors.size()) {
       throw Refused(what + " is " + std::to_string(size) + "; expected ascending sizes below that of the layout, " +
@@ -156,22 +156,24 @@ json part_json(const Part& part) {
   return list;
 }
 
-std::vector<std::int64_t> as_dims(const json& value, const std::string& what) {
-  if (!value.is_array() || value.size() > kMaxDims) throw Refused(what + " must be a list of at most 64 numbers");
+std::vector<std::int64_t> as_dims(const Value& value, const std::string& what) {
+  const auto* dims = value.get_if<Value::List>();
+  if (!dims || dims->size() > kMaxDims) throw Refused(what + " must be a list of at most 64 numbers");
   std::vector<std::int64_t> out;
-  for (const json& dim : value) out.push_back(static_cast<std::int64_t>(as_uint(dim, what, kMaxNumel)));
+  for (const Value& dim : *dims) out.push_back(static_cast<std::int64_t>(as_uint(dim, what, kMaxNumel)));
   return out;
 }
 
 Part read_part(const Map& map, const char* key) {
   Part part;
-  map.each(key, [&](const json& value, const std::string& what) {
-    if (!value.is_array() || (value.size() != 0 && value.size() != 2)) throw Refused(what + " must be [] or [offset, shape]");
+  map.each(key, [&](const Value& value, const std::string& what) {
+    const auto* pair = value.get_if<Value::List>();
+    if (!pair || (!pair->empty() && pair->size() != 2)) throw Refused(what + " must be [] or [offset, shape]");
     Box box;
-    box.absent = value.empty();
+    box.absent = pair->empty();
     if (!box.absent) {
-      box.offset = as_dims(value[0], what + ".offset");
-      box.shape = as_dims(value[1], what + ".shape");
+      box.offset = as_dims(pair->front(), what + ".offset");
+      box.shape = as_dims(pair->back(), what + ".shape");
       require_same_length((what + ".shape").c_str(), box.shape.size(), box.offset.size());
     }
     part.push_back(std::move(box));
@@ -321,8 +323,8 @@ std::optional<Welcome> decode_welcome(Bytes bytes, std::string* why) {
     m.merged_to = read_uints(map, "merged_to");
     require_same_length("merged_to", m.merged_to.size(), m.plan.fragments.size());
     if (map.has("card")) m.card = read_card(Map(map.at("card"), "card"));
-    map.each("held", [&](const json& row, const std::string& what) {
-      if (!row.is_array() || row.size() != 2) throw Refused(what + " must be [fragment, to]");
+    map.each("held", [&](const Value& value, const std::string& what) {
+      const auto row = as_tuple(value, what, 2, "[fragment, to]");
       const auto fragment = as_uint(row[0], what, m.plan.fragments.size() - 1);
       m.held.emplace_back(static_cast<FragmentId>(fragment), as_uint(row[1], what));
     });

@@ -4,6 +4,7 @@
 #include <bit>
 #include <cmath>
 #include <cstdint>
+#include <memory>
 #include <memory_resource>
 #include <stdexcept>
 #include <unordered_set>
@@ -15,17 +16,20 @@ struct Malformed : std::runtime_error {
   using std::runtime_error::runtime_error;
 };
 
-// Walks the bytes once. Recursion is bounded by kMaxMsgpackDepth, which the parser behind it does not bound itself.
+// Walks the bytes once. Recursion is bounded by kMaxMsgpackDepth.
 class Walker {
  public:
-  explicit Walker(std::span<const std::byte> bytes) : bytes_(bytes) {}
+  Walker(std::span<const std::byte> bytes, std::pmr::memory_resource& memory) : bytes_(bytes), allocator_(&memory) {}
 
-  void walk() {
-    value(0);
+  MsgpackValue walk() {
+    const MsgpackValue body{{}, value(0)};
     if (at_ != bytes_.size()) throw Malformed(std::to_string(bytes_.size() - at_) + " bytes follow the body");
+    return body;
   }
 
  private:
+  using Content = decltype(MsgpackValue::content);
+
   std::size_t left() const { return bytes_.size() - at_; }
 
   std::uint64_t number(std::size_t width) {
@@ -44,28 +48,36 @@ class Walker {
     return text;
   }
 
-  void array(std::uint64_t count, int depth) {
-    check_count(count, count);
-    for (std::uint64_t i = 0; i < count; ++i) value(depth + 1);
+  Content array(std::uint64_t count, int depth) {
+    const auto elements = allocate(count, count);
+    for (MsgpackValue& element : elements) element.content = value(depth + 1);
+    return MsgpackValue::List{elements};
   }
 
-  void map(std::uint64_t count, int depth) {
-    check_count(count, 2 * count);
+  Content map(std::uint64_t count, int depth) {
+    const auto entries = allocate(count, 2 * count);
     std::array<std::byte, 1024> room;  // enough for the keys of the frequent messages
     std::pmr::monotonic_buffer_resource memory(room.data(), room.size());
     std::pmr::unordered_set<std::string_view> keys(&memory);
-    for (std::uint64_t i = 0; i < count; ++i) {
+    for (MsgpackValue& entry : entries) {
       const std::string_view k = key();
       if (!keys.insert(k).second) throw Malformed("key '" + printable(k) + "' appears twice");
-      value(depth + 1);
+      entry = {k, value(depth + 1)};
     }
+    return MsgpackValue::Entries{entries};
   }
 
-  void check_count(std::uint64_t count, std::uint64_t values) {
+  // Values count when they are announced, so nested counts that lie cannot add up to more memory than the limit.
+  std::span<MsgpackValue> allocate(std::uint64_t count, std::uint64_t values) {
     if (values > left()) {
       throw Malformed("announces " + std::to_string(count) + " entries where " + std::to_string(left()) +
                       " bytes are left");
     }
+    values_ += count;
+    if (values_ > kMaxMsgpackValues) throw Malformed("more than " + std::to_string(kMaxMsgpackValues) + " values");
+    const std::span made(allocator_.allocate(count), count);
+    std::ranges::uninitialized_default_construct(made);
+    return made;
   }
 
   std::string_view key() {
@@ -79,37 +91,48 @@ class Walker {
     return is_clean_text(text, false) ? std::string(text.substr(0, 64)) : "?";
   }
 
-  void value(int depth) {
+  Content value(int depth) {
     if (depth > kMaxMsgpackDepth) throw Malformed("nested deeper than " + std::to_string(kMaxMsgpackDepth));
-    if (++values_ > kMaxMsgpackValues) throw Malformed("more than " + std::to_string(kMaxMsgpackValues) + " values");
     const auto tag = static_cast<std::uint8_t>(number(1));
-    if (tag <= 0x7f || tag >= 0xe0) return;
+    if (tag <= 0x7f) return std::uint64_t{tag};
+    if (tag >= 0xe0) return static_cast<double>(static_cast<std::int8_t>(tag));
     if (tag <= 0x8f) return map(tag & 0x0f, depth);
     if (tag <= 0x9f) return array(tag & 0x0f, depth);
-    if (tag <= 0xbf) return void(raw(tag & 0x1f));
+    if (tag <= 0xbf) return raw(tag & 0x1f);
     switch (tag) {
-      case 0xc0: case 0xc2: case 0xc3: return;
-      case 0xc4: case 0xc5: case 0xc6: return void(raw(number(std::size_t{1} << (tag - 0xc4))));
-      case 0xc7: case 0xc8: case 0xc9: return void(raw(number(std::size_t{1} << (tag - 0xc7)) + 1));
+      case 0xc0: return {};
+      case 0xc2: case 0xc3: return tag == 0xc3;
+      case 0xc4: case 0xc5: case 0xc6: raw(number(std::size_t{1} << (tag - 0xc4))); return {};
+      case 0xc7: case 0xc8: case 0xc9: raw(number(std::size_t{1} << (tag - 0xc7)) + 1); return {};
       case 0xca: return finite(std::bit_cast<float>(static_cast<std::uint32_t>(number(4))));
       case 0xcb: return finite(std::bit_cast<double>(number(8)));
-      case 0xcc: case 0xcd: case 0xce: case 0xcf: return void(number(std::size_t{1} << (tag - 0xcc)));
-      case 0xd0: case 0xd1: case 0xd2: case 0xd3: return void(number(std::size_t{1} << (tag - 0xd0)));
-      case 0xd4: case 0xd5: case 0xd6: case 0xd7: case 0xd8: return void(raw((std::uint64_t{1} << (tag - 0xd4)) + 1));
-      case 0xd9: case 0xda: case 0xdb: return void(raw(number(std::size_t{1} << (tag - 0xd9))));
+      case 0xcc: case 0xcd: case 0xce: case 0xcf: return number(std::size_t{1} << (tag - 0xcc));
+      case 0xd0: case 0xd1: case 0xd2: case 0xd3: return signed_number(std::size_t{1} << (tag - 0xd0));
+      case 0xd4: case 0xd5: case 0xd6: case 0xd7: case 0xd8: raw((std::uint64_t{1} << (tag - 0xd4)) + 1); return {};
+      case 0xd9: case 0xda: case 0xdb: return raw(number(std::size_t{1} << (tag - 0xd9)));
       case 0xdc: case 0xdd: return array(number(std::size_t{2} << (tag - 0xdc)), depth);
       case 0xde: case 0xdf: return map(number(std::size_t{2} << (tag - 0xde)), depth);
       default: throw Malformed("byte " + std::to_string(tag) + " begins no value");
     }
   }
 
-  static void finite(double value) {
+  // Other encoders may use the signed forms for positive numbers.
+  Content signed_number(std::size_t width) {
+    const std::size_t unused = 64 - 8 * width;
+    const std::int64_t n = static_cast<std::int64_t>(number(width) << unused) >> unused;
+    if (n < 0) return static_cast<double>(n);
+    return static_cast<std::uint64_t>(n);
+  }
+
+  static double finite(double value) {
     if (!std::isfinite(value)) throw Malformed("a number is not finite");
+    return value;
   }
 
   std::span<const std::byte> bytes_;
+  std::pmr::polymorphic_allocator<MsgpackValue> allocator_;
   std::size_t at_ = 0;
-  std::size_t values_ = 0;
+  std::size_t values_ = 1;
 };
 
 // Length of the UTF-8 sequence at text[i], 0 if there is none.
@@ -135,14 +158,8 @@ std::size_t utf8_length(std::string_view text, std::size_t i) {
 
 }  // namespace
 
-bool msgpack_well_formed(std::span<const std::byte> bytes, std::string* why) {
-  try {
-    Walker(bytes).walk();
-    return true;
-  } catch (const Malformed& error) {
-    if (why) *why = error.what();
-    return false;
-  }
+MsgpackValue read_msgpack(std::span<const std::byte> bytes, std::pmr::monotonic_buffer_resource& memory) {
+  return Walker(bytes, memory).walk();
 }
 
 bool is_clean_text(std::string_view text, bool lines) {

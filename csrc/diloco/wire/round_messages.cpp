@@ -26,7 +26,7 @@ json map_of(std::initializer_list<Entry> entries) {
 std::vector<FragmentId> read_fragments(const Map& map, const char* key, std::uint64_t fragments) {
   std::set<FragmentId> seen;
   std::vector<FragmentId> out;
-  map.each(key, [&](const json& v, const std::string& what) {
+  map.each(key, [&](const Value& v, const std::string& what) {
     const std::uint64_t id = as_uint(v, what, std::numeric_limits<FragmentId>::max());
     if (id >= fragments) {
       throw Refused(what + " is fragment " + std::to_string(id) + ", there are " + std::to_string(fragments));
@@ -48,12 +48,12 @@ json merged_json(const MergedTable& merged) {
 MergedTable read_merged(const Map& map, const char* key) {
   MergedTable out;
   std::set<Incarnation> seen;
-  if (const std::size_t rows = map.at(key).size(); rows > kMaxIncarnations) {
+  if (const std::size_t rows = map.list(key).size(); rows > kMaxIncarnations) {
     throw Refused(map.name(key) + " has " + std::to_string(rows) + " rows, at most " + std::to_string(kMaxIncarnations) +
                   " are allowed: one per incarnation that was ever merged");
   }
-  map.each(key, [&](const json& row, const std::string& what) {
-    if (!row.is_array() || row.size() != 2) throw Refused(what + " must be [incarnation, merged_to]");
+  map.each(key, [&](const Value& value, const std::string& what) {
+    const auto row = as_tuple(value, what, 2, "[incarnation, merged_to]");
     const Incarnation incarnation = as_uint(row[0], what);
     if (incarnation == 0) throw Refused(what + " names incarnation 0");
     if (!seen.insert(incarnation).second) throw Refused(what + " repeats an incarnation");
@@ -175,17 +175,16 @@ std::optional<Heartbeat> decode_heartbeat(Bytes bytes, std::string* why) {
   if (bytes.empty() || std::ranges::equal(bytes, std::as_bytes(std::span(plain_heartbeat())))) return Heartbeat{};
   return decode_map<Heartbeat>(bytes, why, "HEARTBEAT", [](const Map& map, Heartbeat& m) {
     m.probe = map.boolean("probe");
-    const json& discarded = map.at("discarded");
-    if (!discarded.is_object()) throw Refused("discarded must be a map");
-    for (const auto& [reason, tokens] : discarded.items()) {
+    for (const Value& tokens : Map(map.at("discarded"), "discarded").entries()) {
+      const std::string reason(tokens.key);
       if (reason.size() > kMaxShort || !is_clean_text(reason, false)) throw Refused("discarded has a bad name");
       m.discarded[reason] = as_uint(tokens, "discarded." + reason);
     }
     m.lr = map.number("lr");
     if (map.has("siblings")) m.siblings = read_uints(map, "siblings");
     if (map.has("loss")) {
-      if (!map.at("loss").is_number()) throw Refused("loss must be a number");
-      m.loss = map.at("loss").get<double>();
+      m.loss = as_number(map.at("loss"));
+      if (!m.loss) throw Refused("loss must be a number");
     }
     if (map.has("loss_not_finite") && map.boolean("loss_not_finite")) m.loss = std::numeric_limits<double>::quiet_NaN();
   });
