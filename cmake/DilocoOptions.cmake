@@ -36,11 +36,16 @@ if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
 endif()
 
 if(DILOCO_SANITIZE STREQUAL "address")
-  set(DILOCO_SANITIZE_FLAGS -fsanitize=address,undefined -fno-sanitize-recover=undefined -fno-omit-frame-pointer -g1 -Og)
+  set(DILOCO_SANITIZE_FLAGS -fsanitize=address,undefined -fno-sanitize-recover=undefined -fno-omit-frame-pointer -g1)
 elseif(DILOCO_SANITIZE STREQUAL "thread")
-  set(DILOCO_SANITIZE_FLAGS -fsanitize=thread -fno-omit-frame-pointer -g1 -Og)
+  set(DILOCO_SANITIZE_FLAGS -fsanitize=thread -fno-omit-frame-pointer -g1)
 elseif(DILOCO_SANITIZE)
   message(FATAL_ERROR "DILOCO_SANITIZE must be address or thread, not \"${DILOCO_SANITIZE}\".")
+endif()
+# Optimising instrumented code takes longer than parsing it. Targets in which the tests spend little time go without.
+if(DILOCO_SANITIZE)
+  add_compile_options(-Og)
+  set(DILOCO_RARELY_RUN -O0)
 endif()
 # torch itself is not instrumented: to ThreadSanitizer all its locks would be races.
 if(DILOCO_SANITIZE STREQUAL "thread" AND DILOCO_BUILD_PYTHON)

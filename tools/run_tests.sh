@@ -9,7 +9,8 @@ build=${DILOCO_BUILD_DIR:-build/$($python -c 'import sys; print(sys.implementati
 
 cmake -S . -B "$build" -DDILOCO_BUILD_TESTS=ON >/dev/null && cmake --build "$build" --parallel "$(nproc)" || exit 1
 rm -f "$build/ctest.xml" "$build/pytest.xml"
-tools/ctest.sh "$build" --output-junit "$PWD/$build/ctest.xml"
+# The tests of the shells mostly wait for timeouts, so two run on each core.
+CTEST_PARALLEL_LEVEL=$((2 * $(nproc))) tools/ctest.sh "$build" --output-junit "$PWD/$build/ctest.xml"
 cpp=$?
 # Each worker takes a file at a time, the slowest first. There is one more of them than cores, since many tests wait for
 # timeouts. A test whose threads hang outlives its own limit: then pytest prints the stack of each and ends.

@@ -15,7 +15,7 @@ done
 bare() { env -i HOME="$HOME" PATH="$tools" LC_ALL=C TSAN_OPTIONS="${TSAN_OPTIONS:-}" "$@"; }
 if bare sh -c 'command -v python3 || command -v python'; then echo "a Python is still on the PATH"; exit 1; fi
 bare cmake -S . -B "$build" -G Ninja -DDILOCO_BUILD_PYTHON=OFF -DDILOCO_BUILD_TESTS=ON "$@" >/dev/null
-bare cmake --build "$build" --parallel "$(nproc)"
+bare cmake --build "$build" --parallel "$(nproc)" --target diloco_core_tests
 if grep -i -E 'torch|python' "$build/CMakeCache.txt" | grep -v -E '^//|DILOCO_BUILD_PYTHON|HOMEPAGE'; then
   echo "the configure step looked for Python or torch"
   exit 1

@@ -10,8 +10,13 @@ endif()
 
 # Most of the time of these goes into the same headers (JSON, fmt, torch), so their sources are compiled ten at a time. Names in
 # their anonymous namespaces must differ from file to file.
-foreach(layer IN ITEMS base wire merge core storage sim client watch syncer learner bench torch)
+foreach(layer IN ITEMS base fragment codec wire merge quorum core storage transport sim lab client watch syncer replay learner bench torch)
   if(TARGET diloco_${layer})
     set_target_properties(diloco_${layer} PROPERTIES UNITY_BUILD ON UNITY_BUILD_BATCH_SIZE 10)
+  endif()
+endforeach()
+foreach(layer IN ITEMS storage lab client watch syncer replay torch)
+  if(TARGET diloco_${layer})
+    target_compile_options(diloco_${layer} PRIVATE ${DILOCO_RARELY_RUN})
   endif()
 endforeach()

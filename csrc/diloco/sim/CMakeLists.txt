@@ -19,6 +19,9 @@ diloco_layer(sim
     simulate.cpp
   DEPENDS base kernels fragment codec merge core
   LIBS fmt::fmt nlohmann_json::nlohmann_json CLI11::CLI11)
+if(DILOCO_SANITIZE)
+  set_source_files_properties(program.cpp scenario_json.cpp PROPERTIES COMPILE_OPTIONS ${DILOCO_RARELY_RUN})
+endif()
 
 # For developers, so it is built with the tests and not installed.
 if(DILOCO_BUILD_TESTS)

@@ -3,3 +3,4 @@ diloco_layer(transport
           tcp_bytes.cpp turned_away.cpp zap_handler.cpp zmq_client.cpp zmq_common.cpp zmq_server.cpp
   DEPENDS base wire
   LIBS diloco::zmq Threads::Threads)
+set_source_files_properties(keys.cpp PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)  # endpoint.cpp has a refuse() too.

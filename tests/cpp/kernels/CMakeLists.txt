@@ -1,4 +1,4 @@
-target_sources(diloco_core_tests PRIVATE
+target_sources(diloco_numeric_tests PRIVATE
   bf16_test.cpp
   quantise_test.cpp
   fragment_diff_test.cpp
@@ -8,18 +8,21 @@ target_sources(diloco_core_tests PRIVATE
   clones_test.cpp
   cuda_bodies_test.cpp
   cuda_threads_test.cpp)
+# These use names that the others have too.
+set_source_files_properties(merge_kernels_test.cpp cuda_bodies_test.cpp cuda_threads_test.cpp TARGET_DIRECTORY diloco_numeric_tests
+  PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
 
 # The kernels once more per instruction set, in namespaces of their own, to compare their bits.
 if(CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64")
   set(clone_sources clone_baseline.cpp clone_v3.cpp clone_v4.cpp)
-  target_sources(diloco_core_tests PRIVATE ${clone_sources})
-  set_source_files_properties(clones_test.cpp TARGET_DIRECTORY diloco_core_tests
+  target_sources(diloco_numeric_tests PRIVATE ${clone_sources})
+  set_source_files_properties(clones_test.cpp TARGET_DIRECTORY diloco_numeric_tests
     PROPERTIES COMPILE_DEFINITIONS DILOCO_TEST_CLONES)
   set(flags "-ffp-contract=off;-Wno-psabi")
-  set_source_files_properties(clone_baseline.cpp TARGET_DIRECTORY diloco_core_tests
+  set_source_files_properties(clone_baseline.cpp TARGET_DIRECTORY diloco_numeric_tests
     PROPERTIES COMPILE_OPTIONS "${flags};-O1")
-  set_source_files_properties(clone_v3.cpp TARGET_DIRECTORY diloco_core_tests
+  set_source_files_properties(clone_v3.cpp TARGET_DIRECTORY diloco_numeric_tests
     PROPERTIES COMPILE_OPTIONS "${flags};-O3;-march=x86-64-v3")
-  set_source_files_properties(clone_v4.cpp TARGET_DIRECTORY diloco_core_tests
+  set_source_files_properties(clone_v4.cpp TARGET_DIRECTORY diloco_numeric_tests
     PROPERTIES COMPILE_OPTIONS "${flags};-O3;-march=x86-64-v4;-mprefer-vector-width=512")
 endif()

@@ -1,4 +1,4 @@
-target_sources(diloco_core_tests PRIVATE
+target_sources(diloco_numeric_tests PRIVATE
   screen_test.cpp
   weights_test.cpp
   mean_merge_test.cpp

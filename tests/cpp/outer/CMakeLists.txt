@@ -1,1 +1,1 @@
-target_sources(diloco_core_tests PRIVATE outer_test.cpp)
+target_sources(diloco_numeric_tests PRIVATE outer_test.cpp)
