@@ -141,13 +141,15 @@ def test_signals_to_every_thread_change_no_bit(syncer, cleanup, tmp_path, sized,
     expected = finish(syncer(**SETTINGS), 0, rounds)
     for number in SIGNALS:
         cleanup.callback(signal.signal, number, signal.signal(number, lambda number, _: caught.append(number)))
+    cleanup.callback(signal.pthread_sigmask, signal.SIG_SETMASK, signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS))
     others = set(os.listdir("/proc/self/task")) - {str(os.getpid())}
     tgkill, numbers = ctypes.CDLL(None).tgkill, itertools.cycle(SIGNALS)
 
     def rain() -> None:
         while not done.wait(0.002):
+            number = next(numbers)  # If it changed from thread to thread, each might always get the same one.
             for thread in set(os.listdir("/proc/self/task")) - others:
-                tgkill(os.getpid(), int(thread), next(numbers))
+                tgkill(os.getpid(), int(thread), number)
 
     cleanup.enter_context(ThreadPoolExecutor(1)).submit(rain)
     cleanup.callback(done.set)
