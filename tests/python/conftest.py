@@ -41,6 +41,10 @@ from diloco.testing import Host, LearnerProcess, Link, Process, SyncerProcess, T
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
+# Without this, a woken thread preempts the one that woke it. Gloo's then spins on a lock that the other still holds.
+if os.sched_getscheduler(0) == os.SCHED_OTHER:
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+
 SOAK = os.environ.get("DILOCO_SOAK") == "1"
 SOAK_LIMIT_S = 1800
 _processes = pytest.StashKey[list[Process]]()
@@ -192,6 +196,12 @@ def warm_starts(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         for name, value in variables.items():
             monkeypatch.setenv(name, value)
         yield
+
+
+@pytest.fixture
+def warm_scripts(warm_starts: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only scripts are forks. Launchers and torchrun, which are modules, keep their places in the process tree."""
+    monkeypatch.setenv("WARM_SCRIPTS_ONLY", "1")
 
 
 @pytest.fixture

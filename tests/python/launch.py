@@ -13,7 +13,7 @@ from diloco.testing import ForkServer, Process
 @functools.cache
 def forks() -> ForkServer:
     """Made when the first test needs it, which must be in the main thread. It dies with this process."""
-    return ForkServer(["torch._dynamo", "diloco.cli"], end_quickly=["diloco", "diloco.testing.tiny_learner"])
+    return ForkServer(["tests.python.preloaded"], end_quickly=["diloco", "diloco.testing.tiny_learner"])
 
 
 def run_program(

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from launch import forks
 from typer.testing import CliRunner
 
 from diloco._tools.bench import all as everything
@@ -101,6 +102,12 @@ OVERHEAD = [
 def test_every_row_of_overhead_is_there_with_its_goal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("FRAGMENTS", "SYNC_EVERY"):
         monkeypatch.setattr(overhead, name, COPY_EVERY)  # a shorter cycle may have no look at the yardstick
+
+    def small_learner(*words: object, module: str, name: str) -> LearnerProcess:
+        code = f"import {module} as m; m.WIDTH, m.BLOCKS, m.COPY_MEGABYTES = 80, 2, 1; m.main()"
+        return LearnerProcess(*words, code=code, name=name, forks=forks())
+
+    monkeypatch.setattr(overhead, "LearnerProcess", small_learner)
     file = tmp_path / "overhead.json"
     options = ("--cycles", "1", "--kills", "1", "--turns", "1", "--megabytes", "1")
     status, screen = run("overhead", *options, "--json", str(file))

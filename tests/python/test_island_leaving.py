@@ -90,6 +90,7 @@ def test_sigterm_ends_a_hold_of_lockstep(syncer, ranks, cleanup):
     assert server.status()["ledger"]["outstanding"] == 0
 
 
+@pytest.mark.usefixtures("warm_starts")
 def test_a_rank_that_finishes_alone_ends_the_job(syncer, cleanup):
     """The other rank waits for its gradients. Under torchrun, where the interpreter really ends."""
     job = TorchrunJob("rank_0_finishes_alone", 2, syncer=syncer().endpoint)

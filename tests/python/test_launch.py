@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import signal
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -21,12 +22,18 @@ from diloco._tools.launch.display import Display, Row
 from diloco._tools.launch.options import LaunchError, LaunchOptions, checked_settings
 
 
-def syncer_pids(launcher: int) -> list[int]:
-    children = Path(f"/proc/{launcher}/task/{launcher}/children").read_text().split()
-    return [int(pid) for pid in children if Path(f"/proc/{pid}/comm").read_text() == "diloco-syncer\n"]
+def syncer_pids(out: Path) -> list[int]:
+    """Of the syncers that write into a log of that run."""
+    pids = []
+    for one in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):  # It has ended meanwhile, or belongs to another user.
+            if (one / "comm").read_text() == "diloco-syncer\n" and (one / "fd/1").readlink().is_relative_to(out):
+                pids.append(int(one.name))
+    return sorted(pids)
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.usefixtures("warm_starts")
 def test_a_run_survives_kills_is_saved_at_ctrl_c_and_continues_to_its_budget(program, nobody, tmp_path) -> None:
     out = tmp_path / "run"
     command = ["launch", "--learners", 2, "--shards", 2, "--max-tokens", "2e7", "--out", out, *SMALL]
@@ -38,7 +45,7 @@ def test_a_run_survives_kills_is_saved_at_ctrl_c_and_continues_to_its_budget(pro
     assert "another launch is running" in run_diloco(*command).stderr
 
     os.kill(killed["pid"], signal.SIGKILL)
-    os.kill(syncer_pids(first.pid)[0], signal.SIGKILL)
+    os.kill(syncer_pids(out)[0], signal.SIGKILL)
     first.wait_line("learner-0 died; restart 1 of 3", stream="stdout")
     first.wait_line("was killed by signal 9 (Killed); restart 1 of 3", stream="stdout")
     again = training(out, "learner-0", life=2)
@@ -140,7 +147,7 @@ def test_no_process_outlives_a_killed_launcher(program, tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text("import os, time; print('pids', os.getpid(), os.getppid()); time.sleep(600)")
     launcher = program("launch", "--learners", 1, "train.py", module="diloco", cwd=tmp_path)
     (found,) = until(lambda: re.findall(r"pids (\d+) (\d+)\n", logs(tmp_path / "diloco-run")), launcher.tail)
-    pids = [*map(int, found), *syncer_pids(launcher.pid)]
+    pids = [*map(int, found), *syncer_pids(tmp_path / "diloco-run")]
     launcher.kill()
     assert len(pids) == 3 and all(map(gone, pids))
 

@@ -23,6 +23,7 @@ from diloco.testing import Process
 
 @pytest.mark.netns
 @pytest.mark.timeout(300)
+@pytest.mark.usefixtures("warm_scripts")
 def test_a_slurm_job_continues_after_a_requeue_and_a_lost_node_costs_one_learner(
     host, process, cleanup, tmp_path_factory, tmp_path
 ) -> None:

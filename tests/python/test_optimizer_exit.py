@@ -20,10 +20,9 @@ from diloco.testing import SyncerProcess
 
 LIMIT_S = 40.0  # DiLoCo's own share is bounded by about 3 s; the machine may be busy
 
-# Programs are forks, which end like any interpreter. The last garbage collection is to see what was imported, too.
+# Programs are forks, which end like any interpreter. Their garbage collections skip what was imported.
 PRELUDE = """
 import gc, os, signal, sys, threading
-gc.unfreeze()
 import torch, diloco
 from toys import small_model, train_step
 torch.set_num_threads(1)
@@ -171,10 +170,10 @@ COMMON = ("globals", "sys_exit", "exception", "os_exit", "cycle", "thread_still_
 def test_ends_cleanly_with_a_syncer(run: Run, ending: str, sized: Callable[[str, int, int], int]) -> None:
     program, status = ENDINGS[ending]
     with diloco.Syncer(**QUICK, shutdown_s=0.5) as syncer:
-        assert_clean(run(program, syncer.endpoint), status)
+        # Once, the last garbage collection sees what was imported, too. That takes most of the time.
+        assert_clean(run("gc.unfreeze()\n" + program, syncer.endpoint), status)
         for _ in range(sized("repetitions", 0, 200 if ending in COMMON else 10)):
-            # What was imported is left out of the last garbage collection, which takes most of the time.
-            assert_clean(run("gc.freeze()\n" + program, syncer.endpoint), status)
+            assert_clean(run(program, syncer.endpoint), status)
 
 
 def test_stats_when_the_modules_have_been_taken_apart(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -193,7 +192,7 @@ def test_stats_when_the_modules_have_been_taken_apart(monkeypatch: pytest.Monkey
 @pytest.mark.parametrize("ending", ["globals", "cycle", "sys_exit", "exception", "os_exit", "forked_child_exits"])
 def test_ends_cleanly_without_a_syncer(run: Run, ending: str) -> None:
     with dead_address() as address:
-        assert_clean(run(ENDINGS[ending][0], address), ENDINGS[ending][1])
+        assert_clean(run("gc.unfreeze()\n" + ENDINGS[ending][0], address), ENDINGS[ending][1])
 
 
 def test_ends_in_time_when_the_syncer_was_killed(run: Run) -> None:

@@ -30,6 +30,13 @@ def test_the_fork_has_the_surroundings_of_its_stand_in(tmp_path):
     assert (tmp_path / "file").read_text() == "inherited"
 
 
+@pytest.mark.usefixtures("warm_scripts")
+def test_scripts_alone_can_be_forks(tmp_path):
+    (tmp_path / "asks.py").write_text("import sys; print('torch' in sys.modules)")
+    assert subprocess.check_output([sys.executable, "asks.py"], cwd=tmp_path) == b"True\n"
+    assert subprocess.check_output([sys.executable, "-m", "asks"], cwd=tmp_path) == b"False\n"
+
+
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
 @pytest.mark.parametrize("target", ["stand-in", "fork"])
 def test_a_signal_to_either_ends_both(number, target):

@@ -74,10 +74,11 @@ def say(event: str, **values: Any) -> None:
     print(json.dumps({"event": event, "t": time.monotonic(), **values}), flush=True)
 
 
-def main(syncer: str, learner_id: str, seed: int) -> None:
+def main() -> None:
     import diloco
     from diloco._native import _C
 
+    syncer, learner_id, seed = sys.argv[1], sys.argv[2], int(sys.argv[3])
     torch.set_num_threads(1)
     wrapped, bare = Trainer(seed), Trainer(seed)
     draw = torch.Generator().manual_seed(seed)
@@ -120,4 +121,4 @@ def main(syncer: str, learner_id: str, seed: int) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], sys.argv[2], int(sys.argv[3]))
+    main()

@@ -42,5 +42,6 @@ def stand_in(words):
 program = sys.orig_argv[1:]
 while program[:1] in (["-u"], ["-P"]):
     del program[0]
-if program and (program[0] in ("-c", "-m") or not program[0].startswith("-")):
+options = () if os.environ.get("WARM_SCRIPTS_ONLY") else ("-c", "-m")
+if program and (program[0] in options or not program[0].startswith("-")):
     stand_in(program)
