@@ -1,10 +1,13 @@
-"""What every report of the package has in common, and whether its file can be written."""
+"""What every report of the package has in common, whether its files can be written, and the writing."""
 
 from __future__ import annotations
 
+import json
+import math
 import os
 import platform
 import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +25,52 @@ def why_unwritable(path: str) -> str:
     if not existed:
         Path(path).unlink()
     return ""
+
+
+def why_no_file(option: str, path: str) -> str:
+    """The sentence that refuses `option path`, or ""."""
+    reason = why_unwritable(path)
+    return f"{option} {path} cannot be written: {reason}; choose another file" if reason else ""
+
+
+def why_no_report(json_file: str | None, picture: str | None = None, *, stdout: bool = True) -> str:
+    """The sentence that refuses --json or --picture before the work, or "". `stdout`: whether --json may be "-"."""
+    if json_file and not (stdout and json_file == "-") and (why := why_no_file("--json", json_file)):
+        return why
+    return _why_no_picture(picture) if picture else ""
+
+
+def _why_no_picture(path: str) -> str:
+    try:
+        from matplotlib.backend_bases import FigureCanvasBase
+    except ImportError:
+        return "--picture needs matplotlib, which is not installed; install it or leave --picture out"
+    kinds = FigureCanvasBase.get_supported_filetypes()
+    ending = Path(path).suffix.removeprefix(".").lower()
+    if ending and ending not in kinds:
+        return f"--picture {path}: '.{ending}' is no kind of picture; use one of {', '.join(sorted(kinds))}"
+    return why_no_file("--picture", path)
+
+
+def write_json(report: dict[str, Any], file: str | None, indent: int = 2) -> None:
+    """`file` is the value of --json: a path, "-" for standard output, or None for no report."""
+    if file == "-":
+        print(json.dumps(report, indent=indent))
+    elif file:
+        Path(file).write_text(json.dumps(report, indent=indent) + "\n")
+
+
+def finite(value: Any) -> Any:
+    """NaN and infinity are no JSON: null."""
+    if isinstance(value, dict):
+        return {key: finite(inner) for key, inner in value.items()}
+    if isinstance(value, list | tuple):
+        return [finite(inner) for inner in value]
+    return None if isinstance(value, float) and not math.isfinite(value) else value
+
+
+def command_line() -> str:
+    return " ".join(["diloco", *sys.argv[1:]])
 
 
 def common(schema: str, command: str, seed: int) -> dict[str, Any]:
@@ -50,6 +99,10 @@ def commit() -> str:
     return run.stdout.strip() if run.returncode == 0 else ""
 
 
+def cores() -> int:
+    return len(os.sched_getaffinity(0))
+
+
 def machine() -> dict[str, Any]:
     cpu = platform.processor() or platform.machine()
     try:
@@ -59,9 +112,8 @@ def machine() -> dict[str, Any]:
                 break
     except OSError:
         pass
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") if hasattr(os, "sysconf") else 0
-    return {"cpu": cpu, "cores": cores, "memory_bytes": memory, "os": f"{platform.system()} {platform.release()}"}
+    return {"cpu": cpu, "cores": cores(), "memory_bytes": memory, "os": f"{platform.system()} {platform.release()}"}
 
 
 def software() -> dict[str, str]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import sys
 from pathlib import Path
 
@@ -26,7 +25,7 @@ def run_doctor(
     """Exit status: 0 ready; 1 not; 2 bad arguments or a FILE that cannot be written."""
     from diloco._tools.doctor import LearnerSide, SyncerSide, check_learner, check_syncer
     from diloco._tools.doctor.report import SCHEMA
-    from diloco._tools.report import common, why_unwritable
+    from diloco._tools.report import command_line, common, why_unwritable, write_json
     from diloco.config import key_files
 
     if json_file and json_file != "-" and (reason := why_unwritable(json_file)):
@@ -51,12 +50,7 @@ def run_doctor(
         return _fail(str(error))
     print("\n".join(report.lines()), file=sys.stderr if json_file == "-" else sys.stdout)
     if json_file:
-        values = {**common(SCHEMA, " ".join(["diloco", *sys.argv[1:]]), 0), **report.values()}
-        text = json.dumps(values, indent=1) + "\n"
-        if json_file == "-":
-            sys.stdout.write(text)
-        else:
-            Path(json_file).write_text(text, encoding="utf-8")
+        write_json({**common(SCHEMA, command_line(), 0), **report.values()}, json_file, indent=1)
     return 0 if report.ready else 1
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -25,12 +23,12 @@ def run(
 ) -> int:
     """The command. 0: all the same; 1: something is not, or an input cannot be read; 2: bad arguments."""
     from diloco._tools.replay import replay, rounds
-    from diloco._tools.report import why_unwritable
+    from diloco._tools.report import command_line, common, why_no_file, write_json
 
     try:
         for option, path in (("--json", json_file), ("--out", out and str(out))):
-            if path and path != "-" and (reason := why_unwritable(path)):
-                raise ValueError(f"{option} {path} cannot be written: {reason}; choose another file")
+            if path and path != "-" and (why := why_no_file(option, path)):
+                raise ValueError(why)
         if capture is None and (explain is None or out):
             raise ValueError("expected --capture FOLDER, as diloco-syncer was given it; only --explain does without")
         if capture is not None and not capture.is_dir():
@@ -66,17 +64,6 @@ def run(
         typer.echo("interrupted", err=True)
         return 130
     typer.echo("\n".join(lines), err=json_file == "-")
-    write(report, json_file)
+    if json_file:
+        write_json({**common(SCHEMA, command_line(), 0), **report}, json_file)
     return 1 if report.get("trouble") else 0
-
-
-def write(report: dict[str, Any], json_file: str | None) -> None:
-    from diloco._tools.report import common
-
-    if not json_file:
-        return
-    text = json.dumps({**common(SCHEMA, " ".join(["diloco", *sys.argv[1:]]), 0), **report}, indent=2)
-    if json_file == "-":
-        typer.echo(text)
-    else:
-        Path(json_file).write_text(text + "\n")

@@ -63,13 +63,13 @@ def run(
 ) -> int:
     """The command. 0: nothing was violated; 1: something was, or it was slower than `floor`; 2: bad arguments."""
     from diloco._native import _C
-    from diloco._tools.report import why_unwritable
+    from diloco._tools.report import command_line, common, why_no_report, write_json
 
     try:
         if shrink and json_file == "-":
             raise ValueError("--shrink prints a scenario on stdout, so --json expects a file, got -")
-        if json_file and json_file != "-" and (reason := why_unwritable(json_file)):
-            raise ValueError(f"--json {json_file} cannot be written: {reason}; choose another file")
+        if why := why_no_report(json_file):
+            raise ValueError(why)
         scenario = document(replay, "scenario", 16) if replay else None
         report = (
             json.loads(_C.replay_scenario(scenario)) if scenario is not None else many(events, seed, mode == "small")
@@ -81,10 +81,8 @@ def run(
         typer.echo("interrupted", err=True)
         return 130
     typer.echo(text(report), err=shrink or json_file == "-")  # then stdout is the scenario or the report alone
-    if json_file == "-":
-        typer.echo(json.dumps(with_origin(report, mode), indent=2))
-    elif json_file:
-        Path(json_file).write_text(json.dumps(with_origin(report, mode), indent=2) + "\n")
+    if json_file:
+        write_json({**common(SCHEMA, command_line(), report["seed"]), **report, "mode": mode}, json_file)
     if not report["violations"]:
         if report["events_per_s_per_core"] >= floor:
             return 0
@@ -127,14 +125,6 @@ def add(total: dict[str, Any], part: dict[str, Any]) -> dict[str, Any]:
     out["events_per_s_per_core"] = out["events"] / out["cpu_s"] if out["cpu_s"] > 0 else 0.0
     out["share_of_steps_and_heartbeats"] = steps / out["events"] if out["events"] else 0.0
     return out
-
-
-def with_origin(report: dict[str, Any], mode: str) -> dict[str, Any]:
-    """With the keys every report has."""
-    from diloco._tools.report import common
-
-    origin = common(SCHEMA, " ".join(["diloco", *sys.argv[1:]]), report["seed"])
-    return {**origin, **report, "mode": mode}
 
 
 def histogram(counts: dict[str, int]) -> str:

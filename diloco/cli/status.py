@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import sys
 from pathlib import Path
 from typing import Any
@@ -20,7 +19,7 @@ def show_status(
     """Exit status: 0; 1 if nobody answers; 2 for a malformed address, or a file that cannot be used."""
     to_stdout = json_file is not None and str(json_file) == "-"
     import diloco
-    from diloco._tools.report import why_unwritable
+    from diloco._tools.report import why_unwritable, write_json
 
     # Refused before anything is asked.
     if json_file is not None and not to_stdout and (reason := why_unwritable(str(json_file))):
@@ -32,13 +31,10 @@ def show_status(
         return _fail(str(error), 2)
     except ConnectionError as error:
         return _fail(str(error), 1)
-    text = json.dumps(status, indent=1) + "\n"
-    if to_stdout:
-        sys.stdout.write(text)
-        return 0
     if json_file is not None:
-        json_file.write_text(text, encoding="utf-8")
-    render(syncer, status, LiteralConsole())
+        write_json(status, str(json_file), indent=1)
+    if not to_stdout:
+        render(syncer, status, LiteralConsole())
     return 0
 
 

@@ -12,9 +12,9 @@ from typer.testing import CliRunner
 
 from diloco._tools.bench import island_report
 from diloco._tools.bench.island_rank import COUNTED, LAYERS, VARIANTS, Job, width_of
-from diloco._tools.bench.islands import TURN, BenchError, Measured, Options, Ranks, measure_all
+from diloco._tools.bench.islands import TURN, Measured, Options, Ranks, measure_all
 from diloco.cli import app
-from diloco.cli import bench as bench_cli
+from diloco.testing import ProcessError
 
 ROOT = Path(__file__).parents[2]
 MIB = 1 << 20
@@ -106,14 +106,14 @@ def test_json_on_stdout_is_json_alone(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_a_file_that_cannot_be_written_is_refused_at_once(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr("diloco._tools.bench.islands.measure_all", measure_all)
-    assert bench_cli.run_islands([1], ["ddp"], 0.01, 6, 0, str(tmp_path / "none" / "x.json")) == 2
+    assert CliRunner().invoke(app, ["bench", "islands", "--json", str(tmp_path / "none" / "x.json")]).exit_code == 2
 
 
 def test_a_rank_that_ends_is_named(tmp_path: Path) -> None:
     job = Job("ddp", "bare", 0, 1, -1, 0, "127.0.0.1:1", str(tmp_path / "store"))  # -1: no width of a layer
     ranks = Ranks(forks(), [job])
     try:
-        with pytest.raises(BenchError, match=r"rank 0 of 1 \(ddp, bare\) has ended(.|\n)*negative dimension"):
+        with pytest.raises(ProcessError, match=r"rank 0 of 1 \(ddp, bare\) has ended(.|\n)*negative dimension"):
             ranks.answers()
     finally:
         ranks.kill()

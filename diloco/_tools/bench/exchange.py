@@ -10,9 +10,9 @@ from functools import partial
 
 from diloco._native import _C
 from diloco._tools.bench.gloo import AllReduce
-from diloco._tools.bench.report import cores
 from diloco._tools.bench.rows import Row
 from diloco._tools.bench.timing import Seconds, in_turn, ratios
+from diloco._tools.report import cores
 
 LEARNERS = 2
 

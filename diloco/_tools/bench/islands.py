@@ -31,10 +31,6 @@ FIRST_SYNCS_S = 60.0  # within which every fragment is merged
 ANSWER_S = 180.0
 
 
-class BenchError(RuntimeError):
-    """A rank ended or did not answer."""
-
-
 @dataclass(frozen=True)
 class Options:
     shardings: tuple[str, ...] = SHARDINGS
@@ -94,7 +90,7 @@ class Ranks:
         out = []
         for process, pipe in self._ranks:
             if not pipe.poll(ANSWER_S):
-                raise BenchError(f"{process.name} did not answer within {ANSWER_S:g} s")
+                raise ProcessError(f"{process.name} did not answer within {ANSWER_S:g} s")
             try:
                 out.append(pipe.recv())
             except (EOFError, OSError):
@@ -117,9 +113,9 @@ class Ranks:
             pipe.close()
 
 
-def _ended(process: Process) -> BenchError:
+def _ended(process: Process) -> ProcessError:
     process.wait(ANSWER_S)  # for the rest of its output
-    return BenchError(f"{process.name} has ended\n{process.tail()}")
+    return ProcessError(f"{process.name} has ended\n{process.tail()}")
 
 
 def sync(island: Ranks, syncer: SyncerProcess) -> None:
@@ -127,7 +123,7 @@ def sync(island: Ranks, syncer: SyncerProcess) -> None:
     deadline = time.monotonic() + FIRST_SYNCS_S
     while syncer.status()["rounds_merged"] < FRAGMENTS:
         if time.monotonic() > deadline:
-            raise BenchError(f"not all fragments were merged within {FIRST_SYNCS_S:g} s\n{syncer.tail()}")
+            raise ProcessError(f"not all fragments were merged within {FIRST_SYNCS_S:g} s\n{syncer.tail()}")
         island.train(TURN)
     island.train(SYNC_EVERY)
 
@@ -141,21 +137,18 @@ def turns(least: int, syncer: SyncerProcess) -> Iterator[int]:
         if syncer.status()["rounds_merged"] > under_way:
             return
         if time.monotonic() > deadline:
-            raise BenchError(f"too few rounds were merged within {FIRST_SYNCS_S:g} s\n{syncer.tail()}")
+            raise ProcessError(f"too few rounds were merged within {FIRST_SYNCS_S:g} s\n{syncer.tail()}")
         yield turn
 
 
 def measure_all(options: Options, say: Callable[[str], None]) -> list[Measured]:
-    """Raises BenchError. `say` is told what is measured."""
+    """ProcessError if a rank ends or does not answer. `say` is told what is measured."""
     out = []
-    try:
-        with ForkServer() as forks:
-            for sharding in options.shardings:
-                for ranks in options.ranks:
-                    say(f"{sharding}, {ranks} rank(s)")
-                    out.append(measure(forks, options, sharding, ranks))
-    except ProcessError as error:
-        raise BenchError(str(error)) from None
+    with ForkServer() as forks:
+        for sharding in options.shardings:
+            for ranks in options.ranks:
+                say(f"{sharding}, {ranks} rank(s)")
+                out.append(measure(forks, options, sharding, ranks))
     return out
 
 

@@ -18,7 +18,7 @@ from typing import Any
 from diloco._native import _C
 from diloco._tools.bench.rows import Row
 from diloco._tools.bench.timing import in_turn, ratios
-from diloco.testing import LearnerProcess, ProcessError, SyncerProcess
+from diloco.testing import LearnerProcess, SyncerProcess
 from diloco.testing.child import Event
 
 FRAGMENTS = SYNC_EVERY = 24  # a fragment is due at every step
@@ -41,10 +41,6 @@ class Options:
         return max(2 * 1_000_000_000, 3 * self.megabytes * 10**6 + 10 * ELEMENTS)
 
 
-class BenchError(RuntimeError):
-    """A process ended, or did not answer."""
-
-
 @dataclass
 class Killed:
     """One kill and return: the longest step of the other learner meanwhile; from the last line of the victim's own
@@ -56,14 +52,11 @@ class Killed:
 
 
 def measure(options: Options, say: Callable[[str], None]) -> list[Row]:
-    """The rows. `say` hears what is being measured."""
+    """The rows. `say` hears what is being measured. ProcessError if a process ends or does not answer."""
     say("staging of a fragment beside the triad")
     rows = list(_staging_rows(options))
-    try:
-        with SyncerProcess(num_fragments=FRAGMENTS, sync_every=SYNC_EVERY) as syncer:
-            rows += _run_rows(options, syncer, say)
-    except ProcessError as error:
-        raise BenchError(str(error)) from None
+    with SyncerProcess(num_fragments=FRAGMENTS, sync_every=SYNC_EVERY) as syncer:
+        rows += _run_rows(options, syncer, say)
     return rows
 
 

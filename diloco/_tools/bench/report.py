@@ -2,23 +2,17 @@
 
 from __future__ import annotations
 
-import os
-import sys
 from typing import Any
 
 from diloco._tools.bench.rows import Row
-from diloco._tools.report import common
+from diloco._tools.report import command_line, common
 
 
 def report(what: str, rows: list[Row], **values: Any) -> dict[str, Any]:
     """`ok`: every goal is reached."""
     return {
-        **common(f"diloco.bench.{what}.1", " ".join(["diloco", *sys.argv[1:]]), 0),
+        **common(f"diloco.bench.{what}.1", command_line(), 0),
         "ok": all(row.reached for row in rows),
         **values,
         "results": [row.values() for row in rows],
     }
-
-
-def cores() -> int:
-    return len(os.sched_getaffinity(0))

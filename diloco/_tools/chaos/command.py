@@ -17,9 +17,7 @@ from diloco._tools.chaos import job, report
 from diloco._tools.chaos.experiment import run_both
 from diloco._tools.chaos.outcome import read_back
 from diloco._tools.chaos.script import FailureModel, draw
-from diloco._tools.lab.command import write_json
-from diloco._tools.picture import why_not as why_no_picture
-from diloco._tools.report import common, why_unwritable
+from diloco._tools.report import common, finite, why_no_report, write_json
 from diloco.audit import AuditError
 from diloco.testing import HostError, ProcessError, missing
 
@@ -52,9 +50,7 @@ def problem_with(options: ChaosOptions) -> str:
     """Why these options cannot work, or "". Makes the folder of --keep."""
     if not 1 <= options.shards <= job.FRAGMENTS:
         return f"--shards must be from 1 to {job.FRAGMENTS}, the number of the job's fragments, got {options.shards}"
-    if options.json and (reason := why_unwritable(options.json)):
-        return f"--json {options.json} cannot be written: {reason}; choose another file"
-    if options.picture and (reason := why_no_picture(options.picture)):
+    if reason := why_no_report(options.json, options.picture, stdout=False):
         return reason
     if options.keep:
         try:
@@ -116,8 +112,7 @@ def measure(options: ChaosOptions, folder: Path) -> dict[str, Any]:
 
 def write(values: dict[str, Any], options: ChaosOptions) -> None:
     print(report.text(values), flush=True)
-    if options.json:
-        write_json(values, options.json)
+    write_json(finite(values), options.json)
     if options.picture:
         from diloco._tools.chaos import picture
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import statistics
 from pathlib import Path
 from typing import Any
@@ -11,7 +10,7 @@ from diloco._tools.demo import report
 from diloco._tools.demo.experiment import run_experiment
 from diloco._tools.demo.plan import DemoOptions
 from diloco._tools.demo.table import make_screen
-from diloco._tools.report import common
+from diloco._tools.report import common, finite, write_json
 
 LEAST_RATIO = 3.0
 
@@ -35,7 +34,7 @@ def measure_margin(options: DemoOptions, folder: Path) -> int:
     if options.json:
         command = f"{options.command()} --margin-seeds {options.margin_seeds}"
         whole = {**common(report.SCHEMA, command, options.seed), "steps": options.step_count(), **values}
-        Path(options.json).write_text(json.dumps(report.finite(whole), indent=1) + "\n", encoding="utf-8")
+        write_json(finite(whole), options.json, indent=1)
     return 0 if values["ratio"] >= LEAST_RATIO else 1
 
 

@@ -17,7 +17,7 @@ from diloco._tools.demo.checks import (
 )
 from diloco._tools.demo.plan import LEARNING_RATE, PRESET
 from diloco._tools.demo.record import Paired, Record
-from diloco._tools.report import common
+from diloco._tools.report import common, finite
 
 SCHEMA = "diloco.demo.1"
 
@@ -116,15 +116,6 @@ def learner_values(record: Record, name: str) -> dict[str, Any]:
         "blocked_fraction": blocked_share(lives),
         "lives": len(lives),
     }
-
-
-def finite(value: Any) -> Any:
-    """NaN and infinity are no JSON: null."""
-    if isinstance(value, dict):
-        return {key: finite(inner) for key, inner in value.items()}
-    if isinstance(value, list | tuple):
-        return [finite(inner) for inner in value]
-    return None if isinstance(value, float) and not math.isfinite(value) else value
 
 
 def screen(report: dict[str, Any]) -> str:

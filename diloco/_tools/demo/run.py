@@ -5,7 +5,6 @@ Returns 0 if every check holds, 1 if one fails or a process broke, 2 for argumen
 
 from __future__ import annotations
 
-import json
 import shutil
 import signal
 import sys
@@ -20,8 +19,7 @@ from diloco._tools.demo import picture, report
 from diloco._tools.demo.cluster import DemoError
 from diloco._tools.demo.plan import LEAST_STEPS, DemoOptions
 from diloco._tools.demo.table import make_screen
-from diloco._tools.picture import why_not as why_no_picture
-from diloco._tools.report import why_unwritable
+from diloco._tools.report import why_no_report, write_json
 
 
 def problem_with(options: DemoOptions) -> str:
@@ -30,9 +28,7 @@ def problem_with(options: DemoOptions) -> str:
         return f"--steps {options.step_count()} is too short to lose a learner and see it back; at least {LEAST_STEPS}"
     if options.margin_seeds == 1 or options.margin_seeds < 0:
         return f"--margin-seeds {options.margin_seeds}: a spread needs at least 2 seeds"
-    if options.json and (reason := why_unwritable(options.json)):
-        return f"--json {options.json} cannot be written: {reason}; choose another file"
-    return why_no_picture(options.picture) if options.picture else ""
+    return why_no_report(options.json, options.picture, stdout=False)
 
 
 @contextmanager
@@ -109,7 +105,7 @@ def run_once(options: DemoOptions, folder: Path) -> int:
 
 def write(values: dict[str, Any], record: Any, options: DemoOptions) -> None:
     if options.json:
-        Path(options.json).write_text(json.dumps(values, indent=1) + "\n", encoding="utf-8")
+        write_json(values, options.json, indent=1)
         print(f"report: {options.json}")
     if options.picture:
         picture.draw(record, options.picture)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import sys
 import time
 from dataclasses import dataclass
@@ -17,7 +16,7 @@ from diloco._tools.evidence.runner import results_of, run_units, units_of
 from diloco._tools.evidence.table import Table
 from diloco._tools.evidence.tables import TABLES
 from diloco._tools.evidence.tables.starvation import starved
-from diloco._tools.report import why_unwritable
+from diloco._tools.report import cores, why_no_report
 
 SEEDS = 8
 QUICK_SEEDS = 2
@@ -59,12 +58,12 @@ def run_evidence(options: EvidenceOptions) -> int:
             folder / "evidence.json"
         ).is_file():
             raise ValueError(f"{folder / 'evidence.json'} is missing; `diloco evidence --write` makes it")
-        if options.json and (reason := why_unwritable(options.json)):
-            raise ValueError(f"--json {options.json} cannot be written: {reason}; choose another file")
+        if why := why_no_report(options.json, stdout=False):
+            raise ValueError(why)
     except (ValueError, OSError) as error:
         say(str(error))
         return 2
-    workers = options.workers or len(os.sched_getaffinity(0))
+    workers = options.workers or cores()
     if options.page:
         report = json.loads((folder / "evidence.json").read_text())
         (folder / "evidence.md").write_text(page(report, TABLES))

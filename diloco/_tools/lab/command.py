@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import json
-import math
 import sys
 import time
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
-from pathlib import Path
 from typing import Any
 
 from diloco._tools.lab.bandwidth import table_bandwidth, table_eager, table_scaling
@@ -17,6 +14,7 @@ from diloco._tools.lab.hetero import table_hetero
 from diloco._tools.lab.parameters import PARAMETERS
 from diloco._tools.lab.scavenge import table_scavenge
 from diloco._tools.lab.table import Table, text
+from diloco._tools.report import command_line, common, finite, why_no_report, write_json
 
 SCHEMA = "diloco.simulate.table.1"
 
@@ -47,38 +45,10 @@ def say(sentence: str) -> None:
     print(f"diloco simulate: {sentence}", file=sys.stderr, flush=True)
 
 
-def refused(json_file: str | None, picture: str | None) -> str:
-    """Why a file cannot be written, or ""."""
-    from diloco._tools.picture import why_not
-    from diloco._tools.report import why_unwritable
-
-    if json_file and json_file != "-" and (reason := why_unwritable(json_file)):
-        return f"--json {json_file} cannot be written: {reason}; choose another file"
-    return why_not(picture) if picture else ""
-
-
-def finite(value: Any) -> Any:
-    """JSON has no infinity: null is more than the grid has."""
-    if isinstance(value, dict):
-        return {key: finite(item) for key, item in value.items()}
-    if isinstance(value, list):
-        return [finite(item) for item in value]
-    return None if isinstance(value, float) and not math.isfinite(value) else value
-
-
-def write_json(report: dict[str, Any], file: str) -> None:
-    written = json.dumps(finite(report), indent=2) + "\n"
-    if file == "-":
-        print(written, end="")
-    else:
-        Path(file).write_text(written)
-
-
 def report_of(table: Table, seed: int, wall_s: float) -> dict[str, Any]:
-    from diloco._tools.report import common
 
     return {
-        **common(SCHEMA, " ".join(["diloco", *sys.argv[1:]]), seed),
+        **common(SCHEMA, command_line(), seed),
         "table": table.name,
         "title": table.title,
         "source": table.source,
@@ -108,7 +78,7 @@ def run_table(
     if not switches.plain and name not in SWITCHED:
         say(f"--no-returns and --min-quorum go with tables {', '.join(SWITCHED)}, got {name}")
         return 2
-    if reason := refused(json_file, picture):
+    if reason := why_no_report(json_file, picture):
         say(reason)
         return 2
     made = TABLES[name]
@@ -126,7 +96,7 @@ def run_table(
         file=sys.stderr if json_file == "-" else None,
     )
     if json_file:
-        write_json(report_of(table, seed, wall_s), json_file)
+        write_json(finite(report_of(table, seed, wall_s)), json_file)  # null is more than the grid has
     if picture:
         from diloco._tools.lab.picture import of_table
         from diloco._tools.picture import save

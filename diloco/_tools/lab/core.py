@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -11,6 +10,7 @@ from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from typing import Any
 
 from diloco._native import _C
+from diloco._tools.report import cores
 
 Spec = dict[str, Any]
 PROGRESS_S = 10.0
@@ -49,13 +49,12 @@ def cost(spec: Spec) -> float:
 
 def run_all(specs: Sequence[Spec], workers: int = 0) -> list[Spec]:
     """Decoupled simulations, the longest first; results in the order of the specs. Ctrl-C waits for those that run."""
-    workers = workers or (len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1)
     order = sorted(range(len(specs)), key=lambda i: -cost(specs[i]))
     total = sum(map(cost, specs)) or 1.0
     began = told = time.monotonic()
     results: list[Spec] = [{}] * len(specs)
     done = 0.0
-    pool = ThreadPoolExecutor(max_workers=workers)
+    pool = ThreadPoolExecutor(max_workers=workers or cores())
     try:
         pending = {pool.submit(decoupled, specs[i]): i for i in order}
         while pending:

@@ -7,10 +7,11 @@ from pathlib import Path
 from typing import Any
 
 from diloco._tools.lab.bandwidth import GRID, fragment_gbit, needed, utilisations
-from diloco._tools.lab.command import refused, say, write_json
+from diloco._tools.lab.command import say
 from diloco._tools.lab.config import read, whole
 from diloco._tools.lab.core import Spec, goodput, run_all
 from diloco._tools.lab.goodput import seed_of
+from diloco._tools.report import command_line, common, finite, why_no_report, write_json
 
 SCHEMA = "diloco.simulate.run.1"
 Config = dict[str, dict[str, Any]]
@@ -258,12 +259,11 @@ def run_own(
 ) -> int:
     """0: done; 2: bad arguments."""
     from diloco._tools.lab.trace import analyse_trace, trace_text
-    from diloco._tools.report import common
 
     try:
         if config_file is None and trace is None:
             raise ValueError("expected --config FILE.toml, --trace FILE, or both")
-        if reason := refused(json_file, picture):
+        if reason := why_no_report(json_file, picture):
             raise ValueError(reason)
         if trace and picture:
             raise ValueError("--picture goes with --config alone, not with --trace")
@@ -277,7 +277,7 @@ def run_own(
         return 130
     print(trace_text(report) if trace else text(report), file=sys.stderr if json_file == "-" else None)
     if json_file:
-        write_json({**common(SCHEMA, " ".join(["diloco", *sys.argv[1:]]), seed), **report}, json_file)
+        write_json(finite({**common(SCHEMA, command_line(), seed), **report}), json_file)
     if picture:
         from diloco._tools.lab.picture import of_run
         from diloco._tools.picture import save
