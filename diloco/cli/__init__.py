@@ -16,7 +16,9 @@ from diloco.cli.bench import app as bench_app
 from diloco.cli.chaos import chaos
 from diloco.cli.counts import CountsGroup
 from diloco.cli.ctl import give
+from diloco.cli.doctor import doctor
 from diloco.cli.launch import launch
+from diloco.cli.options import AnswerTimeout, JsonFile, KeyFile, SyncerKeyFile
 from diloco.cli.simulate import app as simulate_app
 from diloco.cli.status import show_status
 
@@ -29,13 +31,6 @@ app = typer.Typer(
 )
 app.add_typer(simulate_app, name="simulate")
 app.add_typer(bench_app, name="bench")
-_KeyFile = Annotated[
-    str | None,
-    typer.Option(metavar="FILE", help="Your .secret file from `diloco keygen`. Default: DILOCO_KEY_FILE."),
-]
-_SyncerKeyFile = Annotated[
-    str | None, typer.Option(metavar="FILE", help="The syncer's .public file. Default: DILOCO_SYNCER_KEY_FILE.")
-]
 _UNPARSED = {"allow_extra_args": True, "ignore_unknown_options": True, "help_option_names": []}
 
 
@@ -78,11 +73,9 @@ def _status(
     json_file: Annotated[
         Path | None, typer.Option("--json", metavar="FILE", help="Also write the whole status as JSON; - for stdout.")
     ] = None,
-    timeout_s: Annotated[
-        float, typer.Option("--timeout-s", min=0.1, help="How long to wait for the answer, in s.")
-    ] = 5.0,
-    key_file: _KeyFile = None,
-    syncer_key_file: _SyncerKeyFile = None,
+    timeout_s: AnswerTimeout = 5.0,
+    key_file: KeyFile = None,
+    syncer_key_file: SyncerKeyFile = None,
     watch: Annotated[
         bool, typer.Option("--watch", help="Show progress, loss, a timeline and what limits the run, until Ctrl-C.")
     ] = False,
@@ -118,8 +111,8 @@ def _export(
     timeout_s: Annotated[
         float, typer.Option("--timeout-s", min=1.0, help="Time limit for a running syncer, which sends 8 MiB/s.")
     ] = 3600.0,
-    key_file: _KeyFile = None,
-    syncer_key_file: _SyncerKeyFile = None,
+    key_file: KeyFile = None,
+    syncer_key_file: SyncerKeyFile = None,
 ) -> None:
     """Write the global weights as safetensors, with the names and dtypes of your parameters."""
     from diloco.cli.export import run_export
@@ -134,8 +127,8 @@ def _snapshot(
     patience_s: Annotated[
         float, typer.Option("--patience-s", min=0.1, help="Leave out a learner that is silent for this many seconds.")
     ] = 60.0,
-    key_file: _KeyFile = None,
-    syncer_key_file: _SyncerKeyFile = None,
+    key_file: KeyFile = None,
+    syncer_key_file: SyncerKeyFile = None,
 ) -> None:
     """Write a consistent snapshot of the syncer and all learners while they train."""
     from diloco.cli.snapshot import run_snapshot
@@ -160,11 +153,9 @@ def _ctl(
     order_id: Annotated[
         str, typer.Option("--id", metavar="TEXT", help="An id for safe retries: each id runs only once.")
     ] = "",
-    timeout_s: Annotated[
-        float, typer.Option("--timeout-s", min=0.1, help="How long to wait for the answer, in s.")
-    ] = 5.0,
-    key_file: _KeyFile = None,
-    syncer_key_file: _SyncerKeyFile = None,
+    timeout_s: AnswerTimeout = 5.0,
+    key_file: KeyFile = None,
+    syncer_key_file: SyncerKeyFile = None,
 ) -> None:
     """Change settings, pause or resume merging, or drain or readmit a learner. Run it on the syncer's machine or with
     the operator's key.
@@ -173,64 +164,7 @@ def _ctl(
     raise typer.Exit(give(syncer, order, what or [], within_s, order_id, timeout_s, keys))
 
 
-@app.command("doctor")
-def _doctor(
-    syncer: Annotated[
-        str | None,
-        typer.Option(metavar="HOST:PORT", help="Check this machine as a learner of the syncer at this address."),
-    ] = None,
-    model: Annotated[
-        str | None,
-        typer.Option(metavar="MODULE:FUNCTION|FILE", help="A function that returns the model, or a state_dict file."),
-    ] = None,
-    step_s: Annotated[
-        float, typer.Option("--step-s", min=0.0, metavar="S", help="Seconds per step. Default: the run's, or 1.")
-    ] = 0.0,
-    bind: Annotated[
-        str | None,
-        typer.Option(metavar="HOST:PORT", help="The address that diloco-syncer will bind. Default: 127.0.0.1:29400."),
-    ] = None,
-    insecure: Annotated[bool, typer.Option("--insecure", help="The same as for diloco-syncer.")] = False,
-    key_file: Annotated[
-        str | None,
-        typer.Option(metavar="FILE", help="The .secret file of this machine: the learner's, or the syncer's."),
-    ] = None,
-    syncer_key_file: _SyncerKeyFile = None,
-    allow_list: Annotated[str | None, typer.Option(metavar="FILE", help="The same as for diloco-syncer.")] = None,
-    learners: Annotated[
-        int, typer.Option(min=0, metavar="N", help="The expected number of learners. Default: min_quorum.")
-    ] = 0,
-    setting: Annotated[
-        list[str] | None, typer.Option(metavar="NAME=VALUE", help="A setting of the syncer; may be repeated.")
-    ] = None,
-    config: Annotated[Path | None, typer.Option(metavar="FILE.toml", help="The same as for diloco-syncer.")] = None,
-    timeout_s: Annotated[
-        float, typer.Option("--timeout-s", min=1.0, help="Time limit in seconds for all requests to the syncer.")
-    ] = 60.0,
-    json_file: Annotated[
-        str | None, typer.Option("--json", metavar="FILE", help="Write the report as JSON; - for stdout.")
-    ] = None,
-) -> None:
-    """Check whether this machine is ready to run a syncer, or with --syncer, a learner."""
-    from diloco.cli.doctor import run_doctor
-
-    raise typer.Exit(
-        run_doctor(
-            syncer=syncer,
-            bind=bind,
-            insecure=insecure,
-            key_file=key_file,
-            syncer_key_file=syncer_key_file,
-            allow_list=allow_list,
-            model=model or "",
-            step_s=step_s,
-            learners=learners,
-            setting=setting or [],
-            config=config,
-            timeout_s=timeout_s,
-            json_file=json_file,
-        )
-    )
+app.command("doctor")(doctor)
 
 
 @app.command("replay")
@@ -248,9 +182,7 @@ def _replay(
         str | None,
         typer.Option(metavar="ROUND", help="Show this round's members, weights, norms, cosines and delays."),
     ] = None,
-    json_file: Annotated[
-        str | None, typer.Option("--json", metavar="FILE", help="Write the report as JSON; - for stdout.")
-    ] = None,
+    json_file: JsonFile = None,
     out: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Write the weights at the end, as .safetensors or a torch file.")
     ] = None,

@@ -14,6 +14,7 @@ from diloco._tools.bench.rows import table
 from diloco._tools.report import command_line, cores, why_no_report, write_json
 from diloco._tools.units import size
 from diloco.cli.counts import CountsGroup
+from diloco.cli.options import JsonFile
 
 
 class Sharding(enum.StrEnum):
@@ -25,16 +26,8 @@ _Mebibytes = Annotated[int, typer.Option("--mebibytes", min=1, max=4096, metavar
 _Turns = Annotated[int, typer.Option(min=1, metavar="N", help="Timed runs per measurement.")]
 _TriadMegabytes = Annotated[int, typer.Option(min=1, metavar="MB", help="Size of each STREAM triad array.")]
 _Quick = Annotated[bool, typer.Option("--quick", help="Use smaller sizes and fewer runs.")]
-_JsonFile = Annotated[
-    str | None, typer.Option("--json", metavar="FILE", help="Write the report as JSON; - for stdout.")
-]
 
 app = typer.Typer(cls=CountsGroup, no_args_is_help=True, help="Run benchmarks on this machine.")
-
-
-@app.callback()
-def _group() -> None:
-    pass
 
 
 @app.command("islands")
@@ -48,7 +41,7 @@ def _islands(
     million: Annotated[float, typer.Option(min=0.001, metavar="M", help="Parameters of the model, in millions.")] = 1.5,
     steps: Annotated[int, typer.Option(min=6, metavar="N", help="Timed steps of each island, at least.")] = 12,
     seed: Annotated[int, typer.Option(min=0, help="Seed of the model and its data.")] = 0,
-    json_file: _JsonFile = None,
+    json_file: JsonFile = None,
 ) -> None:
     """Measure the time and peak memory of each rank of an island, against the same island without diloco."""
     from diloco._tools.bench import island_report
@@ -76,7 +69,7 @@ def _memory(
     megabytes: Annotated[int, typer.Option(min=1, metavar="MB", help="Size of each of the three arrays.")] = 256,
     turns: _Turns = 9,
     quick: _Quick = False,
-    json_file: _JsonFile = None,
+    json_file: JsonFile = None,
 ) -> None:
     """Measure read, copy and STREAM triad bandwidth, which other benchmarks use as a baseline."""
     from diloco._tools.bench import memory
@@ -103,7 +96,7 @@ def _merge(
     megabytes: _TriadMegabytes = 256,
     turns: _Turns = 9,
     quick: _Quick = False,
-    json_file: _JsonFile = None,
+    json_file: JsonFile = None,
 ) -> None:
     """Time the merge and outer step of one fragment from 8 learners, against memory bandwidth and eager torch. Only the
     bytes that must move are counted. Exits with 1 if a goal is missed.
@@ -125,7 +118,7 @@ def _all(
     picture: Annotated[
         str | None, typer.Option(metavar="FILE", help="Write a plot, in the format of the file extension.")
     ] = None,
-    json_file: _JsonFile = None,
+    json_file: JsonFile = None,
 ) -> None:
     """Run every benchmark except `islands`, in under 12 minutes, or under 5 with --quick. Exits with 1 if a goal is
     missed, and with 2 if a row is missing.
@@ -151,7 +144,7 @@ def _codec(
     megabytes: _TriadMegabytes = 256,
     turns: _Turns = 9,
     quick: _Quick = False,
-    json_file: _JsonFile = None,
+    json_file: JsonFile = None,
 ) -> None:
     """Time each codec on one thread, against memory bandwidth and against the time that it saves at 1 Gbit/s. Exits
     with 1 if a goal is missed.
@@ -169,7 +162,7 @@ def _codec(
 
 @app.command("transport")
 def _transport(
-    mebibytes: _Mebibytes = 64, turns: _Turns = 15, quick: _Quick = False, json_file: _JsonFile = None
+    mebibytes: _Mebibytes = 64, turns: _Turns = 15, quick: _Quick = False, json_file: JsonFile = None
 ) -> None:
     """Time one fragment's transfer over loopback against raw TCP, and measure the cost of encryption. Exits with 1 if a
     goal is missed.
@@ -185,7 +178,7 @@ def _transport(
 
 @app.command("exchange")
 def _exchange(
-    mebibytes: _Mebibytes = 64, turns: _Turns = 15, quick: _Quick = False, json_file: _JsonFile = None
+    mebibytes: _Mebibytes = 64, turns: _Turns = 15, quick: _Quick = False, json_file: JsonFile = None
 ) -> None:
     """Time a round from two learners' pseudo-gradients to their new weights, against raw TCP and Gloo's all-reduce.
     Exits with 1 if a goal is missed.
@@ -206,7 +199,7 @@ def _fleet(
         float, typer.Option(min=0.6, metavar="M", help="Parameters of the fleets' model, in millions; two fragments.")
     ] = 1.05,
     quick: _Quick = False,
-    json_file: _JsonFile = None,
+    json_file: JsonFile = None,
 ) -> None:
     """Load a real syncer with up to 200 synthetic learners, and measure its round rate, fairness, tail latency, memory
     and CPU time. Exits with 1 if a goal is missed.
@@ -229,7 +222,7 @@ def _overhead(
     turns: Annotated[int, typer.Option(min=1, metavar="N", help="Timed runs of staging and the triad.")] = 9,
     megabytes: _TriadMegabytes = 256,
     quick: _Quick = False,
-    json_file: _JsonFile = None,
+    json_file: JsonFile = None,
 ) -> None:
     """Measure how long a learner of 11.2 M parameters blocks its training thread, and how a kill affects the other
     learner. Exits with 1 if a goal is missed.

@@ -1,44 +1,72 @@
-"""`diloco doctor`: the words of diloco._tools.doctor on the screen, and as JSON."""
+"""`diloco doctor`: the words of diloco._tools.doctor on the screen, and as JSON.
+
+Exit status: 0 ready; 1 not; 2 bad arguments or a FILE that cannot be written.
+"""
 
 from __future__ import annotations
 
 import sys
 from pathlib import Path
+from typing import Annotated, NoReturn
+
+import typer
+
+from diloco.cli.options import JsonFile, SyncerKeyFile
 
 
-def run_doctor(
-    *,
-    syncer: str | None,
-    bind: str | None,
-    insecure: bool,
-    key_file: str | None,
-    syncer_key_file: str | None,
-    allow_list: str | None,
-    model: str,
-    step_s: float,
-    learners: int,
-    setting: list[str],
-    config: Path | None,
-    timeout_s: float,
-    json_file: str | None,
-) -> int:
-    """Exit status: 0 ready; 1 not; 2 bad arguments or a FILE that cannot be written."""
+def doctor(
+    syncer: Annotated[
+        str | None,
+        typer.Option(metavar="HOST:PORT", help="Check this machine as a learner of the syncer at this address."),
+    ] = None,
+    model: Annotated[
+        str | None,
+        typer.Option(metavar="MODULE:FUNCTION|FILE", help="A function that returns the model, or a state_dict file."),
+    ] = None,
+    step_s: Annotated[
+        float, typer.Option("--step-s", min=0.0, metavar="S", help="Seconds per step. Default: the run's, or 1.")
+    ] = 0.0,
+    bind: Annotated[
+        str | None,
+        typer.Option(metavar="HOST:PORT", help="The address that diloco-syncer will bind. Default: 127.0.0.1:29400."),
+    ] = None,
+    insecure: Annotated[bool, typer.Option("--insecure", help="The same as for diloco-syncer.")] = False,
+    key_file: Annotated[
+        str | None,
+        typer.Option(metavar="FILE", help="The .secret file of this machine: the learner's, or the syncer's."),
+    ] = None,
+    syncer_key_file: SyncerKeyFile = None,
+    allow_list: Annotated[str | None, typer.Option(metavar="FILE", help="The same as for diloco-syncer.")] = None,
+    learners: Annotated[
+        int, typer.Option(min=0, metavar="N", help="The expected number of learners. Default: min_quorum.")
+    ] = 0,
+    setting: Annotated[
+        list[str] | None, typer.Option(metavar="NAME=VALUE", help="A setting of the syncer; may be repeated.")
+    ] = None,
+    config: Annotated[Path | None, typer.Option(metavar="FILE.toml", help="The same as for diloco-syncer.")] = None,
+    timeout_s: Annotated[
+        float, typer.Option("--timeout-s", min=1.0, help="Time limit in seconds for all requests to the syncer.")
+    ] = 60.0,
+    json_file: JsonFile = None,
+) -> None:
+    """Check whether this machine is ready to run a syncer, or with --syncer, a learner."""
     from diloco._tools.doctor import LearnerSide, SyncerSide, check_learner, check_syncer
     from diloco._tools.doctor.report import SCHEMA
     from diloco._tools.report import command_line, common, why_unwritable, write_json
     from diloco.config import key_files
 
     if json_file and json_file != "-" and (reason := why_unwritable(json_file)):
-        return _fail(f"cannot write --json {json_file}: {reason}; choose a file in a folder you may write")
+        _fail(f"cannot write --json {json_file}: {reason}; choose a file in a folder you may write")
     if syncer is not None and (bind is not None or insecure or allow_list or setting or config or learners):
-        return _fail(
+        _fail(
             "--syncer looks at a learner's machine; --bind, --insecure, --allow-list, --setting, --config and "
             "--learners belong to the syncer's machine: give either"
         )
     if syncer is None and syncer_key_file:
-        return _fail("--syncer-key-file is about a learner: give --syncer HOST:PORT too")
+        _fail("--syncer-key-file is about a learner: give --syncer HOST:PORT too")
+    model = model or ""
     try:
-        pairs = dict(_pair(text) for text in setting)
+        pairs = dict(_pair(text) for text in setting or [])
         if syncer is not None:
             report = check_learner(LearnerSide(syncer, model, step_s, timeout_s, key_files(key_file, syncer_key_file)))
         else:
@@ -47,11 +75,11 @@ def run_doctor(
             side.key_file, side.allow_list = key_file or "", allow_list or ""
             report = check_syncer(side)
     except ValueError as error:
-        return _fail(str(error))
+        _fail(str(error))
     print("\n".join(report.lines()), file=sys.stderr if json_file == "-" else sys.stdout)
     if json_file:
         write_json({**common(SCHEMA, command_line(), 0), **report.values()}, json_file, indent=1)
-    return 0 if report.ready else 1
+    raise typer.Exit(0 if report.ready else 1)
 
 
 def _pair(text: str) -> tuple[str, str]:
@@ -61,6 +89,6 @@ def _pair(text: str) -> tuple[str, str]:
     return name.strip().replace("-", "_"), value.strip()
 
 
-def _fail(text: str) -> int:
+def _fail(text: str) -> NoReturn:
     print(f"diloco doctor: {text}", file=sys.stderr)
-    return 2
+    raise typer.Exit(2)

@@ -7,7 +7,8 @@ from typing import Annotated
 
 import typer
 
-Json = Annotated[str | None, typer.Option("--json", metavar="FILE", help="Write the report as JSON; - for stdout.")]
+from diloco.cli.options import JsonFile
+
 Picture = Annotated[str | None, typer.Option("--picture", metavar="FILE", help="Write a plot.")]
 Seed = Annotated[int, typer.Option(min=0, max=2**31, metavar="S", help="The random seed.")]
 Workers = Annotated[int, typer.Option(min=0, max=1024, metavar="N", help="Simulations at a time; 0 = one per core.")]
@@ -24,7 +25,7 @@ def add_to(app: typer.Typer) -> None:
             ),
         ],
         seed: Seed = 0,
-        json_file: Json = None,
+        json_file: JsonFile = None,
         picture: Picture = None,
         workers: Workers = 0,
         min_quorum: Annotated[
@@ -51,7 +52,7 @@ def add_to(app: typer.Typer) -> None:
             typer.Option(metavar="FILE", help="Simulate the learners of the run in this event log."),
         ] = None,
         seed: Seed = 0,
-        json_file: Json = None,
+        json_file: JsonFile = None,
         picture: Picture = None,
         workers: Workers = 0,
     ) -> None:

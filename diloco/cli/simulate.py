@@ -12,6 +12,7 @@ import typer
 
 from diloco.cli.counts import CountsGroup
 from diloco.cli.lab import add_to
+from diloco.cli.options import JsonFile
 from diloco.config import document
 
 SCHEMA = "diloco.simulate.cluster.1"
@@ -19,11 +20,6 @@ CHUNK_EVENTS = 200_000  # events between two looks at Ctrl-C
 PROGRESS_S = 10.0
 
 app = typer.Typer(cls=CountsGroup, no_args_is_help=True, help="Simulations under a virtual clock.")
-
-
-@app.callback()
-def _group() -> None:
-    pass
 
 
 @app.command("cluster")
@@ -38,9 +34,7 @@ def _cluster(
         Literal["none", "small"],
         typer.Option(help="none is fast. small uses small tensors and recomputes every merge."),
     ] = "none",
-    json_file: Annotated[
-        str | None, typer.Option("--json", metavar="FILE", help="Write the report as JSON; - for stdout.")
-    ] = None,
+    json_file: JsonFile = None,
     replay: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Run the scenario in FILE instead of random ones.")
     ] = None,
