@@ -126,7 +126,7 @@ class Cluster:
     def start_python(self, name: str, module: str, config: dict[str, Any], fork: bool = True) -> Process:
         file = self.folder / f"{name}.config.json"
         file.write_text(json.dumps(config))
-        child = self.start(name, [sys.executable, "-m", f"diloco._tools.demo.{module}", "--config", str(file)], fork)
+        child = self.start(name, [sys.executable, "-m", f"diloco._tools.demo.{module}", str(file)], fork)
         self._running[child.pid] = child
         return child
 

@@ -1,4 +1,4 @@
-"""The data-parallel baseline. `python -m diloco._tools.demo.data_parallel --config FILE`
+"""The data-parallel baseline. `python -m diloco._tools.demo.data_parallel CONFIG.json`
 
 It trains on exactly the sequences that the learners processed, in the order in which they processed them. The sequences
 are divided evenly among as many optimizer steps as the fastest learner made. The gradients of a step are averaged
@@ -7,8 +7,8 @@ before the one optimizer applies them, which is what DistributedDataParallel com
 
 from __future__ import annotations
 
-import argparse
 import json
+import sys
 from collections.abc import Iterator
 from concurrent.futures import Executor, ThreadPoolExecutor
 from pathlib import Path
@@ -61,12 +61,5 @@ def train(config: DataParallelConfig) -> None:
                 save_weights(model.state_dict(), config.weights, step, tokens)
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser()
-    parser.add_argument("--config", required=True, help="JSON file, see record.DataParallelConfig")
-    config = DataParallelConfig(**json.loads(Path(parser.parse_args().config).read_text()))
-    train(config)
-
-
 if __name__ == "__main__":
-    main()
+    train(DataParallelConfig(**json.loads(Path(sys.argv[1]).read_text())))

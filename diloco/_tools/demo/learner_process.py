@@ -1,4 +1,4 @@
-"""One learner of the demo: a plain training loop. `python -m diloco._tools.demo.learner_process --config FILE`
+"""One learner of the demo: a plain training loop. `python -m diloco._tools.demo.learner_process CONFIG.json`
 
 With a syncer it is wrapped in DiLoCoOptimizer; without one it is the single learner that `better_than_alone` compares
 with: the same loop, seed, data and thread count.
@@ -6,9 +6,9 @@ with: the same loop, seed, data and thread count.
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
+import sys
 import time
 from pathlib import Path
 from typing import Any
@@ -117,12 +117,5 @@ def state_of(opt: Any) -> str:
     return str(stats()["state"]) if stats else "alone"
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser()
-    parser.add_argument("--config", required=True, help="JSON file, see record.LearnerConfig")
-    config = LearnerConfig(**json.loads(Path(parser.parse_args().config).read_text()))
-    train(config)
-
-
 if __name__ == "__main__":
-    main()
+    train(LearnerConfig(**json.loads(Path(sys.argv[1]).read_text())))

@@ -1,6 +1,6 @@
 """The paired run: the same step with and without DiLoCo, in turn, in one process.
 
-`python -m diloco._tools.demo.paired --config FILE`
+`python -m diloco._tools.demo.paired CONFIG.json`
 
 Two equal models see the same batches; one optimizer is wrapped and connected to a live syncer, the other is bare. Which
 one goes first alternates, so that drift of the machine cancels in the differences. Result: JSON on `out`.
@@ -8,9 +8,9 @@ one goes first alternates, so that drift of the machine cancels in the differenc
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
+import sys
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -32,9 +32,7 @@ class PairedConfig:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser()
-    parser.add_argument("--config", required=True, help="JSON file, see PairedConfig")
-    config = PairedConfig(**json.loads(Path(parser.parse_args().config).read_text()))
+    config = PairedConfig(**json.loads(Path(sys.argv[1]).read_text()))
     result = measure(config)
     part = Path(config.out + ".part")
     part.write_text(json.dumps(result))

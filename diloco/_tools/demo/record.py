@@ -69,7 +69,6 @@ class Life:
     ended_s: float | None = None
     returncode: int | None = None
     incarnation: str = ""
-    join_took_s: float = 0.0
     steps: list[Step] = field(default_factory=list)
     stats: dict[str, Any] = field(default_factory=dict)
 

@@ -5,7 +5,6 @@ Returns 0 if every check holds, 1 if one fails or a process broke, 2 for argumen
 
 from __future__ import annotations
 
-import shutil
 import signal
 import sys
 import tempfile
@@ -54,11 +53,8 @@ def work_folder(options: DemoOptions) -> Iterator[Path]:
         folder.mkdir(parents=True, exist_ok=True)
         yield folder
         return
-    folder = Path(tempfile.mkdtemp(prefix="diloco-demo-"))
-    try:
-        yield folder
-    finally:
-        shutil.rmtree(folder, ignore_errors=True)
+    with tempfile.TemporaryDirectory(prefix="diloco-demo-", ignore_cleanup_errors=True) as temporary:
+        yield Path(temporary)
 
 
 def run_demo(options: DemoOptions) -> int:

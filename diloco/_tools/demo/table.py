@@ -8,7 +8,14 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import Any
 
+from rich.console import Group
+from rich.live import Live
+from rich.progress_bar import ProgressBar
+from rich.table import Table
+from rich.text import Text
+
 from diloco._tools.demo.record import Life, LossPoint, Record
+from diloco._tools.terminal import LiteralConsole
 
 ROUNDS_SHOWN = 8
 PLAIN_EVERY_S = 5.0
@@ -84,10 +91,6 @@ class RichScreen:
     """A table per learner and one of the latest rounds, redrawn in place."""
 
     def __init__(self) -> None:
-        from rich.live import Live
-
-        from diloco._tools.terminal import LiteralConsole
-
         self._live = Live(console=LiteralConsole(), refresh_per_second=4, transient=True)
 
     def __enter__(self) -> RichScreen:
@@ -101,16 +104,10 @@ class RichScreen:
         self._live.console.print(text)
 
     def show(self, record: Record, phase: Phase) -> None:
-        from rich.console import Group
-
         self._live.update(Group(header(record, phase), learner_table(record), round_table(record)))
 
 
-def header(record: Record, phase: Phase) -> Any:
-    from rich.progress_bar import ProgressBar
-    from rich.table import Table
-    from rich.text import Text
-
+def header(record: Record, phase: Phase) -> Table:
     grid = Table.grid(padding=(0, 2))
     loss = Text.assemble("held-out loss of the global weights ", (latest_loss(record.losses.curve), "bold cyan"))
     grid.add_row(Text(progress_text(phase), style="bold"), loss)
@@ -124,20 +121,10 @@ def header(record: Record, phase: Phase) -> Any:
     return grid
 
 
-def learner_table(record: Record) -> Any:
-    from rich.table import Table
-
+def learner_table(record: Record) -> Table:
     table = Table(expand=False, title_justify="left")
-    for column, justify in (
-        ("learner", "left"),
-        ("speed", "right"),
-        ("state", "left"),
-        ("step", "right"),
-        ("tokens/s", "right"),
-        ("loss", "right"),
-        ("merged rounds", "right"),
-    ):
-        table.add_column(column, justify=justify)  # type: ignore[arg-type]
+    for column in ("learner", "speed", "state", "step", "tokens/s", "loss", "merged rounds"):
+        table.add_column(column, justify="left" if column in ("learner", "state") else "right")
     for life in record.lives:
         last = life.steps[-1] if life.steps else None
         merged = sum(any(m.incarnation == life.incarnation for m in r.members) for r in record.rounds)
@@ -156,9 +143,7 @@ def learner_table(record: Record) -> Any:
     return table
 
 
-def round_table(record: Record) -> Any:
-    from rich.table import Table
-
+def round_table(record: Record) -> Table:
     table = Table(expand=False)
     for column in ("round", "fragment", "version", "members (weight)", "waited"):
         table.add_column(column, justify="left" if column.startswith("members") else "right")
@@ -171,10 +156,4 @@ def round_table(record: Record) -> Any:
 
 
 def make_screen(plain: bool) -> PlainScreen | RichScreen:
-    """Rich on a terminal if it is installed."""
-    if plain or not sys.stdout.isatty():
-        return PlainScreen()
-    try:
-        return RichScreen()
-    except ImportError:
-        return PlainScreen()
+    return PlainScreen() if plain or not sys.stdout.isatty() else RichScreen()

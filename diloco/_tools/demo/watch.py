@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import threading
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -72,7 +73,7 @@ class Watcher:
                 Step(t, line["step"], line["tokens"], line["loss"], line["busy_s"], line["inside_s"], line["gap_s"])
             )
         elif kind == "joined":
-            life.joined_s, life.join_took_s, life.state = t, line["took_s"], line["state"]
+            life.joined_s, life.state = t, line["state"]
         elif kind == "state":
             life.state = line["state"]
         elif kind == "closed":
@@ -105,16 +106,13 @@ class StatusPoller(threading.Thread):
         self._endpoint = endpoint
         self._ending = threading.Event()
         self.latest: dict[str, Any] = {}
-        self.failures = 0
 
     def run(self) -> None:
         import diloco
 
         while not self._ending.wait(1.0):
-            try:
+            with suppress(Exception):  # the syncer may be busy or gone; the main loop notices by itself
                 self.latest = diloco.status(self._endpoint, timeout_s=2.0)
-            except Exception:  # the syncer may be busy or gone; the main loop notices by itself
-                self.failures += 1
 
     def stop(self) -> None:
         self._ending.set()
