@@ -4,9 +4,9 @@ exchange beside it is."""
 from __future__ import annotations
 
 import os
-import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from typing import Any
 
@@ -46,18 +46,5 @@ class AllReduce:
 
 
 def _side_by_side(count: int, body: Callable[[int], object]) -> None:
-    failed: list[BaseException] = []
-
-    def guarded(rank: int) -> None:
-        try:
-            body(rank)
-        except BaseException as error:
-            failed.append(error)
-
-    threads = [threading.Thread(target=guarded, args=(rank,)) for rank in range(count)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    if failed:
-        raise failed[0]
+    with ThreadPoolExecutor(count) as threads:
+        list(threads.map(body, range(count)))

@@ -20,14 +20,13 @@ def margin(row: Row) -> float:
 
 def draw(rows: Sequence[Row], title: str, path: str) -> None:
     """Writes the picture; the format follows the name's ending (png if it has none)."""
-    import matplotlib
-
-    matplotlib.use("Agg")
-    from matplotlib import pyplot
+    from matplotlib import rc_context
+    from matplotlib.figure import Figure
 
     style: Any = {"font.size": 9, "axes.spines.top": False, "axes.spines.right": False, "axes.edgecolor": "#8d99a6"}
-    with pyplot.rc_context(style):
-        figure, axes = pyplot.subplots(figsize=(10, 1.2 + 0.32 * len(rows)), layout="constrained")
+    with rc_context(style):
+        figure = Figure(figsize=(10, 1.2 + 0.32 * len(rows)), layout="constrained")
+        axes = figure.add_subplot()
         bars = [min(max(margin(row), 1 / 16), 16.0) for row in rows]
         places = range(len(rows))
         for at, row, bar in zip(places, rows, bars, strict=True):
@@ -49,4 +48,3 @@ def draw(rows: Sequence[Row], title: str, path: str) -> None:
         axes.set_xlabel("times as good as the goal asks")
         axes.set_title(title, loc="left", fontweight="bold")
         save(figure, path)
-        pyplot.close(figure)

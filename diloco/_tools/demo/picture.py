@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Callable
 from typing import Any
+
+import numpy as np
 
 from diloco._tools.demo.record import Life, LossPoint, Record
 from diloco._tools.picture import save
@@ -15,10 +16,8 @@ GLOBAL, DATA_PARALLEL, ALONE, FEWER, MARK = "#1b263b", "#1f9bb0", "#9aa5b1", "#c
 
 def draw(record: Record, path: str) -> None:
     """Writes the picture; the format follows the name's ending (png if it has none)."""
-    import matplotlib
-
-    matplotlib.use("Agg")
-    from matplotlib import pyplot
+    from matplotlib import rc_context
+    from matplotlib.figure import Figure
 
     style: Any = {
         "font.size": 10,
@@ -31,15 +30,14 @@ def draw(record: Record, path: str) -> None:
         "xtick.color": "#5a6672",
         "ytick.color": "#5a6672",
     }
-    with pyplot.rc_context(style):
-        figure = pyplot.figure(figsize=(12, 7.6), layout="constrained")
+    with rc_context(style):
+        figure = Figure(figsize=(12, 7.6), layout="constrained")
         grid = figure.add_gridspec(2, 2, height_ratios=(1.15, 1))
         over_time(figure.add_subplot(grid[0, 0]), record)
         over_tokens(figure.add_subplot(grid[0, 1]), record)
         timeline(figure.add_subplot(grid[1, :]), record)
         figure.suptitle(title(record), x=0.01, ha="left", fontsize=13, fontweight="bold")
         save(figure, path)
-        pyplot.close(figure)
 
 
 def title(record: Record) -> str:
@@ -111,10 +109,7 @@ def over_tokens(axis: Any, record: Record) -> None:
 
 def tokens_near(curve: list[LossPoint], t: float) -> float:
     """Tokens at time t, between the two points around it."""
-    for left, right in itertools.pairwise(curve):
-        if left.t <= t <= right.t and right.t > left.t:
-            return left.tokens + (right.tokens - left.tokens) * (t - left.t) / (right.t - left.t)
-    return float(curve[-1].tokens if curve and t > curve[-1].t else curve[0].tokens if curve else 0)
+    return float(np.interp(t, [p.t for p in curve], [p.tokens for p in curve])) if curve else 0.0
 
 
 def timeline(axis: Any, record: Record) -> None:

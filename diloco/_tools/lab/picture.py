@@ -18,11 +18,9 @@ TIMELINE_S = 600.0
 
 
 def figure(panels: int, width: float = 6.5) -> tuple[Figure, list[Axes]]:
-    from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
     made = Figure(figsize=(width * panels, 4.6), layout="constrained")
-    FigureCanvasAgg(made)
     return made, [made.add_subplot(1, panels, i + 1) for i in range(panels)]
 
 
