@@ -16,7 +16,7 @@ from typing import Any
 import typer.main
 
 from diloco._light import light
-from diloco._tools.lab.config import fields_table
+from diloco._tools.lab.config import FIELDS
 from diloco.cli import app
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -181,6 +181,15 @@ def cli_page() -> str:
         else:
             lines += verb_rows(command)
         lines.append("")
+    return "\n".join(lines)
+
+
+def fields_table() -> str:
+    lines = ["| Section | Name | Default | Allowed | Meaning |", "|---|---|---|---|---|"]
+    for section, fields in FIELDS.items():
+        for name, field in fields.items():
+            default = "must be given" if field.default is None else f"{field.default}" + (f" {field.unit}".rstrip())
+            lines.append(f"| `[{section}]` | `{name}` | {default} | {field.range()} | {field.help} |")
     return "\n".join(lines)
 
 

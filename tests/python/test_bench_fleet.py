@@ -173,5 +173,4 @@ def test_a_measured_stretch_is_of_a_run_that_went_on() -> None:
     assert one.bytes_in > 0 and one.bytes_out > one.bytes_in  # bf16 up, f32 down
     assert {"diloco-io", "diloco-worker"} <= one.cpu_s.keys()
     assert 0 < min(one.merged_shares) <= max(one.merged_shares) <= 1
-    assert one.fairness <= 1
     assert table([])

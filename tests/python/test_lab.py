@@ -15,7 +15,7 @@ from diloco._native import _C
 from diloco._tools.evidence.failures import FailureConfig
 from diloco._tools.lab import bandwidth, goodput, hetero, parameters, published, scavenge
 from diloco._tools.lab.command import TABLES, run_table
-from diloco._tools.lab.config import FIELDS, fields_table, whole
+from diloco._tools.lab.config import FIELDS, whole
 from diloco._tools.lab.fleet import fleet_failures, pauses
 from diloco._tools.lab.goodput import closed_form
 from diloco._tools.lab.table import text
@@ -308,7 +308,6 @@ def test_what_is_missing_is_named_and_everything_has_help() -> None:
     with pytest.raises(ValueError, match=r"\[fleet\] chips is missing; expected a whole number at least 1"):
         whole({})
     assert all(field.help for fields in FIELDS.values() for field in fields.values())
-    assert fields_table() in (DOCS / "reference" / "cluster.md").read_text()
 
 
 def test_the_page_has_every_table_and_every_calibrated_number() -> None:

@@ -12,6 +12,7 @@ from diloco._native import _C
 from diloco._tools.bench.cost import Cost, calibrate
 from diloco._tools.bench.fleet_cell import Cell, Stretch, measure
 from diloco._tools.bench.rows import Row
+from diloco._tools.bench.timing import ratios
 from diloco._tools.units import duration, size
 
 STATE_BYTES = 8  # of a parameter: weights, outer state
@@ -166,13 +167,9 @@ def memory_bound(cell: Cell, stretch: Stretch) -> float:
 
 
 def _virtual_cluster(rates: list[float]) -> Row:
-    middle = statistics.median(rates)
-    least, most = min(rates) / _EVENTS_PER_S, max(rates) / _EVENTS_PER_S
+    ratio = ratios(rates, [_EVENTS_PER_S] * len(rates))
     text, beside = "virtual cluster, a core", "events a second that tests at size need"
-    unit, goal = "1/s", 1.0
-    return Row(
-        "virtual_cluster", text, middle, unit, _EVENTS_PER_S, beside, middle / _EVENTS_PER_S, least, most, ">=", goal
-    )
+    return Row.beside("virtual_cluster", text, statistics.median(rates), "1/s", _EVENTS_PER_S, beside, ratio, ">=", 1.0)
 
 
 def _row(

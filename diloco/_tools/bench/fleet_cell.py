@@ -78,10 +78,6 @@ class Stretch:
     def wire_bytes(self) -> int:
         return self.bytes_in + self.bytes_out
 
-    @property
-    def fairness(self) -> float:
-        return min(self.merged_shares) / max(self.merged_shares)
-
     def busiest(self) -> tuple[str, float]:
         """The thread with the most to do, and the share of a core it took."""
         name = max(self.cpu_s, key=lambda key: self.cpu_s[key])

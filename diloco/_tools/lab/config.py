@@ -148,13 +148,3 @@ def combined(config: dict[str, dict[str, Any]]) -> None:
     if "chips" in fleet and fleet["chips"] < run["learners"] * fleet["chips_per_slice"]:
         least = run["learners"] * fleet["chips_per_slice"]
         raise ValueError(f"[fleet] chips must be at least learners * chips_per_slice = {least}, got {fleet['chips']}")
-
-
-def fields_table() -> str:
-    """For docs/reference/cluster.md."""
-    lines = ["| Section | Name | Default | Allowed | Meaning |", "|---|---|---|---|---|"]
-    for section, fields in FIELDS.items():
-        for name, field in fields.items():
-            default = "must be given" if field.default is None else f"{field.default}" + (f" {field.unit}".rstrip())
-            lines.append(f"| `[{section}]` | `{name}` | {default} | {field.range()} | {field.help} |")
-    return "\n".join(lines)
