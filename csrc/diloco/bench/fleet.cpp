@@ -4,17 +4,15 @@
 
 #include <algorithm>
 #include <chrono>
-#include <condition_variable>
-#include <exception>
+#include <future>
 #include <memory>
-#include <mutex>
 #include <nlohmann/json.hpp>
-#include <thread>
 #include <vector>
 
 #include "diloco/base/clock.h"
 #include "diloco/base/errors.h"
 #include "diloco/base/log_line.h"
+#include "diloco/bench/side_by_side.h"
 #include "diloco/bench/synthetic_store.h"
 #include "diloco/learner/learner.h"
 
@@ -27,35 +25,6 @@ constexpr std::uint64_t kTokensPerStep = 1000;
 double wall_time() {
   return std::chrono::duration<double>(std::chrono::system_clock::now().time_since_epoch()).count();
 }
-
-// Opened once for all threads, each for itself; no one sleeps through the end of the run.
-class Gate {
- public:
-  void open() {
-    {
-      const std::lock_guard lock(mutex_);
-      open_ = true;
-    }
-    changed_.notify_all();
-  }
-  bool is_open() const {
-    const std::lock_guard lock(mutex_);
-    return open_;
-  }
-  void wait() {
-    std::unique_lock lock(mutex_);
-    changed_.wait(lock, [this] { return open_; });
-  }
-  bool wait_until(std::chrono::steady_clock::time_point at) {
-    std::unique_lock lock(mutex_);
-    return changed_.wait_until(lock, at, [this] { return open_; });
-  }
-
- private:
-  mutable std::mutex mutex_;
-  std::condition_variable changed_;
-  bool open_ = false;
-};
 
 class LightLearner {
  public:
@@ -84,11 +53,11 @@ class LightLearner {
 
   // Steps of equal length, out of phase with the other learners. One that is late makes up for it, as long as it is not a
   // whole step behind.
-  void train(Gate& end) {
+  void train(std::shared_future<void> end) {
     using Clock = std::chrono::steady_clock;
     const auto step = std::chrono::duration_cast<Clock::duration>(std::chrono::duration<double>(step_s_));
     auto next = Clock::now() + std::chrono::duration_cast<Clock::duration>(std::chrono::duration<double>(phase_ * step_s_));
-    while (!end.wait_until(next)) {
+    while (end.wait_until(next) == std::future_status::timeout) {
       const TimePoint before = monotonic_now();
       const BoundaryResult result = learner_->boundary({kTokensPerStep});
       longest_boundary_s_ = std::max(longest_boundary_s_, monotonic_now() - before);
@@ -161,50 +130,16 @@ std::string run_fleet(const FleetOptions& options, Seconds join_s, const std::fu
   for (unsigned i = 0; i < options.learners; ++i) {
     learners.push_back(std::make_unique<LightLearner>(options, options.first + i, noise));
   }
-  Gate start, end;
-  std::vector<std::exception_ptr> failures(learners.size());
-  std::mutex mutex;
-  std::condition_variable changed;
-  std::size_t joined = 0;
-  std::vector<std::thread> threads;
-  for (std::size_t i = 0; i < learners.size(); ++i) {
-    threads.emplace_back([&, i] {
-      const auto try_to = [&](const auto& act) {
-        try {
-          act();
-        } catch (...) {
-          if (!failures[i]) failures[i] = std::current_exception();
-        }
-      };
-      try_to([&] { learners[i]->join(join_s); });
-      {
-        const std::lock_guard lock(mutex);
-        ++joined;
-      }
-      changed.notify_all();
-      start.wait();
-      if (!failures[i]) try_to([&] { learners[i]->train(end); });
-      try_to([&] { learners[i]->close(); });
-    });
-  }
-  {
-    std::unique_lock lock(mutex);
-    changed.wait(lock, [&] { return joined == learners.size(); });
-  }
-  const bool all_joined = std::none_of(failures.begin(), failures.end(), [](const auto& failure) { return failure != nullptr; });
-  if (all_joined) {
-    ready();
-    wait_for_start();
-  } else {
-    end.open();
-  }
-  start.open();
-  if (all_joined) wait_for_end();
-  end.open();
-  for (std::thread& thread : threads) thread.join();
-  for (const std::exception_ptr& failure : failures) {
-    if (failure) std::rethrow_exception(failure);
-  }
+  side_by_side(options.learners, [&](unsigned i) { learners[i]->join(join_s); });
+  ready();
+  wait_for_start();
+  // The learners wait on it between their steps, so no one sleeps through the end of the run.
+  const std::shared_future<void> end = std::async(std::launch::async, wait_for_end);
+  side_by_side(options.learners, [&](unsigned i) {
+    learners[i]->train(end);
+    learners[i]->close();
+  });
+
   nlohmann::json out = {{"learners", nlohmann::json::array()}};
   for (const auto& learner : learners) out["learners"].push_back(learner->report());
   return out.dump();
