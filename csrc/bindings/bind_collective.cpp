@@ -170,8 +170,6 @@ void bind_collective(py::module_& m) {
       .def("close", [](PyCollectiveLearner& self, double flush_s) { self.get().close(flush_s); }, py::arg("flush_s"),
            GilFree())
       .def("stats", &rank_stats)
-      .def("rank", [](PyCollectiveLearner& self) { return self.get().rank(); })
-      .def("ranks", [](PyCollectiveLearner& self) { return self.get().ranks(); })
       .def("anchor", &rank_anchor, py::arg("index"), py::arg("like"), GilFree())
       .def("describe", [](PyCollectiveLearner& self) { return self.get().describe(); }, GilFree())
       .def("save", &save)

@@ -24,13 +24,8 @@ Settings settings_of(const TextMap& given) {
 // Every setting, canonical, with those given; ConfigError if they do not fit together.
 TextMap complete_settings(const TextMap& given) { return settings_of(given).to_map(); }
 
-struct Budgets {
-  LearnerBudget learner;
-  SyncerBudget syncer;
-};
-
-Budgets memory_budget(const std::vector<PySpec>& tensors, const TextMap& given, std::uint64_t staging_bytes,
-                      std::size_t learners) {
+std::pair<LearnerBudget, SyncerBudget> memory_budget(const std::vector<PySpec>& tensors, const TextMap& given,
+                                                     std::uint64_t staging_bytes, std::size_t learners) {
   const Settings settings = settings_of(given);
   const Layout layout = layout_of(tensors);
   const Plan plan = make_plan(layout, settings);
@@ -87,12 +82,8 @@ void bind_doctor(py::module_& m) {
   py::class_<LearnerBudget>(m, "LearnerBudget")
       .def_readonly("anchors", &LearnerBudget::anchors)
       .def_readonly("copies", &LearnerBudget::copies)
-      .def_readonly("copies_most", &LearnerBudget::copies_most)
       .def_readonly("residuals", &LearnerBudget::residuals)
-      .def_readonly("residuals_most", &LearnerBudget::residuals_most)
       .def_readonly("arriving", &LearnerBudget::arriving)
-      .def_readonly("wire", &LearnerBudget::wire)
-      .def_readonly("scratch", &LearnerBudget::scratch)
       .def("usual", &LearnerBudget::usual)
       .def("most", &LearnerBudget::most);
   py::class_<SyncerBudget>(m, "SyncerBudget")
@@ -101,11 +92,7 @@ void bind_doctor(py::module_& m) {
       .def_readonly("least", &SyncerBudget::least)
       .def_readonly("comfortable", &SyncerBudget::comfortable)
       .def_readonly("retained", &SyncerBudget::retained);
-  m.def("memory_budget", [](const std::vector<PySpec>& tensors, const TextMap& settings, std::uint64_t staging_bytes,
-                            std::size_t learners) {
-    Budgets both = memory_budget(tensors, settings, staging_bytes, learners);
-    return std::make_pair(both.learner, both.syncer);
-  }, py::arg("tensors"), py::arg("settings"), py::arg("staging_bytes"), py::arg("learners"));
+  m.def("memory_budget", &memory_budget, py::arg("tensors"), py::arg("settings"), py::arg("staging_bytes"), py::arg("learners"));
   m.def("allowed_keys", [](const std::string& key_file, const std::string& allow_list) {
     const auto keys = read_server_keys(link_target(key_file), link_target(allow_list));
     return keys ? AllowList(keys->allow_list).size() : 0;

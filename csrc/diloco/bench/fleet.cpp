@@ -117,11 +117,6 @@ void check(const FleetOptions& options) {
 
 }  // namespace
 
-std::uint64_t fleet_learner_bytes(std::uint64_t parameters) {
-  constexpr std::uint64_t kAnchor = 4, kArriving = 4, kCopies = 3 * 2;
-  return parameters * (kAnchor + kArriving + kCopies) + (16 << 20);
-}
-
 std::string run_fleet(const FleetOptions& options, Seconds join_s, const std::function<void()>& ready,
                       const std::function<void()>& wait_for_start, const std::function<void()>& wait_for_end) {
   check(options);

@@ -27,9 +27,6 @@ struct FleetOptions {
   KeyFiles keys;                     // of all of them
 };
 
-// Bytes one learner takes of this process's memory, at most about.
-std::uint64_t fleet_learner_bytes(std::uint64_t parameters);
-
 // Joins all learners, calls `ready`, then `wait_for_start`; then they step, each on a thread of its own, until `wait_for_end`
 // returns. The report, JSON text:
 //   {"learners": [{"id", "steps", "tokens", "merged", "longest_boundary_s",

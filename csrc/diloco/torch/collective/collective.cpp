@@ -400,7 +400,6 @@ void CollectiveLearner::close(Seconds flush_s) {
 }
 
 int CollectiveLearner::rank() const { return impl_->group.rank(); }
-int CollectiveLearner::ranks() const { return impl_->group.size(); }
 void CollectiveLearner::read_anchor(std::uint32_t tensor, float* out) const { impl_->numbers->read_anchor(tensor, out); }
 
 CollectiveStats CollectiveLearner::stats() const {

@@ -85,7 +85,6 @@ class CollectiveLearner {
 
   CollectiveStats stats() const;
   int rank() const;
-  int ranks() const;
   // The tensor as in the global weights last adopted: f32, logical order, numel values.
   void read_anchor(std::uint32_t tensor, float* out) const;
   std::string describe() const;

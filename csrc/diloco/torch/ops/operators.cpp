@@ -22,8 +22,6 @@ const char* operator_without_a_body(const at::Device& device) {
 
 }  // namespace
 
-bool has_operators(const at::Device& device) { return operator_without_a_body(device) == nullptr; }
-
 void check_operators(const at::Device& device) {
   const char* name = operator_without_a_body(device);
   if (name == nullptr) return;

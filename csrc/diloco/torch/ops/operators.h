@@ -24,7 +24,6 @@ const auto& operator_of(const char* name) {
   return handle;
 }
 
-bool has_operators(const at::Device& device);
 // Throws ConfigError that names an operator without a body for the device.
 void check_operators(const at::Device& device);
 
