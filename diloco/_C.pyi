@@ -11,7 +11,6 @@ PROTOCOL_VERSION: Final[int]
 TORCH_VERSION: Final[str]
 
 def parse_endpoint(text: str) -> str: ...
-def rank_size(group: ProcessGroup) -> tuple[int, int]: ...
 
 class FragmentExplained:
     @property

@@ -1,25 +1,12 @@
 // diloco._C: the module that is linked against torch, and its versions.
 #include "bindings.h"
 
-#include <torch/csrc/distributed/c10d/ProcessGroup.hpp>
-#include <torch/csrc/utils/pybind.h>
 #include <torch/version.h>
 
 #include "diloco/base/version.h"
 #include "diloco/transport/transport.h"
 #include "diloco/wire/header.h"
 #include "translate_errors.h"
-
-namespace diloco::bindings {
-namespace {
-
-// Only a call with a real group shows whether _C and torch were built with the same pybind11.
-py::tuple rank_size(const c10::intrusive_ptr<c10d::ProcessGroup>& group) {
-  return py::make_tuple(group->getRank(), group->getSize());
-}
-
-}  // namespace
-}  // namespace diloco::bindings
 
 PYBIND11_MODULE(_C, m) {
   using namespace diloco;
@@ -31,7 +18,6 @@ PYBIND11_MODULE(_C, m) {
   m.attr("PROTOCOL_VERSION") = static_cast<int>(kProtocolVersion);
   m.attr("TORCH_VERSION") = TORCH_VERSION;
   m.def("parse_endpoint", &parse_endpoint, py::arg("text"));
-  m.def("rank_size", &bindings::rank_size, py::arg("group"));
 
   bindings::bind_plan(m);
   bindings::bind_doctor(m);

@@ -49,10 +49,6 @@ struct Pending::State {
   const char* call;
 };
 
-bool Pending::completed() const {
-  return std::all_of(state_->works.begin(), state_->works.end(), [](const auto& work) { return work->isCompleted(); });
-}
-
 void Pending::wait() const {
   for (const auto& work : state_->works) {
     bool done = false;

@@ -32,7 +32,6 @@ class Pending {
   explicit Pending(std::shared_ptr<State> state) : state_(std::move(state)) {}
 
   bool none() const { return !state_; }
-  bool completed() const;
   // Blocks the host until it is done. Throws TransportError if it failed.
   void wait() const;
   // The same for at most `timeout_s`; false if it is still under way then.
@@ -63,7 +62,6 @@ class Collectives {
   Pending start_exchange(std::vector<at::Tensor> rows) const;
 
   // Start, and block the host until it is done.
-  void all_reduce(at::Tensor tensor, Reduce op) const { start_all_reduce(std::move(tensor), op).wait(); }
   void broadcast(at::Tensor tensor, int root) const { start_broadcast(std::move(tensor), root).wait(); }
   void all_gather(std::vector<at::Tensor> out, at::Tensor in) const {
     start_all_gather(std::move(out), std::move(in)).wait();

@@ -28,13 +28,13 @@ TEST(Collectives, ReduceBroadcastAndGather) {
   Two two;
   const at::Tensor one = at::tensor({1, 5}, at::kLong), other = at::tensor({3, 2}, at::kLong);
   two.a.start_all_reduce(one, Reduce::kMin);
-  two.b.all_reduce(other, Reduce::kMin);
+  two.b.start_all_reduce(other, Reduce::kMin).wait();
   EXPECT_TRUE(at::equal(one, at::tensor({1, 2}, at::kLong)));
   EXPECT_TRUE(at::equal(other, one));
 
   const at::Tensor x = at::full({2}, 1.5f), y = at::full({2}, 2.0f);
   two.a.start_all_reduce(x, Reduce::kSum);
-  two.b.all_reduce(y, Reduce::kSum);
+  two.b.start_all_reduce(y, Reduce::kSum).wait();
   EXPECT_TRUE(at::equal(x, at::full({2}, 3.5f)));
 
   const at::Tensor from = at::arange(3.0f), to = at::zeros({3});
@@ -67,10 +67,8 @@ TEST(Collectives, StartingDoesNotWait) {
   Two two;
   const Pending mine = two.a.start_all_reduce(at::ones({1}), Reduce::kSum);
   EXPECT_FALSE(mine.none());
-  EXPECT_FALSE(mine.completed());
   EXPECT_FALSE(mine.wait_for(0.01));
-  two.b.all_reduce(at::ones({1}), Reduce::kSum);
-  EXPECT_TRUE(mine.completed());
+  two.b.start_all_reduce(at::ones({1}), Reduce::kSum).wait();
   EXPECT_TRUE(mine.wait_for(0.01));
   EXPECT_TRUE(Pending().none());
 }
@@ -87,7 +85,7 @@ TEST(Collectives, AGroupThatFailsIsATransportErrorOfOneSentence) {
   Two two;
   two.room->failure = "[/build/gloo/pair.cc:534] Connection closed by peer [127.0.0.1]:4242. Good luck!\nmore";
   try {
-    two.a.all_reduce(at::ones({1}), Reduce::kSum);
+    two.a.start_all_reduce(at::ones({1}), Reduce::kSum).wait();
     FAIL() << "expected a TransportError";
   } catch (const TransportError& error) {
     EXPECT_STREQ(error.what(),
