@@ -178,6 +178,7 @@ def test_a_bit_that_is_changed_on_the_way_ends_the_connection(run: Any, process:
     syncer = run.syncer(keys=keys, heartbeat_timeout_s=3)
     with Tamperer(syncer.endpoint) as relay:
         start_light(process, relay.endpoint, **keys.files(FIRST))
+        syncer.wait_merges(FIRST, 1, start=0)  # A changed handshake would only be repeated.
         relay.armed = True
         syncer.wait_for("leave")
         syncer.wait_merges(FIRST, 8)
