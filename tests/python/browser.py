@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import base64
 import json
-import os
-import signal
-import subprocess
+import socket
 from pathlib import Path
 from typing import Any
+
+from diloco.testing import Process
 
 _FLAGS = (
     "--remote-debugging-pipe",
@@ -24,10 +24,12 @@ _FLAGS = (
 class Browser:
     def __init__(self, program: str, profile: Path) -> None:
         # Chromium reads commands from descriptor 3 and answers on 4.
-        command = ["sh", "-c", 'exec "$@" 3<&0 4>&1 </dev/null >&2', "sh", program, f"--user-data-dir={profile}"]
-        self._process = subprocess.Popen(
-            [*command, *_FLAGS], stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0, start_new_session=True
-        )
+        self._line, theirs = socket.socketpair()
+        with theirs:
+            command = ["bash", "-c", f'exec "$@" 3<&{theirs.fileno()} 4>&3', "bash", program, *_FLAGS]
+            self._process = Process(
+                [*command, f"--user-data-dir={profile}"], name="browser", pass_fds=[theirs.fileno()]
+            )
         self._unread, self._calls = b"", 0
         self._session: dict[str, str] = {}
         self._events: list[dict[str, Any]] = []
@@ -57,8 +59,8 @@ class Browser:
         return self._of("Runtime.exceptionThrown") + self._of("Log.entryAdded")
 
     def close(self) -> None:
-        os.killpg(self._process.pid, signal.SIGKILL)
-        self._process.communicate()
+        self._process.close()
+        self._line.close()
 
     def _of(self, method: str) -> list[Any]:
         return [event["params"] for event in self._events if event.get("method") == method]
@@ -66,7 +68,7 @@ class Browser:
     def _call(self, method: str, **params: Any) -> Any:
         self._calls += 1
         command = {"id": self._calls, "method": method, "params": params, **self._session}
-        self._process.stdin.write(json.dumps(command).encode() + b"\0")
+        self._line.sendall(json.dumps(command).encode() + b"\0")
         while (message := self._next()).get("id") != self._calls:
             self._events.append(message)
         assert "error" not in message, message
@@ -74,8 +76,8 @@ class Browser:
 
     def _next(self) -> dict[str, Any]:
         while b"\0" not in self._unread:
-            more = self._process.stdout.read(1 << 16)
-            assert more, "Chromium has ended"
+            more = self._line.recv(1 << 16)
+            assert more, self._process.tail()
             self._unread += more
         text, _, self._unread = self._unread.partition(b"\0")
         return json.loads(text)

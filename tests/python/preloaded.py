@@ -2,8 +2,8 @@
 
 import torch._dynamo
 import torch.distributed.run  # noqa: F401
-import typer.main
+from typer.testing import CliRunner
 
 from diloco.cli import app
 
-typer.main.get_command(app)  # Typer imports its validators only now.
+CliRunner().invoke(app, ["status", "--timeout-s", "no number"])  # Typer imports its validators at their first use.

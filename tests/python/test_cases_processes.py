@@ -6,7 +6,6 @@ from __future__ import annotations
 import contextlib
 import re
 import socket
-import subprocess
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -17,7 +16,7 @@ from toys import small_model
 from zmtp import RawPeer, pack
 
 import diloco
-from diloco.testing import child_environment, syncer_program
+from diloco.testing import Process, syncer_program
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -96,17 +95,10 @@ def test_32_syncers_started_at_once_bind_first_and_then_say_where(tmp_path: Path
             for number in range(32):
                 file = tmp_path / f"endpoint-{round_number}-{number}"
                 argv = [syncer_program(), "--bind", "127.0.0.1:0", "--endpoint-file", str(file)]
-                child = stack.enter_context(
-                    subprocess.Popen(
-                        argv, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True, env=child_environment()
-                    )
-                )
-                stack.callback(child.kill)
-                started.append((child, file))
+                started.append((stack.enter_context(Process(argv, name=file.name)), file))
             endpoints = []
             for child, file in started:
-                assert child.stdout is not None
-                said = re.fullmatch(r"listening on tcp://(127\.0\.0\.1:\d+)\n", child.stdout.readline())
+                said = re.fullmatch(r"listening on tcp://(127\.0\.0\.1:\d+)", child.wait_line("", stream="stdout"))
                 assert said
                 assert said[1] in file.read_text()
                 endpoints.append(said[1])

@@ -146,25 +146,14 @@ def test_toml_error_names_its_line(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_syncer_runs_until_a_signal(number: signal.Signals) -> None:
-    process = subprocess.Popen(
-        [sys.executable, "-P", "-m", "diloco", "syncer", "--bind", "127.0.0.1:0", "--sync-every", "12"],
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-    )
-    try:
-        assert process.stdout is not None
-        line = process.stdout.readline()
-        assert line.startswith("listening on tcp://127.0.0.1:")
-        status = diloco.status(line.split("tcp://")[1].strip())
-        assert status["effective"]["sync_every"] == 12
-        process.send_signal(number)
-        _, errors = process.communicate(timeout=20)
-    finally:
-        process.kill()
-    assert process.returncode == 0
-    assert "Traceback" not in errors
+def test_syncer_runs_until_a_signal(number: signal.Signals, program) -> None:
+    process = program("syncer", "--bind", "127.0.0.1:0", "--sync-every", 12, module="diloco", forks=None)
+    line = process.wait_line("", stream="stdout")
+    assert line.startswith("listening on tcp://127.0.0.1:")
+    assert diloco.status(line.split("tcp://")[1])["effective"]["sync_every"] == 12
+    process.send_signal(number)
+    assert process.wait(20) == 0
+    assert "Traceback" not in "".join(process.stderr_lines)
 
 
 def test_native_program_is_shipped() -> None:

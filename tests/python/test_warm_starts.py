@@ -9,6 +9,8 @@ import sys
 import pytest
 from ended import gone
 
+from diloco.testing import Process
+
 pytestmark = pytest.mark.usefixtures("warm_starts")
 
 ABOUT_ITSELF = """
@@ -40,8 +42,8 @@ def test_scripts_alone_can_be_forks(tmp_path):
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
 @pytest.mark.parametrize("target", ["stand-in", "fork"])
 def test_a_signal_to_either_ends_both(number, target):
-    with subprocess.Popen(WAITS, stdout=subprocess.PIPE) as stand_in:
-        fork = int(stand_in.stdout.readline())
+    with Process(WAITS, name="stand-in") as stand_in:
+        fork = int(stand_in.wait_line("", stream="stdout"))
         os.kill(fork if target == "fork" else stand_in.pid, number)
         assert stand_in.wait(60) == -number
     assert fork != stand_in.pid and gone(fork)
