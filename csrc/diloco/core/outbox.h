@@ -59,7 +59,6 @@ class Outbox {
   bool idle() const { return !sending_ && waiting_.empty(); }
   std::size_t waiting() const { return waiting_.size(); }
   std::uint64_t bytes_sent() const { return credit_.sent(); }
-  const Transfer* sending() const { return sending_ ? &*sending_ : nullptr; }
 
  private:
   std::deque<Transfer> waiting_;

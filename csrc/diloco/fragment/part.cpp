@@ -74,10 +74,6 @@ std::uint64_t Box::numel() const {
   return n;
 }
 
-Box whole_box(const TensorSpec& tensor) {
-  return {std::vector<std::int64_t>(tensor.shape.size(), 0), tensor.shape, false};
-}
-
 Box box_within(const Box& box, const std::optional<Rows>& rows) {
   if (!rows || box.absent) return box;
   const std::int64_t first = std::clamp(box.offset.at(0), rows->first, rows->end());

@@ -22,7 +22,6 @@ struct Box {
   std::uint64_t numel() const;  // 0 if absent
   bool operator==(const Box&) const = default;
 };
-Box whole_box(const TensorSpec& tensor);
 // What a box has of these rows, as a box of their block (block_of). Without rows it is the box itself.
 Box box_within(const Box& box, const std::optional<Rows>& rows);
 

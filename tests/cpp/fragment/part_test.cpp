@@ -7,6 +7,7 @@
 #include <random>
 
 #include "diloco/base/types.h"
+#include "whole_box.h"
 
 namespace diloco {
 namespace {

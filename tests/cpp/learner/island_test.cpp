@@ -10,6 +10,7 @@
 
 #include "learner/net_test.h"
 #include "learner/thread_group.h"
+#include "whole_box.h"
 
 namespace diloco {
 namespace {

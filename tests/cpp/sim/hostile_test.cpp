@@ -2,6 +2,7 @@
 #include "diloco/core/credit.h"
 #include "resident.h"
 #include "sim/bare_syncer.h"
+#include "whole_box.h"
 
 namespace diloco::sim {
 namespace {
