@@ -69,6 +69,13 @@ def wrong_elements(tensors, steps):
     return wrong
 
 
+def until(holds):
+    deadline = time.monotonic() + PATIENCE_S
+    while not holds():
+        assert time.monotonic() < deadline
+        time.sleep(0.001)
+
+
 class Waits:
     """Counts the waits inside step boundaries. Between two, the device, the worker and the syncer get the time they
     need, as they would in a real step."""
@@ -83,11 +90,10 @@ class Waits:
         before = self.count()
         boundary()
         self.of_steps.append(self.count() - before)
+        # The worker goes first. If training's stream had run already, a missing wait for it would not show.
+        until(lambda: self.learner.stats()["device_backlog"] == 0)
         torch.accelerator.current_stream().synchronize()
-        deadline = time.monotonic() + PATIENCE_S
-        while not self.at_rest():
-            assert time.monotonic() < deadline
-            time.sleep(0.001)
+        until(self.at_rest)
 
     def at_rest(self):
         """The worker is idle, and the syncer has heard of the step and merged what it was sent. An island's other ranks

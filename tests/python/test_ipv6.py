@@ -18,6 +18,7 @@ from diloco.cli import app
 from diloco.testing import Keys, Tap
 
 OWN = "fd00:d1::1"
+GREETING_WITHOUT_KEYS = (b"\xff" + bytes(8) + b"\x7f\x03\x01NULL").ljust(64, b"\0")  # of ZMTP 3.1
 
 
 @pytest.fixture
@@ -113,12 +114,14 @@ def test_keys_work_and_wrong_ones_are_explained(run, tmp_path):
     (tmp_path / "other").mkdir()
     keys, other = Keys(tmp_path, FIRST), Keys(tmp_path / "other")
     syncer = run.syncer(bind="[::1]:0", keys=keys)
-    assert syncer.status()["learners"] == []
+    with socket.create_connection(("::1", int(syncer.endpoint.rpartition(":")[2]))) as stranger:
+        assert syncer.status()["learners"] == []  # By now the syncer has looked up the stranger's address.
+        stranger.sendall(GREETING_WITHOUT_KEYS)
+        syncer.wait_line("turned away ::1 speaks without keys")
     with pytest.raises(ConnectionError, match="wants keys"):
         diloco.status(syncer.endpoint, timeout_s=30)
     with pytest.raises(ConnectionError, match="wrong server key"):
         diloco.status(syncer.endpoint, timeout_s=30, **other.files())
-    syncer.wait_line("turned away ::1 ")
 
 
 @pytest.mark.usefixtures("loopback")
