@@ -41,10 +41,6 @@ from diloco.testing import Host, LearnerProcess, Link, Process, SyncerProcess, T
 if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# Without this, a woken thread preempts the one that woke it. Gloo's then spins on a lock that the other still holds.
-if os.sched_getscheduler(0) == os.SCHED_OTHER:
-    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
-
 SOAK = os.environ.get("DILOCO_SOAK") == "1"
 SOAK_LIMIT_S = 1800
 _processes = pytest.StashKey[list[Process]]()

@@ -24,6 +24,7 @@ import island_stages  # noqa: F401
 import torch
 import torch.distributed as dist
 from island_task import PROGRAMS, Here, SayWarnings, say
+from scheduling import keep_gloo_from_spinning
 
 
 def run(name: str, arguments: dict[str, Any]) -> None:
@@ -45,6 +46,7 @@ def main() -> None:
     timeout_s = arguments.pop("timeout_s", 60.0)
     Here.store = dist.TCPStore("127.0.0.1", order["port"], is_master=False)
     if order["ranks"] > 1:
+        keep_gloo_from_spinning()
         dist.init_process_group(
             "gloo",
             store=dist.PrefixStore("ranks", Here.store),

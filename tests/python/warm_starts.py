@@ -17,6 +17,8 @@ import threading
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from scheduling import keep_gloo_from_spinning
+
 from diloco import _launched
 from diloco.testing import Process, child_environment
 from diloco.testing.fork_parent import _renumber, _run, _run_and_end_quickly
@@ -76,6 +78,8 @@ def take_over(order, fds):
     os.environ.update(order["env"])
     sys.path[:1] = [entry for entry in os.environ["PYTHONPATH"].split(os.pathsep) if entry not in sys.path[1:]]
     _launched.deliver_when_the_process_ends()  # what `import diloco` does under this environment
+    if os.environ.get("WORLD_SIZE", "1") != "1":
+        keep_gloo_from_spinning()
     trains = order["words"][:2] not in (["-m", "diloco"], ["-m", "diloco._tools.launch.island"])
     (_run if trains else _run_and_end_quickly)(order["words"])
 
