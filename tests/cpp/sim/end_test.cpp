@@ -192,6 +192,28 @@ TEST(Stay, InLockstepALearnerThatPausesBeforeItsLastStepsIsWaitedFor) {
   EXPECT_FALSE(said(cluster, "export"));
 }
 
+// Among these moments is one at which the other learner's step opens a round while that work is being validated.
+TEST(Stay, LastWorkIsAskedForOnceWheneverItsRoundOpens) {
+  for (const char* mode : {"lockstep", "decoupled"}) {
+    for (int moment = 0; moment < 200 && !HasFailure(); ++moment) {
+      SCOPED_TRACE(::testing::Message() << mode << ", moment " << moment);
+      ClusterOptions options = with_settings({1.0, 1.0}, {{"mode", mode}, {"min_quorum", "2"}});
+      options.delay_s = 0.001;
+      options.learners[1].pauses = {{13.5, 14.0}};
+      Cluster cluster(options);
+      cluster.run_until(14.495 + 0.00007 * moment);
+      cluster.finish_learner(0, kStayS, true);
+      cluster.run_until(14.8);
+      cluster.finish_learner(1, kStayS, true);
+      cluster.run_until(17.0);
+      expect_final_model(cluster, 0);
+      expect_final_model(cluster, 1);
+      EXPECT_FALSE(said(cluster, "held already"));
+      expect_sound(cluster);
+    }
+  }
+}
+
 TEST(Stay, WorkComesBackWithTheScheduledRoundsWhileOthersTrain) {
   for (const auto& settings : std::vector<std::map<std::string, std::string>>{{}, {{"min_quorum", "2"}}, {{"mode", "lockstep"}}}) {
     SCOPED_TRACE(nlohmann::json(settings).dump());

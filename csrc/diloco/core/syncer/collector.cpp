@@ -26,6 +26,8 @@ bool Collector::eligible(const Session& session, FragmentId p, Clock clock) cons
   // In lockstep nobody makes more than what is held while the round is open, but who finishes brings its steps of overlap.
   const auto& held = account.mailbox[p];
   if (held && settings().mode == Mode::kLockstep && !session.rest) return false;
+  // A learner that has finished could only send the same copy again, which would be refused and asked for without end.
+  if (held && session.rest && held->begin.to >= account.tokens) return false;
   // A newer copy would waste the upload that is here, on a link that was too slow for it.
   if (held && pacer_.active() && !session.rest) return false;
   if (held && (held->given_up || (settings().adopt != Adopt::kRebase && held->begin.base != adopted))) return false;
