@@ -9,6 +9,7 @@ from light import FIRST, end_light, start_light
 from safetensors.torch import load_file
 from toys import QUICK, small_model
 from typer.testing import CliRunner
+from zmtp import GREETING
 
 import diloco
 from diloco._light import light
@@ -18,7 +19,6 @@ from diloco.cli import app
 from diloco.testing import Keys, Tap
 
 OWN = "fd00:d1::1"
-GREETING_WITHOUT_KEYS = (b"\xff" + bytes(8) + b"\x7f\x03\x01NULL").ljust(64, b"\0")  # of ZMTP 3.1
 
 
 @pytest.fixture
@@ -116,7 +116,7 @@ def test_keys_work_and_wrong_ones_are_explained(run, tmp_path):
     syncer = run.syncer(bind="[::1]:0", keys=keys)
     with socket.create_connection(("::1", int(syncer.endpoint.rpartition(":")[2]))) as stranger:
         assert syncer.status()["learners"] == []  # By now the syncer has looked up the stranger's address.
-        stranger.sendall(GREETING_WITHOUT_KEYS)
+        stranger.sendall(GREETING)
         syncer.wait_line("turned away ::1 speaks without keys")
     with pytest.raises(ConnectionError, match="wants keys"):
         diloco.status(syncer.endpoint, timeout_s=30)

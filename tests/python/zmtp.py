@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from diloco.testing.tap import MESSAGES
 
 NAMES = {number: name for name, number in MESSAGES.items()}
-_GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x00" + b"NULL".ljust(20, b"\0") + bytes(32)
+GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x00" + b"NULL".ljust(20, b"\0") + bytes(32)
 
 # csrc/diloco/wire/header.h, docs/reference/protocol.md: 144 bytes, little-endian.
 _HEADER = struct.Struct("<4sHBBQQQIIQQHHHBBIIQQQQQQQ8s")
@@ -77,7 +77,7 @@ class RawPeer:
         if greet:
             kind = b"DEALER" if isinstance(at, str) else b"ROUTER"
             ready = b"\x05READY\x0bSocket-Type" + struct.pack(">I", len(kind)) + kind
-            self.raw(_GREETING + bytes([4, len(ready)]) + ready)
+            self.raw(GREETING + bytes([4, len(ready)]) + ready)
             self._take(64)
             assert self._frame()[1] == "command"
 
