@@ -37,6 +37,8 @@ class ForkServer:
     `end_quickly`: modules that close all they open. Run with `-m`, they exit after their threads and `atexit`
     functions, without taking the interpreter and torch apart, which takes longer than many programs do.
 
+    `parent`: another ForkServer, of which this one is a fork. It then imports only what that one lacks.
+
     What a fork cannot be is started in the ordinary way: another program than this interpreter, one with options of
     the interpreter, with other values of variables that are read at the start, or in a place that is more than a
     network namespace. `Process.forked` says which it was.
@@ -48,16 +50,18 @@ class ForkServer:
         *,
         env: Mapping[str, str] | None = None,
         end_quickly: Sequence[str] = (),
+        parent: ForkServer | None = None,
     ) -> None:
-        self.env = dict(env or {})
+        self.env = {**(parent.env if parent else {}), **(env or {})}
         self._end_quickly = tuple(end_quickly)
-        self._environment = child_environment(env)
+        self._environment = child_environment(self.env)
         self._orders, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with theirs:
             # Imports leave little garbage, and looking for it is a fifth of their time.
-            code = "import gc; gc.disable(); from diloco.testing.fork_parent import main; main()"
-            argv = [sys.executable, "-P", "-c", code, str(theirs.fileno()), *preload]
-            self._server = Process(argv, name="fork server", env=env, pass_fds=[theirs.fileno()])
+            code = "import gc, sys; gc.disable(); sys.path[:] = filter(None, sys.path)\n"
+            code += "from diloco.testing.fork_parent import main; main()"
+            argv = [sys.executable, "-c", code, str(theirs.fileno()), *preload]
+            self._server = Process(argv, name="fork server", env=env, pass_fds=[theirs.fileno()], forks=parent)
 
     def wait_ready(self) -> None:
         """Blocks until it has imported everything, as the first fork would. ProcessError if it could not."""

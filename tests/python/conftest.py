@@ -16,7 +16,6 @@ import json
 import math
 import os
 import signal
-import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -29,7 +28,7 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 import durations
 import pytest
 import torch
-from launch import forks
+from launch import FRAMEWORKS, forks, output_of
 from recovering import Trainer
 from toys import dead_address
 from warm_starts import relayed_to
@@ -59,6 +58,7 @@ def pytest_collection() -> Any:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "netns: needs network namespaces (root); with CI=true a skip is a failure")
+    config.addinivalue_line("markers", "frameworks: its warm starts have transformers, Lightning and PEFT imported")
     config.addinivalue_line("markers", "device: uses the fixture `device`; nobody writes this mark")
     config.addinivalue_line("markers", "soak: uses the fixture `sized`; nobody writes this mark")
 
@@ -186,9 +186,9 @@ def program(process: Callable[..., Any]) -> Callable[..., LearnerProcess]:
 
 
 @pytest.fixture
-def warm_starts(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def warm_starts(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Python programs that other programs start are forks, too. warm_starts.py says how they differ."""
-    with relayed_to(forks()) as variables:
+    with relayed_to(forks(FRAMEWORKS) if request.node.get_closest_marker("frameworks") else forks()) as variables:
         for name, value in variables.items():
             monkeypatch.setenv(name, value)
         yield
@@ -229,9 +229,7 @@ def audit(tmp_path: Path) -> Callable[..., dict[str, Any]]:
     def run(*logs: Path, ledgers: Path) -> dict[str, Any]:
         report = tmp_path / "audit.json"
         script = Path(diloco.testing.__file__).parents[1] / "audit.py"
-        argv = [sys.executable, script, *logs, "--ledger-dir", ledgers, "--json", report]
-        done = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)
-        assert done.returncode == 0, f"the audit found errors:\n{done.stdout}\n{done.stderr}"
+        output_of(sys.executable, "-I", script, *logs, "--ledger-dir", ledgers, "--json", report)
         result: dict[str, Any] = json.loads(report.read_text())
         return result
 

@@ -20,7 +20,7 @@ from typing import Any
 import torch.distributed as dist
 from launch import forks
 
-from diloco.testing import ForkServer, LearnerProcess, Process
+from diloco.testing import LearnerProcess, Process
 from diloco.testing.child import DEADLINE_S, Event
 
 MAIN = Path(__file__).with_name("island_main.py")
@@ -150,19 +150,15 @@ class TorchrunJob(Job):
 
 
 @contextmanager
-def jobs(*programs: str) -> Iterator[Callable[..., Job]]:
-    """Gives a function that starts jobs; ends all of them. `programs`: more modules of this folder that have some."""
-    path = os.pathsep.join(filter(None, [str(MAIN.parent), os.environ.get("PYTHONPATH")]))
-    modules = [MAIN.stem, *programs]
-    with (
-        ForkServer(["torch._dynamo", *modules], env={"PYTHONPATH": path}) as server,
-        Process(["cat"], name="ranks") as output,
-        ExitStack() as stack,
-    ):
+def jobs(*modules: str) -> Iterator[Callable[..., Job]]:
+    """Gives a function that starts jobs; ends all of them. `modules`: what the ranks import besides."""
+    modules = (*modules, MAIN.stem)
+    server = forks(*modules)
+    with Process(["cat"], name="ranks") as output, ExitStack() as stack:
 
         def start_rank(order: str) -> Process:
             code = f"import {', '.join(modules)}; {MAIN.stem}.main()"
-            return LearnerProcess(order, code=code, name="rank", forks=server)
+            return LearnerProcess(order, code=code, name="rank", cwd=MAIN.parent, forks=server)
 
         def start(program: str, ranks: int, *, each: Sequence[dict[str, Any]] = (), **arguments: Any) -> Job:
             job = Job(output, start_rank, program, ranks, each, arguments)

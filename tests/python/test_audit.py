@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from launch import run_program
 
 from diloco import audit
 
@@ -312,7 +313,7 @@ def test_a_ledger_shorter_than_it_says_is_refused(tmp_path: Path) -> None:
 
 def script(*arguments: str, cwd: Path) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-I", audit.__file__, *arguments]
-    return subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=30, check=False)
+    return run_program(*command, cwd=cwd)
 
 
 def test_as_a_script_without_the_package(tmp_path: Path) -> None:

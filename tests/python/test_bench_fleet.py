@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import json
-import subprocess
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
+from launch import run_program
 from typer.testing import CliRunner
 
 from diloco import audit
@@ -152,14 +152,14 @@ def test_a_fleet_too_large_for_the_machine_says_how_much_it_takes(monkeypatch: p
 )
 def test_arguments_that_cannot_work_are_refused(words: list[str], text: str) -> None:
     command = [fleet_program(), "--syncer", "127.0.0.1:1", *words]
-    done = subprocess.run(command, capture_output=True, text=True, stdin=subprocess.DEVNULL, timeout=30)
+    done = run_program(*command)
     assert done.returncode == 2
     assert text in done.stderr
 
 
 def test_a_syncer_that_is_not_there_is_trouble_and_no_hang() -> None:
     command = [fleet_program(), "--syncer", "127.0.0.1:1", "--join-s", "5"]
-    done = subprocess.run(command, capture_output=True, text=True, stdin=subprocess.DEVNULL, timeout=60)
+    done = run_program(*command)
     assert done.returncode == 1
     assert "could not join the run" in done.stderr
 

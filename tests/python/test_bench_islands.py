@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from launch import forks, run_python
 from typer.testing import CliRunner
+from warm_starts import relayed_to
 
 from diloco._tools.bench import island_report
 from diloco._tools.bench.island_rank import COUNTED, LAYERS, VARIANTS, Job, width_of
@@ -25,7 +26,8 @@ def tiny(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, Any], str]
     """The report of a run as small as it can be, and what it printed."""
     file = tmp_path_factory.mktemp("bench") / "islands.json"
     sizes = ["--ranks", 1, "--ranks", 2, "--million", 0.02, "--steps", 6]
-    done = run_python("benchmarks/python/island_cost.py", *sizes, "--json", file, cwd=ROOT)
+    with relayed_to(forks()) as warm:
+        done = run_python("benchmarks/python/island_cost.py", *sizes, "--json", file, cwd=ROOT, env=warm)
     assert done.returncode == 0, f"{done.stdout}\n{done.stderr}"
     report: dict[str, Any] = json.loads(file.read_text())
     return report, done.stdout

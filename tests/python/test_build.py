@@ -7,13 +7,13 @@ import importlib.util
 import os
 import re
 import shutil
-import subprocess
 import sys
 import venv
 from pathlib import Path
 
 import pytest
 import torch
+from launch import output_of, run_program
 
 from diloco import config
 
@@ -103,7 +103,7 @@ def test_no_fmt_beside_torch(folder: str) -> None:
 def test_archive_has_no_torch_and_no_python_symbols(layer: str) -> None:
     archive = BUILD / "csrc" / "diloco" / layer / f"libdiloco_{layer}.a"
     assert archive.exists(), f"{archive} is not there; run `make test`"
-    listing = subprocess.run(["nm", "-u", "-C", str(archive)], capture_output=True, text=True, check=True).stdout
+    listing = output_of("nm", "-u", "-C", str(archive))
     undefined = re.findall(r"^\s+U (.+)$", listing, re.MULTILINE)
     assert undefined, "nm lists nothing at all"
     foreign = [symbol for symbol in undefined if re.match(r"_?Py[A-Z_]|.*\b(at|c10|torch|caffe2|pybind11)::", symbol)]
@@ -115,7 +115,7 @@ def test_virtual_cluster_links_the_production_classes() -> None:
 
     def symbols(layer: str, *kinds: str) -> set[str]:
         archive = BUILD / "csrc" / "diloco" / layer / f"libdiloco_{layer}.a"
-        listing = subprocess.run(["nm", "-C", str(archive)], capture_output=True, text=True, check=True).stdout
+        listing = output_of("nm", "-C", str(archive))
         found = re.findall(rf"^[0-9a-f ]{{16}} ([{''.join(kinds)}]) (diloco::(?!sim::).+)$", listing, re.MULTILINE)
         return {name for _, name in found}
 
@@ -128,12 +128,12 @@ def test_virtual_cluster_links_the_production_classes() -> None:
 
 def test_native_program_needs_no_python_and_no_torch() -> None:
     program = ROOT / "diloco" / "bin" / "diloco-syncer"
-    listing = subprocess.run(["ldd", str(program)], capture_output=True, text=True, check=True).stdout
+    listing = output_of("ldd", str(program))
     listing = re.sub(r"\(0x[0-9a-f]+\)", "", listing)  # an address may spell "c10"
     assert "libzmq" in listing
     assert not re.findall(r"\S*(?:python|torch|c10)\S*|.*not found.*", listing)
-    version = subprocess.run([program, "--version"], capture_output=True, text=True, check=True, env={}, timeout=20)
-    assert (ROOT / "version.txt").read_text().strip() in version.stdout
+    version = output_of("env", "-i", program, "--version")
+    assert (ROOT / "version.txt").read_text().strip() in version
 
 
 def test_headers_are_compiled_against_the_abi_of_the_torch_in_use() -> None:
@@ -171,13 +171,9 @@ def test_build_without_torch_stops_with_one_sentence(tmp_path: Path) -> None:
         spec = importlib.util.find_spec(name)
         assert spec and spec.origin
         (tmp_path / name).symlink_to(Path(spec.origin).parent)
-    result = subprocess.run(
-        [tmp_path / "empty/bin/python", "setup.py", "dist_info", "--output-dir", str(tmp_path)],
-        cwd=ROOT,
-        env={"PYTHONPATH": str(tmp_path), "PATH": os.environ["PATH"]},
-        capture_output=True,
-        text=True,
-        timeout=60,
+    bare = ["env", "-i", f"PYTHONPATH={tmp_path}", f"PATH={os.environ['PATH']}"]
+    result = run_program(
+        *bare, tmp_path / "empty/bin/python", "setup.py", "dist_info", "--output-dir", tmp_path, cwd=ROOT
     )
     assert result.returncode == 1
     assert result.stdout == ""
@@ -189,8 +185,7 @@ def test_build_without_torch_stops_with_one_sentence(tmp_path: Path) -> None:
 @pytest.mark.skipif(shutil.which("nvcc", path="/usr/bin:/bin") is not None, reason="nvcc is where the compiler is")
 def test_cuda_without_nvcc_stops_with_one_sentence(tmp_path: Path) -> None:
     command = ["cmake", "-S", ROOT, "-B", tmp_path, "-DDILOCO_BUILD_PYTHON=OFF", "-DDILOCO_USE_CUDA=ON"]
-    bare = {"PATH": "/usr/bin:/bin", "HOME": str(tmp_path)}
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60, env=bare)
+    done = run_program("env", "-i", "PATH=/usr/bin:/bin", f"HOME={tmp_path}", *command)
     assert done.returncode != 0
     said = " ".join(done.stderr.split())
     assert said.count("CMake Error") == 1
@@ -220,14 +215,14 @@ def test_the_kernels_are_built_for_a_cuda_torch_with_a_matching_nvcc(torch_cuda,
     )
     command = ["cmake", "-DDILOCO_USE_CUDA=AUTO", f"-DTORCH_CUDA_VERSION={torch_cuda}", "-P", script]
     env = {"PATH": os.environ["PATH"], "CUDACXX": str(tmp_path / "nvcc"), "TORCH_CUDA_ARCH_LIST": architectures}
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60, env=env)
+    done = run_program("env", "-i", *map("=".join, env.items()), *command)
     assert re.search(said, " ".join(done.stderr.split()))
 
 
 def test_missing_libraries_are_named_with_the_apt_and_the_conda_line(tmp_path: Path) -> None:
     hidden = ["-DCMAKE_DISABLE_FIND_PACKAGE_fmt=ON", "-DZMQ_LIBRARY=OFF"]
     command = ["cmake", "-S", ROOT, "-B", tmp_path, "-DDILOCO_BUILD_PYTHON=OFF", *hidden]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    done = run_program(*command)
     assert done.returncode != 0 and done.stderr.count("CMake Error") == 1
     assert "not found: fmt, ZeroMQ." in " ".join(done.stderr.split())
     assert "apt-get install libfmt-dev libzmq3-dev\n" in done.stderr

@@ -164,6 +164,7 @@ def test_a_crash_or_a_standstill_is_a_violation(tmp_path, monkeypatch):
 
 
 @pytest.mark.timeout(240)
+@pytest.mark.usefixtures("warm_starts")
 def test_a_run_without_root_is_reported_and_damage_to_its_files_is_found(tmp_path, monkeypatch):
     script = [Fault(0, kind, job.LEARNERS[i % 4], 0.2) for i, kind in enumerate(faults.OF_LEARNER)]
     monkeypatch.setattr(command, "draw", lambda *_: [*script, Fault(1, "kill_on_full_disk", SYNCER, 0.1)])
@@ -196,6 +197,7 @@ def test_a_run_without_root_is_reported_and_damage_to_its_files_is_found(tmp_pat
 
 
 @pytest.mark.timeout(240)
+@pytest.mark.usefixtures("warm_starts")
 def test_shards_are_killed_one_at_a_time_and_checked_as_one_run(tmp_path, monkeypatch):
     script = [Fault(0, "kill", SYNCER, 0.1, shard=0), Fault(0, "kill_on_full_disk", SYNCER, 0.1, shard=1)]
     monkeypatch.setattr(command, "draw", lambda *_: script)

@@ -6,7 +6,6 @@ import json
 import os
 import re
 import signal
-import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -14,8 +13,8 @@ from typing import Any
 
 import pytest
 import torch
+from launch import output_of, run_program, run_python
 from launch import run_diloco as run
-from launch import run_python
 from launched import until
 from rich.console import Console
 from toys import QUICK, dead_address, small_model
@@ -158,15 +157,15 @@ def test_syncer_runs_until_a_signal(number: signal.Signals, program) -> None:
 
 def test_native_program_is_shipped() -> None:
     program = Path(diloco.__file__).parent / "bin" / "diloco-syncer"
-    done = subprocess.run([program, "--version"], capture_output=True, text=True, timeout=20, check=False)
+    done = run_program(program, "--version")
     assert done.returncode == 0
     assert diloco.__version__ in done.stdout
     script = [sys.executable, "-P", "-c", "import diloco_commands; diloco_commands.diloco_syncer()", "--version"]
-    assert subprocess.run(script, capture_output=True, text=True, timeout=60, check=True).stdout == done.stdout
+    assert output_of(*script) == done.stdout
     # The command neither needs nor loads torch.
     code = "import os, sys; os.execv = lambda *_: sys.exit('torch' in sys.modules); "
     code += "import diloco_commands; diloco_commands.diloco_syncer()"
-    assert subprocess.run([sys.executable, "-P", "-c", code], timeout=60, check=False).returncode == 0
+    assert run_program(sys.executable, "-P", "-c", code).returncode == 0
 
 
 MINIMAL = Path(__file__).parents[2] / "examples" / "minimal.py"

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import signal
-import subprocess
 import sys
 from typing import Any
 
 import pytest
+from launch import run_program
 from light import FIRST, start_light
 
 import diloco
@@ -32,7 +32,7 @@ def test_settings_change_while_the_run_goes_on(run, capsys):
     learners = [run.learner(syncer, name, seed=i) for i, name in enumerate("ab")]
     syncer.wait_merges("a", 2, start=0)
     argv = [sys.executable, "-m", "diloco", "ctl", "set", "outer_lr=0.5", "grace=none", "--syncer", syncer.endpoint]
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=90, check=False)
+    done = run_program(*argv, cold=True)
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout == "grace = none (was auto), outer_lr = 0.5 (was 1)\n"
     told = diloco.status(syncer.endpoint)["settings"]

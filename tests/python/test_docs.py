@@ -85,6 +85,7 @@ def test_the_three_lines_of_the_readme_make_a_learner(syncer: Callable[..., Proc
 
 
 @pytest.mark.timeout(600)  # the first run downloads the model
+@pytest.mark.frameworks
 @pytest.mark.usefixtures("warm_starts")
 def test_the_tutorial_survives_a_kill_and_ends_with_a_better_model(
     tmp_path: Path, sized: Callable[[str, int, int], int]

@@ -6,7 +6,6 @@ import contextlib
 import json
 import os
 import socket
-import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -16,6 +15,7 @@ from typing import Any
 
 import pytest
 import torch
+from launch import run_program
 from torch import nn
 from toys import QUICK, dead_address, small_model
 from zmtp import RawPeer, pack
@@ -71,9 +71,7 @@ def test_a_learner_that_is_ready(running: diloco.Syncer, tmp_path: Path) -> None
     """From the command line, with the report: every check, measured numbers, verdict, next command, exit status 0."""
     file = tmp_path / "doctor.json"
     argv = [sys.executable, "-m", "diloco", "doctor", "--syncer", running.endpoint, "--model", MODEL, "--json", file]
-    here = Path(__file__).parent
-    env = {**os.environ, "PYTHONPATH": os.pathsep.join([str(here.parents[1]), str(here)])}
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=100, check=False, env=env)
+    done = run_program(*argv, cwd=Path(__file__).parent)
     assert done.returncode == 0, done.stdout + done.stderr
     lines = done.stdout.splitlines()
     address = running.endpoint.removeprefix("tcp://")

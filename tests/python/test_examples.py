@@ -25,6 +25,7 @@ def run(*argv: object, **environment: str) -> subprocess.CompletedProcess[str]:
     return run_program(*argv, env=environment, cwd=EXAMPLES.parent, timeout_s=600)
 
 
+@pytest.mark.frameworks
 @pytest.mark.parametrize("name", CHECKED)
 @pytest.mark.usefixtures("warm_starts")
 def test_example(name: str, sized: Sized, tmp_path: Path) -> None:
@@ -32,6 +33,8 @@ def test_example(name: str, sized: Sized, tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(600)  # the first run downloads the model
+@pytest.mark.frameworks
+@pytest.mark.usefixtures("warm_starts")
 def test_distilgpt2_is_saved_with_all_the_work_after_a_kill() -> None:
     """For each learner: its tokens are merged, and its directory loads as the syncer's weights, with a lower loss."""
     done = run(sys.executable, "examples/hf_finetune.py")

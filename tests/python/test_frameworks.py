@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import framework_learner
+from launch import FRAMEWORKS, forks
 from toys import LOCKSTEP
 
 # What one sample counts. Trainer counts the elements of the model's main input, here 6 numbers.
@@ -18,7 +19,7 @@ def test_frameworks_step_the_wrapper(syncer: Callable[..., Any], program: Callab
     syncers = {name: syncer(**{**LOCKSTEP, "sync_every": 5}, name=f"syncer of {name}") for name in TOKENS}
     script = Path(framework_learner.__file__)
     runs = [f"{name}={s.endpoint}" for name, s in syncers.items()]
-    learners = [program(name, *runs, script=script, name=name) for name in ("a", "b")]
+    learners = [program(name, *runs, script=script, name=name, forks=forks(FRAMEWORKS)) for name in ("a", "b")]
     for framework, s in syncers.items():
         reports = [learner.wait_for(framework) for learner in learners]
         step = 2 * 8 * TOKENS[framework]

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import json
-import os
 import runpy
-import subprocess
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
+from launch import run_program
 
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPT = str(ROOT / "benchmarks" / "python" / "gpu_kernels.py")
@@ -42,9 +41,7 @@ def test_cuda_where_there_is_none_is_one_sentence(capsys: pytest.CaptureFixture[
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a CUDA device")
 def test_make_test_gpu_where_there_is_none_is_one_sentence() -> None:
-    made = subprocess.run(
-        ["make", "-s", "test-gpu"], cwd=ROOT, capture_output=True, text=True, timeout=60, env=os.environ
-    )
+    made = run_program("make", "-s", "test-gpu", cwd=ROOT)
     assert made.returncode != 0
     assert len(made.stdout.splitlines()) == 1
     assert "expected a machine with a GPU and a torch for CUDA" in made.stdout

@@ -13,8 +13,9 @@ from typing import Any
 
 import pytest
 from ended import gone
+from launch import run_program
 
-from diloco.testing import Process, child_environment
+from diloco.testing import Process
 
 ROOT = Path(__file__).parents[2]
 RECIPE = ROOT / "examples" / "hosts" / "node.sh"
@@ -159,13 +160,12 @@ def test_hosts_are_lost_and_come_back(run, host, link, process, tmp_path, record
 
 
 def recipe(**variables: str) -> subprocess.CompletedProcess[str]:
-    env = child_environment(variables)
-    return subprocess.run([RECIPE], capture_output=True, text=True, timeout=60, check=False, env=env, cwd=ROOT)
+    return run_program(RECIPE, env=variables, cwd=ROOT)
 
 
 def test_the_recipe_is_clean() -> None:
     checker = ["shellcheck"] if shutil.which("shellcheck") else ["bash", "-n"]
-    done = subprocess.run([*checker, RECIPE], capture_output=True, text=True, timeout=60, check=False)
+    done = run_program(*checker, RECIPE)
     assert done.returncode == 0, done.stdout + done.stderr
 
 

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import torch
 from island_ranks import Job, jobs
+from launch import FRAMEWORKS
 from safetensors.torch import load_file
 from toys import LOCKSTEP, alone
 
@@ -21,7 +22,7 @@ Start = Callable[..., Job]
 
 @pytest.fixture(scope="module")
 def start() -> Iterator[Start]:
-    with jobs("framework_ranks") as start:
+    with jobs(FRAMEWORKS, "framework_ranks") as start:
         yield start
 
 

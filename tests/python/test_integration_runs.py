@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import logging
-import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -22,7 +20,6 @@ from toys import alone
 
 import diloco
 from diloco.data import ShareLoader
-from diloco.testing import child_environment
 
 SAMPLES, LENGTH, BATCH = 40, 3, 4
 ROWS = [{"input_ids": torch.full((LENGTH,), sample)} for sample in range(SAMPLES)]
@@ -319,14 +316,3 @@ def test_lightning_refuses_deepspeed_by_name(nobody: str) -> None:
     trainer._accelerator_connector.strategy = DeepSpeedStrategy.__new__(DeepSpeedStrategy)
     with pytest.raises(ValueError, match=r"cannot be a learner with DeepSpeedStrategy.*Use ModelParallelStrategy"):
         learner.setup(trainer, Model(), "fit")
-
-
-def test_import_diloco_reaches_the_modules_and_imports_no_framework() -> None:
-    code = """
-import sys, diloco
-assert diloco.metrics.flatten and diloco.console.Console and diloco.data.ShareLoader and diloco.integrations
-assert not {"transformers", "accelerate", "lightning"} & sys.modules.keys()
-assert not hasattr(diloco.integrations, "keras")
-"""
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, env=child_environment())
-    assert done.returncode == 0, done.stderr

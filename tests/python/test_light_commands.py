@@ -26,6 +26,13 @@ def test_no_torch_is_imported(entry: str, line: str, syncer, tmp_path) -> None:
     assert not imported & {"torch", "numpy", "diloco._C"}
 
 
-def test_a_plain_import_still_registers_the_operators() -> None:
-    done = run_python("-c", "import diloco, torch; torch.ops.diloco.fragment_diff, diloco.optimizer", cold=True)
+def test_a_plain_import_reaches_the_operators_and_modules_and_imports_nothing_optional() -> None:
+    code = """
+import sys, diloco, torch
+assert torch.ops.diloco.fragment_diff and diloco.optimizer
+assert diloco.metrics.flatten and diloco.console.Console and diloco.data.ShareLoader and diloco.integrations
+assert not {"transformers", "lightning", "accelerate", "peft", "tensorboard", "wandb"} & sys.modules.keys()
+assert not hasattr(diloco.integrations, "keras")
+"""
+    done = run_python("-c", code, cold=True)
     assert done.returncode == 0, done.stderr

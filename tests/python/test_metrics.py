@@ -6,7 +6,6 @@ import copy
 import logging
 import re
 import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -217,11 +216,3 @@ def test_a_profiler_shows_the_phases() -> None:
     assert ranges["diloco::hold"]  # lockstep waits for the fragment
     for name in ("diloco::stage", "diloco::adopt", "diloco::hold"):
         assert all(event.cpu_parent.name == "diloco::boundary" for event in ranges[name])
-
-
-def test_nothing_optional_is_imported(program: Callable[..., Any]) -> None:
-    libraries = ["transformers", "lightning", "accelerate", "peft", "tensorboard", "wandb"]
-    code = f"import diloco, diloco.metrics, sys; print([name for name in {libraries} if name in sys.modules])"
-    process = program(code=code, forks=None)
-    assert process.wait() == 0, process.tail()
-    assert process.stdout_lines == ["[]"]

@@ -1,13 +1,12 @@
 """Runs across hosts (network namespaces): bad links, pulled cables, addresses that mean something else elsewhere."""
 
-import subprocess
 import time
 from typing import NamedTuple
 
 import pytest
 from light import FIRST, end_light, start_light
 
-from diloco.testing import Host, Link, ProcessError, SyncerProcess, TinyLearner, syncer_program
+from diloco.testing import Host, Link, ProcessError, SyncerProcess, TinyLearner
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(300)]
 
@@ -153,8 +152,3 @@ def test_the_status_program_works_from_another_host(run, central, site, program)
     asked = program(code=code, name="monitor", place=a.host).wait_for("status")
     assert [one["id"] for one in asked["learners"]] == ["a"]
     run.end(central, a.learner)
-
-
-def test_the_program_is_the_one_of_the_package():
-    done = subprocess.run([syncer_program(), "--version"], capture_output=True, text=True, check=True, timeout=30)
-    assert done.stdout.startswith("diloco ")

@@ -8,7 +8,6 @@ import os
 import random
 import re
 import shutil
-import subprocess
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -17,7 +16,7 @@ from typing import Any
 
 import pytest
 import torch
-from launch import forks
+from launch import forks, run_program
 from typer.testing import CliRunner
 
 import diloco
@@ -147,7 +146,7 @@ def test_replay_has_the_same_bits_with_every_instruction_set(tape: Tape, instruc
         pytest.skip(f"this CPU has no {instructions}")
     joined = tape.capture.parent / "joined.jsonl"
     joined.write_bytes(b"".join(log.read_bytes() for log in tape.logs))
-    done = subprocess.run([program, joined, tape.capture, str(threads)], capture_output=True, text=True, timeout=60)
+    done = run_program(program, joined, tape.capture, str(threads))
     assert (done.returncode, done.stdout) == (0, f"{len(tape.events('merge', 'init'))}\n"), done.stderr
 
 

@@ -38,6 +38,7 @@ class SmallContainer:
 
 
 @pytest.mark.netns
+@pytest.mark.usefixtures("warm_starts")
 def test_no_shared_memory_is_needed(syncer: Callable[..., Any], program: Callable[..., Any]) -> None:
     """A model larger than /dev/shm, DataLoader workers that use it, learner and syncer: no SIGBUS, nothing of ours."""
     place = SmallContainer()

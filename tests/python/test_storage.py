@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import random
+import shutil
 import signal
-import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 import torch
+from launch import output_of
 from launched import until
 from light import end_light, events_of, start_light, wait_all_merged
 from safetensors import safe_open
@@ -131,13 +132,13 @@ def test_what_was_not_stored_comes_back_from_the_learners(run, tmp_path):
     wait_all_stored(old)
     assert old.status()["storage"]["error"] == ""
     old.kill()
-    subprocess.run(["cp", "-r", folder, copy], check=True)
+    shutil.copytree(folder, copy)
     middle = run.restart(old)
     for one in learners:
         middle.wait_merges(one.learner_id, 12, start=0)
     middle.kill()
     newest = published(middle)
-    subprocess.run(["rm", "-r", folder], check=True)
+    shutil.rmtree(folder)
     copy.rename(folder)
     new = run.restart(middle)
     new.wait_line("newer than the stored")
@@ -173,9 +174,9 @@ def test_another_run_is_refused(syncer, tmp_path):
 def small_disk(tmp_path: Path) -> Iterator[Path]:
     folder = tmp_path / "disk"
     folder.mkdir()
-    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=256k", "tmpfs", folder], check=True)
+    output_of("mount", "-t", "tmpfs", "-o", "size=256k", "tmpfs", folder)
     yield folder
-    subprocess.run(["umount", "-l", folder], check=True)
+    output_of("umount", "-l", folder)
 
 
 def fill(file: Path) -> None:
@@ -208,7 +209,7 @@ def test_a_full_or_read_only_disk_is_refused_at_start(syncer, small_disk):
     fill(small_disk / "filler")
     with pytest.raises(ProcessError, match="No space left on device"):
         syncer(options=["--state-dir", str(small_disk)])
-    subprocess.run(["mount", "-o", "remount,ro", small_disk], check=True)
+    output_of("mount", "-o", "remount,ro", small_disk)
     with pytest.raises(ProcessError, match="Read-only file system"):
         syncer(options=["--state-dir", str(small_disk)])
 

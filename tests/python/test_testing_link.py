@@ -2,12 +2,12 @@
 
 import os
 import socket
-import subprocess
 import threading
 import time
 
 import pytest
 from ended import gone
+from launch import output_of
 from launched import until
 
 from diloco.testing import Host, LearnerProcess, connect
@@ -72,7 +72,7 @@ def tcp_megabits(link, sender: Host, receiver: Host, megabytes: int) -> float:
 
 def test_hosts_have_their_own_network(host):
     a, b = host("a"), host("b")
-    names = subprocess.run(a.command(["ip", "-o", "link"]), capture_output=True, text=True, check=True).stdout
+    names = output_of(*a.command(["ip", "-o", "link"]))
     assert [line.split(": ")[1] for line in names.splitlines()] == ["lo"]
     with a.socket(socket.SOCK_STREAM) as one, b.socket(socket.SOCK_STREAM) as two:
         one.bind(("127.0.0.1", 29400))

@@ -6,13 +6,13 @@ import importlib.util
 import json
 import os
 import re
-import subprocess
 import sys
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 import pytest
+from launch import output_of, run_program
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -186,9 +186,8 @@ def test_soak_selects_exactly_the_sized_tests(tmp_path: Path) -> None:
     )
     (tmp_path / "conftest.py").write_text(conftest.read_text())
     command = [sys.executable, "-m", "pytest", "-q", "-m", "soak", "-c", str(ROOT / "pyproject.toml"), str(tmp_path)]
-    paths = os.pathsep.join([str(conftest.parent), str(ROOT)])
-    env = {**os.environ, "DILOCO_SOAK": "1", "PYTHONPATH": paths}
-    done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=100)
+    env = {"DILOCO_SOAK": "1"}
+    done = run_program(*command, cwd=tmp_path, env=env)
     assert "1 passed, 1 deselected" in done.stdout, done.stdout
 
 
@@ -197,7 +196,7 @@ def test_setup_without_root_prints_the_line_to_run_and_stops(tmp_path: Path) -> 
         (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
         (tmp_path / name).chmod(0o755)
     environment = os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
-    done = subprocess.run([ROOT / "tools" / "setup.sh"], env=environment, capture_output=True, text=True, timeout=60)
+    done = run_program(ROOT / "tools" / "setup.sh", env=environment)
     assert done.returncode == 1
     assert re.search(r"^  apt-get update && apt-get install -y g\+\+ cmake .*libzmq3-dev", done.stderr, re.MULTILINE)
     assert done.stdout == ""  # nothing was begun
@@ -205,9 +204,9 @@ def test_setup_without_root_prints_the_line_to_run_and_stops(tmp_path: Path) -> 
 
 def test_setup_is_quick_when_nothing_changed() -> None:
     for _ in range(2):  # the first only makes sure that nothing has changed
-        done = subprocess.run([ROOT / "tools" / "setup.sh"], capture_output=True, text=True, timeout=110, check=True)
-    assert "setup: ready" in done.stdout
-    assert "installing" not in done.stdout and "downloading" not in done.stdout
+        said = output_of(ROOT / "tools" / "setup.sh", env=os.environ)
+    assert "setup: ready" in said
+    assert "installing" not in said and "downloading" not in said
 
 
 def test_setup_tells_the_size_before_it_downloads_torch(tmp_path: Path) -> None:
@@ -219,7 +218,7 @@ def test_setup_tells_the_size_before_it_downloads_torch(tmp_path: Path) -> None:
     python.write_text('#!/bin/sh\n[ "$1" = -m ] || exit 0\necho "$@"\nexit 1\n')
     python.chmod(0o755)
     command = ["bash", tmp_path / "tools" / "setup.sh"]
-    done = subprocess.run(command, env=os.environ | {"PYTHON": str(python)}, capture_output=True, text=True, timeout=60)
+    done = run_program(*command, env=os.environ | {"PYTHON": str(python)})
     assert done.returncode == 1
     size, small, warning, large = (line for line in done.stdout.splitlines() if "torch" in line or "several GB" in line)
     assert "about 200 MB" in size and small.endswith("install -q torch==2.13.0+cpu")
@@ -235,7 +234,7 @@ def test_setup_tells_the_size_before_it_downloads_torch(tmp_path: Path) -> None:
 )
 def test_an_option_that_cannot_be_served_stops_the_configure_step(option: str, words: str, tmp_path: Path) -> None:
     command = ["cmake", "-S", ROOT, "-B", tmp_path, "-DDILOCO_BUILD_PYTHON=OFF", "-DCMAKE_CXX_COMPILER=g++"]
-    done = subprocess.run([*command, f"-D{option}"], capture_output=True, text=True, timeout=60)
+    done = run_program(*command, f"-D{option}")
     assert done.returncode != 0
     assert words in " ".join(done.stderr.split())
 

@@ -3,11 +3,11 @@
 import json
 import os
 import signal
-import subprocess
 import sys
 
 import pytest
 from ended import gone
+from launch import output_of, run_program
 
 from diloco.testing import Process
 
@@ -26,17 +26,17 @@ def test_the_fork_has_the_surroundings_of_its_stand_in(tmp_path):
     with (tmp_path / "file").open("w") as file:
         argv = [sys.executable, "-u", "-c", ABOUT_ITSELF, str(file.fileno()), "a word"]
         options = {"cwd": tmp_path, "env": os.environ | {"GIVEN": "1"}, "pass_fds": [file.fileno()]}
-        done = subprocess.run(argv, input="a line", capture_output=True, text=True, **options)
+        done = run_program(*argv, stdin="a line", cold=True, **options)
     assert done.returncode == 7, done.stderr
-    assert json.loads(done.stdout) == [True, ["a word"], str(tmp_path), "1", "a line"]
+    assert json.loads(done.stdout) == [True, ["a word"], str(tmp_path), "1", "a line\n"]
     assert (tmp_path / "file").read_text() == "inherited"
 
 
 @pytest.mark.usefixtures("warm_scripts")
 def test_scripts_alone_can_be_forks(tmp_path):
     (tmp_path / "asks.py").write_text("import sys; print('torch' in sys.modules)")
-    assert subprocess.check_output([sys.executable, "asks.py"], cwd=tmp_path) == b"True\n"
-    assert subprocess.check_output([sys.executable, "-m", "asks"], cwd=tmp_path) == b"False\n"
+    assert output_of(sys.executable, "asks.py", cold=True, cwd=tmp_path) == "True\n"
+    assert output_of(sys.executable, "-m", "asks", cold=True, cwd=tmp_path) == "False\n"
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])

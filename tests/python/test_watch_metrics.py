@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 import math
 import re
-import subprocess
 from pathlib import Path
 from urllib.parse import quote, urlsplit
 
 import torch
+from launch import output_of
 from launched import until
 from watching import ODD_IDS, fetch, installed, two_shards, url_of
 
@@ -20,8 +20,7 @@ RULES = Path(__file__).parents[2] / "examples" / "prometheus" / "alerts.yml"
 
 
 def promtool(*words: object, text: str = "") -> None:
-    done = subprocess.run([installed("promtool"), *map(str, words)], input=text, capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
+    output_of(installed("promtool"), *words, stdin=text)
 
 
 def test_each_alert_fires_for_its_fault_and_not_for_a_healthy_run() -> None:
