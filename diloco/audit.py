@@ -142,7 +142,7 @@ def was_begun(path: Path) -> bool:
 def read_ledgers(directory: Path) -> list[Ledger]:
     """All ledger files of a folder, sorted by name, without those that were never begun."""
     if not directory.is_dir():
-        raise AuditError(f"{directory}: no such folder; give the learners' ledger_dir")
+        raise AuditError(f"{directory}: no such directory; give the learners' ledger_dir")
     return [read_ledger(p) for p in sorted(directory.glob("*.ledger")) if was_begun(p)]
 
 
@@ -514,7 +514,7 @@ def main(argv: list[str] | None = None) -> int:
         metavar="EVENTS",
         help="event logs of the syncer or of all its shards, oldest first",
     )
-    parser.add_argument("--ledger-dir", type=Path, required=True, help="folder with the learners' *.ledger files")
+    parser.add_argument("--ledger-dir", type=Path, required=True, help="directory with the learners' *.ledger files")
     parser.add_argument("--json", metavar="FILE", help="also write the report as JSON ('-': only that, to stdout)")
     args = parser.parse_args(argv)
     try:

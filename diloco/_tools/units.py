@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 
 def duration(seconds: float | None) -> str:
     if seconds is None:
@@ -33,3 +35,18 @@ def bit_rate(bytes_per_s: float) -> str:
             return f"{bits:.3g} {unit}"
         bits /= 1000
     return f"{bits:.3g} Gbit/s"
+
+
+def counted(count: int, noun: str) -> str:
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def tokens_of_budget(tokens: int, budget: int) -> str:
+    return f"{tokens:,} of {budget:,} tokens ({min(1, tokens / budget):.1%})" if budget else f"{tokens:,} tokens"
+
+
+def ledger_shares(ledger: dict[str, Any]) -> str:
+    """As shares, because a ledger counts each token once for every fragment."""
+    parts = {"merged": ledger["merged"], "in flight": ledger["in_flight"], "not merged yet": ledger["outstanding"]}
+    parts |= {why if why == "lost" else f"discarded ({why})": count for why, count in ledger["discarded"].items()}
+    return ", ".join(f"{count / max(1, ledger['processed']):.1%} {name}" for name, count in parts.items() if count)

@@ -20,7 +20,7 @@ def run_export(
         if Path(source).is_dir():
             weights, versions, damage = _C.read_stored_weights(source)
         elif "/" in source.removeprefix("tcp://") or ":" not in source:
-            return _fail(f"'{source}' is no folder, and no HOST:PORT of a syncer", 2)
+            return _fail(f"'{source}' is neither a directory nor the HOST:PORT of a syncer", 2)
         else:
             keys = key_files(key_file, syncer_key_file)
             _shards.ask(source, timeout_s, keys, need_all=True)
@@ -34,7 +34,7 @@ def run_export(
     try:
         write_safetensors(file, weights)
     except OSError as error:
-        return _fail(f"cannot write {file}: {error.strerror}; choose a file in a folder you may write", 2)
+        return _fail(f"cannot write {file}: {error.strerror}; choose a file in a writable directory", 2)
     numel = sum(tensor.numel() for _, tensor, _, _ in weights)
     oldest, newest = min(versions), max(versions)
     print(

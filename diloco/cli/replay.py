@@ -32,7 +32,7 @@ def run(
         if capture is None and (explain is None or out):
             raise ValueError("expected --capture FOLDER, as diloco-syncer was given it; only --explain does without")
         if capture is not None and not capture.is_dir():
-            raise ValueError(f"--capture {capture} is no folder; give the one that diloco-syncer was given")
+            raise ValueError(f"--capture {capture} is not a directory; give the one that diloco-syncer was given")
         events, notes = audit.read_events(logs)
         with audit.fields_required():
             notes += audit.missing_shards(events)

@@ -69,24 +69,21 @@ def render(syncer: str, status: dict[str, Any], console: Console) -> None:
 
 
 def headlines(syncer: str, status: dict[str, Any]) -> list[str]:
-    ledger, timings, memory = status["ledger"], status["timings"], status["memory"]
-    discarded = ", ".join(f"{reason} {tokens}" for reason, tokens in ledger["discarded"].items() if tokens) or "none"
-    since = ", merged since the syncer restarted" if status["epoch"] > 1 else ""
+    timings, memory, effective = status["timings"], status["memory"], status["effective"]
+    restarted = f" since its restart (syncer epoch {status['epoch']})" if status["epoch"] > 1 else ""
     lines = [
-        f"syncer {syncer}: epoch {status['epoch']}, {_kind(status['settings'])}, quorum {status['quorum']}, "
-        f"up {units.duration(status['uptime_s'])}, {status['rounds_merged']} rounds merged",
-        f"tokens, summed over fragments{since}: {ledger['processed']} processed = {ledger['merged']} merged "
-        f"+ {ledger['in_flight']} in flight + {ledger['outstanding']} outstanding + discarded ({discarded})",
+        f"syncer {syncer}: {_kind(status['settings'])}, quorum {status['quorum']}, "
+        f"up {units.duration(status['uptime_s'])}, {units.counted(status['rounds_merged'], 'round')} merged{restarted}",
+        f"tokens: {status['run_tokens']:,} trained{_fate_of_tokens(status)}",
         f"times: step {units.duration(timings['step_s'])}, quorum {units.duration(timings['quorum_s'])}, "
         f"sync {units.duration(timings['sync_s'])}, round {units.duration(timings['round_s'])}; "
-        f"effective sync_every {status['effective']['sync_every']:.4g}, "
-        f"overlap_steps {status['effective']['overlap_steps']:.3g}",
-        f"bytes: {units.size(status['bytes']['in'])} in, {units.size(status['bytes']['out'])} out; "
-        f"memory: {units.size(memory['payload_bytes'])} of {units.size(memory['payload_limit_bytes'])} for "
-        f"contributions, {units.size(memory['rss_bytes'])} in all",
+        f"measured sync_every {effective['sync_every']:.4g}, overlap_steps {effective['overlap_steps']:.3g}",
+        f"traffic: {units.size(status['bytes']['in'])} received, {units.size(status['bytes']['out'])} sent",
+        f"memory: the syncer uses {units.size(memory['rss_bytes'])}; pseudo-gradients that await a merge take "
+        f"{units.size(memory['payload_bytes'])} (limit {units.size(memory['payload_limit_bytes'])})",
     ]
     if budget := int(status["settings"].get("max_tokens", 0)):
-        lines.append(f"budget: {status['run_tokens']} of {budget} tokens ({min(1, status['run_tokens'] / budget):.1%})")
+        lines.append(f"budget: {units.tokens_of_budget(status['run_tokens'], budget)}")
     if kept := status.get("capture"):
         ended = f"; ended: {kept['ended']}" if kept["ended"] else ""
         lines.append(
@@ -101,6 +98,27 @@ def headlines(syncer: str, status: dict[str, Any]) -> list[str]:
     if status.get("waiting"):
         lines.append(f"waiting: {status['waiting']}")
     return lines
+
+
+def _fate_of_tokens(status: dict[str, Any]) -> str:
+    ledger, fragments = status["ledger"], len(status["fragments"])
+    if not ledger["processed"] or not fragments:
+        return ""
+    if status["epoch"] > 1:  # the ledger has what an earlier syncer process merged as outstanding
+        dropped = sum(ledger["discarded"].values()) // fragments
+        return f"; {ledger['merged'] // fragments:,} merged since the syncer's restart, {dropped:,} discarded"
+    lost = min(ledger["outstanding"], sum(_lost(learner, fragments) for learner in status["learners"]))
+    discarded = ledger["discarded"] | {"lost": ledger["discarded"].get("lost", 0) + lost}
+    return "; " + units.ledger_shares(ledger | {"outstanding": ledger["outstanding"] - lost, "discarded": discarded})
+
+
+def _lost(learner: dict[str, Any], fragments: int) -> int:
+    """The unmerged tokens of its processes that are gone. No process reports these, so they stay outstanding."""
+    ledger = learner["ledger"]
+    unmerged: int = ledger["processed"] - ledger["merged"] - sum(ledger["discarded"].values())
+    if learner["state"] != "gone" or learner["finished"]:
+        unmerged -= round(learner["tokens"] * fragments * (1 - learner["merged_fraction"]))
+    return max(0, unmerged)
 
 
 def _kind(settings: dict[str, str]) -> str:

@@ -92,11 +92,8 @@ def _number(value: float | None, form: str) -> str:
 
 
 def _progress(view: View) -> str:
-    tokens, budget = view["tokens"], view["budget"]
-    if not budget:
-        return f"{tokens:,} tokens"
     left = "" if view["left_s"] is None else f", {units.duration(view['left_s'])} left"
-    return f"{tokens:,} of {budget:,} tokens ({min(1, tokens / budget):.1%}){left}"
+    return units.tokens_of_budget(view["tokens"], view["budget"]) + left
 
 
 def _figures(view: View) -> list[tuple[str, str, str]]:

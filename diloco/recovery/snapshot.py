@@ -55,12 +55,12 @@ def snapshot(
         raise TypeError(f"progress: expected a function that takes a line of text, got {progress!r}")
     target = Path(path("folder", folder))
     if target.exists():
-        raise FileExistsError(f"'{target}' exists; a snapshot replaces nothing, so name a new folder")
+        raise FileExistsError(f"'{target}' exists; a snapshot replaces nothing, so name a new directory")
     draft = target.with_name(f"{target.name}.partial-{os.getpid()}")
     try:
         draft.mkdir(parents=True)
     except OSError as error:
-        raise OSError(f"'{target}' cannot be made ({error.strerror}); name a folder where you may write") from error
+        raise OSError(f"'{target}' cannot be made ({error.strerror}); choose a writable directory") from error
     try:
         keys = config.key_files(key_file, syncer_key_file)
         shards = _shards.ask(syncer, patience_s, keys, need_all=True)
@@ -83,7 +83,7 @@ def read_index(folder: Path) -> dict[str, Any]:
     try:
         index: dict[str, Any] = dict(json.loads(document(folder / _INDEX, "index", 256)))
     except (OSError, ValueError, TypeError) as error:
-        raise ValueError(f"'{folder}' is no snapshot: expected a folder of `diloco snapshot` ({error})") from error
+        raise ValueError(f"'{folder}' is no snapshot: expected a directory of `diloco snapshot` ({error})") from error
     if index.pop("sha256", None) != _digest(index):
         raise ValueError(f"'{folder / _INDEX}' is damaged; restore it from a copy, or take an older snapshot")
     if index["format"] != FORMAT:

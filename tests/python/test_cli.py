@@ -70,10 +70,10 @@ def test_status_without_a_terminal_is_plain(running: diloco.Syncer, tmp_path: Pa
     done = run("status", running.endpoint, "--json", file, cold=True)
     assert done.returncode == 0, done.stderr
     assert "\x1b" not in done.stdout
-    assert f"syncer {running.endpoint}: epoch 1, decoupled, quorum 1" in done.stdout
+    assert f"syncer {running.endpoint}: decoupled, quorum 1" in done.stdout
     # Stalled: alive, but without a step for some seconds, which starting a program takes on a busy machine.
     assert re.search(r"id=learner-a state=(live|stalled) step=1 ", done.stdout)
-    assert "tokens, summed over fragments: 10 processed" in done.stdout
+    assert "tokens: 5 trained; " in done.stdout
     status = json.loads(file.read_text())
     assert status["learners"][0]["id"] == "learner-a"
     keys = {"epoch", "learners", "fragments", "rounds", "waiting", "ledger", "bytes", "memory", "timings", "effective"}
@@ -92,8 +92,26 @@ def test_status_names_preset_and_trigger() -> None:
     with diloco.Syncer(preset="async", shutdown_s=0.1) as syncer, diloco.Learner(small_model(), syncer.endpoint):
         status = syncer.status()
     lines = headlines("a:1", status)
-    assert lines[0].startswith("syncer a:1: epoch 1, preset async, decoupled, trigger arrival, quorum 1")
+    assert lines[0].startswith("syncer a:1: preset async, decoupled, trigger arrival, quorum 1")
     assert {row[4] for row in fragment_rows(status)} == {"-"}  # every learner has due clocks of its own
+
+
+def test_status_shows_the_unmerged_tokens_of_an_ended_process_as_lost() -> None:
+    with diloco.Syncer(sync_every=1000, num_fragments=2, shutdown_s=0.1) as syncer:
+
+        def shows(line: str) -> None:
+            until(lambda: line in headlines("a:1", syncer.status()), lambda: str(headlines("a:1", syncer.status())))
+
+        with diloco.Learner(small_model(), syncer.endpoint, learner_id="a") as learner:
+            learner.step(tokens=10)
+            shows("tokens: 10 trained; 100.0% not merged yet")
+        shows("tokens: 10 trained; 100.0% lost")
+        with diloco.Learner(small_model(), syncer.endpoint, learner_id="a") as learner:
+            learner.step(tokens=30)
+            shows("tokens: 40 trained; 75.0% not merged yet, 25.0% lost")
+            first, tokens, *_ = headlines("a:1", syncer.status() | {"epoch": 2})
+    assert first.endswith("0 rounds merged since its restart (syncer epoch 2)")
+    assert tokens == "tokens: 40 trained; 0 merged since the syncer's restart, 0 discarded"
 
 
 def test_status_as_json_on_stdout(running: diloco.Syncer) -> None:

@@ -78,7 +78,7 @@ def test_the_screen_names_every_check_and_every_learner() -> None:
     text = report.screen(built(record))
     assert "FAIL better_than_alone" in text and "ok   ledger_exact" in text
     assert all(name in text for name in record.learners())
-    assert "(2 lives)" in text and "lost 6" in text
+    assert "(1 restart)" in text and "% lost" in text
 
 
 @pytest.mark.parametrize("name", ["picture.png", "picture.svg", "picture"])

@@ -20,6 +20,7 @@ import diloco
 from diloco._tools.launch import local
 from diloco._tools.launch.display import Display, Row
 from diloco._tools.launch.options import LaunchError, LaunchOptions, checked_settings
+from diloco._tools.launch.run import summary
 
 
 def syncer_pids(out: Path) -> list[int]:
@@ -58,7 +59,7 @@ def test_a_run_survives_kills_is_saved_at_ctrl_c_and_continues_to_its_budget(pro
     for one in (again, other):
         assert_delivered(out, one)
         assert gone(one["pid"], 0)
-    assert "1 restart(s) of learners" in "\n".join(first.stdout_lines)
+    assert "with 1 learner restart.\nThe syncer was restarted" in "\n".join(first.stdout_lines)
     stopped = saved_model(out)
     assert run_diloco("export", out / "state", tmp_path / "stored").returncode == 0
     torch.testing.assert_close(stopped, load_file(tmp_path / "stored"), rtol=0, atol=0)
@@ -70,7 +71,7 @@ def test_a_run_survives_kills_is_saved_at_ctrl_c_and_continues_to_its_budget(pro
     assert second.wait() == 0, second.tail() + logs(out)
     said = "\n".join(second.stdout_lines)
     assert f"Continuing the run after {tokens} tokens" in said
-    assert re.search(r"of 20,000,000 tokens \(100.0%\), [\d,]+ tokens/s", said)
+    assert "of 20,000,000 tokens (100.0%)" in said
     for join in last:
         assert_delivered(out, join)
     final = saved_model(out)
@@ -138,7 +139,7 @@ def test_a_second_ctrl_c_saves_without_the_learner_that_does_not_leave(program, 
     launcher.wait_line("learner-0 leaving", stream="stdout")
     launcher.send_signal(signal.SIGINT)
     assert launcher.wait() == 130, launcher.tail()
-    assert "Lost on the way: learner-0." in launcher.stdout_lines
+    assert "Learners that did not finish: learner-0." in launcher.stdout_lines
     assert gone(events(tmp_path / "diloco-run", "join")[0]["pid"], 0)
     assert set(load_file(tmp_path / "diloco-run/model.safetensors")) == {"weight", "bias"}
 
@@ -199,7 +200,7 @@ def test_a_terminal_shows_tokens_rate_time_left_and_every_learner(monkeypatch, c
     for name, value in {"FORCE_COLOR": "1", "TERM": "xterm", "COLUMNS": "120"}.items():
         monkeypatch.setenv(name, value)
     display, rows = Display(), [Row("learner-0", "training", 1200, 50.0, 0), Row("learner-1", "restarting", 7, 0, 2)]
-    for now, tokens in ((0.0, 100), (50.0, 100), (60.0, 1100)):  # the first 50 s are the start of the learners
+    for now, tokens in ((0.0, 0), (50.0, 100), (60.0, 1100)):  # the first 50 s are the start of the learners
         with monkeypatch.context() as patch:
             patch.setattr("time.monotonic", lambda now=now: now)
             display.show(tokens, 4400, "for a[/x]", rows)
@@ -208,3 +209,30 @@ def test_a_terminal_shows_tokens_rate_time_left_and_every_learner(monkeypatch, c
     assert "1,100 of 4,400 tokens (25.0%), 100 tokens/s, 33.0 s left" in shown
     assert re.search(r"learner-0 +training +1,200 +50 +0 *\nlearner-1 +restarting +7 +0 +2", shown)
     assert "waiting: for a[/x]" in shown
+
+
+@pytest.mark.parametrize("step_s", [1, 20, 100])
+def test_the_first_estimate_of_the_time_left_is_right(step_s: int, monkeypatch, capsys) -> None:
+    display, said = Display(), ""
+    for poll in range(1000):
+        steps = poll // (4 * step_s)
+        with monkeypatch.context() as patch:
+            patch.setattr("time.monotonic", lambda poll=poll: poll / 4)
+            # 64 tokens/s, always with 100 s to go. A new state makes it print a line.
+            display.show(64 * step_s * steps, 64 * (step_s * steps + 100), "", [Row("a", str(steps), 0, 0, 0)])
+        if "left" in (said := capsys.readouterr().out):
+            break
+    assert "64 tokens/s, 100.0 s left" in said
+
+
+def test_the_summary_mentions_earlier_launches_and_syncers_only_if_there_were_some() -> None:
+    last = {"run_tokens": 3000, "rounds_merged": 7, "settings": {"max_tokens": "0"}}
+    last["ledger"] = {"processed": 8000, "merged": 7999}
+    assert summary({"run_tokens": 0}, last, [], 12, False).splitlines()[1:] == [
+        "This launch took 12.0 s, with 0 learner restarts.",
+        "The syncer merged 99.9% of these tokens into the global weights, in 7 rounds.",
+    ]
+    assert summary({"run_tokens": 1000}, last, [], 12, True).splitlines()[1:] == [
+        "This launch added 2,000 tokens and took 12.0 s, with 0 learner restarts.",
+        "The syncer was restarted, and has merged 7 rounds since.",
+    ]

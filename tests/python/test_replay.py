@@ -99,7 +99,7 @@ def tape(sized: Callable[[str, int, int], int], folder: Path) -> Tape:
 def test_every_version_of_a_run_with_kills_is_made_again(tape: Tape, tmp_path: Path) -> None:
     report = tmp_path / "report.json"
     text = tape.replay("--json", report, "--out", tmp_path / "weights.pt")
-    assert "of 2 lives of the syncer made again, bit for bit" in text
+    assert "of 2 syncer processes made again, bit for bit" in text
     told = json.loads(report.read_text())
     merges, made = tape.events("merge"), tape.events("merge", "init")
     assert told["versions"] == len(made) and told["missing"] == 0 and told["trouble"] is None
@@ -205,7 +205,7 @@ def test_bad_tapes_are_told_apart(tape: Tape, tmp_path: Path) -> None:
     (other.capture / "0123456789abcdef.payload").write_bytes(b"x")
     assert "is the capture of another run" in other.replay(status=1)
     other.capture = tmp_path / "nowhere"
-    assert "is no folder" in other.replay(status=2)
+    assert "is not a directory" in other.replay(status=2)
 
 
 def test_payload_that_is_missing_or_damaged_is_named(tape: Tape, tmp_path: Path) -> None:

@@ -56,9 +56,9 @@ def problem_with(options: ChaosOptions) -> str:
         try:
             options.keep.mkdir(parents=True, exist_ok=True)
             if any(options.keep.iterdir()):
-                return f"--keep {options.keep} is not empty; name a new folder"
+                return f"--keep {options.keep} is not empty; name a new directory"
         except OSError as error:
-            return f"--keep {options.keep} cannot be made: {error.strerror}; name another folder"
+            return f"--keep {options.keep} cannot be made: {error.strerror}; name another directory"
     return ""
 
 

@@ -18,6 +18,7 @@ from diloco._tools.demo.checks import (
 from diloco._tools.demo.plan import LEARNING_RATE, PRESET
 from diloco._tools.demo.record import Paired, Record
 from diloco._tools.report import common, finite
+from diloco._tools.units import counted, ledger_shares
 
 SCHEMA = "diloco.demo.1"
 
@@ -135,15 +136,10 @@ def screen(report: dict[str, Any]) -> str:
         blocked = one["blocked_fraction"] or 0.0
         lines.append(
             f"{one['learner']:<10} {speed:>5} {one['steps']:>7} {one['tokens']:>9} {one['rounds']:>7} {merged:>7.1%}"
-            f" {blocked:>10.3%}" + (f"  ({one['lives']} lives)" if one["lives"] > 1 else "")
+            f" {blocked:>10.3%}" + (f"  ({counted(one['lives'] - 1, 'restart')})" if one["lives"] > 1 else "")
         )
     if ledger:
-        gone = ", ".join(f"{reason} {tokens}" for reason, tokens in sorted(ledger["discarded"].items())) or "none"
-        lines += [
-            "",
-            f"tokens, summed over fragments: {ledger['processed']} processed = {ledger['merged']} merged"
-            f" + {ledger['outstanding']} outstanding + {ledger['in_flight']} in flight + discarded ({gone})",
-        ]
+        lines += ["", f"tokens: {ledger_shares(ledger)}"]
     if paired["overhead"] is not None:
         lines += [
             "",

@@ -191,7 +191,7 @@ class _Learner:
         here = sum(one["state"] != "gone" for one in learners)
         most = int(status["settings"]["max_learners"])
         text = (
-            f"a diloco syncer, protocol {_C.PROTOCOL_VERSION}, epoch {status['epoch']}, {status['mode']}; "
+            f"a diloco syncer, protocol {_C.PROTOCOL_VERSION}, syncer epoch {status['epoch']}, {status['mode']}; "
             f"{here} of at most {most} learners are here"
         )
         values = {"protocol": _C.PROTOCOL_VERSION, "learners": here}

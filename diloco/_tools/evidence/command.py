@@ -53,7 +53,7 @@ def run_evidence(options: EvidenceOptions) -> int:
         tables = chosen_tables(options.tables)
         folder = Path(options.folder)
         if options.write and not folder.is_dir():
-            raise ValueError(f"--write: {folder} is no folder")
+            raise ValueError(f"--write: {folder} is not a directory")
         if (options.check or options.page or (options.write and options.tables)) and not (
             folder / "evidence.json"
         ).is_file():

@@ -18,6 +18,7 @@ from diloco._tools import units
 from diloco._tools.terminal import LiteralConsole
 
 _RATE_WINDOW_S = 60.0
+_LEAST_WINDOW_S = 5.0
 _LINE_EVERY_S = 30.0
 _CONTROL = re.compile(r"\x1b\[[0-9;]*m|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
@@ -41,7 +42,8 @@ class Display:
     def __init__(self) -> None:
         self._console = _Console()
         self._live = Live(console=self._console, auto_refresh=False, transient=True)
-        self._samples: deque[tuple[float, int]] = deque()
+        self._samples: deque[tuple[float, int]] = deque()  # the time and the count, whenever the count has changed
+        self._tokens: int | None = None
         self._line_at, self._states = 0.0, [""]
 
     def say(self, text: str) -> None:
@@ -65,7 +67,7 @@ class Display:
             self._live.stop()
 
     def _headline(self, tokens: int, budget: int) -> str:
-        parts = [f"{tokens:,} of {budget:,} tokens ({min(1, tokens / budget):.1%})" if budget else f"{tokens:,} tokens"]
+        parts = [units.tokens_of_budget(tokens, budget)]
         if rate := self._rate(tokens):
             parts.append(f"{rate:,.0f} tokens/s")
             if tokens < budget:
@@ -73,14 +75,17 @@ class Display:
         return ", ".join(parts)
 
     def _rate(self, tokens: int) -> float:
+        """0 until it is known. Tokens come a whole step at a time, so it is measured from the end of a step."""
         now, samples = time.monotonic(), self._samples
-        if len(samples) == 1 and samples[0][1] == tokens:  # the start of the learners is no part of the rate
-            samples.clear()
-        samples.append((now, tokens))
-        while now - samples[0][0] > _RATE_WINDOW_S:
+        if self._tokens not in (None, tokens):
+            samples.append((now, tokens))
+        self._tokens = tokens
+        while len(samples) > 1 and samples[-1][0] - samples[1][0] >= _RATE_WINDOW_S:
             samples.popleft()
+        if not samples or samples[-1][0] - samples[0][0] < _LEAST_WINDOW_S:
+            return 0.0
         then, before = samples[0]
-        return max(0, tokens - before) / (now - then) if now > then else 0.0
+        return max(0, tokens - before) / (now - then)
 
 
 def _picture(headline: str, tokens: int, budget: int, waiting: str, rows: list[Row]) -> RenderableType:

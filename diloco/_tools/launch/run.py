@@ -16,13 +16,14 @@ from pathlib import Path
 from diloco._tools import units
 from diloco._tools.launch import island
 from diloco._tools.launch.child import Child, State
-from diloco._tools.launch.display import Display
+from diloco._tools.launch.display import Display, Row
 from diloco._tools.launch.options import LaunchError, LaunchOptions
 from diloco._tools.launch.placement import Placement, variables_of_learner
 from diloco._tools.launch.shards import Shards, Status
 from diloco._tools.launch.signals import counted_signals
 from diloco._tools.launch.strays import no_process_left
 from diloco._tools.launch.supervisor import Supervisor
+from diloco._tools.units import counted
 
 _FIRST_ANSWER_S = 60.0
 
@@ -52,7 +53,9 @@ def run(options: LaunchOptions, placement: Placement) -> int:
         if fresh and not supervisor.merged:
             _forget_first_weights(options)
         else:
-            display.say(_summary(supervisor, first, time.monotonic() - began))
+            # Where the cluster starts the learners, they outlive the syncer of an earlier launch.
+            restarted = any(child.restarts for child in shards.children) or (not placement.seats and not fresh)
+            display.say(summary(first, supervisor.status, supervisor.rows(), time.monotonic() - began, restarted))
             failure = "\n".join(filter(None, [failure, _save(options, display)]))
         if failure:
             raise LaunchError(failure, 1)
@@ -93,15 +96,17 @@ def _opening(options: LaunchOptions, address: str, tokens: int, finished: bool) 
     if finished:
         return f"The run in {options.out} has spent its budget already. A larger --max-tokens trains it further."
     verb = f"Continuing the run after {tokens:,} tokens" if tokens else "Starting a run"
+    ranks = f" of {options.ranks} ranks" if options.ranks > 1 else ""
     return (
-        f"{verb} with {options.learners} learner(s) of {options.ranks} rank(s). The syncer is at {address}, and the "
-        f"logs are in {options.log('').parent}."
+        f"{verb} with {counted(options.learners, 'learner')}{ranks}. The syncer is at {address}, and the logs are in "
+        f"{options.log('').parent}."
     )
 
 
 def _where_to_watch(urls: list[str]) -> str:
     metrics = ", ".join(f"{url}metrics" for url in urls)
-    return f"Watch it at {urls[0]} on {socket.gethostname()}. Prometheus can scrape {metrics}"
+    host = f"the launcher's machine (host name '{socket.gethostname()}')"
+    return f"Watch it at {urls[0]} in a browser on {host}. Prometheus can scrape {metrics}"
 
 
 def _start_learners(options: LaunchOptions, placement: Placement, address: str) -> list[Child]:
@@ -129,20 +134,21 @@ def _unfinished(supervisor: Supervisor, learners: list[Child]) -> str:
     return ""
 
 
-def _summary(supervisor: Supervisor, first: Status, seconds: float) -> str:
-    status, rows = supervisor.status, supervisor.rows()
-    tokens, ledger = status["run_tokens"], status["ledger"]
-    lines = [f"The run has trained on {tokens:,} tokens"]
-    lines[0] += f" of a budget of {supervisor.budget:,}." if supervisor.budget else "."
+def summary(first: Status, last: Status, rows: list[Row], seconds: float, syncer_restarted: bool) -> str:
+    tokens, ledger, budget = last["run_tokens"], last["ledger"], int(last["settings"]["max_tokens"])
+    lines = [f"The run has trained on {tokens:,} tokens" + (f" of a budget of {budget:,}." if budget else ".")]
     if ledger["processed"]:
-        merged = 1000 * ledger["merged"] // ledger["processed"] / 10
-        lines.append(
-            f"This launch added {tokens - first['run_tokens']:,} in {units.duration(seconds)}, with "
-            f"{sum(row.restarts for row in rows)} restart(s) of learners. Since the syncer last started, it has "
-            f"merged {merged:g}% of their work, in {status['rounds_merged']:,} rounds."
-        )
+        added = f" added {tokens - first['run_tokens']:,} tokens and" if first["run_tokens"] else ""
+        restarts = counted(sum(row.restarts for row in rows), "learner restart")
+        lines.append(f"This launch{added} took {units.duration(seconds)}, with {restarts}.")
+        rounds = counted(last["rounds_merged"], "round")
+        if syncer_restarted:  # its ledger lacks the earlier merges, so the share would be too low
+            lines.append(f"The syncer was restarted, and has merged {rounds} since.")
+        else:
+            merged = 1000 * ledger["merged"] // ledger["processed"] / 10
+            lines.append(f"The syncer merged {merged:g}% of these tokens into the global weights, in {rounds}.")
     if failed := [row.name for row in rows if row.state == State.FAILED]:
-        lines.append(f"Lost on the way: {', '.join(failed)}.")
+        lines.append(f"Learners that did not finish: {', '.join(failed)}.")
     return "\n".join(lines)
 
 
@@ -167,5 +173,6 @@ def _save(options: LaunchOptions, display: Display) -> str:
         write_safetensors(options.model, weights)
     except (OSError, ValueError) as error:
         return f"the model was not saved: {error}. `diloco export {options.state} FILE` tries again"
-    display.say(f"The model is in {options.model} ({units.size(options.model.stat().st_size)}).")
+    size = units.size(options.model.stat().st_size)
+    display.say(f"The trained parameters are in {options.model} ({size}), without frozen parameters and buffers.")
     return ""

@@ -14,6 +14,7 @@ from pathlib import Path
 from diloco._tools.launch.keys import make_keys
 from diloco._tools.launch.options import LaunchError, LaunchOptions
 from diloco._tools.launch.placement import Placement, Seat
+from diloco._tools.units import counted
 
 _SAVE_S = 120  # for the last rounds and the model, after the learners have left
 _SHARES_A_NODE = re.compile(r"-c|--cpus-per-|--oversubscribe|-s$")
@@ -28,7 +29,8 @@ def submit(options: LaunchOptions, sbatch: list[str]) -> int:
     script.write_text(job_script(options, sbatch))
     job = _ask("sbatch", "--parsable", *sbatch, str(script.absolute())).partition(";")[0]
     print(
-        f"Submitted Slurm job {job} with {options.learners} node(s). Its progress is in {options.log('launch')}.\n"
+        f"Submitted Slurm job {job} with {counted(options.learners, 'node')}. Its progress is in "
+        f"{options.log('launch')}.\n"
         f"`scancel --batch --signal=TERM {job}` stops it and saves the model."
     )
     return 0

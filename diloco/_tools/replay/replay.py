@@ -53,7 +53,7 @@ def where(event: Event) -> dict[str, Any]:
 
 def text(report: dict[str, Any], capture: str) -> str:
     """The verdict for people."""
-    lives = f" of {report['lives']} lives of the syncer" if report["lives"] > 1 else ""
+    lives = f" of {report['lives']} syncer processes" if report["lives"] > 1 else ""
     lines = [f"{report['versions']} versions{lives} made again, bit for bit"]
     trouble = report["trouble"]
     if trouble is None:
