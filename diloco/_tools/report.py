@@ -11,45 +11,49 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from diloco._tools.command import CommandError
 
-def why_unwritable(path: str) -> str:
-    """The reason, or "". Leaves no file behind and an existing one as it is."""
+
+def check_writable(option: str, path: str) -> None:
+    """CommandError if it is not. Leaves no file behind and an existing one as it is."""
     if path == "-":
-        return "standard output has the progress"
+        raise CommandError(f"{option} - cannot be written: standard output has the progress; choose a file")
     existed = Path(path).exists()
     try:
-        with open(path, "ab"):
-            pass
+        open(path, "ab").close()
     except OSError as error:
-        return str(error.strerror)
+        raise CommandError(f"{option} {path} cannot be written: {error.strerror}; choose another file") from None
     if not existed:
         Path(path).unlink()
-    return ""
 
 
-def why_no_file(option: str, path: str) -> str:
-    """The sentence that refuses `option path`, or ""."""
-    reason = why_unwritable(path)
-    return f"{option} {path} cannot be written: {reason}; choose another file" if reason else ""
-
-
-def why_no_report(json_file: str | None, picture: str | None = None, *, stdout: bool = True) -> str:
-    """The sentence that refuses --json or --picture before the work, or "". `stdout`: whether --json may be "-"."""
-    if json_file and not (stdout and json_file == "-") and (why := why_no_file("--json", json_file)):
-        return why
-    return _why_no_picture(picture) if picture else ""
-
-
-def _why_no_picture(path: str) -> str:
+def check_outputs(json_file: str | None, picture: str | None = None, *, stdout: bool = True) -> None:
+    """Refuses --json or --picture before the work, with a CommandError. `stdout`: whether --json may be "-"."""
+    if json_file and not (stdout and json_file == "-"):
+        check_writable("--json", json_file)
+    if not picture:
+        return
     try:
         from matplotlib.backend_bases import FigureCanvasBase
     except ImportError:
-        return "--picture needs matplotlib, which is not installed; install it or leave --picture out"
-    kinds = FigureCanvasBase.get_supported_filetypes()
-    ending = Path(path).suffix.removeprefix(".").lower()
+        raise CommandError("--picture needs matplotlib; install it or leave --picture out") from None
+    kinds = sorted(FigureCanvasBase.get_supported_filetypes())
+    ending = Path(picture).suffix.removeprefix(".").lower()
     if ending and ending not in kinds:
-        return f"--picture {path}: '.{ending}' is no kind of picture; use one of {', '.join(sorted(kinds))}"
-    return why_no_file("--picture", path)
+        raise CommandError(f"--picture {picture}: '.{ending}' is no kind of picture; use one of {', '.join(kinds)}")
+    check_writable("--picture", picture)
+
+
+def publish(text: str, values: dict[str, Any], json_file: str | None, schema: str, seed: int = 0) -> None:
+    """Prints the text, on stderr if stdout has the JSON, and writes the report that --json asks for."""
+    print(text, file=sys.stderr if json_file == "-" else sys.stdout)
+    if json_file:
+        write_json(common(schema, command_line(), seed) | values, json_file)
+
+
+def save_picture(figure: Any, path: str) -> None:
+    """Writes a matplotlib figure. The format follows the name's ending (png if it has none)."""
+    figure.savefig(path, dpi=130, format=None if "." in path.rsplit("/", 1)[-1] else "png")
 
 
 def write_json(report: dict[str, Any], file: str | None, indent: int = 2) -> None:
@@ -112,7 +116,7 @@ def machine() -> dict[str, Any]:
                 break
     except OSError:
         pass
-    memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") if hasattr(os, "sysconf") else 0
+    memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     return {"cpu": cpu, "cores": cores(), "memory_bytes": memory, "os": f"{platform.system()} {platform.release()}"}
 
 

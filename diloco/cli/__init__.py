@@ -4,25 +4,34 @@ from __future__ import annotations
 
 import importlib.util
 import runpy
-import signal
-from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from diloco import audit
 from diloco._light import light
+from diloco._tools.command import CommandError, exits
 from diloco.cli.bench import app as bench_app
 from diloco.cli.chaos import chaos
 from diloco.cli.counts import CountsGroup
 from diloco.cli.ctl import give
 from diloco.cli.doctor import doctor
+from diloco.cli.export import run_export
 from diloco.cli.launch import launch
-from diloco.cli.options import AnswerTimeout, JsonFile, KeyFile, SyncerKeyFile
+from diloco.cli.replay import run_replay
 from diloco.cli.simulate import app as simulate_app
+from diloco.cli.snapshot import run_snapshot
 from diloco.cli.status import show_status
 
+
+def _exit(status: int, **_: object) -> None:
+    """Every command returns its exit status."""
+    raise typer.Exit(status)
+
+
 app = typer.Typer(
+    result_callback=_exit,
     cls=CountsGroup,
     add_completion=False,
     no_args_is_help=True,
@@ -65,132 +74,30 @@ def _top(
 
 
 app.command("launch", context_settings={"allow_interspersed_args": False})(launch)
-
-
-@app.command("status")
-def _status(
-    syncer: Annotated[str, typer.Argument(metavar="HOST:PORT", help="Address of the syncer.")] = "127.0.0.1:29400",
-    json_file: Annotated[
-        Path | None, typer.Option("--json", metavar="FILE", help="Also write the whole status as JSON; - for stdout.")
-    ] = None,
-    timeout_s: AnswerTimeout = 5.0,
-    key_file: KeyFile = None,
-    syncer_key_file: SyncerKeyFile = None,
-    watch: Annotated[
-        bool, typer.Option("--watch", help="Show progress, loss, a timeline and what limits the run, until Ctrl-C.")
-    ] = False,
-) -> None:
-    """Print how a running syncer is: learners, fragments, rounds and what they wait for, ledger, memory."""
-    if watch and json_file is not None:
-        raise typer.BadParameter("--json writes one status, and --watch shows many; leave out one of them")
-    if watch:
-        from diloco.cli.watch import watch_status
-
-        raise typer.Exit(watch_status(syncer, timeout_s, key_file, syncer_key_file))
-    raise typer.Exit(show_status(syncer, json_file, timeout_s, key_file, syncer_key_file))
+app.command("status")(show_status)
 
 
 @app.command("keygen")
+@exits("keygen")
 def _keygen(
     names: Annotated[list[str], typer.Argument(metavar="NAME", help="Learner ids, and a name for the syncer.")],
     folder: Annotated[Path, typer.Option(metavar="FOLDER", help="An existing directory for the files.")] = Path("."),
-) -> None:
+) -> int:
     """Create key pairs for encrypted connections: NAME.secret to keep, and NAME.public to share."""
-    from diloco.cli.keygen import make_keys
-
-    raise typer.Exit(make_keys(names, folder))
-
-
-@app.command("export")
-def _export(
-    source: Annotated[
-        str,
-        typer.Argument(metavar="HOST:PORT|FOLDER", help="A running syncer, a --state-dir or a snapshot."),
-    ],
-    file: Annotated[Path, typer.Argument(metavar="FILE.safetensors", help="The output file, replaced atomically.")],
-    timeout_s: Annotated[
-        float, typer.Option("--timeout-s", min=1.0, help="Time limit for a running syncer, which sends 8 MiB/s.")
-    ] = 3600.0,
-    key_file: KeyFile = None,
-    syncer_key_file: SyncerKeyFile = None,
-) -> None:
-    """Write the global weights as safetensors, with the names and dtypes of your parameters."""
-    from diloco.cli.export import run_export
-
-    raise typer.Exit(run_export(source, file, timeout_s, key_file, syncer_key_file))
+    for name in names:
+        try:
+            key = light.write_key_files(str(folder), name)
+        except ValueError as error:
+            raise CommandError(str(error).removeprefix("keygen: ")) from None
+        print(f"{folder / name}.secret (keep it), {folder / name}.public: {key}")
+    return 0
 
 
-@app.command("snapshot")
-def _snapshot(
-    syncer: Annotated[str, typer.Argument(metavar="HOST:PORT", help="Address of the syncer.")],
-    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="A new directory for the snapshot.")],
-    patience_s: Annotated[
-        float, typer.Option("--patience-s", min=0.1, help="Leave out a learner that is silent for this many seconds.")
-    ] = 60.0,
-    key_file: KeyFile = None,
-    syncer_key_file: SyncerKeyFile = None,
-) -> None:
-    """Write a consistent snapshot of the syncer and all learners while they train."""
-    from diloco.cli.snapshot import run_snapshot
-
-    before = signal.signal(signal.SIGTERM, signal.default_int_handler)  # like Ctrl-C, it leaves no partial folder
-    try:
-        raise typer.Exit(run_snapshot(syncer, folder, patience_s, key_file, syncer_key_file))
-    finally:
-        signal.signal(signal.SIGTERM, before)
-
-
-@app.command("ctl")
-def _ctl(
-    order: Annotated[str, typer.Argument(metavar="ORDER", help="set, pause, resume, drain or readmit.")],
-    what: Annotated[
-        list[str] | None, typer.Argument(metavar="WHAT", help="NAME=VALUE pairs for set, or else a learner id.")
-    ] = None,
-    syncer: Annotated[str, typer.Option(metavar="HOST:PORT", help="Address of the syncer.")] = "127.0.0.1:29400",
-    within_s: Annotated[
-        float, typer.Option("--within-s", min=0.0, help="Seconds that a drained learner has to send its updates.")
-    ] = 30.0,
-    order_id: Annotated[
-        str, typer.Option("--id", metavar="TEXT", help="An id for safe retries: each id runs only once.")
-    ] = "",
-    timeout_s: AnswerTimeout = 5.0,
-    key_file: KeyFile = None,
-    syncer_key_file: SyncerKeyFile = None,
-) -> None:
-    """Change settings, pause or resume merging, or drain or readmit a learner. Run it on the syncer's machine or with
-    the operator's key.
-    """
-    keys = {"key_file": key_file, "syncer_key_file": syncer_key_file}
-    raise typer.Exit(give(syncer, order, what or [], within_s, order_id, timeout_s, keys))
-
-
+app.command("export")(run_export)
+app.command("snapshot")(run_snapshot)
+app.command("ctl")(give)
 app.command("doctor")(doctor)
-
-
-@app.command("replay")
-def _replay(
-    logs: Annotated[list[Path], typer.Argument(metavar="EVENTS", help="The syncer's event logs, oldest first.")],
-    capture: Annotated[
-        Path | None, typer.Option(metavar="FOLDER", help="The directory of diloco-syncer --capture.")
-    ] = None,
-    threads: Annotated[int, typer.Option(min=1, max=256, metavar="N", help="Threads for merging.")] = 1,
-    until: Annotated[
-        str | None,
-        typer.Option(metavar="ROUND", help="Stop after this round, such as 17, or 2.17 in syncer epoch 2."),
-    ] = None,
-    explain: Annotated[
-        str | None,
-        typer.Option(metavar="ROUND", help="Show this round's members, weights, norms, cosines and delays."),
-    ] = None,
-    json_file: JsonFile = None,
-    out: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Write the weights at the end, as .safetensors or a torch file.")
-    ] = None,
-) -> None:
-    """Recompute every version of a run from its event log and capture, and compare it bit for bit."""
-    from diloco.cli.replay import run
-
-    raise typer.Exit(run(logs, capture, threads, until, explain, json_file, out))
+app.command("replay")(run_replay)
 
 
 @app.command("demo")
@@ -211,7 +118,7 @@ def _demo(
     margin_seeds: Annotated[
         int, typer.Option(metavar="N", help="Only measure the margin over a single learner, with N seeds; 0 = no.")
     ] = 0,
-) -> None:
+) -> int:
     """Train a small model with 4 learners of unequal speed, kill one, and compare with data-parallel training."""
     from diloco._tools.demo.plan import DemoOptions
     from diloco._tools.demo.run import run_demo
@@ -226,7 +133,7 @@ def _demo(
         keep=keep,
         margin_seeds=margin_seeds,
     )
-    raise typer.Exit(run_demo(options))
+    return run_demo(options)
 
 
 app.command("chaos")(chaos)
@@ -255,7 +162,7 @@ def _evidence(
     ] = None,
     folder: Annotated[str, typer.Option(metavar="FOLDER", help="The directory of the page and its data.")] = "docs",
     workers: Annotated[int, typer.Option(metavar="N", help="Processes; 0 = one per core.")] = 0,
-) -> None:
+) -> int:
     """Test the papers' claims with small learners in simulated time. All tables take about 50 minutes on 2 cores."""
     from diloco._tools.evidence.command import EvidenceOptions, run_evidence
 
@@ -270,28 +177,19 @@ def _evidence(
         folder=folder,
         workers=workers,
     )
-    raise typer.Exit(run_evidence(options))
+    return run_evidence(options)
 
 
-def _run_syncer(arguments: list[str]) -> int:
-    return light.run_syncer_program(["diloco syncer", *arguments])
+@app.command("syncer", context_settings=_UNPARSED, add_help_option=False)
+def _syncer(context: typer.Context) -> int:
+    """Run a syncer in this process until SIGTERM (see diloco syncer --help)."""
+    return light.run_syncer_program(["diloco syncer", *context.args])
 
 
-def _run_audit(arguments: list[str]) -> int:
-    from diloco import audit
-
-    return audit.main(arguments)
-
-
-def _add_unparsed(name: str, run: Callable[[list[str]], int], help_text: str) -> None:
-    def command(context: typer.Context) -> None:
-        raise typer.Exit(run(context.args))
-
-    app.command(name, context_settings=_UNPARSED, add_help_option=False, help=help_text)(command)
-
-
-_add_unparsed("syncer", _run_syncer, "Run a syncer in this process until SIGTERM (see diloco syncer --help).")
-_add_unparsed("audit", _run_audit, "Recompute the token ledger of a run from its files (diloco audit --help).")
+@app.command("audit", context_settings=_UNPARSED, add_help_option=False)
+def _audit(context: typer.Context) -> int:
+    """Recompute the token ledger of a run from its files (diloco audit --help)."""
+    return audit.main(context.args)
 
 
 def main() -> None:

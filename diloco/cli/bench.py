@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Annotated, Any, NoReturn
+from typing import Annotated, Any
 
 import typer
 
 from diloco._tools.bench.report import report
 from diloco._tools.bench.rows import table
-from diloco._tools.report import command_line, cores, why_no_report, write_json
+from diloco._tools.command import CommandError, exits
+from diloco._tools.report import check_outputs, command_line, cores, write_json
 from diloco._tools.units import size
 from diloco.cli.counts import CountsGroup
 from diloco.cli.options import JsonFile
+from diloco.testing import ProcessError
 
 
 class Sharding(enum.StrEnum):
@@ -26,11 +26,13 @@ _Mebibytes = Annotated[int, typer.Option("--mebibytes", min=1, max=4096, metavar
 _Turns = Annotated[int, typer.Option(min=1, metavar="N", help="Timed runs per measurement.")]
 _TriadMegabytes = Annotated[int, typer.Option(min=1, metavar="MB", help="Size of each STREAM triad array.")]
 _Quick = Annotated[bool, typer.Option("--quick", help="Use smaller sizes and fewer runs.")]
+_FAILURES: dict[type[Exception], int] = {ProcessError: 1, TimeoutError: 1}
 
 app = typer.Typer(cls=CountsGroup, no_args_is_help=True, help="Run benchmarks on this machine.")
 
 
 @app.command("islands")
+@exits("bench islands", _FAILURES)
 def _islands(
     ranks: Annotated[
         list[int] | None, typer.Option(min=1, metavar="R", help="Ranks of an island; may be repeated. Default 1, 2, 4.")
@@ -42,7 +44,7 @@ def _islands(
     steps: Annotated[int, typer.Option(min=6, metavar="N", help="Timed steps of each island, at least.")] = 12,
     seed: Annotated[int, typer.Option(min=0, help="Seed of the model and its data.")] = 0,
     json_file: JsonFile = None,
-) -> None:
+) -> int:
     """Measure the time and peak memory of each rank of an island, against the same island without diloco."""
     from diloco._tools.bench import island_report
     from diloco._tools.bench.islands import Options, measure_all
@@ -54,13 +56,14 @@ def _islands(
         steps=steps,
         seed=seed,
     )
-    with _measuring("islands", json_file):
-        measured = measure_all(options, _say)
+    _check(json_file)
+    measured = measure_all(options, _say)
     found = island_report.build(options, measured, command_line())
-    raise typer.Exit(_give(found, island_report.screen(found), json_file))
+    return _give(found, island_report.screen(found), json_file)
 
 
 @app.command("memory")
+@exits("bench memory", _FAILURES)
 def _memory(
     threads: Annotated[
         list[int] | None,
@@ -70,22 +73,24 @@ def _memory(
     turns: _Turns = 9,
     quick: _Quick = False,
     json_file: JsonFile = None,
-) -> None:
+) -> int:
     """Measure read, copy and STREAM triad bandwidth, which other benchmarks use as a baseline."""
     from diloco._tools.bench import memory
 
     turns = min(turns, 3) if quick else turns
-    with _measuring("memory", json_file, 3 * megabytes * 10**6):
-        found = memory.measure(sorted(set(threads or (1, cores()))), megabytes, turns)
+    _check(json_file, 3 * megabytes * 10**6)
+    found = memory.measure(sorted(set(threads or (1, cores()))), megabytes, turns)
     lines = [f"{'GB/s, best (median)':<20}" + "".join(f"{f'{count} threads':>18}" for count in found)]
     for name in memory.NAMES:
         cells = [f"{one[name]['best']:.1f} ({one[name]['median']:.1f})" for one in found.values()]
         lines.append(f"{name:<20}" + "".join(f"{cell:>18}" for cell in cells))
     values = {str(count): one for count, one in found.items()}
-    _give(report("memory", [], gigabytes_per_s=values, megabytes=megabytes, turns=turns), "\n".join(lines), json_file)
+    whole = report("memory", [], gigabytes_per_s=values, megabytes=megabytes, turns=turns)
+    return _give(whole, "\n".join(lines), json_file)
 
 
 @app.command("merge")
+@exits("bench merge", _FAILURES)
 def _merge(
     millions: Annotated[
         float, typer.Option("--elements", min=0.02, metavar="M", help="Elements of the fragment, in millions.")
@@ -97,7 +102,7 @@ def _merge(
     turns: _Turns = 9,
     quick: _Quick = False,
     json_file: JsonFile = None,
-) -> None:
+) -> int:
     """Time the merge and outer step of one fragment from 8 learners, against memory bandwidth and eager torch. Only the
     bytes that must move are counted. Exits with 1 if a goal is missed.
     """
@@ -106,27 +111,28 @@ def _merge(
     if quick:
         millions, megabytes, turns = min(millions, 8.0), min(megabytes, 128), min(turns, 3)
     options = Options(millions=millions, turns=turns, megabytes=megabytes, threads=threads or cores())
-    with _measuring("merge", json_file, options.memory_bytes()):
-        rows = measure(options, _say)
+    _check(json_file, options.memory_bytes())
+    rows = measure(options, _say)
     found = report("merge", rows, elements=options.elements, threads=options.threads, turns=turns)
-    raise typer.Exit(_give(found, table(rows), json_file))
+    return _give(found, table(rows), json_file)
 
 
 @app.command("all")
+@exits("bench all", _FAILURES)
 def _all(
     quick: _Quick = False,
     picture: Annotated[
         str | None, typer.Option(metavar="FILE", help="Write a plot, in the format of the file extension.")
     ] = None,
     json_file: JsonFile = None,
-) -> None:
+) -> int:
     """Run every benchmark except `islands`, in under 12 minutes, or under 5 with --quick. Exits with 1 if a goal is
     missed, and with 2 if a row is missing.
     """
     from diloco._tools.bench.all import PARTS, measure
 
-    with _measuring("all", json_file, picture=picture):
-        measured = measure(PARTS, quick, lambda text: typer.echo(text, err=True))
+    _check(json_file, picture=picture)
+    measured = measure(PARTS, quick, lambda text: typer.echo(text, err=True))
     found = report("all", measured.rows, quick=quick, problems=measured.problems, parts=measured.reports)
     found["ok"] = found["ok"] and not measured.problems
     problems = [f"PROBLEM: {problem}" for problem in measured.problems]
@@ -135,17 +141,18 @@ def _all(
         from diloco._tools.bench.picture import draw
 
         draw(measured.rows, "diloco bench all" + (" --quick" if quick else ""), picture)
-    raise typer.Exit(2 if measured.problems else status)
+    return 2 if measured.problems else status
 
 
 @app.command("codec")
+@exits("bench codec", _FAILURES)
 def _codec(
     millions: Annotated[float, typer.Option("--elements", min=0.02, metavar="M", help="Millions of elements.")] = 16.0,
     megabytes: _TriadMegabytes = 256,
     turns: _Turns = 9,
     quick: _Quick = False,
     json_file: JsonFile = None,
-) -> None:
+) -> int:
     """Time each codec on one thread, against memory bandwidth and against the time that it saves at 1 Gbit/s. Exits
     with 1 if a goal is missed.
     """
@@ -154,45 +161,46 @@ def _codec(
     if quick:
         millions, megabytes, turns = min(millions, 4.0), min(megabytes, 128), min(turns, 3)
     options = Options(millions=millions, turns=turns, megabytes=megabytes)
-    with _measuring("codec", json_file, options.memory_bytes()):
-        rows = measure(options, _say)
+    _check(json_file, options.memory_bytes())
+    rows = measure(options, _say)
     found = report("codec", rows, elements=options.elements, threads=1, turns=turns)
-    raise typer.Exit(_give(found, table(rows), json_file))
+    return _give(found, table(rows), json_file)
 
 
 @app.command("transport")
+@exits("bench transport", _FAILURES)
 def _transport(
     mebibytes: _Mebibytes = 64, turns: _Turns = 15, quick: _Quick = False, json_file: JsonFile = None
-) -> None:
+) -> int:
     """Time one fragment's transfer over loopback against raw TCP, and measure the cost of encryption. Exits with 1 if a
     goal is missed.
     """
     from diloco._tools.bench.transport import Options, measure
 
     options = Options(mebibytes, min(turns, 5) if quick else turns)
-    with _measuring("transport", json_file, options.memory_bytes()):
-        rows = measure(options, _say)
+    _check(json_file, options.memory_bytes())
+    rows = measure(options, _say)
     found = report("transport", rows, mebibytes=mebibytes, turns=options.turns)
-    raise typer.Exit(_give(found, table(rows), json_file))
+    return _give(found, table(rows), json_file)
 
 
 @app.command("exchange")
-def _exchange(
-    mebibytes: _Mebibytes = 64, turns: _Turns = 15, quick: _Quick = False, json_file: JsonFile = None
-) -> None:
+@exits("bench exchange", _FAILURES)
+def _exchange(mebibytes: _Mebibytes = 64, turns: _Turns = 15, quick: _Quick = False, json_file: JsonFile = None) -> int:
     """Time a round from two learners' pseudo-gradients to their new weights, against raw TCP and Gloo's all-reduce.
     Exits with 1 if a goal is missed.
     """
     from diloco._tools.bench.exchange import Options, measure
 
     options = Options(mebibytes, min(turns, 5) if quick else turns)
-    with _measuring("exchange", json_file, options.memory_bytes()):
-        rows = measure(options, _say)
+    _check(json_file, options.memory_bytes())
+    rows = measure(options, _say)
     found = report("exchange", rows, mebibytes=mebibytes, turns=options.turns)
-    raise typer.Exit(_give(found, table(rows), json_file))
+    return _give(found, table(rows), json_file)
 
 
 @app.command("fleet")
+@exits("bench fleet", _FAILURES)
 def _fleet(
     learners: Annotated[int, typer.Option(min=2, max=256, metavar="M", help="Size of the largest fleet.")] = 200,
     million: Annotated[
@@ -200,7 +208,7 @@ def _fleet(
     ] = 1.05,
     quick: _Quick = False,
     json_file: JsonFile = None,
-) -> None:
+) -> int:
     """Load a real syncer with up to 200 synthetic learners, and measure its round rate, fairness, tail latency, memory
     and CPU time. Exits with 1 if a goal is missed.
     """
@@ -208,14 +216,15 @@ def _fleet(
     from diloco._tools.doctor.machine import memory
 
     options = fleet.Options(learners=learners, parameters=int(million * 1e6), quick=quick)
-    with _measuring("fleet", json_file, options.memory_bytes()):
-        measured = fleet.run(options, memory().available, _say)
+    _check(json_file, options.memory_bytes())
+    measured = fleet.run(options, memory().available, _say)
     rows = fleet.rows(measured)
     found = report("fleet", rows, quick=quick, **fleet.values(measured))
-    raise typer.Exit(_give(found, "\n".join([fleet.tables(measured), "", table(rows)]), json_file))
+    return _give(found, "\n".join([fleet.tables(measured), "", table(rows)]), json_file)
 
 
 @app.command("overhead")
+@exits("bench overhead", _FAILURES)
 def _overhead(
     cycles: Annotated[int, typer.Option(min=1, metavar="N", help="Full synchronisations that are measured.")] = 3,
     kills: Annotated[int, typer.Option(min=1, metavar="N", help="Times a learner is killed and started again.")] = 3,
@@ -223,7 +232,7 @@ def _overhead(
     megabytes: _TriadMegabytes = 256,
     quick: _Quick = False,
     json_file: JsonFile = None,
-) -> None:
+) -> int:
     """Measure how long a learner of 11.2 M parameters blocks its training thread, and how a kill affects the other
     learner. Exits with 1 if a goal is missed.
     """
@@ -232,33 +241,20 @@ def _overhead(
     if quick:
         cycles, kills, turns, megabytes = min(cycles, 1), min(kills, 1), min(turns, 3), min(megabytes, 128)
     options = Options(cycles=cycles, kills=kills, turns=turns, megabytes=megabytes)
-    with _measuring("overhead", json_file, options.memory_bytes()):
-        rows = measure(options, _say)
+    _check(json_file, options.memory_bytes())
+    rows = measure(options, _say)
     found = report("overhead", rows, **details(options))
-    raise typer.Exit(_give(found, table(rows), json_file))
+    return _give(found, table(rows), json_file)
 
 
-@contextmanager
-def _measuring(what: str, json_file: str | None, needed_bytes: int = 0, picture: str | None = None) -> Iterator[None]:
-    """Exits with 2 before the block if an argument cannot work, with 1 if a process fails, and with 130 at Ctrl-C."""
+def _check(json_file: str | None, needed_bytes: int = 0, picture: str | None = None) -> None:
+    """Refuses what cannot work, before anything is measured."""
     from diloco._tools.doctor.machine import memory
-    from diloco.testing import ProcessError
 
-    def fail(text: str, status: int) -> NoReturn:
-        typer.echo(f"diloco bench {what}: {text}", err=True)
-        raise typer.Exit(status)
-
-    if why := why_no_report(json_file, picture):
-        fail(why, 2)
+    check_outputs(json_file, picture)
     if (here := memory()).available < needed_bytes:
         lack = f"this takes {size(needed_bytes)} of memory, and {here.bound} has {size(here.available)} left"
-        fail(f"{lack}; ask for less, or measure on a larger machine", 2)
-    try:
-        yield
-    except (ProcessError, TimeoutError) as error:
-        fail(str(error), 1)
-    except KeyboardInterrupt:
-        fail("interrupted", 130)
+        raise CommandError(f"{lack}; ask for less, or measure on a larger machine")
 
 
 def _say(text: str) -> None:

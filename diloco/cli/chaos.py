@@ -8,8 +8,10 @@ from typing import Annotated
 import typer
 
 from diloco._tools.chaos.script import FailureModel
+from diloco._tools.command import CommandError, exits
 
 
+@exits("chaos")
 def chaos(
     kills: Annotated[int, typer.Option(min=1, metavar="N", help="Number of kills. Other faults scale with it.")] = 20,
     seed: Annotated[int, typer.Option(min=0, metavar="S", help="Seed of the script, the model and the data.")] = 0,
@@ -43,13 +45,12 @@ def chaos(
     speedup: Annotated[
         float, typer.Option(metavar="FACTOR", help="The four times above are divided by this.")
     ] = FailureModel.speedup,
-) -> None:
+) -> int:
     """Train a small model under kills, stops, bad links, a full disk and NaNs; check the invariants."""
-    from diloco._tools.chaos.command import ChaosOptions, run_chaos, say
+    from diloco._tools.chaos.command import ChaosOptions, run_chaos
 
     try:
         model = FailureModel(mtbi_chip_s, chips, speed_variance, downscale_s, upscale_s, repair_s, speedup)
     except ValueError as error:
-        say(str(error))
-        raise typer.Exit(2) from None
-    raise typer.Exit(run_chaos(ChaosOptions(kills, seed, model, in_process, json_file, picture, keep, shards)))
+        raise CommandError(str(error)) from None
+    return run_chaos(ChaosOptions(kills, seed, model, in_process, json_file, picture, keep, shards))

@@ -5,15 +5,18 @@ Exit status: 0 ready; 1 not; 2 bad arguments or a FILE that cannot be written.
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
-from typing import Annotated, NoReturn
+from typing import Annotated
 
 import typer
 
+from diloco._tools.command import CommandError, exits, settings_from
+from diloco._tools.report import check_outputs, publish
 from diloco.cli.options import JsonFile, SyncerKeyFile
+from diloco.config import key_files
 
 
+@exits("doctor", {ValueError: 2})
 def doctor(
     syncer: Annotated[
         str | None,
@@ -48,47 +51,27 @@ def doctor(
         float, typer.Option("--timeout-s", min=1.0, help="Time limit in seconds for all requests to the syncer.")
     ] = 60.0,
     json_file: JsonFile = None,
-) -> None:
+) -> int:
     """Check whether this machine is ready to run a syncer, or with --syncer, a learner."""
     from diloco._tools.doctor import LearnerSide, SyncerSide, check_learner, check_syncer
     from diloco._tools.doctor.report import SCHEMA
-    from diloco._tools.report import command_line, common, why_unwritable, write_json
-    from diloco.config import key_files
 
-    if json_file and json_file != "-" and (reason := why_unwritable(json_file)):
-        _fail(f"cannot write --json {json_file}: {reason}; choose a file in a folder you may write")
+    check_outputs(json_file)
     if syncer is not None and (bind is not None or insecure or allow_list or setting or config or learners):
-        _fail(
+        raise CommandError(
             "--syncer looks at a learner's machine; --bind, --insecure, --allow-list, --setting, --config and "
             "--learners belong to the syncer's machine: give either"
         )
     if syncer is None and syncer_key_file:
-        _fail("--syncer-key-file is about a learner: give --syncer HOST:PORT too")
+        raise CommandError("--syncer-key-file is about a learner: give --syncer HOST:PORT too")
     model = model or ""
-    try:
-        pairs = dict(_pair(text) for text in setting or [])
-        if syncer is not None:
-            report = check_learner(LearnerSide(syncer, model, step_s, timeout_s, key_files(key_file, syncer_key_file)))
-        else:
-            side = SyncerSide(settings=pairs, config_file=str(config or ""), model=model, learners=learners)
-            side.bind, side.insecure, side.step_s = bind or side.bind, insecure, step_s
-            side.key_file, side.allow_list = key_file or "", allow_list or ""
-            report = check_syncer(side)
-    except ValueError as error:
-        _fail(str(error))
-    print("\n".join(report.lines()), file=sys.stderr if json_file == "-" else sys.stdout)
-    if json_file:
-        write_json({**common(SCHEMA, command_line(), 0), **report.values()}, json_file, indent=1)
-    raise typer.Exit(0 if report.ready else 1)
-
-
-def _pair(text: str) -> tuple[str, str]:
-    name, equals, value = text.partition("=")
-    if not equals:
-        raise ValueError(f"--setting: expected NAME=VALUE, such as min_quorum=2, got '{text}'")
-    return name.strip().replace("-", "_"), value.strip()
-
-
-def _fail(text: str) -> NoReturn:
-    print(f"diloco doctor: {text}", file=sys.stderr)
-    raise typer.Exit(2)
+    if syncer is not None:
+        report = check_learner(LearnerSide(syncer, model, step_s, timeout_s, key_files(key_file, syncer_key_file)))
+    else:
+        pairs = settings_from("--setting", setting or [])
+        side = SyncerSide(settings=pairs, config_file=str(config or ""), model=model, learners=learners)
+        side.bind, side.insecure, side.step_s = bind or side.bind, insecure, step_s
+        side.key_file, side.allow_list = key_file or "", allow_list or ""
+        report = check_syncer(side)
+    publish("\n".join(report.lines()), report.values(), json_file, SCHEMA)
+    return 0 if report.ready else 1

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 import shlex
-import sys
 from typing import Annotated
 
 import typer
 
+from diloco._tools.command import CommandError, exits
 
+
+@exits("launch", {OSError: 1})
 def launch(
     script: Annotated[str, typer.Argument(metavar="SCRIPT", help="Your training script. Options go before it.")],
     arguments: Annotated[list[str] | None, typer.Argument(metavar="ARGS", help="The script's own arguments.")] = None,
@@ -50,46 +52,40 @@ def launch(
     kubernetes: Annotated[
         str | None, typer.Option(metavar="IMAGE", help="Only write Kubernetes manifests, which use this image.")
     ] = None,
-) -> None:
+) -> int:
     """Run a training script as a whole run: start the syncer and the learners, restart what dies, save the model."""
     from diloco._tools.launch import kubernetes as manifests
     from diloco._tools.launch import local
     from diloco._tools.launch import slurm as job
-    from diloco._tools.launch.options import LaunchError, LaunchOptions, checked_settings
+    from diloco._tools.launch.options import LaunchOptions, checked_settings
     from diloco._tools.launch.run import run
 
+    if slurm and kubernetes is not None:
+        raise CommandError("expected --slurm or --kubernetes, got both")
+    if sbatch and not slurm:
+        raise CommandError("--sbatch has no effect without --slurm; add that, or leave it out")
+    if not module and kubernetes is None and not os.path.exists(script):
+        raise CommandError(f"expected a Python script, and there is no file '{script}'; for a module add --module")
+    if config is not None and not os.path.isfile(config):
+        raise CommandError(f"--config: expected a TOML file, and there is no file '{config}'")
+    if gpus and gpus < ranks:
+        raise CommandError(f"--gpus: expected 0, or at least one for each of {ranks} ranks; got {gpus}")
     try:
-        if slurm and kubernetes is not None:
-            raise LaunchError("expected --slurm or --kubernetes, got both")
-        if sbatch and not slurm:
-            raise LaunchError("--sbatch has no effect without --slurm; add that, or leave it out")
-        if not module and kubernetes is None and not os.path.exists(script):
-            raise LaunchError(f"expected a Python script, and there is no file '{script}'; for a module add --module")
-        if config is not None and not os.path.isfile(config):
-            raise LaunchError(f"--config: expected a TOML file, and there is no file '{config}'")
-        if gpus and gpus < ranks:
-            raise LaunchError(f"--gpus: expected 0, or at least one for each of {ranks} ranks; got {gpus}")
-        try:
-            sbatch_words = shlex.split(" ".join(sbatch or []))
-        except ValueError as error:
-            raise LaunchError(f"--sbatch: expected options as a shell reads them; {error}") from None
-        options = LaunchOptions(
-            program=[*(["-m"] if module else []), script, *(arguments or [])],
-            out=out,
-            learners=learners,
-            ranks=ranks,
-            shards=shards,
-            gpus=gpus,
-            max_restarts=max_restarts,
-            stop_s=stop_s,
-            settings=checked_settings(setting or [], preset, max_tokens),
-            config=config,
-        )
-        if kubernetes is not None:
-            status = manifests.write(options, kubernetes)
-        else:
-            status = job.submit(options, sbatch_words) if slurm else run(options, local.placement(options))
-    except (LaunchError, OSError) as error:
-        print(f"diloco launch: {error}", file=sys.stderr)
-        status = error.status if isinstance(error, LaunchError) else 1
-    raise typer.Exit(status)
+        sbatch_words = shlex.split(" ".join(sbatch or []))
+    except ValueError as error:
+        raise CommandError(f"--sbatch: expected options as a shell reads them; {error}") from None
+    options = LaunchOptions(
+        program=[*(["-m"] if module else []), script, *(arguments or [])],
+        out=out,
+        learners=learners,
+        ranks=ranks,
+        shards=shards,
+        gpus=gpus,
+        max_restarts=max_restarts,
+        stop_s=stop_s,
+        settings=checked_settings(setting or [], preset, max_tokens),
+        config=config,
+    )
+    if kubernetes is not None:
+        return manifests.write(options, kubernetes)
+    return job.submit(options, sbatch_words) if slurm else run(options, local.placement(options))

@@ -1,28 +1,31 @@
-"""`diloco simulate cluster`: random simulations of the virtual cluster, invariants checked after every event."""
+"""`diloco simulate`: random simulations of the virtual cluster, and the lab."""
 
 from __future__ import annotations
 
 import json
-import sys
-import time
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import typer
 
+from diloco._tools.command import Progress, exits
+from diloco._tools.report import check_outputs, command_line, common, write_json
 from diloco.cli.counts import CountsGroup
-from diloco.cli.lab import add_to
 from diloco.cli.options import JsonFile
 from diloco.config import document
 
 SCHEMA = "diloco.simulate.cluster.1"
 CHUNK_EVENTS = 200_000  # events between two looks at Ctrl-C
-PROGRESS_S = 10.0
+
+Picture = Annotated[str | None, typer.Option("--picture", metavar="FILE", help="Write a plot.")]
+Seed = Annotated[int, typer.Option(min=0, max=2**31, metavar="S", help="The random seed.")]
+Workers = Annotated[int, typer.Option(min=0, max=1024, metavar="N", help="Simulations at a time; 0 = one per core.")]
 
 app = typer.Typer(cls=CountsGroup, no_args_is_help=True, help="Simulations under a virtual clock.")
 
 
 @app.command("cluster")
+@exits("simulate cluster", {OSError: 2, ValueError: 2})
 def _cluster(
     events: Annotated[
         int, typer.Option(min=1, metavar="N", help="The minimum number of messages, timers and steps.")
@@ -44,36 +47,15 @@ def _cluster(
     floor: Annotated[
         float, typer.Option(min=0.0, metavar="RATE", help="Fail below this many events per second and core.")
     ] = 0.0,
-) -> None:
-    """Simulate learners and a syncer under random faults, and check the invariants after every event."""
-    raise typer.Exit(run(events, seed, mode, json_file, replay, shrink, floor))
-
-
-add_to(app)
-
-
-def run(
-    events: int, seed: int, mode: str, json_file: str | None, replay: Path | None, shrink: bool, floor: float
 ) -> int:
-    """The command. 0: nothing was violated; 1: something was, or it was slower than `floor`; 2: bad arguments."""
+    """Simulate learners and a syncer under random faults, and check the invariants after every event."""
     from diloco._native import _C
-    from diloco._tools.report import command_line, common, why_no_report, write_json
 
-    try:
-        if shrink and json_file == "-":
-            raise ValueError("--shrink prints a scenario on stdout, so --json expects a file, got -")
-        if why := why_no_report(json_file):
-            raise ValueError(why)
-        scenario = document(replay, "scenario", 16) if replay else None
-        report = (
-            json.loads(_C.replay_scenario(scenario)) if scenario is not None else many(events, seed, mode == "small")
-        )
-    except (OSError, ValueError) as error:
-        typer.echo(f"diloco simulate cluster: {error}", err=True)
-        return 2
-    except KeyboardInterrupt:
-        typer.echo("interrupted", err=True)
-        return 130
+    if shrink and json_file == "-":
+        raise ValueError("--shrink prints a scenario on stdout, so --json expects a file, got -")
+    check_outputs(json_file)
+    scenario = document(replay, "scenario", 16) if replay else None
+    report = json.loads(_C.replay_scenario(scenario)) if scenario is not None else many(events, seed, mode == "small")
     typer.echo(text(report), err=shrink or json_file == "-")  # then stdout is the scenario or the report alone
     if json_file:
         write_json({**common(SCHEMA, command_line(), report["seed"]), **report, "mode": mode}, json_file)
@@ -88,22 +70,65 @@ def run(
     return 1
 
 
+@app.command("table")
+def _table(
+    name: Annotated[
+        str,
+        typer.Argument(
+            metavar="TABLE",
+            help="1a, 1b, 11, hetero, scavenge, bandwidth, bandwidth-scaling or bandwidth-eager.",
+        ),
+    ],
+    seed: Seed = 0,
+    json_file: JsonFile = None,
+    picture: Picture = None,
+    workers: Workers = 0,
+    min_quorum: Annotated[
+        int, typer.Option(min=1, max=256, metavar="K", help="Use this quorum in tables 1a, 1b and 11.")
+    ] = 1,
+    no_returns: Annotated[
+        bool, typer.Option("--no-returns", help="In tables 1a, 1b and 11, never repair a failed slice.")
+    ] = False,
+) -> int:
+    """Simulate a table from the papers, and compare it with the published values."""
+    from diloco._tools.lab.command import run_table
+    from diloco._tools.lab.goodput import Switches
+
+    switches = Switches(returns=not no_returns, quorum=min_quorum)
+    return run_table(name, seed, json_file, picture, workers, switches)
+
+
+@app.command("run")
+def _run(
+    config: Annotated[
+        Path | None, typer.Option(metavar="FILE.toml", help="The cluster; see docs/reference/cluster.md.")
+    ] = None,
+    trace: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="Simulate the learners of the run in this event log."),
+    ] = None,
+    seed: Seed = 0,
+    json_file: JsonFile = None,
+    picture: Picture = None,
+    workers: Workers = 0,
+) -> int:
+    """Estimate the goodput, uptime, bandwidth and tokens per day of your own cluster."""
+    from diloco._tools.lab.own import run_own
+
+    return run_own(config, trace, seed, json_file, picture, workers)
+
+
 def many(events: int, seed: int, values: bool) -> dict[str, Any]:
     """Scenario after scenario; a line now and then when it takes long. Ctrl-C ends it within a second or so."""
     from diloco._native import _C
 
-    began = told = time.monotonic()
+    progress = Progress(events)
     total: dict[str, Any] = {}
     while not total or total["events"] < events:
         done = total.get("events", 0)
         part = json.loads(_C.simulate(min(CHUNK_EVENTS, events - done), seed + total.get("scenarios", 0), values))
         total = part if not total else add(total, part)
-        now = time.monotonic()
-        if now - told > PROGRESS_S and total["events"] < events:
-            told = now
-            left = (now - began) * (events - total["events"]) / total["events"]
-            typer.echo(f"{total['events']} of {events} events, {left:.0f} s left", err=True)
-            sys.stderr.flush()
+        progress.at(total["events"], f"{total['events']} of {events} events")
     total["seed"] = seed
     return total
 

@@ -1,42 +1,59 @@
-"""`diloco snapshot`: the whole run into a folder, while it goes on."""
+"""`diloco snapshot`: the whole run into a folder, while it goes on.
+
+Exit status: 0 written; 3 written without some learners; 1 no syncer, or it refuses; 2 arguments or directory.
+"""
 
 from __future__ import annotations
 
-import sys
+import signal
 import time
 from pathlib import Path
+from typing import Annotated
+
+import typer
 
 import diloco
+from diloco._tools.command import CommandError, exits, handling, say
+from diloco._tools.units import counted
+from diloco.cli.options import KeyFile, SyncerKeyFile
 
 _PROGRESS_S = 5.0
 
 
-def run_snapshot(syncer: str, folder: Path, patience_s: float, key_file: str | None, syncer_key: str | None) -> int:
-    """Exit status: 0 written; 3 written without some learners; 1 no syncer, or it refuses; 2 arguments or folder."""
+@exits("snapshot")
+def run_snapshot(
+    syncer: Annotated[str, typer.Argument(metavar="HOST:PORT", help="Address of the syncer.")],
+    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="A new directory for the snapshot.")],
+    patience_s: Annotated[
+        float, typer.Option("--patience-s", min=0.1, help="Leave out a learner that is silent for this many seconds.")
+    ] = 60.0,
+    key_file: KeyFile = None,
+    syncer_key_file: SyncerKeyFile = None,
+) -> int:
+    """Write a consistent snapshot of the syncer and all learners while they train."""
     said = time.monotonic()
 
     def progress(text: str) -> None:
         nonlocal said
         if time.monotonic() >= said + _PROGRESS_S:
             said = time.monotonic()
-            _say(text)
+            say("snapshot", text)
 
+    keys = {"key_file": key_file, "syncer_key_file": syncer_key_file}
     try:
-        index = diloco.snapshot(
-            syncer, folder, patience_s=patience_s, key_file=key_file, syncer_key_file=syncer_key, progress=progress
-        )
+        with handling(signal.default_int_handler, signal.SIGTERM):  # like Ctrl-C, it leaves no partial directory
+            index = diloco.snapshot(syncer, folder, patience_s=patience_s, progress=progress, **keys)
     except (OSError, ValueError) as error:
-        _say(f"nothing was written: {error}")
-        return 1 if isinstance(error, ConnectionError) else 2
+        raise CommandError(f"nothing was written: {error}", 1 if isinstance(error, ConnectionError) else 2) from None
     except KeyboardInterrupt:
-        _say("nothing was written: interrupted")
-        return 130
+        raise CommandError("nothing was written: interrupted", 130) from None
     for name, why in index["missing"].items():
-        _say(f"learner '{name}' is not in it ({why}); after a restore it takes another learner's optimizer state")
+        say(
+            "snapshot",
+            f"learner '{name}' is not in it ({why}); after a restore it takes another learner's optimizer state",
+        )
     size = sum(file.stat().st_size for file in folder.iterdir())
-    print(f"{folder}: {len(index['versions'])} fragments and {len(index['learners'])} learner(s), {size} bytes")
+    print(
+        f"{folder}: {len(index['versions'])} fragments and {counted(len(index['learners']), 'learner')}, {size} bytes"
+    )
     return 3 if index["missing"] else 0
-
-
-def _say(text: str) -> None:
-    print(f"diloco snapshot: {text}", file=sys.stderr)

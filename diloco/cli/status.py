@@ -2,70 +2,67 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
+import typer
 from rich.console import Console
 from rich.table import Column, Table
 
+import diloco
 from diloco._tools import units
+from diloco._tools.command import exits
+from diloco._tools.report import check_outputs, write_json
 from diloco._tools.terminal import LiteralConsole
+from diloco.cli.options import AnswerTimeout, KeyFile, SyncerKeyFile
+from diloco.config import key_files
 
 
+@exits("status", {ValueError: 2, ConnectionError: 1})
 def show_status(
-    syncer: str, json_file: Path | None, timeout_s: float, key_file: str | None, syncer_key_file: str | None
+    syncer: Annotated[str, typer.Argument(metavar="HOST:PORT", help="Address of the syncer.")] = "127.0.0.1:29400",
+    json_file: Annotated[
+        str | None, typer.Option("--json", metavar="FILE", help="Also write the whole status as JSON; - for stdout.")
+    ] = None,
+    timeout_s: AnswerTimeout = 5.0,
+    key_file: KeyFile = None,
+    syncer_key_file: SyncerKeyFile = None,
+    watch: Annotated[
+        bool, typer.Option("--watch", help="Show progress, loss, a timeline and what limits the run, until Ctrl-C.")
+    ] = False,
 ) -> int:
-    """Exit status: 0; 1 if nobody answers; 2 for a malformed address, or a file that cannot be used."""
-    to_stdout = json_file is not None and str(json_file) == "-"
-    import diloco
-    from diloco._tools.report import why_unwritable, write_json
+    """Print how a running syncer is: learners, fragments, rounds and what they wait for, ledger, memory."""
+    if watch and json_file is not None:
+        raise typer.BadParameter("--json writes one status, and --watch shows many; leave out one of them")
+    if watch:
+        from diloco.cli.watch import watch_status
 
-    # Refused before anything is asked.
-    if json_file is not None and not to_stdout and (reason := why_unwritable(str(json_file))):
-        return _fail(f"cannot write --json {json_file}: {reason}; choose a file in a writable directory", 2)
-
-    try:
-        status = diloco.status(syncer, timeout_s, key_file=key_file, syncer_key_file=syncer_key_file)
-    except ValueError as error:
-        return _fail(str(error), 2)
-    except ConnectionError as error:
-        return _fail(str(error), 1)
-    if json_file is not None:
-        write_json(status, str(json_file), indent=1)
-    if not to_stdout:
+        watch_status(syncer, timeout_s, key_files(key_file, syncer_key_file))
+        return 0
+    check_outputs(json_file)
+    status = diloco.status(syncer, timeout_s, key_file=key_file, syncer_key_file=syncer_key_file)
+    write_json(status, json_file, indent=1)
+    if json_file != "-":
         render(syncer, status, LiteralConsole())
     return 0
-
-
-def _fail(text: str, code: int) -> int:
-    print(f"diloco status: {text}", file=sys.stderr)
-    return code
 
 
 def render(syncer: str, status: dict[str, Any], console: Console) -> None:
     for line in headlines(syncer, status):
         console.print(line, soft_wrap=True)
-    for title, columns, rows in (
-        *([("shards", SHARD_COLUMNS, shard_rows(status))] if "shards" in status else []),
-        ("learners", LEARNER_COLUMNS, learner_rows(status)),
-        ("fragments", FRAGMENT_COLUMNS, fragment_rows(status)),
-        ("open rounds", ROUND_COLUMNS, round_rows(status)),
-    ):
-        if console.is_terminal:
-            table = Table(
-                *(Column(name, overflow="fold") for name in columns),
-                title=f"{title} ({len(rows)})",
-                title_justify="left",
-            )
+    tables = {"shards": [shard_row(shard) for shard in status["shards"]]} if "shards" in status else {}
+    tables["learners"] = [learner_row(learner) for learner in status["learners"]]
+    tables["fragments"] = [fragment_row(fragment, status["settings"]) for fragment in status["fragments"]]
+    tables["open rounds"] = [round_row(round_) for round_ in status["rounds"]]
+    for title, rows in tables.items():
+        console.print(f"{title} ({len(rows)})")
+        if console.is_terminal and rows:
+            table = Table(*(Column(name, overflow="fold") for name in rows[0]))
             for row in rows:
-                table.add_row(*row)
+                table.add_row(*map(str, row.values()))
             console.print(table)
         else:
-            console.print(f"{title} ({len(rows)})")
             for row in rows:
-                pairs = (f"{column}={value}" for column, value in zip(columns, row, strict=True))
-                console.print("  " + " ".join(pairs), soft_wrap=True)
+                console.print("  " + " ".join(f"{column}={value}" for column, value in row.items()), soft_wrap=True)
 
 
 def headlines(syncer: str, status: dict[str, Any]) -> list[str]:
@@ -130,96 +127,45 @@ def _kind(settings: dict[str, str]) -> str:
     return ", ".join(words)
 
 
-SHARD_COLUMNS = ("shard", "address", "state", "fragments", "rounds", "memory")
+def shard_row(shard: dict[str, Any]) -> dict[str, object]:
+    return {
+        "shard": shard["index"],
+        "address": shard["address"],
+        "state": "down" if shard["error"] else "up",
+        "fragments": shard.get("fragments", "-"),
+        "rounds": shard.get("rounds_merged", "-"),
+        "memory": "-" if shard["error"] else units.size(shard["rss_bytes"]),
+    }
 
 
-def shard_rows(status: dict[str, Any]) -> list[list[str]]:
-    def state(shard: dict[str, Any]) -> list[str]:
-        if shard["error"]:
-            return ["down", "-", "-", "-"]
-        return ["up", str(shard["fragments"]), str(shard["rounds_merged"]), units.size(shard["rss_bytes"])]
-
-    return [[str(shard["index"]), shard["address"], *state(shard)] for shard in status["shards"]]
-
-
-LEARNER_COLUMNS = (
-    "id",
-    "state",
-    "step",
-    "clock",
-    "tokens",
-    "tokens/s",
-    "merged",
-    "contact",
-    "bad",
-    "lives",
-    "host",
-    "pid",
-)
+def learner_row(learner: dict[str, Any]) -> dict[str, object]:
+    return {
+        **{key: learner[key] for key in ("id", "state", "step", "clock", "tokens")},
+        "tokens/s": f"{learner['tokens_per_s']:.0f}",
+        "merged": f"{learner['merged_fraction']:.0%}",
+        "contact": f"{units.duration(learner['last_contact_s'])} ago",
+        "bad": learner["bad_payloads"],
+        **{key: learner[key] for key in ("lives", "host", "pid")},
+    }
 
 
-def learner_rows(status: dict[str, Any]) -> list[list[str]]:
-    return [
-        [
-            learner["id"],
-            learner["state"],
-            str(learner["step"]),
-            str(learner["clock"]),
-            str(learner["tokens"]),
-            f"{learner['tokens_per_s']:.0f}",
-            f"{100 * learner['merged_fraction']:.0f}%",
-            f"{units.duration(learner['last_contact_s'])} ago",
-            str(learner["bad_payloads"]),
-            str(learner["lives"]),
-            learner["host"],
-            str(learner["pid"]),
-        ]
-        for learner in status["learners"]
-    ]
+def fragment_row(fragment: dict[str, Any], settings: dict[str, str]) -> dict[str, object]:
+    return {
+        "fragment": fragment["index"],
+        "version": "{}.{}".format(*fragment["version"]),
+        "parameters": fragment["numel"],
+        "tensors": fragment["tensors"],
+        "due": "-" if settings["trigger"] == "arrival" else fragment["due"],  # then every learner has its own
+        "shard": fragment["shard"],
+    }
 
 
-FRAGMENT_COLUMNS = ("fragment", "version", "parameters", "tensors", "due", "shard")
-
-
-def fragment_rows(status: dict[str, Any]) -> list[list[str]]:
-    by_arrival = status["settings"]["trigger"] == "arrival"
-    return [
-        [
-            str(fragment["index"]),
-            "{}.{}".format(*fragment["version"]),
-            str(fragment["numel"]),
-            _tensors(fragment["tensors"]),
-            "-" if by_arrival else str(fragment["due"]),  # then every learner has due clocks of its own
-            str(fragment["shard"]),
-        ]
-        for fragment in status["fragments"]
-    ]
-
-
-def _tensors(tensors: Any) -> str:
-    if not isinstance(tensors, list):
-        return str(tensors)
-    return tensors[0] if len(tensors) == 1 else f"{tensors[0]} +{len(tensors) - 1}" if tensors else "-"
-
-
-ROUND_COLUMNS = ("round", "fragment", "clock", "age", "complete", "pulled", "waiting for", "what")
-
-
-def round_rows(status: dict[str, Any]) -> list[list[str]]:
-    return [
-        [
-            str(round_["round"]),
-            str(round_["fragment"]),
-            str(round_["clock"]),
-            units.duration(round_["age_s"]),
-            _count(round_["complete"]),
-            _count(round_["pulled"]),
-            ",".join(round_["waiting_for"]) or "-",
-            round_["text"],
-        ]
-        for round_ in status["rounds"]
-    ]
-
-
-def _count(value: Any) -> str:
-    return str(len(value) if isinstance(value, list) else value)
+def round_row(round_: dict[str, Any]) -> dict[str, object]:
+    return {
+        **{key: round_[key] for key in ("round", "fragment", "clock")},
+        "age": units.duration(round_["age_s"]),
+        "complete": round_["complete"],
+        "pulled": len(round_["pulled"]),
+        "waiting for": ",".join(round_["waiting_for"]) or "-",
+        "what": round_["text"],
+    }

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import json
-import sys
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from itertools import pairwise
 from typing import Any
 
@@ -15,7 +15,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Column, Table
 from rich.text import Text
 
-from diloco import _shards, config
+from diloco import _shards
 from diloco._light import light
 from diloco._tools import units
 from diloco._tools.terminal import LiteralConsole
@@ -28,18 +28,11 @@ _LEGEND = "= training or complete   ~ late or incomplete   ! stalled   x gone"
 _LINE_EVERY_S = 10.0
 
 
-def watch_status(syncer: str, timeout_s: float, key_file: str | None, syncer_key_file: str | None) -> int:
-    """Runs until Ctrl-C. Exit status: 0; 1 if no shard answers at first; 2 for a wrong address or key file."""
+def watch_status(syncer: str, timeout_s: float, keys: tuple[str, str]) -> None:
+    """Runs until Ctrl-C. ConnectionError if no shard answers at first; ValueError for a wrong address or key file."""
     console = LiteralConsole()
-    try:
-        views = _views(syncer, timeout_s, config.key_files(key_file, syncer_key_file))
-        (_redraw if console.is_interactive else _print_lines)(views, console)
-    except (ValueError, ConnectionError) as error:
-        print(f"diloco status: {error}", file=sys.stderr)
-        return 2 if isinstance(error, ValueError) else 1
-    except KeyboardInterrupt:
-        pass
-    return 0
+    with suppress(KeyboardInterrupt):
+        (_redraw if console.is_interactive else _print_lines)(_views(syncer, timeout_s, keys), console)
 
 
 def _views(syncer: str, timeout_s: float, keys: tuple[str, str]) -> Iterator[View]:

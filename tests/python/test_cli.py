@@ -23,7 +23,7 @@ from toys import QUICK, dead_address, small_model
 import diloco
 from diloco._light import light
 from diloco._tools.units import duration, size
-from diloco.cli.status import fragment_rows, headlines, render
+from diloco.cli.status import fragment_row, headlines, render
 
 
 @pytest.fixture
@@ -88,12 +88,19 @@ def test_status_on_a_terminal_is_a_table(running: diloco.Syncer) -> None:
     assert "│ learner-a │" in text
 
 
+def test_status_shows_an_open_round(running: diloco.Syncer, capsys) -> None:
+    one = {"round": 3, "fragment": 1, "clock": 8, "age_s": 2, "text": "waits"}
+    one |= {"complete": 1, "pulled": ["a", "b"], "waiting_for": ["b"]}
+    render("a:1", running.status() | {"rounds": [one]}, Console(force_terminal=False))
+    assert "round=3 fragment=1 clock=8 age=2.0 s complete=1 pulled=2 waiting for=b" in capsys.readouterr().out
+
+
 def test_status_names_preset_and_trigger() -> None:
     with diloco.Syncer(preset="async", shutdown_s=0.1) as syncer, diloco.Learner(small_model(), syncer.endpoint):
         status = syncer.status()
     lines = headlines("a:1", status)
     assert lines[0].startswith("syncer a:1: preset async, decoupled, trigger arrival, quorum 1")
-    assert {row[4] for row in fragment_rows(status)} == {"-"}  # every learner has due clocks of its own
+    assert {fragment_row(one, status["settings"])["due"] for one in status["fragments"]} == {"-"}
 
 
 def test_status_shows_the_unmerged_tokens_of_an_ended_process_as_lost() -> None:
@@ -123,7 +130,7 @@ def test_status_refuses_an_unwritable_file_before_it_asks(tmp_path: Path) -> Non
     with dead_address() as address:
         done = run("status", address, "--json", tmp_path / "missing" / "status.json")
     assert done.returncode == 2
-    assert "cannot write --json" in done.stderr
+    assert "cannot be written" in done.stderr
     assert "No such file or directory" in done.stderr
 
 

@@ -20,7 +20,7 @@ KEEPS_ALL = {"sync_every": 30, "max_carry_steps": 10**6}
 
 def command(syncer: SyncerProcess, order: str, *what: str) -> int:
     """`diloco ctl`, without the time that a program takes to start."""
-    return give(syncer.endpoint, order, list(what), within_s=30.0, order_id="", timeout_s=30.0, keys={})
+    return give(order, list(what), syncer.endpoint, timeout_s=30.0)
 
 
 def orders(syncer: SyncerProcess) -> list[dict[str, Any]]:

@@ -13,7 +13,7 @@ from demo_record import FRAGMENTS, good_record
 from diloco._tools.demo import checks, picture, report, table
 from diloco._tools.demo.margin import summary
 from diloco._tools.demo.record import Paired, Record
-from diloco._tools.demo.run import DemoOptions, problem_with, run_demo
+from diloco._tools.demo.run import DemoOptions, check_options, run_demo
 
 
 def built(record: Record) -> dict[str, Any]:
@@ -158,14 +158,14 @@ def test_options_are_refused_before_anything_starts(
 
 def test_a_refused_report_leaves_no_file(tmp_path: Path) -> None:
     report_path = tmp_path / "report.json"
-    assert "--picture" in problem_with(DemoOptions(json=str(report_path), picture="/nonexistent/p.png"))
+    assert run_demo(DemoOptions(json=str(report_path), picture="/nonexistent/p.png")) == 2
     assert not report_path.exists()
 
 
 def test_an_earlier_report_is_not_emptied_by_the_test_of_its_name(tmp_path: Path) -> None:
     path = tmp_path / "report.json"
     path.write_text("before")
-    assert problem_with(DemoOptions(json=str(path))) == ""
+    check_options(DemoOptions(json=str(path)))
     assert path.read_text() == "before"
 
 

@@ -379,7 +379,7 @@ def test_settings_that_do_not_fit(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         (["--syncer", "a:1", "--bind", "b:2"], "give either"),
         (["--syncer-key-file", "syncer.public"], "give --syncer"),
         (["--setting", "min_quorum"], "expected NAME=VALUE"),
-        (["--json", "/nowhere/at/all.json"], "cannot write --json"),
+        (["--json", "/nowhere/at/all.json"], "cannot be written"),
         (["--syncer", "localhost"], "expected HOST:PORT"),
     ],
 )

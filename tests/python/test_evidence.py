@@ -219,8 +219,7 @@ def test_equal_units_are_run_once() -> None:
     double = Table(**{**TINY.__dict__, "name": "double", "seeds": 1})
     units = units_of([TINY, double], 3)
     assert len(units) == 6 and seeds_of(double, 3) == 1
-    told: list[str] = []
-    results = run_units(units, 2, told.append)
+    results = run_units(units, 2)
     assert results_of(double, results, 3)["worse"][0].values == {"loss": 2.0}
     assert [result.values["loss"] for result in results_of(TINY, results, 3)["a | b"]] == [1.0, 1.01, 1.02]
 
@@ -267,11 +266,11 @@ def test_check_passes_on_what_was_recorded_and_catches_changes(tmp_path: Path, m
     report["tables"][0]["rows"][1]["values"]["loss"][0] += 0.04
     write(report, file)
     (folder / "evidence.md").write_text(page(report, (TINY,)))
-    assert check((TINY,), folder, 1, print) == ["tiny, row `worse`: loss was 2.04, is now 2"]
+    assert check((TINY,), folder, 1) == ["tiny, row `worse`: loss was 2.04, is now 2"]
     assert run_evidence(options) == 1
 
     file.write_text(recorded)
-    (found,) = check((TINY,), folder, 1, print)
+    (found,) = check((TINY,), folder, 1)
     assert "evidence.md is not what evidence.json and the code say" in found
     assert run_evidence(EvidenceOptions(page=True, folder=str(folder))) == 0
     assert run_evidence(options) == 0
@@ -279,11 +278,11 @@ def test_check_passes_on_what_was_recorded_and_catches_changes(tmp_path: Path, m
     report = json.loads(recorded)
     other = Table(**{**TINY.__dict__, "name": "other"})
     (folder / "evidence.md").write_text(page(report, (TINY, other)))
-    assert check((TINY,), folder, 1, print, (TINY, other)) == []
-    assert check((other,), folder, 1, print, (TINY, other)) == ["other: no such table is recorded"]
+    assert check((TINY,), folder, 1, (TINY, other)) == []
+    assert check((other,), folder, 1, (TINY, other)) == ["other: no such table is recorded"]
 
     renamed = Table(**{**TINY.__dict__, "check": "gone", "rows": (*TINY.rows, Row("gone", Made(3.0)))})
-    assert "no row `gone` is recorded" in check((renamed,), folder, 1, print)[-1]
+    assert "no row `gone` is recorded" in check((renamed,), folder, 1)[-1]
 
 
 def test_near() -> None:

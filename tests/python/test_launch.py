@@ -17,9 +17,10 @@ from safetensors.torch import load_file
 from watching import view_at
 
 import diloco
+from diloco._tools.command import CommandError
 from diloco._tools.launch import local
 from diloco._tools.launch.display import Display, Row
-from diloco._tools.launch.options import LaunchError, LaunchOptions, checked_settings
+from diloco._tools.launch.options import LaunchOptions, checked_settings
 from diloco._tools.launch.run import summary
 
 
@@ -192,7 +193,7 @@ def test_each_learner_gets_its_share_of_the_gpus(monkeypatch: pytest.MonkeyPatch
     assert shares("0,1,2,3", 2, 1, gpus=1) == ["0", "1"]
     assert shares("0,0", 2, 1) == ["0", "0"]
     assert shares("0,1", 2, 4, gpus=0) == shares("", 2, 4) == shares("-1", 2, 4) == ["", ""]
-    with pytest.raises(LaunchError, match="need 4, and 3 are visible"):
+    with pytest.raises(CommandError, match="need 4, and 3 are visible"):
         shares("0,1,2", 2, 2)
 
 

@@ -16,7 +16,7 @@ from toys import LOCKSTEP
 
 import diloco
 from diloco.cli.export import run_export
-from diloco.cli.replay import run as replay
+from diloco.cli.replay import run_replay as replay
 from diloco.sim import LearnerSpec, VirtualCluster
 
 # With these a lone learner's work arrives unchanged in the global weights.

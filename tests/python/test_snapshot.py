@@ -20,7 +20,7 @@ import diloco
 from diloco._native import _C
 from diloco.cli import app
 from diloco.cli.export import run_export
-from diloco.cli.replay import run as replay
+from diloco.cli.replay import run_replay as replay
 from diloco.cli.snapshot import run_snapshot
 from diloco.recovery.parcel import unpack
 
@@ -203,7 +203,7 @@ def test_a_learner_that_does_not_answer_is_named_and_the_copies_are_given_back(r
     assert meanwhile(lambda: run_snapshot(live.endpoint, tmp_path / "s", 2.0, None, None), a.step) == 3
     said = capsys.readouterr()
     assert "learner 'still' is not in it (it has sent nothing for 2 s)" in said.err
-    assert "4 fragments and 1 learner(s)" in said.out
+    assert "4 fragments and 1 learner," in said.out
     while a.opt.learner._runtime.giver.kept or live.status()["snapshot"]["held"]:
         a.step()
     assert meanwhile(lambda: run_snapshot(live.endpoint, tmp_path / "t", 30.0, None, None), a.step, still.step) == 0

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from diloco._tools.bench.rows import Row
-from diloco._tools.picture import save
+from diloco._tools.report import save_picture
 
 REACHED, MISSED, GOAL = "#3a9e78", "#d1495b", "#1b263b"
 
@@ -47,4 +47,4 @@ def draw(rows: Sequence[Row], title: str, path: str) -> None:
         axes.set_ylim(max(1, len(rows)) - 0.5, -0.5)
         axes.set_xlabel("times as good as the goal asks")
         axes.set_title(title, loc="left", fontweight="bold")
-        save(figure, path)
+        save_picture(figure, path)

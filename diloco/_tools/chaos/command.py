@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-import sys
 import tempfile
 import time
 from dataclasses import asdict, dataclass
@@ -17,7 +16,8 @@ from diloco._tools.chaos import job, report
 from diloco._tools.chaos.experiment import run_both
 from diloco._tools.chaos.outcome import read_back
 from diloco._tools.chaos.script import FailureModel, draw
-from diloco._tools.report import common, finite, why_no_report, write_json
+from diloco._tools.command import CommandError, say
+from diloco._tools.report import check_outputs, common, finite, write_json
 from diloco.audit import AuditError
 from diloco.testing import HostError, ProcessError, missing
 
@@ -42,44 +42,38 @@ class ChaosOptions:
         return " ".join([f"diloco chaos --kills {self.kills} --seed {self.seed}", *words])
 
 
-def say(sentence: str) -> None:
-    print(f"diloco chaos: {sentence}", file=sys.stderr)
-
-
-def problem_with(options: ChaosOptions) -> str:
-    """Why these options cannot work, or "". Makes the folder of --keep."""
+def check_options(options: ChaosOptions) -> None:
+    """CommandError if they cannot work. Makes the directory of --keep."""
     if not 1 <= options.shards <= job.FRAGMENTS:
-        return f"--shards must be from 1 to {job.FRAGMENTS}, the number of the job's fragments, got {options.shards}"
-    if reason := why_no_report(options.json, options.picture, stdout=False):
-        return reason
+        raise CommandError(
+            f"--shards must be from 1 to {job.FRAGMENTS}, the number of the job's fragments, got {options.shards}"
+        )
+    check_outputs(options.json, options.picture, stdout=False)
     if options.keep:
         try:
             options.keep.mkdir(parents=True, exist_ok=True)
             if any(options.keep.iterdir()):
-                return f"--keep {options.keep} is not empty; name a new directory"
+                raise CommandError(f"--keep {options.keep} is not empty; name a new directory")
         except OSError as error:
-            return f"--keep {options.keep} cannot be made: {error.strerror}; name another directory"
-    return ""
+            raise CommandError(f"--keep {options.keep} cannot be made: {error.strerror}; name another one") from None
 
 
 def run_chaos(options: ChaosOptions) -> int:
     """Exit status: 0 nothing is violated; 1 something is, and the files are kept; 2 bad arguments; 130 interrupted."""
-    if problem := problem_with(options):
-        say(problem)
-        return 2
+    check_options(options)
     folder = options.keep or Path(tempfile.mkdtemp(prefix="diloco-chaos-"))
     try:
         values = measure(options, folder)
         write(values, options)
         status = 1 if values["violations"] else 0
     except KeyboardInterrupt:
-        say("interrupted; no process is left behind")
+        say("chaos", "interrupted; no process is left behind")
         status = 130
     except (AuditError, HostError, ProcessError) as error:
-        say(str(error))
+        say("chaos", str(error))
         status = 1
     if status == 1 or options.keep:
-        say(f"logs, ledgers, state and capture are in {folder}")
+        say("chaos", f"logs, ledgers, state and capture are in {folder}")
     else:
         shutil.rmtree(folder, ignore_errors=True)
     return status

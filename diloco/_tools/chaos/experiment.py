@@ -12,10 +12,10 @@ from diloco._tools.chaos.faults import carry_out
 from diloco._tools.chaos.network import Network
 from diloco._tools.chaos.record import Record, Violated, Violation
 from diloco._tools.chaos.script import Fault
+from diloco._tools.command import Progress
 from diloco.testing import ForkServer, ProcessError
 
 LAST_MERGES = 8 * job.FRAGMENTS  # of every learner, after the last fault
-PROGRESS_S = 10.0
 
 
 async def run_both(
@@ -60,9 +60,8 @@ async def run(cluster: Cluster, script: list[Fault], tokens: float) -> None:
 
 
 async def train_to(cluster: Cluster, tokens: float) -> None:
-    told = cluster.now()
-    while (done := cluster.tokens / tokens) < 1:
-        if cluster.now() - told > PROGRESS_S:
-            told = cluster.now()
-            print(f"{told:7.1f} s  {done:.0%} of the tokens, about {told / done - told:.0f} s left", flush=True)
+    before = cluster.tokens
+    progress = Progress(tokens - before)
+    while cluster.tokens < tokens:
+        progress.at(cluster.tokens - before, f"{cluster.tokens / tokens:.0%} of the tokens")
         await cluster.next_round()

@@ -9,7 +9,7 @@ from matplotlib.figure import Figure
 
 from diloco._tools.chaos.job import LEARNERS
 from diloco._tools.chaos.script import NETWORK_FAULTS, SYNCER
-from diloco._tools.picture import save
+from diloco._tools.report import save_picture
 
 COLOURS = {
     "stop": "#b8c2cc",
@@ -32,7 +32,7 @@ def draw(report: dict[str, Any], path: str) -> None:
     )
     draw_loss(figure.add_subplot(2, 1, 1), report["curves"])
     draw_faults(figure.add_subplot(2, 1, 2), report["faults"])
-    save(figure, path)
+    save_picture(figure, path)
 
 
 def draw_loss(axes: Axes, curves: dict[str, list[tuple[float, float]]]) -> None:

@@ -170,7 +170,8 @@ def ledger_exact(record: Record) -> Check:
     if audit["rounds"] != len(record.rounds):
         errors.append(f"the audit counts {audit['rounds']} rounds, the demo saw {len(record.rounds)}")
     ledger = audit["ledger"]
-    text = f"each of {record.tokens()} tokens is accounted for exactly once in every fragment"
+    tokens = ledger["processed"] // max(1, record.fragments)
+    text = f"each of {tokens} tokens is accounted for exactly once in every fragment"
     text = errors[0] if errors else text
     return Check("ledger_exact", bool(audit["ok"]) and not errors and ledger["processed"] > 0, len(errors), 0, text)
 

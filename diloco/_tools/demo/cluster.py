@@ -22,10 +22,6 @@ from diloco.testing import ForkServer, Process, ProcessError, syncer_program
 ONE_THREAD = {"OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1"}
 
 
-class DemoError(Exception):
-    """Something the demo needs did not work; the message says what and shows the process' last lines."""
-
-
 def last_words(child: Process) -> str:
     """Of a process that has ended."""
     child.wait()
@@ -160,12 +156,12 @@ class Cluster:
         return -code if code < 0 else code << 8
 
     def check_alive(self, lives: list[Life]) -> None:
-        """Raises DemoError if a learner ended by itself, or before it was asked to."""
+        """Raises ProcessError if a learner ended by itself, or before it was asked to."""
         asked = self.stop_file.exists()
         for life in lives:
             child = self._running.get(life.pid)
             if child is not None and child.returncode not in ((None, 0) if asked else (None,)):
-                raise DemoError(f"{life.learner} ended with {child.returncode}:\n{last_words(child)}")
+                raise ProcessError(f"{life.learner} ended with {child.returncode}:\n{last_words(child)}")
 
     def ended(self, lives: list[Life]) -> bool:
         for life in lives:

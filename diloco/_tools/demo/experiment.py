@@ -10,7 +10,8 @@ import time
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from diloco._tools.demo.cluster import ONE_THREAD, Cluster, DemoError, last_words
+from diloco._tools.command import handling
+from diloco._tools.demo.cluster import ONE_THREAD, Cluster, last_words
 from diloco._tools.demo.evaluate import CurveThread, Evaluator, Place, weight_files
 from diloco._tools.demo.plan import QUICK_ALLOWANCE, REFERENCE, SLOWDOWN, VICTIM, Timing
 from diloco._tools.demo.record import Kill, LossPoint, Paired, Record
@@ -37,15 +38,12 @@ def run_experiment(seed: int, steps: int, quick: bool, folder: Path, screen: Scr
         experiment = Experiment(seed, steps, quick, folder, screen, forks)
         try:
             return experiment.run(whole)
-        except ProcessError as error:
-            raise DemoError(str(error)) from error
         finally:
             # A second signal must not cut this short.
-            before = {number: signal.signal(number, signal.SIG_IGN) for number in (signal.SIGINT, signal.SIGTERM)}
-            experiment.cluster.end_all()
-            experiment.end_threads()
-            for number, handler in before.items():
-                signal.signal(number, handler)
+            with handling(signal.SIG_IGN, signal.SIGINT, signal.SIGTERM):
+                experiment.cluster.end_all()
+                for thread in experiment.threads:
+                    thread.stop()
 
 
 @dataclass
@@ -75,10 +73,6 @@ class Experiment:
         self.cluster = Cluster(folder, seed, forks)
         self.watcher = Watcher(self.record, self.cluster.events)
         self.threads: list[StatusPoller | CurveThread] = []
-
-    def end_threads(self) -> None:
-        for thread in self.threads:
-            thread.stop()
 
     def start_curve(self, folder: Path, curve: list[LossPoint], place: Place) -> CurveThread:
         thread = CurveThread(folder, len(SLOWDOWN), curve, place)
@@ -134,7 +128,7 @@ class Experiment:
         deadline = time.monotonic() + CLOSE_PATIENCE_S
         while not self.cluster.ended(self.record.lives):
             if time.monotonic() > deadline:
-                raise DemoError(f"a learner did not end within {CLOSE_PATIENCE_S:.0f} s of being asked to")
+                raise ProcessError(f"a learner did not end within {CLOSE_PATIENCE_S:.0f} s of being asked to")
             time.sleep(POLL_S)
         self.watcher.poll()
         self.cluster.check_alive(self.record.lives)
@@ -148,7 +142,7 @@ class Experiment:
             if self.reference_steps() > seen:
                 seen, since = self.reference_steps(), time.monotonic()
             elif time.monotonic() - since > STEP_PATIENCE_S:
-                raise DemoError(f"{REFERENCE} made no step for {STEP_PATIENCE_S:.0f} s after step {seen}")
+                raise ProcessError(f"{REFERENCE} made no step for {STEP_PATIENCE_S:.0f} s after step {seen}")
             self.watcher.poll()
             self.tell_pace()
             self.record.status = poller.latest
@@ -180,7 +174,7 @@ class Experiment:
         kill = self.record.kill
         life = self.record.lives_of(VICTIM)[-1]
         if kill is None or life.joined_s is None:
-            raise DemoError(f"{VICTIM} was started again but never joined")
+            raise ProcessError(f"{VICTIM} was started again but never joined")
         again = [r.t for r in self.record.rounds if any(m.incarnation == life.incarnation for m in r.members)]
         self.record.kill = replace(
             kill,
@@ -197,7 +191,7 @@ class Experiment:
         syncer.terminate()
         code = syncer.wait(CLOSE_PATIENCE_S)
         if code != 0:
-            raise DemoError(f"the syncer ended with {code}:\n{last_words(syncer)}")
+            raise ProcessError(f"the syncer ended with {code}:\n{last_words(syncer)}")
         self.watcher.poll()
 
     def audit(self) -> None:
@@ -208,10 +202,10 @@ class Experiment:
         command += ["--ledger-dir", str(self.cluster.ledgers), "--json", str(out)]
         run = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
         if run.returncode not in (0, 1) or not out.exists():
-            raise DemoError(f"the audit did not run: {run.stderr.strip()}")
+            raise ProcessError(f"the audit did not run: {run.stderr.strip()}")
         self.record.audit = json.loads(out.read_text())
         if (run.returncode == 0) != self.record.audit["ok"]:
-            raise DemoError(f"the audit's exit status {run.returncode} contradicts its report")
+            raise ProcessError(f"the audit's exit status {run.returncode} contradicts its report")
 
     def baselines(self, data_parallel: bool) -> None:
         """One learner alone and data-parallel training, side by side, each for as many steps as the fastest made."""
@@ -255,7 +249,7 @@ class Experiment:
 
     def has_ended(self, child: Process, what: str) -> bool:
         if (code := child.returncode) not in (None, 0):
-            raise DemoError(f"{what} failed:\n{last_words(child)}")
+            raise ProcessError(f"{what} failed:\n{last_words(child)}")
         return code == 0
 
     def final_losses(self) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from diloco._tools.demo.record import Life, LossPoint, Record
-from diloco._tools.picture import save
+from diloco._tools.report import save_picture
 
 COLOURS = ("#2a6fbb", "#d1495b", "#3a9e78", "#8d6ab8", "#c98b2b", "#5a6672")
 GLOBAL, DATA_PARALLEL, ALONE, FEWER, MARK = "#1b263b", "#1f9bb0", "#9aa5b1", "#c98b2b", "#d1495b"
@@ -37,7 +37,7 @@ def draw(record: Record, path: str) -> None:
         over_tokens(figure.add_subplot(grid[0, 1]), record)
         timeline(figure.add_subplot(grid[1, :]), record)
         figure.suptitle(title(record), x=0.01, ha="left", fontsize=13, fontweight="bold")
-        save(figure, path)
+        save_picture(figure, path)
 
 
 def title(record: Record) -> str:

@@ -11,39 +11,28 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from types import FrameType
 from typing import Any, NoReturn
 
+from diloco._tools.command import CommandError, exits, handling
 from diloco._tools.demo import picture, report
-from diloco._tools.demo.cluster import DemoError
 from diloco._tools.demo.plan import LEAST_STEPS, DemoOptions
 from diloco._tools.demo.table import make_screen
-from diloco._tools.report import why_no_report, write_json
+from diloco._tools.report import check_outputs, write_json
+from diloco.testing import ProcessError
 
 
-def problem_with(options: DemoOptions) -> str:
-    """Why these options cannot work, found out before anything is started; "" if they can."""
-    if options.step_count() < LEAST_STEPS:
-        return f"--steps {options.step_count()} is too short to lose a learner and see it back; at least {LEAST_STEPS}"
+def check_options(options: DemoOptions) -> None:
+    """CommandError if they cannot work, before anything is started."""
+    if (steps := options.step_count()) < LEAST_STEPS:
+        raise CommandError(f"--steps {steps} is too short to lose a learner and see it back; at least {LEAST_STEPS}")
     if options.margin_seeds == 1 or options.margin_seeds < 0:
-        return f"--margin-seeds {options.margin_seeds}: a spread needs at least 2 seeds"
-    return why_no_report(options.json, options.picture, stdout=False)
+        raise CommandError(f"--margin-seeds {options.margin_seeds}: a spread needs at least 2 seeds")
+    check_outputs(options.json, options.picture, stdout=False)
 
 
-@contextmanager
-def ended_by_signals() -> Iterator[None]:
+def stop(number: int, _: object) -> NoReturn:
     """SIGTERM and SIGHUP end the demo like Ctrl-C does: by an exception, so that every child is ended."""
-
-    def stop(number: int, frame: FrameType | None) -> NoReturn:
-        raise SystemExit(128 + number)
-
-    names = [signal.SIGTERM, signal.SIGHUP] if hasattr(signal, "SIGHUP") else [signal.SIGTERM]
-    before = {name: signal.signal(name, stop) for name in names}
-    try:
-        yield
-    finally:
-        for name, handler in before.items():
-            signal.signal(name, handler)
+    raise SystemExit(128 + number)
 
 
 @contextmanager
@@ -57,14 +46,12 @@ def work_folder(options: DemoOptions) -> Iterator[Path]:
         yield Path(temporary)
 
 
+@exits("demo", {ProcessError: 1})
 def run_demo(options: DemoOptions) -> int:
     """The verb `demo`."""
-    problem = problem_with(options)
-    if problem:
-        print(f"diloco demo: {problem}", file=sys.stderr)
-        return 2
+    check_options(options)
     try:
-        with ended_by_signals(), work_folder(options) as folder:
+        with handling(stop, signal.SIGTERM, signal.SIGHUP), work_folder(options) as folder:
             if options.margin_seeds:
                 from diloco._tools.demo.margin import measure_margin
 
@@ -76,9 +63,6 @@ def run_demo(options: DemoOptions) -> int:
     except SystemExit as stopped:
         print("\nstopped; no process is left behind", file=sys.stderr)
         return int(stopped.code or 0)
-    except DemoError as error:
-        print(f"diloco demo: {error}", file=sys.stderr)
-        return 1
 
 
 def run_once(options: DemoOptions, folder: Path) -> int:

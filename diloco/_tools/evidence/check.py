@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from diloco._tools.evidence.page import page
-from diloco._tools.evidence.runner import Say, Unit, run_units
+from diloco._tools.evidence.runner import Unit, run_units
 from diloco._tools.evidence.table import Table
 from diloco._tools.evidence.train import Result
 
@@ -43,7 +43,7 @@ def differences(table: Table, recorded: dict[str, Any], result: Result) -> list[
     return found
 
 
-def check(tables: tuple[Table, ...], folder: Path, workers: int, say: Say, every: tuple[Table, ...] = ()) -> list[str]:
+def check(tables: tuple[Table, ...], folder: Path, workers: int, every: tuple[Table, ...] = ()) -> list[str]:
     """What differs; empty is good. `every`: the tables of the page, if more than those that are made again."""
     report = json.loads((folder / "evidence.json").read_text())
     recorded = {table["name"]: table for table in report["tables"]}
@@ -56,7 +56,7 @@ def check(tables: tuple[Table, ...], folder: Path, workers: int, say: Say, every
         )
     units = {table.name: Unit(row.config, 0) for table in chosen for row in table.rows if row.name == table.check}
     order = sorted(set(units.values()), key=lambda unit: -unit.cost)
-    results = run_units(order, workers, say)
+    results = run_units(order, workers)
     for table in chosen:
         found += differences(table, recorded[table.name], results[units[table.name]])
     return found

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import json
-import sys
 import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from diloco._tools.command import CommandError, exits, say
 from diloco._tools.evidence.check import check
 from diloco._tools.evidence.page import page
 from diloco._tools.evidence.report import build, write
@@ -16,7 +16,7 @@ from diloco._tools.evidence.runner import results_of, run_units, units_of
 from diloco._tools.evidence.table import Table
 from diloco._tools.evidence.tables import TABLES
 from diloco._tools.evidence.tables.starvation import starved
-from diloco._tools.report import cores, why_no_report
+from diloco._tools.report import check_outputs, cores
 
 SEEDS = 8
 QUICK_SEEDS = 2
@@ -35,34 +35,25 @@ class EvidenceOptions:
     workers: int = 0
 
 
-def say(text: str) -> None:
-    print(f"evidence: {text}", file=sys.stderr, flush=True)
-
-
 def chosen_tables(names: tuple[str, ...]) -> tuple[Table, ...]:
     known = {table.name: table for table in TABLES}
     unknown = [name for name in names if name not in known]
     if unknown:
-        raise ValueError(f"no table {', '.join(unknown)}; expected {', '.join(known)}")
+        raise CommandError(f"no table {', '.join(unknown)}; expected {', '.join(known)}")
     return tuple(known[name] for name in names) if names else TABLES
 
 
+@exits("evidence", {OSError: 2})
 def run_evidence(options: EvidenceOptions) -> int:
     """0: done, whatever the verdicts. 1: --check found a difference, or a learner was starved. 2: wrong arguments."""
-    try:
-        tables = chosen_tables(options.tables)
-        folder = Path(options.folder)
-        if options.write and not folder.is_dir():
-            raise ValueError(f"--write: {folder} is not a directory")
-        if (options.check or options.page or (options.write and options.tables)) and not (
-            folder / "evidence.json"
-        ).is_file():
-            raise ValueError(f"{folder / 'evidence.json'} is missing; `diloco evidence --write` makes it")
-        if why := why_no_report(options.json, stdout=False):
-            raise ValueError(why)
-    except (ValueError, OSError) as error:
-        say(str(error))
-        return 2
+    tables = chosen_tables(options.tables)
+    folder = Path(options.folder)
+    if options.write and not folder.is_dir():
+        raise CommandError(f"--write: {folder} is not a directory")
+    needs_recorded = options.check or options.page or (options.write and options.tables)
+    if needs_recorded and not (folder / "evidence.json").is_file():
+        raise CommandError(f"{folder / 'evidence.json'} is missing; `diloco evidence --write` makes it")
+    check_outputs(options.json, stdout=False)
     workers = options.workers or cores()
     if options.page:
         report = json.loads((folder / "evidence.json").read_text())
@@ -74,10 +65,10 @@ def run_evidence(options: EvidenceOptions) -> int:
 
 
 def run_check(tables: tuple[Table, ...], folder: Path, workers: int) -> int:
-    found = check(tables, folder, workers, say, TABLES)
+    found = check(tables, folder, workers, TABLES)
     for sentence in found:
-        say(sentence)
-    say("differs" if found else f"one row of each of {len(tables)} tables is as recorded")
+        say("evidence", sentence)
+    say("evidence", "differs" if found else f"one row of each of {len(tables)} tables is as recorded")
     return 1 if found else 0
 
 
@@ -92,9 +83,9 @@ def with_tables(recorded: dict[str, Any], report: dict[str, Any]) -> dict[str, A
 def run_tables(tables: tuple[Table, ...], options: EvidenceOptions, folder: Path, workers: int) -> int:
     seeds = options.seeds or (QUICK_SEEDS if options.quick else SEEDS)
     units = units_of(tables, seeds)
-    say(f"{len(units)} runs of {len(tables)} tables with {seeds} seeds in {workers} processes")
+    say("evidence", f"{len(units)} runs of {len(tables)} tables with {seeds} seeds in {workers} processes")
     began = time.monotonic()
-    results = run_units(units, workers, say)
+    results = run_units(units, workers)
     parts = [(table, results_of(table, results, seeds)) for table in tables]
     names = " ".join(["diloco evidence", *options.tables, f"--seeds {seeds}"])
     report = build(parts, seeds, time.monotonic() - began, names)
@@ -102,12 +93,12 @@ def run_tables(tables: tuple[Table, ...], options: EvidenceOptions, folder: Path
         recorded = with_tables(json.loads((folder / "evidence.json").read_text()), report) if options.tables else report
         write(recorded, folder / "evidence.json")
         (folder / "evidence.md").write_text(page(recorded, TABLES))
-        say(f"{folder / 'evidence.md'} and {folder / 'evidence.json'} written")
+        say("evidence", f"{folder / 'evidence.md'} and {folder / 'evidence.json'} written")
     else:
         print(page(report, TABLES))
     if options.json:
         write(report, Path(options.json))
     hungry = [sentence for table, part in parts if table.name == "starvation" for sentence in starved(part)]
     for sentence in hungry:
-        say(f"starved: {sentence}")
+        say("evidence", f"starved: {sentence}")
     return 1 if hungry else 0

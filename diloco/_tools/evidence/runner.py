@@ -7,19 +7,16 @@ import multiprocessing.connection
 import os
 import signal
 import threading
-import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from contextlib import contextmanager
 from dataclasses import dataclass
 
 import torch
 
+from diloco._tools.command import Progress
 from diloco._tools.evidence.table import Results, Runnable, Table
 from diloco._tools.evidence.train import Config, Result
-
-SAY_EVERY_S = 10.0
-Say = Callable[[str], None]
 
 
 @dataclass(frozen=True)
@@ -85,21 +82,16 @@ def _in_order(units: Sequence[Unit], workers: int) -> Iterator[Iterable[tuple[Un
         pool.shutdown(cancel_futures=True)  # after an error or Ctrl-C only what is running is waited for
 
 
-def run_units(units: Sequence[Unit], workers: int, say: Say) -> dict[Unit, Result]:
+def run_units(units: Sequence[Unit], workers: int) -> dict[Unit, Result]:
     """Every unit's result. Says every 10 s how far it is and how long the rest will take."""
     results: dict[Unit, Result] = {}
-    total = sum(unit.cost for unit in units)
-    began = said = time.monotonic()
+    progress = Progress(sum(unit.cost for unit in units))
     done = 0.0
     with _in_order(units, workers) as finished:
         for unit, result in finished:
             results[unit] = result
             done += unit.cost
-            now = time.monotonic()
-            if now - said >= SAY_EVERY_S:
-                said = now
-                rest = (now - began) * (total - done) / done
-                say(f"{len(results)} of {len(units)} runs, about {rest / 60:.1f} minutes to go")
+            progress.at(done, f"{len(results)} of {len(units)} runs")
     return results
 
 

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from diloco._tools.command import CommandError, exits
 from diloco._tools.lab.bandwidth import table_bandwidth, table_eager, table_scaling
 from diloco._tools.lab.goodput import Switches, decoupled_spec, table_1a, table_1b, table_11
 from diloco._tools.lab.hetero import table_hetero
 from diloco._tools.lab.parameters import PARAMETERS
 from diloco._tools.lab.scavenge import table_scavenge
 from diloco._tools.lab.table import Table, text
-from diloco._tools.report import command_line, common, finite, why_no_report, write_json
+from diloco._tools.report import (
+    check_outputs,
+    finite,
+    publish,
+    save_picture,
+)
 
 SCHEMA = "diloco.simulate.table.1"
 
@@ -41,14 +46,9 @@ PLAIN = Switches()
 SWITCHED = [name for name, made in TABLES.items() if made.switched]
 
 
-def say(sentence: str) -> None:
-    print(f"diloco simulate: {sentence}", file=sys.stderr, flush=True)
-
-
-def report_of(table: Table, seed: int, wall_s: float) -> dict[str, Any]:
+def report_of(table: Table, wall_s: float) -> dict[str, Any]:
 
     return {
-        **common(SCHEMA, command_line(), seed),
         "table": table.name,
         "title": table.title,
         "source": table.source,
@@ -63,6 +63,7 @@ def report_of(table: Table, seed: int, wall_s: float) -> dict[str, Any]:
     }
 
 
+@exits("simulate")
 def run_table(
     name: str,
     seed: int = 0,
@@ -73,33 +74,18 @@ def run_table(
 ) -> int:
     """0: as the paper says, within the table's limits; 1: not; 2: bad arguments."""
     if name not in TABLES:
-        say(f"no table {name}; expected one of {', '.join(TABLES)}")
-        return 2
+        raise CommandError(f"no table {name}; expected one of {', '.join(TABLES)}")
     if not switches.plain and name not in SWITCHED:
-        say(f"--no-returns and --min-quorum go with tables {', '.join(SWITCHED)}, got {name}")
-        return 2
-    if reason := why_no_report(json_file, picture):
-        say(reason)
-        return 2
+        raise CommandError(f"--no-returns and --min-quorum go with tables {', '.join(SWITCHED)}, got {name}")
+    check_outputs(json_file, picture)
     made = TABLES[name]
     began = time.monotonic()
-    try:
-        table = made.make(seed, workers, **({"switches": switches} if made.switched else {}))
-    except KeyboardInterrupt:
-        say("interrupted")
-        return 130
+    table = made.make(seed, workers, **({"switches": switches} if made.switched else {}))
     wall_s = time.monotonic() - began
-    print(
-        text(table, made.key, made.digits),
-        f"{wall_s:.1f} s, seed {seed}",
-        sep="\n",
-        file=sys.stderr if json_file == "-" else None,
-    )
-    if json_file:
-        write_json(finite(report_of(table, seed, wall_s)), json_file)  # null is more than the grid has
+    shown = f"{text(table, made.key, made.digits)}\n{wall_s:.1f} s, seed {seed}"
+    publish(shown, finite(report_of(table, wall_s)), json_file, SCHEMA, seed)  # null is more than the grid has
     if picture:
         from diloco._tools.lab.picture import of_table
-        from diloco._tools.picture import save
 
-        save(of_table(table, made.key, decoupled_spec(2_400_000, 8, seed, 1.0)["learners"]), picture)
+        save_picture(of_table(table, made.key, decoupled_spec(2_400_000, 8, seed, 1.0)["learners"]), picture)
     return 0 if table.ok else 1

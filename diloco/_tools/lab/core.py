@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import json
-import sys
-import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from typing import Any
 
 from diloco._native import _C
+from diloco._tools.command import Progress
 from diloco._tools.report import cores
 
 Spec = dict[str, Any]
-PROGRESS_S = 10.0
 
 
 def _answer(model: Callable[[str], str], spec: Spec) -> Spec:
@@ -50,8 +48,7 @@ def cost(spec: Spec) -> float:
 def run_all(specs: Sequence[Spec], workers: int = 0) -> list[Spec]:
     """Decoupled simulations, the longest first; results in the order of the specs. Ctrl-C waits for those that run."""
     order = sorted(range(len(specs)), key=lambda i: -cost(specs[i]))
-    total = sum(map(cost, specs)) or 1.0
-    began = told = time.monotonic()
+    progress = Progress(sum(map(cost, specs)))
     results: list[Spec] = [{}] * len(specs)
     done = 0.0
     pool = ThreadPoolExecutor(max_workers=workers or cores())
@@ -63,15 +60,7 @@ def run_all(specs: Sequence[Spec], workers: int = 0) -> list[Spec]:
                 i = pending.pop(future)
                 results[i] = future.result()
                 done += cost(specs[i])
-            now = time.monotonic()
-            if now - told > PROGRESS_S and pending and done > 0.0:
-                told = now
-                left = (now - began) * (total - done) / done
-                print(
-                    f"{len(specs) - len(pending)} of {len(specs)} simulations, {left:.0f} s left",
-                    file=sys.stderr,
-                    flush=True,
-                )
+            progress.at(done, f"{len(specs) - len(pending)} of {len(specs)} simulations")
     finally:
         pool.shutdown(wait=True, cancel_futures=True)
     return results

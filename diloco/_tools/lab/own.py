@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 from typing import Any
 
+from diloco._tools.command import exits
 from diloco._tools.lab.bandwidth import GRID, fragment_gbit, needed, utilisations
-from diloco._tools.lab.command import say
 from diloco._tools.lab.config import read, whole
 from diloco._tools.lab.core import Spec, goodput, run_all
 from diloco._tools.lab.goodput import seed_of
-from diloco._tools.report import command_line, common, finite, why_no_report, write_json
+from diloco._tools.lab.trace import analyse_trace, trace_text
+from diloco._tools.report import (
+    check_outputs,
+    finite,
+    publish,
+    save_picture,
+)
 
 SCHEMA = "diloco.simulate.run.1"
 Config = dict[str, dict[str, Any]]
@@ -254,35 +259,23 @@ def text(report: dict[str, Any]) -> str:
     return "\n".join(lines)
 
 
+@exits("simulate", {ValueError: 2})
 def run_own(
     config_file: Path | None, trace: Path | None, seed: int, json_file: str | None, picture: str | None, workers: int
 ) -> int:
     """0: done; 2: bad arguments."""
-    from diloco._tools.lab.trace import analyse_trace, trace_text
-
-    try:
-        if config_file is None and trace is None:
-            raise ValueError("expected --config FILE.toml, --trace FILE, or both")
-        if reason := why_no_report(json_file, picture):
-            raise ValueError(reason)
-        if trace and picture:
-            raise ValueError("--picture goes with --config alone, not with --trace")
-        given = read(config_file) if config_file else {}
-        report = analyse_trace(trace, given, seed, workers) if trace else analyse(whole(given), seed, workers)
-    except ValueError as error:
-        say(str(error))
-        return 2
-    except KeyboardInterrupt:
-        say("interrupted")
-        return 130
-    print(trace_text(report) if trace else text(report), file=sys.stderr if json_file == "-" else None)
-    if json_file:
-        write_json(finite({**common(SCHEMA, command_line(), seed), **report}), json_file)
+    if config_file is None and trace is None:
+        raise ValueError("expected --config FILE.toml, --trace FILE, or both")
+    check_outputs(json_file, picture)
+    if trace and picture:
+        raise ValueError("--picture goes with --config alone, not with --trace")
+    given = read(config_file) if config_file else {}
+    report = analyse_trace(trace, given, seed, workers) if trace else analyse(whole(given), seed, workers)
+    publish(trace_text(report) if trace else text(report), finite(report), json_file, SCHEMA, seed)
     if picture:
         from diloco._tools.lab.picture import of_run
-        from diloco._tools.picture import save
 
         config = report["config"]
         spec = spec_of(config, config["run"]["learners"], 1, seed, 1.0)
-        save(of_run(report, spec["learners"], 3600.0 * report["hours"]), picture)
+        save_picture(of_run(report, spec["learners"], 3600.0 * report["hours"]), picture)
     return 0

@@ -3,14 +3,17 @@
 import json
 import sys
 
+from diloco._tools.command import exits
 from diloco._tools.launch import kubernetes, slurm
-from diloco._tools.launch.options import LaunchError, LaunchOptions
+from diloco._tools.launch.options import LaunchOptions
 from diloco._tools.launch.run import run
 
-if __name__ == "__main__":
+
+@exits("launch", {OSError: 1})
+def main() -> int:
     options = LaunchOptions(**json.loads(sys.argv[2]))
-    try:
-        sys.exit(run(options, {"slurm": slurm.placement, "kubernetes": kubernetes.placement}[sys.argv[1]](options)))
-    except (LaunchError, OSError) as error:
-        print(f"diloco launch: {error}", file=sys.stderr)
-        sys.exit(error.status if isinstance(error, LaunchError) else 1)
+    return run(options, {"slurm": slurm.placement, "kubernetes": kubernetes.placement}[sys.argv[1]](options))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -10,8 +10,9 @@ from pathlib import Path
 from typing import Any
 
 from diloco import config
+from diloco._tools.command import CommandError
 from diloco._tools.launch import island, keys
-from diloco._tools.launch.options import LaunchError, LaunchOptions
+from diloco._tools.launch.options import LaunchOptions
 from diloco._tools.launch.placement import Placement, variables_of_learner
 
 Manifest = dict[str, Any]
@@ -26,9 +27,9 @@ def write(options: LaunchOptions, image: str) -> int:
     try:
         options = replace(options, settings=config.environment_settings() | options.settings)
     except ValueError as error:
-        raise LaunchError(str(error)) from None
+        raise CommandError(str(error)) from None
     if options.settings.get("max_tokens", "0") == "0":
-        raise LaunchError("--kubernetes: expected --max-tokens, by which the syncer's Job knows when the run is over")
+        raise CommandError("--kubernetes: expected --max-tokens, by which the syncer's Job knows when the run is over")
     options.make_directory()
     keys.make_keys(options.keys)
     file = Path(options.out, "kubernetes.json")

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 
-from diloco._tools.launch.options import LaunchError, LaunchOptions
+from diloco._tools.command import CommandError
+from diloco._tools.launch.options import LaunchOptions
 from diloco._tools.launch.placement import Placement, Seat
 
 
@@ -20,7 +21,7 @@ def placement(options: LaunchOptions) -> Placement:
     gpus = [] if options.gpus == 0 else visible_gpus()
     each = options.gpus or (max(options.ranks, len(gpus) // options.learners) if gpus else 0)
     if each * options.learners > len(gpus):
-        raise LaunchError(
+        raise CommandError(
             f"{options.learners} learners with {each} GPU(s) each need {each * options.learners}, and {len(gpus)} are "
             "visible. Start fewer learners or ranks, train on the CPU with --gpus 0, or let learners share a GPU by "
             "naming it several times, as in CUDA_VISIBLE_DEVICES=0,0"

@@ -8,14 +8,7 @@ from decimal import Decimal, InvalidOperation
 from pathlib import Path
 
 from diloco import config
-
-
-class LaunchError(Exception):
-    """The run cannot start. `status` is the exit status: 2 for what was typed, 1 for trouble."""
-
-    def __init__(self, text: str, status: int = 2) -> None:
-        super().__init__(text)
-        self.status = status
+from diloco._tools.command import CommandError, settings_from
 
 
 @dataclass(frozen=True)
@@ -54,7 +47,7 @@ class LaunchOptions:
         try:
             Path(self.out, "logs").mkdir(parents=True, exist_ok=True)
         except OSError as error:
-            raise LaunchError(f"cannot make --out {self.out}: {error.strerror}; choose another directory") from None
+            raise CommandError(f"cannot make --out {self.out}: {error.strerror}; choose another directory") from None
 
     def as_json(self) -> str:
         return json.dumps(asdict(self))
@@ -66,21 +59,16 @@ def learner_name(index: int | str) -> str:
 
 def checked_settings(pairs: list[str], preset: str | None, max_tokens: str | None) -> dict[str, str]:
     """The settings of the command line, as the syncer spells them."""
-    given = {}
-    for pair in pairs:
-        name, equals, value = pair.partition("=")
-        if not equals:
-            raise LaunchError(f"--setting: expected NAME=VALUE, for example sync_every=50; got '{pair}'")
-        given[name.strip().replace("-", "_")] = value.strip()
+    given = settings_from("--setting", pairs)
     for name, flag in (("preset", preset), ("max_tokens", max_tokens)):
         if flag is not None and given.setdefault(name, flag) != flag:
-            raise LaunchError(f"{name} is given twice, as '{flag}' and as '{given[name]}'; leave one out")
+            raise CommandError(f"{name} is given twice, as '{flag}' and as '{given[name]}'; leave one out")
     if "max_tokens" in given:
         given["max_tokens"] = _token_count(given["max_tokens"])
     try:
         return config.setting_texts(given, "--setting", ())
     except (TypeError, ValueError) as error:
-        raise LaunchError(str(error)) from None
+        raise CommandError(str(error)) from None
 
 
 def _token_count(text: str) -> str:
@@ -90,4 +78,4 @@ def _token_count(text: str) -> str:
             return str(int(count))
     except InvalidOperation:
         pass
-    raise LaunchError(f"--max-tokens: expected a whole number of tokens, such as 1e9 or 500000; got '{text}'")
+    raise CommandError(f"--max-tokens: expected a whole number of tokens, such as 1e9 or 500000; got '{text}'")

@@ -14,10 +14,11 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 from diloco._tools import units
+from diloco._tools.command import CommandError
 from diloco._tools.launch import island
 from diloco._tools.launch.child import Child, State
 from diloco._tools.launch.display import Display, Row
-from diloco._tools.launch.options import LaunchError, LaunchOptions
+from diloco._tools.launch.options import LaunchOptions
 from diloco._tools.launch.placement import Placement, variables_of_learner
 from diloco._tools.launch.shards import Shards, Status
 from diloco._tools.launch.signals import counted_signals
@@ -29,7 +30,7 @@ _FIRST_ANSWER_S = 60.0
 
 
 def run(options: LaunchOptions, placement: Placement) -> int:
-    """The exit status: 0, 1 for a failure, or 128 plus the signal that stopped the run. LaunchError before a start."""
+    """The exit status: 0, 1 for a failure, or 128 plus the signal that stopped the run. CommandError before a start."""
     options.make_directory()
     began = time.monotonic()
     with _alone_in(Path(options.out)), counted_signals() as signals, closing(Display()) as display:
@@ -58,7 +59,7 @@ def run(options: LaunchOptions, placement: Placement) -> int:
             display.say(summary(first, supervisor.status, supervisor.rows(), time.monotonic() - began, restarted))
             failure = "\n".join(filter(None, [failure, _save(options, display)]))
         if failure:
-            raise LaunchError(failure, 1)
+            raise CommandError(failure, 1)
         if signals and not supervisor.spent:
             display.say("The same command continues the run.")
             return 128 + signals[0]
@@ -72,7 +73,7 @@ def _alone_in(directory: Path) -> Iterator[None]:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:  # some cluster file systems have no locks
             if error.errno == errno.EWOULDBLOCK:
-                raise LaunchError(
+                raise CommandError(
                     f"another launch is running in {directory}; stop it, or choose another --out", 1
                 ) from None
         yield
@@ -82,10 +83,10 @@ def _first_status(options: LaunchOptions, shards: Shards) -> Status:
     try:
         status = shards.status(_FIRST_ANSWER_S)
     except (ConnectionError, ValueError) as error:
-        raise LaunchError(f"the syncer does not answer: {error}", 1) from None
+        raise CommandError(f"the syncer does not answer: {error}", 1) from None
     least, most = status["quorum"], int(status["settings"]["max_learners"])
     if not least <= options.learners <= most:
-        raise LaunchError(
+        raise CommandError(
             f"--learners: expected from min_quorum = {least} to max_learners = {most}, got {options.learners}; change "
             "it, or that setting"
         )

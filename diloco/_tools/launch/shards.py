@@ -12,8 +12,9 @@ from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 import diloco
+from diloco._tools.command import CommandError
 from diloco._tools.launch.child import Child
-from diloco._tools.launch.options import LaunchError, LaunchOptions
+from diloco._tools.launch.options import LaunchOptions
 from diloco._tools.launch.placement import Placement
 
 Status = dict[str, Any]
@@ -105,9 +106,9 @@ def _ports(child: Child, file: Path, abandoned: Callable[[], bool]) -> Ports:
     while not file.exists():
         if (code := child.returncode) is not None:
             said = re.sub(r"(?m)^diloco-syncer: error: ", "", child.last_output())
-            raise LaunchError(f"the syncer did not start: {said}", 2 if code == 2 else 1)
+            raise CommandError(f"the syncer did not start: {said}", 2 if code == 2 else 1)
         if abandoned():
-            raise LaunchError("stopped before the syncer had started", 1)
+            raise CommandError("stopped before the syncer had started", 1)
         time.sleep(0.01)
     syncer, http = (urlsplit(path.read_text().strip()).port for path in (file, Path(f"{file}.http")))
     assert syncer and http

@@ -6,6 +6,8 @@ import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from diloco._tools.command import handling
+
 
 @contextmanager
 def counted_signals() -> Iterator[list[int]]:
@@ -19,9 +21,5 @@ def counted_signals() -> Iterator[list[int]]:
         if number == signal.SIGINT or not received:  # only a user insists; schedulers and shells repeat themselves
             received.append(number)
 
-    before = {number: signal.signal(number, count) for number in numbers}
-    try:
+    with handling(count, *numbers):
         yield received
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)

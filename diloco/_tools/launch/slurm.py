@@ -11,8 +11,9 @@ import subprocess
 import sys
 from pathlib import Path
 
+from diloco._tools.command import CommandError
 from diloco._tools.launch.keys import make_keys
-from diloco._tools.launch.options import LaunchError, LaunchOptions
+from diloco._tools.launch.options import LaunchOptions
 from diloco._tools.launch.placement import Placement, Seat
 from diloco._tools.units import counted
 
@@ -22,7 +23,7 @@ _SHARES_A_NODE = re.compile(r"-c|--cpus-per-|--oversubscribe|-s$")
 
 def submit(options: LaunchOptions, sbatch: list[str]) -> int:
     if not shutil.which("sbatch"):
-        raise LaunchError("--slurm: expected sbatch on PATH; run this on a login node of the cluster")
+        raise CommandError("--slurm: expected sbatch on PATH; run this on a login node of the cluster")
     options.make_directory()
     make_keys(options.keys)
     script = Path(options.out, "job.sh")
@@ -55,7 +56,7 @@ def placement(options: LaunchOptions) -> Placement:
     """Inside the job."""
     nodes = _ask("scontrol", "show", "hostnames", os.environ["SLURM_JOB_NODELIST"]).split()
     if len(nodes) < options.learners:
-        raise LaunchError(f"expected a node for each of {options.learners} learners, got {len(nodes)}; drop --nodes")
+        raise CommandError(f"expected a node for each of {options.learners} learners, got {len(nodes)}; drop --nodes")
     here = os.environ["SLURMD_NODENAME"]
     address = re.search(r"\bNodeAddr=(\S+)", _ask("scontrol", "show", "node", here))
     # --whole: all that the job has on the node. Depending on its version, Slurm would give the task one CPU.
@@ -78,5 +79,5 @@ def dialled_as(node: str) -> str:
 def _ask(*command: str) -> str:
     done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
     if done.returncode != 0:
-        raise LaunchError(f"`{shlex.join(command)}` failed: {done.stderr.strip()}", 1)
+        raise CommandError(f"`{shlex.join(command)}` failed: {done.stderr.strip()}", 1)
     return done.stdout.strip()

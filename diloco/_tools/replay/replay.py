@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import json
-import sys
-import time
 from pathlib import Path
 from typing import Any
 
 import torch
 
 from diloco._native import _C
+from diloco._tools.command import Progress
 from diloco._tools.replay.rounds import Event
 from diloco._tools.weights_file import write_safetensors
-
-PROGRESS_S = 10.0
 
 
 def replay(
@@ -26,7 +23,7 @@ def replay(
     machine = _C.Replay(capture, threads)
     report: dict[str, Any] = {"versions": 0, "lives": 0, "missing": 0, "trouble": None, "cosines": None}
     events = events if until is None else events[: until + 1]
-    began = told = time.monotonic()
+    progress = Progress(len(events))
     for at, event in enumerate(events):
         report["lives"] += event["event"] == "start" and event.get("shard", [0])[0] == 0
         kind, why, cosines = machine.take(json.dumps(event), at == explained)
@@ -39,11 +36,7 @@ def replay(
         if kind == "differs":
             report["trouble"] = {"kind": kind, "text": why, **where(event)}
             break
-        now = time.monotonic()
-        if now - told > PROGRESS_S:
-            told = now
-            left = (now - began) * (len(events) - at) / (at + 1)
-            print(f"{at + 1} of {len(events)} lines, {left:.0f} s left", file=sys.stderr, flush=True)
+        progress.at(at + 1, f"{at + 1} of {len(events)} lines")
     return report, machine
 
 
