@@ -8,39 +8,17 @@ from torch import Tensor
 
 from diloco import _C as _C  # registers the operators
 
-
-@torch.library.register_fake("diloco::fragment_diff")  # type: ignore[untyped-decorator]
-def _fragment_diff(
-    params: list[Tensor], anchors: list[Tensor], out: Tensor, byte_offsets: list[int], codecs: list[int]
-) -> None:
-    return None
-
-
-@torch.library.register_fake("diloco::fragment_adopt")  # type: ignore[untyped-decorator]
-def _fragment_adopt(
-    params: list[Tensor],
-    anchors: list[Tensor],
-    next: list[Tensor],
-    sent: list[Tensor] | None,
-    formula: str,
-    alpha: float,
-    finite: Tensor | None = None,
-) -> None:
-    return None
-
-
-@torch.library.register_fake("diloco::fragment_encode")  # type: ignore[untyped-decorator]
-def _fragment_encode(
-    dense: Tensor, payload: Tensor, byte_offsets: list[int], numels: list[int], codecs: list[int]
-) -> None:
-    return None
-
-
-@torch.library.register_fake("diloco::fragment_decode")  # type: ignore[untyped-decorator]
-def _fragment_decode(
-    payload: Tensor, dense: Tensor, byte_offsets: list[int], numels: list[int], codecs: list[int]
-) -> None:
-    return None
+# These only write into their arguments, so tracing has no result to make up.
+for _name in (
+    "fragment_diff",
+    "fragment_adopt",
+    "fragment_encode",
+    "fragment_decode",
+    "mean_merge",
+    "rda_merge",
+    "outer_step",
+):
+    torch.library.register_fake(f"diloco::{_name}", lambda *_, **__: None)
 
 
 @torch.library.register_fake("diloco::fragment_norms")  # type: ignore[untyped-decorator]
@@ -48,37 +26,6 @@ def _fragment_norms(payload: Tensor, byte_offsets: list[int], numels: list[int],
     return payload.new_empty((len(numels),), dtype=torch.float64)
 
 
-@torch.library.register_fake("diloco::mean_merge")  # type: ignore[untyped-decorator]
-def _mean_merge(
-    payloads: list[Tensor],
-    weights: Tensor,
-    out: Tensor,
-    byte_offsets: list[int],
-    numels: list[int],
-    codecs: list[int],
-) -> None:
-    return None
-
-
-@torch.library.register_fake("diloco::rda_merge")  # type: ignore[untyped-decorator]
-def _rda_merge(
-    payloads: list[Tensor],
-    weights: Tensor,
-    out: Tensor,
-    byte_offsets: list[int],
-    numels: list[int],
-    codecs: list[int],
-    rda: list[bool],
-    gram: bool = False,
-) -> None:
-    return None
-
-
 @torch.library.register_fake("diloco::isotropic")  # type: ignore[untyped-decorator]
 def _isotropic(matrices: Tensor, gain: float = 1.0) -> Tensor:
     return matrices.new_empty(matrices.shape)
-
-
-@torch.library.register_fake("diloco::outer_step")  # type: ignore[untyped-decorator]
-def _outer_step(gradient: Tensor, theta: Tensor, state: Tensor | None, settings: str, step: int) -> None:
-    return None
