@@ -7,8 +7,7 @@ from typing import Annotated, Any
 
 import typer
 
-from diloco._tools.bench.report import report
-from diloco._tools.bench.rows import table
+from diloco._tools.bench.rows import report, table
 from diloco._tools.command import CommandError, exits
 from diloco._tools.report import check_outputs, command_line, cores, write_json
 from diloco._tools.units import size
@@ -106,14 +105,15 @@ def _merge(
     """Time the merge and outer step of one fragment from 8 learners, against memory bandwidth and eager torch. Only the
     bytes that must move are counted. Exits with 1 if a goal is missed.
     """
-    from diloco._tools.bench.merge import Options, measure
+    from diloco._tools.bench.merge import MEMORY_PER_ELEMENT, measure
 
     if quick:
         millions, megabytes, turns = min(millions, 8.0), min(megabytes, 128), min(turns, 3)
-    options = Options(millions=millions, turns=turns, megabytes=megabytes, threads=threads or cores())
-    _check(json_file, options.memory_bytes())
-    rows = measure(options, _say)
-    found = report("merge", rows, elements=options.elements, threads=options.threads, turns=turns)
+    elements = int(millions * 1e6)
+    threads = threads or cores()
+    _check(json_file, 3 * megabytes * 10**6 + MEMORY_PER_ELEMENT * elements)
+    rows = measure(elements, megabytes, turns, threads, _say)
+    found = report("merge", rows, elements=elements, threads=threads, turns=turns)
     return _give(found, table(rows), json_file)
 
 
@@ -156,14 +156,14 @@ def _codec(
     """Time each codec on one thread, against memory bandwidth and against the time that it saves at 1 Gbit/s. Exits
     with 1 if a goal is missed.
     """
-    from diloco._tools.bench.codec import Options, measure
+    from diloco._tools.bench.codec import MEMORY_PER_ELEMENT, measure
 
     if quick:
         millions, megabytes, turns = min(millions, 4.0), min(megabytes, 128), min(turns, 3)
-    options = Options(millions=millions, turns=turns, megabytes=megabytes)
-    _check(json_file, options.memory_bytes())
-    rows = measure(options, _say)
-    found = report("codec", rows, elements=options.elements, threads=1, turns=turns)
+    elements = int(millions * 1e6)
+    _check(json_file, 3 * megabytes * 10**6 + MEMORY_PER_ELEMENT * elements)
+    rows = list(measure(elements, megabytes, turns, _say))
+    found = report("codec", rows, elements=elements, threads=1, turns=turns)
     return _give(found, table(rows), json_file)
 
 
@@ -175,12 +175,12 @@ def _transport(
     """Time one fragment's transfer over loopback against raw TCP, and measure the cost of encryption. Exits with 1 if a
     goal is missed.
     """
-    from diloco._tools.bench.transport import Options, measure
+    from diloco._tools.bench.transport import MEMORY_COPIES, measure
 
-    options = Options(mebibytes, min(turns, 5) if quick else turns)
-    _check(json_file, options.memory_bytes())
-    rows = measure(options, _say)
-    found = report("transport", rows, mebibytes=mebibytes, turns=options.turns)
+    turns = min(turns, 5) if quick else turns
+    _check(json_file, MEMORY_COPIES * (mebibytes << 20))
+    rows = measure(mebibytes, turns, _say)
+    found = report("transport", rows, mebibytes=mebibytes, turns=turns)
     return _give(found, table(rows), json_file)
 
 
@@ -190,12 +190,12 @@ def _exchange(mebibytes: _Mebibytes = 64, turns: _Turns = 15, quick: _Quick = Fa
     """Time a round from two learners' pseudo-gradients to their new weights, against raw TCP and Gloo's all-reduce.
     Exits with 1 if a goal is missed.
     """
-    from diloco._tools.bench.exchange import Options, measure
+    from diloco._tools.bench.exchange import MEMORY_COPIES, measure
 
-    options = Options(mebibytes, min(turns, 5) if quick else turns)
-    _check(json_file, options.memory_bytes())
-    rows = measure(options, _say)
-    found = report("exchange", rows, mebibytes=mebibytes, turns=options.turns)
+    turns = min(turns, 5) if quick else turns
+    _check(json_file, MEMORY_COPIES * (mebibytes << 20))
+    rows = measure(mebibytes, turns, _say)
+    found = report("exchange", rows, mebibytes=mebibytes, turns=turns)
     return _give(found, table(rows), json_file)
 
 

@@ -3,56 +3,34 @@ and beside an all-reduce."""
 
 from __future__ import annotations
 
-import statistics
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
 
 from diloco._native import _C
 from diloco._tools.bench.gloo import AllReduce
-from diloco._tools.bench.rows import Row
-from diloco._tools.bench.timing import Seconds, in_turn, ratios
+from diloco._tools.bench.rows import Row, time_row
+from diloco._tools.bench.timing import in_turn
 from diloco._tools.report import cores
 
 LEARNERS = 2
+MEMORY_COPIES = LEARNERS * 10 + 10  # of the fragment
 
 
-@dataclass(frozen=True)
-class Options:
-    """`mebibytes`: of each learner's fragment in f32."""
-
-    mebibytes: int = 64
-    turns: int = 15
-
-    @property
-    def elements(self) -> int:
-        return self.mebibytes << 18
-
-    def memory_bytes(self) -> int:
-        return (LEARNERS * 10 + 10) * self.elements * 4
-
-
-def measure(options: Options, say: Callable[[str], None]) -> list[Row]:
-    """The rows of the table. `say` hears what is being measured."""
-    all_reduce = AllReduce(options.elements, LEARNERS)
+def measure(mebibytes: int, turns: int, say: Callable[[str], None]) -> list[Row]:
+    """The rows of the table, for fragments of this size in f32. `say` hears what is being measured."""
+    elements = mebibytes << 18
+    all_reduce = AllReduce(elements, LEARNERS)
     rows: list[Row] = []
     for dtype in ("f32", "bf16"):
-        say(f"exchange of {options.mebibytes} MiB of weights between {LEARNERS} learners, {dtype} on the wire")
+        say(f"exchange of {mebibytes} MiB of weights between {LEARNERS} learners, {dtype} on the wire")
         native = _C.WireRuns()
-        native.add_exchange(options.elements, LEARNERS, dtype == "bf16", cores())
+        native.add_exchange(elements, LEARNERS, dtype == "bf16", cores())
         runs = {name: partial(native.run, name) for name in native.names()}
-        seconds = in_turn({**runs, "gloo": all_reduce.run}, options.turns)
+        seconds = in_turn({**runs, "gloo": all_reduce.run}, turns)
         text = f"exchange, {LEARNERS} learners, {dtype} on the wire"
+        ours, goal = seconds["exchange"], 1.6 if dtype == "f32" else 1.0
         if dtype == "f32":
-            rows.append(_row("exchange_f32_raw", text, seconds, "star", "raw TCP, the same bytes", 1.2))
-            rows.append(_row("exchange_f32_gloo", text, seconds, "gloo", "Gloo all-reduce, f32", 1.6))
-        else:
-            rows.append(_row("exchange_bf16_gloo", text, seconds, "gloo", "Gloo all-reduce, f32", 1.0))
+            rows.append(time_row("exchange_f32_raw", text, ours, seconds["star"], "raw TCP, the same bytes", "<=", 1.2))
+        rows.append(time_row(f"exchange_{dtype}_gloo", text, ours, seconds["gloo"], "Gloo all-reduce, f32", "<=", goal))
         del native, runs  # its threads
     return rows
-
-
-def _row(name: str, text: str, seconds: Seconds, yardstick: str, beside: str, goal: float) -> Row:
-    ratio = ratios(seconds["exchange"], seconds[yardstick])
-    ours, other = (1e3 * statistics.median(seconds[key]) for key in ("exchange", yardstick))
-    return Row.beside(name, text, ours, "ms", other, beside, ratio, "<=", goal)

@@ -11,7 +11,7 @@ from typing import Any
 from diloco._native import _C
 from diloco._tools.bench.cost import Cost, calibrate
 from diloco._tools.bench.fleet_cell import Cell, Stretch, measure
-from diloco._tools.bench.rows import Row
+from diloco._tools.bench.rows import Op, Row
 from diloco._tools.bench.timing import ratios
 from diloco._tools.units import duration, size
 
@@ -128,14 +128,14 @@ def _rounds(cell: Cell, stretch: Stretch) -> Row:
     done = stretch.rounds / stretch.seconds
     text = f"rounds, {cell.learners} learners"
     # Rounds are few and come at fixed times: one more or less falls into the stretch.
-    return _row("fleet_rounds", text, done, "1/s", asked, "what the schedule asks for", done / asked, ">=", 0.85)
+    return _row("fleet_rounds", text, done, "1/s", asked, "what the schedule asks for", ">=", 0.85)
 
 
 def _fairness(cell: Cell, stretch: Stretch) -> Row:
     least, most = min(stretch.merged_shares), max(stretch.merged_shares)
     text = f"least merged share, {cell.learners} learners"
     beside = f"largest share; the slowest step takes {1 + cell.spread:g} times as long"
-    return _row("fleet_fairness", text, 100 * least, "%", 100 * most, beside, least / most, ">=", 0.75)
+    return _row("fleet_fairness", text, 100 * least, "%", 100 * most, beside, ">=", 0.75)
 
 
 def _tail(cell: Cell, stretch: Stretch) -> Row:
@@ -143,14 +143,14 @@ def _tail(cell: Cell, stretch: Stretch) -> Row:
     overlap = 2 * cell.step_s
     late = quantile(stretch.answer_s, 0.99)
     text = f"PULL to contribution, p99, {cell.learners} learners"
-    return _row("fleet_tail", text, 1e3 * late, "ms", 1e3 * overlap, "overlap_steps", late / overlap, "<=", 1.0)
+    return _row("fleet_tail", text, 1e3 * late, "ms", 1e3 * overlap, "overlap_steps", "<=", 1.0)
 
 
 def _cost(cost: Cost, cell: Cell, stretch: Stretch) -> Row:
     per_round = stretch.cpu_total_s / max(1, stretch.rounds)
     model = cost.of(cell, stretch) / max(1, stretch.rounds)
     text = f"syncer's CPU time of a round, {cell.learners} learners"
-    return _row("fleet_cost", text, 1e3 * per_round, "ms", 1e3 * model, "cost model", per_round / model, "<=", 1.5)
+    return _row("fleet_cost", text, 1e3 * per_round, "ms", 1e3 * model, "cost model", "<=", 1.5)
 
 
 def _memory(cell: Cell, stretch: Stretch) -> Row:
@@ -158,7 +158,7 @@ def _memory(cell: Cell, stretch: Stretch) -> Row:
     text = f"syncer's peak memory, {cell.parameters / 1e6:.3g} M parameters, {cell.learners} learners, Nesterov"
     beside = "1.25 x state + rounds open x (learners + 2) x largest fragment"
     peak = stretch.peak_bytes
-    return _row("fleet_memory", text, peak / 1e6, "MB", bound / 1e6, beside, peak / bound, "<=", 1.0)
+    return _row("fleet_memory", text, peak / 1e6, "MB", bound / 1e6, beside, "<=", 1.0)
 
 
 def memory_bound(cell: Cell, stretch: Stretch) -> float:
@@ -172,11 +172,9 @@ def _virtual_cluster(rates: list[float]) -> Row:
     return Row.beside("virtual_cluster", text, statistics.median(rates), "1/s", _EVENTS_PER_S, beside, ratio, ">=", 1.0)
 
 
-def _row(
-    name: str, text: str, value: float, unit: str, yardstick: float, beside: str, ratio: float, op: Any, goal: float
-) -> Row:
+def _row(name: str, text: str, value: float, unit: str, yardstick: float, beside: str, op: Op, goal: float) -> Row:
     """Of one turn."""
-    return Row(name, text, value, unit, yardstick, beside, ratio, ratio, ratio, op, goal)
+    return Row.beside(name, text, value, unit, yardstick, beside, ratios([value], [yardstick]), op, goal)
 
 
 # ---- tables ----

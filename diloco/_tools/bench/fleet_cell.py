@@ -6,7 +6,6 @@ from __future__ import annotations
 import json
 import math
 import tempfile
-import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -45,10 +44,7 @@ class Cell:
     def memory_bytes(self) -> int:
         """Of all processes, at most about."""
         learner = 14 * self.parameters + (16 << 20)
-        return self.learners * learner + 3 * self.syncer_bytes()
-
-    def syncer_bytes(self) -> int:
-        return 8 * self.parameters
+        return self.learners * learner + 3 * 8 * self.parameters  # the syncer keeps 8 bytes a parameter
 
 
 @dataclass
@@ -103,7 +99,7 @@ def measure(cell: Cell) -> Stretch:
         _until(lambda: min(_versions(endpoint)) >= 3, "not every fragment was merged three times")
         before = _Sample(syncer, fleets, endpoint)
         enough = sum(_versions(endpoint)) + _LEAST_ROUNDS
-        threading.Event().wait(cell.seconds)
+        time.sleep(cell.seconds)
         _until(lambda: sum(_versions(endpoint)) >= enough, f"fewer than {_LEAST_ROUNDS} rounds were merged")
         after = _Sample(syncer, fleets, endpoint)
         for fleet in fleets:
@@ -150,7 +146,7 @@ def _until(holds: Callable[[], bool], failure: str, timeout_s: float = 60.0) -> 
     while time.monotonic() < deadline:
         if holds():
             return
-        threading.Event().wait(0.05)
+        time.sleep(0.05)
     raise TimeoutError(f"{failure} within {timeout_s:g} s")
 
 
@@ -196,12 +192,8 @@ def _stretch(before: _Sample, after: _Sample, events: list[dict[str, Any]], repo
     ]
     here = [merge for merge in merges if inside(merge)]
 
-    def grown(*path: str) -> int:
-        a: Any = before.status
-        b: Any = after.status
-        for key in path:
-            a, b = a[key], b[key]
-        return int(b - a)
+    def grown(what: str, way: str) -> int:
+        return int(after.status[what][way] - before.status[what][way])
 
     return Stretch(
         seconds=after.time - before.time,

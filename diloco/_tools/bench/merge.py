@@ -2,38 +2,25 @@
 
 from __future__ import annotations
 
-import statistics
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Literal
 
 import torch
 from torch import Tensor
 
 from diloco._native import _C
-from diloco._tools.bench.elements import Elements
-from diloco._tools.bench.rows import Row
-from diloco._tools.bench.timing import Seconds, in_turn, ratios
+from diloco._tools.bench.rows import Row, speed_row, time_row
+from diloco._tools.bench.timing import in_turn
 
 MEMBERS = 8
+MEMORY_PER_ELEMENT = 8 * MEMBERS + 80  # bytes, for all shapes one after the other
 _LR, _MOMENTUM = 0.7, 0.9
 _SPIN_S = (
     0.05  # torch's threads stay on their cores for a while after their work; what is measured next must not see them
 )
 _TYPES = {False: torch.float32, True: torch.bfloat16}
-
-
-@dataclass(frozen=True)
-class Options(Elements):
-    """`elements`: of the fragment."""
-
-    threads: int = 2
-
-    def memory_bytes(self) -> int:
-        """All shapes one after the other."""
-        return super().memory_bytes() + self.elements * (8 * MEMBERS + 80)
 
 
 @dataclass(frozen=True)
@@ -55,12 +42,12 @@ class Shape:
         return f"{tensors}, {self.dtype}"
 
 
-def shapes(options: Options) -> list[Shape]:
+def shapes(elements: int) -> list[Shape]:
     return [
         Shape(10**6, "1m", False, 2.0),
         Shape(10**6, "1m", True, 4.0),
         Shape(16 * 10**3, "16k", True, 10.0),
-        Shape(options.elements, "one", True, 20.0),
+        Shape(elements, "one", True, 20.0),
     ]
 
 
@@ -94,61 +81,43 @@ class TorchMerge:
 def _rda(deltas: list[Tensor]) -> Tensor:
     norms = torch.stack([torch.linalg.vector_norm(delta, dtype=torch.float32) for delta in deltas])
     factors = (1 / norms).tolist()
-    direction: Tensor = deltas[0].float() * factors[0] if deltas[0].dtype != torch.float32 else deltas[0] * factors[0]
+    direction: Tensor = deltas[0].float() * factors[0]
     for delta, factor in zip(deltas[1:], factors[1:], strict=True):
         direction.add_(delta, alpha=factor)
     direction.mul_(norms.mean() / torch.linalg.vector_norm(direction))
     return direction
 
 
-def measure(options: Options, say: Callable[[str], None]) -> list[Row]:
-    """The rows of the table. `say` hears what is being measured. Takes options.memory_bytes() of memory."""
+def measure(elements: int, megabytes: int, turns: int, threads: int, say: Callable[[str], None]) -> list[Row]:
+    """The rows of the table. `say` hears what is being measured. `megabytes`: of each array of the triad."""
     rows: list[Row] = []
-    threads = torch.get_num_threads()
-    torch.set_num_threads(options.threads)
+    before = torch.get_num_threads()
+    torch.set_num_threads(threads)
     try:
-        for shape in shapes(options):
-            say(f"merge of {MEMBERS} contributions of {options.millions:g} M elements, {shape.text}")
-            rows += _rows(options, shape)
+        for shape in shapes(elements):
+            say(f"merge of {MEMBERS} contributions of {elements / 1e6:g} M elements, {shape.text}")
+            rows += _rows(elements, megabytes, turns, threads, shape)
     finally:
-        torch.set_num_threads(threads)
+        torch.set_num_threads(before)
     return rows
 
 
-def _rows(options: Options, shape: Shape) -> Iterator[Row]:
-    native = _C.Workloads(options.threads)
-    native.add_memory(options.megabytes)
-    native.add_merge(options.elements, shape.tensor, MEMBERS, shape.bf16)
-    in_torch = TorchMerge(options.elements, shape)
+def _rows(elements: int, megabytes: int, turns: int, threads: int, shape: Shape) -> Iterator[Row]:
+    native = _C.Workloads(threads)
+    native.add_memory(megabytes)
+    native.add_merge(elements, shape.tensor, MEMBERS, shape.bf16)
+    in_torch = TorchMerge(elements, shape)
     runs = {name: partial(native.run, name) for name in ("read", "triad", "mean", "rda", "rda from memory")}
-    seconds = in_turn({**runs, "torch": in_torch.run}, options.turns)
-    size = native.bytes()
+    seconds = in_turn({**runs, "torch": in_torch.run}, turns)
+    moved = {name: (native.bytes()[name], seconds[name]) for name in runs}
     if shape.size == "1m":
         text = f"mean + Nesterov, {shape.text}"
-        yield _beside_memory(seconds, size, "mean", "read", f"merge_mean_{shape.dtype}", text, 0.95)
+        yield speed_row(f"merge_mean_{shape.dtype}", text, moved["mean"], moved["read"], "read", 0.95)
     if shape.size == "1m" and shape.bf16:
         text = f"RDA + Nesterov from memory, {shape.text}"
-        yield _beside_memory(seconds, size, "rda from memory", "triad", "merge_rda_bf16", text, 1.0)
+        yield speed_row("merge_rda_bf16", text, moved["rda from memory"], moved["triad"], "triad", 1.0)
         text = f"RDA from last byte to weights, {shape.text}"
-        yield _times(seconds, "rda", "mean", "merge_rda_arrived_bf16", text, "<=", 1.5, "weighted mean")
+        yield time_row("merge_rda_arrived_bf16", text, seconds["rda"], seconds["mean"], "weighted mean", "<=", 1.5)
     name, text = f"merge_rda_torch_{shape.size}_{shape.dtype}", f"RDA + Nesterov from memory, {shape.text}"
-    yield _times(seconds, "torch", "rda from memory", name, text, ">=", shape.torch_goal, "eager torch in place")
-
-
-def _beside_memory(
-    seconds: Seconds, size: dict[str, int], what: str, beside: str, name: str, text: str, goal: float
-) -> Row:
-    """Bytes a second beside those of a plain pass over memory."""
-    ratio = ratios(seconds[beside], seconds[what], size[what] / size[beside])
-    speed = {key: size[key] / statistics.median(seconds[key]) / 1e9 for key in (what, beside)}
-    return Row.beside(name, text, speed[what], "GB/s", speed[beside], beside, ratio, ">=", goal)
-
-
-def _times(
-    seconds: Seconds, over: str, under: str, name: str, text: str, op: Literal[">=", "<="], goal: float, beside: str
-) -> Row:
-    """Time of `over` beside that of `under`; the yardstick is the one of both that is not ours."""
-    ratio = ratios(seconds[over], seconds[under])
-    ours, other = (under, over) if op == ">=" else (over, under)
-    value, yardstick = (1e3 * statistics.median(seconds[key]) for key in (ours, other))
-    return Row.beside(name, text, value, "ms", yardstick, beside, ratio, op, goal)
+    ours = seconds["rda from memory"]
+    yield time_row(name, text, ours, seconds["torch"], "eager torch in place", ">=", shape.torch_goal)

@@ -6,8 +6,6 @@ Real processes: the native syncer and two learners of 11.2 M parameters (overhea
 
 from __future__ import annotations
 
-import os
-import signal
 import statistics
 import time
 from collections.abc import Callable, Iterator
@@ -16,8 +14,8 @@ from functools import partial
 from typing import Any
 
 from diloco._native import _C
-from diloco._tools.bench.rows import Row
-from diloco._tools.bench.timing import in_turn, ratios
+from diloco._tools.bench.rows import Row, speed_row, time_row
+from diloco._tools.bench.timing import in_turn, spread
 from diloco.testing import LearnerProcess, SyncerProcess
 from diloco.testing.child import Event
 
@@ -66,13 +64,9 @@ def _staging_rows(options: Options) -> Iterator[Row]:
     native.add_memory(options.megabytes)
     native.add_staging(ELEMENTS, TENSOR)
     seconds = in_turn({name: partial(native.run, name) for name in ("triad", "stage")}, options.turns)
-    size = native.bytes()
-    ratio = ratios(seconds["triad"], seconds["stage"], size["stage"] / size["triad"])
-    speed = {name: size[name] / statistics.median(seconds[name]) / 1e9 for name in seconds}
+    ours, triad = ((native.bytes()[name], seconds[name]) for name in ("stage", "triad"))
     text = "difference, bf16, checksum, finite check"
-    yield Row.beside(
-        "overhead_diff_bf16", text, speed["stage"], "GB/s", speed["triad"], "triad, one thread", ratio, ">=", 0.9
-    )
+    yield speed_row("overhead_diff_bf16", text, ours, triad, "triad, one thread", 0.9)
 
 
 def _run_rows(options: Options, syncer: SyncerProcess, say: Callable[[str], None]) -> list[Row]:
@@ -113,7 +107,7 @@ def _wait_pairs(learner: LearnerProcess, steps: int) -> None:
 
 def _kill(syncer: SyncerProcess, stays: LearnerProcess, victim: LearnerProcess) -> tuple[Killed, LearnerProcess]:
     killed_at = time.monotonic()
-    os.kill(victim.pid, signal.SIGKILL)
+    victim.kill()
     victim.close()
     mark = syncer.mark()
     again = _start(syncer, VICTIM, 1)
@@ -149,42 +143,31 @@ def _blocked_rows(before: Event, cycles: list[list[Event]]) -> Iterator[Row]:
         usual.append(statistics.median(seconds))
         steps.append(statistics.fmean(pair["bare_s"] for pair in cycle))
         shares.append(100 * statistics.fmean(seconds) / steps[-1])
-    value = 1e3 * statistics.median(blocked)
     text = "blocked for a full sync, 11.2 M parameters"
     for name, rate, beside, goal in (
         ("overhead_blocked", "triad_bytes_per_s", "its bytes, at the triad of one thread", 1.1),
         ("overhead_blocked_copy", "copy_bytes_per_s", "its bytes, copied by one thread", 1.6),
     ):
         per_s = statistics.median(pair[rate] for cycle in cycles for pair in cycle if pair[rate])
-        moving = [size / per_s for size in moved]
-        yardstick = 1e3 * statistics.median(moving)
-        yield Row.beside(name, text, value, "ms", yardstick, beside, ratios(blocked, moving), "<=", goal)
-    worst, middle = 1e3 * statistics.median(longest), 1e3 * statistics.median(usual)
-    text, over = "longest block of a full sync", ratios(longest, usual)
-    yield Row.beside("overhead_longest_block", text, worst, "ms", middle, "its median block", over, "<=", 2.0)
+        yield time_row(name, text, blocked, [size / per_s for size in moved], beside, "<=", goal)
+    text = "longest block of a full sync"
+    yield time_row("overhead_longest_block", text, longest, usual, "its median block", "<=", 2.0)
     step, each = 1e3 * statistics.median(steps), 1e3 * statistics.median(blocked) / SYNC_EVERY
     text = "blocked at each step, % of a bare one"
-    yield Row.beside("overhead_share", text, each, "ms", step, "% of a bare step", _range(shares), "<=", 0.25)
+    yield Row.beside("overhead_share", text, each, "ms", step, "% of a bare step", spread(shares), "<=", 0.25)
 
 
 def _kill_rows(calm: list[Event], kills: list[Killed]) -> Iterator[Row]:
-    normal = 1e3 * max(pair["wrapped_s"] for pair in calm)
-    longest = [1e3 * killed.longest_s for killed in kills]
-    over = _range([each / normal for each in longest])
+    normal = max(pair["wrapped_s"] for pair in calm)
+    longest = [killed.longest_s for killed in kills]
     text = "longest step of the others when one is killed"
-    yield Row.beside(
-        "overhead_kill_others", text, statistics.median(longest), "ms", normal, "longest without", over, "<=", 1.0
-    )
+    yield time_row("overhead_kill_others", text, longest, [normal] * len(kills), "longest without", "<=", 1.0)
     back = [killed.back_s for killed in kills]
     start = statistics.median(killed.start_s for killed in kills)
     text = f"killed one back: first merge, after {start:.1f} s of interpreter and model"
     step = statistics.median(pair["wrapped_s"] + pair["bare_s"] for pair in calm)  # from one boundary to the next
-    over = _range([each / step for each in back])
+    over = spread([each / step for each in back])
     yield Row.beside("overhead_rejoin", text, statistics.median(back), "s", step, "a step of its loop", over, "<=", 3.0)
-
-
-def _range(values: list[float]) -> tuple[float, float, float]:
-    return min(values), statistics.median(values), max(values)
 
 
 def details(options: Options) -> dict[str, Any]:

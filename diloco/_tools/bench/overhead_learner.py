@@ -98,15 +98,7 @@ def main() -> None:
         took = {trainer: trainer.step(tokens) for trainer in order}
         rates = {name: moved[name] / memory.run(name) for name in ("copy", "triad") if pair % COPY_EVERY == 0}
         stats = wrapper.stats()
-        names = (
-            "steps",
-            "adoptions",
-            "contributions_merged",
-            "stage_memory_bytes",
-            "adopt_memory_bytes",
-            "stage_s",
-            "adopt_s",
-        )
+        names = ("steps", "adoptions", "stage_memory_bytes", "adopt_memory_bytes")
         say(
             "pair",
             wrapped_s=took[wrapped][0],

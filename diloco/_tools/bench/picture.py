@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from matplotlib import rc_context
+from matplotlib.figure import Figure
+
 from diloco._tools.bench.rows import Row
 from diloco._tools.report import save_picture
 
@@ -20,8 +23,6 @@ def margin(row: Row) -> float:
 
 def draw(rows: Sequence[Row], title: str, path: str) -> None:
     """Writes the picture; the format follows the name's ending (png if it has none)."""
-    from matplotlib import rc_context
-    from matplotlib.figure import Figure
 
     style: Any = {"font.size": 9, "axes.spines.top": False, "axes.spines.right": False, "axes.edgecolor": "#8d99a6"}
     with rc_context(style):

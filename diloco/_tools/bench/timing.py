@@ -22,5 +22,8 @@ def in_turn(runs: Mapping[str, Callable[[], float]], turns: int) -> Seconds:
 
 def ratios(over: list[float], under: list[float], scale: float = 1.0) -> tuple[float, float, float]:
     """Of each turn, times `scale`: least, median, largest."""
-    each = [scale * a / b for a, b in zip(over, under, strict=True)]
-    return min(each), statistics.median(each), max(each)
+    return spread([scale * a / b for a, b in zip(over, under, strict=True)])
+
+
+def spread(values: list[float]) -> tuple[float, float, float]:
+    return min(values), statistics.median(values), max(values)
