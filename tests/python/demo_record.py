@@ -34,7 +34,7 @@ def rounds_of(lives: list[Life]) -> list[Round]:
         members = tuple(
             Member(one.learner, one.incarnation, 100, 0.25) for one in lives if one.steps[0].t < i <= one.steps[-1].t
         )
-        rounds.append(Round(float(i), i, i % FRAGMENTS, (1, i // FRAGMENTS), members, "all_present", 0.01))
+        rounds.append(Round(float(i), i, i % FRAGMENTS, (1, i // FRAGMENTS), members, 0.01))
     return rounds
 
 

@@ -15,7 +15,6 @@ import torch
 from demo_record import good_record
 
 from diloco._tools.demo import data, data_parallel, learner_process
-from diloco._tools.demo import model as demo_model
 from diloco._tools.demo.cluster import Cluster
 from diloco._tools.demo.evaluate import weight_files
 from diloco._tools.demo.model import BATCH, CONTEXT, ByteModel, loss_of
@@ -50,7 +49,7 @@ def test_the_baseline_trains_on_exactly_the_learners_batches(configs: Configs, m
         seen.append(torch.cat([inputs, targets], dim=1))
         return loss_of(model, inputs, targets)
 
-    monkeypatch.setattr(demo_model, "loss_of", recording)
+    monkeypatch.setattr(learner_process, "loss_of", recording)
     for config, steps in zip(learners, (3, 1, 1), strict=True):
         learner_process.train(replace(config, max_steps=steps))
     batches = [torch.cat(pair, dim=1) for pair in data_parallel.global_batches(baseline)]

@@ -107,9 +107,8 @@ def test_the_picture_of_an_empty_run_is_drawn(tmp_path: Path) -> None:
 
 
 def test_plain_lines_have_no_control_codes(capsys: pytest.CaptureFixture[str]) -> None:
-    screen = table.make_screen(plain=False)  # standard output is no terminal here
-    assert isinstance(screen, table.PlainScreen)
-    with screen:
+    with table.make_screen(plain=False) as screen:  # standard output is no terminal here
+        assert isinstance(screen, table.PlainScreen)
         screen.show(replace(good_record(), trained_s=0.0), table.Phase("training", 30, 60, 42.0))
         screen.show(good_record(), table.Phase("training", 31, 60, 41.0))  # too soon after the last
         screen.say("hello")

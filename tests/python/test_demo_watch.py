@@ -43,7 +43,7 @@ def test_progress_becomes_steps(tmp_path: Path) -> None:
     step = {"event": "step", "loss": 3.0, "busy_s": 0.1, "inside_s": 0.001, "gap_s": 0.1}
     append(
         tmp_path / "progress",
-        {"event": "joined", "t": at + 1, "took_s": 0.2, "state": "training"},
+        {"event": "joined", "t": at + 1, "state": "training"},
         {**step, "t": at + 2, "step": 1, "tokens": 10},
         {**step, "t": at + 3, "step": 2, "tokens": 20},
         {"event": "state", "t": at + 3, "state": "away"},
@@ -53,9 +53,9 @@ def test_progress_becomes_steps(tmp_path: Path) -> None:
     assert [(s.step, s.tokens) for s in life.steps] == [(1, 10), (2, 20)]
     assert life.steps[1].t == pytest.approx(3)
     assert [watcher.tokens_at(t) for t in (0.5, 2.5, 9.0)] == [0, 10, 20]
-    append(tmp_path / "progress", {"event": "closed", "t": at + 4, "stats": {"steps": 2}})
+    append(tmp_path / "progress", {"event": "closed", "t": at + 4})
     watcher.poll()
-    assert life.ended_s == pytest.approx(4) and life.stats == {"steps": 2}
+    assert life.ended_s == pytest.approx(4) and life.state == "closed"
 
 
 def test_events_become_rounds_on_the_runs_clock(tmp_path: Path) -> None:

@@ -45,9 +45,6 @@ class Life:
         """None until it has ended."""
         return self.process.returncode
 
-    def send(self, number: int) -> None:
-        self.process.send_signal(number)
-
 
 @dataclass
 class Shard:
@@ -159,7 +156,7 @@ class Cluster:
         """By SIGKILL or SIGTERM; returns once it has ended accordingly."""
         life = self.learners[name]
         life.expected = 0 if number == signal.SIGTERM else -number
-        life.send(number)
+        life.process.send_signal(number)
         await self.until(lambda: life.status is not None, f"{name} (pid {life.pid}) to end")
         life.process.close()
 

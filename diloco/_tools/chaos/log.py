@@ -6,7 +6,7 @@ from collections import Counter
 from pathlib import Path
 
 from diloco._tools.chaos.job import FRAGMENTS
-from diloco.audit import parse_event
+from diloco._tools.demo.watch import Tail
 from diloco.testing.child import Event
 
 
@@ -20,7 +20,7 @@ class LiveLog:
 
     def __init__(self, path: Path) -> None:
         path.touch()
-        self._path, self._offset = path, 0
+        self._tail = Tail(path)
         self._pids: dict[str, int] = {}  # by incarnation
         self.open_rounds: dict[int, str] = {}  # round: "collecting" or "storing"
         self.published = 0
@@ -30,15 +30,8 @@ class LiveLog:
         self.nans: Counter[int] = Counter()  # contributions refused as not finite
 
     def read(self) -> None:
-        if self._path.stat().st_size == self._offset:
-            return
-        with self._path.open("rb") as file:
-            file.seek(self._offset)
-            *lines, _unfinished = file.read().split(b"\n")
-        for line in lines:
-            self._offset += len(line) + 1
-            if event := parse_event(line):  # a kill may have torn it
-                self._take(event)
+        for event in self._tail.read():
+            self._take(event)
 
     def _take(self, event: Event) -> None:
         match event["event"]:

@@ -63,7 +63,7 @@ def matches_data_parallel(record: Record) -> Check:
 
 def better_than_alone(record: Record) -> Check:
     losses = record.losses
-    reference = sum(len(life.steps) for life in record.lives_of(record.reference))
+    reference = len(record.steps_of(record.reference))
     same = record.alone_steps == reference
     text = f"held-out loss {losses.end:.3f}, one learner alone {losses.alone:.3f} after {record.alone_steps} steps"
     limit = losses.alone + record.allowance
@@ -90,13 +90,8 @@ def nobody_starved(record: Record) -> Check:
 
 def peers_steps(record: Record, kill: Kill, during: bool) -> list[Step]:
     """Steps of the learners that were not killed, during the outage or before it."""
-    found = []
-    for life in record.lives:
-        if life.learner != kill.learner:
-            for step in life.steps:
-                if (kill.at_s <= step.t <= kill.back_at_s) if during else step.t < kill.at_s:
-                    found.append(step)
-    return found
+    steps = (step for life in record.lives if life.learner != kill.learner for step in life.steps)
+    return [step for step in steps if (kill.at_s <= step.t <= kill.back_at_s if during else step.t < kill.at_s)]
 
 
 def longest_call(steps: Iterable[Step]) -> float:
@@ -117,7 +112,7 @@ def peers_ratio(record: Record) -> float:
 
 def rounds_per_step(record: Record, start: float, end: float) -> float:
     """Rounds merged per step of the reference learner between two times."""
-    steps = sum(start <= s.t < end for life in record.lives_of(record.reference) for s in life.steps)
+    steps = sum(start <= s.t < end for s in record.steps_of(record.reference))
     rounds = sum(start <= r.t < end for r in record.rounds)
     return rounds / steps if steps else math.nan
 

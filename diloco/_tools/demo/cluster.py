@@ -11,11 +11,11 @@ import os
 import sys
 import time
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
-from diloco._tools.demo.plan import PRESET, REFERENCE, SLOWDOWN, WEIGHTS_EVERY
+from diloco._tools.demo.plan import PRESET, REFERENCE, SLOWDOWN
 from diloco._tools.demo.record import DataParallelConfig, LearnerConfig, Life
 from diloco.testing import ForkServer, Process, ProcessError, syncer_program
 
@@ -61,9 +61,8 @@ class Cluster:
         config = LearnerConfig(
             learner=name,
             shard=number,
-            shards=len(SLOWDOWN),
             model_seed=self.seed,
-            data_seed=self.data_seed(number, life),
+            data_seed=1000 * (10 * self.seed + number) + life,
             slowdown=SLOWDOWN[name],
             progress=str(self.folder / f"{name}.{life}.progress"),
             pace=str(self.pace_file),
@@ -71,8 +70,9 @@ class Cluster:
             syncer=self.endpoint,
             ledger_dir=str(self.ledgers),
             weights=str(self.weights) if name == REFERENCE else "",
-            weights_every=WEIGHTS_EVERY,
         )
+        if name == REFERENCE:
+            self._reference = config
         # A learner that comes back is a new interpreter, so that it is away for as long as after a real crash.
         child = self.start_python(f"{name}.{life}", "learner_process", asdict(config), fork=life == 0)
         self._streams.append((config.shard, config.data_seed))
@@ -80,20 +80,13 @@ class Cluster:
 
     def start_alone(self, steps: int) -> tuple[Process, Path]:
         """The reference learner once more, without a syncer."""
-        number = sorted(SLOWDOWN).index(REFERENCE)
-        config = LearnerConfig(
-            learner=REFERENCE,
-            shard=number,
-            shards=len(SLOWDOWN),
-            model_seed=self.seed,
-            data_seed=self.data_seed(number, 0),
-            slowdown=1.0,
+        config = replace(
+            self._reference,
+            syncer="",
             progress=str(self.folder / "alone.progress"),
-            pace="",
             stop=str(self.folder / "never"),
             max_steps=steps,
             weights=str(self.alone_weights),
-            weights_every=WEIGHTS_EVERY,
         )
         return self.start_python("alone", "learner_process", asdict(config)), Path(config.progress)
 
@@ -102,22 +95,17 @@ class Cluster:
         config = DataParallelConfig(
             streams=self._streams,
             order=order,
-            shards=len(SLOWDOWN),
             steps=steps,
             model_seed=self.seed,
             progress=str(self.folder / "data-parallel.progress"),
             weights=str(self.data_parallel_weights),
-            weights_every=WEIGHTS_EVERY,
         )
         return self.start_python("data-parallel", "data_parallel", asdict(config)), Path(config.progress)
 
     def start_paired(self, endpoint: str, pairs: int) -> tuple[Process, Path]:
         out = self.folder / "paired.json"
-        config = {"syncer": endpoint, "pairs": pairs, "seed": self.seed, "shards": len(SLOWDOWN), "out": str(out)}
+        config = {"syncer": endpoint, "pairs": pairs, "seed": self.seed, "out": str(out)}
         return self.start_python("paired", "paired", config), out
-
-    def data_seed(self, number: int, life: int) -> int:
-        return 1000 * (10 * self.seed + number) + life
 
     def start_python(self, name: str, module: str, config: dict[str, Any], fork: bool = True) -> Process:
         file = self.folder / f"{name}.config.json"

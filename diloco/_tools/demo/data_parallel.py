@@ -18,7 +18,7 @@ import torch
 from diloco._tools.demo import data
 from diloco._tools.demo.learner_process import Progress, save_weights
 from diloco._tools.demo.model import BATCH, CONTEXT, ByteModel, loss_of
-from diloco._tools.demo.plan import LEARNING_RATE
+from diloco._tools.demo.plan import LEARNING_RATE, SLOWDOWN, WEIGHTS_EVERY
 from diloco._tools.demo.record import DataParallelConfig
 
 WORKERS = 2  # threads that each compute the gradient of a part of the global batch
@@ -26,7 +26,7 @@ WORKERS = 2  # threads that each compute the gradient of a part of the global ba
 
 def global_batches(config: DataParallelConfig) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
     """(inputs, targets) of each step. The learners' batches are drawn again from their shards and seeds."""
-    texts = [data.load_part(shard, config.shards) for shard in range(config.shards)]
+    texts = [data.load_part(shard, len(SLOWDOWN)) for shard in range(len(SLOWDOWN))]
     streams = [data.batches(texts[shard], seed, BATCH, CONTEXT) for shard, seed in config.streams]
     inputs, targets = zip(*(next(streams[index]) for index in config.order), strict=True)
     return zip(torch.cat(inputs).tensor_split(config.steps), torch.cat(targets).tensor_split(config.steps), strict=True)
@@ -57,7 +57,7 @@ def train(config: DataParallelConfig) -> None:
             optimizer.step()
             tokens += inputs.numel()
             progress.write("step", step=step, tokens=tokens)
-            if step % config.weights_every == 0 or step == config.steps:
+            if step % WEIGHTS_EVERY == 0 or step == config.steps:
                 save_weights(model.state_dict(), config.weights, step, tokens)
 
 

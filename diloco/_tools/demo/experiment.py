@@ -10,12 +10,13 @@ import time
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+import diloco
 from diloco._tools.command import handling
 from diloco._tools.demo.cluster import ONE_THREAD, Cluster, last_words
 from diloco._tools.demo.evaluate import CurveThread, Evaluator, Place, weight_files
-from diloco._tools.demo.plan import QUICK_ALLOWANCE, REFERENCE, SLOWDOWN, VICTIM, Timing
+from diloco._tools.demo.plan import QUICK_ALLOWANCE, REFERENCE, SLOWDOWN, VICTIM
 from diloco._tools.demo.record import Kill, LossPoint, Paired, Record
-from diloco._tools.demo.table import Phase, PlainScreen, RichScreen
+from diloco._tools.demo.table import Phase, Screen
 from diloco._tools.demo.watch import StatusPoller, Tail, Watcher
 from diloco.testing import ForkServer, Process, ProcessError
 
@@ -25,8 +26,6 @@ STEP_PATIENCE_S = 60.0
 PACE_STEPS = 8  # the speed of the slower learners follows the mean of so many steps of the fastest
 PAIRS, QUICK_PAIRS = 60, 30
 BASELINES_SHARE = 1.2  # guess for the estimate of the rest: the time of both baselines over that of the training
-
-Screen = PlainScreen | RichScreen
 
 
 def run_experiment(seed: int, steps: int, quick: bool, folder: Path, screen: Screen, whole: bool = True) -> Record:
@@ -65,7 +64,6 @@ class Baseline:
 
 class Experiment:
     def __init__(self, seed: int, steps: int, quick: bool, folder: Path, screen: Screen, forks: ForkServer) -> None:
-        self.timing = Timing(steps)
         self.quick = quick
         self.screen = screen
         allowance = QUICK_ALLOWANCE if quick else 0.0
@@ -75,13 +73,12 @@ class Experiment:
         self.threads: list[StatusPoller | CurveThread] = []
 
     def start_curve(self, folder: Path, curve: list[LossPoint], place: Place) -> CurveThread:
-        thread = CurveThread(folder, len(SLOWDOWN), curve, place)
+        thread = CurveThread(folder, curve, place)
         thread.start()
         self.threads.append(thread)
         return thread
 
     def run(self, whole: bool) -> Record:
-        import diloco
 
         record = self.record
         syncer, self.cluster.endpoint = self.cluster.start_syncer()
@@ -111,18 +108,18 @@ class Experiment:
         return replace(point, t=at, tokens=self.watcher.tokens_at(at))
 
     def reference_steps(self) -> int:
-        return sum(len(life.steps) for life in self.record.lives_of(REFERENCE))
+        return len(self.record.steps_of(REFERENCE))
 
     def train(self, poller: StatusPoller) -> None:
         for name in sorted(SLOWDOWN):
             self.watcher.follow(*self.cluster.start_learner(name, 0, self.watcher.now()))
-        self.until("training", self.timing.kill, poller)
+        self.until("training", self.record.steps // 3, poller)
         self.kill(VICTIM)
-        self.until("training, one learner killed", self.timing.restart, poller)
+        self.until("training, one learner killed", self.record.steps // 2, poller)
         restarted = self.cluster.start_learner(VICTIM, 1, self.watcher.now())
         self.watcher.follow(*restarted)
         self.screen.say(f"{VICTIM} is started again (pid {restarted[0].pid})")
-        self.until("training, all back", self.timing.steps, poller)
+        self.until("training, all back", self.record.steps, poller)
         self.cluster.stop_file.touch()
         self.record.trained_s = self.watcher.now()
         deadline = time.monotonic() + CLOSE_PATIENCE_S
@@ -146,7 +143,7 @@ class Experiment:
             self.watcher.poll()
             self.tell_pace()
             self.record.status = poller.latest
-            self.screen.show(self.record, Phase(text, self.reference_steps(), self.timing.steps, self.rest_s()))
+            self.screen.show(self.record, Phase(text, self.reference_steps(), self.record.steps, self.rest_s()))
             time.sleep(POLL_S)
 
     def tell_pace(self) -> None:
@@ -160,7 +157,7 @@ class Experiment:
         if len(done) < 8:
             return None
         pace = (done[-1].t - done[0].t) / (len(done) - 1)
-        return pace * (self.timing.steps - len(done)) + BASELINES_SHARE * pace * self.timing.steps
+        return pace * (self.record.steps - len(done)) + BASELINES_SHARE * pace * self.record.steps
 
     def kill(self, name: str) -> None:
         life = self.record.lives_of(name)[-1]
@@ -185,7 +182,6 @@ class Experiment:
 
     def finish_syncer(self, syncer: Process) -> None:
         """A last status, then SIGTERM; the event log is complete afterwards."""
-        import diloco
 
         self.record.status = diloco.status(self.cluster.endpoint, timeout_s=10.0)
         syncer.terminate()
@@ -254,12 +250,12 @@ class Experiment:
 
     def final_losses(self) -> None:
         """First and last copy of the global weights and the last of each baseline, on the large held-out set."""
-        evaluator = Evaluator(len(SLOWDOWN))
+        evaluator = Evaluator()
         ours, alone = weight_files(self.cluster.weights), weight_files(self.cluster.alone_weights)
         losses = self.record.losses
         losses.start, losses.end, losses.alone = (
-            evaluator.evaluate(path, final=True)[0] for path in (ours[0], ours[-1], alone[-1])
+            evaluator.evaluate(path, final=True).loss for path in (ours[0], ours[-1], alone[-1])
         )
         if self.record.data_parallel_steps:
             last = weight_files(self.cluster.data_parallel_weights)[-1]
-            losses.data_parallel = evaluator.evaluate(last, final=True)[0]
+            losses.data_parallel = evaluator.evaluate(last, final=True).loss

@@ -13,8 +13,14 @@ import time
 from pathlib import Path
 from typing import Any
 
-from diloco._tools.demo.plan import LEARNING_RATE
+import torch
+
+import diloco
+from diloco._tools.demo import data
+from diloco._tools.demo.model import BATCH, CONTEXT, ByteModel, loss_of
+from diloco._tools.demo.plan import LEARNING_RATE, SLOWDOWN, WEIGHTS_EVERY
 from diloco._tools.demo.record import LearnerConfig
+from diloco._tools.demo.timed import TimedAdamW
 
 
 class Progress:
@@ -29,7 +35,6 @@ class Progress:
 
 def save_weights(weights: dict[str, Any], folder: str, step: int, tokens: int) -> None:
     """Written under another name first, so that the reader never sees half a file."""
-    import torch
 
     path = Path(folder) / f"{step:08d}.pt"
     torch.save({"step": step, "tokens": tokens, "t": time.monotonic(), "weights": weights}, path.with_suffix(".part"))
@@ -37,26 +42,19 @@ def save_weights(weights: dict[str, Any], folder: str, step: int, tokens: int) -
 
 
 def train(config: LearnerConfig) -> None:
-    import torch
-
-    import diloco
-    from diloco._tools.demo import data
-    from diloco._tools.demo.model import BATCH, CONTEXT, ByteModel, loss_of
-    from diloco._tools.demo.timed import TimedAdamW
 
     torch.set_num_threads(1)
     progress = Progress(config.progress)
-    text = data.load_part(config.shard, config.shards)
+    text = data.load_part(config.shard, len(SLOWDOWN))
     batches = data.batches(text, config.data_seed, BATCH, CONTEXT)
     model = ByteModel(config.model_seed)
     inner = TimedAdamW(model.parameters(), lr=LEARNING_RATE)
-    began = time.perf_counter()
     opt: Any = inner
     if config.syncer:
         opt = diloco.DiLoCoOptimizer(
             inner, model, syncer=config.syncer, learner_id=config.learner, ledger_dir=config.ledger_dir
         )
-    progress.write("joined", took_s=time.perf_counter() - began, pid=os.getpid(), state=state_of(opt))
+    progress.write("joined", state=state_of(opt))
 
     def weights() -> dict[str, Any]:
         copies = opt.learner.anchor_state_dict() if config.syncer else model.state_dict()
@@ -81,7 +79,7 @@ def train(config: LearnerConfig) -> None:
         )
         if config.slowdown > 1:
             time.sleep(max(0.0, config.slowdown * full_speed(config, busy) - busy))
-        if config.weights and step % config.weights_every == 0:
+        if config.weights and step % WEIGHTS_EVERY == 0:
             save_weights(weights(), config.weights, step, tokens)
         if step % 16 == 1:
             progress.write("state", state=state_of(opt))
@@ -90,9 +88,7 @@ def train(config: LearnerConfig) -> None:
         save_weights(weights(), config.weights, step, tokens)
     if config.syncer:
         opt.close()
-        progress.write("closed", stats=opt.stats())
-    else:
-        progress.write("closed", stats={})
+    progress.write("closed")
 
 
 def full_speed(config: LearnerConfig, busy: float) -> float:

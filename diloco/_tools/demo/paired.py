@@ -9,53 +9,34 @@ one goes first alternates, so that drift of the machine cancels in the differenc
 from __future__ import annotations
 
 import json
-import os
 import sys
 import time
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import torch
+
+import diloco
+from diloco._tools.demo import data
 from diloco._tools.demo.learner_process import step_optimizer
-from diloco._tools.demo.plan import LEARNING_RATE
+from diloco._tools.demo.model import BATCH, CONTEXT, ByteModel, loss_of
+from diloco._tools.demo.plan import LEARNING_RATE, SLOWDOWN
+from diloco._tools.demo.timed import TimedAdamW
 
 WARM_UP = 4
 
 
-@dataclass(frozen=True)
-class PairedConfig:
-    syncer: str
-    pairs: int
-    seed: int
-    shards: int
-    out: str
-
-
-def main() -> None:
-    config = PairedConfig(**json.loads(Path(sys.argv[1]).read_text()))
-    result = measure(config)
-    part = Path(config.out + ".part")
-    part.write_text(json.dumps(result))
-    os.replace(part, config.out)
-
-
-def measure(config: PairedConfig) -> dict[str, list[float]]:
-    import torch
-
-    import diloco
-    from diloco._tools.demo import data
-    from diloco._tools.demo.model import BATCH, CONTEXT, ByteModel, loss_of
-    from diloco._tools.demo.timed import TimedAdamW
+def measure(syncer: str, pairs: int, seed: int) -> dict[str, list[float]]:
 
     torch.set_num_threads(1)
-    batches = data.batches(data.load_part(0, config.shards), config.seed, BATCH, CONTEXT)
-    models = [ByteModel(config.seed), ByteModel(config.seed)]
+    batches = data.batches(data.load_part(0, len(SLOWDOWN)), seed, BATCH, CONTEXT)
+    models = [ByteModel(seed), ByteModel(seed)]
     inner = [TimedAdamW(model.parameters(), lr=LEARNING_RATE) for model in models]
-    wrapped = diloco.DiLoCoOptimizer(inner[0], models[0], syncer=config.syncer, learner_id="paired")
+    wrapped = diloco.DiLoCoOptimizer(inner[0], models[0], syncer=syncer, learner_id="paired")
     optimizers: list[Any] = [wrapped, inner[1]]
     times: list[list[float]] = [[], []]
     inside: list[float] = []
-    for pair in range(config.pairs + WARM_UP):
+    for pair in range(pairs + WARM_UP):
         inputs, targets = next(batches)
         for which in (0, 1) if pair % 2 else (1, 0):
             start = time.perf_counter()
@@ -72,4 +53,6 @@ def measure(config: PairedConfig) -> dict[str, list[float]]:
 
 
 if __name__ == "__main__":
-    main()
+    config = json.loads(Path(sys.argv[1]).read_text())
+    out = Path(config.pop("out"))
+    out.write_text(json.dumps(measure(**config)))

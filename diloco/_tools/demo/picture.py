@@ -60,18 +60,12 @@ def loss_lines(
     axis: Any, record: Record, x: Callable[[LossPoint], float], baseline_x: Callable[[LossPoint], float]
 ) -> None:
     losses = record.losses
-    for curve, colour, label in (
-        (losses.alone_curve, ALONE, "one learner alone"),
-        (losses.data_parallel_curve, DATA_PARALLEL, "data-parallel on the same tokens"),
+    for curve, x_of, colour, width, label in (
+        (losses.alone_curve, baseline_x, ALONE, 1.6, "one learner alone"),
+        (losses.data_parallel_curve, baseline_x, DATA_PARALLEL, 1.6, "data-parallel on the same tokens"),
+        (losses.curve, x, GLOBAL, 2.2, "DiLoCo, global weights"),
     ):
-        axis.plot([baseline_x(p) for p in curve], [p.loss for p in curve], color=colour, lw=1.6, label=label)
-    axis.plot(
-        [x(p) for p in losses.curve],
-        [p.loss for p in losses.curve],
-        color=GLOBAL,
-        lw=2.2,
-        label="DiLoCo, global weights",
-    )
+        axis.plot([x_of(p) for p in curve], [p.loss for p in curve], color=colour, lw=width, label=label)
     values = [p.loss for p in (*losses.curve, *losses.alone_curve, *losses.data_parallel_curve)]
     if values:
         low, high = min(values), max(values)
@@ -92,7 +86,7 @@ def over_time(axis: Any, record: Record) -> None:
 
 def time_of_step(record: Record, step: int) -> float:
     """When the fastest learner had made `step` steps: the scale on which the baselines are drawn."""
-    steps = [s for life in record.lives_of(record.reference) for s in life.steps]
+    steps = record.steps_of(record.reference)
     if not steps or step <= 0:
         return record.losses.curve[0].t if record.losses.curve else 0.0
     return steps[min(step, len(steps)) - 1].t

@@ -1,4 +1,4 @@
-"""The fixed parts of the experiment: who takes part, with which settings, and when the kill comes."""
+"""The fixed parts of the experiment: who takes part, with which settings, and for how long."""
 
 from __future__ import annotations
 
@@ -19,21 +19,6 @@ QUICK_STEPS = 168
 QUICK_ALLOWANCE = 0.05
 LEAST_STEPS = 144  # fewer leave no time to come back and be merged
 WEIGHTS_EVERY = 24  # steps between two points of the loss curve
-
-
-@dataclass(frozen=True)
-class Timing:
-    """Steps of the reference learner at which things happen."""
-
-    steps: int
-
-    @property
-    def kill(self) -> int:
-        return self.steps // 3
-
-    @property
-    def restart(self) -> int:
-        return self.steps // 2
 
 
 @dataclass(frozen=True)

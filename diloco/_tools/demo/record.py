@@ -15,7 +15,6 @@ class LearnerConfig:
 
     learner: str
     shard: int
-    shards: int
     model_seed: int  # the same in all processes of a run
     data_seed: int  # another one after a restart, so that the learner continues with other data
     slowdown: float  # 1.0 = full speed; else the process sleeps until a step has taken so many times `pace`
@@ -26,7 +25,6 @@ class LearnerConfig:
     syncer: str = ""
     ledger_dir: str = ""
     weights: str = ""  # folder for copies of the global weights (alone: its own), "" = none
-    weights_every: int = 0
 
 
 @dataclass(frozen=True)
@@ -35,12 +33,10 @@ class DataParallelConfig:
 
     streams: list[tuple[int, int]]  # shard and data seed of each learner process
     order: list[int]  # for each batch that the learners processed, the index of its stream
-    shards: int
     steps: int
     model_seed: int
     progress: str  # file: one JSON line a step
     weights: str  # directory for copies of the weights
-    weights_every: int
 
 
 @dataclass(frozen=True)
@@ -70,7 +66,6 @@ class Life:
     returncode: int | None = None
     incarnation: str = ""
     steps: list[Step] = field(default_factory=list)
-    stats: dict[str, Any] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -90,7 +85,6 @@ class Round:
     fragment: int
     version: tuple[int, int]
     members: tuple[Member, ...]
-    reason: str
     wait_s: float
 
 
@@ -163,6 +157,9 @@ class Record:
 
     def lives_of(self, learner: str) -> list[Life]:
         return [life for life in self.lives if life.learner == learner]
+
+    def steps_of(self, learner: str) -> list[Step]:
+        return [step for life in self.lives_of(learner) for step in life.steps]
 
     def tokens(self) -> int:
         """Tokens that all learners processed together, merged or not."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import statistics
+from dataclasses import asdict
 from typing import Any
 
 from diloco._tools.demo.checks import (
@@ -31,15 +32,7 @@ def build(record: Record, checks: list[Check], command: str) -> dict[str, Any]:
         **common(SCHEMA, command, record.seed),
         "ok": all(check.ok for check in checks),
         "checks": {c.name: {"ok": c.ok, "value": c.value, "limit": c.limit, "text": c.text} for c in checks},
-        "loss": {
-            "start": record.losses.start,
-            "end": record.losses.end,
-            "alone": record.losses.alone,
-            "data_parallel": record.losses.data_parallel,
-            "curve": [vars(p) for p in record.losses.curve],
-            "alone_curve": [vars(p) for p in record.losses.alone_curve],
-            "data_parallel_curve": [vars(p) for p in record.losses.data_parallel_curve],
-        },
+        "loss": asdict(record.losses),
         "preset": PRESET,
         "learning_rate": LEARNING_RATE,
         "tokens": record.tokens(),
@@ -91,13 +84,7 @@ def kill_values(record: Record) -> dict[str, Any] | None:
         return None
     before, during = (peers_steps(record, kill, during) for during in (False, True))
     return {
-        "learner": kill.learner,
-        "pid": kill.pid,
-        "signal": kill.signal,
-        "wait_status": kill.wait_status,
-        "at_s": kill.at_s,
-        "back_at_s": kill.back_at_s,
-        "merged_again_at_s": kill.merged_again_at_s,
+        **{key: value for key, value in asdict(kill).items() if key != "back_incarnation"},
         "peers_longest_call_ratio": peers_ratio(record),
         "peers_longest_call_before_s": longest_call(before),
         "peers_longest_call_during_s": longest_call(during),

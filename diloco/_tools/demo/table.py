@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import sys
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
-from types import TracebackType
 from typing import Any
 
 from rich.console import Group
@@ -67,12 +68,6 @@ class PlainScreen:
     def __init__(self) -> None:
         self._last = 0.0
 
-    def __enter__(self) -> PlainScreen:
-        return self
-
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
-        return None
-
     def say(self, text: str) -> None:
         print(text, flush=True)
 
@@ -82,7 +77,7 @@ class PlainScreen:
         self._last = time.monotonic()
         text = progress_text(phase)
         if not record.trained_s:
-            steps = " ".join(f"{n}:{sum(len(life.steps) for life in record.lives_of(n))}" for n in record.learners())
+            steps = " ".join(f"{n}:{len(record.steps_of(n))}" for n in record.learners())
             text += f"; held-out loss {latest_loss(record.losses.curve)}; rounds {len(record.rounds)}; steps {steps}"
         print(text, flush=True)
 
@@ -90,15 +85,8 @@ class PlainScreen:
 class RichScreen:
     """A table per learner and one of the latest rounds, redrawn in place."""
 
-    def __init__(self) -> None:
-        self._live = Live(console=LiteralConsole(), refresh_per_second=4, transient=True)
-
-    def __enter__(self) -> RichScreen:
-        self._live.__enter__()
-        return self
-
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
-        self._live.__exit__(kind, error, tb)
+    def __init__(self, live: Live) -> None:
+        self._live = live
 
     def say(self, text: str) -> None:
         self._live.console.print(text)
@@ -155,5 +143,13 @@ def round_table(record: Record) -> Table:
     return table
 
 
-def make_screen(plain: bool) -> PlainScreen | RichScreen:
-    return PlainScreen() if plain or not sys.stdout.isatty() else RichScreen()
+Screen = PlainScreen | RichScreen
+
+
+@contextmanager
+def make_screen(plain: bool) -> Iterator[Screen]:
+    if plain or not sys.stdout.isatty():
+        yield PlainScreen()
+    else:
+        with Live(console=LiteralConsole(), refresh_per_second=4, transient=True) as live:
+            yield RichScreen(live)

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import json
 import threading
 import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import diloco
 from diloco._tools.demo.record import Life, Member, Record, Round, Step
+from diloco.audit import parse_event
 
 
 class Tail:
@@ -27,7 +28,7 @@ class Tail:
             fresh = file.read()
         whole = fresh[: fresh.rfind(b"\n") + 1]
         self._offset += len(whole)
-        return [json.loads(line) for line in whole.splitlines() if line.strip()]
+        return [event for line in whole.splitlines() if (event := parse_event(line))]  # a kill may have torn one
 
 
 class Watcher:
@@ -77,7 +78,7 @@ class Watcher:
         elif kind == "state":
             life.state = line["state"]
         elif kind == "closed":
-            life.ended_s, life.stats, life.state = t, line["stats"], "closed"
+            life.ended_s, life.state = t, "closed"
 
     def _event(self, event: dict[str, Any], t: float) -> None:
         kind = event["event"]
@@ -95,7 +96,7 @@ def round_of(event: dict[str, Any], t: float) -> Round:
     """A merge event as a Round."""
     members = tuple(Member(m["learner"], m["incarnation"], m["to"] - m["from"], m["weight"]) for m in event["members"])
     version = (event["version"][0], event["version"][1])
-    return Round(t, event["round"], event["fragment"], version, members, event["reason"], event["wait_s"])
+    return Round(t, event["round"], event["fragment"], version, members, event["wait_s"])
 
 
 class StatusPoller(threading.Thread):
@@ -108,7 +109,6 @@ class StatusPoller(threading.Thread):
         self.latest: dict[str, Any] = {}
 
     def run(self) -> None:
-        import diloco
 
         while not self._ending.wait(1.0):
             with suppress(Exception):  # the syncer may be busy or gone; the main loop notices by itself
