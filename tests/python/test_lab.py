@@ -89,10 +89,7 @@ def test_every_cell_has_four_hours_and_a_hundred_failures() -> None:
 
 def without_the_cores(spec: dict[str, Any]) -> dict[str, float]:
     """Goodput follows from the failures alone, so those are sampled and nothing is merged."""
-    lives = [
-        goodput.goodput({"failures": one["failures"], "horizon_s": spec["horizon_s"], "seed": one["seed"]})
-        for one in spec["learners"]
-    ]
+    lives = [goodput.goodput(one["failures"], spec["horizon_s"], one["seed"]) for one in spec["learners"]]
     result = dict.fromkeys(("uptime", "core_events", "merged_goodput", "outer_progress", "merges", "members"), math.nan)
     result["goodput"] = sum(life["goodput"] for life in lives) / len(lives)
     result["failures"] = sum(life["failures"] for life in lives)

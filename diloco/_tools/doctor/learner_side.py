@@ -226,12 +226,10 @@ class _Learner:
     def check_clock(self) -> None:
         before = time.time()
         try:
-            now = json.loads(light.query_status(self.address, min(10.0, self.left_s()), self.asked.keys)).get("time")
+            now = json.loads(light.query_status(self.address, min(10.0, self.left_s()), self.asked.keys))["time"]
         except ConnectionError as error:
             raise Wrong(str(error)) from None
         after = time.time()
-        if now is None:
-            return self.report.add("clock", "note", "this syncer does not tell its time; nothing depends on it")
         ahead = now - (before + after) / 2
         text = f"the syncer's is {abs(ahead):.3f} s {'ahead of' if ahead > 0 else 'behind'} this one"
         self.report.add(

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from diloco._tools.evidence import data
 from diloco._tools.evidence.model import TinyModel
-from diloco._tools.evidence.train import STEPS, TOKENS, Result, Worker, held_out_loss
+from diloco._tools.evidence.train import STEPS, TOKENS, Result, Worker, global_loss, held_out_loss
 from diloco._tools.lab.fleet import fleet_failures, pauses
 from diloco.sim import LearnerSpec, VirtualCluster
 
@@ -50,6 +50,10 @@ class FailureConfig:
     def full_tokens(self) -> float:
         return float(self.steps * UNITS * TOKENS)
 
+    def values(self, loss: float, half: float, tokens: int, merged: float) -> dict[str, float]:
+        goodput = tokens / self.full_tokens
+        return {"loss": loss, "loss_half": half, "goodput": goodput, "merged": merged, "tokens": float(tokens)}
+
     def run_parallel(self, seed: int) -> Result:
         """A step a second, outside of the stops."""
         model = TinyModel(data.VOCABULARY, seed)
@@ -73,14 +77,7 @@ class FailureConfig:
             made += 1
             if math.isnan(half) and 2 * made >= self.steps:
                 half = held_out_loss(model, seed)
-        tokens = float(made * UNITS * TOKENS)
-        result.values = {
-            "loss": held_out_loss(model, seed),
-            "loss_half": half,
-            "goodput": tokens / self.full_tokens,
-            "merged": 1.0,
-            "tokens": tokens,
-        }
+        result.values = self.values(held_out_loss(model, seed), half, made * UNITS * TOKENS, 1.0)
         return result
 
     def run_learners(self, seed: int) -> Result:
@@ -112,31 +109,17 @@ class FailureConfig:
         )
         evaluated = TinyModel(data.VOCABULARY, seed)
 
-        def loss() -> float:
-            weights = cluster.global_parameters()
-            if not weights:
-                return math.nan
-            evaluated.load_state_dict(weights)
-            return held_out_loss(evaluated, seed)
-
         result = Result()
         half = math.nan
         at = 0.0
         while at < self.steps:
             at = min(at + LOOK_S, float(self.steps))
             cluster.run_until(at)
-            result.curve.append((at, loss()))
+            result.curve.append((at, global_loss(cluster, evaluated, seed)))
             processed = sum(worker.steps for worker in workers.values()) * units * TOKENS
             if math.isnan(half) and 2 * processed >= self.full_tokens:
                 half = result.curve[-1][1]
         ledgers = [cluster.ledger(i) for i in range(self.learners)]
-        processed_all = sum(ledger.processed for ledger in ledgers)
-        tokens = float(sum(worker.steps for worker in workers.values()) * units * TOKENS)
-        result.values = {
-            "loss": loss(),
-            "loss_half": half,
-            "goodput": tokens / self.full_tokens,
-            "merged": sum(ledger.merged for ledger in ledgers) / max(1, processed_all),
-            "tokens": tokens,
-        }
+        merged = sum(ledger.merged for ledger in ledgers) / max(1, sum(ledger.processed for ledger in ledgers))
+        result.values = self.values(result.curve[-1][1], half, processed, merged)
         return result

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from diloco._tools.evidence.train import Result
 from diloco._tools.lab import bandwidth, goodput, published, scavenge
 from diloco._tools.lab.core import decoupled
+from diloco._tools.lab.table import Table
 
 
 @dataclass(frozen=True)
@@ -24,9 +26,7 @@ class GoodputCell:
         if self.system != "decoupled":
             found = goodput.data_parallel(self.chips, self.system == "elastic", seed, hours)
             return Result({"goodput": found["goodput"], "uptime": found["training"]})
-        spec = goodput.decoupled_spec(self.chips, self.learners, seed, goodput.LEAST_HOURS, self.quorum)
-        for learner in spec["learners"]:
-            learner["failures"]["returns"] = self.returns
+        spec = goodput.decoupled_spec(self.chips, self.learners, seed, goodput.LEAST_HOURS, self.quorum, self.returns)
         found = decoupled(spec)
         names = ("goodput", "merged_goodput", "uptime", "outer_progress")
         return Result({name: found[name] for name in names})
@@ -50,15 +50,10 @@ class ScavengedRun:
 class BandwidthCells:
     """Share of a paper's cells that are within one step of the grid; nothing is drawn."""
 
-    paper: str
+    table: Callable[[int, int], Table]
 
     def run(self, seed: int) -> Result:
-        make = {
-            published.STREAMING: bandwidth.table_bandwidth,
-            published.SCALING: bandwidth.table_scaling,
-            published.EAGER: bandwidth.table_eager,
-        }[self.paper]
-        cells = make(seed, 1).cells
+        cells = self.table(seed, 1).cells
         return Result({"cells": sum(abs(cell["difference"]) <= 1 for cell in cells) / len(cells)})
 
 
@@ -80,8 +75,8 @@ def rows() -> dict[str, GoodputCell | ScavengedRun | BandwidthCells]:
         for extra in (0.25, 1.0, 3.0)
     }
     cells = {
-        "bandwidth, Streaming DiLoCo": BandwidthCells(published.STREAMING),
-        "bandwidth, scaling laws": BandwidthCells(published.SCALING),
-        "bandwidth, eager updates": BandwidthCells(published.EAGER),
+        "bandwidth, Streaming DiLoCo": BandwidthCells(bandwidth.table_bandwidth),
+        "bandwidth, scaling laws": BandwidthCells(bandwidth.table_scaling),
+        "bandwidth, eager updates": BandwidthCells(bandwidth.table_eager),
     }
     return parallel | learners | controls | scavenged | cells

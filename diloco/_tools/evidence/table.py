@@ -88,11 +88,12 @@ def difference(larger: str, smaller: str, metric: str = "loss") -> Quantity:
 
 
 def ratio(upper: str, lower: str, metric: str) -> Quantity:
-    def quantity(results: Results) -> list[float]:
-        pairs = zip(results[upper], results[lower], strict=True)
-        return [a.values[metric] / b.values[metric] for a, b in pairs]
+    return lambda results: [a / b for a, b in zip(of(upper, metric)(results), of(lower, metric)(results), strict=True)]
 
-    return quantity
+
+def excess(row: str, base: str) -> Quantity:
+    """The share by which the row's loss exceeds that of `base`."""
+    return lambda results: [share - 1 for share in ratio(row, base, "loss")(results)]
 
 
 def best(results: Results, rows: Sequence[str]) -> str:

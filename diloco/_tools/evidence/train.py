@@ -118,6 +118,15 @@ def held_out_loss(model: nn.Module, seed: int) -> float:
         return float(loss_of(model, data.text(seed).held_out))
 
 
+def global_loss(cluster: VirtualCluster, model: nn.Module, seed: int) -> float:
+    """Of the outer parameters, which it loads into `model`, on held-out text."""
+    weights = cluster.global_parameters()
+    if not weights:
+        return math.nan
+    model.load_state_dict(weights)
+    return held_out_loss(model, seed)
+
+
 class Worker:
     """A life of a learner: model, optimizer, learning-rate schedule."""
 
@@ -185,7 +194,7 @@ class Experiment:
             for time, action, learner in self.moments(end):
                 self.cluster.run_until(time)
                 if action == "look":
-                    result.curve.append((time, self.loss()))
+                    result.curve.append((time, global_loss(self.cluster, self.evaluated, self.seed)))
                 else:
                     self.act(action, learner)
             self.cluster.run_until(end)
@@ -231,14 +240,6 @@ class Experiment:
         }
         actions[action]()
 
-    def loss(self) -> float:
-        """Of the outer parameters, on held-out text."""
-        weights = self.cluster.global_parameters()
-        if not weights:
-            return math.nan
-        self.evaluated.load_state_dict(weights)
-        return held_out_loss(self.evaluated, self.seed)
-
     def values(self) -> dict[str, float]:
         cluster = self.cluster
         merges = cluster.merges()
@@ -248,7 +249,7 @@ class Experiment:
         ledgers = [cluster.ledger(i) for i in range(self.learners)]
         processed = sum(ledger.processed for ledger in ledgers)
         values = {
-            "loss": self.loss(),
+            "loss": global_loss(self.cluster, self.evaluated, self.seed),
             "rounds": float(len(merges)),
             "members": sum(len(merge.members) for merge in merges) / max(1, len(merges)),
             "norm": math.sqrt(sum(sum(norms) / len(norms) for norms in squares.values())),

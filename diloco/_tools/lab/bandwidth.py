@@ -54,6 +54,7 @@ def rows_of(
     models: dict[str, tuple[int, float, float]],
     methods: dict[str, Spec],
     paper: Mapping[str, Mapping[str, tuple[float, ...]]],
+    share: float | None = None,
 ) -> list[tuple[str, list[Cell]]]:
     rows = []
     for size, by_method in paper.items():
@@ -70,21 +71,17 @@ def rows_of(
                     "pass": abs(steps_apart(ours, figure)) <= 1,
                 }
                 for target, ours, figure in zip(
-                    published.TARGETS, needed(job(models[size], methods[name])), figures, strict=True
+                    published.TARGETS, needed(job(models[size], methods[name], share)), figures, strict=True
                 )
             ]
             rows.append((f"{size}, {name}", cells))
     return rows
 
 
-def count(name: str, cells: list[Cell]) -> tuple[int, int, str]:
+def enough(name: str, cells: list[Cell]) -> Check:
     one = sum(abs(cell["difference"]) <= 1 for cell in cells)
     two = sum(abs(cell["difference"]) <= AT_MOST for cell in cells)
-    return one, two, f"{name}: {one} of {len(cells)} cells within one step of the grid, {two} within two"
-
-
-def enough(name: str, cells: list[Cell]) -> Check:
-    one, two, sentence = count(name, cells)
+    sentence = f"{name}: {one} of {len(cells)} cells within one step of the grid, {two} within two"
     return Check(sentence, one >= WITHIN_ONE * len(cells) and two == len(cells))
 
 
@@ -99,18 +96,10 @@ def table_bandwidth(seed: int, workers: int) -> Table:
     title = "Bandwidth for a compute utilisation, H = 100, fragments of 3 layers"
     table = by_target("bandwidth", title, f"table 4 of {published.STREAMING}", rows)
     table.checks = [enough("table 4", table.cells), *sentence_of_five_billion(table)]
-    plain = untuned()
+    nominal = rows_of("streaming", published.MODELS, METHODS, published.TABLE_4, share=1.0)
+    plain = enough("table 4", [cell for _, cells in nominal for cell in cells]).text
     table.notes.append(f"With every nominal parameter on the wire (payload_share 1, nothing calibrated): {plain}.")
     return table
-
-
-def untuned() -> str:
-    cells: list[Cell] = []
-    for size, by_method in published.TABLE_4.items():
-        for name, figures in by_method.items():
-            ours = needed(job(published.MODELS[size], METHODS[name], 1.0))
-            cells += [{"difference": steps_apart(a, b)} for a, b in zip(ours, figures, strict=True)]
-    return count("table 4", cells)[2]
 
 
 def fragment_gbit(parameters: float, bits: float, fragments: int, overlap_steps: int, step_s: float) -> float:

@@ -42,25 +42,21 @@ class Field:
         return (given > self.low if self.above else given >= self.low) and given <= self.high
 
 
-def calibrated(name: str, **more: Any) -> Field:
-    return Field(value(name), **more)
-
-
 FIELDS: dict[str, dict[str, Field]] = {
     "fleet": {
         "chips": Field(None, 1, 1e9, whole=True, help="accelerators of all islands together"),
         "chips_per_slice": Field(8, 1, 1e6, whole=True, help="chips that fail and return together, such as a host"),
-        "mtbi_chip_s": calibrated(
-            "mtbi_chip_s", above=True, unit="s", help="mean time between interruptions of one chip"
+        "mtbi_chip_s": Field(
+            value("mtbi_chip_s"), above=True, unit="s", help="mean time between interruptions of one chip"
         ),
-        "downscale_s": calibrated("downscale_s", unit="s", help="pause of an island when it loses a slice"),
-        "upscale_s": calibrated("upscale_s", unit="s", help="pause of an island when a slice returns"),
-        "repair_s": calibrated("repair_s", above=True, unit="s", help="mean time until a slice is back"),
+        "downscale_s": Field(value("downscale_s"), unit="s", help="pause of an island when it loses a slice"),
+        "upscale_s": Field(value("upscale_s"), unit="s", help="pause of an island when a slice returns"),
+        "repair_s": Field(value("repair_s"), above=True, unit="s", help="mean time until a slice is back"),
         "repair": Field(
             "exponential", choices=("exponential", "fixed", "weibull"), help="distribution of the repair time"
         ),
-        "restart_s": calibrated("restart_s", unit="s", help="pause of a non-elastic job at every failure"),
-        "step_jitter": calibrated("jitter", high=0.9, help="a step takes 1 +- this times step_s"),
+        "restart_s": Field(value("restart_s"), unit="s", help="pause of a non-elastic job at every failure"),
+        "step_jitter": Field(value("jitter"), high=0.9, help="a step takes 1 +- this times step_s"),
     },
     "model": {
         "parameters": Field(None, 1, 1e14, help="trainable parameters"),
@@ -71,9 +67,9 @@ FIELDS: dict[str, dict[str, Field]] = {
     "run": {
         "learners": Field(8, 1, 256, whole=True, help="islands: M"),
         "min_quorum": Field(1, 1, 256, whole=True, help="K"),
-        "sync_every": calibrated("sync_every", low=1, high=100000, whole=True, unit="steps", help="H"),
-        "num_fragments": calibrated("num_fragments", low=1, high=1000, whole=True, help="P"),
-        "overlap_steps": calibrated("overlap_steps", high=1000, whole=True, unit="steps", help="tau"),
+        "sync_every": Field(value("sync_every"), low=1, high=100000, whole=True, unit="steps", help="H"),
+        "num_fragments": Field(value("num_fragments"), low=1, high=1000, whole=True, help="P"),
+        "overlap_steps": Field(value("overlap_steps"), high=1000, whole=True, unit="steps", help="tau"),
         "grace": Field("adaptive", choices=("adaptive", "auto", "none"), help="whether a merge waits for more than K"),
         "wire_bits": Field(16, 1, 32, help="uplink bits per parameter, such as 16 for bf16"),
     },
@@ -87,10 +83,6 @@ FIELDS: dict[str, dict[str, Field]] = {
     "simulate": {"hours": Field(4.0, 0.1, 1000, unit="h", help="simulated time")},
 }
 GIVEN_TO_TRACE = {"run", "network"}  # what a trace may be replayed with
-
-
-def refuse(name: str, field: Field, given: Any) -> ValueError:
-    return ValueError(f"{name} must be {field.range()}, got {given!r}")
 
 
 def unknown(kind: str, name: str, names: list[str]) -> ValueError:
@@ -130,7 +122,7 @@ def whole(given: dict[str, Any], needed: bool = True) -> dict[str, dict[str, Any
                     raise ValueError(f"[{section}] {name} is missing; expected {field.range()}: {field.help}")
                 continue
             if not field.allows(found):
-                raise refuse(f"[{section}] {name}", field, found)
+                raise ValueError(f"[{section}] {name} must be {field.range()}, got {found!r}")
             out[section][name] = int(found) if field.whole else found
     combined(out)
     return out

@@ -27,8 +27,13 @@ def decoupled(spec: Spec) -> Spec:
     return result
 
 
-def goodput(spec: Spec) -> Spec:
-    return _answer(_C.lab_goodput, spec)
+def goodput(failures: Spec, horizon_s: float, seed: int = 0) -> Spec:
+    """Of one job with these failures: a sample, and the closed form, which does not depend on the seed."""
+    return _answer(_C.lab_goodput, {"failures": failures, "horizon_s": horizon_s, "seed": seed})
+
+
+def percents(result: Spec, *names: str) -> dict[str, float]:
+    return {name: 100.0 * result[name] for name in names}
 
 
 def timeline(spec: Spec) -> Spec:

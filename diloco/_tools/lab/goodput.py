@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from diloco._tools.lab import published
-from diloco._tools.lab.core import Spec, goodput, run_all
+from diloco._tools.lab.core import Spec, goodput, percents, run_all
 from diloco._tools.lab.parameters import failures, settings, value
 from diloco._tools.lab.table import Cell, Check, Table, compared, largest_difference, mean_difference, within
 
@@ -60,49 +60,13 @@ def decoupled_spec(chips: float, learners: int, seed: int, hours: float, quorum:
 
 
 def data_parallel(chips: float, elastic: bool, seed: int, hours: float, returns: bool = True) -> dict[str, Any]:
-    return goodput(
-        {
-            "failures": failures(chips, elastic=elastic, returns=returns),
-            "horizon_s": 3600.0 * hours,
-            "seed": seed_of(seed, chips, 1, 0 if elastic else 1),
-        }
-    )
+    own_seed = seed_of(seed, chips, 1, 0 if elastic else 1)
+    return goodput(failures(chips, elastic=elastic, returns=returns), 3600.0 * hours, own_seed)
 
 
 def closed_form(chips: float, learners: int, hours: float, **more: Any) -> float:
     """Percent."""
-    spec = {"failures": failures(chips / learners, **more), "horizon_s": 3600.0 * hours, "seed": 0}
-    return 100.0 * float(goodput(spec)["closed_form"])
-
-
-def cell_of(
-    system: str,
-    chips: int,
-    learners: int,
-    hours: float,
-    result: dict[str, Any],
-    paper: float | None,
-    returns: bool = True,
-) -> Cell:
-    percent = 100.0 * result["goodput"]
-    cell: Cell = {
-        "system": system,
-        "learners": learners,
-        "chips": chips,
-        "goodput": percent,
-        **compared(percent, paper, POINTS),
-        "closed_form": closed_form(chips, learners, hours, elastic=system != "non_elastic", returns=returns),
-        "uptime": 100.0 * result["uptime" if system == "decoupled" else "training"],
-        "hours": hours,
-        "failures": result["failures"],
-    }
-    if system == "decoupled":
-        cell["core_events"] = result["core_events"]
-        cell["merged_goodput"] = 100.0 * result["merged_goodput"]
-        cell["outer_progress"] = 100.0 * result["outer_progress"]
-        cell["merges"] = result["merges"]
-        cell["members"] = result["members"]
-    return cell
+    return 100.0 * float(goodput(failures(chips / learners, **more), 3600.0 * hours)["closed_form"])
 
 
 Rows = Mapping[tuple[str, int], Sequence[tuple[int, float | None]]]  # (system, learners): (chips, the paper's figure)
@@ -117,18 +81,31 @@ def cells(rows: Rows, seed: int, workers: int, switches: Switches = Switches()) 
         if system == "decoupled"
     }
     results = dict(zip(specs, run_all(list(specs.values()), workers), strict=True))
-    out: list[list[Cell]] = []
-    for (system, m), row in rows.items():
-        made = []
-        for chips, paper in row:
-            hours = hours_of(chips, m)
-            if system == "decoupled":
-                result = results[m, chips]
-            else:
-                result = data_parallel(chips, system == "elastic", seed, hours, switches.returns)
-            made.append(cell_of(system, chips, m, hours, result, paper, switches.returns))
-        out.append(made)
-    return out
+
+    def cell_of(system: str, m: int, chips: int, paper: float | None) -> Cell:
+        hours = hours_of(chips, m)
+        if system == "decoupled":
+            result = results[m, chips]
+        else:
+            result = data_parallel(chips, system == "elastic", seed, hours, switches.returns)
+        percent = 100.0 * result["goodput"]
+        cell: Cell = {
+            "system": system,
+            "learners": m,
+            "chips": chips,
+            "goodput": percent,
+            **compared(percent, paper, POINTS),
+            "closed_form": closed_form(chips, m, hours, elastic=system != "non_elastic", returns=switches.returns),
+            "uptime": 100.0 * result["uptime" if system == "decoupled" else "training"],
+            "hours": hours,
+            "failures": result["failures"],
+        }
+        if system == "decoupled":
+            cell |= percents(result, "merged_goodput", "outer_progress")
+            cell |= {key: result[key] for key in ("core_events", "merges", "members")}
+        return cell
+
+    return [[cell_of(system, m, chips, paper) for chips, paper in row] for (system, m), row in rows.items()]
 
 
 def name_of(system: str, learners: int) -> str:
@@ -245,16 +222,8 @@ def controls(table: Table, seed: int, workers: int) -> list[Check]:
 
 def without_returns(cell: Cell, seed: int) -> Cell:
     chips, m, hours = cell["chips"], cell["learners"], cell["hours"]
-    lives = [
-        goodput(
-            {
-                "failures": failures(chips / m, returns=False),
-                "horizon_s": 3600.0 * hours,
-                "seed": seed_of(seed, chips, m, i),
-            }
-        )["goodput"]
-        for i in range(m)
-    ]
+    each = failures(chips / m, returns=False)
+    lives = [goodput(each, 3600.0 * hours, seed_of(seed, chips, m, i))["goodput"] for i in range(m)]
     percent = 100.0 * sum(lives) / m
     return {
         "system": cell["system"],

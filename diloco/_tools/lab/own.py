@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Any
 
 from diloco._tools.command import exits
-from diloco._tools.lab.bandwidth import GRID, fragment_gbit, needed, utilisations
+from diloco._tools.lab.bandwidth import GRID, METHODS, fragment_gbit, needed, utilisations
 from diloco._tools.lab.config import read, whole
-from diloco._tools.lab.core import Spec, goodput, run_all
+from diloco._tools.lab.core import Spec, goodput, percents, run_all
 from diloco._tools.lab.goodput import seed_of
 from diloco._tools.lab.trace import analyse_trace, trace_text
 from diloco._tools.report import (
@@ -48,7 +48,7 @@ def failures_of(config: Config, learners: int, **more: Any) -> Spec:
 
 
 def closed(failures: Spec, hours: float) -> Spec:
-    return goodput({"failures": failures, "horizon_s": 3600.0 * hours, "seed": 0})
+    return goodput(failures, 3600.0 * hours)
 
 
 def link_of(config: Config) -> Spec:
@@ -90,13 +90,7 @@ def rates(config: Config) -> dict[str, float]:
     """Gbit/s of an island in one direction."""
     model, run = config["model"], config["run"]
     step, parameters = model["step_s"], model["parameters"]
-    job = {
-        "layers": model["layers"],
-        "parameters": parameters,
-        "step_s": step,
-        "bits": 16.0,
-        "exchange": "data_parallel",
-    }
+    job = {"layers": model["layers"], "parameters": parameters, "step_s": step, **METHODS["data-parallel"]}
     return {
         "up_sustained": run["wire_bits"] * parameters / (run["sync_every"] * step) / 1e9,
         "down_sustained": DOWN_BITS * parameters / (run["sync_every"] * step) / 1e9,
@@ -113,7 +107,7 @@ def curves(config: Config) -> dict[str, Any]:
     model, run = config["model"], config["run"]
     base = {"layers": model["layers"], "parameters": model["parameters"], "step_s": model["step_s"]}
     each = {
-        "data-parallel": {"exchange": "data_parallel", "bits": 16.0},
+        "data-parallel": METHODS["data-parallel"],
         "DiLoCo": {"exchange": "diloco", "bits": run["wire_bits"], "sync_every": run["sync_every"]},
         "Streaming": {
             "exchange": "streaming",
@@ -191,22 +185,15 @@ def analyse(config: Config, seed: int, workers: int) -> dict[str, Any]:
     rows = by_learners(config)
     parallel = {}
     for system in ("elastic", "non_elastic"):
-        spec = {
-            "failures": failures_of(config, 1, elastic=system == "elastic"),
-            "horizon_s": 3600.0 * hours,
-            "seed": seed,
-        }
-        parallel[system] = 100.0 * goodput(spec)["goodput"]
+        failures = failures_of(config, 1, elastic=system == "elastic")
+        parallel[system] = 100.0 * goodput(failures, 3600.0 * hours, seed)["goodput"]
     found = curves(config)
     here = found["data-parallel"]["here"] / 100.0 if learners > 1 else 1.0
     return {
         "learners": learners,
         "min_quorum": run["min_quorum"],
-        "goodput": 100.0 * result["goodput"],
         "closed_form": 100.0 * closed(failures_of(config, learners), hours)["closed_form"],
-        "merged_goodput": 100.0 * result["merged_goodput"],
-        "uptime": 100.0 * result["uptime"],
-        "outer_progress": 100.0 * result["outer_progress"],
+        **percents(result, "goodput", "merged_goodput", "uptime", "outer_progress"),
         "members": result["members"],
         "effective_sync_every": effective,
         "keeps_up": effective <= KEEPS_UP * run["sync_every"],
@@ -238,7 +225,7 @@ def text(report: dict[str, Any]) -> str:
         f"tokens a day    {report['tokens_per_day']:.4g}; data-parallel {parallel['elastic']['tokens_per_day']:.4g} "
         f"elastic (goodput {parallel['elastic']['goodput']:.1f} %), "
         f"{parallel['non_elastic']['tokens_per_day']:.4g} not elastic",
-        f"Gbit/s a island {rate['up_sustained']:.3g} up and {rate['down_sustained']:.3g} down all the time, "
+        f"Gbit/s, island  {rate['up_sustained']:.3g} up and {rate['down_sustained']:.3g} down all the time, "
         f"{rate['up_within_overlap']:.3g} for a fragment within the overlap; there are {rate['there_is']:g}; "
         f"data-parallel at 95 % needs {rate['data_parallel_95']:.4g}",
         f"sync_every      {report['effective_sync_every']:.1f} steps in effect"

@@ -2,23 +2,22 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+from matplotlib.patches import Patch
 
 from diloco._tools.lab import published
 from diloco._tools.lab.bandwidth import GRID, METHODS, job, utilisations
 from diloco._tools.lab.core import Spec, timeline
 from diloco._tools.lab.table import Cell, Table
 
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
-    from matplotlib.figure import Figure
-
 COLOURS = {"trains": "#4c9f70", "shrinks": "#c44e52", "restarts": "#c44e52", "grows": "#e0a030", "empty": "#333333"}
 TIMELINE_S = 600.0
 
 
 def figure(panels: int, width: float = 6.5) -> tuple[Figure, list[Axes]]:
-    from matplotlib.figure import Figure
 
     made = Figure(figsize=(width * panels, 4.6), layout="constrained")
     return made, [made.add_subplot(1, panels, i + 1) for i in range(panels)]
@@ -44,7 +43,6 @@ def draw_lives(axes: Axes, learners: list[Spec], horizon_s: float, title: str) -
             axes.barh(i, end - start, left=start, color=COLOURS[doing], height=0.8)
     axes.set(xlabel="s", ylabel="learner", title=title)
     axes.invert_yaxis()
-    from matplotlib.patches import Patch
 
     legend = {"trains": "trains", "shrinks": "stops: slice lost", "grows": "stops: slice back"}
     axes.legend(
@@ -54,13 +52,9 @@ def draw_lives(axes: Axes, learners: list[Spec], horizon_s: float, title: str) -
 
 def draw_utilisation(axes: Axes, size: str) -> None:
     for name, method in METHODS.items():
-        axes.plot(GRID, [100.0 * u for u in utilisations(job(published.MODELS[size], method), GRID)], label=name)
-        cells = zip(published.TABLE_4[size][name], published.TARGETS, strict=True)
-        axes.plot(
-            *zip(*((gbit, 100.0 * target) for gbit, target in cells), strict=True),
-            "x",
-            color=axes.lines[-1].get_color(),
-        )
+        percent = [100.0 * u for u in utilisations(job(published.MODELS[size], method), GRID)]
+        (line,) = axes.plot(GRID, percent, label=name)
+        axes.plot(published.TABLE_4[size][name], [100.0 * u for u in published.TARGETS], "x", color=line.get_color())
     axes.set(xscale="log", xlabel="Gbit/s", ylabel="compute utilisation, %", title=f"{size} parameters (x: the paper)")
     axes.legend(fontsize="small")
 

@@ -52,7 +52,7 @@ def data_parallel_closed(extra: float) -> float:
 
 def decoupled_closed(extra: float) -> float:
     share = value("scavenged_tokens")
-    trains: float = goodput({"failures": churn(), "horizon_s": STEPS * STEP_S, "seed": 0})["closed_form_training"]
+    trains: float = goodput(churn(), STEPS * STEP_S)["closed_form_training"]
     return (1.0 - share) + share / (1.0 + extra * trains)
 
 
@@ -67,20 +67,12 @@ def churn() -> dict[str, float]:
 def decoupled_spec(extra: float, seed: int) -> dict[str, object]:
     """The real core merges base and extra learners; the extra ones join when half of the tokens are done."""
     join_s = (1.0 - value("scavenged_tokens")) * STEPS * STEP_S
-    base = [{"step_s": STEP_S, "jitter": value("jitter")} for _ in range(LEARNERS)]
-    more = [
-        {
-            "step_s": STEP_S,
-            "jitter": value("jitter"),
-            "from_s": join_s,
-            "failures": churn(),
-            "seed": seed * 1000 + i,
-        }
-        for i in range(round(LEARNERS * extra))
-    ]
+    pace = {"step_s": STEP_S, "jitter": value("jitter")}
+    lent = {**pace, "from_s": join_s, "failures": churn()}
+    more = [{**lent, "seed": seed * 1000 + i} for i in range(round(LEARNERS * extra))]
     return {
         "settings": settings(min_quorum=1),
-        "learners": base + more,
+        "learners": [*[pace] * LEARNERS, *more],
         "horizon_s": 1.05 * STEPS * STEP_S,
         "seed": seed,
         "token_budget": float(LEARNERS * STEPS),

@@ -17,7 +17,7 @@ from typing import Any
 
 from diloco import audit
 from diloco._tools.lab.config import FIELDS, GIVEN_TO_TRACE, combined, unknown, whole
-from diloco._tools.lab.core import Spec, run_all
+from diloco._tools.lab.core import Spec, percents, run_all
 
 SETTINGS = ("sync_every", "num_fragments", "overlap_steps", "min_quorum", "grace", "grace_gamma", "grace_s", "adopt")
 MOST_JITTER = 0.9
@@ -166,10 +166,7 @@ def row(name: str, settings: dict[str, str], result: Spec, horizon_s: float) -> 
         "merges": result["merges"],
         "merges_per_s": result["merges"] / horizon_s,
         "members": result["members"],
-        "goodput": 100.0 * result["goodput"],
-        "merged_goodput": 100.0 * result["merged_goodput"],
-        "outer_progress": 100.0 * result["outer_progress"],
-        "uptime": 100.0 * result["uptime"],
+        **percents(result, "goodput", "merged_goodput", "outer_progress", "uptime"),
     }
 
 

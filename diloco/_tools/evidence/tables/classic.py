@@ -1,6 +1,6 @@
 """The findings of DiLoCo 2023, in small: lockstep, one fragment, tau = 0, weighted mean, unless a row says more."""
 
-from diloco._tools.evidence.table import LOSS, Claim, Column, Row, Table, difference, lower, of, same
+from diloco._tools.evidence.table import LOSS, Claim, Column, Row, Table, difference, lower, ratio, same
 from diloco._tools.evidence.train import CLASSIC_BASE, STEPS, Action, Config, speeds
 
 SOURCE = "DiLoCo 2023"
@@ -100,12 +100,7 @@ TABLE = Table(
         Claim(
             "9. The norm of their mean falls like 1/√M",
             SOURCE,
-            lambda results: [
-                large / small
-                for large, small in zip(
-                    of("M = 8, not iid", "shrink")(results), of("M = 2, not iid", "shrink")(results), strict=True
-                )
-            ],
+            ratio("M = 8, not iid", "M = 2, not iid", "shrink"),
             "not iid, M = 8 / M = 2, within 0.4 and 0.6 (orthogonal: 0.5)",
             0.4,
             0.6,

@@ -1,8 +1,6 @@
 """Contributions in fewer bits: what each codec costs, and what error feedback gives back."""
 
-from collections.abc import Sequence
-
-from diloco._tools.evidence.table import LOSS, Claim, Column, Quantity, Results, Row, Table
+from diloco._tools.evidence.table import LOSS, MERGED, Claim, Quantity, Results, Row, Table, excess
 from diloco._tools.evidence.train import BASE
 
 CODECS = ("bf16", "int8", "int4", "e3m0", "int2", "sign1", "topk")
@@ -21,24 +19,11 @@ def rebase(codec: str) -> str:
     return f"{codec}, rebase"
 
 
-def over_f32(row: str, base: str = "f32") -> Quantity:
-    """Loss as a share of that of f32, less 1."""
-
-    def quantity(results: Results) -> list[float]:
-        pairs: Sequence[tuple[float, float]] = [
-            (mine.values["loss"], theirs.values["loss"])
-            for mine, theirs in zip(results[row], results[base], strict=True)
-        ]
-        return [mine / theirs - 1 for mine, theirs in pairs]
-
-    return quantity
-
-
 def regained(codec: str) -> Quantity:
     """Half of what the loss is above that of f32 without feedback, less what it is above it with feedback."""
 
     def quantity(results: Results) -> list[float]:
-        without, with_it = over_f32(codec)(results), over_f32(feedback(codec))(results)
+        without, with_it = excess(codec, "f32")(results), excess(feedback(codec), "f32")(results)
         return [before / 2 - after for before, after in zip(without, with_it, strict=True)]
 
     return quantity
@@ -46,13 +31,13 @@ def regained(codec: str) -> Quantity:
 
 def within(row: str, base: str, text: str, source: str) -> Claim:
     what = f"loss of `{row}` / `{base}` - 1, at most {MARGIN:g}"
-    return Claim(text, source, over_f32(row, base), what, -1.0, MARGIN)
+    return Claim(text, source, excess(row, base), what, -1.0, MARGIN)
 
 
 def worse(codec: str, source: str) -> Claim:
     text = f"{codec} without feedback is visibly worse than f32"
     what = f"loss of `{codec}` / `f32` - 1, above {MARGIN:g}"
-    return Claim(text, source, over_f32(codec), what, MARGIN)
+    return Claim(text, source, excess(codec, "f32"), what, MARGIN)
 
 
 TABLE = Table(
@@ -68,7 +53,7 @@ TABLE = Table(
         Row(rebase("f32"), BASE.but(wire_dtype="f32")),
         *(Row(rebase(codec), BASE.but(wire_dtype=codec)) for codec in REBASED),
     ),
-    columns=(LOSS, Column("merged", "tokens merged", 1, percent=True)),
+    columns=(LOSS, MERGED),
     claims=(
         *(
             within(codec, "f32", f"{codec} costs at most 0.5 % of the loss", source)

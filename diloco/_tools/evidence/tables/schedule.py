@@ -9,6 +9,7 @@ from diloco._tools.evidence.table import (
     best_difference,
     difference,
     difference_of,
+    excess,
     lower,
 )
 from diloco._tools.evidence.train import CLASSIC_BASE, Config
@@ -41,10 +42,7 @@ INTERVALS = Table(
         Claim(
             "The loss per doubling of H is mild: H = 128 costs less than 5 % over H = 16",
             "DiLoCo 2023 (H = 1000: +2.9 % perplexity over H = 50)",
-            lambda results: [
-                large.values["loss"] / small.values["loss"] - 1.0
-                for large, small in zip(results["H = 128"], results["H = 16"], strict=True)
-            ],
+            excess("H = 128", "H = 16"),
             "relative difference of the losses, at most 5 %",
             -1.0,
             0.05,
