@@ -42,7 +42,7 @@ def run_replay(
     from diloco._tools.replay import replay, rounds
 
     check_outputs(json_file)
-    if out:
+    if out and str(out) != "-":
         check_writable("--out", str(out))
     if capture is None and (explain is None or out):
         raise ValueError("expected --capture FOLDER, as diloco-syncer was given it; only --explain does without")

@@ -22,12 +22,12 @@ def test_tail_gives_whole_lines_once(tmp_path: Path) -> None:
     path = tmp_path / "log"
     tail = Tail(path)
     assert tail.read() == []
-    path.write_text('{"a": 1}\n{"a"')
-    assert tail.read() == [{"a": 1}]
+    path.write_text('{"event": "a"}\n{"event"')
+    assert tail.read() == [{"event": "a"}]
     assert tail.read() == []
     with path.open("a") as file:
-        file.write(": 2}\n")
-    assert tail.read() == [{"a": 2}]
+        file.write(': "b"}\n')
+    assert tail.read() == [{"event": "b"}]
 
 
 def watched(tmp_path: Path) -> tuple[Watcher, Life]:

@@ -45,6 +45,9 @@ class Life:
         """None until it has ended."""
         return self.process.returncode
 
+    def send(self, number: int) -> None:
+        self.process.send_signal(number)
+
 
 @dataclass
 class Shard:
@@ -156,7 +159,7 @@ class Cluster:
         """By SIGKILL or SIGTERM; returns once it has ended accordingly."""
         life = self.learners[name]
         life.expected = 0 if number == signal.SIGTERM else -number
-        life.process.send_signal(number)
+        life.send(number)
         await self.until(lambda: life.status is not None, f"{name} (pid {life.pid}) to end")
         life.process.close()
 

@@ -90,9 +90,9 @@ async def kill_learner(cluster: Cluster, fault: Fault) -> None:
 
 async def stop_learner(cluster: Cluster, fault: Fault) -> None:
     with logged(cluster, "stop", fault.target):
-        cluster.learners[fault.target].process.send_signal(signal.SIGSTOP)
+        cluster.learners[fault.target].send(signal.SIGSTOP)
         await asyncio.sleep(fault.lasts_s)
-        cluster.learners[fault.target].process.send_signal(signal.SIGCONT)
+        cluster.learners[fault.target].send(signal.SIGCONT)
 
 
 async def poison(cluster: Cluster, fault: Fault) -> None:
@@ -100,7 +100,7 @@ async def poison(cluster: Cluster, fault: Fault) -> None:
     life = cluster.learners[fault.target]
     with logged(cluster, "nan", fault.target):
         before = cluster.nans(life.pid)
-        life.process.send_signal(signal.SIGUSR1)
+        life.send(signal.SIGUSR1)
         await cluster.until(
             lambda: cluster.nans(life.pid) > before, f"the NaN of {fault.target} to be refused", "quarantine"
         )
