@@ -25,13 +25,13 @@ from diloco.cli.snapshot import run_snapshot
 from diloco.cli.status import show_status
 
 
-def _exit(status: int, **_: object) -> None:
+def _exit_with(status: int, **_: object) -> None:
     """Every command returns its exit status."""
     raise typer.Exit(status)
 
 
 app = typer.Typer(
-    result_callback=_exit,
+    result_callback=_exit_with,
     cls=CountsGroup,
     add_completion=False,
     no_args_is_help=True,

@@ -54,7 +54,7 @@ def train(config: LearnerConfig) -> None:
         opt = diloco.DiLoCoOptimizer(
             inner, model, syncer=config.syncer, learner_id=config.learner, ledger_dir=config.ledger_dir
         )
-    progress.write("joined", state=state_of(opt))
+    progress.write("joined", pid=os.getpid(), state=state_of(opt))
 
     def weights() -> dict[str, Any]:
         copies = opt.learner.anchor_state_dict() if config.syncer else model.state_dict()
