@@ -13,7 +13,7 @@ from demo_record import FRAGMENTS, good_record
 from diloco._tools.demo import checks, picture, report, table
 from diloco._tools.demo.margin import summary
 from diloco._tools.demo.record import Paired, Record
-from diloco._tools.demo.run import DemoOptions, problem_with, run_demo
+from diloco._tools.demo.run import DemoOptions, check_options, run_demo
 
 
 def built(record: Record) -> dict[str, Any]:
@@ -78,7 +78,7 @@ def test_the_screen_names_every_check_and_every_learner() -> None:
     text = report.screen(built(record))
     assert "FAIL better_than_alone" in text and "ok   ledger_exact" in text
     assert all(name in text for name in record.learners())
-    assert "(2 lives)" in text and "lost 6" in text
+    assert "(1 restart)" in text and "% lost" in text
 
 
 @pytest.mark.parametrize("name", ["picture.png", "picture.svg", "picture"])
@@ -107,9 +107,8 @@ def test_the_picture_of_an_empty_run_is_drawn(tmp_path: Path) -> None:
 
 
 def test_plain_lines_have_no_control_codes(capsys: pytest.CaptureFixture[str]) -> None:
-    screen = table.make_screen(plain=False)  # standard output is no terminal here
-    assert isinstance(screen, table.PlainScreen)
-    with screen:
+    with table.make_screen(plain=False) as screen:  # standard output is no terminal here
+        assert isinstance(screen, table.PlainScreen)
         screen.show(replace(good_record(), trained_s=0.0), table.Phase("training", 30, 60, 42.0))
         screen.show(good_record(), table.Phase("training", 31, 60, 41.0))  # too soon after the last
         screen.say("hello")
@@ -158,14 +157,14 @@ def test_options_are_refused_before_anything_starts(
 
 def test_a_refused_report_leaves_no_file(tmp_path: Path) -> None:
     report_path = tmp_path / "report.json"
-    assert "--picture" in problem_with(DemoOptions(json=str(report_path), picture="/nonexistent/p.png"))
+    assert run_demo(DemoOptions(json=str(report_path), picture="/nonexistent/p.png")) == 2
     assert not report_path.exists()
 
 
 def test_an_earlier_report_is_not_emptied_by_the_test_of_its_name(tmp_path: Path) -> None:
     path = tmp_path / "report.json"
     path.write_text("before")
-    assert problem_with(DemoOptions(json=str(path))) == ""
+    check_options(DemoOptions(json=str(path)))
     assert path.read_text() == "before"
 
 

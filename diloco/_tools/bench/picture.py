@@ -5,8 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from matplotlib import rc_context
+from matplotlib.figure import Figure
+
 from diloco._tools.bench.rows import Row
-from diloco._tools.picture import save
+from diloco._tools.report import save_picture
 
 REACHED, MISSED, GOAL = "#3a9e78", "#d1495b", "#1b263b"
 
@@ -20,8 +23,6 @@ def margin(row: Row) -> float:
 
 def draw(rows: Sequence[Row], title: str, path: str) -> None:
     """Writes the picture; the format follows the name's ending (png if it has none)."""
-    from matplotlib import rc_context
-    from matplotlib.figure import Figure
 
     style: Any = {"font.size": 9, "axes.spines.top": False, "axes.spines.right": False, "axes.edgecolor": "#8d99a6"}
     with rc_context(style):
@@ -47,4 +48,4 @@ def draw(rows: Sequence[Row], title: str, path: str) -> None:
         axes.set_ylim(max(1, len(rows)) - 0.5, -0.5)
         axes.set_xlabel("times as good as the goal asks")
         axes.set_title(title, loc="left", fontweight="bold")
-        save(figure, path)
+        save_picture(figure, path)

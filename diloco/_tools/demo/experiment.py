@@ -10,11 +10,13 @@ import time
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from diloco._tools.demo.cluster import ONE_THREAD, Cluster, DemoError, last_words
+import diloco
+from diloco._tools.command import handling
+from diloco._tools.demo.cluster import ONE_THREAD, Cluster, last_words
 from diloco._tools.demo.evaluate import CurveThread, Evaluator, Place, weight_files
-from diloco._tools.demo.plan import QUICK_ALLOWANCE, REFERENCE, SLOWDOWN, VICTIM, Timing
+from diloco._tools.demo.plan import QUICK_ALLOWANCE, REFERENCE, SLOWDOWN, VICTIM
 from diloco._tools.demo.record import Kill, LossPoint, Paired, Record
-from diloco._tools.demo.table import Phase, PlainScreen, RichScreen
+from diloco._tools.demo.table import Phase, Screen
 from diloco._tools.demo.watch import StatusPoller, Tail, Watcher
 from diloco.testing import ForkServer, Process, ProcessError
 
@@ -24,8 +26,6 @@ STEP_PATIENCE_S = 60.0
 PACE_STEPS = 8  # the speed of the slower learners follows the mean of so many steps of the fastest
 PAIRS, QUICK_PAIRS = 60, 30
 BASELINES_SHARE = 1.2  # guess for the estimate of the rest: the time of both baselines over that of the training
-
-Screen = PlainScreen | RichScreen
 
 
 def run_experiment(seed: int, steps: int, quick: bool, folder: Path, screen: Screen, whole: bool = True) -> Record:
@@ -37,15 +37,12 @@ def run_experiment(seed: int, steps: int, quick: bool, folder: Path, screen: Scr
         experiment = Experiment(seed, steps, quick, folder, screen, forks)
         try:
             return experiment.run(whole)
-        except ProcessError as error:
-            raise DemoError(str(error)) from error
         finally:
             # A second signal must not cut this short.
-            before = {number: signal.signal(number, signal.SIG_IGN) for number in (signal.SIGINT, signal.SIGTERM)}
-            experiment.cluster.end_all()
-            experiment.end_threads()
-            for number, handler in before.items():
-                signal.signal(number, handler)
+            with handling(signal.SIG_IGN, signal.SIGINT, signal.SIGTERM):
+                experiment.cluster.end_all()
+                for thread in experiment.threads:
+                    thread.stop()
 
 
 @dataclass
@@ -67,7 +64,6 @@ class Baseline:
 
 class Experiment:
     def __init__(self, seed: int, steps: int, quick: bool, folder: Path, screen: Screen, forks: ForkServer) -> None:
-        self.timing = Timing(steps)
         self.quick = quick
         self.screen = screen
         allowance = QUICK_ALLOWANCE if quick else 0.0
@@ -76,18 +72,13 @@ class Experiment:
         self.watcher = Watcher(self.record, self.cluster.events)
         self.threads: list[StatusPoller | CurveThread] = []
 
-    def end_threads(self) -> None:
-        for thread in self.threads:
-            thread.stop()
-
     def start_curve(self, folder: Path, curve: list[LossPoint], place: Place) -> CurveThread:
-        thread = CurveThread(folder, len(SLOWDOWN), curve, place)
+        thread = CurveThread(folder, curve, place)
         thread.start()
         self.threads.append(thread)
         return thread
 
     def run(self, whole: bool) -> Record:
-        import diloco
 
         record = self.record
         syncer, self.cluster.endpoint = self.cluster.start_syncer()
@@ -117,24 +108,24 @@ class Experiment:
         return replace(point, t=at, tokens=self.watcher.tokens_at(at))
 
     def reference_steps(self) -> int:
-        return sum(len(life.steps) for life in self.record.lives_of(REFERENCE))
+        return len(self.record.steps_of(REFERENCE))
 
     def train(self, poller: StatusPoller) -> None:
         for name in sorted(SLOWDOWN):
             self.watcher.follow(*self.cluster.start_learner(name, 0, self.watcher.now()))
-        self.until("training", self.timing.kill, poller)
+        self.until("training", self.record.steps // 3, poller)
         self.kill(VICTIM)
-        self.until("training, one learner killed", self.timing.restart, poller)
+        self.until("training, one learner killed", self.record.steps // 2, poller)
         restarted = self.cluster.start_learner(VICTIM, 1, self.watcher.now())
         self.watcher.follow(*restarted)
         self.screen.say(f"{VICTIM} is started again (pid {restarted[0].pid})")
-        self.until("training, all back", self.timing.steps, poller)
+        self.until("training, all back", self.record.steps, poller)
         self.cluster.stop_file.touch()
         self.record.trained_s = self.watcher.now()
         deadline = time.monotonic() + CLOSE_PATIENCE_S
         while not self.cluster.ended(self.record.lives):
             if time.monotonic() > deadline:
-                raise DemoError(f"a learner did not end within {CLOSE_PATIENCE_S:.0f} s of being asked to")
+                raise ProcessError(f"a learner did not end within {CLOSE_PATIENCE_S:.0f} s of being asked to")
             time.sleep(POLL_S)
         self.watcher.poll()
         self.cluster.check_alive(self.record.lives)
@@ -148,11 +139,11 @@ class Experiment:
             if self.reference_steps() > seen:
                 seen, since = self.reference_steps(), time.monotonic()
             elif time.monotonic() - since > STEP_PATIENCE_S:
-                raise DemoError(f"{REFERENCE} made no step for {STEP_PATIENCE_S:.0f} s after step {seen}")
+                raise ProcessError(f"{REFERENCE} made no step for {STEP_PATIENCE_S:.0f} s after step {seen}")
             self.watcher.poll()
             self.tell_pace()
             self.record.status = poller.latest
-            self.screen.show(self.record, Phase(text, self.reference_steps(), self.timing.steps, self.rest_s()))
+            self.screen.show(self.record, Phase(text, self.reference_steps(), self.record.steps, self.rest_s()))
             time.sleep(POLL_S)
 
     def tell_pace(self) -> None:
@@ -166,7 +157,7 @@ class Experiment:
         if len(done) < 8:
             return None
         pace = (done[-1].t - done[0].t) / (len(done) - 1)
-        return pace * (self.timing.steps - len(done)) + BASELINES_SHARE * pace * self.timing.steps
+        return pace * (self.record.steps - len(done)) + BASELINES_SHARE * pace * self.record.steps
 
     def kill(self, name: str) -> None:
         life = self.record.lives_of(name)[-1]
@@ -180,7 +171,7 @@ class Experiment:
         kill = self.record.kill
         life = self.record.lives_of(VICTIM)[-1]
         if kill is None or life.joined_s is None:
-            raise DemoError(f"{VICTIM} was started again but never joined")
+            raise ProcessError(f"{VICTIM} was started again but never joined")
         again = [r.t for r in self.record.rounds if any(m.incarnation == life.incarnation for m in r.members)]
         self.record.kill = replace(
             kill,
@@ -191,13 +182,12 @@ class Experiment:
 
     def finish_syncer(self, syncer: Process) -> None:
         """A last status, then SIGTERM; the event log is complete afterwards."""
-        import diloco
 
         self.record.status = diloco.status(self.cluster.endpoint, timeout_s=10.0)
         syncer.terminate()
         code = syncer.wait(CLOSE_PATIENCE_S)
         if code != 0:
-            raise DemoError(f"the syncer ended with {code}:\n{last_words(syncer)}")
+            raise ProcessError(f"the syncer ended with {code}:\n{last_words(syncer)}")
         self.watcher.poll()
 
     def audit(self) -> None:
@@ -208,10 +198,10 @@ class Experiment:
         command += ["--ledger-dir", str(self.cluster.ledgers), "--json", str(out)]
         run = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
         if run.returncode not in (0, 1) or not out.exists():
-            raise DemoError(f"the audit did not run: {run.stderr.strip()}")
+            raise ProcessError(f"the audit did not run: {run.stderr.strip()}")
         self.record.audit = json.loads(out.read_text())
         if (run.returncode == 0) != self.record.audit["ok"]:
-            raise DemoError(f"the audit's exit status {run.returncode} contradicts its report")
+            raise ProcessError(f"the audit's exit status {run.returncode} contradicts its report")
 
     def baselines(self, data_parallel: bool) -> None:
         """One learner alone and data-parallel training, side by side, each for as many steps as the fastest made."""
@@ -255,17 +245,17 @@ class Experiment:
 
     def has_ended(self, child: Process, what: str) -> bool:
         if (code := child.returncode) not in (None, 0):
-            raise DemoError(f"{what} failed:\n{last_words(child)}")
+            raise ProcessError(f"{what} failed:\n{last_words(child)}")
         return code == 0
 
     def final_losses(self) -> None:
         """First and last copy of the global weights and the last of each baseline, on the large held-out set."""
-        evaluator = Evaluator(len(SLOWDOWN))
+        evaluator = Evaluator()
         ours, alone = weight_files(self.cluster.weights), weight_files(self.cluster.alone_weights)
         losses = self.record.losses
         losses.start, losses.end, losses.alone = (
-            evaluator.evaluate(path, final=True)[0] for path in (ours[0], ours[-1], alone[-1])
+            evaluator.evaluate(path, final=True).loss for path in (ours[0], ours[-1], alone[-1])
         )
         if self.record.data_parallel_steps:
             last = weight_files(self.cluster.data_parallel_weights)[-1]
-            losses.data_parallel = evaluator.evaluate(last, final=True)[0]
+            losses.data_parallel = evaluator.evaluate(last, final=True).loss

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from diloco._tools.demo.record import Life, LossPoint, Record
-from diloco._tools.picture import save
+from diloco._tools.report import save_picture
 
 COLOURS = ("#2a6fbb", "#d1495b", "#3a9e78", "#8d6ab8", "#c98b2b", "#5a6672")
 GLOBAL, DATA_PARALLEL, ALONE, FEWER, MARK = "#1b263b", "#1f9bb0", "#9aa5b1", "#c98b2b", "#d1495b"
@@ -37,7 +37,7 @@ def draw(record: Record, path: str) -> None:
         over_tokens(figure.add_subplot(grid[0, 1]), record)
         timeline(figure.add_subplot(grid[1, :]), record)
         figure.suptitle(title(record), x=0.01, ha="left", fontsize=13, fontweight="bold")
-        save(figure, path)
+        save_picture(figure, path)
 
 
 def title(record: Record) -> str:
@@ -60,18 +60,12 @@ def loss_lines(
     axis: Any, record: Record, x: Callable[[LossPoint], float], baseline_x: Callable[[LossPoint], float]
 ) -> None:
     losses = record.losses
-    for curve, colour, label in (
-        (losses.alone_curve, ALONE, "one learner alone"),
-        (losses.data_parallel_curve, DATA_PARALLEL, "data-parallel on the same tokens"),
+    for curve, x_of, colour, width, label in (
+        (losses.alone_curve, baseline_x, ALONE, 1.6, "one learner alone"),
+        (losses.data_parallel_curve, baseline_x, DATA_PARALLEL, 1.6, "data-parallel on the same tokens"),
+        (losses.curve, x, GLOBAL, 2.2, "DiLoCo, global weights"),
     ):
-        axis.plot([baseline_x(p) for p in curve], [p.loss for p in curve], color=colour, lw=1.6, label=label)
-    axis.plot(
-        [x(p) for p in losses.curve],
-        [p.loss for p in losses.curve],
-        color=GLOBAL,
-        lw=2.2,
-        label="DiLoCo, global weights",
-    )
+        axis.plot([x_of(p) for p in curve], [p.loss for p in curve], color=colour, lw=width, label=label)
     values = [p.loss for p in (*losses.curve, *losses.alone_curve, *losses.data_parallel_curve)]
     if values:
         low, high = min(values), max(values)
@@ -92,7 +86,7 @@ def over_time(axis: Any, record: Record) -> None:
 
 def time_of_step(record: Record, step: int) -> float:
     """When the fastest learner had made `step` steps: the scale on which the baselines are drawn."""
-    steps = [s for life in record.lives_of(record.reference) for s in life.steps]
+    steps = record.steps_of(record.reference)
     if not steps or step <= 0:
         return record.losses.curve[0].t if record.losses.curve else 0.0
     return steps[min(step, len(steps)) - 1].t

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import statistics
+from dataclasses import asdict
 from typing import Any
 
 from diloco._tools.demo.checks import (
@@ -18,6 +19,7 @@ from diloco._tools.demo.checks import (
 from diloco._tools.demo.plan import LEARNING_RATE, PRESET
 from diloco._tools.demo.record import Paired, Record
 from diloco._tools.report import common, finite
+from diloco._tools.units import counted, ledger_shares
 
 SCHEMA = "diloco.demo.1"
 
@@ -30,15 +32,7 @@ def build(record: Record, checks: list[Check], command: str) -> dict[str, Any]:
         **common(SCHEMA, command, record.seed),
         "ok": all(check.ok for check in checks),
         "checks": {c.name: {"ok": c.ok, "value": c.value, "limit": c.limit, "text": c.text} for c in checks},
-        "loss": {
-            "start": record.losses.start,
-            "end": record.losses.end,
-            "alone": record.losses.alone,
-            "data_parallel": record.losses.data_parallel,
-            "curve": [vars(p) for p in record.losses.curve],
-            "alone_curve": [vars(p) for p in record.losses.alone_curve],
-            "data_parallel_curve": [vars(p) for p in record.losses.data_parallel_curve],
-        },
+        "loss": asdict(record.losses),
         "preset": PRESET,
         "learning_rate": LEARNING_RATE,
         "tokens": record.tokens(),
@@ -90,13 +84,7 @@ def kill_values(record: Record) -> dict[str, Any] | None:
         return None
     before, during = (peers_steps(record, kill, during) for during in (False, True))
     return {
-        "learner": kill.learner,
-        "pid": kill.pid,
-        "signal": kill.signal,
-        "wait_status": kill.wait_status,
-        "at_s": kill.at_s,
-        "back_at_s": kill.back_at_s,
-        "merged_again_at_s": kill.merged_again_at_s,
+        **{key: value for key, value in asdict(kill).items() if key != "back_incarnation"},
         "peers_longest_call_ratio": peers_ratio(record),
         "peers_longest_call_before_s": longest_call(before),
         "peers_longest_call_during_s": longest_call(during),
@@ -135,15 +123,10 @@ def screen(report: dict[str, Any]) -> str:
         blocked = one["blocked_fraction"] or 0.0
         lines.append(
             f"{one['learner']:<10} {speed:>5} {one['steps']:>7} {one['tokens']:>9} {one['rounds']:>7} {merged:>7.1%}"
-            f" {blocked:>10.3%}" + (f"  ({one['lives']} lives)" if one["lives"] > 1 else "")
+            f" {blocked:>10.3%}" + (f"  ({counted(one['lives'] - 1, 'restart')})" if one["lives"] > 1 else "")
         )
     if ledger:
-        gone = ", ".join(f"{reason} {tokens}" for reason, tokens in sorted(ledger["discarded"].items())) or "none"
-        lines += [
-            "",
-            f"tokens, summed over fragments: {ledger['processed']} processed = {ledger['merged']} merged"
-            f" + {ledger['outstanding']} outstanding + {ledger['in_flight']} in flight + discarded ({gone})",
-        ]
+        lines += ["", f"tokens: {ledger_shares(ledger)}"]
     if paired["overhead"] is not None:
         lines += [
             "",

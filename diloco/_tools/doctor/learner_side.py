@@ -191,7 +191,7 @@ class _Learner:
         here = sum(one["state"] != "gone" for one in learners)
         most = int(status["settings"]["max_learners"])
         text = (
-            f"a diloco syncer, protocol {_C.PROTOCOL_VERSION}, epoch {status['epoch']}, {status['mode']}; "
+            f"a diloco syncer, protocol {_C.PROTOCOL_VERSION}, syncer epoch {status['epoch']}, {status['mode']}; "
             f"{here} of at most {most} learners are here"
         )
         values = {"protocol": _C.PROTOCOL_VERSION, "learners": here}
@@ -226,12 +226,10 @@ class _Learner:
     def check_clock(self) -> None:
         before = time.time()
         try:
-            now = json.loads(light.query_status(self.address, min(10.0, self.left_s()), self.asked.keys)).get("time")
+            now = json.loads(light.query_status(self.address, min(10.0, self.left_s()), self.asked.keys))["time"]
         except ConnectionError as error:
             raise Wrong(str(error)) from None
         after = time.time()
-        if now is None:
-            return self.report.add("clock", "note", "this syncer does not tell its time; nothing depends on it")
         ahead = now - (before + after) / 2
         text = f"the syncer's is {abs(ahead):.3f} s {'ahead of' if ahead > 0 else 'behind'} this one"
         self.report.add(
