@@ -59,6 +59,9 @@ struct Account : Life {
   std::vector<Version> adopted;  // last known
   unsigned unheard = 0;          // sessions that ended for silence without a word after the WELCOME
   bool finished = false;         // has said FINISH: no more steps come
+
+  // The mailbox has a copy that reaches to the last token that the learner has reported.
+  bool has_delivered_all(FragmentId p) const { return mailbox[p] && mailbox[p]->begin.to >= tokens; }
 };
 
 }  // namespace diloco::syncer_core

@@ -111,7 +111,7 @@ bool Bootstrap::never_began() const {
     if (merged || slot.init_result) return false;
     lacks = lacks || (!slot.state && !slot.saved && slot.init_job == 0);
   }
-  return lacks && std::ranges::all_of(rounds_.all(), [](const auto& entry) { return entry.second.phase == RoundPhase::kCollecting; });
+  return lacks && rounds_.all_are_collecting();
 }
 
 void Bootstrap::elect_anchors() {

@@ -19,15 +19,13 @@ bool Collector::eligible(const Session& session, FragmentId p, Clock clock) cons
   const bool ahead = settings().mode == Mode::kLockstep && session.steps > 0 && session.clock >= clock;
   if (account.tokens <= account.merged_to[p] && !ahead) return false;
   // Its last answer is being screened: a learner keeps two sent copies, one that may lie here and one that may replace it.
-  for (const auto& [job, info] : rounds_.jobs()) {
-    if (info.fragment == p && info.contribution.incarnation == account.incarnation) return false;
-  }
+  if (rounds_.is_screening(account, p)) return false;
   // Work that overwriting threw away after it was sent is not part of a newer copy: merge what lies here first.
   // In lockstep nobody makes more than what is held while the round is open, but who finishes brings its steps of overlap.
   const auto& held = account.mailbox[p];
   if (held && settings().mode == Mode::kLockstep && !session.rest) return false;
   // A learner that has finished could only send the same copy again, which would be refused and asked for without end.
-  if (held && session.rest && held->begin.to >= account.tokens) return false;
+  if (session.rest && account.has_delivered_all(p)) return false;
   // A newer copy would waste the upload that is here, on a link that was too slow for it.
   if (held && pacer_.active() && !session.rest) return false;
   if (held && (held->given_up || (settings().adopt != Adopt::kRebase && held->begin.base != adopted))) return false;

@@ -83,15 +83,13 @@ bool Finishing::owes(const Session& session, FragmentId p) const {
   const Account& account = *session.account;
   if (session.pulled[p]) return true;
   if (account.merged_to[p] >= account.tokens) return false;
-  for (const auto& [job, info] : rounds_.jobs()) {
-    if (info.fragment == p && info.contribution.incarnation == account.incarnation) return true;
-  }
+  if (rounds_.is_screening(account, p)) return true;
   for (const auto& [number, round] : rounds_.all()) {
     for (const auto& member : round.members) {
       if (round.fragment == p && member.incarnation == account.incarnation) return member.begin.to < account.tokens;
     }
   }
-  return !account.mailbox[p] || account.mailbox[p]->begin.to < account.tokens;
+  return !account.has_delivered_all(p);
 }
 
 bool Finishing::schedule_runs() const {
@@ -143,8 +141,8 @@ void Finishing::open_last_round(FragmentId p) {
     if (sessions_.makes_steps(session) && session.has(p) && !session.account->mailbox[p]) ++members;
     if (session.control == 0 || !session.rest || !session.rest->contains(p)) continue;
     // More is to come. If there is no memory for it, one round at a time makes room.
-    const bool merges = std::ranges::any_of(rounds_.all(), [](const auto& entry) { return entry.second.phase != RoundPhase::kCollecting; });
-    if (session.pulled[p] || merges || !collector_.eligible(session, p, clock) || memory_.payload_fits(session, p)) return;
+    if (session.pulled[p] || !rounds_.all_are_collecting() || !collector_.eligible(session, p, clock) || memory_.payload_fits(session, p))
+      return;
   }
   if (fragments_[p].open_round == 0) {
     if (members < last_quorum(p)) return;

@@ -246,8 +246,7 @@ void Machine::serve_cap() {
 }
 
 void Machine::stop_if_done() {
-  const bool working = std::ranges::any_of(rounds_.all(), [](const auto& r) { return r.second.phase != RoundPhase::kCollecting; });
-  if (rounds_.all().empty() || now() >= *context().shutdown_at() || (sessions_.live_count() == 0 && !working)) {
+  if (rounds_.all().empty() || now() >= *context().shutdown_at() || (sessions_.live_count() == 0 && rounds_.all_are_collecting())) {
     stopped_ = true;
     std::string text = rounds_.all().empty() ? std::string("stopped: no round was left open")
                                              : fmt::format("stopped: gave up {} open round(s)", rounds_.size());

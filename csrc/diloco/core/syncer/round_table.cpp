@@ -58,6 +58,15 @@ std::size_t RoundTable::under_way() const {
   }));
 }
 
+bool RoundTable::all_are_collecting() const {
+  return std::ranges::all_of(rounds_, [](const auto& entry) { return entry.second.phase == RoundPhase::kCollecting; });
+}
+
+bool RoundTable::is_screening(const Account& account, FragmentId p) const {
+  return std::ranges::any_of(std::views::values(jobs_),
+                             [&](const JobInfo& job) { return job.fragment == p && job.contribution.incarnation == account.incarnation; });
+}
+
 RoundView RoundTable::view_of(const Round& round) const {
   RoundView view;
   view.quorum = round.quorum;

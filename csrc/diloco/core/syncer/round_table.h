@@ -64,6 +64,8 @@ class RoundTable : InContext {
   void erase(const Round& round);
   void clear();
   std::size_t under_way() const;
+  bool all_are_collecting() const;
+  bool is_screening(const Account& account, FragmentId p) const;
   RoundView view_of(const Round& round) const;
   JobId start_job(JobInfo info);
   std::optional<JobInfo> end_job(JobId job);
