@@ -46,6 +46,7 @@ diloco_layer(core
     syncer/session_table.cpp
     syncer/state_relay.cpp
     syncer/status.cpp
+    syncer/sync_rate.cpp
     syncer/uploads.cpp
     syncer/verdicts.cpp
   DEPENDS base fragment merge outer quorum wire

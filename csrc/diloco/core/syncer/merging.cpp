@@ -33,7 +33,7 @@ void Merging::open_rounds(std::optional<Clock> clock, Seconds step) {
     if (!memory_.round_fits(p) || pacer_.links_delay(p)) return;
     Round& round = rounds_.add(p, settings().mode == Mode::kLockstep ? earliest->due : *clock, now());
     round.quorum = fragments_.quorum_of(p);
-    if (earliest->opened_at > 0) pacer_.say_pace(static_cast<double>(round.clock - earliest->opened_at), round_s_.value_or(0.0));
+    if (earliest->opened_at > 0) rate_.say_pace(static_cast<double>(round.clock - earliest->opened_at), round_s_.value_or(0.0));
     earliest->opened_at = round.clock;
     // A round that the links have delayed moves its fragment's phase. So fragments take equal turns when the interval stretches.
     const bool delayed = pacer_.has_delayed(earliest->due_since);
@@ -92,7 +92,7 @@ void Merging::on_merge_done(const MergeDone& done) {
   if (!job) return;
   Round& round = rounds_.at(job->round);
   const FragmentId p = round.fragment;
-  pacer_.time_merge(round);
+  rate_.time_merge(round);
   if (round.members.front().begin.base.epoch != epoch()) {
     // The epoch has changed meanwhile: work on versions of an earlier one is not merged, as its learners have been told.
     const std::vector<Contribution> members = round.members;
@@ -245,18 +245,18 @@ void Merging::count_missed(const Round& round) {
     const auto late = std::count_if(session.missed.begin(), session.missed.end(), [](unsigned n) { return n >= kSayAt; });
     if (missed != kSayAt || late > 1) continue;
     if (pacer_.lags(session)) {
-      log(pacer_.pace_level(),
+      log(rate_.pace_level(),
           fmt::format("learner '{}' was too late for {} rounds of fragment {} in a row: its link is much slower than the "
                       "others'. Its work gets little weight, and is dropped when it is older than max_carry_steps; only "
                       "a faster link would let it help",
                       session.account->learner, missed, round.fragment));
       continue;
     }
-    log(pacer_.pace_level(), fmt::format("learner '{}' was too late for {} rounds of fragment {} in a row; what it sends is "
-                                         "merged in later ones ({} would help)",
-                                         session.account->learner, missed, round.fragment,
-                                         pacer_.active() && settings().grace_cap_s == 0.0 ? "a faster link, or shorter steps,"
-                                                                                          : "a longer grace window, or a faster link,"));
+    log(rate_.pace_level(), fmt::format("learner '{}' was too late for {} rounds of fragment {} in a row; what it sends is "
+                                        "merged in later ones ({} would help)",
+                                        session.account->learner, missed, round.fragment,
+                                        pacer_.active() && settings().grace_cap_s == 0.0 ? "a faster link, or shorter steps,"
+                                                                                         : "a longer grace window, or a faster link,"));
   }
 }
 

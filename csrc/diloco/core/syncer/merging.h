@@ -1,5 +1,5 @@
 // The life of a round: due, open, quorum and grace, close, merge, persist, publish.
-// It calls the Collector, the Publisher, Verdicts, the Pacer and PayloadMemory.
+// It calls the Collector, the Publisher, Verdicts, the Pacer, the SyncRate and PayloadMemory.
 #pragma once
 
 #include <cstdint>
@@ -19,8 +19,9 @@ struct Completeness {
 
 class Merging : Component {
  public:
-  Merging(const Component& base, Collector& collector, Publisher& publisher, Verdicts& verdicts, Pacer& pacer, PayloadMemory& memory)
-      : Component(base), collector_(collector), publisher_(publisher), verdicts_(verdicts), pacer_(pacer), memory_(memory) {}
+  Merging(const Component& base, Collector& collector, Publisher& publisher, Verdicts& verdicts, Pacer& pacer, SyncRate& rate,
+          PayloadMemory& memory)
+      : Component(base), collector_(collector), publisher_(publisher), verdicts_(verdicts), pacer_(pacer), rate_(rate), memory_(memory) {}
 
   void open_rounds(std::optional<Clock> clock, Seconds step);
   void open_on_arrival();
@@ -43,6 +44,7 @@ class Merging : Component {
   Publisher& publisher_;
   Verdicts& verdicts_;
   Pacer& pacer_;
+  SyncRate& rate_;
   PayloadMemory& memory_;
   std::uint64_t rounds_merged_ = 0;
   Completeness completeness_;

@@ -1,11 +1,8 @@
 #include "diloco/core/syncer/pacer.h"
 
-#include <fmt/format.h>
-
 #include <algorithm>
 #include <cmath>
 #include <utility>
-#include "diloco/base/merge_rules.h"
 
 namespace diloco::syncer_core {
 
@@ -134,48 +131,6 @@ double Pacer::share_of(const Round& round, double members_weight) {
   return members_weight > 0.0 ? members_weight / (members_weight + missing) : 1.0;
 }
 
-Seconds Pacer::merge_s_per_sync() const {
-  Seconds total = 0.0;
-  for (const FragmentSlot& slot : fragments_) total += slot.merge_s;
-  return total;
-}
-
-// It warns after a whole sync of the model has been too slow, so one interrupted merge is not enough.
-void Pacer::time_merge(const Round& round) {
-  constexpr double kHeadroom = 1.5;  // of the advice, because the times of merges and steps vary
-  fragments_[round.fragment].merge_s = now() - std::max(round.closed_at, std::exchange(merged_at_, now()));
-  const Seconds period = settings().sync_every * sessions_.xi_step(), needed = merge_s_per_sync();
-  slow_merges_ = period > 0.0 && needed > period ? slow_merges_ + 1 : 0;
-  if (slow_merges_ != fragments_.owned() + 1) return;
-  log(pace_level(),
-      fmt::format("the merge cannot keep up: one sync of the model takes {:.3g} s of merging, and sync_every = {} steps take {:.3g} s, "
-                  "so syncs are delayed. Raise sync_every to {:.0f} or more, or give the syncer more cores (see --merge-threads) or a "
-                  "GPU (merge_device of diloco.Syncer){}",
-                  needed, settings().sync_every, period, std::ceil(kHeadroom * needed / period * settings().sync_every),
-                  merges_isotropically(settings()) ? "; merge = rda costs far less than iso, and gives a worse model" : ""));
-}
-
-// With steps as short as this no link keeps up with a round every few of them; nobody needs to be warned of toys.
-LogLevel Pacer::pace_level() const {
-  constexpr Seconds kToyStep = 0.02;
-  return sessions_.xi_step() < kToyStep ? LogLevel::kInfo : LogLevel::kWarning;
-}
-
-// Once when the network cannot keep up, and again if it recovers and then cannot. `gap`: clocks between two rounds of a
-// fragment. One long gap of each is a pause or an outage, and no fault of the link.
-void Pacer::say_pace(double gap, Seconds round_s) {
-  due_gap_.add(gap);
-  long_gaps_ = gap > settings().sync_every ? long_gaps_ + 1 : 0;
-  const double effective = due_gap_.value_or(settings().sync_every);
-  if (effective < 1.25 * settings().sync_every) slow_warned_ = false;
-  if (std::min(effective, gap) <= 1.5 * settings().sync_every || long_gaps_ <= fragments_.owned() || slow_warned_) return;
-  slow_warned_ = true;
-  if (slow_merges_ > 0) return;  // the link is not the cause, and time_merge() says what is
-  log(pace_level(), fmt::format("each fragment is synced every {:.0f} steps instead of sync_every = {}: a round takes {:.2g} s, a step "
-                                "{:.2g} s; a faster link, a larger sync_every or a smaller wire_dtype would help",
-                                effective, settings().sync_every, round_s, sessions_.xi_step()));
-}
-
 Traffic Pacer::traffic_of(FragmentId p) const {
   const FragmentSlot& slot = fragments_[p];
   return {slot.contribution.bytes, (settings().sends_changes() ? slot.change_layout : slot.image_layout).bytes};
@@ -222,7 +177,7 @@ bool Pacer::sets_pace(const Session& session) {
 
 // Contributions would only grow older in a queue of merges.
 TimePoint Pacer::merger_ready_at() {
-  TimePoint free_at = merged_at_;
+  TimePoint free_at = rate_.merged_at();
   for (const auto& [number, round] : rounds_.all()) {
     if (round.phase != RoundPhase::kPersisting) free_at = std::max(free_at, round.opened) + fragments_[round.fragment].merge_s;
   }

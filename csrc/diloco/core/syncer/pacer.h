@@ -1,18 +1,18 @@
 // grace = auto: rounds open when the learners' links have room, and wait for the uploads that make progress. The rules are in
-// quorum/pacing.h; this class applies them to the sessions, and says when links or merges cannot keep up. It calls no component.
+// quorum/pacing.h; this class applies them to the sessions. It reads the SyncRate.
 #pragma once
 
 #include <optional>
 #include <vector>
 
-#include "diloco/core/syncer/component.h"
+#include "diloco/core/syncer/sync_rate.h"
 #include "diloco/quorum/pacing.h"
 
 namespace diloco::syncer_core {
 
 class Pacer : Component {
  public:
-  explicit Pacer(const Component& base) : Component(base) {}
+  Pacer(const Component& base, const SyncRate& rate) : Component(base), rate_(rate) {}
 
   bool active() const;
   void look_again();
@@ -29,15 +29,9 @@ class Pacer : Component {
   void follow_uploads(Round& round);
   std::vector<FragmentId> next_in_backlog(const Session& session, Seconds step) const;
   double share_of(const Round& round, double members_weight);
-  Seconds merge_s_per_sync() const;
   Traffic traffic_per_sync() const;  // of the fragments of this shard
-  void time_merge(const Round& round);
-  LogLevel pace_level() const;
-  void say_pace(double gap, Seconds round_s);
   void begin_event() { pacing_now_.reset(); }
   std::optional<TimePoint> busy_until() const { return links_busy_until_; }
-  TimePoint merged_at() const { return merged_at_; }
-  double effective_sync_every() const { return due_gap_.value_or(settings().sync_every); }
 
  private:
   Traffic traffic_of(FragmentId p) const;
@@ -50,14 +44,10 @@ class Pacer : Component {
   TimePoint merger_ready_at();
   TimePoint links_ready_at(FragmentId p);
 
+  const SyncRate& rate_;
   std::optional<Pacing> pacing_now_;           // in this event
   std::optional<TimePoint> links_busy_until_;  // a due round waits for the links, or for earlier merges
   TimePoint links_busy_at_ = 0.0;              // when one last did
-  TimePoint merged_at_ = 0.0;                  // when the last merge ended
-  std::size_t slow_merges_ = 0;                // in a row, after which one sync of the model took longer than sync_every steps
-  Ema due_gap_{0.2};                           // clocks between two rounds of a fragment
-  std::size_t long_gaps_ = 0;                  // in a row
-  bool slow_warned_ = false;                   // syncs have become rarer than sync_every asks for
 };
 
 }  // namespace diloco::syncer_core

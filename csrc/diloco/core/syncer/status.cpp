@@ -82,8 +82,8 @@ std::string Status::json_text() const {
                     {"quorum_s", merging_.quorum_s()},
                     {"sync_s", publisher_.delivery_s()},
                     {"round_s", merging_.round_s()},
-                    {"merge_s_per_sync", pacer_.merge_s_per_sync()}};
-  out["effective"] = {{"sync_every", pacer_.effective_sync_every()}, {"overlap_steps", step > 0.0 ? merging_.round_s() / step : 0.0}};
+                    {"merge_s_per_sync", rate_.merge_s_per_sync()}};
+  out["effective"] = {{"sync_every", rate_.effective_sync_every()}, {"overlap_steps", step > 0.0 ? merging_.round_s() / step : 0.0}};
   out["settings"] = settings().to_map();
   return out.dump();
 }
@@ -115,7 +115,7 @@ std::string Status::waiting_text() const {
   const auto uploads = [](const auto& entry) {
     return std::ranges::any_of(entry.second.screens, [](const auto& arriving) { return arriving != nullptr; });
   };
-  const bool paced = pacer_.active() && (pacer_.busy_until() || now() - pacer_.merged_at() < 2.0 * merging_.round_s() ||
+  const bool paced = pacer_.active() && (pacer_.busy_until() || now() - rate_.merged_at() < 2.0 * merging_.round_s() ||
                                          std::ranges::any_of(sessions_.all(), uploads));
   for (FragmentId p = 0; p < fragments_.size() && !paced; ++p) {
     if (fragments_[p].due_since != 0.0 && now() - fragments_[p].due_since > 1.0) {

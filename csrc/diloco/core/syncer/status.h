@@ -15,7 +15,7 @@ namespace diloco::syncer_core {
 class Status : Component {
  public:
   Status(const Component& base, Merging& merging, Bootstrap& bootstrap, StateRelay& relay, Publisher& publisher, Verdicts& verdicts,
-         Pacer& pacer, PayloadMemory& memory, const Uploads& uploads)
+         Pacer& pacer, SyncRate& rate, PayloadMemory& memory, const Uploads& uploads)
       : Component(base),
         merging_(merging),
         bootstrap_(bootstrap),
@@ -23,6 +23,7 @@ class Status : Component {
         publisher_(publisher),
         verdicts_(verdicts),
         pacer_(pacer),
+        rate_(rate),
         memory_(memory),
         uploads_(uploads) {}
 
@@ -42,6 +43,7 @@ class Status : Component {
   Publisher& publisher_;
   Verdicts& verdicts_;
   Pacer& pacer_;
+  SyncRate& rate_;
   PayloadMemory& memory_;
   const Uploads& uploads_;
   Reminder stuck_;  // that nothing can be merged
