@@ -84,8 +84,33 @@ def test_no_two_classes_of_a_core_call_each_other(core):
     TopologicalSorter(arrows).prepare()
 
 
-@pytest.mark.parametrize("core", ["syncer", "learner"])
-def test_no_class_of_a_core_has_more_than_thirty_methods_with_a_body_of_their_own(core):
-    for file in (ROOT / "csrc" / "diloco" / "core" / core).glob("*.cpp"):
-        owners = re.findall(r"^\S.*?\b([A-Z]\w+)::\w+\(.*", file.read_text(), re.MULTILINE)
-        assert all(owners.count(owner) <= 30 for owner in owners), file.name
+def method_counts(source):
+    """Of every class at the top level of C++ source: its methods, declared or inline, without the constructors."""
+    code = re.sub(r'"(?:\\.|[^"\\\n])*"|//.*', "", source)
+    for name, body in re.findall(r"^(?:class|struct) ([\w:]+)[^;{]*\{ *\n(.*?)^\};", code, re.MULTILINE | re.DOTALL):
+        # A member begins at an indent of two. A method has a type and a name before its parenthesis, and no "=".
+        methods = re.findall(r"^  (?!explicit)[\w\[][^=({\n]*[\w>&*] (?:operator\W+?|\w+)\(", body, re.MULTILINE)
+        yield name, len(methods)
+
+
+def test_methods_are_counted_whether_inline_or_not():
+    source = """
+class A : B {
+ public:
+  explicit A(int n) : B(n) {}
+  void declared(int n);  // void comment();
+  int& operator[](int i) { return at(i); }
+  std::map<int, int> defined() const {
+    return make(1);
+  }
+  std::function<void(int)> field_;
+  int other_ = first();
+};"""
+    assert list(method_counts(source)) == [("A", 3)]
+
+
+def test_no_class_of_a_core_has_more_than_thirty_methods():
+    files = [file for file in (ROOT / "csrc" / "diloco" / "core").rglob("*") if file.suffix in (".h", ".cpp")]
+    counts = [count for file in files for count in method_counts(file.read_text())]
+    assert {"Pacer", "TokenLedger", "PartCore::Impl"} <= {name for name, methods in counts if methods > 10}
+    assert not [(name, methods) for name, methods in counts if methods > 30]

@@ -11,6 +11,11 @@ Transfer upload_of(const Begin& begin, std::uint64_t bytes, std::uint64_t tag) {
 
 }  // namespace
 
+Begin contribution_for(const Pull& pull, const Version& base, std::uint64_t steps) {
+  // An island's last tokens may follow their step.
+  return {.fragment = pull.fragment, .round = pull.round, .base = base, .c_steps = std::max<std::uint64_t>(steps, 1)};
+}
+
 void BulkLink::reset(std::uint64_t window) {
   uplink_.reset(0);
   downlink_.reset();
@@ -30,9 +35,11 @@ std::optional<std::uint64_t> BulkLink::queue_contribution(const Begin& begin, co
   return uplink_.push(std::move(transfer));
 }
 
-void BulkLink::queue_anchor(const Begin& begin, std::uint64_t bytes, const ReadAnchor& read) {
-  Transfer transfer = upload_of(begin, bytes, kAnchorTag | begin.fragment);
-  transfer.read = [&read, p = begin.fragment](std::uint64_t offset, std::span<std::byte> out) { read(p, offset, out); };
+void BulkLink::queue_anchor(FragmentId p, const Version& version, Clock clock, std::uint64_t bytes, const ReadAnchor& read,
+                            const MergedTable& merged, Digest digest) {
+  const Begin begin{.kind = PayloadKind::kAnchor, .fragment = p, .base = version, .clock = clock, .merged = merged, .digest = digest};
+  Transfer transfer = upload_of(begin, bytes, kAnchorTag | p);
+  transfer.read = [&read, p](std::uint64_t offset, std::span<std::byte> out) { read(p, offset, out); };
   uplink_.push(std::move(transfer));
 }
 

@@ -12,6 +12,9 @@
 
 namespace diloco {
 
+// The BEGIN of a copy that answers the PULL. It was made against `base`, and has so many steps that are not merged yet.
+Begin contribution_for(const Pull& pull, const Version& base, std::uint64_t steps);
+
 class BulkLink {
  public:
   using ReadAnchor = std::function<void(FragmentId fragment, std::uint64_t offset, std::span<std::byte> out)>;
@@ -27,7 +30,8 @@ class BulkLink {
   // Returns the tag of a waiting contribution that this one replaces.
   std::optional<std::uint64_t> queue_contribution(const Begin& begin, const StagedImage& image, std::uint64_t tag = 0);
   // Its tag is kAnchorTag | fragment. `read` must outlive the transfer.
-  void queue_anchor(const Begin& begin, std::uint64_t bytes, const ReadAnchor& read);
+  void queue_anchor(FragmentId p, const Version& version, Clock clock, std::uint64_t bytes, const ReadAnchor& read,
+                    const MergedTable& merged = {}, Digest digest = 0);
   void grant(std::uint64_t total) { uplink_.grant(total); }
   Outbox::Batch take(const Header& header, std::uint64_t chunk_bytes) { return uplink_.take(header, chunk_bytes, lanes_); }
   bool flushed() const { return uplink_.idle(); }

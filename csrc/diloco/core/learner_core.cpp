@@ -30,10 +30,7 @@ bool LearnerCore::holding() const { return impl_->machine.boundaries().holding()
 bool LearnerCore::joined() const { return impl_->machine.joined(); }
 Seconds LearnerCore::asked_to_finish() const { return impl_->tables.context.asked_to_finish(); }
 std::string LearnerCore::holding_for() const { return impl_->machine.boundaries().holding_for(); }
-const Plan* LearnerCore::plan() const {
-  const auto& plan = impl_->tables.model.plan();
-  return plan ? &*plan : nullptr;
-}
+const Plan* LearnerCore::plan() const { return impl_->tables.model.plan(); }
 const Layout& LearnerCore::layout() const { return impl_->tables.model.layout(); }
 const Settings& LearnerCore::settings() const { return impl_->tables.context.settings(); }
 const PayloadLayout& LearnerCore::payload(FragmentId fragment, PayloadKind kind) const {
@@ -47,8 +44,7 @@ IslandOrders LearnerCore::orders(bool plan_known) { return impl_->machine.lead()
 IslandReport LearnerCore::report() const { return impl_->machine.lead().report(); }
 const std::string& LearnerCore::welcome() const { return impl_->machine.connections().welcome(); }
 ConstBufferPtr LearnerCore::arrived(FragmentId p, const Version& version) const {
-  const auto& pending = impl_->tables.fragments[p].pending;
-  return pending && pending->version == version ? pending->bytes : nullptr;
+  return impl_->tables.fragments[p].pending_bytes(version);
 }
 
 }  // namespace diloco

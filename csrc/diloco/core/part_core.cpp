@@ -6,6 +6,7 @@
 
 #include <fmt/format.h>
 
+#include "diloco/core/held.h"
 #include "diloco/core/part_link.h"
 
 namespace diloco {
@@ -23,24 +24,19 @@ struct PartCopy {
   StagedImagePtr image;
 };
 
-struct PartImage {
-  Version version;
-  BufferPtr bytes;
-  bool change = false;
-};
-
-struct PartFragment {
-  Version adopted;
+struct PartFragment : HeldVersions {
   std::uint64_t from_steps = 0;
   std::deque<PartCopy> copies;  // oldest first
   std::optional<PartCopy> staging;
   std::vector<StagedImagePtr> pool;
   std::optional<Pull> pull;  // of a copy that is not made yet
-  std::optional<PartImage> ready, pending;  // pending: reported to the other ranks
-  bool adopting = false, anchor_wanted = false, anchor_sending = false;
 
   auto find_copy(std::uint64_t step, const Version& base) {
     return std::find_if(copies.begin(), copies.end(), [&](const PartCopy& copy) { return copy.step == step && copy.base == base; });
+  }
+  StagedImagePtr idle_image(std::uint64_t bytes) {
+    const auto again = std::find_if(pool.begin(), pool.end(), idle);
+    return again != pool.end() ? *again : pool.emplace_back(make_staged_image(bytes));
   }
   void keep(PartCopy copy) {
     if (const auto same = find_copy(copy.step, copy.base); same != copies.end()) copies.erase(same);
@@ -48,9 +44,10 @@ struct PartFragment {
   }
 };
 
-struct PartCore::Impl {
-  explicit Impl(PartOptions given) : options(std::move(given)), layout(options.layout) {
-    check_layout(layout);
+class PartCore::Impl {
+ public:
+  explicit Impl(PartOptions given) : options(std::move(given)), model(options.layout) {
+    check_layout(options.layout);
     for (std::uint32_t shard = 0; shard < options.shards; ++shard) links.emplace_back(shard, options, settings, actions);
   }
 
@@ -61,10 +58,36 @@ struct PartCore::Impl {
     return std::exchange(actions, {});
   }
 
+  TimePoint next_deadline() const {
+    TimePoint at = 1e300;
+    if (closed || options.replica) return at;
+    if (closing) return *closing;
+    for (const PartLink& link : links) at = std::min(at, link.next_deadline());
+    return at;
+  }
+
+  IslandReport report() {
+    IslandReport out;
+    for (auto& fragment : fragments) {
+      fragment.make_newest_pending();
+      out.ready.push_back(fragment.anchor_sending || fragment.anchor_wanted ? Version{} : fragment.pending_version());
+      if (options.replica) out.arrived.emplace_back(std::nullopt);
+      else out.arrived.emplace_back(fragment.pending_version());
+    }
+    return out;
+  }
+
+  bool connected() const { return options.replica || std::ranges::all_of(links, &PartLink::up); }
+  const HeldModel& held_model() const { return model; }
+  const std::vector<PartFragment>& held_fragments() const { return fragments; }
+  const Settings& run_settings() const { return settings; }
+  std::uint64_t steps() const { return made; }
+
+ private:
   // ---- the connections ----
 
-  PartLink& link_of(FragmentId p) { return links[plan->fragments[p].shard]; }
-  bool is_of(FragmentId p, std::uint32_t shard) const { return p < fragments.size() && plan->fragments[p].shard == shard; }
+  PartLink& link_of(FragmentId p) { return links[model.plan()->fragments[p].shard]; }
+  bool is_of(FragmentId p, std::uint32_t shard) const { return p < fragments.size() && model.plan()->fragments[p].shard == shard; }
 
   void on(const ChannelUp& up) {
     if (!links.at(up.shard).on_channel_up(now)) return;
@@ -87,14 +110,6 @@ struct PartCore::Impl {
     }
     if (options.replica) return;
     for (PartLink& link : links) link.keep_up(now);
-  }
-
-  TimePoint next_deadline() const {
-    TimePoint at = 1e300;
-    if (closed || options.replica) return at;
-    if (closing) return *closing;
-    for (const PartLink& link : links) at = std::min(at, link.next_deadline());
-    return at;
   }
 
   void on(const ChannelFrame& frame) {
@@ -120,7 +135,7 @@ struct PartCore::Impl {
         break;
       case MessageType::kBegin:
         if (const auto begin = decode_begin(frame.payload, &why); !begin) bad(why);
-        else if (!is_of(begin->fragment, frame.shard) || !is_version(begin->kind)) bad("not an image of the plan");
+        else if (!is_of(begin->fragment, frame.shard) || !is_version(begin->kind, settings)) bad("not an image of the plan");
         else on_begin(link, header, *begin);
         break;
       case MessageType::kChunk:
@@ -156,13 +171,8 @@ struct PartCore::Impl {
       fragment.pull.reset();
       return link_of(p).send(MessageType::kMiss, {}, p);
     }
-    Begin begin;
-    begin.kind = PayloadKind::kContribution;
-    begin.fragment = p;
-    begin.round = fragment.pull->round;
-    begin.base = copy->base;
+    Begin begin = contribution_for(*fragment.pull, copy->base, copy->c_steps);
     begin.step = copy->step;
-    begin.c_steps = std::max<std::uint64_t>(copy->c_steps, 1);  // as the leader counts
     begin.clock = fragment.pull->clock;
     fragment.pull.reset();
     link_of(p).bulk().queue_contribution(begin, *copy->image);
@@ -175,12 +185,7 @@ struct PartCore::Impl {
     const Pull pull = *std::exchange(fragment.pull, std::nullopt);
     if (pull.base != fragment.adopted) return link_of(p).send(MessageType::kMiss, {}, p);
     fragment.anchor_sending = true;
-    Begin begin;
-    begin.kind = PayloadKind::kAnchor;
-    begin.fragment = p;
-    begin.base = fragment.adopted;
-    begin.clock = pull.clock;
-    link_of(p).bulk().queue_anchor(begin, payload(p, PayloadKind::kAnchor).bytes, options.read_anchor);
+    link_of(p).bulk().queue_anchor(p, fragment.adopted, pull.clock, model.payload(p, PayloadKind::kAnchor).bytes, options.read_anchor);
   }
 
   void pump(PartLink& link) {
@@ -191,14 +196,10 @@ struct PartCore::Impl {
 
   // ---- images ----
 
-  bool is_version(PayloadKind kind) const { return kind == PayloadKind::kImage || (kind == PayloadKind::kChange && settings.sends_changes()); }
-
   void on_begin(PartLink& link, const Header& header, const Begin& begin) {
     if (auto followed = link.bulk().follow(header)) return on_transfer(link, *std::move(followed));
-    const PartFragment& fragment = fragments[begin.fragment];
-    const auto known = [&](const std::optional<PartImage>& image) { return image && image->version >= begin.base; };
-    const bool news = begin.base > fragment.adopted && !known(fragment.ready) && !known(fragment.pending);
-    on_transfer(link, link.bulk().begin(header, begin, payload(begin.fragment, begin.kind).bytes, news, images));
+    const bool news = fragments[begin.fragment].is_news(begin.base);
+    on_transfer(link, link.bulk().begin(header, begin, model.payload(begin.fragment, begin.kind).bytes, news, model.images()));
   }
 
   void on_transfer(PartLink& link, Reassembly::Outcome outcome) {
@@ -209,13 +210,13 @@ struct PartCore::Impl {
     if (!outcome.complete || !outcome.bytes) return;
     // The leader has checked that a change is one to what all ranks hold.
     const Begin& begin = *outcome.complete;
-    fragments[begin.fragment].ready = PartImage{begin.base, std::move(outcome.bytes), begin.kind == PayloadKind::kChange};
+    fragments[begin.fragment].ready = ReadyImage{begin.base, std::move(outcome.bytes), begin.kind == PayloadKind::kChange};
   }
 
   void on(const ReplicaImage& image) {
     PartFragment& fragment = fragments.at(image.fragment);
     if (image.version <= fragment.adopted) return;
-    fragment.ready = PartImage{image.version, image.bytes, image.change};
+    fragment.ready = ReadyImage{image.version, image.bytes, image.change};
   }
 
   // ---- boundaries ----
@@ -228,22 +229,17 @@ struct PartCore::Impl {
     Settings theirs;
     for (const auto& [name, value] : welcome->settings) theirs.set(name, value);
     settings = theirs;
-    if (plan) return;
-    plan = welcome->plan;
-    layout = welcome->layout;
-    const Part held = in_order_of(layout, options.layout, options.held);
-    fragments.resize(plan->size());
-    payloads = payload_layouts(layout, *plan, settings, held);
-    images.keep_at_least(largest_payload(payloads, PayloadKind::kImage));
+    if (model.plan()) return;
+    model.take(*welcome, settings, options.layout, options.held);
+    fragments.resize(model.plan()->size());
   }
 
   void on(const PartPlanned& event) {
     if (event.step) ++made;
     planned = event.plan;
     const IslandOrders& orders = planned->orders;
-    incarnation = orders.incarnation;
     cut_at(orders.colour);
-    for (std::uint32_t shard = 0; shard < links.size(); ++shard) links[shard].follow(orders.sessions[shard], incarnation, now);
+    for (std::uint32_t shard = 0; shard < links.size(); ++shard) links[shard].follow(orders.sessions[shard], orders.incarnation, now);
     for (FragmentId p = 0; p < orders.fragments.size(); ++p) {
       PartFragment& fragment = fragments[p];
       const FragmentOrder& order = orders.fragments[p];
@@ -256,8 +252,9 @@ struct PartCore::Impl {
         }
       }
       if (!order.stage) continue;
-      fragment.staging = PartCopy{made, made - fragment.from_steps, fragment.adopted, image(fragment, p)};
-      actions.push_back(Stage{p, fragment.staging->image, nullptr, nullptr, rounding_seed(settings, incarnation, p, made)});
+      const StagedImagePtr image = fragment.idle_image(model.payload(p, PayloadKind::kContribution).bytes);
+      fragment.staging = PartCopy{made, made - fragment.from_steps, fragment.adopted, image};
+      actions.push_back(Stage{p, fragment.staging->image, nullptr, nullptr, rounding_seed(settings, orders.incarnation, p, made)});
     }
   }
 
@@ -274,12 +271,6 @@ struct PartCore::Impl {
       }
     }
     actions.push_back(std::move(cut));
-  }
-
-  StagedImagePtr image(PartFragment& fragment, FragmentId p) {
-    const auto again = std::find_if(fragment.pool.begin(), fragment.pool.end(), idle);
-    if (again != fragment.pool.end()) return *again;
-    return fragment.pool.emplace_back(make_staged_image(payload(p, PayloadKind::kContribution).bytes));
   }
 
   void on(const CopiesDone&) {
@@ -353,36 +344,14 @@ struct PartCore::Impl {
     if (!closing) closing = now + event.flush_s;
   }
 
-  IslandReport report() {
-    IslandReport out;
-    for (auto& fragment : fragments) {
-      if (fragment.ready && (!fragment.pending || fragment.ready->version > fragment.pending->version)) {
-        fragment.pending = *std::exchange(fragment.ready, std::nullopt);
-      }
-      const bool here = fragment.pending && !fragment.anchor_sending && !fragment.anchor_wanted;
-      out.ready.push_back(here ? fragment.pending->version : Version{});
-      if (options.replica) out.arrived.emplace_back(std::nullopt);
-      else out.arrived.emplace_back(fragment.pending ? fragment.pending->version : Version{});
-    }
-    return out;
-  }
-
-  const PayloadLayout& payload(FragmentId p, PayloadKind kind) const {
-    return payloads.at(p)[static_cast<std::size_t>(kind)];
-  }
-
   PartOptions options;
   TimePoint now = 0.0;
   std::vector<LearnerAction> actions;
 
   std::deque<PartLink> links;  // by shard
-  Incarnation incarnation = 0;
-  BufferPool images;  // that arrive
 
-  std::optional<Plan> plan;
-  Layout layout;
+  HeldModel model;
   Settings settings;
-  PayloadLayouts payloads;
   std::vector<PartFragment> fragments;
   std::shared_ptr<const IslandPlan> planned;
   std::uint32_t colour = 0;  // of the last snapshot recorded
@@ -395,23 +364,22 @@ PartCore::PartCore(PartOptions options) : impl_(std::make_unique<Impl>(std::move
 PartCore::~PartCore() = default;
 std::vector<LearnerAction> PartCore::handle(const PartEvent& event, TimePoint now) { return impl_->handle(event, now); }
 TimePoint PartCore::next_deadline() const { return impl_->next_deadline(); }
-bool PartCore::connected() const { return impl_->options.replica || std::ranges::all_of(impl_->links, &PartLink::up); }
-const Plan* PartCore::plan() const { return impl_->plan ? &*impl_->plan : nullptr; }
-const Layout& PartCore::layout() const { return impl_->layout; }
-const Settings& PartCore::settings() const { return impl_->settings; }
-const PayloadLayout& PartCore::payload(FragmentId p, PayloadKind kind) const { return impl_->payload(p, kind); }
+bool PartCore::connected() const { return impl_->connected(); }
+const Plan* PartCore::plan() const { return impl_->held_model().plan(); }
+const Layout& PartCore::layout() const { return impl_->held_model().layout(); }
+const Settings& PartCore::settings() const { return impl_->run_settings(); }
+const PayloadLayout& PartCore::payload(FragmentId p, PayloadKind kind) const { return impl_->held_model().payload(p, kind); }
 IslandReport PartCore::report() { return impl_->report(); }
 ConstBufferPtr PartCore::arrived(FragmentId p, const Version& version) const {
-  const auto& pending = impl_->fragments.at(p).pending;
-  return pending && pending->version == version ? pending->bytes : nullptr;
+  return impl_->held_fragments().at(p).pending_bytes(version);
 }
 std::uint64_t PartCore::staged_bytes() const {
   std::uint64_t bytes = 0;
-  for (const auto& fragment : impl_->fragments) {
+  for (const auto& fragment : impl_->held_fragments()) {
     for (const auto& image : fragment.pool) bytes += image->bytes->size();
   }
   return bytes;
 }
-std::uint64_t PartCore::steps() const { return impl_->made; }
+std::uint64_t PartCore::steps() const { return impl_->steps(); }
 
 }  // namespace diloco

@@ -63,7 +63,7 @@ class PartCore {
   std::uint64_t steps() const;
 
  private:
-  struct Impl;
+  class Impl;
   std::unique_ptr<Impl> impl_;
 };
 

@@ -153,12 +153,12 @@ struct Begin {
   std::uint64_t round = 0;  // of the pull being answered, or of the round that made the image
   // Contribution: version its displacement is against; anchor, image: version of the bytes; change: version it leads to.
   Version base;
-  Version previous;         // change: version it is added to
+  Version previous = {};    // change: version it is added to
   // Contribution: token interval [from, to) and the inner steps in it.
   std::uint64_t from = 0, to = 0, c_steps = 0;
   std::uint64_t step = 0;       // contribution: of an island: steps of this life so far; all parts must agree
   Clock clock = 0;          // learner's clock at staging; image: clock of the round
-  MergedTable merged;       // anchor, image, change: merged_to of every incarnation contained in the bytes
+  MergedTable merged = {};  // anchor, image, change: merged_to of every incarnation contained in the bytes
   Digest digest = 0;        // anchor, image, change: of version `base`
 };
 

@@ -9,9 +9,7 @@
 namespace diloco::learner_core {
 
 void Downloads::on_begin(ShardLink& link, const Header& header, const Begin& begin) {
-  if (begin.kind != PayloadKind::kImage && !(begin.kind == PayloadKind::kChange && settings().sends_changes())) {
-    return connections_.broken(link, header.type, "not an image");
-  }
+  if (!is_version(begin.kind, settings())) return connections_.broken(link, header.type, "not an image");
   if (auto followed = link.bulk.follow(header)) return on_transfer(link, *std::move(followed));
   if (has_other_weights(begin)) {
     return connections_.refuse(
@@ -19,7 +17,7 @@ void Downloads::on_begin(ShardLink& link, const Header& header, const Begin& beg
                                         "that one syncer is behind this address, then start this learner again",
                                         links_.name_of(link), to_string(begin.base), begin.fragment)});
   }
-  const bool news = is_news(begin);
+  const bool news = fragments_[begin.fragment].is_news(begin.base);
   if (const auto text = news ? unfit(begin) : std::string(); !text.empty()) return connections_.broken(link, header.type, text);
   const auto& expected = model_.payload(begin.fragment, begin.kind);
   on_transfer(link, link.bulk.begin(header, begin, expected.bytes, news, model_.images()));
@@ -33,14 +31,14 @@ void Downloads::on_transfer(ShardLink& link, Reassembly::Outcome outcome) {
   links_.announce_credit(link, outcome.complete.has_value());
   if (!outcome.complete) return;
   const Begin& begin = *outcome.complete;
-  if (!outcome.bytes || !is_news(begin)) return;  // with several lanes a newer one may have been faster
+  if (!outcome.bytes || !fragments_[begin.fragment].is_news(begin.base)) return;  // with several lanes a newer one may have been faster
   if (const auto text = unfit(begin); !text.empty()) return connections_.broken(link, MessageType::kChunk, text);
   // After a restart the syncer learns the run's tokens with the weights. These can get here before its next heartbeat does.
   RunProgress contained;
   for (const auto& [incarnation, to] : begin.merged) contained.add(incarnation == options().incarnation ? 0 : to);
   context().hear_progress(contained);
   fragments_[begin.fragment].ready =
-      ReadyImage{begin.base, begin.clock, std::move(outcome.bytes), begin.merged, begin.previous, begin.digest};
+      ReadyImage{begin.base, std::move(outcome.bytes), !begin.previous.none(), begin.clock, begin.merged, begin.digest};
 }
 
 // Why a new version cannot be adopted; "" if it can. What is added to other weights than it was taken from would never be
@@ -50,12 +48,6 @@ std::string Downloads::unfit(const Begin& begin) const {
   if (begin.kind != PayloadKind::kChange || begin.previous == held) return {};
   return fmt::format("a change to version {} of fragment {}, this learner holds {}", to_string(begin.previous), begin.fragment,
                      to_string(held));
-}
-
-bool Downloads::is_news(const Begin& begin) const {
-  const LearnerFragment& fragment = fragments_[begin.fragment];
-  return begin.base > fragment.adopted && (!fragment.ready || begin.base > fragment.ready->version) &&
-         (!fragment.pending || begin.base > fragment.pending->version);
 }
 
 // This version is here already, and was other weights then.

@@ -17,7 +17,6 @@ class Downloads : Component {
 
  private:
   std::string unfit(const Begin& begin) const;
-  bool is_news(const Begin& begin) const;
   bool has_other_weights(const Begin& begin) const;
 
   Connections& connections_;

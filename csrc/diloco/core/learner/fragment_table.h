@@ -11,15 +11,6 @@
 
 namespace diloco::learner_core {
 
-struct ReadyImage {
-  Version version;
-  Clock clock = 0;
-  BufferPtr bytes;
-  MergedTable merged;
-  Version previous;  // `bytes` are a change to this one, which is the adopted one; none: an image
-  Digest digest = 0;
-};
-
 // How a version will be adopted.
 struct AdoptPlan {
   AdoptFormula formula = AdoptFormula::kRebase;
@@ -30,26 +21,19 @@ struct AdoptPlan {
 };
 
 // One fragment as this learner sees it.
-struct LearnerFragment {
+struct LearnerFragment : HeldVersions {
   explicit LearnerFragment(FragmentId p) : ledger(p) {}
 
   TokenLedger ledger;
-  Version adopted;
   Digest digest = 0;         // of the adopted version, as the syncer said
   MergedTable merged_table;  // contained in the adopted version
   std::optional<Staged> staged, staging;
   std::optional<Pull> pull;  // waiting for a staged copy
-  std::optional<ReadyImage> ready;
-  // Island: the version reported to the other ranks, and how it will be adopted once all have it. Neither changes between
-  // orders() and the plan that contains them.
-  std::optional<ReadyImage> pending;
+  // Island: how `pending` will be adopted once all ranks have it. It does not change between orders() and the plan that contains it.
   std::optional<AdoptPlan> ordered;
   std::uint64_t staged_step = 0;               // step at which staging was last ordered
   std::optional<std::uint64_t> prepared_step;  // at which its next adoption was announced
   bool armed = false;
-  bool adopting = false;
-  bool anchor_wanted = false;  // asked for while it could not be sent
-  bool anchor_sending = false;
   std::uint64_t idle_at = 0;       // lockstep: step after which it last answered that its window had no tokens
   std::optional<Clock> expecting;  // lockstep: clock of the round whose weights it will wait for, tau steps later
   std::optional<DiscardReason> readopt;

@@ -17,9 +17,7 @@ IslandOrders IslandLead::orders(bool plan_known) {
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
     LearnerFragment& fragment = fragments_[p];
     FragmentOrder& order = out.fragments[p];
-    if (fragment.ready && (!fragment.pending || fragment.ready->version > fragment.pending->version)) {
-      fragment.pending = *std::exchange(fragment.ready, std::nullopt);
-    }
+    fragment.make_newest_pending();
     order.stage = !fragment.staging && staging_.wants_staging(p);
     // Back first, whatever has arrived: a version may not be at all ranks yet, and what stays poisoned in one fragment is
     // in all of them after the next step.
@@ -50,10 +48,9 @@ IslandReport IslandLead::report() const {
   IslandReport out;
   out.leave_within_s = context().asked_to_finish();
   for (const LearnerFragment& fragment : fragments_) {
-    const bool here = fragment.pending && !fragment.anchor_sending;
-    out.ready.push_back(here ? fragment.pending->version : Version{});
-    out.arrived.emplace_back(fragment.pending ? fragment.pending->version : Version{});
-    out.change.push_back(fragment.pending && !fragment.pending->previous.none());
+    out.ready.push_back(fragment.anchor_sending ? Version{} : fragment.pending_version());
+    out.arrived.emplace_back(fragment.pending_version());
+    out.change.push_back(fragment.pending && fragment.pending->change);
   }
   return out;
 }

@@ -19,12 +19,8 @@ void ModelPlan::add_tensors(const std::vector<TensorSpec>& tensors) {
 
 // The first WELCOME's plan, or that of a run that has grown. What is known already stays as it is.
 void ModelPlan::extend(const Welcome& welcome) {
-  plan_ = welcome.plan;
-  layout_ = welcome.layout;
+  take(welcome, settings(), options().layout, island() ? options().island->part : Part{});
   run_grown_from_ = welcome.grown_from;
-  const Part part = island() ? in_order_of(layout_, options().layout, options().island->part) : Part{};
-  payloads_ = payload_layouts(layout_, *plan_, settings(), part);
-  images_.keep_at_least(largest_payload(payloads_, PayloadKind::kImage));
 }
 
 // When the fragment's newest tensor was added to this learner's model; zeros if it was there from the beginning.

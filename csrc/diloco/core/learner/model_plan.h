@@ -6,23 +6,19 @@
 #include <optional>
 #include <vector>
 
+#include "diloco/core/held.h"
 #include "diloco/core/learner/context.h"
 
 namespace diloco::learner_core {
 
-class ModelPlan : InContext {
+class ModelPlan : InContext, public HeldModel {
  public:
   struct Addition {
     std::uint32_t from = 0;               // tensors that the layout had
     std::uint64_t tokens = 0, steps = 0;  // so far
   };
-  explicit ModelPlan(Context& context) : InContext(context), layout_(options().layout) {}
+  explicit ModelPlan(Context& context) : InContext(context), HeldModel(options().layout) {}
 
-  const std::optional<Plan>& plan() const { return plan_; }  // none before the first WELCOME
-  const Layout& layout() const { return layout_; }
-  // Of what this process holds: its part of an island, or everything.
-  const PayloadLayout& payload(FragmentId p, PayloadKind kind) const { return payloads_.at(p)[static_cast<std::size_t>(kind)]; }
-  BufferPool& images() { return images_; }  // for the versions that arrive
   void add_tensors(const std::vector<TensorSpec>& tensors);
   void extend(const Welcome& welcome);
   Addition added_at(FragmentId p) const;
@@ -33,10 +29,6 @@ class ModelPlan : InContext {
   void say_alone(const Welcome& welcome);
 
  private:
-  std::optional<Plan> plan_;
-  Layout layout_;
-  PayloadLayouts payloads_;
-  BufferPool images_;
   std::vector<Addition> growths_;
   std::vector<std::uint32_t> run_grown_from_;  // sizes of the layout before each growth of the run
 };

@@ -44,14 +44,9 @@ void Uploads::answer(FragmentId p) {
   ShardLink& link = links_.of(p);
   if (!fragment.pull || !fragment.staged || !link.up() || fragment.adopting) return;
   const Staged staged = *std::exchange(fragment.staged, std::nullopt);
-  Begin begin;
-  begin.kind = PayloadKind::kContribution;
-  begin.fragment = p;
-  begin.round = fragment.pull->round;
-  begin.base = staged.base;
+  Begin begin = contribution_for(*fragment.pull, staged.base, staged.steps);
   begin.from = staged.from;
   begin.to = staged.to;
-  begin.c_steps = std::max<std::uint64_t>(staged.steps, 1);  // an island's last tokens may follow their step
   if (island()) begin.step = fragment.ledger.from_steps() + staged.steps;
   begin.clock = staged.clock;
   if (settings().mode == Mode::kLockstep) fragment.expecting = fragment.pull->clock;  // also of a round that was late
@@ -70,14 +65,8 @@ void Uploads::send_anchor(FragmentId p) {
   LearnerFragment& fragment = fragments_[p];
   fragment.anchor_wanted = false;
   fragment.anchor_sending = true;
-  Begin begin;
-  begin.kind = PayloadKind::kAnchor;
-  begin.fragment = p;
-  begin.base = fragment.adopted;
-  begin.clock = clock();
-  begin.merged = fragment.merged_table;
-  begin.digest = fragment.digest;
-  links_.of(p).bulk.queue_anchor(begin, model_.payload(p, PayloadKind::kAnchor).bytes, options().read_anchor);
+  links_.of(p).bulk.queue_anchor(p, fragment.adopted, clock(), model_.payload(p, PayloadKind::kAnchor).bytes, options().read_anchor,
+                                 fragment.merged_table, fragment.digest);
 }
 
 void Uploads::pump(ShardLink& link) {
