@@ -8,13 +8,6 @@
 namespace diloco::bindings {
 namespace {
 
-Dtype dtype_named(const std::string& name, const std::string& of) {
-  for (const Dtype dtype : {Dtype::kF32, Dtype::kBf16, Dtype::kF16, Dtype::kF64}) {
-    if (name == dtype_name(dtype)) return dtype;
-  }
-  throw ConfigError("parameter '" + of + "': expected float32, bfloat16, float16 or float64, got " + name);
-}
-
 // The explanation and its text.
 std::pair<PlanExplained, std::string> explain_plan(const std::vector<PySpec>& tensors,
                                                    const std::map<std::string, std::string>& given) {
@@ -31,7 +24,9 @@ std::pair<PlanExplained, std::string> explain_plan(const std::vector<PySpec>& te
 Layout layout_of(const std::vector<PySpec>& tensors) {
   Layout layout;
   for (const auto& [name, shape, dtype, aliases] : tensors) {
-    layout.tensors.push_back({name, shape, dtype_named(dtype, name), aliases});
+    const auto known = find_dtype(dtype);
+    if (!known) throw ConfigError("parameter '" + name + "': expected float32, bfloat16, float16 or float64, got " + dtype);
+    layout.tensors.push_back({name, shape, *known, aliases});
   }
   return layout;
 }

@@ -28,7 +28,6 @@ class SenderCredit {
   }
   void spend(std::uint64_t bytes) { sent_ += bytes; }
   std::uint64_t sent() const { return sent_; }
-  std::uint64_t granted() const { return granted_; }
 
  private:
   std::uint64_t granted_ = 0;

@@ -207,8 +207,7 @@ struct LearnerStats {
   // "connecting": no shard has been reached yet. "joining": some have. "training": all are connected. "away": some are
   // no longer. "rejected", "closed".
   std::string state;
-  std::vector<std::uint32_t> shards_away;   // not connected
-  std::string trouble;                      // why the first of them is not; "" if all are
+  std::string trouble;                      // why the first shard that is not connected is not; "" if all are
   std::uint64_t epoch = 0;                  // the highest of any shard
   std::uint64_t steps = 0, tokens = 0;
   Clock clock = 0;

@@ -57,7 +57,6 @@ class Outbox {
 
   bool waits(FragmentId fragment) const;  // something of it that has not begun
   bool idle() const { return !sending_ && waiting_.empty(); }
-  std::size_t waiting() const { return waiting_.size(); }
   std::uint64_t bytes_sent() const { return credit_.sent(); }
 
  private:

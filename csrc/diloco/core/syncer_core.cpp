@@ -29,7 +29,6 @@ const Layout& SyncerCore::layout() const {
   return layout ? *layout : none;
 }
 std::uint64_t SyncerCore::epoch() const { return impl_->tables.context.epoch(); }
-std::uint64_t SyncerCore::rounds_merged() const { return impl_->machine.rounds_merged(); }
 std::map<std::string, std::string> SyncerCore::ordered_settings() const { return impl_->machine.ordered_settings(); }
 std::uint64_t SyncerCore::payload_bytes_held() const { return impl_->machine.payload_bytes_held(); }
 std::string SyncerCore::status_json(TimePoint now) const {

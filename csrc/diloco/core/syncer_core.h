@@ -131,7 +131,6 @@ class SyncerCore {
   const Plan& plan() const;  // of all shards
   const Layout& layout() const;
   std::uint64_t epoch() const;
-  std::uint64_t rounds_merged() const;
   std::map<std::string, std::string> ordered_settings() const;  // those that orders have changed, as they are now
   std::uint64_t payload_bytes_held() const;
 

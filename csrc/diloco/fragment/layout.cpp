@@ -80,7 +80,7 @@ void compare_tensor(const TensorSpec& ours, const TensorSpec& theirs, Difference
 
 void check_tensor(const TensorSpec& tensor) {
   if (tensor.name.empty()) throw ConfigError("a parameter has an empty name: give every parameter a name");
-  if (dtype_bytes(tensor.dtype) == 0) {
+  if (tensor.dtype > Dtype::kF64) {
     throw ConfigError(fmt::format("parameter '{}': unknown dtype number {}; float32, bfloat16, float16 and float64 are known",
                                   tensor.name, static_cast<int>(tensor.dtype)));
   }
@@ -104,14 +104,16 @@ const char* dtype_name(Dtype dtype) {
   return "unknown";
 }
 
-std::size_t dtype_bytes(Dtype dtype) {
-  switch (dtype) {
-    case Dtype::kF32: return 4;
-    case Dtype::kBf16: return 2;
-    case Dtype::kF16: return 2;
-    case Dtype::kF64: return 8;
+std::optional<Dtype> find_dtype(const std::string& name) {
+  for (const Dtype dtype : {Dtype::kF32, Dtype::kBf16, Dtype::kF16, Dtype::kF64}) {
+    if (name == dtype_name(dtype)) return dtype;
   }
-  return 0;
+  return std::nullopt;
+}
+
+Dtype dtype_of(const std::string& name) {
+  if (const auto dtype = find_dtype(name)) return *dtype;
+  throw ConfigError("unknown dtype '" + name + "'");
 }
 
 std::uint64_t TensorSpec::numel() const {

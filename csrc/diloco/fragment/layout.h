@@ -2,6 +2,7 @@
 #pragma once
 
 #include <cstdint>
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -9,7 +10,8 @@ namespace diloco {
 
 enum class Dtype : std::uint8_t { kF32 = 0, kBf16 = 1, kF16 = 2, kF64 = 3 };
 const char* dtype_name(Dtype dtype);       // "float32", "bfloat16", ...; "unknown" for anything else
-std::size_t dtype_bytes(Dtype dtype);      // 0 for anything else
+std::optional<Dtype> find_dtype(const std::string& name);
+Dtype dtype_of(const std::string& name);   // throws ConfigError
 
 struct TensorSpec {
   std::string name;                  // the user's name, without wrapper prefixes

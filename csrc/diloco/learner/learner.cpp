@@ -249,12 +249,6 @@ void Learner::close(Seconds flush_s) {
   impl_->deliver_logs();
 }
 
-bool Learner::closed() const {
-  if (::getpid() != impl_->pid) return true;
-  const std::lock_guard lock(impl_->mutex);
-  return impl_->closed;
-}
-
 LearnerStats Learner::stats() const {
   impl_->check_process("stats()");
   impl_->deliver_logs();

@@ -115,7 +115,6 @@ class Learner {
   void ask_ranks_to_finish(Seconds within_s);
   // Waits (bounded) until everything sent so far has reached the syncer and tells it goodbye. Idempotent.
   void close(Seconds flush_s);
-  bool closed() const;
 
   // For snapshots and learners that return (docs/guides/recovery.md). Training thread; none of them waits.
   std::optional<RecordedCut> take_cut();               // once; in an island after the same boundary on all ranks

@@ -61,13 +61,6 @@ Replayed compare(const nlohmann::json& line, const FragmentState& state) {
   return {Kind::kSame, "", {}};
 }
 
-Dtype dtype_of(const std::string& name) {
-  for (const Dtype dtype : {Dtype::kF32, Dtype::kBf16, Dtype::kF16, Dtype::kF64}) {
-    if (name == dtype_name(dtype)) return dtype;
-  }
-  throw ConfigError("unknown dtype '" + name + "'");
-}
-
 double dot(const std::vector<float>& a, const std::vector<float>& b) {
   double sum = 0.0;
   for (std::size_t i = 0; i < a.size(); ++i) sum += static_cast<double>(a[i]) * b[i];

@@ -16,7 +16,7 @@ constexpr std::uint64_t mix(std::uint64_t x) {  // splitmix64
 }
 
 enum class Purpose : std::uint64_t {
-  kIncarnation, kParameters, kStepTime, kWalk, kTokens, kLearnerCore, kSyncerCore, kDelay, kFate, kScenario, kFault
+  kIncarnation, kParameters, kStepTime, kWalk, kTokens, kLearnerCore, kSyncerCore, kDelay, kFate, kScenario
 };
 
 template <class... Keys>

@@ -39,13 +39,6 @@ json to_json(const RunModel& model) {
   return {{"tensors", tensors}, {"fragments", fragments}, {"began_with", model.plan.began_with}, {"extents", extents}};
 }
 
-Dtype dtype_of(const std::string& name) {
-  for (const Dtype dtype : {Dtype::kF32, Dtype::kBf16, Dtype::kF16, Dtype::kF64}) {
-    if (name == dtype_name(dtype)) return dtype;
-  }
-  throw ConfigError("unknown dtype '" + name + "'");
-}
-
 // The library would convert any number to any other, and let the last of two equal keys win.
 json parse_strictly(const std::string& text) {
   using Event = json::parse_event_t;

@@ -79,16 +79,6 @@ EventLog::~EventLog() {
   if (fd_ >= 0) ::close(fd_);
 }
 
-EventLog::EventLog(EventLog&& other) noexcept { *this = std::move(other); }
-
-EventLog& EventLog::operator=(EventLog&& other) noexcept {
-  std::swap(fd_, other.fd_);
-  std::swap(torn_, other.torn_);
-  std::swap(failures_, other.failures_);
-  std::swap(last_error_, other.last_error_);
-  return *this;
-}
-
 bool EventLog::append(const std::string& line) {
   if (fd_ < 0) return true;
   const std::string text = (torn_ ? "\n" : "") + line + "\n";

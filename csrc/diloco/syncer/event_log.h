@@ -16,11 +16,10 @@ void expect_log_of_run(const std::string& path, const std::string& run_id);
 
 class EventLog {
  public:
-  EventLog() = default;                       // writes nothing
-  explicit EventLog(const std::string& path);  // throws ConfigError if the file cannot be opened for appending
+  explicit EventLog(const std::string& path);  // "" writes nothing; throws ConfigError if the file cannot be opened for appending
   ~EventLog();
-  EventLog(EventLog&& other) noexcept;
-  EventLog& operator=(EventLog&& other) noexcept;
+  EventLog(const EventLog&) = delete;
+  EventLog& operator=(const EventLog&) = delete;
 
   // Adds a newline. False if the line could not be written whole; the reason is in last_error().
   bool append(const std::string& line);

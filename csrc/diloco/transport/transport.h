@@ -71,7 +71,6 @@ struct TransportCounters {
   std::uint64_t malformed = 0;      // frames refused: header, size, checksum; the peer was cut
   std::uint64_t endless = 0;        // server: peers cut because their message did not end within the largest size
   std::uint64_t unread = 0;         // server: peers cut because they did not read what was sent to them
-  std::uint64_t undeliverable = 0;  // sends to peers that were gone
   std::uint64_t turned_away = 0;    // server: connections that ended before their first frame, because of keys
 };
 

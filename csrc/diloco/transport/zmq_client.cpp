@@ -247,10 +247,7 @@ bool Client::drain_frames(Line& line, Channel channel, std::vector<TransportEven
 bool Client::send(Channel channel, OutFrame frame) {
   Line& one = line(channel);
   std::uint64_t bytes = 0;
-  if (!one.connected || one.ended || !send_frame(one.socket.get(), "", std::move(frame), nullptr, &bytes)) {
-    ++counters_.undeliverable;
-    return false;
-  }
+  if (!one.connected || one.ended || !send_frame(one.socket.get(), "", std::move(frame), nullptr, &bytes)) return false;
   ++counters_.frames_out;
   counters_.bytes_out += bytes;
   return true;

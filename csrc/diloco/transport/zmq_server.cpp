@@ -215,20 +215,15 @@ void Server::on_message(const Received& received, std::vector<TransportEvent>* e
 
 bool Server::send(PeerId peer_id, OutFrame frame) {
   auto* const found = table_.find(peer_id);
-  if (!router_ || !found) {
-    ++counters_.undeliverable;
-    return false;
-  }
+  if (!router_ || !found) return false;
   auto& [routing_id, peer] = *found;
   if (const auto unsent = peer.outstanding->load(std::memory_order_acquire); unsent > limits_.max_unsent_bytes) {
     ++counters_.unread;
-    ++counters_.undeliverable;
     table_.hang_up(routing_id, peer, unread_text(unsent, limits_));
     return false;
   }
   std::uint64_t bytes = 0;
   if (!send_frame(router_.get(), routing_id, std::move(frame), peer.outstanding, &bytes)) {
-    ++counters_.undeliverable;
     table_.on_send_failed(routing_id, peer);
     return false;
   }

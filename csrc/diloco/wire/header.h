@@ -33,7 +33,7 @@ enum class MessageType : std::uint8_t {
   kLane = 12,      // learner -> syncer, bulk, msgpack Lane (empty but for parts of an island): binds this connection to
                    // `session` by `transfer` = token, as `lane` of `part` of `parts`; `offset` = bytes the syncer may send to a part
   kVerdict = 13,   // syncer -> learner, control, msgpack Verdict: a contribution was refused
-  kGoodbye = 14,   // either way, control, msgpack {reason}: leaves on purpose
+  kGoodbye = 14,   // either way, control: leaves on purpose; a body is ignored
   kStatus = 15,    // monitor -> syncer, control: asks; needs no HELLO
   kStatusReply = 16,  // syncer -> monitor, control, JSON
   kMiss = 17,      // learner -> syncer, control, header only: nothing will come for the PULL of `fragment`

@@ -170,10 +170,6 @@ struct Verdict {
   std::string text;
 };
 
-struct Goodbye {
-  std::string reason;
-};
-
 // An operator's order to a running syncer. Each is complete by itself, so their sequence has no numbers; one that is repeated
 // because no answer came does nothing twice.
 enum class Order : std::uint8_t { kSet = 0, kPause, kResume, kDrain, kReadmit };
@@ -201,7 +197,6 @@ std::string encode(const Arm&);
 std::string encode(const Pull&);
 std::string encode(const Begin&);
 std::string encode(const Verdict&);
-std::string encode(const Goodbye&);
 std::string encode(const Ctl&);
 std::string encode(const CtlReply&);
 
@@ -216,7 +211,6 @@ std::optional<Arm> decode_arm(Bytes, std::string* why);
 std::optional<Pull> decode_pull(Bytes, std::string* why);
 std::optional<Begin> decode_begin(Bytes, std::string* why);
 std::optional<Verdict> decode_verdict(Bytes, std::string* why);
-std::optional<Goodbye> decode_goodbye(Bytes, std::string* why);
 std::optional<Ctl> decode_ctl(Bytes, std::string* why);
 std::optional<CtlReply> decode_ctl_reply(Bytes, std::string* why);
 

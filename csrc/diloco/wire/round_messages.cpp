@@ -1,4 +1,4 @@
-// The messages of a running session: STEP, HEARTBEAT, ARM, PULL, BEGIN, VERDICT and GOODBYE.
+// The messages of a running session: STEP, HEARTBEAT, ARM, PULL, BEGIN and VERDICT.
 #include <algorithm>
 #include <cmath>
 #include <limits>
@@ -23,14 +23,11 @@ json map_of(std::initializer_list<Entry> entries) {
   return map;
 }
 
-std::vector<FragmentId> read_fragments(const Map& map, const char* key, std::uint64_t fragments) {
+std::vector<FragmentId> read_fragments(const Map& map, const char* key) {
   std::set<FragmentId> seen;
   std::vector<FragmentId> out;
   map.each(key, [&](const Value& v, const std::string& what) {
     const std::uint64_t id = as_uint(v, what, std::numeric_limits<FragmentId>::max());
-    if (id >= fragments) {
-      throw Refused(what + " is fragment " + std::to_string(id) + ", there are " + std::to_string(fragments));
-    }
     if (!seen.insert(static_cast<FragmentId>(id)).second) {
       throw Refused(what + " names fragment " + std::to_string(id) + " twice");
     }
@@ -190,14 +187,12 @@ std::optional<Heartbeat> decode_heartbeat(Bytes bytes, std::string* why) {
   });
 }
 
-// ---- ARM, PULL, BEGIN, VERDICT, GOODBYE ----
+// ---- ARM, PULL, BEGIN, VERDICT ----
 
 std::string encode(const Arm& m) { return pack(map_of({{"fragments", m.fragments}})); }
 
 std::optional<Arm> decode_arm(Bytes bytes, std::string* why) {
-  return decode_map<Arm>(bytes, why, "ARM", [](const Map& map, Arm& m) {
-    m.fragments = read_fragments(map, "fragments", std::numeric_limits<std::uint64_t>::max());
-  });
+  return decode_map<Arm>(bytes, why, "ARM", [](const Map& map, Arm& m) { m.fragments = read_fragments(map, "fragments"); });
 }
 
 std::string encode(const Pull& m) {
@@ -278,12 +273,6 @@ std::optional<Verdict> decode_verdict(Bytes bytes, std::string* why) {
     m.readopt = map.boolean("readopt");
     m.text = map.text("text", kMaxLong, true);
   });
-}
-
-std::string encode(const Goodbye& m) { return pack({{"reason", m.reason}}); }
-
-std::optional<Goodbye> decode_goodbye(Bytes bytes, std::string* why) {
-  return decode_map<Goodbye>(bytes, why, "GOODBYE", [](const Map& map, Goodbye& m) { m.reason = map.text("reason", kMaxLong, true); });
 }
 
 }  // namespace diloco

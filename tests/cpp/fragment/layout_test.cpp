@@ -34,7 +34,8 @@ TEST(Layout, NumelOfScalarsEmptyAndHugeTensors) {
 
 TEST(Layout, NamesOfDtypesAndShapes) {
   EXPECT_STREQ(dtype_name(Dtype::kBf16), "bfloat16");
-  EXPECT_EQ(dtype_bytes(Dtype::kF64), 8u);
+  EXPECT_EQ(dtype_of("float64"), Dtype::kF64);
+  EXPECT_FALSE(find_dtype("unknown"));
   EXPECT_STREQ(dtype_name(static_cast<Dtype>(99)), "unknown");
   EXPECT_EQ(shape_text({}), "()");
   EXPECT_EQ(shape_text({5}), "(5,)");

@@ -93,7 +93,7 @@ TEST_P(Cluster, ThreeLearnersMeetInTheMiddle) {
   EXPECT_GT(status["rounds_merged"].get<int>(), 0);
   EXPECT_GT(status["ledger"]["merged"].get<int>(), 0);
   for (auto& learner : learners) learner->close(5);
-  for (auto& learner : learners) EXPECT_TRUE(learner->closed());
+  for (auto& learner : learners) EXPECT_EQ(learner->stats().state, "closed");
   syncer->stop(1.0);
   EXPECT_FALSE(syncer->running());
   EXPECT_FALSE(nlohmann::json::parse(syncer->status_json()).empty()) << "answers after the end, too";

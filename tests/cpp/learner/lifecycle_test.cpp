@@ -107,7 +107,7 @@ TEST_P(Lifecycle, CloseIsBoundedWithoutASyncer) {
   learner->close(1.0);
   EXPECT_LT(monotonic_now() - start, 5.0);
   learner->close(1.0);
-  EXPECT_TRUE(learner->closed());
+  EXPECT_EQ(learner->stats().state, "closed");
   EXPECT_THROW(learner->boundary({1}), std::logic_error);
 }
 

@@ -27,7 +27,7 @@ TEST(ShardFaults, WhileOneShardIsAwayTheOthersGoOn) {
     run.run_until(70.0);
     for (std::size_t i = 0; i < run.options().learners.size(); ++i) {
       EXPECT_EQ(run.learner(i)->stats().state, "away");
-      EXPECT_EQ(run.learner(i)->stats().shards_away, std::vector<std::uint32_t>{1});
+      EXPECT_NE(status(run, 0)["learners"].at(i)["state"], "gone");
       EXPECT_FALSE(run.learner(i)->joined());
     }
     for (std::uint32_t s = 0; s < shards; ++s) {
@@ -141,7 +141,8 @@ TEST(ShardFaults, GivesUpForOneShardThatStaysAway) {
   EXPECT_EQ(ends(run)[0], "learner-0: rejected: no shard 1 of the syncer at sim for 20.0 s (give_up_after_s); start it, or raise "
                            "the limit");
   EXPECT_EQ(run.learner(0)->stats().state, "rejected");
-  EXPECT_EQ(run.learner(0)->stats().shards_away, (std::vector<std::uint32_t>{0, 1}));  // it has left shard 0 too
+  const auto learners = status(run, 0)["learners"];
+  for (const auto& one : learners) EXPECT_EQ(one["state"] == "gone", one["id"] == "learner-0");  // it has left shard 0 too
   EXPECT_EQ(run.learner(1)->stats().state, "away");
 }
 

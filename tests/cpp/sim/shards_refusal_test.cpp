@@ -120,7 +120,7 @@ TEST_P(MisdirectedUp, IsRefusedAndTheLearnerLeavesAllShards) {
     if (to_syncer && s == 0 && header.type == GetParam()) header.shard = 1;
   };
   expect_end(std::string(message_name(GetParam())) + " for syncer shard 1; this is shard 0 of 2");
-  EXPECT_EQ(cluster->learner(0)->stats().shards_away, (std::vector<std::uint32_t>{0, 1}));
+  EXPECT_EQ(status(*cluster, 0)["learners"][0]["state"], "gone");
   EXPECT_EQ(status(*cluster, 1)["learners"][0]["state"], "gone");
 }
 

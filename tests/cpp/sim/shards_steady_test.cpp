@@ -13,7 +13,6 @@ TEST_P(ShardCounts, EveryFragmentIsMergedByItsOwnShard) {
   ASSERT_EQ(plan.size(), 6u);
   for (std::size_t i = 0; i < run.options().learners.size(); ++i) {
     EXPECT_EQ(run.learner(i)->stats().state, "training");
-    EXPECT_TRUE(run.learner(i)->stats().shards_away.empty());
     EXPECT_TRUE(run.learner(i)->joined());
     for (FragmentId p = 0; p < plan.size(); ++p) {
       EXPECT_GE(merges_with(run, "learner-" + std::to_string(i), p, 20.0), 6u) << "learner " << i << " fragment " << p;

@@ -56,7 +56,8 @@ TEST(Shards, WhileOneIsDeadTheOthersFragmentsAreMerged) {
   EXPECT_EQ(cluster.syncer(1), nullptr);
   EXPECT_EQ(merges_of_shard(cluster, 1, 100.0, 160.0), 0u);
   for (std::size_t i = 0; i < 3; ++i) {
-    EXPECT_EQ(cluster.learner(i)->stats().shards_away, std::vector<std::uint32_t>{1});
+    EXPECT_EQ(cluster.learner(i)->stats().state, "away");
+    for (const std::uint32_t shard : {0u, 2u}) EXPECT_NE(status(cluster, shard)["learners"].at(i)["state"], "gone");
     EXPECT_GE(static_cast<double>(cluster.steps(i)), 155.0 / (i == 2 ? 1.5 : 1.0));
   }
   for (const std::uint32_t s : {0u, 2u}) {

@@ -44,10 +44,7 @@ class Client : public ClientTransport {
   bool send(Channel channel, OutFrame frame) override {
     const std::lock_guard lock(network_->mutex);
     const LinkPtr& link = slot(channel);
-    if (!link || !link->connected) {
-      ++state_.counters.undeliverable;
-      return false;
-    }
+    if (!link || !link->connected) return false;
     network_->push_frame(*link, link->up, std::move(frame), state_.counters);
     return true;
   }

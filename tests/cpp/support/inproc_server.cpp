@@ -52,14 +52,10 @@ class Server : public ServerTransport {
   bool send(PeerId peer, OutFrame frame) override {
     const std::lock_guard lock(network_->mutex);
     const auto found = state_.links.find(peer);
-    if (found == state_.links.end()) {
-      ++state_.counters.undeliverable;
-      return false;
-    }
+    if (found == state_.links.end()) return false;
     Link& link = *found->second;
     if (link.down.unsent > state_.limits.max_unsent_bytes) {
       ++state_.counters.unread;
-      ++state_.counters.undeliverable;
       cut_off_.push_back({peer, unread_text(link.down.unsent, state_.limits)});
       link.down.clear();
       forget(link, "the syncer closed the connection", monotonic_now());

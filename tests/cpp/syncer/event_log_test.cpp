@@ -57,7 +57,7 @@ TEST(EventLog, OfAnotherRunIsRefused) {
 }
 
 TEST(EventLog, NoneWritesNothing) {
-  EventLog log;
+  EventLog log("");
   EXPECT_TRUE(log.append("x"));
   EXPECT_EQ(log.failures(), 0u);
 }

@@ -151,7 +151,7 @@ TEST_P(Transport, CountersCountHeadersAndPayloads) {
   EXPECT_EQ(s.frames_out, 1u);
   EXPECT_EQ(s.bytes_out, kHeaderBytes + 4);
   EXPECT_EQ(c.bytes_in, s.bytes_out);
-  EXPECT_EQ(s.malformed + c.malformed + s.undeliverable + c.undeliverable, 0u);
+  EXPECT_EQ(s.malformed + c.malformed, 0u);
 }
 
 TEST_P(Transport, SlowReaderHoldsUpNobody) {

@@ -265,7 +265,7 @@ TEST(WireRefusal, CountsThatLieCostNothing) {
   for (const unsigned char tag : {0xdf, 0xdd, 0xdb, 0xc6, 0xc9}) {
     std::string bytes = {static_cast<char>(0x81), static_cast<char>(0xa1), 'x', static_cast<char>(tag), '\xff', '\xff', '\xff', '\xff'};
     std::string why;
-    EXPECT_FALSE(decode_goodbye(as_bytes(bytes), &why));
+    EXPECT_FALSE(decode_reject(as_bytes(bytes), &why));
     EXPECT_NE(why.find("announces"), std::string::npos) << why;
     for (const Kind& kind : kinds()) EXPECT_FALSE(kind.decodes(as_bytes(bytes), &why));
   }
@@ -302,15 +302,15 @@ TEST(WireRefusal, TooManyValues) {
 
 TEST(WireRefusal, DuplicateKeysNumbersAndStrayBytes) {
   std::string why;
-  EXPECT_FALSE(decode_goodbye(as_bytes(std::string("\x82\xa1" "a\x01\xa1" "a\x02")), &why));
+  EXPECT_FALSE(decode_reject(as_bytes(std::string("\x82\xa1" "a\x01\xa1" "a\x02")), &why));
   EXPECT_NE(why.find("key 'a' appears twice"), std::string::npos) << why;
-  EXPECT_FALSE(decode_goodbye(as_bytes(std::string("\x81\x01\x02")), &why));
+  EXPECT_FALSE(decode_reject(as_bytes(std::string("\x81\x01\x02")), &why));
   EXPECT_NE(why.find("a key is not text"), std::string::npos) << why;
-  EXPECT_FALSE(decode_goodbye(as_bytes(std::string("\xc1")), &why));
-  EXPECT_FALSE(decode_goodbye(as_bytes(std::string("\xca\x7f\xc0\x00\x00", 5)), &why));  // NaN
+  EXPECT_FALSE(decode_reject(as_bytes(std::string("\xc1")), &why));
+  EXPECT_FALSE(decode_reject(as_bytes(std::string("\xca\x7f\xc0\x00\x00", 5)), &why));  // NaN
   EXPECT_NE(why.find("not finite"), std::string::npos) << why;
-  EXPECT_FALSE(decode_goodbye(as_bytes(std::string("\xcb\x7f\xf0\x00\x00\x00\x00\x00\x00", 9)), &why));  // Inf
-  EXPECT_FALSE(decode_goodbye({}, &why));
+  EXPECT_FALSE(decode_reject(as_bytes(std::string("\xcb\x7f\xf0\x00\x00\x00\x00\x00\x00", 9)), &why));  // Inf
+  EXPECT_FALSE(decode_reject({}, &why));
   expect_refused(decode_reject, encode(Reject{"a", "b"}) + "x", "1 bytes follow");
   for (const json& number : {json(std::numeric_limits<double>::quiet_NaN()), json(1e300)}) {
     json hello = hello_json();

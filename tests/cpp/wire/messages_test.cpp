@@ -144,7 +144,7 @@ TEST(WireMessages, BeginKeepsEveryField) {
   }
 }
 
-TEST(WireMessages, PullVerdictHeartbeatArmRejectGoodbyeKeepEveryField) {
+TEST(WireMessages, PullVerdictHeartbeatArmRejectKeepEveryField) {
   Random random(16);
   for (int i = 0; i < kRounds; ++i) {
     const Pull p = any_pull(random);
@@ -164,8 +164,6 @@ TEST(WireMessages, PullVerdictHeartbeatArmRejectGoodbyeKeepEveryField) {
     const Reject r{any_text(random, 20), any_text(random, 90)};
     const Reject reject = decode_reject(as_bytes(encode(r)), nullptr).value();
     EXPECT_EQ(std::tie(reject.code, reject.text), std::tie(r.code, r.text));
-    const Goodbye g{any_text(random, 90)};
-    EXPECT_EQ(decode_goodbye(as_bytes(encode(g)), nullptr).value().reason, g.reason);
   }
 }
 

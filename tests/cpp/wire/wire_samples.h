@@ -251,7 +251,6 @@ inline const std::vector<Kind>& kinds() {
       kind("PULL", any_pull, decode_pull),
       kind("BEGIN", any_begin, decode_begin),
       kind("VERDICT", any_verdict, decode_verdict),
-      kind("GOODBYE", [](Random& r) { return Goodbye{any_text(r, 90)}; }, decode_goodbye),
       kind("CTL", any_ctl, decode_ctl),
       kind("CTL_REPLY", [](Random& r) { return CtlReply{below(r, 2) == 1, any_text(r, 90)}; }, decode_ctl_reply),
   };

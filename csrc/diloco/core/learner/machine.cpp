@@ -79,7 +79,6 @@ LearnerStats Machine::stats() const {
   out.staged_bytes = staging_.image_bytes();
   out.residual_bytes = staging_.residual_bytes();
   for (const auto& link : links_) {
-    if (!link.up()) out.shards_away.push_back(link.shard);
     if (!link.up() && out.trouble.empty()) out.trouble = link.trouble;
     out.epoch = std::max(out.epoch, link.epoch);
     out.reconnects += link.reconnects;

@@ -25,7 +25,6 @@ class Machine final : Evictions, public Component {
   std::vector<SyncerAction> handle(const SyncerEvent& event, TimePoint time);
   TimePoint next_deadline() const;
   std::string status_json() const { return status_.json_text(); }
-  std::uint64_t rounds_merged() const { return merging_.merged(); }
   std::map<std::string, std::string> ordered_settings() const { return orders_.ordered_settings(); }
   std::uint64_t payload_bytes_held() const { return memory_.bytes_held(); }
 
