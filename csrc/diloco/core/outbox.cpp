@@ -35,19 +35,22 @@ bool Outbox::drop(FragmentId fragment) {
 Outbox::Batch Outbox::take(const Header& header, std::uint64_t chunk_bytes, std::uint32_t lanes, std::uint64_t at_most) {
   Batch batch;
   const std::uint64_t before = credit_.sent();
+  const auto frame_of = [&](MessageType type) {
+    OutFrame frame{header, {}, {}};
+    frame.header.type = type;
+    frame.header.fragment = sending_->fragment;
+    frame.header.version = sending_->version;
+    frame.header.transfer = next_id_;
+    frame.header.total = sending_->total;
+    return frame;
+  };
   while (credit_.sent() - before < at_most) {
     if (!sending_) {
       if (waiting_.empty()) return batch;
       sending_ = std::move(waiting_.front());
       waiting_.pop_front();
       offset_ = 0;
-      OutFrame begin;
-      begin.header = header;
-      begin.header.type = MessageType::kBegin;
-      begin.header.fragment = sending_->fragment;
-      begin.header.version = sending_->version;
-      begin.header.transfer = next_id_;
-      begin.header.total = sending_->total;
+      OutFrame begin = frame_of(MessageType::kBegin);
       begin.body = *sending_->begin;
       const std::uint64_t chunks = (sending_->total + chunk_bytes - 1) / chunk_bytes;
       for (std::uint32_t lane = 1; lane < lanes && lane < chunks; ++lane) {
@@ -59,15 +62,9 @@ Outbox::Batch Outbox::take(const Header& header, std::uint64_t chunk_bytes, std:
     while (offset_ < sending_->total) {
       const std::uint64_t size = std::min(chunk_bytes, sending_->total - offset_);
       if (!credit_.allows(size) || credit_.sent() - before >= at_most) return batch;
-      OutFrame chunk;
-      chunk.header = header;
-      chunk.header.type = MessageType::kChunk;
-      chunk.header.fragment = sending_->fragment;
-      chunk.header.version = sending_->version;
-      chunk.header.transfer = next_id_;
+      OutFrame chunk = frame_of(MessageType::kChunk);
       chunk.header.lane = static_cast<std::uint16_t>(offset_ / chunk_bytes % lanes);
       chunk.header.offset = offset_;
-      chunk.header.total = sending_->total;
       if (sending_->image.bytes) {
         chunk.slice = {sending_->image.bytes, offset_, size};
         if (!sending_->image.checksums.empty() && sending_->image.chunk_bytes == chunk_bytes) {

@@ -4,6 +4,11 @@
 
 namespace diloco {
 
+std::shared_ptr<const FragmentState> in_epoch(FragmentState state, std::uint64_t epoch) {
+  state.version.epoch = epoch;
+  return std::make_shared<FragmentState>(std::move(state));
+}
+
 std::vector<std::vector<float>> weights_by_tensor(const Layout& layout, const Plan& plan,
                                                   const std::vector<std::shared_ptr<const FragmentState>>& fragments) {
   if (std::find(fragments.begin(), fragments.end(), nullptr) != fragments.end()) return {};

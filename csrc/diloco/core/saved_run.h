@@ -69,6 +69,9 @@ struct SavedRun {
   }
 };
 
+// The same weights under the name that they have in another epoch.
+std::shared_ptr<const FragmentState> in_epoch(FragmentState state, std::uint64_t epoch);
+
 // A dense f32 copy of the weights, by tensor of the layout; empty unless every fragment has a state.
 std::vector<std::vector<float>> weights_by_tensor(const Layout& layout, const Plan& plan,
                                                   const std::vector<std::shared_ptr<const FragmentState>>& fragments);

@@ -114,10 +114,7 @@ void Replay::begin_epoch(std::uint64_t epoch) {
   epoch_ = epoch;
   for (Held& fragment : fragments_) {
     fragment.retained.clear();
-    if (!fragment.state) continue;
-    auto renamed = std::make_shared<FragmentState>(*fragment.state);
-    renamed->version.epoch = epoch;
-    fragment.state = std::move(renamed);
+    if (fragment.state) fragment.state = in_epoch(*fragment.state, epoch);
   }
 }
 

@@ -186,10 +186,11 @@ void Cluster::Impl::handle(Event& event) {
     if (event.kind == EventKind::kSyncerTick && (!fires(node.alarm, event) || node.frozen)) return;
     if (node.frozen) return node.held.push_back(std::move(event));
   }
+  if (event.kind == EventKind::kFrameUp && !connection(event.peer).open) return;
+  if (event.kind == EventKind::kFrameDown && !connection(event.peer).readable) return;
+  count(event);
   switch (event.kind) {
     case EventKind::kFrameUp: {
-      if (!connection(event.peer).open) return;
-      count(event);
       const auto payload = event.frame.payload();
       invariants.shard(event.shard).at_syncer(event.peer, event.frame.header, payload, syncer_now(event.shard));
       tamper(event);
@@ -197,8 +198,6 @@ void Cluster::Impl::handle(Event& event) {
       break;
     }
     case EventKind::kFrameDown: {
-      if (!connection(event.peer).readable) return;
-      count(event);
       const auto payload = event.frame.payload();
       invariants.shard(event.shard).at_learner(event.node, event.frame.header, payload);
       tamper(event);
@@ -206,49 +205,39 @@ void Cluster::Impl::handle(Event& event) {
       break;
     }
     case EventKind::kConnect:
-      count(event);
       on_connect(event);
       break;
     case EventKind::kClosedUp:
-      count(event);
       invariants.shard(event.shard).peer_gone(event.peer);
       feed_syncer(event.shard, PeerGoneEvent{event.peer, "closed"});
       break;
     case EventKind::kClosedDown:
-      count(event);
       connection(event.peer).readable = false;
       feed_learner(event.node, ChannelDown{event.channel, "closed", event.shard});
       break;
     case EventKind::kStep:
-      count(event);
       step(event.node);
       break;
     case EventKind::kLearnerTick:
-      count(event);
       feed_learner(event.node, Tick{});
       must_sleep(nodes[event.node].alarm, event);
       break;
     case EventKind::kSyncerTick:
-      count(event);
       feed_syncer(event.shard, Tick{});
       must_sleep(syncers[event.shard].alarm, event);
       break;
     case EventKind::kScreen:
-      count(event);
       invariants.shard(event.shard).screen_done(std::get<ScreenDone>(event.work).job);
       feed_syncer(event.shard, std::get<ScreenDone>(event.work));
       break;
     case EventKind::kInit:
-      count(event);
       feed_syncer(event.shard, std::get<InitDone>(event.work));
       break;
     case EventKind::kMerge:
-      count(event);
       invariants.shard(event.shard).merge_done(std::get<MergeDone>(event.work).job);
       feed_syncer(event.shard, std::get<MergeDone>(event.work));
       break;
     case EventKind::kPersist:
-      count(event);
       feed_syncer(event.shard, std::get<Persisted>(event.work));
       break;
     case EventKind::kCall: break;

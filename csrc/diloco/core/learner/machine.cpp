@@ -53,9 +53,7 @@ TimePoint Machine::next_deadline() const {
 }
 
 bool Machine::joined() const {
-  for (const auto& link : links_) {
-    if (!link.up()) return false;
-  }
+  if (!std::ranges::all_of(links_, &ShardLink::up)) return false;
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
     const LearnerFragment& fragment = fragments_[p];
     const bool coming = fragment.ready && !island();
@@ -136,76 +134,52 @@ void Machine::on_message(ShardLink& link, const ChannelFrame& frame) {
   const Header& header = frame.header;
   std::string why;
   const auto bad = [&](const std::string& text) { connections_.broken(link, header.type, text); };
-  const auto foreign = [&](FragmentId p) { return fmt::format("fragment {} is not one of this shard's", p); };
+  const auto usable = [&](const auto& message) {
+    if (!message) return false;
+    if (links_.serves(link, message->fragment)) return true;
+    why = fmt::format("fragment {} is not one of this shard's", message->fragment);
+    return false;
+  };
   const bool transfers = header.type == MessageType::kBegin || header.type == MessageType::kChunk;
   if (transfers && (frame.channel == Channel::kControl || header.lane != lane_of(frame.channel))) {
     return bad(fmt::format("it names lane {} and came on another connection", header.lane));
   }
   switch (header.type) {
     case MessageType::kHeartbeat:
-      if (const auto beat = decode_heartbeat(frame.payload, &why); !beat)
-        bad(why);
-      else if (beat->probe)
-        links_.send(link, Channel::kControl, MessageType::kHeartbeat, encode(Heartbeat{}));
-      break;
-    case MessageType::kArm:
-      if (const auto arm = decode_arm(frame.payload, &why); !arm)
-        bad(why);
-      else {
-        for (FragmentId p = 0; p < fragments_.size(); ++p) {
-          if (links_.serves(link, p)) fragments_[p].armed = false;
-        }
-        for (const FragmentId p : arm->fragments) {
-          if (links_.serves(link, p)) fragments_[p].armed = true;
-        }
+      if (const auto beat = decode_heartbeat(frame.payload, &why)) {
+        if (beat->probe) links_.send(link, Channel::kControl, MessageType::kHeartbeat, encode(Heartbeat{}));
+        return;
       }
       break;
+    case MessageType::kArm:
+      if (const auto arm = decode_arm(frame.payload, &why)) return staging_.on_arm(link, *arm);
+      break;
     case MessageType::kPull:
-      if (const auto pull = decode_pull(frame.payload, &why); !pull)
-        bad(why);
-      else if (!links_.serves(link, pull->fragment))
-        bad(foreign(pull->fragment));
-      else
-        uploads_.on_pull(link, header, *pull);
+      if (const auto pull = decode_pull(frame.payload, &why); usable(pull)) return uploads_.on_pull(link, header, *pull);
       break;
     case MessageType::kCredit:
       link.bulk.grant(header.offset);
-      uploads_.pump(link);
-      break;
+      return uploads_.pump(link);
     case MessageType::kBegin:
-      if (const auto begin = decode_begin(frame.payload, &why); !begin)
-        bad(why);
-      else if (!links_.serves(link, begin->fragment))
-        bad(foreign(begin->fragment));
-      else
-        downloads_.on_begin(link, header, *begin);
+      if (const auto begin = decode_begin(frame.payload, &why); usable(begin)) return downloads_.on_begin(link, header, *begin);
       break;
     case MessageType::kChunk:
-      downloads_.on_transfer(link, link.bulk.chunk(header, frame.payload));
-      break;
+      return downloads_.on_transfer(link, link.bulk.chunk(header, frame.payload));
     case MessageType::kVerdict:
-      if (const auto verdict = decode_verdict(frame.payload, &why); !verdict)
-        bad(why);
-      else if (!links_.serves(link, verdict->fragment))
-        bad(foreign(verdict->fragment));
-      else
-        uploads_.on_verdict(*verdict);
+      if (const auto verdict = decode_verdict(frame.payload, &why); usable(verdict)) return uploads_.on_verdict(*verdict);
       break;
     case MessageType::kDonorRequest:
-      emit(ParcelAsked{header, frame.payload});
-      break;
+      return emit(ParcelAsked{header, frame.payload});
     case MessageType::kFinish:
-      context().ask_to_finish(static_cast<double>(std::max<std::uint64_t>(header.offset, 1)) / 1000.0);
-      break;
+      return context().ask_to_finish(static_cast<double>(std::max<std::uint64_t>(header.offset, 1)) / 1000.0);
     case MessageType::kFinishAck:
-      leaving_.on_finish_ack(link, frame);
-      break;
+      return leaving_.on_finish_ack(link, frame);
     case MessageType::kGoodbye:
-      connections_.lose(link, "it is shutting down", false);
-      break;
+      return connections_.lose(link, "it is shutting down", false);
     default:
-      bad("not a message a syncer sends");
+      why = "not a message a syncer sends";
   }
+  bad(why);
 }
 
 void Machine::on_time() {

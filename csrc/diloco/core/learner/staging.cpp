@@ -6,6 +6,12 @@
 
 namespace diloco::learner_core {
 
+void Staging::on_arm(const ShardLink& link, const Arm& arm) {
+  for (FragmentId p = 0; p < fragments_.size(); ++p) {
+    if (links_.serves(link, p)) fragments_[p].armed = std::ranges::count(arm.fragments, p) > 0;
+  }
+}
+
 bool Staging::stages_on_schedule(FragmentId p) const {
   return settings().mode == Mode::kLockstep && lockstep_stages_at(p, clock(), settings(), model_.plan()->cycle());
 }

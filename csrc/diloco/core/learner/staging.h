@@ -12,6 +12,7 @@ class Staging : Component {
  public:
   Staging(const Component& base, Uploads& uploads) : Component(base), uploads_(uploads) {}
 
+  void on_arm(const ShardLink& link, const Arm& arm);
   bool stages_on_schedule(FragmentId p) const;
   bool stages_ahead(FragmentId p) const;
   bool wants_staging(FragmentId p) const;

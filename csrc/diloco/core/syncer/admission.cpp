@@ -160,11 +160,9 @@ void Admission::resolve_pending(SessionId probed, bool alive) {
       continue;
     }
     if (there) {
-      Account& account = *there->account;
-      verdicts_.bury(account, fmt::format("learner '{}' was silent and has been replaced by a newcomer (host {}, pid {})", account.learner,
-                                          pending.hello.host, pending.hello.pid));
-      send(there->control, MessageType::kReject, there, encode(Reject{"superseded", account.tombstone}));
-      evictions_.end_session(probed, "superseded", true);
+      const std::string why = fmt::format("learner '{}' was silent and has been replaced by a newcomer (host {}, pid {})",
+                                          there->account->learner, pending.hello.host, pending.hello.pid);
+      verdicts_.expel(*there, {"superseded", why}, "superseded");
     }
     admit(pending.peer, pending.header, pending.hello);
   }
@@ -280,19 +278,9 @@ Session& Admission::open_session(PeerId peer, const Header& header, const Hello&
 
 void Admission::greet(PeerId peer, Session& session, const Growth::Fit& fits) {
   const Account& account = *session.account;
-  Welcome welcome;
+  Welcome welcome = fragments_.outline({fits.tensors, account.fragments});
   welcome.lane_token = session.lane_token;
-  welcome.layout = *fragments_.layout();
-  welcome.layout.tensors.resize(fits.tensors);
-  welcome.plan = first_of(fragments_.plan(), account.fragments);
-  for (const auto& extent : fragments_.extents()) {
-    if (extent.tensors < fits.tensors) welcome.grown_from.push_back(static_cast<std::uint32_t>(extent.tensors));
-  }
-  welcome.settings = settings().to_map();
-  for (FragmentId p = 0; p < account.fragments; ++p) {
-    welcome.versions.push_back(fragments_[p].state ? fragments_[p].state->version : Version{});
-    welcome.merged_to.push_back(account.merged_to[p]);
-  }
+  std::copy_n(account.merged_to.begin(), account.fragments, welcome.merged_to.begin());
   if (options().shards > 1) welcome.card = card();
   session.welcomed_at = welcome.versions;
   rounds_.for_each_held([&](const Contribution& held) {
@@ -338,9 +326,7 @@ void Admission::bump_epoch(std::uint64_t at_least) {
   }
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
     if (!fragments_[p].state) continue;
-    auto renamed = std::make_shared<FragmentState>(*fragments_[p].state);
-    renamed->version.epoch = epoch();
-    fragments_[p].state = std::move(renamed);
+    fragments_[p].state = in_epoch(*fragments_[p].state, epoch());
     fragments_[p].retained.clear();
     fragments_[p].change.reset();  // what somebody holds under the name it starts from may be of another life with this epoch
     publisher_.publish(p, fragments_[p].round, fragments_[p].clock);

@@ -208,12 +208,8 @@ void Bootstrap::begin_with(FragmentId p, const InitResult& first) {
   }
   if (!first.finite) {
     log(LogLevel::kError, fmt::format("fragment {}: the weights of learner '{}' are not finite; it is ejected", p, slot.init_learner));
-    if (const Session* session = sessions_.find_live(from)) {
-      Account& account = *session->account;
-      verdicts_.bury(account, "its initial weights are not finite (NaN or Inf)");
-      send(session->control, MessageType::kReject, session, encode(Reject{"ejected", account.tombstone}));
-      evictions_.end_session(from, account.tombstone, true);
-    }
+    const std::string why = "its initial weights are not finite (NaN or Inf)";
+    if (const Session* session = sessions_.find_live(from)) verdicts_.expel(*session, {"ejected", why}, why);
     return elect_anchors();
   }
   const Version base = before_this_life(p, begin.base);
@@ -221,9 +217,7 @@ void Bootstrap::begin_with(FragmentId p, const InitResult& first) {
     if (held_by(session, p) <= base) continue;
     return elect_anchors();  // somebody newer came while these weights were on their way; nobody has seen them
   }
-  auto state = std::make_shared<FragmentState>(*first.state);
-  state->version.epoch = epoch();
-  slot.state = std::move(state);
+  slot.state = in_epoch(*first.state, epoch());
   slot.image = first.image;
   slot.origin = base;
   slot.first_epoch = epoch();

@@ -68,16 +68,19 @@ std::uint64_t FragmentTable::retained_bytes() const {
   return bytes;
 }
 
-// What a WELCOME says to everybody. No token, no session: nothing can be done with it.
-std::string FragmentTable::run_outline() const {
+// What a WELCOME says to everybody who has so much of the model. No token, no session: nothing can be done with it.
+Welcome FragmentTable::outline(const RunModel::Extent& extent) const {
   Welcome outline;
   outline.layout = *layout_;
-  outline.plan = plan_;
-  for (std::size_t i = 0; i + 1 < extents_.size(); ++i) outline.grown_from.push_back(static_cast<std::uint32_t>(extents_[i].tensors));
+  outline.layout.tensors.resize(extent.tensors);
+  outline.plan = first_of(plan_, extent.fragments);
+  for (const auto& earlier : extents_) {
+    if (earlier.tensors < extent.tensors) outline.grown_from.push_back(static_cast<std::uint32_t>(earlier.tensors));
+  }
   outline.settings = settings().to_map();
-  for (const auto& slot : slots_) outline.versions.push_back(slot.state ? slot.state->version : Version{});
-  outline.merged_to.resize(plan_.size());
-  return encode(outline);
+  for (FragmentId p = 0; p < extent.fragments; ++p) outline.versions.push_back(slots_[p].version());
+  outline.merged_to.resize(extent.fragments);
+  return outline;
 }
 
 // A copy that never changes, for whoever stores it.

@@ -46,6 +46,7 @@ struct FragmentSlot : FragmentFormat {
   Seconds merge_s = 0.0;                  // of its last merge, without the wait for earlier merges
   UsualNorm usual;                        // of what was merged
 
+  Version version() const { return state ? state->version : Version{}; }
   // Learners have settled their accounts by these weights, or are about to: they give way to no others.
   bool gone_on() const { return state && (merged_here || open_round != 0 || !origin.none()); }
 };
@@ -75,7 +76,7 @@ class FragmentTable : InContext {
   Clock next_due_clock(FragmentId p, Clock opened_at) const;
   std::uint64_t largest_contribution() const;
   std::uint64_t retained_bytes() const;
-  std::string run_outline() const;
+  Welcome outline(const RunModel::Extent& extent) const;
   std::shared_ptr<const RunModel> model();
   void begin_with(const Hello& first);
   void take_model(const RunModel& taken);

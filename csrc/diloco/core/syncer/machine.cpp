@@ -135,49 +135,34 @@ void Machine::on_session_frame(Session& session, const FrameEvent& frame) {
   }
 
   std::string why;
-  const auto malformed = [&] { violation(session, fmt::format("{}: {}", message_name(header.type), why)); };
   switch (header.type) {
     case MessageType::kStep:
-      if (const auto step = decode_step(frame.payload, &why))
-        presence_.on_step(session, *step);
-      else
-        malformed();
+      if (const auto step = decode_step(frame.payload, &why)) return presence_.on_step(session, *step);
       break;
     case MessageType::kHeartbeat:
-      if (own) break;  // a sign of life is all it is
-      if (const auto beat = decode_heartbeat(frame.payload, &why))
-        presence_.on_heartbeat(session, *beat);
-      else
-        malformed();
+      if (own) return;  // a sign of life is all it is
+      if (const auto beat = decode_heartbeat(frame.payload, &why)) return presence_.on_heartbeat(session, *beat);
       break;
     case MessageType::kCredit:
-      publisher_.on_credit(session, lane, header);
-      break;
+      return publisher_.on_credit(session, lane, header);
     case MessageType::kBegin:
-      if (const auto begin = decode_begin(frame.payload, &why))
-        uploads_.on_begin(session, lane, header, *begin);
-      else
-        malformed();
+      if (const auto begin = decode_begin(frame.payload, &why)) return uploads_.on_begin(session, lane, header, *begin);
       break;
     case MessageType::kChunk:
       mid_transfer_ = !uploads_.on_chunk(session, lane, header, frame.payload);
-      break;
+      return;
     case MessageType::kDonorChunk:
-      relay_.on_donor_chunk(session, frame);
-      break;
+      return relay_.on_donor_chunk(session, frame);
     case MessageType::kMiss:
-      uploads_.on_miss(session, lane, header.fragment, (header.flags & kMissIdle) != 0);
-      break;
+      return uploads_.on_miss(session, lane, header.fragment, (header.flags & kMissIdle) != 0);
     case MessageType::kFinish:
-      finishing_.on_finish(session, header);
-      break;
+      return finishing_.on_finish(session, header);
     case MessageType::kGoodbye:
-      end_session(session.id, "said goodbye", true);
-      break;
+      return end_session(session.id, "said goodbye", true);
     default:
       why = "not a message a learner sends";
-      malformed();
   }
+  violation(session, fmt::format("{}: {}", message_name(header.type), why));
 }
 
 void Machine::on_peer_gone(PeerId peer, const std::string& why) {
@@ -250,9 +235,7 @@ void Machine::stop_if_done() {
     stopped_ = true;
     std::string text = rounds_.all().empty() ? std::string("stopped: no round was left open")
                                              : fmt::format("stopped: gave up {} open round(s)", rounds_.size());
-    for (auto& [id, session] : sessions_.all()) {
-      if (session.control != 0) send(session.control, MessageType::kGoodbye, &session, {});
-    }
+    for (const Session& session : sessions_.live()) send(session.control, MessageType::kGoodbye, &session, {});
     record(nlohmann::json{{"event", "stop"}, {"text", text}});
     log(LogLevel::kInfo, text);
     emit(Stopped{text});

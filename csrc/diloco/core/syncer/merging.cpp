@@ -97,9 +97,7 @@ void Merging::on_merge_done(const MergeDone& done) {
     // The epoch has changed meanwhile: work on versions of an earlier one is not merged, as its learners have been told.
     const std::vector<Contribution> members = round.members;
     collect_again(round);
-    for (const auto& member : members) {
-      verdicts_.refuse(member.learner, member.incarnation, member.begin, DiscardReason::kStale, false, "the epoch has changed");
-    }
+    for (const auto& member : members) verdicts_.refuse_stale(member, "the epoch has changed");
     return;
   }
   if (!done.result.ok) {
@@ -111,8 +109,7 @@ void Merging::on_merge_done(const MergeDone& done) {
       if (member.incarnation != worst.incarnation && !held && !account.tombstoned) held = std::move(member);
     }
     collect_again(round);
-    verdicts_.refuse(worst.learner, worst.incarnation, worst.begin, DiscardReason::kNonfinite, true,
-                     "merging it would make the global weights infinite");
+    verdicts_.refuse(worst, DiscardReason::kNonfinite, "merging it would make the global weights infinite");
     return;
   }
   round.result = done.result;
@@ -173,11 +170,7 @@ void Merging::on_persisted(FragmentId p) {
   const bool follows = round.result.change.bytes && round.result.previous.epoch == epoch();
   if (follows) slot.change = {round.result.previous, round.result.change, nullptr};
   slot.state = round.result.next;
-  if (slot.state->version.epoch != epoch()) {  // it was raised while this version was being stored
-    auto renamed = std::make_shared<FragmentState>(*slot.state);
-    renamed->version.epoch = epoch();
-    slot.state = std::move(renamed);
-  }
+  if (slot.state->version.epoch != epoch()) slot.state = in_epoch(*slot.state, epoch());  // it was raised while this was being stored
   slot.image = round.result.image;
   slot.merged_here = true;
   slot.round = round.id;

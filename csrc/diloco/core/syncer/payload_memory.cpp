@@ -21,9 +21,7 @@ std::string PayloadMemory::shortage(std::size_t learners) const {
 // Reservations of live sessions, what lies in mailboxes, what is being screened or merged.
 std::uint64_t PayloadMemory::bytes_held() const {
   std::uint64_t bytes = 0;
-  for (const auto& [id, session] : sessions_.all()) {
-    if (session.control != 0) bytes += session.reserved;
-  }
+  for (const Session& session : sessions_.live()) bytes += session.reserved;
   rounds_.for_each_held([&](const Contribution& held) { bytes += held.bytes(); });
   return bytes;
 }

@@ -65,7 +65,7 @@ void Probes::on_probe(const FrameEvent& frame) {
   }
   if (run) {
     reply.header.flags = kProbeRun;
-    if (fragments_.layout()) reply.body = fragments_.run_outline();
+    if (fragments_.layout()) reply.body = encode(fragments_.outline(fragments_.extents().back()));
     turns_.owe(reply.body.size() - std::min<std::uint64_t>(reply.body.size(), kRunBytes));
   } else if (weights) {
     if (const auto text = show_weights(frame, &reply); !text.empty()) return refuse(text, 0.1);

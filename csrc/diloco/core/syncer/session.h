@@ -123,6 +123,11 @@ struct Session {
   std::shared_ptr<const PartedLayout> parted_of(FragmentId fragment, PayloadKind kind) const {
     return kind == PayloadKind::kContribution && parted.contains(fragment) ? parted.at(fragment) : nullptr;
   }
+  void end_pull(FragmentId fragment, std::uint64_t reserved_bytes) {
+    pulled[fragment].reset();
+    link.upload_ended(fragment);
+    reserved -= reserved_bytes;
+  }
   ReceiverCredit& uplink_credit() { return lanes.front().uplink_credit; }
 };
 

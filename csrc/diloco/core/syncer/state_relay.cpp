@@ -177,11 +177,11 @@ void StateRelay::take_cut() {
   cut_ = HeldCut{};
   cut_->colour = colour_;
   cut_->used_at = now();
-  cut_->parcels["run"] = buffer_with(fragments_.run_outline());
+  cut_->parcels["run"] = buffer_with(encode(fragments_.outline(fragments_.extents().back())));
   nlohmann::json versions = nlohmann::json::array(), outer_steps = versions, learners = versions, sizes = versions;
   for (FragmentId p = 0; p < fragments_.plan().size(); ++p) {
     const auto& state = fragments_[p].state;
-    versions.push_back(to_json(state ? state->version : Version{}));
+    versions.push_back(to_json(fragments_[p].version()));
     outer_steps.push_back(state ? state->outer_steps : 0);
     if (!state) continue;  // another shard's
     // Not the accounts: they are ahead of the weights while a round is being persisted.

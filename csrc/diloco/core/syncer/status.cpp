@@ -130,9 +130,7 @@ std::string Status::waiting_text() const {
 void Status::add_learners(nlohmann::json& out) const {
   using nlohmann::json;
   std::map<Incarnation, const Session*> live;
-  for (const auto& [id, session] : sessions_.all()) {
-    if (session.control != 0) live[session.account->incarnation] = &session;
-  }
+  for (const Session& session : sessions_.live()) live[session.account->incarnation] = &session;
   Sums all;
   std::map<std::string, Sums> by_learner;
   const auto count = [&](const Life& life) {
@@ -203,7 +201,7 @@ nlohmann::json Status::fragments_json() const {
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
     if (!fragments_.owns(p)) continue;
     fragments.push_back({{"index", p},
-                         {"version", to_json(fragments_[p].state ? fragments_[p].state->version : Version{})},
+                         {"version", to_json(fragments_[p].version())},
                          {"numel", fragments_.plan().fragments[p].numel},
                          {"tensors", fragments_.plan().fragments[p].tensors.size()},
                          {"due", fragments_[p].due},

@@ -78,9 +78,7 @@ void Uploads::on_miss(Session& session, const BulkLane& lane, FragmentId p, bool
   if (!session.has(p) || !session.pulled[p] || answered) {
     return violation(session, fmt::format("MISS of fragment {} without a PULL to answer", p));
   }
-  session.pulled[p].reset();
-  session.link.upload_ended(p);
-  session.reserved -= fragments_[p].contribution.bytes;
+  session.end_pull(p, fragments_[p].contribution.bytes);
   if (session.rest) session.rest->erase(p);
   auto& held = session.account->mailbox[p];
   if (held) held->given_up = true;
@@ -111,18 +109,17 @@ void Uploads::on_screen_done(const ScreenDone& done) {
   }
   contribution.norms = done.result.norms;
   if (!done.result.finite) {
-    return verdicts_.refuse(account.learner, account.incarnation, contribution.begin, DiscardReason::kNonfinite, true,
-                            "the contribution holds NaN or Inf" + largest_tensor(contribution));
+    return verdicts_.refuse(contribution, DiscardReason::kNonfinite, "the contribution holds NaN or Inf" + largest_tensor(contribution));
   }
   if (account.tombstoned) return;
   if (contribution.begin.base.epoch != epoch()) {
-    return verdicts_.refuse(account.learner, account.incarnation, contribution.begin, DiscardReason::kStale, false,
-                            fmt::format("its base version {} is of another epoch than {}", to_string(contribution.begin.base), epoch()));
+    return verdicts_.refuse_stale(
+        contribution, fmt::format("its base version {} is of another epoch than {}", to_string(contribution.begin.base), epoch()));
   }
   if (fragments_.too_stale(contribution.begin.base, p)) {
-    return verdicts_.refuse(account.learner, account.incarnation, contribution.begin, DiscardReason::kStale, false,
-                            fmt::format("its base version {} is too far behind {} (max_staleness)", to_string(contribution.begin.base),
-                                        fragments_[p].state ? to_string(fragments_[p].state->version) : "what is coming"));
+    return verdicts_.refuse_stale(
+        contribution, fmt::format("its base version {} is too far behind {} (max_staleness)", to_string(contribution.begin.base),
+                                  fragments_[p].state ? to_string(fragments_[p].state->version) : "what is coming"));
   }
   // What a merge under way takes with it counts as merged: it is, unless the merge fails.
   std::uint64_t merged_to = account.merged_to[p];
@@ -133,17 +130,15 @@ void Uploads::on_screen_done(const ScreenDone& done) {
     }
   }
   if (contribution.begin.from < merged_to) {
-    return verdicts_.refuse(account.learner, account.incarnation, contribution.begin, DiscardReason::kStale, false,
-                            fmt::format("tokens before {} are merged already", merged_to));
+    return verdicts_.refuse_stale(contribution, fmt::format("tokens before {} are merged already", merged_to));
   }
   // Only now: a second answer to an earlier PULL has an old anchor, too, and is no accident of its learner.
   if (const Implausible what = implausible(contribution); !what.text.empty()) {
-    return verdicts_.refuse(account.learner, account.incarnation, contribution.begin, DiscardReason::kRefused, true, what.text, what.cause);
+    return verdicts_.refuse(contribution, DiscardReason::kRefused, what.text, what.cause);
   }
   auto& held = account.mailbox[p];
   if (held && (contribution.begin.from > held->begin.from || contribution.begin.to <= held->begin.to)) {
-    return verdicts_.refuse(account.learner, account.incarnation, contribution.begin, DiscardReason::kStale, false,
-                            "it does not contain the contribution that is held already");
+    return verdicts_.refuse_stale(contribution, "it does not contain the contribution that is held already");
   }
   const std::uint64_t asked_in = contribution.begin.round;
   const Round* round = rounds_.find(asked_in);
@@ -178,9 +173,7 @@ void Uploads::on_transfer(Session& session, BulkLane& lane, const Header& header
   const FragmentId p = begin.fragment;
   if (begin.kind == PayloadKind::kAnchor) return bootstrap_.on_anchor(session, begin, std::move(outcome.bytes));
 
-  session.pulled[p].reset();
-  session.link.upload_ended(p);
-  session.reserved -= fragments_[p].contribution.bytes;
+  session.end_pull(p, fragments_[p].contribution.bytes);
   const Account& account = *session.account;
   const auto parted = session.parted_of(p, begin.kind);
   const JobId job = rounds_.start_job(
@@ -268,9 +261,7 @@ void Uploads::give_up_gathering(Session& session, FragmentId p, PayloadKind kind
     if (fragments_[p].init_from == session.id && fragments_[p].init_job == 0) fragments_[p].init_from = 0;
     return bootstrap_.elect_anchors();
   }
-  session.pulled[p].reset();
-  session.link.upload_ended(p);
-  session.reserved -= fragments_[p].contribution.bytes;
+  session.end_pull(p, fragments_[p].contribution.bytes);
   for (auto& [number, round] : rounds_.all()) {  // it is asked again
     if (round.fragment != p) continue;
     round.waiting.erase(session.id);

@@ -9,9 +9,11 @@
 
 namespace diloco::syncer_core {
 
-void Verdicts::refuse(const std::string& learner, Incarnation incarnation, const Begin& begin, DiscardReason reason, bool readopt,
-                      const std::string& text, std::string cause) {
-  Account& account = ledger_.account(incarnation);
+void Verdicts::refuse(const Contribution& contribution, DiscardReason reason, const std::string& text, std::string cause) {
+  Account& account = ledger_.account(contribution.incarnation);
+  const std::string& learner = account.learner;
+  const Begin& begin = contribution.begin;
+  const bool readopt = reason != DiscardReason::kStale;
   if (cause.empty()) cause = reason_name(reason);
   ++refusals_[cause];
   if (reason != DiscardReason::kStale && begin.clock > account.bad_until) {
@@ -21,7 +23,7 @@ void Verdicts::refuse(const std::string& learner, Incarnation incarnation, const
   }
   record(nlohmann::json{{"event", "refuse"},
                         {"learner", learner},
-                        {"incarnation", hex(incarnation)},
+                        {"incarnation", hex(account.incarnation)},
                         {"fragment", begin.fragment},
                         {"from", begin.from},
                         {"to", begin.to},
@@ -33,37 +35,36 @@ void Verdicts::refuse(const std::string& learner, Incarnation incarnation, const
   for (auto& [number, round] : rounds_.all()) {  // it may be asked again while the round is open
     if (round.fragment == begin.fragment) round.pulled.erase(learner);
   }
-  for (Session& session : sessions_.live()) {
-    if (session.account != &account) continue;
-    Verdict verdict{begin.fragment, begin.from, begin.to, reason, readopt, text};
-    send(session.control, MessageType::kVerdict, &session, encode(verdict), begin.fragment);
-    if (readopt && session.rest) session.rest->clear();  // it has nothing else
-    if (account.bad_payloads >= settings().max_bad_payloads) {
-      bury(account, fmt::format("learner '{}' sent {} contributions that {} (max_bad_payloads); "
-                                "look at its loss, then start it again",
-                                learner, account.bad_payloads, reason == DiscardReason::kNonfinite ? "were not finite" : "made no sense"));
-      if (settings().readmit_after_s > 0.0) sent_away_[learner] = now() + settings().readmit_after_s;
-      send(session.control, MessageType::kReject, &session, encode(Reject{"ejected", account.tombstone}));
-      evictions_.end_session(session.id, "ejected: too many bad contributions", true);
-    }
-    return;
-  }
+  Session* session = sessions_.of_incarnation(account.incarnation);
+  if (!session) return;
+  const Verdict verdict{begin.fragment, begin.from, begin.to, reason, readopt, text};
+  send(session->control, MessageType::kVerdict, session, encode(verdict), begin.fragment);
+  if (readopt && session->rest) session->rest->clear();  // it has nothing else
+  if (account.bad_payloads < settings().max_bad_payloads) return;
+  if (settings().readmit_after_s > 0.0) sent_away_[learner] = now() + settings().readmit_after_s;
+  const std::string why =
+      fmt::format("learner '{}' sent {} contributions that {} (max_bad_payloads); look at its loss, then start it again", learner,
+                  account.bad_payloads, reason == DiscardReason::kNonfinite ? "were not finite" : "made no sense");
+  expel(*session, {"ejected", why}, "ejected: too many bad contributions");
 }
 
 // As stale; nothing if nothing is held.
 void Verdicts::refuse_held(Account& account, FragmentId p, const std::string& text) {
   auto& held = account.mailbox[p];
   if (!held) return;
-  refuse(held->learner, held->incarnation, held->begin, DiscardReason::kStale, false, text);
+  refuse_stale(*held, text);
   held.reset();
 }
 
 // A life that may not come back. What is held of it will never be merged.
-void Verdicts::bury(Account& account, std::string why) {
+void Verdicts::expel(const Session& session, const Reject& reject, const std::string& why_it_left) {
+  Account& account = *session.account;
   account.tombstoned = true;
-  account.tombstone = std::move(why);
+  account.tombstone = reject.text;
   for (auto& held : account.mailbox) held.reset();
   for (auto& [number, round] : rounds_.all()) round.pulled.erase(account.learner);  // its next life is asked again
+  send(session.control, MessageType::kReject, &session, encode(reject));
+  evictions_.end_session(session.id, why_it_left, true);
 }
 
 // For how long nobody may join under this id.

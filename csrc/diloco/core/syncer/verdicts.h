@@ -14,10 +14,11 @@ class Verdicts : Component {
  public:
   explicit Verdicts(const Component& base) : Component(base) {}
 
-  void refuse(const std::string& learner, Incarnation incarnation, const Begin& begin, DiscardReason reason, bool readopt,
-              const std::string& text, std::string cause = {});
+  // For any reason but kStale, the learner is told to take the global weights again.
+  void refuse(const Contribution& contribution, DiscardReason reason, const std::string& text, std::string cause = {});
+  void refuse_stale(const Contribution& contribution, const std::string& text) { refuse(contribution, DiscardReason::kStale, text); }
   void refuse_held(Account& account, FragmentId p, const std::string& text);
-  void bury(Account& account, std::string why);
+  void expel(const Session& session, const Reject& reject, const std::string& why_it_left);
   std::optional<Seconds> keeps_out(const std::string& learner);
   bool readmit(const std::string& learner) { return sent_away_.erase(learner) > 0; }
   const std::map<std::string, TimePoint>& sent_away() const { return sent_away_; }
