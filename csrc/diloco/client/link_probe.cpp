@@ -45,14 +45,8 @@ class Prober {
 
   // Sends a PROBE for a piece of a fragment's weights; its number.
   std::uint64_t ask_weights(FragmentId fragment, std::uint64_t offset, std::uint64_t bytes) {
-    OutFrame frame;
-    frame.header.type = MessageType::kProbe;
-    frame.header.flags = kProbeWeights;
-    frame.header.transfer = ++number_;
-    frame.header.fragment = fragment;
-    frame.header.offset = offset;
-    frame.header.total = bytes;
-    line_.send(std::move(frame));
+    line_.send(Header{.type = MessageType::kProbe, .flags = kProbeWeights, .fragment = fragment, .transfer = ++number_, .offset = offset,
+                      .total = bytes});
     return number_;
   }
 
@@ -217,11 +211,7 @@ ProtocolAnswer ask_protocol(const std::string& endpoint, Seconds timeout, const 
   hello.learner_id = "doctor";
   hello.role = Role::kMonitor;
   hello.software = std::string("diloco ") + kVersion;
-  OutFrame frame;
-  frame.header.type = MessageType::kHello;
-  frame.header.incarnation = 1;
-  frame.body = encode(hello);
-  line.send(std::move(frame));
+  line.send(Header{.type = MessageType::kHello, .incarnation = 1}, encode(hello));
   const auto reply = line.next({MessageType::kReject}, deadline);
   if (!reply) throw TransportError(fmt::format("{} does not answer a HELLO; is a diloco syncer listening there?", line.endpoint()));
   std::string why;

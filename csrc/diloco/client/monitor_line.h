@@ -20,6 +20,7 @@ class MonitorLine {
   MonitorLine(const MonitorLine&) = delete;
 
   void send(OutFrame frame);
+  void send(const Header& header, std::string body = {}) { send(OutFrame{header, std::move(body), {}}); }
   // The next frame of one of these types, others are left out; nullopt once `deadline` has passed. TransportError if the
   // connection ends.
   std::optional<InFrame> next(std::initializer_list<MessageType> types, TimePoint deadline);

@@ -23,12 +23,7 @@ std::string ParcelLine::donors_for(Incarnation recipient) { return exchange(Mess
 std::string ParcelLine::begin_snapshot(std::uint32_t colour) { return exchange(MessageType::kMarker, 0, colour); }
 
 std::string ParcelLine::exchange(MessageType type, Incarnation incarnation, std::uint32_t colour) {
-  OutFrame frame;
-  frame.header.colour = colour;
-  frame.header.type = type;
-  frame.header.incarnation = incarnation;
-  frame.header.transfer = ++asked_.transfer;
-  line_.send(std::move(frame));
+  line_.send(Header{.type = type, .incarnation = incarnation, .colour = colour, .transfer = ++asked_.transfer});
   const auto reply = answer(type, patience_s_);
   if (!reply) throw_silent();
   return text_of(*reply);
@@ -57,7 +52,7 @@ void ParcelLine::ask(Incarnation holder, std::uint16_t part, std::string name) {
 
 void ParcelLine::grant(std::string name) {
   asked_.offset = received_ + kParcelWindowBytes;
-  line_.send({asked_, std::move(name), {}, false});
+  line_.send(asked_, std::move(name));
 }
 
 std::optional<InFrame> ParcelLine::next(Seconds wait_s) {

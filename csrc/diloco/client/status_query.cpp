@@ -13,9 +13,7 @@ namespace diloco {
 std::string query_status(const std::string& endpoint, Seconds timeout, const KeyFiles& keys) {
   const TimePoint deadline = monotonic_now() + timeout;
   MonitorLine line(endpoint, deadline, keys);
-  OutFrame ask;
-  ask.header.type = MessageType::kStatus;
-  line.send(std::move(ask));
+  line.send(Header{.type = MessageType::kStatus});
   if (const auto reply = line.next({MessageType::kStatusReply}, deadline)) {
     return {reinterpret_cast<const char*>(reply->payload.data()), reply->payload.size()};
   }
@@ -30,10 +28,7 @@ std::string give_order(const std::string& endpoint, Ctl order, Seconds timeout, 
   }
   const TimePoint deadline = monotonic_now() + timeout;
   MonitorLine line(endpoint, deadline, keys);
-  OutFrame frame;
-  frame.header.type = MessageType::kCtl;
-  frame.body = encode(order);
-  line.send(std::move(frame));
+  line.send(Header{.type = MessageType::kCtl}, encode(order));
   const auto answer = line.next({MessageType::kCtlReply, MessageType::kReject}, deadline);
   if (!answer) {
     throw TransportError(fmt::format("no answer within {:g} s from {}: the order may have been carried out; give it again with "

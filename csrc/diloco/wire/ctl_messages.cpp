@@ -6,19 +6,9 @@ namespace diloco {
 using namespace wire_detail;
 
 const char* order_name(Order order) {
-  switch (order) {
-    case Order::kSet:
-      return "set";
-    case Order::kPause:
-      return "pause";
-    case Order::kResume:
-      return "resume";
-    case Order::kDrain:
-      return "drain";
-    case Order::kReadmit:
-      return "readmit";
-  }
-  return "unknown";
+  static constexpr std::array kNames = {"set", "pause", "resume", "drain", "readmit"};
+  static_assert(kNames.size() == static_cast<std::size_t>(Order::kReadmit) + 1);
+  return order <= Order::kReadmit ? kNames[static_cast<std::size_t>(order)] : "unknown";
 }
 
 std::string encode(const Ctl& m) {

@@ -29,20 +29,6 @@ json layout_json(const Layout& layout) {
   return tensors;
 }
 
-// Elements of a tensor, refusing products beyond 2^62. An empty dimension makes the others harmless.
-std::uint64_t checked_numel(const TensorSpec& tensor) {
-  std::uint64_t numel = 1;
-  for (const std::int64_t dim : tensor.shape) {
-    if (dim == 0) return 0;
-  }
-  for (const std::int64_t dim : tensor.shape) {
-    const auto d = static_cast<std::uint64_t>(dim);
-    if (numel > kMaxNumel / d) throw Refused("tensor '" + tensor.name + "' has more than 2^62 elements");
-    numel *= d;
-  }
-  return numel;
-}
-
 TensorSpec read_tensor(const Value& value, const std::string& what) {
   const Map map(value, what);
   TensorSpec t;
@@ -64,7 +50,8 @@ Layout read_layout(const Map& map, const char* key) {
   map.each(key, [&](const Value& value, const std::string& what) {
     TensorSpec tensor = read_tensor(value, what);
     if (!names.insert(tensor.name).second) throw Refused("tensor '" + tensor.name + "' appears twice");
-    const std::uint64_t numel = checked_numel(tensor);
+    const std::uint64_t numel = tensor.numel();
+    if (numel > kMaxNumel) throw Refused("tensor '" + tensor.name + "' has more than 2^62 elements");
     if (numel > kMaxNumel - total) throw Refused("the tensors have more than 2^62 elements together");
     total += numel;
     layout.tensors.push_back(std::move(tensor));

@@ -74,7 +74,7 @@ struct Header {
   Incarnation incarnation = 0;
   FragmentId fragment = 0;
   std::uint32_t shard = 0;
-  Version version;
+  Version version = {};
   std::uint16_t lane = 0;
   std::uint16_t part = 0;   // of an island: of the rank this message comes from or goes to
   std::uint16_t parts = 1;

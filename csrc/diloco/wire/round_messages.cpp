@@ -66,27 +66,10 @@ void check_interval(std::uint64_t from, std::uint64_t to) {
 }  // namespace
 
 const char* reason_name(DiscardReason reason) {
-  switch (reason) {
-    case DiscardReason::kOverwritten:
-      return "overwritten";
-    case DiscardReason::kBlended:
-      return "blended";
-    case DiscardReason::kCarryLimit:
-      return "carry_limit";
-    case DiscardReason::kLost:
-      return "lost";
-    case DiscardReason::kStale:
-      return "stale";
-    case DiscardReason::kNonfinite:
-      return "nonfinite";
-    case DiscardReason::kRefused:
-      return "refused";
-    case DiscardReason::kInFlight:
-      return "in_flight";
-    case DiscardReason::kAbsent:
-      return "absent";
-  }
-  return "unknown";
+  static constexpr std::array kNames = {"overwritten", "blended", "carry_limit", "lost",  "stale",
+                                        "nonfinite",   "refused", "in_flight",   "absent"};
+  static_assert(kNames.size() == static_cast<std::size_t>(DiscardReason::kAbsent) + 1);
+  return reason <= DiscardReason::kAbsent ? kNames[static_cast<std::size_t>(reason)] : "unknown";
 }
 
 // ---- STEP: clock, steps, tokens, n (u64 each), then n times fragment (u32), epoch, n (u64 each); little-endian ----
