@@ -72,10 +72,7 @@ class Store : public ParameterStore {
     staged = monotonic_now();
     return true;
   }
-  void adopt_overwrite(const TensorRows&, const float*, float*) override { adopt(); }
-  void adopt_blend(const TensorRows&, const float*, float, float*) override { adopt(); }
-  void adopt_rebase(const TensorRows&, const float*, const float*, float*) override { adopt(); }
-  void adopt() {
+  void adopt(const TensorRows&, const NewValues&, float*) override {
     if (adopted < staged) adopted = monotonic_now();
   }
 

@@ -22,9 +22,7 @@ class Model : public ParameterStore {
   }
   float* dense(std::uint32_t tensor) override { return values_->f32() + tensor * tensor_; }
   bool diff(const TensorRows&, const float*, Codec, const Loss&, std::byte*) override { return false; }
-  void adopt_overwrite(const TensorRows&, const float*, float*) override {}
-  void adopt_blend(const TensorRows&, const float*, float, float*) override {}
-  void adopt_rebase(const TensorRows&, const float*, const float*, float*) override {}
+  void adopt(const TensorRows&, const NewValues&, float*) override {}
 
  private:
   BufferPtr values_;

@@ -52,13 +52,9 @@ class SyntheticStore : public ParameterStore {
     encode(codec, noise_->some(turn_++, numel(slice)), numel(slice), out);
     return true;
   }
-  void adopt_overwrite(const TensorRows& slice, const float* next, float* anchor) override { take(slice, next, anchor); }
-  void adopt_blend(const TensorRows& slice, const float* next, float, float* anchor) override { take(slice, next, anchor); }
-  void adopt_rebase(const TensorRows& slice, const float* next, const float*, float* anchor) override { take(slice, next, anchor); }
+  void adopt(const TensorRows& slice, const NewValues& values, float* anchor) override { std::copy_n(values.next, numel(slice), anchor); }
 
  private:
-  void take(const TensorRows& slice, const float* next, float* anchor) const { std::copy_n(next, numel(slice), anchor); }
-
   Layout layout_;
   const std::shared_ptr<const NoiseTable> noise_;
   std::uint64_t turn_;

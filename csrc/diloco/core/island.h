@@ -12,11 +12,10 @@
 
 #include "diloco/base/settings.h"
 #include "diloco/base/types.h"
+#include "diloco/core/adopt_formula.h"
 #include "diloco/core/run_progress.h"
 
 namespace diloco {
-
-enum class AdoptFormula : std::uint8_t { kOverwrite, kBlend, kRebase };
 
 constexpr std::size_t kCopiesKept = 4;  // sent copies of a fragment that may still be merged
 

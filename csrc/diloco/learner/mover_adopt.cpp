@@ -83,12 +83,7 @@ void Mover::adopt_by_store(const AdoptFragment& action, const Piece& image, cons
     next = next_scratch_->f32();
   }
   const float* given = sent != nullptr ? values(action.sent, *sent, &sent_scratch_) : nullptr;
-  switch (action.formula) {
-    case AdoptFormula::kOverwrite: return store_->adopt_overwrite(image.slice(), next, anchor(image));
-    case AdoptFormula::kBlend:
-      return store_->adopt_blend(image.slice(), next, action.blend_alpha, anchor(image));
-    case AdoptFormula::kRebase: return store_->adopt_rebase(image.slice(), next, given, anchor(image));
-  }
+  store_->adopt(image.slice(), {action.formula, next, action.blend_alpha, given}, anchor(image));
 }
 
 // A payload's segment as f32: in place if it is f32 already (segments are aligned), else decoded.

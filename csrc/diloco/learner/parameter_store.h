@@ -43,10 +43,8 @@ class ParameterStore {
   virtual float* dense(std::uint32_t tensor) = 0;
   // out <- encode(anchor - local). True if all that it decodes to is finite.
   virtual bool diff(const TensorRows& slice, const float* anchor, Codec codec, const Loss& loss, std::byte* out) = 0;
-  // local <- next + beta-formula; anchor <- next. `sent` may be null. See kernels.h adopt_*.
-  virtual void adopt_overwrite(const TensorRows& slice, const float* next, float* anchor) = 0;
-  virtual void adopt_blend(const TensorRows& slice, const float* next, float alpha, float* anchor) = 0;
-  virtual void adopt_rebase(const TensorRows& slice, const float* next, const float* sent, float* anchor) = 0;
+  // As adopt_values(), on the tensor.
+  virtual void adopt(const TensorRows& slice, const NewValues& values, float* anchor) = 0;
 
   // The ring of a device, or null. Tensors that are on_device() pass through it, and are neither dense() nor asked for a diff().
   virtual DeviceSlabs* slabs() { return nullptr; }

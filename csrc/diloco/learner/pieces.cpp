@@ -58,17 +58,7 @@ AdoptRun::AdoptRun(const AdoptFragment& action, const Piece& piece, const Piece*
 void adopt_run(const AdoptFragment& action, const AdoptRun& run) {
   const bool rebase = action.formula == AdoptFormula::kRebase;
   each_block(action, run, rebase, [&](std::uint64_t at, std::uint64_t n, const float* next, const float* sent) {
-    switch (action.formula) {
-      case AdoptFormula::kOverwrite:
-        kernels::adopt_overwrite(next, run.anchor + at, run.local + at, n);
-        break;
-      case AdoptFormula::kBlend:
-        kernels::adopt_blend(next, action.blend_alpha, run.anchor + at, run.local + at, n);
-        break;
-      case AdoptFormula::kRebase:
-        kernels::adopt_rebase(next, sent, run.anchor + at, run.local + at, n);
-        break;
-    }
+    adopt_values({action.formula, next, action.blend_alpha, sent}, run.anchor + at, run.local + at, n);
   });
 }
 

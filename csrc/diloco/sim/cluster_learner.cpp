@@ -326,13 +326,7 @@ void Cluster::Impl::apply(std::size_t i, const AdoptFragment& adopt) {
     if (adopt.sent) decode(out.codec, adopt.sent->data() + out.byte_offset, n, sent.data());
     float* anchor = node.anchor[in.tensor].data() + in.first;
     float* local = node.local[in.tensor].data() + in.first;
-    switch (adopt.formula) {
-      case AdoptFormula::kOverwrite: kernels::adopt_overwrite(next.data(), anchor, local, n); break;
-      case AdoptFormula::kBlend: kernels::adopt_blend(next.data(), adopt.blend_alpha, anchor, local, n); break;
-      case AdoptFormula::kRebase:
-        kernels::adopt_rebase(next.data(), adopt.sent ? sent.data() : nullptr, anchor, local, n);
-        break;
-    }
+    adopt_values({adopt.formula, next.data(), adopt.blend_alpha, adopt.sent ? sent.data() : nullptr}, anchor, local, n);
   }
   if (options.settings.sends_changes()) {
     invariants.holds(i, adopt, node.core->payload(adopt.fragment, PayloadKind::kImage), node.anchor);

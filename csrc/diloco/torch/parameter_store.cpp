@@ -65,16 +65,8 @@ bool TorchParameterStore::diff(const TensorRows& slice, const float* anchor, Cod
   return diff_tensor(view(slice), anchor, codec, loss, out, &scratch_);
 }
 
-void TorchParameterStore::adopt_overwrite(const TensorRows& slice, const float* next, float* anchor) {
-  adopt_overwrite_tensor(view(slice), next, anchor, &scratch_);
-}
-
-void TorchParameterStore::adopt_blend(const TensorRows& slice, const float* next, float alpha, float* anchor) {
-  adopt_blend_tensor(view(slice), next, alpha, anchor, &scratch_);
-}
-
-void TorchParameterStore::adopt_rebase(const TensorRows& slice, const float* next, const float* sent, float* anchor) {
-  adopt_rebase_tensor(view(slice), next, sent, anchor, &scratch_);
+void TorchParameterStore::adopt(const TensorRows& slice, const NewValues& values, float* anchor) {
+  adopt_tensor(view(slice), values, anchor, &scratch_);
 }
 
 }  // namespace diloco

@@ -37,9 +37,7 @@ class TorchParameterStore final : public ParameterStore {
   void read(const TensorRows& slice, float* out) override;
   float* dense(std::uint32_t tensor) override;
   bool diff(const TensorRows& slice, const float* anchor, Codec codec, const Loss& loss, std::byte* out) override;
-  void adopt_overwrite(const TensorRows& slice, const float* next, float* anchor) override;
-  void adopt_blend(const TensorRows& slice, const float* next, float alpha, float* anchor) override;
-  void adopt_rebase(const TensorRows& slice, const float* next, const float* sent, float* anchor) override;
+  void adopt(const TensorRows& slice, const NewValues& values, float* anchor) override;
   bool on_device(std::uint32_t tensor) override;
   DeviceSlabs* slabs() override { return slabs_.get(); }
 

@@ -19,11 +19,15 @@ at::Tensor view_of(const float* values, const at::Tensor& like) {
   return at::from_blob(const_cast<float*>(values), like.sizes(), at::TensorOptions().dtype(at::kFloat));
 }
 
-template <typename Adopt>
-void adopt_through_f32(const at::Tensor& tensor, Scratch* scratch, Adopt adopt) {
-  float* local = as_f32(tensor, scratch);
-  adopt(local, static_cast<std::uint64_t>(tensor.numel()));
-  store_f32(tensor, local);
+// Pointer to the values as contiguous f32: the tensor's own memory if it is that already, else a copy in `scratch`.
+// Valid until the tensor or the scratch is next touched.
+float* as_f32(const at::Tensor& tensor, Scratch* scratch) {
+  if (tensor.numel() == 0) return nullptr;
+  if (kernels_can_use(tensor)) return static_cast<float*>(tensor.data_ptr());
+  const auto numel = static_cast<std::size_t>(tensor.numel());
+  if (scratch->size() < numel) scratch->resize(numel);
+  read_tensor(tensor, scratch->data());
+  return scratch->data();
 }
 
 }  // namespace
@@ -38,23 +42,6 @@ Dtype dtype_of(const at::Tensor& tensor, const std::string& name) {
       throw ConfigError("parameter '" + name + "' has dtype " + c10::toString(tensor.scalar_type()) +
                         "; expected float32, bfloat16, float16 or float64. Leave it out of the optimizer, or freeze it.");
   }
-}
-
-float* as_f32(const at::Tensor& tensor, Scratch* scratch) {
-  if (tensor.numel() == 0) return nullptr;
-  if (kernels_can_use(tensor)) return static_cast<float*>(tensor.data_ptr());
-  const auto numel = static_cast<std::size_t>(tensor.numel());
-  if (scratch->size() < numel) scratch->resize(numel);
-  const at::NoGradGuard no_grad;
-  view_of(scratch->data(), tensor).copy_(tensor);
-  return scratch->data();
-}
-
-void store_f32(const at::Tensor& tensor, const float* values) {
-  if (tensor.numel() == 0) return;
-  if (kernels_can_use(tensor) && tensor.data_ptr() == values) return;
-  const at::NoGradGuard no_grad;
-  tensor.copy_(view_of(values, tensor));
 }
 
 void read_tensor(const at::Tensor& tensor, float* out) {
@@ -73,23 +60,12 @@ bool diff_tensor(const at::Tensor& tensor, const float* anchor, Codec codec, con
                         loss.seed, out);
 }
 
-void adopt_overwrite_tensor(const at::Tensor& tensor, const float* next, float* anchor, Scratch* scratch) {
-  adopt_through_f32(tensor, scratch, [&](float* local, std::uint64_t n) {
-    kernels::adopt_overwrite(next, anchor, local, n);
-  });
-}
-
-void adopt_blend_tensor(const at::Tensor& tensor, const float* next, float alpha, float* anchor, Scratch* scratch) {
-  adopt_through_f32(tensor, scratch, [&](float* local, std::uint64_t n) {
-    kernels::adopt_blend(next, alpha, anchor, local, n);
-  });
-}
-
-void adopt_rebase_tensor(const at::Tensor& tensor, const float* next, const float* sent, float* anchor,
-                         Scratch* scratch) {
-  adopt_through_f32(tensor, scratch, [&](float* local, std::uint64_t n) {
-    kernels::adopt_rebase(next, sent, anchor, local, n);
-  });
+void adopt_tensor(const at::Tensor& tensor, const NewValues& values, float* anchor, Scratch* scratch) {
+  float* local = as_f32(tensor, scratch);
+  adopt_values(values, anchor, local, static_cast<std::uint64_t>(tensor.numel()));
+  if (tensor.numel() == 0 || kernels_can_use(tensor)) return;
+  const at::NoGradGuard no_grad;
+  tensor.copy_(view_of(local, tensor));
 }
 
 }  // namespace diloco

@@ -38,14 +38,8 @@ class ArrayStore : public ParameterStore {
   bool diff(const TensorRows& slice, const float* anchor, Codec codec, const Loss& loss, std::byte* out) override {
     return encode_checked(codec, {anchor, local(slice), loss.residual, loss.left}, loss.at, numel(slice), loss.seed, out);
   }
-  void adopt_overwrite(const TensorRows& slice, const float* next, float* anchor) override {
-    kernels::adopt_overwrite(next, anchor, local(slice), numel(slice));
-  }
-  void adopt_blend(const TensorRows& slice, const float* next, float alpha, float* anchor) override {
-    kernels::adopt_blend(next, alpha, anchor, local(slice), numel(slice));
-  }
-  void adopt_rebase(const TensorRows& slice, const float* next, const float* sent, float* anchor) override {
-    kernels::adopt_rebase(next, sent, anchor, local(slice), numel(slice));
+  void adopt(const TensorRows& slice, const NewValues& values, float* anchor) override {
+    adopt_values(values, anchor, local(slice), numel(slice));
   }
   float* local(const TensorRows& slice) { return values[slice.tensor].data() + first(slice); }
 

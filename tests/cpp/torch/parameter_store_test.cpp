@@ -23,7 +23,7 @@ TEST(TorchParameterStore, FollowsReplacedMemory) {
   store.read(0, values.data());
   EXPECT_EQ(values, std::vector<float>(4, 5.0f));
   std::vector<float> next(4, 9.0f), anchor(4);
-  store.adopt_overwrite(0, next.data(), anchor.data());
+  store.adopt(0, {AdoptFormula::kOverwrite, next.data()}, anchor.data());
   EXPECT_TRUE(at::all(parameter == 9.0f).item<bool>());
 }
 

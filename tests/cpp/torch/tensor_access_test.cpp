@@ -62,7 +62,7 @@ TEST_P(TensorAccess, AdoptWritesTheTensorItselfAndKeepsItsStrides) {
   std::vector<float> next(numel), anchor(numel, 0.0f);
   for (std::size_t i = 0; i < numel; ++i) next[i] = static_cast<float>(i) * 2.0f;
   Scratch scratch;
-  adopt_overwrite_tensor(tensor, next.data(), anchor.data(), &scratch);
+  adopt_tensor(tensor, {AdoptFormula::kOverwrite, next.data()}, anchor.data(), &scratch);
   EXPECT_EQ(values_of(tensor), next);
   EXPECT_EQ(anchor, next);
   EXPECT_EQ(tensor.strides().vec(), strides);
@@ -74,7 +74,7 @@ TEST_P(TensorAccess, RebaseKeepsTheWorkThatWasNotMerged) {
   const auto numel = static_cast<std::size_t>(tensor.numel());
   std::vector<float> next(numel, 1.0f), anchor(numel, 0.5f), sent(numel, 0.25f);
   Scratch scratch;
-  adopt_rebase_tensor(tensor, next.data(), sent.data(), anchor.data(), &scratch);
+  adopt_tensor(tensor, {AdoptFormula::kRebase, next.data(), 0.0f, sent.data()}, anchor.data(), &scratch);
   const auto values = values_of(tensor);
   for (std::size_t i = 0; i < numel; ++i) {
     const float wanted = 1.0f + (static_cast<float>(i) - 0.5f) + 0.25f;
@@ -88,7 +88,7 @@ TEST_P(TensorAccess, BlendMixesLocalAndNext) {
   const auto numel = static_cast<std::size_t>(tensor.numel());
   std::vector<float> next(numel, 8.0f), anchor(numel, 0.0f);
   Scratch scratch;
-  adopt_blend_tensor(tensor, next.data(), 0.5f, anchor.data(), &scratch);
+  adopt_tensor(tensor, {AdoptFormula::kBlend, next.data(), 0.5f}, anchor.data(), &scratch);
   const auto values = values_of(tensor);
   for (std::size_t i = 0; i < numel; ++i) EXPECT_EQ(values[i], 4.0f + static_cast<float>(i) * 0.5f);
 }
@@ -106,7 +106,7 @@ TEST(TensorAccessNeighbours, AreLeftAlone) {
   const at::Tensor part = big.slice(1, 10, 20);
   std::vector<float> next(120, 3.0f), anchor(120);
   Scratch scratch;
-  adopt_overwrite_tensor(part, next.data(), anchor.data(), &scratch);
+  adopt_tensor(part, {AdoptFormula::kOverwrite, next.data()}, anchor.data(), &scratch);
   EXPECT_TRUE(at::all(part == 3.0f).item<bool>());
   EXPECT_TRUE(at::all(big.slice(1, 0, 10) == -1.0f).item<bool>());
   EXPECT_TRUE(at::all(big.slice(1, 20, 30) == -1.0f).item<bool>());
@@ -117,7 +117,7 @@ TEST(TensorAccessLeaf, MayRequireGrad) {
     at::Tensor leaf = at::zeros({3}, dtype).requires_grad_(true);
     std::vector<float> next(3, 2.0f), anchor(3);
     Scratch scratch;
-    adopt_overwrite_tensor(leaf, next.data(), anchor.data(), &scratch);
+    adopt_tensor(leaf, {AdoptFormula::kOverwrite, next.data()}, anchor.data(), &scratch);
     EXPECT_TRUE(leaf.is_leaf());
     EXPECT_FALSE(leaf.grad_fn());
     EXPECT_EQ(values_of(leaf), next);

@@ -51,9 +51,7 @@ bool Adoptions::wants_adoption(FragmentId p) const {
 AdoptPlan Adoptions::adoption_of(FragmentId p, const ReadyImage& image) const {
   const LearnerFragment& fragment = fragments_[p];
   AdoptPlan how;
-  how.formula = settings().adopt == Adopt::kRebase  ? AdoptFormula::kRebase
-                : settings().adopt == Adopt::kBlend ? AdoptFormula::kBlend
-                                                    : AdoptFormula::kOverwrite;
+  how.formula = formula_of(settings().adopt);
   const std::uint64_t merged_to = merged_of(image.merged, options().incarnation);
   // What it had before it joined is not the run's: there is nothing to blend the first weights with.
   if (how.formula == AdoptFormula::kBlend && fragment.adopted.none()) how.formula = AdoptFormula::kOverwrite;

@@ -61,14 +61,6 @@ struct CollectiveLearner::Impl {
   void log(LogLevel level, const std::string& text) {
     if (options.log) options.log(level, text);
   }
-  AdoptFormula formula() const {
-    switch (plan.settings.adopt) {
-      case Adopt::kRebase: return AdoptFormula::kRebase;
-      case Adopt::kBlend: return AdoptFormula::kBlend;
-      case Adopt::kOverwrite: break;
-    }
-    return AdoptFormula::kOverwrite;
-  }
   void check(const char* call) const {
     if (::getpid() != pid) {
       throw std::logic_error(std::string(call) + ": this learner was created in process " + std::to_string(pid) +
@@ -188,7 +180,7 @@ void CollectiveLearner::Impl::finish(FragmentId p, const std::function<void()>& 
   const Merged merged = numbers->merge(p);
   ++merges;
   const bool poison = std::find(merged.refused.begin(), merged.refused.end(), group.rank()) != merged.refused.end();
-  const AdoptFormula chosen = poison ? AdoptFormula::kOverwrite : formula();
+  const AdoptFormula chosen = poison ? AdoptFormula::kOverwrite : formula_of(plan.settings.adopt);
   settle(p, sent, chosen, !poison);
   numbers->adopt(p, chosen, chosen == AdoptFormula::kRebase && !sent.detached);
   ++result->adopted;

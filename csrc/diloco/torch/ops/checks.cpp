@@ -105,8 +105,8 @@ void check_fragment_diff(at::TensorList params, at::TensorList anchors, const at
   }
 }
 
-Formula check_fragment_adopt(at::TensorList params, at::TensorList anchors, at::TensorList next,
-                             std::optional<at::TensorList> sent, std::string_view formula, const std::optional<at::Tensor>& finite) {
+AdoptFormula check_fragment_adopt(at::TensorList params, at::TensorList anchors, at::TensorList next,
+                                  std::optional<at::TensorList> sent, std::string_view formula, const std::optional<at::Tensor>& finite) {
   const char* op = "fragment_adopt";
   check_same_length(op, "params", params.size(), "anchors", anchors.size());
   check_same_length(op, "params", params.size(), "next", next.size());
@@ -122,10 +122,10 @@ Formula check_fragment_adopt(at::TensorList params, at::TensorList anchors, at::
     TORCH_CHECK_VALUE(finite->scalar_type() == at::kBool && finite->numel() == 1 && finite->device() == params[0].device(), op,
                       ": expected finite to be one bool on ", params[0].device(), ", got ", finite->toString(), " ", finite->sizes());
   }
-  if (formula == "overwrite") return Formula::kOverwrite;
-  if (formula == "blend") return Formula::kBlend;
+  if (formula == "overwrite") return AdoptFormula::kOverwrite;
+  if (formula == "blend") return AdoptFormula::kBlend;
   TORCH_CHECK_VALUE(formula == "rebase", op, ": expected formula overwrite, blend or rebase, got '", formula, "'");
-  return Formula::kRebase;
+  return AdoptFormula::kRebase;
 }
 
 void check_fragment_encode(const char* op, const at::Tensor& dense, const at::Tensor& payload, const SegmentTable& table) {

@@ -9,6 +9,7 @@
 #include <string_view>
 #include <vector>
 
+#include "diloco/core/adopt_formula.h"
 #include "diloco/fragment/plan.h"
 #include "diloco/outer/outer.h"
 
@@ -25,14 +26,12 @@ struct SegmentTable {
   }
 };
 
-enum class Formula { kOverwrite, kBlend, kRebase };
-
 PayloadLayout layout_of(const SegmentTable& table);
 
 void check_fragment_diff(at::TensorList params, at::TensorList anchors, const at::Tensor& out, at::IntArrayRef byte_offsets,
                          at::IntArrayRef codecs);
-Formula check_fragment_adopt(at::TensorList params, at::TensorList anchors, at::TensorList next,
-                             std::optional<at::TensorList> sent, std::string_view formula, const std::optional<at::Tensor>& finite);
+AdoptFormula check_fragment_adopt(at::TensorList params, at::TensorList anchors, at::TensorList next,
+                                  std::optional<at::TensorList> sent, std::string_view formula, const std::optional<at::Tensor>& finite);
 void check_fragment_encode(const char* op, const at::Tensor& dense, const at::Tensor& payload, const SegmentTable& table);
 void check_fragment_norms(const at::Tensor& payload, const SegmentTable& table);
 // `rda`: null for the mean.

@@ -38,9 +38,9 @@ void fragment_diff(at::TensorList params, at::TensorList anchors, at::Tensor& ou
 void fragment_adopt(at::TensorList params, at::TensorList anchors, at::TensorList next,
                     std::optional<at::TensorList> sent, std::string_view formula, double alpha,
                     const std::optional<at::Tensor>& finite) {
-  const Formula asked = check_fragment_adopt(params, anchors, next, sent, formula, finite);
+  const AdoptFormula asked = check_fragment_adopt(params, anchors, next, sent, formula, finite);
   const bool usable = !finite || *static_cast<const bool*>(finite->data_ptr());
-  const Formula actual = usable ? asked : Formula::kOverwrite;
+  const AdoptFormula actual = usable ? asked : AdoptFormula::kOverwrite;
   Scratch scratch;
   std::vector<float> next_room, sent_room;
   for (std::size_t i = 0; i < params.size(); ++i) {
@@ -48,13 +48,8 @@ void fragment_adopt(at::TensorList params, at::TensorList anchors, at::TensorLis
     if (param.numel() == 0) continue;
     auto* anchor = static_cast<float*>(anchors[i].data_ptr());
     const float* global = decoded(next[i], &next_room);
-    switch (actual) {
-      case Formula::kOverwrite: adopt_overwrite_tensor(param, global, anchor, &scratch); break;
-      case Formula::kBlend: adopt_blend_tensor(param, global, static_cast<float>(alpha), anchor, &scratch); break;
-      case Formula::kRebase:
-        adopt_rebase_tensor(param, global, sent ? decoded((*sent)[i], &sent_room) : nullptr, anchor, &scratch);
-        break;
-    }
+    const float* merged = sent && actual == AdoptFormula::kRebase ? decoded((*sent)[i], &sent_room) : nullptr;
+    adopt_tensor(param, {actual, global, static_cast<float>(alpha), merged}, anchor, &scratch);
   }
 }
 
