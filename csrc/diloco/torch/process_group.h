@@ -31,7 +31,6 @@ class Pending {
   Pending() = default;
   explicit Pending(std::shared_ptr<State> state) : state_(std::move(state)) {}
 
-  bool none() const { return !state_; }
   // Blocks the host until it is done. Throws TransportError if it failed.
   void wait() const;
   // The same for at most `timeout_s`; false if it is still under way then.

@@ -66,11 +66,9 @@ TEST(Collectives, ExchangeGathersInPlace) {
 TEST(Collectives, StartingDoesNotWait) {
   Two two;
   const Pending mine = two.a.start_all_reduce(at::ones({1}), Reduce::kSum);
-  EXPECT_FALSE(mine.none());
   EXPECT_FALSE(mine.wait_for(0.01));
   two.b.start_all_reduce(at::ones({1}), Reduce::kSum).wait();
   EXPECT_TRUE(mine.wait_for(0.01));
-  EXPECT_TRUE(Pending().none());
 }
 
 TEST(Collectives, OrderAfterIsNoHostWait) {

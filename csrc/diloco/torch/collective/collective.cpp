@@ -56,7 +56,7 @@ struct CollectiveLearner::Impl {
   static std::string weights_of(const CollectiveState& state);
   void take_plan(CollectivePlan given);
   void discard(DiscardReason reason, std::uint64_t from, std::uint64_t to) {
-    if (to > from) discarded[reason_name(reason)] += to - from;
+    if (to > from) totals.discarded[reason_name(reason)] += to - from;
   }
   void log(LogLevel level, const std::string& text) {
     if (options.log) options.log(level, text);
@@ -81,9 +81,8 @@ struct CollectiveLearner::Impl {
   Clock clock = 0;            // over all lives
   std::uint64_t tokens = 0;   // over all lives of this rank
   std::uint64_t life_steps = 0, life_tokens = 0;
-  std::uint64_t merges = 0, contributions_sent = 0, contributions_merged = 0, tokens_merged = 0;
+  CollectiveTotals totals;
   std::uint64_t bytes_out = 0;  // and in: every rank's messages are of one size
-  std::map<std::string, std::uint64_t> discarded;
   std::vector<std::uint64_t> bad_payloads;
   double lr = 0.0;
   unsigned lr_apart = 0;
@@ -155,7 +154,7 @@ void CollectiveLearner::Impl::stage(FragmentId p) {
   sent.steps_at_to = clock;
   sent.staged_at = clock;
   send(p, std::move(sent));
-  ++contributions_sent;
+  ++totals.contributions_sent;
 }
 
 void CollectiveLearner::Impl::send(FragmentId p, Sent sent) {
@@ -178,7 +177,7 @@ void CollectiveLearner::Impl::finish(FragmentId p, const std::function<void()>& 
   const Sent sent = *std::exchange(accounts[p].sent, std::nullopt);
   wait(sent.pending, interrupted);
   const Merged merged = numbers->merge(p);
-  ++merges;
+  ++totals.merges;
   const bool poison = std::find(merged.refused.begin(), merged.refused.end(), group.rank()) != merged.refused.end();
   const AdoptFormula chosen = poison ? AdoptFormula::kOverwrite : formula_of(plan.settings.adopt);
   settle(p, sent, chosen, !poison);
@@ -196,8 +195,8 @@ void CollectiveLearner::Impl::finish(FragmentId p, const std::function<void()>& 
 void CollectiveLearner::Impl::settle(FragmentId p, const Sent& sent, AdoptFormula formula, bool counted) {
   Account& account = accounts[p];
   if (counted) {
-    tokens_merged += sent.to - sent.from;
-    if (sent.to > sent.from) ++contributions_merged;
+    totals.tokens_merged += sent.to - sent.from;
+    if (sent.to > sent.from) ++totals.contributions_merged;
   } else {
     discard(DiscardReason::kNonfinite, sent.from, sent.to);
   }
@@ -330,12 +329,9 @@ bool CollectiveLearner::Impl::load(const CollectiveState& state) {
   if (of_state.plan != plan.plan) take_plan(std::move(of_state));
   for (FragmentId p = 0; p < plan.size(); ++p) numbers->load(p, state.fragments[p]);
   clock = exact ? state.clock : std::stoull(first_step);
-  merges = state.merges;
+  totals = exact ? CollectiveTotals(state) : CollectiveTotals{};
+  totals.merges = state.merges;
   tokens = exact ? state.tokens : 0;
-  contributions_sent = exact ? state.contributions_sent : 0;
-  contributions_merged = exact ? state.contributions_merged : 0;
-  tokens_merged = exact ? state.tokens_merged : 0;
-  discarded = exact ? state.discarded : std::map<std::string, std::uint64_t>{};
   bad_payloads.assign(static_cast<std::size_t>(group.size()), 0);
   if (exact && state.bad_payloads.size() == bad_payloads.size()) bad_payloads = state.bad_payloads;
   for (FragmentId p = 0; p < plan.size(); ++p) {
@@ -401,11 +397,7 @@ CollectiveStats CollectiveLearner::stats() const {
   out.steps = self.life_steps;
   out.tokens = self.life_tokens;
   out.clock = self.clock;
-  out.merges = self.merges;
-  out.contributions_sent = self.contributions_sent;
-  out.contributions_merged = self.contributions_merged;
-  out.tokens_merged = self.tokens_merged;
-  out.discarded = self.discarded;
+  static_cast<CollectiveTotals&>(out) = self.totals;
   out.bytes_out = out.bytes_in = self.bytes_out;
   out.waited_s = self.waited_s;
   for (FragmentId p = 0; p < self.accounts.size(); ++p) {
@@ -446,11 +438,7 @@ CollectiveState CollectiveLearner::save() const {
   out.rank = self.plan.rank;
   out.ranks = self.plan.ranks;
   out.tokens = self.tokens;
-  out.merges = self.merges;
-  out.contributions_sent = self.contributions_sent;
-  out.contributions_merged = self.contributions_merged;
-  out.tokens_merged = self.tokens_merged;
-  out.discarded = self.discarded;
+  static_cast<CollectiveTotals&>(out) = self.totals;
   out.bad_payloads = self.bad_payloads;
   for (FragmentId p = 0; p < self.plan.size(); ++p) {
     const Impl::Account& account = self.accounts[p];

@@ -34,13 +34,17 @@ struct CollectiveResult {
   bool reset = false;         // this rank's numbers were poison: reset its inner optimizer's state, of all tensors
 };
 
-struct CollectiveStats {
+// Of this rank, over all its lives. Tokens are summed over fragments.
+struct CollectiveTotals {
+  std::uint64_t merges = 0, contributions_sent = 0, contributions_merged = 0, tokens_merged = 0;
+  std::map<std::string, std::uint64_t> discarded;  // reason -> tokens
+};
+
+struct CollectiveStats : CollectiveTotals {
   std::string state;  // "training", "failed", "closed"
   std::uint64_t steps = 0, tokens = 0;        // of this rank, in this life
   Clock clock = 0;                            // steps over all lives
-  std::uint64_t merges = 0, contributions_sent = 0, contributions_merged = 0;
-  std::uint64_t tokens_merged = 0, tokens_outstanding = 0;  // of this rank, summed over fragments
-  std::map<std::string, std::uint64_t> discarded;           // reason -> tokens
+  std::uint64_t tokens_outstanding = 0;       // of this rank, summed over fragments
   std::uint64_t bytes_out = 0, bytes_in = 0;  // messages for, and of, the other ranks
   std::uint64_t under_way_bytes = 0;          // messages of all ranks held now
   Seconds waited_s = 0.0;                     // of boundary() for the others
@@ -49,15 +53,14 @@ struct CollectiveStats {
 
 // One rank's part of a checkpoint. What all ranks share comes first; a rank of another number, or of another number of
 // ranks, takes only that.
-struct CollectiveState {
+struct CollectiveState : CollectiveTotals {
   Clock clock = 0;
   std::vector<std::vector<std::string>> plan;  // names of the tensors of each fragment
   std::string outer_optimizer;
   std::vector<SavedNumbers> fragments;
 
   int rank = 0, ranks = 1;
-  std::uint64_t tokens = 0, merges = 0, contributions_sent = 0, contributions_merged = 0, tokens_merged = 0;
-  std::map<std::string, std::uint64_t> discarded;
+  std::uint64_t tokens = 0;
   std::vector<std::uint64_t> bad_payloads;  // by rank
   struct Account {
     std::uint64_t from = 0, from_steps = 0;

@@ -95,13 +95,7 @@ CollectivePlan make_collective_plan(Layout layout, Plan plan, Settings settings,
   out.ranks = ranks;
   out.plan = std::move(plan);
   for (FragmentId p = 0; p < out.plan.size(); ++p) {
-    FragmentMessage message;
-    const auto payload = [&](PayloadKind kind) { return payload_layout(out.layout, out.plan, p, kind, out.settings); };
-    message.contribution = payload(PayloadKind::kContribution);
-    message.anchor = payload(PayloadKind::kAnchor);
-    message.image = payload(PayloadKind::kImage);
-    message.use_rda = rda_segments(out.layout, message.contribution, out.settings);
-    message.iso = iso_plan(out.layout, message.contribution, out.settings);
+    FragmentMessage message{fragment_format(out.layout, out.plan, p, out.settings)};
     message.work = aligned(message.contribution.bytes);
     message.bytes = message.work + aligned(sizeof(Work));
     out.messages.push_back(std::move(message));

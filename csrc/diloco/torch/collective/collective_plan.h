@@ -9,7 +9,7 @@
 #include "diloco/base/settings.h"
 #include "diloco/fragment/layout.h"
 #include "diloco/fragment/plan.h"
-#include "diloco/merge/iso.h"
+#include "diloco/merge/merge_job.h"
 
 namespace diloco {
 
@@ -27,10 +27,7 @@ struct Work {
 Work work_of(const Settings& settings, std::uint64_t tokens, std::uint64_t steps, double lr);
 
 // What one rank sends for one fragment: the payload of a contribution as a syncer would get it, then its Work.
-struct FragmentMessage {
-  PayloadLayout contribution, anchor, image;
-  std::vector<bool> use_rda;  // per segment
-  IsoPlan iso;
+struct FragmentMessage : FragmentFormat {
   std::uint64_t work = 0;     // byte offset of the Work, a multiple of 64
   std::uint64_t bytes = 0;    // a multiple of 64
 };

@@ -33,7 +33,7 @@ namespace {
 
 void expect_codecs(const CollectivePlan& plan) {
   for (const FragmentMessage& message : plan.messages) {
-    for (const PayloadLayout* payload : {&message.contribution, &message.image}) {
+    for (const PayloadLayout* payload : {&message.contribution, &message.image_layout}) {
       for (const Segment& segment : payload->segments) {
         if (segment.codec != Codec::kTopK) continue;
         throw ConfigError("a device has no kernel for topk, got wire_dtype = topk; set wire_dtype = int4, or train on the CPU or "
@@ -79,7 +79,7 @@ class DeviceNumbers final : public CollectiveNumbers {
     }
     const std::string outer = outer_settings(plan_.settings);
     for (const FragmentMessage& message : plan_.messages) {
-      fragments_.push_back({DeviceMergePlan(message.contribution, message.image, message.use_rda, message.iso, outer), {}, {}, {}});
+      fragments_.push_back({DeviceMergePlan(message.contribution, message.image_layout, message.use_rda, message.iso, outer), {}, {}, {}});
     }
   }
 
@@ -162,14 +162,14 @@ class DeviceNumbers final : public CollectiveNumbers {
     const Scope scope(device_);
     Fragment& fragment = fragments_[p];
     const FragmentMessage& message = plan_.messages[p];
-    at::Tensor image = at::empty({static_cast<std::int64_t>(message.image.bytes)}, options());
+    at::Tensor image = at::empty({static_cast<std::int64_t>(message.image_layout.bytes)}, options());
     const SegmentLists& lists = fragment.plan.out;
     operator_of<ops::fragment_encode>("fragment_encode").call(fragment.state.theta, image, lists.byte_offsets, lists.numels, lists.codecs);
     std::vector<at::Tensor> sent;
     if (keep_sent && formula == AdoptFormula::kRebase) {
       sent = parts(fragment.rows.at(static_cast<std::size_t>(plan_.rank)), message.contribution, fragment.plan.in);
     }
-    take(p, parts(image, message.image, lists), sent.empty() ? std::nullopt : std::optional<at::TensorList>(sent), formula,
+    take(p, parts(image, message.image_layout, lists), sent.empty() ? std::nullopt : std::optional<at::TensorList>(sent), formula,
          fragment.finite);
     fragment.rows.clear();
   }
@@ -278,7 +278,7 @@ void expect_device_memory(const CollectivePlan& plan, const at::Device& device) 
   const FragmentMessage& largest = *std::ranges::max_element(plan.messages, {}, &FragmentMessage::bytes);
   const std::uint64_t numel = largest.anchor.numel;
   blocks.insert(blocks.end(), {largest.bytes * static_cast<std::uint64_t>(plan.ranks), numel * sizeof(float), numel * sizeof(float),
-                               numel * outer, largest.image.bytes});
+                               numel * outer, largest.image_layout.bytes});
   try {
     std::vector<at::Tensor> trial;
     for (const std::uint64_t bytes : blocks) {

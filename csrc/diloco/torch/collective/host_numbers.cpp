@@ -38,7 +38,7 @@ class HostNumbers final : public CollectiveNumbers {
         fragments_(plan.size()) {
     for (FragmentId p = 0; p < plan_.size(); ++p) {
       mover_.append_pieces(plan_.layout, message(p).contribution, &fragments_[p].contribution);
-      mover_.append_pieces(plan_.layout, message(p).image, &fragments_[p].image_pieces);
+      mover_.append_pieces(plan_.layout, message(p).image_layout, &fragments_[p].image_pieces);
     }
   }
 
@@ -50,7 +50,7 @@ class HostNumbers final : public CollectiveNumbers {
   }
 
   void begin(FragmentId p, const at::Tensor&) override {
-    InitJob job{message(p).anchor, message(p).image, outer_options(plan_.settings),
+    InitJob job{message(p).anchor, message(p).image_layout, outer_options(plan_.settings),
                 std::exchange(fragments_[p].first, nullptr), nullptr, {kEpoch, 0}, plan_.settings.chunk_bytes};
     InitResult result = run_init(job, buffers_);
     if (!result.finite) throw ConfigError("the weights of rank 0 are not finite; start from finite ones");
@@ -124,8 +124,8 @@ class HostNumbers final : public CollectiveNumbers {
     state->theta = copy_of(saved.theta);
     if (saved.outer.defined()) state->outer_state = copy_of(saved.outer);
     state->outer_steps = saved.outer_steps;
-    auto image = Buffer::make(message(p).image.bytes);
-    encode_payload(message(p).image, state->theta->f32(), image->data());
+    auto image = Buffer::make(message(p).image_layout.bytes);
+    encode_payload(message(p).image_layout, state->theta->f32(), image->data());
     take(p, std::move(state), std::move(image));
   }
 
@@ -175,15 +175,8 @@ class HostNumbers final : public CollectiveNumbers {
 
   MergeJob job_of(FragmentId p, Merged* merged) const {
     const Fragment& fragment = fragments_[p];
-    MergeJob job;
-    job.in = message(p).contribution;
-    job.out = message(p).image;
-    job.use_rda = message(p).use_rda;
-    job.iso = message(p).iso;
-    job.outer = outer_options(plan_.settings);
-    job.previous = fragment.state;
+    MergeJob job = merge_job(plan_.settings, message(p), fragment.state, nullptr);
     job.next_version = {kEpoch, fragment.state->version.n + 1};
-    job.chunk_bytes = plan_.settings.chunk_bytes;
     for (int rank = 0; rank < plan_.ranks; ++rank) {
       const BufferPtr& row = fragment.rows.at(static_cast<std::size_t>(rank));
       Work work;

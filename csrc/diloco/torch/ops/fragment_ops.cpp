@@ -69,12 +69,7 @@ void fragment_decode(const at::Tensor& payload, at::Tensor& dense, at::IntArrayR
                      at::IntArrayRef codecs) {
   const SegmentTable table{byte_offsets, numels, codecs};
   check_fragment_encode("fragment_decode", dense, payload, table);
-  auto* values = static_cast<float*>(dense.data_ptr());
-  const auto* bytes = static_cast<const std::byte*>(payload.data_ptr());
-  for (std::size_t i = 0; i < table.size(); ++i) {
-    decode(table.codec(i), bytes + byte_offsets[i], static_cast<std::uint64_t>(numels[i]), values);
-    values += numels[i];
-  }
+  decode_payload(layout_of(table), static_cast<const std::byte*>(payload.data_ptr()), static_cast<float*>(dense.data_ptr()));
 }
 
 at::Tensor fragment_norms(const at::Tensor& payload, at::IntArrayRef byte_offsets, at::IntArrayRef numels,

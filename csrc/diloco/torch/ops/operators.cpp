@@ -10,23 +10,16 @@ namespace {
 constexpr const char* kOperators[] = {"fragment_diff", "fragment_adopt", "fragment_encode", "fragment_decode",
                                       "fragment_norms", "mean_merge",    "rda_merge",       "outer_step"};
 
-// The first one; null: each has one.
-const char* operator_without_a_body(const at::Device& device) {
-  const c10::DispatchKey key = c10::computeDispatchKey(at::kFloat, at::kStrided, device);
-  for (const char* name : kOperators) {
-    const auto handle = c10::Dispatcher::singleton().findSchemaOrThrow((std::string("diloco::") + name).c_str(), "");
-    if (!handle.hasKernelForDispatchKey(key)) return name;
-  }
-  return nullptr;
-}
-
 }  // namespace
 
 void check_operators(const at::Device& device) {
-  const char* name = operator_without_a_body(device);
-  if (name == nullptr) return;
-  throw ConfigError("the tensors are on " + device.str() + " and this build of diloco has no kernel of diloco::" + name +
-                    " for it; merge in host memory (a gloo group, or no merge_device), or build with CMAKE_ARGS=-DDILOCO_USE_CUDA=ON");
+  const c10::DispatchKey key = c10::computeDispatchKey(at::kFloat, at::kStrided, device);
+  for (const char* name : kOperators) {
+    const auto handle = c10::Dispatcher::singleton().findSchemaOrThrow((std::string("diloco::") + name).c_str(), "");
+    if (handle.hasKernelForDispatchKey(key)) continue;
+    throw ConfigError("the tensors are on " + device.str() + " and this build of diloco has no kernel of diloco::" + name +
+                      " for it; merge in host memory (a gloo group, or no merge_device), or build with CMAKE_ARGS=-DDILOCO_USE_CUDA=ON");
+  }
 }
 
 const char* formula_name(AdoptFormula formula) {
