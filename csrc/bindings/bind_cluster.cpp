@@ -11,6 +11,7 @@
 
 #include "bindings.h"
 #include "diloco/sim/cluster.h"
+#include "named_weights.h"
 
 namespace diloco::bindings {
 namespace {
@@ -32,10 +33,7 @@ struct Callbacks {
 
 class PyCluster {
  public:
-  explicit PyCluster(sim::ClusterOptions options, bool with_training) : layout_(options.layout) {
-    learners_ = options.learners.size();
-    tokens_.reserve(learners_);
-    for (const auto& learner : options.learners) tokens_.push_back(learner.tokens_per_step);
+  explicit PyCluster(sim::ClusterOptions options, bool with_training) {
     if (with_training) {
       options.training.begin = [this](std::size_t learner, sim::Tensors& local) { begin(learner, local); };
       options.training.step = [this](std::size_t learner, sim::Tensors&) { return step(learner); };
@@ -49,8 +47,9 @@ class PyCluster {
 
   Cluster& get() { return *cluster_; }
   std::size_t index(std::size_t learner) const {
-    if (learner < learners_) return learner;
-    throw py::index_error("learner " + std::to_string(learner) + " of " + std::to_string(learners_));
+    const std::size_t learners = cluster_->options().learners.size();
+    if (learner < learners) return learner;
+    throw py::index_error("learner " + std::to_string(learner) + " of " + std::to_string(learners));
   }
 
   void run_until(double t, const py::object& begin, const py::object& step) {
@@ -75,8 +74,8 @@ class PyCluster {
   std::vector<at::Tensor> parameters(std::size_t learner) {
     std::vector<at::Tensor> out;
     if (!cluster_->learner(index(learner))) return out;
-    for (std::size_t i = 0; i < layout_.tensors.size(); ++i) {
-      out.push_back(copy_of(cluster_->parameters(learner, i), layout_.tensors[i].shape));
+    for (std::size_t i = 0; i < layout().tensors.size(); ++i) {
+      out.push_back(copy_of(cluster_->parameters(learner, i), layout().tensors[i].shape));
     }
     return out;
   }
@@ -84,7 +83,7 @@ class PyCluster {
   std::vector<at::Tensor> global_parameters() {
     std::vector<at::Tensor> out;
     const auto tensors = cluster_->global_parameters();
-    for (std::size_t i = 0; i < tensors.size(); ++i) out.push_back(copy_of(tensors[i], layout_.tensors[i].shape));
+    for (std::size_t i = 0; i < tensors.size(); ++i) out.push_back(copy_of(tensors[i], layout().tensors[i].shape));
     return out;
   }
 
@@ -102,32 +101,24 @@ class PyCluster {
     Callbacks before_;
   };
 
-  static at::Tensor copy_of(const std::vector<float>& values, const std::vector<std::int64_t>& shape) {
-    at::Tensor out = at::empty(shape, f32());
-    if (!values.empty()) std::memcpy(out.data_ptr(), values.data(), values.size() * sizeof(float));
-    return out;
-  }
+  const Layout& layout() const { return cluster_->options().layout; }
 
   void begin(std::size_t learner, sim::Tensors& local) {
     const py::gil_scoped_acquire gil;
     if (!callbacks_.begin || callbacks_.begin.is_none()) return;
     std::vector<at::Tensor> views;
     for (std::size_t i = 0; i < local.size(); ++i) {
-      views.push_back(at::from_blob(local[i].data(), layout_.tensors[i].shape, [keep = cluster_](void*) {}, f32()));
+      views.push_back(at::from_blob(local[i].data(), layout().tensors[i].shape, [keep = cluster_](void*) {}, f32()));
     }
     callbacks_.begin(learner, views);
   }
 
   std::uint64_t step(std::size_t learner) {
     const py::gil_scoped_acquire gil;
-    if (!callbacks_.step || callbacks_.step.is_none()) return tokens_[learner];
-    const py::object tokens = callbacks_.step(learner);
-    return tokens.is_none() ? tokens_[learner] : tokens.cast<std::uint64_t>();
+    const py::object tokens = callbacks_.step && !callbacks_.step.is_none() ? callbacks_.step(learner) : py::none();
+    return tokens.is_none() ? cluster_->options().learners[learner].tokens_per_step : tokens.cast<std::uint64_t>();
   }
 
-  Layout layout_;
-  std::size_t learners_ = 0;
-  std::vector<std::uint64_t> tokens_;
   Callbacks callbacks_;
   std::shared_ptr<Cluster> cluster_;
 };
@@ -185,11 +176,7 @@ py::object stats(PyCluster& self, std::size_t learner) {
 std::vector<std::pair<std::vector<std::uint32_t>, std::uint64_t>> fragments(PyCluster& self) {
   std::vector<std::pair<std::vector<std::uint32_t>, std::uint64_t>> out;
   if (const SyncerCore* syncer = self.get().syncer()) {
-    const Plan& plan = syncer->plan();
-    for (std::size_t p = 0; p < plan.size(); ++p) {
-      const auto& tensors = plan.fragments[p].tensors;
-      out.emplace_back(std::vector<std::uint32_t>(tensors.begin(), tensors.end()), plan.fragments[p].numel);
-    }
+    for (const Fragment& fragment : syncer->plan().fragments) out.emplace_back(fragment.tensors, fragment.numel);
   }
   return out;
 }

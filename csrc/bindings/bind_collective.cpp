@@ -1,5 +1,4 @@
 // diloco._C.CollectiveLearner: the learner of a run without a syncer, over process groups that Python made.
-#include <ATen/ops/empty.h>
 #include <ATen/record_function.h>
 #include <pybind11/stl.h>
 #include <torch/csrc/distributed/c10d/ProcessGroup.hpp>
@@ -18,7 +17,7 @@ namespace {
 
 using Group = c10::intrusive_ptr<c10d::ProcessGroup>;
 
-class PyCollectiveLearner : public Held<CollectiveLearner> {
+class PyCollectiveLearner : public HeldLearner<CollectiveLearner> {
  public:
   PyCollectiveLearner(const std::vector<PyParameter>& parameters, const Group& group, const Group& control,
                       std::map<std::string, std::string> settings, bool on_device)
@@ -26,8 +25,8 @@ class PyCollectiveLearner : public Held<CollectiveLearner> {
     auto named = named_parameters(parameters);
     CollectiveOptions options{std::move(settings), on_device, into_log()};
     const py::gil_scoped_release release;
-    learner_ = std::make_unique<CollectiveLearner>(std::move(named), Collectives(group), Collectives(control),
-                                                   std::move(options));
+    native_ = std::make_unique<CollectiveLearner>(std::move(named), Collectives(group), Collectives(control),
+                                                  std::move(options));
   }
   std::uint32_t tensors() const { return tensors_; }
 
@@ -45,12 +44,6 @@ std::tuple<std::uint32_t, std::vector<std::uint32_t>, bool, std::uint64_t, doubl
   std::vector<std::uint32_t> reset(result.reset ? self.tensors() : 0);
   std::iota(reset.begin(), reset.end(), 0u);
   return {result.adopted, std::move(reset), !self.log().empty(), tokens, 0.0, 0.0};
-}
-
-at::Tensor rank_anchor(PyCollectiveLearner& self, std::uint32_t index, const at::Tensor& like) {
-  at::Tensor out = at::empty(like.sizes(), at::TensorOptions().dtype(at::kFloat));
-  self.get().read_anchor(index, static_cast<float*>(out.data_ptr()));
-  return out;
 }
 
 py::dict rank_stats(PyCollectiveLearner& self) {
@@ -170,7 +163,7 @@ void bind_collective(py::module_& m) {
       .def("close", [](PyCollectiveLearner& self, double flush_s) { self.get().close(flush_s); }, py::arg("flush_s"),
            GilFree())
       .def("stats", &rank_stats)
-      .def("anchor", &rank_anchor, py::arg("index"), py::arg("like"), GilFree())
+      .def("anchor", &PyCollectiveLearner::anchor, py::arg("index"), py::arg("like"), GilFree())
       .def("describe", [](PyCollectiveLearner& self) { return self.get().describe(); }, GilFree())
       .def("save", &save)
       .def("load", &load, py::arg("state"))

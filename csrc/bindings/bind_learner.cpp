@@ -1,5 +1,4 @@
 // diloco._C.Learner over the learner shell and a TorchParameterStore.
-#include <ATen/ops/empty.h>
 #include <ATen/record_function.h>
 #include <pybind11/stl.h>
 #include <torch/csrc/distributed/c10d/ProcessGroup.hpp>
@@ -96,7 +95,7 @@ class ProfilerRanges final : public PhaseObserver {
   std::optional<at::RecordFunction> range_;
 };
 
-class PyLearner : public Held<Learner> {
+class PyLearner : public HeldLearner<Learner> {
  public:
   PyLearner(const std::vector<PyParameter>& parameters, LearnerOptions options, std::uint64_t ring_bytes, const PyIsland* island) {
     std::vector<NamedParameter> named = named_parameters(parameters);
@@ -117,13 +116,13 @@ class PyLearner : public Held<Learner> {
                        island->rank, std::move(layout), island->held, island->split ? island->split->anchors : nullptr,
                        std::move(exchange_rows)};
     }
-    learner_ = std::make_unique<Learner>(std::move(options), std::move(store));
+    native_ = std::make_unique<Learner>(std::move(options), std::move(store));
   }
 
   void grow(const std::vector<PyParameter>& parameters) {
     std::vector<NamedParameter> named = named_parameters(parameters);
     const py::gil_scoped_release release;
-    learner_->grow([&] { store_->append(std::move(named)); });
+    native_->grow([&] { store_->append(std::move(named)); });
   }
 
  private:
@@ -154,12 +153,6 @@ bool join(PyLearner& self, double timeout_s, const py::object& while_waiting) {
   const auto interrupted = callback_with_gil(while_waiting);
   const py::gil_scoped_release release;
   return self.get().join(timeout_s, interrupted);
-}
-
-at::Tensor anchor(PyLearner& self, std::uint32_t index, const at::Tensor& like) {
-  at::Tensor out = at::empty(like.sizes(), at::TensorOptions().dtype(at::kFloat));
-  self.get().read_anchor(index, static_cast<float*>(out.data_ptr()));
-  return out;
 }
 
 // Fragments adopted, parameters whose inner state must be reset, whether log lines, a cut or requests wait to be taken, tokens
@@ -317,7 +310,7 @@ void bind_learner(py::module_& m) {
       .def("stats", &stats_dict)
       .def("learner_id", [](PyLearner& self) { return self.get().learner_id(); })
       .def("incarnation", [](PyLearner& self) { return self.get().incarnation(); })
-      .def("anchor", &anchor, py::arg("index"), py::arg("like"), GilFree())
+      .def("anchor", &PyLearner::anchor, py::arg("index"), py::arg("like"), GilFree())
       .def("describe", [](PyLearner& self) { return self.get().describe(); }, GilFree())
       .def("take_log", [](PyLearner& self) { return self.log().take(); });
 }

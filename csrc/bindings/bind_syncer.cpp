@@ -1,7 +1,6 @@
 // diloco._C.Syncer over the syncer shell, and the global weights as tensors.
 #include <pybind11/stl.h>
 #include <torch/csrc/utils/pybind.h>
-#include <unistd.h>
 
 #include <utility>
 
@@ -17,29 +16,16 @@
 namespace diloco::bindings {
 namespace {
 
-class PySyncer {
+class PySyncer : public Held<Syncer> {
  public:
-  explicit PySyncer(SyncerOptions options) : pid_(getpid()) {
+  explicit PySyncer(SyncerOptions options) {
     const py::gil_scoped_release release;
-    syncer_ = std::make_unique<Syncer>(std::move(options));
+    native_ = std::make_unique<Syncer>(std::move(options));
   }
-  ~PySyncer() {
-    if (forked()) {  // the threads are the parent's, there is nothing to join
-      [[maybe_unused]] const auto* leaked = syncer_.release();
-      return;
-    }
-    const py::gil_scoped_release release;
-    syncer_.reset();
-  }
-  bool forked() const { return getpid() != pid_; }
   Syncer& get() {
     if (forked()) throw std::logic_error("diloco.Syncer belongs to the process that made it, not to a fork of it");
-    return *syncer_;
+    return *native_;
   }
-
- private:
-  std::unique_ptr<Syncer> syncer_;
-  pid_t pid_;
 };
 
 std::unique_ptr<PySyncer> make_syncer(const std::map<std::string, std::string>& settings, std::string bind,

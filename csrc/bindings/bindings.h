@@ -3,6 +3,7 @@
 #pragma once
 
 #include <pybind11/pybind11.h>
+#include <unistd.h>
 
 #include <string>
 #include <tuple>
@@ -26,6 +27,28 @@ inline KeyFiles key_files(const PyKeys& keys) { return {keys.first, keys.second}
 Layout layout_of(const std::vector<PySpec>& tensors);  // ConfigError for a dtype that does not travel
 std::vector<PySpec> specs_of(const Layout& layout);
 using GilFree = py::call_guard<py::gil_scoped_release>;
+
+// Owns a native object that has threads.
+template <class Native>
+class Held {
+ public:
+  ~Held() {
+    if (forked()) {  // the threads are the parent's, there is nothing to join
+      [[maybe_unused]] const auto* leaked = native_.release();
+      return;
+    }
+    const py::gil_scoped_release release;
+    native_.reset();
+  }
+
+  bool forked() const { return getpid() != pid_; }
+
+ protected:
+  std::unique_ptr<Native> native_;
+
+ private:
+  pid_t pid_ = getpid();
+};
 
 void bind_settings(py::module_& m);
 void bind_plan(py::module_& m);

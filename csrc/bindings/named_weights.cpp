@@ -7,13 +7,17 @@
 
 namespace diloco::bindings {
 
+at::Tensor copy_of(const std::vector<float>& values, const std::vector<std::int64_t>& shape) {
+  at::Tensor out = at::empty(shape, at::TensorOptions().dtype(at::kFloat));
+  if (!values.empty()) std::memcpy(out.data_ptr(), values.data(), values.size() * sizeof(float));
+  return out;
+}
+
 NamedWeights named_weights(const Layout& layout, const std::vector<std::vector<float>>& values) {
   NamedWeights out;
   for (std::size_t i = 0; i < values.size(); ++i) {
     const TensorSpec& spec = layout.tensors.at(i);
-    at::Tensor tensor = at::empty(spec.shape, at::TensorOptions().dtype(at::kFloat));
-    if (!values[i].empty()) std::memcpy(tensor.data_ptr(), values[i].data(), values[i].size() * sizeof(float));
-    out.emplace_back(spec.name, std::move(tensor), spec.aliases, dtype_name(spec.dtype));
+    out.emplace_back(spec.name, copy_of(values[i], spec.shape), spec.aliases, dtype_name(spec.dtype));
   }
   return out;
 }

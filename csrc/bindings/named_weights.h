@@ -12,6 +12,7 @@
 namespace diloco::bindings {
 
 using NamedWeights = std::vector<std::tuple<std::string, at::Tensor, std::vector<std::string>, std::string>>;
+at::Tensor copy_of(const std::vector<float>& values, const std::vector<std::int64_t>& shape);
 NamedWeights named_weights(const Layout& layout, const std::vector<std::vector<float>>& values);
 
 }  // namespace diloco::bindings

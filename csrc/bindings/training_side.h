@@ -1,10 +1,9 @@
 // What the bindings of both learners share: how parameters come in, log lines go out, and a wait hears Python.
 #pragma once
 
+#include <ATen/ops/empty.h>
 #include <pybind11/stl.h>
 #include <torch/csrc/utils/pybind.h>
-
-#include <unistd.h>
 
 #include <functional>
 #include <memory>
@@ -14,6 +13,7 @@
 #include <utility>
 #include <vector>
 
+#include "bindings.h"
 #include "diloco/base/log_level.h"
 #include "diloco/torch/parameter_store.h"
 
@@ -54,30 +54,24 @@ inline std::function<void()> callback_with_gil(const py::object& while_waiting) 
 
 // A native learner as Python holds it.
 template <class L>
-class Held {
+class HeldLearner : public Held<L> {
  public:
-  Held() = default;
-  Held(const Held&) = delete;
-  ~Held() {
-    if (getpid() != pid_) {  // forked child: the threads are the parent's, there is nothing to join
-      [[maybe_unused]] const auto* leaked = learner_.release();
-      return;
-    }
-    const py::gil_scoped_release release;
-    learner_.reset();
-  }
-  L& get() { return *learner_; }
+  L& get() { return *this->native_; }
   LogQueue& log() { return *log_; }
+
+  at::Tensor anchor(std::uint32_t index, const at::Tensor& like) {
+    at::Tensor out = at::empty(like.sizes(), at::TensorOptions().dtype(at::kFloat));
+    get().read_anchor(index, static_cast<float*>(out.data_ptr()));
+    return out;
+  }
 
  protected:
   std::function<void(LogLevel, const std::string&)> into_log() const {
     return [log = log_](LogLevel level, const std::string& text) { log->push(level, text); };
   }
-  std::unique_ptr<L> learner_;
 
  private:
   std::shared_ptr<LogQueue> log_ = std::make_shared<LogQueue>();
-  pid_t pid_ = getpid();
 };
 
 using PyParameter = std::tuple<std::string, at::Tensor, std::vector<std::string>>;
