@@ -129,7 +129,7 @@ std::unique_ptr<PyCluster> make_cluster(const std::map<std::string, std::string>
                                         double bytes_per_s, double merge_s, std::uint64_t payload_memory_bytes,
                                         double learning_rate, bool with_training) {
   sim::ClusterOptions options;
-  for (const auto& [name, value] : settings) options.settings.set(name, value);
+  options.settings = Settings::from_map(settings);
   options.settings.validate();
   for (const auto& [name, shape, aliases] : layout) {
     options.layout.tensors.push_back({name, shape, Dtype::kF32, aliases});

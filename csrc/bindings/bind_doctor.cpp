@@ -15,8 +15,7 @@ namespace {
 using TextMap = std::map<std::string, std::string>;
 
 Settings settings_of(const TextMap& given) {
-  Settings settings;
-  for (const auto& [name, value] : given) settings.set(name, value);
+  Settings settings = Settings::from_map(given);
   settings.validate();
   return settings;
 }

@@ -11,8 +11,7 @@ namespace {
 // The explanation and its text.
 std::pair<PlanExplained, std::string> explain_plan(const std::vector<PySpec>& tensors,
                                                    const std::map<std::string, std::string>& given) {
-  Settings settings;
-  for (const auto& [name, value] : given) settings.set(name, value);
+  const Settings settings = Settings::from_map(given);
   const Layout layout = layout_of(tensors);
   PlanExplained plan = explain(layout, settings);
   std::string text = to_text(plan, settings);

@@ -15,8 +15,7 @@ using TextMap = std::map<std::string, std::string>;
 // Canonical text of the given settings. Each is checked alone: a learner names only some of a run's settings, and which
 // of them fit together is known where all are, in the syncer.
 TextMap check_settings(const TextMap& given) {
-  Settings settings;
-  for (const auto& [name, value] : given) settings.set(name, value);
+  const Settings settings = Settings::from_map(given);
   TextMap canonical;
   for (const auto& [name, value] : given) canonical[name] = settings.get(name);
   return canonical;

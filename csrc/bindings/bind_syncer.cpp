@@ -35,7 +35,7 @@ std::unique_ptr<PySyncer> make_syncer(const std::map<std::string, std::string>& 
                                       const std::string& shard) {
   SyncerOptions options;
   options.shard = parse_shard(shard);
-  for (const auto& [name, value] : settings) options.settings.set(name, value);
+  options.settings = Settings::from_map(settings);
   options.settings.validate();
   options.bind = std::move(bind);
   options.insecure = insecure;

@@ -52,6 +52,12 @@ void Settings::set(const std::string& name, const std::string& value) {
                                 near.empty() ? "" : "; did you mean " + near + "?"));
 }
 
+Settings Settings::from_map(const std::map<std::string, std::string>& values) {
+  Settings settings;
+  for (const auto& [name, value] : values) settings.set(name, value);
+  return settings;
+}
+
 std::string Settings::get(const std::string& name) const { return detail::field(name).get(*this); }
 
 std::map<std::string, std::string> Settings::to_map() const {

@@ -120,6 +120,7 @@ struct Settings {
   // "preset" gives every setting that set() was never called for the preset's value, else its default: the order of the
   // calls does not matter. Members assigned directly count as never set.
   void set(const std::string& name, const std::string& value);
+  static Settings from_map(const std::map<std::string, std::string>& values);  // set() of each; not validated
   std::string get(const std::string& name) const;
   std::map<std::string, std::string> to_map() const;  // every setting, canonical text
   // Checks ranges and combinations. Throws ConfigError naming the setting, the value and the allowed range.

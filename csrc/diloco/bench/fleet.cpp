@@ -22,10 +22,6 @@ namespace {
 constexpr Seconds kFlushS = 5.0;
 constexpr std::uint64_t kTokensPerStep = 1000;
 
-double wall_time() {
-  return std::chrono::duration<double>(std::chrono::system_clock::now().time_since_epoch()).count();
-}
-
 class LightLearner {
  public:
   LightLearner(const FleetOptions& options, unsigned number, const std::shared_ptr<const NoiseTable>& noise)

@@ -21,8 +21,7 @@ void collect_weights(const std::vector<ParcelLine*>& shards, const std::string& 
   check_plan(run.plan, run.layout, static_cast<std::uint32_t>(shards.size()));
   auto model = std::make_shared<RunModel>(RunModel{run.layout, with_shards(run.plan, 1), {}});
   for (const auto& extent : cut.at("extents")) model->extents.push_back({extent.at(0), extent.at(1)});
-  Settings settings;
-  for (const auto& [name, value] : run.settings) settings.set(name, value);
+  const Settings settings = Settings::from_map(run.settings);
 
   Disk disk;
   StateDirectory directory(folder, settings, disk);

@@ -226,9 +226,7 @@ class PartCore::Impl {
     const auto bytes = std::as_bytes(std::span(event.body));
     const auto welcome = decode_welcome(bytes, &why);
     if (!welcome) throw std::logic_error("the leader's WELCOME cannot be read: " + why);
-    Settings theirs;
-    for (const auto& [name, value] : welcome->settings) theirs.set(name, value);
-    settings = theirs;
+    settings = Settings::from_map(welcome->settings);
     if (model.plan()) return;
     model.take(*welcome, settings, options.layout, options.held);
     fragments.resize(model.plan()->size());

@@ -24,16 +24,13 @@ void Reassembly::reset(std::uint32_t lanes, std::uint64_t chunk_bytes) {
 
 Reassembly::Outcome Reassembly::begin(const Header& header, const Begin& begin, std::uint64_t expected_bytes,
                                       bool keep, BufferPool& pool, Sink sink) {
-  if (std::string error = start(header, begin, expected_bytes); !error.empty()) return {std::move(error), {}, {}};
-  Open& open = open_.at(header.transfer);
+  if (std::string error = enter(header); !error.empty()) return {std::move(error), {}, {}};
+  if (header.total != expected_bytes) {
+    return {fmt::format("BEGIN announces {} bytes for fragment {}; the plan says {}", header.total, begin.fragment, expected_bytes), {}, {}};
+  }
+  Open& open = open_[header.transfer] = {begin, nullptr, {}, header.total, header.total};
   if (keep) open.bytes = pool.make(header.total);
   open.sink = std::move(sink);
-  return header.total == 0 ? finish(header.transfer) : Outcome{};
-}
-
-Reassembly::Outcome Reassembly::begin(const Header& header, const Begin& begin, std::uint64_t expected_bytes, Sink sink) {
-  if (std::string error = start(header, begin, expected_bytes); !error.empty()) return {std::move(error), {}, {}};
-  open_.at(header.transfer).sink = std::move(sink);
   return header.total == 0 ? finish(header.transfer) : Outcome{};
 }
 
@@ -44,16 +41,6 @@ Reassembly::Outcome Reassembly::follow(const Header& header) {
                         header.lane, header.total, header.fragment, open.total, open.begin.fragment), {}, {}};
   }
   return {enter(header), {}, {}};
-}
-
-std::string Reassembly::start(const Header& header, const Begin& begin, std::uint64_t expected_bytes) {
-  if (std::string error = enter(header); !error.empty()) return error;
-  if (header.total != expected_bytes) {
-    return fmt::format("BEGIN announces {} bytes for fragment {}; the plan says {}", header.total, begin.fragment,
-                       expected_bytes);
-  }
-  open_[header.transfer] = {begin, nullptr, {}, header.total, header.total};
-  return {};
 }
 
 // A BEGIN on its lane.

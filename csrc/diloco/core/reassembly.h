@@ -37,13 +37,11 @@ class Reassembly {
   // This BEGIN is the same transfer's as one that came on another lane: for follow(), not for begin().
   bool begun(const Header& header) const { return open_.contains(header.transfer); }
   Outcome follow(const Header& header);
-  // `expected_bytes` is the negotiated size of this kind of payload. `keep` false: a transfer nobody wants (too late);
+  // `expected_bytes` is the negotiated size of this kind of payload. `keep` false: no bytes come with `complete`;
   // its chunks are counted and dropped. The bytes come from the pool. `sink` (may be null) sees them as they come.
   using Sink = std::function<void(std::uint64_t offset, std::span<const std::byte> bytes)>;
   Outcome begin(const Header& header, const Begin& begin, std::uint64_t expected_bytes, bool keep, BufferPool& pool,
                 Sink sink = nullptr);
-  // The bytes go to `sink`, and none come with `complete`; nobody wants them if it is null.
-  Outcome begin(const Header& header, const Begin& begin, std::uint64_t expected_bytes, Sink sink);
   Outcome chunk(const Header& header, std::span<const std::byte> payload);
 
   bool arriving(FragmentId fragment, PayloadKind kind) const;  // and kept
@@ -61,7 +59,6 @@ class Reassembly {
     std::uint64_t last = 0;      // transfer begun on it
     std::uint64_t at = 0;        // offset of its next chunk
   };
-  std::string start(const Header& header, const Begin& begin, std::uint64_t expected_bytes);
   std::string enter(const Header& header);
   Outcome finish(std::uint64_t transfer);
 

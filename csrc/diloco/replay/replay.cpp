@@ -96,8 +96,7 @@ void Replay::begin_life(const Line& line) {
   for (FragmentId p = 0; sharded_ && p < fragments_.size(); ++p) {
     if (fragments_[p].state) of_other_lives_[p] = fragments_[p].state;
   }
-  settings_ = {};
-  for (const auto& [name, value] : line.get<std::map<std::string, std::string>>("settings")) settings_.set(name, value);
+  settings_ = Settings::from_map(line.get<std::map<std::string, std::string>>("settings"));
   settings_.validate();
   forget_model();
 }

@@ -7,6 +7,7 @@
 #include <unistd.h>
 
 #include <CLI/CLI.hpp>
+#include <algorithm>
 #include <atomic>
 #include <cerrno>
 #include <csignal>
@@ -106,9 +107,7 @@ class SignalGuard {
 
 std::string option_name(const std::string& setting) {
   std::string name = "--" + setting;
-  for (char& c : name) {
-    if (c == '_') c = '-';
-  }
+  std::ranges::replace(name, '_', '-');
   return name;
 }
 

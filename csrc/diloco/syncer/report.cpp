@@ -11,6 +11,7 @@
 
 #include <nlohmann/json.hpp>
 
+#include "diloco/base/clock.h"
 #include "diloco/base/errors.h"
 
 namespace diloco {
@@ -25,14 +26,6 @@ std::uint64_t resident_bytes() {
   if (!(statm >> total >> resident)) return 0;
   return resident * static_cast<std::uint64_t>(::sysconf(_SC_PAGESIZE));
 }
-
-namespace {
-
-double wall_time() {
-  return std::chrono::duration<double>(std::chrono::system_clock::now().time_since_epoch()).count();
-}
-
-}  // namespace
 
 std::string complete_status(const std::string& json, const TransportCounters& counters, const std::string& storage,
                             const std::string& capture, std::uint64_t idle_bytes) {

@@ -71,11 +71,6 @@ CaptureOptions checked_capture(const SyncerOptions& options) {
   throw ConfigError("capture: payloads are of use only with the event log that names them; give --event-log FILE (event_log=) too");
 }
 
-Settings checked_settings(Settings settings) {
-  settings.validate();
-  return settings;
-}
-
 }  // namespace
 
 struct Syncer::Impl {
@@ -441,7 +436,7 @@ struct Syncer::Impl {
 };
 
 Syncer::Syncer(SyncerOptions options, std::unique_ptr<ServerTransport> transport) {
-  options.settings = checked_settings(std::move(options.settings));
+  options.settings.validate();
   if (options.shard.count > options.settings.num_fragments) {
     throw ConfigError(fmt::format("{} shards need at least as many fragments, got num_fragments = {}; raise it, or use fewer shards",
                                   options.shard.count, options.settings.num_fragments));

@@ -47,7 +47,7 @@ void Connections::on_welcome(ShardLink& link, const Header& header, Bytes payloa
   if (!welcome) return malformed("the syncer's WELCOME cannot be read: " + why);
   Settings from_syncer;
   try {
-    for (const auto& [name, value] : welcome->settings) from_syncer.set(name, value);
+    from_syncer = Settings::from_map(welcome->settings);
     check_plan(welcome->plan, welcome->layout, options().shards);
   } catch (const std::exception& error) {
     return malformed(std::string("the syncer's WELCOME makes no sense: ") + error.what());

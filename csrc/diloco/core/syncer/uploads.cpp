@@ -237,8 +237,9 @@ void Uploads::gather(Session& session, BulkLane& lane, const Header& header, con
       parted ? parted->keep(part, offset, bytes, whole->whole->data()) : map->scatter(offset, bytes, whole->whole->data());
     };
   }
-  on_transfer(session, lane, header,
-              lane.uplink.begin(header, begin, parted ? parted->bytes_sent_by(part) : map->bytes(), std::move(sink)));
+  on_transfer(
+      session, lane, header,
+      lane.uplink.begin(header, begin, parted ? parted->bytes_sent_by(part) : map->bytes(), /*keep=*/false, arrivals_, std::move(sink)));
 }
 
 // A part is complete; the upload, if it was the last one.

@@ -52,8 +52,7 @@ Plan plan_named(const std::vector<std::vector<std::string>>& names, const Layout
 }  // namespace
 
 Settings collective_settings(const std::map<std::string, std::string>& given) {
-  Settings settings;
-  for (const auto& [name, value] : given) settings.set(name, value);
+  Settings settings = Settings::from_map(given);
   for (const SettingInfo& setting : settings_table()) {
     const std::string& name = setting.name;
     if (setting.needs_syncer.empty() || !given.contains(name)) continue;
