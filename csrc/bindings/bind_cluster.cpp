@@ -1,12 +1,10 @@
 // diloco._C.VirtualCluster: the virtual cluster with learners of Python's own. A learner's tensors are views of the
 // cluster's arrays, so the production kernels stage from and adopt into what its optimizer steps.
-#include <ATen/ops/empty.h>
 #include <ATen/ops/from_blob.h>
 #include <pybind11/stl.h>
 #include <torch/csrc/utils/pybind.h>
 
 #include <algorithm>
-#include <cstring>
 #include <utility>
 
 #include "bindings.h"

@@ -3,7 +3,6 @@
 #include <ATen/ops/empty.h>
 
 #include <cstring>
-#include <utility>
 
 namespace diloco::bindings {
 

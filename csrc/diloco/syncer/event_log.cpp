@@ -10,7 +10,6 @@
 #include <fstream>
 #include <memory>
 #include <string_view>
-#include <utility>
 
 #include <nlohmann/json.hpp>
 

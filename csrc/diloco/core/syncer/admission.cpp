@@ -5,7 +5,6 @@
 
 #include <algorithm>
 #include <limits>
-#include <utility>
 
 #include "diloco/core/admission.h"
 #include "diloco/core/syncer/event_line.h"

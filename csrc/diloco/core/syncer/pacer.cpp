@@ -1,7 +1,6 @@
 #include "diloco/core/syncer/pacer.h"
 
 #include <algorithm>
-#include <cmath>
 #include <utility>
 
 namespace diloco::syncer_core {
