@@ -1,6 +1,6 @@
 #include "diloco/fragment/box_runs.h"
 
-#include <numeric>
+#include <ranges>
 
 namespace diloco {
 
@@ -25,16 +25,9 @@ BoxRuns::BoxRuns(std::span<const std::int64_t> tensor, std::span<const std::int6
 }
 
 std::uint64_t BoxRuns::before(std::uint64_t place) const {
-  std::uint64_t low = 0, high = size_;
-  while (low < high) {
-    const std::uint64_t middle = std::midpoint(low, high);
-    if (place_of(middle) < place) {
-      low = middle + 1;
-    } else {
-      high = middle;
-    }
-  }
-  return low;
+  const auto elements = std::views::iota(std::uint64_t{0}, size_);
+  const auto found = std::ranges::partition_point(elements, [&](std::uint64_t own) { return place_of(own) < place; });
+  return static_cast<std::uint64_t>(found - elements.begin());
 }
 
 std::uint64_t BoxRuns::place_of(std::uint64_t own) const {

@@ -1,6 +1,7 @@
 // Makes a scenario smaller as long as it still violates the same invariant first, in no more events.
 #include <algorithm>
 #include <functional>
+#include <utility>
 
 #include "diloco/sim/scenario.h"
 
@@ -19,16 +20,14 @@ class Shrinker {
 
   Scenario shrink() {
     if (invariant_.empty()) return best_;
-    bool better = true;
-    while (better && runs_left_ > 0) {
-      better = false;
-      better = drop_shards() || better;
-      better = drop_faults() || better;
-      better = drop_learners() || better;
-      better = simplify_settings() || better;
-      better = simplify_shape() || better;
-      better = simplify_learners() || better;
-      better = simplify_faults() || better;
+    while (std::exchange(improved_, false) && runs_left_ > 0) {
+      drop_shards();
+      drop_faults();
+      drop_learners();
+      simplify_settings();
+      simplify_shape();
+      simplify_learners();
+      simplify_faults();
     }
     return best_;
   }
@@ -46,62 +45,58 @@ class Shrinker {
       if (outcome.violations.empty() || outcome.violations.front().invariant != invariant_) return false;
       events_ = outcome.events;
       best_ = std::move(changed);
+      improved_ = true;
       return true;
     } catch (const std::exception&) {  // settings that contradict each other
       return false;
     }
   }
 
-  bool drop_shards() {
+  void drop_shards() {
     const auto fewer = [&](std::uint32_t shards) {
       return shards < best_.shards && attempt([&](Scenario& s) {
         s.shards = shards;
         for (auto& fault : s.faults) fault.shard = std::min(fault.shard, shards - 1);
       });
     };
-    return fewer(1) || fewer(2);
+    if (!fewer(1)) fewer(2);
   }
 
-  bool drop_faults() {
-    bool better = attempt([](Scenario& s) { s.faults.clear(); });
+  void drop_faults() {
+    attempt([](Scenario& s) { s.faults.clear(); });
     for (std::size_t size = best_.faults.size() / 2; size > 0; size /= 2) {
       for (std::size_t from = 0; from + size <= best_.faults.size();) {
         const bool dropped = attempt([&](Scenario& s) {
           s.faults.erase(s.faults.begin() + static_cast<std::ptrdiff_t>(from),
                          s.faults.begin() + static_cast<std::ptrdiff_t>(from + size));
         });
-        better = dropped || better;
         if (!dropped) from += size;
       }
     }
-    return better;
   }
 
-  bool drop_learners() {
-    bool better = false;
+  void drop_learners() {
     for (std::size_t i = best_.learners.size(); i-- > 0;) {
-      better = attempt([&](Scenario& s) {
+      attempt([&](Scenario& s) {
         s.learners.erase(s.learners.begin() + static_cast<std::ptrdiff_t>(i));
         std::erase_if(s.faults, [&](const Fault& fault) { return fault.learner == i; });
         for (auto& fault : s.faults) fault.learner -= fault.learner > i;
-      }) || better;
+      });
     }
-    return better;
   }
 
-  bool simplify_settings() {
-    bool better = false;
+  void simplify_settings() {
     const auto set = [&](const char* name, const char* value) {
-      better = attempt([&](Scenario& s) { s.settings[name] = value; }) || better;
+      attempt([&](Scenario& s) { s.settings[name] = value; });
     };
     // Together first: each alone may need more events.
-    better = attempt([](Scenario& s) {
+    attempt([](Scenario& s) {
       for (const auto& [name, value] : std::map<std::string, std::string>{
                {"num_fragments", "1"}, {"sync_every", "1"}, {"overlap_steps", "0"}, {"min_quorum", "1"}}) {
         s.settings[name] = value;
       }
       s.settings.erase("max_carry_steps");
-    }) || better;
+    });
     for (const char* name : {"num_fragments", "sync_every", "min_quorum"}) {
       set(name, "1");
       set(name, "2");
@@ -112,22 +107,19 @@ class Shrinker {
     set("chunk_bytes", "65536");
     set("credit_window_bytes", "8388608");
     const auto names = best_.settings;
-    for (const auto& [name, value] : names) better = attempt([&](Scenario& s) { s.settings.erase(name); }) || better;
-    return better;
+    for (const auto& [name, value] : names) attempt([&](Scenario& s) { s.settings.erase(name); });
   }
 
-  bool simplify_shape() {
-    bool better = attempt([](Scenario& s) { s.matrices = 1; });
-    better = attempt([](Scenario& s) { s.rows = s.cols = 1; }) || better;
-    better = attempt([](Scenario& s) { s.merge_s = s.persist_s = 0.0; }) || better;
-    return better;
+  void simplify_shape() {
+    attempt([](Scenario& s) { s.matrices = 1; });
+    attempt([](Scenario& s) { s.rows = s.cols = 1; });
+    attempt([](Scenario& s) { s.merge_s = s.persist_s = 0.0; });
   }
 
-  bool simplify_learners() {
-    bool better = false;
+  void simplify_learners() {
     for (std::size_t i = 0; i < best_.learners.size(); ++i) {
       const auto change = [&](const std::function<void(LearnerSpec&)>& what) {
-        better = attempt([&](Scenario& s) { what(s.learners[i]); }) || better;
+        attempt([&](Scenario& s) { what(s.learners[i]); });
       };
       change([](LearnerSpec& spec) { spec.link = Link{}; });
       change([](LearnerSpec& spec) { spec.link = Link{0.001, 0.0, 0.0, 0.0}; });
@@ -138,31 +130,29 @@ class Shrinker {
       change([](LearnerSpec& spec) { spec.step_s *= 2.0; });
       change([](LearnerSpec& spec) { spec.step_s = 1.0; });
     }
-    return better;
   }
 
-  bool simplify_faults() {
-    bool better = false;
+  void simplify_faults() {
     for (std::size_t i = 0; i < best_.faults.size(); ++i) {
       for (const double factor : {0.0, 0.25, 0.5, 0.9}) {
-        better = attempt([&](Scenario& s) { s.faults[i].at_s *= factor; }) || better;
-        better = attempt([&](Scenario& s) { s.faults[i].lasts_s *= factor; }) || better;
+        attempt([&](Scenario& s) { s.faults[i].at_s *= factor; });
+        attempt([&](Scenario& s) { s.faults[i].lasts_s *= factor; });
       }
     }
     // All of them earlier by the same time.
     for (const double factor : {0.25, 0.5, 0.9}) {
-      better = attempt([&](Scenario& s) {
+      attempt([&](Scenario& s) {
         for (auto& fault : s.faults) fault.at_s *= factor;
         s.script_s *= factor;
-      }) || better;
+      });
     }
-    return better;
   }
 
   Scenario best_;
   std::size_t runs_left_;
   std::string invariant_;
   std::uint64_t events_ = 0;
+  bool improved_ = true;  // since the last round of attempts began
 };
 
 }  // namespace
