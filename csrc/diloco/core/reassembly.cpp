@@ -26,7 +26,8 @@ Reassembly::Outcome Reassembly::begin(const Header& header, const Begin& begin, 
                                       bool keep, BufferPool& pool, Sink sink) {
   if (std::string error = enter(header); !error.empty()) return {std::move(error), {}, {}};
   if (header.total != expected_bytes) {
-    return {fmt::format("BEGIN announces {} bytes for fragment {}; the plan says {}", header.total, begin.fragment, expected_bytes), {}, {}};
+    return {fmt::format("BEGIN announces {} bytes for fragment {}; the plan says {}", header.total, begin.fragment, expected_bytes),
+            {}, {}};
   }
   Open& open = open_[header.transfer] = {begin, nullptr, {}, header.total, header.total};
   if (keep) open.bytes = pool.make(header.total);

@@ -41,10 +41,8 @@ struct BigEnd {
       outbox.grant(frame.header.offset);
       return pump();
     }
-    if (frame.header.type == MessageType::kBegin && sink) {
-      outcome = in.begin(frame.header, Begin{}, frame.header.total, sink);
-    } else if (frame.header.type == MessageType::kBegin) {
-      outcome = in.begin(frame.header, Begin{}, frame.header.total, true, pool);
+    if (frame.header.type == MessageType::kBegin) {
+      outcome = in.begin(frame.header, Begin{}, frame.header.total, !sink, pool, sink);
     } else if (frame.header.type == MessageType::kChunk) {
       credit.receive(frame.payload.size());
       outcome = in.chunk(frame.header, frame.payload);
