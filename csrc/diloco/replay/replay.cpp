@@ -61,13 +61,6 @@ Replayed compare(const nlohmann::json& line, const FragmentState& state) {
   return {Kind::kSame, "", {}};
 }
 
-Dtype dtype_of(const std::string& name) {
-  for (const Dtype dtype : {Dtype::kF32, Dtype::kBf16, Dtype::kF16, Dtype::kF64}) {
-    if (name == dtype_name(dtype)) return dtype;
-  }
-  throw ConfigError("unknown dtype '" + name + "'");
-}
-
 double dot(const std::vector<float>& a, const std::vector<float>& b) {
   double sum = 0.0;
   for (std::size_t i = 0; i < a.size(); ++i) sum += static_cast<double>(a[i]) * b[i];
@@ -103,8 +96,7 @@ void Replay::begin_life(const Line& line) {
   for (FragmentId p = 0; sharded_ && p < fragments_.size(); ++p) {
     if (fragments_[p].state) of_other_lives_[p] = fragments_[p].state;
   }
-  settings_ = {};
-  for (const auto& [name, value] : line.get<std::map<std::string, std::string>>("settings")) settings_.set(name, value);
+  settings_ = Settings::from_map(line.get<std::map<std::string, std::string>>("settings"));
   settings_.validate();
   forget_model();
 }
@@ -121,10 +113,7 @@ void Replay::begin_epoch(std::uint64_t epoch) {
   epoch_ = epoch;
   for (Held& fragment : fragments_) {
     fragment.retained.clear();
-    if (!fragment.state) continue;
-    auto renamed = std::make_shared<FragmentState>(*fragment.state);
-    renamed->version.epoch = epoch;
-    fragment.state = std::move(renamed);
+    if (fragment.state) fragment.state = in_epoch(*fragment.state, epoch);
   }
 }
 

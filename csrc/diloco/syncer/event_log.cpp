@@ -10,7 +10,6 @@
 #include <fstream>
 #include <memory>
 #include <string_view>
-#include <utility>
 
 #include <nlohmann/json.hpp>
 
@@ -77,16 +76,6 @@ EventLog::EventLog(const std::string& path) {
 
 EventLog::~EventLog() {
   if (fd_ >= 0) ::close(fd_);
-}
-
-EventLog::EventLog(EventLog&& other) noexcept { *this = std::move(other); }
-
-EventLog& EventLog::operator=(EventLog&& other) noexcept {
-  std::swap(fd_, other.fd_);
-  std::swap(torn_, other.torn_);
-  std::swap(failures_, other.failures_);
-  std::swap(last_error_, other.last_error_);
-  return *this;
 }
 
 bool EventLog::append(const std::string& line) {

@@ -153,12 +153,12 @@ struct Begin {
   std::uint64_t round = 0;  // of the pull being answered, or of the round that made the image
   // Contribution: version its displacement is against; anchor, image: version of the bytes; change: version it leads to.
   Version base;
-  Version previous;         // change: version it is added to
+  Version previous = {};    // change: version it is added to
   // Contribution: token interval [from, to) and the inner steps in it.
   std::uint64_t from = 0, to = 0, c_steps = 0;
   std::uint64_t step = 0;       // contribution: of an island: steps of this life so far; all parts must agree
   Clock clock = 0;          // learner's clock at staging; image: clock of the round
-  MergedTable merged;       // anchor, image, change: merged_to of every incarnation contained in the bytes
+  MergedTable merged = {};  // anchor, image, change: merged_to of every incarnation contained in the bytes
   Digest digest = 0;        // anchor, image, change: of version `base`
 };
 
@@ -168,10 +168,6 @@ struct Verdict {
   DiscardReason reason = DiscardReason::kRefused;
   bool readopt = false;  // overwrite from the anchor and reset the inner optimizer state of the fragment
   std::string text;
-};
-
-struct Goodbye {
-  std::string reason;
 };
 
 // An operator's order to a running syncer. Each is complete by itself, so their sequence has no numbers; one that is repeated
@@ -201,7 +197,6 @@ std::string encode(const Arm&);
 std::string encode(const Pull&);
 std::string encode(const Begin&);
 std::string encode(const Verdict&);
-std::string encode(const Goodbye&);
 std::string encode(const Ctl&);
 std::string encode(const CtlReply&);
 
@@ -216,7 +211,6 @@ std::optional<Arm> decode_arm(Bytes, std::string* why);
 std::optional<Pull> decode_pull(Bytes, std::string* why);
 std::optional<Begin> decode_begin(Bytes, std::string* why);
 std::optional<Verdict> decode_verdict(Bytes, std::string* why);
-std::optional<Goodbye> decode_goodbye(Bytes, std::string* why);
 std::optional<Ctl> decode_ctl(Bytes, std::string* why);
 std::optional<CtlReply> decode_ctl_reply(Bytes, std::string* why);
 

@@ -1,4 +1,4 @@
-// The messages of a running session: STEP, HEARTBEAT, ARM, PULL, BEGIN, VERDICT and GOODBYE.
+// The messages of a running session: STEP, HEARTBEAT, ARM, PULL, BEGIN and VERDICT.
 #include <algorithm>
 #include <cmath>
 #include <limits>
@@ -23,14 +23,11 @@ json map_of(std::initializer_list<Entry> entries) {
   return map;
 }
 
-std::vector<FragmentId> read_fragments(const Map& map, const char* key, std::uint64_t fragments) {
+std::vector<FragmentId> read_fragments(const Map& map, const char* key) {
   std::set<FragmentId> seen;
   std::vector<FragmentId> out;
   map.each(key, [&](const Value& v, const std::string& what) {
     const std::uint64_t id = as_uint(v, what, std::numeric_limits<FragmentId>::max());
-    if (id >= fragments) {
-      throw Refused(what + " is fragment " + std::to_string(id) + ", there are " + std::to_string(fragments));
-    }
     if (!seen.insert(static_cast<FragmentId>(id)).second) {
       throw Refused(what + " names fragment " + std::to_string(id) + " twice");
     }
@@ -69,27 +66,10 @@ void check_interval(std::uint64_t from, std::uint64_t to) {
 }  // namespace
 
 const char* reason_name(DiscardReason reason) {
-  switch (reason) {
-    case DiscardReason::kOverwritten:
-      return "overwritten";
-    case DiscardReason::kBlended:
-      return "blended";
-    case DiscardReason::kCarryLimit:
-      return "carry_limit";
-    case DiscardReason::kLost:
-      return "lost";
-    case DiscardReason::kStale:
-      return "stale";
-    case DiscardReason::kNonfinite:
-      return "nonfinite";
-    case DiscardReason::kRefused:
-      return "refused";
-    case DiscardReason::kInFlight:
-      return "in_flight";
-    case DiscardReason::kAbsent:
-      return "absent";
-  }
-  return "unknown";
+  static constexpr std::array kNames = {"overwritten", "blended", "carry_limit", "lost",  "stale",
+                                        "nonfinite",   "refused", "in_flight",   "absent"};
+  static_assert(kNames.size() == static_cast<std::size_t>(DiscardReason::kAbsent) + 1);
+  return reason <= DiscardReason::kAbsent ? kNames[static_cast<std::size_t>(reason)] : "unknown";
 }
 
 // ---- STEP: clock, steps, tokens, n (u64 each), then n times fragment (u32), epoch, n (u64 each); little-endian ----
@@ -190,14 +170,12 @@ std::optional<Heartbeat> decode_heartbeat(Bytes bytes, std::string* why) {
   });
 }
 
-// ---- ARM, PULL, BEGIN, VERDICT, GOODBYE ----
+// ---- ARM, PULL, BEGIN, VERDICT ----
 
 std::string encode(const Arm& m) { return pack(map_of({{"fragments", m.fragments}})); }
 
 std::optional<Arm> decode_arm(Bytes bytes, std::string* why) {
-  return decode_map<Arm>(bytes, why, "ARM", [](const Map& map, Arm& m) {
-    m.fragments = read_fragments(map, "fragments", std::numeric_limits<std::uint64_t>::max());
-  });
+  return decode_map<Arm>(bytes, why, "ARM", [](const Map& map, Arm& m) { m.fragments = read_fragments(map, "fragments"); });
 }
 
 std::string encode(const Pull& m) {
@@ -278,12 +256,6 @@ std::optional<Verdict> decode_verdict(Bytes bytes, std::string* why) {
     m.readopt = map.boolean("readopt");
     m.text = map.text("text", kMaxLong, true);
   });
-}
-
-std::string encode(const Goodbye& m) { return pack({{"reason", m.reason}}); }
-
-std::optional<Goodbye> decode_goodbye(Bytes bytes, std::string* why) {
-  return decode_map<Goodbye>(bytes, why, "GOODBYE", [](const Map& map, Goodbye& m) { m.reason = map.text("reason", kMaxLong, true); });
 }
 
 }  // namespace diloco

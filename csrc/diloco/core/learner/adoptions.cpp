@@ -51,9 +51,7 @@ bool Adoptions::wants_adoption(FragmentId p) const {
 AdoptPlan Adoptions::adoption_of(FragmentId p, const ReadyImage& image) const {
   const LearnerFragment& fragment = fragments_[p];
   AdoptPlan how;
-  how.formula = settings().adopt == Adopt::kRebase  ? AdoptFormula::kRebase
-                : settings().adopt == Adopt::kBlend ? AdoptFormula::kBlend
-                                                    : AdoptFormula::kOverwrite;
+  how.formula = formula_of(settings().adopt);
   const std::uint64_t merged_to = merged_of(image.merged, options().incarnation);
   // What it had before it joined is not the run's: there is nothing to blend the first weights with.
   if (how.formula == AdoptFormula::kBlend && fragment.adopted.none()) how.formula = AdoptFormula::kOverwrite;
@@ -105,7 +103,7 @@ AdoptFragment Adoptions::action_of(FragmentId p, const ReadyImage& image, const 
   action.fragment = p;
   action.version = image.version;
   action.image = image.bytes;
-  action.change = !image.previous.none();
+  action.change = image.change;
   action.formula = how.formula;
   action.blend_alpha = static_cast<float>(settings().blend_alpha);
   action.reset_inner_state = how.reset;

@@ -25,7 +25,6 @@ class Machine final : Evictions, public Component {
   std::vector<SyncerAction> handle(const SyncerEvent& event, TimePoint time);
   TimePoint next_deadline() const;
   std::string status_json() const { return status_.json_text(); }
-  std::uint64_t rounds_merged() const { return merging_.merged(); }
   std::map<std::string, std::string> ordered_settings() const { return orders_.ordered_settings(); }
   std::uint64_t payload_bytes_held() const { return memory_.bytes_held(); }
 
@@ -42,7 +41,8 @@ class Machine final : Evictions, public Component {
 
   // Each is given only those above it.
   PayloadMemory memory_{*this};
-  Pacer pacer_{*this};
+  SyncRate rate_{*this};
+  Pacer pacer_{*this, rate_};
   Verdicts verdicts_{*this};
   StateRelay relay_{*this};
   Probes probes_{*this};
@@ -53,10 +53,10 @@ class Machine final : Evictions, public Component {
   Presence presence_{*this, publisher_};
   Bootstrap bootstrap_{*this, publisher_, verdicts_};
   Uploads uploads_{*this, bootstrap_, verdicts_};
-  Merging merging_{*this, collector_, publisher_, verdicts_, pacer_, memory_};
+  Merging merging_{*this, collector_, publisher_, verdicts_, pacer_, rate_, memory_};
   Finishing finishing_{*this, merging_, collector_, publisher_, memory_};
   Admission admission_{*this, bootstrap_, growth_, orders_, publisher_, verdicts_, memory_};
-  Status status_{*this, merging_, bootstrap_, relay_, publisher_, verdicts_, pacer_, memory_, uploads_};
+  Status status_{*this, merging_, bootstrap_, relay_, publisher_, verdicts_, pacer_, rate_, memory_, uploads_};
 
   bool mid_transfer_ = false;  // the present frame is a chunk that ends nothing
   TimePoint next_tick_ = 0.0;  // when time alone changes something

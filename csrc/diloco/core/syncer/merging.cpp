@@ -33,7 +33,7 @@ void Merging::open_rounds(std::optional<Clock> clock, Seconds step) {
     if (!memory_.round_fits(p) || pacer_.links_delay(p)) return;
     Round& round = rounds_.add(p, settings().mode == Mode::kLockstep ? earliest->due : *clock, now());
     round.quorum = fragments_.quorum_of(p);
-    if (earliest->opened_at > 0) pacer_.say_pace(static_cast<double>(round.clock - earliest->opened_at), round_s_.value_or(0.0));
+    if (earliest->opened_at > 0) rate_.say_pace(static_cast<double>(round.clock - earliest->opened_at), round_s_.value_or(0.0));
     earliest->opened_at = round.clock;
     // A round that the links have delayed moves its fragment's phase. So fragments take equal turns when the interval stretches.
     const bool delayed = pacer_.has_delayed(earliest->due_since);
@@ -92,14 +92,12 @@ void Merging::on_merge_done(const MergeDone& done) {
   if (!job) return;
   Round& round = rounds_.at(job->round);
   const FragmentId p = round.fragment;
-  pacer_.time_merge(round);
+  rate_.time_merge(round);
   if (round.members.front().begin.base.epoch != epoch()) {
     // The epoch has changed meanwhile: work on versions of an earlier one is not merged, as its learners have been told.
     const std::vector<Contribution> members = round.members;
     collect_again(round);
-    for (const auto& member : members) {
-      verdicts_.refuse(member.learner, member.incarnation, member.begin, DiscardReason::kStale, false, "the epoch has changed");
-    }
+    for (const auto& member : members) verdicts_.refuse_stale(member, "the epoch has changed");
     return;
   }
   if (!done.result.ok) {
@@ -111,8 +109,7 @@ void Merging::on_merge_done(const MergeDone& done) {
       if (member.incarnation != worst.incarnation && !held && !account.tombstoned) held = std::move(member);
     }
     collect_again(round);
-    verdicts_.refuse(worst.learner, worst.incarnation, worst.begin, DiscardReason::kNonfinite, true,
-                     "merging it would make the global weights infinite");
+    verdicts_.refuse(worst, DiscardReason::kNonfinite, "merging it would make the global weights infinite");
     return;
   }
   round.result = done.result;
@@ -173,11 +170,7 @@ void Merging::on_persisted(FragmentId p) {
   const bool follows = round.result.change.bytes && round.result.previous.epoch == epoch();
   if (follows) slot.change = {round.result.previous, round.result.change, nullptr};
   slot.state = round.result.next;
-  if (slot.state->version.epoch != epoch()) {  // it was raised while this version was being stored
-    auto renamed = std::make_shared<FragmentState>(*slot.state);
-    renamed->version.epoch = epoch();
-    slot.state = std::move(renamed);
-  }
+  if (slot.state->version.epoch != epoch()) slot.state = in_epoch(*slot.state, epoch());  // it was raised while this was being stored
   slot.image = round.result.image;
   slot.merged_here = true;
   slot.round = round.id;
@@ -245,18 +238,18 @@ void Merging::count_missed(const Round& round) {
     const auto late = std::count_if(session.missed.begin(), session.missed.end(), [](unsigned n) { return n >= kSayAt; });
     if (missed != kSayAt || late > 1) continue;
     if (pacer_.lags(session)) {
-      log(pacer_.pace_level(),
+      log(rate_.pace_level(),
           fmt::format("learner '{}' was too late for {} rounds of fragment {} in a row: its link is much slower than the "
                       "others'. Its work gets little weight, and is dropped when it is older than max_carry_steps; only "
                       "a faster link would let it help",
                       session.account->learner, missed, round.fragment));
       continue;
     }
-    log(pacer_.pace_level(), fmt::format("learner '{}' was too late for {} rounds of fragment {} in a row; what it sends is "
-                                         "merged in later ones ({} would help)",
-                                         session.account->learner, missed, round.fragment,
-                                         pacer_.active() && settings().grace_cap_s == 0.0 ? "a faster link, or shorter steps,"
-                                                                                          : "a longer grace window, or a faster link,"));
+    log(rate_.pace_level(), fmt::format("learner '{}' was too late for {} rounds of fragment {} in a row; what it sends is "
+                                        "merged in later ones ({} would help)",
+                                        session.account->learner, missed, round.fragment,
+                                        pacer_.active() && settings().grace_cap_s == 0.0 ? "a faster link, or shorter steps,"
+                                                                                         : "a longer grace window, or a faster link,"));
   }
 }
 

@@ -82,8 +82,8 @@ std::string Status::json_text() const {
                     {"quorum_s", merging_.quorum_s()},
                     {"sync_s", publisher_.delivery_s()},
                     {"round_s", merging_.round_s()},
-                    {"merge_s_per_sync", pacer_.merge_s_per_sync()}};
-  out["effective"] = {{"sync_every", pacer_.effective_sync_every()}, {"overlap_steps", step > 0.0 ? merging_.round_s() / step : 0.0}};
+                    {"merge_s_per_sync", rate_.merge_s_per_sync()}};
+  out["effective"] = {{"sync_every", rate_.effective_sync_every()}, {"overlap_steps", step > 0.0 ? merging_.round_s() / step : 0.0}};
   out["settings"] = settings().to_map();
   return out.dump();
 }
@@ -115,7 +115,7 @@ std::string Status::waiting_text() const {
   const auto uploads = [](const auto& entry) {
     return std::ranges::any_of(entry.second.screens, [](const auto& arriving) { return arriving != nullptr; });
   };
-  const bool paced = pacer_.active() && (pacer_.busy_until() || now() - pacer_.merged_at() < 2.0 * merging_.round_s() ||
+  const bool paced = pacer_.active() && (pacer_.busy_until() || now() - rate_.merged_at() < 2.0 * merging_.round_s() ||
                                          std::ranges::any_of(sessions_.all(), uploads));
   for (FragmentId p = 0; p < fragments_.size() && !paced; ++p) {
     if (fragments_[p].due_since != 0.0 && now() - fragments_[p].due_since > 1.0) {
@@ -130,9 +130,7 @@ std::string Status::waiting_text() const {
 void Status::add_learners(nlohmann::json& out) const {
   using nlohmann::json;
   std::map<Incarnation, const Session*> live;
-  for (const auto& [id, session] : sessions_.all()) {
-    if (session.control != 0) live[session.account->incarnation] = &session;
-  }
+  for (const Session& session : sessions_.live()) live[session.account->incarnation] = &session;
   Sums all;
   std::map<std::string, Sums> by_learner;
   const auto count = [&](const Life& life) {
@@ -203,7 +201,7 @@ nlohmann::json Status::fragments_json() const {
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
     if (!fragments_.owns(p)) continue;
     fragments.push_back({{"index", p},
-                         {"version", to_json(fragments_[p].state ? fragments_[p].state->version : Version{})},
+                         {"version", to_json(fragments_[p].version())},
                          {"numel", fragments_.plan().fragments[p].numel},
                          {"tensors", fragments_.plan().fragments[p].tensors.size()},
                          {"due", fragments_[p].due},

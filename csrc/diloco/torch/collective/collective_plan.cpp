@@ -52,8 +52,7 @@ Plan plan_named(const std::vector<std::vector<std::string>>& names, const Layout
 }  // namespace
 
 Settings collective_settings(const std::map<std::string, std::string>& given) {
-  Settings settings;
-  for (const auto& [name, value] : given) settings.set(name, value);
+  Settings settings = Settings::from_map(given);
   for (const SettingInfo& setting : settings_table()) {
     const std::string& name = setting.name;
     if (setting.needs_syncer.empty() || !given.contains(name)) continue;
@@ -95,13 +94,7 @@ CollectivePlan make_collective_plan(Layout layout, Plan plan, Settings settings,
   out.ranks = ranks;
   out.plan = std::move(plan);
   for (FragmentId p = 0; p < out.plan.size(); ++p) {
-    FragmentMessage message;
-    const auto payload = [&](PayloadKind kind) { return payload_layout(out.layout, out.plan, p, kind, out.settings); };
-    message.contribution = payload(PayloadKind::kContribution);
-    message.anchor = payload(PayloadKind::kAnchor);
-    message.image = payload(PayloadKind::kImage);
-    message.use_rda = rda_segments(out.layout, message.contribution, out.settings);
-    message.iso = iso_plan(out.layout, message.contribution, out.settings);
+    FragmentMessage message{fragment_format(out.layout, out.plan, p, out.settings)};
     message.work = aligned(message.contribution.bytes);
     message.bytes = message.work + aligned(sizeof(Work));
     out.messages.push_back(std::move(message));
