@@ -57,8 +57,7 @@ class PyCluster {
     const double slice = std::max(0.0, t - cluster_->now()) / 64.0;
     do {
       cluster_->run_until(std::min(t, cluster_->now() + slice));
-      const py::gil_scoped_acquire gil;
-      if (PyErr_CheckSignals() != 0) throw py::error_already_set();
+      check_signals();
     } while (cluster_->now() < t && slice > 0.0);
     cluster_->run_until(t);
   }

@@ -34,7 +34,7 @@ void collect(const std::vector<PyLine*>& shards, const std::string& contents, co
   collect_weights(lines, contents, folder, [&](const MergedTable& merged) {
     const py::gil_scoped_acquire gil;
     stored(merged);
-  });
+  }, check_signals);
 }
 
 }  // namespace

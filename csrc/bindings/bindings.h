@@ -64,4 +64,10 @@ void bind_bench(py::module_& m);
 void bind_wire(py::module_& m);
 void bind_replay(py::module_& m);
 
+// Throws what a handler of a pending signal raises, such as KeyboardInterrupt.
+inline void check_signals() {
+  const py::gil_scoped_acquire gil;
+  if (PyErr_CheckSignals() != 0) throw py::error_already_set();
+}
+
 }  // namespace diloco::bindings

@@ -47,7 +47,7 @@ inline std::function<void()> callback_with_gil(const py::object& while_waiting) 
   if (while_waiting.is_none()) return {};
   return [callback = while_waiting.ptr()] {  // borrowed: the caller's argument outlives the call
     const py::gil_scoped_acquire gil;
-    if (PyErr_CheckSignals() != 0) throw py::error_already_set();
+    check_signals();
     py::reinterpret_borrow<py::object>(callback)();
   };
 }

@@ -20,7 +20,6 @@ class Line:
     def __init__(self, syncer: str, patience_s: float, keys: tuple[str, str]) -> None:
         self._native = interruptible(lambda: _C.ParcelLine(syncer, patience_s, keys))
         self._call: Future[Any] | None = None
-        self._closed = False
         self.ask, self.next, self.whole = self._native.ask, self._native.next, self._native.whole
 
     def donors_for(self, recipient: int) -> str:
@@ -32,18 +31,9 @@ class Line:
     def collect_weights(
         self, others: Sequence[Line], contents: str, folder: str, stored: Callable[[list[tuple[int, int]]], None]
     ) -> None:
-        """On the line to the first shard; `others` are those to the rest."""
-
-        def unless_closed(table: list[tuple[int, int]]) -> None:
-            if self._closed:
-                raise ConnectionError("the snapshot was interrupted")
-            stored(table)
-
-        shards = [line._native for line in (self, *others)]
-        call = started(lambda: _C.ParcelLine.collect_weights(shards, contents, folder, unless_closed))
-        for line in (self, *others):
-            line._call = call
-        result_of(call)
+        """On the line to the first shard; `others` are those to the rest. It writes files, so it runs on the calling
+        thread: another thread would go on writing after an interrupt."""
+        _C.ParcelLine.collect_weights([line._native for line in (self, *others)], contents, folder, stored)
 
     def _wait(self, call: Callable[[], _T]) -> _T:
         self._call = future = started(call)
@@ -51,7 +41,6 @@ class Line:
 
     def close(self) -> None:
         """A call that was interrupted still uses the connection, and closes it when it returns."""
-        self._closed = True
         call, self._call, native = self._call, None, self._native
         if call is None:
             native.close()

@@ -6,6 +6,7 @@ import functools
 import os
 import shutil
 import signal
+import threading
 from contextlib import closing
 from pathlib import Path
 
@@ -225,6 +226,25 @@ def test_what_fails_leaves_no_folder(syncer, trainer, nobody, tmp_path):
         diloco.snapshot(live.endpoint, target, progress=lambda _: live.kill())
     assert run_snapshot(nobody, target, 30.0, None, None) == 1
     assert run_snapshot(nobody, tmp_path, 30.0, None, None) == 2
+    assert not list(target.parent.iterdir())
+
+
+@pytest.mark.parametrize("interrupted", [True, False])
+def test_no_thread_writes_on_when_the_syncer_stalls_between_two_fragments(syncer, trainer, tmp_path, interrupted):
+    live, target = syncer(**SETTINGS), tmp_path / "snapshots" / "s"
+    trainer(live, "still").train_until_merged()
+    writers = []
+
+    def stall(_):
+        writers.append(threading.current_thread())
+        live.pause()
+        if interrupted:
+            threading.Timer(0.3, os.kill, (os.getpid(), signal.SIGINT)).start()
+
+    with pytest.raises(KeyboardInterrupt) if interrupted else pytest.raises(ConnectionError, match="within 3 s"):
+        diloco.snapshot(live.endpoint, target, progress=stall, patience_s=600 if interrupted else 3)
+    live.resume()
+    assert writers == [threading.current_thread()]
     assert not list(target.parent.iterdir())
 
 

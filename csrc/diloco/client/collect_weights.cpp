@@ -9,10 +9,10 @@
 namespace diloco {
 
 void collect_weights(const std::vector<ParcelLine*>& shards, const std::string& contents, const std::string& folder,
-                     const std::function<void(const MergedTable&)>& stored) {
-  const auto decoded = [](ParcelLine& line, auto decode, const std::string& name) {
+                     const std::function<void(const MergedTable&)>& stored, const std::function<void()>& while_waiting) {
+  const auto decoded = [&](ParcelLine& line, auto decode, const std::string& name) {
     std::string why;
-    auto message = decode(line.read(name)->bytes(), &why);
+    auto message = decode(line.read(name, while_waiting)->bytes(), &why);
     if (!message) throw TransportError(fmt::format("the syncer's state chunk '{}' cannot be read: {}", name, why));
     return *std::move(message);
   };
@@ -31,8 +31,8 @@ void collect_weights(const std::vector<ParcelLine*>& shards, const std::string& 
     auto state = std::make_shared<FragmentState>();
     state->version = begin.base;
     state->outer_steps = cut.at("outer_steps").at(p);
-    state->theta = line.read(fmt::format("theta {}", p));
-    if (auto outer = line.read(fmt::format("outer {}", p)); outer->size() > 0) state->outer_state = std::move(outer);
+    state->theta = line.read(fmt::format("theta {}", p), while_waiting);
+    if (auto outer = line.read(fmt::format("outer {}", p), while_waiting); outer->size() > 0) state->outer_state = std::move(outer);
     directory.save(model, p, {std::move(state), begin.merged, begin.clock, begin.round});
     stored(begin.merged);
   }

@@ -70,11 +70,16 @@ std::optional<InFrame> ParcelLine::next(Seconds wait_s) {
   return chunk;
 }
 
-BufferPtr ParcelLine::read(std::string name) {
+BufferPtr ParcelLine::read(std::string name, const std::function<void()>& while_waiting) {
+  constexpr Seconds kSlice = 0.2;
+  TimePoint heard = monotonic_now();
   BufferPtr parcel;
   for (ask(0, 0, std::move(name)); !whole();) {
-    const auto chunk = next(patience_s_);
-    if (!chunk) throw_silent();
+    while_waiting();
+    const auto chunk = next(std::min(kSlice, patience_s_));
+    if (!chunk && monotonic_now() - heard >= patience_s_) throw_silent();
+    if (!chunk) continue;
+    heard = monotonic_now();
     if (!parcel) parcel = Buffer::make(*total_);
     std::copy(chunk->payload.begin(), chunk->payload.end(), parcel->data() + chunk->header.offset);
   }

@@ -3,6 +3,7 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <optional>
 #include <string>
 
@@ -24,8 +25,8 @@ class ParcelLine {
   // The next chunk, its checksum and place verified; nullopt if none came within `wait_s`.
   std::optional<InFrame> next(Seconds wait_s);
   bool whole() const { return total_ == received_; }
-  // All of a parcel of the syncer's own.
-  BufferPtr read(std::string name);
+  // All of a parcel of the syncer's own. `while_waiting` is called several times a second, and may throw.
+  BufferPtr read(std::string name, const std::function<void()>& while_waiting);
 
  private:
   std::string exchange(MessageType type, Incarnation incarnation, std::uint32_t colour = 0);
