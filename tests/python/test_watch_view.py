@@ -77,6 +77,13 @@ def counted(index, seconds):
     return changes | {"completeness": merged}
 
 
+def test_the_start_of_the_learners_is_no_part_of_the_rate(status) -> None:
+    view = light.RunView()
+    for now, tokens in enumerate([0, 0, 0, 0, 100, 200], start=1):
+        seen = update(view, now, status({"uptime_s": now, "run_tokens": tokens}, a={}))
+    assert seen["history"][-1]["tokens_per_s"] == 100
+
+
 def test_shards_are_joined_and_a_restart_is_no_negative_rate(status) -> None:
     view, learners = light.RunView(), {"a": {"loss": 1.0}, "b": {"loss": 3.0}, "c": {"loss": 9.0, "state": "gone"}}
     for now in (1, 2, 3):

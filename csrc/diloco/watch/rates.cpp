@@ -15,7 +15,8 @@ void Rates::append(std::deque<ShardCounters>& samples, const ShardCounters& now,
     if (restarted || now.epoch != last.epoch || now.run_tokens < last.run_tokens) samples.clear();
   }
   samples.push_back(now);
-  while (samples.size() > 2 && now.uptime_s - samples[1].uptime_s >= window) samples.pop_front();
+  // The time that the learners take to start is no part of a rate.
+  while (samples.size() > 2 && (now.uptime_s - samples[1].uptime_s >= window || samples[1].run_tokens == 0)) samples.pop_front();
 }
 
 Rates::Recent Rates::add(const RunState& run) {
