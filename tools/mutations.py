@@ -306,8 +306,8 @@ MUTATIONS = [
     Mutation(
         "control: another word in a log line",
         "control",
-        "learner '{}' joined ({}, pid {})",
-        "learner '{}' is here ({}, pid {})",
+        "learner '{}' joined (host {}, pid {})",
+        "learner '{}' is here (host {}, pid {})",
         (),
         quick=True,
     ),

@@ -78,7 +78,8 @@ def launch_example(name: str, steps: int, directory: Path, ranks: int = 1) -> li
     together = ["--setting", "min_quorum=2", "--setting", "mode=lockstep"]  # or one may end before the other starts
     done = run_diloco("launch", "--ranks", ranks, *SMALL, *together, "--out", out, script, "--steps", steps)
     assert done.returncode == 0, done.stdout + done.stderr + logs(out)
-    assert "with 0 restart(s)" in done.stdout and "merged 100% of their work" in done.stdout, done.stdout + logs(out)
+    for text in ("with 0 learner restarts", "merged 100% of these tokens"):
+        assert text in done.stdout, done.stdout + logs(out)
     assert sum(len(merge["members"]) == 2 for merge in events(out, "merge")) >= 5
     assert load_file(out / "model.safetensors")
     texts = [(out / "logs" / f"learner-{index}.log").read_text() for index in range(2)]

@@ -117,7 +117,7 @@ def test_keys_work_and_wrong_ones_are_explained(run, tmp_path):
     with socket.create_connection(("::1", int(syncer.endpoint.rpartition(":")[2]))) as stranger:
         assert syncer.status()["learners"] == []  # By now the syncer has looked up the stranger's address.
         stranger.sendall(GREETING)
-        syncer.wait_line("turned away ::1 speaks without keys")
+        syncer.wait_line("rejected a connection from ::1: it uses no keys")
     with pytest.raises(ConnectionError, match="wants keys"):
         diloco.status(syncer.endpoint, timeout_s=30)
     with pytest.raises(ConnectionError, match="wrong server key"):

@@ -202,7 +202,7 @@ def test_a_stranger_is_told_and_the_syncer_says_how_to_let_it_in(run: Any, keys:
     told = stranger.wait_for("error")
     assert told["type"] == "ValueError"
     assert "is not on the allow-list of the syncer" in told["text"]
-    line = syncer.wait_line("to let it in, add the line `").split("`")[1]
+    line = syncer.wait_line("to admit it, add the line `").split("`")[1]
     with keys.allow_list.open("a") as file:
         file.write(line.replace("LEARNER_ID", "late") + "\n")
     admitted = run.learner(syncer, "late", env=env)

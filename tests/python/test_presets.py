@@ -56,7 +56,7 @@ def test_gains_are_said_at_start_and_warned_of(capfd: pytest.CaptureFixture[str]
     with diloco.Syncer(preset="diloco", sync_every=4, shutdown_s=0.1):
         pass
     said = capfd.readouterr().err
-    assert "the first outer step is 1.33 x the merged pseudo-gradient, in the long run 7 x" in said
+    assert "scales the merged pseudo-gradient by 1.33 at first, and by 7 once momentum has built up" in said
     assert "WARNING" in said
     assert "multiplies those by up to 7: known to overshoot" in said
 

@@ -230,7 +230,7 @@ struct Syncer::Impl {
     } else if (auto* gone = std::get_if<PeerGone>(&event)) {
       handle(PeerGoneEvent{gone->peer, gone->why});
     } else if (auto* stranger = std::get_if<TurnedAway>(&event)) {
-      log(LogLevel::kWarning, "turned away " + stranger->text);
+      log(LogLevel::kWarning, stranger->text);
     }
   }
 

@@ -24,15 +24,15 @@ void TurnedAwayLines::say(const std::string& text) {
 
 void TurnedAwayLines::handshake_failed(int error, bool with_keys) {
   if (error == ZMQ_PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC) {
-    failed_ = "was given another key for this syncer than it has: expected this syncer's .public file there";
+    failed_ = "it has the wrong public key for this syncer; give it this syncer's .public file";
   } else if (error == ZMQ_PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH) {
-    failed_ = with_keys ? "speaks without keys, and this syncer wants them" : "speaks with keys, and this syncer has none";
+    failed_ = with_keys ? "it uses no keys, but this syncer requires them" : "it uses keys, but this syncer has none";
   }
 }
 
 void TurnedAwayLines::connection_ended(const std::string& address) {
   if (const std::string failed = std::exchange(failed_, {}); !failed.empty()) {
-    say((address.empty() ? "a peer" : address) + " " + failed);
+    say("rejected a connection" + (address.empty() ? "" : " from " + address) + ": " + failed);
   }
 }
 

@@ -49,7 +49,7 @@ ZapHandler::ZapHandler(Context& context, AllowList allowed) : socket_(context, Z
 
 const AllowList& ZapHandler::allowed(const Say& say) {
   if (const std::string trouble = allowed_.refresh(); !trouble.empty()) {
-    say("nobody yet, but the allow-list has changed and cannot be used, so the one before still holds: " + trouble);
+    say("the changed allow-list cannot be used, so the previous one still applies: " + trouble);
   }
   return allowed_;
 }
@@ -59,7 +59,9 @@ void ZapHandler::answer(const Say& say) {
     const std::string key = question.key();
     const bool known = allowed(say).ids_of(key) != nullptr;
     reply(socket_.get(), question.id(), known ? "200" : "400", known ? key : "");
-    if (!known) say(question.address() + ": its key is not on the allow-list; to let it in, add the line `" + key + " LEARNER_ID`");
+    if (known) continue;
+    say("rejected a connection from " + question.address() + ": its key is not on the allow-list; to admit it, add the line `" + key +
+        " LEARNER_ID`");
   }
 }
 

@@ -57,9 +57,9 @@ TEST_F(Curve, EveryMismatchIsNamedOnBothSides) {
   };
   const std::vector<Case> cases = {
       {keys.server(), stranger, "is not on the allow-list of the syncer", "`" + stranger.own.open + " LEARNER_ID`"},
-      {keys.server(), misled, "wrong server key", "was given another key for this syncer"},
-      {keys.server(), std::nullopt, "wants keys, and none were given here", "speaks without keys"},
-      {std::nullopt, keys.client(), "uses none: start it with --key-file", "speaks with keys, and this syncer has none"}};
+      {keys.server(), misled, "wrong server key", "has the wrong public key for this syncer"},
+      {keys.server(), std::nullopt, "wants keys, and none were given here", "it uses no keys"},
+      {std::nullopt, keys.client(), "uses none: start it with --key-file", "it uses keys, but this syncer has none"}};
   for (const Case& one : cases) {
     const auto server = serve(one.server);
     // A peer that hangs up before libzmq has looked at its greeting is one that went, to the syncer.

@@ -294,7 +294,7 @@ void Admission::greet(PeerId peer, Session& session, const Growth::Fit& fits) {
                         {"host", account.host},
                         {"pid", account.pid},
                         {"epoch", epoch()}});
-  log(LogLevel::kInfo, fmt::format("learner '{}' joined ({}, pid {})", account.learner, account.host, account.pid));
+  log(LogLevel::kInfo, fmt::format("learner '{}' joined (host {}, pid {})", account.learner, account.host, account.pid));
   growth_.say_fit(account.learner, fits);
   bootstrap_.maybe_recover(session);
 }

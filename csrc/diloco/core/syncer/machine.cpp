@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <cmath>
 
 #include "diloco/core/syncer/event_line.h"
 
@@ -245,10 +246,13 @@ void Machine::stop_if_done() {
 // How far outer steps go, before the first one is made.
 void Machine::say_gains() {
   const OuterGain gain = outer_gain(outer_options(settings()));
-  const std::string reach =
-      settings().outer_optimizer == OuterKind::kAdam
-          ? fmt::format("an outer step moves a weight by about outer_lr = {} at most", settings().outer_lr)
-          : fmt::format("the first outer step is {:.3g} x the merged pseudo-gradient, in the long run {:.3g} x", gain.first, gain.long_run);
+  std::string reach = fmt::format("an outer step scales the merged pseudo-gradient by {:.3g}", gain.first);
+  if (std::abs(gain.long_run - gain.first) > 0.005 * gain.first) {
+    reach += fmt::format(" at first, and by {:.3g} once momentum has built up", gain.long_run);
+  }
+  if (settings().outer_optimizer == OuterKind::kAdam) {
+    reach = fmt::format("an outer step moves a weight by about outer_lr = {} at most", settings().outer_lr);
+  }
   log(LogLevel::kInfo,
       fmt::format("preset {}, outer optimizer {}: {}", settings().get("preset"), settings().get("outer_optimizer"), reach));
   for (const auto& warning : outer_warnings(settings())) log(LogLevel::kWarning, warning);
