@@ -9,10 +9,14 @@ if(DILOCO_BUILD_PYTHON)
 endif()
 
 # Most of the time of these goes into the same headers (JSON, fmt, torch), so their sources are compiled ten at a time. Names in
-# their anonymous namespaces must differ from file to file.
+# their anonymous namespaces must differ from file to file. Sanitizer builds are seldom incremental, and take a whole layer at a time.
+set(batch_size 10)
+if(DILOCO_SANITIZE)
+  set(batch_size 0)
+endif()
 foreach(layer IN ITEMS base fragment codec wire merge quorum core storage transport sim lab client watch syncer replay learner bench torch)
   if(TARGET diloco_${layer})
-    set_target_properties(diloco_${layer} PROPERTIES UNITY_BUILD ON UNITY_BUILD_BATCH_SIZE 10)
+    set_target_properties(diloco_${layer} PROPERTIES UNITY_BUILD ON UNITY_BUILD_BATCH_SIZE ${batch_size})
   endif()
 endforeach()
 foreach(layer IN ITEMS storage lab client watch syncer replay torch)

@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "diloco/kernels/kernels.h"
+#include "normal.h"
 
 namespace diloco::test {
 
@@ -19,9 +20,9 @@ using Bytes = std::vector<std::byte>;
 
 inline Floats random_floats(std::uint64_t n, std::uint64_t seed, float scale = 1.0f) {
   std::mt19937_64 engine(seed);
-  std::normal_distribution<float> normal(0.0f, scale);
+  Normal normal;
   Floats values(n);
-  for (float& value : values) value = normal(engine);
+  for (float& value : values) value = normal(engine) * scale;
   return values;
 }
 

@@ -10,6 +10,7 @@
 
 #include "diloco/learner/mover.h"
 #include "learner/ring_store.h"
+#include "normal.h"
 
 namespace diloco::device_mover_test {
 namespace {
@@ -42,7 +43,7 @@ struct Side {
   }
   void train() {
     for (auto& tensor : store->values) {
-      for (float& value : tensor) value += std::normal_distribution<float>()(random);
+      for (float& value : tensor) value += test::Normal()(random);
     }
   }
   void stage(const Loss& loss = {}) {
@@ -51,7 +52,7 @@ struct Side {
   }
   AdoptFragment adoption(AdoptFormula formula, bool change) {
     std::vector<float> values(image_layout.numel);
-    for (float& value : values) value = std::normal_distribution<float>()(random);
+    for (float& value : values) value = test::Normal()(random);
     const auto bytes = Buffer::make(image_layout.bytes);
     encode_payload(image_layout, values.data(), bytes->data());
     return {0, {}, formula, 0.25f, bytes, change, staged.bytes, false};

@@ -14,6 +14,7 @@
 #include "diloco/learner/staging_threads.h"
 #include "learner/allocations.h"
 #include "learner/array_store.h"
+#include "normal.h"
 
 namespace diloco {
 namespace {
@@ -61,7 +62,7 @@ struct PassCase {
   }
 
   void fill(std::mt19937& random) {
-    std::normal_distribution<float> normal;
+    test::Normal normal;
     for (auto& tensor : store->values) {
       for (float& v : tensor) v = random() % 50 == 0 ? (random() % 2 == 0 ? kDenormal : kLargest / 4) : normal(random);
     }
@@ -127,7 +128,7 @@ TEST(MoverPasses, FeedbackAndRoundingAreThoseOfOneCallForEachTensor) {
   StagingThreads two(2);
   const Parallel parallels[] = {serially, two.parallel()};
   std::mt19937 random(17);
-  std::normal_distribution<float> normal;
+  test::Normal normal;
   for (int round = 0; round < 8; ++round) {
     for (const WireDtype dtype : kDtypes) {
       PassCase c(random, dtype, WireDtype::kF32, parallels[round % 2]);
@@ -248,7 +249,7 @@ TEST(MoverPasses, AdoptsTheSameBitsForAnyThreadsAndStores) {
         const PayloadLayout& layout = change ? c.change : c.image;
         auto next = Buffer::make(layout.bytes);
         std::vector<float> values(layout.numel);
-        std::normal_distribution<float> normal;
+        test::Normal normal;
         for (float& v : values) v = normal(random);
         encode_payload(layout, values.data(), next->data());
         if (seed % 5 != 0) action.image = next;
