@@ -12,9 +12,9 @@ rm -f "$build/ctest.xml" "$build/pytest.xml"
 # The tests of the shells mostly wait for timeouts, so two run on each core.
 CTEST_PARALLEL_LEVEL=$((2 * $(nproc))) tools/ctest.sh "$build" --output-junit "$PWD/$build/ctest.xml"
 cpp=$?
-# Each worker takes a file at a time, the slowest first. There is one more of them than cores, since many tests wait for
+# Each worker takes a file at a time, the slowest first. There are two for each core, since many tests wait for
 # timeouts. A test whose threads hang outlives its own limit: then pytest prints the stack of each and ends.
-timeout --signal=ABRT --kill-after=30 2400 $python -m pytest -q -n $(($(nproc) + 1)) --dist loadfile --no-loadscope-reorder \
+timeout --signal=ABRT --kill-after=30 2400 $python -m pytest -q -n $((2 * $(nproc))) --dist loadfile --no-loadscope-reorder \
   --junitxml "$build/pytest.xml" "$@"
 py=$?
 $python tools/test_totals.py "C++=$build/ctest.xml" "Python=$build/pytest.xml" || exit 1

@@ -44,6 +44,18 @@ def test_there_is_no_import_cycle():
     TopologicalSorter({module: set(imports(module)) for module in FILES}).prepare()  # CycleError names it
 
 
+def test_tests_start_their_processes_through_diloco_testing():
+    """surface.py also runs against earlier releases, so it stands alone."""
+    starts = re.compile(r"subprocess\.(run|Popen|call|check_\w+)|os\.(system|popen|posix_spawn)")
+    found = {
+        file.name
+        for file in Path(__file__).parent.glob("*.py")
+        for node in ast.walk(ast.parse(file.read_text()))
+        if isinstance(node, ast.Call) and starts.fullmatch(ast.unparse(node.func))
+    }
+    assert found == {"surface.py"}
+
+
 def private(name):
     return name.startswith("_") and not name.startswith("__")
 

@@ -61,7 +61,7 @@ def test_a_fork_sees_and_ends_as_a_new_interpreter_does(how, process, tmp_path, 
 
 
 def test_a_quick_end_leaves_out_only_the_finalizers(cleanup, process, tmp_path):
-    server = cleanup.enter_context(ForkServer(preload=(), end_quickly=["quick"]))
+    server = cleanup.enter_context(ForkServer(preload=(), end_quickly=["quick"], parent=forks()))
     for module, ending, status, finalized in [
         ("quick", "", 0, False),
         ("quick", "sys.exit(3)", 3, False),
@@ -74,6 +74,14 @@ def test_a_quick_end_leaves_out_only_the_finalizers(cleanup, process, tmp_path):
         fork.close_stdin()
         assert fork.wait() == status, fork.tail()
         assert fork.stdout_lines[1:] == ["thread", "atexit"] + ["finalizer"] * finalized
+
+
+def test_a_server_that_is_a_fork_has_the_modules_of_both(cleanup, process):
+    server = cleanup.enter_context(ForkServer(["wave"], parent=forks()))
+    code = "import gc, sys; print('wave' in sys.modules, 'typer' in sys.modules, gc.isenabled())"
+    for one, said in ((server, "True True True"), (forks(), "False True True")):
+        fork = process(Process, [sys.executable, "-c", code], name="asks", forks=one)
+        assert (fork.wait(), fork.stdout_lines) == (0, [said])
 
 
 def test_a_fork_collects_garbage():
