@@ -10,6 +10,7 @@
 
 #include <fmt/format.h>
 
+#include "diloco/base/descriptor.h"
 #include "diloco/base/errors.h"
 
 namespace diloco {
@@ -37,11 +38,8 @@ int Disk::rename(const std::string& from, const std::string& to) { return answer
 int Disk::remove(const std::string& path) { return answer(::unlink(path.c_str())); }
 
 int Disk::sync_directory(const std::string& path) {
-  const int directory = ::open(path.c_str(), O_RDONLY | O_DIRECTORY | O_CLOEXEC);
-  if (directory < 0) return errno;
-  const int error = answer(::fsync(directory));
-  ::close(directory);
-  return error;
+  const Descriptor directory(::open(path.c_str(), O_RDONLY | O_DIRECTORY | O_CLOEXEC));
+  return directory.get() < 0 ? errno : answer(::fsync(directory.get()));
 }
 
 void check_disk(int error, const std::string& path, const char* what) {

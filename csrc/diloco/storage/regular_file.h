@@ -5,15 +5,14 @@
 #include <cstdint>
 #include <string>
 
+#include "diloco/base/descriptor.h"
+
 namespace diloco {
 
 // One thread at a time. Every failure is a StorageError that names the path.
 class RegularFile {
  public:
   explicit RegularFile(std::string path);
-  ~RegularFile();
-  RegularFile(const RegularFile&) = delete;
-  RegularFile& operator=(const RegularFile&) = delete;
 
   void read(void* to, std::uint64_t bytes);  // the next ones, all of them
   std::uint64_t left() const { return left_; }
@@ -21,7 +20,7 @@ class RegularFile {
 
  private:
   const std::string path_;
-  const int file_;
+  const Descriptor file_;
   std::uint64_t left_ = 0;
 };
 

@@ -74,12 +74,15 @@ std::set<std::string> files_of(const Manifest& manifest) {
   return names;
 }
 
-bool holds_anything(const std::string& directory) {
+// The files of fragments that are not among `named`, and the file `also` if it is there.
+std::vector<std::string> unnamed_files(const std::string& directory, const std::set<std::string>& named, const char* also = "") {
   std::error_code error;
+  std::vector<std::string> names;
   for (const auto& entry : fs::directory_iterator(directory, error)) {
-    if (entry.path().filename().string().starts_with(kFragment)) return true;
+    const std::string name = entry.path().filename().string();
+    if (name == also || (name.starts_with(kFragment) && !named.contains(name))) names.push_back(name);
   }
-  return false;
+  return names;
 }
 
 // Settings that what is stored was made with, and that it makes no sense without.
@@ -124,7 +127,7 @@ std::optional<ReadState> read_once(const std::string& directory, const Wanted& w
       throw ConfigError(fmt::format("state directory '{}' {}", directory, error.what()));
     }
   }
-  if (!found && !holds_anything(directory)) return std::nullopt;
+  if (!found && unnamed_files(directory, {}).empty()) return std::nullopt;
   throw StorageError(fmt::format("state directory '{}' holds no state that is whole ({}): restore it from a copy, or start with an "
                                  "empty directory; learners that still run bring their weights back", directory,
                                  found ? fmt::format("{}", fmt::join(damage, "; ")) : "it has no manifest"));
@@ -220,14 +223,9 @@ StateDirectory::StateDirectory(std::string path, const Settings& settings, Disk&
 // What the run does not go on from may still be repaired by hand: damaged files, and whole ones that only a damaged manifest
 // names. A damaged manifest must not take the place of the one before, either.
 void StateDirectory::set_aside(bool manifest) {
-  const std::set<std::string> named = files_of(current_);
-  std::error_code error;
-  std::vector<std::string> names;
-  for (const auto& entry : fs::directory_iterator(path_, error)) {
-    const std::string name = entry.path().filename().string();
-    if ((manifest && name == kManifest) || (name.starts_with(kFragment) && !named.contains(name))) names.push_back(name);
-  }
+  const std::vector<std::string> names = unnamed_files(path_, files_of(current_), manifest ? kManifest : "");
   if (names.empty()) return;
+  std::error_code error;
   std::string folder;
   for (int n = 1; folder.empty() || fs::exists(folder, error); ++n) folder = fmt::format("{}/set-aside-{}", path_, n);
   fs::create_directory(folder, error);
@@ -285,13 +283,7 @@ void StateDirectory::commit(Manifest next) {
 void StateDirectory::remove_unnamed() {
   std::set<std::string> named = files_of(current_);
   named.merge(files_of(before_));
-  std::error_code error;
-  std::vector<std::string> unnamed;
-  for (const auto& entry : fs::directory_iterator(path_, error)) {
-    const std::string name = entry.path().filename().string();
-    if (name == kNext || (name.starts_with(kFragment) && !named.contains(name))) unnamed.push_back(name);
-  }
-  for (const auto& name : unnamed) static_cast<void>(disk_.remove(path_ + "/" + name));
+  for (const auto& name : unnamed_files(path_, named, kNext)) static_cast<void>(disk_.remove(path_ + "/" + name));
 }
 
 std::uint64_t StateDirectory::budget_bytes(const RunModel& model, std::uint32_t shard) const {

@@ -1,12 +1,12 @@
 #include "diloco/transport/connection_table.h"
 
 #include <sys/socket.h>
-#include <unistd.h>
 
 #include <algorithm>
 #include <utility>
 
 #include "diloco/base/clock.h"
+#include "diloco/base/descriptor.h"
 #include "diloco/transport/endpoint.h"
 #include "diloco/transport/tcp_bytes.h"
 
@@ -228,11 +228,8 @@ bool ConnectionTable::is_local(PeerId id) const {
   if (routing_id == routing_ids_.end()) return false;
   const auto connection = connections_.find(peers_.at(routing_id->second).fd);
   if (connection == connections_.end() || connection->second.doubtful || !connection->second.socket.open()) return false;
-  const int own = ::fcntl(connection->first, F_DUPFD_CLOEXEC, 0);
-  if (own < 0) return false;
-  const bool local = socket_of(own) == connection->second.socket && is_loopback_address(address_of(own));
-  ::close(own);
-  return local;
+  const Descriptor own(::fcntl(connection->first, F_DUPFD_CLOEXEC, 0));
+  return own.get() >= 0 && socket_of(own.get()) == connection->second.socket && is_loopback_address(address_of(own.get()));
 }
 
 void ConnectionTable::serve_deadlines(TimePoint now) {
@@ -266,10 +263,9 @@ void ConnectionTable::shut(int fd) {
   const auto found = connections_.find(fd);
   if (found == connections_.end() || found->second.shut) return;
   found->second.shut = true;
-  const int own = ::fcntl(fd, F_DUPFD_CLOEXEC, 0);
-  const int same = own >= 0 ? own : fd;  // no descriptor to spare
+  const Descriptor own(::fcntl(fd, F_DUPFD_CLOEXEC, 0));
+  const int same = own.get() >= 0 ? own.get() : fd;  // no descriptor to spare
   if (found->second.socket.open() && socket_of(same) == found->second.socket) ::shutdown(same, SHUT_RDWR);
-  if (own >= 0) ::close(own);
 }
 
 }  // namespace diloco::zmq_detail

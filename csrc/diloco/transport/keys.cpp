@@ -1,6 +1,7 @@
 #include "diloco/transport/keys.h"
 
 #include <fcntl.h>
+#include <fmt/format.h>
 #include <sys/stat.h>
 #include <unistd.h>
 #include <zmq.h>
@@ -11,6 +12,7 @@
 #include <cstring>
 #include <sstream>
 
+#include "diloco/base/descriptor.h"
 #include "diloco/base/errors.h"
 #include "diloco/base/text_file.h"
 #include "diloco/base/typed_text.h"
@@ -26,25 +28,7 @@ using KeyText = std::array<char, kKeyCharacters + 1>;
   throw ConfigError("key file '" + path + "' " + problem);
 }
 
-std::string octal(mode_t mode) {
-  std::ostringstream text;
-  text << '0' << std::oct << (mode & 07777);
-  return text.str();
-}
-
-class Descriptor {
- public:
-  explicit Descriptor(int fd) : fd_(fd) {}
-  ~Descriptor() {
-    if (fd_ >= 0) ::close(fd_);
-  }
-  Descriptor(const Descriptor&) = delete;
-  Descriptor& operator=(const Descriptor&) = delete;
-  int get() const { return fd_; }
-
- private:
-  const int fd_;
-};
+std::string octal(mode_t mode) { return fmt::format("0{:o}", mode & 07777); }
 
 void write_new_file(const std::string& path, mode_t mode, const std::string& text) {
   const Descriptor file(::open(path.c_str(), O_WRONLY | O_CREAT | O_EXCL | O_NOFOLLOW | O_CLOEXEC, mode));

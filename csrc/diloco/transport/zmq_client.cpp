@@ -40,6 +40,10 @@ struct Line {
   std::string why;
   bool refused = false;  // for the keys
   std::unique_ptr<GreetingProbe> probe;  // looks why the handshake has failed; `ended` waits for it
+
+  void end(const std::string& reason) {  // the first reason counts
+    if (!std::exchange(ended, true)) why = reason;
+  }
 };
 
 class Client {
@@ -90,8 +94,7 @@ void Client::connect(Channel channel) {
   try {
     open(fresh);
   } catch (const TransportError& error) {
-    fresh.ended = true;
-    fresh.why = "cannot connect to " + fresh.remote->endpoint + ": " + error.what();
+    fresh.end("cannot connect to " + fresh.remote->endpoint + ": " + error.what());
   }
 }
 
@@ -158,20 +161,13 @@ void Client::serve(Channel channel, TimePoint now, std::vector<TransportEvent>* 
   if (one.probe) return;
   // Frames that came before the end are delivered before the end is told.
   if (one.connected && !drain_frames(one, channel, events)) return;
-  if (!one.connected && !one.ended && now >= one.started + connect_limit()) {
-    one.ended = true;
-    one.why = "no answer from " + one.remote->endpoint;
-  }
+  if (!one.connected && now >= one.started + connect_limit()) one.end("no answer from " + one.remote->endpoint);
   if (!one.ended) return;
   events->emplace_back(Disconnected{channel, one.why, one.refused});
   one = close_line(std::move(one), 0);
 }
 
 void Client::drain_monitor(Line& line, Channel channel, std::vector<TransportEvent>* events) {
-  const auto end = [&](const std::string& why) {
-    if (!line.ended) line.why = why;
-    line.ended = true;
-  };
   while (const auto event = line.monitor.next()) {
     if (event->event == ZMQ_EVENT_CONNECTED) {
       line.tcp = monotonic_now();
@@ -180,18 +176,18 @@ void Client::drain_monitor(Line& line, Channel channel, std::vector<TransportEve
       events->emplace_back(Connected{channel});
     } else if (event->event == ZMQ_EVENT_HANDSHAKE_FAILED_AUTH) {
       line.refused = true;
-      end("the key " + (keys_ ? keys_->own.open : "") + " is not on the allow-list of the syncer at " + line.remote->endpoint +
-          "; have its .public file added there");
+      line.end("the key " + (keys_ ? keys_->own.open : "") + " is not on the allow-list of the syncer at " + line.remote->endpoint +
+               "; have its .public file added there");
     } else if (is_handshake_failure(event->event)) {
       if (!line.ended) ask_why(line);
-      end("the handshake with " + line.remote->endpoint + " failed: not a syncer, or one that is overloaded");
+      line.end("the handshake with " + line.remote->endpoint + " failed: not a syncer, or one that is overloaded");
     } else if (event->event == ZMQ_EVENT_CLOSED && !line.tcp) {
       const bool quick = monotonic_now() < line.started + kConnectTimeout;
-      end(quick ? "connection refused: nothing listens at " + line.remote->endpoint + ", or it cannot be reached"
-                : "no answer from " + line.remote->endpoint + " within 5 s");
+      line.end(quick ? "connection refused: nothing listens at " + line.remote->endpoint + ", or it cannot be reached"
+                     : "no answer from " + line.remote->endpoint + " within 5 s");
     } else if (event->event == ZMQ_EVENT_DISCONNECTED) {
-      end(line.connected ? "connection to " + line.remote->endpoint + " was closed by the other side or lost"
-                         : line.remote->endpoint + " closed the connection during the handshake");
+      line.end(line.connected ? "connection to " + line.remote->endpoint + " was closed by the other side or lost"
+                              : line.remote->endpoint + " closed the connection during the handshake");
     }
   }
 }

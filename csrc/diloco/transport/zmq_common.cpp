@@ -60,6 +60,11 @@ void release(void*, void* hint) {
   delete static_cast<Hold*>(hint);
 }
 
+void set_option(void* socket, int option, const void* value, std::size_t size) {
+  if (zmq_setsockopt(socket, option, value, size) == 0) return;
+  throw TransportError("cannot set socket option " + std::to_string(option) + ": " + error_text());
+}
+
 bool send_part(void* socket, zmq_msg_t& message, bool more) {
   int rc;
   do {
@@ -113,23 +118,9 @@ Socket& Socket::operator=(Socket&& other) noexcept {
   return *this;
 }
 
-void Socket::set(int option, int value) {
-  if (zmq_setsockopt(handle_, option, &value, sizeof value) != 0) {
-    throw TransportError("cannot set socket option " + std::to_string(option) + ": " + error_text());
-  }
-}
-
-void Socket::set64(int option, std::int64_t value) {
-  if (zmq_setsockopt(handle_, option, &value, sizeof value) != 0) {
-    throw TransportError("cannot set socket option " + std::to_string(option) + ": " + error_text());
-  }
-}
-
-void Socket::set_text(int option, const std::string& value) {
-  if (zmq_setsockopt(handle_, option, value.data(), value.size()) != 0) {
-    throw TransportError("cannot set socket option " + std::to_string(option) + ": " + error_text());
-  }
-}
+void Socket::set(int option, int value) { set_option(handle_, option, &value, sizeof value); }
+void Socket::set64(int option, std::int64_t value) { set_option(handle_, option, &value, sizeof value); }
+void Socket::set_text(int option, const std::string& value) { set_option(handle_, option, value.data(), value.size()); }
 
 std::string Socket::last_endpoint() const {
   char text[256] = {};
@@ -273,21 +264,19 @@ bool is_handshake_failure(int event) {
 }
 
 Waker::Waker(std::chrono::microseconds delay) : delay_(delay), fd_(::timerfd_create(CLOCK_MONOTONIC, TFD_NONBLOCK | TFD_CLOEXEC)) {
-  if (fd_ < 0) throw TransportError(std::string("cannot make a timerfd: ") + std::strerror(errno));
+  if (fd() < 0) throw TransportError(std::string("cannot make a timerfd: ") + std::strerror(errno));
 }
-
-Waker::~Waker() { ::close(fd_); }
 
 void Waker::wake() {
   if (armed_.exchange(true, std::memory_order_acq_rel)) return;
   itimerspec soon{};
   soon.it_value.tv_nsec = delay_.count();
-  ::timerfd_settime(fd_, 0, &soon, nullptr);
+  ::timerfd_settime(fd(), 0, &soon, nullptr);
 }
 
 bool Waker::take() {
   std::uint64_t times = 0;
-  const bool rang = ::read(fd_, &times, sizeof times) == sizeof times;
+  const bool rang = ::read(fd(), &times, sizeof times) == sizeof times;
   return armed_.exchange(false, std::memory_order_acq_rel) || rang;
 }
 

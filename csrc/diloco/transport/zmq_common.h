@@ -17,6 +17,7 @@
 #include <string>
 #include <utility>
 
+#include "diloco/base/descriptor.h"
 #include "diloco/base/types.h"
 #include "diloco/transport/transport.h"
 
@@ -159,16 +160,13 @@ bool is_handshake_failure(int event);
 class Waker {
  public:
   explicit Waker(std::chrono::microseconds delay);  // below a second
-  ~Waker();
-  Waker(const Waker&) = delete;
-  Waker& operator=(const Waker&) = delete;
   void wake();
   bool take();  // true if woken since the last take
-  int fd() const { return fd_; }
+  int fd() const { return fd_.get(); }
 
  private:
   std::chrono::nanoseconds delay_;
-  int fd_;
+  Descriptor fd_;
   std::atomic<bool> armed_ = false;
 };
 

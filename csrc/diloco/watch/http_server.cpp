@@ -11,7 +11,6 @@
 #include <strings.h>
 #include <sys/eventfd.h>
 #include <sys/resource.h>
-#include <unistd.h>
 
 #include <cerrno>
 #include <chrono>
@@ -19,6 +18,7 @@
 #include <thread>
 #include <utility>
 
+#include "diloco/base/descriptor.h"
 #include "diloco/transport/endpoint.h"
 #include "diloco/watch/event_handle.h"
 
@@ -88,22 +88,13 @@ void send_reply(evhttp_request* request, const HttpReply& reply) {
   evhttp_send_reply(request, reply.code, nullptr, nullptr);
 }
 
+Descriptor new_eventfd() {
+  const int fd = ::eventfd(0, EFD_CLOEXEC);
+  if (fd < 0) throw TransportError(fmt::format("--http: cannot make an eventfd: {}", std::strerror(errno)));
+  return Descriptor(fd);
+}
+
 }  // namespace
-
-// Wakes the event loop from another thread.
-class Wakeup {
- public:
-  Wakeup() : fd_(::eventfd(0, EFD_CLOEXEC)) {
-    if (fd_ < 0) throw TransportError(fmt::format("--http: cannot make an eventfd: {}", std::strerror(errno)));
-  }
-  ~Wakeup() { ::close(fd_); }
-  Wakeup(const Wakeup&) = delete;
-  int fd() const { return fd_; }
-  void ring() const { ::eventfd_write(fd_, 1); }
-
- private:
-  int fd_;
-};
 
 HttpReply text_reply(int code, std::string text) { return {code, "text/plain", std::make_shared<const std::string>(std::move(text))}; }
 
@@ -124,7 +115,7 @@ class HttpServer::Impl {
     event_add(stop_.get(), nullptr);
   }
   ~Impl() {
-    wakeup_.ring();
+    ::eventfd_write(wakeup_.get(), 1);
     if (thread_.joinable()) thread_.join();
   }
 
@@ -187,10 +178,10 @@ class HttpServer::Impl {
   bool is_public_;
   Endpoint at_;
   Handler handler_;
-  Wakeup wakeup_;
+  Descriptor wakeup_ = new_eventfd();  // wakes the event loop from another thread
   EventHandle<event_base> base_ = owned(event_base_new(), event_base_free);
   EventHandle<evhttp> http_ = owned(evhttp_new(base_.get()), evhttp_free);
-  EventHandle<event> stop_ = owned(event_new(base_.get(), wakeup_.fd(), EV_READ, on_stop, this), event_free);
+  EventHandle<event> stop_ = owned(event_new(base_.get(), wakeup_.get(), EV_READ, on_stop, this), event_free);
   evconnlistener* listener_ = nullptr;  // http_ owns it
   bool stopped_ = false;                // of the server's thread
   std::thread thread_;
