@@ -87,7 +87,7 @@ struct SessionBooks {
   bool laned = false;  // all are
   // Pace, as the syncer was told.
   Clock clock = 0;
-  std::uint64_t steps = 0, tokens = 0;
+  std::uint64_t steps = 0;
   TimePoint last_step = 0.0, heard = 0.0;
   bool heard_once = false;  // since its WELCOME
   bool finished = false;    // has said FINISH
@@ -145,7 +145,6 @@ struct FragmentBooks {
     bool ok = false, recorded = false, persisted = false;
     std::size_t worst = 0;               // member to drop if not ok
     std::uint64_t image_hash = 0, theta_hash = 0;
-    Version version;                     // as recorded
   };
   std::optional<Closing> closing;
 };
@@ -158,7 +157,7 @@ struct PaceChange {
 
 struct Introduction {  // HELLO of a connection: what the learner counted then
   Incarnation incarnation = 0;
-  std::uint64_t steps = 0, tokens = 0, credit = 0;
+  std::uint64_t steps = 0, credit = 0;
   Clock clock = 0;
   std::vector<Version> adopted;
 };

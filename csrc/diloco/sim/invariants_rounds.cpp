@@ -229,7 +229,6 @@ void ShardInvariants::Impl::on_merge(const nlohmann::json& line, const MergeReco
   }
   auto& closing = *books.closing;
   closing.recorded = true;
-  closing.version = merge.version;
   if (merge.version != Version{epoch, books.newest.n + 1}) {
     fail("version_order", fmt::format("fragment {} becomes version {} after {}, in epoch {}", p, to_string(merge.version),
                                       to_string(books.newest), epoch));

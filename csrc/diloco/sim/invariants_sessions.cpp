@@ -31,7 +31,6 @@ void ShardInvariants::Impl::open_session(PeerId peer, const Header& header) {
   books.life = of;
   books.clock = hello->second.clock;
   books.steps = hello->second.steps;
-  books.tokens = hello->second.tokens;
   books.last_step = books.heard = syncer_now;
   books.adopted = hello->second.adopted;
   books.adopted.resize(fragments.size());
@@ -94,7 +93,6 @@ void ShardInvariants::Impl::on_step(SessionBooks& books, const Step& step) {
     books.last_step = syncer_now;
   }
   books.steps = std::max(books.steps, step.steps);
-  books.tokens = std::max(books.tokens, step.tokens);
   books.clock = std::max(books.clock, step.clock);
   for (const auto& [fragment, version] : step.adopted) {
     if (fragment < books.adopted.size()) books.adopted[fragment] = std::max(books.adopted[fragment], version);
@@ -110,8 +108,7 @@ void ShardInvariants::at_syncer(PeerId peer, const Header& header, Bytes payload
   if (header.type == MessageType::kHello) {
     std::string why;
     if (const auto hello = decode_hello(payload, &why)) {
-      at.hellos[peer] = {header.incarnation, hello->steps, hello->tokens, hello->downlink_credit, hello->clock,
-                         hello->adopted};
+      at.hellos[peer] = {header.incarnation, hello->steps, hello->downlink_credit, hello->clock, hello->adopted};
     }
     return;
   }

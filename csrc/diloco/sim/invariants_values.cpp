@@ -1,9 +1,11 @@
 // finite, and with check_values: merge_value, displacement, adoption. The numbers once more, in double precision and by
 // the formulas of docs/design/algorithm.md.
 #include <algorithm>
+#include <bit>
 #include <cmath>
 #include <cstring>
 #include <limits>
+#include <numeric>
 
 #include <fmt/format.h>
 
@@ -33,9 +35,7 @@ double element(const Segment& segment, const std::byte* payload, std::uint64_t i
   } else {
     std::memcpy(&bits, payload + segment.byte_offset + 4 * i, sizeof bits);
   }
-  float value = 0.0f;
-  std::memcpy(&value, &bits, sizeof value);
-  return value;
+  return std::bit_cast<float>(bits);
 }
 
 std::vector<double> elements(const Segment& segment, const std::byte* payload) {
@@ -106,9 +106,7 @@ Merged merge_tensor(const MergeJob& job, std::size_t s_index, bool rda, const st
     radius += weights[m] * norm;
     directed += weights[m];
   }
-  double squared = 0.0;
-  for (const double value : direction) squared += value * value;
-  const double s = std::sqrt(squared);
+  const double s = length(direction);
   if (!rda || members < 2 || s < 1e-6 * directed) {
     out.delta = mean;
     out.certain = !rda || members < 2 || s < 0.5e-6 * directed;
@@ -178,8 +176,7 @@ void ShardInvariants::Impl::check_merge(const MergeJob& job, const MergeResult& 
   if (!options.check_values) return;
   if (job.shadow) check_shadow(job, result, p);
   const std::vector<double>& weights = fragments[p].closing->weights;
-  double total = 0.0;
-  for (const double weight : weights) total += weight;
+  const double total = std::accumulate(weights.begin(), weights.end(), 0.0);
   if (total == 0.0 || weights.size() != job.members.size()) return;
   for (std::size_t s = 0; s < job.in.segments.size(); ++s) {
     const Segment& segment = job.in.segments[s];
