@@ -37,9 +37,7 @@ std::unique_ptr<Buffer> BufferPool::take(std::size_t bytes) {
   auto& idle = state_->idle;
   const auto out = [&](auto place) {
     state_->idle_bytes -= place->first;
-    auto buffer = std::move(place->second);
-    idle.erase(place);
-    return buffer;
+    return std::move(idle.extract(place).mapped());
   };
   const auto fits = idle.lower_bound(bytes);
   if (fits != idle.end() && fits->first - bytes <= fits->first / kUnused) return out(fits);

@@ -15,12 +15,7 @@ namespace diloco::detail {
 namespace {
 
 template <typename E>
-struct Named {
-  E value;
-  const char* name;
-};
-template <typename E>
-using Names = std::vector<Named<E>>;
+using Names = std::vector<std::pair<E, const char*>>;
 
 const Names<Mode> kModes = {{Mode::kDecoupled, "decoupled"}, {Mode::kLockstep, "lockstep"}};
 const Names<Offsets> kOffsets = {{Offsets::kStaggered, "staggered"}, {Offsets::kStreaming, "streaming"}};
@@ -91,19 +86,16 @@ template <typename E>
 Field choice(const char* name, E Settings::*member, const Names<E>& names, const char* help) {
   Field f;
   f.info = {name, "choice", "", "", {}, help, ""};
-  for (const auto& n : names) f.info.choices.emplace_back(n.name);
+  for (const auto& [value, word] : names) f.info.choices.emplace_back(word);
   f.set = [member, &names, choices = f.info.choices](Settings& s, const std::string& text) {
-    for (const auto& n : names) {
-      if (lower_case(trimmed(text)) == n.name) {
-        s.*member = n.value;
-        return std::string();
-      }
-    }
-    return fmt::format("one of {}", fmt::join(choices, ", "));
+    const auto found = std::ranges::find(choices, lower_case(trimmed(text)));
+    if (found == choices.end()) return fmt::format("one of {}", fmt::join(choices, ", "));
+    s.*member = names[static_cast<std::size_t>(found - choices.begin())].first;
+    return std::string();
   };
   f.get = [member, &names](const Settings& s) {
-    for (const auto& n : names) {
-      if (s.*member == n.value) return std::string(n.name);
+    for (const auto& [value, word] : names) {
+      if (s.*member == value) return std::string(word);
     }
     return fmt::format("{}", static_cast<int>(s.*member));  // only a cast made this; validate() refuses it
   };

@@ -89,10 +89,7 @@ class Exchange {
   explicit Exchange(const ExchangeShape& shape) {
     const Layout layout = matrices(shape.elements, kMatrix);
     SyncerOptions options;
-    for (const auto& [name, value] : std::initializer_list<std::pair<const char*, const char*>>{
-             {"mode", "lockstep"}, {"num_fragments", "1"}, {"sync_every", "1"}, {"overlap_steps", "0"}}) {
-      options.settings.set(name, value);
-    }
+    options.settings = Settings::from_map({{"mode", "lockstep"}, {"num_fragments", "1"}, {"sync_every", "1"}, {"overlap_steps", "0"}});
     options.settings.min_quorum = shape.learners;
     options.settings.wire_dtype = options.settings.downlink_dtype = shape.bf16 ? WireDtype::kBf16 : WireDtype::kF32;
     options.merge_threads = shape.merge_threads;

@@ -41,19 +41,11 @@ ByName by_name(const Layout& layout) {
   return map;
 }
 
-// The tensor of `layout` that has `name` as an alias, or null.
-const TensorSpec* find_alias(const Layout& layout, const std::string& name) {
+std::string describe_missing(const Layout& layout, const std::string& name) {
   for (const TensorSpec& tensor : layout.tensors) {
-    if (std::find(tensor.aliases.begin(), tensor.aliases.end(), name) != tensor.aliases.end()) return &tensor;
+    if (std::ranges::count(tensor.aliases, name) > 0) return fmt::format("only as another name of '{}' ({})", tensor.name, describe(tensor));
   }
-  return nullptr;
-}
-
-std::string describe_missing(const Layout& layout, const std::string& name, const char* hint) {
-  if (const TensorSpec* tensor = find_alias(layout, name)) {
-    return fmt::format("only as another name of '{}' ({})", tensor->name, describe(*tensor));
-  }
-  return hint;
+  return "not at all (absent or not trainable)";
 }
 
 struct Differences {
@@ -158,14 +150,13 @@ std::string first_difference(const Layout& ours_of_learner, const Layout& of_run
     }
     found.add(tensor.name,
               fmt::format("parameter '{}': this learner has it {}, the run has {}", tensor.name,
-                          describe_missing(ours_of_learner, tensor.name, "not at all (absent or not trainable)"),
-                          describe(tensor)));
+                          describe_missing(ours_of_learner, tensor.name), describe(tensor)));
   }
   for (const TensorSpec& tensor : ours_of_learner.tensors) {
     if (theirs.contains(tensor.name)) continue;
     found.add(tensor.name,
               fmt::format("parameter '{}': this learner has {}, the run has it {}", tensor.name, describe(tensor),
-                          describe_missing(of_run, tensor.name, "not at all (absent or not trainable)")));
+                          describe_missing(of_run, tensor.name)));
   }
   if (found.first.empty() && ours_of_learner.tensors.size() != of_run.tensors.size()) {
     return fmt::format("this learner lists {} parameters, the run {}: a name is listed twice",

@@ -101,27 +101,6 @@ Plan plan_of(const Layout& layout, Fragmenter fragmenter, std::uint32_t count) {
   return balanced_plan(layout, count);
 }
 
-void assign_shards(Plan& plan, std::uint32_t shards) {
-  if (shards == 0 || shards > plan.size()) {
-    throw ConfigError(fmt::format("shards: expected 1 to {}, the number of fragments (num_fragments, but no more than "
-                                  "there are tensors to put into them), got {}", plan.size(), shards));
-  }
-  std::vector<std::uint32_t> order(plan.size());
-  std::iota(order.begin(), order.end(), 0u);
-  std::stable_sort(order.begin(), order.end(), [&](std::uint32_t a, std::uint32_t b) {
-    return plan.fragments[a].numel > plan.fragments[b].numel;
-  });
-  using Load = std::tuple<std::uint64_t, std::uint32_t, std::uint32_t>;  // numel, fragments, index
-  std::priority_queue<Load, std::vector<Load>, std::greater<>> lightest;
-  for (std::uint32_t shard = 0; shard < shards; ++shard) lightest.emplace(0, 0, shard);
-  for (const std::uint32_t index : order) {
-    const auto [numel, fragments, shard] = lightest.top();
-    lightest.pop();
-    plan.fragments[index].shard = shard;
-    lightest.emplace(numel + plan.fragments[index].numel, fragments + 1, shard);
-  }
-}
-
 void check_shards(const Plan& plan, std::uint32_t shards) {
   // Among one more than there are fragments one is idle, whatever number a file claims.
   std::vector<bool> owns(std::min(shards, plan.size() + 1), false);
@@ -152,8 +131,7 @@ Plan with_order_and_shards(Plan plan, const Layout& layout, std::uint32_t shards
       return layout.tensors[a].name < layout.tensors[b].name;
     });
   }
-  assign_shards(plan, shards);
-  return plan;
+  return with_shards(std::move(plan), shards);
 }
 
 }  // namespace
@@ -183,7 +161,24 @@ Plan resume_plan(const Layout& layout, const Plan& split, const Settings& settin
 }
 
 Plan with_shards(Plan plan, std::uint32_t shards) {
-  assign_shards(plan, shards);
+  if (shards == 0 || shards > plan.size()) {
+    throw ConfigError(fmt::format("shards: expected 1 to {}, the number of fragments (num_fragments, but no more than "
+                                  "there are tensors to put into them), got {}", plan.size(), shards));
+  }
+  std::vector<std::uint32_t> order(plan.size());
+  std::iota(order.begin(), order.end(), 0u);
+  std::stable_sort(order.begin(), order.end(), [&](std::uint32_t a, std::uint32_t b) {
+    return plan.fragments[a].numel > plan.fragments[b].numel;
+  });
+  using Load = std::tuple<std::uint64_t, std::uint32_t, std::uint32_t>;  // numel, fragments, index
+  std::priority_queue<Load, std::vector<Load>, std::greater<>> lightest;
+  for (std::uint32_t shard = 0; shard < shards; ++shard) lightest.emplace(0, 0, shard);
+  for (const std::uint32_t index : order) {
+    const auto [numel, fragments, shard] = lightest.top();
+    lightest.pop();
+    plan.fragments[index].shard = shard;
+    lightest.emplace(numel + plan.fragments[index].numel, fragments + 1, shard);
+  }
   return plan;
 }
 

@@ -11,14 +11,8 @@ ContentSums content_sums(const std::vector<ConstBufferPtr>& payloads, const Frag
   if (state.outer_state) buffers.push_back(state.outer_state.get());
   std::vector<std::uint64_t> sums(buffers.size());
   parallel(buffers.size(), [&](std::size_t i) { sums[i] = checksum(buffers[i]->bytes()); });
-  ContentSums out;
-  if (state.outer_state) {
-    out.outer_state = sums.back();
-    sums.pop_back();
-  }
-  out.theta = sums.back();
-  sums.pop_back();
-  out.payloads = std::move(sums);
+  ContentSums out{sums, sums[payloads.size()], state.outer_state ? std::optional(sums.back()) : std::nullopt};
+  out.payloads.resize(payloads.size());
   return out;
 }
 

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <array>
 #include <cmath>
+#include <numeric>
 
 #include "diloco/codec/codec.h"
 
@@ -158,9 +159,7 @@ void NextState::follow(std::size_t index, std::uint64_t begin, std::uint64_t cou
 }
 
 double NextState::squares_of_directions(std::size_t index) const {
-  double sum = 0.0;
-  for (std::size_t block = first_block_[index]; block < first_block_[index + 1]; ++block) sum += direction_squares_[block];
-  return sum;
+  return std::accumulate(direction_squares_.data() + first_block_[index], direction_squares_.data() + first_block_[index + 1], 0.0);
 }
 
 MergeResult NextState::result() {
@@ -173,9 +172,7 @@ MergeResult NextState::result() {
     result.change = {change_, job_.chunk_bytes, {}};
   }
   result.next = state_;
-  double squared = 0.0;
-  for (const double block : delta_squares_) squared += block;
-  result.delta_norm = std::sqrt(squared);
+  result.delta_norm = std::sqrt(std::accumulate(delta_squares_.begin(), delta_squares_.end(), 0.0));
   return result;
 }
 

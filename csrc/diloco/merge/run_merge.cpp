@@ -36,20 +36,21 @@ void expect(bool ok, const char* what, std::uint64_t expected, std::uint64_t got
   if (!ok) throw ConfigError(fmt::format("merge: {}: expected {}, got {}", what, expected, got));
 }
 
+void expect_equal(const char* what, std::uint64_t expected, std::uint64_t got) { expect(got == expected, what, expected, got); }
+
 void check_job(const MergeJob& job) {
   const std::size_t segments = job.in.segments.size();
   const std::uint64_t bytes = job.in.numel * sizeof(float);
   if (!job.previous || !job.previous->theta) throw ConfigError("merge: the fragment has no previous state");
-  expect(job.out.segments.size() == segments, "segments of the image", segments, job.out.segments.size());
-  expect(job.use_rda.size() == segments, "length of use_rda", segments, job.use_rda.size());
-  expect(job.previous->theta->size() == bytes, "bytes of theta", bytes, job.previous->theta->size());
+  expect_equal("segments of the image", segments, job.out.segments.size());
+  expect_equal("length of use_rda", segments, job.use_rda.size());
+  expect_equal("bytes of theta", bytes, job.previous->theta->size());
   for (std::size_t i = 0; i < segments; ++i) {
-    expect(job.out.segments[i].numel == job.in.segments[i].numel, "elements of an image segment",
-           job.in.segments[i].numel, job.out.segments[i].numel);
+    expect_equal("elements of an image segment", job.in.segments[i].numel, job.out.segments[i].numel);
   }
   for (const IsoPlan::Tensor& tensor : job.iso.tensors) {
     const std::uint64_t numel = job.in.segments.at(tensor.segment).numel;
-    expect(tensor.stack.numel() == numel, "elements of the matrices of a tensor", numel, tensor.stack.numel());
+    expect_equal("elements of the matrices of a tensor", numel, tensor.stack.numel());
   }
   if (!(job.share > 0.0 && job.share <= 1.0)) throw ConfigError(fmt::format("merge: expected a share in (0, 1], got {}", job.share));
   for (const MergeMember& member : job.members) {
@@ -62,11 +63,10 @@ void check_job(const MergeJob& job) {
     }
   }
   if (job.shadow) {
-    expect(job.shadow->size() == job.out.bytes, "bytes of the shadow", job.out.bytes, job.shadow->size());
-    expect(job.change.segments.size() == segments, "segments of the change", segments, job.change.segments.size());
+    expect_equal("bytes of the shadow", job.out.bytes, job.shadow->size());
+    expect_equal("segments of the change", segments, job.change.segments.size());
     for (std::size_t i = 0; i < segments; ++i) {
-      expect(job.change.segments[i].numel == job.in.segments[i].numel, "elements of a segment of the change",
-             job.in.segments[i].numel, job.change.segments[i].numel);
+      expect_equal("elements of a segment of the change", job.in.segments[i].numel, job.change.segments[i].numel);
       if (job.out.segments[i].codec != Codec::kF32) throw ConfigError("merge: with a shadow the image must be f32");
     }
   }
