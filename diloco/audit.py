@@ -523,12 +523,9 @@ def main(argv: list[str] | None = None) -> int:
                 pass
         events, notes = read_events(args.events)
         report = audit(events, read_ledgers(args.ledger_dir), notes)
-    except OSError as error:
+    except (OSError, AuditError) as error:
         print(f"audit: {error}", file=sys.stderr)
-        return 2
-    except AuditError as error:
-        print(f"audit: {error}", file=sys.stderr)
-        return 1
+        return 2 if isinstance(error, OSError) else 1
     if args.json:
         text = json.dumps(report, indent=1)
         if args.json == "-":

@@ -21,7 +21,7 @@ from diloco._learner.runtime import Runtime
 from diloco._optim.combined import Several, inner_ones
 from diloco._optim.inner_checkpoint import in_our_order, load_keeping_precision, names_in_order, without_numpy
 from diloco._optim.inner_state import InnerReset, is_initialising_call
-from diloco._optim.nested import all_ones, groups_with_modes, in_eval_mode, to_train_mode
+from diloco._optim.nested import all_ones, groups_with_modes, in_eval_mode, tensors_of, to_train_mode
 from diloco._optim.outer_state import OuterState
 from diloco._optim.scaler import caller, refuse_second_division
 from diloco._values.masters import Masters, paired
@@ -96,7 +96,7 @@ class DiLoCoOptimizer(Optimizer):
         self._runtime = runtime_of(self._learner)
         self._runtime.attach(optimizer, masters)
         self._reset = InnerReset(optimizer, self._runtime.context.weights.copies)
-        ours = {id(p) for group in optimizer.param_groups for p in group["params"]}
+        ours = {id(p) for p in tensors_of(optimizer)}
         self._names = {id(p.tensor) if id(p.tensor) in ours else id(p.in_model): p.name for p in parameters}
         me = weakref.ref(self)
         for one in inner_ones(optimizer):
@@ -258,7 +258,7 @@ class DiLoCoOptimizer(Optimizer):
 
     def _look_at_groups(self, learner: LearnerContext) -> None:
         """What is synchronised must be what is trained. Not at every step: it walks over all parameters."""
-        tensors = [p for group in self._inner.param_groups for p in group["params"]]
+        tensors = tensors_of(self._inner)
         trained = {id(p) for p in tensors}
         lost = [name for key, name in self._names.items() if key not in trained]
         if lost:
@@ -455,10 +455,9 @@ class DiLoCoOptimizer(Optimizer):
 
     def _say_fresh_window(self, learner: LearnerContext) -> None:
         self._forgotten = False
-        logger.warning(
-            "[%s] the state_dict that was loaded has no 'diloco' entry: training continues from the global weights, "
-            "without the checkpoint's unmerged updates",
-            learner.learner_id,
+        learner.warn(
+            "the state_dict that was loaded has no 'diloco' entry: training continues from the global weights, without "
+            "the checkpoint's unmerged updates"
         )
 
     def __getstate__(self) -> dict[str, Any]:

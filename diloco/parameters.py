@@ -88,11 +88,9 @@ def named_tensors(model: Named) -> list[tuple[str, Tensor]]:
 
 def clean_names(names: list[str]) -> list[str]:
     """Names without the prefixes that compiling or wrapping a module adds, so that all learners agree."""
-    cleaned = []
-    for name in names:
-        for wrapper in _WRAPPERS:
-            name = name.replace(wrapper, "")
-        cleaned.append(name)
+    cleaned = names
+    for wrapper in _WRAPPERS:
+        cleaned = [name.replace(wrapper, "") for name in cleaned]
     # DDP and DataParallel put everything below "module."; a sub-module that happens to be called so keeps its name.
     while cleaned and all(name.startswith("module.") for name in cleaned):
         cleaned = [name.removeprefix("module.") for name in cleaned]
@@ -235,9 +233,7 @@ def has_plain_storage(tensor: Tensor) -> bool:
 
 
 def _storage_key(tensor: Tensor) -> object:
-    if is_sharded(tensor):
-        return id(tensor)
-    if not has_plain_storage(tensor) or tensor.numel() == 0:
+    if is_sharded(tensor) or not has_plain_storage(tensor) or tensor.numel() == 0:
         return id(tensor)
     return (tensor.device, tensor.data_ptr(), tensor.dtype, tuple(tensor.shape), tensor.stride())
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from torch import Tensor
+from torch import Tensor, nn
 
 
 def is_sharded(tensor: Tensor) -> bool:
@@ -38,3 +38,12 @@ def like(values: Tensor, tensor: Tensor) -> Tensor:
         shape=sharded.shape,
         stride=sharded.stride(),
     )
+
+
+def reshard(model: nn.Module) -> None:
+    """After an evaluation FSDP2 keeps gathered copies of some parameters, which would hide changes to the shards."""
+    from torch.distributed.fsdp import FSDPModule
+
+    for module in model.modules():
+        if isinstance(module, FSDPModule):
+            module.reshard()

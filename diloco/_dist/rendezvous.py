@@ -14,7 +14,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch.distributed import ProcessGroup
-from torch.distributed.distributed_c10d import PrefixStore, Store
+from torch.distributed.distributed_c10d import PrefixStore
 
 from diloco._errors import logger
 
@@ -30,7 +30,7 @@ class Meeting:
         self.rank, self.size = dist.get_rank(group), dist.get_world_size(group)
         self._timeout = timeout_of(group)
         members = dist.get_process_group_ranks(group)
-        self._store = PrefixStore("diloco/" + "_".join(map(str, members)), _job_store())
+        self._store = PrefixStore("diloco/" + "_".join(map(str, members)), dist.distributed_c10d._get_default_store())
         name = self._call() if self.rank == 0 else self._answer()
         self._store = PrefixStore(name, self._store)
 
@@ -38,7 +38,7 @@ class Meeting:
         name = uuid.uuid4().hex
         self._store.set("call", name)
         answers = {}
-        patience = self._patience()
+        patience = _Patience(self._timeout)
         for rank in range(1, self.size):
             while not self._store.check([f"{name}/{rank}"]):
                 patience.wait(rank)
@@ -48,7 +48,7 @@ class Meeting:
 
     def _answer(self) -> str:
         """What lies in the store may be of an earlier call: the leader repeats in its own what it was answered."""
-        mine, patience = uuid.uuid4().hex, self._patience()
+        mine, patience = uuid.uuid4().hex, _Patience(self._timeout)
         while True:
             name = self._store.get("call").decode() if self._store.check(["call"]) else ""
             if name:
@@ -58,9 +58,6 @@ class Meeting:
                 if answers.get(str(self.rank)) == mine:
                     return name
             patience.wait(0)
-
-    def _patience(self) -> _Patience:
-        return _Patience(self._timeout.total_seconds())
 
     def group(self, name: str, members: Sequence[int]) -> ProcessGroup:
         """Of those of the ranks, which alone call this, with the timeout of the group they met for."""
@@ -74,8 +71,8 @@ class Meeting:
 
 
 class _Patience:
-    def __init__(self, timeout_s: float) -> None:
-        self._begun, self._timeout_s, self._said = time.monotonic(), timeout_s, False
+    def __init__(self, timeout: timedelta) -> None:
+        self._begun, self._timeout_s, self._said = time.monotonic(), timeout.total_seconds(), False
 
     def wait(self, rank: int) -> None:
         """A moment; RuntimeError if it has been too long."""
@@ -103,11 +100,6 @@ def _all_gather(group: ProcessGroup, tensor: torch.Tensor) -> list[torch.Tensor]
     rows = [torch.empty_like(tensor) for _ in range(group.size())]
     group.allgather([rows], [tensor]).wait()
     return rows
-
-
-def _job_store() -> Store:
-    store: Store = dist.distributed_c10d._get_default_store()
-    return store
 
 
 def timeout_of(group: ProcessGroup) -> timedelta:

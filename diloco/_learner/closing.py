@@ -76,11 +76,9 @@ class Closing:
             stats = context.counts()
             tail = stats["tokens_outstanding"]
             if stats.get("epoch") == 0 and context.rank == 0:  # without a syncer there are no epochs
-                logger.warning(
-                    "[%s] closed without ever having reached the syncer at %s, so none of its %d steps were merged",
-                    context.learner_id,
-                    context.syncer,
-                    stats["steps"],
+                context.warn(
+                    f"closed without ever having reached the syncer at {context.syncer}, so none of its "
+                    f"{stats['steps']} steps were merged"
                 )
             if finish and tail == 0 and (context.island is None or context.rank == 0):
                 logger.info("[%s] closed; no work is left to merge", context.learner_id)

@@ -129,15 +129,10 @@ class CollectiveRuntime(Runtime):
         context.before.tokens = int(state_dict["tokens"]) - now["tokens"]
         context.write_log()
         if not exact:
-            logger.warning(
-                "[%s] the state of rank %d of %d is loaded on rank %d of %d: training continues from the global "
-                "weights of step %d; updates that were not merged then are dropped",
-                context.learner_id,
-                state["rank"],
-                state["ranks"],
-                context.rank,
-                context.ranks,
-                state["clock"],
+            context.warn(
+                f"the state of rank {state['rank']} of {state['ranks']} is loaded on rank {context.rank} of "
+                f"{context.ranks}: training continues from the global weights of step {state['clock']}; updates that "
+                "were not merged then are dropped"
             )
         else:
             with torch.no_grad():

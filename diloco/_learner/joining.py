@@ -92,10 +92,7 @@ def _wait_for_weights(context: LearnerContext, timeout_s: float) -> None:
                 context.learner_id,
             )
     elif stats["state"] == "joining":  # the core itself says when nobody is there
-        logger.warning(
-            "[%s] the global weights of the syncer at %s did not arrive within %g s. Training starts from the local "
-            "weights, and the learner joins when they arrive",
-            context.learner_id,
-            context.syncer,
-            timeout_s,
+        context.warn(
+            f"the global weights of the syncer at {context.syncer} did not arrive within {timeout_s:g} s. Training "
+            "starts from the local weights, and the learner joins when they arrive"
         )

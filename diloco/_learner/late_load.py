@@ -7,7 +7,6 @@ from typing import Any
 
 from torch import nn
 
-from diloco._errors import logger
 from diloco._learner.context import LearnerContext
 
 
@@ -23,11 +22,9 @@ class LateLoad:
             return
         learner.watch.look_at_all()  # load_state_dict(assign=True) puts other objects into their place
         learner.weights.loaded_by_user()
-        logger.warning(
-            "[%s] weights were loaded into a model that is in a run: unless the learner's saved state is loaded next, "
-            "their difference to the global weights counts as its update. Load the model first, then wrap the "
-            "optimizer",
-            learner.learner_id,
+        learner.warn(
+            "weights were loaded into a model that is in a run: unless the learner's saved state is loaded next, their "
+            "difference to the global weights counts as its update. Load the model first, then wrap the optimizer"
         )
 
     def __reduce__(self) -> tuple[type[LateLoad], tuple[()]]:

@@ -130,7 +130,7 @@ class Runtime:
             self.closing.leave(leave_within_s)
             who = "diloco launch" if launched() else "`diloco ctl drain`"
             who += " or SIGTERM to another rank" if context.ranks > 1 else ""
-            logger.warning("[%s] has left the run, as %s asked", context.learner_id, who)
+            context.warn(f"has left the run, as {who} asked")
             raise Drained(context.learner_id)
         if exit.after_step is not None:
             exit.after_step()

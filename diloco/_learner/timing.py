@@ -19,18 +19,14 @@ class Timing:
         self._began = time.perf_counter()
         self._ended: float | None = None
         self._calls: deque[float] = deque(maxlen=_CALLS_KEPT)
-        self._blocked_s = self._longest_s = 0.0
+        self.blocked_s = self._longest_s = 0.0
         self._blocked_calls = 0
         self._joining_s = self._catching_up_s = self._closing_s = 0.0
         self._waited_closing_s = 0.0  # the part of the native learner's waits that _closing_s has, too
 
-    @property
-    def blocked_s(self) -> float:
-        return self._blocked_s
-
     def called(self, took_s: float) -> None:
         self._calls.append(took_s)
-        self._blocked_s += took_s
+        self.blocked_s += took_s
         self._blocked_calls += 1
         self._longest_s = max(self._longest_s, took_s)
 
@@ -53,13 +49,13 @@ class Timing:
 
     def stats(self, native: dict[str, Any], waited_s: float) -> dict[str, Any]:
         return {
-            "blocked_s": self._blocked_s,
+            "blocked_s": self.blocked_s,
             "blocked_longest_s": self._longest_s,
             "blocked_calls": self._blocked_calls,
             "goodput": self._terms(
                 wall_s=(self._ended or time.perf_counter()) - self._began,
                 catching_up_s=self._catching_up_s,
-                boundaries_s=self._blocked_s - self._joining_s,
+                boundaries_s=self.blocked_s - self._joining_s,
                 hold_s=waited_s - self._waited_closing_s,
                 closing_s=self._closing_s,
                 lost=self._share(native),

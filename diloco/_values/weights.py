@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from diloco._dist.dtensor import is_sharded, local
+from diloco._dist.dtensor import is_sharded, local, reshard
 from diloco._errors import name_list
 from diloco._optim.nested import groups_with_modes, in_eval_mode, tensors_of, to_train_mode
 from diloco._values import masters as _masters
@@ -287,11 +287,7 @@ class Weights:
         """Autocast keeps converted weights, and FSDP2 gathered ones, from one forward pass to the next."""
         torch.clear_autocast_cache()
         if isinstance(self._model, nn.Module) and any(is_sharded(p.tensor) for p in self._parameters):
-            from torch.distributed.fsdp import FSDPModule
-
-            for module in self._model.modules():
-                if isinstance(module, FSDPModule):
-                    module.reshard()
+            reshard(self._model)
 
 
 class _Kept:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from torch import nn
 
 from diloco._arguments import seconds
+from diloco._dist.dtensor import reshard
 from diloco.optimizer import DiLoCoOptimizer
 
 
@@ -18,12 +19,3 @@ def finish(optimizer: DiLoCoOptimizer, model: nn.Module, finish_s: float | None)
         return
     reshard(model)
     optimizer.close(finish_s, finish=True)
-
-
-def reshard(model: nn.Module) -> None:
-    """After an evaluation FSDP2 keeps gathered copies of some parameters, which would hide changes to the shards."""
-    from torch.distributed.fsdp import FSDPModule
-
-    for module in model.modules():
-        if isinstance(module, FSDPModule):
-            module.reshard()

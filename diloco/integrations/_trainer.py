@@ -9,8 +9,8 @@ from itertools import chain, islice, repeat
 from pathlib import Path
 from typing import Any
 
+from diloco._dist.dtensor import reshard
 from diloco.data import ShareLoader
-from diloco.integrations._finish import reshard
 from diloco.integrations._recover import first_step
 from diloco.integrations._share import Share, share_of, warn_of_equal_batches
 from diloco.optimizer import DiLoCoOptimizer

@@ -17,10 +17,11 @@ from typing import Any
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 
+from diloco._dist.dtensor import reshard
 from diloco._errors import logger
 from diloco._learner.loss import is_loss
 from diloco.data import ShareLoader
-from diloco.integrations._finish import checked_limit, finish, reshard
+from diloco.integrations._finish import checked_limit, finish
 from diloco.integrations._missing import missing
 from diloco.integrations._recover import first_step
 from diloco.integrations._share import Share, checked, share_of, warn_of_equal_batches

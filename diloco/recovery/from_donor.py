@@ -11,7 +11,6 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from typing import Any
 
-from diloco._errors import logger
 from diloco._learner.context import LearnerContext
 from diloco._shards import addresses
 from diloco.recovery.line import Line, chunks
@@ -48,7 +47,7 @@ class Donations:
                 return
             except Exception as error:  # lost, silent, or whatever a peer's bytes make of the checks
                 self._trouble[name] = str(error)
-                self._say(f"donor '{name}' failed with {len(self._missing)} parameter(s) left: {error}")
+                self._learner.warn(f"donor '{name}' failed with {len(self._missing)} parameter(s) left: {error}")
         trouble = "; ".join(f"'{name}': {why}" for name, why in self._trouble.items())
         yield {"trouble": trouble or "no other learner is training"}
 
@@ -134,10 +133,9 @@ class Donations:
             yield batch
             if (now := time.monotonic()) >= said + _PROGRESS_S:
                 said, rest_s = now, (now - began) * (len(batches) / done - 1)
-                self._say(f"optimizer state: received {done} of {len(batches)} chunks, about {rest_s:.0f} s left")
-
-    def _say(self, text: str) -> None:
-        logger.warning("[%s] %s", self._learner.learner_id, text)
+                self._learner.warn(
+                    f"optimizer state: received {done} of {len(batches)} chunks, about {rest_s:.0f} s left"
+                )
 
 
 def _batches(items: list[Item], budget: int) -> list[list[Item]]:

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from diloco._dist.parallelism import part_of
-from diloco._errors import logger, name_list
+from diloco._errors import name_list
 from diloco._learner.context import LearnerContext
 from diloco.recovery.load import Replay, steps_again
 from diloco.recovery.parcel import Shard, joined, unpack
@@ -91,7 +91,7 @@ def _load_own(learner: LearnerContext, ranks: list[bytes]) -> None:
             holder.load_state_dict(saved[name])
         else:
             why = "it is not in it" if len(ranks) == learner.ranks else f"it had {len(ranks)} rank(s) then"
-            logger.warning("[%s] '%s' is not restored from the snapshot: %s", learner.learner_id, name, why)
+            learner.warn(f"'{name}' is not restored from the snapshot: {why}")
 
 
 def _by_fragment(work: dict[str, Any]) -> dict[int, dict[int | None, Any]]:
@@ -127,8 +127,7 @@ def _put_back(learner: LearnerContext, parts: list[dict[str, Any]], merged_to: l
         if works and lost < len(works[0]):
             parameter.real.copy_(learner.native.anchor(index, parameter.real) - part_of(joined(kept), parameter))
     if dropped:
-        logger.warning(
-            "[%s] unmerged work on %s is dropped: it cannot be told from what the snapshot's weights contain",
-            learner.learner_id,
-            name_list(dropped),
+        learner.warn(
+            f"unmerged work on {name_list(dropped)} is dropped: it cannot be told from what the snapshot's weights "
+            "contain"
         )

@@ -45,7 +45,7 @@ def load(learner: LearnerContext, state: dict[str, Any]) -> Replay:
     if "weights" not in state:
         pass
     elif learner.of_leader(learner.has_global_weights):
-        replayed = _take_up(learner, state, stats)
+        replayed = _take_up(learner, state)
     else:
         _restore_masters(learner, state)
         if state["steps"] > 0:  # accelerate loads a new optimizer's own state into it, which has no work to lose
@@ -97,7 +97,7 @@ def steps_again(state: dict[str, Any], stats: dict[str, Any], mode: str | None) 
     return ([0] * steps + window)[-steps:] if steps else []
 
 
-def _take_up(learner: LearnerContext, state: dict[str, Any], stats: dict[str, Any]) -> list[int]:
+def _take_up(learner: LearnerContext, state: dict[str, Any]) -> list[int]:
     """Puts unmerged work back. Returns the token counts of the steps that count again."""
     seen, certain = _settle(learner, state)
     stats = learner.of_leader(learner.native.stats)
@@ -113,13 +113,10 @@ def _take_up(learner: LearnerContext, state: dict[str, Any], stats: dict[str, An
     dropped = _put_back(learner, state, certain=certain, nothing_merged=nothing_merged)
     again = steps_again(state, stats, seen.get("mode"))
     if dropped:
-        logger.warning(
-            "[%s] resumed: the checkpoint's unmerged updates are dropped for %d of %d tensors (%s): "
-            "they have been merged since, or may be",
-            learner.learner_id,
-            len(dropped),
-            len(learner.parameters) + len(learner.state.foreign),
-            name_list(dropped),
+        learner.warn(
+            f"resumed: the checkpoint's unmerged updates are dropped for {len(dropped)} of "
+            f"{len(learner.parameters) + len(learner.state.foreign)} tensors ({name_list(dropped)}): they have been "
+            "merged since, or may be"
         )
         return [0] * len(again) if seen.get("mode") == "lockstep" else []
     logger.log(
@@ -137,36 +134,32 @@ def _settle(learner: LearnerContext, state: dict[str, Any]) -> tuple[dict[str, A
     """The syncer's status, and whether it is certain that nothing of the last life is on its way into the weights:
     that life sent nothing, or the syncer holds no contribution and all its versions have arrived here.
     """
-    settling = _Settling(learner, state)
-    while (found := learner.of_leader(settling.look)) is None:
+    deadline = time.monotonic() + _SETTLE_S
+    seen: dict[str, Any] = {}
+
+    def behind() -> bool:
+        # A run that has grown has fragments that a learner may not have.
+        pairs = zip(learner.native.stats()["versions"], seen["fragments"], strict=False)
+        return any(tuple(have) < tuple(fragment["version"]) for have, fragment in pairs)
+
+    def look() -> tuple[dict[str, Any], bool] | None:
+        """None: not known yet."""
+        nonlocal seen
+        if not seen or not behind():
+            try:
+                seen = learner.status(_SETTLE_S)
+            except ConnectionError:
+                return seen, False
+            if _sent_nothing_since(seen, _account(seen, learner, state), state):
+                return seen, True
+        if not behind() and seen["ledger"]["in_flight"] == 0:
+            return seen, True
+        return (seen, False) if time.monotonic() >= deadline else None
+
+    while (found := learner.of_leader(look)) is None:
         learner.native.join(_POLL_S, learner.write_log)
         time.sleep(_POLL_S)
     return found
-
-
-class _Settling:
-    def __init__(self, learner: LearnerContext, state: dict[str, Any]) -> None:
-        self._learner, self._state = learner, state
-        self._deadline = time.monotonic() + _SETTLE_S
-        self._seen: dict[str, Any] = {}
-
-    def look(self) -> tuple[dict[str, Any], bool] | None:
-        """None: not known yet."""
-        if not self._seen or not self._behind():
-            try:
-                self._seen = self._learner.status(_SETTLE_S)
-            except ConnectionError:
-                return self._seen, False
-            known = _account(self._seen, self._learner, self._state)
-            if _sent_nothing_since(self._seen, known, self._state):
-                return self._seen, True
-        if not self._behind() and self._seen["ledger"]["in_flight"] == 0:
-            return self._seen, True
-        return (self._seen, False) if time.monotonic() >= self._deadline else None
-
-    def _behind(self) -> bool:
-        wanted = [tuple(fragment["version"]) for fragment in self._seen["fragments"]]
-        return _older(self._learner.native.stats()["versions"], wanted)
 
 
 def _sent_nothing_since(seen: dict[str, Any], known: tuple[int, int] | None, state: dict[str, Any]) -> bool:
@@ -176,11 +169,6 @@ def _sent_nothing_since(seen: dict[str, Any], known: tuple[int, int] | None, sta
     if state["under_way"] or (on_demand and not state["closed"]):
         return False
     return known is not None and known[1] == state["processed"]
-
-
-def _older(versions: Sequence[Any], wanted: Sequence[Any]) -> bool:
-    # A run that has grown has fragments that a learner may not have.
-    return any(tuple(have) < tuple(want) for have, want in zip(versions, wanted, strict=False))
 
 
 def _account(seen: dict[str, Any], learner: LearnerContext, state: dict[str, Any]) -> tuple[int, int] | None:
@@ -236,10 +224,9 @@ def _roll_back(learner: LearnerContext, state: dict[str, Any], stats: dict[str, 
         )
     for anchor, parameter in zip(anchors, learner.parameters, strict=True):
         parameter.real.copy_(anchor)
-    logger.warning(
-        "[%s] %s; this learner starts from the syncer's weights, and the checkpoint's unmerged updates are dropped",
-        learner.learner_id,
-        _both_versions(state, stats),
+    learner.warn(
+        f"{_both_versions(state, stats)}; this learner starts from the syncer's weights, and the checkpoint's unmerged "
+        "updates are dropped"
     )
 
 

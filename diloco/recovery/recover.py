@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from diloco._errors import logger
 from diloco._learner.context import LearnerContext
 from diloco.recovery.from_donor import Donations
 from diloco.recovery.from_snapshot import choose, restore
@@ -51,23 +50,15 @@ def recover(learner: LearnerContext, snapshot: Path | None, patience_s: float) -
         return Recovered(Recovery("donor", news["schedule"]["step"], tuple(donors)))
     if snapshot and choice:
         restored, _ = restore(learner, snapshot, choice)
-        logger.warning(
-            "[%s] no donor (%s): the optimizer state and schedule are those of '%s' at step %d in snapshot '%s', and "
-            "may be outdated",
-            learner.learner_id,
-            news["trouble"],
-            choice["whose"],
-            restored.step,
-            snapshot,
+        learner.warn(
+            f"no donor ({news['trouble']}): the optimizer state and schedule are those of '{choice['whose']}' at step "
+            f"{restored.step} in snapshot '{snapshot}', and may be outdated"
         )
         return Recovered(restored)
-    logger.warning(
-        "[%s] no donor (%s): the optimizer state of %d of %d parameters starts fresh, and the schedule starts at step "
-        "0. If this run has a snapshot, pass it as snapshot=",
-        learner.learner_id,
-        news["trouble"],
-        len(learner.parameters) - len(moments),
-        len(learner.parameters),
+    learner.warn(
+        f"no donor ({news['trouble']}): the optimizer state of {len(learner.parameters) - len(moments)} of "
+        f"{len(learner.parameters)} parameters starts fresh, and the schedule starts at step 0. If this run has a "
+        "snapshot, pass it as snapshot="
     )
     return Recovered(Recovery("fresh", 0, tuple(donors)))
 

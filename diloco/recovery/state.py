@@ -15,7 +15,7 @@ from diloco._dist.parallelism import part_of
 from diloco._errors import name_list
 from diloco._optim.combined import inner_ones
 from diloco._optim.inner_checkpoint import load_keeping_precision
-from diloco._optim.nested import all_ones, is_torchs, local_ones
+from diloco._optim.nested import all_ones, is_torchs, local_ones, tensors_of
 from diloco._values.copies import Copies
 from diloco.parameters import Parameter
 from diloco.recovery.parcel import Wrapped, tensors_in
@@ -81,7 +81,7 @@ class State:
         for prefix, one in reversed(all_ones(self.optimizer)):  # a wrapper may expose the state of its inner one
             if id(one.state) not in seen:
                 seen.add(id(one.state))
-                own = {tensor for group in one.param_groups for tensor in group["params"]}
+                own = set(tensors_of(one))
                 shared = any(one.state is outer.state for outer in local_ones(self.optimizer))
                 yield "" if shared else prefix, one, {t: name for t, name in names.items() if t in own}
 
