@@ -5,6 +5,7 @@
 #include <torch/library.h>
 
 #include <tuple>
+#include <type_traits>
 
 #include "diloco/torch/ops/device_ops.h"
 #include "diloco/torch/ops/ops.h"
@@ -14,7 +15,7 @@ namespace diloco::on_device {
 // `Body` with the signature of the operator's body on the CPU, which the dispatcher insists on. It runs on the device of the argument with
 // index `Tensor`.
 template <class OnItsStream, auto& Body, std::size_t Tensor, class Result, class... Arguments>
-auto launched(Result (& /*on_cpu*/)(Arguments...)) {
+auto launched(std::type_identity<Result(Arguments...)> /*on_cpu*/) {
   return +[](Arguments... arguments) -> Result {
     OnItsStream launcher(std::get<Tensor>(std::tie(arguments...)));
     return Body(launcher, arguments...);
@@ -31,14 +32,16 @@ void fragment_adopt(at::TensorList params, at::TensorList anchors, at::TensorLis
 
 template <class OnItsStream>
 void register_operators(torch::Library& library) {
-  library.impl("fragment_diff", launched<OnItsStream, device_ops::fragment_diff, 2>(ops::fragment_diff));
+  library.impl("fragment_diff", launched<OnItsStream, device_ops::fragment_diff, 2>(std::type_identity<decltype(ops::fragment_diff)>()));
   library.impl("fragment_adopt", &fragment_adopt<OnItsStream>);
-  library.impl("fragment_encode", launched<OnItsStream, device_ops::fragment_encode, 1>(ops::fragment_encode));
-  library.impl("fragment_decode", launched<OnItsStream, device_ops::fragment_decode, 1>(ops::fragment_decode));
-  library.impl("fragment_norms", launched<OnItsStream, device_ops::fragment_norms, 0>(ops::fragment_norms));
-  library.impl("mean_merge", launched<OnItsStream, device_ops::mean_merge, 2>(ops::mean_merge));
-  library.impl("rda_merge", launched<OnItsStream, device_ops::rda_merge, 2>(ops::rda_merge));
-  library.impl("outer_step", launched<OnItsStream, device_ops::outer_step, 1>(ops::outer_step));
+  library.impl("fragment_encode",
+               launched<OnItsStream, device_ops::fragment_encode, 1>(std::type_identity<decltype(ops::fragment_encode)>()));
+  library.impl("fragment_decode",
+               launched<OnItsStream, device_ops::fragment_decode, 1>(std::type_identity<decltype(ops::fragment_decode)>()));
+  library.impl("fragment_norms", launched<OnItsStream, device_ops::fragment_norms, 0>(std::type_identity<decltype(ops::fragment_norms)>()));
+  library.impl("mean_merge", launched<OnItsStream, device_ops::mean_merge, 2>(std::type_identity<decltype(ops::mean_merge)>()));
+  library.impl("rda_merge", launched<OnItsStream, device_ops::rda_merge, 2>(std::type_identity<decltype(ops::rda_merge)>()));
+  library.impl("outer_step", launched<OnItsStream, device_ops::outer_step, 1>(std::type_identity<decltype(ops::outer_step)>()));
 }
 
 }  // namespace diloco::on_device
