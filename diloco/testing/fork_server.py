@@ -52,7 +52,7 @@ class ForkServer:
         end_quickly: Sequence[str] = (),
         parent: ForkServer | None = None,
     ) -> None:
-        self.env = {**(parent.env if parent else {}), **(env or {})}
+        self.env: dict[str, str] = {**(parent.env if parent else {}), **(env or {})}
         self._end_quickly = tuple(end_quickly)
         self._environment = child_environment(self.env)
         self._orders, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
