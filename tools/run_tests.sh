@@ -7,7 +7,8 @@ unset PYTHONDONTWRITEBYTECODE  # hundreds of processes would compile the same mo
 python=.venv/bin/python
 build=${DILOCO_BUILD_DIR:-build/$($python -c 'import sys; print(sys.implementation.cache_tag)')}
 
-cmake -S . -B "$build" -DDILOCO_BUILD_TESTS=ON >/dev/null && cmake --build "$build" --parallel "$(nproc)" || exit 1
+grep -qx DILOCO_BUILD_TESTS:BOOL=ON "$build/CMakeCache.txt" || cmake -S . -B "$build" -DDILOCO_BUILD_TESTS=ON >/dev/null || exit 1
+cmake --build "$build" --parallel "$(nproc)" || exit 1
 rm -f "$build/ctest.xml" "$build/pytest.xml"
 # The tests of the shells mostly wait for timeouts, so two run on each core.
 CTEST_PARALLEL_LEVEL=$((2 * $(nproc))) tools/ctest.sh "$build" --output-junit "$PWD/$build/ctest.xml"

@@ -71,7 +71,7 @@ class Ranks:
                 argv = [
                     sys.executable,
                     "-m",
-                    "diloco._tools.bench.island_rank",
+                    Job.__module__,
                     json.dumps(asdict(job)),
                     str(there.fileno()),
                 ]
@@ -144,7 +144,7 @@ def turns(least: int, syncer: SyncerProcess) -> Iterator[int]:
 def measure_all(options: Options, say: Callable[[str], None]) -> list[Measured]:
     """ProcessError if a rank ends or does not answer. `say` is told what is measured."""
     out = []
-    with ForkServer() as forks:
+    with ForkServer(end_quickly=[Job.__module__]) as forks:
         for sharding in options.shardings:
             for ranks in options.ranks:
                 say(f"{sharding}, {ranks} rank(s)")
