@@ -72,7 +72,7 @@ def headlines(syncer: str, status: dict[str, Any]) -> list[str]:
         f"syncer {syncer}: {_kind(status['settings'])}, quorum {status['quorum']}, "
         f"up {units.duration(status['uptime_s'])}, {units.counted(status['rounds_merged'], 'round')} merged{restarted}",
         f"tokens: {status['run_tokens']:,} trained{_fate_of_tokens(status)}",
-        f"times: step {units.duration(timings['step_s'])}, quorum {units.duration(timings['quorum_s'])}, "
+        f"times: step {units.duration(timings['step_s'])}, quorum wait {units.duration(timings['quorum_s'])}, "
         f"sync {units.duration(timings['sync_s'])}, round {units.duration(timings['round_s'])}; "
         f"measured sync_every {effective['sync_every']:.4g}, overlap_steps {effective['overlap_steps']:.3g}",
         f"traffic: {units.size(status['bytes']['in'])} received, {units.size(status['bytes']['out'])} sent",

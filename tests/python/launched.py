@@ -78,7 +78,7 @@ def launch_example(name: str, steps: int, directory: Path, ranks: int = 1) -> li
     together = ["--setting", "min_quorum=2", "--setting", "mode=lockstep"]  # or one may end before the other starts
     done = run_diloco("launch", "--ranks", ranks, *SMALL, *together, "--out", out, script, "--steps", steps)
     assert done.returncode == 0, done.stdout + done.stderr + logs(out)
-    for text in ("with 0 learner restarts", "merged 100% of these tokens"):
+    for text in ("with 0 learner restarts", "merged 100% of the new tokens"):
         assert text in done.stdout, done.stdout + logs(out)
     assert sum(len(merge["members"]) == 2 for merge in events(out, "merge")) >= 5
     assert load_file(out / "model.safetensors")

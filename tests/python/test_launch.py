@@ -99,7 +99,7 @@ def test_a_script_that_fails_at_once_is_reported_with_its_error_and_leaves_nothi
     as_typed = ["--n", "--out", "$$ ${local_rank}", "[/x]"]
     done = run_diloco("launch", "--learners", 1, "train.py", "pids", *as_typed, cwd=tmp_path)
     assert done.returncode == 1
-    assert done.stderr.splitlines()[-2:] == [f"KeyError: {as_typed}", "diloco launch: rank 0 exited with status 1"]
+    assert done.stderr.splitlines()[-2:] == [f"KeyError: {as_typed}", "diloco launch: the script exited with status 1"]
     assert done.stderr.count("Traceback") == 1
     assert "restart" not in done.stdout
     assert all(gone(int(pid), 0) for pid in (tmp_path / "pids").read_text().split())
@@ -111,7 +111,7 @@ def test_restarts_have_a_limit(tmp_path: Path) -> None:
     (tmp_path / "dies.py").write_text("import os; print('one life', flush=True); os.kill(os.getpid(), 9)")
     done = run_diloco("launch", "--learners", 1, "--max-restarts", 1, "--module", "dies", cwd=tmp_path)
     assert done.returncode == 1
-    assert "learner-0 has no restart left" in done.stderr and "rank 0 was killed by signal 9" in done.stderr
+    assert "learner-0 has no restart left" in done.stderr and "the script was killed by signal 9" in done.stderr
     assert (tmp_path / "diloco-run/logs/learner-0.log").read_text().count("one life") == 2
 
 
@@ -231,7 +231,7 @@ def test_the_summary_mentions_earlier_launches_and_syncers_only_if_there_were_so
     last["ledger"] = {"processed": 8000, "merged": 7999}
     assert summary({"run_tokens": 0}, last, [], 12, False).splitlines()[1:] == [
         "This launch took 12.0 s, with 0 learner restarts.",
-        "The syncer merged 99.9% of these tokens into the global weights, in 7 rounds.",
+        "The syncer merged 99.9% of the new tokens into the global weights, in 7 rounds.",
     ]
     assert summary({"run_tokens": 1000}, last, [], 12, True).splitlines()[1:] == [
         "This launch added 2,000 tokens and took 12.0 s, with 0 learner restarts.",

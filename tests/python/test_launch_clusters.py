@@ -43,7 +43,7 @@ def test_a_slurm_job_continues_after_a_requeue_and_a_lost_node_costs_one_learner
     cluster.ask("scontrol", "requeue", job)
     stays, lost = (training(out, name, life=2) for name in ("learner-0", "learner-1"))
     progress = out / "logs/launch.log"
-    for text in ("merged 100% of these tokens", "The trained parameters are in", "Continuing the run after"):
+    for text in ("merged 100% of the new tokens", "The trained parameters are in", "Continuing the run after"):
         assert text in progress.read_text(), logs(out)
 
     cluster.ask("scontrol", "update", "nodename=n2", "state=down", "reason=test")

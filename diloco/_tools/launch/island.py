@@ -65,7 +65,8 @@ def _torchrun(ranks: int, program: list[str], scratch: str) -> int:
     except ChildFailedError as error:
         failures = sorted(error.failures.items())
         for rank, failure in failures:
-            print(f"diloco launch: rank {rank} {describe_end(failure.exitcode)}", file=sys.stderr)
+            who = f"rank {rank} of this learner" if ranks > 1 else "the script"
+            print(f"diloco launch: {who} {describe_end(failure.exitcode)}", file=sys.stderr)
         codes = [failure.exitcode for _, failure in failures]
         # torchrun ends the other ranks with SIGTERM. After any other signal, their errors are only its consequence.
         by_itself = max(codes) > 0 and all(code > 0 or code == -signal.SIGTERM for code in codes)

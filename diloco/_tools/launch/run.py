@@ -147,7 +147,7 @@ def summary(first: Status, last: Status, rows: list[Row], seconds: float, syncer
             lines.append(f"The syncer was restarted, and has merged {rounds} since.")
         else:
             merged = 1000 * ledger["merged"] // ledger["processed"] / 10
-            lines.append(f"The syncer merged {merged:g}% of these tokens into the global weights, in {rounds}.")
+            lines.append(f"The syncer merged {merged:g}% of the new tokens into the global weights, in {rounds}.")
     if failed := [row.name for row in rows if row.state == State.FAILED]:
         lines.append(f"Learners that did not finish: {', '.join(failed)}.")
     return "\n".join(lines)
