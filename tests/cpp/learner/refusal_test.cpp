@@ -263,7 +263,12 @@ TEST_P(Refusal, ALearnerThatStaysPoisonedIsEjected) {
   Bowl sick{1.0f};
   LearnerOptions options = named("sick");
   int said = 0;
-  options.log = [&said](LogLevel, const std::string& line) { said += line.find("is not finite: the syncer") != std::string::npos; };
+  // A step between the verdict and the ejection takes the global weights again, and the next NaN then earns a new warning.
+  std::atomic<bool> refused = false;
+  options.log = [&](LogLevel, const std::string& line) {
+    if (line.find("the syncer refused fragment") != std::string::npos) refused = true;
+    if (!refused && line.find("is not finite: the syncer") != std::string::npos) ++said;
+  };
   const auto learner = net.learner(syncer->endpoint(), options, sick.store);
   ASSERT_TRUE(learner->join(20));
   std::string text = "not ejected";
