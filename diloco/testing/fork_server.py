@@ -57,7 +57,8 @@ class ForkServer:
         self._environment = child_environment(self.env)
         self._orders, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with theirs:
-            # Imports leave little garbage, and looking for it is a fifth of their time.
+            # Imports leave little garbage, and looking for it is a fifth of their time. The filter takes the working
+            # directory off the path, as -P would, which a fork cannot be given.
             code = "import gc, sys; gc.disable(); sys.path[:] = filter(None, sys.path)\n"
             code += "from diloco.testing.fork_parent import main; main()"
             argv = [sys.executable, "-c", code, str(theirs.fileno()), *preload]

@@ -229,7 +229,7 @@ def audit(tmp_path: Path) -> Callable[..., dict[str, Any]]:
     def run(*logs: Path, ledgers: Path) -> dict[str, Any]:
         report = tmp_path / "audit.json"
         script = Path(diloco.testing.__file__).parents[1] / "audit.py"
-        output_of(sys.executable, "-I", script, *logs, "--ledger-dir", ledgers, "--json", report)
+        output_of(sys.executable, "-I", script, *logs, "--ledger-dir", ledgers, "--json", report, timeout_s=60)
         result: dict[str, Any] = json.loads(report.read_text())
         return result
 

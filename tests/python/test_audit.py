@@ -313,7 +313,7 @@ def test_a_ledger_shorter_than_it_says_is_refused(tmp_path: Path) -> None:
 
 def script(*arguments: str, cwd: Path) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-I", audit.__file__, *arguments]
-    return run_program(*command, cwd=cwd)
+    return run_program(*command, cwd=cwd, timeout_s=30)
 
 
 def test_as_a_script_without_the_package(tmp_path: Path) -> None:

@@ -152,14 +152,14 @@ def test_a_fleet_too_large_for_the_machine_says_how_much_it_takes(monkeypatch: p
 )
 def test_arguments_that_cannot_work_are_refused(words: list[str], text: str) -> None:
     command = [fleet_program(), "--syncer", "127.0.0.1:1", *words]
-    done = run_program(*command)
+    done = run_program(*command, timeout_s=30)
     assert done.returncode == 2
     assert text in done.stderr
 
 
 def test_a_syncer_that_is_not_there_is_trouble_and_no_hang() -> None:
     command = [fleet_program(), "--syncer", "127.0.0.1:1", "--join-s", "5"]
-    done = run_program(*command)
+    done = run_program(*command, timeout_s=60)
     assert done.returncode == 1
     assert "could not join the run" in done.stderr
 

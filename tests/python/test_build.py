@@ -132,7 +132,7 @@ def test_native_program_needs_no_python_and_no_torch() -> None:
     listing = re.sub(r"\(0x[0-9a-f]+\)", "", listing)  # an address may spell "c10"
     assert "libzmq" in listing
     assert not re.findall(r"\S*(?:python|torch|c10)\S*|.*not found.*", listing)
-    version = output_of("env", "-i", program, "--version")
+    version = output_of("env", "-i", program, "--version", timeout_s=20)
     assert (ROOT / "version.txt").read_text().strip() in version
 
 
@@ -173,7 +173,7 @@ def test_build_without_torch_stops_with_one_sentence(tmp_path: Path) -> None:
         (tmp_path / name).symlink_to(Path(spec.origin).parent)
     bare = ["env", "-i", f"PYTHONPATH={tmp_path}", f"PATH={os.environ['PATH']}"]
     result = run_program(
-        *bare, tmp_path / "empty/bin/python", "setup.py", "dist_info", "--output-dir", tmp_path, cwd=ROOT
+        *bare, tmp_path / "empty/bin/python", "setup.py", "dist_info", "--output-dir", tmp_path, cwd=ROOT, timeout_s=60
     )
     assert result.returncode == 1
     assert result.stdout == ""
@@ -185,7 +185,7 @@ def test_build_without_torch_stops_with_one_sentence(tmp_path: Path) -> None:
 @pytest.mark.skipif(shutil.which("nvcc", path="/usr/bin:/bin") is not None, reason="nvcc is where the compiler is")
 def test_cuda_without_nvcc_stops_with_one_sentence(tmp_path: Path) -> None:
     command = ["cmake", "-S", ROOT, "-B", tmp_path, "-DDILOCO_BUILD_PYTHON=OFF", "-DDILOCO_USE_CUDA=ON"]
-    done = run_program("env", "-i", "PATH=/usr/bin:/bin", f"HOME={tmp_path}", *command)
+    done = run_program("env", "-i", "PATH=/usr/bin:/bin", f"HOME={tmp_path}", *command, timeout_s=60)
     assert done.returncode != 0
     said = " ".join(done.stderr.split())
     assert said.count("CMake Error") == 1
@@ -215,14 +215,14 @@ def test_the_kernels_are_built_for_a_cuda_torch_with_a_matching_nvcc(torch_cuda,
     )
     command = ["cmake", "-DDILOCO_USE_CUDA=AUTO", f"-DTORCH_CUDA_VERSION={torch_cuda}", "-P", script]
     env = {"PATH": os.environ["PATH"], "CUDACXX": str(tmp_path / "nvcc"), "TORCH_CUDA_ARCH_LIST": architectures}
-    done = run_program("env", "-i", *map("=".join, env.items()), *command)
+    done = run_program("env", "-i", *map("=".join, env.items()), *command, timeout_s=60)
     assert re.search(said, " ".join(done.stderr.split()))
 
 
 def test_missing_libraries_are_named_with_the_apt_and_the_conda_line(tmp_path: Path) -> None:
     hidden = ["-DCMAKE_DISABLE_FIND_PACKAGE_fmt=ON", "-DZMQ_LIBRARY=OFF"]
     command = ["cmake", "-S", ROOT, "-B", tmp_path, "-DDILOCO_BUILD_PYTHON=OFF", *hidden]
-    done = run_program(*command)
+    done = run_program(*command, timeout_s=60)
     assert done.returncode != 0 and done.stderr.count("CMake Error") == 1
     assert "not found: fmt, ZeroMQ." in " ".join(done.stderr.split())
     assert "apt-get install libfmt-dev libzmq3-dev\n" in done.stderr

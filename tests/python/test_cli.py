@@ -182,15 +182,15 @@ def test_syncer_runs_until_a_signal(number: signal.Signals, program) -> None:
 
 def test_native_program_is_shipped() -> None:
     program = Path(diloco.__file__).parent / "bin" / "diloco-syncer"
-    done = run_program(program, "--version")
+    done = run_program(program, "--version", timeout_s=20)
     assert done.returncode == 0
     assert diloco.__version__ in done.stdout
     script = [sys.executable, "-P", "-c", "import diloco_commands; diloco_commands.diloco_syncer()", "--version"]
-    assert output_of(*script) == done.stdout
+    assert output_of(*script, timeout_s=60) == done.stdout
     # The command neither needs nor loads torch.
     code = "import os, sys; os.execv = lambda *_: sys.exit('torch' in sys.modules); "
     code += "import diloco_commands; diloco_commands.diloco_syncer()"
-    assert run_program(sys.executable, "-P", "-c", code).returncode == 0
+    assert run_program(sys.executable, "-P", "-c", code, timeout_s=60).returncode == 0
 
 
 MINIMAL = Path(__file__).parents[2] / "examples" / "minimal.py"

@@ -32,7 +32,7 @@ def test_settings_change_while_the_run_goes_on(run, capsys):
     learners = [run.learner(syncer, name, seed=i) for i, name in enumerate("ab")]
     syncer.wait_merges("a", 2, start=0)
     argv = [sys.executable, "-m", "diloco", "ctl", "set", "outer_lr=0.5", "grace=none", "--syncer", syncer.endpoint]
-    done = run_program(*argv, cold=True)
+    done = run_program(*argv, cold=True, timeout_s=90)
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout == "grace = none (was auto), outer_lr = 0.5 (was 1)\n"
     told = diloco.status(syncer.endpoint)["settings"]

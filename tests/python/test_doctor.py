@@ -71,7 +71,7 @@ def test_a_learner_that_is_ready(running: diloco.Syncer, tmp_path: Path) -> None
     """From the command line, with the report: every check, measured numbers, verdict, next command, exit status 0."""
     file = tmp_path / "doctor.json"
     argv = [sys.executable, "-m", "diloco", "doctor", "--syncer", running.endpoint, "--model", MODEL, "--json", file]
-    done = run_program(*argv, cwd=Path(__file__).parent)
+    done = run_program(*argv, cwd=Path(__file__).parent, timeout_s=100)
     assert done.returncode == 0, done.stdout + done.stderr
     lines = done.stdout.splitlines()
     address = running.endpoint.removeprefix("tcp://")

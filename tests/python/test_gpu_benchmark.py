@@ -41,7 +41,7 @@ def test_cuda_where_there_is_none_is_one_sentence(capsys: pytest.CaptureFixture[
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a CUDA device")
 def test_make_test_gpu_where_there_is_none_is_one_sentence() -> None:
-    made = run_program("make", "-s", "test-gpu", cwd=ROOT)
+    made = run_program("make", "-s", "test-gpu", cwd=ROOT, timeout_s=60)
     assert made.returncode != 0
     assert len(made.stdout.splitlines()) == 1
     assert "expected a machine with a GPU and a torch for CUDA" in made.stdout

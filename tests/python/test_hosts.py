@@ -160,12 +160,12 @@ def test_hosts_are_lost_and_come_back(run, host, link, process, tmp_path, record
 
 
 def recipe(**variables: str) -> subprocess.CompletedProcess[str]:
-    return run_program(RECIPE, env=variables, cwd=ROOT)
+    return run_program(RECIPE, env=variables, cwd=ROOT, timeout_s=60)
 
 
 def test_the_recipe_is_clean() -> None:
     checker = ["shellcheck"] if shutil.which("shellcheck") else ["bash", "-n"]
-    done = run_program(*checker, RECIPE)
+    done = run_program(*checker, RECIPE, timeout_s=60)
     assert done.returncode == 0, done.stdout + done.stderr
 
 

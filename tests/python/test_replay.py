@@ -146,7 +146,7 @@ def test_replay_has_the_same_bits_with_every_instruction_set(tape: Tape, instruc
         pytest.skip(f"this CPU has no {instructions}")
     joined = tape.capture.parent / "joined.jsonl"
     joined.write_bytes(b"".join(log.read_bytes() for log in tape.logs))
-    done = run_program(program, joined, tape.capture, str(threads))
+    done = run_program(program, joined, tape.capture, str(threads), timeout_s=60)
     assert (done.returncode, done.stdout) == (0, f"{len(tape.events('merge', 'init'))}\n"), done.stderr
 
 

@@ -187,7 +187,7 @@ def test_soak_selects_exactly_the_sized_tests(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text(conftest.read_text())
     command = [sys.executable, "-m", "pytest", "-q", "-m", "soak", "-c", str(ROOT / "pyproject.toml"), str(tmp_path)]
     env = {"DILOCO_SOAK": "1"}
-    done = run_program(*command, cwd=tmp_path, env=env)
+    done = run_program(*command, cwd=tmp_path, env=env, timeout_s=100)
     assert "1 passed, 1 deselected" in done.stdout, done.stdout
 
 
@@ -196,7 +196,7 @@ def test_setup_without_root_prints_the_line_to_run_and_stops(tmp_path: Path) -> 
         (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
         (tmp_path / name).chmod(0o755)
     environment = os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
-    done = run_program(ROOT / "tools" / "setup.sh", env=environment)
+    done = run_program(ROOT / "tools" / "setup.sh", env=environment, timeout_s=60)
     assert done.returncode == 1
     assert re.search(r"^  apt-get update && apt-get install -y g\+\+ cmake .*libzmq3-dev", done.stderr, re.MULTILINE)
     assert done.stdout == ""  # nothing was begun
@@ -218,7 +218,7 @@ def test_setup_tells_the_size_before_it_downloads_torch(tmp_path: Path) -> None:
     python.write_text('#!/bin/sh\n[ "$1" = -m ] || exit 0\necho "$@"\nexit 1\n')
     python.chmod(0o755)
     command = ["bash", tmp_path / "tools" / "setup.sh"]
-    done = run_program(*command, env=os.environ | {"PYTHON": str(python)})
+    done = run_program(*command, env=os.environ | {"PYTHON": str(python)}, timeout_s=60)
     assert done.returncode == 1
     size, small, warning, large = (line for line in done.stdout.splitlines() if "torch" in line or "several GB" in line)
     assert "about 200 MB" in size and small.endswith("install -q torch==2.13.0+cpu")
@@ -234,7 +234,7 @@ def test_setup_tells_the_size_before_it_downloads_torch(tmp_path: Path) -> None:
 )
 def test_an_option_that_cannot_be_served_stops_the_configure_step(option: str, words: str, tmp_path: Path) -> None:
     command = ["cmake", "-S", ROOT, "-B", tmp_path, "-DDILOCO_BUILD_PYTHON=OFF", "-DCMAKE_CXX_COMPILER=g++"]
-    done = run_program(*command, f"-D{option}")
+    done = run_program(*command, f"-D{option}", timeout_s=60)
     assert done.returncode != 0
     assert words in " ".join(done.stderr.split())
 
