@@ -16,9 +16,10 @@ import signal
 import socket
 import sys
 import threading
+import weakref
 from contextlib import suppress
 from types import CodeType, ModuleType
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 
@@ -152,6 +153,14 @@ def _run_and_end_quickly(words: list[str]) -> None:
             raise
         status = left.code or 0
     threading._shutdown()  # type: ignore[attr-defined]
+    end_quickly(status)
+
+
+def end_quickly(status: int) -> NoReturn:
+    """Exits after the `atexit` functions, except those that unregister torch's thousands of operators."""
+    for finalizer, call in list(weakref.finalize._registry.items()):  # type: ignore[attr-defined]
+        if getattr(call.func, "__module__", None) == "torch.library":
+            finalizer.atexit = False
     atexit._run_exitfuncs()
     sys.stdout.flush()
     sys.stderr.flush()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import ctypes
 import json
 import logging
@@ -25,6 +24,8 @@ import torch
 import torch.distributed as dist
 from island_task import PROGRAMS, Here, SayWarnings, say
 from scheduling import keep_gloo_from_spinning
+
+from diloco.testing.fork_parent import end_quickly
 
 
 def run(name: str, arguments: dict[str, Any]) -> None:
@@ -61,8 +62,7 @@ def main() -> None:
             dist.destroy_process_group()
     except SystemExit as left:
         status = int(left.code or 0)
-    atexit._run_exitfuncs()
-    os._exit(status)  # Taking down the modules would take longer than most programs do.
+    end_quickly(status)
 
 
 def under_torchrun(order: dict[str, Any]) -> None:
