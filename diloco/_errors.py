@@ -5,17 +5,12 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 
-import torch
-
 logger = logging.getLogger("diloco")
 
 
-def describe_tensor(tensor: torch.Tensor) -> str:
-    """For example ``float32 (10, 64)``."""
-    dtype = str(tensor.dtype).removeprefix("torch.")
-    if isinstance(tensor, torch.nn.parameter.UninitializedParameter):
-        return f"uninitialised {dtype}"
-    return f"{dtype} {tuple(tensor.shape)}"
+def counted(count: int, one: str, several: str = "") -> str:
+    """Such as "1 round" and "2 rounds". Give `several` where adding an "s" is not enough, as with a verb."""
+    return f"{count:,} {one if count == 1 else several or one + 's'}"
 
 
 def name_list(names: Iterable[str], most: int = 5) -> str:

@@ -13,7 +13,7 @@ import torch
 from torch.optim import Optimizer
 
 from diloco._arguments import token_count
-from diloco._errors import logger, name_list
+from diloco._errors import counted, logger, name_list
 from diloco._learner.context import LearnerContext
 from diloco._learner.eager import eager
 from diloco._learner.options import Selection, takes_options
@@ -185,11 +185,11 @@ class DiLoCoOptimizer(Optimizer):
         self._alone |= {id(p) for p in alone}
         if alone:
             logger.warning(
-                "[%s] %d parameter(s) that were added or unfrozen are trained by this process alone (%s); to "
-                "synchronise them, close this optimizer and wrap the inner one again, everywhere",
+                "[%s] this process alone trains %s (%s); to synchronise the whole model, close this optimizer and "
+                "wrap the inner one again, everywhere",
                 learner.learner_id,
-                len(alone),
-                why or "they have no name: make them part of the model before they are added; or they cannot travel",
+                counted(len(alone), "added or unfrozen parameter"),
+                why or "a parameter must have a name in the model before it is added, and must be able to travel",
             )
 
     # ---- stepping ----
@@ -263,7 +263,7 @@ class DiLoCoOptimizer(Optimizer):
         lost = [name for key, name in self._names.items() if key not in trained]
         if lost:
             raise ValueError(
-                f"{len(lost)} synchronised parameter(s) are no longer in the optimizer ({name_list(lost)}); expected "
+                f"the optimizer has lost {counted(len(lost), 'synchronised parameter')} ({name_list(lost)}); expected "
                 "the same parameters all along. Make the optimizer from the model as it is now, and wrap it again"
             )
         self._take_in(learner, tensors)

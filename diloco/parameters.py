@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from diloco._dist.dtensor import is_sharded, like, local
-from diloco._errors import describe_tensor, logger, name_list
+from diloco._errors import counted, logger, name_list
 from diloco._values.overlap import refuse_overlap
 
 Named = nn.Module | Mapping[str, Tensor] | Iterable[tuple[str, Tensor]]
@@ -51,6 +51,14 @@ class Parameter:
         """f32 values of `real` in the parameter's own shape, dtype and sharding."""
         own = (torch.view_as_complex(values) if self.tensor.is_complex() else values).to(self.tensor.dtype)
         return like(own, self.tensor)
+
+
+def describe_tensor(tensor: Tensor) -> str:
+    """For example ``float32 (10, 64)``."""
+    dtype = str(tensor.dtype).removeprefix("torch.")
+    if isinstance(tensor, nn.parameter.UninitializedParameter):
+        return f"uninitialised {dtype}"
+    return f"{dtype} {tuple(tensor.shape)}"
 
 
 def travels(tensor: Tensor) -> tuple[list[int], str]:
@@ -146,7 +154,7 @@ def of_optimizer(model: Named, optimizer: torch.optim.Optimizer, masters: Mappin
                 raise ValueError(_cannot_travel(label, tensor, "a floating-point or complex dtype"))
     if strangers:
         raise ValueError(
-            f"the optimizer has {len(strangers)} parameter(s) that are not in the model ({name_list(strangers)}); "
+            f"the optimizer has {counted(len(strangers), 'parameter')} that the model lacks ({name_list(strangers)}); "
             "expected only parameters of the model that was passed. Pass that model, or make the optimizer from "
             "model.parameters() after the model has its final form (compiled, moved, converted, sharded). If "
             "these are master weights, pass masters= with the master of each parameter."
@@ -161,11 +169,8 @@ def of_optimizer(model: Named, optimizer: torch.optim.Optimizer, masters: Mappin
             "unfreeze what is to be trained before wrapping the optimizer"
         )
     if left:
-        logger.warning(
-            "%d trainable parameter(s) of the model are not in this optimizer and stay local: %s",
-            len(left),
-            name_list(left),
-        )
+        stay = counted(len(left), "trainable parameter stays", "trainable parameters stay")
+        logger.warning("%s local, because this optimizer does not have %s", stay, name_list(left))
     return parameters
 
 
@@ -206,10 +211,9 @@ def notice_buffers(model: Named) -> None:
         if buffer is not None and buffer.is_floating_point() and name not in module._non_persistent_buffers_set
     ]
     if names:
+        buffers = counted(len(names), "floating-point buffer")
         logger.warning(
-            "%d floating-point buffers stay local to each learner and are not merged: %s",
-            len(names),
-            name_list(clean_names(names)),
+            "buffers stay local and are not merged; the model has %s: %s", buffers, name_list(clean_names(names))
         )
 
 

@@ -9,7 +9,7 @@ from typing import Any
 from torch import nn
 
 from diloco._dist.dtensor import is_sharded
-from diloco._errors import name_list
+from diloco._errors import counted, name_list
 from diloco.parameters import Named, Parameter
 
 _AT_ONCE = 4
@@ -64,7 +64,7 @@ class Watch:
         if gone:
             self._places, self._times = places, before  # refused again at the next step
             raise ValueError(
-                f"{len(gone)} parameter(s) of the model were replaced by other objects after they had been handed over "
+                f"other objects have replaced {counted(len(gone), 'parameter')} of the model since it was handed over "
                 f"({name_list(gone)}): what is trained now would not be synchronised. Expected the same parameters all "
                 "along; shard, convert and assign first, then make the optimizer and wrap it"
             )

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.optim import LBFGS, Optimizer
 
-from diloco._errors import describe_tensor
+from diloco.parameters import describe_tensor
 
 
 class _States(MutableMapping[Tensor, Any]):

@@ -37,10 +37,6 @@ def bit_rate(bytes_per_s: float) -> str:
     return f"{bits:.3g} Gbit/s"
 
 
-def counted(count: int, noun: str) -> str:
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
-
-
 def tokens_of_budget(tokens: int, budget: int) -> str:
     return f"{tokens:,} of {budget:,} tokens ({min(1, tokens / budget):.1%})" if budget else f"{tokens:,} tokens"
 

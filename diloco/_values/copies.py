@@ -16,10 +16,9 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from diloco._dist.dtensor import local
-from diloco._errors import describe_tensor
 from diloco._optim.nested import all_ones, tensors_of
 from diloco._values.samples import Sample, window
-from diloco.parameters import Parameter, has_plain_storage
+from diloco.parameters import Parameter, describe_tensor, has_plain_storage
 
 Place = Callable[[Tensor], Any]  # gives what an optimizer keeps in one place for a parameter, or None
 

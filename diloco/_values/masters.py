@@ -10,10 +10,10 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from diloco._dist.dtensor import is_sharded, local
-from diloco._errors import describe_tensor, name_list
+from diloco._errors import counted, name_list
 from diloco._optim.nested import tensors_of
 from diloco._values.samples import window
-from diloco.parameters import Named, Parameter, clean_names, has_plain_storage, named_tensors
+from diloco.parameters import Named, Parameter, clean_names, describe_tensor, has_plain_storage, named_tensors
 
 # The master of each parameter (the key is the tensor or its name), or a function of the parameter that gives it.
 Masters: TypeAlias = Mapping[Any, Tensor] | Callable[[Tensor], Tensor | None] | None
@@ -104,8 +104,9 @@ def check_agreement(parameters: list[Parameter], when: str) -> None:
             if (distance > 2 * kind.eps * master.abs() + kind.tiny).any():
                 apart.append(parameter.name)
     if apart:
+        differ = counted(len(apart), "parameter differs from its", "parameters differ from their")
         raise ValueError(
-            f"masters: {len(apart)} parameter(s) differ from their master weights {when} ({name_list(apart)}). "
+            f"masters: {differ} master weights {when} ({name_list(apart)}). "
             "Expected each to be its master, rounded; pass the tensors that the optimizer updates, and make them "
             "after the model is loaded"
         )

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from diloco._dist.dtensor import is_sharded, local, reshard
-from diloco._errors import name_list
+from diloco._errors import counted, name_list
 from diloco._optim.nested import groups_with_modes, in_eval_mode, tensors_of, to_train_mode
 from diloco._values import masters as _masters
 from diloco._values.copies import Copies
@@ -208,9 +208,9 @@ class Weights:
         """Whether the parameters have their trained values. If not, a warning names them and the `consequence`."""
         if names := self.swapped():
             self._warn(
-                f"{len(names)} parameter(s) do not have the values of the last step ({name_list(names)}), so "
-                f"{consequence}. Put the trained weights back first. To change weights as part of training, do so in "
-                "a step post hook of the inner optimizer"
+                f"{counted(len(names), 'parameter does', 'parameters do')} not have the values of the last step "
+                f"({name_list(names)}), so {consequence}. Put the trained weights back first. To change weights as "
+                "part of training, do so in a step post hook of the inner optimizer"
             )
         return not names
 

@@ -13,8 +13,8 @@ from typing import Annotated
 import typer
 
 import diloco
+from diloco._errors import counted
 from diloco._tools.command import CommandError, exits, handling, say
-from diloco._tools.units import counted
 from diloco.cli.options import KeyFile, SyncerKeyFile
 
 _PROGRESS_S = 5.0

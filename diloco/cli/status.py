@@ -9,6 +9,7 @@ from rich.console import Console
 from rich.table import Column, Table
 
 import diloco
+from diloco._errors import counted
 from diloco._tools import units
 from diloco._tools.command import exits
 from diloco._tools.report import check_outputs, write_json
@@ -70,7 +71,7 @@ def headlines(syncer: str, status: dict[str, Any]) -> list[str]:
     restarted = f" since its restart (syncer epoch {status['epoch']})" if status["epoch"] > 1 else ""
     lines = [
         f"syncer {syncer}: {_kind(status['settings'])}, quorum {status['quorum']}, "
-        f"up {units.duration(status['uptime_s'])}, {units.counted(status['rounds_merged'], 'round')} merged{restarted}",
+        f"up {units.duration(status['uptime_s'])}, {counted(status['rounds_merged'], 'round')} merged{restarted}",
         f"tokens: {status['run_tokens']:,} trained{_fate_of_tokens(status)}",
         f"times: step {units.duration(timings['step_s'])}, quorum wait {units.duration(timings['quorum_s'])}, "
         f"sync {units.duration(timings['sync_s'])}, round {units.duration(timings['round_s'])}; "

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from typing import Any
 
+from diloco._errors import counted
 from diloco._learner.context import LearnerContext
 from diloco._shards import addresses
 from diloco.recovery.line import Line, chunks
@@ -47,7 +48,8 @@ class Donations:
                 return
             except Exception as error:  # lost, silent, or whatever a peer's bytes make of the checks
                 self._trouble[name] = str(error)
-                self._learner.warn(f"donor '{name}' failed with {len(self._missing)} parameter(s) left: {error}")
+                left = counted(len(self._missing), "parameter")
+                self._learner.warn(f"donor '{name}' failed with {left} left: {error}")
         trouble = "; ".join(f"'{name}': {why}" for name, why in self._trouble.items())
         yield {"trouble": trouble or "no other learner is training"}
 

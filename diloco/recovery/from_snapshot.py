@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from diloco._dist.parallelism import part_of
-from diloco._errors import name_list
+from diloco._errors import counted, name_list
 from diloco._learner.context import LearnerContext
 from diloco.recovery.load import Replay, steps_again
 from diloco.recovery.parcel import Shard, joined, unpack
@@ -90,7 +90,7 @@ def _load_own(learner: LearnerContext, ranks: list[bytes]) -> None:
         if name in saved:
             holder.load_state_dict(saved[name])
         else:
-            why = "it is not in it" if len(ranks) == learner.ranks else f"it had {len(ranks)} rank(s) then"
+            why = "it is not in it" if len(ranks) == learner.ranks else f"it had {counted(len(ranks), 'rank')} then"
             learner.warn(f"'{name}' is not restored from the snapshot: {why}")
 
 

@@ -6,7 +6,7 @@ import threading
 from functools import partial
 from pathlib import Path
 
-from diloco._errors import logger, name_list
+from diloco._errors import counted, logger, name_list
 from diloco._learner.context import LearnerContext
 from diloco.status import status
 
@@ -39,10 +39,10 @@ class RollCall:
         self._answered = True
         if missing := [name for name in self._expected if name not in present]:
             logger.warning(
-                "[%s] %d learner(s) of snapshot '%s' have not joined this run: %s. Their unmerged updates and their "
-                "share of the data are missing until they are started with the same learner_id",
+                "[%s] this run lacks %s of snapshot '%s': %s. A learner's unmerged updates and its share of the data "
+                "are missing until it is started with the same learner_id",
                 self._learner_id,
-                len(missing),
+                counted(len(missing), "learner"),
                 self._snapshot,
                 name_list(missing, most=len(missing)),
             )

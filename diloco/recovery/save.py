@@ -13,9 +13,8 @@ import torch
 from torch import Tensor
 
 from diloco._dist.dtensor import is_sharded, like, local, whole
-from diloco._errors import describe_tensor
 from diloco._learner.context import LearnerContext
-from diloco.parameters import Parameter
+from diloco.parameters import Parameter, describe_tensor
 
 FORMAT = 2
 NOT_SAVED = "the saved state has the global weights in their place and none of the unmerged updates"

@@ -293,7 +293,7 @@ def test_experts_without_tokens_send_no_work_and_routers_balance_alone(caplog: p
         torch.testing.assert_close(model.balance, bare.balance)
     assert models[0].tokens_seen[4:].sum() == 0 and models[1].tokens_seen[:4].sum() == 0
     assert not torch.equal(models[0].balance, models[1].balance)
-    assert caplog.text.count("1 floating-point buffers stay local to each learner and are not merged: 'balance'") == 2
+    assert caplog.text.count("are not merged; the model has 1 floating-point buffer: 'balance'") == 2
 
 
 # ---- F097, and what an adoption leaves alone ----

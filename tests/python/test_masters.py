@@ -162,7 +162,7 @@ def test_copies_that_get_no_gradients_are_refused_at_the_first_step(nobody):
         ([torch.zeros(8)], TypeError, "expected a mapping"),
         ({"nothing": torch.zeros(8)}, ValueError, "got 'nothing'"),
         ({"0.bias": torch.zeros(7)}, ValueError, r"'0.bias' .*got float32 \(7,\)"),
-        ({"0.bias": torch.zeros(8)}, ValueError, r"differ from their master weights before the first step \('0.bias'"),
+        ({"0.bias": torch.zeros(8)}, ValueError, r"differs from its master weights before the first step \('0.bias'"),
     ],
 )
 def test_wrong_masters_are_refused(nobody, masters, error, words):

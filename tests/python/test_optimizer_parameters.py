@@ -190,11 +190,9 @@ def test_not_an_optimizer(nobody: str) -> None:
 
 def test_parameters_that_are_not_in_the_model(nobody: str) -> None:
     other = small_model(1)
-    with pytest.raises(
-        ValueError, match=r"4 parameter\(s\) that are not in the model .*number 0 of group 0: float32 \(8, 6\)"
-    ):
+    with pytest.raises(ValueError, match=r"4 parameters that the model lacks .*number 0 of group 0: float32 \(8, 6\)"):
         wrap(small_model(), nobody, other.parameters())
-    with pytest.raises(ValueError, match=r"not in the model \('2.bias: float32 \(2,\)'"):
+    with pytest.raises(ValueError, match=r"1 parameter that the model lacks \('2.bias: float32 \(2,\)'"):
         model = small_model()
         stray = [("2.bias", other[2].bias)]
         wrap(model, nobody, [*list(model.named_parameters())[:3], *stray])
@@ -236,9 +234,9 @@ def test_notices(nobody: str, caplog: pytest.LogCaptureFixture) -> None:
     model = nn.Sequential(nn.Conv2d(3, 4, 3), nn.BatchNorm2d(4), nn.Conv2d(4, 2, 1).double())
     with wrap(model, nobody, [*model[0].parameters(), model[2].weight]):
         pass
-    assert caplog.text.count("2 floating-point buffers stay local") == 1
+    assert caplog.text.count("buffers stay local and are not merged; the model has 2 floating-point buffers") == 1
     assert "'1.running_mean', '1.running_var'" in caplog.text
-    assert "3 trainable parameter(s) of the model are not in this optimizer and stay local: '1.weight'" in caplog.text
+    assert "3 trainable parameters stay local, because this optimizer does not have '1.weight'" in caplog.text
     assert "'2.weight' is float64; it is synchronised with float32 precision" in caplog.text
 
 

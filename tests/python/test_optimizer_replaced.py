@@ -62,10 +62,10 @@ def test_it_is_noticed_within_a_few_steps(nobody: str, replace: Callable[[nn.Mod
     with learner:
         step()
         replace(model)
-        with pytest.raises(ValueError, match=r"parameter\(s\) of the model were replaced .*'\d\.weight'.*wrap it"):
+        with pytest.raises(ValueError, match=r"replaced \d parameters? of the model .*'\d\.weight'.*wrap it"):
             for _ in range(3):
                 step()
-        with pytest.raises(ValueError, match="were replaced"):  # and it stays refused
+        with pytest.raises(ValueError, match="have replaced"):  # and it stays refused
             for _ in range(3):
                 step()
 
@@ -101,7 +101,7 @@ def test_a_tie_that_is_cut_is_noticed(nobody: str) -> None:
     with diloco.Learner(model, nobody) as learner:
         learner.step()
         model[1].weight = nn.Parameter(model[0].weight.detach().clone())
-        with pytest.raises(ValueError, match=r"1 parameter\(s\) of the model were replaced .*'0\.weight'"):
+        with pytest.raises(ValueError, match=r"replaced 1 parameter of the model .*'0\.weight'"):
             for _ in range(3):
                 learner.step()
 
@@ -110,7 +110,7 @@ def test_assigned_by_load_state_dict_is_noticed_at_once(nobody: str) -> None:
     model = small_model()
     with (
         wrap(model, nobody),
-        pytest.raises(ValueError, match=r"4 parameter\(s\) of the model were .*'0.weight'"),
+        pytest.raises(ValueError, match=r"replaced 4 parameters of the model .*'0.weight'"),
     ):
         model.load_state_dict(snapshot(model), assign=True)
 
@@ -130,9 +130,7 @@ def test_parameters_taken_out_of_the_optimizer_are_noticed_at_an_adoption() -> N
     model = small_model()
     with diloco.Syncer(**QUICK, shutdown_s=0.5) as syncer, wrap(model, syncer.endpoint) as opt:
         opt.param_groups[0]["params"] = [nn.Parameter(p.detach().clone()) for p in model.parameters()]
-        with pytest.raises(
-            ValueError, match=r"4 synchronised parameter\(s\) are no longer in the optimizer \('0.weight'"
-        ):
+        with pytest.raises(ValueError, match=r"has lost 4 synchronised parameters \('0.weight'"):
             deadline = time.monotonic() + 20
             while time.monotonic() < deadline:
                 opt.step()

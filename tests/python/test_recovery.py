@@ -104,7 +104,7 @@ def test_a_silent_donor_is_replaced_after_the_deadline(live, trainer, caplog, mo
     monkeypatch.setattr(a.opt.learner._runtime.giver, "answer", lambda _: None)
     c = trainer(live, "c")
     assert meanwhile(lambda: c.recover(patience_s=2.0), a.idle, b.idle).learners == ("b",)
-    assert "donor 'a' failed with 4 parameter(s) left: it has sent nothing for 2 s" in caplog.text
+    assert "donor 'a' failed with 4 parameters left: it has sent nothing for 2 s" in caplog.text
     assert_equal(c.moments(), b.moments())
 
 

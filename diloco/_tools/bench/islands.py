@@ -21,6 +21,7 @@ from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
 from typing import Any
 
+from diloco._errors import counted
 from diloco._tools.bench.island_rank import PEAK, SHARDINGS, VARIANTS, Job, width_of
 from diloco.testing import ForkServer, Process, ProcessError, SyncerProcess
 
@@ -147,7 +148,7 @@ def measure_all(options: Options, say: Callable[[str], None]) -> list[Measured]:
     with ForkServer(end_quickly=[Job.__module__]) as forks:
         for sharding in options.shardings:
             for ranks in options.ranks:
-                say(f"{sharding}, {ranks} rank(s)")
+                say(f"{sharding}, {counted(ranks, 'rank')}")
                 out.append(measure(forks, options, sharding, ranks))
     return out
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from diloco import config
+from diloco._errors import counted
 from diloco._light import light
 from diloco._native import _C
 from diloco._tools.doctor import machine
@@ -188,7 +189,7 @@ class _Syncer:
             with suppress(ConnectionError):
                 there = machine.endpoint(host, self.port)
                 status = json.loads(light.query_status(there, _QUESTION_S, config.key_files(None, None)))
-                whose = f"a diloco syncer with {len(status['learners'])} learners already listens there"
+                whose = f"a diloco syncer with {counted(len(status['learners']), 'learner')} already listens there"
                 break
         return Wrong(
             f"{expected}: {whose}; end it, or choose another port{config.torchrun_hint(self.port)}",
@@ -258,8 +259,8 @@ class _Syncer:
             "comfortable_bytes": budget.comfortable,
         }
         text = (
-            f"{size(base)} for weights, outer state and merging, and contributions of {learners} learners: at least "
-            f"{size(budget.least)}, {size(budget.comfortable)} so that no learner waits for a turn; {text}"
+            f"{size(base)} for weights, outer state and merging, and contributions of {counted(learners, 'learner')}: "
+            f"at least {size(budget.least)}, {size(budget.comfortable)} so that no learner waits for a turn; {text}"
         )
         if budget.least > payload:
             raise Wrong(

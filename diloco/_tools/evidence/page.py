@@ -6,6 +6,7 @@ import math
 from collections import Counter
 from typing import Any
 
+from diloco._errors import counted
 from diloco._tools.evidence.stats import CONTRADICTED, NOT_RESOLVED, REPRODUCED
 from diloco._tools.evidence.table import Table
 
@@ -42,7 +43,7 @@ def page(report: dict[str, Any], tables: tuple[Table, ...]) -> str:
         "# Evidence",
         "",
         INTRO.format(level=report["level"], reproduced=REPRODUCED, contradicted=CONTRADICTED, unresolved=NOT_RESOLVED),
-        f"{report['seeds']} seed{'s' if report['seeds'] != 1 else ''}, {report['wall_s'] / 60:.0f} minutes, "
+        f"{counted(report['seeds'], 'seed')}, {report['wall_s'] / 60:.0f} minutes, "
         f"{machine['cpu']}, {machine['cores']} cores, "
         f"torch {software['torch']}. {sum(verdicts.values())} claims: "
         + ", ".join(f"{verdicts[one]} {one}" for one in (REPRODUCED, CONTRADICTED, NOT_RESOLVED))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 
+from diloco._errors import counted
 from diloco._tools.command import CommandError
 from diloco._tools.launch.options import LaunchOptions
 from diloco._tools.launch.placement import Placement, Seat
@@ -22,9 +23,9 @@ def placement(options: LaunchOptions) -> Placement:
     each = options.gpus or (max(options.ranks, len(gpus) // options.learners) if gpus else 0)
     if each * options.learners > len(gpus):
         raise CommandError(
-            f"{options.learners} learners with {each} GPU(s) each need {each * options.learners}, and {len(gpus)} are "
-            "visible. Start fewer learners or ranks, train on the CPU with --gpus 0, or let learners share a GPU by "
-            "naming it several times, as in CUDA_VISIBLE_DEVICES=0,0"
+            f"expected {counted(each * options.learners, 'GPU')}, {each} for each learner, and "
+            f"{counted(len(gpus), 'is', 'are')} visible. Start fewer learners or ranks, train on the CPU with "
+            "--gpus 0, or let learners share a GPU by naming it several times, as in CUDA_VISIBLE_DEVICES=0,0"
         )
     cores = len(os.sched_getaffinity(0)) // (options.learners * options.ranks)
     threads = {"OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS") or str(max(1, cores))}

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
+from diloco._errors import counted
 from diloco._tools import units
 from diloco._tools.command import CommandError
 from diloco._tools.launch import island
@@ -24,7 +25,6 @@ from diloco._tools.launch.shards import Shards, Status
 from diloco._tools.launch.signals import counted_signals
 from diloco._tools.launch.strays import no_process_left
 from diloco._tools.launch.supervisor import Supervisor
-from diloco._tools.units import counted
 
 _FIRST_ANSWER_S = 60.0
 

@@ -11,11 +11,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+from diloco._errors import counted
 from diloco._tools.command import CommandError
 from diloco._tools.launch.keys import make_keys
 from diloco._tools.launch.options import LaunchOptions
 from diloco._tools.launch.placement import Placement, Seat
-from diloco._tools.units import counted
 
 _SAVE_S = 120  # for the last rounds and the model, after the learners have left
 _SHARES_A_NODE = re.compile(r"-c|--cpus-per-|--oversubscribe|-s$")

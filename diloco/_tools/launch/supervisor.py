@@ -7,6 +7,7 @@ import signal
 import time
 from contextlib import suppress
 
+from diloco._errors import counted
 from diloco._tools.launch.child import Child, State
 from diloco._tools.launch.display import Display, Row
 from diloco._tools.launch.island import FINISHED, SCRIPT_FAILED, describe_end
@@ -155,7 +156,8 @@ class Supervisor:
         most = self._options.max_restarts
         if child.restarts >= most:
             child.state = State.FAILED
-            self._display.say(f"{child.name} {how}, and its {most} restarts are used up; see {child.log}")
+            restarts = counted(most, "restart is", "restarts are")
+            self._display.say(f"{child.name} {how}, and its {restarts} used up; see {child.log}")
             return False
         self._display.say(f"{child.name} {how}; restart {child.restarts + 1} of {most}; see {child.log}")
         child.restart_soon()
@@ -164,8 +166,8 @@ class Supervisor:
     def _give_up(self, child: Child) -> None:
         left = sum(one.state is not State.FAILED for one in self._learners.values())
         if left < self.status["quorum"]:
-            quorum = f"min_quorum is {self.status['quorum']}"
-            self._fail(f"{child.name} has no restart left; {left} learners remain, and {quorum}", child)
+            remain, quorum = counted(left, "learner remains", "learners remain"), self.status["quorum"]
+            self._fail(f"{child.name} has no restart left; {remain}, and min_quorum is {quorum}", child)
             self._stop("stopping: too few learners are left")
 
     def _tend_shards(self) -> None:
