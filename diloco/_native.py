@@ -25,5 +25,3 @@ if _minor(_C.TORCH_VERSION) != _minor(torch.__version__):
         f"diloco was built for torch {_C.TORCH_VERSION} and this is torch {torch.__version__}; "
         "rebuild it with `pip install --force-reinstall --no-deps --no-cache-dir .`"
     )
-
-__version__: str = _C.__version__

@@ -22,11 +22,11 @@ from __future__ import annotations
 import argparse
 import json
 import math
-import os
 import re
 import struct
 import sys
 import zlib
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -403,14 +403,13 @@ def audit(events: list[dict[str, Any]], ledgers: list[Ledger], notes: Iterable[s
     for incarnation in sorted(owners.keys() - known):
         errors.append(f"learner {owners[incarnation]}: no ledger file for its incarnation {incarnation}")
     total = {"processed": 0, "merged": 0, "outstanding": 0, "in_flight": 0}
-    discarded: dict[str, int] = {}
+    discarded: Counter[str] = Counter()
     learners: dict[str, dict[str, Any]] = {}
     for ledger in ledgers:
         one = account(ledger, log, merged, errors)
-        for key in ("processed", "merged", "outstanding", "in_flight"):
+        for key in total:
             total[key] += one[key]
-        for reason, tokens in one["discarded"].items():
-            discarded[reason] = discarded.get(reason, 0) + tokens
+        discarded.update(one["discarded"])
         learners.setdefault(ledger.learner, {"incarnations": []})["incarnations"].append(one)
     position = {incarnation: n for n, incarnation in enumerate(i for lives in log.order.values() for i in lives)}
     for one_learner in learners.values():
@@ -426,7 +425,7 @@ def audit(events: list[dict[str, Any]], ledgers: list[Ledger], notes: Iterable[s
         "ok": not errors,
         "errors": errors,
         "notes": log.notes,
-        "ledger": {**total, "discarded": discarded},
+        "ledger": {**total, "discarded": dict(discarded)},
         "learners": learners,
         "fragments": log.fragments,
         "rounds": len(log.merges),
@@ -526,14 +525,10 @@ def main(argv: list[str] | None = None) -> int:
     except (OSError, AuditError) as error:
         print(f"audit: {error}", file=sys.stderr)
         return 2 if isinstance(error, OSError) else 1
-    if args.json:
-        text = json.dumps(report, indent=1)
-        if args.json == "-":
-            print(text)
-        else:
-            Path(args.json).write_text(text + os.linesep, encoding="utf-8")
-    if args.json != "-":
-        print(render(report))
+    text = json.dumps(report, indent=1)
+    if args.json and args.json != "-":
+        Path(args.json).write_text(f"{text}\n", encoding="utf-8")
+    print(text if args.json == "-" else render(report))
     return 0 if report["ok"] else 1
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import enum
-import logging
 import os
 import sys
 from collections.abc import Mapping
@@ -11,6 +10,7 @@ from functools import cache
 from typing import TypeAlias
 
 from diloco._arguments import path
+from diloco._errors import logger
 from diloco._light import light
 
 SettingValue: TypeAlias = str | int | float | bool | enum.Enum
@@ -33,15 +33,15 @@ _OTHER_VARIABLES = (
 
 
 @cache
-def setting_names() -> tuple[str, ...]:
-    return tuple(info.name for info in light.settings_table())
+def setting_defaults() -> Mapping[str, str]:
+    return {info.name: info.default_value for info in light.settings_table()}
 
 
 def setting_texts(given: Mapping[str, SettingValue], function: str, arguments: tuple[str, ...]) -> dict[str, str]:
     """Checked settings as canonical text. An unknown name is a TypeError, as for any keyword, with the nearest one."""
     for name in given:
-        if name not in setting_names():
-            near = light.suggest(name, [*setting_names(), *arguments])
+        if name not in setting_defaults():
+            near = light.suggest(name, [*setting_defaults(), *arguments])
             advice = f"did you mean {near}?" if near else "docs/reference/settings.md lists the settings"
             raise TypeError(f"{function} got an unexpected argument '{name}'; {advice}")
     return light.check_settings({name: _text(value) for name, value in given.items()})
@@ -69,9 +69,8 @@ def environment_settings() -> dict[str, str]:
 
 def take_own_settings(texts: dict[str, str]) -> dict[str, int]:
     """Removes the settings that each learner chooses for itself from `texts`, and gives their values."""
-    defaults = {info.name: info.default_value for info in light.settings_table()}
     names = ("staging_bytes", "staging_threads", "device_buffer_bytes")
-    return {name: int(texts.pop(name, defaults[name])) for name in names}
+    return {name: int(texts.pop(name, setting_defaults()[name])) for name in names}
 
 
 def torchrun_hint(port: int) -> str:
@@ -89,7 +88,7 @@ def launched() -> bool:
 def argument(value: str | None, name: str, default: str) -> str:
     """Under `diloco launch` the variable wins, so that a script with a fixed address or id runs unchanged."""
     if value is not None and launched() and (imposed := variable(name, value)) != value:
-        logging.getLogger("diloco").warning("diloco launch replaces the script's %r by %s=%s", value, name, imposed)
+        logger.warning("diloco launch replaces the script's %r by %s=%s", value, name, imposed)
         return imposed
     return value if value is not None else variable(name, default)
 

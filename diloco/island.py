@@ -23,13 +23,13 @@ from torch.distributed import ProcessGroup
 from diloco._dist.dtensor import is_sharded
 from diloco._dist.groups import Group, group_of
 from diloco._dist.island_model import Copy, Holding, IslandModel, Spec, collision
-from diloco._dist.parallelism import box_of, refuse_fsdp1, stage_indices
+from diloco._dist.parallelism import real_box_of, refuse_fsdp1, stage_indices
 from diloco._dist.rendezvous import Meeting, gather
 from diloco._dist.replicas import REMEDY, ReplicaCheck, describe
 from diloco._dist.split import Split, split_work
 from diloco._errors import logger
 from diloco._native import _C
-from diloco.parameters import Named, Parameter
+from diloco.parameters import Named, Parameter, dtype_name, travels
 
 # A group of ranks; None: the default group, if there is one; False: this process alone.
 Ranks: TypeAlias = Group | Literal[False] | None
@@ -89,7 +89,7 @@ class Island:
         """Whole tensors on the CPU: those of this rank's stage, together with those of the others. Collective."""
         if self.model.stages == 1:
             return own
-        told = self.gather([(name, t.shape, str(t.dtype).removeprefix("torch.")) for name, t in own.items()])
+        told = self.gather([(name, t.shape, dtype_name(t.dtype)) for name, t in own.items()])
         found, options = {}, dist.BroadcastOptions()
         for stage in range(self.model.stages):
             options.rootRank = root = self.model.stage_of.index(stage)
@@ -180,14 +180,12 @@ def _describe(model: Named, parameters: list[Parameter]) -> dict[str, Any]:
     """What a rank tells the others of itself. A fault is told, too, or they would wait for this rank."""
     try:
         refuse_fsdp1(model, parameters)
-        boxes = [box_of(parameter) for parameter in parameters]
+        boxes = [real_box_of(parameter) for parameter in parameters]
     except ValueError as error:
         return {"fault": str(error)}
     specs = []
-    for index, parameter in enumerate(parameters):
-        shape, dtype = list(parameter.tensor.shape), str(parameter.real.dtype).removeprefix("torch.")
-        if parameter.tensor.is_complex():  # it travels as its real view
-            shape, boxes[index] = [*shape, 2], ((*boxes[index][0], 0), (*boxes[index][1], 2))
+    for parameter in parameters:
+        shape, dtype = travels(parameter.tensor)
         specs.append(Spec(parameter.name, tuple(shape), dtype, tuple(parameter.aliases)))
     return {"holding": asdict(Holding(tuple(specs), tuple(boxes), stage_indices(parameters)))}
 

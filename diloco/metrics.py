@@ -12,16 +12,8 @@ _REASONS = ("overwritten", "blended", "carry_limit", "lost", "stale", "nonfinite
 _OUTER = ("epoch", "clock", "run_clock", "run_tokens", "adoptions")
 _SYNC = (
     *("contributions_sent", "contributions_merged", "reconnects", "tokens_merged", "tokens_outstanding"),
-    "stepped_directly",
-    *(
-        "bytes_in",
-        "bytes_out",
-        "malformed_frames",
-        "staged_bytes",
-        "residual_bytes",
-        "sent_image_bytes",
-        "arriving_bytes",
-    ),
+    *("stepped_directly", "bytes_in", "bytes_out", "malformed_frames"),
+    *("staged_bytes", "residual_bytes", "sent_image_bytes", "arriving_bytes"),
     *("stage_s", "adopt_s", "hold_s", "blocked_s", "blocked_longest_s"),
 )
 _GOODPUT = ("wall_s", "compute_s", "lost_s", "staging_s", "waiting_s", "catching_up_s")

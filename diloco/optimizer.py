@@ -7,7 +7,7 @@ import weakref
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Any, NoReturn
+from typing import Any
 
 import torch
 from torch.optim import Optimizer
@@ -218,7 +218,11 @@ class DiLoCoOptimizer(Optimizer):
         """The closure to use, and whether the step only creates state. A step that is refused here changes nothing."""
         learner = None if self._learner is None else self._runtime.context
         if learner is not None and learner.closed:
-            self._refuse(learner)
+            learner.check_process()
+            raise RuntimeError(
+                "this DiLoCoOptimizer is closed; expected no step after close(). "
+                "Go on with its inner optimizer (.inner), or wrap that again."
+            )
         if self._optimizer_step_pre_hooks:
             closure = self._run_pre_hooks(closure)
         if learner is not None and learner.weights.wants_before_step:
@@ -226,14 +230,6 @@ class DiLoCoOptimizer(Optimizer):
         initialising = closure is None and not self._inner.state and is_initialising_call(self._inner.param_groups)
         self._stepping = True
         return closure, initialising
-
-    @staticmethod
-    def _refuse(learner: LearnerContext) -> NoReturn:
-        learner.check_process()
-        raise RuntimeError(
-            "this DiLoCoOptimizer is closed; expected no step after close(). "
-            "Go on with its inner optimizer (.inner), or wrap that again."
-        )
 
     def _run_pre_hooks(self, closure: Callable[[], Any] | None) -> Callable[[], Any] | None:
         for hook in self._optimizer_step_pre_hooks.values():

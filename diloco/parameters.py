@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
@@ -53,9 +52,13 @@ class Parameter:
         return like(own, self.tensor)
 
 
+def dtype_name(dtype: torch.dtype) -> str:
+    return str(dtype).removeprefix("torch.")
+
+
 def describe_tensor(tensor: Tensor) -> str:
     """For example ``float32 (10, 64)``."""
-    dtype = str(tensor.dtype).removeprefix("torch.")
+    dtype = dtype_name(tensor.dtype)
     if isinstance(tensor, nn.parameter.UninitializedParameter):
         return f"uninitialised {dtype}"
     return f"{dtype} {tuple(tensor.shape)}"
@@ -64,8 +67,8 @@ def describe_tensor(tensor: Tensor) -> str:
 def travels(tensor: Tensor) -> tuple[list[int], str]:
     """Shape and dtype that a tensor has on the wire's side."""
     if tensor.is_complex():
-        return [*tensor.shape, 2], str(tensor.dtype.to_real()).removeprefix("torch.")
-    return list(tensor.shape), str(tensor.dtype).removeprefix("torch.")
+        return [*tensor.shape, 2], dtype_name(tensor.dtype.to_real())
+    return list(tensor.shape), dtype_name(tensor.dtype)
 
 
 def repeatable(model: Named) -> nn.Module | list[tuple[str, Tensor]]:
@@ -79,11 +82,10 @@ def repeatable(model: Named) -> nn.Module | list[tuple[str, Tensor]]:
 
 def named_tensors(model: Named) -> list[tuple[str, Tensor]]:
     """Every name with its tensor; a tied tensor appears once per name."""
+    model = repeatable(model)
     if isinstance(model, nn.Module):
         return list(model.named_parameters(remove_duplicate=False))
-    pairs = repeatable(model)
-    assert isinstance(pairs, list)
-    for pair in pairs:
+    for pair in model:
         if not (
             isinstance(pair, tuple) and len(pair) == 2 and isinstance(pair[0], str) and isinstance(pair[1], Tensor)
         ):
@@ -91,7 +93,7 @@ def named_tensors(model: Named) -> list[tuple[str, Tensor]]:
                 "expected a torch.nn.Module, or its named_parameters(): pairs of name and tensor; "
                 f"got an element of type {type(pair).__name__}"
             )
-    return pairs
+    return model
 
 
 def clean_names(names: list[str]) -> list[str]:
@@ -102,16 +104,19 @@ def clean_names(names: list[str]) -> list[str]:
     # DDP and DataParallel put everything below "module."; a sub-module that happens to be called so keeps its name.
     while cleaned and all(name.startswith("module.") for name in cleaned):
         cleaned = [name.removeprefix("module.") for name in cleaned]
-    twice = [name for name, count in Counter(cleaned).items() if count > 1]
-    return names if twice and len(set(names)) == len(names) else cleaned
+    collide = len(set(cleaned)) < len(cleaned)
+    return names if collide and len(set(names)) == len(names) else cleaned
+
+
+def cleanly_named(pairs: list[tuple[str, Tensor]]) -> list[tuple[str, Tensor]]:
+    return list(zip(clean_names([name for name, _ in pairs]), (tensor for _, tensor in pairs), strict=True))
 
 
 def collect(model: Named, masters: Mapping[Tensor, Tensor] | None = None) -> list[Parameter]:
     """The trainable tensors of `model` in order, tied ones once, and `masters` in place of those that have one.
     ValueError names what cannot be synchronised."""
-    pairs = named_tensors(model)
     found: dict[object, Parameter] = {}
-    for name, tensor in zip(clean_names([name for name, _ in pairs]), (tensor for _, tensor in pairs), strict=True):
+    for name, tensor in cleanly_named(named_tensors(model)):
         if not tensor.requires_grad:
             continue
         master = (masters or {}).get(tensor, tensor)
@@ -131,7 +136,7 @@ def specs(model: Named) -> list[Spec]:
     """The trainable tensors as the syncer sees them, tied ones once. Values do not matter: the meta device will do."""
     pairs = [(name, tensor) for name, tensor in named_tensors(model) if tensor.requires_grad]
     named: dict[object, tuple[Tensor, list[str]]] = {}
-    for name, (_, tensor) in zip(clean_names([name for name, _ in pairs]), pairs, strict=True):
+    for name, tensor in cleanly_named(pairs):
         key = id(tensor) if tensor.is_meta else _storage_key(tensor)
         named.setdefault(key, (tensor, []))[1].append(name)
     return [(names[0], *travels(tensor), names[1:]) for tensor, names in named.values()]
@@ -177,9 +182,8 @@ def of_optimizer(model: Named, optimizer: torch.optim.Optimizer, masters: Mappin
 def added(model: Named, tensors: Iterable[Tensor], given: Mapping[int, str], known: list[Parameter]) -> list[Parameter]:
     """Those of the trainable `tensors` that can be synchronised from now on: not tied to a known one, and named, in the
     model as it is now or (by id) in `given`. A warning says which of them cannot travel."""
-    pairs = named_tensors(model)
     names: dict[object, list[str]] = {}
-    for name, (_, tensor) in zip(clean_names([name for name, _ in pairs]), pairs, strict=True):
+    for name, tensor in cleanly_named(named_tensors(model)):
         names.setdefault(_storage_key(tensor), []).append(name)
     taken = {_storage_key(parameter.in_model) for parameter in known}
     found: list[Parameter] = []
@@ -272,7 +276,7 @@ def _check_tensor(name: str, tensor: Tensor) -> None:
     if tensor.is_conj():
         raise ValueError(f"parameter '{name}' is a conjugated view; resolve_conj() it before wrapping the optimizer")
     if tensor.dtype in _LESS_PRECISE:
-        dtype = str(tensor.dtype).removeprefix("torch.")
+        dtype = dtype_name(tensor.dtype)
         logger.warning(
             "parameter '%s' is %s; it is synchronised with %s precision", name, dtype, _LESS_PRECISE[tensor.dtype]
         )

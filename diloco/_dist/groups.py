@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
 
 import torch
 from torch import Tensor, distributed
@@ -71,7 +70,7 @@ def merges_on_device(group: distributed.ProcessGroup, tensors: Iterable[Tensor])
     """True if the group moves the tensors on their device by itself (NCCL), so that they are merged there; false if
     everything goes through host memory. ValueError if it can do neither."""
     devices = {tensor.device.type for tensor in tensors}
-    names = {device.type: _backend(group, device).name() for device in group._device_types}
+    names = {device.type: group._get_backend(device).name() for device in group._device_types}
     if len(devices) == 1 and names.get(*devices) not in (None, "gloo"):
         return devices != {"cpu"}
     if "cpu" not in names:
@@ -81,7 +80,3 @@ def merges_on_device(group: distributed.ProcessGroup, tensors: Iterable[Tensor])
             "move the model to the group's device, or use a gloo group"
         )
     return False
-
-
-def _backend(group: distributed.ProcessGroup, device: torch.device) -> Any:
-    return group._get_backend(device)

@@ -12,30 +12,26 @@ from torch import Tensor, nn
 from torch.distributed import ProcessGroup
 
 from diloco._dist.dtensor import is_sharded, local
+from diloco._dist.island_model import Box
 from diloco.parameters import Named, Parameter
 
 
-def box_of(parameter: Parameter) -> tuple[tuple[int, ...], tuple[int, ...]]:
+def box_of(parameter: Parameter) -> Box:
     """Offset and shape of what this process holds of a parameter."""
-    tensor = parameter.tensor
+    tensor: Any = parameter.tensor
     if not is_sharded(tensor):
         return (0,) * tensor.dim(), tuple(tensor.shape)
-    from torch.distributed.tensor import Shard
+    from torch.distributed.tensor import Replicate, Shard
     from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
-    from torch.distributed.tensor.placement_types import Replicate
 
-    placements = tensor.placements  # type: ignore[attr-defined]
+    placements = tensor.placements
     for placement in placements:
         if not isinstance(placement, Shard | Replicate) and type(placement).__name__ != "_StridedShard":
             raise ValueError(
                 f"parameter '{parameter.name}' has the placement {placement!r}; expected Shard or Replicate on every "
                 "mesh dimension. Redistribute it before wrapping the optimizer"
             )
-    shape, offset = compute_local_shape_and_global_offset(
-        tensor.shape,
-        tensor.device_mesh,  # type: ignore[attr-defined]
-        placements,
-    )
+    shape, offset = compute_local_shape_and_global_offset(tensor.shape, tensor.device_mesh, placements)
     held = tuple(local(tensor).shape)
     if held != tuple(shape):
         raise ValueError(
@@ -45,6 +41,12 @@ def box_of(parameter: Parameter) -> tuple[tuple[int, ...], tuple[int, ...]]:
     if 0 in held:  # where an empty shard lies means nothing
         return (0,) * len(held), held
     return tuple(offset), held
+
+
+def real_box_of(parameter: Parameter) -> Box:
+    """The same in the real view, as which a complex tensor travels, with one more dimension."""
+    offset, shape = box_of(parameter)
+    return ((*offset, 0), (*shape, 2)) if parameter.tensor.is_complex() else (offset, shape)
 
 
 def refuse_fsdp1(model: Named, parameters: list[Parameter]) -> None:

@@ -105,18 +105,22 @@ class LearnerContext:
         stats = self.native.stats()
         return stats["state"] == "training" and all(epoch > 0 for epoch, _ in stats["versions"])
 
+    def anchor(self, index: int) -> Tensor:
+        """Of the parameter with this index, in float32 on the CPU."""
+        return self.native.anchor(index, self.parameters[index].real)
+
     def anchors(self) -> Iterator[tuple[Parameter, Tensor]]:
         """The global weights in float32. Parameters that only this learner trains have none."""
         own = self.beyond_run()
         for index, parameter in enumerate(self.parameters):
             if index not in own:
-                yield parameter, self.native.anchor(index, parameter.real)
+                yield parameter, self.anchor(index)
 
     def anchor_state_dict(self, *, aliases: bool = True, full: bool = False) -> dict[str, Tensor]:
         once: dict[str, Tensor] = {}
         others: dict[str, Sequence[str]] = {parameter.name: parameter.aliases for parameter in self.parameters}
         for index, parameter in enumerate(self.parameters):
-            values = parameter.as_parameter(self.native.anchor(index, parameter.real))
+            values = parameter.as_parameter(self.anchor(index))
             once[parameter.name] = whole(values) if full else values
         if full and self.island is not None:
             once = self.island.of_all_stages(once)
@@ -129,7 +133,7 @@ class LearnerContext:
         for index, parameter in enumerate(self.parameters):
             values = parameter.real.detach()
             if values.numel() and not torch.stack(values.aminmax()).isfinite().all():  # no copy of its size
-                parameter.real.copy_(self.native.anchor(index, parameter.real))
+                parameter.real.copy_(self.anchor(index))
 
     # ---- the other ranks, and the syncer ----
 

@@ -10,6 +10,8 @@ from contextlib import contextmanager
 from typing import Protocol
 from weakref import WeakSet
 
+from diloco._errors import logger
+
 
 class Stoppable(Protocol):
     def stop(self, shutdown_s: float | None = None) -> object: ...
@@ -100,6 +102,4 @@ def _carefully() -> Iterator[None]:
     try:
         yield
     except Exception as error:  # the exit status must stay what the program made it
-        from diloco._errors import logger
-
         logger.warning("while closing at exit: %s", error)

@@ -127,8 +127,10 @@ class Several(Optimizer):
         Optimizer.__setstate__(self, {})
 
 
-def inner_ones(optimizer: Optimizer) -> list[Optimizer]:
+def inner_ones(optimizer: Optimizer | None) -> list[Optimizer]:
     """The optimizers that a user made."""
+    if optimizer is None:
+        return []
     return optimizer._optimizers if isinstance(optimizer, Several) else [optimizer]
 
 

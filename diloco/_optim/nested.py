@@ -22,7 +22,7 @@ def is_torchs(optimizer: Optimizer) -> bool:
 def local_ones(optimizer: Optimizer | None) -> list[Optimizer]:
     """The optimizers that the user made, with this rank's own in place of a ZeroRedundancyOptimizer."""
     found = []
-    for one in inner_ones(optimizer) if optimizer is not None else []:
+    for one in inner_ones(optimizer):
         own = getattr(one, "optim", None) if hasattr(one, "consolidate_state_dict") else None
         found.append(own if isinstance(own, Optimizer) else one)
     return found
@@ -60,5 +60,5 @@ def to_train_mode(optimizer: Optimizer | None) -> None:
 
 
 def _with_modes(optimizer: Optimizer | None) -> list[Any]:
-    ones = inner_ones(optimizer) if optimizer is not None else []
+    ones = inner_ones(optimizer)
     return [one for one in ones if hasattr(one, "train") and all("train_mode" in group for group in one.param_groups)]

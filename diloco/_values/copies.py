@@ -1,7 +1,7 @@
 """Master weights that an optimizer keeps for the synchronised parameters: finds them and applies adoptions to them.
 
 The parameters are what is synchronised here. A master keeps the part of its value that its parameter cannot represent,
-and that part is sent once it has grown enough to change the parameter. _masters.py has the masters that are
+and that part is sent once it has grown enough to change the parameter. masters.py has the masters that are
 synchronised themselves.
 """
 

@@ -13,7 +13,7 @@ from diloco._dist.dtensor import is_sharded, local
 from diloco._errors import counted, name_list
 from diloco._optim.nested import tensors_of
 from diloco._values.samples import window
-from diloco.parameters import Named, Parameter, clean_names, describe_tensor, has_plain_storage, named_tensors
+from diloco.parameters import Named, Parameter, cleanly_named, describe_tensor, has_plain_storage, named_tensors
 
 # The master of each parameter (the key is the tensor or its name), or a function of the parameter that gives it.
 Masters: TypeAlias = Mapping[Any, Tensor] | Callable[[Tensor], Tensor | None] | None
@@ -33,8 +33,7 @@ def paired(model: Named, masters: Masters, optimizer: Optimizer | None = None) -
 
 
 def _given(pairs: list[tuple[str, Tensor]], masters: Mapping[Any, Tensor]) -> dict[Tensor, Tensor]:
-    by_name = dict(zip(clean_names([name for name, _ in pairs]), (tensor for _, tensor in pairs), strict=True))
-    by_name |= dict(pairs)
+    by_name = dict(cleanly_named(pairs) + pairs)
     names = {tensor: name for name, tensor in reversed(by_name.items())}
     found: dict[Tensor, Tensor] = {}
     for key, master in masters.items():

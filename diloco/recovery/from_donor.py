@@ -38,6 +38,9 @@ class Donations:
         self._at_first = self._standing()
 
     def __iter__(self) -> Iterator[dict[str, Any]]:
+        if self._learner.native.stats()["state"] == "connecting":
+            yield {"trouble": f"no syncer at {self._learner.syncer}"}
+            return
         while donor := self._next_donor():
             name = donor["learner"]
             self._failed[donor["incarnation"]] = self._standing()
@@ -90,10 +93,8 @@ class Donations:
         masters = [str(name) for index in indices for name in index["outline"].get("masters", ())]
         once = {(item[0], *item[1]): item for index in indices for item in index["items"]}
         items: list[Item] = [item for item in once.values() if item[0] in self._missing]
-        if (
-            max((size for _, _, size in items), default=0)
-            > os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") // 4
-        ):
+        memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+        if any(size > memory // 4 for _, _, size in items):
             raise ValueError("one tensor of its optimizer state is more than a quarter of this machine's memory")
         left = Counter(name for name, _, _ in items)
         begun: Moments = {}

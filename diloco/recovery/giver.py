@@ -14,7 +14,7 @@ import torch
 
 from diloco._dist.dtensor import is_sharded
 from diloco._dist.island_model import Box
-from diloco._dist.parallelism import box_of
+from diloco._dist.parallelism import real_box_of
 from diloco._errors import logger
 from diloco._native import _C
 from diloco.island import Island
@@ -143,7 +143,7 @@ class Giver:
             if index >= len(self._state.parameters):
                 continue  # of another pipeline stage
             parameter = self._state.parameters[index]
-            box = self._split.boxes[index] if self._split else _held_box(parameter)
+            box = self._split.boxes[index] if self._split else real_box_of(parameter)
             if box is None:
                 continue  # another rank's scalar
             if rows is None:
@@ -168,11 +168,6 @@ class Giver:
         ranks = self._island.gather(told) if self._island else [told]
         faults: list[str] = [fault for fault, _ in ranks if fault]
         return faults[0] if faults else [base64.b64decode(text) for _, text in ranks]
-
-
-def _held_box(parameter: Parameter) -> Box:
-    """In the real view, which has one more dimension than a complex tensor."""
-    return box_of(parameter)[0] + (0,) * (parameter.real.dim() - parameter.tensor.dim()), tuple(parameter.real.shape)
 
 
 def _placed(values: torch.Tensor, parameter: Parameter, box: Box, rows: tuple[int, int] | None) -> torch.Tensor | Shard:

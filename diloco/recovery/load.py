@@ -41,26 +41,23 @@ def load(learner: LearnerContext, state: dict[str, Any]) -> Replay:
     stats = learner.of_leader(learner.native.stats)
     own = ("anchors", "weights", "collective")  # each rank's: tensors. All else is what rank 0 has loaded
     state = state | learner.of_leader(lambda: {k: v for k, v in state.items() if k not in own})
-    replayed: list[int] = []
     if "weights" not in state:
-        pass
-    elif learner.of_leader(learner.has_global_weights):
-        replayed = _take_up(learner, state)
-    else:
-        _restore_masters(learner, state)
-        if state["steps"] > 0:  # accelerate loads a new optimizer's own state into it, which has no work to lose
-            learner.warn(
-                f"loaded without a syncer ({stats['state']}): work that was not merged when the state was saved cannot "
-                "be put on top of global weights now; training continues from the model's weights"
-            )
-    return Replay(state, replayed)
+        return Replay(state, [])
+    if learner.of_leader(learner.has_global_weights):
+        return Replay(state, _take_up(learner, state))
+    _restore_masters(learner, state)
+    if state["steps"] > 0:  # accelerate loads a new optimizer's own state into it, which has no work to lose
+        learner.warn(
+            f"loaded without a syncer ({stats['state']}): work that was not merged when the state was saved cannot "
+            "be put on top of global weights now; training continues from the model's weights"
+        )
+    return Replay(state, [])
 
 
 def _await_weights(learner: LearnerContext) -> None:
     """The constructor does not wait for a syncer that is still starting, nor for the end of a long transfer."""
-    if not learner.of_leader(lambda: not learner.has_global_weights() and _syncer_answers(learner)):
-        return
-    wait_for_weights(learner, _ARRIVE_S)
+    if learner.of_leader(lambda: not learner.has_global_weights() and _syncer_answers(learner)):
+        wait_for_weights(learner, _ARRIVE_S)
 
 
 def _syncer_answers(learner: LearnerContext) -> bool:
@@ -191,7 +188,7 @@ def _is_another_run(state: dict[str, Any], stats: dict[str, Any], known: tuple[i
 def _starts_from(learner: LearnerContext, state: dict[str, Any]) -> bool:
     """The syncer's weights are the ones that were saved: a whole run starts again with this learner."""
     here = all(
-        torch.equal(learner.native.anchor(index, parameter.real).to(parameter.real), parameter.real)
+        torch.equal(learner.anchor(index).to(parameter.real), parameter.real)
         and torch.equal(part_of(state["weights"][parameter.name], parameter).to(parameter.real), parameter.real)
         for index, parameter in enumerate(learner.parameters)
     )
@@ -211,7 +208,7 @@ def _both_versions(state: dict[str, Any], stats: dict[str, Any]) -> str:
 @torch.no_grad()
 def _roll_back(learner: LearnerContext, state: dict[str, Any], stats: dict[str, Any]) -> None:
     """To the syncer's weights."""
-    anchors = [learner.native.anchor(index, parameter.real) for index, parameter in enumerate(learner.parameters)]
+    anchors = [learner.anchor(index) for index in range(len(learner.parameters))]
     untouched = all(
         torch.equal(anchor.to(parameter.real), parameter.real)
         for anchor, parameter in zip(anchors, learner.parameters, strict=True)
@@ -233,9 +230,7 @@ def _roll_back(learner: LearnerContext, state: dict[str, Any], stats: dict[str, 
 @torch.no_grad()
 def _put_back(learner: LearnerContext, state: dict[str, Any], *, certain: bool, nothing_merged: bool) -> list[str]:
     """Global weights plus what was not merged. Returns the tensors whose work is dropped."""
-    now = [
-        learner.native.anchor(index, parameter.real) for index, parameter in enumerate(learner.parameters)
-    ]  # CPU, f32
+    now = [learner.anchor(index) for index in range(len(learner.parameters))]
     anchors = [
         part_of(state["anchors"][parameter.name], parameter).to(torch.float32) for parameter in learner.parameters
     ]
@@ -244,7 +239,7 @@ def _put_back(learner: LearnerContext, state: dict[str, Any], *, certain: bool, 
     moved = _on_any_rank(learner, [n for n, a, b in zip(names, now, anchors, strict=True) if not torch.equal(a, b)])
     worked = {n for n, a, b in zip(names, anchors, weights, strict=True) if not torch.equal(a.to(b), b)}
     dropped = []
-    own = set(learner.native.beyond_run())  # nobody merges them
+    own = learner.beyond_run()  # nobody merges them
     for index, parameter in enumerate(learner.parameters):
         if index in own or (certain and parameter.name not in moved):
             value = weights[index]  # to the bit

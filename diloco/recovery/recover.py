@@ -94,7 +94,7 @@ def _on_all_ranks(learner: LearnerContext, patience_s: float) -> Iterator[dict[s
     """What Donations gives to rank 0: replicas must have the same moments to the bit."""
     island = learner.island
     if island is None or island.rank == 0:
-        for news in _donations(learner, patience_s):
+        for news in Donations(learner, patience_s):
             if island is not None:
                 island.broadcast(as_tensor(pack(news)))
             yield news
@@ -103,9 +103,3 @@ def _on_all_ranks(learner: LearnerContext, patience_s: float) -> Iterator[dict[s
         yield (news := unpack(island.broadcast(None).numpy().tobytes()))
         if "moments" not in news:
             return
-
-
-def _donations(learner: LearnerContext, patience_s: float) -> Iterator[dict[str, Any]]:
-    if learner.native.stats()["state"] == "connecting":
-        return iter([{"trouble": f"no syncer at {learner.syncer}"}])
-    return iter(Donations(learner, patience_s))

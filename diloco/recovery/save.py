@@ -104,7 +104,7 @@ def _anchors(learner: LearnerContext, *, short: bool) -> dict[str, Tensor]:
     """`short`: in the parameter's own dtype where that loses nothing; a DTensor has one dtype on all ranks."""
     out = {}
     for index, parameter in enumerate(learner.parameters):
-        anchor, dtype = learner.native.anchor(index, parameter.real), parameter.real.dtype
+        anchor, dtype = learner.anchor(index), parameter.real.dtype
         if short and dtype in (torch.bfloat16, torch.float16) and not is_sharded(parameter.tensor):
             own = anchor.to(dtype)
             anchor = own if torch.equal(own.float(), anchor) else anchor

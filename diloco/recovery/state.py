@@ -56,6 +56,10 @@ class State:
     waiting: Moments = field(default_factory=dict)  # for nested optimizers that are made at the first step
     foreign: frozenset[str] = frozenset()  # names of the parameters of other pipeline stages
 
+    @property
+    def _groups(self) -> list[dict[str, Any]]:
+        return self.optimizer.param_groups if self.optimizer else []
+
     def _kind(self, ones: list[Optimizer]) -> str:
         kinds = [
             " ".join([type(one).__name__, *(option for option in _DECIDE_MOMENTS if one.defaults.get(option))])
@@ -87,7 +91,7 @@ class State:
 
     def is_known(self) -> bool:
         """Whether all state is where torch.optim keeps it."""
-        return self.optimizer is None or all(is_torchs(one) for one in inner_ones(self.optimizer))
+        return all(is_torchs(one) for one in inner_ones(self.optimizer))
 
     def fitted(self, moments: Moments) -> Moments:
         """Of whole tensors what this rank holds, without the parameters that it does not have."""
@@ -125,10 +129,10 @@ class State:
 
     def _load_into(self, optimizer: Optimizer, states: dict[Tensor, dict[str, Any]]) -> None:
         saved = optimizer.state_dict()
-        for group, numbered in zip(optimizer.param_groups, saved["param_groups"], strict=True):
-            for tensor, number in zip(group["params"], numbered["params"], strict=True):
-                if tensor in states:
-                    saved["state"][number] = states[tensor]
+        numbers = [number for group in saved["param_groups"] for number in group["params"]]
+        for tensor, number in zip(tensors_of(optimizer), numbers, strict=True):
+            if tensor in states:
+                saved["state"][number] = states[tensor]
         load_keeping_precision(optimizer, saved, self.parameters, same_model=True)
 
     def load_waiting(self, warn: Callable[[str], None]) -> None:
@@ -157,17 +161,16 @@ class State:
 
     def schedule(self) -> dict[str, Any]:
         """Read inside a step, before the schedulers have followed it: the state with which to make that step."""
-        groups = self.optimizer.param_groups if self.optimizer else []
         return {
             "shared": states_of(self.shared),
-            "groups": [{key: group[key] for key in _SCHEDULED if key in group} for group in groups],
+            "groups": [{key: group[key] for key in _SCHEDULED if key in group} for group in self._groups],
             "counters": self._counters(),
         }
 
     def _counters(self) -> dict[str, dict[str, Any]]:
         """State that an optimizer outside torch.optim keeps in its groups, like a step count, by the group's label."""
         found, names = {}, self._names()
-        for one in inner_ones(self.optimizer) if self.optimizer else []:
+        for one in inner_ones(self.optimizer):
             for group in [] if is_torchs(local_ones(one)[0]) else one.param_groups:
                 found[_label(group, names)] = {
                     key: value
@@ -179,13 +182,12 @@ class State:
     def outline(self) -> dict[str, Any]:
         """What must be alike in two learners for the state of one to fit the other."""
         names = self._names()
-        groups = self.optimizer.param_groups if self.optimizer else []
         return {
             "optimizer": self._kind(local_ones(self.optimizer)),
             "masters": list(self.copies.places),
             "pipeline": bool(self.foreign),
             "shared": {name: type(holder).__name__ for name, holder in self.shared.items()},
-            "groups": [_label(group, names) for group in groups],
+            "groups": [_label(group, names) for group in self._groups],
         }
 
     def check_outline(self, theirs: dict[str, Any]) -> None:
@@ -201,9 +203,9 @@ class State:
 
     def _groups_fit(self, theirs: dict[str, Any], ours: dict[str, Any]) -> bool:
         """A pipeline stage has only some of the names. Those that both have must be in the same group."""
-        if self.optimizer is None or not (ours["pipeline"] or theirs.get("pipeline")):
+        if not (ours["pipeline"] or theirs.get("pipeline")):
             return bool(theirs["groups"] == ours["groups"])
-        names, groups = self._names(), self.optimizer.param_groups
+        names, groups = self._names(), self._groups
         place = {names.get(tensor): number for number, group in enumerate(groups) for tensor in group["params"]}
         return len(groups) == len(theirs["groups"]) and all(
             place.get(name, number) == number for number, name in enumerate(theirs["groups"])
@@ -211,7 +213,7 @@ class State:
 
     def alike_in_all_stages(self) -> list[Any]:
         """What recovery takes from the first stage of a pipeline for all of them."""
-        groups = self.optimizer.param_groups if self.optimizer and self.shared else []
+        groups = self._groups if self.shared else []
         options = [{key: str(group[key]) for key in _SCHEDULED if key in group} for group in groups]
         return [self.outline()["optimizer"], options]
 
@@ -220,12 +222,12 @@ class State:
         for name, holder in self.shared.items():
             holder.load_state_dict(schedule["shared"][name])
         counters, names = schedule.get("counters", {}), self._names()
-        for group in self.optimizer.param_groups if self.optimizer else []:
+        for group in self._groups:
             theirs = counters.get(_label(group, names), {})
             group.update({key: value for key, value in theirs.items() if type(value) in (int, float)})
         if not self.shared or self.optimizer is None:
             return
-        for group, theirs in zip(self.optimizer.param_groups, schedule["groups"], strict=True):
+        for group, theirs in zip(self._groups, schedule["groups"], strict=True):
             for key in theirs.keys() & _SCHEDULED:
                 if isinstance(group.get(key), Tensor):
                     group[key].fill_(float(theirs[key]))

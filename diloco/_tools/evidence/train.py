@@ -7,16 +7,15 @@ import math
 import random
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from functools import cache, cached_property, lru_cache
+from functools import cached_property, lru_cache
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from diloco._light import light
 from diloco._tools.evidence import data
 from diloco._tools.evidence.model import TinyModel, loss_of
-from diloco.config import SettingValue, setting_texts
+from diloco.config import SettingValue, setting_defaults, setting_texts
 from diloco.sim import LearnerSpec, VirtualCluster
 
 STEPS = 640  # of a learner with step_s = 1
@@ -42,15 +41,10 @@ CLASSIC: dict[str, SettingValue] = {
 }
 
 
-@cache
-def default_texts() -> dict[str, str]:
-    return {info.name: info.default_value for info in light.settings_table()}
-
-
 def without_defaults(settings: Mapping[str, SettingValue]) -> Settings:
     """In one form, so that equal ones are equal."""
     texts = setting_texts(settings, "Config", ())
-    return tuple(sorted((name, settings[name]) for name, text in texts.items() if text != default_texts()[name]))
+    return tuple(sorted((name, settings[name]) for name, text in texts.items() if text != setting_defaults()[name]))
 
 
 DECOUPLED_SETTINGS = without_defaults(DECOUPLED)
@@ -85,7 +79,7 @@ class Config:
         return run_plain(self, seed) if self.plain else Experiment(self, seed).run()
 
     def setting(self, name: str) -> str:
-        return (default_texts() | setting_texts(dict(self.settings), "Config", ()))[name]
+        return setting_texts(dict(self.settings), "Config", ()).get(name, setting_defaults()[name])
 
     @cached_property
     def every(self) -> int:
