@@ -52,7 +52,7 @@ def test_progress_becomes_steps(tmp_path: Path) -> None:
     assert life.joined_s == pytest.approx(1) and life.state == "away"
     assert [(s.step, s.tokens) for s in life.steps] == [(1, 10), (2, 20)]
     assert life.steps[1].t == pytest.approx(3)
-    assert [watcher.tokens_at(t) for t in (0.5, 2.5, 9.0)] == [0, 10, 20]
+    assert [watcher.record.tokens(until=t) for t in (0.5, 2.5, 9.0)] == [0, 10, 20]
     append(tmp_path / "progress", {"event": "closed", "t": at + 4})
     watcher.poll()
     assert life.ended_s == pytest.approx(4) and life.state == "closed"

@@ -159,6 +159,7 @@ def test_no_process_outlives_a_killed_launcher(program, tmp_path: Path) -> None:
     [
         (["absent.py"], "there is no file 'absent.py'"),
         (["--max-tokens", "1.5", SCRIPT], "expected a whole number of tokens"),
+        (["--max-tokens", "1e19", SCRIPT], "expected a whole number of tokens"),
         (["--max-tokens", "nan", SCRIPT], "expected a whole number of tokens"),
         (["--setting", "sync_evry=3", SCRIPT], "did you mean sync_every?"),
         (["--setting", "sync_every", SCRIPT], "expected NAME=VALUE"),

@@ -141,20 +141,13 @@ def came_back(record: Record) -> Check:
     kill = record.kill
     if kill is None:
         return Check("came_back", False, None, 1, "no learner was killed")
-    again = merges_of(record, kill.learner, kill.back_incarnation)
+    again = len(record.rounds_with(kill.back_incarnation))
     killed = kill.wait_status == kill.signal
     text = f"learner {kill.learner}, pid {kill.pid}, signal {kill.signal}, wait status {kill.wait_status}: "
     text += f"killed at {kill.at_s:.1f} s, back at {kill.back_at_s:.1f} s, merged {again} times since"
     if not killed:
         text += "; it did not die of that signal"
     return Check("came_back", killed and again >= 1, again, 1, text)
-
-
-def merges_of(record: Record, learner: str, incarnation: str) -> int:
-    """Merges with this life of the learner as a member."""
-    if not incarnation:
-        return 0
-    return sum(any(m.learner == learner and m.incarnation == incarnation for m in r.members) for r in record.rounds)
 
 
 def ledger_exact(record: Record) -> Check:

@@ -105,7 +105,7 @@ class Experiment:
     def place(self, point: LossPoint) -> LossPoint:
         """Where a copy of the global weights belongs: its time, and the tokens of all learners by then."""
         at = point.t - self.watcher.origin
-        return replace(point, t=at, tokens=self.watcher.tokens_at(at))
+        return replace(point, t=at, tokens=self.record.tokens(until=at))
 
     def reference_steps(self) -> int:
         return len(self.record.steps_of(REFERENCE))
@@ -172,12 +172,9 @@ class Experiment:
         life = self.record.lives_of(VICTIM)[-1]
         if kill is None or life.joined_s is None:
             raise ProcessError(f"{VICTIM} was started again but never joined")
-        again = [r.t for r in self.record.rounds if any(m.incarnation == life.incarnation for m in r.members)]
+        again = min((one.t for one in self.record.rounds_with(life.incarnation)), default=None)
         self.record.kill = replace(
-            kill,
-            back_at_s=life.joined_s,
-            back_incarnation=life.incarnation,
-            merged_again_at_s=min(again, default=None) if life.incarnation else None,
+            kill, back_at_s=life.joined_s, back_incarnation=life.incarnation, merged_again_at_s=again
         )
 
     def finish_syncer(self, syncer: Process) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from diloco._tools.demo.record import Life, LossPoint, Record
+from diloco._tools.demo.record import Kill, Life, LossPoint, Record
 from diloco._tools.report import save_picture
 
 COLOURS = ("#2a6fbb", "#d1495b", "#3a9e78", "#8d6ab8", "#c98b2b", "#5a6672")
@@ -45,10 +45,7 @@ def title(record: Record) -> str:
     return f"{count} learners that never wait, {len(record.rounds)} rounds, one SIGKILL: seed {record.seed}"
 
 
-def mark_kill(axis: Any, record: Record, x_killed: float, x_back: float) -> None:
-    kill = record.kill
-    if kill is None:
-        return
+def mark_kill(axis: Any, kill: Kill, x_killed: float, x_back: float) -> None:
     axis.axvspan(x_killed, x_back, color=MARK, alpha=0.09, lw=0)
     low, high = axis.get_ylim()
     for x, text, align in ((x_killed, f"{kill.learner} killed ", "right"), (x_back, f" {kill.learner} back", "left")):
@@ -80,7 +77,7 @@ def over_time(axis: Any, record: Record) -> None:
     axis.set_title("Loss over time")
     loss_lines(axis, record, lambda p: p.t, lambda p: time_of_step(record, p.step))
     if record.kill:
-        mark_kill(axis, record, record.kill.at_s, record.kill.back_at_s)
+        mark_kill(axis, record.kill, record.kill.at_s, record.kill.back_at_s)
     axis.set_xlabel("seconds; the baselines are aligned by step")
 
 
@@ -97,7 +94,7 @@ def over_tokens(axis: Any, record: Record) -> None:
     loss_lines(axis, record, lambda p: p.tokens / 1e6, lambda p: p.tokens / 1e6)
     if record.kill:
         at = [tokens_near(record.losses.curve, t) / 1e6 for t in (record.kill.at_s, record.kill.back_at_s)]
-        mark_kill(axis, record, at[0], at[1])
+        mark_kill(axis, record.kill, at[0], at[1])
     axis.set_xlabel("million tokens, all learners together")
 
 

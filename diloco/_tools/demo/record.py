@@ -5,6 +5,7 @@ Times `t` are seconds since the start of the run (the parent's monotonic clock),
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -112,10 +113,10 @@ class LossPoint:
 
 @dataclass
 class Losses:
-    start: float = float("nan")
-    end: float = float("nan")
-    alone: float = float("nan")
-    data_parallel: float = float("nan")
+    start: float = math.nan
+    end: float = math.nan
+    alone: float = math.nan
+    data_parallel: float = math.nan
     curve: list[LossPoint] = field(default_factory=list)
     alone_curve: list[LossPoint] = field(default_factory=list)
     data_parallel_curve: list[LossPoint] = field(default_factory=list)
@@ -161,9 +162,12 @@ class Record:
     def steps_of(self, learner: str) -> list[Step]:
         return [step for life in self.lives_of(learner) for step in life.steps]
 
-    def tokens(self) -> int:
-        """Tokens that all learners processed together, merged or not."""
-        return sum(life.steps[-1].tokens for life in self.lives if life.steps)
+    def tokens(self, until: float = math.inf) -> int:
+        """Tokens that all learners together had processed by then, merged or not."""
+        return sum(max((step.tokens for step in life.steps if step.t <= until), default=0) for life in self.lives)
+
+    def rounds_with(self, incarnation: str) -> list[Round]:
+        return [one for one in self.rounds if any(member.incarnation == incarnation for member in one.members)]
 
     def batch_order(self) -> list[int]:
         """For each step of any learner, in the order of time, the index in `lives` of the process that made it."""

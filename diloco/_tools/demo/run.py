@@ -11,7 +11,7 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import NoReturn
 
 from diloco._tools.command import CommandError, exits, handling
 from diloco._tools.demo import picture, report
@@ -74,19 +74,15 @@ def run_once(options: DemoOptions, folder: Path) -> int:
     checks = run_checks(record)
     values = report.build(record, checks, options.command())
     print(report.screen(values))
-    write(values, record, options)
-    failed = [check for check in checks if not check.ok]
-    if not failed:
-        print("all checks hold; next: docs/guides/training.md makes your own script a learner")
-    for check in failed:
-        print(f"FAILED {check.name}: value {check.value}, limit {check.limit}", file=sys.stderr)
-    return 1 if failed else 0
-
-
-def write(values: dict[str, Any], record: Any, options: DemoOptions) -> None:
     if options.json:
         write_json(values, options.json, indent=1)
         print(f"report: {options.json}")
     if options.picture:
         picture.draw(record, options.picture)
         print(f"picture: {options.picture}")
+    failed = [check for check in checks if not check.ok]
+    if not failed:
+        print("all checks hold; next: docs/guides/training.md makes your own script a learner")
+    for check in failed:
+        print(f"FAILED {check.name}: value {check.value}, limit {check.limit}", file=sys.stderr)
+    return 1 if failed else 0

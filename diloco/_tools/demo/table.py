@@ -115,7 +115,7 @@ def learner_table(record: Record) -> Table:
         table.add_column(column, justify="left" if column in ("learner", "state") else "right")
     for life in record.lives:
         last = life.steps[-1] if life.steps else None
-        merged = sum(any(m.incarnation == life.incarnation for m in r.members) for r in record.rounds)
+        merged = len(record.rounds_with(life.incarnation))
         state = shown_state(life, record.status)
         style = "red" if state.startswith("killed") else "yellow" if state in ("stalled", "away") else None
         table.add_row(

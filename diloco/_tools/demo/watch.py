@@ -60,13 +60,6 @@ class Watcher:
             for event in self._events.read():
                 self._event(event, event["t"] + self._syncer_start)
 
-    def tokens_at(self, t: float) -> int:
-        """Tokens all learners together had processed at time `t`."""
-        total = 0
-        for life in self.record.lives:
-            total += max((step.tokens for step in life.steps if step.t <= t), default=0)
-        return total
-
     def _progress(self, life: Life, line: dict[str, Any]) -> None:
         t, kind = line["t"] - self.origin, line["event"]
         if kind == "step":

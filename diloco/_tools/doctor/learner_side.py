@@ -10,6 +10,7 @@ import shlex
 import socket
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -122,16 +123,12 @@ class _Learner:
         self.resolved = addresses[0]
         named = self.host not in (*addresses, "localhost")
         text = f"{self.host} is {', '.join(addresses)}" if named else self.host
-        if named and all(machine.is_loopback(one) for one in addresses):
-            self.report.add(
-                "address",
-                "note",
-                f"{text}: loopback, this machine itself (a line in /etc/hosts?); a syncer on another host is not "
-                "reached by that name, give its address",
-                addresses=addresses,
+        if misleading := named and all(machine.is_loopback(one) for one in addresses):
+            text += (
+                ": loopback, this machine itself (a line in /etc/hosts?); a syncer on another host is not reached by "
+                "that name, give its address"
             )
-        else:
-            self.report.add("address", "ok", text, addresses=addresses)
+        self.report.add("address", "note" if misleading else "ok", text, addresses=addresses)
 
     def check_connect(self) -> None:
         start = time.monotonic()
@@ -194,23 +191,20 @@ class _Learner:
             f"a diloco syncer, protocol {_C.PROTOCOL_VERSION}, syncer epoch {status['epoch']}, {status['mode']}; "
             f"{here} of at most {most} learners are here"
         )
-        values = {"protocol": _C.PROTOCOL_VERSION, "learners": here}
         if here >= most:
             raise Wrong(
                 f"{text}: expected room for one more; let one leave, or start the syncer with a larger max_learners"
             )
         waiting = status["waiting"]
-        self.report.add("syncer", "ok", text + (f"; it waits: {waiting}" if here and waiting else ""), **values)
+        text += f"; it waits: {waiting}" if here and waiting else ""
+        self.report.add("syncer", "ok", text, protocol=_C.PROTOCOL_VERSION, learners=here)
 
     def _why_no_status(self, said: str) -> Wrong:
         if not said.startswith("no "):  # somebody answers, and the keys do not fit
             return Wrong(said)
         if "was closed by the other side" in said:  # a syncer of another protocol understands only a HELLO
-            try:
+            with suppress(ConnectionError):
                 protocol, _, text = _C.ask_protocol(self.address, min(10.0, self.left_s()), self.asked.keys)
-            except ConnectionError:
-                pass
-            else:
                 if protocol != _C.PROTOCOL_VERSION:
                     return Wrong(
                         f"expected a syncer of protocol {_C.PROTOCOL_VERSION}, got one of protocol {protocol}: {text}",

@@ -35,22 +35,13 @@ class Interface(NamedTuple):
 
 def memory(root: Path = Path("/")) -> Memory:
     """The least of what the kernel says is available and of what every control group around us leaves."""
-    best = Memory(_meminfo(root)["MemAvailable"], "the machine")
+    kibibytes = (root / "proc/meminfo").read_text().partition("MemAvailable:")[2].split()[0]
+    best = Memory(1024 * int(kibibytes), "the machine")
     for folder, limit, used in _groups(root):
         left = max(0, limit - used)
         if left < best.available:
             best = Memory(left, f"control group {folder} (limit {limit} bytes)")
     return best
-
-
-def machine_memory(root: Path = Path("/")) -> int:
-    """All there is, which the syncer's default for payload_memory_bytes goes by."""
-    return _meminfo(root)["MemTotal"]
-
-
-def _meminfo(root: Path) -> dict[str, int]:
-    lines = (root / "proc/meminfo").read_text().splitlines()
-    return {line.split(":")[0]: int(line.split()[1]) * 1024 for line in lines if line.endswith(" kB")}
 
 
 def _groups(root: Path) -> list[tuple[Path, int, int]]:
@@ -115,8 +106,7 @@ def _ipv4_interfaces() -> list[Interface]:
                 break
             size *= 2
     found = []
-    for at in range(0, length, _IFREQ.size):
-        name, address = _IFREQ.unpack_from(buffer, at)
+    for name, address in _IFREQ.iter_unpack(buffer[:length]):
         family = struct.unpack_from("=H", address)[0]
         if family == socket.AF_INET:
             found.append(Interface(name.split(b"\0")[0].decode(), socket.inet_ntoa(address[4:8])))

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import math
-import os
 import time
 from collections.abc import Iterable, Mapping
 
 import torch
 
 from diloco._tools.doctor.report import Report, Wrong
+from diloco._tools.report import cores
 from diloco._tools.units import duration
 
 Stack = tuple[int, int, int]  # matrices, rows, columns
@@ -28,7 +28,7 @@ def iso_seconds(stacks: list[Stack]) -> float:
     shrink = max(1.0, math.sqrt(rows * columns) / _SAMPLE_SIDE)
     sample = torch.randn(math.ceil(rows / shrink), math.ceil(columns / shrink))
     threads = torch.get_num_threads()
-    torch.set_num_threads(len(os.sched_getaffinity(0)))
+    torch.set_num_threads(cores())
     try:
         torch.ops.diloco.isotropic(sample)  # to warm up
         began = time.perf_counter()

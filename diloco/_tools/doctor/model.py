@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from safetensors import safe_open
 from torch import Tensor, nn
 
 from diloco._tools.doctor.report import Wrong
@@ -72,10 +73,6 @@ def _specs_of_module(model: object, text: str) -> list[Spec]:
 def _safetensors(path: Path) -> dict[str, Tensor]:
     """Nothing is read but the names: on the meta device. Other names of a tensor are there as save_model() of
     safetensors notes them; save_pretrained() of transformers does not."""
-    try:
-        safe_open = importlib.import_module("safetensors").safe_open
-    except ImportError as error:
-        raise Wrong(f"--model {path}: reading it needs the package safetensors: pip install safetensors") from error
     tensors = {}
     try:
         with safe_open(str(path), "pt") as file:

@@ -20,6 +20,7 @@ from diloco._tools.doctor import machine
 from diloco._tools.doctor.merge import iso_seconds, report_merge
 from diloco._tools.doctor.model import fingerprint, load_specs
 from diloco._tools.doctor.report import Report, Wrong
+from diloco._tools.report import total_memory
 from diloco._tools.units import size
 from diloco.parameters import Spec
 
@@ -88,12 +89,8 @@ class _Syncer:
             if self.specs and _C.iso_stacks(self.specs, self.settings):
                 self.report.check("merge", self.check_merge)
         now = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime())
-        self.report.add(
-            "clock",
-            "ok",
-            f"{now}; it is used in time stamps of logs only, never to tell who is alive",
-            time=time.time(),
-        )
+        text = f"{now}; it is used in time stamps of logs only, never to tell who is alive"
+        self.report.add("clock", "ok", text, time=time.time())
         return self.report
 
     def check_keys(self) -> None:
@@ -234,7 +231,7 @@ class _Syncer:
     def check_memory(self) -> None:
         have = self.asked.memory()
         asked = int(self.settings["payload_memory_bytes"])
-        payload = asked or machine.machine_memory() // 2
+        payload = asked or total_memory() // 2  # the syncer's default
         whose = "as given" if asked else "half of the machine's memory"
         text = (
             f"contributions may take {size(payload)} (payload_memory_bytes, {whose}), {size(have.available)} are "

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +22,7 @@ EXACT = 1e-6  # relative, for all others: what JSON's digits leave
 
 def near(name: str, was: float | None, now: float) -> bool:
     if was is None:
-        return now != now or abs(now) == float("inf")
+        return not math.isfinite(now)
     if name.startswith("loss"):
         return abs(now - was) <= LOSS_TOLERANCE
     if name in OF_WEIGHTS:

@@ -84,9 +84,6 @@ class FailureConfig:
         units = UNITS // self.learners
         workers: dict[int, Worker] = {}
 
-        def model_of(learner: int) -> nn.Module:
-            return TinyModel(data.VOCABULARY, seed)
-
         def begin(learner: int, model: nn.Module) -> None:
             workers[learner] = Worker(model, Units(seed, range(learner * units, (learner + 1) * units)), LR)
 
@@ -99,7 +96,7 @@ class FailureConfig:
                 LearnerSpec(f"l{i}", 1.0, 0.0, units * TOKENS, 0.05, pauses=tuple(self.stops(seed, i)))
                 for i in range(self.learners)
             ],
-            model=model_of,
+            model=lambda _: TinyModel(data.VOCABULARY, seed),
             begin=begin,
             step=step,
             seed=seed + 1,

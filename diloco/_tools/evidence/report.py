@@ -81,11 +81,7 @@ def write(report: dict[str, Any], path: Path) -> None:
         lines.append(",\n".join(json.dumps(row) for row in table["rows"]))
         lines.append('], "claims": [')
         lines.append(",\n".join(json.dumps(claim) for claim in table["claims"]))
-        lines.append(
-            "]"
-            + (f', "commit": {json.dumps(table["commit"])}' if "commit" in table else "")
-            + "}"
-            + ("," if table is not report["tables"][-1] else "")
-        )
+        commit = f', "commit": {json.dumps(table["commit"])}' if "commit" in table else ""
+        lines.append("]" + commit + ("}" if table is report["tables"][-1] else "},"))
     lines += ["]", "}"]
     path.write_text("\n".join(lines) + "\n")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import multiprocessing
-import multiprocessing.connection
 import os
 import signal
 import threading
@@ -63,7 +62,7 @@ def _end_with_parent() -> None:
     """A killed parent leaves no worker that trains on for nobody."""
     parent = multiprocessing.parent_process()
     if parent is not None:
-        multiprocessing.connection.wait([parent.sentinel])
+        parent.join()
     os._exit(1)
 
 

@@ -8,10 +8,12 @@ import random
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property, lru_cache
+from statistics import fmean
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn.utils import parameters_to_vector
 
 from diloco._tools.evidence import data
 from diloco._tools.evidence.model import TinyModel, loss_of
@@ -272,13 +274,13 @@ class Rounds:
 
     def before(self, learner: int, worker: Worker) -> None:
         if self.wanted(worker.steps):
-            self.start[learner] = flat(worker.parameters)
+            self.start[learner] = parameters_to_vector(worker.parameters).detach()
 
     def after(self, learner: int, worker: Worker) -> None:
         if not self.wanted(worker.steps):
             return
         deltas = self.deltas.setdefault(worker.steps // self.every, {})
-        deltas[learner] = self.start[learner] - flat(worker.parameters)
+        deltas[learner] = self.start[learner] - parameters_to_vector(worker.parameters).detach()
         if len(deltas) == self.learners:
             self.add(torch.stack([deltas[i] for i in range(self.learners)]))
             del self.deltas[worker.steps // self.every]
@@ -294,14 +296,7 @@ class Rounds:
     def values(self) -> dict[str, float]:
         if not self.cosines:
             return {}
-        return {
-            "cosine": sum(self.cosines) / len(self.cosines),
-            "shrink": sum(self.shrinks) / len(self.shrinks),
-        }
-
-
-def flat(parameters: list[nn.Parameter]) -> Tensor:
-    return torch.cat([parameter.detach().flatten() for parameter in parameters])
+        return {"cosine": fmean(self.cosines), "shrink": fmean(self.shrinks)}
 
 
 def goodput(records: list[str], fastest_step_s: float) -> float:

@@ -23,8 +23,3 @@ def make_keys(directory: Path) -> None:
         (draft / "allowed").touch(mode=0o600)
         (draft / "allowed").write_text(f"{public['learner']} {learner_name('*')}\n{public['operator']} @operator\n")
         draft.rename(directory)
-
-
-def learner_variables(directory: Path) -> dict[str, str]:
-    own, syncer = (str(directory / name) for name in LEARNER_FILES)
-    return {"DILOCO_KEY_FILE": own, "DILOCO_SYNCER_KEY_FILE": syncer}

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 from dataclasses import asdict, dataclass, field
-from decimal import Decimal, InvalidOperation
 from pathlib import Path
 
 from diloco import config
+from diloco._light import light
 from diloco._tools.command import CommandError, settings_from
 
 
@@ -63,19 +63,11 @@ def checked_settings(pairs: list[str], preset: str | None, max_tokens: str | Non
     for name, flag in (("preset", preset), ("max_tokens", max_tokens)):
         if flag is not None and given.setdefault(name, flag) != flag:
             raise CommandError(f"{name} is given twice, as '{flag}' and as '{given[name]}'; leave one out")
-    if "max_tokens" in given:
-        given["max_tokens"] = _token_count(given["max_tokens"])
+    tokens = given.get("max_tokens", "0")
+    count = light.parse_count(tokens) if tokens.isascii() else None
+    if count is None or count >= 2**63:
+        raise CommandError(f"--max-tokens: expected a whole number of tokens, such as 1e9 or 500000; got '{tokens}'")
     try:
         return config.setting_texts(given, "--setting", ())
     except (TypeError, ValueError) as error:
         raise CommandError(str(error)) from None
-
-
-def _token_count(text: str) -> str:
-    try:
-        count = Decimal(text)
-        if 0 <= count < 2**63 and count == int(count):
-            return str(int(count))
-    except InvalidOperation:
-        pass
-    raise CommandError(f"--max-tokens: expected a whole number of tokens, such as 1e9 or 500000; got '{text}'")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from diloco._tools.launch.keys import learner_variables
+from diloco._tools.launch.keys import LEARNER_FILES
 from diloco._tools.launch.options import learner_name
 
 
@@ -33,10 +33,13 @@ class Placement:
 
 
 def variables_of_learner(index: int | str, learners: int, syncer: str, keys: Path | None) -> dict[str, str]:
-    return {
+    variables = {
         "DILOCO_LAUNCHED": "1",
         "DILOCO_SYNCER": syncer,
         "DILOCO_LEARNER_ID": learner_name(index),
         "DILOCO_SHARE": f"{index}/{learners}",
-        **(learner_variables(keys) if keys else {}),
     }
+    if keys:
+        own, syncers = (str(keys / name) for name in LEARNER_FILES)
+        variables |= {"DILOCO_KEY_FILE": own, "DILOCO_SYNCER_KEY_FILE": syncers}
+    return variables

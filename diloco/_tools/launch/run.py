@@ -14,6 +14,7 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 from diloco._errors import counted
+from diloco._shards import Status
 from diloco._tools import units
 from diloco._tools.command import CommandError
 from diloco._tools.launch import island
@@ -21,7 +22,7 @@ from diloco._tools.launch.child import Child, State
 from diloco._tools.launch.display import Display, Row
 from diloco._tools.launch.options import LaunchOptions
 from diloco._tools.launch.placement import Placement, variables_of_learner
-from diloco._tools.launch.shards import Shards, Status
+from diloco._tools.launch.shards import Shards
 from diloco._tools.launch.signals import counted_signals
 from diloco._tools.launch.strays import no_process_left
 from diloco._tools.launch.supervisor import Supervisor

@@ -12,12 +12,12 @@ from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 import diloco
+from diloco._shards import Status
 from diloco._tools.command import CommandError
 from diloco._tools.launch.child import Child
 from diloco._tools.launch.options import LaunchOptions
 from diloco._tools.launch.placement import Placement
 
-Status = dict[str, Any]
 _PROGRAM = Path(diloco.__file__).parent / "bin" / "diloco-syncer"
 _ANSWER_S = 2.0
 

@@ -8,11 +8,12 @@ import time
 from contextlib import suppress
 
 from diloco._errors import counted
+from diloco._shards import Status
 from diloco._tools.launch.child import Child, State
 from diloco._tools.launch.display import Display, Row
 from diloco._tools.launch.island import FINISHED, SCRIPT_FAILED, describe_end
 from diloco._tools.launch.options import LaunchOptions
-from diloco._tools.launch.shards import Shards, Status
+from diloco._tools.launch.shards import Shards
 
 _POLL_S = 0.25
 _STEPS_PAST_BUDGET = 4  # a script that asks `optimizer.finished` has left its loop after at most two

@@ -31,17 +31,13 @@ def replay(
         report["missing"] += kind == "not captured"
         if at == explained and kind == "same":
             report["cosines"] = cosines
-        if why and not report["trouble"]:
-            report["trouble"] = {"kind": kind, "text": why, **where(event)}
+        if kind == "differs" or (why and not report["trouble"]):
+            where = {"round": event.get("round"), "fragment": event["fragment"], "version": event["version"]}
+            report["trouble"] = {"kind": kind, "text": why, **where}
         if kind == "differs":
-            report["trouble"] = {"kind": kind, "text": why, **where(event)}
             break
         progress.at(at + 1, f"{at + 1} of {len(events)} lines")
     return report, machine
-
-
-def where(event: Event) -> dict[str, Any]:
-    return {"round": event.get("round"), "fragment": event["fragment"], "version": event["version"]}
 
 
 def text(report: dict[str, Any], capture: str) -> str:
