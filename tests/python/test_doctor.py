@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shlex
 import socket
 import sys
 import threading
@@ -345,6 +346,19 @@ def test_too_few_descriptors() -> None:
     assert report.next == "ulimit -n 640"
     asked = SyncerSide(bind="127.0.0.1:0", open_files_limit=lambda: 256, settings={"max_learners": "64"})
     assert check_syncer(asked).ready
+
+
+def test_every_lane_takes_a_descriptor() -> None:
+    report = check_syncer(SyncerSide(bind="127.0.0.1:0", open_files_limit=lambda: 1024, settings={"lanes": "4"}))
+    assert "lower max_learners to 179" in wrong(report, "descriptors")
+    assert report.next == "ulimit -n 1408"
+
+
+def test_a_shell_reads_the_next_command_as_it_is_meant() -> None:
+    report = check_syncer(SyncerSide(bind="127.0.0.1:0", settings={"run_id": "my run"}))
+    assert shlex.split(report.next)[-2:] == ["--run-id", "my run"]
+    with diloco.Syncer(run_id="my run") as syncer:
+        assert shlex.split(learner(syncer).next) == ["export", "DILOCO_RUN_ID=my run"]
 
 
 def test_too_little_memory_for_a_syncer() -> None:

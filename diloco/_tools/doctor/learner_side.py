@@ -247,7 +247,9 @@ class _Learner:
                 raise Wrong(
                     f"{name}: expected what the run has, '{theirs[name]}', got '{value}' here; settings live on the "
                     f"syncer: {'set' if name == 'run_id' else 'unset'} DILOCO_{name.upper()}",
-                    next=f"export DILOCO_RUN_ID={run_id}" if name == "run_id" else f"unset DILOCO_{name.upper()}",
+                    next=f"export DILOCO_RUN_ID={shlex.quote(run_id)}"
+                    if name == "run_id"
+                    else f"unset DILOCO_{name.upper()}",
                 )
         named = ", ".join(sorted(ours)) or "none"
         self.report.add("settings", "ok", f"those of the run; named here by DILOCO_* variables: {named}")
@@ -258,7 +260,7 @@ class _Learner:
         except ConnectionError as error:
             raise Wrong(
                 f"expected to measure the link, got: {error}. A syncer of an older version cannot be measured",
-                next=f"diloco doctor --syncer {self.address} --timeout-s {2 * self.asked.timeout_s:g}",
+                next=f"diloco doctor --syncer {shlex.quote(self.address)} --timeout-s {2 * self.asked.timeout_s:g}",
             ) from None
         if self.link is None or link.up_bytes_per_s < self.link.up_bytes_per_s:  # the slowest shard's counts
             self.link = link

@@ -67,15 +67,14 @@ class _Syncer:
 
     def command(self) -> str:
         """As it is going to be started."""
-        bind = machine.endpoint(self.host, self.port)
-        words = ["diloco-syncer", "--bind", shlex.quote(bind) if machine.is_ipv6(self.host) else bind]
+        words = ["diloco-syncer", "--bind", machine.endpoint(self.host, self.port)]
         words += ["--insecure"] if self.asked.insecure else []
         words += ["--key-file", self.asked.key_file] if self.asked.key_file else []
         words += ["--allow-list", self.asked.allow_list] if self.asked.allow_list else []
         words += ["--config", self.asked.config_file] if self.asked.config_file else []
         for name, value in self.asked.settings.items():
             words += [f"--{name.replace('_', '-')}", value]
-        return " ".join(words)
+        return shlex.join(words)
 
     def run(self) -> Report:
         if self.asked.key_file or self.asked.allow_list:
@@ -206,12 +205,13 @@ class _Syncer:
 
     def check_descriptors(self) -> None:
         learners, limit = int(self.settings["max_learners"]), self.asked.open_files_limit()
-        needed = 2 * learners + 64 + _OTHER_DESCRIPTORS
+        each = 1 + int(self.settings["lanes"])
+        needed = each * learners + 64 + _OTHER_DESCRIPTORS
         if limit < needed:
             raise Wrong(
-                f"expected room for {needed} open descriptors (max_learners = {learners}: 2 connections each, and "
-                f"others), got a limit of {limit}; raise it, or lower max_learners to "
-                f"{max(1, (limit - 64 - _OTHER_DESCRIPTORS) // 2)}",
+                f"expected room for {needed} open descriptors (max_learners = {learners}: {each} connections each, "
+                f"and others), got a limit of {limit}; raise it, or lower max_learners to "
+                f"{max(1, (limit - 64 - _OTHER_DESCRIPTORS) // each)}",
                 next=f"ulimit -n {needed}",
                 needed=needed,
                 limit=limit,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -36,7 +37,8 @@ def write(options: LaunchOptions, image: str) -> int:
     text = json.dumps({"apiVersion": "v1", "kind": "List", "items": manifests(options, image)}, indent=1)
     file.touch(mode=0o600)  # it has the secret keys
     file.write_text(f"{text}\n")
-    print(f"Wrote {file}, which contains secret keys. Start the run with `kubectl apply -f {file}`.\n{_WARNING}")
+    start = shlex.join(["kubectl", "apply", "-f", str(file)])
+    print(f"Wrote {file}, which contains secret keys. Start the run with `{start}`.\n{_WARNING}")
     return 0
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import shlex
 import shutil
 import socket
 import sys
@@ -174,7 +175,7 @@ def _save(options: LaunchOptions, display: Display) -> str:
             display.say(text)
         write_safetensors(options.model, weights)
     except (OSError, ValueError) as error:
-        return f"the model was not saved: {error}. `diloco export {options.state} FILE` tries again"
+        return f"the model was not saved: {error}. `diloco export {shlex.quote(str(options.state))} FILE` tries again"
     size = units.size(options.model.stat().st_size)
     display.say(f"The trained parameters are in {options.model} ({size}), without frozen parameters and buffers.")
     return ""
