@@ -25,7 +25,7 @@ def check_writable(option: str, path: str) -> None:
     except OSError as error:
         raise CommandError(f"{option} {path} cannot be written: {error.strerror}; choose another file") from None
     if not existed:
-        Path(path).unlink()
+        Path(path).resolve().unlink()  # a link to it was there before
 
 
 def check_outputs(json_file: str | None, picture: str | None = None, *, stdout: bool = True) -> None:

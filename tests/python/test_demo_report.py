@@ -144,6 +144,7 @@ def test_tokens_per_s() -> None:
     [
         (DemoOptions(json="/nonexistent/report.json"), "--json /nonexistent/report.json"),
         (DemoOptions(picture="/nonexistent/p.png"), "--picture /nonexistent/p.png"),
+        (DemoOptions(keep=__file__), "cannot be made"),
         (DemoOptions(steps=10), "--steps 10"),
         (DemoOptions(margin_seeds=1), "--margin-seeds 1"),
     ],
@@ -166,6 +167,23 @@ def test_an_earlier_report_is_not_emptied_by_the_test_of_its_name(tmp_path: Path
     path.write_text("before")
     check_options(DemoOptions(json=str(path)))
     assert path.read_text() == "before"
+
+
+def test_a_link_to_a_future_report_survives_the_test_of_its_name(tmp_path: Path) -> None:
+    link = tmp_path / "latest.json"
+    link.symlink_to("report.json")
+    check_options(DemoOptions(json=str(link)))
+    assert list(tmp_path.iterdir()) == [link]
+
+
+@pytest.mark.parametrize(("seeds", "place"), [(0, "."), (2, "seed-0")])
+def test_the_directory_of_an_earlier_demo_is_refused(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], seeds: int, place: str
+) -> None:
+    (tmp_path / place).mkdir(exist_ok=True)
+    (tmp_path / place / "events.jsonl").touch()
+    assert run_demo(DemoOptions(keep=str(tmp_path), margin_seeds=seeds)) == 2
+    assert "has the files of an earlier run" in capsys.readouterr().err
 
 
 def test_margin_over_seeds() -> None:

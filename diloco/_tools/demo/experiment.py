@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import diloco
-from diloco._tools.command import handling
+from diloco._tools.command import CommandError, handling
 from diloco._tools.demo.cluster import ONE_THREAD, Cluster, last_words
 from diloco._tools.demo.evaluate import CurveThread, Evaluator, Place, weight_files
 from diloco._tools.demo.plan import QUICK_ALLOWANCE, REFERENCE, SLOWDOWN, VICTIM
@@ -33,6 +33,8 @@ def run_experiment(seed: int, steps: int, quick: bool, folder: Path, screen: Scr
 
     Without `whole`, the data-parallel baseline and the paired run are left out.
     """
+    if (folder / "events.jsonl").exists():  # its steps and rounds would be read as this run's
+        raise CommandError(f"--keep: {folder} has the files of an earlier run; name a new directory")
     with ForkServer(env=ONE_THREAD) as forks:
         experiment = Experiment(seed, steps, quick, folder, screen, forks)
         try:

@@ -39,7 +39,10 @@ def stop(number: int, _: object) -> NoReturn:
 def work_folder(options: DemoOptions) -> Iterator[Path]:
     if options.keep:
         folder = Path(options.keep)
-        folder.mkdir(parents=True, exist_ok=True)
+        try:
+            folder.mkdir(parents=True, exist_ok=True)
+        except OSError as error:
+            raise CommandError(f"--keep {folder} cannot be made: {error.strerror}; name another one") from None
         yield folder
         return
     with tempfile.TemporaryDirectory(prefix="diloco-demo-", ignore_cleanup_errors=True) as temporary:
