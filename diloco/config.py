@@ -37,11 +37,15 @@ def setting_defaults() -> Mapping[str, str]:
     return {info.name: info.default_value for info in light.settings_table()}
 
 
+def setting_names() -> tuple[str, ...]:
+    return tuple(setting_defaults())
+
+
 def setting_texts(given: Mapping[str, SettingValue], function: str, arguments: tuple[str, ...]) -> dict[str, str]:
     """Checked settings as canonical text. An unknown name is a TypeError, as for any keyword, with the nearest one."""
     for name in given:
-        if name not in setting_defaults():
-            near = light.suggest(name, [*setting_defaults(), *arguments])
+        if name not in setting_names():
+            near = light.suggest(name, [*setting_names(), *arguments])
             advice = f"did you mean {near}?" if near else "docs/reference/settings.md lists the settings"
             raise TypeError(f"{function} got an unexpected argument '{name}'; {advice}")
     return light.check_settings({name: _text(value) for name, value in given.items()})

@@ -149,7 +149,7 @@ def test_no_setting_is_dead() -> None:
         "max_staleness": "staleness_limit",
         "credit_window_bytes": "transfer_window_bytes",
     }  # through functions of Settings
-    names = list(config.setting_defaults())
+    names = config.setting_names()
     names = [name for name in names if name != "preset"]  # gives the others their values
     dead = [name for name in names if not re.search(rf"\.{reads.get(name, name)}\b(?!\s*=[^=])", text)]
     assert len(names) > 20
