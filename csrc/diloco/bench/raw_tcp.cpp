@@ -4,7 +4,6 @@
 #include <netinet/in.h>
 #include <netinet/tcp.h>
 #include <sys/socket.h>
-#include <unistd.h>
 
 #include <algorithm>
 #include <cerrno>
@@ -29,28 +28,21 @@ BufferPtr filled(std::uint64_t bytes) {
 }
 
 RawTcp::RawTcp() {
-  const int listener = ::socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0);
-  if (listener < 0) fail("socket");
+  const Descriptor listener(::socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0));
+  if (listener.get() < 0) fail("socket");
   sockaddr_in address{};
   address.sin_family = AF_INET;
   address.sin_addr.s_addr = htonl(INADDR_LOOPBACK);
   auto* const at = reinterpret_cast<sockaddr*>(&address);
   socklen_t size = sizeof address;
-  bool ok = ::bind(listener, at, size) == 0 && ::listen(listener, 1) == 0 && ::getsockname(listener, at, &size) == 0;
-  ends_[0] = ok ? ::socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0) : -1;
-  ok = ends_[0] >= 0 && ::connect(ends_[0], at, size) == 0;
-  ends_[1] = ok ? ::accept4(listener, nullptr, nullptr, SOCK_CLOEXEC) : -1;
-  ::close(listener);
-  if (ends_[1] < 0) {
-    if (ends_[0] >= 0) ::close(ends_[0]);
-    fail("connect");
-  }
+  if (::bind(listener.get(), at, size) != 0 || ::listen(listener.get(), 1) != 0) fail("listen");
+  if (::getsockname(listener.get(), at, &size) != 0) fail("getsockname");
+  ends_[0].reset(::socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0));
+  if (end(0) < 0 || ::connect(end(0), at, size) != 0) fail("connect");
+  ends_[1].reset(::accept4(listener.get(), nullptr, nullptr, SOCK_CLOEXEC));
+  if (end(1) < 0) fail("accept");
   const int one = 1;
-  for (const int end : ends_) ::setsockopt(end, IPPROTO_TCP, TCP_NODELAY, &one, sizeof one);
-}
-
-RawTcp::~RawTcp() {
-  for (const int end : ends_) ::close(end);
+  for (const Descriptor& end : ends_) ::setsockopt(end.get(), IPPROTO_TCP, TCP_NODELAY, &one, sizeof one);
 }
 
 void send_all(int end, std::span<const std::byte> bytes) {

@@ -5,6 +5,7 @@
 #include <cstdint>
 #include <span>
 
+#include "diloco/base/descriptor.h"
 #include "diloco/base/types.h"
 
 namespace diloco::bench {
@@ -18,14 +19,11 @@ BufferPtr filled(std::uint64_t bytes);  // with what is not zero: memory that wa
 class RawTcp {
  public:
   RawTcp();
-  ~RawTcp();
-  RawTcp(const RawTcp&) = delete;
-  RawTcp& operator=(const RawTcp&) = delete;
 
-  int end(int which) const { return ends_[which]; }
+  int end(int which) const { return ends_[which].get(); }
 
  private:
-  int ends_[2] = {-1, -1};
+  Descriptor ends_[2];
 };
 void send_all(int end, std::span<const std::byte> bytes);
 void receive_all(int end, std::span<std::byte> bytes);

@@ -238,8 +238,6 @@ void Learner::Impl::island_boundary(const Boundary& event, const std::function<v
       wait_for_news(kNewsS);
     }
   }
-  result->reset_inner_state.swap(pending_resets);
-  pending_resets.clear();
 }
 
 // The leader says when it is over. A rank's own deadline is for ranks that do not come.

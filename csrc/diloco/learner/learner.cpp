@@ -58,7 +58,7 @@ Learner::Impl::Impl(LearnerOptions given, std::shared_ptr<ParameterStore> store,
   limits.linger_s = options.linger_s;
   transport = given_transport ? std::move(given_transport) : make_zmq_client(options.syncer, limits, read_client_keys(options.keys));
   if (!options.ledger_dir.empty() && (!options.island || options.island->group->rank() == 0)) {
-    ledger = LedgerFile::create(options.ledger_dir, id, incarnation, static_cast<std::uint64_t>(pid));
+    ledger = std::make_unique<LedgerFile>(options.ledger_dir, id, incarnation, static_cast<std::uint64_t>(pid));
   }
   if (options.island && options.island->group->rank() > 0) part = std::make_unique<PartCore>(part_options());
   else core = std::make_unique<LearnerCore>(core_options());
@@ -212,6 +212,7 @@ BoundaryResult Learner::boundary(const Boundary& event, const std::function<void
   const Seconds waited_s = impl_->step_wait_s();
   if (impl_->options.island) impl_->island_boundary(event, interrupted, &result);
   else impl_->boundary(event, interrupted, &result);
+  result.reset_inner_state = std::exchange(impl_->pending_resets, {});
   result.step_wait_s = impl_->step_wait_s() - waited_s;
   return result;
 }

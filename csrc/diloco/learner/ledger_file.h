@@ -9,9 +9,9 @@
 #pragma once
 
 #include <cstdint>
-#include <memory>
 #include <string>
 
+#include "diloco/base/descriptor.h"
 #include "diloco/base/types.h"
 #include "diloco/wire/messages.h"
 
@@ -20,14 +20,23 @@ namespace diloco {
 class LedgerFile {
  public:
   // Throws ConfigError if the directory cannot be written.
-  static std::unique_ptr<LedgerFile> create(const std::string& dir, const std::string& learner_id,
-                                            Incarnation incarnation, std::uint64_t pid);
-  virtual ~LedgerFile() = default;
-  virtual void set_fragments(std::uint64_t fragments) = 0;
-  virtual void progress(std::uint64_t tokens) = 0;
-  virtual void discard(FragmentId fragment, std::uint64_t from, std::uint64_t to, DiscardReason reason) = 0;
-  virtual void close() = 0;
-  virtual std::string path() const = 0;
+  LedgerFile(const std::string& dir, const std::string& learner_id, Incarnation incarnation, std::uint64_t pid);
+  ~LedgerFile();
+  void set_fragments(std::uint64_t fragments);
+  void progress(std::uint64_t tokens);
+  void discard(FragmentId fragment, std::uint64_t from, std::uint64_t to, DiscardReason reason);
+  void close();
+
+ private:
+  void store(std::size_t offset, std::uint64_t value);
+  bool grow_to(std::size_t bytes);
+  [[noreturn]] void fail(const char* what);
+
+  const std::string path_;
+  const Descriptor fd_;
+  std::byte* base_ = nullptr;
+  std::size_t size_ = 0;
+  std::uint64_t entries_ = 0;
 };
 
 }  // namespace diloco

@@ -47,10 +47,6 @@ struct flock byte_of(std::uint32_t rank, short type) {
 
 }  // namespace
 
-SharedAnchors::File::~File() {
-  if (descriptor >= 0) ::close(descriptor);
-}
-
 SharedAnchors::SharedAnchors(const std::vector<Tensor>& tensors, std::uint32_t rank, std::uint32_t ranks, Seconds timeout_s,
                              std::string address)
     : rank_(rank), ranks_(ranks), timeout_s_(timeout_s), address_(std::move(address)) {
@@ -59,8 +55,8 @@ SharedAnchors::SharedAnchors(const std::vector<Tensor>& tensors, std::uint32_t r
   const std::size_t bytes = offsets.back() * sizeof(float);
   rank == 0 ? create(bytes) : open();
   struct flock lock = byte_of(rank, F_WRLCK);
-  expect_call(::fcntl(file_.descriptor, F_OFD_SETLK, &lock) == 0, "fcntl");
-  void* memory = ::mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_SHARED, file_.descriptor, 0);
+  expect_call(::fcntl(file_.get(), F_OFD_SETLK, &lock) == 0, "fcntl");
+  void* memory = ::mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_SHARED, file_.get(), 0);
   expect_call(memory != MAP_FAILED, "mmap");
   memory_.reset(memory, [bytes](void* mapped) { ::munmap(mapped, bytes); });
   for (std::size_t i = 0; i < tensors.size(); ++i) {
@@ -73,10 +69,10 @@ SharedAnchors::SharedAnchors(const std::vector<Tensor>& tensors, std::uint32_t r
 void SharedAnchors::create(std::size_t bytes) {
   std::random_device random;
   const std::string name = fmt::format("diloco-anchors-{:08x}{:08x}", random(), random());
-  file_.descriptor = ::memfd_create(name.c_str(), MFD_CLOEXEC);
-  expect_call(file_.descriptor >= 0, "memfd_create");
-  expect_call(::ftruncate(file_.descriptor, static_cast<off_t>(bytes)) == 0, "ftruncate");
-  address_ = fmt::format("/proc/{}/fd/{} {}", ::getpid(), file_.descriptor, name);
+  file_.reset(::memfd_create(name.c_str(), MFD_CLOEXEC));
+  expect_call(file_.get() >= 0, "memfd_create");
+  expect_call(::ftruncate(file_.get(), static_cast<off_t>(bytes)) == 0, "ftruncate");
+  address_ = fmt::format("/proc/{}/fd/{} {}", ::getpid(), file_.get(), name);
 }
 
 // On another host the path may lead to any file, so the name is compared first.
@@ -87,8 +83,8 @@ void SharedAnchors::open() {
   if (std::filesystem::read_symlink(path, unreadable).string().find(name) == std::string::npos) {
     throw ConfigError("it is on another host than rank 0, or cannot see that process");
   }
-  file_.descriptor = ::open(path.c_str(), O_RDWR | O_CLOEXEC);
-  expect_call(file_.descriptor >= 0, "open");
+  file_.reset(::open(path.c_str(), O_RDWR | O_CLOEXEC));
+  expect_call(file_.get() >= 0, "open");
 }
 
 std::span<const float> SharedAnchors::whole(std::uint32_t tensor) const {
@@ -108,7 +104,7 @@ void SharedAnchors::end_writing() { meet({}); }
 
 void SharedAnchors::leave() {
   struct flock lock = byte_of(rank_, F_UNLCK);
-  ::fcntl(file_.descriptor, F_OFD_SETLK, &lock);
+  ::fcntl(file_.get(), F_OFD_SETLK, &lock);
 }
 
 void SharedAnchors::meet(const std::function<void()>& interrupted) {
@@ -150,7 +146,7 @@ bool SharedAnchors::call_off() {
 void SharedAnchors::expect_ranks(TimePoint deadline) const {
   for (std::uint32_t rank = 0; rank < ranks_; ++rank) {
     struct flock lock = byte_of(rank, F_WRLCK);
-    if (rank == rank_ || ::fcntl(file_.descriptor, F_OFD_GETLK, &lock) != 0 || lock.l_type != F_UNLCK) continue;
+    if (rank == rank_ || ::fcntl(file_.get(), F_OFD_GETLK, &lock) != 0 || lock.l_type != F_UNLCK) continue;
     fail_meeting(fmt::format("rank {} has left", rank));
   }
   if (monotonic_now() > deadline) fail_meeting(fmt::format("not all ranks were there within {:g} s", timeout_s_));

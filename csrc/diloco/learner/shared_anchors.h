@@ -13,6 +13,7 @@
 #include <string>
 #include <vector>
 
+#include "diloco/base/descriptor.h"
 #include "diloco/base/types.h"
 
 namespace diloco {
@@ -40,11 +41,6 @@ class SharedAnchors {
   void leave();
 
  private:
-  struct File {
-    ~File();
-    int descriptor = -1;
-  };
-
   void create(std::size_t bytes);
   void open();
   void meet(const std::function<void()>& interrupted);
@@ -57,7 +53,7 @@ class SharedAnchors {
   const std::uint32_t rank_, ranks_;
   const Seconds timeout_s_;
   std::string address_;
-  File file_;  // each rank holds a lock on the byte of its number, which the kernel releases when its process ends
+  Descriptor file_;  // each rank holds a lock on the byte of its number, which the kernel releases when its process ends
   std::shared_ptr<void> memory_;
   std::vector<std::span<float>> whole_;
   std::vector<std::uint64_t> first_own_;

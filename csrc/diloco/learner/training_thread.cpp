@@ -161,8 +161,6 @@ void Learner::Impl::boundary(const Boundary& event, const std::function<void()>&
     result->state_wanted = recorded || !desk.wanted().empty();
   }
   if (interruption) std::rethrow_exception(interruption);
-  result->reset_inner_state.swap(pending_resets);
-  pending_resets.clear();
 }
 
 bool Learner::Impl::join(Seconds timeout_s, const std::function<void()>& interrupted) {

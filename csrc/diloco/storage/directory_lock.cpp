@@ -33,35 +33,31 @@ bool same_file(int file, const std::string& path) {
 
 DirectoryLock::DirectoryLock(const std::string& directory) : path_(directory + "/lock") {
   do {
-    if (file_ >= 0) ::close(file_);  // it was removed between the next two calls
-    file_ = ::open(path_.c_str(), O_RDWR | O_CREAT | O_NOFOLLOW | O_CLOEXEC, 0644);
-    if (file_ < 0 && errno == ELOOP) throw StorageError(fmt::format("'{}' is a symbolic link; remove it", path_));
-    if (file_ < 0) {
+    file_.reset(::open(path_.c_str(), O_RDWR | O_CREAT | O_NOFOLLOW | O_CLOEXEC, 0644));
+    if (file_.get() < 0 && errno == ELOOP) throw StorageError(fmt::format("'{}' is a symbolic link; remove it", path_));
+    if (file_.get() < 0) {
       throw StorageError(fmt::format("state directory '{}' cannot be written: {}; name one that can", directory,
                                      std::strerror(errno)));
     }
-    if (::flock(file_, LOCK_EX | LOCK_NB) == 0) continue;
+    if (::flock(file_.get(), LOCK_EX | LOCK_NB) == 0) continue;
     const int error = errno;
     std::array<char, 400> holder{};
-    if (::pread(file_, holder.data(), holder.size() - 1, 0) < 0) holder[0] = '\0';
-    ::close(file_);
+    if (::pread(file_.get(), holder.data(), holder.size() - 1, 0) < 0) holder[0] = '\0';
     if (error != EWOULDBLOCK) {
       throw StorageError(fmt::format("state directory '{}' cannot be locked: {}", directory, std::strerror(error)));
     }
     throw StorageError(fmt::format("state directory '{}' is in use by {}; stop that syncer, or give this one a directory of its "
                                    "own", directory, holder[0] ? holder.data() : "another process"));
-  } while (!same_file(file_, path_));
+  } while (!same_file(file_.get(), path_));  // it was removed between open() and flock()
   // Only for people: a full disk does not make the lock worth less.
   const std::string text = this_process();
-  if (::ftruncate(file_, 0) == 0) {
-    [[maybe_unused]] const auto written = ::pwrite(file_, text.data(), text.size(), 0);
+  if (::ftruncate(file_.get(), 0) == 0) {
+    [[maybe_unused]] const auto written = ::pwrite(file_.get(), text.data(), text.size(), 0);
   }
 }
 
-DirectoryLock::~DirectoryLock() { ::close(file_); }
-
 void DirectoryLock::check() const {
-  if (same_file(file_, path_)) return;
+  if (same_file(file_.get(), path_)) return;
   throw StorageError(fmt::format("'{}' has been removed or replaced while this syncer held it: another one may own the "
                                  "directory, so nothing more is written there", path_));
 }

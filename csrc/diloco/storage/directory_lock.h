@@ -3,21 +3,21 @@
 
 #include <string>
 
+#include "diloco/base/descriptor.h"
+
 namespace diloco {
 
 class DirectoryLock {
  public:
   // Throws StorageError: held by another process, which is named, or the directory cannot be written.
   explicit DirectoryLock(const std::string& directory);
-  ~DirectoryLock();
-  DirectoryLock(const DirectoryLock&) = delete;
   // Throws StorageError if the file is no longer the one that was locked: somebody removed it, and another process may have
   // taken the directory.
   void check() const;
 
  private:
   const std::string path_;
-  int file_ = -1;
+  Descriptor file_;
 };
 
 }  // namespace diloco

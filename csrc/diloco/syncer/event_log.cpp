@@ -63,27 +63,23 @@ void expect_log_of_run(const std::string& path, const std::string& run_id) {
 
 EventLog::EventLog(const std::string& path) {
   if (path.empty()) return;
-  fd_ = ::open(path.c_str(), O_RDWR | O_CREAT | O_APPEND | O_CLOEXEC, 0644);
-  if (fd_ < 0) {
+  fd_.reset(::open(path.c_str(), O_RDWR | O_CREAT | O_APPEND | O_CLOEXEC, 0644));
+  if (fd_.get() < 0) {
     throw ConfigError("event log: cannot open '" + path + "' for appending: " + std::strerror(errno) +
                       "; name a file in a directory that exists and can be written");
   }
   // A predecessor killed in mid-write leaves a torn line; ours must not be glued to it.
-  const off_t end = ::lseek(fd_, 0, SEEK_END);
+  const off_t end = ::lseek(fd_.get(), 0, SEEK_END);
   char last = '\n';
-  torn_ = end > 0 && ::pread(fd_, &last, 1, end - 1) == 1 && last != '\n';
-}
-
-EventLog::~EventLog() {
-  if (fd_ >= 0) ::close(fd_);
+  torn_ = end > 0 && ::pread(fd_.get(), &last, 1, end - 1) == 1 && last != '\n';
 }
 
 bool EventLog::append(const std::string& line) {
-  if (fd_ < 0) return true;
+  if (fd_.get() < 0) return true;
   const std::string text = (torn_ ? "\n" : "") + line + "\n";
   std::size_t done = 0;
   while (done < text.size()) {
-    const ssize_t n = ::write(fd_, text.data() + done, text.size() - done);
+    const ssize_t n = ::write(fd_.get(), text.data() + done, text.size() - done);
     if (n < 0 && errno == EINTR) continue;
     if (n <= 0) {
       last_error_ = n < 0 ? std::strerror(errno) : "nothing could be written";

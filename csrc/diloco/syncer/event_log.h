@@ -5,6 +5,8 @@
 #include <cstdint>
 #include <string>
 
+#include "diloco/base/descriptor.h"
+
 namespace diloco {
 
 // The highest epoch any earlier life of the syncer recorded in this log; 0 if there is none. Torn and foreign lines are
@@ -17,9 +19,6 @@ void expect_log_of_run(const std::string& path, const std::string& run_id);
 class EventLog {
  public:
   explicit EventLog(const std::string& path);  // "" writes nothing; throws ConfigError if the file cannot be opened for appending
-  ~EventLog();
-  EventLog(const EventLog&) = delete;
-  EventLog& operator=(const EventLog&) = delete;
 
   // Adds a newline. False if the line could not be written whole; the reason is in last_error().
   bool append(const std::string& line);
@@ -27,7 +26,7 @@ class EventLog {
   const std::string& last_error() const { return last_error_; }
 
  private:
-  int fd_ = -1;
+  Descriptor fd_;
   bool torn_ = false;  // the file ends in part of a line
   std::uint64_t failures_ = 0;
   std::string last_error_;

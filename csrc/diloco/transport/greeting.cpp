@@ -2,7 +2,6 @@
 
 #include <netdb.h>
 #include <sys/socket.h>
-#include <unistd.h>
 
 #include <array>
 #include <cerrno>
@@ -26,26 +25,20 @@ GreetingProbe::GreetingProbe(const std::string& address, std::uint16_t port, Tim
   addrinfo* found = nullptr;
   if (::getaddrinfo(address.c_str(), std::to_string(port).c_str(), &hints, &found) != 0) return;
   const std::unique_ptr<addrinfo, void (*)(addrinfo*)> to(found, ::freeaddrinfo);
-  fd_ = ::socket(to->ai_family, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
-  if (fd_ >= 0 && (::connect(fd_, to->ai_addr, to->ai_addrlen) == 0 || errno == EINPROGRESS)) return;
-  if (fd_ >= 0) ::close(fd_);
-  fd_ = -1;
-}
-
-GreetingProbe::~GreetingProbe() {
-  if (fd_ >= 0) ::close(fd_);
+  fd_.reset(::socket(to->ai_family, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0));
+  if (fd() >= 0 && ::connect(fd(), to->ai_addr, to->ai_addrlen) != 0 && errno != EINPROGRESS) fd_.reset();
 }
 
 bool GreetingProbe::done(TimePoint now) {
-  if (fd_ < 0 || now >= deadline_) return true;
+  if (fd() < 0 || now >= deadline_) return true;
   if (!asked_) {
-    const ssize_t sent = ::send(fd_, kQuestion.data(), kQuestion.size(), MSG_NOSIGNAL);
+    const ssize_t sent = ::send(fd(), kQuestion.data(), kQuestion.size(), MSG_NOSIGNAL);
     if (sent < 0) return !would_wait();
     asked_ = true;
   }
   while (received_.size() < kMechanismAt + kMechanismBytes) {
     std::array<char, 64> bytes;
-    const ssize_t got = ::recv(fd_, bytes.data(), bytes.size(), 0);
+    const ssize_t got = ::recv(fd(), bytes.data(), bytes.size(), 0);
     if (got < 0) return !would_wait();
     if (got == 0) return true;
     received_.append(bytes.data(), static_cast<std::size_t>(got));

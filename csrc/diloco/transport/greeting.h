@@ -5,6 +5,7 @@
 
 #include <string>
 
+#include "diloco/base/descriptor.h"
 #include "diloco/base/types.h"
 
 namespace diloco::zmq_detail {
@@ -12,11 +13,8 @@ namespace diloco::zmq_detail {
 class GreetingProbe {
  public:
   GreetingProbe(const std::string& address, std::uint16_t port, TimePoint deadline);  // numeric address; does not wait
-  ~GreetingProbe();
-  GreetingProbe(const GreetingProbe&) = delete;
-  GreetingProbe& operator=(const GreetingProbe&) = delete;
 
-  int fd() const { return fd_; }
+  int fd() const { return fd_.get(); }
   bool asking() const { return !asked_; }  // waits until it may write; else until it may read
   TimePoint deadline() const { return deadline_; }
   bool done(TimePoint now);  // goes on without waiting
@@ -24,7 +22,7 @@ class GreetingProbe {
   const std::string& mechanism() const { return mechanism_; }
 
  private:
-  int fd_ = -1;
+  Descriptor fd_;
   bool asked_ = false;
   const TimePoint deadline_;
   std::string received_, mechanism_;

@@ -34,12 +34,12 @@ std::uint64_t u64(const std::string& bytes, std::size_t at) {
 
 TEST(LedgerFile, HasTheDocumentedFormat) {
   const ScratchDir dir;
-  const auto ledger = LedgerFile::create(dir.path(), "left", 0x1234, 77);
-  EXPECT_EQ(ledger->path(), dir.path() + "/left.0000000000001234.ledger");
-  ledger->set_fragments(3);
-  ledger->progress(500);
-  ledger->discard(2, 100, 250, DiscardReason::kCarryLimit);
-  const std::string running = contents(ledger->path());
+  LedgerFile ledger(dir.path(), "left", 0x1234, 77);
+  const std::string path = dir.path() + "/left.0000000000001234.ledger";
+  ledger.set_fragments(3);
+  ledger.progress(500);
+  ledger.discard(2, 100, 250, DiscardReason::kCarryLimit);
+  const std::string running = contents(path);
   EXPECT_EQ(running.substr(0, 8), "DLCOLED1");
   EXPECT_EQ(u64(running, 8), 0x1234u);
   EXPECT_EQ(u64(running, 16), 500u);
@@ -52,16 +52,16 @@ TEST(LedgerFile, HasTheDocumentedFormat) {
   EXPECT_EQ(u64(running, 136), 100u);
   EXPECT_EQ(u64(running, 144), 250u);
   EXPECT_EQ(u64(running, 152), static_cast<std::uint64_t>(DiscardReason::kCarryLimit));
-  ledger->close();
-  EXPECT_EQ(u64(contents(ledger->path()), 40), 1u);
+  ledger.close();
+  EXPECT_EQ(u64(contents(path), 40), 1u);
 }
 
 TEST(LedgerFile, GrowsWithoutLosingEntries) {
   const ScratchDir dir;
-  const auto ledger = LedgerFile::create(dir.path(), "l", 1, 1);
+  LedgerFile ledger(dir.path(), "l", 1, 1);
   constexpr std::uint64_t kEntries = 20000;  // several growth steps
-  for (std::uint64_t i = 0; i < kEntries; ++i) ledger->discard(i % 5, i, i + 1, DiscardReason::kBlended);
-  const std::string bytes = contents(ledger->path());
+  for (std::uint64_t i = 0; i < kEntries; ++i) ledger.discard(i % 5, i, i + 1, DiscardReason::kBlended);
+  const std::string bytes = contents(dir.path() + "/l.0000000000000001.ledger");
   ASSERT_EQ(u64(bytes, 32), kEntries);
   for (std::uint64_t i = 0; i < kEntries; ++i) {
     ASSERT_EQ(u64(bytes, 128 + 32 * i), i % 5);
@@ -74,10 +74,10 @@ TEST(LedgerFile, SurvivesSigkill) {
   const pid_t child = ::fork();
   ASSERT_GE(child, 0);
   if (child == 0) {
-    const auto ledger = LedgerFile::create(dir.path(), "victim", 9, 9);
-    ledger->set_fragments(1);
-    for (std::uint64_t x = 1; x <= 1000; ++x) ledger->progress(x);
-    ledger->discard(0, 10, 20, DiscardReason::kOverwritten);
+    LedgerFile ledger(dir.path(), "victim", 9, 9);
+    ledger.set_fragments(1);
+    for (std::uint64_t x = 1; x <= 1000; ++x) ledger.progress(x);
+    ledger.discard(0, 10, 20, DiscardReason::kOverwritten);
     ::kill(::getpid(), SIGKILL);
     ::_exit(1);
   }
@@ -93,7 +93,7 @@ TEST(LedgerFile, SurvivesSigkill) {
 
 TEST(LedgerFile, UnwritableDirectoryIsNamed) {
   try {
-    LedgerFile::create("/proc/nowhere", "l", 1, 1);
+    const LedgerFile ledger("/proc/nowhere", "l", 1, 1);
     FAIL() << "no error";
   } catch (const ConfigError& error) {
     EXPECT_NE(std::string(error.what()).find("/proc/nowhere"), std::string::npos) << error.what();
@@ -102,9 +102,10 @@ TEST(LedgerFile, UnwritableDirectoryIsNamed) {
 
 TEST(LedgerFile, LearnerIdCannotLeaveTheDirectory) {
   const ScratchDir dir;
-  const auto ledger = LedgerFile::create(dir.path(), "../rack1/host", 1, 1);
-  EXPECT_EQ(std::filesystem::path(ledger->path()).parent_path(), dir.path());
-  EXPECT_EQ(contents(ledger->path()).substr(64, 13), "../rack1/host");
+  LedgerFile ledger(dir.path(), "../rack1/host", 1, 1);
+  const std::string path = dir.path() + "/.._rack1_host.0000000000000001.ledger";
+  ASSERT_TRUE(std::filesystem::exists(path));
+  EXPECT_EQ(contents(path).substr(64, 13), "../rack1/host");
 }
 
 }  // namespace
