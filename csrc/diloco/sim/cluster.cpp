@@ -288,27 +288,12 @@ SyncerCore* Cluster::syncer(std::uint32_t shard) { return impl_->syncers.at(shar
 LearnerCore* Cluster::learner(std::size_t i) { return impl_->nodes[i].core.get(); }
 bool Cluster::grow(std::size_t i, const std::vector<TensorSpec>& tensors) { return impl_->grow(i, tensors); }
 void Cluster::finish_learner(std::size_t i, Seconds within_s, bool stays) { impl_->finish_learner(i, within_s, stays); }
-const Tensors& Cluster::anchors(std::size_t i) const { return impl_->nodes.at(i).anchor; }
-CtlReply Cluster::give_order(const Ctl& order, std::uint32_t shard) {
-  OutFrame frame;
-  frame.header.type = MessageType::kCtl;
-  frame.body = encode(order);
-  const auto answers = ask(frame, shard);
-  return answers.empty() ? CtlReply{false, "the syncer is dead"} : *decode_ctl_reply(answers.front().payload(), nullptr);
-}
-std::vector<OutFrame> Cluster::ask(const OutFrame& frame, std::uint32_t shard) {
-  impl_->answers.clear();
-  impl_->feed_syncer(shard, FrameEvent{0, frame.header, frame.payload(), {}, true});
-  return std::exchange(impl_->answers, {});
-}
-const std::vector<LearnerCut>& Cluster::cuts() const { return impl_->cuts; }
 const std::vector<MergeRecord>& Cluster::merges() const { return impl_->merges; }
 const std::vector<float>& Cluster::parameters(std::size_t i, std::size_t tensor) const {
   return impl_->nodes[i].local.at(tensor);
 }
 std::uint64_t Cluster::steps(std::size_t i) const { return impl_->nodes[i].steps; }
 Seconds Cluster::longest_hold(std::size_t i) const { return impl_->nodes[i].longest_hold; }
-bool Cluster::syncer_stopped(std::uint32_t shard) const { return impl_->syncers.at(shard).stopped; }
 const std::vector<std::string>& Cluster::log_lines() const { return impl_->logs; }
 const std::vector<std::string>& Cluster::records() const { return impl_->records; }
 std::uint64_t Cluster::peak_payload_bytes() const { return impl_->peak_payload; }

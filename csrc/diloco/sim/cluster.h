@@ -179,23 +179,17 @@ class Cluster {
   bool grow(std::size_t learner, const std::vector<TensorSpec>& tensors);
   // It delivers the rest of its work, and leaves. `stays`: as in FinishEvent.
   void finish_learner(std::size_t learner, Seconds within_s, bool stays = false);
-  CtlReply give_order(const Ctl& order, std::uint32_t shard = 0);  // `diloco ctl`
-  // Any frame of an operator, who is peer 0, and what the shard answers at once.
-  std::vector<OutFrame> ask(const OutFrame& frame, std::uint32_t shard = 0);
 
   // Views.
   const ClusterOptions& options() const;
   SyncerCore* syncer(std::uint32_t shard = 0);      // null while dead
   LearnerCore* learner(std::size_t learner);        // null while dead
   const std::vector<MergeRecord>& merges() const;   // of all shards, in order of time
-  const std::vector<LearnerCut>& cuts() const;      // the same
   const std::vector<float>& parameters(std::size_t learner, std::size_t tensor) const;
-  const Tensors& anchors(std::size_t learner) const;
   // The syncer's weights, by tensor; empty unless every fragment has some.
   Tensors global_parameters() const;
   std::uint64_t steps(std::size_t learner) const;   // of the current life
   Seconds longest_hold(std::size_t learner) const;  // lockstep: longest wait at a boundary
-  bool syncer_stopped(std::uint32_t shard = 0) const;
   const std::vector<std::string>& log_lines() const;
   const std::vector<std::string>& records() const;  // of all shards, in order of time
   std::uint64_t peak_payload_bytes() const;         // of any shard
@@ -214,6 +208,7 @@ class Cluster {
   Seconds patience() const;
 
  private:
+  friend struct ClusterAccess;  // of the tests
   struct Impl;
   std::unique_ptr<Impl> impl_;
 };

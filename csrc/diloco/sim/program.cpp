@@ -4,7 +4,7 @@
 #include <chrono>
 #include <cstdio>
 #include <fstream>
-#include <sstream>
+#include <optional>
 
 #include "diloco/base/errors.h"
 #include "diloco/base/text_file.h"
@@ -69,21 +69,21 @@ int run(Arguments& arguments) {
   if (!arguments.json.empty() && arguments.json != "-") write_file(arguments.json, "");  // refused before the run
   arguments.simulate.values = arguments.mode == "small";
   arguments.simulate.progress = progress_line(arguments.simulate.events);
-  if (arguments.lines && !arguments.scenario.empty()) {
-    for (const auto& line : run_scenario(scenario_from_json(read_document(arguments.scenario, "scenario", 16)), 0, true).lines) {
+  std::optional<Scenario> given;
+  if (!arguments.scenario.empty()) given = scenario_from_json(read_document(arguments.scenario, "scenario", 16));
+  if (arguments.lines && given) {
+    for (const auto& line : run_scenario(*given, 0, true).lines) {
       std::printf("%s\n", line.c_str());
     }
   }
-  const SimulateReport report = arguments.scenario.empty() ? simulate(arguments.simulate)
-                                                           : replay(scenario_from_json(read_document(arguments.scenario, "scenario", 16)));
+  const SimulateReport report = given ? replay(*given) : simulate(arguments.simulate);
   if (arguments.json == "-") std::printf("%s\n", to_json(report).c_str());
   else print(report);
   if (!arguments.json.empty() && arguments.json != "-") write_file(arguments.json, to_json(report));
   if (report.violations.empty()) return 0;
   if (arguments.shrink) {
     const std::uint64_t seed = report.violations.front().seed;
-    const Scenario small = shrink(arguments.scenario.empty() ? random_scenario(seed, arguments.simulate.values)
-                                                             : scenario_from_json(read_document(arguments.scenario, "scenario", 16)));
+    const Scenario small = shrink(given ? *given : random_scenario(seed, arguments.simulate.values));
     const Outcome outcome = run_scenario(small);
     std::printf("%s\n", fmt::format("# {} events until: {}\n{}", outcome.events,
                                     outcome.violations.empty() ? "nothing" : outcome.violations.front().text,

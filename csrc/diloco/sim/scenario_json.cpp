@@ -11,6 +11,8 @@
 
 namespace diloco::sim {
 
+NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(Link, delay_s, jitter_s, up_bytes_per_s, down_bytes_per_s)
+
 namespace {
 
 using nlohmann::json;
@@ -42,9 +44,7 @@ json learner_json(const LearnerSpec& spec) {
   json out = {{"id", spec.id}, {"step_s", spec.step_s}, {"start_s", spec.start_s}, {"tokens_per_step", spec.tokens_per_step},
               {"target", spec.target}, {"jitter", spec.jitter}, {"token_jitter", spec.token_jitter},
               {"late_copies", spec.late_copies}};
-  const Link link = spec.link.value_or(Link{});
-  out["link"] = {{"delay_s", link.delay_s}, {"jitter_s", link.jitter_s}, {"up_bytes_per_s", link.up_bytes_per_s},
-                 {"down_bytes_per_s", link.down_bytes_per_s}};
+  out["link"] = spec.link.value_or(Link{});
   return out;
 }
 
@@ -58,8 +58,7 @@ LearnerSpec learner_from(const json& value) {
   spec.jitter = value.at("jitter");
   spec.token_jitter = value.at("token_jitter");
   spec.late_copies = value.value("late_copies", false);  // scenarios that were written without it had none
-  const json& link = value.at("link");
-  spec.link = Link{link.at("delay_s"), link.at("jitter_s"), link.at("up_bytes_per_s"), link.at("down_bytes_per_s")};
+  spec.link = value.at("link").get<Link>();
   return spec;
 }
 

@@ -27,3 +27,4 @@ target_sources(diloco_core_tests PRIVATE
   timeouts_test.cpp)
 set_source_files_properties(simulate_test.cpp TARGET_DIRECTORY diloco_core_tests PROPERTIES
   COMPILE_DEFINITIONS DILOCO_SCENARIOS="${CMAKE_CURRENT_SOURCE_DIR}/scenarios")
+target_sources(diloco_core_tests PRIVATE ../support/cluster_access.cpp)

@@ -10,6 +10,7 @@
 #include <nlohmann/json.hpp>
 
 #include "diloco/sim/cluster.h"
+#include "support/cluster_access.h"
 
 namespace diloco::sim {
 

@@ -9,7 +9,7 @@ Ctl set(std::map<std::string, std::string> settings, const std::string& id) { re
 TEST(Orders, AnotherOuterLrHoldsFromTheNextMergeOn) {
   Cluster cluster(cluster_of({1.0, 1.0}));
   cluster.run_until(60.0);
-  const CtlReply reply = cluster.give_order(set({{"outer_lr", "1e-6"}}, "a"));
+  const CtlReply reply = give_order(cluster, set({{"outer_lr", "1e-6"}}, "a"));
   EXPECT_TRUE(reply.done);
   EXPECT_EQ(reply.text, "outer_lr = 1e-06 (was 1)");
   const auto before = cluster.global_parameters();
@@ -31,14 +31,14 @@ TEST(Orders, AreDoneOnceHoweverOftenTheyCome) {
     return std::count_if(cluster.records().begin(), cluster.records().end(),
                          [](const std::string& line) { return line.find("\"event\":\"ctl\"") != std::string::npos; });
   };
-  EXPECT_TRUE(cluster.give_order(set({{"outer_lr", "0.5"}}, "a")).done);
-  EXPECT_TRUE(cluster.give_order(set({{"outer_lr", "0.7"}}, "b")).done);
-  const CtlReply again = cluster.give_order(set({{"outer_lr", "0.5"}}, "a"));  // its answer was lost, say
+  EXPECT_TRUE(give_order(cluster, set({{"outer_lr", "0.5"}}, "a")).done);
+  EXPECT_TRUE(give_order(cluster, set({{"outer_lr", "0.7"}}, "b")).done);
+  const CtlReply again = give_order(cluster, set({{"outer_lr", "0.5"}}, "a"));  // its answer was lost, say
   EXPECT_TRUE(again.done);
   EXPECT_EQ(again.text, "outer_lr = 0.5 (was 1)");
   EXPECT_EQ(status(cluster)["settings"]["outer_lr"], "0.7");
   EXPECT_EQ(lines(), 2);
-  const CtlReply other = cluster.give_order(set({{"outer_lr", "0.9"}}, "a"));
+  const CtlReply other = give_order(cluster, set({{"outer_lr", "0.9"}}, "a"));
   EXPECT_FALSE(other.done);
   EXPECT_NE(other.text.find("order 'a' was given before and said something else"), std::string::npos) << other.text;
   EXPECT_EQ(status(cluster)["settings"]["outer_lr"], "0.7");
@@ -65,13 +65,13 @@ TEST(Orders, ThatMakeNoSenseChangeNothing) {
   };
   int id = 0;
   for (const auto& [settings, text] : table) {
-    const CtlReply reply = cluster.give_order(set(settings, std::to_string(++id)));
+    const CtlReply reply = give_order(cluster, set(settings, std::to_string(++id)));
     EXPECT_FALSE(reply.done) << text;
     EXPECT_NE(reply.text.find(text), std::string::npos) << reply.text;
   }
   EXPECT_EQ(status(cluster)["settings"], before);
-  EXPECT_FALSE(cluster.give_order({"x", Order::kDrain, {}, "nobody", 1.0}).done);
-  EXPECT_FALSE(cluster.give_order({"y", Order::kReadmit, {}, "nobody", 0.0}).done);
+  EXPECT_FALSE(give_order(cluster, {"x", Order::kDrain, {}, "nobody", 1.0}).done);
+  EXPECT_FALSE(give_order(cluster, {"y", Order::kReadmit, {}, "nobody", 0.0}).done);
 }
 
 TEST(Orders, AQuorumThatHasBecomeImpossibleIsLowered) {
@@ -84,10 +84,10 @@ TEST(Orders, AQuorumThatHasBecomeImpossibleIsLowered) {
   const auto stuck = cluster.merges().size();
   cluster.run_until(130.0);
   EXPECT_EQ(cluster.merges().size(), stuck);
-  EXPECT_TRUE(cluster.give_order(set({{"min_quorum", "1"}}, "a")).done);
+  EXPECT_TRUE(give_order(cluster, set({{"min_quorum", "1"}}, "a")).done);
   cluster.run_until(200.0);
   EXPECT_GT(cluster.merges().size(), stuck + 20);
-  EXPECT_TRUE(cluster.give_order(set({{"min_quorum", "2"}}, "b")).done);
+  EXPECT_TRUE(give_order(cluster, set({{"min_quorum", "2"}}, "b")).done);
   cluster.run_until(210.0);
   const auto end = cluster.merges().size();
   cluster.run_until(260.0);
@@ -98,9 +98,9 @@ TEST(Orders, AQuorumThatHasBecomeImpossibleIsLowered) {
 TEST(Orders, GraceOfAnotherKindTakesItsOwnValuesWithIt) {
   Cluster cluster(cluster_of({1.0, 1.3}));
   cluster.run_until(50.0);
-  EXPECT_TRUE(cluster.give_order(set({{"grace", "fixed"}, {"grace_s", "0.25"}}, "a")).done);
+  EXPECT_TRUE(give_order(cluster, set({{"grace", "fixed"}, {"grace_s", "0.25"}}, "a")).done);
   cluster.run_until(120.0);
-  EXPECT_TRUE(cluster.give_order(set({{"grace", "none"}}, "b")).done);
+  EXPECT_TRUE(give_order(cluster, set({{"grace", "none"}}, "b")).done);
   EXPECT_EQ(status(cluster)["settings"]["grace_s"], "0");
   cluster.run_until(180.0);
   EXPECT_EQ(cluster.merges().back().reason == "cap" || cluster.merges().back().reason == "grace_elapsed", false);
@@ -109,7 +109,7 @@ TEST(Orders, GraceOfAnotherKindTakesItsOwnValuesWithIt) {
 TEST(Orders, WhilePausedNothingIsMergedAndNothingIsLost) {
   Cluster cluster(cluster_of({1.0, 1.0}));
   cluster.run_until(60.0);
-  EXPECT_TRUE(cluster.give_order({"a", Order::kPause, {}, {}, 0.0}).done);
+  EXPECT_TRUE(give_order(cluster, {"a", Order::kPause, {}, {}, 0.0}).done);
   cluster.run_until(65.0);  // open rounds end
   const auto paused = cluster.merges().size();
   cluster.run_until(160.0);  // longer than unmerged work may be carried to a foreign version
@@ -117,7 +117,7 @@ TEST(Orders, WhilePausedNothingIsMergedAndNothingIsLost) {
   EXPECT_EQ(status(cluster)["paused"], true);
   EXPECT_NE(std::string(status(cluster)["waiting"]).find("paused"), std::string::npos);
   EXPECT_GT(cluster.steps(0), 155u);
-  EXPECT_TRUE(cluster.give_order({"b", Order::kResume, {}, {}, 0.0}).done);
+  EXPECT_TRUE(give_order(cluster, {"b", Order::kResume, {}, {}, 0.0}).done);
   cluster.run_until(260.0);
   expect_sound(cluster);
   EXPECT_GT(cluster.merges().size(), paused + 30);
@@ -127,7 +127,7 @@ TEST(Orders, WhilePausedNothingIsMergedAndNothingIsLost) {
 TEST(Orders, ALearnerThatInsistsOnWhatTheRunBeganWithMayStillJoin) {
   Cluster cluster(cluster_of({1.0, 1.0}));
   cluster.run_until(30.0);
-  EXPECT_TRUE(cluster.give_order(set({{"outer_lr", "0.5"}}, "a")).done);
+  EXPECT_TRUE(give_order(cluster, set({{"outer_lr", "0.5"}}, "a")).done);
   cluster.cut_connections(0);
   cluster.run_until(60.0);
   EXPECT_EQ(cluster.learner(0)->stats().state, "training");
@@ -244,7 +244,7 @@ TEST(Finish, ALearnerIsAskedToByAnOrder) {
   Cluster cluster(cluster_of({1.0, 1.0}));
   cluster.run_until(30.5);
   EXPECT_EQ(cluster.learner(1)->asked_to_finish(), 0.0);
-  EXPECT_TRUE(cluster.give_order({"a", Order::kDrain, {}, "learner-1", 12.5}).done);
+  EXPECT_TRUE(give_order(cluster, {"a", Order::kDrain, {}, "learner-1", 12.5}).done);
   cluster.run_until(31.0);
   EXPECT_EQ(cluster.learner(1)->asked_to_finish(), 12.5);
   EXPECT_EQ(cluster.learner(0)->asked_to_finish(), 0.0);
@@ -290,7 +290,7 @@ TEST(Quarantine, WhoWasSentAwayComesBackAfterTheTimeOrByOrder) {
   cluster.run_until(cluster.now() + 10.0);
   EXPECT_FALSE(cluster.rejected(1));
   send_away();
-  EXPECT_TRUE(cluster.give_order({"r", Order::kReadmit, {}, "learner-1", 0.0}).done);
+  EXPECT_TRUE(give_order(cluster, {"r", Order::kReadmit, {}, "learner-1", 0.0}).done);
   cluster.start_learner(1);
   cluster.run_until(cluster.now() + 10.0);
   EXPECT_FALSE(cluster.rejected(1));
@@ -306,7 +306,7 @@ TEST(BandwidthCap, HoldsForAllLearnersTogetherAndStarvesNobody) {
   options.settings.credit_window_bytes = 4096;
   Cluster cluster(options);
   cluster.run_until(60.0);
-  EXPECT_TRUE(cluster.give_order(set({{"bandwidth_cap_bytes_per_s", "3000"}}, "a")).done);
+  EXPECT_TRUE(give_order(cluster, set({{"bandwidth_cap_bytes_per_s", "3000"}}, "a")).done);
   const auto images = [&] { return status(cluster)["downlink"]["images"].get<std::uint64_t>(); };
   const std::uint64_t before = images();
   cluster.run_until(360.0);
@@ -314,7 +314,7 @@ TEST(BandwidthCap, HoldsForAllLearnersTogetherAndStarvesNobody) {
   EXPECT_LT(bytes, 3000.0 * 300 * 1.05);
   EXPECT_GT(bytes, 3000.0 * 300 * 0.5);
   for (const char* id : {"learner-0", "learner-1", "learner-2"}) EXPECT_GT(merges_with(cluster, id, 0, 100.0), 2u) << id;
-  EXPECT_TRUE(cluster.give_order(set({{"bandwidth_cap_bytes_per_s", "0"}}, "b")).done);
+  EXPECT_TRUE(give_order(cluster, set({{"bandwidth_cap_bytes_per_s", "0"}}, "b")).done);
   const std::uint64_t capped = images();
   cluster.run_until(420.0);
   EXPECT_GT(images() - capped, 60u);

@@ -36,7 +36,7 @@ void expect_final_model(Cluster& cluster, std::size_t learner) {
   const LearnerStats stats = cluster.learner(learner)->stats();
   EXPECT_EQ(stats.state, "closed") << learner;
   EXPECT_EQ(stats.tokens_outstanding, 0U) << learner;
-  EXPECT_EQ(cluster.anchors(learner), cluster.global_parameters()) << learner;
+  EXPECT_EQ(learner_anchors(cluster, learner), cluster.global_parameters()) << learner;
 }
 
 TEST(EndOfRun, WorkThatFinishesWhileTheSyncerRecoversIsMerged) {
@@ -72,7 +72,7 @@ TEST(EndOfRun, ARestartedSyncerKnowsWhatEveryLearnerHasTrainedOn) {
   expect_sound(cluster);
   EXPECT_EQ(cluster.steps(1), 0U);
   EXPECT_EQ(status(cluster)["run_tokens"], kBudget);
-  EXPECT_EQ(cluster.anchors(1), final_weights);
+  EXPECT_EQ(learner_anchors(cluster, 1), final_weights);
 }
 
 TEST(EndOfRun, AllLearnersHoldTheSyncersWeightsAtTheEndOfTheBudget) {
@@ -257,7 +257,7 @@ TEST(Stay, ItIsToldAtOnceWhyItsWorkWillNotBeMerged) {
 
   Cluster paused(cluster_of({1.0, 1.0}));
   paused.run_until(20.5);
-  ASSERT_TRUE(paused.give_order({"pause", Order::kPause, {}, {}, 0.0}).done);
+  ASSERT_TRUE(give_order(paused, {"pause", Order::kPause, {}, {}, 0.0}).done);
   paused.finish_learner(0, kStayS, true);
   paused.run_until(22.0);
   EXPECT_TRUE(said(paused, "have not returned merged: merging is paused"));

@@ -135,7 +135,7 @@ TEST(Faults, SigtermFinishesTheOpenRound) {
   cluster.run_until(100.2);
   cluster.stop_syncer(20.0);
   cluster.run_until(125.0);
-  EXPECT_TRUE(cluster.syncer_stopped());
+  EXPECT_TRUE(syncer_stopped(cluster));
   expect_sound(cluster);
 }
 

@@ -154,9 +154,9 @@ TEST(QuorumCases, EffectivePeriodAndOverlapAreReported) {
 TEST(QuorumCases, APauseIsNotBlamedOnTheLink) {
   Cluster cluster(cluster_of({1.0, 1.0}));
   cluster.run_until(60.0);
-  cluster.give_order({"a", Order::kPause, {}, {}, 0.0});
+  give_order(cluster, {"a", Order::kPause, {}, {}, 0.0});
   cluster.run_until(400.0);
-  cluster.give_order({"b", Order::kResume, {}, {}, 0.0});
+  give_order(cluster, {"b", Order::kResume, {}, {}, 0.0});
   cluster.run_until(500.0);
   EXPECT_EQ(lines_with(cluster, "instead of sync_every"), 0u);
 }

@@ -94,7 +94,7 @@ TEST_F(ShardRefusal, NotWhenAllComeBackWithThem) {
 TEST_F(ShardRefusal, NotForAnOrderThatHasReachedOneShardSoFar) {
   Cluster& run = start();
   run.run_until(20.0);
-  ASSERT_TRUE(run.give_order({"first", Order::kSet, {{"outer_lr", "0.5"}}, {}, 0.0}, 0).done);
+  ASSERT_TRUE(give_order(run, {"first", Order::kSet, {{"outer_lr", "0.5"}}, {}, 0.0}, 0).done);
   run.start_learner(0);
   run.run_until(30.0);
   EXPECT_EQ(ends(run), std::vector<std::string>{});

@@ -112,8 +112,8 @@ TEST(Shards, OneStopsAloneAndItsConnectionsCanBreakAlone) {
   cluster.run_until(120.0);
   cluster.stop_syncer(20.0, 1);
   cluster.run_until(160.0);
-  EXPECT_TRUE(cluster.syncer_stopped(1));
-  EXPECT_FALSE(cluster.syncer_stopped(0));
+  EXPECT_TRUE(syncer_stopped(cluster, 1));
+  EXPECT_FALSE(syncer_stopped(cluster, 0));
   EXPECT_GE(merges_of_shard(cluster, 0, 120.0, 160.0) + 1, merges_of_shard(cluster, 0, 20.0, 60.0));
   EXPECT_EQ(merges_of_shard(cluster, 1, 150.0, 160.0), 0u);
   expect_sound(cluster);

@@ -13,7 +13,7 @@ OutFrame marker(Cluster& cluster, std::uint32_t shard, std::uint32_t colour) {
   OutFrame frame;
   frame.header.type = MessageType::kMarker;
   frame.header.colour = colour;
-  return cluster.ask(frame, shard).at(0);
+  return ask_syncer(cluster, frame, shard).at(0);
 }
 
 OutFrame parcel_of(Cluster& cluster, const std::string& kind, FragmentId p) {
@@ -21,7 +21,7 @@ OutFrame parcel_of(Cluster& cluster, const std::string& kind, FragmentId p) {
   frame.header.type = MessageType::kDonorRequest;
   frame.header.offset = kParcelWindowBytes;
   frame.body = kind + " " + std::to_string(p);
-  return cluster.ask(frame, cluster.syncer()->plan().fragments[p].shard).at(0);
+  return ask_syncer(cluster, frame, cluster.syncer()->plan().fragments[p].shard).at(0);
 }
 
 std::uint64_t merged_at_cut(const Begin& begin, Incarnation incarnation) {
@@ -68,10 +68,10 @@ TEST(Snapshot, NothingIsReceivedBeforeTheCutThatWasSentAfterIt) {
       cluster.kill_learner(3);
       cluster.cut_connections(1, seed % 3);  // it hears the colour from another shard
     });
-    ASSERT_EQ(cluster.cuts().size(), 3u);
+    ASSERT_EQ(learner_cuts(cluster).size(), 3u);
     for (FragmentId p = 0; p < cluster.syncer()->plan().size(); ++p) {
       const Begin shard = *decode_begin(parcel_of(cluster, "begin", p).payload(), nullptr);
-      for (const LearnerCut& one : cluster.cuts()) {
+      for (const LearnerCut& one : learner_cuts(cluster)) {
         const Cut::Work& work = one.cut.fragments.at(p);
         const std::uint64_t merged = merged_at_cut(shard, one.incarnation);
         EXPECT_LE(work.adopted, shard.base);
@@ -96,7 +96,7 @@ TEST(Snapshot, HasAllWorkExactlyOnce) {
     options.settings.set("wire_dtype", "int4");
     Cluster cluster(options);
     snapshot_at(cluster, 30.0 + std::fmod(0.37 * seed, 6.0), seed % 3);
-    const LearnerCut& one = cluster.cuts().at(0);
+    const LearnerCut& one = learner_cuts(cluster).at(0);
     for (FragmentId p = 0; p < one.cut.fragments.size(); ++p) {
       const PayloadLayout& layout = cluster.learner(0)->payload(p, PayloadKind::kContribution);
       const auto merged = merged_at_cut(*decode_begin(parcel_of(cluster, "begin", p).payload(), nullptr), one.incarnation);
@@ -126,7 +126,7 @@ TEST(Snapshot, ThatNobodyCollectsIsGivenUpAndNoColourIsUsedTwice) {
   cluster.run_until(110.0);
   EXPECT_EQ(marker(cluster, 0, 0).header.colour, 2u);
   cluster.run_until(115.0);
-  EXPECT_EQ(cluster.cuts().size(), 4u);
+  EXPECT_EQ(learner_cuts(cluster).size(), 4u);
   expect_sound(cluster);
 }
 

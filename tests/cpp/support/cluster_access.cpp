@@ -1,0 +1,32 @@
+#include "support/cluster_access.h"
+
+#include <utility>
+
+#include "diloco/sim/cluster_impl.h"
+
+namespace diloco::sim {
+
+struct ClusterAccess {
+  static Cluster::Impl& of(const Cluster& cluster) { return *cluster.impl_; }
+};
+
+std::vector<OutFrame> ask_syncer(Cluster& cluster, const OutFrame& frame, std::uint32_t shard) {
+  auto& inside = ClusterAccess::of(cluster);
+  inside.answers.clear();
+  inside.feed_syncer(shard, FrameEvent{0, frame.header, frame.payload(), {}, true});
+  return std::exchange(inside.answers, {});
+}
+
+CtlReply give_order(Cluster& cluster, const Ctl& order, std::uint32_t shard) {
+  OutFrame frame;
+  frame.header.type = MessageType::kCtl;
+  frame.body = encode(order);
+  const auto answers = ask_syncer(cluster, frame, shard);
+  return answers.empty() ? CtlReply{false, "the syncer is dead"} : decode_ctl_reply(answers.front().payload(), nullptr).value();
+}
+
+const std::vector<LearnerCut>& learner_cuts(const Cluster& cluster) { return ClusterAccess::of(cluster).cuts; }
+const Tensors& learner_anchors(const Cluster& cluster, std::size_t learner) { return ClusterAccess::of(cluster).nodes.at(learner).anchor; }
+bool syncer_stopped(const Cluster& cluster, std::uint32_t shard) { return ClusterAccess::of(cluster).syncers.at(shard).stopped; }
+
+}  // namespace diloco::sim

@@ -1,0 +1,16 @@
+// What only tests do with a virtual cluster: act as its operator, and look inside its nodes.
+#pragma once
+
+#include "diloco/sim/cluster.h"
+
+namespace diloco::sim {
+
+// Any frame of an operator, who is peer 0, and what the shard answers at once.
+std::vector<OutFrame> ask_syncer(Cluster& cluster, const OutFrame& frame, std::uint32_t shard = 0);
+CtlReply give_order(Cluster& cluster, const Ctl& order, std::uint32_t shard = 0);  // `diloco ctl`
+
+const std::vector<LearnerCut>& learner_cuts(const Cluster& cluster);  // in order of time
+const Tensors& learner_anchors(const Cluster& cluster, std::size_t learner);
+bool syncer_stopped(const Cluster& cluster, std::uint32_t shard = 0);
+
+}  // namespace diloco::sim
