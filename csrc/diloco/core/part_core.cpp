@@ -169,7 +169,7 @@ class PartCore::Impl {
       // The leader was there first; in lockstep, or when finishing, this rank may still stage at the same step.
       if (fragment.pull->step >= made || fragment.staging) return;
       fragment.pull.reset();
-      return link_of(p).send(MessageType::kMiss, {}, p);
+      return link_of(p).send({.type = MessageType::kMiss, .fragment = p});
     }
     Begin begin = contribution_for(*fragment.pull, copy->base, copy->c_steps);
     begin.step = copy->step;
@@ -183,7 +183,7 @@ class PartCore::Impl {
     PartFragment& fragment = fragments[p];
     fragment.anchor_wanted = false;
     const Pull pull = *std::exchange(fragment.pull, std::nullopt);
-    if (pull.base != fragment.adopted) return link_of(p).send(MessageType::kMiss, {}, p);
+    if (pull.base != fragment.adopted) return link_of(p).send({.type = MessageType::kMiss, .fragment = p});
     fragment.anchor_sending = true;
     link_of(p).bulk().queue_anchor(p, fragment.adopted, pull.clock, model.payload(p, PayloadKind::kAnchor).bytes, options.read_anchor);
   }
@@ -205,7 +205,7 @@ class PartCore::Impl {
   void on_transfer(PartLink& link, Reassembly::Outcome outcome) {
     if (!outcome.error.empty()) return link.lose("the syncer broke the protocol: " + outcome.error, now);
     if (const auto credit = link.bulk().credit(outcome.complete.has_value())) {
-      link.send(MessageType::kCredit, {}, 0, credit->granted, credit->received);
+      link.send({.type = MessageType::kCredit, .offset = credit->granted, .total = credit->received});
     }
     if (!outcome.complete || !outcome.bytes) return;
     // The leader has checked that a change is one to what all ranks hold.

@@ -23,10 +23,8 @@ bool PartLink::on_channel_up(TimePoint now) {
   bulk_.reset(settings_.transfer_window_bytes());
   bulk_.open(settings_);
   for (std::uint16_t lane = 0; lane < lanes_; ++lane) {
-    OutFrame frame{header(MessageType::kLane, lane), encode(Lane{options_.held}), {}};
-    frame.header.offset = settings_.transfer_window_bytes();
-    frame.header.transfer = lane_token_;
-    emit(std::move(frame));
+    send({.type = MessageType::kLane, .lane = lane, .transfer = lane_token_, .offset = settings_.transfer_window_bytes()},
+         encode(Lane{options_.held}));
   }
   lane_token_ = 0;  // what is lost from now on ends the session, and the leader's next one has another token
   return true;
@@ -63,7 +61,7 @@ void PartLink::keep_up(TimePoint now) {
     lose(fmt::format("silent for {:.1f} s", settings_.heartbeat_timeout_s), now);
   } else if (up() && liveness_.must_speak(now)) {
     liveness_.said(now);
-    for (std::uint16_t lane = 0; lane < lanes_; ++lane) emit({header(MessageType::kHeartbeat, lane), {}, {}});
+    for (std::uint16_t lane = 0; lane < lanes_; ++lane) send({.type = MessageType::kHeartbeat, .lane = lane});
   }
 }
 
@@ -73,28 +71,19 @@ TimePoint PartLink::next_deadline() const {
   return state_ == State::kDown && lane_token_ != 0 ? retry_at_ : kNoDeadline;
 }
 
-void PartLink::send(MessageType type, std::string body, FragmentId fragment, std::uint64_t offset, std::uint64_t total) {
-  OutFrame frame{header(type, 0), std::move(body), {}};
-  frame.header.fragment = fragment;
-  frame.header.offset = offset;
-  frame.header.total = total;
-  emit(std::move(frame));
-}
+void PartLink::send(const Header& header, std::string body) { emit({addressed(header), std::move(body), {}}); }
 
 std::vector<Outbox::Finished> PartLink::pump() {
   if (!up()) return {};
-  auto batch = bulk_.take(header(MessageType::kChunk, 0), settings_.chunk_bytes);
+  auto batch = bulk_.take(addressed({}), settings_.chunk_bytes);
   for (OutFrame& frame : batch.frames) emit(std::move(frame));
   return std::move(batch.finished);
 }
 
-Header PartLink::header(MessageType type, std::uint16_t lane) const {
-  Header header;
-  header.type = type;
+Header PartLink::addressed(Header header) const {
   header.session = session_;
   header.incarnation = incarnation_;
   header.shard = shard_;
-  header.lane = lane;
   header.part = static_cast<std::uint16_t>(options_.part);
   header.parts = static_cast<std::uint16_t>(options_.parts);
   return header;

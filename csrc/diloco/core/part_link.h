@@ -29,13 +29,13 @@ class PartLink {
   void keep_up(TimePoint now);
   TimePoint next_deadline() const;
 
-  void send(MessageType type, std::string body, FragmentId fragment = 0, std::uint64_t offset = 0, std::uint64_t total = 0);
+  void send(const Header& header, std::string body = {});  // on the lane that it names
   // Sends what the credit allows, and returns the transfers that have left completely.
   std::vector<Outbox::Finished> pump();
 
  private:
   enum class State { kDown, kConnecting, kUp };
-  Header header(MessageType type, std::uint16_t lane) const;
+  Header addressed(Header header) const;
   void emit(OutFrame frame);
   void drop();
 

@@ -15,7 +15,7 @@ void Connections::on_channel_up(ShardLink& link, Channel channel) {
     link.state = ShardLink::State::kGreeting;
     say_hello(link);
   } else if (channel != Channel::kControl && link.state == ShardLink::State::kLaning) {
-    links_.send(link, channel, MessageType::kLane, {}, 0, 0, 0, link.lane_token);
+    links_.send(link, channel, {.type = MessageType::kLane, .transfer = link.lane_token});
     if (++link.lanes_up < link.lanes) return;
     link.state = ShardLink::State::kUp;
     link.failures = link.refusals = 0;
@@ -214,7 +214,7 @@ void Connections::say_hello(ShardLink& link) {
   if (std::ranges::count(hello.digests, Digest{0}) == std::ssize(hello.digests)) hello.digests.clear();
   link.bulk.reset(settings().transfer_window_bytes());
   link.session = 0;
-  links_.send(link, Channel::kControl, MessageType::kHello, encode(hello));
+  links_.send(link, Channel::kControl, {.type = MessageType::kHello}, encode(hello));
 }
 
 // What this WELCOME says otherwise than those before it. A shard that comes back may have new settings as long as no
@@ -301,11 +301,11 @@ void Connections::beat(ShardLink& link) {
   beat.loss = counters().loss;
   beat.siblings = siblings_of(links_);
   beat.discarded = link.discarded;
-  links_.send(link, Channel::kControl, MessageType::kHeartbeat, encode(beat));
+  links_.send(link, Channel::kControl, {.type = MessageType::kHeartbeat}, encode(beat));
   if (!link.up()) return;
   // Middle boxes forget a connection on which nothing passes, and a bulk one may be idle for long.
   for (std::uint16_t lane = 0; lane < link.lanes; ++lane) {
-    links_.send(link, bulk_channel(lane), MessageType::kHeartbeat, encode(Heartbeat{}));
+    links_.send(link, bulk_channel(lane), {.type = MessageType::kHeartbeat}, encode(Heartbeat{}));
   }
 }
 

@@ -32,7 +32,7 @@ void FragmentTable::drop_local_work(FragmentId p, DiscardReason reason) {
 
 void FragmentTable::miss(FragmentId p, std::uint8_t flags) {
   fragments_[p].pull.reset();
-  links_.send(links_.of(p), Channel::kControl, MessageType::kMiss, {}, p, 0, 0, 0, flags);
+  links_.send(links_.of(p), Channel::kControl, {.type = MessageType::kMiss, .flags = flags, .fragment = p});
 }
 
 // Work that the syncer holds has been given up here. A newer copy would not contain it, so none is made until it is

@@ -54,7 +54,7 @@ void Leaving::leave_politely() {
   const bool flushed = std::ranges::all_of(links_, [](const ShardLink& link) { return !link.up() || link.bulk.flushed(); });
   if (!said_goodbye_ && !flushed && !late) return;
   for (auto& link : links_) {
-    if (!said_goodbye_ && link.up()) links_.send(link, Channel::kControl, MessageType::kGoodbye, {});
+    if (!said_goodbye_ && link.up()) links_.send(link, Channel::kControl, {.type = MessageType::kGoodbye});
   }
   said_goodbye_ = true;
   if (std::ranges::any_of(links_, &ShardLink::up) && !late) return;

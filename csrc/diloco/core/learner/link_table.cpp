@@ -24,8 +24,7 @@ std::string LinkTable::name_of(const ShardLink& link) const {
   return fmt::format("shard {} of the syncer at {}", link.shard, rest.substr(0, rest.find(',')));
 }
 
-Header LinkTable::header_template(const ShardLink& link) const {
-  Header header;
+Header LinkTable::addressed(const ShardLink& link, Header header) const {
   header.session = link.session;
   header.epoch = link.epoch;
   header.incarnation = options().incarnation;
@@ -35,40 +34,32 @@ Header LinkTable::header_template(const ShardLink& link) const {
   return header;
 }
 
-void LinkTable::send(ShardLink& link, Channel channel, MessageType type, std::string body, FragmentId fragment, std::uint64_t offset,
-                     std::uint64_t total, std::uint64_t transfer, std::uint8_t flags) {
-  OutFrame frame;
-  frame.header = header_template(link);
-  frame.header.type = type;
-  frame.header.fragment = fragment;
-  frame.header.offset = offset;
-  frame.header.total = total;
-  frame.header.transfer = transfer;
-  frame.header.flags = flags;
-  if (type == MessageType::kFinish && links_.size() > 1) frame.header.others_tokens = counters().others.tokens;
+void LinkTable::send(ShardLink& link, Channel channel, const Header& header, std::string body) {
+  OutFrame frame{addressed(link, header), std::move(body), {}};
   if (channel != Channel::kControl) frame.header.lane = lane_of(channel);
-  frame.body = std::move(body);
   emit(SendOn{channel, std::move(frame), link.shard});
 }
 
 void LinkTable::report(ShardLink& link) {
   if (!link.up()) return;
   std::erase_if(link.unreported, [&](const Adopted& one) { return !serves(link, one.fragment); });  // of another session
-  send(link, Channel::kControl, MessageType::kStep, encode(Step{clock(), steps(), tokens(), link.unreported}));
+  send(link, Channel::kControl, {.type = MessageType::kStep}, encode(Step{clock(), steps(), tokens(), link.unreported}));
   link.unreported.clear();
 }
 
 void LinkTable::announce_credit(ShardLink& link, bool version_ended) {
   if (const auto credit = link.bulk.credit(version_ended)) {
-    send(link, Channel::kControl, MessageType::kCredit, {}, 0, credit->granted, credit->received);
+    send(link, Channel::kControl, {.type = MessageType::kCredit, .offset = credit->granted, .total = credit->received});
   }
 }
 
 void LinkTable::say_finish(ShardLink& link) {
   constexpr double kLongestMs = 1e15;
   const double left_ms = std::clamp(1000.0 * (context().finish_by().value_or(now()) - now()), 0.0, kLongestMs);
-  send(link, Channel::kControl, MessageType::kFinish, {}, 0, static_cast<std::uint64_t>(left_ms), 0, 0,
-       context().stays() ? kFinishStays : 0);
+  Header finish{.type = MessageType::kFinish, .offset = static_cast<std::uint64_t>(left_ms)};
+  if (context().stays()) finish.flags = kFinishStays;
+  if (links_.size() > 1) finish.others_tokens = counters().others.tokens;
+  send(link, Channel::kControl, finish);
 }
 
 }  // namespace diloco::learner_core

@@ -64,9 +64,9 @@ class LinkTable : InContext {
   bool owns(const ShardLink& link, FragmentId p) const;
   bool serves(const ShardLink& link, FragmentId p) const;
   std::string name_of(const ShardLink& link) const;
-  Header header_template(const ShardLink& link) const;
-  void send(ShardLink& link, Channel channel, MessageType type, std::string body, FragmentId fragment = 0, std::uint64_t offset = 0,
-            std::uint64_t total = 0, std::uint64_t transfer = 0, std::uint8_t flags = 0);
+  // `header` with the fields that all frames on this link have.
+  Header addressed(const ShardLink& link, Header header = {}) const;
+  void send(ShardLink& link, Channel channel, const Header& header, std::string body = {});
   void report(ShardLink& link);
   void announce_credit(ShardLink& link, bool version_ended);
   void say_finish(ShardLink& link);

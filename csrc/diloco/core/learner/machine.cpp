@@ -147,7 +147,7 @@ void Machine::on_message(ShardLink& link, const ChannelFrame& frame) {
   switch (header.type) {
     case MessageType::kHeartbeat:
       if (const auto beat = decode_heartbeat(frame.payload, &why)) {
-        if (beat->probe) links_.send(link, Channel::kControl, MessageType::kHeartbeat, encode(Heartbeat{}));
+        if (beat->probe) links_.send(link, Channel::kControl, {.type = MessageType::kHeartbeat}, encode(Heartbeat{}));
         return;
       }
       break;

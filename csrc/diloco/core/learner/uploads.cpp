@@ -70,7 +70,7 @@ void Uploads::send_anchor(FragmentId p) {
 
 void Uploads::pump(ShardLink& link) {
   if (!link.up()) return;
-  auto batch = link.bulk.take(links_.header_template(link), settings().chunk_bytes);
+  auto batch = link.bulk.take(links_.addressed(link), settings().chunk_bytes);
   for (auto& frame : batch.frames) {
     const Channel lane = bulk_channel(frame.header.lane);
     emit(SendOn{lane, std::move(frame), link.shard});

@@ -102,18 +102,17 @@ bool Finishing::schedule_runs() const {
 bool Finishing::lockstep_goes_on() const {
   constexpr Seconds kLongestPauseS = 300.0;
   if (settings().mode != Mode::kLockstep || budget_.ended() || context().paused() || context().shutdown_at()) return false;
-  return std::ranges::any_of(sessions_.all(), [this](const auto& entry) {
-    const Session& session = entry.second;
-    return session.control != 0 && !session.rest && session.steps > 0 && now() < session.last_step + kLongestPauseS;
+  return std::ranges::any_of(sessions_.live(), [this](const Session& session) {
+    return !session.rest && session.steps > 0 && now() < session.last_step + kLongestPauseS;
   });
 }
 
 bool Finishing::last_rounds_are_due() const {
-  const auto unfinished = [](const auto& entry) { return entry.second.control != 0 && !entry.second.rest; };
-  if (!sessions_.somebody_stays()) return std::ranges::none_of(sessions_.all(), unfinished);
+  const auto unfinished = [](const Session& session) { return !session.rest; };
+  if (!sessions_.somebody_stays()) return std::ranges::none_of(sessions_.live(), unfinished);
   if (budget_.spent()) return budget_.run_is_ending();
   if (settings().mode == Mode::kDecoupled) return !schedule_runs();
-  return std::ranges::none_of(sessions_.all(), [&](const auto& entry) { return unfinished(entry) && entry.second.steps > 0; });
+  return std::ranges::none_of(sessions_.live(), [&](const Session& session) { return unfinished(session) && session.steps > 0; });
 }
 
 // A learner that has finished and whose work is all merged has done its part of the quorum. After the budget nobody else will come.
@@ -161,14 +160,14 @@ void Finishing::open_last_round(FragmentId p) {
 
 // Something is being delivered or merged, and will end without another step of any learner.
 bool Finishing::work_is_moving() const {
-  const auto delivers = [](const auto& entry) { return entry.second.control != 0 && entry.second.rest && !entry.second.let_go; };
+  const auto delivers = [](const Session& session) { return session.rest && !session.let_go; };
   const auto goes_on = [this](const auto& entry) {
     const Round& round = entry.second;
     if (round.phase != RoundPhase::kCollecting) return true;
     const RoundView view = rounds_.view_of(round);
     return (settings().mode == Mode::kDecoupled || budget_.run_is_ending()) && view.complete > 0 && view.waited_for > 0;
   };
-  return !rounds_.jobs().empty() || fragments_.without_weights() > 0 || std::ranges::any_of(sessions_.all(), delivers) ||
+  return !rounds_.jobs().empty() || fragments_.without_weights() > 0 || std::ranges::any_of(sessions_.live(), delivers) ||
          std::ranges::any_of(rounds_.all(), goes_on);
 }
 

@@ -11,8 +11,7 @@ namespace diloco::syncer_core {
 
 namespace {
 
-template <class Versions>
-nlohmann::json versions_json(const Versions& versions) {
+nlohmann::json versions_json(const std::vector<Version>& versions) {
   nlohmann::json out = nlohmann::json::array();
   for (const auto& version : versions) out.push_back(to_json(version));
   return out;

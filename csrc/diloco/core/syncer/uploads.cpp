@@ -164,10 +164,12 @@ void Uploads::on_transfer(Session& session, BulkLane& lane, const Header& header
   if (!outcome.error.empty()) return violation(session, outcome.error);
   if (!outcome.complete) return;
   if (session.lanes.size() > 1) {
-    const auto all = gathered(session, lane, header.transfer);
-    if (!all) return;
-    outcome.complete = all->first;
-    outcome.bytes = all->second;
+    const auto filled = lane.filling.extract(header.transfer);
+    const std::shared_ptr<Gathering> upload = filled ? filled.mapped() : nullptr;
+    if (!upload || upload->given_up || --upload->left > 0) return;  // an upload is complete with its last part
+    session.gathering.erase({upload->begin.fragment, upload->begin.kind});
+    outcome.complete = upload->begin;
+    outcome.bytes = std::move(upload->whole);
   }
   const Begin& begin = *outcome.complete;
   const FragmentId p = begin.fragment;
@@ -240,15 +242,6 @@ void Uploads::gather(Session& session, BulkLane& lane, const Header& header, con
   on_transfer(
       session, lane, header,
       lane.uplink.begin(header, begin, parted ? parted->bytes_sent_by(part) : map->bytes(), /*keep=*/false, arrivals_, std::move(sink)));
-}
-
-// A part is complete; the upload, if it was the last one.
-std::optional<std::pair<Begin, BufferPtr>> Uploads::gathered(Session& session, BulkLane& lane, std::uint64_t transfer) {
-  const auto filled = lane.filling.extract(transfer);
-  const std::shared_ptr<Gathering> whole = filled ? filled.mapped() : nullptr;
-  if (!whole || whole->given_up || --whole->left > 0) return std::nullopt;
-  session.gathering.erase({whole->begin.fragment, whole->begin.kind});
-  return std::pair(whole->begin, std::move(whole->whole));
 }
 
 void Uploads::give_up_gathering(Session& session, FragmentId p, PayloadKind kind, const std::string& why) {

@@ -28,7 +28,6 @@ class Uploads : Component {
   };
   void on_transfer(Session& session, BulkLane& lane, const Header& header, Reassembly::Outcome outcome);
   void gather(Session& session, BulkLane& lane, const Header& header, const Begin& begin, bool keep);
-  std::optional<std::pair<Begin, BufferPtr>> gathered(Session& session, BulkLane& lane, std::uint64_t transfer);
   void give_up_gathering(Session& session, FragmentId p, PayloadKind kind, const std::string& why);
   Implausible implausible(const Contribution& contribution) const;
   std::string largest_tensor(const Contribution& contribution) const;
