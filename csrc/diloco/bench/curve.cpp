@@ -11,6 +11,7 @@
 #include "diloco/bench/raw_tcp.h"
 #include "diloco/bench/side_by_side.h"
 #include "diloco/bench/wire.h"
+#include "diloco/transport/keys.h"
 
 namespace diloco::bench {
 namespace {
@@ -18,11 +19,6 @@ namespace {
 void check(bool ok, const char* what) {
   if (!ok) throw TransportError(std::string("libzmq over loopback: ") + what + ": " + zmq_strerror(zmq_errno()));
 }
-
-struct Keys {
-  std::array<char, 41> open{}, secret{};
-  Keys() { check(zmq_curve_keypair(open.data(), secret.data()) == 0, "keys"); }
-};
 
 // So many connections, each with a sending and a receiving thread; libzmq has as many of its own at either end.
 class Lanes {
@@ -32,18 +28,17 @@ class Lanes {
       context = zmq_ctx_new();
       zmq_ctx_set(context, ZMQ_IO_THREADS, static_cast<int>(count));
     }
-    std::unique_ptr<Keys> here, there;
-    if (encrypted) here = std::make_unique<Keys>(), there = std::make_unique<Keys>();
+    const KeyPair here = make_key_pair(), there = make_key_pair();
     for (Line& line : lines_) {
       line.to = open(contexts_[1]);
       line.from = open(contexts_[0]);
       if (encrypted) {
         const int server = 1;
         zmq_setsockopt(line.to, ZMQ_CURVE_SERVER, &server, sizeof server);
-        set(line.to, ZMQ_CURVE_SECRETKEY, there->secret.data());
-        set(line.from, ZMQ_CURVE_SERVERKEY, there->open.data());
-        set(line.from, ZMQ_CURVE_PUBLICKEY, here->open.data());
-        set(line.from, ZMQ_CURVE_SECRETKEY, here->secret.data());
+        set(line.to, ZMQ_CURVE_SECRETKEY, there.secret);
+        set(line.from, ZMQ_CURVE_SERVERKEY, there.open);
+        set(line.from, ZMQ_CURVE_PUBLICKEY, here.open);
+        set(line.from, ZMQ_CURVE_SECRETKEY, here.secret);
       }
       check(zmq_bind(line.to, "tcp://127.0.0.1:*") == 0, "bind");
       char endpoint[256] = {};
@@ -80,7 +75,7 @@ class Lanes {
     void* to = nullptr;
   };
 
-  static void set(void* socket, int option, const char* key) { zmq_setsockopt(socket, option, key, std::strlen(key)); }
+  static void set(void* socket, int option, const std::string& key) { zmq_setsockopt(socket, option, key.data(), key.size()); }
   static void* open(void* context) {
     void* socket = zmq_socket(context, ZMQ_PAIR);
     check(socket != nullptr, "socket");

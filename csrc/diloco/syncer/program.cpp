@@ -236,10 +236,7 @@ void resolve(Arguments& arguments) {
 std::function<void(LogLevel, const std::string&)> logger(const std::string& level) {
   const auto least = static_cast<LogLevel>(std::find(kLevels.begin(), kLevels.end(), level) - kLevels.begin());
   return [least](LogLevel given, const std::string& text) {
-    if (given < least) return;
-    std::string name = kLevels[static_cast<std::size_t>(given)];
-    for (char& c : name) c = static_cast<char>(std::toupper(static_cast<unsigned char>(c)));
-    write_stderr(log_line(name, "syncer", text));
+    if (given >= least) write_stderr(log_line(level_name(given), "syncer", text));
   };
 }
 

@@ -6,7 +6,6 @@
 
 #include <algorithm>
 #include <atomic>
-#include <condition_variable>
 #include <cstring>
 #include <deque>
 #include <exception>
@@ -201,7 +200,6 @@ struct Syncer::Impl {
     ended = true;
     for (auto& task : posted) task();
     posted.clear();
-    ended_changed.notify_all();
   }
 
   // A name that a line in /etc/hosts leads to this machine itself: nobody else gets there, and nothing else would say so.
@@ -252,35 +250,34 @@ struct Syncer::Impl {
 
   // Feeds one event, and those that executing its actions brings about.
   void handle(SyncerEvent first) {
-    std::deque<SyncerEvent> queue;
     queue.push_back(std::move(first));
     while (!queue.empty()) {
       const SyncerEvent event = std::move(queue.front());
       queue.pop_front();
       guarded("event", [&] {
         for (SyncerAction& action : core->handle(event, clock.now())) {
-          guarded("action", [&] { std::visit([&](auto& a) { execute(a, queue); }, action); });
+          guarded("action", [&] { std::visit([&](auto& a) { execute(a); }, action); });
         }
       });
     }
   }
 
-  void execute(SendTo& action, std::deque<SyncerEvent>&) {
+  void execute(SendTo& action) {
     if (action.frame.header.type == MessageType::kStatusReply) {
       action.frame.body = status_of(std::move(action.frame.body));
     }
     // If the peer is gone, the transport's own event tells, and why.
     static_cast<void>(transport->send(action.peer, std::move(action.frame)));
   }
-  void execute(CutPeer& action, std::deque<SyncerEvent>&) { transport->cut(action.peer, action.why); }
-  void execute(RunScreen& action, std::deque<SyncerEvent>&) {
+  void execute(CutPeer& action) { transport->cut(action.peer, action.why); }
+  void execute(RunScreen& action) {
     workers.submit(Workers::Priority::kScreen, [this, work = std::move(action)] {
       ScreenDone done{work.job, {}};
       guarded("screen", [&] { done.result = work.screen->finish(work.payload->data()); });
       answer(std::move(done));
     });
   }
-  void execute(RunMerge& action, std::deque<SyncerEvent>&) {
+  void execute(RunMerge& action) {
     // What one version gives back is what the next one needs.
     buffers.keep_at_least(state_bytes(action.merge));
     workers.submit(Workers::Priority::kMerge, [this, work = std::make_shared<RunMerge>(std::move(action))] {
@@ -300,7 +297,7 @@ struct Syncer::Impl {
       answer(std::move(done));
     });
   }
-  void execute(RunInit& action, std::deque<SyncerEvent>&) {
+  void execute(RunInit& action) {
     workers.submit(Workers::Priority::kMerge, [this, work = std::move(action)] {
       InitDone done{work.job, {}};
       guarded("init", [&] {
@@ -324,13 +321,13 @@ struct Syncer::Impl {
     parallel(payloads.size(), [&](std::size_t i) { capture.keep(payloads[i]->bytes(), sums.payloads[i]); });
     return sums;
   }
-  void execute(Persist& action, std::deque<SyncerEvent>& queue) {
+  void execute(Persist& action) {
     if (!keeper || options.settings.durability == Durability::kAsync) {
       queue.push_back(Persisted{action.fragment, action.state->version});
     }
     if (keeper) keeper->put(std::move(action));
   }
-  void execute(Record& action, std::deque<SyncerEvent>&) {
+  void execute(Record& action) {
     if (!std::exchange(start_recorded, true)) action.line = with_wall_time(action.line);
     if (!event_log.append(with_line_sum(action.line)) && event_log.failures() == 1) {
       log(LogLevel::kError, fmt::format("event log '{}' cannot be written: {}; lines are being lost and the audit will "
@@ -338,8 +335,8 @@ struct Syncer::Impl {
                                         options.event_log, event_log.last_error()));
     }
   }
-  void execute(Log& action, std::deque<SyncerEvent>&) { log(action.level, action.text); }
-  void execute(Stopped&, std::deque<SyncerEvent>&) { finish(); }
+  void execute(Log& action) { log(action.level, action.text); }
+  void execute(Stopped&) { finish(); }
 
   void finish() {
     if (stopped) return;
@@ -419,15 +416,15 @@ struct Syncer::Impl {
   std::unique_ptr<SyncerCore> core;            // I/O thread until `ended`, then whoever holds `mutex`
   std::string endpoint;
   std::mt19937_64 random;
+  std::deque<SyncerEvent> queue;                                      // I/O thread: what handle() has yet to feed
   bool start_recorded = false, stopped = false;                       // I/O thread
   TimePoint force_stop_at = std::numeric_limits<double>::infinity();  // I/O thread
   std::atomic<std::uint64_t> bugs{0};
 
-  std::mutex mutex;  // guards the next four
+  std::mutex mutex;  // guards the next three
   std::vector<SyncerEvent> results;
   std::deque<std::function<void()>> posted;
   bool ended = false;
-  std::condition_variable ended_changed;
 
   std::mutex join_mutex;
   BufferPool buffers;  // of the states that merges make
@@ -471,10 +468,6 @@ void Syncer::stop(Seconds shutdown_s) {
     impl.force_stop_at = std::min(impl.force_stop_at, monotonic_now() + shutdown_s + kStopSlack);
     impl.handle(ShutdownEvent{shutdown_s});
   });
-  {
-    std::unique_lock lock(impl.mutex);
-    impl.ended_changed.wait(lock, [&impl] { return impl.ended; });
-  }
   const std::lock_guard lock(impl.join_mutex);
   if (impl.io.joinable()) impl.io.join();
 }

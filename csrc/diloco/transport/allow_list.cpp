@@ -23,10 +23,7 @@ const std::string* AllowList::ids_of(const std::string& key) const {
 
 std::string AllowList::refresh() {
   const Stamp now = stamp();
-  if (now.file == read_at_.file && now.size == read_at_.size && now.changed.tv_sec == read_at_.changed.tv_sec &&
-      now.changed.tv_nsec == read_at_.changed.tv_nsec) {
-    return {};
-  }
+  if (now == read_at_) return {};
   try {
     read();
     return {};
@@ -39,7 +36,7 @@ std::string AllowList::refresh() {
 AllowList::Stamp AllowList::stamp() const {
   struct stat info {};
   if (::lstat(path_.c_str(), &info) != 0) return {};
-  return {info.st_ino, info.st_size, info.st_ctim};
+  return {info.st_ino, info.st_size, info.st_ctim.tv_sec, info.st_ctim.tv_nsec};
 }
 
 void AllowList::read() {

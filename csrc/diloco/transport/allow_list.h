@@ -26,7 +26,8 @@ class AllowList {
   struct Stamp {
     ino_t file = 0;
     off_t size = 0;
-    timespec changed{};
+    std::int64_t changed_s = 0, changed_ns = 0;
+    bool operator==(const Stamp&) const = default;
   };
   Stamp stamp() const;
   void read();

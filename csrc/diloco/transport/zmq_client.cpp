@@ -44,6 +44,11 @@ struct Line {
   void end(const std::string& reason) {  // the first reason counts
     if (!std::exchange(ended, true)) why = reason;
   }
+  void close(Seconds linger) {
+    monitor.stop();
+    socket.close(linger);
+    *this = {};
+  }
 };
 
 class Client {
@@ -52,7 +57,7 @@ class Client {
       : remotes_(remotes_of(endpoint)), limits_(limits), keys_(keys), lines_(remotes_.size() * kChannels) {}
 
   void connect(Channel channel);
-  void disconnect(Channel channel) { line(channel) = close_line(std::move(line(channel)), limits_.linger_s); }
+  void disconnect(Channel channel) { line(channel).close(limits_.linger_s); }
   void poll(Seconds timeout, std::vector<TransportEvent>* events);
   bool send(Channel channel, OutFrame frame);
   void wake() { waker_.wake(); }
@@ -63,11 +68,6 @@ class Client {
   // libzmq's own two limits, and a little: some failures (a name that no longer resolves) it does not report.
   Seconds connect_limit() const { return kConnectTimeout + limits_.first_frame_deadline_s + 0.5; }
   Line& line(Channel channel) { return lines_[static_cast<std::size_t>(channel)]; }
-  static Line close_line(Line old, Seconds linger) {
-    old.monitor.stop();
-    old.socket.close(linger);
-    return {};
-  }
   void open(Line& fresh);
   void serve(Channel channel, TimePoint now, std::vector<TransportEvent>* events);
   void drain_monitor(Line& line, Channel channel, std::vector<TransportEvent>* events);
@@ -164,7 +164,7 @@ void Client::serve(Channel channel, TimePoint now, std::vector<TransportEvent>* 
   if (!one.connected && now >= one.started + connect_limit()) one.end("no answer from " + one.remote->endpoint);
   if (!one.ended) return;
   events->emplace_back(Disconnected{channel, one.why, one.refused});
-  one = close_line(std::move(one), 0);
+  one.close(0);
 }
 
 void Client::drain_monitor(Line& line, Channel channel, std::vector<TransportEvent>* events) {
@@ -242,11 +242,7 @@ bool Client::drain_frames(Line& line, Channel channel, std::vector<TransportEven
 
 bool Client::send(Channel channel, OutFrame frame) {
   Line& one = line(channel);
-  std::uint64_t bytes = 0;
-  if (!one.connected || one.ended || !send_frame(one.socket.get(), "", std::move(frame), nullptr, &bytes)) return false;
-  ++counters_.frames_out;
-  counters_.bytes_out += bytes;
-  return true;
+  return one.connected && !one.ended && send_frame(one.socket.get(), "", std::move(frame), nullptr, &counters_);
 }
 
 void Client::close() {

@@ -190,7 +190,7 @@ std::optional<Header> open_received(const Received& received, const TransportLim
 }
 
 bool send_frame(void* socket, const std::string& routing_id, OutFrame frame,
-                const std::shared_ptr<Outstanding>& outstanding, std::uint64_t* bytes) {
+                const std::shared_ptr<Outstanding>& outstanding, TransportCounters* counters) {
   seal(frame);
   if (!routing_id.empty() && !send_copy(socket, routing_id.data(), routing_id.size(), true)) return false;
 
@@ -198,7 +198,7 @@ bool send_frame(void* socket, const std::string& routing_id, OutFrame frame,
   hold->header = encode_header(frame.header);
   hold->frame = std::move(frame);
   const auto payload = hold->frame.payload();
-  *bytes = kHeaderBytes + payload.size();
+  const std::uint64_t bytes = kHeaderBytes + payload.size();
   const void* data = hold->header.data();
   std::size_t size = kHeaderBytes;
   if (!payload.empty()) {
@@ -207,14 +207,17 @@ bool send_frame(void* socket, const std::string& routing_id, OutFrame frame,
     size = payload.size();
   }
   if (outstanding) {
-    hold->cost = *bytes + kFrameOverhead;
+    hold->cost = bytes + kFrameOverhead;
     outstanding->fetch_add(hold->cost, std::memory_order_relaxed);
     hold->outstanding = outstanding;
   }
   zmq_msg_t message;
   if (zmq_msg_init_data(&message, const_cast<void*>(data), size, release, hold.get()) != 0) throw std::bad_alloc();
   hand_over(hold.release());
-  return send_part(socket, message, false);
+  if (!send_part(socket, message, false)) return false;
+  ++counters->frames_out;
+  counters->bytes_out += bytes;
+  return true;
 }
 
 Monitor::Monitor(Context& context, Socket& monitored, int events)

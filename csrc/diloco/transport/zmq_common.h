@@ -128,7 +128,7 @@ using Outstanding = std::atomic<std::uint64_t>;
 
 // Sends a sealed frame without copying its payload; `routing_id` empty for DEALER. False if the peer cannot be reached.
 bool send_frame(void* socket, const std::string& routing_id, OutFrame frame,
-                const std::shared_ptr<Outstanding>& outstanding, std::uint64_t* bytes);
+                const std::shared_ptr<Outstanding>& outstanding, TransportCounters* counters);
 
 struct MonitorEvent {
   int event = 0;

@@ -222,14 +222,9 @@ bool Server::send(PeerId peer_id, OutFrame frame) {
     table_.hang_up(routing_id, peer, unread_text(unsent, limits_));
     return false;
   }
-  std::uint64_t bytes = 0;
-  if (!send_frame(router_.get(), routing_id, std::move(frame), peer.outstanding, &bytes)) {
-    table_.on_send_failed(routing_id, peer);
-    return false;
-  }
-  ++counters_.frames_out;
-  counters_.bytes_out += bytes;
-  return true;
+  const bool sent = send_frame(router_.get(), routing_id, std::move(frame), peer.outstanding, &counters_);
+  if (!sent) table_.on_send_failed(routing_id, peer);
+  return sent;
 }
 
 void Server::close() {

@@ -51,26 +51,17 @@ DashboardPort open_dashboard_port(const HttpOptions& options, std::size_t shard_
 Dashboard::Dashboard(DashboardPort port, std::function<std::string()> status) : status_(std::move(status)), port_(std::move(port)) {
   const Seconds pause = sample();
   port_.server->serve([this](const std::string& path) { return reply_to(path); });
-  sampler_ = std::thread([this, pause] { keep_sampling(pause); });
+  sampler_ = std::thread(&Dashboard::keep_sampling, this, pause, stop_.get_future());
 }
 
 Dashboard::~Dashboard() {
-  {
-    const std::lock_guard lock(mutex_);
-    stopping_ = true;
-  }
-  stop_asked_.notify_one();
+  stop_.set_value();
   sampler_.join();
 }
 
-bool Dashboard::stops_within(Seconds pause) {
-  std::unique_lock lock(mutex_);
-  return stop_asked_.wait_for(lock, std::chrono::duration<double>(pause), [this] { return stopping_; });
-}
-
-void Dashboard::keep_sampling(Seconds pause) {
+void Dashboard::keep_sampling(Seconds pause, const std::future<void>& stop) {
   ::pthread_setname_np(::pthread_self(), "diloco-watch");
-  while (!stops_within(pause)) {
+  while (stop.wait_for(std::chrono::duration<double>(pause)) == std::future_status::timeout) {
     try {
       pause = sample();
     } catch (const std::exception& error) {  // the run matters more than its page

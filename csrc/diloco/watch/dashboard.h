@@ -4,8 +4,8 @@
 // sends prepared replies, so no request ever reaches the syncer's I/O thread.
 #pragma once
 
-#include <condition_variable>
 #include <functional>
+#include <future>
 #include <map>
 #include <memory>
 #include <mutex>
@@ -43,20 +43,19 @@ class Dashboard {
   std::string url() const { return port_.server->url(); }
 
  private:
-  bool stops_within(Seconds pause);
-  void keep_sampling(Seconds pause);
+  void keep_sampling(Seconds pause, const std::future<void>& stop);
   Seconds sample();  // returns the pause before the next one
   HttpReply reply_to(const std::string& path);
 
   std::function<std::string()> status_;
   RunView view_;  // the sampler's
 
-  std::mutex mutex_;  // guards the next four
+  std::mutex mutex_;  // guards the next three
   std::map<std::string, HttpReply> prepared_;
   TimePoint stale_at_ = 0.0;
   std::string trouble_;
-  bool stopping_ = false;
-  std::condition_variable stop_asked_;
+
+  std::promise<void> stop_;
 
   DashboardPort port_;  // after what its thread uses
   std::thread sampler_;
