@@ -4,6 +4,7 @@
 
 #include <torch/library.h>
 
+#include <array>
 #include <tuple>
 #include <type_traits>
 
@@ -12,12 +13,21 @@
 
 namespace diloco::on_device {
 
-// `Body` with the signature of the operator's body on the CPU, which the dispatcher insists on. It runs on the device of the argument with
-// index `Tensor`.
-template <class OnItsStream, auto& Body, std::size_t Tensor, class Result, class... Arguments>
+// The position of the last argument that is one tensor, and neither a list nor optional. That is the tensor which the operator writes,
+// or its only one. The body checks that all others are on the same device.
+template <class... Arguments>
+consteval std::size_t last_tensor() {
+  constexpr std::array kIsTensor{std::is_same_v<std::remove_cvref_t<Arguments>, at::Tensor>...};
+  std::size_t position = kIsTensor.size() - 1;
+  while (!kIsTensor.at(position)) --position;
+  return position;
+}
+
+// `Body` with the signature of the operator's body on the CPU, which the dispatcher insists on. It runs on the device of last_tensor().
+template <class OnItsStream, auto& Body, class Result, class... Arguments>
 auto launched(std::type_identity<Result(Arguments...)> /*on_cpu*/) {
   return +[](Arguments... arguments) -> Result {
-    OnItsStream launcher(std::get<Tensor>(std::tie(arguments...)));
+    OnItsStream launcher(std::get<last_tensor<Arguments...>()>(std::tie(arguments...)));
     return Body(launcher, arguments...);
   };
 }
@@ -32,16 +42,14 @@ void fragment_adopt(at::TensorList params, at::TensorList anchors, at::TensorLis
 
 template <class OnItsStream>
 void register_operators(torch::Library& library) {
-  library.impl("fragment_diff", launched<OnItsStream, device_ops::fragment_diff, 2>(std::type_identity<decltype(ops::fragment_diff)>()));
+  library.impl("fragment_diff", launched<OnItsStream, device_ops::fragment_diff>(std::type_identity<decltype(ops::fragment_diff)>()));
   library.impl("fragment_adopt", &fragment_adopt<OnItsStream>);
-  library.impl("fragment_encode",
-               launched<OnItsStream, device_ops::fragment_encode, 1>(std::type_identity<decltype(ops::fragment_encode)>()));
-  library.impl("fragment_decode",
-               launched<OnItsStream, device_ops::fragment_decode, 1>(std::type_identity<decltype(ops::fragment_decode)>()));
-  library.impl("fragment_norms", launched<OnItsStream, device_ops::fragment_norms, 0>(std::type_identity<decltype(ops::fragment_norms)>()));
-  library.impl("mean_merge", launched<OnItsStream, device_ops::mean_merge, 2>(std::type_identity<decltype(ops::mean_merge)>()));
-  library.impl("rda_merge", launched<OnItsStream, device_ops::rda_merge, 2>(std::type_identity<decltype(ops::rda_merge)>()));
-  library.impl("outer_step", launched<OnItsStream, device_ops::outer_step, 1>(std::type_identity<decltype(ops::outer_step)>()));
+  library.impl("fragment_encode", launched<OnItsStream, device_ops::fragment_encode>(std::type_identity<decltype(ops::fragment_encode)>()));
+  library.impl("fragment_decode", launched<OnItsStream, device_ops::fragment_decode>(std::type_identity<decltype(ops::fragment_decode)>()));
+  library.impl("fragment_norms", launched<OnItsStream, device_ops::fragment_norms>(std::type_identity<decltype(ops::fragment_norms)>()));
+  library.impl("mean_merge", launched<OnItsStream, device_ops::mean_merge>(std::type_identity<decltype(ops::mean_merge)>()));
+  library.impl("rda_merge", launched<OnItsStream, device_ops::rda_merge>(std::type_identity<decltype(ops::rda_merge)>()));
+  library.impl("outer_step", launched<OnItsStream, device_ops::outer_step>(std::type_identity<decltype(ops::outer_step)>()));
 }
 
 }  // namespace diloco::on_device
