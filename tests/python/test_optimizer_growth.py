@@ -115,7 +115,7 @@ def test_what_one_adds_stays_its_own(caplog: pytest.LogCaptureFixture) -> None:
         train(ones, lambda: all(one.merged(4, 2) for one in ones))
         assert not HEAD & set(syncer.weights())
         assert not torch.equal(ones[0].model.head.weight, torch.eye(2))
-        train(ones, lambda: "2 parameter(s) that were added while training ('head.weight' and others)" in caplog.text)
+        train(ones, lambda: "2 parameters added while training ('head.weight' and others)" in caplog.text)
         # Its next life adds it again, and has it as it was.
         model, saved = copy.deepcopy(ones[0].model.state_dict()), copy.deepcopy(ones[0].opt.state_dict())
         ones[0].opt.close()

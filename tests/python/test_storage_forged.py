@@ -87,7 +87,7 @@ def test_a_manifest_that_makes_no_sense_is_refused(stored, case):
 
 def test_unknown_fields_are_ignored(stored):
     stored.seal(EPOCH, f'{EPOCH},"later":[1]')
-    stored.start().wait_line("has the weights of 1 fragments")
+    stored.start().wait_line("has the weights of 1 fragment,")
 
 
 FILES = {
@@ -130,4 +130,4 @@ def test_nothing_is_written_through_a_link(stored, syncer, tmp_path):
 
 def test_the_directory_itself_may_be_a_link(stored, tmp_path):
     stored.folder.symlink_to(stored.folder.rename(tmp_path / "larger disk"))
-    stored.start().wait_line("has the weights of 1 fragments")
+    stored.start().wait_line("has the weights of 1 fragment,")

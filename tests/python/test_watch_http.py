@@ -44,7 +44,7 @@ def test_it_is_off_by_default(syncer) -> None:
         ("--http ::1:9400", "--http: .*goes in brackets"),
         ("--http-public", "requires --http"),
         ("--http 127.0.0.1:0 --http-shards 127.0.0.1:0", "--http-shards: .*port 0"),
-        ("--http 127.0.0.1:0 --shard 0/3 --http-shards {}", r"of the 2 other shard\(s\), got 1"),
+        ("--http 127.0.0.1:0 --shard 0/3 --http-shards {}", "of the 2 other shards, got 1"),
     ],
 )
 def test_wrong_options_are_refused_before_anything_is_stored(options, said, nobody, tmp_path) -> None:

@@ -4,20 +4,15 @@
 #include <fmt/ranges.h>
 
 #include <algorithm>
+#include <cmath>
 #include <map>
 #include <set>
 
+#include "diloco/base/amounts.h"
 #include "diloco/fragment/merge_kinds.h"
 
 namespace diloco {
 namespace {
-
-std::string bytes_text(double bytes) {
-  const char* units[] = {"B", "KiB", "MiB", "GiB", "TiB"};
-  int unit = 0;
-  for (; bytes >= 1024.0 && unit < 4; ++unit) bytes /= 1024.0;
-  return fmt::format("{:.{}f} {}", bytes, unit == 0 ? 0 : 1, units[unit]);
-}
 
 Clock first_sync(FragmentId p, const Settings& settings, std::uint32_t fragments) {
   if (settings.mode == Mode::kDecoupled) return first_due(p, settings.sync_every, fragments);
@@ -103,13 +98,13 @@ std::string to_text(const PlanExplained& plan, const Settings& settings) {
   text += fmt::format("{:>8}  {:>8}  {:>12}  {:>10}  {:>10}  {}\n", "fragment", "due step", "elements", "up", "down", "tensors");
   for (const auto& fragment : plan.fragments) {
     text += fmt::format("{:>8}  {:>8}  {:>12}  {:>10}  {:>10}  {}\n", fragment.fragment, fragment.due, fragment.numel,
-                        bytes_text(static_cast<double>(fragment.up_bytes)),
-                        bytes_text(static_cast<double>(fragment.down_bytes)), tensors_text(names_with_rows(fragment)));
+                        bytes_text(fragment.up_bytes),
+                        bytes_text(fragment.down_bytes), tensors_text(names_with_rows(fragment)));
   }
   const double ratio =
       plan.ideal_peak_up_bytes > 0.0 ? static_cast<double>(plan.peak_up_bytes) / plan.ideal_peak_up_bytes : 1.0;
   text += fmt::format("peak: {} become due in one step, {:.2f} times what equal fragments would ({})",
-                      bytes_text(static_cast<double>(plan.peak_up_bytes)), ratio, bytes_text(plan.ideal_peak_up_bytes));
+                      bytes_text(plan.peak_up_bytes), ratio, bytes_text(std::llrint(plan.ideal_peak_up_bytes)));
   if (!plan.split.empty()) text += fmt::format("\nsplit into row ranges: {}", tensors_text(plan.split));
   if (!plan.inexact.empty()) {
     text += fmt::format("\nmerged range by range, which is not the merge of the whole tensor: {}; fewer fragments keep more whole",

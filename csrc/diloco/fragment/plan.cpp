@@ -9,6 +9,7 @@
 #include <string_view>
 #include <tuple>
 
+#include "diloco/base/amounts.h"
 #include "diloco/base/errors.h"
 #include "diloco/fragment/balanced.h"
 #include "diloco/fragment/natural_order.h"
@@ -107,8 +108,8 @@ void check_shards(const Plan& plan, std::uint32_t shards) {
   for (std::uint32_t index = 0; index < plan.size(); ++index) {
     const std::uint32_t shard = plan.fragments[index].shard;
     if (shard >= shards) {
-      throw ConfigError(fmt::format("plan: fragment {} is of syncer shard {}; {} shard(s) are known here, numbered from 0",
-                                    index, shard, shards));
+      throw ConfigError(fmt::format("plan: fragment {} is of syncer shard {}; this process knows of {}, numbered from 0",
+                                    index, shard, count_text(shards, "shard")));
     }
     if (shard < owns.size()) owns[shard] = true;
   }

@@ -5,6 +5,7 @@
 #include <stdexcept>
 #include <utility>
 
+#include "diloco/base/amounts.h"
 #include "diloco/base/clock.h"
 #include "diloco/base/errors.h"
 #include "diloco/learner/learner_impl.h"
@@ -62,9 +63,9 @@ std::uint32_t Learner::Impl::queue_on_device() {
   mover.device()->prepare(std::move(next));
   if (const std::uint64_t wanted = mover.device()->wanted_bytes(); wanted > 0 && !std::exchange(said_small_ring, true)) {
     const std::lock_guard lock(mutex);
-    keep_log({LogLevel::kWarning, fmt::format("the fragments of one step need {} bytes of the device buffer, which has {}, so training "
+    keep_log({LogLevel::kWarning, fmt::format("the fragments of one step need {} of the device buffer, which has {}, so training "
                                               "waits for such steps. Raise device_buffer_bytes or num_fragments",
-                                              wanted, mover.device()->ring_bytes())});
+                                              bytes_text(wanted), bytes_text(mover.device()->ring_bytes()))});
   }
   return adopted;
 }

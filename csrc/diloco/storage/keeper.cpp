@@ -9,6 +9,7 @@
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
+#include "diloco/base/amounts.h"
 #include "diloco/base/clock.h"
 #include "diloco/base/errors.h"
 
@@ -125,8 +126,8 @@ void Keeper::say_budget(const RunModel& model, std::uint32_t shard) {
   const std::uint64_t budget = directory_->budget_bytes(model, shard), free = directory_->free_bytes();
   const bool short_of = free > 0 && free < budget;
   told_.log(short_of ? LogLevel::kWarning : LogLevel::kInfo,
-            fmt::format("storage: '{}' takes at most {} bytes, and {} bytes are free{}", directory_->path(), budget, free,
-                        short_of ? ": not enough; make room, or lower keep_versions" : ""));
+            fmt::format("storage: '{}' takes at most {}, and its disk has {} free{}", directory_->path(), bytes_text(budget),
+                        bytes_text(free), short_of ? ": not enough; make room, or lower keep_versions" : ""));
 }
 
 std::string Keeper::status_json() const {

@@ -9,6 +9,7 @@
 #include <fmt/ranges.h>
 #include <nlohmann/json.hpp>
 
+#include "diloco/base/amounts.h"
 #include "diloco/base/errors.h"
 #include "diloco/outer/outer.h"
 #include "diloco/storage/regular_file.h"
@@ -232,7 +233,7 @@ void StateDirectory::set_aside(bool manifest) {
   for (const auto& name : names) {
     check_disk(disk_.rename(path_ + "/" + name, folder + "/" + name), path_ + "/" + name, "cannot be set aside");
   }
-  damage_.back() += fmt::format("; {} file(s) that the run does not go on from are kept in '{}'", names.size(), folder);
+  damage_.back() += fmt::format("; what the run does not resume from ({}) is kept in '{}'", count_text(names.size(), "file"), folder);
 }
 
 void StateDirectory::save(const std::shared_ptr<const RunModel>& model, FragmentId fragment, const SavedFragment& saved) {

@@ -262,8 +262,7 @@ void serve(Arguments arguments) {
   }
   std::fflush(stdout);
   const int number = signals.wait();
-  log(LogLevel::kInfo, fmt::format("{}: finishing open rounds, at most {:g} s; a second signal ends at once",
-                                   number == SIGINT ? "SIGINT" : "SIGTERM", shutdown_s));
+  log(LogLevel::kInfo, fmt::format("received {}; a second signal ends the syncer at once", number == SIGINT ? "SIGINT" : "SIGTERM"));
   syncer.stop(shutdown_s);
 }
 

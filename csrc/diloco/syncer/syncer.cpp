@@ -19,6 +19,7 @@
 #include <utility>
 #include <variant>
 
+#include "diloco/base/amounts.h"
 #include "diloco/base/core_clock.h"
 #include "diloco/base/cores.h"
 #include "diloco/base/errors.h"
@@ -138,9 +139,9 @@ struct Syncer::Impl {
                                           "than the last", name, value, name));
     }
     if (core_options.saved) {
-      log(LogLevel::kInfo, fmt::format("storage: '{}' has the weights of {} fragments, of epochs up to {}; newer ones will be recovered "
-                                       "from the learners", directory->path(),
-                                       std::ranges::count(core_options.saved->model.plan.fragments, options.shard.index, &Fragment::shard),
+      const auto fragments = std::ranges::count(core_options.saved->model.plan.fragments, options.shard.index, &Fragment::shard);
+      log(LogLevel::kInfo, fmt::format("storage: '{}' has the weights of {}, of epochs up to {}; newer ones will be recovered "
+                                       "from the learners", directory->path(), count_text(fragments, "fragment"),
                                        core_options.saved->epoch));
     }
     keeper = std::make_unique<Keeper>(
@@ -171,8 +172,8 @@ struct Syncer::Impl {
     ::pthread_setname_np(::pthread_self(), "diloco-io");
     say_loopback_name();
     if (capture.on()) {
-      log(LogLevel::kInfo, fmt::format("what is merged is kept for `diloco replay` in '{}', at most {:.3g} GB there",
-                                       options.capture.folder, 1e-9 * static_cast<double>(capture.limit_bytes())));
+      log(LogLevel::kInfo, fmt::format("what is merged is kept for `diloco replay` in '{}', at most {} there",
+                                       options.capture.folder, bytes_text(capture.limit_bytes())));
     }
     handle(Tick{});
     store_orders();  // without those that no longer fit

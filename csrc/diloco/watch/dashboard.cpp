@@ -6,6 +6,7 @@
 #include <chrono>
 #include <utility>
 
+#include "diloco/base/amounts.h"
 #include "diloco/base/clock.h"
 #include "diloco/base/errors.h"
 #include "diloco/transport/transport.h"
@@ -36,8 +37,8 @@ std::vector<Endpoint> other_shards(const std::string& list, std::size_t shard_co
     throw ConfigError(fmt::format("--http-shards: {}", error.what()));
   }
   if (shards.size() + 1 == shard_count) return shards;
-  throw ConfigError(fmt::format("--http-shards: expected the --http addresses of the {} other shard(s), got {}; check it against --shard",
-                                shard_count - 1, shards.size()));
+  throw ConfigError(fmt::format("--http-shards: expected the --http {} of the {}, got {}; check it against --shard",
+                                shard_count == 2 ? "address" : "addresses", count_text(shard_count - 1, "other shard"), shards.size()));
 }
 
 }  // namespace

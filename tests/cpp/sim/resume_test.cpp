@@ -144,7 +144,7 @@ TEST(Resume, ALearnerBehindIsToldWhatTheRunHasReached) {
   cluster.partition_learner(1, false);
   cluster.run_until(260.0);
   std::size_t lines = 0;
-  for (const auto& line : cluster.log_lines()) lines += line.find("has newer versions of 6 fragment(s)") != std::string::npos;
+  for (const auto& line : cluster.log_lines()) lines += line.find("has newer weights of 6 fragments") != std::string::npos;
   EXPECT_EQ(lines, 1u);
   EXPECT_TRUE(said(cluster, "learner-1", " here, 1."));
   EXPECT_GT(cluster.learner(1)->stats().versions[0].n, here.n + 5);

@@ -6,6 +6,7 @@
 #include <algorithm>
 #include <utility>
 
+#include "diloco/base/amounts.h"
 #include "diloco/core/learner/shard_check.h"
 
 namespace diloco::learner_core {
@@ -278,19 +279,19 @@ void Connections::say_versions(const ShardLink& link, const Welcome& welcome) {
       gone_on.add(p, here, there);
   }
   if (missing.count > 0) {
-    log(LogLevel::kInfo, fmt::format("the {} has no weights of {} fragment(s) ({}): the newest that it has stored or any "
+    log(LogLevel::kInfo, fmt::format("the {} has no weights of {} ({}): the newest that it has stored or any "
                                      "learner holds will be taken",
-                                     links_.name_of(link), missing.count, missing.first));
+                                     links_.name_of(link), count_text(missing.count, "fragment"), missing.first));
   }
   if (rolled_back.count > 0) {
-    log(LogLevel::kWarning, fmt::format("the {} is at earlier versions of {} fragment(s) than this learner ({}): it was rolled "
+    log(LogLevel::kWarning, fmt::format("the {} has older weights of {} than this learner ({}): it was rolled "
                                         "back. Its weights are taken; what was merged between is lost, and work done here "
                                         "counts from them on",
-                                        links_.name_of(link), rolled_back.count, rolled_back.first));
+                                        links_.name_of(link), count_text(rolled_back.count, "fragment"), rolled_back.first));
   }
   if (gone_on.count > 0) {
-    log(LogLevel::kInfo, fmt::format("the {} has newer versions of {} fragment(s) ({}): they are adopted as they arrive",
-                                     links_.name_of(link), gone_on.count, gone_on.first));
+    log(LogLevel::kInfo, fmt::format("the {} has newer weights of {} ({}): they are adopted as they arrive", links_.name_of(link),
+                                     count_text(gone_on.count, "fragment"), gone_on.first));
   }
 }
 

@@ -8,6 +8,8 @@
 #include <unordered_set>
 #include <utility>
 
+#include "diloco/base/amounts.h"
+
 namespace diloco::learner_core {
 
 // The learner's model has these too, from now on. The run may not have them yet.
@@ -106,9 +108,10 @@ void ModelPlan::say_alone(const Welcome& welcome) {
   for (const TensorSpec& tensor : welcome.layout.tensors) theirs.insert(tensor.name);
   const auto first = std::find_if(options().layout.tensors.begin(), options().layout.tensors.end(),
                                   [&](const TensorSpec& tensor) { return !theirs.contains(tensor.name); });
-  log(LogLevel::kWarning, fmt::format("{} parameter(s) that were added while training ('{}'{}) are not the run's: this "
-                                      "learner trains them alone until another one adds the same",
-                                      alone, first->name, alone > 1 ? " and others" : ""));
+  log(LogLevel::kWarning,
+      fmt::format("the run does not have {} added while training ('{}'{}): this learner trains {} alone "
+                  "until another learner adds the same",
+                  count_text(alone, "parameter"), first->name, alone > 1 ? " and others" : "", alone > 1 ? "them" : "it"));
 }
 
 }  // namespace diloco::learner_core

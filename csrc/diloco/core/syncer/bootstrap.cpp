@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <utility>
 
+#include "diloco/base/amounts.h"
 #include "diloco/core/digest.h"
 #include "diloco/core/syncer/event_line.h"
 
@@ -291,10 +292,10 @@ Session* Bootstrap::best_holder(FragmentId p) {
   const auto& [digest, most] = *std::ranges::max_element(parties, {}, [](const auto& party) { return party.second.size(); });
   for (const auto& [other, party] : parties) {
     if (!contradict(digest, other)) continue;
-    log(LogLevel::kError,
-        fmt::format("fragment {}: {} learner(s) such as '{}' and {} such as '{}' hold different weights as version {}; the former "
-                    "count. Has this run had two syncers at a time?",
-                    p, most.size(), most.front()->account->learner, party.size(), party.front()->account->learner, to_string(newest_held)));
+    log(LogLevel::kError, fmt::format("fragment {}: {} such as '{}' and {} such as '{}' hold different weights as version {}; the former "
+                                      "count. Has this run had two syncers at a time?",
+                                      p, count_text(most.size(), "learner"), most.front()->account->learner, party.size(),
+                                      party.front()->account->learner, to_string(newest_held)));
   }
   return most.front();
 }

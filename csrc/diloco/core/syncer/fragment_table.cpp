@@ -5,6 +5,7 @@
 
 #include <algorithm>
 
+#include "diloco/base/amounts.h"
 #include "diloco/core/syncer/event_line.h"
 
 namespace diloco::syncer_core {
@@ -139,8 +140,8 @@ void FragmentTable::announce_layout() {
     tensors.push_back({{"name", tensor.name}, {"shape", tensor.shape}, {"dtype", dtype_name(tensor.dtype)}, {"aliases", tensor.aliases}});
   }
   record(nlohmann::json{{"event", "plan"}, {"fragments", fragments}, {"layout", tensors}});
-  std::string text =
-      fmt::format("layout: {} tensors, {} elements in {} fragments", layout_->tensors.size(), layout_->numel(), plan_.size());
+  std::string text = fmt::format("the model has {} in {} and {}", count_text(layout_->numel(), "parameter"),
+                                 count_text(layout_->tensors.size(), "tensor"), count_text(plan_.size(), "fragment"));
   if (options().shards > 1) {
     text += fmt::format(", {} of them on this shard, {} of {}", owned(), options().shard, options().shards);
   }

@@ -8,6 +8,8 @@
 #include <unordered_set>
 #include <utility>
 
+#include "diloco/base/amounts.h"
+
 namespace diloco::syncer_core {
 
 namespace {
@@ -141,8 +143,8 @@ bool Growth::grow(const std::vector<TensorSpec>& tensors) {
     fragments_[p].due = fragments_.next_due_clock(p, clock);
   }
   for (auto& [id, session] : sessions_.all()) sessions_.fit_to_plan(session);
-  log(LogLevel::kInfo,
-      fmt::format("the run has grown by {}, in {} fragment(s)", names_of(tensors), fragments_.plan().size() - before->plan.size()));
+  log(LogLevel::kInfo, fmt::format("the run has grown by {}, in {}", names_of(tensors),
+                                   count_text(fragments_.plan().size() - before->plan.size(), "fragment")));
   fragments_.announce_layout();
   return true;
 }

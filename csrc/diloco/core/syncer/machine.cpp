@@ -5,11 +5,15 @@
 #include <algorithm>
 #include <cmath>
 
+#include "diloco/base/amounts.h"
 #include "diloco/core/syncer/event_line.h"
 
 namespace diloco::syncer_core {
 
 namespace {
+
+// Marks a reason of the transport in the event log. The log line has only that reason, which speaks for itself.
+constexpr std::string_view kConnectionLost = "connection lost: ";
 
 bool changes_nothing(MessageType type) {
   switch (type) {
@@ -80,7 +84,10 @@ bool Machine::dispatch(const SyncerEvent& event) {
     merging_.on_persisted(stored->fragment);
   if (const auto* stop = std::get_if<ShutdownEvent>(&event); stop && !context().shutdown_at()) {
     context().shut_down_at(now() + stop->give_up_after_s);
-    log(LogLevel::kInfo, fmt::format("stopping: {} open round(s), waiting at most {:.1f} s", rounds_.size(), stop->give_up_after_s));
+    if (rounds_.size() > 0) {
+      log(LogLevel::kInfo,
+          fmt::format("stopping: waiting at most {:g} s for {}", stop->give_up_after_s, count_text(rounds_.size(), "open round")));
+    }
   }
   return true;
 }
@@ -170,7 +177,7 @@ void Machine::on_peer_gone(PeerId peer, const std::string& why) {
   probes_.on_peer_gone(peer);
   relay_.on_reader_gone(peer);
   admission_.newcomer_gone(peer);
-  if (Session* session = sessions_.of_peer(peer)) end_session(session->id, "connection lost: " + why, true);
+  if (Session* session = sessions_.of_peer(peer)) end_session(session->id, std::string(kConnectionLost) + why, true);
 }
 
 void Machine::end_session(SessionId id, const std::string& why, bool cut) {
@@ -186,7 +193,8 @@ void Machine::end_session(SessionId id, const std::string& why, bool cut) {
   bootstrap_.give_up_anchors(id);
   record(nlohmann::json{
       {"event", "leave"}, {"learner", session.account->learner}, {"incarnation", hex(session.account->incarnation)}, {"why", why}});
-  log(LogLevel::kInfo, fmt::format("learner '{}' left: {}", session.account->learner, why));
+  const std::string reason = why.starts_with(kConnectionLost) ? why.substr(kConnectionLost.size()) : why;
+  log(LogLevel::kInfo, fmt::format("learner '{}' left: {}", session.account->learner, reason));
   admission_.resolve_pending(id, false);
   bootstrap_.elect_anchors();
 }
@@ -237,8 +245,8 @@ void Machine::stop_if_done() {
     std::string text = rounds_.all().empty() ? std::string("stopped: no round was left open")
                                              : fmt::format("stopped: gave up {} open round(s)", rounds_.size());
     for (const Session& session : sessions_.live()) send(session.control, MessageType::kGoodbye, &session, {});
-    record(nlohmann::json{{"event", "stop"}, {"text", text}});
-    log(LogLevel::kInfo, text);
+    record(nlohmann::json{{"event", "stop"}, {"text", text}});  // its wording is part of the format
+    log(LogLevel::kInfo, rounds_.all().empty() ? text : "stopped: gave up " + count_text(rounds_.size(), "open round"));
     emit(Stopped{text});
   }
 }

@@ -7,6 +7,7 @@
 #include <limits>
 #include <utility>
 
+#include "diloco/base/amounts.h"
 #include "diloco/core/admission.h"
 #include "diloco/core/syncer/event_line.h"
 
@@ -200,7 +201,7 @@ void StateRelay::take_cut() {
       nlohmann::json{{"colour", colour_}, {"versions", versions}, {"outer_steps", outer_steps}, {"extents", sizes}, {"learners", learners}}
           .dump();
   record(nlohmann::json{{"event", "snapshot"}, {"colour", colour_}, {"versions", versions}});
-  log(LogLevel::kInfo, fmt::format("snapshot {} of the weights and {} learner(s) begins", colour_, learners.size()));
+  log(LogLevel::kInfo, fmt::format("snapshot {} of the weights and {} begins", colour_, count_text(learners.size(), "learner")));
 }
 
 void StateRelay::give_own_parcel(const FrameEvent& frame) {

@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <cmath>
 
+#include "diloco/base/amounts.h"
 #include "diloco/core/syncer/event_line.h"
 
 namespace diloco::syncer_core {
@@ -118,8 +119,9 @@ std::string Status::waiting_text() const {
                                          std::ranges::any_of(sessions_.all(), uploads));
   for (FragmentId p = 0; p < fragments_.size() && !paced; ++p) {
     if (fragments_[p].due_since != 0.0 && now() - fragments_[p].due_since > 1.0) {
-      return fmt::format("fragment {} has been due for {:.1f} s: {} round(s) open, {} of {} payload bytes held", p,
-                         now() - fragments_[p].due_since, rounds_.size(), memory_.bytes_held(), options().payload_memory_bytes);
+      return fmt::format("fragment {} has been due for {:.1f} s, with {} and {} of {} of payload memory in use", p,
+                         now() - fragments_[p].due_since, count_text(rounds_.size(), "open round"), bytes_text(memory_.bytes_held()),
+                         bytes_text(options().payload_memory_bytes));
     }
   }
   return {};
