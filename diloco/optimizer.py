@@ -227,7 +227,9 @@ class DiLoCoOptimizer(Optimizer):
             closure = self._run_pre_hooks(closure)
         if learner is not None and learner.weights.wants_before_step:
             learner.weights.before_step()
-        initialising = closure is None and not self._inner.state and is_initialising_call(self._inner.param_groups)
+        initialising = False
+        if learner is not None and closure is None and not self._inner.state:
+            initialising = is_initialising_call(self._inner.param_groups, learner.island)
         self._stepping = True
         return closure, initialising
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import inspect
 import math
+import traceback
 from collections.abc import Collection, Iterable
 from typing import Any
 
@@ -10,25 +12,34 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from diloco._dist.dtensor import local
+from diloco._dist.dtensor import is_sharded, local
 from diloco._errors import name_list
 from diloco._optim.nested import all_ones, is_torchs, local_ones
 from diloco._values.copies import Copies
+from diloco.island import Island
 from diloco.parameters import Parameter, has_plain_storage
 
 _NOT_ZERO_AT_FIRST = {"step_size", "mu_product", "eta"}  # in the state of Rprop, NAdam and ASGD
 
 
-def is_initialising_call(groups: list[dict[str, Any]]) -> bool:
+def is_initialising_call(groups: list[dict[str, Any]], island: Island | None) -> bool:
     """True for a step that only creates optimizer state: learning rate 0 everywhere and no gradient but zeros.
 
     torch.distributed.checkpoint makes such a call by itself, whenever an optimizer has no state yet. A warm-up that
-    starts from learning rate 0 is a real step: its gradients are not zero.
+    starts from learning rate 0 is a real step: its gradients are not zero. Those of one shard or pipeline stage may be,
+    and all ranks must still give the same answer.
     """
     for group in groups:  # no generator: this runs at every step
         if group.get("lr", 1.0) != 0.0:
             return False
-    return not any(_has_nonzero(p.grad) for group in groups for p in group["params"] if p.grad is not None)
+    callers = (frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(inspect.currentframe()))
+    if "torch.distributed.checkpoint.state_dict" in callers:
+        return True
+    if island is not None and island.model.stages > 1:
+        return False  # The other stages have optimizers of their own, and may not come here to be asked.
+    tensors = [p for group in groups for p in group["params"]]
+    zeros = not any(_has_nonzero(local(p.grad)) for p in tensors if p.grad is not None)
+    return all(island.gather(zeros)) if island is not None and any(map(is_sharded, tensors)) else zeros
 
 
 def _has_nonzero(grad: Tensor) -> bool:

@@ -8,6 +8,7 @@ from collections import OrderedDict
 import torch
 from island_task import BATCH, Here, backward, batch, full, make_model, program, say, shard, wrap
 from torch import nn
+from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FullyShardedDataParallel, ShardingStrategy, fully_shard
 from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
@@ -220,3 +221,31 @@ def count_up(how, syncer, learner_id, steps):
     ]
     digest = hashlib.sha256(b"".join(w.numpy().tobytes() for w in weights)).hexdigest()
     say("done", traffic=traffic[1] - traffic[0], numel=sum(map(torch.numel, start)), error=max(errors), digest=digest)
+
+
+@program
+def warms_up(how, syncer, state_by):
+    """The first step has learning rate 0, and one rank has only zeros as gradients: the stage before a head of zeros,
+    or the shard of an embedding whose rows are not in the batch."""
+    pipeline = Pipeline() if how == "pipeline" else None
+    model = pipeline.module if pipeline else fully_shard(nn.Embedding(4, 2), mesh=init_device_mesh("cpu", (2,)))
+    if pipeline and pipeline.stage == 1:
+        nn.init.zeros_(model[-1].weight)
+    inner = torch.optim.SGD(model.parameters(), lr=0.0)
+    opt = diloco.DiLoCoOptimizer(inner, model, syncer, tokens=lambda: 1)
+    if state_by == "checkpoint":
+        get_optimizer_state_dict(model, opt)
+    else:
+        for parameter in model.parameters():
+            parameter.grad = torch.zeros_like(parameter)
+        opt.step()
+    for step in range(4):
+        if pipeline:
+            pipeline.step(opt, step)
+        else:
+            opt.zero_grad()
+            model(torch.tensor([0])).sum().backward()
+            opt.step()
+        opt.param_groups[0]["lr"] = 0.1
+    opt.close()
+    say("done", stats=opt.stats())

@@ -162,3 +162,10 @@ def test_replicas_that_keep_together_train_to_the_end(ranks, case):
     said = [warning["text"] for warning in job.events("warning", 1)]
     assert len(said) == (case == "other_seeds")
     assert all("have different values of 'w00'" in text and "the run's weights will replace" in text for text in said)
+
+
+@pytest.mark.parametrize(("how", "state_by"), [("fsdp", "checkpoint"), ("fsdp", "hand"), ("pipeline", "checkpoint")])
+def test_all_ranks_count_the_first_step_of_a_warm_up_and_none_a_step_that_makes_state(ranks, how, state_by):
+    with alone(sync_every=4) as syncer:
+        job = ranks("warms_up", 2, how=how, syncer=syncer.endpoint, state_by=state_by, timeout_s=20)
+        assert [report["stats"]["total_steps"] for report in job.finish()] == [4, 4]
