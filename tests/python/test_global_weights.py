@@ -167,7 +167,8 @@ def test_swapped_values_are_neither_saved_nor_delivered(start, swap, caplog):
         assert_equal((saved["weights"], saved["window"]), (values(small_model()), []))
     opt.close(20.0, finish=True)
     assert_equal((live.weights(), values(model)), (values(small_model()), swapped))
-    assert caplog.text.count("not have the values of the last step") == 3
+    subject = "4 parameters do" if swap is SWAPS["copy"] else "1 parameter does"
+    assert caplog.text.count(f"{subject} not have the values of the last step") == 3
 
 
 def test_weights_that_the_loop_edits_after_every_step_are_trained_weights(start):

@@ -194,7 +194,7 @@ def test_each_learner_gets_its_share_of_the_gpus(monkeypatch: pytest.MonkeyPatch
     assert shares("0,1,2,3", 2, 1, gpus=1) == ["0", "1"]
     assert shares("0,0", 2, 1) == ["0", "0"]
     assert shares("0,1", 2, 4, gpus=0) == shares("", 2, 4) == shares("-1", 2, 4) == ["", ""]
-    with pytest.raises(CommandError, match=r"expected 4 GPUs, \d for each learner, and 3 are visible"):
+    with pytest.raises(CommandError, match="expected 4 GPUs, 2 for each learner, and 3 are visible"):
         shares("0,1,2", 2, 2)
 
 

@@ -48,7 +48,7 @@ def test_a_slurm_job_continues_after_a_requeue_and_a_lost_node_costs_one_learner
 
     cluster.ask("scontrol", "update", "nodename=n2", "state=down", "reason=test")
     assert gone(lost["pid"], 60)
-    until(lambda: " used up; see " in progress.read_text(), lambda: logs(out))
+    until(lambda: "its 1 restart is used up" in progress.read_text(), lambda: logs(out))
     (tmp_path / "hurry").touch()
     until(lambda: "JobState=COMPLETED" in cluster.ask("scontrol", "show", "job", job), lambda: logs(out))
     assert_delivered(out, stays)

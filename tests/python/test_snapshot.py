@@ -289,5 +289,5 @@ def test_learners_of_the_snapshot_that_do_not_come_back_are_named(of_four, synce
     learners = [trainer(live, name) for name in names]
     learners[0].recover(snapshot=of_four[0])
     learners[0].opt.close()
-    assert ("this run lacks 2 learners of snapshot" in caplog.text) == (names == "bd")
-    assert ("': 'a', 'c'. A learner's" in caplog.text) == (names == "bd")
+    assert ("this run lacks" in caplog.text) == (names == "bd")
+    assert (f"this run lacks 2 learners of snapshot '{of_four[0]}': 'a', 'c'." in caplog.text) == (names == "bd")
