@@ -70,7 +70,7 @@ def main() -> int:
     rows = [compare(shape, turns=3) for shape in COMPARED[: 2 if given.quick else None]]
     print(table(rows))
     for name, model in list(MODELS.items())[: 1 if given.quick else None]:
-        print(f"{name}: {cost_per_sync(*model):.3g} s per sync on {given.threads} thread(s)", flush=True)
+        print(f"{name}: {cost_per_sync(*model):.3g} s per sync with --threads {given.threads}", flush=True)
     return 0 if all(row.reached for row in rows) else 1
 
 

@@ -113,7 +113,7 @@ def _demo(
     quick: Annotated[bool, typer.Option("--quick", help="Run the same checks with fewer steps.")] = False,
     plain: Annotated[bool, typer.Option("--plain", help="Print lines instead of a live table.")] = False,
     keep: Annotated[
-        str | None, typer.Option(metavar="FOLDER", help="Keep the logs and ledgers in this directory.")
+        str | None, typer.Option(metavar="FOLDER", help="Keep the logs and ledgers in this new directory.")
     ] = None,
     margin_seeds: Annotated[
         int, typer.Option(metavar="N", help="Only measure the margin over a single learner, with N seeds; 0 = no.")
