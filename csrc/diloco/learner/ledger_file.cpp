@@ -46,7 +46,7 @@ LedgerFile::LedgerFile(const std::string& dir, const std::string& learner_id, In
   store(kIncarnation, incarnation);
   store(kPid, pid);
   std::memcpy(base_ + 64, learner_id.data(), std::min<std::size_t>(learner_id.size(), 64));
-  store(kMagic, kMagicValue);  // last: a file with the magic has a whole header
+  store(Field::kMagic, kMagicValue);  // last: a file with the magic has a whole header
 }
 
 LedgerFile::~LedgerFile() { ::munmap(base_, kReserved); }
