@@ -16,6 +16,7 @@ from pathlib import Path
 
 import mock_device
 import torch
+from launched import until
 from torch import distributed, nn
 
 import diloco
@@ -67,13 +68,6 @@ def wrong_elements(tensors, steps):
             tensor, expected = tensor.to_local(), chunks[distributed.get_rank()]
         wrong += int((tensor.detach().cpu() != expected).sum())
     return wrong
-
-
-def until(holds):
-    deadline = time.monotonic() + PATIENCE_S
-    while not holds():
-        assert time.monotonic() < deadline
-        time.sleep(0.001)
 
 
 class Waits:

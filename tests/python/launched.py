@@ -20,10 +20,11 @@ FRAGMENTS = 4
 
 
 def until(holds: Callable[[], Any], what: Callable[[], str] = str, timeout_s: float = 100.0) -> Any:
-    deadline = time.monotonic() + timeout_s
+    began = time.monotonic()
     while not (found := holds()):
-        assert time.monotonic() < deadline, what()
-        time.sleep(0.05)
+        waited = time.monotonic() - began
+        assert waited < timeout_s, what()
+        time.sleep(min(0.05, 0.001 + waited / 10))
     return found
 
 

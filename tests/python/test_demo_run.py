@@ -6,18 +6,17 @@ import json
 import os
 import signal
 import sys
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from ended import gone
 from launch import forks, run_diloco
+from launched import until
 
 from diloco._tools.demo.cluster import Cluster
 from diloco.testing import Process
-
-DEADLINE_S = 90.0
 
 
 def below(pid: int) -> list[int]:
@@ -30,30 +29,15 @@ def below(pid: int) -> list[int]:
     return found
 
 
-def running(pid: int) -> bool:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except OSError:
-        return False
-
-
-def wait_for(what: str, condition: object) -> None:
-    deadline = time.monotonic() + DEADLINE_S
-    assert callable(condition)
-    while not condition():
-        assert time.monotonic() < deadline, f"waited {DEADLINE_S} s for: {what}"
-        time.sleep(0.05)
-
-
 @pytest.fixture
 def demo(program: Callable[..., Process], tmp_path: Path) -> Process:
     """A demo whose learners have begun to train; its folder is tmp_path / "work"."""
     whole_exit = "from diloco.cli import main; main()"  # A thread that is left in torch aborts at the very end.
     process = program("demo", "--plain", "--keep", tmp_path / "work", code=whole_exit)
     files = [tmp_path / "work" / f"learner-{number}.0.progress" for number in range(4)]
-    wait_for(
-        "the first steps",
+    until(
         lambda: not process.running or all(file.exists() and '"step"' in file.read_text() for file in files),
+        process.tail,
     )
     assert process.running, process.tail()
     return process
@@ -67,13 +51,13 @@ def test_a_signal_leaves_no_child(demo: Process, number: int, status: int) -> No
     assert demo.wait(30) == status, demo.tail()
     errors = "\n".join(demo.stderr_lines)
     assert "no process is left behind" in errors and "Traceback" not in errors
-    assert [pid for pid in children if running(pid)] == []
+    assert [pid for pid in children if not gone(pid, 0)] == []
 
 
 def test_killing_the_demo_itself_leaves_no_child(demo: Process) -> None:
     children = below(demo.pid)
     demo.kill()
-    wait_for("the end of all children", lambda: not any(map(running, children)))
+    assert all(map(gone, children))
 
 
 def test_a_learner_that_breaks_is_reported_with_its_last_words(demo: Process, tmp_path: Path) -> None:
@@ -86,7 +70,7 @@ def test_a_learner_that_breaks_is_reported_with_its_last_words(demo: Process, tm
     errors = "\n".join(demo.stderr_lines)
     assert "learner-2 ended with -11" in errors and "the reason it broke" in errors
     assert "the reason it broke" in (tmp_path / "work" / "learner-2.0.log").read_text()
-    assert [pid for pid in children if running(pid)] == []
+    assert [pid for pid in children if not gone(pid, 0)] == []
 
 
 def test_unwritable_report_is_refused_before_the_run(tmp_path: Path) -> None:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from typing import Any
 
 import pytest
 import torch
 from island_ranks import Job
+from launched import until
 from toys import QUICK
 
 import diloco
@@ -108,13 +108,6 @@ def test_a_syncer_without_state_takes_the_weights_from_the_parts(ranks: Start, h
         island.tell("stop")
         for done in island.finish():
             assert done["finite"]
-
-
-def until(holds: Callable[[], bool], timeout_s: float = 60.0) -> None:
-    deadline = time.monotonic() + timeout_s
-    while not holds():
-        assert time.monotonic() < deadline
-        time.sleep(0.005)
 
 
 def test_all_ranks_give_up_together(ranks: Start, nobody: str) -> None:

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 import torch
+from launched import until
 from torch import nn
 from toys import LOCKSTEP, QUICK, loss_of, small_model, train_step, train_together
 
@@ -177,7 +178,7 @@ def test_a_learning_rate_far_from_the_others_is_said(capfd: pytest.CaptureFixtur
         ) as old:
             for step in range(40):
                 train_step(first, old, step)
-            wait_for(lambda: syncer.status()["learners"][0]["step"] == 40)
+            until(lambda: syncer.status()["learners"][0]["step"] == 40, timeout_s=20)
             with diloco.DiLoCoOptimizer(
                 torch.optim.SGD(second.parameters(), lr=1e-1), second, syncer.endpoint, learner_id="new"
             ) as new:
@@ -192,14 +193,7 @@ def test_a_learning_rate_far_from_the_others_is_said(capfd: pytest.CaptureFixtur
                     heard += capfd.readouterr().err
                     return "learner 'new' trains with learning rate 0.1, the others with 0.001" in heard
 
-                wait_for(told)
-
-
-def wait_for(condition: Any) -> None:
-    deadline = time.monotonic() + 20
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
+                until(told, timeout_s=20)
 
 
 def test_nan_of_one_learner_in_lockstep_stops_nobody(tmp_path: Path) -> None:
