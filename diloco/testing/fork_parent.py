@@ -37,7 +37,6 @@ def main() -> None:
         importlib.import_module(module)
     if threading.active_count() > 1:
         sys.exit(f"a preloaded module has started a thread, which no fork would have: {threading.enumerate()[1:]}")
-    gc.collect()
     gc.freeze()  # Otherwise the collections of each fork would copy all these pages.
     gc.enable()
     server = os.getpid()

@@ -9,6 +9,7 @@ from pathlib import Path
 from diloco._tools.chaos import job
 from diloco._tools.chaos.cluster import Cluster
 from diloco._tools.chaos.faults import carry_out
+from diloco._tools.chaos.learner import LearnerConfig
 from diloco._tools.chaos.network import Network
 from diloco._tools.chaos.record import Record, Violated, Violation
 from diloco._tools.chaos.script import Fault
@@ -25,7 +26,7 @@ async def run_both(
     set up. No process is left, however it ends."""
     disturbed, reference = (Record(folder / name, shards=shards) for name in ("disturbed", "reference"))
     with ExitStack() as stack:
-        forks = stack.enter_context(ForkServer())
+        forks = stack.enter_context(ForkServer(end_quickly=[LearnerConfig.__module__]))
         network = Network(namespaces, stack)
         forks.wait_ready()  # The clock of a run does not count that.
         with closing(Cluster(disturbed, forks, network, seed, speed_variance)) as first:

@@ -6,6 +6,7 @@ log, and the exit status tells an error of the script from a kill.
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 import signal
@@ -48,10 +49,13 @@ def _wait_for_syncer(address: str) -> None:
 
 
 def _torchrun(ranks: int, program: list[str], scratch: str) -> int:
+    gc.disable()  # Searching torch's objects for garbage, now and at the exit, would delay every restart.
     from torch.distributed import run
     from torch.distributed.elastic.multiprocessing.api import SignalException
     from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 
+    gc.freeze()
+    gc.enable()
     python, *arguments = tied([sys.executable, "-u", *program], signal.SIGKILL)
     own = ["--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={ranks}", f"--log-dir={scratch}", "--no-python"]
     parsed = run.parse_args([*own, python])  # type: ignore[no-untyped-call]
