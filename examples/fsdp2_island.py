@@ -51,7 +51,7 @@ def train(options: argparse.Namespace) -> None:
     rows = torch.tensor(list(options.text.read_bytes())).unfold(0, LENGTH + 1, 1)
     # The ranks divide the island's share among them.
     loader = diloco.data.ShareLoader(rows, diloco.data.share(), BATCH, drop_last=True)
-    inner = torch.optim.AdamW(net.parameters(), lr=3e-3)
+    inner = torch.optim.AdamW(net.parameters(), lr=3e-3, fused=True)
     # After fully_shard, on all ranks.
     with diloco.DiLoCoOptimizer(inner, net, options.syncer, learner_id=options.learner_id) as optimizer:
         loader.resume(optimizer, tokens=LENGTH)  # after a restart it continues its share

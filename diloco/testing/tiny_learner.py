@@ -44,6 +44,7 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--width", type=int, default=32)
     parser.add_argument("--depth", type=int, default=2, help="hidden layers")
     parser.add_argument("--batch", type=int, default=32, help="samples a step; one sample is one token")
+    parser.add_argument("--held-out", type=int, default=256, help="samples that are evaluated after each step")
     parser.add_argument("--lr", type=float, default=0.1)
     parser.add_argument("--optimizer", choices=["sgd", "adamw"], default="sgd")
     parser.add_argument("--join-timeout-s", type=float, default=10.0)
@@ -71,13 +72,13 @@ def make_model(width: int, depth: int, seed: int) -> torch.nn.Module:
 class Task:
     """Samples of a fixed teacher; `held_out` are never trained on."""
 
-    def __init__(self, seed: int, batch: int) -> None:
+    def __init__(self, seed: int, batch: int, held_out: int = 256) -> None:
         self.teacher = make_model(16, 1, seed=12345).requires_grad_(False)
         for parameter in self.teacher.parameters():
             parameter.mul_(4.0)  # far from linear, so that the loss falls for some hundred steps
         self.batch = batch
         self.random = torch.Generator().manual_seed(seed + 1)
-        inputs = torch.randn(256, 8, generator=torch.Generator().manual_seed(999))
+        inputs = torch.randn(held_out, 8, generator=torch.Generator().manual_seed(999))
         self.held_out = inputs, self.teacher(inputs)
 
     def sample(self) -> tuple[torch.Tensor, torch.Tensor]:
@@ -170,7 +171,7 @@ def run(options: argparse.Namespace) -> None:
     log_to_stderr()
     say("start", pid=os.getpid())
     model = make_model(options.width, options.depth, options.init_seed)
-    task = Task(options.seed, options.batch)
+    task = Task(options.seed, options.batch, options.held_out)
     kind = {"sgd": torch.optim.SGD, "adamw": torch.optim.AdamW}[options.optimizer]
     inner = kind(model.parameters(), lr=options.lr)
     inner_clock = InnerClock(inner)

@@ -16,7 +16,7 @@ import diloco
 def until_sent_home(how: str, syncer: str, workers: int = 0, **options: Any) -> None:
     diloco.leave_on_sigterm(20.0)
     model = shard(make_model(how), how)
-    opt = wrap(model, how, "adamw", syncer, **options)
+    opt = wrap(model, how, "fused", syncer, **options)
     steps = DataLoader(range(10**9), batch_size=None, num_workers=workers, worker_init_fn=lambda _: os.setpgid(0, 0))
     try:
         for step in steps:
@@ -31,7 +31,7 @@ def until_sent_home(how: str, syncer: str, workers: int = 0, **options: Any) -> 
 def sigterm_after_the_last_step(syncer: str, closes: bool, **options: Any) -> None:
     diloco.leave_on_sigterm(20.0, meet_s=600.0 if closes else 0.2)
     model = shard(make_model("ddp"), "ddp")
-    with wrap(model, "ddp", "adamw", syncer, **options) as opt:
+    with wrap(model, "ddp", "fused", syncer, **options) as opt:
         backward(model, 0, "ddp")
         opt.step()
         for _sender in ("the scheduler", "torchrun"):
@@ -44,7 +44,7 @@ def sigterm_after_the_last_step(syncer: str, closes: bool, **options: Any) -> No
 def sigterm_while_finishing(syncer: str, **options: Any) -> None:
     diloco.leave_on_sigterm(20.0)
     model = shard(make_model("fsdp"), "fsdp")
-    opt = wrap(model, "fsdp", "adamw", syncer, **options)
+    opt = wrap(model, "fsdp", "fused", syncer, **options)
     backward(model, 0, "fsdp")
     opt.step()
     opt.learner._runtime.context.write_log = lambda: signal.raise_signal(signal.SIGTERM)  # called between the exchanges
@@ -54,7 +54,7 @@ def sigterm_while_finishing(syncer: str, **options: Any) -> None:
 @program
 def rank_0_finishes_alone(syncer: str) -> None:
     model = shard(make_model("ddp"), "ddp")
-    opt = wrap(model, "ddp", "adamw", syncer)
+    opt = wrap(model, "ddp", "fused", syncer)
     for step in range(3 if Here.rank == 0 else 4):
         backward(model, step, "ddp")
         opt.step()

@@ -69,9 +69,6 @@ def main() -> None:
     dist.init_process_group("gloo", timeout=datetime.timedelta(seconds=options.timeout_s))
     say("start", pid=os.getpid())
     model = make_model(64, 2, seed=0)
-    for layer in model.children():
-        if isinstance(layer, torch.nn.Linear):
-            fully_shard(layer)
     fully_shard(model)
     task = Task(seed=100 * dist.get_rank() + len(options.learner_id), batch=32)
     with diloco.DiLoCoOptimizer(

@@ -82,9 +82,7 @@ def shard(model: nn.Module, how: str, group: dist.ProcessGroup | None = None) ->
     if how == "2d":
         grid = init_device_mesh("cpu", (2, ranks // 2), mesh_dim_names=("data", "tensor"))
         model = parallelize_module(model, grid["tensor"], {"0": ColwiseParallel(), "2": RowwiseParallel()})
-        for layer in model:  # type: ignore[attr-defined]
-            if isinstance(layer, nn.Linear):
-                fully_shard(layer, mesh=grid["data"])
+        fully_shard(model[0], mesh=grid["data"])
         return fully_shard(model, mesh=grid["data"])
     policy = MixedPrecisionPolicy(param_dtype=torch.bfloat16, reduce_dtype=torch.float32)
     options = {"mp_policy": policy} if how == "fsdp_bf16" else {}
@@ -94,13 +92,12 @@ def shard(model: nn.Module, how: str, group: dist.ProcessGroup | None = None) ->
         mesh = dist.device_mesh.DeviceMesh.from_group(group, "cpu")
     else:
         mesh = init_device_mesh("cpu", (ranks,))
-    for layer in model:  # type: ignore[attr-defined]
-        if isinstance(layer, nn.Linear):
-            fully_shard(layer, mesh=mesh, **options)
+    fully_shard(model[0], mesh=mesh, **options)  # The root keeps parameters of its own, as in most models.
     fully_shard(model, mesh=mesh, **options)
     return model
 
 
+# On DTensors "fused" is several times faster than "adamw", whose step sizes miss torch's cache of shardings.
 OPTIMIZERS: dict[str, Callable[[Any], torch.optim.Optimizer]] = {
     "sgd": lambda p: torch.optim.SGD(p, lr=0.05, momentum=0.9),
     "plain": lambda p: torch.optim.SGD(p, lr=0.1),

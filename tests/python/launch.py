@@ -18,7 +18,7 @@ def forks(*modules: str) -> ForkServer:
     it is a fork of the server that has all but the last of them."""
     return ForkServer(
         modules or ["tests.python.preloaded"],
-        end_quickly=["diloco", "diloco.testing.tiny_learner"],
+        end_quickly=["diloco", "diloco.testing.tiny_learner", "mypy.stubtest"],
         parent=forks(*modules[:-1]) if modules else None,
     )
 

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.timeout(120)
 # Whatever is freed goes back to the kernel, so that resident memory is what the process really holds.
 EXACT_MEMORY = {"MALLOC_MMAP_THRESHOLD_": "65536", "MALLOC_ARENA_MAX": "1"}
 # Four fragments of about a quarter Mi elements. With SGD 0.1 one run in forty diverges.
-BIG = {"width": 512, "depth": 4, "batch": 8, "lr": 1e-5}
+BIG = {"width": 512, "depth": 4, "batch": 8, "held_out": 8, "lr": 1e-5}
 
 
 def test_a_stopped_syncer_does_not_fill_the_learners_memory(run: Any, sized: Any, record_property: Any) -> None:

@@ -126,7 +126,7 @@ def test_a_learner_killed_in_any_phase_is_nobody_elses_business(phase, run, tap)
 
 def test_memory_after_a_death_in_mid_upload_is_at_most_one_fragment_above_before(run, tap):
     syncer = run.syncer(env=EXACT_MEMORY)
-    big = {"width": 1024, "depth": 4, "batch": 8}  # four fragments of about 1 Mi elements
+    big = {"width": 1024, "depth": 4, "batch": 8, "held_out": 8}  # four fragments of about 1 Mi elements
     other = run.learner(syncer, "a", **big)
     relay = tap(syncer)
     victim = run.learner(relay, "victim", **big)
@@ -149,7 +149,7 @@ def test_random_kills_under_load(run, sized, record_property):
     not kept."""
     syncer = run.syncer(env=EXACT_MEMORY)
     # Fragments of a quarter Mi elements. Merged one by one at such a pace, four learners at lr 0.1 can diverge.
-    big = {"width": 512, "depth": 4, "batch": 8, "lr": 0.01, "step_time_s": 0}
+    big = {"width": 512, "depth": 4, "batch": 8, "held_out": 8, "lr": 0.01, "step_time_s": 0}
     steady = [run.learner(syncer, name, seed=i, **big) for i, name in enumerate("ab")]
     victims = {name: run.learner(syncer, name, seed=ord(name), **big) for name in "xy"}
     for name in "abxy":

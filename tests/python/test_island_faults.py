@@ -25,7 +25,7 @@ def is_reset(event: dict[str, Any]) -> bool:
 def test_poison_in_one_rank_resets_all_of_them_together(run: Any, ranks: Start, how: str) -> None:
     syncer = run.syncer()
     common = {"syncer": syncer.endpoint, "ledger_dir": str(run.ledgers), "step_s": STEP_S}
-    island = ranks("train", 2, how=how, learner_id="island", kind="adamw", **common)
+    island = ranks("train", 2, how=how, learner_id="island", kind="fused", **common)
     other = ranks("train", 1, how="alone", data=1, learner_id="other", **common)
     for name in ("island", "other"):
         syncer.wait_merges(name, 2, start=0)

@@ -75,7 +75,7 @@ def test_an_island_alone_in_a_run_is_its_inner_optimizer(ranks: Start, how: str,
     """Decoupled: every rank subtracts the very copy that was merged. Two roundings a merge, as for one process."""
     settings = QUICK | {"adopt": "rebase", "max_carry_steps": 1000}
     with diloco.Syncer(**settings, shutdown_s=0.5) as syncer:
-        arguments = {"kind": "adamw", "syncer": syncer.endpoint, "steps": 60, "step_s": 0.005}
+        arguments = {"kind": "fused", "syncer": syncer.endpoint, "steps": 60, "step_s": 0.005}
         reports = ranks("beside_the_bare_one", size, how=how, **arguments).finish()
     assert reports[0]["stats"]["contributions_merged"] >= 5
     for done in reports:

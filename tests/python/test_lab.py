@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from launch import run_diloco
+from launch import run_diloco, run_python
 
 from diloco._native import _C
 from diloco._tools.evidence.failures import FailureConfig
@@ -252,7 +252,8 @@ def toml_of(config: dict[str, dict[str, Any]], **changes: dict[str, Any]) -> str
 def test_a_cluster_of_ones_own(tmp_path: Path) -> None:
     config, report, picture = tmp_path / "my.toml", tmp_path / "report.json", tmp_path / "picture.svg"
     config.write_text(toml_of(OWN))
-    done = run("run", "--config", config, "--json", report, "--picture", picture)
+    short_search = "from diloco.cli import main; from diloco._tools.lab import own; own.SHORT_HOURS = 0.1; main()"
+    done = run_python("-c", short_search, "simulate", "run", "--config", config, "--json", report, "--picture", picture)
     assert done.returncode == 0, done.stderr
     found = json.loads(report.read_text())
     assert abs(found["goodput"] - found["closed_form"]) < 5.0

@@ -107,6 +107,7 @@ def mount_secret(secret: dict[str, Any], directory: Path, mode: int) -> None:
 
 @pytest.mark.netns
 @pytest.mark.timeout(300)
+@pytest.mark.usefixtures("warm_scripts")
 def test_the_pods_of_the_manifests_train_to_the_budget(host, process, tmp_path: Path) -> None:
     (tmp_path / "run.toml").write_text("sync_every = 8\nnum_fragments = 4\n")
     manifests = write_manifests(tmp_path, "--learners", 1, "--config", tmp_path / "run.toml", SCRIPT, "a:9", tmp_path)

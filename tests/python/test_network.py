@@ -95,7 +95,7 @@ def test_a_link_that_fails_one_way_is_noticed(run, central, site, deaf):
 
 def test_a_slow_downlink_slows_nobody_else(run, central, site):
     """One learner behind 1 Mbit/s; the others' rounds do not wait for it beyond the grace window."""
-    big = {"width": 256}
+    big = {"width": 256, "held_out": 8}
     fast = site(central, "fast", options=big)
     slow = site(central, "slow", seed=1, options=big, rate_mbit=1, queue_ms=200)
     central.wait_merges("slow", 2, start=0)

@@ -140,7 +140,7 @@ def test_a_program_is_in_its_host(program, host, hostname):
 
 
 def test_forks_die_with_their_server(cleanup):
-    server = cleanup.enter_context(ForkServer(preload=()))
+    server = cleanup.enter_context(ForkServer(preload=(), parent=forks()))
     code = "import json, os; print(json.dumps({'event': 'up', 'parent': os.getppid()})); input()"
     fork = cleanup.enter_context(LearnerProcess(code=code, forks=server))
     os.kill(fork.wait_for("up")["parent"], signal.SIGKILL)

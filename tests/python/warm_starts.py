@@ -23,6 +23,9 @@ from diloco import _launched
 from diloco.testing import Process, child_environment
 from diloco.testing.fork_parent import _renumber, _run, _run_and_end_quickly
 
+# They hold no learner, so the interpreter's teardown would test nothing.
+LAUNCHERS = ("diloco", "diloco._tools.launch.island", "torch.distributed.run")
+
 
 @contextmanager
 def relayed_to(forks):
@@ -80,8 +83,9 @@ def take_over(order, fds):
     _launched.deliver_when_the_process_ends()  # what `import diloco` does under this environment
     if os.environ.get("WORLD_SIZE", "1") != "1":
         keep_gloo_from_spinning()
-    trains = order["words"][:2] not in (["-m", "diloco"], ["-m", "diloco._tools.launch.island"])
-    (_run if trains else _run_and_end_quickly)(order["words"])
+    words = order["words"]
+    name = words[1] if words[0] == "-m" else Path(words[0]).name
+    (_run_and_end_quickly if name in LAUNCHERS else _run)(words)
 
 
 if __name__ == "__main__":

@@ -125,16 +125,17 @@ TEST(RunMerge, AnImageThatWouldBeThetaAgainIsNotKeptTwice) {
       {{{tensor("a.bias", {33}), tensor("b.weight", {64, 16})}}, false},
       {{{tensor("a.weight", {1100, 1000}), tensor("b.empty", {0, 8})}}, true}};
   for (const auto& [layout, dense] : models) {
+    const std::uint64_t n = layout.numel();
+    const Floats theta = test::random_floats(n, 1), a = test::random_floats(n, 2, 0.01f), b = test::random_floats(n, 3, 0.01f);
     for (const OuterKind kind : {OuterKind::kSgd, OuterKind::kNesterov, OuterKind::kAdam, OuterKind::kDelayedNesterov}) {
       for (const WireDtype downlink : {WireDtype::kF32, WireDtype::kBf16}) {
         for (const double weight : {1.0, 0.0}) {
-          const std::uint64_t n = layout.numel();
-          JobBuilder builder(layout, test::random_floats(n, 1), {}, WireDtype::kF32, downlink);
+          JobBuilder builder(layout, theta, {}, WireDtype::kF32, downlink);
           builder.job.outer = {kind, 0.7f, kind == OuterKind::kSgd ? 0.0f : 0.9f};
           auto previous = std::make_shared<FragmentState>(*builder.job.previous);
           if (const auto floats = outer_state_floats(builder.job.outer)) previous->outer_state = Buffer::make(floats * n * 4);
           builder.job.previous = previous;
-          builder.add(test::random_floats(n, 2, 0.01f), weight).add(test::random_floats(n, 3, 0.01f), weight);
+          builder.add(a, weight).add(b, weight);
           const MergeResult result = run_merge(builder.job);
           ASSERT_TRUE(result.ok);
           const bool same = dense && downlink == WireDtype::kF32;
