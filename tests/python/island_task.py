@@ -97,7 +97,7 @@ def shard(model: nn.Module, how: str, group: dist.ProcessGroup | None = None) ->
     return model
 
 
-# On DTensors "fused" is several times faster than "adamw", whose step sizes miss torch's cache of shardings.
+# On DTensors "fused" is faster than "adamw", whose step sizes miss torch's cache of shardings.
 OPTIMIZERS: dict[str, Callable[[Any], torch.optim.Optimizer]] = {
     "sgd": lambda p: torch.optim.SGD(p, lr=0.05, momentum=0.9),
     "plain": lambda p: torch.optim.SGD(p, lr=0.1),

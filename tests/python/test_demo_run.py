@@ -38,6 +38,7 @@ def demo(program: Callable[..., Process], tmp_path: Path) -> Process:
     until(
         lambda: not process.running or all(file.exists() and '"step"' in file.read_text() for file in files),
         process.tail,
+        timeout_s=90,
     )
     assert process.running, process.tail()
     return process

@@ -88,18 +88,18 @@ def test_a_syncer_without_state_takes_the_weights_from_the_parts(ranks: Start, h
     with diloco.Syncer(**QUICK, shutdown_s=0.5) as first:
         address = first.endpoint
         island = ranks("train", 2, how=how, learner_id="island", syncer=address, step_s=STEP_S)
-        until(lambda: first.status()["rounds_merged"] >= 6)
+        until(lambda: first.status()["rounds_merged"] >= 6, timeout_s=60)
         begin = first.weights()
         later = first.status()["rounds_merged"] + 4
-        until(lambda: first.status()["rounds_merged"] >= later)
+        until(lambda: first.status()["rounds_merged"] >= later, timeout_s=60)
         assert any(not torch.equal(first.weights()[name], tensor) for name, tensor in begin.items())
         island.tell("freeze")
         island.wait("told")
         settled = first.status()["rounds_merged"] + 6
-        until(lambda: first.status()["rounds_merged"] >= settled)
+        until(lambda: first.status()["rounds_merged"] >= settled, timeout_s=60)
         weights = first.weights()
     with diloco.Syncer(address, **QUICK, shutdown_s=0.5) as second:
-        until(lambda: second.status()["rounds_merged"] >= 4)
+        until(lambda: second.status()["rounds_merged"] >= 4, timeout_s=60)
         status = second.status()
         assert status["epoch"] == 2
         assert [row["id"] for row in status["learners"] if row["state"] == "live"] == ["island"]

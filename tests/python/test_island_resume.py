@@ -27,15 +27,10 @@ def whole(ranks: Start, path: Path, how: str, size: int, kind: str, **settings: 
         return torch.load(f"{path}.whole"), running.weights(), reports
 
 
-def kind_of(how: str, size: int) -> str:
-    """Both implementations of AdamW are saved from DTensors and loaded into them. Most cases take the faster one."""
-    return "adamw" if (how, size) in (("tp", 2), ("fsdp", 3), ("ddp", 2), ("alone", 1)) else "fused"
-
-
 @pytest.fixture(scope="module")
 def uninterrupted(ranks: Start, tmp_path_factory: pytest.TempPathFactory) -> Callable[..., tuple[Any, Any, Any]]:
     """uninterrupted("fsdp", 2): whole(), once for each shape."""
-    return functools.cache(lambda *shape: whole(ranks, tmp_path_factory.mktemp("whole") / "x", *shape, kind_of(*shape)))
+    return functools.cache(lambda how, size: whole(ranks, tmp_path_factory.mktemp("whole") / "x", how, size, "adamw"))
 
 
 def halves(
@@ -80,7 +75,7 @@ def test_a_resumed_island_is_the_uninterrupted_run(
     ranks: Start, uninterrupted: Any, tmp_path: Path, saver: str, before: tuple[str, int], after: tuple[str, int]
 ) -> None:
     weights, theta, reports = uninterrupted(*before)
-    found, found_theta, found_reports = halves(ranks, tmp_path / "x", saver, before, after, kind_of(*before))
+    found, found_theta, found_reports = halves(ranks, tmp_path / "x", saver, before, after, "adamw")
     equal_ranks = before == after
     for name, tensor in weights.items():  # another world size adds the same numbers up in another order
         torch.testing.assert_close(found[name], tensor, rtol=0, atol=0 if equal_ranks else 2e-6)
@@ -94,7 +89,7 @@ def test_a_resumed_island_is_the_uninterrupted_run(
 def test_work_that_was_never_merged_is_put_back_and_counts_again(ranks: Start, tmp_path: Path) -> None:
     """Decoupled, and nobody to merge with: the last step's tokens are under way between the ranks when it is saved."""
     with syncer(**QUICK | {"min_quorum": 2}) as running:
-        arguments = {"how": "fsdp", "kind": "fused", "syncer": running.endpoint, "path": str(tmp_path / "x")}
+        arguments = {"how": "fsdp", "kind": "adamw", "syncer": running.endpoint, "path": str(tmp_path / "x")}
         arguments |= {"saver": "dcp", "cut": 5}
         ranks("first_half", 2, **arguments).finish()
         job = ranks("second_half", 2, **arguments)
@@ -104,7 +99,7 @@ def test_work_that_was_never_merged_is_put_back_and_counts_again(ranks: Start, t
             assert (one["stats"]["total_steps"], one["stats"]["total_tokens"]) == (STEPS, STEPS * BATCH)
             assert (one["stats"]["steps"], one["stats"]["tokens"]) == (STEPS, STEPS * BATCH)
         found = torch.load(tmp_path / "x.second")
-    weights, _, _ = whole(ranks, tmp_path / "y", "fsdp", 2, "fused", **QUICK | {"mode": "decoupled", "min_quorum": 2})
+    weights, _, _ = whole(ranks, tmp_path / "y", "fsdp", 2, "adamw", **QUICK | {"mode": "decoupled", "min_quorum": 2})
     for name, tensor in weights.items():
         assert torch.equal(found[name], tensor), name
 

@@ -43,7 +43,6 @@ if pid == 0:
     {}
 _, status = os.waitpid(pid, 0)
 train(model, opt)
-gc.freeze()  # The parent ends as in "sys_exit".
 sys.exit(os.waitstatus_to_exitcode(status))
 """
 

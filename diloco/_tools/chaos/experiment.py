@@ -9,7 +9,6 @@ from pathlib import Path
 from diloco._tools.chaos import job
 from diloco._tools.chaos.cluster import Cluster
 from diloco._tools.chaos.faults import carry_out
-from diloco._tools.chaos.learner import LearnerConfig
 from diloco._tools.chaos.network import Network
 from diloco._tools.chaos.record import Record, Violated, Violation
 from diloco._tools.chaos.script import Fault
@@ -26,7 +25,7 @@ async def run_both(
     set up. No process is left, however it ends."""
     disturbed, reference = (Record(folder / name, shards=shards) for name in ("disturbed", "reference"))
     with ExitStack() as stack:
-        forks = stack.enter_context(ForkServer(end_quickly=[LearnerConfig.__module__]))
+        forks = stack.enter_context(ForkServer())
         network = Network(namespaces, stack)
         forks.wait_ready()  # The clock of a run does not count that.
         with closing(Cluster(disturbed, forks, network, seed, speed_variance)) as first:
