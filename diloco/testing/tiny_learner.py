@@ -29,6 +29,8 @@ import torch
 import diloco
 from diloco.logs import log_to_stderr
 
+HELD_OUT = 256
+
 
 def parse(argv: list[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description="tiny learner for tests", allow_abbrev=False)
@@ -44,7 +46,7 @@ def parse(argv: list[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--width", type=int, default=32)
     parser.add_argument("--depth", type=int, default=2, help="hidden layers")
     parser.add_argument("--batch", type=int, default=32, help="samples a step; one sample is one token")
-    parser.add_argument("--held-out", type=int, default=256, help="samples that are evaluated after each step")
+    parser.add_argument("--held-out", type=int, default=HELD_OUT, help="samples that are evaluated after each step")
     parser.add_argument("--lr", type=float, default=0.1)
     parser.add_argument("--optimizer", choices=["sgd", "adamw"], default="sgd")
     parser.add_argument("--join-timeout-s", type=float, default=10.0)
@@ -72,7 +74,7 @@ def make_model(width: int, depth: int, seed: int) -> torch.nn.Module:
 class Task:
     """Samples of a fixed teacher; `held_out` are never trained on."""
 
-    def __init__(self, seed: int, batch: int, held_out: int = 256) -> None:
+    def __init__(self, seed: int, batch: int, held_out: int = HELD_OUT) -> None:
         self.teacher = make_model(16, 1, seed=12345).requires_grad_(False)
         for parameter in self.teacher.parameters():
             parameter.mul_(4.0)  # far from linear, so that the loss falls for some hundred steps
