@@ -286,8 +286,6 @@ void Cluster::at(TimePoint time, std::function<void()> what) { impl_->call_at(ti
 const ClusterOptions& Cluster::options() const { return impl_->options; }
 SyncerCore* Cluster::syncer(std::uint32_t shard) { return impl_->syncers.at(shard).core.get(); }
 LearnerCore* Cluster::learner(std::size_t i) { return impl_->nodes[i].core.get(); }
-bool Cluster::grow(std::size_t i, const std::vector<TensorSpec>& tensors) { return impl_->grow(i, tensors); }
-void Cluster::finish_learner(std::size_t i, Seconds within_s, bool stays) { impl_->finish_learner(i, within_s, stays); }
 const std::vector<MergeRecord>& Cluster::merges() const { return impl_->merges; }
 const std::vector<float>& Cluster::parameters(std::size_t i, std::size_t tensor) const {
   return impl_->nodes[i].local.at(tensor);

@@ -175,11 +175,6 @@ class Cluster {
   // Called inside run_until() when its time has come.
   void at(TimePoint time, std::function<void()> what);
 
-  // Adds tensors to the learner's model. Returns false while the learner waits at a boundary.
-  bool grow(std::size_t learner, const std::vector<TensorSpec>& tensors);
-  // It delivers the rest of its work, and leaves. `stays`: as in FinishEvent.
-  void finish_learner(std::size_t learner, Seconds within_s, bool stays = false);
-
   // Views.
   const ClusterOptions& options() const;
   SyncerCore* syncer(std::uint32_t shard = 0);      // null while dead

@@ -155,8 +155,6 @@ struct Cluster::Impl {
   std::uint64_t train(std::size_t i);
   void walk(std::size_t i);
   void finish_boundary(std::size_t i);
-  void finish_learner(std::size_t i, Seconds within_s, bool stays);
-  bool grow(std::size_t i, const std::vector<TensorSpec>& tensors);
   void feed_learner(std::size_t i, const LearnerEvent& event);
   bool run(std::size_t i, LearnerAction& action);
   void stage(std::size_t i, const Stage& stage);

@@ -216,28 +216,6 @@ void Cluster::Impl::finish_boundary(std::size_t i) {
   feed_learner(i, CloseEvent{kGoodbyeS, 0});
 }
 
-void Cluster::Impl::finish_learner(std::size_t i, Seconds within_s, bool stays) {
-  LearnerNode& node = nodes[i];
-  if (!node.core || node.finishing) return;
-  node.finishing = true;
-  update_well(i);
-  if (std::exchange(node.copying, false)) feed_learner(i, CopiesDone{});
-  feed_learner(i, FinishEvent{within_s, 0, stays});
-  finish_boundary(i);
-}
-
-bool Cluster::Impl::grow(std::size_t i, const std::vector<TensorSpec>& tensors) {
-  LearnerNode& node = nodes[i];
-  if (node.holding) return false;
-  if (node.names.empty()) node.names = names_of(options.layout);
-  for (const TensorSpec& tensor : tensors) {
-    node.names.push_back(tensor.name);
-    node.anchor.push_back(node.local.emplace_back(tensor.numel(), 0.0f));
-  }
-  feed_learner(i, Grow{tensors});
-  return true;
-}
-
 void Cluster::Impl::feed_learner(std::size_t i, const LearnerEvent& event) {
   LearnerNode& node = nodes[i];
   if (!node.core) return;

@@ -147,7 +147,7 @@ TEST(Finish, TheRestOfTheWorkIsMerged) {
     const TimePoint leaves = 50.0 + 0.37 * k;
     cluster.run_until(leaves);
     const std::uint64_t steps = cluster.steps(1);
-    cluster.finish_learner(1, 20.0);
+    finish_learner(cluster, 1, 20.0);
     cluster.run_until(leaves + 60.0);
     expect_sound(cluster);
     EXPECT_EQ(cluster.steps(1), steps);
@@ -164,9 +164,9 @@ TEST(Finish, WhatTheLastOnesLeaveIsMergedToo) {
     options.settings.sync_every = 30;
     Cluster cluster(options);
     cluster.run_until(95.5);
-    cluster.finish_learner(0, 20.0);
+    finish_learner(cluster, 0, 20.0);
     cluster.run_until(101.5);
-    cluster.finish_learner(1, 20.0);
+    finish_learner(cluster, 1, 20.0);
     cluster.run_until(130.0);
     expect_sound(cluster);
     EXPECT_DOUBLE_EQ(cluster.merged_fraction("learner-0"), 1.0) << "K " << quorum;
@@ -182,12 +182,12 @@ TEST(Finish, EndsInTimeWhateverTheLinkAndWithoutASyncer) {
   options.learners[1].link = Link{0.01, 0.0, 20.0, 0.0};  // a fragment takes many seconds
   Cluster cluster(options);
   cluster.run_until(60.5);
-  cluster.finish_learner(1, 2.0);
+  finish_learner(cluster, 1, 2.0);
   cluster.run_until(75.0);
   EXPECT_EQ(cluster.learner(1)->stats().state, "closed");
   cluster.kill_syncer();
   cluster.run_until(76.0);
-  cluster.finish_learner(0, 1000.0);
+  finish_learner(cluster, 0, 1000.0);
   cluster.run_until(77.0);
   EXPECT_EQ(cluster.learner(0)->stats().state, "closed");
 }
@@ -199,7 +199,7 @@ TEST(Finish, WithAnyAdoptionAndInLockstepTheAccountAddsUp) {
     else options.settings.set("adopt", adopt);
     Cluster cluster(options);
     cluster.run_until(67.3);
-    cluster.finish_learner(1, 5.0);
+    finish_learner(cluster, 1, 5.0);
     cluster.run_until(140.0);
     expect_sound(cluster);
     EXPECT_EQ(cluster.learner(1)->stats().state, "closed") << adopt;
@@ -218,7 +218,7 @@ TEST(Finish, InLockstepTheStepsOfTheOverlapAreMergedToo) {
     cluster.run_until(leaves - 3.0);
     if (k % 2 == 1) cluster.freeze_learner(0, true);
     cluster.run_until(leaves);
-    cluster.finish_learner(1, 1.0);
+    finish_learner(cluster, 1, 1.0);
     cluster.run_until(leaves + 1.2);
     if (k % 2 == 1) cluster.freeze_learner(0, false);
     cluster.run_until(leaves + 60.0);
@@ -233,7 +233,7 @@ TEST(Finish, InLockstepAPullForAStepThatNeverComesIsAnswered) {
     options.settings.set("mode", "lockstep");
     Cluster cluster(options);
     cluster.run_until(40.7 + k);
-    cluster.finish_learner(1, 5.0);
+    finish_learner(cluster, 1, 5.0);
     cluster.run_until(100.0);
     expect_sound(cluster);
     EXPECT_DOUBLE_EQ(cluster.merged_fraction("learner-1"), 1.0) << k;

@@ -27,7 +27,7 @@ void follow_budget(Cluster& cluster, const std::vector<std::size_t>& learners, T
     cluster.run_until(cluster.now() + 0.05);
     for (const std::size_t i : learners) {
       const LearnerCore* core = cluster.learner(i);
-      if (core->progress().reached(core->settings().max_tokens)) cluster.finish_learner(i, stay_s, true);
+      if (core->progress().reached(core->settings().max_tokens)) finish_learner(cluster, i, stay_s, true);
     }
   }
 }
@@ -139,8 +139,8 @@ TEST(EndOfRun, TheBudgetOutlivesTheSyncerAndAllLearners) {
   options.keeps_state = true;
   Cluster cluster(options);
   cluster.run_until(100.5);
-  cluster.finish_learner(0, kStayS, true);
-  cluster.finish_learner(1, kStayS, true);
+  finish_learner(cluster, 0, kStayS, true);
+  finish_learner(cluster, 1, kStayS, true);
   cluster.run_until(110.0);
   cluster.kill_syncer();
   cluster.start_syncer();
@@ -160,7 +160,7 @@ TEST(EndOfRun, ALearnerThatComesTooLateGetsTheSameModelAndIsTold) {
     follow_budget(cluster, {0}, 150.0);  // the other one does not look at the budget
     expect_final_model(cluster, 0);
     EXPECT_TRUE(said(cluster, "learner-1: the run's budget of max_tokens = 10000 is spent and this learner keeps training"));
-    cluster.finish_learner(1, kStayS, true);
+    finish_learner(cluster, 1, kStayS, true);
     cluster.run_until(160.0);
     expect_final_model(cluster, 0);
     expect_final_model(cluster, 1);
@@ -183,9 +183,9 @@ TEST(Stay, InLockstepALearnerThatPausesBeforeItsLastStepsIsWaitedFor) {
   options.learners[1].pauses = {{49.5, 90.0}};
   Cluster cluster(options);
   cluster.run_until(50.5);
-  cluster.finish_learner(0, kStayS, true);
+  finish_learner(cluster, 0, kStayS, true);
   cluster.run_until(92.0);
-  cluster.finish_learner(1, kStayS, true);
+  finish_learner(cluster, 1, kStayS, true);
   cluster.run_until(95.0);
   expect_final_model(cluster, 0);
   expect_final_model(cluster, 1);
@@ -202,9 +202,9 @@ TEST(Stay, LastWorkIsAskedForOnceWheneverItsRoundOpens) {
       options.learners[1].pauses = {{13.5, 14.0}};
       Cluster cluster(options);
       cluster.run_until(14.495 + 0.00007 * moment);
-      cluster.finish_learner(0, kStayS, true);
+      finish_learner(cluster, 0, kStayS, true);
       cluster.run_until(14.8);
-      cluster.finish_learner(1, kStayS, true);
+      finish_learner(cluster, 1, kStayS, true);
       cluster.run_until(17.0);
       expect_final_model(cluster, 0);
       expect_final_model(cluster, 1);
@@ -219,14 +219,14 @@ TEST(Stay, WorkComesBackWithTheScheduledRoundsWhileOthersTrain) {
     SCOPED_TRACE(nlohmann::json(settings).dump());
     Cluster cluster(with_settings({1.0, 1.0}, settings));
     cluster.run_until(50.5);
-    cluster.finish_learner(0, kStayS, true);
+    finish_learner(cluster, 0, kStayS, true);
     cluster.run_until(66.0);
     const LearnerStats stats = cluster.learner(0)->stats();
     EXPECT_EQ(stats.state, "closed");
     EXPECT_EQ(stats.tokens_merged, 6 * stats.tokens);
 
     cluster.run_until(100.5);
-    cluster.finish_learner(1, kStayS, true);
+    finish_learner(cluster, 1, kStayS, true);
     cluster.run_until(102.0);
     expect_final_model(cluster, 1);
     EXPECT_EQ(cluster.merged_fraction("learner-1"), 1.0);
@@ -240,7 +240,7 @@ TEST(Stay, LearnersThatMakeNoStepsAreNotWaitedFor) {
   options.learners[1].pauses = {{40.0, 1000.0}};
   Cluster cluster(options);
   cluster.run_until(50.5);
-  cluster.finish_learner(0, kStayS, true);
+  finish_learner(cluster, 0, kStayS, true);
   cluster.run_until(52.0);
   expect_final_model(cluster, 0);
   expect_sound(cluster);
@@ -249,7 +249,7 @@ TEST(Stay, LearnersThatMakeNoStepsAreNotWaitedFor) {
 TEST(Stay, ItIsToldAtOnceWhyItsWorkWillNotBeMerged) {
   Cluster alone(with_settings({1.0}, {{"min_quorum", "2"}}));
   alone.run_until(20.5);
-  alone.finish_learner(0, kStayS, true);
+  finish_learner(alone, 0, kStayS, true);
   alone.run_until(22.0);
   EXPECT_EQ(alone.learner(0)->stats().state, "closed");
   EXPECT_TRUE(said(alone, "last 2000 tokens are delivered, but have not returned merged: fewer than min_quorum = 2"));
@@ -258,7 +258,7 @@ TEST(Stay, ItIsToldAtOnceWhyItsWorkWillNotBeMerged) {
   Cluster paused(cluster_of({1.0, 1.0}));
   paused.run_until(20.5);
   ASSERT_TRUE(give_order(paused, {"pause", Order::kPause, {}, {}, 0.0}).done);
-  paused.finish_learner(0, kStayS, true);
+  finish_learner(paused, 0, kStayS, true);
   paused.run_until(22.0);
   EXPECT_TRUE(said(paused, "have not returned merged: merging is paused"));
 }
@@ -266,8 +266,8 @@ TEST(Stay, ItIsToldAtOnceWhyItsWorkWillNotBeMerged) {
 TEST(Stay, ItEndsWithItsTimeLimitOrWithoutASyncer) {
   Cluster cluster(cluster_of({1.0, 1.0, 1.0}));
   cluster.run_until(50.5);
-  cluster.finish_learner(0, 2.0, true);
-  cluster.finish_learner(1, kStayS, true);
+  finish_learner(cluster, 0, 2.0, true);
+  finish_learner(cluster, 1, kStayS, true);
   cluster.run_until(52.6);
   EXPECT_EQ(cluster.learner(0)->stats().state, "closed");
   EXPECT_TRUE(said(cluster, "have not returned merged: the time limit (flush_s) is over"));

@@ -43,7 +43,7 @@ TEST_P(RandomGrowth, KeepsTheInvariants) {
     if (pick(2)) std::swap(names[0], names[1]);
     const TimePoint first = 20.0 + static_cast<double>(pick(100)), second = first + static_cast<double>(1 + pick(60));
     for (const auto& [at, name] : {std::pair(first, names[0]), std::pair(second, names[1])}) {
-      events.push_back({at, [&run, i, name = name] { return run.grow(i, {{name, {3}, Dtype::kF32, {}}, {name + ".bias", {2, 2}, Dtype::kF32, {}}}); }});
+      events.push_back({at, [&run, i, name = name] { return grow_learner(run, i, {{name, {3}, Dtype::kF32, {}}, {name + ".bias", {2, 2}, Dtype::kF32, {}}}); }});
     }
     events.push_back({20.0 + static_cast<double>(pick(200)), [&run, i] {
                         run.cut_connections(i, 0);

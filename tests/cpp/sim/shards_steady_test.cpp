@@ -126,7 +126,7 @@ TEST(ShardsOfARun, HearOnlyOfTheirOwnFragments) {
 TEST(ShardsOfARun, AreAllToldGoodbye) {
   Cluster run(short_run(2, 2));
   run.run_until(30.0);
-  run.finish_learner(0, 5.0);
+  finish_learner(run, 0, 5.0);
   run.run_until(40.0);
   EXPECT_EQ(run.learner(0)->stats().state, "closed");
   for (std::uint32_t s = 0; s < run.options().shards; ++s) {

@@ -1,4 +1,4 @@
-// What only tests do with a virtual cluster: act as its operator, and look inside its nodes.
+// What only tests do with a virtual cluster: act as its operator or as a training script, and look inside its nodes.
 #pragma once
 
 #include "diloco/sim/cluster.h"
@@ -8,6 +8,11 @@ namespace diloco::sim {
 // Any frame of an operator, who is peer 0, and what the shard answers at once.
 std::vector<OutFrame> ask_syncer(Cluster& cluster, const OutFrame& frame, std::uint32_t shard = 0);
 CtlReply give_order(Cluster& cluster, const Ctl& order, std::uint32_t shard = 0);  // `diloco ctl`
+
+// Adds tensors to the learner's model. Returns false while the learner waits at a boundary.
+bool grow_learner(Cluster& cluster, std::size_t learner, const std::vector<TensorSpec>& tensors);
+// It delivers the rest of its work, and leaves. `stays`: as in FinishEvent.
+void finish_learner(Cluster& cluster, std::size_t learner, Seconds within_s, bool stays = false);
 
 const std::vector<LearnerCut>& learner_cuts(const Cluster& cluster);  // in order of time
 const Tensors& learner_anchors(const Cluster& cluster, std::size_t learner);
