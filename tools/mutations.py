@@ -201,7 +201,7 @@ MUTATIONS = [
         "stragglers may not contribute",
         "eligibility",
         "if (eligible(session, round.fragment, round.clock)) asked",
-        "if (session.clock >= round.clock && eligible(session, round.fragment, round.clock)) asked",
+        "if (session.pace.clock() >= round.clock && eligible(session, round.fragment, round.clock)) asked",
         ("no_starvation",),
     ),
     Mutation(
@@ -233,10 +233,10 @@ MUTATIONS = [
         ("schedule",),
     ),
     Mutation(
-        "memory is reserved twice",
+        "a request reserves no memory",
         "memory",
-        "  session.reserved += fragments_[p].contribution.bytes;\n",
-        "",
+        "{now(), session.adopted[p], fragments_[p].contribution.bytes}",
+        "{now(), session.adopted[p], 0}",
         ("memory_bound",),
     ),
     Mutation(

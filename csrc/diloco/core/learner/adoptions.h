@@ -1,4 +1,5 @@
-// Decides when a version is adopted and by which formula, and settles the token ledger with it. It calls Staging and Uploads.
+// Decides when a version is adopted and by which formula, and settles the token ledger with it. It owns the count of adoptions, and calls
+// Staging and Uploads.
 #pragma once
 
 #include <cstdint>

@@ -1,5 +1,5 @@
-// One boundary of the training thread: count, stage, adopt, report; and whether that thread must wait, in lockstep or while it finishes.
-// It calls Staging, Adoptions and the IslandLead.
+// One boundary of the training thread: count, stage, adopt, report; and whether that thread must wait, in lockstep or while it finishes. It
+// owns that waiting state and the count of steps beyond the budget, and calls Staging, Adoptions and the IslandLead.
 #pragma once
 
 #include <cstdint>

@@ -1,4 +1,4 @@
-// The learner core has two layers, as the syncer core has. The tables hold what several components share, and decide nothing.
+// The learner core has two layers, as the syncer core has. The tables hold what several components share, and answer questions about it.
 #pragma once
 
 #include <utility>

@@ -1,5 +1,5 @@
-// The way down: makes the versions that arrive ready for adoption. It calls Connections when the syncer breaks the protocol, and its state
-// is in the tables.
+// The way down: makes the versions that arrive ready for adoption. It owns no state, and calls Connections when the syncer breaks the
+// protocol.
 #pragma once
 
 #include <string>

@@ -1,4 +1,5 @@
-// The leader of an island: what all ranks are to do at the next boundary, and its own part of doing it. It calls Staging and Adoptions.
+// The leader of an island: what all ranks are to do at the next boundary, and its own part of doing it. It owns the plan that is being
+// carried out, and calls Staging and Adoptions.
 #pragma once
 
 #include <memory>

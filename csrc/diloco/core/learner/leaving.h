@@ -1,4 +1,5 @@
-// The end of a learner: delivering the rest of the work, waiting for it to come back, and goodbye. It calls Boundaries.
+// The end of a learner: delivering the rest of the work, waiting for it to come back, and goodbye. It owns only the fact that goodbye was
+// said, and calls Boundaries.
 #pragma once
 
 #include <cstdint>

@@ -1,4 +1,5 @@
-// The way up: answers the syncer's PULLs with staged copies and anchors, and takes its verdicts on them. It calls no component.
+// The way up: answers the syncer's PULLs with staged copies and anchors, and takes its verdicts on them. It owns the numbering and the
+// count of contributions, and calls no component.
 #pragma once
 
 #include <cstdint>

@@ -236,10 +236,7 @@ Session& Admission::open_session(PeerId peer, const Header& header, const Hello&
   // The WELCOME may take long on a slow link; who was given up on it before has longer, as long as a learner waits for it.
   session.liveness.start(now(), settings().heartbeat_interval_s, settings().heartbeat_timeout_s,
                          settings().heartbeat_timeout_s * (1 + std::min(account.unheard, 5u)));
-  session.clock = hello.clock;
-  session.steps = hello.steps;
-  session.tokens = hello.tokens;
-  session.last_step = now();
+  session.pace = StepPace(hello, now());
   for (;; fits = growth_.fit(hello)) {  // several additions may be due at once
     account.fragments = fits.fragments;
     session.beyond = fits.beyond;
@@ -306,11 +303,12 @@ ShardCard Admission::card() {
     const auto state = fragments_.newest(p);
     if (fragments_.owns(p)) card.outer_steps = std::min(card.outer_steps, state ? state->version.n : 0);
   }
-  const Session* last = nullptr;
+  const PresenceNotes* last = nullptr;
   for (const Session& session : sessions_.live()) {
-    if (!session.siblings.empty() && (!last || session.siblings_at > last->siblings_at)) last = &session;
+    const PresenceNotes& heard = session.presence;
+    if (!heard.siblings().empty() && (!last || heard.heartbeat_at() > last->heartbeat_at())) last = &heard;
   }
-  if (last) card.siblings = last->siblings, card.siblings_age_s = now() - last->siblings_at;
+  if (last) card.siblings = last->siblings(), card.siblings_age_s = now() - last->heartbeat_at();
   return card;
 }
 

@@ -1,5 +1,5 @@
-// From HELLO to a session with all its connections: who may join, under which name, and with which model.
-// It calls Bootstrap, Growth, Orders, the Publisher, Verdicts and PayloadMemory.
+// From HELLO to a session with all its connections: who may join, under which name, and with which model. It owns the HELLOs that wait for
+// a taken learner id, and calls Bootstrap, Growth, Orders, the Publisher, Verdicts and PayloadMemory.
 #pragma once
 
 #include <cstdint>

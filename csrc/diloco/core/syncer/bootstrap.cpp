@@ -78,15 +78,11 @@ void Bootstrap::maybe_recover(Session& session) {
                                           p, session.account->learner, to_string(reported), to_string(slot.origin)));
       continue;
     }
-    if (slot.init_from == 0) {
+    if (slot.init.from_ == 0) {
       slot.gave_way = slot.state->version;
       slot.due_since = 0.0;
       slot.state = nullptr;  // elect again; this learner now has the newest
-      for (auto& [id, other] : sessions_.all()) {
-        // Of an island some ranks may have all of it: it is finished there, or they would never adopt the same.
-        if (other.island() || other.control == 0) continue;
-        if (other.lanes.front().downlink.drop(p)) other.sent[p] = other.adopted[p];
-      }
+      for (Session& other : sessions_.live()) Publisher::withdraw(other, p);
       for (auto& [incarnation, account] : ledger_.accounts()) {
         verdicts_.refuse_held(account, p, "its base version was replaced by newer weights recovered from another learner");
       }
@@ -94,7 +90,7 @@ void Bootstrap::maybe_recover(Session& session) {
   }
   bool missing = false;
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
-    missing = missing || (fragments_.owns(p) && !fragments_[p].state && fragments_[p].init_from == 0);
+    missing = missing || (fragments_.owns(p) && !fragments_[p].state && fragments_[p].init.from_ == 0);
   }
   const bool stored = std::ranges::any_of(fragments_, [](const FragmentSlot& slot) { return slot.saved.has_value(); });
   if ((has_versions || stored) && missing && !elect_at_) {
@@ -109,8 +105,8 @@ bool Bootstrap::never_began() const {
   for (FragmentId p = 0; p < fragments_.plan().cycle(); ++p) {
     const FragmentSlot& slot = fragments_[p];
     const bool merged = slot.merged_here || slot.origin.n > 0 || (slot.saved && slot.saved->state->version.n > 0);
-    if (merged || slot.init_result) return false;
-    lacks = lacks || (!slot.state && !slot.saved && slot.init_job == 0);
+    if (merged || slot.init.result_) return false;
+    lacks = lacks || (!slot.state && !slot.saved && slot.init.job_ == 0);
   }
   return lacks && rounds_.all_are_collecting();
 }
@@ -120,7 +116,7 @@ void Bootstrap::elect_anchors() {
   elect_at_.reset();
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
     FragmentSlot& slot = fragments_[p];
-    if (!fragments_.owns(p) || slot.state || slot.init_from != 0 || slot.init_job != 0) continue;
+    if (!fragments_.owns(p) || slot.state || slot.init.from_ != 0 || slot.init.job_ != 0) continue;
     Session* best = best_holder(p);
     if (!best) continue;
     if (slot.saved && slot.saved->state->version >= held_by(*best, p)) {
@@ -133,7 +129,7 @@ void Bootstrap::elect_anchors() {
       decode_first(begin, {}, nullptr);
       continue;
     }
-    slot.init_from = best->id;
+    slot.init.from_ = best->id;
     Pull pull;
     pull.kind = PayloadKind::kAnchor;
     pull.fragment = p;
@@ -143,14 +139,12 @@ void Bootstrap::elect_anchors() {
 
 // Of a session that has ended: what it was asked for and has not delivered.
 void Bootstrap::give_up_anchors(SessionId id) {
-  for (FragmentSlot& slot : fragments_) {
-    if (slot.init_from == id && slot.init_job == 0) slot.init_from = 0;
-  }
+  for (FragmentSlot& slot : fragments_) slot.init.give_up(id);
 }
 
 void Bootstrap::on_anchor(Session& session, const Begin& begin, BufferPtr bytes) {
   FragmentSlot& slot = fragments_[begin.fragment];
-  if (slot.init_from != session.id || slot.init_job != 0) return;  // elected somebody else meanwhile
+  if (slot.init.from_ != session.id || slot.init.job_ != 0) return;  // elected somebody else meanwhile
   if (const std::size_t all = ledger_.incarnations_with(begin.merged); all > kMaxIncarnations) {
     return violation(session, fmt::format("with the merged table of its anchor of fragment {} the run has {} "
                                           "incarnations, at most {} are allowed",
@@ -165,13 +159,13 @@ void Bootstrap::on_init_done(const InitDone& done) {
   const FragmentId p = job->fragment;
   if (done.result.finite && set_aside_if_damaged(p, done.result.image)) return elect_anchors();
   if (!options().keeps_state || !done.result.finite) return begin_with(p, done.result);
-  fragments_[p].init_result = done.result;  // stored before anybody has it, like every version
-  publisher_.persist(p, {done.result.state, fragments_[p].init_begin->merged, fragments_[p].init_begin->clock, 0});
+  fragments_[p].init.result_ = done.result;  // stored before anybody has it, like every version
+  publisher_.persist(p, {done.result.state, fragments_[p].init.begin_->merged, fragments_[p].init.begin_->clock, 0});
 }
 
 // False if it is not a fragment's first weights that were stored.
 bool Bootstrap::on_persisted(FragmentId p) {
-  const auto first = std::exchange(fragments_[p].init_result, std::nullopt);
+  const auto first = std::exchange(fragments_[p].init.result_, std::nullopt);
   if (first) begin_with(p, *first);
   return first.has_value();
 }
@@ -179,9 +173,9 @@ bool Bootstrap::on_persisted(FragmentId p) {
 // `bytes`: of a learner's anchor; null: what was stored.
 void Bootstrap::decode_first(const Begin& begin, std::string learner, BufferPtr bytes) {
   FragmentSlot& slot = fragments_[begin.fragment];
-  slot.init_begin = begin;
-  slot.init_learner = std::move(learner);
-  slot.init_job = rounds_.start_job({begin.fragment, 0, {}});
+  slot.init.begin_ = begin;
+  slot.init.learner_ = std::move(learner);
+  slot.init.job_ = rounds_.start_job({begin.fragment, 0, {}});
   InitJob job;
   job.in = slot.anchor;
   job.out = slot.image_layout;
@@ -191,15 +185,15 @@ void Bootstrap::decode_first(const Begin& begin, std::string learner, BufferPtr 
   // Other weights never go by a version that somebody has adopted already.
   job.version = {epoch(), std::max(begin.base.n, slot.gave_way.none() ? 0 : slot.gave_way.n + 1)};
   job.chunk_bytes = settings().chunk_bytes;
-  emit(RunInit{slot.init_job, std::move(job)});
+  emit(RunInit{slot.init.job_, std::move(job)});
 }
 
 void Bootstrap::begin_with(FragmentId p, const InitResult& first) {
   FragmentSlot& slot = fragments_[p];
-  const SessionId from = std::exchange(slot.init_from, 0);
-  slot.init_job = 0;
-  const Begin begin = *std::exchange(slot.init_begin, std::nullopt);
-  const bool stored = slot.init_learner.empty();
+  const SessionId from = std::exchange(slot.init.from_, 0);
+  slot.init.job_ = 0;
+  const Begin begin = *std::exchange(slot.init.begin_, std::nullopt);
+  const bool stored = slot.init.learner_.empty();
   if (!first.finite && stored) {
     log(LogLevel::kError, fmt::format("fragment {}: the stored weights do not fit into downlink_dtype = {}; they are taken from "
                                       "a learner",
@@ -208,7 +202,7 @@ void Bootstrap::begin_with(FragmentId p, const InitResult& first) {
     return elect_anchors();
   }
   if (!first.finite) {
-    log(LogLevel::kError, fmt::format("fragment {}: the weights of learner '{}' are not finite; it is ejected", p, slot.init_learner));
+    log(LogLevel::kError, fmt::format("fragment {}: the weights of learner '{}' are not finite; it is ejected", p, slot.init.learner_));
     const std::string why = "its initial weights are not finite (NaN or Inf)";
     if (const Session* session = sessions_.find_live(from)) verdicts_.expel(*session, {"ejected", why}, why);
     return elect_anchors();
@@ -239,10 +233,12 @@ void Bootstrap::begin_with(FragmentId p, const InitResult& first) {
                           {"fragment", p},
                           {"from_version", to_json(base)},
                           {"version", to_json(slot.state->version)},
-                          {"from", stored ? "storage" : slot.init_learner}});
+                          {"from", stored ? "storage" : slot.init.learner_}});
   }
-  nlohmann::json line{
-      {"event", "init"}, {"fragment", p}, {"version", to_json(slot.state->version)}, {"from", recovered ? "recovered" : slot.init_learner}};
+  nlohmann::json line{{"event", "init"},
+                      {"fragment", p},
+                      {"version", to_json(slot.state->version)},
+                      {"from", recovered ? "recovered" : slot.init.learner_}};
   if (slot.state->outer_steps > 0) line["outer_steps"] = slot.state->outer_steps;
   add_sums(line, first.sums);
   record(line);
@@ -250,12 +246,12 @@ void Bootstrap::begin_with(FragmentId p, const InitResult& first) {
   if (!stored && !kept.none()) {
     log(LogLevel::kInfo, fmt::format("fragment {}: learner '{}' has version {}, newer than the stored {}; outer state from there, "
                                      "any momentum faded",
-                                     p, slot.init_learner, to_string(base), to_string(kept)));
+                                     p, slot.init.learner_, to_string(base), to_string(kept)));
   }
   if (fragments_.without_weights() > 0) return;
   log(LogLevel::kInfo, stored      ? "the global weights are recovered from storage"
                        : recovered ? "the global weights are recovered from the learners' anchors"
-                                   : "the global weights are initialised from learner '" + slot.init_learner + "'");
+                                   : "the global weights are initialised from learner '" + slot.init.learner_ + "'");
 }
 
 // What this syncer gave out in its own epoch is its origin again, not something newer.
@@ -265,7 +261,7 @@ Version Bootstrap::before_this_life(FragmentId p, Version held) const { return h
 // and no outer step; beside trained ones they count as none.
 Version Bootstrap::held_by(const Session& session, FragmentId p) const {
   const auto reported = [&](const Session& one) {
-    return one.control == 0 || one.damaged.contains(p) ? Version{} : before_this_life(p, one.adopted[p]);
+    return one.control == 0 || one.bootstrap.damaged_.contains(p) ? Version{} : before_this_life(p, one.adopted[p]);
   };
   const auto trained = [&](const auto& entry) { return entry.second.whole && reported(entry.second).n > 0; };
   const Version held = reported(session);
@@ -286,7 +282,7 @@ Session* Bootstrap::best_holder(FragmentId p) {
   if (parties.empty()) return nullptr;
   if (newest_held.n == 0 && !fragments_[p].saved) {  // damaged weights are better than untrained ones
     for (auto& [id, session] : sessions_.all()) {
-      if (session.whole && session.damaged.contains(p) && session.adopted[p] > newest_held) return &session;
+      if (session.whole && session.bootstrap.damaged_.contains(p) && session.adopted[p] > newest_held) return &session;
     }
   }
   const auto& [digest, most] = *std::ranges::max_element(parties, {}, [](const auto& party) { return party.second.size(); });
@@ -303,30 +299,30 @@ Session* Bootstrap::best_holder(FragmentId p) {
 // An anchor that is no longer what its learner was sent gives way to any other copy of trained weights, however old.
 bool Bootstrap::set_aside_if_damaged(FragmentId p, const Image& image) {
   FragmentSlot& slot = fragments_[p];
-  if (!contradict(slot.init_begin->digest, digest_of(image, slot.image_layout))) return false;
-  Session* sick = sessions_.find_live(slot.init_from);
-  if (sick) sick->damaged.insert(p);
+  if (!contradict(slot.init.begin_->digest, digest_of(image, slot.image_layout))) return false;
+  Session* sick = sessions_.find_live(slot.init.from_);
+  if (sick) sick->bootstrap.damaged_.insert(p);
   const bool other_copy = slot.saved || std::ranges::any_of(sessions_.all(), [&](const auto& entry) {
                             const Version held = held_by(entry.second, p);
-                            return entry.second.whole && (held.n > 0 || held == slot.init_begin->base);
+                            return entry.second.whole && (held.n > 0 || held == slot.init.begin_->base);
                           });
   record(nlohmann::json{{"event", "damaged_anchor"},
                         {"fragment", p},
-                        {"learner", slot.init_learner},
-                        {"version", to_json(slot.init_begin->base)},
+                        {"learner", slot.init.learner_},
+                        {"version", to_json(slot.init.begin_->base)},
                         {"taken", !other_copy}});
   log(LogLevel::kError, fmt::format("fragment {}: what learner '{}' holds as version {} is not what it was sent; {}. Check the "
                                     "memory of its machine",
-                                    p, slot.init_learner, to_string(slot.init_begin->base),
+                                    p, slot.init.learner_, to_string(slot.init.begin_->base),
                                     other_copy ? "the newest other copy is taken" : "it is taken, as there is no other copy"));
   if (!other_copy) return false;
   if (sick) {  // the damage is in anchor - local too, and would come back as work
     const Verdict verdict{p, 0, 0, DiscardReason::kRefused, true, "its anchor is no longer what it was sent"};
     send(sick->control, MessageType::kVerdict, sick, encode(verdict), p);
   }
-  slot.init_from = 0;
-  slot.init_job = 0;
-  slot.init_begin.reset();
+  slot.init.from_ = 0;
+  slot.init.job_ = 0;
+  slot.init.begin_.reset();
   return true;
 }
 

@@ -1,6 +1,6 @@
-// Where the first weights come from. A fresh run takes them from its first learner. After a restart each fragment is taken from
-// whoever has the newest intact version of it, learner or store, and a learner that is further shows that this syncer is stale.
-// It calls the Publisher and Verdicts.
+// Where the first weights come from. A fresh run takes them from its first learner. After a restart each fragment is taken from whoever has
+// the newest intact version of it, learner or store, and a learner that is further shows that this syncer is stale. It owns each fragment's
+// FirstWeights, the BootstrapNotes and the list of learners that found it stale, and calls the Publisher and Verdicts.
 #pragma once
 
 #include <cstdint>

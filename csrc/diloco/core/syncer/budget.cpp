@@ -16,10 +16,10 @@ bool Budget::spent_with(const std::vector<Contribution>& members) const {
 }
 
 // Every control message tells the progress. With a budget, a heartbeat goes out for each thousandth of it, and at its end.
-bool Budget::progress_is_news(const Session& session) const {
+bool Budget::progress_is_news(const Session& session, std::uint64_t told_tokens) const {
   constexpr std::uint64_t kParts = 1000;
-  if (settings().max_tokens == 0 || session.told_tokens + session.account->tokens >= settings().max_tokens) return false;
-  return spent() || context().tokens_of_others(session) > session.told_tokens + (settings().max_tokens / kParts);
+  if (settings().max_tokens == 0 || told_tokens + session.account->tokens >= settings().max_tokens) return false;
+  return spent() || context().tokens_of_others(session) > told_tokens + (settings().max_tokens / kParts);
 }
 
 // At the end of the budget: until when learners that have not finished yet are waited for, or 0 if none is. They get the time of
@@ -29,13 +29,13 @@ TimePoint Budget::awaited_until() const {
   if (!spent() || ended_) return 0.0;
   Seconds patience = 0.0;
   for (const Session& session : sessions_.live()) {
-    if (session.rest || session.steps == 0) continue;
-    patience = std::max(patience, kCheckpointS + stall_after_s(session.step_s.value_or(0.0)));
+    if (session.finish.announced() || session.pace.steps() == 0) continue;
+    patience = std::max(patience, kCheckpointS + stall_after_s(session.pace.step_s()));
   }
   if (patience == 0.0) return 0.0;
   TimePoint until = kNever;
-  for (const auto& [id, session] : sessions_.all()) {
-    if (session.control != 0 && session.stay) until = std::min(until, session.stay->since + std::min(patience, session.stay->limit_s / 2));
+  for (const Session& session : sessions_.live()) {
+    if (const auto& stay = session.finish.stay()) until = std::min(until, stay->since + std::min(patience, stay->limit_s / 2));
   }
   return until;
 }

@@ -1,5 +1,5 @@
-// The run's token budget: whether it is spent, who is still waited for, and whether the weights are final.
-// It reads the Ledger and the SessionTable.
+// The run's token budget: whether it is spent, who is still waited for, and whether the weights are final. It owns only the fact that the
+// run has ended, and reads the Ledger and the SessionTable.
 #pragma once
 
 #include <vector>
@@ -17,7 +17,7 @@ class Budget : InContext {
   void end() { ended_ = true; }
   bool spent() const;
   bool spent_with(const std::vector<Contribution>& members) const;
-  bool progress_is_news(const Session& session) const;
+  bool progress_is_news(const Session& session, std::uint64_t told_tokens) const;
   TimePoint awaited_until() const;
   bool run_is_ending() const;
 

@@ -9,35 +9,32 @@ namespace diloco::syncer_core {
 // Everybody with work contributes, however far behind its clock is: asking for clock >= t starves every learner slower
 // than the K-th fastest for ever.
 bool Collector::eligible(const Session& session, FragmentId p, Clock clock) const {
-  if (session.control == 0 || !session.whole || !session.has(p) || session.pulled[p]) return false;
-  if (session.rest && !session.rest->contains(p)) return false;  // it makes no more steps, and has brought everything
+  if (session.control == 0 || !session.whole || !session.has(p) || session.pulls.has(p)) return false;
+  if (session.finish.announced() && !session.finish.owes(p)) return false;  // it makes no more steps, and has brought everything
   const Account& account = *session.account;
   const Version adopted = session.adopted[p];
   if (adopted.epoch != epoch() || adopted < account.merged_in[p] || fragments_.too_stale(adopted, p)) return false;
   // In lockstep who is ahead of a round (late weights, a restart) and has no work left makes a step for it: it may hold for
   // another round, which waits for one who holds for this one.
-  const bool ahead = settings().mode == Mode::kLockstep && session.steps > 0 && session.clock >= clock;
+  const bool ahead = settings().mode == Mode::kLockstep && session.pace.steps() > 0 && session.pace.clock() >= clock;
   if (account.tokens <= account.merged_to[p] && !ahead) return false;
   // Its last answer is being screened: a learner keeps two sent copies, one that may lie here and one that may replace it.
   if (rounds_.is_screening(account, p)) return false;
   // Work that overwriting threw away after it was sent is not part of a newer copy: merge what lies here first.
   // In lockstep nobody makes more than what is held while the round is open, but who finishes brings its steps of overlap.
   const auto& held = account.mailbox[p];
-  if (held && settings().mode == Mode::kLockstep && !session.rest) return false;
+  if (held && settings().mode == Mode::kLockstep && !session.finish.announced()) return false;
   // A learner that has finished could only send the same copy again, which would be refused and asked for without end.
-  if (session.rest && account.has_delivered_all(p)) return false;
+  if (session.finish.announced() && account.has_delivered_all(p)) return false;
   // A newer copy would waste the upload that is here, on a link that was too slow for it.
-  if (held && pacer_.active() && !session.rest) return false;
+  if (held && pacer_.active() && !session.finish.announced()) return false;
   if (held && (held->given_up || (settings().adopt != Adopt::kRebase && held->begin.base != adopted))) return false;
   return true;
 }
 
 bool Collector::pull(Session& session, FragmentId p, std::uint64_t round, Clock clock) {
   if (!memory_.payload_fits(session, p)) return false;  // asked again when memory is free
-  session.reserved += fragments_[p].contribution.bytes;
-  session.pulled[p] = round;
-  session.pulled_from[p] = session.adopted[p];
-  session.pulled_at[p] = now();
+  session.pulls.open(p, {now(), session.adopted[p], fragments_[p].contribution.bytes});
   session.link.pulled(p, fragments_[p].contribution.bytes, now());
   const auto& held = session.account->mailbox[p];
   Pull pull;
@@ -58,8 +55,8 @@ void Collector::pull_contributors() {
     if (!round.idle.empty()) ask_idle_again(round);
     std::vector<Session*> asked;
     for (Session& session : sessions_.live()) {
-      if (round.pulled.contains(session.account->learner) && !session.pulled[round.fragment]) continue;
-      if (session.pulled[round.fragment]) {
+      if (round.pulled.contains(session.account->learner) && !session.pulls.has(round.fragment)) continue;
+      if (session.pulls.has(round.fragment)) {
         // Asked in an earlier round and not answered yet: the answer counts for this one.
         if (round.pulled.insert(session.account->learner).second) round.waiting.insert(session.id);
         continue;
@@ -94,18 +91,18 @@ void Collector::pull_due() {
   for (Session& session : sessions_.live()) {
     const Account& account = *session.account;
     for (FragmentId p = 0; p < fragments_.size(); ++p) {
-      if (!fragments_[p].state || session.clock < account.due[p] || account.mailbox[p]) continue;
-      if (!eligible(session, p, session.clock)) continue;
-      const auto steps = static_cast<double>(session.clock - account.due[p]);
-      all.push_back({steps * session.step_s.value_or(0.0), &session, p});
+      if (!fragments_[p].state || session.pace.clock() < account.due[p] || account.mailbox[p]) continue;
+      if (!eligible(session, p, session.pace.clock())) continue;
+      const auto steps = static_cast<double>(session.pace.clock() - account.due[p]);
+      all.push_back({steps * session.pace.step_s(), &session, p});
     }
   }
   // There may not be memory for all: what is due longest comes first, and a small one does not overtake a large one.
   std::stable_sort(all.begin(), all.end(), [](const Due& a, const Due& b) { return a.since > b.since; });
   for (const Due& due : all) {
     Session& session = *due.session;
-    if (!pull(session, due.fragment, 0, session.clock)) return;
-    session.account->due[due.fragment] = session.clock + steps_between_syncs(session);
+    if (!pull(session, due.fragment, 0, session.pace.clock())) return;
+    session.account->due[due.fragment] = session.pace.clock() + steps_between_syncs(session);
   }
 }
 
@@ -117,14 +114,14 @@ void Collector::update_armed(std::optional<Clock> clock, Seconds step) {
     if (!session.whole) continue;
     const Account& account = *session.account;
     const auto can_be_asked = [&](FragmentId p) {
-      return fragments_[p].state && session.has(p) && fragments_[p].open_round == 0 && !session.pulled[p] && !account.mailbox[p] &&
+      return fragments_[p].state && session.has(p) && fragments_[p].open_round == 0 && !session.pulls.has(p) && !account.mailbox[p] &&
              session.adopted[p] >= account.merged_in[p];
     };
-    const Seconds own = session.step_s.value_or(step);
+    const Seconds own = session.pace.step_s(step);
     std::set<FragmentId> armed;
     if (settings().trigger == Trigger::kArrival) {
       for (FragmentId p = 0; p < fragments_.size(); ++p) {
-        if (account.due[p] == session.clock + 1 && can_be_asked(p)) armed.insert(p);
+        if (account.due[p] == session.pace.clock() + 1 && can_be_asked(p)) armed.insert(p);
       }
     } else if (!clock || settings().mode != Mode::kDecoupled || context().paused() || own < (backlog ? 1.5 : 0.5) * step) {
       // Its next boundary comes soon enough.
@@ -139,8 +136,8 @@ void Collector::update_armed(std::optional<Clock> clock, Seconds step) {
         if (fragments_[p].due > *clock && fragments_[p].due <= horizon && can_be_asked(p)) armed.insert(p);
       }
     }
-    if (armed == session.armed) continue;
-    session.armed = armed;
+    if (armed == session.collector.armed_) continue;
+    session.collector.armed_ = armed;
     send(session.control, MessageType::kArm, &session, encode(Arm{{armed.begin(), armed.end()}}));
   }
 }
@@ -155,12 +152,10 @@ void Collector::ask_idle_again(Round& round) {
 // Steps of a learner between two of its syncs of a fragment: sync_every, or with DyLU (Async Local-SGD, Eq. 6)
 // floor(v / max v * sync_every), so that slow learners bring their work as often as fast ones.
 Clock Collector::steps_between_syncs(const Session& session) const {
-  const Seconds own = session.step_s.value_or(0.0);
+  const Seconds own = session.pace.step_s();
   if (settings().step_counts == StepCounts::kFixed || own <= 0.0) return settings().sync_every;
   Seconds fastest = own;
-  for (const auto& [id, other] : sessions_.all()) {
-    if (other.control != 0 && other.step_s.has_value()) fastest = std::min(fastest, other.step_s.value_or(own));
-  }
+  for (const Session& other : sessions_.live()) fastest = std::min(fastest, other.pace.step_s(own));
   return std::max<Clock>(1, static_cast<Clock>(fastest / own * settings().sync_every));
 }
 

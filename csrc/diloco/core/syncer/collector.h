@@ -1,5 +1,5 @@
-// Decides who is asked for which fragment, and what learners keep staged for that. It calls the Pacer and PayloadMemory, and its state
-// is in the sessions.
+// Decides who is asked for which fragment, and what learners keep staged for that. It owns the CollectorNotes, and calls the Pacer and
+// PayloadMemory.
 #pragma once
 
 #include <cstdint>

@@ -1,4 +1,4 @@
-// The syncer core has two layers. The tables below hold what several steps of a round share, and decide nothing. The components
+// The syncer core has two layers. The tables below hold what several steps of a round share, and answer questions about it. The components
 // above them each carry out one step, and own the state that only this step needs.
 #pragma once
 
@@ -25,6 +25,8 @@ struct Tables {
 class Evictions {
  public:
   // `cut`: its connections are closed, too. The Session stays valid until the end of the event.
+  // StateRelay, Bootstrap and Admission react before this returns, even if one of them is the caller, and a waiting learner may be
+  // admitted. So finish your own changes first. The same holds for violation() and for Verdicts, which end sessions through this.
   virtual void end_session(SessionId id, const std::string& why, bool cut) = 0;
 
  protected:

@@ -10,33 +10,34 @@ namespace diloco::syncer_core {
 
 void Finishing::on_finish(Session& session, const Header& header) {
   session.account->finished = true;
-  session.rest.emplace();
+  session.finish.announced_ = true;
+  session.finish.owed_.clear();
   // Another shard may have heard more of a learner that was killed. All shards must find the budget spent if the learners do.
   if (const std::uint64_t known = context().tokens_of_others(session); options().shards > 1 && header.others_tokens > known) {
     context().progress().add(header.others_tokens - known);
   }
-  if ((header.flags & kFinishStays) != 0) session.stay = {now(), static_cast<double>(header.offset) / 1000.0};
+  if ((header.flags & kFinishStays) != 0) session.finish.stay_ = {now(), static_cast<double>(header.offset) / 1000.0};
   for (FragmentId p = 0; p < session.fragments() && !budget_.ended(); ++p) {
-    if (fragments_.owns(p)) session.rest->insert(p);
+    if (fragments_.owns(p)) session.finish.owed_.insert(p);
   }
 }
 
 void Finishing::collect_rest() {
   for (Session& session : sessions_.live()) {
-    if (!session.rest || session.let_go) continue;
-    std::erase_if(*session.rest, [&](FragmentId p) { return !owes(session, p); });
-    for (const FragmentId p : *session.rest) {
+    if (!session.finish.announced() || session.finish.acknowledged()) continue;
+    std::erase_if(session.finish.owed_, [&](FragmentId p) { return !owes(session, p); });
+    for (const FragmentId p : session.finish.owed_) {
       Round* round = rounds_.find(fragments_[p].open_round);
-      if ((round && round->phase != RoundPhase::kCollecting) || !collector_.eligible(session, p, session.clock)) continue;
-      if (!collector_.pull(session, p, round ? round->id : 0, session.clock)) break;
+      if ((round && round->phase != RoundPhase::kCollecting) || !collector_.eligible(session, p, session.pace.clock())) continue;
+      if (!collector_.pull(session, p, round ? round->id : 0, session.pace.clock())) break;
       if (!round) continue;
       round->pulled.insert(session.account->learner);  // which may have brought an earlier part already
       round->waiting.insert(session.id);
     }
-    if (!session.rest->empty()) continue;
-    session.let_go = true;
-    send(session.control, MessageType::kFinishAck, &session, {}, 0, session.steps);
-    if (!session.stay || !session.whole || settings().trigger != Trigger::kArrival) continue;
+    if (!session.finish.owed_.empty()) continue;
+    session.finish.acknowledged_ = true;
+    send(session.control, MessageType::kFinishAck, &session, {}, 0, session.pace.steps());
+    if (!session.finish.stay() || !session.whole || settings().trigger != Trigger::kArrival) continue;
     for (FragmentId p = 0; p < fragments_.size(); ++p) {  // it has only been sent the versions that its own work made
       if (fragments_[p].state) publisher_.queue_image(session, p);
     }
@@ -61,7 +62,7 @@ void Finishing::answer_stays() {
   }
   const bool scheduled = !budget_.ended() && schedule_runs();
   for (Session& session : sessions_.live()) {
-    if (!session.stay || !session.let_go || (moving && !scheduled)) continue;
+    if (!session.finish.stay() || !session.finish.acknowledged() || (moving && !scheduled)) continue;
     const Account& account = *session.account;
     bool held = false;
     rounds_.for_each_held([&](const Contribution& one) { held = held || one.incarnation == account.incarnation; });
@@ -71,8 +72,9 @@ void Finishing::answer_stays() {
       if (fragments_[p].state) back = session.adopted[p] >= (scheduled ? account.merged_in[p] : fragments_[p].state->version);
     }
     if (!back || (held && (scheduled || lockstep_goes_on()))) continue;
-    session.stay.reset();
-    send(session.control, MessageType::kFinishAck, &session, held && !budget_.ended() ? why_unmerged() : std::string(), 0, session.steps)
+    session.finish.stay_.reset();
+    send(session.control, MessageType::kFinishAck, &session, held && !budget_.ended() ? why_unmerged() : std::string(), 0,
+         session.pace.steps())
         .flags = budget_.ended() ? kFinishSettled | kFinishRunEnded : kFinishSettled;
   }
 }
@@ -81,7 +83,7 @@ void Finishing::answer_stays() {
 // has an earlier part, whatever begins with that part will be.
 bool Finishing::owes(const Session& session, FragmentId p) const {
   const Account& account = *session.account;
-  if (session.pulled[p]) return true;
+  if (session.pulls.has(p)) return true;
   if (account.merged_to[p] >= account.tokens) return false;
   if (rounds_.is_screening(account, p)) return true;
   for (const auto& [number, round] : rounds_.all()) {
@@ -103,16 +105,16 @@ bool Finishing::lockstep_goes_on() const {
   constexpr Seconds kLongestPauseS = 300.0;
   if (settings().mode != Mode::kLockstep || budget_.ended() || context().paused() || context().shutdown_at()) return false;
   return std::ranges::any_of(sessions_.live(), [this](const Session& session) {
-    return !session.rest && session.steps > 0 && now() < session.last_step + kLongestPauseS;
+    return !session.finish.announced() && session.pace.steps() > 0 && now() < session.pace.last_step() + kLongestPauseS;
   });
 }
 
 bool Finishing::last_rounds_are_due() const {
-  const auto unfinished = [](const Session& session) { return !session.rest; };
+  const auto unfinished = [](const Session& session) { return !session.finish.announced(); };
   if (!sessions_.somebody_stays()) return std::ranges::none_of(sessions_.live(), unfinished);
   if (budget_.spent()) return budget_.run_is_ending();
   if (settings().mode == Mode::kDecoupled) return !schedule_runs();
-  return std::ranges::none_of(sessions_.live(), [&](const Session& session) { return unfinished(session) && session.steps > 0; });
+  return std::ranges::none_of(sessions_.live(), [&](const Session& session) { return unfinished(session) && session.pace.steps() > 0; });
 }
 
 // A learner that has finished and whose work is all merged has done its part of the quorum. After the budget nobody else will come.
@@ -138,9 +140,10 @@ void Finishing::open_last_round(FragmentId p) {
   if (!wanted) return;
   for (const auto& [id, session] : sessions_.all()) {
     if (sessions_.makes_steps(session) && session.has(p) && !session.account->mailbox[p]) ++members;
-    if (session.control == 0 || !session.rest || !session.rest->contains(p)) continue;
+    if (session.control == 0 || !session.finish.owes(p)) continue;
     // More is to come. If there is no memory for it, one round at a time makes room.
-    if (session.pulled[p] || !rounds_.all_are_collecting() || !collector_.eligible(session, p, clock) || memory_.payload_fits(session, p))
+    if (session.pulls.has(p) || !rounds_.all_are_collecting() || !collector_.eligible(session, p, clock) ||
+        memory_.payload_fits(session, p))
       return;
   }
   if (fragments_[p].open_round == 0) {
@@ -160,7 +163,7 @@ void Finishing::open_last_round(FragmentId p) {
 
 // Something is being delivered or merged, and will end without another step of any learner.
 bool Finishing::work_is_moving() const {
-  const auto delivers = [](const Session& session) { return session.rest && !session.let_go; };
+  const auto delivers = [](const Session& session) { return session.finish.announced() && !session.finish.acknowledged(); };
   const auto goes_on = [this](const auto& entry) {
     const Round& round = entry.second;
     if (round.phase != RoundPhase::kCollecting) return true;
@@ -178,7 +181,7 @@ void Finishing::end_run() {
   log(LogLevel::kInfo, fmt::format("the run has ended after {} tokens (max_tokens = {}), and its weights are final",
                                    context().progress().tokens, settings().max_tokens));
   for (const Session& session : sessions_.live()) {
-    if (session.rest || session.steps == 0) continue;
+    if (session.finish.announced() || session.pace.steps() == 0) continue;
     log(LogLevel::kWarning,
         fmt::format("learner '{}' did not finish in time, so its last work is not in the final weights", session.account->learner));
   }

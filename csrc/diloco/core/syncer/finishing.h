@@ -1,7 +1,7 @@
-// Learners that leave in order, and the end of a run. A learner that has said FINISH is asked for the rest of its work at once, fragment
-// by fragment as memory allows. That work is merged by the scheduled rounds while there are any, and by last rounds otherwise. At the end
-// of the token budget the last rounds wait for all learners; then the weights are final, and every learner that stays is told so once it
-// holds them. It calls Merging, the Collector, the Publisher and PayloadMemory.
+// Learners that leave in order, and the end of a run. A learner that has said FINISH is asked for the rest of its work at once, fragment by
+// fragment as memory allows. That work is merged by the scheduled rounds while there are any, and by last rounds otherwise. At the end of
+// the token budget the last rounds wait for all learners; then the weights are final, and every learner that stays is told so once it holds
+// them. It owns the FinishNotes, and calls Merging, the Collector, the Publisher and PayloadMemory.
 #pragma once
 
 #include <string>

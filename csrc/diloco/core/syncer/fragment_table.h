@@ -15,6 +15,25 @@
 
 namespace diloco::syncer_core {
 
+// A fragment's first weights while they are requested, decoded and stored. They belong to Bootstrap.
+class FirstWeights {
+ public:
+  bool is_from(SessionId session) const { return from_ == session; }
+  const MergedTable* merged() const { return begin_ ? &begin_->merged : nullptr; }  // null until they have arrived
+  // The session will not deliver them, unless it already has.
+  void give_up(SessionId session) {
+    if (from_ == session && job_ == 0) from_ = 0;
+  }
+
+ private:
+  friend class Bootstrap;
+  SessionId from_ = 0;  // asked for its anchor
+  JobId job_ = 0;
+  std::optional<Begin> begin_;
+  std::string learner_;               // empty: what was stored
+  std::optional<InitResult> result_;  // until it is persisted
+};
+
 struct FragmentSlot : FragmentFormat {
   std::shared_ptr<const FragmentState> state;
   Image image;                               // of state; with a compressed downlink the shadow, what its holders hold
@@ -37,14 +56,10 @@ struct FragmentSlot : FragmentFormat {
   std::uint64_t first_epoch = 0;  // in which it came
   Version gave_way;               // version of first weights that a holder's have replaced
   bool merged_here = false;       // an outer step was made in this epoch
-  SessionId init_from = 0;        // session asked for its anchor
-  JobId init_job = 0;
-  std::optional<Begin> init_begin;
-  std::string init_learner;               // empty: what was stored
-  std::optional<InitResult> init_result;  // until it is persisted
-  std::optional<SavedFragment> saved;     // of an earlier life, until this one has weights
-  Seconds merge_s = 0.0;                  // of its last merge, without the wait for earlier merges
-  UsualNorm usual;                        // of what was merged
+  FirstWeights init;
+  std::optional<SavedFragment> saved;  // of an earlier life, until this one has weights
+  Seconds merge_s = 0.0;               // of its last merge, without the wait for earlier merges
+  UsualNorm usual;                     // of what was merged
 
   Version version() const { return state ? state->version : Version{}; }
   // Learners have settled their accounts by these weights, or are about to: they give way to no others.

@@ -135,7 +135,7 @@ bool Growth::grow(const std::vector<TensorSpec>& tensors) {
     return false;
   }
   Clock clock = 0;  // of whoever is furthest; an account may be that of a life which has told nothing yet
-  for (const auto& [id, session] : sessions_.all()) clock = std::max(clock, session.clock);
+  for (const auto& [id, session] : sessions_.all()) clock = std::max(clock, session.pace.clock());
   for (const auto& [incarnation, account] : ledger_.accounts()) clock = std::max(clock, account.clock);
   ledger_.fit_to_plan();
   for (FragmentId p = before->plan.size(); p < fragments_.plan().size(); ++p) {

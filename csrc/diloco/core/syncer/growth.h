@@ -1,7 +1,7 @@
-// Tensors that learners add to the model while they train: a new head, thawed layers. The run takes them once two learners
-// that are here have added the same ones (or the only one there is): they get fragments behind those there are, and whoever
-// has them takes part in these. A learner that has not added them, or others, goes on in the fragments it knows. One shard,
-// learners of one process. It calls PayloadMemory.
+// Tensors that learners add to the model while they train: a new head, thawed layers. The run takes them once two learners that are here
+// have added the same ones (or the only one there is): they get fragments behind those there are, and whoever has them takes part in these.
+// A learner that has not added them, or others, goes on in the fragments it knows. One shard, learners of one process. It owns no state,
+// and calls PayloadMemory.
 #pragma once
 
 #include <cstdint>

@@ -130,7 +130,7 @@ std::size_t Ledger::incarnations_with(const MergedTable& table) const {
   };
   add(table);
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
-    if (fragments_[p].init_begin) add(fragments_[p].init_begin->merged);
+    if (const MergedTable* rows = fragments_[p].init.merged()) add(*rows);
   }
   std::sort(fresh.begin(), fresh.end());
   const auto end = std::unique(fresh.begin(), fresh.end());

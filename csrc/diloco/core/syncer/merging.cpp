@@ -233,9 +233,9 @@ void Merging::count_missed(const Round& round) {
   constexpr unsigned kSayAt = 3;
   for (Session& session : sessions_.live()) {
     if (!round.pulled.contains(session.account->learner)) continue;
-    unsigned& missed = session.missed[round.fragment];
+    unsigned& missed = session.merging.missed_[round.fragment];
     missed = round.waiting.contains(session.id) && session.link.first_weights_left() == 0 ? missed + 1 : 0;
-    const auto late = std::count_if(session.missed.begin(), session.missed.end(), [](unsigned n) { return n >= kSayAt; });
+    const auto late = std::ranges::count_if(session.merging.missed_, [](const auto& entry) { return entry.second >= kSayAt; });
     if (missed != kSayAt || late > 1) continue;
     if (pacer_.lags(session)) {
       log(rate_.pace_level(),
@@ -254,14 +254,14 @@ void Merging::count_missed(const Round& round) {
 }
 
 void Merging::count_members(const Round& round) {
-  constexpr double kWeight = 0.1;  // of one round in Session::in_rounds
+  constexpr double kWeight = 0.1;  // of one round in the moving average
   const auto is_member = [&](const std::string& id) { return std::ranges::binary_search(round.members, id, {}, &Contribution::learner); };
   auto missing = static_cast<std::uint64_t>(std::ranges::count_if(round.pulled, std::not_fn(is_member)));
   for (Session& session : sessions_.live()) {
     // With trigger = arrival a round expects only the one contribution that made it.
-    if (round.only != 0 || session.steps == 0 || session.rest || !session.has(round.fragment)) continue;
+    if (round.only != 0 || session.pace.steps() == 0 || session.finish.announced() || !session.has(round.fragment)) continue;
     const bool member = is_member(session.account->learner);
-    session.in_rounds += kWeight * ((member ? 1.0 : 0.0) - session.in_rounds);
+    session.merging.in_rounds_ += kWeight * ((member ? 1.0 : 0.0) - session.merging.in_rounds_);
     missing += !member && !round.pulled.contains(session.account->learner);
   }
   completeness_.complete_rounds += missing == 0;

@@ -1,5 +1,5 @@
-// The life of a round: due, open, quorum and grace, close, merge, persist, publish.
-// It calls the Collector, the Publisher, Verdicts, the Pacer, the SyncRate and PayloadMemory.
+// The life of a round: due, open, quorum and grace, close, merge, persist, publish. It owns the MergingNotes and the statistics of rounds,
+// and calls the Collector, the Publisher, Verdicts, the Pacer, the SyncRate and PayloadMemory.
 #pragma once
 
 #include <cstdint>

@@ -1,6 +1,6 @@
-// Orders of an operator while the run goes on (`diloco ctl`): other settings, merging paused and resumed, a learner sent home in
-// order, or let in again. Each is done or refused at once, is a line of the event log, and is done once however often it comes.
-// It calls Verdicts and PayloadMemory.
+// Orders of an operator while the run goes on (`diloco ctl`): other settings, merging paused and resumed, a learner sent home in order, or
+// let in again. Each is done or refused at once, is a line of the event log, and is done once however often it comes. It owns the last
+// orders and the first values of the settings that they changed, and calls Verdicts and PayloadMemory.
 #pragma once
 
 #include <deque>

@@ -21,30 +21,30 @@ bool Pacer::links_delay(FragmentId p) {
 
 bool Pacer::has_delayed(TimePoint due_since) const { return active() && due_since <= links_busy_at_ && due_since < now(); }
 
-bool Pacer::lags(const Session& session) { return active() && session.steps > 0 && !keeps_up(session); }
+bool Pacer::lags(const Session& session) { return active() && session.pace.steps() > 0 && !keeps_up(session); }
 
 void Pacer::note_who_keeps_up() {
-  for (Session& session : sessions_.live()) session.kept_up = active() && trains(session) && keeps_up(session);
+  for (Session& session : sessions_.live()) session.pacer.kept_up_ = active() && trains(session) && keeps_up(session);
 }
 
 // A learner that has missed a change needs the fragment whole, which takes several times as long. If all such fragments were queued
 // at once, every round would wait for them. A link that is too slow even for the changes is not waited for, so it gets them at once.
 bool Pacer::catches_up_in_turns(const Session& session) {
-  if (!active() || !settings().sends_changes() || session.steps == 0 || session.rest) return false;
-  return session.link.cost().down > 0.0 && pacing().keeps_up(session.link.cost(), 0, session.kept_up);
+  if (!active() || !settings().sends_changes() || session.pace.steps() == 0 || session.finish.announced()) return false;
+  return session.link.cost().down > 0.0 && pacing().keeps_up(session.link.cost(), 0, session.pacer.kept_up_);
 }
 
 // Behind a download that is still queued, whole fragments would pile up.
 bool Pacer::has_room_for_whole(const Session& session) {
   if (!catches_up_in_turns(session)) return true;
-  return session.downlink_idle() && !downlink_is_full(session) && now() >= session.whole_again_at;
+  return session.downlink_idle() && !downlink_is_full(session) && now() >= session.pacer.whole_again_at_;
 }
 
 // Whole fragments take a third of the link's time, unless they are short against a step. Rounds go on in between.
 void Pacer::expect_whole(Session& session, FragmentId p) {
   if (!active()) return;
   expect_adoption(session, p);
-  session.whole_again_at = now() + 3.0 * Traffic{0, fragments_[p].image_layout.bytes}.down_s(session.link.cost()) - step_of(session);
+  session.pacer.whole_again_at_ = now() + 3.0 * Traffic{0, fragments_[p].image_layout.bytes}.down_s(session.link.cost()) - step_of(session);
 }
 
 double Pacer::discount_of(const Contribution& member) {
@@ -58,7 +58,8 @@ double Pacer::discount_of(const Contribution& member) {
 // only grow older. The end of a version is always acknowledged, so sending resumes.
 bool Pacer::downlink_is_full(const Session& session) {
   const Traffic in_flight{0, session.link.bytes_in_flight()};
-  return !session.delivered_at_byte.empty() && in_flight.down_s(session.link.cost()) > session.link.round_trip_s() + pacing().step_s();
+  return session.publisher.awaits_acknowledgement() &&
+         in_flight.down_s(session.link.cost()) > session.link.round_trip_s() + pacing().step_s();
 }
 
 // The session is waited for until then, at twice the expected time of the download. It must have begun, or an idle link would seem
@@ -68,7 +69,7 @@ void Pacer::expect_adoption(Session& session, FragmentId p) {
   const LinkCost cost = pacing().expected(session.link.cost());
   // Before the first download has been timed, the uplink is the best guess.
   const TimePoint delivered = session.link.downlink_free_at({cost.up, cost.down > 0.0 ? cost.down : cost.up});
-  session.adopts_by[p] = now() + 2.0 * std::max(0.0, delivered - now()) + 1.25 * step_of(session);
+  session.pacer.adopts_by_[p] = now() + 2.0 * std::max(0.0, delivered - now()) + 1.25 * step_of(session);
 }
 
 // As long as a learner that sets the pace is uploading, and at least for the adaptive window.
@@ -80,11 +81,11 @@ void Pacer::follow_uploads(Round& round) {
     const Session& session = *found;
     if (!keeps_up(session)) continue;
     until = std::max(until, round.window_end);
-    if (!pacing().steps_in_time(session.step_s.value_or(0.0))) continue;
+    if (!pacing().steps_in_time(session.pace.step_s())) continue;
     const Seconds patience =
         upload_patience_s(session.link, pacing().expected(session.link.cost()), settings().chunk_bytes, step_of(session));
     // Time that all learners have needed, or that the syncer takes to validate an upload, is not held against this one.
-    const TimePoint since = session.pulled[round.fragment] ? std::max(session.link.progress_at(), *round.quorum_at) : now();
+    const TimePoint since = session.pulls.has(round.fragment) ? std::max(session.link.progress_at(), *round.quorum_at) : now();
     until = std::max(until, since + patience);
   }
   const TimePoint cap = settings().grace_cap_s > 0.0 ? *round.quorum_at + settings().grace_cap_s : kNever;
@@ -102,7 +103,7 @@ std::vector<FragmentId> Pacer::next_in_backlog(const Session& session, Seconds s
   const Seconds on_schedule = settings().sync_every * step / fragments_.owned();
   TimePoint opens = links_busy_until_.value_or(now());
   std::size_t count = 0;
-  for (; count < next.size() && opens <= now() + session.step_s.value_or(step); ++count) {
+  for (; count < next.size() && opens <= now() + session.pace.step_s(step); ++count) {
     const Traffic traffic = traffic_of(next[count]);
     opens += std::max({on_schedule, traffic.up_s(session.link.cost()), traffic.down_s(session.link.cost())});
   }
@@ -116,14 +117,14 @@ double Pacer::share_of(const Round& round, double members_weight) {
   const FragmentId p = round.fragment;
   double missing = 0.0;
   for (const auto& [id, session] : sessions_.all()) {
-    if (!session.has(p) || session.adopted[p].epoch != epoch() || session.rest || !sets_pace(session)) continue;
+    if (!session.has(p) || session.adopted[p].epoch != epoch() || session.finish.announced() || !sets_pace(session)) continue;
     if (missed_change(session.adopted[p], p)) continue;  // its work will get little weight
     const Account& account = *session.account;
     const auto is_this = [&](const Contribution& member) { return member.incarnation == account.incarnation; };
     if (account.tokens <= account.merged_to[p] || std::ranges::any_of(round.members, is_this)) continue;
     // Of its unmerged steps, no more count than it makes while the members make theirs.
     const auto longest = std::ranges::max(round.members, {}, [](const Contribution& member) { return member.begin.c_steps; });
-    const std::uint64_t per_step = std::max<std::uint64_t>(1, account.tokens / session.steps);
+    const std::uint64_t per_step = std::max<std::uint64_t>(1, account.tokens / session.pace.steps());
     const std::uint64_t steps = std::clamp<std::uint64_t>((account.tokens - account.merged_to[p]) / per_step, 1, longest.begin.c_steps);
     missing += contribution_weight(settings().weights, steps * per_step, steps, 0.0, 0);
   }
@@ -136,7 +137,7 @@ Traffic Pacer::traffic_of(FragmentId p) const {
 }
 
 bool Pacer::trains(const Session& session) const {
-  return session.control != 0 && session.whole && session.steps > 0 && !session.link.joining() && !sessions_.stalled(session);
+  return session.control != 0 && session.whole && session.pace.steps() > 0 && !session.link.joining() && !sessions_.stalled(session);
 }
 
 // It is made at most once in an event, and only if a round has a use for it.
@@ -145,7 +146,7 @@ const Pacing& Pacer::pacing() {
   std::vector<LearnerSpeed> learners;
   learners.reserve(sessions_.size());
   for (const auto& [id, session] : sessions_.all()) {
-    if (trains(session)) learners.push_back({session.link.cost(), session.step_s.value_or(0.0), session.link.first_weights_left()});
+    if (trains(session)) learners.push_back({session.link.cost(), session.pace.step_s(), session.link.first_weights_left()});
   }
   return pacing_now_.emplace(learners, traffic_per_sync(), settings());
 }
@@ -161,17 +162,17 @@ Traffic Pacer::traffic_per_sync() const {
 }
 
 bool Pacer::keeps_up(const Session& session) {
-  return pacing().keeps_up(session.link.cost(), session.link.first_weights_left(), session.kept_up);
+  return pacing().keeps_up(session.link.cost(), session.link.first_weights_left(), session.pacer.kept_up_);
 }
 
 bool Pacer::missed_change(Version held, FragmentId p) const {
   return settings().sends_changes() && held.n + 1 < fragments_[p].state->version.n;
 }
 
-Seconds Pacer::step_of(const Session& session) { return session.step_s.value_or(pacing().step_s()); }
+Seconds Pacer::step_of(const Session& session) { return session.pace.step_s(pacing().step_s()); }
 
 bool Pacer::sets_pace(const Session& session) {
-  return trains(session) && pacing().steps_in_time(session.step_s.value_or(0.0)) && keeps_up(session);
+  return trains(session) && pacing().steps_in_time(session.pace.step_s()) && keeps_up(session);
 }
 
 // Contributions would only grow older in a queue of merges.
@@ -188,17 +189,17 @@ TimePoint Pacer::links_ready_at(FragmentId p) {
   open.reserve(rounds_.size());
   for (const auto& [number, round] : rounds_.all()) open.push_back({round.opened, traffic_of(round.fragment)});
   TimePoint at = 0.0;
-  for (const auto& [id, session] : sessions_.all()) {
+  for (Session& session : sessions_.live()) {
     if (!session.has(p) || session.waits_for_whole(p) || !sets_pace(session)) continue;
     at = std::max(at, room_at(session.link, pacing().expected(session.link.cost()), open, traffic_of(p), pacing().step_s()));
     // Its uplink is busy with the run's first weights.
-    const auto from_it = [&](const FragmentSlot& slot) { return slot.init_from == session.id; };
+    const auto from_it = [&](const FragmentSlot& slot) { return slot.init.is_from(session.id); };
     if (std::ranges::any_of(fragments_, from_it)) at = std::max(at, now() + settings().heartbeat_interval_s);
     // It can only be asked once it has adopted the version that holds its last contribution.
     const bool cannot_be_asked = session.adopted[p] < session.account->merged_in[p];
     // Another version would replace the change that waits for it, and it would need the fragment whole.
-    const bool would_miss = settings().sends_changes() && session.held_back.contains(p);
-    if (cannot_be_asked || would_miss) at = std::max(at, session.adopts_by[p]);
+    const bool would_miss = settings().sends_changes() && session.publisher.holds_back(p);
+    if (cannot_be_asked || would_miss) at = std::max(at, session.pacer.adopts_by_[p]);
   }
   return at;
 }

@@ -1,5 +1,6 @@
 // grace = auto: rounds open when the learners' links have room, and wait for the uploads that make progress. The rules are in
-// quorum/pacing.h; this class applies them to the sessions. It reads the SyncRate.
+// quorum/pacing.h; this class applies them to the sessions. It owns the PacerNotes and the time until which a due round waits, and reads
+// the SyncRate.
 #pragma once
 
 #include <optional>

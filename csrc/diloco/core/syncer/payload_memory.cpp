@@ -21,7 +21,7 @@ std::string PayloadMemory::shortage(std::size_t learners) const {
 // Reservations of live sessions, what lies in mailboxes, what is being screened or merged.
 std::uint64_t PayloadMemory::bytes_held() const {
   std::uint64_t bytes = 0;
-  for (const Session& session : sessions_.live()) bytes += session.reserved;
+  for (const Session& session : sessions_.live()) bytes += session.pulls.reserved_bytes();
   rounds_.for_each_held([&](const Contribution& held) { bytes += held.bytes(); });
   return bytes;
 }
@@ -61,7 +61,7 @@ std::size_t PayloadMemory::quorum_lacks(FragmentId p) const {
   std::size_t there = 0;
   for (const auto& [incarnation, account] : ledger_.accounts()) there += account.mailbox[p].has_value();
   for (const auto& [id, session] : sessions_.all()) {
-    there += session.control != 0 && session.pulled[p] && !session.account->mailbox[p];
+    there += session.control != 0 && session.pulls.has(p) && !session.account->mailbox[p];
   }
   for (const auto& [job, info] : rounds_.jobs()) {  // who is being screened is not asked meanwhile
     there += info.fragment == p && info.contribution.payload && !ledger_.account(info.contribution.incarnation).mailbox[p];

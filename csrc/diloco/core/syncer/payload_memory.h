@@ -1,7 +1,6 @@
-// Payload memory: how many contributions may be on their way, held or merged at once. An open round is promised what its
-// quorum still lacks, and whatever comes beyond a quorum leaves room for the quorum of the largest fragment; so a round that
-// is open can be filled, and when none is open one can be opened.
-// It has no state, and calls no component.
+// Payload memory: how many contributions may be on their way, held or merged at once. An open round is promised what its quorum still
+// lacks, and whatever comes beyond a quorum leaves room for the quorum of the largest fragment; so a round that is open can be filled, and
+// when none is open one can be opened. It owns no state, and calls no component.
 #pragma once
 
 #include <cstdint>

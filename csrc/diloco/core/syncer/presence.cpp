@@ -7,25 +7,12 @@
 namespace diloco::syncer_core {
 
 void Presence::on_step(Session& session, const Step& step) {
-  if (step.steps > session.steps) {
-    const auto made = static_cast<double>(step.steps - session.steps);
-    const Seconds took = now() - session.last_step;
-    if (session.steps > 0 && took > 0.0) {
-      session.step_s.add(took / made);
-      if (step.tokens >= session.tokens) {
-        session.tokens_per_s.add(static_cast<double>(step.tokens - session.tokens) / took);
-      }
-    }
-    session.last_step = now();
-  }
-  session.steps = std::max(session.steps, step.steps);
-  session.tokens = std::max(session.tokens, step.tokens);
-  session.clock = std::max(session.clock, step.clock);
+  session.pace.on_step(step, now());
   Account& account = *session.account;
-  account.steps = session.steps;
-  ledger_.count_tokens(account, session.tokens);
-  account.clock = session.clock;
-  context().progress().clock = std::max(context().progress().clock, session.clock);
+  account.steps = session.pace.steps();
+  ledger_.count_tokens(account, session.pace.tokens());
+  account.clock = session.pace.clock();
+  context().progress().clock = std::max(context().progress().clock, session.pace.clock());
   for (const auto& [fragment, version] : step.adopted) {
     if (!session.has(fragment)) return violation(session, fmt::format("STEP adopts fragment {}", fragment));
     if (version > session.adopted[fragment] && fragment < session.digests.size()) session.digests[fragment] = 0;
@@ -39,9 +26,9 @@ void Presence::on_step(Session& session, const Step& step) {
 
 void Presence::on_heartbeat(Session& session, const Heartbeat& heartbeat) {
   session.account->discarded = heartbeat.discarded;
-  session.siblings = heartbeat.siblings.size() == options().shards ? heartbeat.siblings : std::vector<std::uint64_t>();
-  session.siblings_at = now();
-  session.lr = heartbeat.lr;
+  session.presence.siblings_ = heartbeat.siblings.size() == options().shards ? heartbeat.siblings : std::vector<std::uint64_t>();
+  session.presence.heartbeat_at_ = now();
+  session.presence.lr_ = heartbeat.lr;
   session.account->loss = heartbeat.loss;
   check_lr(session);
   if (heartbeat.probe) send(session.control, MessageType::kHeartbeat, &session, encode(Heartbeat{}));
@@ -56,9 +43,9 @@ void Presence::watch() {
     if (session.liveness.silent(now())) {
       silent.emplace_back(session.id, "silent");
       session.account->unheard += !session.liveness.heard_once();
-    } else if (session.liveness.must_speak(now()) || budget_.progress_is_news(session)) {
+    } else if (session.liveness.must_speak(now()) || budget_.progress_is_news(session, session.presence.told_tokens_)) {
       session.liveness.said(now());
-      session.told_tokens = context().tokens_of_others(session);
+      session.presence.told_tokens_ = context().tokens_of_others(session);
       send(session.control, MessageType::kHeartbeat, &session, encode(Heartbeat{}));
     }
   }
@@ -74,7 +61,7 @@ TimePoint Presence::next_look() const {
     for (std::size_t part = 1; part < session.lanes.size(); ++part) {
       if (session.lanes[part].first() != 0) at = std::min(at, session.lanes[part].liveness.deadline());
     }
-    if (!sessions_.stalled(session)) at = std::min(at, session.last_step + stall_after_s(session.step_s.value_or(0.0)));
+    if (!sessions_.stalled(session)) at = std::min(at, session.pace.stalls_at());
   }
   return at;
 }
@@ -85,17 +72,17 @@ void Presence::check_lr(Session& session) {
   constexpr unsigned kSayAt = 10;  // heartbeats in a row: during a warm-up learners that started together differ briefly
   double nearest = 0.0, apart = kNever;
   for (const Session& other : sessions_.live()) {
-    if (&other == &session || other.lr <= 0.0 || session.lr <= 0.0) continue;
-    const double ratio = std::max(other.lr / session.lr, session.lr / other.lr);
-    if (ratio < apart) apart = ratio, nearest = other.lr;
+    if (&other == &session || other.presence.lr_ <= 0.0 || session.presence.lr_ <= 0.0) continue;
+    const double ratio = std::max(other.presence.lr_ / session.presence.lr_, session.presence.lr_ / other.presence.lr_);
+    if (ratio < apart) apart = ratio, nearest = other.presence.lr_;
   }
-  session.lr_apart = nearest > 0.0 && apart > kFactor ? session.lr_apart + 1 : 0;
-  if (session.lr_apart != kSayAt) return;
+  session.presence.lr_apart_ = nearest > 0.0 && apart > kFactor ? session.presence.lr_apart_ + 1 : 0;
+  if (session.presence.lr_apart_ != kSayAt) return;
   log(LogLevel::kWarning,
       fmt::format("learner '{}' trains with learning rate {:.3g}, the others with {:.3g} at the nearest: does it follow "
                   "another schedule? The run is at clock {}; with the setting max_tokens, diloco.ProgressLR gives all "
                   "learners one schedule",
-                  session.account->learner, session.lr, nearest, session.clock));
+                  session.account->learner, session.presence.lr_, nearest, session.pace.clock()));
 }
 
 // Connections of the ranks behind the leader: signs of life both ways. `silent`: which one has given none.

@@ -1,5 +1,5 @@
-// What learners report of themselves, and signs of life in both directions. A session that is silent for too long ends.
-// It calls the Publisher, and its state is in the sessions.
+// What learners report of themselves, and signs of life in both directions. A session that is silent for too long ends. It owns the
+// PresenceNotes, and calls the Publisher.
 #pragma once
 
 #include <string>

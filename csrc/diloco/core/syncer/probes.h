@@ -1,6 +1,6 @@
-// PROBE: bytes for bytes, to whoever wants to know what a link carries before it joins (`diloco doctor`), and what a
-// WELCOME says of the run. Bounded (probe_turns.h), and the run goes first: while the syncer has to wait for a learner's
-// sign of life, nobody measures. It calls no component.
+// PROBE: bytes for bytes, to whoever wants to know what a link carries before it joins (`diloco doctor`), and what a WELCOME says of the
+// run. Bounded (probe_turns.h), and the run goes first: while the syncer has to wait for a learner's sign of life, nobody measures. It owns
+// the turns of those who measure, and calls no component.
 #pragma once
 
 #include <memory>

@@ -47,7 +47,7 @@ void Publisher::publish(FragmentId p, std::uint64_t round, Clock clock, Incarnat
   }
   for (Session& session : sessions_.live()) {
     if (!session.whole) continue;
-    if (only != 0 && session.account->incarnation != only && !(session.stay && session.let_go)) continue;
+    if (only != 0 && session.account->incarnation != only && !(session.finish.stay() && session.finish.acknowledged())) continue;
     queue_image(session, p);
     if (round == 0 && settings().sends_changes()) session.link.mark_first_weights();
     pump(session);
@@ -67,7 +67,7 @@ void Publisher::prune_retained(FragmentId p) {
   };
   const std::uint64_t limit = settings().staleness_limit();
   for (const Session& session : sessions_.live()) {
-    if (session.pulled[p]) needs(session.pulled_from[p]);
+    if (const auto* request = session.pulls.find(p)) needs(request->adopted);
     if (session.adopted[p].n + limit >= current.n) needs(session.adopted[p]);
   }
   rounds_.for_each_held([&](const Contribution& held) {
@@ -80,11 +80,16 @@ void Publisher::queue_image(Session& session, FragmentId p) {
   if (!session.has(p) || session.adopted[p] >= fragments_[p].state->version) return;
   // One that has not begun gives way; of an island some ranks may have begun it.
   const bool gives_way = !session.island() && session.lanes.front().downlink.waits(p);
-  const bool on_its_way = session.sent[p] > session.adopted[p] && !gives_way;
+  const bool on_its_way = session.publisher.sent(p) > session.adopted[p] && !gives_way;
   const bool has_missed_one = session.adopted[p].epoch == epoch() && !follows(session, p);
   if (!on_its_way && !(has_missed_one && pacer_.catches_up_in_turns(session))) return enqueue(session, p);
-  session.held_back.insert(p);
-  if (gives_way && session.lanes.front().downlink.drop(p)) session.sent[p] = session.adopted[p];
+  session.publisher.held_back_.insert(p);
+  if (gives_way) withdraw(session, p);
+}
+
+// Drops the version that is queued. Of an island some ranks may have all of it: it is finished there, or they would never adopt the same.
+void Publisher::withdraw(Session& session, FragmentId p) {
+  if (!session.island() && session.lanes.front().downlink.drop(p)) session.publisher.sent_[p] = session.adopted[p];
 }
 
 // Whether the newest version can be sent as a change.
@@ -95,8 +100,8 @@ bool Publisher::follows(const Session& session, FragmentId p) const {
 
 void Publisher::enqueue(Session& session, FragmentId p) {
   const FragmentSlot& slot = fragments_[p];
-  if (session.island() || settings().sends_changes()) session.sent[p] = slot.state->version;
-  session.held_back.erase(p);
+  if (session.island() || settings().sends_changes()) session.publisher.sent_[p] = slot.state->version;
+  session.publisher.held_back_.erase(p);
   Transfer transfer;
   transfer.fragment = p;
   transfer.kind = PayloadKind::kImage;
@@ -123,7 +128,9 @@ void Publisher::enqueue(Session& session, FragmentId p) {
 
 // What was on its way has been adopted: whatever came meanwhile follows.
 void Publisher::send_held_back(Session& session, FragmentId p) {
-  if (!session.whole || !fragments_[p].state || session.sent[p] > session.adopted[p] || session.held_back.erase(p) == 0) return;
+  if (!session.whole || !fragments_[p].state || session.publisher.sent(p) > session.adopted[p] ||
+      session.publisher.held_back_.erase(p) == 0)
+    return;
   queue_image(session, p);
   pump(session);
   pacer_.expect_adoption(session, p);
@@ -143,7 +150,7 @@ void Publisher::catch_up() {
 
 std::optional<FragmentId> Publisher::furthest_behind(const Session& session) const {
   std::optional<FragmentId> found;
-  for (const FragmentId p : session.held_back) {
+  for (const FragmentId p : session.publisher.held_back_) {
     const auto& state = fragments_[p].state;
     if (!state || !session.waits_for_whole(p) || session.adopted[p] >= state->version) continue;
     if (!found || session.adopted[p] < session.adopted[*found]) found = p;
@@ -191,7 +198,7 @@ void Publisher::line_up(Session& session) {
       lacks += fragments_[p].image_layout.bytes;
   }
   if (lacks <= settings().transfer_window_bytes()) return;
-  session.waits_for_turn = true;
+  session.publisher.waits_for_turn_ = true;
   waiting_.push_back({session.id, lacks});
 }
 
@@ -202,7 +209,7 @@ void Publisher::give_turns() {
     waiting_.pop_front();
     Session* session = sessions_.find(turn.session);
     if (!session) continue;
-    session->waits_for_turn = false;
+    session->publisher.waits_for_turn_ = false;
     pump(*session);
     turn.until = now() + kTurnS;
     if (turn_goes_on(turn)) turns_.push_back(turn);
@@ -224,7 +231,7 @@ TimePoint Publisher::turns_end_at() const {
 
 // Bytes of the chunks sent: as many as the learner's credit allows, and no more once there are `at_most`.
 std::uint64_t Publisher::send_images(Session& session, std::uint64_t at_most) {
-  if (session.control == 0 || !session.whole || session.waits_for_turn) return 0;
+  if (session.control == 0 || !session.whole || session.publisher.waits_for_turn_) return 0;
   std::uint64_t bytes = 0;
   Header header;
   header.session = session.id;
@@ -243,7 +250,7 @@ std::uint64_t Publisher::send_images(Session& session, std::uint64_t at_most) {
     }
     if (part > 0) continue;
     for (const auto& [tag, end] : batch.finished) {
-      session.delivered_at_byte[static_cast<FragmentId>(tag)] = end;
+      session.publisher.delivered_at_byte_[static_cast<FragmentId>(tag)] = end;
       ++(tag & kChangeTag ? changes_sent_ : images_sent_);
     }
   }
@@ -253,7 +260,7 @@ std::uint64_t Publisher::send_images(Session& session, std::uint64_t at_most) {
 
 // CREDIT tells how far the receiver has read: the first learner that has a version ends xi_sync.
 void Publisher::note_delivery(Session& session, std::uint64_t received) {
-  std::erase_if(session.delivered_at_byte, [&](const auto& entry) {
+  std::erase_if(session.publisher.delivered_at_byte_, [&](const auto& entry) {
     if (received < entry.second) return false;
     if (const auto at = undelivered_.find(entry.first); at != undelivered_.end()) {
       xi_sync_.add(now() - at->second);

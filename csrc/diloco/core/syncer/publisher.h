@@ -1,5 +1,5 @@
-// The way down: a version is persisted, then sent to everybody. The newest wins, and nobody waits for a slow reader.
-// It calls the Pacer.
+// The way down: a version is persisted, then sent to everybody. The newest wins, and nobody waits for a slow reader. It owns the
+// PublisherNotes, the queue for the whole model and the delivery times, and calls the Pacer.
 #pragma once
 
 #include <cstdint>
@@ -20,6 +20,7 @@ class Publisher : Component {
   void publish(FragmentId p, std::uint64_t round, Clock clock, Incarnation only = 0);
   void prune_retained(FragmentId p);
   void queue_image(Session& session, FragmentId p);
+  static void withdraw(Session& session, FragmentId p);
   void send_held_back(Session& session, FragmentId p);
   void catch_up();
   void pump(Session& session);

@@ -79,10 +79,10 @@ RoundView RoundTable::view_of(const Round& round) const {
   }
   for (const Session& session : sessions_.live()) {
     if (round.waiting.contains(session.id) && (lockstep || !sessions_.stalled(session))) ++view.waited_for;
-    if (!lockstep || session.let_go) continue;
+    if (!lockstep || session.finish.acknowledged()) continue;
     // A learner that has not reached the clock yet is waited for too.
     const bool there = round.pulled.contains(session.account->learner) || session.account->mailbox[round.fragment];
-    if (!there && session.steps > 0 && session.has(round.fragment)) ++view.waited_for;
+    if (!there && session.pace.steps() > 0 && session.has(round.fragment)) ++view.waited_for;
   }
   return view;
 }

@@ -4,16 +4,15 @@
 #include <algorithm>
 #include <map>
 #include <memory>
-#include <optional>
-#include <set>
 #include <vector>
 
 #include "diloco/core/liveness.h"
 #include "diloco/core/outbox.h"
 #include "diloco/core/reassembly.h"
 #include "diloco/core/syncer/account.h"
-#include "diloco/merge/arrival_screen.h"
-#include "diloco/quorum/ema.h"
+#include "diloco/core/syncer/open_pulls.h"
+#include "diloco/core/syncer/session_notes.h"
+#include "diloco/core/syncer/step_pace.h"
 #include "diloco/quorum/link_meter.h"
 
 namespace diloco::syncer_core {
@@ -47,72 +46,50 @@ struct BulkLane {
 
 // One connection's life of a learner: control and bulk channels.
 struct Session {
+  // The handshake sets these.
   SessionId id = 0;
-  PeerId control = 0;
-  std::uint64_t lane_token = 0;
-  std::vector<BulkLane> lanes;         // by part
-  std::uint32_t ranks = 1;             // processes of the learner
-  std::vector<std::uint32_t> tensors;  // by tensor of HELLO's layout: its index in the run's
-  bool whole = false;                  // every lane is there: the learner can contribute and be sent to
-  std::vector<TensorSpec> beyond;      // what it has added next, and the run does not have; by name
-  bool beyond_adopted = false;         // it has a version of that: an earlier life of the syncer had it
-  std::map<std::pair<FragmentId, PayloadKind>, std::shared_ptr<Gathering>> gathering;
-  std::map<FragmentId, std::shared_ptr<const PartedLayout>> parted;  // of its contributions, where they have blocks
-  // Newest version sent of each fragment. Where a change may follow, and of an island, the next one is sent when this one has
-  // been adopted: it may then be a change to it, and all ranks adopt the same.
-  std::vector<Version> sent;
-  std::set<FragmentId> held_back;  // a newer one waits for that, or a whole one for its turn between the changes
-  TimePoint whole_again_at = 0.0;  // it is sent no other whole fragment before
-  bool waits_for_turn = false;     // in the Publisher's queue: it is sent no weights yet
+  PeerId control = 0;  // 0 once the session has ended
   Account* account = nullptr;
+  std::uint64_t lane_token = 0;
+  std::uint32_t ranks = 1;                                           // processes of the learner
+  bool can_finish = false, gives_state = false;                      // as in HELLO
+  bool whole = false;                                                // every lane is there: the learner can contribute and be sent to
+  std::vector<std::uint32_t> tensors;                                // by tensor of HELLO's layout: its index in the run's
+  std::vector<TensorSpec> beyond;                                    // what it has added next, and the run does not have; by name
+  bool beyond_adopted = false;                                       // it has a version of that: an earlier life of the syncer had it
+  std::vector<Version> welcomed_at;                                  // as in its WELCOME
+  std::map<FragmentId, std::shared_ptr<const PartedLayout>> parted;  // of its contributions, where they have blocks
+
+  // The learner reports these in HELLO and STEP.
+  StepPace pace;
+  std::vector<Version> adopted;  // by fragment of the plan, whether its model has it or not
+  std::vector<Digest> digests;   // as in its HELLO; 0 once it has adopted another version
+
+  // These follow the traffic.
+  std::vector<BulkLane> lanes;  // by part
   Liveness liveness;
-
-  // Pace.
-  Clock clock = 0;
-  std::uint64_t steps = 0, tokens = 0;
-  TimePoint last_step = 0.0;
-  Ema step_s{0.3}, tokens_per_s{0.2};
   LinkMeter link;
-  bool kept_up = false;                 // its link, when the last round closed
-  std::vector<std::uint64_t> siblings;  // as in its last heartbeat
-  TimePoint siblings_at = 0.0;
-  double lr = 0.0;         // 0 = not known
-  unsigned lr_apart = 0;   // heartbeats in a row with a learning rate far from everybody else's
-  double in_rounds = 1.0;  // moving average of whether a round had its contribution
+  OpenPulls pulls;
 
-  // Per fragment of the plan, whether its model has it or not.
-  std::vector<Version> adopted;
-  std::vector<Digest> digests;                       // as in its HELLO
-  std::set<FragmentId> damaged;                      // its anchor is not what it was sent
-  std::vector<Version> welcomed_at;                  // as in its WELCOME
-  std::vector<std::optional<std::uint64_t>> pulled;  // round of the outstanding PULL (trigger = arrival: 0)
-  std::vector<Version> pulled_from;                  // version the answer to it may be a change against
-  std::vector<TimePoint> pulled_at;
-  std::vector<TimePoint> adopts_by;                     // the next round does not wait longer for it to adopt the newest version
-  std::vector<std::shared_ptr<ArrivalScreen>> screens;  // of what is arriving, by fragment
-  std::vector<unsigned> missed;                         // rounds in a row that closed without the answer
-  std::set<FragmentId> armed;
-  bool can_finish = false, gives_state = false;  // as in HELLO
-  std::optional<std::set<FragmentId>> rest;      // it has said FINISH: fragments of which it still owes work
-  bool let_go = false;                           // FINISH_ACK is out
-  struct Stay {
-    TimePoint since = 0.0;
-    Seconds limit_s = 0.0;
-  };
-  std::optional<Stay> stay;       // it waits for its work to come back, and has not been answered yet
-  std::uint64_t told_tokens = 0;  // of the other learners, in the last heartbeat
-
-  std::uint64_t reserved = 0;                             // payload memory of outstanding pulls and the transfers under way
-  std::map<FragmentId, std::uint64_t> delivered_at_byte;  // first lane: downlink byte at which the fragment's last image ends
+  PresenceNotes presence;
+  BootstrapNotes bootstrap;
+  PacerNotes pacer;
+  CollectorNotes collector;
+  UploadNotes uploads;
+  MergingNotes merging;
+  PublisherNotes publisher;
+  FinishNotes finish;
 
   bool island() const { return ranks > 1; }
-  bool has_state_to_give() const { return control != 0 && gives_state && steps > 0 && !account->finished; }
+  bool has_state_to_give() const { return control != 0 && gives_state && pace.steps() > 0 && !account->finished; }
   std::uint32_t fragments() const { return account->fragments; }
   bool has(FragmentId fragment) const { return fragment < fragments(); }
   std::size_t lanes_bound() const {
     return static_cast<std::size_t>(std::count_if(lanes.begin(), lanes.end(), [](const BulkLane& lane) { return lane.bound(); }));
   }
-  bool waits_for_whole(FragmentId fragment) const { return held_back.contains(fragment) && sent[fragment] <= adopted[fragment]; }
+  bool waits_for_whole(FragmentId fragment) const {
+    return publisher.holds_back(fragment) && publisher.sent(fragment) <= adopted[fragment];
+  }
   bool downlink_idle() const {
     return std::ranges::all_of(lanes, [](const BulkLane& lane) { return lane.downlink.idle(); });
   }
@@ -123,10 +100,9 @@ struct Session {
   std::shared_ptr<const PartedLayout> parted_of(FragmentId fragment, PayloadKind kind) const {
     return kind == PayloadKind::kContribution && parted.contains(fragment) ? parted.at(fragment) : nullptr;
   }
-  void end_pull(FragmentId fragment, std::uint64_t reserved_bytes) {
-    pulled[fragment].reset();
+  OpenPulls::Request end_pull(FragmentId fragment) {
     link.upload_ended(fragment);
-    reserved -= reserved_bytes;
+    return pulls.close(fragment);
   }
   ReceiverCredit& uplink_credit() { return lanes.front().uplink_credit; }
 };

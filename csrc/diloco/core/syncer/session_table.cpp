@@ -36,16 +36,14 @@ std::size_t SessionTable::live_count() const {
   return static_cast<std::size_t>(std::ranges::count_if(sessions_, [](const auto& s) { return s.second.control != 0; }));
 }
 
-bool SessionTable::stalled(const Session& session) const {
-  return now() >= session.last_step + stall_after_s(session.step_s.value_or(0.0));
-}
+bool SessionTable::stalled(const Session& session) const { return now() >= session.pace.stalls_at(); }
 
 bool SessionTable::makes_steps(const Session& session) const {
-  return session.control != 0 && !session.rest && session.steps > 0 && !stalled(session);
+  return session.control != 0 && !session.finish.announced() && session.pace.steps() > 0 && !stalled(session);
 }
 
 bool SessionTable::somebody_stays() const {
-  return std::ranges::any_of(sessions_, [](const auto& entry) { return entry.second.control != 0 && entry.second.stay; });
+  return std::ranges::any_of(sessions_, [](const auto& entry) { return entry.second.control != 0 && entry.second.finish.stay(); });
 }
 
 // Of what was added: learners that have it and make steps are a quorum.
@@ -58,9 +56,9 @@ bool SessionTable::enough_have(FragmentId p) const {
   return static_cast<std::uint32_t>(having) >= fragments_.quorum_of(p);
 }
 
-std::optional<Clock> SessionTable::clock_now() const { return quorum_clock(pace(), settings().min_quorum); }
+std::optional<Clock> SessionTable::clock_now() const { return quorum_clock(paces(), settings().min_quorum); }
 
-Seconds SessionTable::xi_step() const { return quorum_step_s(pace(), settings().min_quorum); }
+Seconds SessionTable::xi_step() const { return quorum_step_s(paces(), settings().min_quorum); }
 
 Session& SessionTable::open(PeerId control, Account& account) {
   SessionId id = 0;
@@ -73,16 +71,7 @@ Session& SessionTable::open(PeerId control, Account& account) {
   return session;
 }
 
-void SessionTable::fit_to_plan(Session& session) const {
-  session.adopted.resize(fragments_.plan().size());
-  session.pulled.resize(fragments_.plan().size());
-  session.adopts_by.resize(fragments_.plan().size());
-  session.pulled_from.resize(fragments_.plan().size());
-  session.pulled_at.resize(fragments_.plan().size());
-  session.screens.resize(fragments_.plan().size());
-  session.missed.resize(fragments_.plan().size(), 0);
-  session.sent.resize(fragments_.plan().size());
-}
+void SessionTable::fit_to_plan(Session& session) const { session.adopted.resize(fragments_.plan().size()); }
 
 // It is no longer live, and goes with the next sweep(). `cut`: its connections are closed.
 void SessionTable::close(Session& session, const std::string& why, bool cut) {
@@ -103,15 +92,15 @@ void SessionTable::sweep() {
   dead_.clear();
 }
 
-std::vector<LearnerPace> SessionTable::pace() const {
-  std::vector<LearnerPace> paces;
+std::vector<LearnerPace> SessionTable::paces() const {
+  std::vector<LearnerPace> all;
   for (const auto& [id, session] : sessions_) {
     // A learner that has not made a step here yet (waiting for the weights, or compiling) sets no pace.
-    if (session.control == 0 || session.steps == 0) continue;
+    if (session.control == 0 || session.pace.steps() == 0) continue;
     if (settings().mode == Mode::kDecoupled && stalled(session)) continue;
-    paces.push_back({session.clock, session.step_s.value_or(0.0)});
+    all.push_back({session.pace.clock(), session.pace.step_s()});
   }
-  return paces;
+  return all;
 }
 
 }  // namespace diloco::syncer_core

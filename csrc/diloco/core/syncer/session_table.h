@@ -44,7 +44,7 @@ class SessionTable : InContext {
   void sweep();
 
  private:
-  std::vector<LearnerPace> pace() const;
+  std::vector<LearnerPace> paces() const;
 
   const FragmentTable& fragments_;
   std::map<SessionId, Session> sessions_;

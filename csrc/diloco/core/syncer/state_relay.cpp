@@ -37,7 +37,7 @@ void StateRelay::on_donor_offer(const FrameEvent& frame) {
     donors.push_back({{"learner", donor.account->learner},
                       {"incarnation", donor.account->incarnation},
                       {"parts", donor.lanes.size()},
-                      {"steps", donor.steps},
+                      {"steps", donor.pace.steps()},
                       {"unfit", unfit_donor(donor, *recipient)}});
   }
   send(frame.peer, MessageType::kDonorOffer, nullptr, donors.dump());
@@ -107,7 +107,7 @@ void StateRelay::on_donor_gone(SessionId donor, const std::string& why) {
 std::string StateRelay::unfit_donor(const Session& donor, const Session& recipient) const {
   const Account& account = *donor.account;
   if (!donor.whole) return "it is not connected on all its lanes";
-  if (account.bad_payloads > 0 && donor.clock < account.bad_until + settings().sync_every) return "its last work was refused";
+  if (account.bad_payloads > 0 && donor.pace.clock() < account.bad_until + settings().sync_every) return "its last work was refused";
   if (settings().mode == Mode::kLockstep) return {};
   if (sessions_.stalled(donor)) return "it makes no steps";
   for (FragmentId p = 0; p < recipient.welcomed_at.size() && donor.has(p); ++p) {
@@ -119,7 +119,7 @@ std::string StateRelay::unfit_donor(const Session& donor, const Session& recipie
 // Lowest priority: while the donor owes a contribution, or under a bandwidth cap, one chunk at a time is in its way.
 void StateRelay::pass_credit(Relay& relay) {
   if (relay.donor == 0 || !context().up_cap().open(now()) || !context().down_cap().open(now())) return;
-  const bool yields = sessions_.at(relay.donor).reserved > 0 || settings().bandwidth_cap_bytes_per_s > 0;
+  const bool yields = sessions_.at(relay.donor).pulls.reserved_bytes() > 0 || settings().bandwidth_cap_bytes_per_s > 0;
   const std::uint64_t credit = std::min(relay.asked.offset, relay.passed + (yields ? kParcelChunkBytes : kParcelWindowBytes));
   if (credit <= relay.granted) return;
   relay.granted = credit;

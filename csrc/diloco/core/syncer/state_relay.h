@@ -1,6 +1,6 @@
-// Parcels from learners (core/parcel_desk.h) to a learner that returns, or to the operator who collects a snapshot. The syncer
-// names the donors and passes requests and chunks on; it keeps none of the bytes, and rounds go first.
-// Decoupled DiLoCo, App. E.3; docs/design/failures.md. It also holds this shard's cut for a snapshot. It calls no component.
+// Parcels from learners (core/parcel_desk.h) to a learner that returns, or to the operator who collects a snapshot. The syncer names the
+// donors and passes requests and chunks on; it keeps none of the bytes, and rounds go first. Decoupled DiLoCo, App. E.3;
+// docs/design/failures.md. It owns the transfers under way and this shard's cut for a snapshot, and calls no component.
 #pragma once
 
 #include <cstdint>

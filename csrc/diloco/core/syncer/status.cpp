@@ -112,9 +112,7 @@ std::string Status::waiting_text() const {
     return fmt::format("too few learners are making steps (min_quorum = {}); they are starting or stalled", settings().min_quorum);
   }
   // Rounds that follow each other as fast as the links allow are not stuck; say_pace() reports them.
-  const auto uploads = [](const auto& entry) {
-    return std::ranges::any_of(entry.second.screens, [](const auto& arriving) { return arriving != nullptr; });
-  };
+  const auto uploads = [](const auto& entry) { return entry.second.uploads.arriving(); };
   const bool paced = pacer_.active() && (pacer_.busy_until() || now() - rate_.merged_at() < 2.0 * merging_.round_s() ||
                                          std::ranges::any_of(sessions_.all(), uploads));
   for (FragmentId p = 0; p < fragments_.size() && !paced; ++p) {
@@ -162,11 +160,11 @@ void Status::add_learners(nlohmann::json& out) const {
                         {"step", account.steps},
                         {"clock", account.clock},
                         {"tokens", account.tokens},
-                        {"tokens_per_s", session ? session->tokens_per_s.value_or(0.0) : 0.0},
-                        {"step_s", session ? session->step_s.value_or(0.0) : 0.0},
+                        {"tokens_per_s", session ? session->pace.tokens_per_s() : 0.0},
+                        {"step_s", session ? session->pace.step_s() : 0.0},
                         {"loss", account.loss && finite ? json(*account.loss) : json()},
                         {"loss_finite", finite},
-                        {"in_rounds", session ? session->in_rounds : 0.0},
+                        {"in_rounds", session ? session->merging.in_rounds() : 0.0},
                         {"upload_s_per_sync", traffic.up_s(cost)},
                         {"download_s_per_sync", traffic.down_s(cost)},
                         {"finished", account.finished},

@@ -1,5 +1,5 @@
-// What `diloco status` shows, and the warning when nothing can be merged. docs/reference/status.md explains every key.
-// It only reads the components that it is given.
+// What `diloco status` shows, and the warning when nothing can be merged. docs/reference/status.md explains every key. It owns the timer of
+// that warning, and only reads the components that it is given.
 #pragma once
 
 #include <string>

@@ -1,5 +1,5 @@
-// Measures how long merges take and how often fragments are really synced, and says when merges or links cannot keep up with
-// sync_every. It calls no component.
+// Measures how long merges take and how often fragments are really synced, and says when merges or links cannot keep up with sync_every. It
+// owns these measurements, and calls no component.
 #pragma once
 
 #include "diloco/core/syncer/component.h"

@@ -29,9 +29,9 @@ void Uploads::on_begin(Session& session, BulkLane& lane, const Header& header, c
   }
   bool keep = true;
   if (begin.kind == PayloadKind::kAnchor) {
-    keep = fragments_[p].init_from == session.id;
+    keep = fragments_[p].init.is_from(session.id);
   } else {
-    if (!session.pulled[p]) return violation(session, fmt::format("contribution to fragment {} without a PULL", p));
+    if (!session.pulls.has(p)) return violation(session, fmt::format("contribution to fragment {} without a PULL", p));
     session.link.upload_began(p, now());
     if (begin.from >= begin.to || begin.c_steps == 0) {
       return violation(session, fmt::format("contribution of {} steps over tokens [{}, {})", begin.c_steps, begin.from, begin.to));
@@ -47,7 +47,7 @@ void Uploads::on_begin(Session& session, BulkLane& lane, const Header& header, c
   Reassembly::Sink sink;
   if (begin.kind == PayloadKind::kContribution) {
     const auto screen = std::make_shared<ArrivalScreen>(expected);
-    session.screens[p] = screen;
+    session.uploads.screens_[p] = screen;
     sink = [screen](std::uint64_t offset, Bytes bytes) { screen->arrived(offset, bytes); };
   }
   on_transfer(session, lane, header, lane.uplink.begin(header, begin, expected.bytes, keep, arrivals_, std::move(sink)));
@@ -74,12 +74,13 @@ void Uploads::on_miss(Session& session, const BulkLane& lane, FragmentId p, bool
     }
     return;
   }
-  const bool answered = session.gathering.contains({p, PayloadKind::kContribution}) || lane.uplink.arriving(p, PayloadKind::kContribution);
-  if (!session.has(p) || !session.pulled[p] || answered) {
+  const bool answered =
+      session.uploads.gathering_.contains({p, PayloadKind::kContribution}) || lane.uplink.arriving(p, PayloadKind::kContribution);
+  if (!session.has(p) || !session.pulls.has(p) || answered) {
     return violation(session, fmt::format("MISS of fragment {} without a PULL to answer", p));
   }
-  session.end_pull(p, fragments_[p].contribution.bytes);
-  if (session.rest) session.rest->erase(p);
+  session.end_pull(p);
+  session.finish.write_off(p);
   auto& held = session.account->mailbox[p];
   if (held) held->given_up = true;
   for (auto& [number, round] : rounds_.all()) {
@@ -102,7 +103,7 @@ void Uploads::on_screen_done(const ScreenDone& done) {
   const FragmentId p = contribution.begin.fragment;
   Account& account = ledger_.account(contribution.incarnation);
   for (Session& session : sessions_.live()) {
-    if (session.account != &account || session.pulled[p]) continue;
+    if (session.account != &account || session.pulls.has(p)) continue;
     for (auto& [number, round] : rounds_.all()) {
       if (round.fragment == p) round.waiting.erase(session.id);
     }
@@ -167,7 +168,7 @@ void Uploads::on_transfer(Session& session, BulkLane& lane, const Header& header
     const auto filled = lane.filling.extract(header.transfer);
     const std::shared_ptr<Gathering> upload = filled ? filled.mapped() : nullptr;
     if (!upload || upload->given_up || --upload->left > 0) return;  // an upload is complete with its last part
-    session.gathering.erase({upload->begin.fragment, upload->begin.kind});
+    session.uploads.gathering_.erase({upload->begin.fragment, upload->begin.kind});
     outcome.complete = upload->begin;
     outcome.bytes = std::move(upload->whole);
   }
@@ -175,14 +176,13 @@ void Uploads::on_transfer(Session& session, BulkLane& lane, const Header& header
   const FragmentId p = begin.fragment;
   if (begin.kind == PayloadKind::kAnchor) return bootstrap_.on_anchor(session, begin, std::move(outcome.bytes));
 
-  session.end_pull(p, fragments_[p].contribution.bytes);
+  const OpenPulls::Request asked = session.end_pull(p);
   const Account& account = *session.account;
   const auto parted = session.parted_of(p, begin.kind);
-  const JobId job = rounds_.start_job(
-      {p,
-       0,
-       {account.learner, account.incarnation, begin, outcome.bytes, {}, session.pulled_at[p], now(), session.pulled_from[p], parted}});
-  std::shared_ptr<ArrivalScreen> screen = std::exchange(session.screens[p], nullptr);
+  const JobId job =
+      rounds_.start_job({p, 0, {account.learner, account.incarnation, begin, outcome.bytes, {}, asked.at, now(), asked.adopted, parted}});
+  const auto begun = session.uploads.screens_.extract(p);
+  std::shared_ptr<ArrivalScreen> screen = begun ? begun.mapped() : nullptr;
   if (parted) screen = std::make_shared<ArrivalScreen>(*parted);
   if (!screen) screen = std::make_shared<ArrivalScreen>(fragments_[p].contribution);  // gathered from parts
   emit(RunScreen{job, std::move(screen), std::move(outcome.bytes)});
@@ -196,8 +196,8 @@ void Uploads::gather(Session& session, BulkLane& lane, const Header& header, con
   const auto parted = session.parted_of(p, begin.kind);
   if (!parted && has_blocks(payload)) return violation(session, fmt::format("BEGIN for fragment {} before all parts are connected", p));
   const auto key = std::pair(p, begin.kind);
-  const auto found = session.gathering.find(key);
-  std::shared_ptr<Gathering> whole = found == session.gathering.end() ? nullptr : found->second;
+  const auto found = session.uploads.gathering_.find(key);
+  std::shared_ptr<Gathering> whole = found == session.uploads.gathering_.end() ? nullptr : found->second;
   if (part == 0 && keep) {
     if (whole) return violation(session, fmt::format("fragment {} is begun twice", p));
     whole = std::make_shared<Gathering>();
@@ -205,7 +205,7 @@ void Uploads::gather(Session& session, BulkLane& lane, const Header& header, con
     whole->whole = Buffer::make(parted ? parted->bytes() : payload.bytes);
     whole->left = static_cast<std::uint32_t>(session.lanes.size());
     whole->begun.resize(session.lanes.size());
-    session.gathering[key] = whole;
+    session.uploads.gathering_[key] = whole;
     for (std::size_t other = 1; other < session.lanes.size(); ++other) {
       BulkLane& asked = session.lanes[other];
       Pull pull;
@@ -245,17 +245,17 @@ void Uploads::gather(Session& session, BulkLane& lane, const Header& header, con
 }
 
 void Uploads::give_up_gathering(Session& session, FragmentId p, PayloadKind kind, const std::string& why) {
-  const auto it = session.gathering.find({p, kind});
-  if (it == session.gathering.end()) return;
+  const auto it = session.uploads.gathering_.find({p, kind});
+  if (it == session.uploads.gathering_.end()) return;
   it->second->given_up = true;
   it->second->whole.reset();
-  session.gathering.erase(it);
+  session.uploads.gathering_.erase(it);
   log(LogLevel::kWarning, fmt::format("what '{}' sent of fragment {} does not count: {}", session.account->learner, p, why));
   if (kind == PayloadKind::kAnchor) {
-    if (fragments_[p].init_from == session.id && fragments_[p].init_job == 0) fragments_[p].init_from = 0;
+    fragments_[p].init.give_up(session.id);
     return bootstrap_.elect_anchors();
   }
-  session.end_pull(p, fragments_[p].contribution.bytes);
+  session.end_pull(p);
   for (auto& [number, round] : rounds_.all()) {  // it is asked again
     if (round.fragment != p) continue;
     round.waiting.erase(session.id);

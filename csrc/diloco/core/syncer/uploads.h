@@ -1,5 +1,6 @@
 // The way up, from BEGIN to the mailbox: what arrives, and whether it may count. What the ranks of an island send is put together in the
-// unsharded layout as it arrives; from there on an island is a learner like any other. It calls Bootstrap and Verdicts.
+// unsharded layout as it arrives; from there on an island is a learner like any other. It owns the UploadNotes and the receive buffers, and
+// calls Bootstrap and Verdicts.
 #pragma once
 
 #include <cstdint>

@@ -38,7 +38,7 @@ void Verdicts::refuse(const Contribution& contribution, DiscardReason reason, co
   if (!session) return;
   const Verdict verdict{begin.fragment, begin.from, begin.to, reason, readopt, text};
   send(session->control, MessageType::kVerdict, session, encode(verdict), begin.fragment);
-  if (readopt && session->rest) session->rest->clear();  // it has nothing else
+  if (readopt) session->finish.write_off_all();  // it has nothing else
   if (account.bad_payloads < settings().max_bad_payloads) return;
   if (settings().readmit_after_s > 0.0) sent_away_[learner] = now() + settings().readmit_after_s;
   const std::string why =

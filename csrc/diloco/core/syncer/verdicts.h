@@ -1,4 +1,5 @@
-// Refuses contributions, counts them, and sends learners away that keep bringing bad ones. It calls no component.
+// Refuses contributions, counts them, and sends learners away that keep bringing bad ones. It owns the counts and the list of ejected
+// learners, and calls no component.
 #pragma once
 
 #include <cstdint>

@@ -1,0 +1,113 @@
+#include <gtest/gtest.h>
+
+#include "diloco/core/syncer/ledger.h"
+
+namespace diloco::syncer_core {
+namespace {
+
+class SyncerLedger : public testing::Test {
+ public:
+  SyncerLedger() {
+    Hello first;
+    first.layout.tensors = {{"a", {4}, Dtype::kF32, {}}, {"b", {4}, Dtype::kF32, {}}};
+    fragments.begin_with(first);
+  }
+
+  static SyncerCoreOptions two_fragments() {
+    SyncerCoreOptions options;
+    options.settings.set("num_fragments", "2");
+    return options;
+  }
+  Account& join(Incarnation incarnation, const std::string& learner, std::uint64_t tokens = 0) {
+    Hello hello;
+    hello.learner_id = learner;
+    hello.tokens = tokens;
+    return ledger.account_for(incarnation, hello);
+  }
+  std::uint64_t run_tokens() { return context.progress().tokens; }
+
+  Context context{two_fragments()};
+  FragmentTable fragments{context};
+  Ledger ledger{context, fragments};
+};
+
+TEST_F(SyncerLedger, TokensCountOnceHoweverOftenTheyAreReported) {
+  Account& account = join(1, "a", 100);
+  ledger.count_tokens(account, 150);
+  ledger.count_tokens(account, 120);
+  join(1, "a", 150);
+  EXPECT_EQ(run_tokens(), 150u);
+  join(2, "a", 30);
+  EXPECT_EQ(run_tokens(), 180u);
+}
+
+TEST_F(SyncerLedger, AfterARestartTheHighestOfStoreWeightsAndLearnerCounts) {
+  std::vector<std::uint64_t> tokens{100, 200, 300, 400};
+  do {
+    for (const bool learner_first : {false, true}) {
+      ledger.clear();
+      ledger.take_up({{1, {"a", tokens[0]}}});
+      ledger.take_up({{1, {"a", 50}}});  // of a fragment that was stored earlier
+      if (learner_first) join(1, "a", tokens[3]);
+      ledger.settle(1, 0, tokens[1]);
+      ledger.settle(1, 1, tokens[2]);
+      EXPECT_EQ(join(1, "a", tokens[3]).merged_to, (std::vector{tokens[1], tokens[2]}));
+      EXPECT_EQ(run_tokens(), 400u);
+      EXPECT_EQ(ledger.trained().at(1).tokens, 400u);
+    }
+  } while (std::ranges::next_permutation(tokens).found);
+}
+
+TEST_F(SyncerLedger, ASupersededIncarnationKeepsItsAccountWhileItsWorkIsHeld) {
+  join(1, "a", 100).merged_to = {60, 0};
+  join(2, "a");
+  ledger.settle_superseded({1});
+  EXPECT_TRUE(ledger.is_superseded(1));
+  EXPECT_TRUE(ledger.past().empty());
+  ledger.settle_superseded({});
+  EXPECT_FALSE(ledger.has_superseded());
+  EXPECT_EQ(ledger.past().at(1).tokens, 100u);
+  EXPECT_EQ(ledger.merged_table(0), (MergedTable{{1, 60}}));
+  EXPECT_TRUE(ledger.merged_table(1).empty());
+}
+
+TEST_F(SyncerLedger, AFrozenIncarnationFindsItsAccountAgainEvenInALargerPlan) {
+  Account& before = join(1, "a", 100);
+  before.merged_to = {60, 80};
+  before.bad_payloads = 2;
+  join(2, "a", 10);
+  ledger.settle_superseded({});
+  fragments.append({{"c", {4}, Dtype::kF32, {}}});
+  ledger.fit_to_plan();
+
+  const Account& after = join(1, "a", 105);
+  EXPECT_EQ(after.merged_to, (std::vector<std::uint64_t>{60, 80, 0}));
+  EXPECT_EQ(after.bad_payloads, 2u);
+  EXPECT_EQ(run_tokens(), 115u);
+  EXPECT_TRUE(ledger.is_superseded(2));
+  EXPECT_EQ(ledger.incarnations(), 2u);
+}
+
+TEST_F(SyncerLedger, MakingRoomForgetsOnlyIncarnationsThatDecideNothing) {
+  join(1, "merged").merged_tokens = 10;
+  join(2, "ejected").tombstoned = true;
+  join(3, "refused").bad_payloads = 1;
+  join(4, "connected");
+  join(5, "gone");
+  join(6, "gone");
+  ledger.settle_superseded({});
+  EXPECT_TRUE(ledger.make_room({4}));
+  for (Incarnation one = 1; one <= 6; ++one) EXPECT_EQ(ledger.life_of(one) != nullptr, one <= 4) << one;
+  EXPECT_EQ(ledger.incarnations(), 4u);
+}
+
+TEST_F(SyncerLedger, IncarnationsInTheWeightsAreNeverForgotten) {
+  for (Incarnation one = 1; one <= kMaxIncarnations; ++one) ledger.settle(one, 0, 1);
+  EXPECT_FALSE(ledger.make_room({}));
+  EXPECT_TRUE(ledger.has_room_for(kMaxIncarnations));
+  EXPECT_FALSE(ledger.has_room_for(kMaxIncarnations + 1));
+  EXPECT_EQ(ledger.incarnations_with({{1, 5}, {kMaxIncarnations + 1, 5}}), kMaxIncarnations + 1);
+}
+
+}  // namespace
+}  // namespace diloco::syncer_core
