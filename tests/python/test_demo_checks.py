@@ -140,6 +140,7 @@ def blocking(record: Record) -> None:
         (rounds_stopped, "kill_unnoticed", "0 rounds during"),
         (rounds_nearly_stopped, "kill_unnoticed", "2 rounds during"),
         (no_kill, "came_back", "no learner was killed"),
+        (rounds_stopped, "came_back", "nothing was merged while it was away"),
         (never_merged_again, "came_back", "merged 0 times"),
         (died_otherwise, "came_back", "did not die of that signal"),
         (inexact, "ledger_exact", "gap"),
