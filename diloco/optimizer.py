@@ -95,7 +95,7 @@ class DiLoCoOptimizer(Optimizer):
         self._learner = make_learner(Selection(model, parameters))
         self._runtime = runtime_of(self._learner)
         self._runtime.attach(optimizer, masters)
-        self._reset = InnerReset(optimizer, self._runtime.context.weights.copies)
+        self._reset = InnerReset(optimizer, self._runtime.context.weights.copies.of)
         ours = {id(p) for p in tensors_of(optimizer)}
         self._names = {id(p.tensor) if id(p.tensor) in ours else id(p.in_model): p.name for p in parameters}
         me = weakref.ref(self)

@@ -16,8 +16,8 @@ from torch import Tensor
 from torch.distributed import ProcessGroup
 
 from diloco._dist.island_model import KEEP_NAMES, Copy
+from diloco._download import Download
 from diloco._errors import name_list
-from diloco._values.download import Download
 from diloco.parameters import Parameter
 
 _EVERY = 16  # steps between two checks, after checks at steps 1, 2, 4 and 8

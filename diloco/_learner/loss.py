@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from torch import Tensor
 
-from diloco._values.download import Download
+from diloco._download import Download
 
 _EVERY_S = 0.5
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import math
 import traceback
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 import torch
@@ -15,7 +15,6 @@ from torch.optim import Optimizer
 from diloco._dist.dtensor import is_sharded, local
 from diloco._errors import name_list
 from diloco._optim.nested import all_ones, is_torchs, local_ones
-from diloco._values.copies import Copies
 from diloco.island import Island
 from diloco.parameters import Parameter, has_plain_storage
 
@@ -50,8 +49,8 @@ def _has_nonzero(grad: Tensor) -> bool:
 class InnerReset:
     """Resets the state that an optimizer, and those nested in it, keep for parameters whose update was rejected."""
 
-    def __init__(self, optimizer: Optimizer, copies: Copies) -> None:
-        self._optimizer, self._copies = optimizer, copies
+    def __init__(self, optimizer: Optimizer, copies_of: Callable[[Parameter], Iterable[Tensor]]) -> None:
+        self._optimizer, self._copies_of = optimizer, copies_of
         # An optimizer that makes its state in the constructor does not make it again.
         self._eager = [
             one
@@ -61,7 +60,7 @@ class InnerReset:
 
     def apply(self, parameters: list[Parameter]) -> str:
         """Returns what was achieved, as the end of a sentence."""
-        masters = {master for p in parameters for master in (p.tensor, *self._copies.of(p))}
+        masters = {master for p in parameters for master in (p.tensor, *self._copies_of(p))}
         tensors = masters | {parameter.in_model for parameter in parameters}
         ones = [one for _, one in all_ones(self._optimizer)]
         found = any(one.state for one in ones) or all(is_torchs(one) for one in local_ones(self._optimizer))

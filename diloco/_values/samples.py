@@ -7,8 +7,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from diloco._download import Download
 from diloco._native import _C
-from diloco._values.download import Download
 from diloco.parameters import Parameter
 
 _ELEMENTS = 32

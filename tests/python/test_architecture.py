@@ -44,6 +44,13 @@ def test_there_is_no_import_cycle():
     TopologicalSorter({module: set(imports(module)) for module in FILES}).prepare()  # CycleError names it
 
 
+def test_the_helper_packages_import_only_later_ones():
+    order = [f"diloco.{name}" for name in ("optimizer", "learner", "_learner", "_values", "_optim", "_dist")]
+    rank = {module: at for module in FILES for at, package in enumerate(order) if within(module, [package])}
+    assert set(rank.values()) == set(range(len(order)))
+    assert not [(a, b) for a in rank for b in imports(a) if b in rank and rank[b] < rank[a]]
+
+
 def test_tests_start_their_processes_through_diloco_testing():
     """surface.py also runs against earlier releases, so it stands alone."""
     starts = re.compile(r"subprocess\.(run|Popen|call|check_\w+)|os\.(system|popen|posix_spawn)")
@@ -94,6 +101,24 @@ def test_no_two_classes_of_a_core_call_each_other(core):
         arrows.setdefault(file.stem, set()).update(set(included) - {file.stem})
     assert "context" in arrows["fragment_table"] or "link_table" in arrows["fragment_table"]
     TopologicalSorter(arrows).prepare()
+
+
+@pytest.mark.parametrize(("core", "column"), [("learner", 0), ("syncer", 1)])
+def test_the_diagram_and_the_headers_say_what_each_component_calls(core, column):
+    rows = re.search(r"▼ components\n(.*?)\n +│", (ROOT / "docs/dev/architecture.md").read_text(), re.DOTALL)[1]
+    cells = [re.split(r"  +", row.strip())[column] for row in rows.splitlines()]
+    row_of = {name: at for at, cell in enumerate(cells) for name in cell.split(", ")}
+    folder = ROOT / "csrc" / "diloco" / "core" / core
+    components = re.findall(r"^  (\w+) (\w+)\{\*this(.*)\};", (folder / "machine.h").read_text(), re.MULTILINE)
+    class_of = {member: name for name, member, _ in components}
+    assert set(row_of) == set(class_of.values())
+    for name, _, arguments in components:
+        header = folder / (re.sub(r"\B([A-Z])", r"_\1", name).lower() + ".h")
+        words = re.findall(r"\w+", header.read_text().partition("#pragma once")[0])
+        assert "owns" in words, name
+        for called in (class_of[member] for member in re.findall(r"\w+", arguments)):
+            assert row_of[called] > row_of[name], (name, called)
+            assert called in words or name == "Status", (name, called)  # Status reads nearly all of them.
 
 
 def method_counts(source):
