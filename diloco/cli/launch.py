@@ -65,7 +65,9 @@ def launch(
     if sbatch and not slurm:
         raise CommandError("--sbatch has no effect without --slurm; add that, or leave it out")
     if not module and kubernetes is None and not os.path.exists(script):
-        raise CommandError(f"expected a Python script, and there is no file '{script}'; for a module add --module")
+        is_starter = script.rstrip("0123456789.") in ("python", "torchrun")
+        advice = f"leave out '{script}', which the launcher runs itself" if is_starter else "for a module add --module"
+        raise CommandError(f"expected a Python script, and there is no file '{script}'; {advice}")
     if config is not None and not os.path.isfile(config):
         raise CommandError(f"--config: expected a TOML file, and there is no file '{config}'")
     if gpus and gpus < ranks:

@@ -72,6 +72,7 @@ def test_a_run_survives_kills_is_saved_at_ctrl_c_and_continues_to_its_budget(pro
     assert second.wait() == 0, second.tail() + logs(out)
     said = "\n".join(second.stdout_lines)
     assert f"Continuing the run after {tokens} tokens" in said
+    assert "changes the settings" not in said and "--learners is" not in said
     assert "of 20,000,000 tokens (100.0%)" in said
     for join in last:
         assert_delivered(out, join)
@@ -158,6 +159,7 @@ def test_no_process_outlives_a_killed_launcher(program, tmp_path: Path) -> None:
     ("words", "said"),
     [
         (["absent.py"], "there is no file 'absent.py'"),
+        (["python3", SCRIPT], "leave out 'python3'"),
         (["--max-tokens", "1.5", SCRIPT], "expected a whole number of tokens"),
         (["--max-tokens", "1e19", SCRIPT], "expected a whole number of tokens"),
         (["--max-tokens", "nan", SCRIPT], "expected a whole number of tokens"),

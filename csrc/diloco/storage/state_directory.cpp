@@ -92,9 +92,12 @@ void check_same_run(const char* what, const std::string& path, const Manifest& m
   for (const char* name : {"run_id", "num_fragments", "fragmenter", "outer_optimizer"}) {
     const auto stored = manifest.settings.find(name);
     if (stored == manifest.settings.end() || stored->second == settings.get(name)) continue;
-    throw ConfigError(fmt::format("{} '{}' holds a run with {} = {}, this syncer has {}: give the same, or begin a new run "
-                                  "without it", what, path, name, stored->second.empty() ? "none" : stored->second,
-                                  settings.get(name).empty() ? "none" : settings.get(name)));
+    const auto preset = manifest.settings.find("preset");
+    const bool other_preset = preset != manifest.settings.end() && preset->second != settings.get("preset");
+    throw ConfigError(fmt::format("{} '{}' holds a run with {} = {}, this syncer has {}. {}Use the run's settings, or begin a new run "
+                                  "in another directory", what, path, name, stored->second.empty() ? "none" : stored->second,
+                                  settings.get(name).empty() ? "none" : settings.get(name),
+                                  other_preset ? fmt::format("The run was started with preset = {}. ", preset->second) : ""));
   }
 }
 

@@ -19,6 +19,7 @@ from diloco._shards import Status
 from diloco._tools import units
 from diloco._tools.command import CommandError
 from diloco._tools.launch import island
+from diloco._tools.launch.changes import changes, settings_at_last
 from diloco._tools.launch.child import Child, State
 from diloco._tools.launch.display import Display, Row
 from diloco._tools.launch.options import LaunchOptions
@@ -37,6 +38,7 @@ def run(options: LaunchOptions, placement: Placement) -> int:
     began = time.monotonic()
     with _alone_in(Path(options.out)), counted_signals() as signals, closing(Display()) as display:
         fresh = not options.state.exists()
+        before = {} if fresh else settings_at_last("merge", options)
         with no_process_left():
             shards = Shards(options, placement, lambda: bool(signals))
             first = _first_status(options, shards)
@@ -44,6 +46,8 @@ def run(options: LaunchOptions, placement: Placement) -> int:
             finished = 0 < int(first["settings"]["max_tokens"]) <= first["run_tokens"]
             display.say(_opening(options, shards.address, first["run_tokens"], finished))
             if not finished:
+                for change in changes(options, before, first["trained"]):
+                    display.say(change)
                 display.say(_where_to_watch(shards.urls))
             learners = [] if finished else _start_learners(options, placement, shards.address)
             supervisor = Supervisor(options, shards, learners, first, display, signals)
@@ -97,7 +101,10 @@ def _first_status(options: LaunchOptions, shards: Shards) -> Status:
 
 def _opening(options: LaunchOptions, address: str, tokens: int, finished: bool) -> str:
     if finished:
-        return f"The run in {options.out} has spent its budget already. A larger --max-tokens trains it further."
+        return (
+            f"The run in {options.out} has spent its budget already, so the script is not started. A larger "
+            "--max-tokens trains it further, and another --out begins a new run."
+        )
     verb = f"Continuing the run after {tokens:,} tokens" if tokens else "Starting a run"
     ranks = f" of {options.ranks} ranks" if options.ranks > 1 else ""
     return (

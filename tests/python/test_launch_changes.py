@@ -1,0 +1,40 @@
+"""What `diloco launch` says when it continues a run with other options."""
+
+import re
+
+import pytest
+from launch import run_diloco
+
+from diloco._tools.launch.changes import settings_at_last
+from diloco._tools.launch.options import LaunchOptions
+
+TRAINS = """
+import torch, diloco
+learner = diloco.Learner(torch.nn.Linear(2, 2))
+learner.step(tokens=1)
+learner.close(finish=True)
+"""
+
+
+@pytest.mark.usefixtures("warm_starts")
+def test_other_options_are_named_until_the_run_has_trained_with_them(tmp_path):
+    (tmp_path / "train.py").write_text(TRAINS)
+    first = run_diloco(
+        "launch", "--learners", 1, "--preset", "finetune", "--setting", "outer_lr=0.5", "train.py", cwd=tmp_path
+    )
+    assert first.returncode == 0 and "changes" not in first.stdout, first.stderr
+    without_preset = run_diloco("launch", "train.py", cwd=tmp_path)
+    assert without_preset.returncode == 2 and "started with preset = finetune" in without_preset.stderr
+    refused = run_diloco("launch", "--preset", "finetune", "--setting", "min_quorum=3", "train.py", cwd=tmp_path)
+    assert refused.returncode == 2 and "min_quorum" in refused.stderr
+
+    second = run_diloco("launch", "--preset", "finetune", "train.py", cwd=tmp_path)
+    assert second.returncode == 0, second.stderr
+    assert re.findall(r"(\w+) from '(.*?)' to", second.stdout) == [("outer_lr", "0.5")]
+    assert "1 learner trained in this run so far, and --learners is 2" in second.stdout
+
+
+@pytest.mark.parametrize("log", [b"", b'{"event":"merge"}\n', b'{"event":"start","sett\xff{"event":"merge"}\n'])
+def test_a_damaged_event_log_does_not_prevent_a_launch(log, tmp_path):
+    (tmp_path / "events.jsonl").write_bytes(log)
+    assert settings_at_last("merge", LaunchOptions([], str(tmp_path), 1, 1, 1, None, 0, 1.0)) == {}
