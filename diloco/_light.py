@@ -4,9 +4,9 @@ try:
     import diloco._C_light as light
 except ImportError as error:
     raise ImportError(
-        f"the native part of diloco (diloco._C_light) could not be loaded: {error}. It has to be built for this "
-        "Python: run `pip install .` in the checkout, and start Python from another folder unless the installation is "
-        "editable."
+        f"the native part of diloco (diloco._C_light) could not be loaded: {error}. Python imported {__file__}. If "
+        "that is in a clone, move your script out of the clone's top folder and start it from elsewhere. Otherwise "
+        "build diloco for this Python with `pip install .`."
     ) from error
 
 __all__ = ["__version__", "light"]

@@ -9,8 +9,7 @@ try:
 except ImportError as error:
     raise ImportError(
         f"the native part of diloco (diloco._C) could not be loaded: {error}. It has to be built for this Python and "
-        f"this torch ({torch.__version__}): run `pip install .` in the checkout, and start Python "
-        "from another folder unless the installation is editable."
+        f"this torch ({torch.__version__}): run `pip install .` in the checkout."
     ) from error
 
 from diloco import ops as ops

@@ -83,7 +83,7 @@ class ProgressLR(LRScheduler):
         if self._learner.stats()["adoptions"] > 0:
             raise ValueError(
                 "ProgressLR follows the token budget of the run, and this run has none; start the syncer with "
-                "--max-tokens N (max_tokens=N)"
+                "--max-tokens N (max_tokens=N). With diloco launch, that option goes before the script"
             )
         if not self._warned:
             self._warned = True

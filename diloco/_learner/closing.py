@@ -77,7 +77,7 @@ class Closing:
             tail = stats["tokens_outstanding"]
             if stats.get("epoch") == 0 and context.rank == 0:  # without a syncer there are no epochs
                 context.warn(
-                    f"closed without ever having reached the syncer at {context.syncer}, so none of its "
+                    f"closed without ever having joined the syncer at {context.syncer}, so none of its "
                     f"{stats['steps']} steps were merged"
                 )
             if finish and tail == 0 and (context.island is None or context.rank == 0):

@@ -57,8 +57,8 @@ def recover(learner: LearnerContext, snapshot: Path | None, patience_s: float) -
         return Recovered(restored)
     learner.warn(
         f"no donor ({news['trouble']}): the optimizer state of {len(learner.parameters) - len(moments)} of "
-        f"{len(learner.parameters)} parameters starts fresh, and the schedule starts at step 0. If this run has a "
-        "snapshot, pass it as snapshot="
+        f"{len(learner.parameters)} parameters starts fresh, as does a schedule that counts steps. If this run has "
+        "a snapshot, pass it as snapshot="
     )
     return Recovered(Recovery("fresh", 0, tuple(donors)))
 

@@ -170,7 +170,10 @@ def half() -> torch.nn.Module:
     ("model", "words"),
     [
         (bigger_head, r"parameter '2.weight': this learner has float32 \(3, 8\), the run has float32 \(2, 8\)"),
-        (frozen_bias, r"parameter '0.bias': this learner has it not at all \(absent or not trainable\), the run has"),
+        (
+            frozen_bias,
+            r"parameter '0.bias': this learner has no such parameter \(absent or not trainable\), the run has",
+        ),
         (half, r"parameter '0.weight': this learner has bfloat16 \(8, 6\), the run has float32 \(8, 6\)"),
     ],
 )

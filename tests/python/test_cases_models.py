@@ -218,7 +218,7 @@ def test_another_frozen_set_is_refused_with_the_names() -> None:
     ):
         diloco.Learner(OthersFrozen(), syncer.endpoint, learner_id="second")
     text = str(refused.value)
-    assert "this learner has it not at all (absent or not trainable)" in text
+    assert "this learner has no such parameter (absent or not trainable)" in text
     for name in ("layers.1.bias", "layers.1.weight", "layers.0.bias", "layers.0.weight"):
         assert name in text
 

@@ -258,7 +258,7 @@ HELLOS: dict[str, tuple[dict[str, Any], str, str]] = {
     "other_shape": ({"layout": tensors(shape=[4, 16])}, "layout", "this learner has float32 (4, 16), the run has"),
     "other_dtype": ({"layout": tensors(dtype=1)}, "layout", "this learner has bfloat16"),
     "dtype_that_does_not_exist": ({"layout": tensors(dtype=9)}, "malformed", "dtype is 9, at most 3"),
-    "one_tensor_less": ({"layout": LAYOUT[1:]}, "layout", "'0.weight': this learner has it not at all"),
+    "one_tensor_less": ({"layout": LAYOUT[1:]}, "layout", "'0.weight': this learner has no such parameter"),
     "same_sizes_other_names": ({"layout": swapped()}, "layout", "parameter '0.weight': this learner has float32 (8,)"),
     "one_tensor_twice": ({"layout": [*LAYOUT, LAYOUT[0]]}, "malformed", "tensor '0.weight' appears twice"),
     "more_elements_than_2_to_the_62": (

@@ -95,7 +95,7 @@ def test_comes_back_by_itself() -> None:
 def test_who_never_joined_says_so_at_the_end(syncer: diloco.Syncer, caplog: pytest.LogCaptureFixture) -> None:
     with dead_address() as address, diloco.Learner(small_model(), address, learner_id="alone") as learner:
         learner.step()
-    expected = f"[alone] closed without ever having reached the syncer at {address}, so none of its 1 steps"
+    expected = f"[alone] closed without ever having joined the syncer at {address}, so none of its 1 steps"
     assert [r.levelname for r in caplog.records if r.message.startswith(expected)] == ["WARNING"]
     caplog.clear()
     with diloco.Learner(small_model(), syncer.endpoint):

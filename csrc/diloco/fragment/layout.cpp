@@ -43,9 +43,9 @@ ByName by_name(const Layout& layout) {
 
 std::string describe_missing(const Layout& layout, const std::string& name) {
   for (const TensorSpec& tensor : layout.tensors) {
-    if (std::ranges::count(tensor.aliases, name) > 0) return fmt::format("only as another name of '{}' ({})", tensor.name, describe(tensor));
+    if (std::ranges::count(tensor.aliases, name) > 0) return fmt::format("it only as another name of '{}' ({})", tensor.name, describe(tensor));
   }
-  return "not at all (absent or not trainable)";
+  return "no such parameter (absent or not trainable)";
 }
 
 struct Differences {
@@ -149,13 +149,13 @@ std::string first_difference(const Layout& ours_of_learner, const Layout& of_run
       continue;
     }
     found.add(tensor.name,
-              fmt::format("parameter '{}': this learner has it {}, the run has {}", tensor.name,
+              fmt::format("parameter '{}': this learner has {}, the run has {}", tensor.name,
                           describe_missing(ours_of_learner, tensor.name), describe(tensor)));
   }
   for (const TensorSpec& tensor : ours_of_learner.tensors) {
     if (theirs.contains(tensor.name)) continue;
     found.add(tensor.name,
-              fmt::format("parameter '{}': this learner has {}, the run has it {}", tensor.name, describe(tensor),
+              fmt::format("parameter '{}': this learner has {}, the run has {}", tensor.name, describe(tensor),
                           describe_missing(of_run, tensor.name)));
   }
   if (found.first.empty() && ours_of_learner.tensors.size() != of_run.tensors.size()) {

@@ -63,9 +63,9 @@ TEST(FirstDifference, SeesMissingAndExtraParameters) {
   const Layout small = {{tensor("a", {2})}};
   const Layout large = {{tensor("a", {2}), tensor("b", {3})}};
   EXPECT_EQ(first_difference(small, large),
-            "parameter 'b': this learner has it not at all (absent or not trainable), the run has float32 (3,)");
+            "parameter 'b': this learner has no such parameter (absent or not trainable), the run has float32 (3,)");
   EXPECT_EQ(first_difference(large, small),
-            "parameter 'b': this learner has float32 (3,), the run has it not at all (absent or not trainable)");
+            "parameter 'b': this learner has float32 (3,), the run has no such parameter (absent or not trainable)");
 }
 
 TEST(FirstDifference, SeesTies) {

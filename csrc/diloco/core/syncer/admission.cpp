@@ -211,7 +211,7 @@ void Admission::admit(PeerId peer, const Header& header, const Hello& hello) {
     return reject(peer, "layout",
                   fits.difference +
                       "; every learner of a run trains the same model (for another "
-                      "model start another syncer)");
+                      "model start another syncer, or give diloco launch another --out)");
   }
   if (const auto text = memory_.shortage(sessions_.live_count() + 1); !text.empty()) {
     if (first) fragments_.clear();
