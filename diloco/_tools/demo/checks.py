@@ -110,15 +110,14 @@ def peers_ratio(record: Record) -> float:
     return during / before if before > 0 else math.nan
 
 
+def rounds_between(record: Record, start: float, end: float) -> int:
+    return sum(start <= r.t < end for r in record.rounds)
+
+
 def rounds_per_step(record: Record, start: float, end: float) -> float:
     """Rounds merged per step of the reference learner between two times."""
     steps = sum(start <= s.t < end for s in record.steps_of(record.reference))
-    rounds = sum(start <= r.t < end for r in record.rounds)
-    return rounds / steps if steps else math.nan
-
-
-def rounds_during(record: Record, kill: Kill) -> int:
-    return sum(kill.at_s <= r.t < kill.back_at_s for r in record.rounds)
+    return rounds_between(record, start, end) / steps if steps else math.nan
 
 
 def kill_unnoticed(record: Record) -> Check:
@@ -129,7 +128,7 @@ def kill_unnoticed(record: Record) -> Check:
     ratio, longest = peers_ratio(record), longest_call(during)
     first = min((life.joined_s for life in record.lives if life.joined_s is not None), default=0.0)
     pace = [rounds_per_step(record, first, kill.at_s), rounds_per_step(record, kill.at_s, kill.back_at_s)]
-    rounds = rounds_during(record, kill)
+    rounds = rounds_between(record, kill.at_s, kill.back_at_s)
     went_on = rounds > 0 and pace[1] >= pace[0] / 2
     text = (
         f"the others' longest time in a DiLoCo call: {longest_call(before) * 1e3:.1f} ms before,"
@@ -151,7 +150,7 @@ def came_back(record: Record) -> Check:
     text += f"killed at {kill.at_s:.1f} s, back at {kill.back_at_s:.1f} s, merged {again} times since"
     if not killed:
         text += "; it did not die of that signal"
-    went_on = rounds_during(record, kill) > 0  # CI judges this check, but not the timed kill_unnoticed.
+    went_on = rounds_between(record, kill.at_s, kill.back_at_s) > 0  # CI does not judge the timed kill_unnoticed.
     if not went_on:
         text += "; nothing was merged while it was away"
     return Check("came_back", killed and went_on and again >= 1, again, 1, text)

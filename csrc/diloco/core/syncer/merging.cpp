@@ -235,8 +235,9 @@ void Merging::count_missed(const Round& round) {
     if (!round.pulled.contains(session.account->learner)) continue;
     unsigned& missed = session.merging.missed_[round.fragment];
     missed = round.waiting.contains(session.id) && session.link.first_weights_left() == 0 ? missed + 1 : 0;
+    if (missed != kSayAt) continue;
     const auto late = std::ranges::count_if(session.merging.missed_, [](const auto& entry) { return entry.second >= kSayAt; });
-    if (missed != kSayAt || late > 1) continue;
+    if (late > 1) continue;
     if (pacer_.lags(session)) {
       log(rate_.pace_level(),
           fmt::format("learner '{}' was too late for {} rounds of fragment {} in a row: its link is much slower than the "

@@ -72,7 +72,10 @@ class PublisherNotes {
  public:
   // The newest version that was sent. Where a change may follow, and of an island, the next one is sent when this one has been
   // adopted: it may then be a change to it, and all ranks adopt the same.
-  Version sent(FragmentId p) const { return sent_.contains(p) ? sent_.at(p) : Version{}; }
+  Version sent(FragmentId p) const {
+    const auto found = sent_.find(p);
+    return found == sent_.end() ? Version{} : found->second;
+  }
   // A newer version waits for that, or a whole one for its turn between the changes.
   bool holds_back(FragmentId p) const { return held_back_.contains(p); }
   bool awaits_acknowledgement() const { return !delivered_at_byte_.empty(); }
