@@ -17,7 +17,7 @@ learner.close(finish=True)
 
 
 @pytest.mark.usefixtures("warm_starts")
-def test_other_options_are_named_until_the_run_has_trained_with_them(tmp_path):
+def test_options_are_compared_with_the_last_launch_that_trained(tmp_path):
     (tmp_path / "train.py").write_text(TRAINS)
     first = run_diloco(
         "launch", "--learners", 1, "--preset", "finetune", "--setting", "outer_lr=0.5", "train.py", cwd=tmp_path

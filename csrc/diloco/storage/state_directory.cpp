@@ -95,7 +95,7 @@ void check_same_run(const char* what, const std::string& path, const Manifest& m
     const auto preset = manifest.settings.find("preset");
     const bool other_preset = preset != manifest.settings.end() && preset->second != settings.get("preset");
     throw ConfigError(fmt::format("{} '{}' holds a run with {} = {}, this syncer has {}. {}Use the run's settings, or begin a new run "
-                                  "in another directory", what, path, name, stored->second.empty() ? "none" : stored->second,
+                                  "without this directory", what, path, name, stored->second.empty() ? "none" : stored->second,
                                   settings.get(name).empty() ? "none" : settings.get(name),
                                   other_preset ? fmt::format("The run was started with preset = {}. ", preset->second) : ""));
   }

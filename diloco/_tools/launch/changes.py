@@ -30,7 +30,7 @@ def changes(options: LaunchOptions, before: dict[str, str], trained: Collection[
     now = settings_at_last("start", options)
     if names := [name for name in before if now.get(name, before[name]) != before[name]]:
         listed = ", ".join(f"{name} from '{before[name]}' to '{now[name]}'" for name in names)
-        yield f"This launch changes the settings of the run: {listed}. If you left out an option, stop it and add that."
+        yield f"This launch changes the settings of the run: {listed}. If you forgot an option, launch again with it."
     had = sum(name.startswith(learner_name("")) for name in trained)
     if had not in (0, options.learners):
         yield (
