@@ -18,6 +18,7 @@ MODULES = ["diloco"] + [
     f"diloco.{name}"
     for name in (
         "console",
+        "data",
         "logs",
         "metrics",
         "ops",

@@ -12,7 +12,7 @@ from launch import run_python
 import diloco
 
 RELEASED = Path(__file__).parents[1] / "released"
-COMMITS = ["521c019"]
+COMMITS = ["521c019", "d5b3c54"]
 
 # The program must stay as it is, and expects a merge within 40 steps of 10 ms. A starved syncer needs longer.
 WITH_LONGER_STEPS = """
@@ -34,7 +34,7 @@ def test_every_released_name_flag_and_report_key_is_still_offered(commit):
     assert sorted(set(released) - surface.offered()) == []
 
 
-@pytest.mark.parametrize("sample", [*COMMITS, "row-ranges"])
+@pytest.mark.parametrize("sample", ["521c019", "row-ranges"])
 @pytest.mark.usefixtures("warm_starts")
 def test_what_a_release_stored_opens_whole_and_training_continues(sample):
     run_program("read", RELEASED / sample)
@@ -44,7 +44,13 @@ def test_what_a_release_stored_opens_whole_and_training_continues(sample):
 def test_a_released_program_still_stores_a_whole_run(tmp_path):
     run_program("write", tmp_path / "run")
     stored = {path.name for path in (tmp_path / "run").iterdir()}
-    assert stored == {path.name for path in (RELEASED / COMMITS[0]).iterdir()} - {"keys"}
+    assert stored == {path.name for path in (RELEASED / "521c019").iterdir()} - {"keys"}
+
+
+@pytest.mark.usefixtures("warm_starts")
+def test_a_released_launch_continues_and_its_isotropic_merges_replay_bit_for_bit():
+    done = run_python(RELEASED / "launched.py", "read", RELEASED / "d5b3c54")
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def test_what_went_with_the_released_default_grace_is_still_accepted():
@@ -55,9 +61,8 @@ def test_what_went_with_the_released_default_grace_is_still_accepted():
         assert [learner["id"] for learner in syncer.status()["learners"]] == ["a"]
 
 
-@pytest.mark.parametrize("commit", COMMITS)
-def test_released_key_files_still_admit_a_learner(commit, syncer, tmp_path):
-    keys = shutil.copytree(RELEASED / commit / "keys", tmp_path / "keys")
+def test_released_key_files_still_admit_a_learner(syncer, tmp_path):
+    keys = shutil.copytree(RELEASED / "521c019" / "keys", tmp_path / "keys")
     for secret in keys.glob("*.secret"):
         secret.chmod(0o600)  # git does not store this mode
     running = syncer(options=["--key-file", str(keys / "syncer.secret"), "--allow-list", str(keys / "a.public")])
