@@ -36,8 +36,7 @@ class Syncer:
         capture: A directory that keeps every merged contribution for `diloco replay`. It needs `event_log`.
         endpoint_file: A file that receives the address once the port is bound.
         merge_threads: The threads that validate and merge contributions. 0 means one per core.
-        merge_device: A device for merging, such as "cuda". The results are the same, except for the last bits of the
-            isotropic merge. It pays off for that merge, or if the bus is faster than host memory.
+        merge_device: A device for merging, such as "cuda". It pays off for the isotropic merge (docs/guides/sizing.md).
         shutdown_s: How long `stop()` waits for open rounds.
         **settings: Any setting (docs/reference/settings.md). `DILOCO_*` variables supply those that are not given.
 

@@ -4,8 +4,9 @@
 #include "bindings.h"
 #include "diloco/base/clock.h"
 #include "diloco/base/errors.h"
-#include "diloco/bench/workload.h"
+#include "diloco/bench/sync.h"
 #include "diloco/syncer/workers.h"
+#include "diloco/torch/device/tensor_merger.h"
 
 namespace diloco::bindings {
 namespace {
@@ -15,6 +16,11 @@ class Workloads {
   explicit Workloads(unsigned threads) : workers_(threads) {}
 
   void add_memory(std::uint64_t megabytes) { add(bench::memory_workloads(megabytes, parallel())); }
+  void add_sync(const std::vector<PySpec>& tensors, const std::map<std::string, std::string>& settings, unsigned members,
+                const std::string& device) {
+    const TensorMerger merger = device.empty() ? nullptr : open_merge_device(device, {}).merge;
+    add({bench::sync_workload(layout_of(tensors), Settings::from_map(settings), members, parallel(), merger)});
+  }
   void add_codec(std::uint64_t elements) { add(bench::codec_workloads(elements, parallel())); }
   void add_merge(std::uint64_t elements, std::uint64_t tensor, unsigned members, bool bf16) {
     add(bench::merge_workloads({elements, tensor, members, bf16}, parallel()));
@@ -55,6 +61,7 @@ void bind_bench(py::module_& m) {
   py::class_<Workloads>(m, "Workloads")
       .def(py::init<unsigned>(), py::arg("threads"))
       .def("add_memory", &Workloads::add_memory, py::arg("megabytes"), GilFree())
+      .def("add_sync", &Workloads::add_sync, py::arg("tensors"), py::arg("settings"), py::arg("members"), py::arg("device"), GilFree())
       .def("add_codec", &Workloads::add_codec, py::arg("elements"), GilFree())
       .def("add_merge", &Workloads::add_merge, py::arg("elements"), py::arg("tensor"), py::arg("members"), py::arg("bf16"), GilFree())
       .def("add_staging", &Workloads::add_staging, py::arg("elements"), py::arg("tensor"), GilFree())

@@ -4,7 +4,7 @@
 #include "bindings.h"
 #include "diloco/syncer/link_target.h"
 #include "diloco/core/memory_budget.h"
-#include "diloco/merge/merge.h"
+#include "diloco/merge/merge_job.h"
 #include "diloco/client/link_probe.h"
 #include "diloco/transport/allow_list.h"
 #include "diloco/transport/endpoint.h"
@@ -42,6 +42,15 @@ std::vector<std::tuple<std::size_t, std::size_t, std::size_t>> iso_stacks(const 
     for (const auto& [segment, stack] : iso.tensors) stacks.emplace_back(stack.count, stack.rows, stack.columns);
   }
   return stacks;
+}
+
+std::vector<double> work_by_fragment(const std::vector<PySpec>& tensors, const TextMap& given) {
+  const Settings settings = settings_of(given);
+  const Layout layout = layout_of(tensors);
+  const Plan plan = make_plan(layout, settings);
+  std::vector<double> work;
+  for (FragmentId p = 0; p < plan.size(); ++p) work.push_back(merge_work(fragment_format(layout, plan, p, settings)));
+  return work;
 }
 
 // Tensors of the run, or nothing if it has none yet.
@@ -109,6 +118,7 @@ void bind_doctor(py::module_& m) {
     const ProtocolAnswer answer = ask_protocol(endpoint, timeout_s, key_files(keys));
     return std::make_tuple(answer.protocol, answer.reject.code, answer.reject.text);
   }, py::arg("endpoint"), py::arg("timeout_s"), py::arg("keys"), GilFree());
+  m.def("merge_work", &work_by_fragment, py::arg("tensors"), py::arg("settings"));
   m.def("iso_stacks", &iso_stacks, py::arg("tensors"), py::arg("settings"));
   m.def("layout_difference", &layout_difference, py::arg("learners"), py::arg("runs"));
   m.def("complete_settings", &complete_settings, py::arg("given"));

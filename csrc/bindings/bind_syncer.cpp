@@ -6,12 +6,12 @@
 
 #include "bindings.h"
 #include "diloco/base/errors.h"
-#include "diloco/base/merge_rules.h"
 #include "diloco/storage/shard_folders.h"
 #include "diloco/client/link_probe.h"
 #include "named_weights.h"
 #include "diloco/syncer/syncer.h"
-#include "diloco/torch/device/device_merge.h"
+#include "diloco/torch/device/tensor_merger.h"
+#include "syncer_program.h"
 
 namespace diloco::bindings {
 namespace {
@@ -48,11 +48,7 @@ std::unique_ptr<PySyncer> make_syncer(const std::map<std::string, std::string>& 
   options.endpoint_file = std::move(endpoint_file);
   options.capture.folder = std::move(capture);
   options.shutdown_s = shutdown_s;
-  if (!merge_device.empty() && !options.capture.folder.empty() && merges_isotropically(options.settings)) {
-    throw ConfigError("capture needs merges that `diloco replay` can repeat bit for bit, got the isotropic merge with merge_device = " +
-                      merge_device + ", which rounds differently; leave out capture or merge_device");
-  }
-  if (!merge_device.empty()) options.merge = device_merger(merge_device, options.settings);
+  if (!merge_device.empty()) options.merge_device = open_merge_device(merge_device, options);
   return std::make_unique<PySyncer>(std::move(options));
 }
 
@@ -99,6 +95,7 @@ void bind_syncer(py::module_& m) {
       .def("stop", &stop, py::arg("shutdown_s"), GilFree())
       .def("running", [](PySyncer& self) { return self.get().running(); })
       .def("weights", &weights, GilFree());
+  bind_syncer_program(m, &open_merge_device);
   m.def("ask_weights", &ask_run_weights, py::arg("endpoint"), py::arg("timeout_s"), py::arg("keys"), GilFree());
   m.def("read_stored_weights", &read_stored_weights, py::arg("directory"), GilFree());
 }

@@ -10,22 +10,14 @@
 #include "diloco/base/version.h"
 #include "diloco/client/status_query.h"
 #include "diloco/syncer/link_target.h"
-#include "diloco/syncer/syncer.h"
 #include "diloco/transport/transport.h"
 #include "diloco/watch/run_view.h"
 #include "diloco/wire/header.h"
+#include "syncer_program.h"
 #include "translate_errors.h"
 
 namespace diloco::bindings {
 namespace {
-
-int run_program(std::vector<std::string> arguments) {
-  std::vector<char*> argv;
-  argv.reserve(arguments.size() + 1);
-  for (auto& argument : arguments) argv.push_back(argument.data());
-  argv.push_back(nullptr);
-  return run_syncer_program(static_cast<int>(arguments.size()), argv.data());
-}
 
 std::string status(const std::string& endpoint, double timeout_s, const PyKeys& keys) {
   return query_status(endpoint, timeout_s, key_files(keys));
@@ -65,7 +57,7 @@ void bind_light(py::module_& m) {
         py::arg("id"), py::arg("timeout_s"), py::arg("keys"), GilFree());
   py::class_<watch::RunView>(m, "RunView").def(py::init<>()).def("update", &update_view, py::arg("answers"), py::arg("now"));
   m.def("pause_between_statuses", &watch::pause_between_statuses, py::arg("status_bytes"));
-  m.def("run_syncer_program", &run_program, py::arg("arguments"), GilFree());
+  bind_syncer_program(m, nullptr);
 }
 
 }  // namespace

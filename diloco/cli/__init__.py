@@ -183,7 +183,12 @@ def _evidence(
 @app.command("syncer", context_settings=_UNPARSED, add_help_option=False)
 def _syncer(context: typer.Context) -> int:
     """Run a syncer in this process until SIGTERM (see diloco syncer --help)."""
-    return light.run_syncer_program(["diloco syncer", *context.args])
+    words = ["diloco syncer", *context.args]
+    if not any(word.startswith("--merge-device") for word in words):
+        return light.run_syncer_program(words)
+    from diloco._native import _C
+
+    return _C.run_syncer_program(words)
 
 
 @app.command("audit", context_settings=_UNPARSED, add_help_option=False)

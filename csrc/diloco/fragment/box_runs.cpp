@@ -30,6 +30,15 @@ std::uint64_t BoxRuns::before(std::uint64_t place) const {
   return static_cast<std::uint64_t>(found - elements.begin());
 }
 
+std::pair<std::vector<std::int64_t>, std::vector<std::int64_t>> BoxRuns::strided() const {
+  std::vector<std::int64_t> sizes{static_cast<std::int64_t>(run_)}, strides{1};
+  for (const auto& [count, stride] : outer_) {
+    sizes.insert(sizes.begin(), static_cast<std::int64_t>(count));
+    strides.insert(strides.begin(), static_cast<std::int64_t>(stride));
+  }
+  return {sizes, strides};
+}
+
 std::uint64_t BoxRuns::place_of(std::uint64_t own) const {
   std::uint64_t place = first_ + (own % run_), run = own / run_;
   for (const auto& [count, stride] : outer_) {

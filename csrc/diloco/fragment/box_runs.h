@@ -4,6 +4,7 @@
 #include <algorithm>
 #include <cstdint>
 #include <span>
+#include <utility>
 #include <vector>
 
 namespace diloco {
@@ -21,6 +22,8 @@ class BoxRuns {
   std::uint64_t end() const { return end_; }
   // How much of the box lies before this place.
   std::uint64_t before(std::uint64_t place) const;
+  // The sizes and strides of the box as a view of its tensor, from first() on.
+  std::pair<std::vector<std::int64_t>, std::vector<std::int64_t>> strided() const;
 
   // Calls visit(own index, place, length) for the runs of [from, to) of the box.
   template <class F>

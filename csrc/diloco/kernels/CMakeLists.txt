@@ -1,5 +1,5 @@
 set(kernel_sources cpu/bf16.cpp cpu/quantise.cpp cpu/topk.cpp cpu/fragment_diff.cpp cpu/adopt.cpp cpu/merge.cpp
-  cpu/matmul.cpp cpu/merge_step.cpp cpu/norm.cpp cpu/stream.cpp)
+  cpu/matmul.cpp cpu/inverse.cpp cpu/merge_step.cpp cpu/norm.cpp cpu/stream.cpp)
 
 diloco_layer(kernels SOURCES ${kernel_sources} cuda/passes.cpp DEPENDS base)
 
@@ -7,6 +7,8 @@ diloco_layer(kernels SOURCES ${kernel_sources} cuda/passes.cpp DEPENDS base)
 # Vectors wider than a machine has are warned of where functions take them; these are all inlined.
 set_source_files_properties(${kernel_sources} PROPERTIES COMPILE_OPTIONS "-O3;-ffp-contract=off;-Wno-psabi")
 set_source_files_properties(cpu/norm.cpp PROPERTIES COMPILE_OPTIONS "-O3;-ffp-contract=fast;-Wno-psabi")  # why: see there
+# g++ would make a memcpy of the loops that load and store a tile, and so take its registers through the stack.
+set_property(SOURCE cpu/matmul.cpp APPEND PROPERTY COMPILE_OPTIONS $<$<CXX_COMPILER_ID:GNU>:-fno-tree-loop-distribute-patterns>)
 
 # The same bodies for the device. No contraction here either, and no approximate square root or division: the CPU's bits.
 if(DILOCO_USE_CUDA)

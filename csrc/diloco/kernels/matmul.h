@@ -5,9 +5,9 @@
 #pragma once
 
 #include <cstddef>
-#include <vector>
 
 #include "diloco/base/parallel.h"
+#include "diloco/kernels/scratch_floats.h"
 
 namespace diloco::kernels {
 
@@ -21,18 +21,37 @@ struct MatrixView {
   MatrixView transposed() const { return {values, columns, rows, column_stride, row_stride}; }
 };
 
-// Owns packed copies of the operands, which it reuses from product to product. A result may overwrite an operand.
+// The part of a result that stays in registers. It takes 12 of the 16 that AVX2 has, or 24 of the 32 of AVX-512. Any machine can run both.
+enum class Tile { k6x16, k12x32 };
+Tile fastest_tile();
+
+// Owns packed copies of the operands, which it reuses from product to product. A result is row-major, and may overwrite an operand.
 class Matmul {
  public:
-  // out (row-major) <- a * b.
+  explicit Matmul(Tile tile = fastest_tile()) : tile_(tile) {}
+
+  // Allocates all that results of up to `size` rows and columns need, from operands of that depth.
+  void reserve(std::size_t size, std::size_t depth);
+  // out <- a * b.
   void product(const MatrixView& a, const MatrixView& b, float* out, const Parallel& parallel);
   // out <- a * transpose(a), in about half the time: one triangle is computed and mirrored.
   void gram(const MatrixView& a, float* out, const Parallel& parallel);
+  // out <- out + a * transpose(a) in the lower triangle. What lies above the diagonal means nothing afterwards.
+  void add_lower_gram(const MatrixView& a, float* out, const Parallel& parallel);
 
  private:
-  void multiply(const MatrixView& a, const MatrixView& b, bool lower_only, float* out, const Parallel& parallel);
+  struct Form {
+    bool lower_only = false, adds = false;
+  };
+  void multiply(const MatrixView& a, const MatrixView& b, Form form, float* out, const Parallel& parallel);
 
-  std::vector<float> left_, right_;
+  Tile tile_;
+  ScratchFloats left_, right_;
 };
+
+// The sum of a[i] * b[i] in f64, in a fixed order.
+double dot(const float* a, const float* b, std::size_t size);
+// Copies the lower triangle of a square matrix to the upper one.
+void mirror_lower(float* matrix, std::size_t size, const Parallel& parallel);
 
 }  // namespace diloco::kernels

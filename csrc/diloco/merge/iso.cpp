@@ -2,87 +2,105 @@
 
 #include <algorithm>
 #include <cmath>
-#include <functional>
-#include <numeric>
+#include <utility>
 
-#include "diloco/kernels/matmul.h"
+#include "diloco/kernels/kernels.h"
+#include "diloco/merge/newton_schulz.h"
 
 namespace diloco {
 namespace {
 
-using kernels::MatrixView;
-
-// Owns the working memory for matrices of one shape.
-class NewtonSchulz {
- public:
-  NewtonSchulz(std::size_t rows, std::size_t columns, const Parallel& parallel)
-      : rows_(rows),
-        columns_(columns),
-        side_(std::min(rows, columns)),
-        parallel_(parallel),
-        flat_(rows * columns),
-        gram_(side_ * side_),
-        polynomial_(side_ * side_) {}
-
-  void make_isotropic(float* matrix, float gain) {
-    const double norm = std::sqrt(dot(matrix, matrix));
-    if (norm == 0.0 || !std::isfinite(norm)) return;
-    scale(matrix, 1.0 / norm, flat_.data());
-    for (int i = 0; i < kIsoIterations; ++i) iterate();
-    scale(flat_.data(), gain * dot(matrix, flat_.data()) / dot(flat_.data(), flat_.data()), matrix);
-  }
-
- private:
-  static constexpr std::size_t kPiece = 1 << 16;  // elements that a thread takes at a time
-
-  void in_pieces(std::size_t size, const std::function<void(std::size_t, std::size_t)>& body) const {
-    parallel_((size + kPiece - 1) / kPiece, [&](std::size_t i) { body(i * kPiece, std::min(size, (i + 1) * kPiece)); });
-  }
-
-  double dot(const float* a, const float* b) const {
-    std::vector<double> sums((flat_.size() + kPiece - 1) / kPiece);
-    in_pieces(flat_.size(), [&](std::size_t begin, std::size_t end) {
-      double sum = 0.0;
-      for (std::size_t i = begin; i < end; ++i) sum += static_cast<double>(a[i]) * b[i];
-      sums[begin / kPiece] = sum;
-    });
-    return std::accumulate(sums.begin(), sums.end(), 0.0);
-  }
-
-  // In f64, because the reciprocal of a tiny norm does not fit into f32.
-  void scale(const float* from, double factor, float* to) const {
-    in_pieces(flat_.size(), [&](std::size_t begin, std::size_t end) {
-      for (std::size_t i = begin; i < end; ++i) to[i] = static_cast<float>(factor * from[i]);
-    });
-  }
-
-  // The Gram matrix is that of the shorter side, so a tall matrix is multiplied from the right.
-  void iterate() {
-    const auto flat = MatrixView::row_major(flat_.data(), rows_, columns_);
-    const auto polynomial = MatrixView::row_major(polynomial_.data(), side_, side_);
-    const bool wide = rows_ <= columns_;
-    matmul_.gram(wide ? flat : flat.transposed(), gram_.data(), parallel_);
-    matmul_.gram(MatrixView::row_major(gram_.data(), side_, side_), polynomial_.data(), parallel_);
-    in_pieces(gram_.size(), [&](std::size_t begin, std::size_t end) {
-      for (std::size_t i = begin; i < end; ++i) polynomial_[i] = kIsoB * gram_[i] + kIsoC * polynomial_[i];
-    });
-    for (std::size_t i = 0; i < side_; ++i) polynomial_[i * side_ + i] += kIsoA;
-    matmul_.product(wide ? polynomial : flat, wide ? flat : polynomial, flat_.data(), parallel_);
-  }
-
-  std::size_t rows_, columns_, side_;
-  const Parallel& parallel_;
-  std::vector<float> flat_, gram_, polynomial_;
-  kernels::Matmul matmul_;
+// x * (constant + the sum of weight / (x * x + shift)) is Zolotarev's best approximation of 1 on [1/500, 1] with two poles. It stays
+// between 0.84 and 1.16 there. A pole costs one inverse, which is half the operations of one matrix product.
+struct Pole {
+  double weight, shift;
 };
+constexpr std::array<Pole, 2> kPoles = {{{9.21883e-3, 1.89608e-5}, {1.85278e-1, 9.18606e-3}}};
+constexpr float kConstant = 0.96194F;
+
+constexpr std::size_t kIsoPiece = 1 << 16;  // elements that a thread takes at a time
+
+void in_iso_pieces(const Parallel& parallel, std::size_t size, const std::function<void(std::size_t at, std::size_t count)>& body) {
+  parallel((size + kIsoPiece - 1) / kIsoPiece, [&](std::size_t i) { body(i * kIsoPiece, std::min(kIsoPiece, size - i * kIsoPiece)); });
+}
 
 }  // namespace
 
 bool IsoPlan::has(std::size_t segment) const { return std::ranges::binary_search(tensors, segment, {}, &Tensor::segment); }
 
-void make_isotropic(float* values, const MatrixStack& stack, float gain, const Parallel& parallel) {
-  NewtonSchulz iterations(stack.rows, stack.columns, parallel);
-  for (std::size_t i = 0; i < stack.count; ++i) iterations.make_isotropic(values + i * stack.rows * stack.columns, gain);
+double iso_operations(const MatrixStack& stack) {
+  const auto side = static_cast<double>(std::min(stack.rows, stack.columns));
+  return side * (3.0 * static_cast<double>(stack.numel()) + static_cast<double>(kPoles.size() * stack.count) * side * side);
+}
+
+void Isotropic::apply(float* values, const MatrixStack& stack, float gain) {
+  if (version_ == IsoVersion::kNewtonSchulz) return newton_schulz(values, stack, gain, parallel_);
+  for (std::size_t i = 0; i < stack.count; ++i) apply_to_one(values + i * stack.rows * stack.columns, stack.rows, stack.columns, gain);
+}
+
+void Isotropic::apply_to_one(float* values, std::size_t rows, std::size_t columns, double gain) {
+  const std::size_t size = rows * columns, side = std::min(rows, columns);
+  double squares = dots(values, values, size).squares;
+  if (squares == 0.0 || !std::isfinite(squares)) return;
+  if (squares < 1e-12 || squares > 1e24) {  // the Gram matrix would leave the range of f32
+    scale(values, 1.0 / std::sqrt(squares), values, size);
+    gain *= std::sqrt(std::exchange(squares, 1.0));
+  }
+
+  // The Gram matrix is that of the shorter side, so a tall matrix is multiplied from the right.
+  const bool wide = rows <= columns;
+  const auto matrix = kernels::MatrixView::row_major(values, rows, columns);
+  float* const flat = flat_.at_least(size);
+  const float* found = nullptr;
+  for (int attempt = 0; found == nullptr; ++attempt)
+    found = inverse_root(wide ? matrix : matrix.transposed(), squares, std::ldexp(1.0, 4 * attempt));
+  const auto root = kernels::MatrixView::row_major(found, side, side);
+  matmul_.product(wide ? root.transposed() : matrix, wide ? matrix : root, flat, parallel_);
+  const Dots projection = dots(flat, values, size);
+  scale(flat, gain * projection.products / projection.squares, values, size);
+}
+
+// About the inverse square root of the Gram matrix over its trace, `squares`. It is null if rounding has made a negative eigenvalue of the
+// size of a shift, as it can in a long matrix of low rank. `damping` multiplies the shifts, and a large one always succeeds.
+const float* Isotropic::inverse_root(const kernels::MatrixView& wide, double squares, double damping) {
+  const std::size_t side = wide.rows, size = side * side;
+  const std::array<float*, 2> terms = {root_.at_least(size), flat_.at_least(size)};
+  matmul_.gram(wide, terms[0], parallel_);
+  in_iso_pieces(parallel_, size, [&](std::size_t at, std::size_t count) {
+    kernels::scale(terms[0] + at, static_cast<float>(-1.0 / squares), terms[1] + at, count);
+    std::copy_n(terms[1] + at, count, terms[0] + at);
+  });
+  for (kernels::Inverse& inverse : inverses_) inverse.reserve(side);
+  std::array<bool, 2> inverted{};
+  parallel_(2, [&](std::size_t i) { inverted[i] = inverses_[i].resolvent(terms[i], side, damping * kPoles[i].shift, parallel_); });
+  if (!inverted[0] || !inverted[1]) return nullptr;
+  in_iso_pieces(parallel_, size, [&](std::size_t at, std::size_t count) {
+    kernels::scale(terms[0] + at, static_cast<float>(std::sqrt(damping) * kPoles[0].weight), terms[0] + at, count);
+    kernels::add_scaled(terms[1] + at, static_cast<float>(std::sqrt(damping) * kPoles[1].weight), terms[0] + at, count);
+  });
+  for (std::size_t i = 0; i < side; ++i) terms[0][i * side + i] += kConstant;
+  kernels::mirror_lower(terms[0], side, parallel_);
+  return terms[0];
+}
+
+Isotropic::Dots Isotropic::dots(const float* a, const float* b, std::size_t size) const {
+  std::vector<Dots> pieces((size + kIsoPiece - 1) / kIsoPiece);
+  in_iso_pieces(parallel_, size, [&](std::size_t at, std::size_t count) {
+    const double products = kernels::dot(a + at, b + at, count);
+    pieces[at / kIsoPiece] = {a == b ? products : kernels::norm_squared_f32(a + at, count), products};
+  });
+  Dots all;
+  for (const Dots& piece : pieces) all = {all.squares + piece.squares, all.products + piece.products};
+  return all;
+}
+
+void Isotropic::scale(const float* from, double factor, float* to, std::size_t size) const {
+  if (factor > 0.0 && std::isfinite(factor) && (factor < 1e-30 || factor > 1e30)) {  // it might not fit into f32
+    scale(from, std::sqrt(factor), to, size);
+    return scale(to, std::sqrt(factor), to, size);
+  }
+  in_iso_pieces(parallel_, size,
+                [&](std::size_t at, std::size_t count) { kernels::scale(from + at, static_cast<float>(factor), to + at, count); });
 }
 
 }  // namespace diloco

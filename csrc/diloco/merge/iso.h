@@ -1,36 +1,46 @@
 // The isotropic merge (IsoLoCo, arXiv 2607.03011): the singular values of a mean pseudo-gradient are replaced by their average.
 //
-// Newton-Schulz iterations stand in for the SVD. They give F, which is close to U * transpose(V), and the result is the
+// A rational function of the Gram matrix stands in for the SVD. It gives F, which is close to U * transpose(V), and the result is the
 // projection of the matrix on F. So the result is never longer than the matrix, whatever its rank, and zero stays zero.
 #pragma once
 
+#include <array>
 #include <cstddef>
-#include <vector>
+#include <utility>
 
 #include "diloco/base/parallel.h"
-#include "diloco/fragment/merge_kinds.h"
+#include "diloco/kernels/inverse.h"
+#include "diloco/kernels/matmul.h"
+#include "diloco/merge/iso_plan.h"
 
 namespace diloco {
 
-// One iteration is X <- a X + (b G + c G G) X with G = X transpose(X). The coefficients are Muon's: after five iterations,
-// singular values of at least 1/500 of the Frobenius norm lie between 0.68 and 1.21, and smaller ones below.
-inline constexpr int kIsoIterations = 5;
-inline constexpr float kIsoA = 3.4445F, kIsoB = -4.7750F, kIsoC = 2.0315F;
+// The floating-point operations of Isotropic::apply().
+double iso_operations(const MatrixStack& stack);
 
-// The tensors of a fragment that get the isotropic merge.
-struct IsoPlan {
-  struct Tensor {
-    std::size_t segment = 0;  // index in the fragment's payload
-    MatrixStack stack;
+// Owns the working memory, which is about five times the largest matrix at most.
+class Isotropic {
+ public:
+  explicit Isotropic(Parallel parallel, IsoVersion version = IsoVersion::kCurrent) : parallel_(std::move(parallel)), version_(version) {}
+
+  // values <- gain * isotropic(values), matrix by matrix. The bits depend neither on the instruction set nor on the threads.
+  // A matrix that is not finite stays so.
+  void apply(float* values, const MatrixStack& stack, float gain);
+
+ private:
+  struct Dots {
+    double squares = 0.0, products = 0.0;  // a . a and a . b
   };
-  std::vector<Tensor> tensors;  // in the order of their segments
-  float gain = 1.0F;            // settings.iso_gain
+  void apply_to_one(float* values, std::size_t rows, std::size_t columns, double gain);
+  const float* inverse_root(const kernels::MatrixView& wide, double squares, double damping);
+  Dots dots(const float* a, const float* b, std::size_t size) const;
+  void scale(const float* from, double factor, float* to, std::size_t size) const;
 
-  bool has(std::size_t segment) const;
+  Parallel parallel_;
+  IsoVersion version_;
+  kernels::Matmul matmul_;
+  std::array<kernels::Inverse, 2> inverses_;
+  kernels::ScratchFloats root_, flat_;
 };
-
-// values <- gain * isotropic(values), matrix by matrix. The bits depend neither on the instruction set nor on the threads.
-// A matrix that is not finite stays so. Working memory is at most five times one matrix.
-void make_isotropic(float* values, const MatrixStack& stack, float gain, const Parallel& parallel);
 
 }  // namespace diloco

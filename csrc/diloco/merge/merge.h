@@ -19,12 +19,13 @@
 #include "diloco/base/types.h"
 #include "diloco/fragment/plan.h"
 #include "diloco/merge/content_sums.h"
-#include "diloco/merge/iso.h"
+#include "diloco/merge/iso_plan.h"
 #include "diloco/outer/outer.h"
 
 namespace diloco {
 
 class PartedLayout;
+struct SegmentMember;
 
 // Bytes to be sent in chunks, with the checksum of every chunk (xxh3-64), or without: then who sends a chunk takes it.
 struct Image {
@@ -67,6 +68,8 @@ struct MergeMember {
   std::shared_ptr<const PartedLayout> parted = nullptr;
 };
 
+bool has_weight(const MergeMember& member);
+
 struct MergeJob {
   PayloadLayout in;             // of the contributions
   PayloadLayout out;            // of the image
@@ -102,12 +105,15 @@ struct MergeResult {
   double delta_norm = 0.0;                    // l2 of the merged outer gradient
   std::optional<ContentSums> sums;            // taken by who keeps an event log
 };
+// Writes the merged pseudo-gradient of one segment, from its members with weight (segment_merge.h), in place of the host. It may throw.
+using TensorMerger = std::function<void(const MergeJob&, std::size_t segment, std::span<const SegmentMember>, float* merged)>;
+
 // If every weight is 0 there is no outer step: theta and outer state are copied bit for bit, momentum does not move.
 // Not ok if theta, the outer state or the image (bf16 rounds large values to Inf) would not be finite.
 // Throws ConfigError if sizes in the job contradict each other. State and image come from the pool.
 // Norms that are not known are taken tensor by tensor just before they are used: a tensor that fits into the last cache is read
 // from memory once.
-MergeResult run_merge(const MergeJob& job, BufferPool& pool, const Parallel& parallel);
+MergeResult run_merge(const MergeJob& job, BufferPool& pool, const Parallel& parallel, const TensorMerger& device = nullptr);
 MergeResult run_merge(const MergeJob& job);  // on the caller's thread, without a pool
 
 // Which tensors use RDA: the first rule of settings.merge_overrides that matches a name (aliases included), else

@@ -3,6 +3,8 @@
 #include <numeric>
 #include <utility>
 
+#include "diloco/merge/iso.h"
+
 namespace diloco {
 
 FragmentFormat fragment_format(const Layout& layout, const Plan& plan, FragmentId p, const Settings& settings) {
@@ -14,6 +16,13 @@ FragmentFormat fragment_format(const Layout& layout, const Plan& plan, FragmentI
   format.use_rda = rda_segments(layout, format.contribution, settings);
   format.iso = iso_plan(layout, format.contribution, settings);
   return format;
+}
+
+double merge_work(const FragmentFormat& format) {
+  constexpr double kOfAnElement = 300.0;
+  double work = kOfAnElement * static_cast<double>(format.contribution.numel);
+  for (const IsoPlan::Tensor& tensor : format.iso.tensors) work += iso_operations(tensor.stack);
+  return work;
 }
 
 MergeJob merge_job(const Settings& settings, const FragmentFormat& format, std::shared_ptr<const FragmentState> previous,

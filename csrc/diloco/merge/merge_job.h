@@ -19,6 +19,10 @@ struct FragmentFormat {
 };
 FragmentFormat fragment_format(const Layout& layout, const Plan& plan, FragmentId fragment, const Settings& settings);
 
+// What a merge costs, in floating-point operations: those of the isotropic merge, and as many as take the time of the passes over memory.
+// It only serves to extrapolate from a merge that was timed to others.
+double merge_work(const FragmentFormat& format);
+
 // Without members, and without the version it makes. `image`: of the previous state.
 MergeJob merge_job(const Settings& settings, const FragmentFormat& format, std::shared_ptr<const FragmentState> previous,
                    const ConstBufferPtr& image);

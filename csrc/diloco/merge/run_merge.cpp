@@ -12,6 +12,7 @@
 #include "diloco/base/errors.h"
 #include "diloco/codec/codec.h"
 #include "diloco/kernels/kernels.h"
+#include "diloco/merge/iso.h"
 #include "diloco/merge/merge.h"
 #include "diloco/merge/next_state.h"
 #include "diloco/merge/segment_merge.h"
@@ -74,8 +75,6 @@ void check_job(const MergeJob& job) {
   const std::size_t got = job.previous->outer_state ? job.previous->outer_state->size() : 0;
   expect(state == 0 || got == state, "bytes of outer state", state, got);
 }
-
-bool has_weight(const MergeMember& member) { return std::isfinite(member.weight) && member.weight > 0.0; }
 
 std::size_t largest_member(const MergeJob& job) {
   std::size_t largest = 0;
@@ -228,12 +227,12 @@ void merge_directions(NextState& next, const MergeJob& job, std::span<const std:
 }
 
 void merge_isotropically(NextState& next, const MergeJob& job, const IsoPlan::Tensor& tensor, const Tensor& members,
-                         const Parallel& parallel) {
+                         Isotropic& isotropic, const Parallel& parallel) {
   const std::vector<Part> parts = parts_of(job, tensor.segment);
   const Terms mean = mean_terms(members);
   float* const merged = next.workspace(tensor.segment);
   parallel(parts.size(), [&](std::size_t i) { mean.sum(parts[i].begin, parts[i].end - parts[i].begin, merged + parts[i].begin); });
-  make_isotropic(merged, tensor.stack, job.iso.gain, parallel);
+  isotropic.apply(merged, tensor.stack, job.iso.gain);
   parallel(parts.size(), [&](std::size_t i) { next.finish(parts[i], mean, 1.0f); });
 }
 
@@ -261,13 +260,23 @@ void merge_tensors(NextState& next, const MergeJob& job, std::size_t from, std::
     }
   });
   merge_directions(next, job, large, from, tensors, parallel);
+  Isotropic isotropic(parallel, job.iso.version);
   for (const IsoPlan::Tensor& tensor : job.iso.tensors) {
     if (tensor.segment < from || tensor.segment >= from + tensors.size()) continue;
-    merge_isotropically(next, job, tensor, tensors[tensor.segment - from], parallel);
+    merge_isotropically(next, job, tensor, tensors[tensor.segment - from], isotropic, parallel);
   }
 }
 
+void merge_by_device(NextState& next, const MergeJob& job, std::size_t index, const Tensor& members, const TensorMerger& device,
+                     const Parallel& parallel) {
+  const std::vector<Part> parts = parts_of(job, index);
+  if (!parts.empty()) device(job, index, members, next.workspace(index));
+  parallel(parts.size(), [&](std::size_t i) { next.finish(parts[i], {}, 1.0f); });
+}
+
 }  // namespace
+
+bool has_weight(const MergeMember& member) { return std::isfinite(member.weight) && member.weight > 0.0; }
 
 double total_norm(const std::vector<double>& norms) {
   double squared = 0.0;
@@ -286,7 +295,7 @@ std::uint64_t state_bytes(const MergeJob& job) {
   return state_bytes(job.outer, job.out, job.shadow ? &job.change : nullptr);
 }
 
-MergeResult run_merge(const MergeJob& job, BufferPool& pool, const Parallel& parallel) {
+MergeResult run_merge(const MergeJob& job, BufferPool& pool, const Parallel& parallel, const TensorMerger& device) {
   check_job(job);
   double total = 0.0;
   bool shifted = false;
@@ -304,13 +313,14 @@ MergeResult run_merge(const MergeJob& job, BufferPool& pool, const Parallel& par
   std::vector<std::vector<float>> room(job.members.size());
   for (std::size_t index = 0; index < job.in.segments.size() && next.finite(); ++index) {
     tensors.push_back(members_of(job, index, total));
-    if (!shifted) continue;
+    if (!shifted && !device) continue;
     // One at a time, so that there is never more than one tensor of each member in memory twice.
     shift(job, index, parallel, room, &tensors.back());
-    merge_tensors(next, job, index, tensors, parallel);
+    if (device) merge_by_device(next, job, index, tensors.back(), device, parallel);
+    else merge_tensors(next, job, index, tensors, parallel);
     tensors.clear();
   }
-  if (!shifted) merge_tensors(next, job, 0, tensors, parallel);
+  if (!tensors.empty()) merge_tensors(next, job, 0, tensors, parallel);
   if (next.finite()) return next.result();
   MergeResult failed;
   failed.largest_member = largest_member(job);

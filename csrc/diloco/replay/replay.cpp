@@ -98,6 +98,11 @@ void Replay::begin_life(const Line& line) {
   }
   settings_ = Settings::from_map(line.get<std::map<std::string, std::string>>("settings"));
   settings_.validate();
+  iso_version_ = line.json.contains("iso_version") ? IsoVersion{line.get<int>("iso_version")} : IsoVersion::kNewtonSchulz;
+  if (iso_version_ < IsoVersion::kNewtonSchulz || iso_version_ > IsoVersion::kCurrent) {
+    throw ConfigError(fmt::format("expected an iso_version from 1 to {}, got {}; replay the log with the release that wrote it",
+                                  static_cast<int>(IsoVersion::kCurrent), static_cast<int>(iso_version_)));
+  }
   forget_model();
 }
 
@@ -212,6 +217,7 @@ Replayed Replay::take_merge(const Line& line, bool cosines) {
   MergeJob job = merge_job(settings_, fragment.format, fragment.state, fragment.image);
   job.next_version = {epoch_, before.n + 1};
   job.outer.lr = line.json.value("outer_lr", job.outer.lr);
+  job.iso.version = iso_version_;
   job.share = line.json.value("share", 1.0);
   job.as_sent = line.json.value("as_sent", false);
   if (const Version said = line.version(); said != job.next_version) {

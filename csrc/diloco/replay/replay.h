@@ -73,6 +73,7 @@ class Replay {
   std::unique_ptr<Workers> workers_;  // null: one thread
   BufferPool buffers_;
   Settings settings_;
+  IsoVersion iso_version_ = IsoVersion::kCurrent;
   Layout layout_;
   Plan plan_;
   std::vector<Held> fragments_;

@@ -46,6 +46,7 @@ struct Arguments {
   watch::HttpOptions http;
   std::map<std::string, std::string> settings;  // as given on the command line
   std::string config;
+  std::string merge_device;
   std::string log_level;
   bool die_with_parent = false;
 };
@@ -177,6 +178,9 @@ void describe(CLI::App& app, Arguments& arguments) {
   app.add_option("--merge-threads", syncer.merge_threads, "Threads that validate and merge [default: one for every core]")
       ->type_name("COUNT")
       ->transform(whole_number(parse_count, 1, 256));
+  app.add_option("--merge-device", arguments.merge_device,
+                 "With `diloco syncer`: merge on this device; with plain cuda, shard I takes GPU I of those it sees [default none]")
+      ->type_name("DEVICE");
   app.add_option("--shutdown-s", syncer.shutdown_s, "After SIGTERM: how long open rounds may finish [default 10]")
       ->type_name("s")
       ->check(CLI::NonNegativeNumber);
@@ -268,7 +272,7 @@ void serve(Arguments arguments) {
 
 }  // namespace
 
-int run_syncer_program(int argc, char** argv) {
+int run_syncer_program(int argc, char** argv, OpenMergeDevice open_device) {
 #ifdef M_ARENA_MAX
   // Any worker allocates a fragment's next version. With an arena each, none could reuse what the version before it has freed.
   ::mallopt(M_ARENA_MAX, 1);
@@ -282,6 +286,10 @@ int run_syncer_program(int argc, char** argv) {
     app.parse(argc, argv);
     if (!app.remaining().empty()) refuse_extra(app, app.remaining().front());
     resolve(arguments);
+    if (!arguments.merge_device.empty()) {
+      if (!open_device) throw ConfigError("--merge-device needs torch, which this program does not load; run `diloco syncer` with the same options");
+      arguments.syncer.merge_device = open_device(arguments.merge_device, arguments.syncer);
+    }
     serve(std::move(arguments));
     return 0;
   } catch (const CLI::Success& wanted) {  // --help, --version

@@ -27,7 +27,7 @@ std::uint64_t resident_bytes() {
 }
 
 std::string complete_status(const std::string& json, const TransportCounters& counters, const std::string& storage,
-                            const std::string& capture, std::uint64_t idle_bytes) {
+                            const std::string& capture, std::uint64_t idle_bytes, const std::string& merge_device) {
   nlohmann::json status = nlohmann::json::parse(json, nullptr, false);
   if (!status.is_object()) return json;
   status["bytes"] = {{"in", counters.bytes_in}, {"out", counters.bytes_out}};
@@ -43,6 +43,7 @@ std::string complete_status(const std::string& json, const TransportCounters& co
   }
   status["time"] = wall_time();
   if (!capture.empty()) status["capture"] = nlohmann::json::parse(capture);
+  if (!merge_device.empty()) status["merge_device"] = nlohmann::json::parse(merge_device);
   return status.dump();
 }
 

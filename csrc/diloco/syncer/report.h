@@ -14,7 +14,7 @@ std::uint64_t resident_bytes();  // of this process
 // capture.h; "" if there is none), and time, seconds since 1970. Text that is no JSON object comes back as it is.
 // `idle_bytes`, what the shell's own buffer pool keeps, is added to memory.idle_bytes.
 std::string complete_status(const std::string& json, const TransportCounters& counters, const std::string& storage = "null",
-                            const std::string& capture = "", std::uint64_t idle_bytes = 0);
+                            const std::string& capture = "", std::uint64_t idle_bytes = 0, const std::string& merge_device = "");
 // Adds time, seconds since 1970, to the first line of an event log: the core has no clock of its own.
 std::string with_wall_time(const std::string& json);
 // Written under another name and renamed, so that a reader sees all of it or nothing. Throws ConfigError.

@@ -78,6 +78,7 @@ struct Syncer::Impl {
       : options(std::move(given)),
         event_log(options.event_log),
         capture(checked_capture(options), [this](const std::string& why) { post([this, why] { say_capture_ended(why); }); }),
+        offload(options.merge_device, [this](const std::string& text) { post([this, text] { log(LogLevel::kWarning, text); }); }),
         workers(options.merge_threads > 0 ? options.merge_threads : usable_cores()) {
     const Settings& settings = options.settings;
     const std::string bind = checked_bind(options);
@@ -171,6 +172,7 @@ struct Syncer::Impl {
   void run() {
     ::pthread_setname_np(::pthread_self(), "diloco-io");
     say_loopback_name();
+    if (options.merge_device.merge) log(LogLevel::kInfo, "contributions are merged on " + options.merge_device.name);
     if (capture.on()) {
       log(LogLevel::kInfo, fmt::format("what is merged is kept for `diloco replay` in '{}', at most {} there",
                                        options.capture.folder, bytes_text(capture.limit_bytes())));
@@ -285,8 +287,7 @@ struct Syncer::Impl {
       MergeDone done{work->job, {}};
       const auto parallel = [this](std::size_t count, const auto& body) { workers.parallel(count, body); };
       guarded("merge", [&] {
-        MergeResult result =
-            options.merge ? options.merge(work->merge, buffers, parallel) : run_merge(work->merge, buffers, parallel);
+        MergeResult result = offload.merge(work->merge, buffers, parallel);
         if (result.ok) add_checksums(&result.image, parallel);
         if (result.change.bytes) add_checksums(&result.change, parallel);
         done.result = std::move(result);
@@ -348,7 +349,8 @@ struct Syncer::Impl {
   }
 
   std::string status_of(const std::string& core_json) {
-    return complete_status(core_json, transport->counters(), storage_status(), capture.status_json(), buffers.idle_bytes());
+    return complete_status(core_json, transport->counters(), storage_status(), capture.status_json(), buffers.idle_bytes(),
+                           offload.status_json());
   }
   std::string storage_status() const { return keeper ? keeper->status_json() : "null"; }
 
@@ -413,6 +415,7 @@ struct Syncer::Impl {
   Disk disk;
   std::unique_ptr<Keeper> keeper;              // null without a state directory
   Capture capture;
+  Offload offload;
   std::unique_ptr<ServerTransport> transport;  // I/O thread, but for wake(), until `ended`
   std::unique_ptr<SyncerCore> core;            // I/O thread until `ended`, then whoever holds `mutex`
   std::string endpoint;
@@ -459,7 +462,7 @@ std::string Syncer::status_json() {
     return std::tuple(impl.core->status_json(impl.clock.now()), impl.transport->counters(), impl.storage_status(),
                       impl.capture.status_json());
   });
-  return complete_status(core, counters, storage, capture, impl_->buffers.idle_bytes());
+  return complete_status(core, counters, storage, capture, impl_->buffers.idle_bytes(), impl_->offload.status_json());
 }
 
 void Syncer::stop(Seconds shutdown_s) {

@@ -15,6 +15,7 @@
 #include "diloco/core/syncer_core.h"
 #include "diloco/merge/merge.h"
 #include "diloco/syncer/capture.h"
+#include "diloco/syncer/offload.h"
 #include "diloco/transport/transport.h"
 
 namespace diloco {
@@ -26,8 +27,7 @@ struct SyncerOptions {
   bool insecure = false;             // allow a bind off loopback without keys
   std::string key_file, allow_list;  // the syncer's .secret file, and who may connect; both or neither
   unsigned merge_threads = 0;  // 0: one for every core
-  // Does the rounds' arithmetic with the result of run_merge(), on the workers; null = run_merge().
-  std::function<MergeResult(const MergeJob&, BufferPool&, const Parallel&)> merge;
+  MergeDevice merge_device;
   std::string event_log;             // file, appended; "" = none
   std::string state_dir;             // where the global weights are stored; "" = nowhere
   std::string from_snapshot;         // folder of `diloco snapshot` to begin from, unless state_dir has a run; "" = none
@@ -60,6 +60,8 @@ class Syncer {
 
 // The whole command-line program, shared by the native binary and `diloco syncer`. Blocks until SIGTERM/SIGINT.
 // Returns the exit status: 0 after SIGTERM, 2 for bad arguments, 1 for trouble at start (port in use).
-int run_syncer_program(int argc, char** argv);
+// Without `open_device`, which needs torch, it refuses --merge-device.
+using OpenMergeDevice = MergeDevice (*)(const std::string& name, const SyncerOptions& options);
+int run_syncer_program(int argc, char** argv, OpenMergeDevice open_device = nullptr);
 
 }  // namespace diloco

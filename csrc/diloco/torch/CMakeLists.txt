@@ -4,7 +4,7 @@ add_library(diloco_torch OBJECT
   ops/checks.cpp ops/fragment_ops.cpp ops/merge_ops.cpp ops/iso_ops.cpp ops/device_ops.cpp ops/operators.cpp ops/ops.cpp
   device/device_merge.cpp device/torch_slabs.cpp
   collective/agreement.cpp collective/collective_plan.cpp collective/collective.cpp collective/host_numbers.cpp
-  collective/device_numbers.cpp)
+  collective/device_numbers.cpp device/tensor_merger.cpp)
 add_library(diloco::torch ALIAS diloco_torch)
 target_include_directories(diloco_torch PUBLIC ${PROJECT_SOURCE_DIR}/csrc)
 target_link_libraries(diloco_torch PUBLIC diloco::learner diloco::merge diloco::outer torch PRIVATE diloco_flags)

@@ -5,6 +5,7 @@ target_sources(diloco_numeric_tests PRIVATE
   adopt_test.cpp
   merge_kernels_test.cpp
   matmul_test.cpp
+  inverse_test.cpp
   clones_test.cpp
   cuda_bodies_test.cpp
   cuda_threads_test.cpp)

@@ -29,11 +29,11 @@ void last_first(std::size_t count, const std::function<void(std::size_t)>& body)
 }
 
 // Rows, depth and columns around the edges of tiles, blocks and the cached depth.
-constexpr std::array<std::array<std::size_t, 3>, 6> kSizes = {
-    {{97, 257, 35}, {1, 1, 1}, {5, 3, 15}, {6, 256, 16}, {7, 520, 17}, {270, 9, 259}}};
+constexpr std::array<std::array<std::size_t, 3>, 7> kSizes = {
+    {{97, 257, 35}, {1, 1, 1}, {5, 3, 15}, {6, 256, 16}, {7, 520, 17}, {270, 9, 259}, {390, 2, 401}}};
 
-TEST(Matmul, EveryElementIsOneChainOfFusedMultiplyAdds) {
-  Matmul matmul;  // reused, so that what a larger product left in its buffers would show
+void check_products(Tile tile) {
+  Matmul matmul(tile);  // reused, so that what a larger product left in its buffers would show
   for (const auto& [rows, depth, columns] : kSizes) {
     const test::Floats left = test::random_floats(rows * depth, 1), right = test::random_floats(depth * columns, 2);
     const auto a = MatrixView::row_major(left.data(), rows, depth);
@@ -46,8 +46,8 @@ TEST(Matmul, EveryElementIsOneChainOfFusedMultiplyAdds) {
   }
 }
 
-TEST(Matmul, AGramMatrixHasTheBitsOfTheWholeProduct) {
-  Matmul matmul;
+void check_gram_matrices(Tile tile) {
+  Matmul matmul(tile);
   for (const auto& [rows, depth, unused] : kSizes) {
     const test::Floats values = test::random_floats(rows * depth, 3);
     const auto a = MatrixView::row_major(values.data(), rows, depth);
@@ -55,6 +55,14 @@ TEST(Matmul, AGramMatrixHasTheBitsOfTheWholeProduct) {
     matmul.gram(a, out.data(), last_first);
     EXPECT_EQ(test::bits_of(out), test::bits_of(chains_of_fma(a, a.transposed()))) << rows << " x " << depth;
   }
+}
+
+TEST(Matmul, EveryElementIsOneChainOfFusedMultiplyAdds) {
+  for (const Tile tile : {Tile::k6x16, Tile::k12x32}) check_products(tile);
+}
+
+TEST(Matmul, AGramMatrixHasTheBitsOfTheWholeProduct) {
+  for (const Tile tile : {Tile::k6x16, Tile::k12x32}) check_gram_matrices(tile);
 }
 
 TEST(Matmul, TheResultMayOverwriteAnOperand) {

@@ -8,7 +8,7 @@ namespace diloco {
 namespace {
 
 test::Floats isotropic(test::Floats values, const MatrixStack& stack, float gain = 1.0F) {
-  make_isotropic(values.data(), stack, gain, serially);
+  Isotropic(serially).apply(values.data(), stack, gain);
   return values;
 }
 

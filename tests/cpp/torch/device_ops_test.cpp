@@ -6,7 +6,8 @@
 #include "diloco/base/errors.h"
 #include "diloco/codec/codec.h"
 #include "diloco/fragment/plan.h"
-#include "diloco/torch/device/device_merge.h"
+#include "diloco/merge/newton_schulz.h"
+#include "diloco/torch/device/tensor_merger.h"
 #include "diloco/torch/ops/device_ops.h"
 #include "diloco/torch/ops/iso_ops.h"
 #include "diloco/torch/ops/ops.h"
@@ -237,7 +238,7 @@ TEST_P(DeviceMerger, FollowsTheRoundsRateShareAndIsotropicTensors) {
     job.iso.tensors.push_back({i, MatrixStack::of(kShapes[job.in.segments[i].tensor])});
   }
   BufferPool pool(0);
-  const MergeResult found = device_merger("cpu", settings)(job, pool, serially), wanted = run_merge(job);
+  const MergeResult found = run_merge(job, pool, serially, open_merge_device("cpu", {}).merge), wanted = run_merge(job);
   ASSERT_TRUE(found.ok && wanted.ok);
   for (std::uint64_t i = 0; i < job.in.numel; ++i) ASSERT_NEAR(found.next->theta->f32()[i], wanted.next->theta->f32()[i], 1e-5) << i;
 }
@@ -248,7 +249,8 @@ TEST(Isotropic, TheBodyForDevicesAgreesWithTheCpus) {
   experts[1].zero_();
   for (const at::Tensor& matrices : {experts, experts.mT(), at::randn({8, 3, 3, 3}), at::randn({9}), at::randn({6, 5}) * 1e30,
                                      at::randn({6, 5}) * 1e-30, at::zeros({0, 4})}) {
-    const at::Tensor found = ops::isotropic_by_torch(matrices, 2.0), wanted = ops::isotropic(matrices, 2.0);
+    const at::Tensor found = ops::isotropic_by_torch(matrices, 2.0), wanted = matrices.clone(at::MemoryFormat::Contiguous);
+    newton_schulz(wanted.data_ptr<float>(), MatrixStack::of(wanted.sizes().vec()), 2.0f, serially);
     ASSERT_EQ(found.sizes(), matrices.sizes());
     EXPECT_TRUE(found.is_contiguous());
     EXPECT_LE((found - wanted).to(at::kDouble).norm().item<double>(), 1e-4 * wanted.to(at::kDouble).norm().item<double>());
@@ -260,9 +262,9 @@ TEST_P(DeviceMerger, PublishesTheBytesOfTheSyncersMerge) {
   const Settings settings = settings_of(GetParam());
   const MergeJob job = job_of(settings);
   BufferPool pool(0);
-  const MergeResult found = device_merger("cpu", settings)(job, pool, serially), wanted = run_merge(job);
+  const MergeResult found = run_merge(job, pool, serially, open_merge_device("cpu", {}).merge), wanted = run_merge(job);
   ASSERT_TRUE(found.ok && wanted.ok);
-  EXPECT_EQ(found.image.checksums, wanted.image.checksums);
+  EXPECT_TRUE(std::ranges::equal(found.image.bytes->bytes(), wanted.image.bytes->bytes()));
   const auto same = [](const BufferPtr& a, const BufferPtr& b) { return std::memcmp(a->data(), b->data(), b->size()) == 0; };
   EXPECT_TRUE(same(found.next->theta, wanted.next->theta));
   if (wanted.next->outer_state) {
@@ -273,16 +275,6 @@ TEST_P(DeviceMerger, PublishesTheBytesOfTheSyncersMerge) {
   EXPECT_NEAR(found.delta_norm, wanted.delta_norm, 1e-12 * wanted.delta_norm);
 }
 
-TEST_P(DeviceMerger, TakesAnyCodec) {
-  for (const char* wire : {"int8", "int4", "topk"}) {
-    Settings settings = settings_of(GetParam());
-    settings.set("wire_dtype", wire);
-    const MergeJob job = job_of(settings);
-    BufferPool pool(0);
-    EXPECT_EQ(device_merger("cpu", settings)(job, pool, serially).image.checksums, run_merge(job).image.checksums) << wire;
-  }
-}
-
 TEST_P(DeviceMerger, NamesTheMemberThatWouldMakeTheNextStateInfinite) {
   at::manual_seed(3);
   const Settings settings = settings_of(GetParam());
@@ -290,15 +282,15 @@ TEST_P(DeviceMerger, NamesTheMemberThatWouldMakeTheNextStateInfinite) {
   job.outer.lr = 1.0f;
   for (std::uint64_t i = 0; i < job.in.numel; ++i) job.previous->theta->f32()[i] = 3.4e38f;
   BufferPool pool(0);
-  const MergeResult found = device_merger("cpu", settings)(job, pool, serially), wanted = run_merge(job);
+  const MergeResult found = run_merge(job, pool, serially, open_merge_device("cpu", {}).merge), wanted = run_merge(job);
   EXPECT_EQ(found.ok, wanted.ok);
   EXPECT_EQ(found.largest_member, wanted.largest_member);
 }
 
 TEST(DeviceMergerOf, RefusesADeviceThatIsNotThere) {
-  EXPECT_THROW(device_merger("graphics card", Settings()), ConfigError);
+  EXPECT_THROW(open_merge_device("graphics card", {}), ConfigError);
   if (!at::hasCUDA()) {
-    EXPECT_THROW(device_merger("cuda", Settings()), ConfigError);
+    EXPECT_THROW(open_merge_device("cuda", {}), ConfigError);
   }
 }
 

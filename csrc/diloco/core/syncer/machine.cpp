@@ -6,6 +6,7 @@
 #include <cmath>
 
 #include "diloco/base/amounts.h"
+#include "diloco/base/merge_rules.h"
 #include "diloco/core/syncer/event_line.h"
 
 namespace diloco::syncer_core {
@@ -36,6 +37,7 @@ std::vector<SyncerAction> Machine::handle(const SyncerEvent& event, TimePoint ti
   if (context().start()) {
     nlohmann::json start{{"event", "start"}, {"epoch", epoch()}, {"settings", settings().to_map()}};
     if (options().shards > 1) start["shard"] = {options().shard, options().shards};
+    if (merges_isotropically(settings())) start["iso_version"] = static_cast<int>(IsoVersion::kCurrent);
     record(std::move(start));
     orders_.obey_stored_orders();
     say_gains();

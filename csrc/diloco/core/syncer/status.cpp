@@ -82,7 +82,8 @@ std::string Status::json_text() const {
                     {"quorum_s", merging_.quorum_s()},
                     {"sync_s", publisher_.delivery_s()},
                     {"round_s", merging_.round_s()},
-                    {"merge_s_per_sync", rate_.merge_s_per_sync()}};
+                    {"merge_s_per_sync", rate_.merge_s_per_sync()},
+                    {"expected_merge_s_per_sync", rate_.expected_merge_s_per_sync()}};
   out["effective"] = {{"sync_every", rate_.effective_sync_every()}, {"overlap_steps", step > 0.0 ? merging_.round_s() / step : 0.0}};
   out["settings"] = settings().to_map();
   return out.dump();

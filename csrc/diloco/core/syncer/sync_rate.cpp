@@ -14,6 +14,16 @@ Seconds SyncRate::merge_s_per_sync() const {
   return total;
 }
 
+Seconds SyncRate::expected_merge_s_per_sync() const {
+  double all = 0.0, timed = 0.0;
+  for (FragmentId p = 0; p < fragments_.size(); ++p) {
+    const double work = fragments_.owns(p) ? merge_work(fragments_[p]) : 0.0;
+    all += work;
+    timed += fragments_[p].merge_s > 0.0 ? work : 0.0;
+  }
+  return timed > all / 5.0 ? merge_s_per_sync() * all / timed : 0.0;
+}
+
 // It warns after a whole sync of the model has been too slow, so one interrupted merge is not enough.
 void SyncRate::time_merge(const Round& round) {
   constexpr double kHeadroom = 1.5;  // of the advice, because the times of merges and steps vary
@@ -24,7 +34,7 @@ void SyncRate::time_merge(const Round& round) {
   log(pace_level(),
       fmt::format("the merge cannot keep up: one sync of the model takes {:.3g} s of merging, and sync_every = {} steps take {:.3g} s, "
                   "so syncs are delayed. Raise sync_every to {:.0f} or more, or give the syncer more cores (see --merge-threads) or a "
-                  "GPU (merge_device of diloco.Syncer){}",
+                  "GPU (--merge-device cuda){}",
                   needed, settings().sync_every, period, std::ceil(kHeadroom * needed / period * settings().sync_every),
                   merges_isotropically(settings()) ? "; merge = rda costs far less than iso, and gives a worse model" : ""));
 }

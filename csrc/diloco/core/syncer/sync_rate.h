@@ -11,6 +11,8 @@ class SyncRate : Component {
   explicit SyncRate(const Component& base) : Component(base) {}
 
   Seconds merge_s_per_sync() const;
+  // The same, extrapolated to the fragments that have not been merged yet. It is 0 until a fifth of the work has been timed.
+  Seconds expected_merge_s_per_sync() const;
   void time_merge(const Round& round);
   LogLevel pace_level() const;
   void say_pace(double gap, Seconds round_s);

@@ -2,118 +2,233 @@
 
 #include <algorithm>
 #include <array>
+#include <cstring>
+#include <numeric>
 
 #include "diloco/kernels/clones.h"
+#include "diloco/kernels/vectors.h"
 
 namespace diloco::kernels {
 namespace {
 
-// A tile of the result stays in registers: 12 of the 16 that AVX2 has.
-constexpr std::size_t kTileRows = 6, kTileColumns = 16;
-// Over this depth, the right operand of a tile stays in the first cache and the left one of a block in the second.
+// Over this depth, the left operand of a tile stays in the first cache and the right one of a block in the second.
 constexpr std::size_t kDepth = 256;
-// What one thread computes at a time.
-constexpr std::size_t kBlockRows = 16 * kTileRows, kBlockColumns = 16 * kTileColumns;
+// What one thread computes at a time. They are multiples of both tiles.
+constexpr std::size_t kBlockRows = 192, kBlockColumns = 192;
+constexpr std::size_t kLine = 16;  // floats of a cache line
+
+// Where columns lie along the memory, so many are packed for all panels before the next ones.
+constexpr std::size_t kColumnsAtATime = 8;
 
 constexpr std::size_t pieces(std::size_t size, std::size_t piece) { return (size + piece - 1) / piece; }
 
-// Panels of kWidth rows, each stored column by column. Zeros fill the last panel.
-template <std::size_t kWidth>
-void pack(const MatrixView& from, std::vector<float>& to, const Parallel& parallel) {
-  constexpr std::size_t kRowsAtATime = 8 * kWidth;
-  to.resize(std::max(to.size(), pieces(from.rows, kWidth) * kWidth * from.columns));
-  parallel(pieces(from.rows, kRowsAtATime), [&](std::size_t piece) {
-    const std::size_t end = std::min(from.rows, (piece + 1) * kRowsAtATime);
-    for (std::size_t first = piece * kRowsAtATime; first < end; first += kWidth) {
-      const std::size_t rows = std::min(kWidth, end - first);
-      const float* in = from.values + first * from.row_stride;
-      float* out = to.data() + first * from.columns;
-      for (std::size_t k = 0; k < from.columns; ++k, in += from.column_stride, out += kWidth) {
-        for (std::size_t i = 0; i < kWidth; ++i) out[i] = i < rows ? in[i * from.row_stride] : 0.0F;
+DILOCO_INLINE void transpose_4x4(const float* in, std::size_t in_stride, float* out, std::size_t out_stride) {
+  using Four = float __attribute__((vector_size(16)));
+  const auto low = [](Four x, Four y) { return __builtin_shufflevector(x, y, 0, 4, 1, 5); };
+  const auto high = [](Four x, Four y) { return __builtin_shufflevector(x, y, 2, 6, 3, 7); };
+  const Four a = load<Four>(in), b = load<Four>(in + in_stride), c = load<Four>(in + 2 * in_stride), d = load<Four>(in + 3 * in_stride);
+  store(low(low(a, c), low(b, d)), out);
+  store(high(low(a, c), low(b, d)), out + out_stride);
+  store(low(high(a, c), high(b, d)), out + 2 * out_stride);
+  store(high(high(a, c), high(b, d)), out + 3 * out_stride);
+}
+
+// Columns [begin, end) of the panel that starts at row `first`. Zeros fill the last panel.
+template <std::size_t kPanel>
+void pack_panel(const MatrixView& from, std::size_t first, std::size_t begin, std::size_t end, float* __restrict out) {
+  const std::size_t rows = from.rows - first, down = from.row_stride, across = from.column_stride;
+  const float* __restrict in = from.values + first * down + begin * across;
+  const auto copy = [&](const auto& element) {
+    for (std::size_t k = begin; k < end; ++k, in += across, out += kPanel) {
+      for (std::size_t i = 0; i < kPanel; ++i) out[i] = element(i);
+    }
+  };
+  if (rows < kPanel) return copy([&](std::size_t i) { return i < rows ? in[i * down] : 0.0F; });
+  for (; down == 1 && begin < end; ++begin, in += across, out += kPanel) {
+    __builtin_prefetch(in + kColumnsAtATime * across);
+    std::memcpy(out, in, kPanel * sizeof(float));
+  }
+  // Rows whose distance is a power of two share a set of the cache, so each line is read at once.
+  for (; across == 1 && begin + kLine <= end; begin += kLine, in += kLine, out += kLine * kPanel) {
+    for (std::size_t group = 0; group < kPanel; group += 4) {
+      const std::size_t i = std::min(group, kPanel - 4);
+      for (std::size_t k = 0; k < kLine; k += 4) transpose_4x4(in + i * down + k, down, out + k * kPanel + i, kPanel);
+      for (std::size_t row = i; row < i + 4; ++row) __builtin_prefetch(in + (row + kPanel) * down);  // the next panel
+    }
+  }
+  copy([&](std::size_t i) { return in[i * down]; });
+}
+
+// An operand in the order in which tiles read it: slices of kDepth columns, in them panels of kPanel rows, each stored column by column.
+template <std::size_t kPanel>
+class Packed {
+ public:
+  Packed(const MatrixView& from, ScratchFloats& memory)
+      : from_(from), rows_(pieces(from.rows, kPanel) * kPanel), values_(memory.at_least(rows_ * from.columns)) {}
+
+  std::size_t tasks() const { return pieces(rows_, kRowsOfTask) * pieces(from_.columns, kDepth); }
+  void pack(std::size_t task) const {
+    const std::size_t top = task % pieces(rows_, kRowsOfTask) * kRowsOfTask, slice = task / pieces(rows_, kRowsOfTask) * kDepth;
+    const std::size_t end = std::min(from_.columns, slice + kDepth), stride = from_.row_stride == 1 ? kColumnsAtATime : kDepth;
+    for (std::size_t k = slice; k < end; k += stride) {
+      for (std::size_t first = top; first < std::min(rows_, top + kRowsOfTask); first += kPanel) {
+        pack_panel<kPanel>(from_, first, k, std::min(end, k + stride), panel(first, slice) + (k - slice) * kPanel);
       }
     }
-  });
-}
+  }
+  float* panel(std::size_t first, std::size_t slice) const {
+    return values_ + slice * rows_ + first * std::min(kDepth, from_.columns - slice);
+  }
 
-// tile += left * right, of two packed panels.
-DILOCO_CLONES
-void add_to_tile(const float* __restrict left, const float* __restrict right, std::size_t depth, float* __restrict tile) {
-  // g++ keeps the sums in registers only if it vectorises the loop over j before it unrolls it.
-  std::array<std::array<float, kTileColumns>, kTileRows> sums;
-#pragma GCC unroll 6
-  for (std::size_t i = 0; i < kTileRows; ++i) {
-#pragma GCC unroll 2
-    for (std::size_t j = 0; j < kTileColumns; ++j) sums[i][j] = tile[i * kTileColumns + j];
-  }
-  for (std::size_t k = 0; k < depth; ++k, left += kTileRows, right += kTileColumns) {
-#pragma GCC unroll 6
-    for (std::size_t i = 0; i < kTileRows; ++i) {
-#pragma GCC unroll 2
-      for (std::size_t j = 0; j < kTileColumns; ++j) sums[i][j] = __builtin_fmaf(left[i], right[j], sums[i][j]);
-    }
-  }
-#pragma GCC unroll 6
-  for (std::size_t i = 0; i < kTileRows; ++i) {
-#pragma GCC unroll 2
-    for (std::size_t j = 0; j < kTileColumns; ++j) tile[i * kTileColumns + j] = sums[i][j];
-  }
-}
+ private:
+  static constexpr std::size_t kRowsOfTask = 384;
 
-struct Product {
+  MatrixView from_;
+  std::size_t rows_;
+  float* values_;
+};
+
+// out <- left * right of two panels, added to `out` if `adds`.
+struct TileJob {
   const float* left;
   const float* right;
+  std::size_t depth;
+  float* out;
+  std::size_t stride;
+  bool adds;
+};
+
+// g++ keeps the sums in registers only if it vectorises the loops over j before it unrolls them.
+template <std::size_t kRows, std::size_t kColumns>
+DILOCO_INLINE void compute_tile(const TileJob& job) {
+  static constexpr std::array<float, kColumns> kZeros{};
+  const float* __restrict left = job.left;
+  const float* __restrict right = job.right;
+  float* const out = job.out;
+  const float* const start = job.adds ? out : kZeros.data();
+  const std::size_t stride = job.stride, start_stride = job.adds ? stride : 0;
+  std::array<std::array<float, kColumns>, kRows> sums;
+#pragma GCC unroll 12
+  for (std::size_t i = 0; i < kRows; ++i) {
+#pragma GCC unroll 2
+    for (std::size_t j = 0; j < kColumns; ++j) sums[i][j] = start[i * start_stride + j];
+    for (std::size_t j = 0; j < kColumns; j += kLine) __builtin_prefetch(out + i * stride + kColumns + j);  // the next tile
+  }
+  if (job.depth == 0) __builtin_unreachable();  // or the sums would pass through memory
+#pragma GCC unroll 4
+  for (std::size_t k = job.depth; k > 0; --k, left += kRows, right += kColumns) {
+    for (std::size_t j = 0; j < kColumns; j += kLine) __builtin_prefetch(right + 16 * kColumns + j);
+#pragma GCC unroll 12
+    for (std::size_t i = 0; i < kRows; ++i) {
+#pragma GCC unroll 2
+      for (std::size_t j = 0; j < kColumns; ++j) sums[i][j] = __builtin_fmaf(left[i], right[j], sums[i][j]);
+    }
+  }
+#pragma GCC unroll 12
+  for (std::size_t i = 0; i < kRows; ++i) {
+#pragma GCC unroll 2
+    for (std::size_t j = 0; j < kColumns; ++j) out[i * stride + j] = sums[i][j];
+  }
+}
+
+DILOCO_CLONES void compute_6x16(const TileJob& job) { compute_tile<6, 16>(job); }
+DILOCO_CLONES void compute_12x32(const TileJob& job) { compute_tile<12, 32>(job); }
+
+struct Result {
+  float* out;
   std::size_t rows, columns, depth;
   bool lower_only;  // tiles that lie above the diagonal are left out
-  float* out;
+  bool adds;
+};
+
+template <std::size_t kRows, std::size_t kColumns>
+struct Product : Result {
+  Packed<kRows> left;
+  Packed<kColumns> right;
+
+  void run(const Parallel& parallel) const {
+    parallel(left.tasks() + right.tasks(), [&](std::size_t i) { i < left.tasks() ? left.pack(i) : right.pack(i - left.tasks()); });
+    const std::size_t down = pieces(rows, kBlockRows);
+    parallel(down * pieces(columns, kBlockColumns), [&](std::size_t i) { block(i % down * kBlockRows, i / down * kBlockColumns); });
+  }
 
   void block(std::size_t top, std::size_t first_column) const {
-    const std::size_t bottom = std::min(rows, top + kBlockRows);
-    const std::size_t end_column = std::min(lower_only ? bottom : columns, first_column + kBlockColumns);
-    constexpr std::size_t kTile = kTileRows * kTileColumns;
-    alignas(64) std::array<float, kBlockRows * kBlockColumns> tiles;
-    const auto for_each_tile = [&](const auto& visit) {
-      float* tile = tiles.data();
-      for (std::size_t j = first_column; j < end_column; j += kTileColumns) {
-        for (std::size_t i = top; i < bottom; i += kTileRows, tile += kTile) {
-          if (!lower_only || j < i + kTileRows) visit(i, j, tile);
+    const std::size_t bottom = std::min(rows, top + kBlockRows), end_column = std::min(columns, first_column + kBlockColumns);
+    for (std::size_t k = 0; k < depth; k += kDepth) {
+      for (std::size_t i = top; i < bottom; i += kRows) {
+        for (std::size_t j = first_column; j < end_column && (!lower_only || j < i + kRows); j += kColumns) {
+          tile({left.panel(i, k), right.panel(j, k), std::min(kDepth, depth - k), out + i * columns + j, columns, adds || k > 0},
+               std::min(kRows, rows - i), std::min(kColumns, columns - j));
         }
       }
-    };
-    for_each_tile([](std::size_t, std::size_t, float* tile) { std::fill_n(tile, kTile, 0.0F); });
-    for (std::size_t k = 0; k < depth; k += kDepth) {
-      for_each_tile([&](std::size_t i, std::size_t j, float* tile) {
-        add_to_tile(left + i * depth + k * kTileRows, right + j * depth + k * kTileColumns, std::min(kDepth, depth - k), tile);
-      });
     }
-    for_each_tile([&](std::size_t i, std::size_t j, const float* tile) {
-      for (std::size_t row = i; row < std::min(bottom, i + kTileRows); ++row, tile += kTileColumns) {
-        std::copy_n(tile, std::min(kTileColumns, columns - j), out + row * columns + j);
-      }
-    });
+  }
+
+  static void compute(const TileJob& job) { kRows == 6 ? compute_6x16(job) : compute_12x32(job); }
+
+  static void tile(const TileJob& job, std::size_t height, std::size_t width) {
+    if (height == kRows && width == kColumns) return compute(job);
+    std::array<float, (kRows + 1) * kColumns> edge{};
+    for (std::size_t i = 0; job.adds && i < height; ++i) std::copy_n(job.out + i * job.stride, width, &edge[i * kColumns]);
+    compute({job.left, job.right, job.depth, edge.data(), kColumns, true});
+    for (std::size_t i = 0; i < height; ++i) std::copy_n(&edge[i * kColumns], width, job.out + i * job.stride);
   }
 };
 
 }  // namespace
 
-void Matmul::multiply(const MatrixView& a, const MatrixView& b, bool lower_only, float* out, const Parallel& parallel) {
-  pack<kTileRows>(a, left_, parallel);
-  pack<kTileColumns>(b.transposed(), right_, parallel);
-  const Product product{left_.data(), right_.data(), a.rows, b.columns, a.columns, lower_only, out};
-  const std::size_t down = pieces(a.rows, kBlockRows);
-  parallel(down * pieces(b.columns, kBlockColumns), [&](std::size_t i) { product.block(i % down * kBlockRows, i / down * kBlockColumns); });
+Tile fastest_tile() {
+#ifdef __x86_64__
+  if (__builtin_cpu_supports("avx512vl")) return Tile::k12x32;
+#endif
+  return Tile::k6x16;
 }
 
-void Matmul::product(const MatrixView& a, const MatrixView& b, float* out, const Parallel& parallel) {
-  multiply(a, b, false, out, parallel);
+void Matmul::reserve(std::size_t size, std::size_t depth) {
+  constexpr std::size_t kWidestPanel = 32;
+  for (ScratchFloats* packed : {&left_, &right_}) packed->at_least((size + kWidestPanel) * depth);
 }
+
+void Matmul::multiply(const MatrixView& a, const MatrixView& b, Form form, float* out, const Parallel& parallel) {
+  if (a.columns == 0 && !form.adds) std::fill_n(out, a.rows * b.columns, 0.0F);
+  const Result result{out, a.rows, b.columns, a.columns, form.lower_only, form.adds};
+  if (tile_ == Tile::k6x16) return Product<6, 16>{result, {a, left_}, {b.transposed(), right_}}.run(parallel);
+  Product<12, 32>{result, {a, left_}, {b.transposed(), right_}}.run(parallel);
+}
+
+void Matmul::product(const MatrixView& a, const MatrixView& b, float* out, const Parallel& parallel) { multiply(a, b, {}, out, parallel); }
 
 void Matmul::gram(const MatrixView& a, float* out, const Parallel& parallel) {
-  multiply(a, a.transposed(), true, out, parallel);
-  constexpr std::size_t kStrip = 16;  // a cache line of every row below
-  const std::size_t size = a.rows;
-  parallel(pieces(size, kStrip), [&](std::size_t strip) {
-    for (std::size_t j = strip * kStrip; j < size; ++j) {
-      for (std::size_t i = strip * kStrip; i < std::min(j, (strip + 1) * kStrip); ++i) out[i * size + j] = out[j * size + i];
+  multiply(a, a.transposed(), {.lower_only = true}, out, parallel);
+  mirror_lower(out, a.rows, parallel);
+}
+
+void Matmul::add_lower_gram(const MatrixView& a, float* out, const Parallel& parallel) {
+  multiply(a, a.transposed(), {.lower_only = true, .adds = true}, out, parallel);
+}
+
+DILOCO_CLONES
+double dot(const float* a, const float* b, std::size_t size) {
+  std::array<double, kLine> sums{};
+  for (; size >= kLine; size -= kLine, a += kLine, b += kLine) {
+#pragma GCC unroll 2
+    for (std::size_t i = 0; i < kLine; ++i) sums[i] += static_cast<double>(a[i]) * b[i];
+  }
+  for (std::size_t i = 0; i < size; ++i) sums[i] += static_cast<double>(a[i]) * b[i];
+  return std::accumulate(sums.begin(), sums.end(), 0.0);
+}
+
+void mirror_lower(float* matrix, std::size_t size, const Parallel& parallel) {
+  parallel(pieces(size, kLine), [=](std::size_t strip) {
+    const std::size_t top = strip * kLine, bottom = std::min(size, top + kLine);
+    for (std::size_t i = top; i < bottom; ++i) {
+      for (std::size_t j = top; j < i; ++j) matrix[j * size + i] = matrix[i * size + j];
+    }
+    const auto rows = MatrixView::row_major(matrix, size, size);
+    for (std::size_t j = 0; j < top; j += kLine) {
+      std::array<float, kLine * kLine> turned;
+      pack_panel<kLine>(rows, top, j, j + kLine, turned.data());
+      for (std::size_t k = 0; k < kLine; ++k) std::copy_n(&turned[k * kLine], bottom - top, matrix + (j + k) * size + top);
     }
   });
 }

@@ -12,6 +12,7 @@
 #include <limits>
 
 #include "diloco/merge/iso.h"
+#include "diloco/merge/newton_schulz.h"
 
 namespace diloco::ops {
 namespace {
@@ -37,30 +38,41 @@ at::Tensor frobenius(const at::Tensor& stack) {
   return at::linalg_vector_norm(stack, 2, at::IntArrayRef{1, 2}, true, at::kDouble).clamp_min(std::numeric_limits<float>::min());
 }
 
-}  // namespace
-
-at::Tensor isotropic(const at::Tensor& matrices, double gain) {
-  const MatrixStack stack = checked_stack(matrices, gain);
-  at::Tensor out = matrices.clone(at::MemoryFormat::Contiguous);
-  make_isotropic(out.data_ptr<float>(), stack, static_cast<float>(gain), on_torch_threads);
-  return out;
-}
-
-at::Tensor isotropic_by_torch(const at::Tensor& matrices, double gain) {
-  const MatrixStack stack = checked_stack(matrices, gain);
+at::Tensor iterated(const at::Tensor& matrices, const MatrixStack& stack, double gain, at::ScalarType of_products) {
   const c10::impl::ExcludeDispatchKeyGuard no_autocast(c10::autocast_dispatch_keyset);
   const bool tall = stack.rows > stack.columns;
   const auto size = [](std::size_t n) { return static_cast<std::int64_t>(n); };
   at::Tensor wide = matrices.reshape({size(stack.count), size(stack.rows), size(stack.columns)});
   if (tall) wide = wide.mT();
-  at::Tensor flat = wide * frobenius(wide).reciprocal().to(at::kFloat);
+  at::Tensor flat = (wide * frobenius(wide).reciprocal().to(at::kFloat)).to(of_products);
   for (int i = 0; i < kIsoIterations; ++i) {
     const at::Tensor gram = at::bmm(flat, flat.mT());
     flat = at::baddbmm(flat, at::baddbmm(gram, gram, gram, kIsoB, kIsoC), flat, kIsoA);
   }
+  flat = flat.to(at::kFloat);
   const at::Tensor mean_singular_value = (wide * flat).sum({1, 2}, true, at::kDouble) / frobenius(flat).square();
   flat.mul_((gain * mean_singular_value).to(at::kFloat));
   return (tall ? flat.mT() : flat).contiguous().view(matrices.sizes());
+}
+
+}  // namespace
+
+at::Tensor isotropic(const at::Tensor& matrices, double gain) {
+  const MatrixStack stack = checked_stack(matrices, gain);
+  at::Tensor out = matrices.clone(at::MemoryFormat::Contiguous);
+  merge_isotropically(out, stack, gain);
+  return out;
+}
+
+at::Tensor isotropic_by_torch(const at::Tensor& matrices, double gain) {
+  const MatrixStack stack = checked_stack(matrices, gain);
+  return iterated(matrices, stack, gain, at::kFloat);
+}
+
+// f16 has three more bits than bf16 at the same speed, and its range suffices, since no singular value of an iterate exceeds 1.21.
+void merge_isotropically(const at::Tensor& mean, const MatrixStack& stack, double gain) {
+  if (mean.is_cpu()) return Isotropic(on_torch_threads).apply(mean.data_ptr<float>(), stack, static_cast<float>(gain));
+  mean.copy_(iterated(mean, stack, gain, at::kHalf));
 }
 
 }  // namespace diloco::ops

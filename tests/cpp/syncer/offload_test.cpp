@@ -1,0 +1,29 @@
+#include "diloco/syncer/offload.h"
+
+#include <nlohmann/json.hpp>
+
+#include "merge/jobs.h"
+
+namespace diloco {
+namespace {
+
+TEST(Offload, AFailingDeviceCostsNoRoundAndEachReasonIsSaidOnce) {
+  test::JobBuilder builder({{test::tensor("w", {2})}}, {0, 0});
+  builder.add({1, 1}, 1.0);
+  int calls = 0;
+  const auto device = [&](const MergeJob&, std::size_t, auto, float* merged) {
+    if (++calls <= 2) throw std::runtime_error("out of memory, " + std::to_string(calls) + " MiB free\nand a backtrace");
+    std::fill_n(merged, 2, calls == 3 ? NAN : 1.0F);
+  };
+  std::vector<std::string> said;
+  Offload offload({"cuda:1", device}, [&](const std::string& text) { said.push_back(text); });
+  BufferPool pool;
+  for (int i = 0; i < 4; ++i) EXPECT_EQ(test::floats_of(*offload.merge(builder.job, pool, serially).next->theta), (test::Floats{-1, -1}));
+  ASSERT_EQ(said.size(), 2U);
+  EXPECT_TRUE(said[0].ends_with("out of memory, 1 MiB free")) << said[0];
+  const nlohmann::json wanted{{"name", "cuda:1"}, {"merges", 1}, {"fallbacks", 3}, {"reason", "its result was not finite"}};
+  EXPECT_EQ(nlohmann::json::parse(offload.status_json()), wanted);
+}
+
+}  // namespace
+}  // namespace diloco
