@@ -117,6 +117,19 @@ def _merge(
     return _give(found, table(rows), json_file)
 
 
+@app.command("pretrain")
+@exits("bench pretrain", _FAILURES)
+def _pretrain(turns: _Turns = 3, quick: _Quick = False, json_file: JsonFile = None) -> int:
+    """Time the merge of `preset = pretrain` against torch, and whole syncs at GPT-2's shapes. Exits with 1 if a goal is
+    missed.
+    """
+    from diloco._tools.bench.pretrain import MEMORY_BYTES, measure
+
+    _check(json_file, MEMORY_BYTES)
+    rows = measure(quick, turns, _say)
+    return _give(report("pretrain", rows, quick=quick, turns=turns), table(rows), json_file)
+
+
 @app.command("all")
 @exits("bench all", _FAILURES)
 def _all(

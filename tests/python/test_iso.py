@@ -8,8 +8,8 @@ from toys import train_step
 from typer.testing import CliRunner
 
 import diloco
+from diloco._tools.bench.pretrain import eager_isotropic
 from diloco._tools.doctor import LearnerSide, SyncerSide, check_learner, check_syncer
-from diloco._tools.doctor.merge import iso_operations
 from diloco.cli import app
 from diloco.sim import LearnerSpec, VirtualCluster
 
@@ -43,6 +43,21 @@ def test_a_rank_deficient_matrix_gains_neither_rank_nor_length(device):
     values = torch.linalg.svdvals(found)
     assert values[2] > 0.5 * values[0] and values[3] < 1e-3 * values[0]
     assert found.norm() <= matrix.norm()
+
+
+@pytest.mark.parametrize("shape", [(300, 700), (700, 300)])
+def test_a_steep_spectrum_is_evened_out_down_to_a_500th_of_the_norm(shape):
+    values = 1 / torch.arange(1.0, 301)
+    matrix, u, v = with_singular_values(values, *shape)
+    found, exact = isotropic(matrix), eager_isotropic(matrix.double())
+    assert (found - exact).norm() < 1e-3 * exact.norm()
+    flat = (u.T @ found @ v).diag()
+    assert flat.max() / flat.min() < 1.16 / 0.84
+
+
+def test_a_gram_matrix_that_rounding_has_made_indefinite_is_damped():
+    matrix = torch.linspace(0.3, 1.7, 16)[:, None].expand(16, 200_000)  # equal terms round the same way
+    assert (isotropic(matrix) - matrix).norm() < 0.05 * matrix.norm()
 
 
 def test_threads_and_strides_change_no_bit():
@@ -109,7 +124,6 @@ def test_doctor_estimates_the_merge_before_a_run():
     wrong = asked(1e-9).first_wrong
     assert wrong.name == "merge" and "--merge-threads" in wrong.text and "Raise sync_every to" in wrong.text
     assert asked(1e-9, preset="finetune").ready
-    assert iso_operations([(2, 3, 10), (1, 10, 3)]) == 3 * (9 * 10 + 27 + 2 * 9 * 10)
 
 
 def test_doctor_reports_the_merge_time_of_a_running_syncer():

@@ -27,6 +27,14 @@ class Part:
 PARTS = (
     Part("memory", (), (5, 8)),
     Part(
+        "pretrain",
+        (
+            *("pretrain_merge_torch", "pretrain_merge_rate", "pretrain_merge_threads"),
+            *("pretrain_sync_steps", "pretrain_sync_cost"),
+        ),
+        (40, 150),
+    ),
+    Part(
         "merge",
         (
             "merge_mean_f32",

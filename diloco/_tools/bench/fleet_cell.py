@@ -154,13 +154,13 @@ class _Sample:
     def __init__(self, syncer: Process, fleets: list[Process], endpoint: str) -> None:
         self.status: dict[str, Any] = diloco.status(endpoint)
         self.time = time.time()
-        self.cpu_s = _thread_seconds(syncer.pid)
-        self.load_cpu_s = sum(sum(_thread_seconds(fleet.pid).values()) for fleet in fleets)
+        self.cpu_s = thread_seconds(syncer.pid)
+        self.load_cpu_s = sum(sum(thread_seconds(fleet.pid).values()) for fleet in fleets)
         self.resident_bytes = syncer.memory_bytes()
         self.peak_bytes = syncer.memory_bytes("VmHWM")
 
 
-def _thread_seconds(pid: int) -> dict[str, float]:
+def thread_seconds(pid: int) -> dict[str, float]:
     """CPU time by thread name; equal names are added."""
     found: dict[str, float] = {}
     for task in Path(f"/proc/{pid}/task").iterdir():

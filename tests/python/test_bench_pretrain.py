@@ -1,0 +1,18 @@
+"""`diloco bench pretrain` at a tiny size. No speed is asserted."""
+
+from diloco._native import _C
+from diloco._tools.bench import pretrain
+from diloco._tools.bench.all import PARTS
+
+
+def test_every_promised_row_is_measured():
+    layer = [(32, 96), (96, 32)]
+    rows = [*pretrain.merge_rows("a toy", layer, 1), *pretrain.sync_rows((64, 32), 8 * layer, 0.01, 1)]
+    assert tuple(row.name for row in rows) == next(part.rows for part in PARTS if part.verb == "pretrain")
+    assert all(row.yardstick > 0 for row in rows)
+
+
+def test_the_baseline_has_the_operations_that_the_syncer_counts():
+    specs = [(f"w{i}", list(shape), "float32", []) for i, shape in enumerate(pretrain.LLAMA_LAYER)]
+    (iso,), (mean,) = (_C.merge_work(specs, {"merge": rule, "num_fragments": "1"}) for rule in ("iso", "mean"))
+    assert iso - mean == pretrain.operations(pretrain.LLAMA_LAYER)
