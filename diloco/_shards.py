@@ -86,10 +86,11 @@ def joined(answers: Sequence[Answer]) -> Status:
     for rule, keys in (
         (sum, ("rounds_merged", "refused", "downlink", "memory", "bytes", "frames", "cut", "ledger")),
         (max, ("epoch", "run_tokens", "trained", "paused", "sent_away", "stale", "timings", "effective", "time")),
+        (sum, ("completeness",)),
         (min, ("uptime_s", "ended")),
     ):
         out |= {key: _combined(rule, [status[key] for status in each]) for key in keys}
-    for key in ("storage", "capture"):
+    for key in ("storage", "capture", "merge_device"):
         if kept := [status[key] for status in each if status.get(key)]:
             out[key] = _combined(_sum_or_worst, kept)
     out["snapshot"] = {
@@ -128,7 +129,10 @@ def _learner(name: str, each: Sequence[Status]) -> Status:
         "ledger": _combined(sum, [row["ledger"] for row, _ in rows]),
         "versions": [max(versions) for versions in zip(*(row["versions"] for row, _ in same), strict=False)],
         "merged_fraction": sum(row["merged_fraction"] * n for row, n in same) / max(1, sum(n for _, n in same)),
-        "bad_payloads": sum(row["bad_payloads"] for row, _ in same),
+        **{
+            key: sum(row[key] for row, _ in same)
+            for key in ("bad_payloads", "upload_s_per_sync", "download_s_per_sync")
+        },
         "lives": max(row["lives"] for row, _ in rows),
     }
 

@@ -46,3 +46,9 @@ def ledger_shares(ledger: dict[str, Any]) -> str:
     parts = {"merged": ledger["merged"], "in flight": ledger["in_flight"], "not merged yet": ledger["outstanding"]}
     parts |= {why if why == "lost" else f"discarded ({why})": count for why, count in ledger["discarded"].items()}
     return ", ".join(f"{count / max(1, ledger['processed']):.1%} {name}" for name, count in parts.items() if count)
+
+
+def device_merges(device: dict[str, Any]) -> str:
+    """Of a status's `merge_device`."""
+    reason = f" ({device['reason']})" if device["fallbacks"] else ""
+    return f"{device['merges']:,} on {device['name']}, and {device['fallbacks']:,} fell back to the host{reason}"

@@ -5,6 +5,7 @@ Exit status: 0 ready; 1 not; 2 bad arguments or a FILE that cannot be written.
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 from typing import Annotated
 
@@ -47,6 +48,14 @@ def doctor(
         list[str] | None, typer.Option(metavar="NAME=VALUE", help="A setting of the syncer; may be repeated.")
     ] = None,
     config: Annotated[Path | None, typer.Option(metavar="FILE.toml", help="The same as for diloco-syncer.")] = None,
+    preset: Annotated[str | None, typer.Option(metavar="NAME", help="The same as for diloco-syncer.")] = None,
+    merge_threads: Annotated[
+        int | None, typer.Option(min=1, max=256, metavar="N", help="The same as for diloco-syncer.")
+    ] = None,
+    merge_device: Annotated[str | None, typer.Option(metavar="DEVICE", help="The same as for diloco syncer.")] = None,
+    link: Annotated[
+        str | None, typer.Option(metavar="RATE", help="What a learner's link carries each way, such as 100Mbit.")
+    ] = None,
     timeout_s: Annotated[
         float, typer.Option("--timeout-s", min=1.0, help="Time limit in seconds for all requests to the syncer.")
     ] = 60.0,
@@ -54,6 +63,7 @@ def doctor(
 ) -> int:
     """Check whether this machine is ready to run a syncer, or with --syncer, a learner."""
     from diloco._tools.doctor import LearnerSide, SyncerSide, check_learner, check_syncer
+    from diloco._tools.doctor.interval import bytes_per_s
     from diloco._tools.doctor.report import SCHEMA
 
     check_outputs(json_file)
@@ -62,6 +72,17 @@ def doctor(
             "--syncer looks at a learner's machine; --bind, --insecure, --allow-list, --setting, --config and "
             "--learners belong to the syncer's machine: give either"
         )
+    if syncer is not None and (preset or merge_threads or merge_device or link):
+        raise CommandError(
+            "--syncer asks a running syncer and measures the link; leave out --preset, --merge-threads, "
+            "--merge-device and --link, or --syncer"
+        )
+    if link is not None and not (model and step_s):
+        raise CommandError("--link serves to predict the sync interval, which also needs --model and --step-s")
+    if merge_device and not model:
+        raise CommandError("--merge-device is tried with a matrix of the model; give --model too")
+    if not math.isfinite(step_s):
+        raise CommandError(f"--step-s: expected the seconds of one step, got {step_s}")
     if syncer is None and syncer_key_file:
         raise CommandError("--syncer-key-file is about a learner: give --syncer HOST:PORT too")
     model = model or ""
@@ -69,9 +90,13 @@ def doctor(
         report = check_learner(LearnerSide(syncer, model, step_s, timeout_s, key_files(key_file, syncer_key_file)))
     else:
         pairs = settings_from("--setting", setting or [])
+        if preset and pairs.setdefault("preset", preset) != preset:
+            raise CommandError(f"preset is given twice, as '{preset}' and as '{pairs['preset']}'; leave one out")
         side = SyncerSide(settings=pairs, config_file=str(config or ""), model=model, learners=learners)
         side.bind, side.insecure, side.step_s = bind or side.bind, insecure, step_s
         side.key_file, side.allow_list = key_file or "", allow_list or ""
+        side.merge_threads, side.merge_device = merge_threads or 0, merge_device or ""
+        side.link_bytes_per_s = 0.0 if link is None else bytes_per_s(link)
         report = check_syncer(side)
     publish("\n".join(report.lines()), report.values(), json_file, SCHEMA)
     return 0 if report.ready else 1

@@ -31,6 +31,18 @@ def launch(
     ] = None,
     config: Annotated[str | None, typer.Option(metavar="FILE.toml", help="A file with settings of the syncer.")] = None,
     shards: Annotated[int, typer.Option(min=1, max=256, metavar="N", help="Processes of the syncer.")] = 1,
+    merge_device: Annotated[
+        str | None,
+        typer.Option(
+            metavar="DEVICE", help="Merge on GPUs: cuda gives each shard its own, and cuda:N shares that one."
+        ),
+    ] = None,
+    merge_threads: Annotated[
+        int | None,
+        typer.Option(
+            min=1, max=256, metavar="N", help="Threads of each shard. The default spares the learners' cores."
+        ),
+    ] = None,
     gpus: Annotated[
         int | None,
         typer.Option(min=0, metavar="N", help="GPUs of each learner, or 0 for the CPU. The default is an equal share."),
@@ -49,6 +61,9 @@ def launch(
         list[str] | None,
         typer.Option(metavar="OPTIONS", help="With --slurm: options for sbatch, such as '--time=8:00:00 -p gpu'."),
     ] = None,
+    syncer_node: Annotated[
+        bool, typer.Option("--syncer-node", help="With --slurm: one more node, which the syncer has to itself.")
+    ] = False,
     kubernetes: Annotated[
         str | None, typer.Option(metavar="IMAGE", help="Only write Kubernetes manifests, which use this image.")
     ] = None,
@@ -57,13 +72,14 @@ def launch(
     from diloco._tools.launch import kubernetes as manifests
     from diloco._tools.launch import local
     from diloco._tools.launch import slurm as job
-    from diloco._tools.launch.options import LaunchOptions, checked_settings
+    from diloco._tools.launch.options import LaunchOptions, checked_device, checked_settings
     from diloco._tools.launch.run import run
 
     if slurm and kubernetes is not None:
         raise CommandError("expected --slurm or --kubernetes, got both")
-    if sbatch and not slurm:
-        raise CommandError("--sbatch has no effect without --slurm; add that, or leave it out")
+    for flag, given in (("--sbatch", sbatch), ("--syncer-node", syncer_node)):
+        if given and not slurm:
+            raise CommandError(f"{flag} has no effect without --slurm; add that, or leave it out")
     if not module and kubernetes is None and not os.path.exists(script):
         is_starter = script.rstrip("0123456789.") in ("python", "torchrun")
         advice = f"leave out '{script}', which the launcher runs itself" if is_starter else "for a module add --module"
@@ -87,6 +103,9 @@ def launch(
         stop_s=stop_s,
         settings=checked_settings(setting or [], preset, max_tokens),
         config=config,
+        merge_device=checked_device(merge_device, slurm or kubernetes is not None),
+        merge_threads=merge_threads or 0,
+        syncer_node=syncer_node,
     )
     if kubernetes is not None:
         return manifests.write(options, kubernetes)

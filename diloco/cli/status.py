@@ -82,6 +82,8 @@ def headlines(syncer: str, status: dict[str, Any]) -> list[str]:
     ]
     if budget := int(status["settings"].get("max_tokens", 0)):
         lines.append(f"budget: {units.tokens_of_budget(status['run_tokens'], budget)}")
+    if device := status.get("merge_device"):
+        lines.append(f"merges: {units.device_merges(device)}")
     if kept := status.get("capture"):
         ended = f"; ended: {kept['ended']}" if kept["ended"] else ""
         lines.append(

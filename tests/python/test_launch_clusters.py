@@ -82,7 +82,10 @@ def write_manifests(tmp_path: Path, *words: object) -> dict[tuple[str, str], Any
 def test_manifests_fit_the_schemas_and_restart_one_learner_alone(tmp_path: Path) -> None:
     import kubernetes_validate
 
-    manifests = write_manifests(tmp_path, "--learners", 4, "--ranks", 8, "--shards", 2, "train.py")
+    merging = ["--shards", 2, "--merge-device", "cuda", "--merge-threads", 6]
+    manifests = write_manifests(tmp_path, "--learners", 4, "--ranks", 8, *merging, "train.py")
+    (syncer,) = manifests["Job", "-syncer"]["spec"]["template"]["spec"]["containers"]
+    assert syncer["resources"] == {"requests": {"cpu": "12"}, "limits": {"nvidia.com/gpu": "2"}}
     assert len(manifests) == 6
     for one in manifests.values():
         kubernetes_validate.validate(one, "1.33", strict=True)

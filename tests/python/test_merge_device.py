@@ -1,15 +1,23 @@
-"""An embedded syncer that merges on a device: the same weights as one that merges in host memory."""
+"""A syncer that merges on a device: embedded, from the command line, and under the launcher."""
 
 from __future__ import annotations
 
+import os
+import re
+import sys
+from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
+from launch import output_of, run_diloco, run_program
+from launched import events, logs
 from toys import small_model, train_step
 
 import diloco
+from diloco.testing import syncer_program
 
+HERE = Path(__file__).parent
 SETTINGS: dict[str, Any] = {"mode": "lockstep", "sync_every": 4, "num_fragments": 2, "overlap_steps": 1}
 
 
@@ -38,3 +46,80 @@ def test_a_device_that_is_not_there_is_refused_in_one_sentence() -> None:
         diloco.Syncer(merge_device="graphics card")
     with pytest.raises(ValueError, match=r"no such device that this torch can use|only \d+ that this torch can use"):
         diloco.Syncer(merge_device="cuda:99")
+
+
+def test_the_native_program_names_the_command_that_has_torch():
+    native = run_program(syncer_program(), "--merge-device", "cuda")
+    assert native.returncode == 2 and "run `diloco syncer` with the same options" in native.stderr
+    with_torch = run_diloco("syncer", "--merge-device=cuda:99")
+    assert with_torch.returncode == 2 and "that this torch can use" in with_torch.stderr
+
+
+ONE_ROUND = """
+import sys, torch, diloco, mock_device
+from test_iso import with_singular_values
+from torch.profiler import _ExperimentalConfig, profile
+if sys.argv[1] == "mock":
+    mock_device.install()
+values = torch.logspace(0, -2, 40)
+change, u, v = with_singular_values(values, 40, 130)
+
+def merged(codec):
+    weight = torch.zeros(40, 130, requires_grad=True)
+    settings = dict(preset="pretrain", num_fragments=1, wire_dtype=codec, downlink_dtype="f32", shutdown_s=0.1)
+    with diloco.Syncer(merge_device=sys.argv[1], **settings) as syncer:
+        with diloco.Learner({"w": weight}, syncer.endpoint) as learner:
+            weight.data += change
+            learner.step(1)
+            learner.close(finish=True)
+        assert (syncer.status()["merge_device"]["merges"], syncer.status()["merge_device"]["fallbacks"]) == (1, 0)
+        return u.T @ syncer.weights()["w"] @ v / (3 * 0.7 * 1.6)
+
+with profile(record_shapes=True, experimental_config=_ExperimentalConfig(profile_all_threads=True)) as seen:
+    found = merged("f32")
+assert {e.input_dtypes[0] for e in seen.events() if e.name in ("aten::bmm", "aten::baddbmm")} == {"c10::Half"}
+assert (found - found.diag().diag()).norm() < 0.02 * found.norm()
+assert 0.65 < found.diag().min() / values.mean() < found.diag().max() / values.mean() < 1.35
+for codec in ("bf16", "int8", "int4", "int2", "sign1", "e3m0", "topk"):
+    assert merged(codec)[0, 0] > 0, codec
+"""
+
+
+def test_an_accelerator_orthogonalises_in_16_bits_with_every_codec(device):
+    code = f"import sys; sys.path.append({str(HERE)!r})\n{ONE_ROUND}"
+    output_of(sys.executable, "-c", code, "mock" if device == "cpu" else device)
+
+
+# torch loads it as a backend in every process of the launch.
+BACKEND = """
+import atexit, sys, torch
+def load():
+    if "syncer" in sys.argv:
+        import mock_device
+        mock_device.install()
+        atexit.register(lambda: print("kernel launches:", torch.ops.mock.launches()))
+        if {broken}:
+            torch.ops.mock.fail_kernels()
+"""
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.usefixtures("warm_scripts")
+@pytest.mark.parametrize("broken", [False, True])
+def test_the_shards_of_a_launch_merge_an_fsdp2_island_on_their_device_or_say_why_not(broken, tmp_path):
+    (tmp_path / "backend.py").write_text(BACKEND.format(broken=broken))
+    (tmp_path / "backend-1.dist-info").mkdir()
+    (tmp_path / "backend-1.dist-info/entry_points.txt").write_text("[torch.backends]\nmock = backend:load\n")
+    out, path = tmp_path / "run", f"{os.environ['PYTHONPATH']}:{tmp_path}:{HERE}"
+    words = ["--learners", 1, "--ranks", 2, "--gpus", 0, "--shards", 2, "--preset", "pretrain", "--out", out]
+    words += ["--merge-device", "mock", HERE.parents[1] / "examples/fsdp2_island.py", "--steps", 40]
+    done = run_diloco("launch", *words, env={"PYTHONPATH": path}, timeout_s=280)
+    assert done.returncode == 0 and "merged 100% of the new tokens" in done.stdout, done.stderr + logs(out)
+    rounds, launches = len(events(out, "merge")), map(int, re.findall(r"kernel launches: (\d+)", logs(out)))
+    if broken:
+        assert f"Merges: 0 on mock:0, and {rounds} fell back to the host (no kernel image" in done.stdout
+        assert (out / "logs/syncer-1.log").read_text().count("no kernel image") == 1
+        assert done.stdout.count("warning: a round was merged on the host instead of mock:0") == 1
+    else:
+        assert f"Merges: {rounds} on mock:0, and 0 fell back to the host." in done.stdout
+        assert sum(launches) >= rounds >= 16

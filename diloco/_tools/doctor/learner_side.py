@@ -20,9 +20,12 @@ from diloco import _shards, config
 from diloco._light import light
 from diloco._native import _C
 from diloco._tools.doctor import machine
-from diloco._tools.doctor.merge import report_merge
+from diloco._tools.doctor.interval import encode_seconds, report_interval
+from diloco._tools.doctor.merge import merge_seconds, report_merge
 from diloco._tools.doctor.model import fingerprint, load_specs
 from diloco._tools.doctor.report import Report, Wrong
+from diloco._tools.forecast import Forecast
+from diloco._tools.report import cores
 from diloco._tools.units import bit_rate, duration, size
 from diloco.parameters import Spec
 
@@ -68,6 +71,7 @@ class _Learner:
         self.status: dict[str, Any] = {}
         self.specs: list[Spec] = []
         self.link: _C.LinkProbe | None = None
+        self.transfer_s: dict[str, float] = {}  # of one sync, up and down
         self.own = config.take_own_settings({})
 
     @property
@@ -91,8 +95,10 @@ class _Learner:
             self.report.check("memory", self.check_memory)
             if self.link:
                 self.report.check("bandwidth", self.check_bandwidth)
-        if self.status and self.status["timings"]["merge_s_per_sync"] > 0:
+        if self.status and self.status["timings"]["expected_merge_s_per_sync"] > 0:
             self.report.check("merge", self.check_merge)
+        if self.transfer_s:
+            self.report.check("interval", self.check_interval)
         return self.report
 
     def check_shard(self, address: str, checks: Sequence[tuple[str, Callable[[], None]]]) -> bool:
@@ -344,10 +350,10 @@ class _Learner:
             "down": (sum(f.down_bytes for f in plan.fragments), min(self.link.down_bytes_per_s, by_window)),
         }
         values: dict[str, Any] = {"step_s": step_s, "sync_every": every}
-        worst = 0.0
         for way, (each, rate) in ways.items():
             values |= {f"{way}_bytes_per_sync": each, f"{way}_needed_bytes_per_s": each / (every * step_s)}
-            worst = max(worst, each / rate)
+            self.transfer_s[way] = each / rate
+        worst = max(self.transfer_s.values())
         need = " and ".join(
             f"{bit_rate(each / (every * step_s))} {way} ({size(each)} every {every} steps)"
             for way, (each, _) in ways.items()
@@ -381,8 +387,24 @@ class _Learner:
         timings = self.status["timings"]
         step_s = self.asked.step_s or timings["step_s"]
         report_merge(
-            self.report, timings["merge_s_per_sync"], "measured by the syncer", self.status["settings"], step_s
+            self.report, timings["expected_merge_s_per_sync"], "measured by the syncer", self.status["settings"], step_s
         )
+
+    def check_interval(self) -> None:
+        settings, on_device, caveat = self.status["settings"], "merge_device" in self.status, ""
+        merge_s = self.status["timings"]["expected_merge_s_per_sync"]
+        if not merge_s and on_device:
+            caveat = "The syncer has not timed its merge yet, so that is left out."
+        elif not merge_s:
+            merge_s = merge_seconds(self.specs, settings, self.status["quorum"], cores()) / len(self.shards)
+            caveat = "The syncer has not timed its merge yet, so this assumes a machine like this one for it."
+        encode_s = 0.0  # a step that the run has timed includes it, and the kernels do it on the GPU
+        if self.asked.step_s and not (torch.cuda.is_available() and _has_kernels()):
+            encode_s = encode_seconds(self.specs, settings, max(1, self.own["staging_threads"]))
+        fragments = max(1, len(_C.explain_plan(self.specs, settings)[0].fragments) // len(self.shards))
+        up_s, down_s = self.transfer_s.values()
+        forecast = Forecast(settings, self.step_time()[0], fragments, merge_s, up_s, down_s, encode_s, on_device)
+        report_interval(self.report, forecast, caveat)
 
     def step_time(self) -> tuple[float, str]:
         if self.asked.step_s > 0:
@@ -397,11 +419,15 @@ def _describe(tensors: list[Spec]) -> str:
     return f"{len(tensors)} tensors, {count} parameters, fingerprint {fingerprint(tensors)}"
 
 
+def _has_kernels() -> bool:
+    return torch._C._dispatch_has_kernel_for_dispatch_key("diloco::rda_merge", "CUDA")
+
+
 def _device_path(buffer_bytes: int) -> str:
     device = torch.accelerator.current_accelerator(check_available=True)
     if device is None:
         return ""
-    kernels = "has" if torch._C._dispatch_has_kernel_for_dispatch_key("diloco::rda_merge", "CUDA") else "has no"
+    kernels = "has" if _has_kernels() else "has no"
     return (
         f". Parameters on {device.type} are copied asynchronously through at most {size(buffer_bytes)} of device "
         f"memory and as much pinned memory. This build {kernels} CUDA kernels for collective mode and merge_device"

@@ -3,40 +3,32 @@
 from __future__ import annotations
 
 import math
-import time
-from collections.abc import Iterable, Mapping
+import statistics
+from collections.abc import Mapping
 
-import torch
-
+from diloco._native import _C
 from diloco._tools.doctor.report import Report, Wrong
-from diloco._tools.report import cores
 from diloco._tools.units import duration
+from diloco.parameters import Spec
 
-Stack = tuple[int, int, int]  # matrices, rows, columns
 _HEADROOM = 1.5  # of the advice, because the times of merges and steps vary
-_SAMPLE_SIDE = 1024  # larger matrices are merged at about the same rate
+_SAMPLE = 1 << 22  # elements for each thread; larger matrices are merged at about the same rate
 
 
-def iso_operations(stacks: Iterable[Stack]) -> int:
-    """Floating-point operations of one Newton-Schulz iteration: two triangles of Gram matrices and one product."""
-    return sum(count * min(shape) ** 2 * (3 * max(shape) + min(shape)) for count, *shape in stacks)
-
-
-def iso_seconds(stacks: list[Stack]) -> float:
-    """An estimate from a sample of the costliest matrix on all cores of this machine, which the syncer would use."""
-    _, rows, columns = max(stacks, key=lambda stack: iso_operations([stack]))
-    shrink = max(1.0, math.sqrt(rows * columns) / _SAMPLE_SIDE)
-    sample = torch.randn(math.ceil(rows / shrink), math.ceil(columns / shrink))
-    threads = torch.get_num_threads()
-    torch.set_num_threads(cores())
-    try:
-        torch.ops.diloco.isotropic(sample)  # to warm up
-        began = time.perf_counter()
-        torch.ops.diloco.isotropic(sample)
-        took = time.perf_counter() - began
-    finally:
-        torch.set_num_threads(threads)
-    return took * iso_operations(stacks) / max(1, iso_operations([(1, sample.shape[0], sample.shape[1])]))
+def merge_seconds(specs: list[Spec], settings: dict[str, str], members: int, threads: int, device: str = "") -> float:
+    """One sync of the model, extrapolated from real rounds of its costliest matrix on this machine."""
+    stacks = _C.iso_stacks(specs, settings)
+    side = math.isqrt(min(4 * _SAMPLE, sum(math.prod(shape) for _, shape, _, _ in specs))) + 1
+    _, *shape = max(stacks, key=lambda stack: math.prod(stack) * min(stack[1:]), default=(1, side, side))
+    shrink = 1.0 if device else max(1.0, math.sqrt(math.prod(shape) / (threads * _SAMPLE)))
+    sample: list[Spec] = [("sample", [math.ceil(size / shrink) for size in shape], "float32", [])]
+    rule = "iso" if stacks else settings["merge"].replace("iso", "mean")
+    alone = settings | {"num_fragments": "1", "merge_overrides": f"sample={rule}", "iso_gain": "1"}
+    native = _C.Workloads(threads)
+    native.add_sync(sample, alone, min(members, 64), device)
+    native.run("sync")  # to warm up
+    took = statistics.median(native.run("sync") for _ in range(5))
+    return took * sum(_C.merge_work(specs, settings)) / sum(_C.merge_work(sample, alone))
 
 
 def report_merge(report: Report, merge_s: float, source: str, settings: Mapping[str, str], step_s: float) -> None:
@@ -52,7 +44,7 @@ def report_merge(report: Report, merge_s: float, source: str, settings: Mapping[
         raise Wrong(
             f"expected a merge that keeps up, but {text}. Raise sync_every to "
             f"{math.ceil(_HEADROOM * merge_s / step_s)} or more, or give the syncer more cores (see --merge-threads) "
-            f"or a GPU (merge_device of diloco.Syncer){cheaper}",
+            f"or a GPU (--merge-device cuda){cheaper}",
             merge_s_per_sync=merge_s,
         )
     report.add("merge", "ok", text, merge_s_per_sync=merge_s)

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any
 
 from diloco import config
@@ -17,10 +18,12 @@ from diloco._errors import counted
 from diloco._light import light
 from diloco._native import _C
 from diloco._tools.doctor import machine
-from diloco._tools.doctor.merge import iso_seconds, report_merge
+from diloco._tools.doctor.interval import report_interval
+from diloco._tools.doctor.merge import merge_seconds, report_merge
 from diloco._tools.doctor.model import fingerprint, load_specs
 from diloco._tools.doctor.report import Report, Wrong
-from diloco._tools.report import total_memory
+from diloco._tools.forecast import Forecast
+from diloco._tools.report import cores, total_memory
 from diloco._tools.units import size
 from diloco.parameters import Spec
 
@@ -47,6 +50,9 @@ class SyncerSide:
     memory: Callable[[], machine.Memory] = field(default=machine.memory)
     open_files_limit: Callable[[], int] = field(default=machine.open_files_limit)
     step_s: float = 0.0
+    link_bytes_per_s: float = 0.0  # of a learner in each direction; 0 = not known
+    merge_threads: int = 0
+    merge_device: str = ""
 
 
 def check_syncer(asked: SyncerSide) -> Report:
@@ -67,7 +73,10 @@ class _Syncer:
 
     def command(self) -> str:
         """As it is going to be started."""
-        words = ["diloco-syncer", "--bind", machine.endpoint(self.host, self.port)]
+        device, threads = self.asked.merge_device, self.asked.merge_threads
+        words = ["diloco", "syncer", "--merge-device", device] if device else ["diloco-syncer"]
+        words += ["--bind", machine.endpoint(self.host, self.port)]
+        words += ["--merge-threads", str(threads)] if threads else []
         words += ["--insecure"] if self.asked.insecure else []
         words += ["--key-file", self.asked.key_file] if self.asked.key_file else []
         words += ["--allow-list", self.asked.allow_list] if self.asked.allow_list else []
@@ -85,8 +94,10 @@ class _Syncer:
         if self.report.check("settings", self.check_settings):
             self.report.check("descriptors", self.check_descriptors)
             self.report.check("memory", self.check_memory)
-            if self.specs and _C.iso_stacks(self.specs, self.settings):
+            if self.specs and (self.asked.merge_device or _C.iso_stacks(self.specs, self.settings)):
                 self.report.check("merge", self.check_merge)
+            if self.specs and self.asked.step_s:
+                self.report.check("interval", self.check_interval)
         now = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime())
         text = f"{now}; it is used in time stamps of logs only, never to tell who is alive"
         self.report.add("clock", "ok", text, time=time.time())
@@ -224,9 +235,30 @@ class _Syncer:
             limit=limit,
         )
 
+    @cached_property
+    def merge_s(self) -> float:
+        asked, members = self.asked, self.asked.learners or int(self.settings["min_quorum"])
+        try:
+            return merge_seconds(self.specs, self.settings, members, asked.merge_threads or cores(), asked.merge_device)
+        except (ValueError, RuntimeError) as error:  # of the device
+            raise Wrong(str(error).partition("\n")[0]) from None
+
     def check_merge(self) -> None:
-        merge_s = iso_seconds(_C.iso_stacks(self.specs, self.settings))
-        report_merge(self.report, merge_s, "estimated for this machine's cores", self.settings, self.asked.step_s)
+        where = self.asked.merge_device or counted(self.asked.merge_threads or cores(), "thread")
+        report_merge(self.report, self.merge_s, f"estimated for {where} here", self.settings, self.asked.step_s)
+
+    def check_interval(self) -> None:
+        fragments, rate = _C.explain_plan(self.specs, self.settings)[0].fragments, self.asked.link_bytes_per_s
+        forecast = Forecast(
+            self.settings,
+            self.asked.step_s,
+            len(fragments),
+            self.merge_s,
+            up_s=rate and sum(fragment.up_bytes for fragment in fragments) / rate,
+            down_s=rate and sum(fragment.down_bytes for fragment in fragments) / rate,
+            on_device=bool(self.asked.merge_device),
+        )
+        report_interval(self.report, forecast, "" if rate else "Give --link to take the link into account.")
 
     def check_memory(self) -> None:
         have = self.asked.memory()

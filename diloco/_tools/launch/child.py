@@ -8,6 +8,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 
 from diloco._tools.launch.tied import tied
@@ -42,6 +43,7 @@ class Child:
         self._environment, self._ended_by = environment, ended_by
         self._restart_at = 0.0
         self._start()
+        self._read_to = self._log_from
 
     def _start(self) -> None:
         with self.log.open("ab") as log:
@@ -91,6 +93,16 @@ class Child:
 
     def report(self, why: str) -> str:
         return f"{why}. The end of {self.log}:\n{self.last_output()}"
+
+    def new_lines(self) -> list[str]:
+        """The complete lines that it has written since the last call. A log that was removed has none."""
+        with suppress(OSError), self.log.open("rb") as log:
+            truncated = os.fstat(log.fileno()).st_size < self._read_to
+            log.seek(0 if truncated else self._read_to)
+            *lines, begun = log.read().split(b"\n")
+            self._read_to = log.tell() - len(begun)
+            return [line.decode(errors="replace") for line in lines]
+        return []
 
     def last_output(self) -> str:
         """The end of what it has written since it was last started."""

@@ -13,6 +13,7 @@ from typing import Any
 from diloco import config
 from diloco._tools.command import CommandError
 from diloco._tools.launch import island, keys
+from diloco._tools.launch.cores import divide
 from diloco._tools.launch.options import LaunchOptions
 from diloco._tools.launch.placement import Placement, variables_of_learner
 
@@ -44,7 +45,8 @@ def write(options: LaunchOptions, image: str) -> int:
 
 def placement(options: LaunchOptions) -> Placement:
     """Inside the syncer's pod."""
-    return Placement([], os.environ["SYNCER_SERVICE"], Path(os.environ["SYNCER_KEYS"]), _FIRST_PORT)
+    cores = divide(options, ranks=0, ranks_have_gpus=False)
+    return Placement([], os.environ["SYNCER_SERVICE"], Path(os.environ["SYNCER_KEYS"]), _FIRST_PORT, cores=cores)
 
 
 def manifests(options: LaunchOptions, image: str) -> list[Manifest]:
@@ -61,6 +63,7 @@ def manifests(options: LaunchOptions, image: str) -> list[Manifest]:
     syncer_pod = _pod(syncer, image, launcher, {"SYNCER_SERVICE": syncer, "SYNCER_KEYS": str(_SECRETS)}, _SAVE_S)
     syncer_pod["spec"]["volumes"].append({"name": "run", "persistentVolumeClaim": {"claimName": run}})
     syncer_pod["spec"]["containers"][0]["volumeMounts"].append({"name": "run", "mountPath": str(_RUN)})
+    syncer_pod["spec"]["containers"][0]["resources"] = _resources_of_syncer(options)
 
     address = ",".join(f"{syncer}:{port}" for port in ports)
     variables = variables_of_learner("$(INDEX)", options.learners, address, _SECRETS)
@@ -88,6 +91,17 @@ def manifests(options: LaunchOptions, image: str) -> list[Manifest]:
         _object("Job", syncer, spec=job | {"backoffLimit": options.max_restarts, "template": syncer_pod}),
         _object("Job", learners, spec=job | each_alone | {"template": learner_pod}),
     ]
+
+
+def _resources_of_syncer(options: LaunchOptions) -> Manifest:
+    resources = {}
+    if options.merge_threads:
+        resources["requests"] = {"cpu": str(options.shards * options.merge_threads)}
+    if options.merge_device.startswith("cuda"):
+        if options.merge_device not in ("cuda", "cuda:0"):
+            raise CommandError(f"--merge-device: a pod has its own GPUs, so expected cuda; got {options.merge_device}")
+        resources["limits"] = {"nvidia.com/gpu": str(options.syncer_gpus or 1)}
+    return resources
 
 
 def _contents(directory: Path, names: tuple[str, ...]) -> dict[str, str]:

@@ -6,6 +6,7 @@ import os
 
 from diloco._errors import counted
 from diloco._tools.command import CommandError
+from diloco._tools.launch.cores import divide
 from diloco._tools.launch.options import LaunchOptions
 from diloco._tools.launch.placement import Placement, Seat
 
@@ -19,15 +20,35 @@ def visible_gpus() -> list[str]:
 
 
 def placement(options: LaunchOptions) -> Placement:
-    gpus = [] if options.gpus == 0 else visible_gpus()
-    each = options.gpus or (max(options.ranks, len(gpus) // options.learners) if gpus else 0)
-    if each * options.learners > len(gpus):
+    shares, shard_gpus = _divide_gpus(options)
+    cores = divide(options, options.learners * options.ranks, any(shares))
+    threads = {"OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS") or str(cores.of_rank)}
+    seats = [Seat(variables=threads | {"CUDA_VISIBLE_DEVICES": ",".join(share)}) for share in shares]
+    return Placement(seats, cores=cores, shard_gpus=shard_gpus)
+
+
+def _divide_gpus(options: LaunchOptions) -> tuple[list[list[str]], list[str]]:
+    """Those of each learner, and those of the shards, which are the last ones."""
+    gpus = [] if options.gpus == 0 and not options.syncer_gpus else visible_gpus()
+    if options.syncer_gpus and not gpus:
+        raise CommandError("--merge-device cuda: expected a GPU, and none is visible; leave it out to merge on the CPU")
+    left = len(gpus) - options.syncer_gpus
+    each = options.gpus if options.gpus is not None else max(options.ranks, left // options.learners) if gpus else 0
+    if each * options.learners > left:
+        wanted = counted(each * options.learners + options.syncer_gpus, "GPU")
+        shards = " and one for each shard" if options.syncer_gpus else ""
+        own = list(dict.fromkeys(gpus))
+        shared = [own[i % len(own)] for i in range(each * options.learners + options.syncer_gpus) if len(own) >= each]
+        sharing = f", or share GPUs by naming them again, as in CUDA_VISIBLE_DEVICES={','.join(shared)}"
         raise CommandError(
-            f"expected {counted(each * options.learners, 'GPU')}, {each} for each learner, and "
-            f"{counted(len(gpus), 'is', 'are')} visible. Start fewer learners or ranks, train on the CPU with "
-            "--gpus 0, or let learners share a GPU by naming it several times, as in CUDA_VISIBLE_DEVICES=0,0"
+            f"expected {wanted}, {each} for each learner{shards}, and {counted(len(gpus), 'is', 'are')} visible. "
+            f"Start fewer learners or ranks, or train on the CPU with --gpus 0{sharing if shared else ''}"
         )
-    cores = len(os.sched_getaffinity(0)) // (options.learners * options.ranks)
-    threads = {"OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS") or str(max(1, cores))}
-    shares = (",".join(gpus[index * each : (index + 1) * each]) for index in range(options.learners))
-    return Placement([Seat(variables=threads | {"CUDA_VISIBLE_DEVICES": share}) for share in shares])
+    shares = [gpus[index * each : (index + 1) * each] for index in range(options.learners)]
+    for name, share in zip(options.names, shares, strict=True):
+        if len(set(share)) < len(share):
+            raise CommandError(
+                f"CUDA_VISIBLE_DEVICES: expected different GPUs within a learner, and {name} would get "
+                f"{','.join(share)}, of which CUDA uses none. List each learner's GPUs in turn, as in 0,1,0,1"
+            )
+    return shares, gpus[left:]

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from diloco import config
 from diloco._light import light
 from diloco._tools.command import CommandError, settings_from
+
+MOST_MERGE_THREADS = 256
 
 
 @dataclass(frozen=True)
@@ -23,6 +26,14 @@ class LaunchOptions:
     stop_s: float
     settings: dict[str, str] = field(default_factory=dict)
     config: str | None = None
+    merge_device: str = ""
+    merge_threads: int = 0  # of each shard; 0 leaves it to cores.py
+    syncer_node: bool = False
+
+    @property
+    def syncer_gpus(self) -> int:
+        """How many GPUs the shards have to themselves. A device with an index is shared with the learners."""
+        return self.shards if self.merge_device == "cuda" else 0
 
     @property
     def names(self) -> list[str]:
@@ -57,9 +68,21 @@ def learner_name(index: int | str) -> str:
     return f"learner-{index}"
 
 
+def checked_device(given: str | None, on_cluster: bool) -> str:
+    """The syncer checks the name, but on a cluster that would be after the wait in the queue."""
+    device = (given or "").strip().lower()
+    if on_cluster and not re.fullmatch(r"|cpu|cuda(:\d+)?", device):
+        raise CommandError(f"--merge-device: expected cuda, or a GPU to share such as cuda:0; got '{given}'")
+    return device
+
+
 def checked_settings(pairs: list[str], preset: str | None, max_tokens: str | None) -> dict[str, str]:
     """The settings of the command line, as the syncer spells them."""
     given = settings_from("--setting", pairs)
+    for name in sorted({"merge_device", "merge_threads"} & given.keys()):
+        raise CommandError(
+            f"--setting: {name} is no setting of the run; write --{name.replace('_', '-')} {given[name]}"
+        )
     for name, flag in (("preset", preset), ("max_tokens", max_tokens)):
         if flag is not None and given.setdefault(name, flag) != flag:
             raise CommandError(f"{name} is given twice, as '{flag}' and as '{given[name]}'; leave one out")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from diloco._tools.launch.cores import Cores
 from diloco._tools.launch.keys import LEARNER_FILES
 from diloco._tools.launch.options import learner_name
 
@@ -24,6 +25,8 @@ class Placement:
     keys: Path | None = None  # with keys the syncer listens on all interfaces
     first_port: int = 0  # of shard 0; with 0 the kernel chooses every port
     signals_all: bool = False  # whether the cluster ends a run with SIGTERM to all of its processes at once
+    cores: Cores = field(default_factory=lambda: Cores(1, 1))
+    shard_gpus: list[str] = field(default_factory=list)  # empty if the shards see what the launcher sees
 
     @property
     def bind(self) -> str:

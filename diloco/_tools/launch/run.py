@@ -21,6 +21,7 @@ from diloco._tools.command import CommandError
 from diloco._tools.launch import island
 from diloco._tools.launch.changes import changes, settings_at_last
 from diloco._tools.launch.child import Child, State
+from diloco._tools.launch.cores import Cores
 from diloco._tools.launch.display import Display, Row
 from diloco._tools.launch.options import LaunchOptions
 from diloco._tools.launch.placement import Placement, variables_of_learner
@@ -48,6 +49,7 @@ def run(options: LaunchOptions, placement: Placement) -> int:
             if not finished:
                 for change in changes(options, before, first["trained"]):
                     display.say(change)
+                display.say(_where_it_merges(options, placement.cores))
                 display.say(_where_to_watch(shards.urls))
             learners = [] if finished else _start_learners(options, placement, shards.address)
             supervisor = Supervisor(options, shards, learners, first, display, signals)
@@ -113,6 +115,12 @@ def _opening(options: LaunchOptions, address: str, tokens: int, finished: bool) 
     )
 
 
+def _where_it_merges(options: LaunchOptions, cores: Cores) -> str:
+    who = "The syncer" if options.shards == 1 else f"Each of the {options.shards} shards"
+    where = f"on {options.merge_device or 'the CPU'} with {counted(cores.of_shard, 'thread')}"
+    return f"{who} merges {where}. The sync interval to expect follows after a few steps. {cores.warning}".strip()
+
+
 def _where_to_watch(urls: list[str]) -> str:
     metrics = ", ".join(f"{url}metrics" for url in urls)
     host = f"the launcher's machine (host name '{socket.gethostname()}')"
@@ -157,6 +165,8 @@ def summary(first: Status, last: Status, rows: list[Row], seconds: float, syncer
         else:
             merged = 1000 * ledger["merged"] // ledger["processed"] / 10
             lines.append(f"The syncer merged {merged:g}% of the new tokens into the global weights, in {rounds}.")
+    if device := last.get("merge_device"):
+        lines.append(f"Merges: {units.device_merges(device)}.")
     if failed := [row.name for row in rows if row.state == State.FAILED]:
         lines.append(f"Learners that did not finish: {', '.join(failed)}.")
     return "\n".join(lines)

@@ -1,10 +1,11 @@
-"""The syncer of a launched run: one native process for each shard."""
+"""The syncer of a launched run: one process for each shard. It is the native program, unless a device needs torch."""
 
 from __future__ import annotations
 
 import os
 import re
 import signal
+import sys
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -32,7 +33,10 @@ def syncer_command(
 ) -> list[str]:
     """With the ports of all `others`, this shard's page shows the whole run."""
     suffix = f"-{index}" if options.shards > 1 else ""
-    command = [str(_PROGRAM), "--bind", f"{placement.bind}:{ports.syncer}", "--http", f"127.0.0.1:{ports.http}"]
+    with_torch = [sys.executable, "-P", "-m", "diloco", "syncer", "--merge-device", options.merge_device]
+    command = with_torch if options.merge_device else [str(_PROGRAM)]
+    command += ["--merge-threads", str(placement.cores.of_shard)]
+    command += ["--bind", f"{placement.bind}:{ports.syncer}", "--http", f"127.0.0.1:{ports.http}"]
     if others:
         command += ["--http-shards", ",".join(f"127.0.0.1:{other.http}" for other in others)]
     command += ["--shard", f"{index}/{options.shards}", "--state-dir", str(options.state)]
@@ -99,13 +103,16 @@ def _start(options: LaunchOptions, placement: Placement, index: int, others: Seq
     ports = Ports(placement.first_port and placement.first_port + index)
     ended_by = signal.SIGINT if placement.signals_all else signal.SIGTERM  # it must outlast the learners' delivery
     command = syncer_command(options, placement, index, ports, others)
-    return Child(name, command, os.environ, options.log(name), ended_by)
+    variables = os.environ | {"OMP_NUM_THREADS": str(placement.cores.of_shard)}
+    if placement.shard_gpus:
+        variables["CUDA_VISIBLE_DEVICES"] = placement.shard_gpus[index]
+    return Child(name, command, variables, options.log(name), ended_by)
 
 
 def _ports(child: Child, file: Path, abandoned: Callable[[], bool]) -> Ports:
     while not file.exists():
         if (code := child.returncode) is not None:
-            said = re.sub(r"(?m)^diloco-syncer: error: ", "", child.last_output())
+            said = re.sub(r"(?m)^diloco.syncer: error: ", "", child.last_output())
             raise CommandError(f"the syncer did not start: {said}", 2 if code == 2 else 1)
         if abandoned():
             raise CommandError("stopped before the syncer had started", 1)

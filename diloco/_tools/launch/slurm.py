@@ -13,6 +13,7 @@ from pathlib import Path
 
 from diloco._errors import counted
 from diloco._tools.command import CommandError
+from diloco._tools.launch.cores import divide
 from diloco._tools.launch.keys import make_keys
 from diloco._tools.launch.options import LaunchOptions
 from diloco._tools.launch.placement import Placement, Seat
@@ -30,23 +31,32 @@ def submit(options: LaunchOptions, sbatch: list[str]) -> int:
     script.write_text(job_script(options, sbatch))
     job = _ask("sbatch", "--parsable", *sbatch, str(script.absolute())).partition(";")[0]
     print(
-        f"Submitted Slurm job {job} with {counted(options.learners, 'node')}. Its progress is in "
+        f"Submitted Slurm job {job} with {counted(_nodes(options), 'node')}. Its progress is in "
         f"{options.log('launch')}.\n"
         f"`scancel --batch --signal=TERM {job}` stops it and saves the model."
     )
     return 0
 
 
+def _syncer_is_alone(options: LaunchOptions) -> bool:
+    return options.syncer_node or options.syncer_gpus > 0
+
+
+def _nodes(options: LaunchOptions) -> int:
+    return options.learners + _syncer_is_alone(options)
+
+
 def job_script(options: LaunchOptions, sbatch: list[str]) -> str:
     """Options on sbatch's command line, which are the user's, win over these."""
     log = str(options.log("launch").absolute()).replace("%", "%%")
-    wanted = ["--job-name=diloco", f"--nodes={options.learners}", "--ntasks-per-node=1", "--no-kill", "--requeue"]
+    wanted = ["--job-name=diloco", f"--nodes={_nodes(options)}", "--ntasks-per-node=1", "--no-kill", "--requeue"]
     wanted += [f"--output={shlex.quote(log)}", "--open-mode=append"]
     wanted.append(f"--signal=B:TERM@{min(65535, round(options.stop_s) + _SAVE_S)}")
     if not any(_SHARES_A_NODE.match(word) for word in sbatch):
         wanted.append("--exclusive")
-    if options.gpus:
-        wanted.append(f"--gpus-per-node={options.gpus}")
+    if options.gpus or options.syncer_gpus:
+        of_learner = options.ranks if options.gpus is None else options.gpus
+        wanted.append(f"--gpus-per-node={max(of_learner, options.syncer_gpus)}")
     command = [sys.executable, "-P", "-m", "diloco._tools.launch", "slurm", options.as_json()]
     lines = ["#!/bin/sh", *(f"#SBATCH {option}" for option in wanted)]
     return "\n".join([*lines, f"cd {shlex.quote(os.getcwd())} || exit 1", f"exec {shlex.join(command)}", ""])
@@ -55,9 +65,13 @@ def job_script(options: LaunchOptions, sbatch: list[str]) -> str:
 def placement(options: LaunchOptions) -> Placement:
     """Inside the job."""
     nodes = _ask("scontrol", "show", "hostnames", os.environ["SLURM_JOB_NODELIST"]).split()
-    if len(nodes) < options.learners:
-        raise CommandError(f"expected a node for each of {options.learners} learners, got {len(nodes)}; drop --nodes")
+    if len(nodes) < _nodes(options):
+        raise CommandError(f"expected {_nodes(options)} nodes for this run, got {len(nodes)}; drop --nodes")
     here = os.environ["SLURMD_NODENAME"]
+    if _syncer_is_alone(options):
+        nodes.remove(here)
+    has_gpus = options.gpus != 0 and bool(options.gpus or os.environ.get("SLURM_JOB_GPUS"))
+    cores = divide(options, options.ranks if here in nodes else 0, has_gpus)
     address = re.search(r"\bNodeAddr=(\S+)", _ask("scontrol", "show", "node", here))
     # --whole: all that the job has on the node. Depending on its version, Slurm would give the task one CPU.
     step = ["srun", "--nodes=1", "--ntasks=1", "--whole", "--cpu-bind=none", "--export=ALL", "--unbuffered"]
@@ -67,7 +81,7 @@ def placement(options: LaunchOptions) -> Placement:
         Seat([*step, f"--nodelist={node}", f"--job-name={name}"])
         for name, node in zip(options.names, nodes, strict=False)
     ]
-    return Placement(seats, dialled_as(address[1] if address else here), options.keys, signals_all=True)
+    return Placement(seats, dialled_as(address[1] if address else here), options.keys, signals_all=True, cores=cores)
 
 
 def dialled_as(node: str) -> str:

@@ -12,6 +12,7 @@ from diloco._shards import Status
 from diloco._tools.launch.child import Child, State
 from diloco._tools.launch.display import Display, Row
 from diloco._tools.launch.island import FINISHED, SCRIPT_FAILED, describe_end
+from diloco._tools.launch.notices import Notices
 from diloco._tools.launch.options import LaunchOptions
 from diloco._tools.launch.shards import Shards
 
@@ -43,6 +44,7 @@ class Supervisor:
         self._step_at_budget: dict[str, int] = {}  # by incarnation
         self._drained: set[str] = set()  # incarnations
         self._killed: set[str] = set()
+        self._notices = Notices()
 
     @property
     def budget(self) -> int:
@@ -71,6 +73,7 @@ class Supervisor:
             for child in ended:
                 self._learner_ended(child)
             self._tend_shards()
+            self._pass_on_notices()
             if self._stopping:
                 self._send_all_home()
             elif self.spent:
@@ -118,6 +121,14 @@ class Supervisor:
             self.merged = self.merged or self.status["rounds_merged"] > 0
             return True
         return False
+
+    def _pass_on_notices(self) -> None:
+        now = time.monotonic()
+        texts = [] if self._stopping or self.spent else list(self._notices.interval(self.status, now))
+        for child in self._shards.children:
+            texts += self._notices.warnings(child.name, child.new_lines(), now)
+        for text in texts:
+            self._display.say(text)
 
     def _over(self) -> bool:
         if self._learners:

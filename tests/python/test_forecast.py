@@ -1,0 +1,90 @@
+"""The sync interval that doctor and the launcher tell users to expect."""
+
+import json
+import re
+
+import pytest
+import torch
+from launch import run_diloco
+
+from diloco._native import _C
+from diloco._tools.doctor.interval import bytes_per_s
+from diloco._tools.forecast import Forecast, forecast_of
+from diloco._tools.launch.notices import Notices
+from diloco.sim import LearnerSpec, VirtualCluster
+
+PRETRAIN = _C.complete_settings({"preset": "pretrain"})
+
+
+@pytest.mark.parametrize(
+    ("times", "steps", "bound", "flag"),
+    [
+        ({}, 16, "learner", "sync_every"),
+        ({"encode_s": 9}, 16, "learner", "DILOCO_STAGING_THREADS"),
+        ({"merge_s": 19}, 38, "merge", "--merge-device cuda"),
+        ({"merge_s": 19, "on_device": True}, 38, "merge", "--shards"),
+        ({"merge_s": 19, "down_s": 30}, 60, "link", "and --setting downlink_dtype=int2 "),
+        ({"merge_s": 7, "fragments": 1}, 18, "merge", "num_fragments"),
+    ],
+)
+def test_the_slowest_stage_sets_the_interval(times, steps, bound, flag):
+    forecast = Forecast(PRETRAIN, 0.5, **{"fragments": 16, "merge_s": 1, "up_s": 1, "down_s": 1} | times)
+    assert (forecast.steps, forecast.bound) == (steps, bound)
+    assert f"every {steps} steps" in str(forecast) and flag in str(forecast)
+
+
+def simulated(link_steps, **settings):
+    """The first forecast of a run whose link carries the model in so many steps, and the interval that it then has."""
+    layout = {f"w{i}": (32, 512) for i in range(16)}
+    rate = 16 * 128 * 66 / link_steps
+    learners = [LearnerSpec(name, 1.0) for name in "ab"]
+    cluster = VirtualCluster(learners, layout=layout, bytes_per_s=rate, preset="pretrain", **settings)
+    while (forecast := forecast_of(cluster.status())) is None:
+        assert len(cluster.merges()) < 16
+        cluster.run_until(cluster.now + 1)
+    cluster.run_until(cluster.now + 8 * max(16, link_steps))
+    return forecast, cluster.status()["effective"]["sync_every"]
+
+
+def test_a_run_has_the_interval_of_its_first_forecast_and_the_advice_lifts_it():
+    free, slow = simulated(4), simulated(48)
+    advised = simulated(48, **dict(re.findall(r"--setting (\w+)=(\w+)", slow[0].remedy)))
+    assert [forecast.bound for forecast, _ in (free, slow, advised)] == ["learner", "link", "link"]
+    for forecast, measured in (free, slow, advised):
+        assert forecast.steps == pytest.approx(measured, rel=0.25)
+    assert advised[1] < 0.6 * slow[1]
+
+
+def test_the_launcher_restates_the_interval_only_after_a_lasting_change():
+    def said(merge_s, now):
+        learner = {"state": "live", "step": 9, "upload_s_per_sync": 1, "download_s_per_sync": 1}
+        status = {"settings": PRETRAIN, "quorum": 1, "fragments": [{"shard": 0}] * 16}
+        status["learners"] = [learner, learner | {"upload_s_per_sync": 900}]  # rounds do not wait for that one
+        status["timings"] = {"step_s": 1.0, "expected_merge_s_per_sync": merge_s}
+        return [int(text.split()[4]) for text in notices.interval(status, now)]
+
+    notices = Notices()
+    run = [(0, 0), (3, 1), (3, 90), (40, 91), (3, 92), (40, 93), (40, 120), (42, 900)]
+    assert [said(*moment) for moment in run] == [[], [16], [], [], [], [], [40], []]
+
+
+def test_the_launcher_passes_on_each_warning_of_the_syncer_once():
+    late = "learner 'learner-{}' was too late for {} rounds".format
+    lines = [f"10:00:00 diloco WARNING [syncer] {text}" for text in (late(0, 3), late(0, 4), late(1, 3))]
+    passed = Notices().warnings("syncer", ["10:00:00 diloco INFO [syncer] joined", *lines], 0.0)
+    assert list(passed) == [f"syncer warning: {late(0, 3)}", f"syncer warning: {late(1, 3)}"]
+
+
+def test_doctor_states_the_interval_for_a_model_a_step_and_a_link(tmp_path):
+    torch.save({f"w{i}": torch.zeros(128, 128) for i in range(16)}, tmp_path / "model.pt")
+    words = ["--bind", "127.0.0.1:0", "--preset", "pretrain", "--model", tmp_path / "model.pt", "--step-s", 10]
+    done = run_diloco("doctor", *words, "--link", "1kbit", "--merge-threads", 1, "--json", "-")
+    (check,) = (check for check in json.loads(done.stdout)["checks"] if check["name"] == "interval")
+    assert (check["bound"], check["steps"]) == ("link", pytest.approx(16 * 128 * 66 / 125 / 10))
+
+
+def test_a_link_is_given_in_bits():
+    assert {bytes_per_s(text) for text in ("100Mbit", " 100 mbit/s", "0.1Gbps", "100 Mb/s")} == {12.5e6}
+    for text in ("100", "100MB/s", "100MBps", "0Mbit", "1,5Gbit", "-1Gbit", ""):
+        with pytest.raises(ValueError, match="expected a rate in bits"):
+            bytes_per_s(text)
