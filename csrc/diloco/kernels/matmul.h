@@ -25,14 +25,14 @@ struct MatrixView {
 enum class Tile { k6x16, k12x32 };
 Tile fastest_tile();
 
-// Owns packed copies of the operands, which it reuses from product to product. A result is row-major, and may overwrite an operand.
+// Owns packed copies of the operands, which it reuses from product to product. A result is row-major.
 class Matmul {
  public:
   explicit Matmul(Tile tile = fastest_tile()) : tile_(tile) {}
 
   // Allocates all that results of up to `size` rows and columns need, from operands of that depth.
   void reserve(std::size_t size, std::size_t depth);
-  // out <- a * b.
+  // out <- a * b. It may overwrite a row-major operand of its own shape.
   void product(const MatrixView& a, const MatrixView& b, float* out, const Parallel& parallel);
   // out <- a * transpose(a), in about half the time: one triangle is computed and mirrored.
   void gram(const MatrixView& a, float* out, const Parallel& parallel);
@@ -42,8 +42,9 @@ class Matmul {
  private:
   struct Form {
     bool lower_only = false, adds = false;
+    bool packs_left = true, packs_right = true;  // otherwise it is the operand of the last call
   };
-  void multiply(const MatrixView& a, const MatrixView& b, Form form, float* out, const Parallel& parallel);
+  void multiply(const MatrixView& a, const MatrixView& b, Form form, float* out, std::size_t stride, const Parallel& parallel);
 
   Tile tile_;
   ScratchFloats left_, right_;

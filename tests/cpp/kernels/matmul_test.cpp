@@ -29,8 +29,16 @@ void last_first(std::size_t count, const std::function<void(std::size_t)>& body)
 }
 
 // Rows, depth and columns around the edges of tiles, blocks and the cached depth.
-constexpr std::array<std::array<std::size_t, 3>, 7> kSizes = {
-    {{97, 257, 35}, {1, 1, 1}, {5, 3, 15}, {6, 256, 16}, {7, 520, 17}, {270, 9, 259}, {390, 2, 401}}};
+constexpr std::array<std::array<std::size_t, 3>, 10> kSizes = {{{97, 257, 35},
+                                                                {1, 1, 1},
+                                                                {5, 3, 15},
+                                                                {6, 256, 16},
+                                                                {7, 520, 17},
+                                                                {270, 9, 259},
+                                                                {390, 2, 401},
+                                                                {3, 1600, 5},
+                                                                {7, 3, 1600},
+                                                                {1540, 2, 7}}};
 
 void check_products(Tile tile) {
   Matmul matmul(tile);  // reused, so that what a larger product left in its buffers would show
@@ -72,6 +80,15 @@ TEST(Matmul, TheResultMayOverwriteAnOperand) {
   const test::Floats expected = chains_of_fma(a, a);
   Matmul().product(a, a, values.data(), serially);
   EXPECT_EQ(test::bits_of(values), test::bits_of(expected));
+  for (const bool tall : {false, true}) {
+    test::Floats lengthy = test::random_floats(6400, 5);
+    const auto square = MatrixView::row_major(values.data(), 4, 4);
+    const auto left = tall ? MatrixView::row_major(lengthy.data(), 1600, 4) : square;
+    const auto right = tall ? square : MatrixView::row_major(lengthy.data(), 4, 1600);
+    const test::Floats product = chains_of_fma(left, right);
+    Matmul().product(left, right, lengthy.data(), serially);
+    EXPECT_EQ(test::bits_of(lengthy), test::bits_of(product));
+  }
 }
 
 }  // namespace

@@ -15,6 +15,8 @@ namespace {
 constexpr std::size_t kDepth = 256;
 // What one thread computes at a time. They are multiples of both tiles.
 constexpr std::size_t kBlockRows = 192, kBlockColumns = 192;
+// A long operand is packed so many rows or columns at a time, which stay in the last cache.
+constexpr std::size_t kStretch = 8 * kBlockRows;
 constexpr std::size_t kLine = 16;  // floats of a cache line
 
 // Where columns lie along the memory, so many are packed for all panels before the next ones.
@@ -136,7 +138,7 @@ DILOCO_CLONES void compute_12x32(const TileJob& job) { compute_tile<12, 32>(job)
 
 struct Result {
   float* out;
-  std::size_t rows, columns, depth;
+  std::size_t rows, columns, depth, stride;
   bool lower_only;  // tiles that lie above the diagonal are left out
   bool adds;
 };
@@ -146,8 +148,9 @@ struct Product : Result {
   Packed<kRows> left;
   Packed<kColumns> right;
 
-  void run(const Parallel& parallel) const {
-    parallel(left.tasks() + right.tasks(), [&](std::size_t i) { i < left.tasks() ? left.pack(i) : right.pack(i - left.tasks()); });
+  void run(bool packs_left, bool packs_right, const Parallel& parallel) const {
+    const std::size_t lefts = packs_left ? left.tasks() : 0, rights = packs_right ? right.tasks() : 0;
+    parallel(lefts + rights, [&](std::size_t i) { i < lefts ? left.pack(i) : right.pack(i - lefts); });
     const std::size_t down = pieces(rows, kBlockRows);
     parallel(down * pieces(columns, kBlockColumns), [&](std::size_t i) { block(i % down * kBlockRows, i / down * kBlockColumns); });
   }
@@ -157,7 +160,7 @@ struct Product : Result {
     for (std::size_t k = 0; k < depth; k += kDepth) {
       for (std::size_t i = top; i < bottom; i += kRows) {
         for (std::size_t j = first_column; j < end_column && (!lower_only || j < i + kRows); j += kColumns) {
-          tile({left.panel(i, k), right.panel(j, k), std::min(kDepth, depth - k), out + i * columns + j, columns, adds || k > 0},
+          tile({left.panel(i, k), right.panel(j, k), std::min(kDepth, depth - k), out + i * stride + j, stride, adds || k > 0},
                std::min(kRows, rows - i), std::min(kColumns, columns - j));
         }
       }
@@ -175,6 +178,11 @@ struct Product : Result {
   }
 };
 
+MatrixView stretch_of(const MatrixView& whole, std::size_t first_column) {
+  return {whole.values + first_column * whole.column_stride, whole.rows, std::min(kStretch, whole.columns - first_column), whole.row_stride,
+          whole.column_stride};
+}
+
 }  // namespace
 
 Tile fastest_tile() {
@@ -189,22 +197,34 @@ void Matmul::reserve(std::size_t size, std::size_t depth) {
   for (ScratchFloats* packed : {&left_, &right_}) packed->at_least((size + kWidestPanel) * depth);
 }
 
-void Matmul::multiply(const MatrixView& a, const MatrixView& b, Form form, float* out, const Parallel& parallel) {
-  if (a.columns == 0 && !form.adds) std::fill_n(out, a.rows * b.columns, 0.0F);
-  const Result result{out, a.rows, b.columns, a.columns, form.lower_only, form.adds};
-  if (tile_ == Tile::k6x16) return Product<6, 16>{result, {a, left_}, {b.transposed(), right_}}.run(parallel);
-  Product<12, 32>{result, {a, left_}, {b.transposed(), right_}}.run(parallel);
+void Matmul::multiply(const MatrixView& a, const MatrixView& b, Form form, float* out, std::size_t stride, const Parallel& parallel) {
+  const Result result{out, a.rows, b.columns, a.columns, stride, form.lower_only, form.adds};
+  if (tile_ == Tile::k6x16)
+    return Product<6, 16>{result, {a, left_}, {b.transposed(), right_}}.run(form.packs_left, form.packs_right, parallel);
+  Product<12, 32>{result, {a, left_}, {b.transposed(), right_}}.run(form.packs_left, form.packs_right, parallel);
 }
 
-void Matmul::product(const MatrixView& a, const MatrixView& b, float* out, const Parallel& parallel) { multiply(a, b, {}, out, parallel); }
+void Matmul::product(const MatrixView& a, const MatrixView& b, float* out, const Parallel& parallel) {
+  if (a.columns == 0) std::fill_n(out, a.rows * b.columns, 0.0F);
+  for (std::size_t at = 0; at < std::max(a.rows, b.columns); at += kStretch) {
+    if (a.rows > b.columns) {
+      multiply(stretch_of(a.transposed(), at).transposed(), b, {.packs_right = at == 0}, out + at * b.columns, b.columns, parallel);
+    } else {
+      multiply(a, stretch_of(b, at), {.packs_left = at == 0}, out + at, b.columns, parallel);
+    }
+  }
+}
 
 void Matmul::gram(const MatrixView& a, float* out, const Parallel& parallel) {
-  multiply(a, a.transposed(), {.lower_only = true}, out, parallel);
+  if (a.columns == 0) std::fill_n(out, a.rows * a.rows, 0.0F);
+  for (std::size_t at = 0; at < a.columns; at += kStretch) {
+    multiply(stretch_of(a, at), stretch_of(a, at).transposed(), {.lower_only = true, .adds = at > 0}, out, a.rows, parallel);
+  }
   mirror_lower(out, a.rows, parallel);
 }
 
 void Matmul::add_lower_gram(const MatrixView& a, float* out, const Parallel& parallel) {
-  multiply(a, a.transposed(), {.lower_only = true, .adds = true}, out, parallel);
+  multiply(a, a.transposed(), {.lower_only = true, .adds = true}, out, a.rows, parallel);
 }
 
 DILOCO_CLONES
