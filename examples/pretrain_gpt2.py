@@ -1,0 +1,119 @@
+"""Pretrains GPT-2 from transformers, with all 124 M parameters, on GPUs if there are any.
+
+diloco launch --learners 2 --ranks 4 --preset pretrain --max-tokens 2e9 --out run examples/pretrain_gpt2.py --text FILE
+
+On a CPU, use --ranks 1 and --max-tokens 3e4, and give the script --batch 1 --length 128. The default text is the source
+of Python's standard library, which is enough for a trial. A killed learner is restarted, takes the optimizer state of
+another one and continues its share of the text. The losses are in run/logs, and from_pretrained() loads --save.
+
+Needs: pip install transformers
+"""
+
+import argparse
+import datetime
+import os
+from itertools import chain, repeat
+from pathlib import Path
+
+import torch
+from torch import Tensor, distributed, nn
+from transformers import AutoTokenizer, GPT2Config, GPT2LMHeadModel, PreTrainedTokenizerBase
+
+import diloco
+
+HELD_OUT_ROWS = 16
+
+
+def read_rows(files: list[Path], tokenizer: PreTrainedTokenizerBase, length: int) -> Tensor:
+    def tokens_of(file: Path) -> Tensor:
+        if file.suffix == ".bin":  # mapped, so it may be larger than memory
+            return torch.from_file(str(file), size=file.stat().st_size // 2, dtype=torch.uint16)
+        tokens = tokenizer.encode(file.read_text(encoding="utf-8-sig"), verbose=False)
+        return torch.tensor([*tokens, tokenizer.eos_token_id], dtype=torch.uint16)
+
+    tokens = tokens_of(files[0]) if len(files) == 1 else torch.cat([tokens_of(file) for file in files])
+    if len(tokens) < (least := 2 * HELD_OUT_ROWS * length):
+        raise SystemExit(f"expected at least {least} tokens, got {len(tokens)}; give more --text or a smaller --length")
+    return tokens.unfold(0, length, length)
+
+
+def loss_of(model: nn.Module, rows: Tensor, device: torch.device) -> Tensor:
+    rows = rows.long().to(device, non_blocking=True)
+    with torch.autocast(device.type, torch.bfloat16, enabled=device.type == "cuda"):
+        return model(input_ids=rows, labels=rows, use_cache=False).loss
+
+
+@torch.no_grad()
+def held_out_loss(model: nn.Module, rows: Tensor, device: torch.device) -> float:
+    return torch.stack([loss_of(model, some, device) for some in rows.split(2)]).mean().item()
+
+
+def train(options: argparse.Namespace, device: torch.device) -> None:
+    tokenizer = AutoTokenizer.from_pretrained("openai-community/gpt2")
+    rows = read_rows(options.text, tokenizer, options.length)
+    held_out, rows = rows[-HELD_OUT_ROWS:], rows[:-HELD_OUT_ROWS]
+    loader = diloco.data.ShareLoader(rows, diloco.data.share(), options.batch, drop_last=True)
+
+    size = {"n_layer": options.layers, "n_embd": options.width, "n_head": max(1, options.width // 64)}
+    config = GPT2Config(**size, n_positions=max(1024, options.length), resid_pdrop=0.0, embd_pdrop=0.0, attn_pdrop=0.0)
+    gpt2 = GPT2LMHeadModel(config).to(device)
+    model = nn.parallel.DistributedDataParallel(gpt2) if distributed.get_world_size() > 1 else gpt2
+    groups = [
+        {"params": [one for one in gpt2.parameters() if one.dim() > 1], "weight_decay": 0.1},
+        {"params": [one for one in gpt2.parameters() if one.dim() == 1], "weight_decay": 0.0},
+    ]
+    optimizer = diloco.DiLoCoOptimizer(torch.optim.AdamW(groups, options.lr, betas=(0.9, 0.95), fused=True), model)
+    scheduler = diloco.ProgressLR(optimizer, warmup=0.05, decay="cosine", final=0.1)  # it follows the token budget
+    leads = distributed.get_rank() == 0
+    if leads:
+        print(f"held-out loss at the start: {held_out_loss(gpt2, held_out, device):.4f}", flush=True)
+    first = optimizer.recover().step
+    loader.resume(optimizer, tokens=options.length)
+
+    for step, batch in enumerate(chain.from_iterable(repeat(loader)), first + 1):
+        loss = loss_of(model, batch, device)
+        optimizer.zero_grad()
+        loss.backward()
+        nn.utils.clip_grad_norm_(gpt2.parameters(), 1.0)
+        optimizer.add_tokens(batch.numel())
+        optimizer.report_loss(loss)
+        optimizer.step()
+        scheduler.step()
+        if leads and step % 10 == 0:
+            print(f"step {step}: loss {loss.item():.4f}", flush=True)
+        if optimizer.finished:
+            break
+
+    optimizer.close(finish=True)  # the model has the global weights now
+    if leads:
+        print(f"held-out loss at the end: {held_out_loss(gpt2, held_out, device):.4f}", flush=True)
+    if leads and options.save and diloco.data.share()[0] == 0:
+        gpt2.save_pretrained(options.save)
+        tokenizer.save_pretrained(options.save)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    library = sorted(Path(argparse.__file__).parent.glob("*.py"))
+    parser.add_argument("--text", type=Path, nargs="+", default=library, help="UTF-8 files, or a .bin of uint16 tokens")
+    parser.add_argument("--save", type=Path, help="a directory for the model and its tokenizer")
+    parser.add_argument("--batch", type=int, default=16, help="sequences of one rank in a step")
+    parser.add_argument("--length", type=int, default=1024, help="tokens of a sequence")
+    parser.add_argument("--lr", type=float, default=6e-4)
+    parser.add_argument("--layers", type=int, default=12)
+    parser.add_argument("--width", type=int, default=768)
+    options = parser.parse_args()
+    if "LOCAL_RANK" not in os.environ:
+        parser.error("expected to be started by diloco launch; --help shows the command")
+    device = torch.device(f"cuda:{os.environ['LOCAL_RANK']}" if torch.cuda.is_available() else "cpu")
+    if device.type == "cuda":
+        torch.cuda.set_device(device)
+    distributed.init_process_group("nccl" if device.type == "cuda" else "gloo", timeout=datetime.timedelta(minutes=10))
+    try:
+        train(options, device)
+    finally:
+        distributed.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()
