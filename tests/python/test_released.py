@@ -7,9 +7,10 @@ from pathlib import Path
 import pytest
 import surface
 import torch
-from launch import run_python
+from launch import run_diloco, run_python
 
 import diloco
+from diloco._native import _C
 
 RELEASED = Path(__file__).parents[1] / "released"
 COMMITS = ["521c019", "d5b3c54"]
@@ -51,6 +52,15 @@ def test_a_released_program_still_stores_a_whole_run(tmp_path):
 def test_a_released_launch_continues_and_its_isotropic_merges_replay_bit_for_bit():
     done = run_python(RELEASED / "launched.py", "read", RELEASED / "d5b3c54")
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_isotropic_merges_of_version_2_replay_and_a_later_version_is_refused():
+    sample = RELEASED / "iso-2"
+    done = run_diloco("replay", sample / "iso.jsonl", "--capture", sample / "iso")
+    assert done.returncode == 0, done.stdout + done.stderr
+    start = json.loads((sample / "iso.jsonl").read_text().splitlines()[0])
+    with pytest.raises(ValueError, match="expected an iso_version from 1 to 2, got 3"):
+        _C.Replay("", 1).take(json.dumps(start | {"iso_version": 3}), False)
 
 
 def test_what_went_with_the_released_default_grace_is_still_accepted():
