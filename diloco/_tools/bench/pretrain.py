@@ -76,8 +76,8 @@ def _product_seconds(count: int, repeats: int) -> float:
 def merge_rows(model: str, shapes: Shapes, turns: int) -> Iterator[Row]:
     count = operations(shapes)
     product = partial(_product_seconds, count, 1 + count // (8 * _SQUARE**3))
-    runs = {"two": _our_merge(shapes, 2), "one": _our_merge(shapes, 1), "product": product}
-    took = in_turn(runs | {"eager": _eager_merge(shapes)}, turns)
+    ours_by = {"two": _our_merge(shapes, 2), "one": _our_merge(shapes, 1)}
+    took = in_turn({**ours_by, "product": product, "eager": _eager_merge(shapes)}, turns)
     text = f"pretrain: merge of a layer of {model}"
     for name, ours, theirs, threads, beside, goal in (
         ("torch", "one", "eager", "one thread", "eager torch without codecs", 1.0),
