@@ -67,7 +67,7 @@ def train(options: argparse.Namespace, device: torch.device) -> None:
     leads = distributed.get_rank() == 0
     if leads:
         print(f"held-out loss at the start: {held_out_loss(gpt2, held_out, device):.4f}", flush=True)
-    first = optimizer.recover().step
+    first = optimizer.recover(shared={"scheduler": scheduler}).step
     loader.resume(optimizer, tokens=options.length)
 
     for step, batch in enumerate(chain.from_iterable(repeat(loader)), first + 1):

@@ -70,7 +70,7 @@ def test_the_launcher_restates_the_interval_only_after_a_lasting_change():
 
 def test_the_launcher_passes_on_each_warning_of_the_syncer_once():
     late = "learner 'learner-{}' was too late for {} rounds".format
-    lines = [f"10:00:00 diloco WARNING [syncer] {text}" for text in (late(0, 3), late(0, 4), late(1, 3))]
+    lines = [f"10:00:00 diloco WARNING [syncer] {text}" for text in (late(0, 3), late(0, 4), "waiting: ", late(1, 3))]
     passed = Notices().warnings("syncer", ["10:00:00 diloco INFO [syncer] joined", *lines], 0.0)
     assert list(passed) == [f"syncer warning: {late(0, 3)}", f"syncer warning: {late(1, 3)}"]
 

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from diloco._shards import Status
 from diloco._tools.forecast import Forecast, forecast_of
 
-_WARNING = re.compile(r"\d\d:\d\d:\d\d diloco (WARNING|ERROR) \[syncer\] (.*)")
+_WARNING = re.compile(r"\d\d:\d\d:\d\d diloco (WARNING|ERROR) \[syncer\] (?!waiting: )(.*)")  # the display has those
 _AGAIN_S = 600.0
 _CHANGE = 1.25  # of the interval, from which on it is stated again
 _LASTS_S = 20.0
