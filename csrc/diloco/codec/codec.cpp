@@ -4,11 +4,12 @@
 #include <array>
 #include <cstring>
 
+#include "diloco/codec/quantiser.h"
+#include "diloco/kernels/quantised.h"
+
 namespace diloco {
 
 namespace {
-
-using kernels::Quantiser;
 
 void encode_f32(const kernels::Values& values, std::uint64_t numel, std::byte* out) {
   if (values.local == nullptr) {
@@ -35,12 +36,8 @@ void encode(Codec codec, const kernels::Values& values, std::uint64_t at, std::u
       if (values.local == nullptr) return kernels::f32_to_bf16(values.anchor, numel, out);
       kernels::fragment_diff_bf16(values.anchor, values.local, numel, out);
       return;
-    case Codec::kInt8: return kernels::quantise(Quantiser::kInt8, values, numel, out);
-    case Codec::kInt4: return kernels::quantise(Quantiser::kInt4, values, numel, out);
-    case Codec::kInt2: return kernels::quantise(Quantiser::kInt2, values, numel, out);
-    case Codec::kSign1: return kernels::quantise(Quantiser::kSign1, values, numel, out);
-    case Codec::kE3m0: return kernels::quantise(Quantiser::kE3m0, values, numel, out);
     case Codec::kTopK: return kernels::encode_topk(values, numel, out);
+    default: return kernels::quantise(quantiser_of(codec).value(), values, numel, out);
   }
 }
 
@@ -56,6 +53,7 @@ bool encode_checked(Codec codec, const kernels::Values& values, std::uint64_t at
 
 bool all_finite(Codec codec, const std::byte* in, std::uint64_t numel) {
   if (by_element(codec)) return kernels::all_finite(in, codec == Codec::kBf16, numel);
+  if (const auto kind = quantiser_of(codec); kind && kernels::surely_finite(*kind, in, numel)) return true;
   bool finite = true;
   std::array<float, kernels::kBlock> back;
   for (std::uint64_t begin = 0; begin < numel; begin += kernels::kBlock) {
@@ -73,16 +71,13 @@ void decode(Codec codec, const std::byte* in, std::uint64_t numel, float* out) {
   switch (codec) {
     case Codec::kF32: std::memcpy(out, in, numel * sizeof(float)); return;
     case Codec::kBf16: return kernels::bf16_to_f32(in, numel, out);
-    case Codec::kInt8: return kernels::dequantise(Quantiser::kInt8, in, numel, out);
-    case Codec::kInt4: return kernels::dequantise(Quantiser::kInt4, in, numel, out);
-    case Codec::kInt2: return kernels::dequantise(Quantiser::kInt2, in, numel, out);
-    case Codec::kSign1: return kernels::dequantise(Quantiser::kSign1, in, numel, out);
-    case Codec::kE3m0: return kernels::dequantise(Quantiser::kE3m0, in, numel, out);
     case Codec::kTopK: return kernels::decode_topk(in, numel, out);
+    default: return kernels::dequantise(quantiser_of(codec).value(), in, numel, out);
   }
 }
 
 void decode_onto(const float* base, Codec codec, const std::byte* in, std::uint64_t numel, float* out) {
+  if (const auto kind = quantiser_of(codec)) return kernels::dequantise_onto(base, *kind, in, numel, out);
   std::array<float, kernels::kBlock> change;
   for (std::uint64_t begin = 0; begin < numel; begin += kernels::kBlock) {
     const std::uint64_t count = std::min(kernels::kBlock, numel - begin);

@@ -39,6 +39,9 @@ DILOCO_INLINE std::int32_t largest_bits(const float* x, std::uint64_t n) {
 
 constexpr std::int32_t kInfBits = 0x7f800000;
 constexpr std::uint16_t kNanScale = 0x7fc0;
+constexpr std::uint16_t kHugeScale = 0x7b80;  // 2^120: with a smaller one, every code decodes to a finite value
+
+DILOCO_INLINE bool is_finite(float value) { return (std::bit_cast<std::int32_t>(value) & 0x7fffffff) < kInfBits; }
 
 // As bf16 bits; below the normal numbers 0, whose inverse is taken as 0.
 DILOCO_INLINE std::uint16_t scale_bits(float scale) {
@@ -49,5 +52,20 @@ DILOCO_INLINE float inverse(float scale) { return scale > 0.0f ? 1.0f / scale : 
 
 // To the nearest whole number, halves to even, of |x| < 2^22: the sum has no room for more.
 DILOCO_INLINE std::int32_t nearest(float x) { return std::bit_cast<std::int32_t>(x + 0x1.8p23f) - 0x4b400000; }
+
+// The finaliser of MurmurHash3: every bit of x changes every bit of the result with probability one half.
+DILOCO_INLINE std::uint32_t mixed(std::uint32_t x) {
+  x = (x ^ (x >> 16)) * 0x85ebca6bu;
+  x = (x ^ (x >> 13)) * 0xc2b2ae35u;
+  return x ^ (x >> 16);
+}
+
+// One of the two neighbours in bf16: the upper one if the 16 bits that are cut off are above 16 random ones.
+DILOCO_INLINE std::uint16_t stochastic_bits(float value, std::uint64_t index, std::uint64_t seed) {
+  const std::uint32_t high = static_cast<std::uint32_t>(index >> 32) * 0x9e3779b9u + static_cast<std::uint32_t>(seed >> 32);
+  const std::uint32_t random = mixed(mixed(static_cast<std::uint32_t>(index) + static_cast<std::uint32_t>(seed)) ^ high);
+  const std::uint32_t rounded = (std::bit_cast<std::uint32_t>(value) + (random & 0xffffu)) >> 16;
+  return is_finite(value) ? static_cast<std::uint16_t>(rounded) : bf16_bits(value);
+}
 
 }  // namespace diloco::kernels

@@ -4,6 +4,7 @@
 #include <algorithm>
 #include <limits>
 
+#include "diloco/kernels/quantised.h"
 #include "kernels/arrays.h"
 
 #define DILOCO_DECLARE_CLONE(name)                                                                              \
@@ -20,6 +21,8 @@
   enum class Quantiser : std::uint8_t { kInt8, kInt4, kInt2, kSign1, kE3m0 };                                   \
   void quantise(Quantiser, const Values&, std::uint64_t, std::byte*);                                           \
   void dequantise(Quantiser, const std::byte*, std::uint64_t, float*);                                          \
+  void dequantise_onto(const float*, Quantiser, const std::byte*, std::uint64_t, float*);                       \
+  void rebase_quantised(Quantiser, const std::byte*, const std::byte*, float*, float*, std::uint64_t);          \
   void encode_topk(const Values&, std::uint64_t, std::byte*);                                                   \
   void decode_topk(const std::byte*, std::uint64_t, float*);                                                    \
   void add_scaled(const float*, float, float*, std::uint64_t);                                                  \
@@ -136,10 +139,13 @@ Floats with_odd_values(Floats values) {
       const ns::Values values{odd.data(), in.b.data(), in.c.data(), left.data()};                               \
       if (codec < 5) ns::quantise(kind, values, n, bytes.data());                                               \
       if (codec < 5) ns::dequantise(kind, bytes.data(), n, z.data());                                           \
+      if (codec < 5) ns::dequantise_onto(z.data(), kind, bytes.data(), n, z.data());                            \
       if (codec == 5) ns::encode_topk(values, n, bytes.data());                                                 \
       if (codec == 5) ns::decode_topk(bytes.data(), n, z.data());                                               \
       if (codec > 5) ns::encode_bf16(values, 77, n, codec == 6 ? 0 : 0x123456789u, bytes.data());               \
       out.arrays.insert(out.arrays.end(), {bytes, test::finite_bytes_of(z), test::finite_bytes_of(left)});      \
+      if (codec < 5) ns::rebase_quantised(kind, bytes.data(), bytes.data(), z.data(), left.data(), n);          \
+      out.arrays.insert(out.arrays.end(), {test::finite_bytes_of(z), test::finite_bytes_of(left)});             \
     }                                                                                                           \
     for (const double sum : {ns::norm_squared(wide.data(), false, n, nullptr),                                  \
                              ns::norm_squared(in.halves.data(), true, n, nullptr),                              \

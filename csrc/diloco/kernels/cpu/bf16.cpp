@@ -3,23 +3,6 @@
 #include "diloco/kernels/values.h"
 
 namespace diloco::kernels {
-namespace {
-
-// The finaliser of MurmurHash3: every bit of x changes every bit of the result with probability one half.
-DILOCO_INLINE std::uint32_t mixed(std::uint32_t x) {
-  x = (x ^ (x >> 16)) * 0x85ebca6bu;
-  x = (x ^ (x >> 13)) * 0xc2b2ae35u;
-  return x ^ (x >> 16);
-}
-
-// One of the two neighbours in bf16: the upper one if the 16 bits that are cut off are above 16 random ones.
-DILOCO_INLINE std::uint16_t stochastic_bits(float value, std::uint32_t random) {
-  const std::uint32_t bits = std::bit_cast<std::uint32_t>(value);
-  const std::uint32_t rounded = (bits + (random & 0xffffu)) >> 16;
-  return (bits & 0x7fffffffu) >= 0x7f800000u ? bf16_bits(value) : static_cast<std::uint16_t>(rounded);
-}
-
-}  // namespace
 
 DILOCO_CLONES
 void f32_to_bf16(const float* in, std::uint64_t n, std::byte* out) {
@@ -42,12 +25,8 @@ void encode_bf16(const Values& values, std::uint64_t at, std::uint64_t n, std::u
     if (seed == 0) {
       for (std::uint64_t i = 0; i < count; ++i) Bf16Element::store(to, i, x[i]);
     } else {
-      const std::uint64_t first = at + begin;
       for (std::uint64_t i = 0; i < count; ++i) {
-        const std::uint64_t index = first + i;
-        const std::uint32_t high = static_cast<std::uint32_t>(index >> 32) * 0x9e3779b9u + static_cast<std::uint32_t>(seed >> 32);
-        const std::uint32_t random = mixed(mixed(static_cast<std::uint32_t>(index) + static_cast<std::uint32_t>(seed)) ^ high);
-        const std::uint16_t bits = stochastic_bits(x[i], random);
+        const std::uint16_t bits = stochastic_bits(x[i], at + begin + i, seed);
         std::memcpy(to + i * 2, &bits, 2);
       }
     }

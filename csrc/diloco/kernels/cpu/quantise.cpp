@@ -1,7 +1,10 @@
+#include <algorithm>
 #include <cstring>
 
 #include "diloco/kernels/kernels.h"
+#include "diloco/kernels/quantised.h"
 #include "diloco/kernels/values.h"
+#include "diloco/kernels/vectors.h"
 
 namespace diloco::kernels {
 namespace {
@@ -44,14 +47,17 @@ struct Nibbles {  // two codes in a byte: element j low, j + 64 high
 struct Int4 : Nibbles {
   DILOCO_INLINE static float scale(const float*, std::uint64_t, float largest) { return largest / 7.0f; }
   DILOCO_INLINE static void pack(const float* x, float inverse, std::uint8_t* __restrict out) {
-    std::uint8_t codes[kGroup];
-    Int8::pack(x, inverse, codes);
-    join(codes, out);
+    std::int32_t pairs[kBytes];  // joined while they are wide, so that half as many are narrowed
+    for (std::uint64_t j = 0; j < kBytes; ++j) pairs[j] = (nearest(x[j] * inverse) & 15) | (nearest(x[j + kBytes] * inverse) << 4);
+    for (std::uint64_t j = 0; j < kBytes; ++j) out[j] = static_cast<std::uint8_t>(pairs[j]);
   }
   DILOCO_INLINE static void unpack(const std::uint8_t* in, float scale, float* __restrict x) {
-    for (std::uint64_t j = 0; j < kBytes; ++j) {
-      x[j] = static_cast<float>(((in[j] & 15) ^ 8) - 8) * scale;
-      x[j + kBytes] = static_cast<float>(((in[j] >> 4) ^ 8) - 8) * scale;
+    // Every lane gets the word that holds its byte, and shifts its code to the top. That is cheaper than widening bytes.
+    for (std::uint64_t j = 0; j < kBytes; j += kWidth) {
+      const Words first = Words{} + load<std::uint32_t>(in + j), second = Words{} + load<std::uint32_t>(in + j + 4);
+      const Words high = __builtin_shufflevector(first, second, 0, 1, 2, 3, 12, 13, 14, 15) << Words{24, 16, 8, 0, 24, 16, 8, 0};
+      store(__builtin_convertvector(reinterpret_cast<Magnitudes>(high << 4) >> 28, Floats) * scale, x + j);
+      store(__builtin_convertvector(reinterpret_cast<Magnitudes>(high) >> 28, Floats) * scale, x + j + kBytes);
     }
   }
 };
@@ -126,89 +132,163 @@ struct Sign1 {
   }
 };
 
+DILOCO_INLINE void look_ahead_of_group(const float* at) { look_ahead(at, kAhead, kGroup * sizeof(float)); }
+
+// x <- the n values from `at` on, filled up to a group. Returns the bits of its scale.
 template <typename Codes>
-DILOCO_INLINE void quantise_group(const float* x, std::uint64_t n, std::byte* scale_out, std::byte* out, float* decoded) {
+DILOCO_INLINE std::uint16_t measure_group(const Values& values, std::uint64_t at, std::uint64_t n, float* x) {
+  if (n == kGroup) {
+    look_ahead_of_group(values.anchor + at);
+    if (values.local) look_ahead_of_group(values.local + at);
+    load_values(values, at, kGroup, x);
+  } else {
+    std::fill_n(x, kGroup, 0.0f);
+    load_values(values, at, n, x);
+  }
   const std::int32_t largest = largest_bits(x, kGroup);
-  std::uint16_t bits = kNanScale;
-  if (largest < kInfBits) bits = scale_bits(Codes::scale(x, n, std::bit_cast<float>(largest)));
-  const float scale = bf16_value(bits);
-  std::uint8_t codes[Codes::kBytes] = {};
-  if (bits != kNanScale) Codes::pack(x, inverse(scale), codes);
-  std::memcpy(scale_out, &bits, sizeof(bits));
-  std::memcpy(out, codes, Codes::kBytes);
-  if (decoded) Codes::unpack(codes, scale, decoded);
+  return largest < kInfBits ? scale_bits(Codes::scale(x, n, std::bit_cast<float>(largest))) : kNanScale;
 }
 
 template <typename Codes>
-DILOCO_INLINE void quantise_all(const Values& values, std::uint64_t n, std::byte* out) {
-  alignas(64) float x[kGroup], decoded[kGroup];
-  for (std::uint64_t begin = 0; begin < n; begin += kBlock) {
-    const std::uint64_t count = n - begin < kBlock ? n - begin : kBlock, groups = (count + kGroup - 1) / kGroup;
-    std::byte* codes = out + 2 * groups;
-    for (std::uint64_t group = 0; group < groups; ++group, codes += Codes::kBytes) {
-      const std::uint64_t at = begin + group * kGroup, left = begin + count - at;
-      if (left >= kGroup) {
-        load_values(values, at, kGroup, x);
-        quantise_group<Codes>(x, kGroup, out + 2 * group, codes, values.left ? decoded : nullptr);
-        if (values.left) {
-          for (std::uint64_t i = 0; i < kGroup; ++i) values.left[at + i] = x[i] - decoded[i];
-        }
-      } else {
-        for (float& value : x) value = 0.0f;
-        load_values(values, at, left, x);
-        quantise_group<Codes>(x, left, out + 2 * group, codes, values.left ? decoded : nullptr);
-        for (std::uint64_t i = 0; values.left && i < left; ++i) values.left[at + i] = x[i] - decoded[i];
-      }
+DILOCO_INLINE void pack_group(const float* x, std::uint64_t n, std::uint16_t bits, std::byte* out, float* left) {
+  auto* const codes = reinterpret_cast<std::uint8_t*>(out);
+  if (bits == kNanScale) std::memset(codes, 0, Codes::kBytes);
+  else Codes::pack(x, inverse(bf16_value(bits)), codes);
+  if (left == nullptr) return;
+  alignas(64) float decoded[kGroup];
+  Codes::unpack(codes, bf16_value(bits), decoded);
+  for (std::uint64_t i = 0; i < n; ++i) left[i] = x[i] - decoded[i];
+}
+
+// Where a group lies among n encoded elements.
+struct GroupPlace {
+  std::uint64_t count, scale, codes;  // its elements, and two byte offsets
+};
+
+template <typename Codes>
+DILOCO_INLINE GroupPlace place_of_group(std::uint64_t at, std::uint64_t n) {
+  const std::uint64_t begin = at / kBlock * kBlock, group = at % kBlock / kGroup;
+  const std::uint64_t groups = (std::min(n - begin, kBlock) + kGroup - 1) / kGroup;
+  const std::uint64_t block = begin / kGroup * (2 + Codes::kBytes);
+  return {std::min(n - at, kGroup), block + 2 * group, block + 2 * groups + group * Codes::kBytes};
+}
+
+template <typename Codes>
+DILOCO_INLINE void unpack_group(const std::byte* in, const GroupPlace& place, float* x) {
+  Codes::unpack(reinterpret_cast<const std::uint8_t*>(in + place.codes), Bf16Element::load(in + place.scale, 0), x);
+}
+
+// A scale ends a long chain of dependent operations. So each group is measured before the one in front of it is packed.
+struct QuantiseAll {
+  template <typename Codes>
+  DILOCO_INLINE static void run(Values values, std::uint64_t n, std::byte* out) {
+    alignas(64) float x[2][kGroup];
+    std::uint16_t next = 0;
+    for (std::uint64_t at = 0; at < n + kGroup; at += kGroup) {
+      const std::uint16_t bits = next;
+      if (at < n) next = measure_group<Codes>(values, at, std::min(n - at, kGroup), x[at / kGroup % 2]);
+      if (at == 0) continue;
+      const std::uint64_t before = at - kGroup;
+      const GroupPlace place = place_of_group<Codes>(before, n);
+      store(bits, out + place.scale);
+      pack_group<Codes>(x[before / kGroup % 2], place.count, bits, out + place.codes, values.left ? values.left + before : nullptr);
     }
-    out = codes;
+  }
+};
+
+struct DequantiseAll {
+  template <typename Codes>
+  DILOCO_INLINE static void run(const std::byte* in, std::uint64_t n, float* out) {
+    alignas(64) float x[kGroup];
+    for (std::uint64_t at = 0; at < n; at += kGroup) {
+      const GroupPlace place = place_of_group<Codes>(at, n);
+      unpack_group<Codes>(in, place, place.count == kGroup ? out + at : x);
+      if (place.count < kGroup) std::copy_n(x, place.count, out + at);
+    }
+  }
+};
+
+// body(T(), i) for a whole group in vectors, and for a short one element by element.
+template <typename Body>
+DILOCO_INLINE void each_of_group(std::uint64_t count, const Body& body) {
+  if (count == kGroup) {
+    for (std::uint64_t i = 0; i < kGroup; i += kWidth) body(Floats(), i);
+  } else {
+    for (std::uint64_t i = 0; i < count; ++i) body(float(), i);
   }
 }
 
-template <typename Codes>
-DILOCO_INLINE void dequantise_all(const std::byte* in, std::uint64_t n, float* out) {
-  alignas(64) float x[kGroup];
-  for (std::uint64_t begin = 0; begin < n; begin += kBlock) {
-    const std::uint64_t count = n - begin < kBlock ? n - begin : kBlock, groups = (count + kGroup - 1) / kGroup;
-    const std::byte* from = in + 2 * groups;
-    for (std::uint64_t group = 0; group < groups; ++group, from += Codes::kBytes) {
-      std::uint16_t bits;
-      std::memcpy(&bits, in + 2 * group, sizeof(bits));
-      std::uint8_t codes[Codes::kBytes];
-      std::memcpy(codes, from, Codes::kBytes);
-      const std::uint64_t at = begin + group * kGroup, left = begin + count - at;
-      if (left >= kGroup) {
-        Codes::unpack(codes, bf16_value(bits), out + at);
-      } else {
-        Codes::unpack(codes, bf16_value(bits), x);
-        for (std::uint64_t i = 0; i < left; ++i) out[at + i] = x[i];
-      }
+struct DequantiseOnto {
+  template <typename Codes>
+  DILOCO_INLINE static void run(const float* base, const std::byte* in, std::uint64_t n, float* out) {
+    alignas(64) float x[kGroup];
+    for (std::uint64_t at = 0; at < n; at += kGroup) {
+      const GroupPlace place = place_of_group<Codes>(at, n);
+      look_ahead_of_group(base + at);
+      unpack_group<Codes>(in, place, x);
+      each_of_group(place.count, [&]<typename T>(T, std::uint64_t i) __attribute__((always_inline)) {
+        store(load<T>(base + at + i) + load<T>(x + i), out + at + i);
+      });
     }
-    in = from;
+  }
+};
+
+struct RebaseAll {
+  template <typename Codes>
+  DILOCO_INLINE static void run(const std::byte* change, const std::byte* sent, float* anchor, float* local, std::uint64_t n) {
+    alignas(64) float changes[kGroup], merged[kGroup];
+    for (std::uint64_t at = 0; at < n; at += kGroup) {
+      const GroupPlace place = place_of_group<Codes>(at, n);
+      look_ahead_of_group(anchor + at);
+      look_ahead_of_group(local + at);
+      unpack_group<Codes>(change, place, changes);
+      unpack_group<Codes>(sent, place, merged);
+      each_of_group(place.count, [&]<typename T>(T, std::uint64_t i) __attribute__((always_inline)) {
+        const T old = load<T>(anchor + at + i), next = old + load<T>(changes + i);
+        store(next - ((old - load<T>(local + at + i)) - load<T>(merged + i)), local + at + i);
+        store(next, anchor + at + i);
+      });
+    }
+  }
+};
+
+template <typename Pass, typename... Arguments>
+DILOCO_INLINE void with_codes(Quantiser kind, Arguments... arguments) {
+  switch (kind) {
+    case Quantiser::kInt8: return Pass::template run<Int8>(arguments...);
+    case Quantiser::kInt4: return Pass::template run<Int4>(arguments...);
+    case Quantiser::kInt2: return Pass::template run<Int2>(arguments...);
+    case Quantiser::kSign1: return Pass::template run<Sign1>(arguments...);
+    case Quantiser::kE3m0: return Pass::template run<E3m0>(arguments...);
   }
 }
 
 }  // namespace
 
 DILOCO_CLONES
-void quantise(Quantiser kind, const Values& values, std::uint64_t n, std::byte* out) {
-  switch (kind) {
-    case Quantiser::kInt8: return quantise_all<Int8>(values, n, out);
-    case Quantiser::kInt4: return quantise_all<Int4>(values, n, out);
-    case Quantiser::kInt2: return quantise_all<Int2>(values, n, out);
-    case Quantiser::kSign1: return quantise_all<Sign1>(values, n, out);
-    case Quantiser::kE3m0: return quantise_all<E3m0>(values, n, out);
-  }
+void quantise(Quantiser kind, const Values& values, std::uint64_t n, std::byte* out) { with_codes<QuantiseAll>(kind, values, n, out); }
+
+DILOCO_CLONES
+void dequantise(Quantiser kind, const std::byte* in, std::uint64_t n, float* out) { with_codes<DequantiseAll>(kind, in, n, out); }
+
+DILOCO_CLONES
+void dequantise_onto(const float* base, Quantiser kind, const std::byte* in, std::uint64_t n, float* out) {
+  with_codes<DequantiseOnto>(kind, base, in, n, out);
 }
 
 DILOCO_CLONES
-void dequantise(Quantiser kind, const std::byte* in, std::uint64_t n, float* out) {
-  switch (kind) {
-    case Quantiser::kInt8: return dequantise_all<Int8>(in, n, out);
-    case Quantiser::kInt4: return dequantise_all<Int4>(in, n, out);
-    case Quantiser::kInt2: return dequantise_all<Int2>(in, n, out);
-    case Quantiser::kSign1: return dequantise_all<Sign1>(in, n, out);
-    case Quantiser::kE3m0: return dequantise_all<E3m0>(in, n, out);
+void rebase_quantised(Quantiser kind, const std::byte* change, const std::byte* sent, float* anchor, float* local, std::uint64_t n) {
+  with_codes<RebaseAll>(kind, change, sent, anchor, local, n);
+}
+
+bool surely_finite(Quantiser kind, const std::byte* in, std::uint64_t n) {
+  std::uint16_t largest = 0;
+  for (std::uint64_t begin = 0; begin < n; begin += kBlock) {
+    const std::byte* const scales = in + quantised_bytes(kind, begin);
+    const std::uint64_t groups = (std::min(n - begin, kBlock) + kGroup - 1) / kGroup;
+    for (std::uint64_t group = 0; group < groups; ++group) largest = std::max(largest, load<std::uint16_t>(scales + 2 * group));
   }
+  return largest < kHugeScale;
 }
 
 }  // namespace diloco::kernels
