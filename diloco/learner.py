@@ -57,6 +57,8 @@ class Learner:
             itself.
         split_replicas: Whether the DDP ranks of one host split the transfers and the host memory among them
             (docs/guides/islands.md). The default is False.
+        device_kernels: Whether a GPU encodes and decodes its parameters itself, where diloco's kernels are built
+            (docs/guides/gpus.md). The default is True. False leaves that to the CPU, and does not pin the anchors.
         masters: The optimizer's master weights (docs/reference/optimizers.md). A mapping from parameters or names to
             masters synchronises the masters in their own precision. A function from a parameter to its master or None
             suits masters that are created later or exist on some ranks only.
@@ -316,7 +318,7 @@ def disconnected_stats(steps: int, tokens: int) -> dict[str, Any]:
             *("staged_bytes", "residual_bytes", "sent_image_bytes", "arriving_bytes"),
             *("bytes_in", "bytes_out", "malformed_frames"),
             *("blocked_calls", "stage_memory_bytes", "adopt_memory_bytes"),
-            *("device_buffer_bytes", "device_waits", "device_backlog"),
+            *("device_buffer_bytes", "device_waits", "device_backlog", "device_kernel_passes", "device_host_passes"),
             *("rank", "ranks", "rank_exchanges", "rank_waits"),
         ],
         0,

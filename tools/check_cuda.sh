@@ -39,5 +39,6 @@ assert len(names) >= 7, names
 for name in names:
     key = "CompositeExplicitAutograd" if name == "diloco::isotropic" else "CUDA"  # it is made of operators of torch
     assert torch._C._dispatch_has_kernel_for_dispatch_key(name, key), name
+assert torch._C._dispatch_has_kernel_for_dispatch_key("_diloco::backend", "CUDA"), "learners would not find the kernels"
 print(f"cuda: {len(names)} operators have CUDA kernels in {_C.__file__.split('/')[-1]}")
 CHECK

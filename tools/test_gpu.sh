@@ -22,6 +22,7 @@ status=0
 .venv/bin/python -m pytest -m device tests/python "$@" | tee build/gpu/device.log || status=1
 .venv/bin/python -m pytest tests/gpu "$@" | tee build/gpu/nccl.log || status=1
 .venv/bin/python benchmarks/python/gpu_kernels.py --json build/gpu/kernels.json | tee build/gpu/kernels.log || status=1
+.venv/bin/python benchmarks/python/device_cost.py --device cuda | tee -a build/gpu/kernels.log || status=1
 {
   .venv/bin/diloco --version
   .venv/bin/python -c 'import torch

@@ -97,14 +97,18 @@ class ProfilerRanges final : public PhaseObserver {
 
 class PyLearner : public HeldLearner<Learner> {
  public:
-  PyLearner(const std::vector<PyParameter>& parameters, LearnerOptions options, std::uint64_t ring_bytes, const PyIsland* island) {
+  PyLearner(const std::vector<PyParameter>& parameters, LearnerOptions options, std::uint64_t ring_bytes, bool with_kernels,
+            const PyIsland* island) {
     std::vector<NamedParameter> named = named_parameters(parameters);
     options.phases = std::make_shared<ProfilerRanges>();
     options.log = into_log();
     const py::gil_scoped_release release;
     std::function<void(std::span<const TensorRows>)> exchange_rows;
-    if (island != nullptr && island->split) exchange_rows = split_rows(*island->split, &named);
-    auto store = store_ = std::make_shared<TorchParameterStore>(std::move(named), ring_bytes);
+    if (island != nullptr && island->split) {
+      rows_ = std::make_shared<RowExchange>(split_rows(*island->split, &named));
+      exchange_rows = [rows = rows_](std::span<const TensorRows> adopted) { (*rows)(adopted); };
+    }
+    auto store = store_ = std::make_shared<TorchParameterStore>(std::move(named), ring_bytes, with_kernels);
     if (island != nullptr) {
       Layout layout;
       for (std::size_t i = 0; i < island->order.size(); ++i) {
@@ -125,15 +129,21 @@ class PyLearner : public HeldLearner<Learner> {
     native_->grow([&] { store_->append(std::move(named)); });
   }
 
+  void reroute_rows(const c10::intrusive_ptr<c10d::ProcessGroup>& group, at::Tensor buffer) {
+    if (rows_) rows_->reroute(Collectives(group), std::move(buffer));
+  }
+
  private:
   std::shared_ptr<TorchParameterStore> store_;  // training thread
+  std::shared_ptr<RowExchange> rows_;           // likewise; of replicas that split the work
 };
 
 std::unique_ptr<PyLearner> make_learner(const std::vector<PyParameter>& parameters, std::string syncer,
                                         std::string learner_id, std::string run_id,
                                         std::map<std::string, std::string> settings, double give_up_after_s,
                                         std::uint64_t staging_bytes, std::uint32_t staging_threads,
-                                        std::uint64_t device_buffer_bytes, std::string ledger_dir, double linger_s, const PyKeys& keys, const PyIsland* island) {
+                                        std::uint64_t device_buffer_bytes, bool device_kernels, std::string ledger_dir, double linger_s,
+                                        const PyKeys& keys, const PyIsland* island) {
   LearnerOptions options;
   options.syncer = std::move(syncer);
   options.learner_id = std::move(learner_id);
@@ -146,7 +156,7 @@ std::unique_ptr<PyLearner> make_learner(const std::vector<PyParameter>& paramete
   options.linger_s = linger_s;
   options.gives_state = true;
   options.keys = key_files(keys);
-  return std::make_unique<PyLearner>(parameters, std::move(options), device_buffer_bytes, island);
+  return std::make_unique<PyLearner>(parameters, std::move(options), device_buffer_bytes, device_kernels, island);
 }
 
 bool join(PyLearner& self, double timeout_s, const py::object& while_waiting) {
@@ -227,6 +237,8 @@ py::dict stats_dict(PyLearner& self) {
   out["device_buffer_bytes"] = device.buffer_bytes;
   out["device_waits"] = device.waits;
   out["device_backlog"] = device.backlog;
+  out["device_kernel_passes"] = device.kernel_passes;
+  out["device_host_passes"] = device.host_passes;
   out["stage_s"] = phases.stage_s;
   out["adopt_s"] = phases.adopt_s;
   out["hold_s"] = phases.hold_s;
@@ -285,11 +297,13 @@ void bind_learner(py::module_& m) {
   py::class_<PyLearner>(m, "Learner")
       .def(py::init(&make_learner), py::arg("parameters"), py::arg("syncer"), py::arg("learner_id"), py::arg("run_id"),
            py::arg("settings"), py::arg("give_up_after_s"), py::arg("staging_bytes"), py::arg("staging_threads"),
-           py::arg("device_buffer_bytes"), py::arg("ledger_dir"), py::arg("linger_s"), py::arg("keys"), py::arg("island"))
+           py::arg("device_buffer_bytes"), py::arg("device_kernels"), py::arg("ledger_dir"), py::arg("linger_s"),
+           py::arg("keys"), py::arg("island"))
       .def("join", &join, py::arg("timeout_s"), py::arg("while_waiting"))
       .def("boundary", &boundary, py::arg("tokens"), py::arg("lr"), py::arg("while_waiting"))
       .def("report_loss", [](PyLearner& self, double loss) { self.get().report_loss(loss); }, py::arg("loss"), GilFree())
       .def("grow", &PyLearner::grow, py::arg("parameters"))
+      .def("reroute_rows", &PyLearner::reroute_rows, py::arg("group"), py::arg("buffer"))
       .def("beyond_run", [](PyLearner& self) { return self.get().beyond_run(); })
       .def("tokens_under_way", &tokens_under_way, py::arg("while_waiting"))
       .def("finish", &finish, py::arg("within_s"), py::arg("while_waiting"), py::arg("stays"))

@@ -24,6 +24,17 @@ class Split:
     native: _C.Split
     boxes: list[Box | None]  # by parameter; None for another rank's scalar
     ring_bytes: int
+    group: ProcessGroup
+    exchange_bytes: int
+
+    def outlive_group(self, learner: _C.Learner, talk: ProcessGroup) -> None:
+        """A learner may finish after destroy_process_group(), as it does at exit. NCCL's communicator is gone by then,
+        so the last rows go through host memory, over the island's own group."""
+        try:
+            torch.distributed.get_backend(self.group)
+        except ValueError:
+            with torch.inference_mode(False):
+                learner.reroute_rows(talk, torch.empty(self.exchange_bytes, dtype=torch.uint8, device="cpu"))
 
 
 def split_work(
@@ -51,7 +62,9 @@ def split_work(
     largest_bytes = 4 * max(each[1] for each in elements)
     ring_bytes = min(buffer_bytes - len(buffer), max(buffer_bytes // ranks, 2 * largest_bytes))
     boxes = [_box(tuple(tensor.shape), *rows[rank : rank + 2]) for tensor, rows in zip(tensors, cuts, strict=True)]
-    return Split(_C.Split(group=group, cuts=cuts, anchors=anchors, buffer=buffer), boxes, ring_bytes)
+    return Split(
+        _C.Split(group=group, cuts=cuts, anchors=anchors, buffer=buffer), boxes, ring_bytes, group, len(buffer)
+    )
 
 
 def _cuts(rows: int, ranks: int) -> list[int]:

@@ -97,6 +97,8 @@ class LearnerContext:
 
     def deliver(self, within_s: float, stays: bool) -> bool:
         """Sends the rest of the work. False if it could not: on another thread, or without the other ranks."""
+        if self.island is not None and self.island.split is not None:
+            self.island.split.outlive_group(self.native, self.island.talk)
         return self.native.finish(within_s, self.write_log, stays)
 
     # ---- the global weights ----

@@ -10,6 +10,7 @@ from diloco._default_id import default_learner_id
 from diloco._errors import logger
 from diloco._learner.closing import EXIT_FLUSH_S
 from diloco._learner.context import LearnerContext
+from diloco._learner.device_defaults import device_defaults
 from diloco._learner.options import OPTIONS, LearnerOptions, Selection
 from diloco._learner.runtime import Runtime
 from diloco._learner.timing import Timing
@@ -27,14 +28,16 @@ def join(selection: Selection, options: LearnerOptions) -> Runtime:
     texts = config.environment_settings() | config.setting_texts(options.settings, "a learner", OPTIONS)
     from_environment = texts.pop("run_id", "")
     run_id = from_environment if options.run_id is None else text("run_id", options.run_id)
+    model, parameters = selection
+    texts = device_defaults(parameter.real for parameter in parameters) | texts
     own = config.take_own_settings(texts)
     syncer = address("syncer", config.argument(options.syncer, "DILOCO_SYNCER", config.DEFAULT_SYNCER))
     unnamed = options.learner_id is None and not config.variable("DILOCO_LEARNER_ID")
     default_id = default_learner_id(syncer) if unnamed else ""
     name = text("learner_id", config.argument(options.learner_id, "DILOCO_LEARNER_ID", default_id))
-    model, parameters = selection
-    if not isinstance(options.split_replicas, bool):
-        raise TypeError(f"split_replicas: expected True or False, got {options.split_replicas!r}")
+    for switch, value in {"split_replicas": options.split_replicas, "device_kernels": options.device_kernels}.items():
+        if not isinstance(value, bool):
+            raise TypeError(f"{switch}: expected True or False, got {value!r}")
     island = make_island(
         options.island,
         model,
@@ -55,6 +58,7 @@ def join(selection: Selection, options: LearnerOptions) -> Runtime:
             run_id=run_id,
             settings=texts,
             give_up_after_s=give_up_after_s,
+            device_kernels=options.device_kernels,
             ledger_dir=ledger_dir,
             linger_s=EXIT_FLUSH_S,
             keys=keys,

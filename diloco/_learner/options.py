@@ -28,6 +28,7 @@ class LearnerOptions:
     join_timeout_s: float = 10.0
     island: Ranks = None
     split_replicas: bool = False
+    device_kernels: bool = True
     masters: Masters = None
     settings: Mapping[str, config.SettingValue] = field(default_factory=dict)  # all other keywords
 

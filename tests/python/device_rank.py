@@ -11,6 +11,7 @@ import os
 import re
 import sys
 import time
+import zlib
 from functools import partial
 from pathlib import Path
 
@@ -20,6 +21,7 @@ from launched import until
 from torch import distributed, nn
 
 import diloco
+from diloco._learner.device_defaults import device_defaults
 
 PATIENCE_S = 120
 
@@ -109,7 +111,13 @@ def peaks(device):
     return peak
 
 
-def single(device, syncer, steps, paced=True, ignored_stream=None, **options):
+def passes(learner):
+    return {place: learner.stats()[f"device_{place}_passes"] for place in ("kernel", "host")}
+
+
+def single(device, syncer, steps, paced=True, ignored_stream=None, fault=None, **options):
+    if fault:
+        getattr(torch.ops.mock, fault)()
     tensors = {name: tensor.requires_grad_() for name, tensor in odd_tensors(device).items()}
     increments = [increment_of(tensor).to(tensor.device) for tensor in tensors.values()]
     learner = diloco.Learner(tensors, syncer, learner_id="a", **options)
@@ -126,21 +134,27 @@ def single(device, syncer, steps, paced=True, ignored_stream=None, **options):
     learner.close(20, finish=True)
     on_device, pinned = peaks(device)
     say("done", wrong=wrong_elements(tensors.values(), steps), waits=waits.of_steps, adoptions=adoptions,
-        extra=on_device - own, pinned=pinned, ring=learner.stats()["device_buffer_bytes"])  # fmt: skip
+        extra=on_device - own, pinned=pinned, ring=learner.stats()["device_buffer_bytes"],
+        **passes(learner))  # fmt: skip
 
 
-def island(device, syncer, steps, kind):
-    model = Counter([(301, 250), (200, 201), (7, 3), (200, 203), (1,), (199, 204)]).to(device)
+def counter_of(kind, device, rows=301):
+    model = Counter([(rows, 250), (200, 201), (7, 3), (200, 203), (1,), (199, 204)]).to(device)
     model.increments = [one.to(device) for one in model.increments]
     if kind in ("ddp", "split"):
         model = nn.parallel.DistributedDataParallel(model)
-    else:
+    elif kind == "fsdp2":
         from torch.distributed.device_mesh import DeviceMesh
         from torch.distributed.fsdp import fully_shard
 
         fully_shard(model, mesh=DeviceMesh.from_group(distributed.group.WORLD, device))
+    return model
+
+
+def island(device, syncer, steps, kind):
+    model = counter_of(kind, device)
     torch.set_default_device(device)
-    inner = torch.optim.SGD(model.parameters(), lr=1.0)
+    inner = torch.optim.SGD(model.parameters(), lr=7.0)  # multiples of 7 are exact in int4 too
     with diloco.Learner(model, syncer, learner_id=kind, split_replicas=kind == "split") as learner:
         waits = Waits(learner, device)
         for _ in range(steps):
@@ -150,7 +164,71 @@ def island(device, syncer, steps, kind):
             waits.during(learner.step)
         adoptions = learner.stats()["adoptions"]
         learner.close(60, finish=True)
-    say("done", wrong=wrong_elements(model.parameters(), steps), waits=waits.of_steps, adoptions=adoptions)
+    say("done", wrong=wrong_elements(model.parameters(), 7 * steps), waits=waits.of_steps, adoptions=adoptions)
+
+
+def local_values(model):
+    return [(one.to_local() if hasattr(one, "to_local") else one).detach() for one in model.parameters()]
+
+
+def pretrain(device, syncer, steps, kind):
+    """What the steady steps of a run launch, and what they move over the bus."""
+    model = counter_of(kind, device, rows=4001)  # the few elements that a learner watches come down too
+    inner = torch.optim.SGD(model.parameters(), lr=1e-3)
+
+    def counts():
+        names = ("launches", "bytes_up", "bytes_down", "bytes_unpinned", "stray_queries") if device == "mock" else ()
+        of_device = {name: getattr(torch.ops.mock, name)() for name in names}
+        return of_device | passes(learner) | {"adoptions": learner.stats()["adoptions"]}
+
+    with diloco.Learner(model, syncer, learner_id=kind, split_replicas=kind == "split") as learner:
+        waits, seen = Waits(learner, device), []
+        for _ in range(steps):
+            inner.zero_grad()
+            model().backward()
+            inner.step()
+            waits.during(learner.step)
+            seen.append(counts())
+        values = [float(one.cpu().double().abs().sum()) for one in local_values(model)]
+    say("done", waits=waits.of_steps, counts=seen, values=values)
+
+
+def noisy(device, syncer, steps, kind):
+    """Random steps that are the same wherever the model is."""
+    model = counter_of(kind, device)
+    torch.manual_seed(0)
+    with diloco.Learner(model, syncer, learner_id=kind, split_replicas=kind == "split") as learner:
+        for _ in range(steps):
+            for values in local_values(model):
+                values.add_(torch.randn(values.shape).to(device))
+            learner.step()
+        digests = [zlib.crc32(values.cpu().numpy().tobytes()) for values in local_values(model)]
+        say("done", digests=digests, adoptions=learner.stats()["adoptions"], **passes(learner))
+
+
+def destroyed(device, syncer, steps):
+    """The learner finishes when the process group is gone, as it does at exit."""
+    model = counter_of("single", device)
+    learner = diloco.Learner(model, syncer, learner_id="a", split_replicas=True)
+    for _ in range(steps):
+        for values, increment in zip(local_values(model), model.increments, strict=True):
+            values.add_(increment)
+        learner.step()
+    torch.accelerator.synchronize()
+    distributed.destroy_process_group()
+    learner.close(60, finish=True)
+    say("done", wrong=wrong_elements(model.parameters(), steps))
+
+
+def forked(device, syncer):
+    with diloco.Learner(counter_of("single", device), syncer, learner_id="a") as learner:
+        if (child := os.fork()) == 0:
+            try:
+                learner.anchor_state_dict()
+            except RuntimeError as error:
+                os._exit(0 if "fork()" in str(error) else 1)
+            os._exit(2)
+        say("done", status=os.waitpid(child, 0)[1])
 
 
 def replicas(device, syncer, steps):
@@ -194,11 +272,12 @@ def collective(device, settings, fail_kernels=False):
     say("done", equal=all(map(torch.equal, *weights.values())), merges=merges, launches=launches)
 
 
-def stall(device, syncer, steps, scale):
-    """A model of 1 B parameters and steps of 1 s in modelled time, on 1/`scale` of the bytes."""
+def stall(device, syncer, steps, scale, parameters):
+    """A model with its default ring and steps of 1 s in modelled time, on 1/`scale` of the bytes."""
     torch.ops.mock.scale(scale)
-    tensors = {f"w{index}": torch.zeros(10**9 // scale // 48).to(device).requires_grad_() for index in range(48)}
-    with diloco.Learner(tensors, syncer, learner_id="a", device_buffer_bytes=(512 << 20) // scale) as learner:
+    tensors = {f"w{index}": torch.zeros(parameters // scale // 48).to(device).requires_grad_() for index in range(48)}
+    ring = int(device_defaults([torch.empty(parameters, device="meta")])["device_buffer_bytes"])
+    with diloco.Learner(tensors, syncer, learner_id="a", device_buffer_bytes=ring // scale) as learner:
         waits, began, before = Waits(learner, device), torch.ops.mock.stream_time(), learner.stats()["adoptions"]
         for _ in range(steps):
             torch.ops.mock.work(1.0)
@@ -279,14 +358,15 @@ def main(program, device, rank, ranks, store, arguments):
     torch.set_num_threads(1)
     logging.getLogger("diloco").addHandler(Say())
     logging.getLogger("diloco").setLevel(logging.INFO)
-    mock_device.install() if device == "mock" else torch.cuda.set_device(rank)
+    if device != "cpu":
+        mock_device.install() if device == "mock" else torch.cuda.set_device(rank)
     if ranks > 1:
-        backend = "gloo" if device == "mock" else "nccl"
+        backend = "nccl" if device == "cuda" else "gloo"
         distributed.init_process_group(backend, init_method=f"file://{store}", rank=rank, world_size=ranks)
         if device == "mock":
             mock_device.attach_collectives()
     globals()[program](device, **arguments)
-    if ranks > 1:
+    if distributed.is_initialized():
         distributed.barrier(distributed.new_group(backend="gloo"))
     os._exit(0)  # the streams of the mock device never end
 

@@ -2,13 +2,15 @@
 
 import json
 import os
+import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 import torch
-from launch import forks
+from launch import forks, run_python
 
+from diloco._learner.device_defaults import device_defaults
 from diloco.testing import LearnerProcess, SyncerProcess
 
 pytestmark = pytest.mark.timeout(300)
@@ -19,6 +21,9 @@ SCHEDULE = {"num_fragments": 4, "sync_every": 8}
 SAMPLES = 1 << 20  # bytes, at most, of the few elements that a learner watches beside the ring
 FIRST_STEPS = 8  # in which it looks for master weights and for swapped values
 MOCK_OR_GPU = ["mock", "cuda"]
+RANKS = {"single": 1, "ddp": 2, "split": 2, "fsdp2": 2}
+SCALE = 190  # at which the slabs of a 1 B model are whole blocks, so that rounding does not shrink its ring
+INT4_BYTES = 66 / 128
 
 
 @pytest.fixture
@@ -32,7 +37,12 @@ def job(tmp_path):
         with ExitStack() as stack:
             if run_settings is not None:
                 arguments["syncer"] = stack.enter_context(SyncerProcess(**run_settings)).endpoint
-            order = {"program": program, "device": device, "ranks": ranks, "store": str(tmp_path / "store")}
+            order = {
+                "program": program,
+                "device": device,
+                "ranks": ranks,
+                "store": f"{tempfile.mkdtemp(dir=tmp_path)}/store",
+            }
             script = Path(__file__).with_name("device_rank.py")
             processes = [
                 stack.enter_context(
@@ -58,6 +68,85 @@ def test_a_learner_is_exact_never_waits_and_takes_only_the_ring(device, job):
     assert report["ring"] <= report["extra"] <= report["ring"] + SAMPLES
     assert report["pinned"] <= 2 * report["ring"] + SAMPLES  # torch rounds pinned sizes up to a power of two
     assert f"MiB on {device}:0 and" in report["log"]
+    assert report["kernel"] > report["adoptions"] and report["host"] == 0 and "CPU" not in report["log"]
+
+
+@pytest.mark.parametrize("device", MOCK_OR_GPU)
+@pytest.mark.parametrize("kind", RANKS)
+def test_under_pretrain_the_kernels_stage_and_adopt_and_only_encoded_bytes_come_back(kind, device, job):
+    reports = job("pretrain", device, RANKS[kind], {"preset": "pretrain"}, steps=FIRST_STEPS + 49, kind=kind)
+    assert kind == "fsdp2" or reports[0]["values"] == reports[-1]["values"]
+    for report in reports:
+        first, last = report["counts"][FIRST_STEPS], report["counts"][-1]
+        grown = {name: last[name] - first[name] for name in last}
+        assert not any(report["waits"][FIRST_STEPS:])
+        assert last["host"] == 0 and grown["kernel"] > grown["adoptions"] >= 12
+        if device == "mock":
+            assert grown["launches"] >= grown["kernel"] and last["stray_queries"] == 0
+            # A parameter comes down once, encoded. Its anchor goes up once, and so do its two deltas.
+            assert grown["bytes_up"] / grown["bytes_down"] == pytest.approx((4 + 2 * INT4_BYTES) / INT4_BYTES, rel=0.2)
+            assert grown["bytes_unpinned"] < 0.01 * grown["bytes_up"]
+
+
+@pytest.mark.parametrize("device", MOCK_OR_GPU)
+@pytest.mark.parametrize("kind", RANKS)
+def test_in_lockstep_the_kernels_give_the_bits_of_a_learner_on_the_cpu(kind, device, job):
+    order = {"run_settings": {"preset": "pretrain", "mode": "lockstep"}, "steps": 36, "kind": kind}
+    on_cpu = job("noisy", "cpu", RANKS[kind], **order)
+    for report, expected in zip(job("noisy", device, RANKS[kind], **order), on_cpu, strict=True):
+        assert report["digests"] == expected["digests"]
+        assert report["kernel"] > report["adoptions"] >= 12 and report["host"] == 0
+
+
+@pytest.mark.parametrize(
+    ("order", "reason"),
+    [({"fault": "fail_kernels"}, "no kernel image"), ({"device_kernels": False}, "device_kernels is False")],
+)
+def test_without_kernels_the_host_does_the_work_and_says_why_once(order, reason, job):
+    (report,) = job("single", run_settings=EXACT | SCHEDULE, steps=24, staging_threads=3, **order)
+    assert report["wrong"] == 0 and not any(report["waits"][FIRST_STEPS:])
+    assert report["host"] > report["adoptions"] and report["kernel"] == 0
+    assert report["log"].count(reason) == 1 and "with 3 host thread(s)" in report["log"]
+
+
+def test_the_kernels_also_run_if_the_anchors_cannot_be_pinned(job):
+    (report,) = job("single", run_settings=EXACT | SCHEDULE, steps=24, fault="fail_pinning")
+    assert report["wrong"] == 0 and report["host"] == 0 and report["log"].count("cannot be pinned") == 1
+
+
+def test_a_forked_child_is_told_that_it_cannot_read_pinned_anchors(job):
+    assert job("forked", run_settings={})[0]["status"] == 0
+
+
+@pytest.mark.parametrize(("cores", "ranks", "threads"), [(2, 8, 1), (96, 8, 6), (96, 1, 8)])
+def test_the_threads_of_the_host_follow_the_cores_of_the_rank(cores, ranks, threads, monkeypatch):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: range(cores))
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", str(ranks))
+    assert device_defaults([torch.empty(8, device="meta")])["staging_threads"] == str(threads)
+    assert device_defaults([torch.empty(8)]) == {}
+    monkeypatch.setenv("DILOCO_LAUNCHED", "1")
+    monkeypatch.setattr(torch, "get_num_threads", lambda: 4)
+    assert device_defaults([torch.empty(8, device="meta")])["staging_threads"] == "2"
+
+
+def test_the_default_ring_holds_the_fragments_of_eight_billion_parameters(job):
+    settings = {"preset": "pretrain", "sync_every": 48}
+    (report,) = job("stall", run_settings=settings, steps=40, scale=8 * SCALE, parameters=8 * 10**9)
+    assert report["adoptions"] >= 8 and not any(report["waits"][FIRST_STEPS:])
+    assert "Raise device_buffer_bytes" not in report["log"]
+
+
+@pytest.mark.parametrize("device", MOCK_OR_GPU)
+def test_replicas_that_split_the_work_finish_after_their_process_group_is_destroyed(device, job):
+    for report in job("destroyed", device, ranks=2, run_settings=EXACT | SCHEDULE, steps=10):
+        assert report["wrong"] == 0 and "without uploading" not in report["log"]
+
+
+def test_the_benchmark_measures_both_paths(tmp_path):
+    script, file = Path(__file__).parents[2] / "benchmarks" / "python" / "device_cost.py", tmp_path / "cost.json"
+    done = run_python(script, "--million", "1", "--syncs", "1", "--json", file)
+    assert done.returncode == 0, done.stderr
+    assert all(min(json.loads(file.read_text())[path].values()) > 0 for path in ("kernels", "host"))
 
 
 @pytest.mark.parametrize("device", MOCK_OR_GPU)
@@ -84,8 +173,10 @@ def test_a_missing_wait_shows_as_wrong_values(stream, job):
 
 @pytest.mark.parametrize("device", MOCK_OR_GPU)
 @pytest.mark.parametrize("kind", ["ddp", "split", "fsdp2"])
-def test_an_island_is_exact_and_never_waits(kind, device, job):
-    for report in job("island", device, ranks=2, run_settings=EXACT | SCHEDULE, steps=STEPS, kind=kind):
+@pytest.mark.parametrize("codec", ["f32", "int4"])
+def test_an_island_is_exact_and_never_waits(codec, kind, device, job):
+    settings = EXACT | SCHEDULE | {"wire_dtype": codec, "downlink_dtype": codec}
+    for report in job("island", device, ranks=2, run_settings=settings, steps=STEPS, kind=kind):
         assert report["wrong"] == 0
         assert report["adoptions"] >= 12
         assert not any(report["waits"][FIRST_STEPS:])
@@ -127,7 +218,7 @@ def test_kernels_that_fail_on_one_rank_send_all_ranks_through_host_memory(job):
 
 
 def test_the_training_stream_of_a_billion_parameters_waits_at_most_one_percent(job, record_property):
-    (report,) = job("stall", run_settings={}, steps=72, scale=256)
+    (report,) = job("stall", run_settings={}, steps=72, scale=SCALE, parameters=10**9)
     record_property("modelled share", report["share"])
     assert report["adoptions"] >= 24 and not any(report["waits"][FIRST_STEPS:])
     assert 0 < report["share"] <= 0.01

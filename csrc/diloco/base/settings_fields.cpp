@@ -258,9 +258,11 @@ std::vector<Field> make_fields() {
           .needs_syncer(kNoWire),
       number("device_buffer_bytes", &S::device_buffer_bytes, "bytes", at_least(kMiB),
              "Learner on a GPU: the device memory, and the pinned host memory, through which fragments pass. Training waits only if "
-             "the fragments of one step need more, at 4 bytes a parameter."),
+             "the fragments of one step need more, at 4 bytes a parameter. If it is not set, a learner with a syncer takes 0.6 bytes "
+             "for each parameter of its rank where that is more."),
       number("staging_threads", &S::staging_threads, "threads", between(1, 256),
-             "Learner: threads that copy and adopt at a step boundary, the training thread among them."),
+             "Learner: threads that copy and adopt at a step boundary, the training thread among them. If it is not set, a GPU learner "
+             "with a syncer takes half of its rank's cores, and at most 8."),
       choice("durability", &S::durability, kDurabilities,
              "With --state-dir. async: versions are stored in the background, and a restarted syncer recovers newer ones from the "
              "learners. merge: a version is stored before any learner has it, and rounds wait for the disk."),

@@ -10,7 +10,8 @@ set_source_files_properties(cpu/norm.cpp PROPERTIES COMPILE_OPTIONS "-O3;-ffp-co
 
 # The same bodies for the device. No contraction here either, and no approximate square root or division: the CPU's bits.
 if(DILOCO_USE_CUDA)
-  add_library(diloco_cuda STATIC cuda/fragment_diff.cu cuda/adopt.cu cuda/convert.cu cuda/quantise.cu cuda/merge.cu cuda/outer_step.cu)
+  add_library(diloco_cuda STATIC cuda/fragment_diff.cu cuda/adopt.cu cuda/convert.cu cuda/quantise.cu cuda/merge.cu cuda/outer_step.cu
+    cuda/runtime.cu)
   add_library(diloco::cuda ALIAS diloco_cuda)
   target_compile_options(diloco_cuda PRIVATE -O3 -fmad=false --expt-relaxed-constexpr)
   target_link_libraries(diloco_cuda PUBLIC diloco::kernels)

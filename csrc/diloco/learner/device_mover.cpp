@@ -1,16 +1,19 @@
 #include "diloco/learner/device_mover.h"
 
+#include <fmt/format.h>
+
 #include <algorithm>
+#include <stdexcept>
 #include <utility>
 
 #include "diloco/base/checksum.h"
 #include "diloco/base/clock.h"
-#include "diloco/codec/codec.h"
 
 namespace diloco {
 namespace {
 
-constexpr std::uint64_t kStretchAlignment = 16;  // elements, so that the device reads and writes whole vectors
+constexpr const char* kWithFeedback = "error_feedback keeps its residuals in host memory";
+constexpr const char* kScattered = "the downlink is compressed, and this rank's shard of a tensor is not a range of its rows";
 
 bool same_adoption(const AdoptFragment& a, const AdoptFragment& b) {
   return a.fragment == b.fragment && a.image == b.image && a.sent == b.sent && a.change == b.change && a.formula == b.formula &&
@@ -27,65 +30,60 @@ void take_checksums(const StageInto& into, const Parallel& parallel) {
 }  // namespace
 
 DeviceMover::DeviceMover(DeviceSlabs& slabs, std::mutex& anchor_mutex, Parallel parallel)
-    : slabs_(slabs), anchor_mutex_(anchor_mutex), parallel_(std::move(parallel)), job_of_slab_(slabs.count()) {}
-
-// A piece is cut only at multiples of kernels::kBlock, where every codec can begin anew.
-std::vector<DeviceMover::Load> DeviceMover::loads_of(const std::vector<Item>& items) const {
-  std::vector<Load> loads;
-  for (std::size_t item = 0; item < items.size(); ++item) {
-    const Piece& piece = items[item].piece;
-    for (std::uint64_t first = 0; first < piece.numel;) {
-      const std::uint64_t rest = piece.numel - first;
-      if (loads.empty() || slabs_.elements() - loads.back().elements < std::min(rest, kernels::kBlock)) loads.emplace_back();
-      Load& load = loads.back();
-      const std::uint64_t room = slabs_.elements() - load.elements;
-      const std::uint64_t count = rest <= room ? rest : room / kernels::kBlock * kernels::kBlock;
-      load.stretches.push_back({piece.tensor, piece.first + first, count, load.elements});
-      for (std::uint64_t at = 0; at < count; at += kRunElements) {
-        load.runs.push_back({item, first + at, std::min(kRunElements, count - at), load.elements + at});
-      }
-      load.elements += (count + kStretchAlignment - 1) / kStretchAlignment * kStretchAlignment;
-      first += count;
-    }
-  }
-  return loads;
+    : slabs_(slabs),
+      anchor_mutex_(anchor_mutex),
+      parallel_(std::move(parallel)),
+      host_(slabs, parallel_),
+      kernels_(slabs, host_),
+      no_kernels_(kernels_.try_kernels()),
+      capacity_(slabs.count() - KernelPasses::kScratchSlabs),
+      job_of_slab_(capacity_) {
+  worker_.wait(worker_.submit([this] { slabs_.bind_thread(); }));  // or its first call would open a context on the host's first GPU
 }
 
-void DeviceMover::stage(const StageInto& into, std::vector<Item> items) {
+void DeviceMover::pin(std::span<std::byte> pages) {
+  if (!has_kernels()) return;
+  try {
+    pinned_.push_back(slabs_.pin(pages));
+  } catch (const std::runtime_error& error) {
+    say_once(fmt::format("the anchors cannot be pinned ({}), so copying them to {} takes CPU time", error.what(), device_name()));
+  }
+}
+
+SlabPasses& DeviceMover::passes_for(const std::vector<Item>& items, const char* obstacle) {
+  if (!std::ranges::all_of(items, KernelPasses::has_codecs_of)) obstacle = "the codec topk has no kernel";
+  if (!has_kernels()) obstacle = no_kernels_.c_str();
+  if (obstacle == nullptr) return kernels_;
+  say_once(fmt::format("the CPU encodes or decodes the parameters on {}: {}. stats()[\"device_host_passes\"] counts how often",
+                       device_name(), obstacle));
+  return host_;
+}
+
+void DeviceMover::say_once(const std::string& text) {
+  if (said_.insert(text).second) notices_.push_back({LogLevel::kWarning, text});
+}
+
+void DeviceMover::stage(const StageInto& into, const std::vector<Item>& items) {
   prepared_.clear();
   staging_ = true;
-  std::vector<Load> loads = loads_of(items);
-  const auto shared = std::make_shared<const std::vector<Item>>(std::move(items));
+  SlabPasses& passes = passes_for(items, into.loss.residual != nullptr || into.loss.left != nullptr ? kWithFeedback : nullptr);
+  std::vector<Load> loads = loads_of(items, slabs_.elements());
+  if (!loads.empty()) count_pass(passes);
   for (Load& load : loads) {
-    const std::size_t slab = slabs_staged_++ % slabs_.count();
+    const std::size_t slab = slabs_staged_++ % capacity_;
     if (!worker_.done(job_of_slab_[slab])) await_step(slab);
     await_job(job_of_slab_[slab]);
-    slabs_.gather(slab, load.stretches);
-    job_of_slab_[slab] = worker_.submit([this, into, shared, slab, load = std::move(load)] {
-      slabs_.download(slab, load.elements);
-      slabs_.await_transfer(slab);
-      encode(into, *shared, load, slabs_.host(slab));
+    slabs_.gather(slab, load.stretches());
+    job_of_slab_[slab] = worker_.submit([&passes, into, slab, load = std::move(load)] {
+      if (!passes.encode(into, load, slab) && into.image != nullptr) into.image->finite = false;
     });
   }
   note_slabs_wanted(slabs_staged_);
   if (into.image != nullptr) worker_.submit([this, into] { take_checksums(into, parallel_); });
 }
 
-void DeviceMover::encode(const StageInto& into, const std::vector<Item>& items, const Load& load, const float* values) {
-  std::atomic<bool> finite = true;
-  parallel_(load.runs.size(), [&](std::size_t i) {
-    const Load::Run& run = load.runs[i];
-    const Item& item = items[run.item];
-    const Loss loss = loss_of(into, item.piece, run.first);
-    const kernels::Values difference{item.anchor + run.first, values + run.offset, loss.residual, loss.left};
-    std::byte* out = &into.out[item.piece.byte_offset + codec_bytes(item.piece.codec, run.first)];
-    if (!encode_checked(item.piece.codec, difference, loss.at, run.count, loss.seed, out)) finite = false;
-  });
-  if (!finite && into.image != nullptr) into.image->finite = false;
-}
-
 void DeviceMover::finish() {
-  if (slabs_staged_ > 0 && worker_.backlog() > 0) await_step((slabs_staged_ - 1) % slabs_.count());
+  if (slabs_staged_ > 0 && worker_.backlog() > 0) await_step((slabs_staged_ - 1) % capacity_);
   await_job(worker_.last());
   slabs_staged_ = 0;
   staging_ = false;
@@ -95,20 +93,17 @@ void DeviceMover::prepare(std::vector<Adoption> adoptions) {
   prepared_.clear();
   std::size_t taken = 0, wanted = 0;
   for (Adoption& adoption : adoptions) {
-    std::vector<Load> loads = loads_of(adoption.items);
+    std::vector<Load> loads = loads_of(adoption.items, slabs_.elements());
     wanted += loads.size();
-    if (loads.empty() || taken + loads.size() > slabs_.count()) continue;
-    const auto one = prepared_.emplace_back(std::make_shared<Prepared>(Prepared{std::move(adoption), {}, std::move(loads), taken, 0}));
+    if (loads.empty() || taken + loads.size() > capacity_) continue;
+    SlabPasses* passes = &passes_for(adoption.items, adoption.part_of_change ? kScattered : nullptr);
+    const auto one =
+        prepared_.emplace_back(std::make_shared<Prepared>(Prepared{std::move(adoption), {}, std::move(loads), taken, passes, 0}));
     one->job = worker_.submit([this, one] {
       const Adoption& given = one->adoption;
       one->decoded = given.action;
       if (given.part_of_change) one->decoded.image = given.part_of_change->decode(given.action.image->data());
-      for (std::size_t i = 0; i < one->loads.size(); ++i) {
-        const std::size_t slab = one->first_slab + i;
-        slabs_.await_transfer(slab);
-        run_pass(write_correction, one->decoded, given.items, one->loads[i], slabs_.host(slab));
-        slabs_.upload(slab, one->loads[i].elements);
-      }
+      for (std::size_t i = 0; i < one->loads.size(); ++i) one->passes->correct(one->decoded, one->loads[i], one->first_slab + i);
     });
     for (std::size_t i = 0; i < one->loads.size(); ++i) job_of_slab_[taken++] = one->job;
   }
@@ -122,7 +117,8 @@ std::optional<AdoptFragment> DeviceMover::adopt_prepared(const AdoptFragment& ac
   prepared_.erase(found);
   if (!same_adoption(one->adoption.action, action) || one->adoption.items.size() != items) return std::nullopt;
   await_job(one->job);
-  for (std::size_t i = 0; i < one->loads.size(); ++i) slabs_.apply(one->first_slab + i, one->loads[i].stretches, keep_of(action));
+  count_pass(*one->passes);
+  for (std::size_t i = 0; i < one->loads.size(); ++i) slabs_.apply(one->first_slab + i, one->loads[i].stretches(), keep_of(action));
   {
     const std::lock_guard lock(anchor_mutex_);
     unsettled_.push_back(one);
@@ -136,48 +132,34 @@ std::optional<AdoptFragment> DeviceMover::adopt_prepared(const AdoptFragment& ac
 
 void DeviceMover::settle_anchors() {
   for (const auto& one : std::exchange(unsettled_, {})) {
-    for (const Load& load : one->loads) run_pass(advance_anchor, one->decoded, one->adoption.items, load, nullptr);
+    for (const Load& load : one->loads) host_.advance_anchors(one->decoded, load);
   }
 }
 
-void DeviceMover::adopt_now(const AdoptFragment& action, const std::vector<Item>& items) {
-  const std::vector<Load> loads = loads_of(items);
+void DeviceMover::adopt_now(const AdoptFragment& action, const std::vector<Item>& items, bool scattered) {
+  const std::vector<Load> loads = loads_of(items, slabs_.elements());
   if (loads.empty()) return;
   await_job(worker_.last());
   prepared_.clear();
   ++waits_;
+  SlabPasses& passes = passes_for(items, scattered ? kScattered : nullptr);
+  count_pass(passes);
   const bool reads_local = action.formula != AdoptFormula::kOverwrite;
-  for (std::size_t first = 0; first < loads.size(); first += slabs_.count()) {
-    const std::size_t count = std::min(slabs_.count(), loads.size() - first);
-    for (std::size_t slab = 0; slab < count && reads_local; ++slab) {
-      slabs_.gather(slab, loads[first + slab].stretches);
-      slabs_.download(slab, loads[first + slab].elements);
-    }
+  for (std::size_t first = 0; first < loads.size(); first += capacity_) {
+    const std::size_t count = std::min(capacity_, loads.size() - first);
+    for (std::size_t slab = 0; slab < count && reads_local; ++slab) slabs_.gather(slab, loads[first + slab].stretches());
     await_step(0);
     const std::lock_guard lock(anchor_mutex_);
     for (std::size_t slab = 0; slab < count; ++slab) {
-      const Load& load = loads[first + slab];
-      slabs_.await_transfer(slab);
-      run_pass(adopt_run, action, items, load, slabs_.host(slab));
-      slabs_.upload(slab, load.elements);
-      slabs_.apply(slab, load.stretches, 0.0f);
+      passes.adopt(action, loads[first + slab], slab);
+      slabs_.apply(slab, loads[first + slab].stretches(), 0.0f);
     }
   }
 }
 
-void DeviceMover::run_pass(Pass pass, const AdoptFragment& action, const std::vector<Item>& items, const Load& load, float* values) {
-  parallel_(load.runs.size(), [&](std::size_t i) {
-    const Load::Run& part = load.runs[i];
-    const Item& item = items[part.item];
-    AdoptRun run(action, item.piece, item.sent ? &*item.sent : nullptr, part.first, part.count);
-    run.anchor = item.anchor + part.first;
-    if (values != nullptr) run.local = values + part.offset;
-    pass(action, run);
-  });
-}
-
+// The scratch slabs grow with the ring.
 void DeviceMover::note_slabs_wanted(std::size_t slabs) {
-  if (slabs > slabs_.count()) wanted_bytes_ = std::max<std::uint64_t>(wanted_bytes_, slabs * slabs_.elements() * sizeof(float));
+  if (slabs > capacity_) wanted_bytes_ = std::max(wanted_bytes_, ring_bytes() * slabs / capacity_);
 }
 
 void DeviceMover::await_step(std::size_t slab) {

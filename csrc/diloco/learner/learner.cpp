@@ -130,12 +130,15 @@ void Learner::Impl::route(Stage& action) {
 
 Learner::Impl::Adoption Learner::Impl::adoption_of(AdoptFragment action) {
   Adoption adoption;
-  if (action.change && options.island && !options.island->held.empty()) {
-    adoption.part_of_change.emplace(layout(), payload_layout(layout(), *plan(), action.fragment, PayloadKind::kChange, settings()),
-                                    in_order_of(layout(), options.island->layout, options.island->held),
-                                    payload(action.fragment, PayloadKind::kImage));
+  const bool of_part = action.change && options.island && !options.island->held.empty();
+  adoption.image = pieces_of(action.fragment, action.change && !of_part ? PayloadKind::kChange : PayloadKind::kImage);
+  if (of_part) {
+    const PayloadLayout change = payload_layout(layout(), *plan(), action.fragment, PayloadKind::kChange, settings());
+    const Part held = in_order_of(layout(), options.island->layout, options.island->held);
+    if (!point_into_change(layout(), change, held, std::span(pieces).subspan(adoption.image.first))) {
+      adoption.part_of_change.emplace(layout(), change, held, payload(action.fragment, PayloadKind::kImage));
+    }
   }
-  adoption.image = pieces_of(action.fragment, action.change && !adoption.part_of_change ? PayloadKind::kChange : PayloadKind::kImage);
   if (action.sent) adoption.sent = pieces_of(action.fragment, PayloadKind::kContribution);
   adoption.action = std::move(action);
   return adoption;
@@ -212,6 +215,7 @@ BoundaryResult Learner::boundary(const Boundary& event, const std::function<void
   const Seconds waited_s = impl_->step_wait_s();
   if (impl_->options.island) impl_->island_boundary(event, interrupted, &result);
   else impl_->boundary(event, interrupted, &result);
+  impl_->log_device_notices();
   result.reset_inner_state = std::exchange(impl_->pending_resets, {});
   result.step_wait_s = impl_->step_wait_s() - waited_s;
   return result;
@@ -283,7 +287,8 @@ std::uint64_t Learner::tokens_under_way(const std::function<void()>& interrupted
 ExchangeWaits Learner::exchange_waits() const { return impl_->waits; }
 DeviceCounts Learner::device_counts() const {
   const DeviceMover* device = impl_->mover.device();
-  return device ? DeviceCounts{device->ring_bytes(), device->waits(), device->backlog()} : DeviceCounts{};
+  return device ? DeviceCounts{device->ring_bytes(), device->waits(), device->backlog(), device->kernel_passes(), device->host_passes()}
+                : DeviceCounts{};
 }
 PhaseSums Learner::phase_sums() const { return impl_->phases.sums(); }
 
@@ -292,7 +297,9 @@ std::string Learner::learner_id() const { return impl_->id; }
 Incarnation Learner::incarnation() const { return impl_->incarnation; }
 
 void Learner::read_anchor(std::uint32_t tensor, float* out) const {
-  if (impl_->splits()) impl_->check_process("reading the global weights");  // they would change under a forked child
+  // Shared anchors would change under a forked child, and pinned ones are not mapped there.
+  const DeviceMover* device = impl_->mover.device();
+  if (impl_->splits() || (device && device->has_kernels())) impl_->check_process("reading the global weights");
   impl_->mover.copy_anchor(tensor, out);
 }
 
@@ -319,8 +326,8 @@ std::string Learner::describe() const {
                                  impl_->id, impl_->options.syncer, layout.tensors.size(), layout.numel(),
                                  static_cast<double>(impl_->mover.anchor_bytes()) * mib);
   if (const DeviceMover* device = impl_->mover.device()) {
-    text += fmt::format(", asynchronous copies through {0:.1f} MiB on {1} and {0:.1f} MiB of pinned memory",
-                        static_cast<double>(device->ring_bytes()) * mib, device->device_name());
+    text += fmt::format(", asynchronous copies through {0:.1f} MiB on {1} and {0:.1f} MiB of pinned memory, with {2} host thread(s)",
+                        static_cast<double>(device->ring_bytes()) * mib, device->device_name(), impl_->options.staging_threads);
   }
   if (impl_->plan() == nullptr) return text + "; the plan comes with the syncer's welcome";
   const LearnerStats stats = impl_->core ? impl_->core->stats() : LearnerStats{};

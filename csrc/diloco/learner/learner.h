@@ -65,6 +65,7 @@ struct BoundaryResult {
 // Of a learner on a device: the size of its ring, how often the training thread has waited for a copy, and the jobs that its worker has.
 struct DeviceCounts {
   std::uint64_t buffer_bytes = 0, waits = 0, backlog = 0;
+  std::uint64_t kernel_passes = 0, host_passes = 0;  // stagings and adoptions, by where they were computed
 };
 
 // This process at the cut of a snapshot.

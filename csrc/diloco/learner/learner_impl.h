@@ -98,6 +98,7 @@ struct Learner::Impl {
   std::uint32_t queue_on_device();
   Seconds step_wait_s() const { return mover.device() ? mover.device()->step_wait_s() : 0.0; }
   void finish_copies();
+  void log_device_notices();
   std::uint32_t adopt_all();
   // Lockstep only. Returns when the due fragments are here, with the number adopted meanwhile; `interrupted` may throw.
   std::uint32_t hold(std::unique_lock<std::mutex>& lock, const std::function<void()>& interrupted);

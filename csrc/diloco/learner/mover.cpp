@@ -1,6 +1,7 @@
 #include "diloco/learner/mover.h"
 
 #include <fmt/format.h>
+#include <unistd.h>
 
 #include <algorithm>
 #include <cstring>
@@ -17,8 +18,19 @@ constexpr std::uint64_t kAlignFloats = 16;  // 64 bytes
 
 Mover::Mover(std::shared_ptr<ParameterStore> store, Parallel parallel, std::shared_ptr<SharedAnchors> shared)
     : store_(std::move(store)), parallel_(std::move(parallel)), shared_(std::move(shared)) {
-  grow();
   if (DeviceSlabs* slabs = store_->slabs()) device_ = std::make_unique<DeviceMover>(*slabs, anchor_mutex_, parallel_);
+  if (device_ && shared_) device_->pin(shared_->memory());
+  grow();
+}
+
+// Those that a device reads get pages of their own.
+float* Mover::allocate_anchors(std::uint64_t numel) {
+  if (!device_) return anchors_.emplace_back(Buffer::make(numel * sizeof(float)))->f32();
+  const auto page = static_cast<std::size_t>(::sysconf(_SC_PAGESIZE));
+  std::size_t bytes = (numel * sizeof(float) / page + 1) * page, room = bytes + page;
+  void* first = anchors_.emplace_back(Buffer::make(room))->data();
+  device_->pin({static_cast<std::byte*>(std::align(page, bytes, first, room)), bytes});
+  return static_cast<float*>(first);
 }
 
 std::unique_lock<std::mutex> Mover::lock_anchors() {
@@ -71,7 +83,7 @@ std::size_t Mover::grow() {
   for (std::uint32_t i = known; i < layout.tensors.size(); ++i) {
     for (const std::string& alias : layout.tensors[i].aliases) index_.emplace(alias, i);
   }
-  float* first = shared_ ? nullptr : anchors_.emplace_back(Buffer::make(next * sizeof(float)))->f32();
+  float* first = shared_ ? nullptr : allocate_anchors(next);
   const std::lock_guard lock(anchor_mutex_);
   for (std::uint32_t i = known; i < layout.tensors.size(); ++i) {
     anchor_of_.push_back({shared_ ? shared_->own(i) : first + offsets[i - known], layout.tensors[i].numel()});

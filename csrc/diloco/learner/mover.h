@@ -92,13 +92,13 @@ class Mover {
     bool finite = true;
   };
   std::unique_lock<std::mutex> lock_anchors();  // and brings them up to date
+  float* allocate_anchors(std::uint64_t numel);
   void await_meeting(HostWorker::Job meeting);
   float* anchor(std::uint32_t tensor) { return anchor_of_[tensor].values; }
   float* anchor(const Piece& piece) { return anchor(piece.tensor) + piece.first; }
   float* dense(const Piece& piece);  // null if its tensor is not
   const float* values(const ConstBufferPtr& payload, const Piece& piece, BufferPtr* buffer);
   static float* scratch(BufferPtr* buffer, std::uint64_t numel);
-  void next_values(const AdoptFragment& action, const Piece& image, float* out);
   bool encode_run(const StageInto& into, const Piece& piece, const float* local, std::uint64_t first, std::uint64_t count, std::byte* out);
   void add_windows(const StageInto& into, std::size_t locals, bool sums);
   void write_windows();

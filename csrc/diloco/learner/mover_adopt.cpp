@@ -12,7 +12,7 @@ namespace diloco {
 namespace {
 
 void check_fits(const ConstBufferPtr& payload, const Piece& piece) {
-  const std::size_t bytes = codec_bytes(piece.codec, piece.numel);
+  const std::size_t bytes = Covering(piece, 0, piece.numel).bytes;
   if (piece.byte_offset + bytes > payload->size()) {
     throw std::logic_error(fmt::format("payload of {} bytes is too short for a segment at {} of {} bytes",
                                        payload->size(), piece.byte_offset, bytes));
@@ -29,7 +29,7 @@ std::uint64_t Mover::adopt(const AdoptFragment& given, Pieces image, Pieces sent
   if (!applied && part_of_change != nullptr) action.image = part_of_change->decode(given.image->data());
   for (const Piece& piece : action.image ? image : Pieces()) check_fits(action.image, piece);
   for (const Piece& piece : sent) check_fits(action.sent, piece);
-  if (device_ && !applied) device_->adopt_now(action, items);
+  if (device_ && !applied) device_->adopt_now(action, items, part_of_change != nullptr);
 
   // Both are written; the local values are read but for `overwrite`, the anchor for `rebase`.
   const std::uint64_t floats = action.formula == AdoptFormula::kOverwrite ? 2 : action.formula == AdoptFormula::kBlend ? 3 : 4;
@@ -62,24 +62,14 @@ std::uint64_t Mover::adopt(const AdoptFragment& given, Pieces image, Pieces sent
   return bytes;
 }
 
-// What the piece is to be, dense.
-void Mover::next_values(const AdoptFragment& action, const Piece& image, float* out) {
-  const float* anchor = this->anchor(image);
-  if (!action.image) {  // re-adoption: back to the anchor
-    std::copy_n(anchor, image.numel, out);
-  } else if (action.change) {
-    decode_onto(anchor, image.codec, action.image->data() + image.byte_offset, image.numel, out);
-  } else {
-    decode(image.codec, action.image->data() + image.byte_offset, image.numel, out);
-  }
-}
-
 void Mover::adopt_by_store(const AdoptFragment& action, const Piece& image, const Piece* sent) {
   const float* next = nullptr;
   if (action.image && !action.change) {
     next = values(action.image, image, &next_scratch_);
   } else {  // not in place: adopting writes the anchor that it would read
-    next_values(action, image, scratch(&next_scratch_, image.numel));
+    AdoptRun whole(action, image, nullptr, 0, image.numel);
+    whole.anchor = anchor(image);
+    write_next(action, whole, scratch(&next_scratch_, image.numel));
     next = next_scratch_->f32();
   }
   const float* given = sent != nullptr ? values(action.sent, *sent, &sent_scratch_) : nullptr;

@@ -11,6 +11,8 @@ namespace diloco {
 namespace {
 
 constexpr std::uint64_t kSegmentAlignment = 64;
+// Written between two updates of the checksum. They are so few that the reads which were asked for ahead keep the memory busy meanwhile.
+constexpr std::uint64_t kSummedElements = 512;
 
 // Checksums of the chunks of a payload while it is written. `at` begins a chunk.
 class ChunkSums {
@@ -19,19 +21,10 @@ class ChunkSums {
 
   // The payload's bytes up to `end` are in it.
   void advance(std::uint64_t end) {
-    if (at_ < end) add(into_.out.subspan(at_, end - at_));
-  }
-  // Its next bytes, wherever they are.
-  void add(std::span<const std::byte> bytes) {
-    if (!taken_) {
-      at_ += bytes.size();
-      return;
-    }
-    while (!bytes.empty()) {
+    while (taken_ && at_ < end) {
       const std::uint64_t chunk_end = std::min<std::uint64_t>(chunk_ + into_.chunk_bytes, into_.out.size());
-      const std::size_t count = std::min<std::uint64_t>(bytes.size(), chunk_end - at_);
-      sum_.update(bytes.first(count));
-      bytes = bytes.subspan(count);
+      const std::uint64_t count = std::min(end, chunk_end) - at_;
+      sum_.update(into_.out.subspan(at_, count));
       at_ += count;
       if (at_ < chunk_end) continue;
       into_.image->checksums[chunk_ / into_.chunk_bytes] = sum_.digest();
@@ -91,7 +84,7 @@ std::uint64_t Mover::stage(std::span<const StageInto> payloads) {
   write_windows();
   for (const Blocks& run : blocks_) note(*run.into, run.finite);
   for (const StageInto& into : payloads) {  // last: from here on the worker has the payload
-    if (auto items = device_items(into.pieces); !items.empty()) device_->stage(into, std::move(items));
+    if (const auto items = device_items(into.pieces); !items.empty()) device_->stage(into, items);
   }
   return bytes;
 }
@@ -121,8 +114,6 @@ bool Mover::encode_run(const StageInto& into, const Piece& piece, const float* l
 void Mover::write(Window& window) {
   const StageInto& into = *window.into;
   ChunkSums sums(into, window.begin, window.sums);
-  // Written here first, where the checksum reads it, and from here past the caches: nobody on this core is about to read it.
-  alignas(64) std::byte hot[kHotElements * sizeof(float)];
   for (std::size_t i = 0; i < into.pieces.size(); ++i) {
     const Piece& piece = into.pieces[i];
     const std::uint64_t offset = piece.byte_offset;
@@ -132,12 +123,10 @@ void Mover::write(Window& window) {
     const std::uint64_t size = codec_bytes(piece.codec, 1);
     const std::uint64_t first = window.begin > offset ? (window.begin - offset) / size : 0;
     const std::uint64_t last = std::min(piece.numel, (window.end - offset) / size);
-    if (first < last) sums.advance(offset + first * size);  // the padding before it, and what was encoded in blocks
-    for (std::uint64_t e = first; e < last; e += kHotElements) {
-      const std::uint64_t n = std::min(kHotElements, last - e);
-      window.finite &= encode_run(into, piece, local, e, n, hot);
-      sums.add({hot, n * size});
-      kernels::stream(hot, n * size, &into.out[offset + e * size]);
+    for (std::uint64_t e = first; e < last; e += kSummedElements) {
+      const std::uint64_t n = std::min(kSummedElements, last - e);
+      window.finite &= encode_run(into, piece, local, e, n, &into.out[offset + e * size]);
+      sums.advance(offset + (e + n) * size);  // also the padding before it, and what was encoded in blocks
     }
   }
   sums.advance(window.end);

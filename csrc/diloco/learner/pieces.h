@@ -22,12 +22,25 @@ struct Piece {
   Codec codec = Codec::kF32;
   std::uint64_t numel = 0;
   std::uint64_t byte_offset = 0;
-  std::uint64_t element_offset = 0;  // in the fragment
-  std::optional<Rows> rows = {};     // of the tensor; none: all of it
-  std::uint64_t first = 0;           // first element in the tensor
+  std::uint64_t element_offset = 0;   // in the fragment
+  std::optional<Rows> rows = {};      // of the tensor; none: all of it
+  std::uint64_t first = 0;            // first element in the tensor
+  std::uint64_t lead = 0, trail = 0;  // elements of other ranks that share its first and its last block; only in a change
   TensorRows slice() const { return {tensor, rows}; }
 };
 using Pieces = std::span<const Piece>;
+
+// The blocks of a payload that hold elements [first, first + count) of a piece. `first` is a multiple of kernels::kBlock.
+struct Covering {
+  Covering(const Piece& piece, std::uint64_t first, std::uint64_t count);
+
+  std::uint64_t numel;  // with the piece's lead
+  std::uint64_t byte_offset, bytes;
+};
+
+// Turns the pieces of a rank's image into those of what the rank is sent of a change, which then needs no PartOfChange. Returns false and
+// changes nothing if the rank's elements do not lie together in every quantised tensor.
+bool point_into_change(const Layout& layout, const PayloadLayout& change, const Part& part, std::span<Piece> pieces);
 
 // One payload for stage() to write.
 struct StageInto {
@@ -50,13 +63,17 @@ struct AdoptRun {
   Codec next_codec = Codec::kF32, sent_codec = Codec::kF32;
   float *anchor = nullptr, *local = nullptr;  // at the run's first element
   std::uint64_t count = 0;
+  std::uint64_t lead = 0, encoded = 0;  // elements at `next`: before the run, and in all
 };
+
+// out <- what the run is to be. `out` may be its anchor.
+void write_next(const AdoptFragment& action, const AdoptRun& run, float* out);
 
 // local <- formula(next, local, anchor, sent), and anchor <- next.
 void adopt_run(const AdoptFragment& action, const AdoptRun& run);
 
 // Every formula is local <- keep * local + correction, where the correction does not depend on the local values. That form can
-// differ from adopt_run() in the last bit.
+// differ from adopt_run() in the last bit. Under rebase, the correction for a change does not depend on the anchor either.
 float keep_of(const AdoptFragment& action);
 void write_correction(const AdoptFragment& action, const AdoptRun& run);  // into run.local
 void advance_anchor(const AdoptFragment& action, const AdoptRun& run);    // anchor <- next

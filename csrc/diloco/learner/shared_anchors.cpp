@@ -59,6 +59,7 @@ SharedAnchors::SharedAnchors(const std::vector<Tensor>& tensors, std::uint32_t r
   void* memory = ::mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_SHARED, file_.get(), 0);
   expect_call(memory != MAP_FAILED, "mmap");
   memory_.reset(memory, [bytes](void* mapped) { ::munmap(mapped, bytes); });
+  bytes_ = bytes;
   for (std::size_t i = 0; i < tensors.size(); ++i) {
     whole_.emplace_back(static_cast<float*>(memory) + offsets[i], tensors[i].numel);
     first_own_.push_back(tensors[i].first_own);

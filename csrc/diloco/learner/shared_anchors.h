@@ -29,6 +29,7 @@ class SharedAnchors {
   SharedAnchors(const std::vector<Tensor>& tensors, std::uint32_t rank, std::uint32_t ranks, Seconds timeout_s, std::string address);
 
   const std::string& address() const { return address_; }
+  std::span<std::byte> memory() const { return {static_cast<std::byte*>(memory_.get()), bytes_}; }  // it begins a page
   float* own(std::uint32_t tensor) const { return whole_[tensor].data() + first_own_[tensor]; }
   // Throws TransportError if the ranks have begun to write and have not ended.
   std::span<const float> whole(std::uint32_t tensor) const;
@@ -55,6 +56,7 @@ class SharedAnchors {
   std::string address_;
   Descriptor file_;  // each rank holds a lock on the byte of its number, which the kernel releases when its process ends
   std::shared_ptr<void> memory_;
+  std::size_t bytes_ = 0;
   std::vector<std::span<float>> whole_;
   std::vector<std::uint64_t> first_own_;
   std::atomic<std::uint64_t> met_ = 0;

@@ -46,6 +46,14 @@ void Learner::Impl::finish_copies() {
   wake_if_needed();
 }
 
+void Learner::Impl::log_device_notices() {
+  if (!mover.device()) return;
+  for (const Log& notice : mover.device()->take_notices()) {
+    const std::lock_guard lock(mutex);
+    keep_log(notice);
+  }
+}
+
 // Adoptions first: what was prepared for them occupies the ring, which the copies need next.
 std::uint32_t Learner::Impl::queue_on_device() {
   {

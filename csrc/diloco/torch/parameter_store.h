@@ -27,8 +27,8 @@ class TorchParameterStore final : public ParameterStore {
  public:
   // Throws ConfigError for a dtype that cannot travel, and for what check_layout refuses.
   // `ring_bytes`: the size of the ring on the device of the first tensor that is on an accelerator; 0 for none. Tensors of further
-  // devices are copied to the host one by one.
-  explicit TorchParameterStore(std::vector<NamedParameter> parameters, std::uint64_t ring_bytes = 0);
+  // devices are copied to the host one by one. `with_kernels`: the ring may use ours.
+  explicit TorchParameterStore(std::vector<NamedParameter> parameters, std::uint64_t ring_bytes = 0, bool with_kernels = false);
 
   // Further ones, behind those there are. Throws as the constructor, and then nothing has changed.
   void append(std::vector<NamedParameter> parameters);

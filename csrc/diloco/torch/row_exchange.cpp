@@ -19,6 +19,11 @@ void RowExchange::operator()(std::span<const TensorRows> adopted) const {
   for (int owner = 0; owner < group_.size(); ++owner) send_rows_of(owner, adopted);
 }
 
+void RowExchange::reroute(Collectives group, at::Tensor buffer) {
+  group_ = std::move(group);
+  buffer_ = std::move(buffer);
+}
+
 void RowExchange::send_rows_of(int owner, std::span<const TensorRows> adopted) const {
   constexpr std::int64_t kRunAlignment = 64;
   std::vector<Run> runs;

@@ -23,6 +23,8 @@ class RowExchange {
 
   // All ranks call this with the same rows, on their training threads. Throws TransportError if a rank is gone.
   void operator()(std::span<const TensorRows> adopted) const;
+  // Uses another group of the same ranks from now on, with a buffer for it.
+  void reroute(Collectives group, at::Tensor buffer);
 
  private:
   struct Run {

@@ -403,6 +403,6 @@ def _device_path(buffer_bytes: int) -> str:
         return ""
     kernels = "has" if torch._C._dispatch_has_kernel_for_dispatch_key("diloco::rda_merge", "CUDA") else "has no"
     return (
-        f". Parameters on {device.type} are copied asynchronously through at most {size(buffer_bytes)} of device "
-        f"memory and as much pinned memory. This build {kernels} CUDA kernels for collective mode and merge_device"
+        f". Parameters on {device.type} are copied asynchronously through {size(buffer_bytes)} of device "
+        f"memory, by default more for a large model, and as much pinned memory. This build {kernels} CUDA kernels"
     )

@@ -10,6 +10,7 @@ class AnyLauncher : public kernels::cuda::Launcher {
  public:
   void run(const kernels::cuda::FragmentDiff& body) override { self().launch(body); }
   void run(const kernels::cuda::FragmentAdopt& body) override { self().launch(body); }
+  void run(const kernels::cuda::AdoptEncoded& body) override { self().launch(body); }
   void run(const kernels::cuda::Convert& body) override { self().launch(body); }
   void run(const kernels::cuda::Quantise& body) override { self().launch(body); }
   void run(const kernels::cuda::Dequantise& body) override { self().launch(body); }

@@ -100,6 +100,9 @@ TEST(CudaThreads, Quantisers) {
       quantise(launcher, {&there, 1});
       const DequantiseRow back{kCount, m.bytes(3), m.array(4), kind};
       dequantise(launcher, {&back, 1});
+      const EncodedIn change{{m.bytes(3)}, true, kind, 3, kCount};
+      const AdoptEncodedRow adopted{kCount - 3, m.array(0), m.array(1), change, {in_f32(m.array(4))}};
+      adopt_encoded(launcher, {&adopted, 1}, {Adopt::kRebase, 0.0f, true, false});
     });
   }
 }

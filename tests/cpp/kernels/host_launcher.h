@@ -50,12 +50,12 @@ class HostLauncher final : public AnyLauncher<HostLauncher> {
 
 // Tests of bodies, once with each order of threads:
 //   INSTANTIATE_TEST_SUITE_P(Threads, TheSuite, kBothOrders, order_name);
-class WithHostLauncher : public testing::TestWithParam<Order> {
+class WithHostLauncher : public ::testing::TestWithParam<Order> {
  protected:
   HostLauncher launcher_{GetParam()};
 };
-inline const auto kBothOrders = testing::Values(Order::kForward, Order::kBackward);
-inline std::string order_name(const testing::TestParamInfo<Order>& info) {
+inline const auto kBothOrders = ::testing::Values(Order::kForward, Order::kBackward);
+inline std::string order_name(const ::testing::TestParamInfo<Order>& info) {
   return info.param == Order::kForward ? "Forward" : "Backward";
 }
 

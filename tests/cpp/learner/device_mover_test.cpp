@@ -17,7 +17,8 @@ namespace {
 
 using testing::RingStore;
 
-const std::vector<testing::NamedShape> kShapes{{"a", {300, 90}}, {"b", {130, 3}}, {"c", {17}}, {"d", {0, 4}}, {"host", {50}}};
+const std::vector<testing::NamedShape> kShapes{{"a", {300, 90}}, {"b", {130, 3}}, {"c", {17}},
+                                               {"d", {0, 4}},    {"e", {1, 1}},   {"host", {50}}};
 constexpr std::size_t kNoRing = 0, kSmallRing = 2, kLargeRing = 8;
 
 struct Side {
@@ -28,7 +29,8 @@ struct Side {
   Mover mover{store};
   std::mt19937 random{3};
 
-  Side(std::size_t slabs, WireDtype up, WireDtype down = WireDtype::kF32) : store(std::make_shared<RingStore>(kShapes, slabs)) {
+  Side(std::size_t slabs, WireDtype up, WireDtype down = WireDtype::kF32, bool with_kernels = true)
+      : store(std::make_shared<RingStore>(kShapes, slabs, with_kernels)) {
     Settings settings;
     settings.wire_dtype = up;
     settings.downlink_dtype = down;
@@ -94,23 +96,77 @@ TEST(DeviceMover, StagesTheBytesOfTheHostInEveryCodecThroughAnyRing) {
   }
 }
 
+constexpr WireDtype kWithKernels[] = {WireDtype::kF32,  WireDtype::kBf16,  WireDtype::kInt8, WireDtype::kInt4,
+                                      WireDtype::kInt2, WireDtype::kSign1, WireDtype::kE3m0};
+
+TEST(DeviceMover, KernelsStageTheBytesOfTheHostAndFindWhatIsNotFinite) {
+  using Limits = std::numeric_limits<float>;
+  for (const WireDtype codec : kWithKernels) {
+    Side host(kNoRing, codec), ring(kSmallRing, codec);
+    host.train();
+    ring.train();
+    std::uint64_t seed = 0;
+    // The largest float is finite, but some codecs round it up.
+    for (const float odd : {Limits::max(), Limits::infinity(), Limits::quiet_NaN(), 1e38f, 1.0f}) {
+      const int launches = ring.store->launcher.launches;
+      for (Side* side : {&host, &ring}) {
+        side->store->values[0][15000] = odd;
+        side->stage({nullptr, nullptr, seed, 0});
+        side->mover.finish();
+      }
+      EXPECT_TRUE(std::ranges::equal(host.staged.bytes->bytes(), ring.staged.bytes->bytes()));
+      EXPECT_EQ(host.staged.checksums, ring.staged.checksums);
+      std::vector<float> decoded(host.contribution[0].numel);
+      decode(host.contribution[0].codec, host.staged.bytes->data(), decoded.size(), decoded.data());
+      EXPECT_EQ(host.staged.finite, std::ranges::all_of(decoded, [](float value) { return std::isfinite(value); })) << odd;
+      EXPECT_EQ(ring.staged.finite, host.staged.finite) << odd;
+      EXPECT_GT(ring.store->launcher.launches, launches);
+      EXPECT_EQ(ring.mover.device()->kernel_passes(), ++seed);
+    }
+    EXPECT_TRUE(ring.mover.device()->take_notices().empty());
+  }
+}
+
+TEST(DeviceMover, CountsEveryPassOnTheHostAndGivesItsReasonOnce) {
+  std::vector<float> left(30000);
+  const auto expect = [](Side&& ring, const Loss& loss, const char* reason) {
+    for (int i = 0; i < 2; ++i) {
+      ring.stage(loss);
+      ring.mover.finish();
+    }
+    EXPECT_EQ(ring.mover.device()->host_passes(), 2u);
+    EXPECT_EQ(ring.mover.device()->kernel_passes(), 0u);
+    const std::vector<Log> notices = ring.mover.device()->take_notices();
+    ASSERT_EQ(notices.size(), 1u);
+    EXPECT_NE(notices[0].text.find(reason), std::string::npos) << notices[0].text;
+  };
+  expect(Side(kLargeRing, WireDtype::kTopK), {}, "topk");
+  expect(Side(kLargeRing, WireDtype::kInt4), {nullptr, left.data()}, "error_feedback");
+  expect(Side(kLargeRing, WireDtype::kInt4, WireDtype::kInt4, false), {}, "there are no kernels");
+}
+
 enum class Preparation { kNone, kOfThis, kOfAnother, kTooLarge };
 
-void expect_the_adoption_of_the_host(AdoptFormula formula, WireDtype down, Preparation preparation) {
-  Side host(kNoRing, WireDtype::kInt4, down), ring(preparation == Preparation::kTooLarge ? kSmallRing : kLargeRing, WireDtype::kInt4, down);
+void expect_the_adoption_of_the_host(AdoptFormula formula, WireDtype up, WireDtype down, Preparation preparation) {
+  const std::size_t slabs = preparation == Preparation::kTooLarge ? kSmallRing : kLargeRing;
+  Side host(kNoRing, up, down), without_kernels(slabs, up, down, false), ring(slabs, up, down);
   std::uint64_t waits = 0;
-  for (Side* side : {&host, &ring}) {
+  for (Side* side : {&host, &without_kernels, &ring}) {
     side->train();
     side->stage();
     side->mover.finish();
-    const AdoptFragment other = side->adoption(formula, down == WireDtype::kInt8), action = side->adoption(formula, other.change);
-    if (side == &ring && preparation != Preparation::kNone) ring.prepare(preparation == Preparation::kOfAnother ? other : action);
+    const AdoptFragment other = side->adoption(formula, down != WireDtype::kF32 && down != WireDtype::kBf16),
+                        action = side->adoption(formula, other.change);
+    if (side != &host && preparation != Preparation::kNone) side->prepare(preparation == Preparation::kOfAnother ? other : action);
     side->train();
     side->mover.finish();
     waits = ring.mover.device()->waits();
     side->mover.adopt(action, side->image, side->contribution);
   }
   EXPECT_EQ(host.anchors(), ring.anchors());
+  EXPECT_EQ(host.anchors(), without_kernels.anchors());
+  EXPECT_EQ(ring.store->values, without_kernels.store->values);
+  EXPECT_EQ(ring.mover.device()->kernel_passes(), 2u);
   EXPECT_EQ(ring.mover.device()->waits() == waits, preparation == Preparation::kOfThis);
   const bool exact = preparation != Preparation::kOfThis || formula == AdoptFormula::kOverwrite;
   float furthest = 0.0f;
@@ -126,9 +182,76 @@ TEST(DeviceMover, AdoptsAsTheHostDoesAndWaitsOnlyWithoutAPreparation) {
   for (const AdoptFormula formula : {AdoptFormula::kOverwrite, AdoptFormula::kBlend, AdoptFormula::kRebase}) {
     for (const WireDtype down : {WireDtype::kF32, WireDtype::kBf16, WireDtype::kInt8}) {
       for (const Preparation how : {Preparation::kNone, Preparation::kOfThis, Preparation::kOfAnother, Preparation::kTooLarge}) {
-        expect_the_adoption_of_the_host(formula, down, how);
+        expect_the_adoption_of_the_host(formula, WireDtype::kInt4, down, how);
       }
     }
+  }
+}
+
+TEST(DeviceMover, RebasesFromTwoPayloadsOfEveryCodec) {
+  for (const WireDtype codec : kWithKernels) {
+    for (const Preparation how : {Preparation::kNone, Preparation::kOfThis})
+      expect_the_adoption_of_the_host(AdoptFormula::kRebase, codec, codec, how);
+  }
+}
+
+TEST(DeviceMover, KernelsPutTheAnchorsBackOverValuesThatAreNotFinite) {
+  Side ring(kSmallRing, WireDtype::kInt4);
+  ring.mover.adopt(ring.adoption(AdoptFormula::kOverwrite, false), ring.image, {});
+  const auto adopted = ring.store->values;
+  ring.store->values[0][15000] = std::numeric_limits<float>::quiet_NaN();
+  ring.mover.adopt({0, {}, AdoptFormula::kOverwrite, 0.0f, nullptr, false, nullptr, true}, ring.image, {});
+  EXPECT_EQ(ring.store->values, adopted);
+  EXPECT_EQ(ring.anchors(), adopted);
+  EXPECT_EQ(ring.mover.device()->kernel_passes(), 2u);
+}
+
+// A rank that holds `box` of a matrix adopts a change onto zeros.
+void expect_the_change_of_its_box(const Box& box, std::size_t slabs, bool prepared) {
+  constexpr std::int64_t kColumns = 77;
+  const Layout layout{{{"a", {400, kColumns}, Dtype::kF32, {}}, {"host", {5}, Dtype::kF32, {}}}};
+  const Part part{box, {{0}, {5}}};
+  const Plan plan = make_plan(layout, Fragmenter::kBalanced, 1);
+  Settings settings;
+  settings.downlink_dtype = WireDtype::kInt4;
+  const PayloadLayout change = payload_layout(layout, plan, 0, PayloadKind::kChange, settings);
+  const PayloadLayout image = payload_layouts(layout, plan, settings, part)[0][static_cast<std::size_t>(PayloadKind::kImage)];
+  std::vector<float> values(change.numel), expected;
+  std::mt19937 random(1);
+  for (float& value : values) value = test::Normal()(random);
+  std::vector<std::byte> whole(change.bytes);
+  encode_payload(change, values.data(), whole.data());
+  decode_payload(change, whole.data(), values.data());
+  for (std::int64_t row = box.offset[0]; row < box.offset[0] + box.shape[0]; ++row) {
+    std::copy_n(values.begin() + row * kColumns + box.offset[1], box.shape[1], std::back_inserter(expected));
+  }
+  const PartMap map(layout, change, part);
+  const BufferPtr cut = Buffer::make(map.bytes());
+  map.gather(whole.data(), 0, {cut->data(), cut->size()});
+
+  const auto store = std::make_shared<RingStore>(std::vector<testing::NamedShape>{{"a", box.shape}, {"host", {5}}}, slabs);
+  Mover mover(store);
+  std::vector<Piece> pieces;
+  mover.append_pieces(layout, image, &pieces);
+  std::optional<PartOfChange> scattered;
+  if (!point_into_change(layout, change, part, pieces)) scattered.emplace(layout, change, part, image);
+  const AdoptFragment action{0, {}, AdoptFormula::kRebase, 0.0f, cut, true, nullptr, false};
+  if (prepared) mover.device()->prepare({{action, mover.device_items(pieces), scattered}});
+  mover.adopt(action, pieces, {}, scattered ? &*scattered : nullptr);
+  std::vector<float> anchor(expected.size());
+  mover.copy_anchor(0, anchor.data());
+  EXPECT_EQ(store->values[0], expected);
+  EXPECT_EQ(anchor, expected);
+  if (slabs == kNoRing) return;
+  EXPECT_EQ(box.shape[1] == kColumns ? mover.device()->kernel_passes() : mover.device()->host_passes(), 1u);
+}
+
+TEST(DeviceMover, ARankDecodesItsShardFromTheBlocksThatCoverIt) {
+  const std::vector<Box> boxes{{{0, 0}, {70, 77}}, {{53, 0}, {1, 77}}, {{71, 0}, {250, 77}}, {{333, 0}, {67, 77}}, {{0, 7}, {400, 9}}};
+  for (const Box& box : boxes) {
+    expect_the_change_of_its_box(box, kNoRing, false);
+    expect_the_change_of_its_box(box, kSmallRing, false);
+    expect_the_change_of_its_box(box, kLargeRing, true);
   }
 }
 

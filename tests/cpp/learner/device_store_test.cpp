@@ -12,7 +12,8 @@ namespace {
 using namespace testing;
 
 struct LateBowl : Bowl {
-  explicit LateBowl(float target_value) : Bowl(target_value), late(std::make_shared<RingStore>(bowl_shapes(), 8)) { store = late; }
+  explicit LateBowl(float target_value, bool with_kernels = true)
+      : Bowl(target_value), late(std::make_shared<RingStore>(bowl_shapes(), 8, with_kernels)) { store = late; }
   std::shared_ptr<RingStore> late;
 };
 
@@ -24,7 +25,7 @@ TEST_P(LateCopies, EndAtTheNextBoundaryAndAreMerged) {
   options.settings = small_settings();
   options.settings.min_quorum = 1;
   const auto syncer = net.syncer(options);
-  LateBowl late(1.0f);
+  LateBowl late(1.0f, /*with_kernels=*/false);  // then every slab that is gathered is downloaded
   Bowl plain(1.0f);
   const auto one = net.learner(syncer->endpoint(), named("late"), late.store);
   const auto two = net.learner(syncer->endpoint(), named("plain"), plain.store);

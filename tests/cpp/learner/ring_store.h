@@ -7,14 +7,19 @@
 #include <string>
 #include <vector>
 
+#include "diloco/learner/kernel_passes.h"
+#include "kernels/host_launcher.h"
 #include "learner/array_store.h"
 
 namespace diloco::testing {
 
 class RingStore final : public ArrayStore, DeviceSlabs {
  public:
-  RingStore(const std::vector<NamedShape>& shapes, std::size_t slabs)
-      : ArrayStore(shapes), there_(slabs, std::vector<float>(elements())), here_(there_) {}
+  RingStore(const std::vector<NamedShape>& shapes, std::size_t slabs, bool with_kernels = true)
+      : ArrayStore(shapes),
+        with_kernels_(with_kernels),
+        there_(slabs == 0 ? 0 : slabs + KernelPasses::kScratchSlabs, std::vector<float>(elements())),
+        here_(there_) {}
 
   DeviceSlabs* slabs() override { return there_.empty() ? nullptr : this; }
   bool on_device(std::uint32_t tensor) override { return !there_.empty() && tensor + 1 < values.size(); }
@@ -22,6 +27,7 @@ class RingStore final : public ArrayStore, DeviceSlabs {
 
   bool lost = false;
   std::atomic<std::size_t> gathered = 0, downloaded = 0, corrected = 0;
+  test::HostLauncher launcher;
 
  private:
   std::string device_name() const override { return "arrays"; }
@@ -49,7 +55,18 @@ class RingStore final : public ArrayStore, DeviceSlabs {
   void upload(std::size_t slab, std::uint64_t count) override { std::copy_n(here_[slab].begin(), count, there_[slab].begin()); }
   void await_use(std::size_t) override {}
   void await_transfer(std::size_t) override {}
+  void bind_thread() override {}
+  float* device(std::size_t slab) override { return there_[slab].data(); }
+  void launch(std::size_t, const std::function<void(kernels::cuda::Launcher&)>& kernels) override {
+    if (!with_kernels_) throw std::runtime_error("there are no kernels");
+    kernels(launcher);
+  }
+  void upload_from(std::span<const float> from, std::size_t slab, std::uint64_t offset) override {
+    std::ranges::copy(from, &there_[slab][offset]);
+  }
+  std::shared_ptr<void> pin(std::span<std::byte>) override { return nullptr; }
 
+  const bool with_kernels_;
   std::vector<std::vector<float>> there_, here_;
 };
 

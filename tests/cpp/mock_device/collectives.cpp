@@ -46,6 +46,7 @@ class StreamBackend final : public c10d::Backend {
   explicit StreamBackend(GroupPtr gloo) : Backend(gloo->getRank(), gloo->getSize()), gloo_(std::move(gloo)) {}
 
   const std::string getBackendName() const override { return "mock"; }
+  void shutdown() override { destroyed_ = true; }
 
   WorkPtr broadcast(Tensors& tensors, const c10d::BroadcastOptions& options) override {
     return queue(tensors,
@@ -73,6 +74,7 @@ class StreamBackend final : public c10d::Backend {
  private:
   // It is asked for at once, because the other ranks wait for it.
   WorkPtr queue(Tensors results, std::function<void()> collective) const {
+    TORCH_CHECK(!destroyed_, "the communicator was destroyed");
     follow(stream_, end_of(current_stream()));
     enqueue(stream_, 0.0, std::move(collective));
     ask_for(end_of(stream_));
@@ -94,6 +96,7 @@ class StreamBackend final : public c10d::Backend {
 
   const GroupPtr gloo_;
   const int stream_ = kStreams - 1;
+  bool destroyed_ = false;
 };
 
 }  // namespace

@@ -12,6 +12,7 @@
 #include <torch/library.h>
 
 #include <algorithm>
+#include <atomic>
 #include <optional>
 #include <utility>
 #include <vector>
@@ -23,6 +24,7 @@ namespace diloco::mock {
 namespace {
 
 constexpr c10::DispatchKeySet kKeys(c10::DispatchKey::PrivateUse1);
+std::atomic<std::size_t> bytes_up = 0, bytes_down = 0, bytes_unpinned = 0;
 
 at::Tensor empty(at::IntArrayRef size, std::optional<at::ScalarType> dtype, std::optional<at::Layout>, std::optional<at::Device>,
                  std::optional<bool>, std::optional<at::MemoryFormat> format) {
@@ -54,7 +56,11 @@ at::Tensor copy_from(const at::Tensor& from, const at::Tensor& to, bool non_bloc
     const at::AutoDispatchBelowADInplaceOrView no_version_count;
     to.copy_(from);
   });
-  if (crosses && !(non_blocking && is_pinned((to.is_cpu() ? to : from).data_ptr()))) wait_for(end_of(current_stream()));
+  if (!crosses) return to;
+  const bool pinned = is_pinned((to.is_cpu() ? to : from).data_ptr());
+  (to.is_cpu() ? bytes_down : bytes_up) += to.nbytes();
+  if (!pinned) bytes_unpinned += to.nbytes();
+  if (!non_blocking || !pinned) wait_for(end_of(current_stream()));
   return to;
 }
 
@@ -116,6 +122,12 @@ TORCH_LIBRARY_IMPL(aten, PrivateUse1, m) {
   m.impl("set_.source_Storage", at::native::set_);
   m.impl("set_.source_Storage_storage_offset", at::native::set_storage_cpu_);
   m.impl("record_stream", [](at::Tensor&, at::Stream) {});
+}
+
+TORCH_LIBRARY_FRAGMENT(mock, m) {
+  m.def("bytes_up", [] { return static_cast<std::int64_t>(bytes_up); });
+  m.def("bytes_down", [] { return static_cast<std::int64_t>(bytes_down); });
+  m.def("bytes_unpinned", [] { return static_cast<std::int64_t>(bytes_unpinned); });
 }
 
 TORCH_LIBRARY_IMPL(_, PrivateUse1, m) { m.fallback(torch::CppFunction::makeFromBoxedFunction<&queue_or_wait>()); }

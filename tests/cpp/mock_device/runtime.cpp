@@ -12,6 +12,7 @@
 #include <limits>
 #include <map>
 #include <mutex>
+#include <stdexcept>
 #include <utility>
 
 #include "mock_device/streams.h"
@@ -22,6 +23,11 @@ namespace {
 constexpr double kPcieBytesPerS = 25e9, kMemoryBytesPerS = 1.5e12;  // an A100 on PCIe 4
 std::atomic<double> model_scale = 1.0;                              // a byte stands for so many
 const c10::Device kDevice(kDeviceType, 0);
+std::atomic<bool> pinning_fails = false;
+
+// With CUDA, a query from a thread that has not chosen its device may open a context on the first GPU.
+thread_local bool device_chosen = false;
+std::atomic<std::int64_t> stray_queries = 0;
 
 // Fresh memory holds NaNs. Freed memory stays until the work that was queued by then has run.
 class CountingAllocator final : public c10::Allocator {
@@ -56,6 +62,15 @@ class CountingAllocator final : public c10::Allocator {
     const auto behind = blocks_.upper_bound(address);
     return behind != blocks_.begin() && address < std::prev(behind)->first + std::prev(behind)->second;
   }
+  // Memory of somebody else's, which is not counted.
+  void add(const void* data, std::size_t bytes) {
+    const std::lock_guard lock(mutex_);
+    blocks_[static_cast<const char*>(data)] = bytes;
+  }
+  void remove(const void* data) {
+    const std::lock_guard lock(mutex_);
+    blocks_.erase(static_cast<const char*>(data));
+  }
   void leave_free(std::size_t bytes) {
     const std::lock_guard lock(mutex_);
     capacity_ = live_ + bytes;
@@ -83,7 +98,7 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
   c10::DeviceType type() const override { return kDeviceType; }
   c10::Device exchangeDevice(c10::Device) const override { return kDevice; }
   c10::Device getDevice() const override { return kDevice; }
-  void setDevice(c10::Device) const override {}
+  void setDevice(c10::Device) const override { device_chosen = true; }
   void uncheckedSetDevice(c10::Device) const noexcept override {}
   c10::DeviceIndex deviceCount() const noexcept override { return 1; }
   void synchronizeDevice(c10::DeviceIndex) const override {
@@ -105,7 +120,10 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
   void block(void* event, const c10::Stream& stream) const override {
     if (event != nullptr) follow(id_of(stream), *static_cast<Point*>(event));
   }
-  bool queryEvent(void* event) const override { return event == nullptr || reached(*static_cast<Point*>(event)); }
+  bool queryEvent(void* event) const override {
+    if (!device_chosen) ++stray_queries;
+    return event == nullptr || reached(*static_cast<Point*>(event));
+  }
   void synchronizeEvent(void* event) const override {
     if (event != nullptr) wait_for(*static_cast<Point*>(event));
   }
@@ -130,6 +148,13 @@ c10::Allocator* device_allocator() { return kOnDevice; }
 
 bool is_pinned(const void* address) { return kPinned->owns(static_cast<const char*>(address)); }
 
+void pin(void* memory, std::size_t bytes) {
+  if (pinning_fails) throw std::runtime_error("operation not supported");
+  kPinned->add(memory, bytes);
+}
+
+void unpin(void* memory) { kPinned->remove(memory); }
+
 void resize_storage(const c10::Storage& storage, std::size_t bytes) {
   c10::DataPtr fresh = kOnDevice->allocate(bytes);
   if (const std::size_t kept = std::min(bytes, storage.nbytes()); kept > 0) kOnDevice->copy_data(fresh.get(), storage.data(), kept);
@@ -148,6 +173,9 @@ double in_device_memory_s(std::uint64_t bytes) { return model_scale * static_cas
 TORCH_LIBRARY_FRAGMENT(mock, m) {
   c10::SetAllocator(kDeviceType, kOnDevice);
   at::RegisterPrivateUse1HooksInterface(new Hooks);
+  device_chosen = true;
+  m.def("stray_queries", [] { return stray_queries.load(); });
+  m.def("fail_pinning", [] { pinning_fails = true; });
   m.def("work", [](double seconds) { enqueue(current_stream(), seconds, [] {}); });
   m.def("scale", [](double bytes_per_byte) { model_scale = bytes_per_byte; });
   m.def("stream_time", [] { return end_of(current_stream()).time_s; });

@@ -11,6 +11,8 @@ constexpr auto kDeviceType = c10::DeviceType::PrivateUse1;
 
 c10::Allocator* device_allocator();
 bool is_pinned(const void* address);
+void pin(void* memory, std::size_t bytes);
+void unpin(void* memory);
 void resize_storage(const c10::Storage& storage, std::size_t bytes);
 
 // A CPU tensor over the same memory, for the threads of the streams. Ordinary host memory is kept alive by it.

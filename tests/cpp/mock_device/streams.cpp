@@ -1,5 +1,7 @@
 #include "mock_device/streams.h"
 
+#include <pthread.h>
+
 #include <algorithm>
 #include <array>
 #include <atomic>
@@ -46,6 +48,7 @@ class Stream {
 
  private:
   [[noreturn]] void run() {
+    ::pthread_setname_np(::pthread_self(), "mock-stream");
     std::unique_lock lock(mutex_);
     while (true) {
       changed_.wait(lock, [this] { return done_ < wanted_; });

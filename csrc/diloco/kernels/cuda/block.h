@@ -19,6 +19,15 @@ namespace diloco::kernels::cuda {
 
 constexpr unsigned kThreads = 256;
 
+// Any number of threads may raise a flag in global memory at once.
+DILOCO_INLINE void raise_flag(std::uint32_t* flag) {
+#if defined(__CUDA_ARCH__)
+  atomicExch(flag, 1u);
+#else
+  __atomic_store_n(flag, 1u, __ATOMIC_RELAXED);
+#endif
+}
+
 #if defined(__CUDACC__)
 struct DeviceBlock {
   std::uint64_t index;

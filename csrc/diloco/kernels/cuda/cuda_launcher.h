@@ -15,6 +15,7 @@ class CudaLauncher final : public Launcher {
 
   void run(const FragmentDiff& body) override;
   void run(const FragmentAdopt& body) override;
+  void run(const AdoptEncoded& body) override;
   void run(const Convert& body) override;
   void run(const Quantise& body) override;
   void run(const Dequantise& body) override;

@@ -2,6 +2,7 @@
 #pragma once
 
 #include "diloco/kernels/cuda/adopt.h"
+#include "diloco/kernels/cuda/adopt_encoded.h"
 #include "diloco/kernels/cuda/convert.h"
 #include "diloco/kernels/cuda/fragment_diff.h"
 #include "diloco/kernels/cuda/merge.h"
@@ -16,6 +17,7 @@ class Launcher {
   // All blocks of the body, at least one. Throws std::runtime_error if the device does not take it.
   virtual void run(const FragmentDiff& body) = 0;
   virtual void run(const FragmentAdopt& body) = 0;
+  virtual void run(const AdoptEncoded& body) = 0;
   virtual void run(const Convert& body) = 0;
   virtual void run(const Quantise& body) = 0;
   virtual void run(const Dequantise& body) = 0;

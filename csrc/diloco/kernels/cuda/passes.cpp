@@ -67,7 +67,9 @@ class Workspace {
 
 }  // namespace
 
-void fragment_diff(Launcher& launcher, std::span<const DiffRow> rows) { in_launches(launcher, FragmentDiff{}, rows); }
+void fragment_diff(Launcher& launcher, std::span<const DiffRow> rows, std::uint32_t* not_finite) {
+  in_launches(launcher, FragmentDiff{{}, not_finite}, rows);
+}
 
 void fragment_adopt(Launcher& launcher, std::span<const AdoptRow> rows, Adopt formula, float alpha,
                     const bool* finite) {
@@ -78,9 +80,15 @@ void fragment_adopt(Launcher& launcher, std::span<const AdoptRow> rows, Adopt fo
   in_launches(launcher, body, rows);
 }
 
+void adopt_encoded(Launcher& launcher, std::span<const AdoptEncodedRow> rows, const AdoptRule& rule) {
+  in_launches(launcher, AdoptEncoded{{}, rule}, rows);
+}
+
 void convert(Launcher& launcher, std::span<const ConvertRow> rows) { in_launches(launcher, Convert{}, rows); }
 
-void quantise(Launcher& launcher, std::span<const QuantiseRow> rows) { in_launches(launcher, Quantise{}, rows); }
+void quantise(Launcher& launcher, std::span<const QuantiseRow> rows, std::uint32_t* not_finite) {
+  in_launches(launcher, Quantise{{}, not_finite}, rows);
+}
 
 void dequantise(Launcher& launcher, std::span<const DequantiseRow> rows) { in_launches(launcher, Dequantise{}, rows); }
 

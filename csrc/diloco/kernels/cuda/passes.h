@@ -10,11 +10,13 @@
 
 namespace diloco::kernels::cuda {
 
-void fragment_diff(Launcher& launcher, std::span<const DiffRow> rows);
+// `not_finite`: a word on the device, or null. It is set to 1 if anything that is written decodes to Inf or NaN.
+void fragment_diff(Launcher& launcher, std::span<const DiffRow> rows, std::uint32_t* not_finite = nullptr);
 // `finite`: one bool on the device, or null; if it is false: overwrite.
 void fragment_adopt(Launcher& launcher, std::span<const AdoptRow> rows, Adopt formula, float alpha, const bool* finite);
+void adopt_encoded(Launcher& launcher, std::span<const AdoptEncodedRow> rows, const AdoptRule& rule);
 void convert(Launcher& launcher, std::span<const ConvertRow> rows);
-void quantise(Launcher& launcher, std::span<const QuantiseRow> rows);
+void quantise(Launcher& launcher, std::span<const QuantiseRow> rows, std::uint32_t* not_finite = nullptr);
 void dequantise(Launcher& launcher, std::span<const DequantiseRow> rows);
 void outer_step(Launcher& launcher, const OuterStep& step);
 

@@ -78,6 +78,7 @@ struct QuantiseRow {
 
 struct Quantise {
   Table<QuantiseRow> table;
+  std::uint32_t* not_finite = nullptr;  // may be null; raised if anything decodes to Inf or NaN
 
   static constexpr std::uint32_t kLanes = 16;
   struct Shared {
@@ -107,6 +108,7 @@ struct Quantise {
       const std::uint32_t elements = place.count - t * kGroup < kGroup ? place.count - t * kGroup : kGroup;
       shared.scale[t] = scale_of(codes, shared, t, elements);
       std::memcpy(out + 2 * t, &shared.scale[t], 2);
+      if (not_finite != nullptr && !decodes_finite(codes, shared, t, elements)) raise_flag(not_finite);
     });
     block.parallel([&](unsigned t) {
       for (std::uint32_t k = t; k < groups * bytes; k += kThreads) {
@@ -166,6 +168,16 @@ struct Quantise {
     return scale_bits(codes.scale(std::bit_cast<float>(largest), mean_size));
   }
 
+  DILOCO_INLINE static bool decodes_finite(const Codes& codes, const Shared& shared, std::uint32_t group, std::uint32_t elements) {
+    if (shared.scale[group] < kHugeScale) return true;
+    const float scale = bf16_value(shared.scale[group]);
+    bool finite = is_finite(scale);
+    for (std::uint32_t i = 0; finite && i < elements; ++i) {
+      finite = is_finite(codes.value(codes.code(shared.value[group * kGroup + i], inverse(scale)), scale));
+    }
+    return finite;
+  }
+
   DILOCO_INLINE static std::uint32_t byte_of(const Codes& codes, const Shared& shared, std::uint32_t group, std::uint32_t j) {
     const std::uint16_t bits = shared.scale[group];
     if (bits == kNanScale) return 0;
@@ -177,6 +189,28 @@ struct Quantise {
     return byte;
   }
 };
+
+// value <- elements [first, first + count) of `numel` quantised ones, and zeros; count <= kPiece. They may lie in two groups or blocks.
+DILOCO_INLINE void load_quantised(Quantiser kind, const std::byte* in, std::uint64_t numel, std::uint64_t first, std::uint32_t count,
+                                  float* value) {
+  const Codes codes{kind};
+  const std::uint32_t bits = codes.bits(), bytes = codes.group_bytes();
+  const std::byte* packed = nullptr;
+  float scale = 0.0f;
+  for (std::uint32_t i = 0; i < kPiece; ++i) {
+    value[i] = 0.0f;
+    if (i >= count) continue;
+    const auto place = static_cast<std::uint32_t>((first + i) % kGroup);
+    if (i == 0 || place == 0) {
+      const std::uint64_t block = (first + i) / kBlock, group = (first + i) % kBlock / kGroup, rest = numel - block * kBlock;
+      const std::byte* const scales = in + block * quantised_bytes(kind, kBlock);
+      scale = Bf16Element::load(scales, group);
+      packed = scales + 2 * (rest < kBlock ? (rest + kGroup - 1) / kGroup : kGroups) + group * bytes;
+    }
+    const std::uint32_t shift = (place & ~(bytes - 1)) / (kGroup / 8);  // place / bytes * bits, without a division
+    value[i] = codes.value((static_cast<std::uint32_t>(packed[place & (bytes - 1)]) >> shift) & ((1u << bits) - 1), scale);
+  }
+}
 
 struct DequantiseRow {
   std::uint64_t numel = 0;
@@ -196,19 +230,8 @@ struct Dequantise {
   DILOCO_INLINE void operator()(Block& block, Shared&) const {
     each_piece(block, table, [&](const auto& place, std::uint32_t at, std::uint32_t count) {
       const DequantiseRow& row = table.row[place.row];
-      const Codes codes{row.kind};
-      const std::uint32_t groups = (place.count + kGroup - 1) / kGroup, bytes = codes.group_bytes();
-      const std::byte* const in = row.in + place.at / kBlock * quantised_bytes(row.kind, kBlock);
-      const std::uint32_t group = at / kGroup, first = at % kGroup;
-      std::uint16_t bits;
-      std::memcpy(&bits, in + 2 * group, 2);
-      const float scale = bf16_value(bits);
-      const std::byte* const packed = in + 2 * groups + group * bytes;
       float x[kPiece];
-      for (std::uint32_t i = 0; i < kPiece; ++i) {
-        const std::uint32_t k = (first + i) / bytes, j = (first + i) % bytes;
-        x[i] = codes.value((static_cast<std::uint32_t>(packed[j]) >> (k * codes.bits())) & codes.mask(), scale);
-      }
+      load_quantised(row.kind, row.in, row.numel, place.at + at, count, x);
       store(out_f32(row.out), place.at + at, count, x);
     });
   }

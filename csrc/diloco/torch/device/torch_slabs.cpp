@@ -1,15 +1,21 @@
 #include "diloco/torch/device/torch_slabs.h"
 
+#include <ATen/core/dispatch/Dispatcher.h>
 #include <ATen/core/grad_mode.h>
 #include <ATen/ops/add.h>
 #include <ATen/ops/empty.h>
+#include <ATen/ops/from_blob.h>
 #include <c10/core/Event.h>
 #include <c10/core/InferenceMode.h>
 #include <c10/core/StreamGuard.h>
 #include <c10/core/impl/VirtualGuardImpl.h>
+#include <sys/mman.h>
 
 #include <algorithm>
+#include <atomic>
+#include <bit>
 #include <chrono>
+#include <stdexcept>
 #include <string>
 #include <thread>
 #include <utility>
@@ -18,15 +24,26 @@
 #include "diloco/base/errors.h"
 #include "diloco/kernels/kernels.h"
 #include "diloco/torch/each_view.h"
+#include "diloco/torch/ops/device_backend.h"
 
 namespace diloco {
 namespace {
 
 constexpr std::uint64_t kSlabs = 32;
 
-// Event::synchronize() would keep a core spinning for up to a whole step.
-void await(const c10::Event& event) {
-  while (!event.query()) std::this_thread::sleep_for(std::chrono::microseconds(100));
+using std::chrono::microseconds;
+constexpr microseconds kShortestPause(100), kLongestPause(4000);
+
+// Event::synchronize() would keep a core spinning for up to a whole step. The pauses grow, because waking up costs CPU time too.
+void await(const c10::Event& event, microseconds longest_pause) {
+  for (microseconds pause = kShortestPause; !event.query(); pause = std::min(2 * pause, longest_pause)) std::this_thread::sleep_for(pause);
+}
+
+// Null if this build has no kernels for the tensor's device.
+const DeviceBackend* backend_of(const at::Tensor& tensor) {
+  const auto handle = c10::Dispatcher::singleton().findSchemaOrThrow("_diloco::backend", "");
+  if (!handle.hasKernelForDispatchKey(tensor.options().computeDispatchKey())) return nullptr;
+  return std::bit_cast<const DeviceBackend*>(handle.typed<std::int64_t(const at::Tensor&)>().call(tensor));
 }
 
 at::Tensor pinned_floats(std::int64_t count, const at::Device& device) {
@@ -43,11 +60,11 @@ at::Tensor pinned_floats(std::int64_t count, const at::Device& device) {
 
 class TorchSlabs final : public DeviceSlabs {
  public:
-  TorchSlabs(const at::Device& device, std::uint64_t elements, TensorOf tensor_of)
+  TorchSlabs(const at::Device& device, std::uint64_t elements, bool with_kernels, TensorOf tensor_of)
       : device_(device),
         streams_(device.type()),
-        downloads_(streams_.getStreamFromGlobalPool(device, false)),
-        uploads_(streams_.getStreamFromGlobalPool(device, false)),
+        side_(streams_.getStreamFromGlobalPool(device, /*isHighPriority=*/true)),
+        with_kernels_(with_kernels),
         elements_(elements),
         tensor_of_(std::move(tensor_of)) {
     const c10::InferenceMode off(false);
@@ -55,6 +72,7 @@ class TorchSlabs final : public DeviceSlabs {
     const auto each = static_cast<std::int64_t>(elements), all = static_cast<std::int64_t>(kSlabs) * each;
     const at::Tensor there = at::empty({all}, at::TensorOptions().dtype(at::kFloat).device(device));
     const at::Tensor here = pinned_floats(all, device);
+    backend_ = backend_of(there);
     for (std::int64_t at = 0; at < all; at += each) {
       slabs_.push_back({there.narrow(0, at, each), here.narrow(0, at, each), c10::Event(device.type()), c10::Event(device.type())});
       slabs_.back().used.record(streams_.getStream(device));  // queued work may still use the memory under its former owner
@@ -62,17 +80,14 @@ class TorchSlabs final : public DeviceSlabs {
   }
   // The allocator knows nothing of the transfers, and would give the memory away under them.
   ~TorchSlabs() override {
-    try {
-      for (const Slab& slab : slabs_) await(slab.transferred);
-    } catch (const std::exception& error) {
-      TORCH_WARN("diloco: ", device_, " failed during the last transfers: ", error.what());
-    }
+    after_transfers([this] { slabs_.clear(); });
   }
 
   std::string device_name() const override { return device_.str(); }
   std::size_t count() const override { return slabs_.size(); }
   std::uint64_t elements() const override { return elements_; }
   float* host(std::size_t slab) override { return static_cast<float*>(slabs_[slab].host.data_ptr()); }
+  void bind_thread() override { streams_.setDevice(device_); }
 
   void gather(std::size_t slab, std::span<const Stretch> stretches) override {
     use(slabs_[slab], stretches, [](const at::Tensor& parameter, const at::Tensor& values) { values.copy_(parameter); });
@@ -86,13 +101,40 @@ class TorchSlabs final : public DeviceSlabs {
     });
   }
   void download(std::size_t slab, std::uint64_t elements) override {
-    transfer(slabs_[slab], downloads_, slabs_[slab].device, slabs_[slab].host, elements);
+    transfer(slabs_[slab], slabs_[slab].device, slabs_[slab].host, elements);
   }
   void upload(std::size_t slab, std::uint64_t elements) override {
-    transfer(slabs_[slab], uploads_, slabs_[slab].host, slabs_[slab].device, elements);
+    transfer(slabs_[slab], slabs_[slab].host, slabs_[slab].device, elements);
   }
-  void await_use(std::size_t slab) override { await(slabs_[slab].used); }
-  void await_transfer(std::size_t slab) override { await(slabs_[slab].transferred); }
+  void await_use(std::size_t slab) override { await(slabs_[slab].used, kShortestPause); }
+  void await_transfer(std::size_t slab) override {
+    if (!launched_) return await(slabs_[slab].transferred, kLongestPause);
+    const c10::DeviceGuard on(device_);
+    if (!slabs_[slab].transferred.query()) backend_->drain(side_);
+  }
+
+  float* device(std::size_t slab) override { return static_cast<float*>(slabs_[slab].device.data_ptr()); }
+  void launch(std::size_t slab, const std::function<void(kernels::cuda::Launcher&)>& kernels) override {
+    if (!with_kernels_) throw std::runtime_error("device_kernels is False");
+    if (backend_ == nullptr)
+      throw std::runtime_error("this build of diloco has no kernels for that device (docs/guides/gpus.md says how to build them)");
+    beside_training(slabs_[slab], [&] { backend_->launch(slabs_[slab].device, kernels); });
+    launched_ = true;
+  }
+  void upload_from(std::span<const float> values, std::size_t slab, std::uint64_t offset) override {
+    const at::Tensor from = at::from_blob(const_cast<float*>(values.data()), {std::ssize(values)}, at::TensorOptions().dtype(at::kFloat));
+    transfer(slabs_[slab], from, slabs_[slab].device.slice(0, static_cast<std::int64_t>(offset)), values.size());
+  }
+  // At a fork, as for every worker of a DataLoader, Linux would copy pinned pages at once.
+  std::shared_ptr<void> pin(std::span<std::byte> pages) override {
+    const c10::DeviceGuard on(device_);
+    backend_->pin(pages.data(), pages.size());
+    ::madvise(pages.data(), pages.size(), MADV_DONTFORK);
+    return {pages.data(), [this, pages](void*) {
+              after_transfers([&] { backend_->unpin(pages.data()); });
+              ::madvise(pages.data(), pages.size(), MADV_DOFORK);
+            }};
+  }
 
  private:
   struct Slab {
@@ -114,17 +156,36 @@ class TorchSlabs final : public DeviceSlabs {
     slab.used.record(training);
   }
 
-  static void transfer(Slab& slab, const c10::Stream& stream, const at::Tensor& from, const at::Tensor& to, std::uint64_t elements) {
-    const c10::StreamGuard on(stream);
-    slab.used.block(stream);
+  template <class Body>
+  void beside_training(Slab& slab, const Body& body) {
+    const c10::StreamGuard on(side_);
+    slab.used.block(side_);
+    body();
+    slab.transferred.record(side_);
+  }
+
+  void transfer(Slab& slab, const at::Tensor& from, const at::Tensor& to, std::uint64_t elements) {
     const auto count = static_cast<std::int64_t>(elements);
-    to.narrow(0, 0, count).copy_(from.narrow(0, 0, count), /*non_blocking=*/true);
-    slab.transferred.record(stream);
+    beside_training(slab, [&] { to.narrow(0, 0, count).copy_(from.narrow(0, 0, count), /*non_blocking=*/true); });
+  }
+
+  // For destructors, which run on any thread.
+  void after_transfers(const std::function<void()>& release) {
+    try {
+      const c10::DeviceGuard on(device_);
+      for (const Slab& slab : slabs_) await(slab.transferred, kShortestPause);
+      release();
+    } catch (const std::exception& error) {
+      TORCH_WARN("diloco: ", device_, " failed during the last transfers: ", error.what());
+    }
   }
 
   const at::Device device_;
   const c10::impl::VirtualGuardImpl streams_;
-  const c10::Stream downloads_, uploads_;
+  const c10::Stream side_;  // of high priority, so that its short kernels do not queue behind those of a step
+  const bool with_kernels_;
+  const DeviceBackend* backend_ = nullptr;
+  std::atomic<bool> launched_ = false;  // so the backend works
   const std::uint64_t elements_;
   const TensorOf tensor_of_;
   std::vector<Slab> slabs_;
@@ -132,11 +193,12 @@ class TorchSlabs final : public DeviceSlabs {
 
 }  // namespace
 
-std::unique_ptr<DeviceSlabs> make_slabs(const at::Device& device, std::uint64_t bytes, std::uint64_t numel, TensorOf tensor_of) {
+std::unique_ptr<DeviceSlabs> make_slabs(const at::Device& device, std::uint64_t bytes, std::uint64_t numel, bool with_kernels,
+                                        TensorOf tensor_of) {
   // Twice the model leaves room for slabs that a fragment fills only in part.
   const std::uint64_t blocks = std::min(bytes / sizeof(float) / kSlabs / kernels::kBlock, 2 * numel / kSlabs / kernels::kBlock + 1);
   try {
-    return std::make_unique<TorchSlabs>(device, std::max<std::uint64_t>(blocks, 1) * kernels::kBlock, std::move(tensor_of));
+    return std::make_unique<TorchSlabs>(device, std::max<std::uint64_t>(blocks, 1) * kernels::kBlock, with_kernels, std::move(tensor_of));
   } catch (const c10::OutOfMemoryError&) {
     throw ConfigError("device_buffer_bytes = " + std::to_string(bytes) + ": " + device.str() +
                       " has not that much memory free. Lower the setting, or wrap the optimizer before the memory is taken");

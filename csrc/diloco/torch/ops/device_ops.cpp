@@ -5,6 +5,7 @@
 
 #include <vector>
 
+#include "diloco/codec/quantiser.h"
 #include "diloco/fragment/plan.h"
 #include "diloco/kernels/cuda/passes.h"
 #include "diloco/outer/outer_factors.h"
@@ -31,14 +32,7 @@ cuda::Out out_of(const at::Tensor& tensor) { return {static_cast<std::byte*>(ten
 float* f32(const at::Tensor& tensor) { return static_cast<float*>(tensor.data_ptr()); }
 
 kernels::Quantiser quantiser(const char* op, Codec codec) {
-  switch (codec) {
-    case Codec::kInt8: return kernels::Quantiser::kInt8;
-    case Codec::kInt4: return kernels::Quantiser::kInt4;
-    case Codec::kInt2: return kernels::Quantiser::kInt2;
-    case Codec::kSign1: return kernels::Quantiser::kSign1;
-    case Codec::kE3m0: return kernels::Quantiser::kE3m0;
-    default: break;
-  }
+  if (const auto kind = quantiser_of(codec)) return *kind;
   TORCH_CHECK_VALUE(false, op, ": a device has no kernel for ", codec_names()[static_cast<std::size_t>(codec)],
                     "; expected f32, bf16, int8, int4, int2, sign1 or e3m0");
 }

@@ -4,6 +4,8 @@
 
 #include "diloco/torch/ops/iso_ops.h"
 
+TORCH_LIBRARY(_diloco, m) { m.def("backend(Tensor on) -> int"); }  // device_backend.h
+
 TORCH_LIBRARY(diloco, m) {
   m.def("fragment_diff(Tensor[] params, Tensor[] anchors, Tensor(a!) out, int[] byte_offsets, int[] codecs) -> ()");
   m.def("fragment_adopt(Tensor(a!)[] params, Tensor(b!)[] anchors, Tensor[] next, Tensor[]? sent, str formula, "

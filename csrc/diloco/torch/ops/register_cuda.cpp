@@ -5,6 +5,7 @@
 #include <torch/library.h>
 
 #include "diloco/kernels/cuda/cuda_launcher.h"
+#include "diloco/kernels/cuda/runtime.h"
 #include "diloco/torch/ops/register_device.h"
 
 namespace diloco {
@@ -27,7 +28,13 @@ class OnItsStream {
   kernels::cuda::CudaLauncher launcher_;
 };
 
+void drain(const c10::Stream& stream) { kernels::cuda::drain(static_cast<CUstream_st*>(stream.native_handle())); }
+
 }  // namespace
 }  // namespace diloco
 
 TORCH_LIBRARY_IMPL(diloco, CUDA, m) { diloco::on_device::register_operators<diloco::OnItsStream>(m); }
+
+TORCH_LIBRARY_IMPL(_diloco, CUDA, m) {
+  diloco::on_device::register_backend<diloco::OnItsStream, diloco::kernels::cuda::pin, diloco::kernels::cuda::unpin, diloco::drain>(m);
+}

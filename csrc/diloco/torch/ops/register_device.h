@@ -5,9 +5,11 @@
 #include <torch/library.h>
 
 #include <array>
+#include <bit>
 #include <tuple>
 #include <type_traits>
 
+#include "diloco/torch/ops/device_backend.h"
 #include "diloco/torch/ops/device_ops.h"
 #include "diloco/torch/ops/ops.h"
 
@@ -50,6 +52,17 @@ void register_operators(torch::Library& library) {
   library.impl("mean_merge", launched<OnItsStream, device_ops::mean_merge>(std::type_identity<decltype(ops::mean_merge)>()));
   library.impl("rda_merge", launched<OnItsStream, device_ops::rda_merge>(std::type_identity<decltype(ops::rda_merge)>()));
   library.impl("outer_step", launched<OnItsStream, device_ops::outer_step>(std::type_identity<decltype(ops::outer_step)>()));
+}
+
+// For the library _diloco.
+template <class OnItsStream, auto& Pin, auto& Unpin, auto& Drain>
+void register_backend(torch::Library& library) {
+  static constexpr auto kLaunch = [](const at::Tensor& on, const std::function<void(kernels::cuda::Launcher&)>& kernels) {
+    OnItsStream launcher(on);
+    kernels(launcher);
+  };
+  static constexpr DeviceBackend kBackend{kLaunch, Pin, Unpin, Drain};
+  library.impl("backend", [](const at::Tensor&) { return std::bit_cast<std::int64_t>(&kBackend); });
 }
 
 }  // namespace diloco::on_device
