@@ -60,6 +60,7 @@ class _Way:
         self.waiting = b""  # read, not passed on
         self.held = False
         self.ended = False
+        self.silent = False
 
     def headers(self, data: bytes) -> list[tuple[int, int]]:
         """(offset relative to the start of `data`, type) of the headers that become recognisable with `data`."""
@@ -90,9 +91,23 @@ class TapConnection:
         """Lets what was held go on."""
         self._tap._do(lambda: self._tap._release(self))
 
+    def let_pass(self, direction: str, count: int) -> None:
+        """Passes on so many of the bytes that a hold has kept back. The hold stays."""
+        way = self.up if direction == "up" else self.down
+
+        def pass_on() -> None:
+            data, way.waiting = way.waiting[:count], way.waiting[count:]
+            self._tap._send(self, way, data)
+
+        self._tap._do(pass_on)
+
     def cut(self) -> None:
         """Ends both sides at once; what was held is lost."""
         self._tap._do(lambda: self._tap._cut(self))
+
+    def silence(self, direction: str) -> None:
+        """From now on everything in this direction is read and thrown away, and so is the end of the connection."""
+        (self.up if direction == "up" else self.down).silent = True
 
     def count(self, direction: str, message: str) -> int:
         """How many messages of this kind have begun to pass."""
@@ -188,6 +203,11 @@ class Tap:
             data = way.source.recv(1 << 16)
         except OSError:
             data = b""
+        if way.silent:
+            if not data:
+                way.held = True
+                self._selector.unregister(way.source)
+            return
         if not data:
             self._cut(connection)
             return

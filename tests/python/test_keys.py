@@ -161,25 +161,28 @@ def replay(endpoint: str, data: bytes) -> None:
 
 
 class Tamperer(Tap):
-    """Once armed, flips one bit of what a learner sends."""
+    """Once armed, flips one bit of what a learner sends on that connection."""
 
-    armed = False
+    armed: Any = None
 
     def _send(self, connection: Any, way: Any, data: bytes) -> None:
-        if self.armed and way is connection.up and len(data) > 100:
-            self.armed, data = False, data[:-1] + bytes([data[-1] ^ 1])
+        if connection is self.armed and way is connection.up and len(data) > 100:
+            self.armed, data = None, data[:-1] + bytes([data[-1] ^ 1])
         super()._send(connection, way, data)
 
 
-def test_a_bit_that_is_changed_on_the_way_ends_the_connection(run: Any, process: Any, tmp_path: Path) -> None:
+@pytest.mark.parametrize("which", [-2, -1], ids=["control", "bulk"])
+def test_a_bit_that_is_changed_on_the_way_ends_the_connection(
+    run: Any, process: Any, tmp_path: Path, which: int
+) -> None:
     """Wire case 79: the keys find it, not our checksums, which anybody could make right. libzmq 4.3.4 then reads no
-    more of the connection without closing it, so it is the heartbeat timeout that ends it."""
+    more of the connection without closing it, so it is that one connection's silence that ends the session."""
     keys = Keys(tmp_path, FIRST)
     syncer = run.syncer(keys=keys, heartbeat_timeout_s=3)
     with Tamperer(syncer.endpoint) as relay:
         start_light(process, relay.endpoint, **keys.files(FIRST))
         syncer.wait_merges(FIRST, 1, start=0)  # A changed handshake would only be repeated.
-        relay.armed = True
+        relay.armed = relay.connections[which]
         syncer.wait_for("leave")
         syncer.wait_merges(FIRST, 8)
     assert syncer.status()["cut"]["malformed"] == 0

@@ -55,6 +55,10 @@ struct ChannelFrame {
   std::span<const std::byte> payload;
   std::uint32_t shard = 0;
 };
+struct ChannelBytes {  // a part of a frame has come on a bulk channel
+  Channel channel = Channel::kBulk;
+  std::uint32_t shard = 0;
+};
 struct Boundary {  // one real optimizer step has been made with this many tokens
   std::uint64_t tokens = 1;
   double lr = 0.0;  // of the inner optimizer; 0 = not known
@@ -86,7 +90,7 @@ struct CloseEvent {
   Seconds flush_s = 0.0;
   std::uint64_t tokens = 0;  // likewise, if no FinishEvent has brought them
 };
-using LearnerEvent = std::variant<ChannelUp, ChannelDown, ChannelFrame, Boundary, IslandPlanned, Grow, StagesDone, Recheck,
+using LearnerEvent = std::variant<ChannelUp, ChannelDown, ChannelFrame, ChannelBytes, Boundary, IslandPlanned, Grow, StagesDone, Recheck,
                                   CopiesDone, AdoptsDone, JoinAdopt, Tick, FinishEvent, CloseEvent, LossReported>;
 
 // ---- actions ----

@@ -1,9 +1,12 @@
-// One connection's signs of life, without a clock: the owner passes `now`.
+// Signs of life of a peer and of its connections, without a clock: the owner passes `now`.
 #pragma once
 
 #include <algorithm>
 #include <cmath>
 #include <cstdint>
+#include <limits>
+#include <optional>
+#include <vector>
 
 #include "diloco/base/types.h"
 
@@ -47,6 +50,31 @@ class Liveness {
   Seconds timeout_ = 5.0;
   Seconds limit_ = 5.0;
   bool heard_once_ = false;
+};
+
+// When something last came on each bulk connection of a peer. A proxy can drop one of them, in one direction, while the peer is heard
+// on the others. Heartbeats wait behind chunks here, so any bytes count, also those of a frame that is not complete.
+class LaneWatch {
+ public:
+  // Longer than the peer's own timeout: a loaded connection loses more packets than an idle one, and TCP then backs off.
+  static Seconds limit_s(Seconds heartbeat_timeout_s) { return 2 * heartbeat_timeout_s; }
+
+  void start(std::size_t lanes, TimePoint now) { heard_.assign(lanes, now); }
+  // Without start(), a lane is watched from its first sign on.
+  void heard(std::size_t lane, TimePoint now) {
+    if (lane >= heard_.size()) heard_.resize(lane + 1, std::numeric_limits<TimePoint>::infinity());
+    heard_[lane] = now;
+  }
+  // The owner asks at least whenever it sends a heartbeat, so this needs no deadline of its own.
+  std::optional<std::size_t> silent(TimePoint now, Seconds heartbeat_timeout_s) const {
+    for (std::size_t lane = 0; lane < heard_.size(); ++lane) {
+      if (now >= heard_[lane] + limit_s(heartbeat_timeout_s)) return lane;
+    }
+    return std::nullopt;
+  }
+
+ private:
+  std::vector<TimePoint> heard_;
 };
 
 }  // namespace diloco

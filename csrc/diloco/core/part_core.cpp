@@ -97,6 +97,7 @@ class PartCore::Impl {
       fragments[p].anchor_wanted = fragments[p].anchor_sending = false;
     }
   }
+  void on(const ChannelBytes& bytes) { links.at(bytes.shard).heard(bytes.channel, now); }
   void on(const ChannelDown& down) { links.at(down.shard).lose(down.why, now, closing.has_value()); }
 
   void on_time() {

@@ -40,8 +40,8 @@ struct ReplicaImage {  // broadcast by the rank this one is a replica of
   BufferPtr bytes;
   bool change = false;  // to the adopted version, not an image
 };
-using PartEvent = std::variant<ChannelUp, ChannelDown, ChannelFrame, PartWelcome, PartPlanned, StagesDone, CopiesDone, AdoptsDone,
-                               ReplicaImage, Tick, CloseEvent>;
+using PartEvent = std::variant<ChannelUp, ChannelDown, ChannelFrame, ChannelBytes, PartWelcome, PartPlanned, StagesDone, CopiesDone,
+                               AdoptsDone, ReplicaImage, Tick, CloseEvent>;
 
 class PartCore {
  public:

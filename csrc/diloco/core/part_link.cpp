@@ -20,19 +20,27 @@ bool PartLink::on_channel_up(TimePoint now) {
   state_ = State::kUp;
   failures_ = 0;
   liveness_.start(now, settings_.heartbeat_interval_s, settings_.heartbeat_timeout_s);
+  lane_watch_.start(lanes_, now);
   bulk_.reset(settings_.transfer_window_bytes());
   bulk_.open(settings_);
   for (std::uint16_t lane = 0; lane < lanes_; ++lane) {
     send({.type = MessageType::kLane, .lane = lane, .transfer = lane_token_, .offset = settings_.transfer_window_bytes()},
          encode(Lane{options_.held}));
   }
-  lane_token_ = 0;  // what is lost from now on ends the session, and the leader's next one has another token
   return true;
+}
+
+void PartLink::heard(Channel channel, TimePoint now) {
+  liveness_.heard(now);
+  lane_watch_.heard(lane_of(channel), now);
 }
 
 bool PartLink::accept(const ChannelFrame& frame, TimePoint now) {
   if (!up()) return false;
-  if (frame.channel == Channel::kBulk) liveness_.heard(now);
+  heard(frame.channel, now);
+  // The syncer has had a LANE, so a loss ends the session, and the leader's next one has another token. Until now it may not have known
+  // of this rank, which then had to come again by itself.
+  lane_token_ = 0;
   const MessageType type = frame.header.type;
   if (type == MessageType::kRehello || type == MessageType::kGoodbye) lose("the session is over", now);
   if ((type == MessageType::kBegin || type == MessageType::kChunk) && frame.header.lane != lane_of(frame.channel)) {
@@ -59,6 +67,8 @@ void PartLink::keep_up(TimePoint now) {
     for (std::uint16_t lane = 0; lane < lanes_; ++lane) actions_.emplace_back(ConnectChannel{bulk_channel(lane), shard_});
   } else if (up() && liveness_.silent(now)) {
     lose(fmt::format("silent for {:.1f} s", settings_.heartbeat_timeout_s), now);
+  } else if (const auto dead = lane_watch_.silent(now, settings_.heartbeat_timeout_s); up() && dead) {
+    lose(fmt::format("bulk connection {} silent for {:.1f} s", *dead, LaneWatch::limit_s(settings_.heartbeat_timeout_s)), now);
   } else if (up() && liveness_.must_speak(now)) {
     liveness_.said(now);
     for (std::uint16_t lane = 0; lane < lanes_; ++lane) send({.type = MessageType::kHeartbeat, .lane = lane});

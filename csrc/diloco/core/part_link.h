@@ -23,6 +23,7 @@ class PartLink {
   void follow(const IslandOrders::Session& session, Incarnation incarnation, TimePoint now);
   // True if this was the last of the lanes. Then nothing of an earlier session is under way.
   bool on_channel_up(TimePoint now);
+  void heard(Channel channel, TimePoint now);
   // False for a frame that is not for the owner.
   bool accept(const ChannelFrame& frame, TimePoint now);
   void lose(const std::string& why, TimePoint now, bool quietly = false);
@@ -51,6 +52,7 @@ class PartLink {
   TimePoint retry_at_ = 0.0;
   unsigned failures_ = 0;
   Liveness liveness_;
+  LaneWatch lane_watch_;
   BulkLink bulk_;
 };
 

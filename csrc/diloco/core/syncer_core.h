@@ -35,6 +35,9 @@ struct FrameEvent {  // a frame from a peer; payload valid during handle() only
   std::string_view admitted_as = {};  // learner ids that the peer's key may use (core/admission.h); "" = no keys
   bool may_order = false;  // the shell's word that this peer may give orders (CTL, MARKER)
 };
+struct BytesEvent {  // a part of a frame has come from a peer
+  PeerId peer = 0;
+};
 struct PeerGoneEvent {
   PeerId peer = 0;
   std::string why;
@@ -60,7 +63,7 @@ struct ShutdownEvent {  // finish the open rounds or give up after this long
   Seconds give_up_after_s = 10.0;
 };
 using SyncerEvent =
-    std::variant<FrameEvent, PeerGoneEvent, ScreenDone, MergeDone, InitDone, Persisted, Tick, ShutdownEvent>;
+    std::variant<FrameEvent, BytesEvent, PeerGoneEvent, ScreenDone, MergeDone, InitDone, Persisted, Tick, ShutdownEvent>;
 
 // ---- actions ----
 struct SendTo {

@@ -63,6 +63,8 @@ void Learner::Impl::run() {
 void Learner::Impl::take(TransportEvent& event) {
   if (auto* frame = std::get_if<InFrame>(&event)) {
     deliver(ChannelFrame{channel_in(frame->channel), frame->header, frame->payload, shard_in(frame->channel)});
+  } else if (auto* bytes = std::get_if<Arriving>(&event)) {
+    deliver(ChannelBytes{channel_in(bytes->channel), shard_in(bytes->channel)});
   } else if (auto* up = std::get_if<Connected>(&event)) {
     deliver(ChannelUp{channel_in(up->channel), shard_in(up->channel)});
   } else if (auto* down = std::get_if<Disconnected>(&event)) {

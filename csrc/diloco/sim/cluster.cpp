@@ -28,6 +28,8 @@ const char* kind_name(EventKind kind) {
     case EventKind::kInit: return "work_init";
     case EventKind::kMerge: return "work_merge";
     case EventKind::kPersist: return "work_persist";
+    case EventKind::kBytesUp: return "bytes_to_syncer";
+    case EventKind::kBytesDown: return "bytes_to_learner";
     case EventKind::kFrameUp:
     case EventKind::kFrameDown:
     case EventKind::kCall: break;
@@ -36,8 +38,7 @@ const char* kind_name(EventKind kind) {
 }
 
 bool for_learner(EventKind kind) {
-  return kind == EventKind::kFrameDown || kind == EventKind::kClosedDown || kind == EventKind::kStep ||
-         kind == EventKind::kLearnerTick || kind == EventKind::kConnect;
+  return travels_down(kind) || kind == EventKind::kStep || kind == EventKind::kLearnerTick || kind == EventKind::kConnect;
 }
 
 ClusterOptions checked(ClusterOptions options) {
@@ -178,16 +179,15 @@ void Cluster::Impl::handle(Event& event) {
     LearnerNode& node = nodes[event.node];
     if (event.life != node.life || !node.core) return;
     if (event.kind == EventKind::kLearnerTick && (!fires(node.alarm, event) || node.frozen)) return;
-    const bool from_outside = event.kind == EventKind::kFrameDown || event.kind == EventKind::kClosedDown;
-    if (node.frozen || (node.cut_off && from_outside)) return node.held.push_back(std::move(event));
+    if (node.frozen || (node.cut_off && travels_down(event.kind))) return node.held.push_back(std::move(event));
   } else {
     SyncerNode& node = syncers[event.shard];
     if (event.life != node.life || !node.core) return;
     if (event.kind == EventKind::kSyncerTick && (!fires(node.alarm, event) || node.frozen)) return;
     if (node.frozen) return node.held.push_back(std::move(event));
   }
-  if (event.kind == EventKind::kFrameUp && !connection(event.peer).open) return;
-  if (event.kind == EventKind::kFrameDown && !connection(event.peer).readable) return;
+  if ((event.kind == EventKind::kFrameUp || event.kind == EventKind::kBytesUp) && !connection(event.peer).open) return;
+  if ((event.kind == EventKind::kFrameDown || event.kind == EventKind::kBytesDown) && !connection(event.peer).readable) return;
   count(event);
   switch (event.kind) {
     case EventKind::kFrameUp: {
@@ -204,6 +204,12 @@ void Cluster::Impl::handle(Event& event) {
       feed_learner(event.node, ChannelFrame{event.channel, event.frame.header, event.frame.payload(), event.shard});
       break;
     }
+    case EventKind::kBytesUp:
+      feed_syncer(event.shard, BytesEvent{event.peer});
+      break;
+    case EventKind::kBytesDown:
+      feed_learner(event.node, ChannelBytes{event.channel, event.shard});
+      break;
     case EventKind::kConnect:
       on_connect(event);
       break;
@@ -273,6 +279,14 @@ void Cluster::cut_connections(std::size_t i, std::uint32_t shard) {
     impl_->close_connection(impl_->nodes[i].peers[line_of(shard, static_cast<Channel>(channel))], true, true);
   }
   impl_->disturb(i);
+}
+void Cluster::silence_connection(std::size_t i, Channel channel, bool up, std::uint32_t shard) {
+  const PeerId peer = impl_->nodes[i].peers[line_of(shard, channel)];
+  if (peer == 0) return;
+  Connection& connection = impl_->connection(peer);
+  connection.silenced = true;
+  (up ? connection.dead_up : connection.dead_down) = true;
+  impl_->disturb(i);  // and no more than that: a new connection would work, so no_starvation expects it to be merged again
 }
 void Cluster::jump_clock(std::size_t i, Seconds by) {
   impl_->nodes[i].clock_ahead += by;

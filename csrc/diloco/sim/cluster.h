@@ -169,6 +169,8 @@ class Cluster {
   void freeze_syncer(bool frozen, std::uint32_t shard = 0);
   void set_line(std::size_t learner, const LineFault& line);
   void cut_connections(std::size_t learner, std::uint32_t shard = 0);  // both to this shard are reset
+  // As a proxy does: one present connection carries nothing more in one direction, not even its end, and TCP's keepalive is answered.
+  void silence_connection(std::size_t learner, Channel channel, bool up, std::uint32_t shard = 0);
   void jump_clock(std::size_t learner, Seconds by);  // forward
   void jump_syncer_clock(Seconds by, std::uint32_t shard = 0);
   void plant(Plant plant);

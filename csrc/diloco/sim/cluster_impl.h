@@ -43,6 +43,7 @@ struct Connection {
   bool open = true;          // frames from the learner count
   bool readable = true;      // frames to the learner still arrive
   bool dead_up = false, dead_down = false;  // something was lost half-open: nothing passes any more
+  bool silenced = false;     // by a proxy, which hides the end of the connection as well
   bool broken = false;       // lost, repeated or changed the order of something
   TimePoint up_free = 0.0, down_free = 0.0;  // bandwidth: when the line is free again
   TimePoint up_last = 0.0, down_last = 0.0;  // arrival of the last message: nothing overtakes it
@@ -123,6 +124,7 @@ struct Cluster::Impl {
   void send_down(PeerId peer, OutFrame frame);
   TimePoint arrival(std::size_t i, bool up, Connection& connection, std::uint64_t bytes);
   void dispatch(TimePoint when, Event event, std::size_t i, bool up, Connection& connection);
+  void trickle(TimePoint when, const Event& frame, bool up);
   static void change_payload(OutFrame& frame);
   void read_faster(std::size_t i, double from_rate);
   void lose_stream(PeerId peer, Connection& connection, bool up);

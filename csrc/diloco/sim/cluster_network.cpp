@@ -15,6 +15,12 @@ bool carries(const LearnerNode& node, const Connection& connection, bool up) {
   return up ? !node.line.mute && !connection.dead_up : !node.line.deaf && !connection.dead_down;
 }
 
+Seconds sending_s(const LearnerNode& node, bool up, std::uint64_t bytes) {
+  double rate = up ? node.link.up_bytes_per_s : node.link.down_bytes_per_s;
+  if (const double reads = node.line.read_bytes_per_s; !up && reads > 0.0) rate = rate > 0.0 ? std::min(rate, reads) : reads;
+  return rate > 0.0 ? static_cast<double>(bytes) / rate : 0.0;
+}
+
 }  // namespace
 
 void Cluster::Impl::on_connect(const Event& event) {
@@ -50,11 +56,11 @@ void Cluster::Impl::close_connection(PeerId peer, bool tell_syncer, bool tell_le
   auto& at_node = node.peers[line_of(closed.shard, closed.channel)];
   if (at_node == peer) at_node = 0;
   // What tells of it can be lost, too; then a keepalive that is not answered does.
-  if (tell_syncer) {
+  if (tell_syncer && !(closed.silenced && closed.dead_up)) {
     push(node.line.mute ? now + kKeepaliveS : std::max(now + node.link.delay_s, closed.up_last),
          {EventKind::kClosedUp, closed.learner, closed.shard, syncers[closed.shard].life, peer, closed.channel, {}, {}});
   }
-  if (tell_learner) {
+  if (tell_learner && !(closed.silenced && closed.dead_down)) {
     push(node.line.deaf ? now + kKeepaliveS : arrival(closed.learner, false, closed, 0),
          {EventKind::kClosedDown, closed.learner, closed.shard, node.life, peer, closed.channel, {}, {}});
   }
@@ -64,9 +70,7 @@ TimePoint Cluster::Impl::arrival(std::size_t i, bool up, Connection& connection,
   const LearnerNode& node = nodes[i];
   TimePoint& free = up ? connection.up_free : connection.down_free;
   TimePoint& last = up ? connection.up_last : connection.down_last;
-  double rate = up ? node.link.up_bytes_per_s : node.link.down_bytes_per_s;
-  if (const double reads = node.line.read_bytes_per_s; !up && reads > 0.0) rate = rate > 0.0 ? std::min(rate, reads) : reads;
-  free = std::max(free, now) + (rate > 0.0 ? static_cast<double>(bytes) / rate : 0.0);
+  free = std::max(free, now) + sending_s(node, up, bytes);
   TimePoint when = free + node.link.delay_s;
   if (node.link.jitter_s > 0.0) {
     const auto sent = up ? connection.up_sent : connection.down_sent;
@@ -107,7 +111,17 @@ void Cluster::Impl::dispatch(TimePoint when, Event event, std::size_t i, bool up
       when += (nodes[i].link.delay_s + 0.001) * kReorderDelays * unit(mix(key + 4));
     }
   }
+  if (event.channel != Channel::kControl) trickle(when, event, up);
   push(when, std::move(event));
+}
+
+// The transport's reports of a frame that is still arriving, as seldom as a learner's transport may give them.
+void Cluster::Impl::trickle(TimePoint when, const Event& frame, bool up) {
+  const Seconds takes = sending_s(nodes[frame.node], up, frame.frame.header.payload_bytes + kHeaderBytes);
+  const Seconds every = options.settings.heartbeat_interval_s;
+  for (Seconds left = takes - every; left > 0.0; left -= every) {
+    push(when - left, {up ? EventKind::kBytesUp : EventKind::kBytesDown, frame.node, frame.shard, frame.life, frame.peer, frame.channel, {}, {}});
+  }
 }
 
 // Planted: one bit of every contribution is another than was staged.
@@ -148,8 +162,7 @@ void Cluster::Impl::read_faster(std::size_t i, double from_rate) {
   const double scale = to_rate > 0.0 ? std::min(1.0, from_rate / to_rate) : 0.0;
   const auto earlier = [&](TimePoint time) { return time <= now ? time : now + (time - now) * scale; };
   queue.retime([&](const Event& event, TimePoint time) {
-    const bool for_it = event.kind == EventKind::kFrameDown || event.kind == EventKind::kClosedDown;
-    return for_it && event.node == i ? earlier(time) : time;
+    return travels_down(event.kind) && event.node == i ? earlier(time) : time;
   });
   for (Connection& one : connections) {
     if (one.learner != i) continue;

@@ -26,8 +26,14 @@ enum class EventKind : std::uint8_t {
   kInit,
   kMerge,
   kPersist,
+  kBytesUp,      // a part of a message that takes long reaches the syncer
+  kBytesDown,    // or a learner
   kCall,         // of the caller: faults; not counted
 };
+
+inline bool travels_down(EventKind kind) {
+  return kind == EventKind::kFrameDown || kind == EventKind::kBytesDown || kind == EventKind::kClosedDown;
+}
 
 struct Event {
   EventKind kind = EventKind::kCall;

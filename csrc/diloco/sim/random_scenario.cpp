@@ -12,7 +12,7 @@ namespace diloco::sim {
 
 namespace {
 
-enum Part : std::uint64_t { kShape, kSettings, kLearners, kFaults, kShards, kMemory, kCopies, kPacing };
+enum Part : std::uint64_t { kShape, kSettings, kLearners, kFaults, kShards, kMemory, kCopies, kPacing, kSilence };
 
 Stream stream(std::uint64_t seed, Part part, std::uint64_t index = 0) {
   return Stream(draw(seed, Purpose::kScenario, part, index));
@@ -186,6 +186,21 @@ Fault choose_fault(const Scenario& s, Stream random) {
   return fault;
 }
 
+// One connection goes silent, in one direction or in both.
+void choose_silence(Scenario& s) {
+  Stream random = stream(s.seed, kSilence);
+  if (!random.chance(0.3)) return;
+  const std::uint64_t lanes = s.settings.contains("lanes") ? std::stoul(s.settings.at("lanes")) : 1;
+  Fault fault;
+  fault.at_s = rounded(random.uniform(0.0, s.script_s));
+  fault.learner = random.below(s.learners.size());
+  fault.amount = static_cast<double>(random.below(1 + lanes));
+  fault.shard = static_cast<std::uint32_t>(random.below(s.shards));
+  const std::uint64_t ways = random.below(3);
+  if (ways != 0) s.faults.emplace_back(fault).kind = FaultKind::kSilentUp;
+  if (ways != 1) s.faults.emplace_back(fault).kind = FaultKind::kSilentDown;
+}
+
 }  // namespace
 
 Scenario random_scenario(std::uint64_t seed, bool values) {
@@ -210,6 +225,7 @@ Scenario random_scenario(std::uint64_t seed, bool values) {
   const bool quiet = shape.chance(0.15);
   const std::size_t faults = quiet ? 0 : 1 + shape.below(10);
   for (std::size_t i = 0; i < faults; ++i) s.faults.push_back(choose_fault(s, stream(seed, kFaults, i)));
+  if (!quiet) choose_silence(s);
   s.heal_s = -1.0;  // as long as the slowest needs
   return s;
 }

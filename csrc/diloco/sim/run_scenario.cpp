@@ -35,6 +35,12 @@ class Script {
       case FaultKind::kKillSyncer: cluster_.kill_syncer(fault.shard); break;
       case FaultKind::kFreezeSyncer: cluster_.freeze_syncer(true, fault.shard); break;
       case FaultKind::kSyncerClock: cluster_.jump_syncer_clock(fault.amount, fault.shard); break;
+      case FaultKind::kSilentUp:
+      case FaultKind::kSilentDown: {
+        const auto channel = static_cast<Channel>(static_cast<std::uint16_t>(std::clamp<double>(fault.amount, 0, kMaxLanes)));
+        cluster_.silence_connection(i, channel, fault.kind == FaultKind::kSilentUp, fault.shard);
+        break;
+      }
       default:
         on_line_[i].push_back(&fault);
         set_line(i);
@@ -50,6 +56,8 @@ class Script {
       case FaultKind::kKillSyncer: if (!cluster_.syncer(fault.shard)) cluster_.start_syncer(fault.shard); break;
       case FaultKind::kFreezeSyncer: cluster_.freeze_syncer(false, fault.shard); break;
       case FaultKind::kCut:
+      case FaultKind::kSilentUp:
+      case FaultKind::kSilentDown:
       case FaultKind::kNan:
       case FaultKind::kHuge:
       case FaultKind::kLearnerClock:

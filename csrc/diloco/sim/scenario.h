@@ -29,8 +29,10 @@ enum class FaultKind : std::uint8_t {
   kKillSyncer,     // these three: a shard
   kFreezeSyncer,
   kSyncerClock,
+  kSilentUp,       // connection `amount` to a shard (0 = control, then the lanes) carries nothing more to the syncer
+  kSilentDown,     // or to the learner
 };
-constexpr std::size_t kFaultKinds = 16;
+constexpr std::size_t kFaultKinds = 18;
 const char* fault_name(FaultKind kind);
 
 struct Fault {

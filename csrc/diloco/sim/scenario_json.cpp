@@ -21,7 +21,7 @@ constexpr const char* kSchema = "diloco.scenario.1";
 
 constexpr std::array<const char*, kFaultKinds> kFaultNames = {
     "kill_learner", "freeze_learner", "partition", "mute", "deaf", "slow_reader", "loss", "duplicate",
-    "reorder", "cut", "nan", "huge", "learner_clock", "kill_syncer", "freeze_syncer", "syncer_clock"};
+    "reorder", "cut", "nan", "huge", "learner_clock", "kill_syncer", "freeze_syncer", "syncer_clock", "silent_up", "silent_down"};
 constexpr std::array<const char*, 4> kPlantNames = {"none", "forged_merge", "changed_payload", "lying_learner"};
 
 template <std::size_t N>

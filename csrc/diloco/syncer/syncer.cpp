@@ -226,6 +226,8 @@ struct Syncer::Impl {
       const bool order = frame->header.type == MessageType::kCtl || frame->header.type == MessageType::kMarker;
       handle(FrameEvent{frame->peer, frame->header, frame->payload, frame->admitted_as, order && may_order(*frame)});
       if (frame->header.type == MessageType::kCtl) store_orders();
+    } else if (auto* bytes = std::get_if<Arriving>(&event)) {
+      handle(BytesEvent{bytes->peer});
     } else if (auto* gone = std::get_if<PeerGone>(&event)) {
       handle(PeerGoneEvent{gone->peer, gone->why});
     } else if (auto* stranger = std::get_if<TurnedAway>(&event)) {

@@ -168,11 +168,15 @@ std::uint64_t ConnectionTable::largest_message(bool announced) const {
 // libzmq hands a message over when its last part is there, and bounds the size of a part, not their number. So the
 // kernel is asked what has been read of a connection without a message coming of it: first that, then the messages are
 // taken, and with them all that was whole by then.
-void ConnectionTable::look() {
+void ConnectionTable::look(std::vector<TransportEvent>* events) {
   for (auto& [fd, connection] : connections_) {
     const bool same = !connection.shut && connection.socket.open() && socket_of(fd) == connection.socket;
-    connection.read = same ? tcp_bytes_read(fd) : std::nullopt;
-    if (const auto peer = peers_.find(connection.routing_id); peer != peers_.end()) peer->second.heard = 0;
+    const auto before = std::exchange(connection.read, same ? tcp_bytes_read(fd) : std::nullopt);
+    const auto found = peers_.find(connection.routing_id);
+    if (found == peers_.end()) continue;
+    Peer& peer = found->second;
+    if (peer.heard == 0 && connection.read > before && peer.announced && !peer.ignored) events->emplace_back(Arriving{.peer = peer.id});
+    peer.heard = 0;
   }
 }
 

@@ -45,7 +45,7 @@ class ConnectionTable {
 
   // The bound on messages that never end: look() before the ROUTER is read, cut_endless() after. That returns how many it cut.
   std::uint64_t largest_message(bool announced) const;
-  void look();
+  void look(std::vector<TransportEvent>* events);  // reports Arriving
   std::size_t cut_endless(bool drained);
 
   void serve_deadlines(TimePoint now);

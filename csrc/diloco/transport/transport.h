@@ -53,7 +53,13 @@ struct Disconnected {   // client
   std::string why;
   bool refused = false;  // for the keys: it will go on like that until somebody changes them
 };
-using TransportEvent = std::variant<InFrame, PeerGone, TurnedAway, Connected, Disconnected>;
+// Bytes have been read of a connection, and no frame has come of them yet. It tells a slow link, on which one frame can take minutes,
+// from a dead one. At most ten a second for each connection. A server reports peers that have delivered a frame, a client bulk channels.
+struct Arriving {
+  PeerId peer = 0;                      // as in InFrame
+  Channel channel = Channel::kControl;
+};
+using TransportEvent = std::variant<InFrame, Arriving, PeerGone, TurnedAway, Connected, Disconnected>;
 
 struct TransportLimits {
   std::uint64_t chunk_bytes = 1 << 20;  // payload bound of kChunk; other types: max_payload_bytes()

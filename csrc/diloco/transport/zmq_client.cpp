@@ -4,6 +4,7 @@
 #include "diloco/base/errors.h"
 #include "diloco/transport/endpoint.h"
 #include "diloco/transport/greeting.h"
+#include "diloco/transport/tcp_bytes.h"
 #include "diloco/transport/zmq_common.h"
 
 namespace diloco {
@@ -35,6 +36,9 @@ struct Line {
   Monitor monitor;
   TimePoint started = 0;
   std::optional<TimePoint> tcp;  // since when the TCP connection stands
+  int fd = -1;                   // of that connection; libzmq's
+  std::optional<std::uint64_t> read;  // bytes that libzmq had read of it at the last look
+  TimePoint next_look = 0;
   bool connected = false;  // so does ZeroMQ's own handshake, and the owner knows
   bool ended = false;
   std::string why;
@@ -43,6 +47,12 @@ struct Line {
 
   void end(const std::string& reason) {  // the first reason counts
     if (!std::exchange(ended, true)) why = reason;
+  }
+  bool has_read_more(TimePoint now) {
+    if (now < next_look) return false;
+    next_look = now + kLookEvery;
+    const auto before = std::exchange(read, tcp_bytes_read(fd));
+    return read > before;
   }
   void close(Seconds linger) {
     monitor.stop();
@@ -157,10 +167,13 @@ void Client::serve(Channel channel, TimePoint now, std::vector<TransportEvent>* 
     explain(one, one.probe->mechanism());
     one.probe.reset();
   }
+  const std::size_t told = events->size();
   drain_monitor(one, channel, events);
   if (one.probe) return;
   // Frames that came before the end are delivered before the end is told.
   if (one.connected && !drain_frames(one, channel, events)) return;
+  const bool watched = one.connected && !one.ended && channel_in(channel) != Channel::kControl;
+  if (watched && one.has_read_more(now) && events->size() == told) events->emplace_back(Arriving{.channel = channel});
   if (!one.connected && now >= one.started + connect_limit()) one.end("no answer from " + one.remote->endpoint);
   if (!one.ended) return;
   events->emplace_back(Disconnected{channel, one.why, one.refused});
@@ -171,6 +184,7 @@ void Client::drain_monitor(Line& line, Channel channel, std::vector<TransportEve
   while (const auto event = line.monitor.next()) {
     if (event->event == ZMQ_EVENT_CONNECTED) {
       line.tcp = monotonic_now();
+      line.fd = event->value;
     } else if (event->event == ZMQ_EVENT_HANDSHAKE_SUCCEEDED) {
       line.connected = true;
       events->emplace_back(Connected{channel});

@@ -27,6 +27,7 @@ constexpr TimePoint kNever = std::numeric_limits<double>::infinity();
 // One poll() hands over at most about so much: its caller has timers to serve.
 constexpr std::size_t kFramesPerPoll = 512;
 constexpr std::uint64_t kBytesPerPoll = 4 << 20;
+constexpr Seconds kLookEvery = 0.1;  // at how much has come without making a message
 
 // Owns a T, unless fork() has made this process a copy: then using it throws and destroying it leaks.
 template <typename T>

@@ -17,7 +17,6 @@ using namespace zmq_detail;
 
 constexpr unsigned kMostIoThreads = 16;
 constexpr Seconds kAcceptanceLimit = 0.25;
-constexpr Seconds kLookEvery = 0.1;   // at how much has come without making a message
 
 class Server {
  public:
@@ -111,7 +110,7 @@ void Server::poll(Seconds timeout, std::vector<TransportEvent>* events) {
     const bool looking = now >= next_look_;
     if (looking) {
       next_look_ = monotonic_now() + kLookEvery;
-      table_.look();
+      table_.look(events);
     }
     if (looking && zap_) check_keys();
     const bool drained = drain_router(events);

@@ -20,6 +20,7 @@ target_sources(diloco_core_tests PRIVATE
   shards_refusal_test.cpp
   shards_steady_test.cpp
   shards_test.cpp
+  silent_connection_test.cpp
   simulate_test.cpp
   slow_links_test.cpp
   snapshot_test.cpp

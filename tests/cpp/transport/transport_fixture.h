@@ -82,7 +82,7 @@ class Node {
       } else if (auto* up = std::get_if<Connected>(&event)) {
         connected.push_back(up->channel);
         order.push_back("connected");
-      } else {
+      } else if (!std::holds_alternative<Arriving>(event)) {
         disconnected.push_back(std::get<Disconnected>(event));
         order.push_back("disconnected");
       }

@@ -26,6 +26,7 @@ void Connections::on_channel_up(ShardLink& link, Channel channel) {
     link.told_away = link.told_stale = false;
     link.ever_joined = true;
     link.liveness.start(now(), settings().heartbeat_interval_s, settings().heartbeat_timeout_s);
+    link.lane_watch.start(link.lanes, now());
     if (steps() > 0) links_.report(link);
     if (context().finish_by()) links_.say_finish(link);
   }
@@ -118,6 +119,8 @@ void Connections::keep_up(ShardLink& link) {
     lose(link, "no answer to the handshake", false);
   } else if (link.up() && link.liveness.silent(now())) {
     lose(link, fmt::format("silent for {:.1f} s", settings().heartbeat_timeout_s), true);
+  } else if (const auto dead = link.lane_watch.silent(now(), settings().heartbeat_timeout_s); link.up() && dead) {
+    lose(link, fmt::format("bulk connection {} silent for {:.1f} s", *dead, LaneWatch::limit_s(settings().heartbeat_timeout_s)), true);
   } else if (link.welcomed() && link.liveness.must_speak(now())) {
     beat(link);
   }
@@ -304,7 +307,7 @@ void Connections::beat(ShardLink& link) {
   beat.discarded = link.discarded;
   links_.send(link, Channel::kControl, {.type = MessageType::kHeartbeat}, encode(beat));
   if (!link.up()) return;
-  // Middle boxes forget a connection on which nothing passes, and a bulk one may be idle for long.
+  // A bulk connection may be idle for long. Middle boxes would forget it, and the syncer would take it for dead.
   for (std::uint16_t lane = 0; lane < link.lanes; ++lane) {
     links_.send(link, bulk_channel(lane), {.type = MessageType::kHeartbeat}, encode(Heartbeat{}));
   }

@@ -39,7 +39,8 @@ struct ShardLink {
   std::map<std::string, std::string> settings;  // the same, if there are several shards
   ShardCard card;                               // the same
   TimePoint card_at = 0.0;
-  Liveness liveness;
+  Liveness liveness;  // of the control connection
+  LaneWatch lane_watch;
   BulkLink bulk;
   std::vector<Adopted> unreported;                 // of the shard's fragments
   std::map<std::string, std::uint64_t> discarded;  // of them: reason -> tokens

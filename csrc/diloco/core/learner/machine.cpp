@@ -19,6 +19,7 @@ std::vector<LearnerAction> Machine::handle(const LearnerEvent& event, TimePoint 
         if constexpr (std::is_same_v<E, ChannelUp>) connections_.on_channel_up(links_.at(e.shard), e.channel);
         if constexpr (std::is_same_v<E, ChannelDown>) connections_.on_channel_down(links_.at(e.shard), e);
         if constexpr (std::is_same_v<E, ChannelFrame>) on_frame(e);
+        if constexpr (std::is_same_v<E, ChannelBytes>) links_.at(e.shard).lane_watch.heard(lane_of(e.channel), now());
         if constexpr (std::is_same_v<E, Boundary>) boundaries_.on_boundary(e);
         if constexpr (std::is_same_v<E, IslandPlanned>) lead_.on_island_planned(e);
         if constexpr (std::is_same_v<E, Grow>) connections_.on_grow(e);
@@ -100,8 +101,11 @@ void Machine::on_frame(const ChannelFrame& frame) {
   ShardLink& link = links_.at(frame.shard);
   if (context().closed() || context().out() || link.down() || link.state == ShardLink::State::kConnecting) return;
   const Header& header = frame.header;
-  // The control connection alone shows life: it has the heartbeats, and may be dead while bulk is not.
-  if (frame.channel == Channel::kControl) link.liveness.heard(now());
+  if (frame.channel == Channel::kControl) {
+    link.liveness.heard(now());
+  } else {
+    link.lane_watch.heard(lane_of(frame.channel), now());
+  }
   if (header.type == MessageType::kReject) {
     std::string why;
     const auto reject = decode_reject(frame.payload, &why);

@@ -131,6 +131,7 @@ void Admission::on_lane(const FrameEvent& frame) {
   }
   Session& session = *found;
   lane->peers[header.lane] = peer;
+  lane->watch.heard(header.lane, now());
   sessions_.bind(peer, session);
   if (header.part > 0) {
     lane->liveness.start(now(), settings().heartbeat_interval_s, settings().heartbeat_timeout_s);

@@ -76,6 +76,10 @@ bool Machine::dispatch(const SyncerEvent& event) {
     on_frame(*frame);
     return !mid_transfer_ && !changes_nothing(frame->header.type);
   }
+  if (const auto* bytes = std::get_if<BytesEvent>(&event)) {
+    presence_.on_bytes(bytes->peer);
+    return false;
+  }
   if (const auto* gone = std::get_if<PeerGoneEvent>(&event)) on_peer_gone(gone->peer, gone->why);
   if (const auto* done = std::get_if<ScreenDone>(&event)) uploads_.on_screen_done(*done);
   if (const auto* done = std::get_if<MergeDone>(&event)) merging_.on_merge_done(*done);
@@ -123,11 +127,10 @@ void Machine::on_frame(const FrameEvent& frame) {
 void Machine::on_session_frame(Session& session, const FrameEvent& frame) {
   const Header& header = frame.header;
   relay_.meet_colour(header.colour);
-  // The control connection alone shows life: it has the heartbeats, and may be dead while bulk is not.
   if (frame.peer == session.control) session.liveness.heard(now());
   // Of the first part CREDIT and MISS come on the control connection, of the others on their own.
   BulkLane* own = session.lane_of(frame.peer);
-  if (own) own->liveness.heard(now());
+  if (own) own->heard(frame.peer, now());
   BulkLane& lane = own ? *own : session.lanes.front();
   const bool control_only =
       header.type == MessageType::kStep || header.type == MessageType::kFinish || header.type == MessageType::kGoodbye;

@@ -34,24 +34,22 @@ void Presence::on_heartbeat(Session& session, const Heartbeat& heartbeat) {
   if (heartbeat.probe) send(session.control, MessageType::kHeartbeat, &session, encode(Heartbeat{}));
 }
 
+void Presence::on_bytes(PeerId peer) {
+  Session* session = sessions_.of_peer(peer);
+  if (BulkLane* lane = session ? session->lane_of(peer) : nullptr) lane->heard(peer, now());
+}
+
 void Presence::watch() {
   std::vector<std::pair<SessionId, std::string>> silent;
   for (Session& session : sessions_.live()) {
-    std::string who;
-    serve_lanes(session, &who);
-    if (!who.empty()) silent.emplace_back(session.id, who);
-    if (session.liveness.silent(now())) {
-      silent.emplace_back(session.id, "silent");
+    if (std::string why = silence_of(session); !why.empty()) {
+      silent.emplace_back(session.id, std::move(why));
       session.account->unheard += !session.liveness.heard_once();
-    } else if (session.liveness.must_speak(now()) || budget_.progress_is_news(session, session.presence.told_tokens_)) {
-      session.liveness.said(now());
-      session.presence.told_tokens_ = context().tokens_of_others(session);
-      send(session.control, MessageType::kHeartbeat, &session, encode(Heartbeat{}));
+    } else {
+      beat(session);
     }
   }
-  for (const auto& [id, who] : silent) {
-    evictions_.end_session(id, fmt::format("{} for {:.1f} s", who, settings().heartbeat_timeout_s), true);
-  }
+  for (const auto& [id, why] : silent) evictions_.end_session(id, why, true);
 }
 
 TimePoint Presence::next_look() const {
@@ -85,19 +83,43 @@ void Presence::check_lr(Session& session) {
                   session.account->learner, session.presence.lr_, nearest, session.pace.clock()));
 }
 
-// Connections of the ranks behind the leader: signs of life both ways. `silent`: which one has given none.
-void Presence::serve_lanes(Session& session, std::string* silent) {
+// Which of the learner, its ranks and their connections has been silent for too long; "" if none.
+std::string Presence::silence_of(const Session& session) const {
+  const Seconds timeout = settings().heartbeat_timeout_s;
+  if (session.liveness.silent(now())) return fmt::format("silent for {:.1f} s", timeout);
+  for (std::size_t part = 0; part < session.lanes.size(); ++part) {
+    const BulkLane& lane = session.lanes[part];
+    if (part > 0 && lane.first() != 0 && lane.liveness.silent(now())) return fmt::format("part {} silent for {:.1f} s", part, timeout);
+    if (const auto dead = lane.watch.silent(now(), timeout)) {
+      const std::string whose = part > 0 ? fmt::format(" of part {}", part) : "";
+      return fmt::format("bulk connection {}{} silent for {:.1f} s", *dead, whose, LaneWatch::limit_s(timeout));
+    }
+  }
+  return {};
+}
+
+// Sends the heartbeats that are due, on every connection.
+void Presence::beat(Session& session) {
+  const auto beat_on = [&](const BulkLane& lane) {
+    for (const PeerId peer : lane.peers) {
+      if (peer != 0) send(peer, MessageType::kHeartbeat, &session, {});
+    }
+  };
+  if (session.liveness.must_speak(now()) || budget_.progress_is_news(session, session.presence.told_tokens_)) {
+    session.liveness.said(now());
+    session.presence.told_tokens_ = context().tokens_of_others(session);
+    send(session.control, MessageType::kHeartbeat, &session, encode(Heartbeat{}));
+    // These share a narrow link with the versions, so they are as few as the limit allows with room to spare.
+    if (now() >= session.presence.lanes_due_at_) {
+      session.presence.lanes_due_at_ = now() + (LaneWatch::limit_s(settings().heartbeat_timeout_s) / 4);
+      beat_on(session.lanes.front());
+    }
+  }
   for (std::size_t part = 1; part < session.lanes.size(); ++part) {
     BulkLane& lane = session.lanes[part];
-    if (lane.first() == 0) continue;
-    if (lane.liveness.silent(now())) {
-      *silent = fmt::format("part {} silent", part);
-    } else if (lane.liveness.must_speak(now())) {
-      lane.liveness.said(now());
-      for (const PeerId peer : lane.peers) {
-        if (peer != 0) send(peer, MessageType::kHeartbeat, &session, encode(Heartbeat{}));
-      }
-    }
+    if (lane.first() == 0 || !lane.liveness.must_speak(now())) continue;
+    lane.liveness.said(now());
+    beat_on(lane);
   }
 }
 

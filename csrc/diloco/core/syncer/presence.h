@@ -14,12 +14,14 @@ class Presence : Component {
 
   void on_step(Session& session, const Step& step);
   void on_heartbeat(Session& session, const Heartbeat& heartbeat);
+  void on_bytes(PeerId peer);
   void watch();
   TimePoint next_look() const;
 
  private:
   void check_lr(Session& session);
-  void serve_lanes(Session& session, std::string* silent);
+  std::string silence_of(const Session& session) const;
+  void beat(Session& session);
 
   Publisher& publisher_;
 };

@@ -32,6 +32,7 @@ struct BulkLane {
   std::vector<PeerId> peers = std::vector<PeerId>(1);  // by lane; 0 until LANE
   PeerId first() const { return peers.front(); }
   bool bound() const { return std::find(peers.begin(), peers.end(), PeerId{0}) == peers.end(); }
+  LaneWatch watch;
   Reassembly uplink;
   ReceiverCredit uplink_credit;
   Outbox downlink;
@@ -41,6 +42,10 @@ struct BulkLane {
   std::vector<bool> owned;                                      // by tensor: taken from this part
   std::map<std::uint64_t, std::shared_ptr<Gathering>> filling;  // by transfer under way: what it is a part of, if anybody wants it
 
+  void heard(PeerId peer, TimePoint now) {
+    liveness.heard(now);
+    watch.heard(static_cast<std::size_t>(std::ranges::find(peers, peer) - peers.begin()), now);
+  }
   PartMap map(const Layout& layout, const PayloadLayout& payload) const { return {layout, payload, part, owned}; }
 };
 
