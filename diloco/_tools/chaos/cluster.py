@@ -98,6 +98,9 @@ class Cluster:
     def merges(self, pid: int) -> int:
         return sum(shard.log.merges[pid] for shard in self.shards)
 
+    def joins(self, pid: int) -> int:
+        return sum(shard.log.joins[pid] for shard in self.shards)
+
     def nans(self, pid: int) -> int:
         return sum(shard.log.nans[pid] for shard in self.shards)
 

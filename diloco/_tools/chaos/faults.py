@@ -8,10 +8,11 @@ import signal
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 
+from diloco._tools.chaos import job
 from diloco._tools.chaos.cluster import POLL_S, Cluster, Shard
 from diloco._tools.chaos.learner import REPORT_EVERY
 from diloco._tools.chaos.record import Hit
-from diloco._tools.chaos.script import NETWORK_FAULTS, SYNCER, Fault
+from diloco._tools.chaos.script import NETWORK_FAULTS, SILENCES, SYNCER, Fault
 
 LOSS = 0.1  # of the packets, both ways
 DELAY_MS = 150.0  # one way
@@ -47,14 +48,13 @@ def logged(cluster: Cluster, kind: str, target: str, shard: int = 0) -> Iterator
         )
     else:
         pid = cluster.learners[target].pid
-        joined = any(one.log.joins[pid] for one in cluster.shards)
-        phase = "merged" if cluster.merges(pid) else "joined" if joined else "starting"
+        phase = "merged" if cluster.merges(pid) else "joined" if cluster.joins(pid) else "starting"
     hit = Hit(kind, target, pid, phase, round(cluster.now(), 3), 0.0)
     if target == SYNCER and len(cluster.shards) > 1:
         hit.shard, target = shard, f"shard {shard}"
     cluster.record.hits.append(hit)
     what = f"kill {len(cluster.record.kills)}" if kind == "kill" else kind
-    print(f"{hit.at_s:7.1f} s  {what:<10} {target:<10} pid {pid:<8} {phase}", flush=True)
+    print(f"{hit.at_s:7.1f} s  {what:<11} {target:<10} pid {pid:<8} {phase}", flush=True)
     try:
         yield
     finally:
@@ -119,6 +119,19 @@ async def partition(cluster: Cluster, fault: Fault) -> None:
         cluster.network.links[fault.target].unplug()
         await train_on(cluster, [fault.target], fault)
         cluster.network.links[fault.target].plug()
+
+
+async def silence_connection(cluster: Cluster, fault: Fault) -> None:
+    """Nothing ends this fault: the learner has to connect again. Its kills wait until it has."""
+    pid = cluster.learners[fault.target].pid
+    while True:
+        await cluster.merged(fault.target, more=1)
+        before = cluster.joins(pid)
+        if cluster.network.silence_bulk(fault.target, up=fault.kind == "silent_up"):
+            break
+    with logged(cluster, fault.kind, fault.target):
+        await cluster.until(lambda: cluster.joins(pid) > before, f"{fault.target} to replace a silent connection")
+        await cluster.merged(fault.target, more=job.FRAGMENTS)
 
 
 async def stop_syncer(cluster: Cluster, fault: Fault) -> None:
@@ -217,5 +230,6 @@ OF_LEARNER = {
     "loss": degrade_link,
     "delay": degrade_link,
     "partition": partition,
+    **dict.fromkeys(SILENCES, silence_connection),
 }
 OF_SYNCER = {"kill": kill_syncer, "kill_on_full_disk": kill_on_full_disk, "stop": stop_syncer, "full_disk": fill_disk}

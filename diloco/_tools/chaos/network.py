@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import ExitStack, closing
 from functools import partial
 from typing import Any
@@ -44,6 +45,23 @@ class Network:
         """As `diloco status` has it on the syncer's machine."""
         ask = partial(_shards.ask, ",".join(f"127.0.0.1:{port}" for port in ports), timeout_s, ("", ""), need_all=True)
         return _shards.joined(self.syncer_host.call(ask) if self.syncer_host else ask())
+
+    def silence_bulk(self, learner: str, up: bool) -> bool:
+        """A bulk connection of the learner carries no more data in one direction. False if it has none at present."""
+        link = self.links[learner]
+        if isinstance(link, Relay):
+            return link.silence_bulk(up)
+        # A learner that has been merged has got the weights, so the busiest connection is a bulk one.
+        listing = link.b.run("ss", "--tcp", "--info", "--numeric", "--no-header", "--oneline", "state", "established")
+        found = re.findall(r"^\d+\s+\d+\s+\S+:(\d+)\s.* bytes_received:(\d+)", listing, re.MULTILINE)
+        if not found:
+            return False
+        port, _ = max(found, key=lambda one: int(one[1]))
+        receiver, side = (link.a, "--sport") if up else (link.b, "--dport")
+        # Acknowledgements and keepalives are shorter and still pass, so TCP does not end the connection for us.
+        with_data = ("-m", "length", "--length", "100:")
+        receiver.iptables("-I", "INPUT", "-i", link.device(receiver), "-p", "tcp", side, port, *with_data, "-j", "DROP")
+        return True
 
     def shape(self, learner: str, delay_ms: float = DELAY_MS, loss: float = 0.0) -> None:
         """Without values: healthy again."""

@@ -18,6 +18,8 @@ COLOURS = {
     "loss": "#3a9e78",
     "delay": "#2a6fbb",
     "partition": "#1b263b",
+    "silent_up": "#588157",
+    "silent_down": "#a3b18a",
     "kill": "#d1495b",
 }
 ROWS = (SYNCER, *LEARNERS)

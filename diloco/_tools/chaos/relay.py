@@ -6,8 +6,17 @@ import asyncio
 import random
 import time
 from contextlib import suppress
+from dataclasses import dataclass
 
 RETRANSMISSION_S = 0.2  # the shortest timeout of Linux
+
+
+@dataclass(eq=False)
+class _Way:
+    """One direction of a connection."""
+
+    carried: int = 0  # bytes
+    silent: bool = False
 
 
 class Relay:
@@ -21,6 +30,7 @@ class Relay:
         self._plugged.set()
         self._servers: list[asyncio.Server] = []
         self._connections: set[asyncio.Task[None]] = set()
+        self._open: list[tuple[_Way, _Way]] = []  # up and down
 
     async def listen(self, target_port: int) -> int:
         """Relays to this port of 127.0.0.1 from now on, beside others; returns its own."""
@@ -43,6 +53,12 @@ class Relay:
     def plug(self) -> None:
         self._plugged.set()
 
+    def silence_bulk(self, up: bool) -> bool:
+        """The connection that has carried most downwards loses all further data of one direction. False without any."""
+        if self._open:
+            max(self._open, key=lambda ways: ways[1].carried)[0 if up else 1].silent = True
+        return bool(self._open)
+
     def close(self) -> None:
         while self._servers:
             self._servers.pop().close()
@@ -50,15 +66,18 @@ class Relay:
             task.cancel()
 
     async def _connect(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, port: int) -> None:
+        up, down = _Way(), _Way()
+        self._open.append((up, down))
         try:
             await self._plugged.wait()
             with suppress(OSError):
                 far_reader, far_writer = await asyncio.open_connection("127.0.0.1", port)
-                await asyncio.gather(self._carry(reader, far_writer), self._carry(far_reader, writer))
+                await asyncio.gather(self._carry(reader, far_writer, up), self._carry(far_reader, writer, down))
         finally:
+            self._open.remove((up, down))
             writer.close()
 
-    async def _carry(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _carry(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, way: _Way) -> None:
         under_way: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue()
 
         async def take() -> None:
@@ -76,7 +95,9 @@ class Relay:
                 await self._plugged.wait()
                 if not data or writer.is_closing():
                     return
-                writer.write(data)
+                if not way.silent:
+                    way.carried += len(data)
+                    writer.write(data)
         finally:
             taking.cancel()
             writer.close()

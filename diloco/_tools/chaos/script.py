@@ -12,6 +12,7 @@ from diloco._tools.lab.parameters import value
 
 SYNCER = "syncer"
 NETWORK_FAULTS = ("loss", "delay", "partition")
+SILENCES = ("silent_up", "silent_down")  # of one bulk connection, towards the syncer or the learner
 KILLS_PER_OTHER_FAULT = 25  # of each kind
 OTHER_FAULT_S = (1.0, 3.0)  # on both sides of the job's heartbeat timeout
 JOINING_S = 0.05  # a learner that is killed twice lives at most so long in between
@@ -80,6 +81,10 @@ def draw(kills: int, seed: int, model: FailureModel, learners: Sequence[str], sh
             faults.append(Fault(moment(), kind, target, dice.uniform(*OTHER_FAULT_S)))
         faults.append(Fault(moment(), "nan", dice.choice(learners), 0.0))
     turns = {deadly: itertools.count(dice.randrange(shards)) for deadly in (True, False)}
+    for kind in SILENCES * math.ceil(kills / KILLS_PER_OTHER_FAULT):
+        # A stream of its own, since the draws above depend on the number of shards.
+        own = random.Random(f"{seed} {len(faults)}")
+        faults.append(Fault(own.uniform(0.0, horizon_s), kind, own.choice(learners), 0.0))
     return [
         replace(fault, shard=next(turns[fault.kind.startswith("kill")]) % shards) if fault.target == SYNCER else fault
         for fault in sorted(faults)
