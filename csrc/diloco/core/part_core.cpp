@@ -14,6 +14,8 @@ namespace {
 
 constexpr std::size_t kStagedKept = 2;  // the newest copies, beside those the leader says may still be merged
 
+bool is_of(const Plan* plan, FragmentId p, std::uint32_t shard) { return plan && p < plan->size() && plan->fragments[p].shard == shard; }
+
 }  // namespace
 
 // A copy of anchor - local, as the leader has one of the same step.
@@ -87,12 +89,11 @@ class PartCore::Impl {
   // ---- the connections ----
 
   PartLink& link_of(FragmentId p) { return links[model.plan()->fragments[p].shard]; }
-  bool is_of(FragmentId p, std::uint32_t shard) const { return p < fragments.size() && model.plan()->fragments[p].shard == shard; }
 
   void on(const ChannelUp& up) {
     if (!links.at(up.shard).on_channel_up(now)) return;
     for (FragmentId p = 0; p < fragments.size(); ++p) {
-      if (!is_of(p, up.shard)) continue;
+      if (!is_of(model.plan(), p, up.shard)) continue;
       fragments[p].pull.reset();
       fragments[p].anchor_wanted = fragments[p].anchor_sending = false;
     }
@@ -131,12 +132,12 @@ class PartCore::Impl {
         break;
       case MessageType::kPull:
         if (const auto pull = decode_pull(frame.payload, &why); !pull) bad(why);
-        else if (!is_of(pull->fragment, frame.shard)) bad("no such fragment");
+        else if (!is_of(model.plan(), pull->fragment, frame.shard)) bad("no such fragment");
         else on_pull(link, header, *pull);
         break;
       case MessageType::kBegin:
         if (const auto begin = decode_begin(frame.payload, &why); !begin) bad(why);
-        else if (!is_of(begin->fragment, frame.shard) || !is_version(begin->kind, settings)) bad("not an image of the plan");
+        else if (!is_of(model.plan(), begin->fragment, frame.shard) || !is_version(begin->kind, settings)) bad("not an image of the plan");
         else on_begin(link, header, *begin);
         break;
       case MessageType::kChunk:
