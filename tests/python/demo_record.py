@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from diloco._tools.demo.plan import FREE_STEPS
 from diloco._tools.demo.record import Kill, Life, Losses, LossPoint, Member, Paired, Record, Round, Step
 
 FRAGMENTS, STEPS, TOKENS = 4, 60, 1024
@@ -67,7 +68,7 @@ def good_record() -> Record:
             "ledger": {"processed": 100, "merged": 90, "outstanding": 4, "in_flight": 0, "discarded": {"lost": 6}},
             "learners": {name: {"merged_fraction": share} for name, share in fractions.items()},
         },
-        paired=Paired(tuple(0.1001 + 0.0001 * (i % 3) for i in range(30)), (0.1,) * 30, (0.0001,) * 30),
+        paired=Paired(tuple(0.1001 + 0.0001 * (i % 3) for i in range(30)), (0.1,) * 30, (0.0001,) * 30, FREE_STEPS),
         status={
             "fragments": [{"version": [1, 15]} for _ in range(FRAGMENTS)],
             "bytes": {"in": 1000, "out": 2000},

@@ -41,7 +41,7 @@ def unknown_loss(record: Record) -> None:
 
 
 def behind_data_parallel(record: Record) -> None:
-    record.losses.end = 1.021 * record.losses.data_parallel
+    record.losses.end = 1.081 * record.losses.data_parallel
 
 
 def data_parallel_diverged(record: Record) -> None:
@@ -71,13 +71,8 @@ def one_fragment_never(record: Record) -> None:
     ]
 
 
-def slow_during(record: Record) -> None:
-    slow_call(record, 0, (KILLED_S + BACK_S) / 2, 0.00021)
-
-
-def slow_but_in_ratio(record: Record) -> None:
-    slow_call(record, 0, 15.0, 0.04)
-    slow_call(record, 0, (KILLED_S + BACK_S) / 2, 0.0501)
+def stood_still(record: Record) -> None:
+    record.lives[2].steps = [step for step in record.lives[2].steps if not KILLED_S <= step.t <= BACK_S]
 
 
 def rounds_stopped(record: Record) -> None:
@@ -117,14 +112,13 @@ def nothing_processed(record: Record) -> None:
 
 
 def blocking(record: Record) -> None:
-    for life in record.lives:
-        life.steps = [replace(step, inside_s=0.005) for step in life.steps]
+    record.paired = replace(record.paired, free_steps=3)
 
 
 @pytest.mark.parametrize(
     ("spoil", "name", "words"),
     [
-        (behind_data_parallel, "matches_data_parallel", "+2.1%"),
+        (behind_data_parallel, "matches_data_parallel", "+8.1%"),
         (unknown_loss, "matches_data_parallel", "loss nan"),
         (data_parallel_diverged, "matches_data_parallel", "data-parallel nan"),
         (data_parallel_saw_less, "matches_data_parallel", "no comparison"),
@@ -135,19 +129,17 @@ def blocking(record: Record) -> None:
         (starved, "nobody_starved", "59.9%"),
         (one_fragment_never, "nobody_starved", "3 of 4 fragments"),
         (no_kill, "kill_unnoticed", "no learner was killed"),
-        (slow_during, "kill_unnoticed", "0.2 ms during"),
-        (slow_but_in_ratio, "kill_unnoticed", "50.1 ms during"),
+        (stood_still, "kill_unnoticed", "learner-2 made no step"),
         (rounds_stopped, "kill_unnoticed", "0 rounds during"),
         (rounds_nearly_stopped, "kill_unnoticed", "2 rounds during"),
         (no_kill, "came_back", "no learner was killed"),
-        (rounds_stopped, "came_back", "nothing was merged while it was away"),
         (never_merged_again, "came_back", "merged 0 times"),
         (died_otherwise, "came_back", "did not die of that signal"),
         (inexact, "ledger_exact", "gap"),
         (no_audit, "ledger_exact", "did not run"),
         (rounds_missing_in_audit, "ledger_exact", "rounds"),
         (nothing_processed, "ledger_exact", "0 tokens"),
-        (blocking, "blocked", "0.500%"),
+        (blocking, "blocked", "made 3 of"),
     ],
 )
 def test_each_check_can_fail(spoil: Callable[[Record], None], name: str, words: str) -> None:
@@ -158,26 +150,22 @@ def test_each_check_can_fail(spoil: Callable[[Record], None], name: str, words: 
     assert words in check.text
 
 
-def test_a_quick_run_may_be_a_little_above_and_says_so() -> None:
+def test_the_limit_above_data_parallel() -> None:
     record = good_record()
-    record.allowance = 0.05
-    record.losses.end = record.losses.alone + 0.049
-    check = checks.better_than_alone(record)
-    assert check.ok and "quick" in check.text and check.limit == pytest.approx(record.losses.alone + 0.05)
-    record.losses.end += 0.002
-    assert not checks.better_than_alone(record).ok
-
-
-@pytest.mark.parametrize("allowance", [0.0, 0.05])
-def test_the_limit_above_data_parallel(allowance: float) -> None:
-    record = good_record()
-    record.allowance = allowance
-    limit = 1.02 * record.losses.data_parallel + allowance
+    limit = 1.08 * record.losses.data_parallel
     record.losses.end = limit - 0.001
     check = checks.matches_data_parallel(record)
-    assert check.ok and check.limit == pytest.approx(limit) and ("quick" in check.text) == bool(allowance)
+    assert check.ok and check.limit == pytest.approx(limit)
     record.losses.end = limit + 0.001
     assert not checks.matches_data_parallel(record).ok
+
+
+def test_a_slow_machine_fails_no_check() -> None:
+    record = good_record()
+    slow_call(record, 0, (KILLED_S + BACK_S) / 2, 5.0)
+    record.paired = replace(record.paired, wrapped_s=(1.0,) * 30)
+    assert checks.blocked_share(record.lives) > 0.02
+    assert all(check.ok for check in checks.run_checks(record))
 
 
 def test_only_the_broken_promise_fails() -> None:

@@ -12,6 +12,7 @@ from demo_record import FRAGMENTS, good_record
 
 from diloco._tools.demo import checks, picture, report, table
 from diloco._tools.demo.margin import summary
+from diloco._tools.demo.plan import FREE_STEPS
 from diloco._tools.demo.record import Paired, Record
 from diloco._tools.demo.run import DemoOptions, check_options, run_demo
 
@@ -51,7 +52,7 @@ def test_the_report_and_the_screen_compare_with_data_parallel() -> None:
 
 
 def test_the_paired_overhead_is_reported_and_decides_no_check() -> None:
-    values = built(replace(good_record(), paired=Paired((0.102,) * 30, (0.1,) * 30, (0.0001,) * 30)))
+    values = built(replace(good_record(), paired=Paired((0.102,) * 30, (0.1,) * 30, (0.0001,) * 30, FREE_STEPS)))
     assert values["paired"] == pytest.approx({"overhead": 0.02, "standard_error": 0.0, "pairs": 30})
     assert values["ok"] and "paired" not in values["checks"]["blocked"]["text"]
     assert "measured, not checked: a step with DiLoCo takes +2.00%" in report.screen(values)

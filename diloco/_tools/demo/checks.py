@@ -1,6 +1,6 @@
 """What the demo promises, checked on the record of a run. Pure functions; every check can fail.
 
-The limits are the promise of the demo, not measurements of one machine.
+Only a fault may fail a check, so none compares times. The report has the times, and `diloco bench` the goals for them.
 """
 
 from __future__ import annotations
@@ -9,15 +9,14 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from diloco._tools.demo.plan import FREE_STEPS
 from diloco._tools.demo.record import Kill, Life, Record, Step
 
 # Share by which the held-out loss may exceed that of data-parallel training. The baseline learns from every token, also
-# from those that the kill destroyed and those that were not merged yet at the end.
-MOST_ABOVE_DATA_PARALLEL = 0.02
+# from those that the kill destroyed and those that were not merged yet at the end. Both leave a plateau at a step
+# that depends on the order of the batches, which has put healthy runs up to 3.6 % apart. The limit is over twice that.
+MOST_ABOVE_DATA_PARALLEL = 0.08
 LEAST_MERGED = 0.60  # of the slowest learner's tokens
-MOST_RATIO = 2.0  # peers' longest call during the outage over before
-LONGEST_CALL_S = 0.050
-MOST_BLOCKED = 0.005  # share of training threads' time
 
 
 @dataclass(frozen=True)
@@ -49,12 +48,11 @@ def above_data_parallel(record: Record) -> float:
 
 def matches_data_parallel(record: Record) -> Check:
     losses = record.losses
-    limit = losses.data_parallel * (1 + MOST_ABOVE_DATA_PARALLEL) + record.allowance
+    limit = losses.data_parallel * (1 + MOST_ABOVE_DATA_PARALLEL)
     text = (
         f"held-out loss {losses.end:.3f}, data-parallel {losses.data_parallel:.3f} after {record.data_parallel_tokens}"
-        f" tokens: {above_data_parallel(record):+.1%} (limit {MOST_ABOVE_DATA_PARALLEL:+.0%}"
+        f" tokens: {above_data_parallel(record):+.1%} (limit {MOST_ABOVE_DATA_PARALLEL:+.0%})"
     )
-    text += f", and {record.allowance:g} more loss in a quick run)" if record.allowance else ")"
     same = record.data_parallel_tokens == record.tokens()
     if not same:
         text += f"; the learners processed {record.tokens()} tokens, so this is no comparison"
@@ -66,12 +64,9 @@ def better_than_alone(record: Record) -> Check:
     reference = len(record.steps_of(record.reference))
     same = record.alone_steps == reference
     text = f"held-out loss {losses.end:.3f}, one learner alone {losses.alone:.3f} after {record.alone_steps} steps"
-    limit = losses.alone + record.allowance
-    if record.allowance:
-        text += f" (quick run: up to {record.allowance:g} above it is allowed)"
     if not same:
         text += f"; the fastest learner made {reference} steps, so this is no comparison"
-    return Check("better_than_alone", same and losses.end < limit, losses.end, limit, text)
+    return Check("better_than_alone", same and losses.end < losses.alone, losses.end, losses.alone, text)
 
 
 def slowest(record: Record) -> str:
@@ -114,30 +109,19 @@ def rounds_between(record: Record, start: float, end: float) -> int:
     return sum(start <= r.t < end for r in record.rounds)
 
 
-def rounds_per_step(record: Record, start: float, end: float) -> float:
-    """Rounds merged per step of the reference learner between two times."""
-    steps = sum(start <= s.t < end for s in record.steps_of(record.reference))
-    return rounds_between(record, start, end) / steps if steps else math.nan
-
-
 def kill_unnoticed(record: Record) -> Check:
     kill = record.kill
     if kill is None:
-        return Check("kill_unnoticed", False, None, MOST_RATIO, "no learner was killed")
-    before, during = (peers_steps(record, kill, during) for during in (False, True))
-    ratio, longest = peers_ratio(record), longest_call(during)
-    first = min((life.joined_s for life in record.lives if life.joined_s is not None), default=0.0)
-    pace = [rounds_per_step(record, first, kill.at_s), rounds_per_step(record, kill.at_s, kill.back_at_s)]
-    rounds = rounds_between(record, kill.at_s, kill.back_at_s)
-    went_on = rounds > 0 and pace[1] >= pace[0] / 2
+        return Check("kill_unnoticed", False, None, record.fragments, "no learner was killed")
+    others = [life for life in record.lives if life.learner != kill.learner]
+    fewest = min(record.fragments_with(life, kill.at_s, kill.back_at_s) for life in others)
+    stood = [life.learner for life in others if not any(kill.at_s <= step.t <= kill.back_at_s for step in life.steps)]
     text = (
-        f"the others' longest time in a DiLoCo call: {longest_call(before) * 1e3:.1f} ms before,"
-        f" {longest * 1e3:.1f} ms during the outage (limit {LONGEST_CALL_S * 1e3:.0f} ms);"
-        f" longest gap between steps {longest_gap(before) * 1e3:.0f} and {longest_gap(during) * 1e3:.0f} ms;"
-        f" {rounds} rounds during the outage, {pace[1]:.2f} a step ({pace[0]:.2f} before)"
+        f"{rounds_between(record, kill.at_s, kill.back_at_s)} rounds during the outage merged each of the others into"
+        f" {fewest} of {record.fragments} fragments"
     )
-    ok = ratio <= MOST_RATIO and longest < LONGEST_CALL_S and went_on
-    return Check("kill_unnoticed", ok, ratio, MOST_RATIO, text)
+    text += f"; {', '.join(stood)} made no step" if stood else ""
+    return Check("kill_unnoticed", fewest == record.fragments and not stood, fewest, record.fragments, text)
 
 
 def came_back(record: Record) -> Check:
@@ -150,10 +134,7 @@ def came_back(record: Record) -> Check:
     text += f"killed at {kill.at_s:.1f} s, back at {kill.back_at_s:.1f} s, merged {again} times since"
     if not killed:
         text += "; it did not die of that signal"
-    went_on = rounds_between(record, kill.at_s, kill.back_at_s) > 0  # CI does not judge the timed kill_unnoticed.
-    if not went_on:
-        text += "; nothing was merged while it was away"
-    return Check("came_back", killed and went_on and again >= 1, again, 1, text)
+    return Check("came_back", killed and again >= 1, again, 1, text)
 
 
 def ledger_exact(record: Record) -> Check:
@@ -178,6 +159,6 @@ def blocked_share(lives: Iterable[Life]) -> float:
 
 
 def blocked(record: Record) -> Check:
-    share = blocked_share(record.lives)
-    text = f"{share:.3%} of the training threads' time inside DiLoCo (limit {MOST_BLOCKED:.1%})"
-    return Check("blocked", share < MOST_BLOCKED, share, MOST_BLOCKED, text)
+    made = record.paired.free_steps
+    text = f"a learner made {made} of {FREE_STEPS} steps while its syncer was stopped"
+    return Check("blocked", made == FREE_STEPS, FREE_STEPS - made, 0, text)

@@ -47,11 +47,9 @@ class Cluster:
         for path in (self.ledgers, self.weights, self.alone_weights, self.data_parallel_weights):
             path.mkdir(exist_ok=True)
 
-    def start_syncer(self, name: str = "syncer", event_log: bool = True) -> tuple[Process, str]:
+    def start_syncer(self, name: str, *options: str) -> tuple[Process, str]:
         """The process and its endpoint, "127.0.0.1:port"."""
-        command = [syncer_program(), "--bind", "127.0.0.1:0", "--preset", PRESET]
-        if event_log:
-            command += ["--event-log", str(self.events)]
+        command = [syncer_program(), "--bind", "127.0.0.1:0", "--preset", PRESET, *options]
         child = self.start(name, command)
         return child, child.wait_line("listening on ", stream="stdout").split("tcp://")[1].strip()
 
@@ -102,9 +100,11 @@ class Cluster:
         )
         return self.start_python("data-parallel", "data_parallel", asdict(config)), Path(config.progress)
 
-    def start_paired(self, endpoint: str, pairs: int) -> tuple[Process, Path]:
+    def start_paired(self, pairs: int) -> tuple[Process, Path]:
+        """With a syncer of its own. A step that waits for it must not be freed by the heartbeat timeout."""
+        syncer, endpoint = self.start_syncer("syncer-paired", "--heartbeat-timeout-s", "3600")
         out = self.folder / "paired.json"
-        config = {"syncer": endpoint, "pairs": pairs, "seed": self.seed, "out": str(out)}
+        config = {"syncer": endpoint, "syncer_pid": syncer.pid, "pairs": pairs, "seed": self.seed, "out": str(out)}
         return self.start_python("paired", "paired", config), out
 
     def start_python(self, name: str, module: str, config: dict[str, Any], fork: bool = True) -> Process:

@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -14,7 +15,7 @@ import diloco
 from diloco._tools.command import CommandError, handling
 from diloco._tools.demo.cluster import ONE_THREAD, Cluster, last_words
 from diloco._tools.demo.evaluate import CurveThread, Evaluator, Place, weight_files
-from diloco._tools.demo.plan import QUICK_ALLOWANCE, REFERENCE, SLOWDOWN, VICTIM
+from diloco._tools.demo.plan import REFERENCE, SLOWDOWN, VICTIM
 from diloco._tools.demo.record import Kill, LossPoint, Paired, Record
 from diloco._tools.demo.table import Phase, Screen
 from diloco._tools.demo.watch import StatusPoller, Tail, Watcher
@@ -23,6 +24,7 @@ from diloco.testing import ForkServer, Process, ProcessError
 POLL_S = 0.1
 CLOSE_PATIENCE_S = 30.0
 STEP_PATIENCE_S = 60.0
+MERGE_PATIENCE_S = 120.0  # includes the start of an interpreter that imports torch
 PACE_STEPS = 8  # the speed of the slower learners follows the mean of so many steps of the fastest
 PAIRS, QUICK_PAIRS = 60, 30
 BASELINES_SHARE = 1.2  # guess for the estimate of the rest: the time of both baselines over that of the training
@@ -68,8 +70,7 @@ class Experiment:
     def __init__(self, seed: int, steps: int, quick: bool, folder: Path, screen: Screen, forks: ForkServer) -> None:
         self.quick = quick
         self.screen = screen
-        allowance = QUICK_ALLOWANCE if quick else 0.0
-        self.record = Record(seed=seed, steps=steps, reference=REFERENCE, allowance=allowance)
+        self.record = Record(seed=seed, steps=steps, reference=REFERENCE)
         self.cluster = Cluster(folder, seed, forks)
         self.watcher = Watcher(self.record, self.cluster.events)
         self.threads: list[StatusPoller | CurveThread] = []
@@ -83,7 +84,7 @@ class Experiment:
     def run(self, whole: bool) -> Record:
 
         record = self.record
-        syncer, self.cluster.endpoint = self.cluster.start_syncer()
+        syncer, self.cluster.endpoint = self.cluster.start_syncer("syncer", "--event-log", str(self.cluster.events))
         self.watcher.syncer_is_up_for(diloco.status(self.cluster.endpoint, timeout_s=10.0)["uptime_s"])
         poller = StatusPoller(self.cluster.endpoint)
         poller.start()
@@ -134,9 +135,21 @@ class Experiment:
         self.complete_kill()
 
     def until(self, text: str, steps: int, poller: StatusPoller) -> None:
-        """Watches until the reference learner has made `steps` steps."""
+        """Watches until the reference learner has made `steps` steps, and then until all who run have been merged into
+        every fragment since the call. How long that takes depends on the machine. If it never comes, a check fails."""
+        began, record = self.watcher.now(), self.record
+        self.watch(text, poller, lambda: self.reference_steps() >= steps)
+        running = [life for life in record.lives if life.ended_s is None]
+        deadline = time.monotonic() + MERGE_PATIENCE_S
+
+        def all_merged() -> bool:
+            return all(record.fragments_with(life, began) == record.fragments for life in running)
+
+        self.watch(text, poller, lambda: all_merged() or time.monotonic() > deadline)
+
+    def watch(self, text: str, poller: StatusPoller, done: Callable[[], bool]) -> None:
         seen, since = self.reference_steps(), time.monotonic()
-        while self.reference_steps() < steps:
+        while not done():
             self.cluster.check_alive(self.record.lives)
             if self.reference_steps() > seen:
                 seen, since = self.reference_steps(), time.monotonic()
@@ -159,7 +172,7 @@ class Experiment:
         if len(done) < 8:
             return None
         pace = (done[-1].t - done[0].t) / (len(done) - 1)
-        return pace * (self.record.steps - len(done)) + BASELINES_SHARE * pace * self.record.steps
+        return pace * max(0, self.record.steps - len(done)) + BASELINES_SHARE * pace * self.record.steps
 
     def kill(self, name: str) -> None:
         life = self.record.lives_of(name)[-1]
@@ -235,12 +248,12 @@ class Experiment:
     def paired(self) -> None:
         """With a free core, as a training machine has: the network threads must not compete with the training."""
         pairs = QUICK_PAIRS if self.quick else PAIRS
-        _, endpoint = self.cluster.start_syncer("syncer-paired", event_log=False)
-        child, out = self.cluster.start_paired(endpoint, pairs)
+        child, out = self.cluster.start_paired(pairs)
         while not self.has_ended(child, "the paired run"):
             self.screen.show(self.record, Phase(f"wrapped and bare steps in turn, {pairs} pairs", 0, 0))
             time.sleep(POLL_S)
-        self.record.paired = Paired(**{k: tuple(v) for k, v in json.loads(out.read_text()).items()})
+        values = json.loads(out.read_text())
+        self.record.paired = Paired(free_steps=values.pop("free_steps"), **{k: tuple(v) for k, v in values.items()})
 
     def has_ended(self, child: Process, what: str) -> bool:
         if (code := child.returncode) not in (None, 0):

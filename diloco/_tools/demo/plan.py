@@ -15,9 +15,8 @@ LEARNING_RATE = 6e-3
 
 STEPS = 256
 QUICK_STEPS = 168
-# So early the outer optimizer has made few steps: `--quick` allows this much more loss in both comparisons.
-QUICK_ALLOWANCE = 0.05
 LEAST_STEPS = 144  # fewer leave no time to come back and be merged
+FREE_STEPS = 48  # that a learner must make while its syncer is stopped: three syncs of the preset
 WEIGHTS_EVERY = 24  # steps between two points of the loss curve
 
 

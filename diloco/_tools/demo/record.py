@@ -129,6 +129,7 @@ class Paired:
     wrapped_s: tuple[float, ...] = ()
     bare_s: tuple[float, ...] = ()
     inside_s: tuple[float, ...] = ()
+    free_steps: int = 0  # that the wrapped one then made while its syncer was stopped
 
 
 @dataclass
@@ -139,7 +140,6 @@ class Record:
     steps: int
     fragments: int = 0
     reference: str = ""  # the fastest learner
-    allowance: float = 0.0  # added to the limit of both loss comparisons
     lives: list[Life] = field(default_factory=list)
     rounds: list[Round] = field(default_factory=list)
     kill: Kill | None = None
@@ -168,6 +168,10 @@ class Record:
 
     def rounds_with(self, incarnation: str) -> list[Round]:
         return [one for one in self.rounds if any(member.incarnation == incarnation for member in one.members)]
+
+    def fragments_with(self, life: Life, start: float, end: float = math.inf) -> int:
+        """Into how many fragments this process was merged between two times."""
+        return len({one.fragment for one in self.rounds_with(life.incarnation) if start <= one.t < end})
 
     def batch_order(self) -> list[int]:
         """For each step of any learner, in the order of time, the index in `lives` of the process that made it."""

@@ -63,10 +63,7 @@ def build(record: Record, checks: list[Check], command: str) -> dict[str, Any]:
 
 
 def paired_overhead(paired: Paired) -> tuple[float, float]:
-    """(overhead, its standard error) as shares of a bare step: trimmed mean of the differences of paired steps.
-
-    It is reported and not checked, because the standard error of so few pairs is as large as the limit of `blocked`.
-    """
+    """(overhead, its standard error) as shares of a bare step: trimmed mean of the differences of paired steps."""
     differences = sorted(w - b for w, b in zip(paired.wrapped_s, paired.bare_s, strict=True))
     if len(differences) < 10:
         return math.nan, math.nan
