@@ -1,10 +1,11 @@
 # Each target does all the set-up it needs on a fresh machine.
-.PHONY: help setup demo test docs test-gpu soak soak-peers race
+.PHONY: help setup demo test test-all docs test-gpu soak soak-peers race
 
 help:
 	@echo "make setup       install system packages and torch, create .venv, and build"
 	@echo "make demo        train four learners, kill one, and compare with data-parallel training"
-	@echo "make test        run the C++ and Python tests"
+	@echo "make test        run the quick tests of every layer, and one real launch"
+	@echo "make test-all    run all tests; SUITE=rest leaves out those of make test"
 	@echo "make docs        build the manual in build/site/"
 	@echo "make test-gpu    run the device tests and the GPU benchmark on a machine with a GPU"
 	@echo "make soak        run the long tests; the report goes to build/soak/"
@@ -18,7 +19,11 @@ demo: setup
 	@.venv/bin/diloco demo $(ARGS)
 
 test:
-	@tools/run_tests.sh $(ARGS)
+	@tools/run_tests.sh quick $(ARGS)
+
+SUITE = all
+test-all:
+	@tools/run_tests.sh $(SUITE) $(ARGS)
 
 docs:
 	@tools/check_docs.sh

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # `make setup`: system packages, .venv with torch, the package built in place. Seconds when nothing changed.
 # `tools/setup.sh test` also installs the extra `test` (90 MB to download, 480 MB unpacked, 25 s), Prometheus and, as root,
-# headless Chromium, for `make test`. `tools/setup.sh system` stops after the system packages of the C++ build.
+# headless Chromium, for `make test-all`. `tools/setup.sh system` stops after the system packages of the C++ build.
 #   PYTHON      interpreter the environment is made from (default: python3)
 #   CMAKE_ARGS  further arguments to the configure step
 set -euo pipefail

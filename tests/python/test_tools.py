@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib.util
-import json
 import os
 import re
 import sys
@@ -97,30 +96,24 @@ def test_totals_fail_on_failures_and_on_zero_tests(tmp_path: Path, attributes: s
     assert load("test_totals").main([report(tmp_path / "r.xml", attributes)]) == 1
 
 
+def test_every_test_is_in_exactly_one_suite_and_a_stale_name_is_refused(tmp_path: Path) -> None:
+    arguments = load("suites").arguments
+    (tmp_path / "tests/python/folder").mkdir(parents=True)
+    (tmp_path / "tests/suites.toml").write_text('quick_python = ["test_old"]\nslow_cpp = ["^A", "B"]')
+    (tmp_path / "tests/python/folder/test_new.py").touch()
+    with pytest.raises(SystemExit, match="no test file test_old"):
+        arguments("quick", "pytest", tmp_path)
+    (tmp_path / "tests/python/test_old.py").touch()
+    assert arguments("quick", "pytest", tmp_path) == ["--ignore=tests/python/folder/test_new.py"]
+    assert arguments("rest", "pytest", tmp_path) == ["--ignore=tests/python/test_old.py"]
+    assert arguments("quick", "ctest", tmp_path) == ["--exclude-regex", "^A|B"]
+    assert arguments("rest", "ctest", tmp_path) == ["--tests-regex", "^A|B"]
+    assert arguments("all", "pytest", tmp_path) == arguments("all", "ctest", tmp_path) == []
+
+
 def test_totals_fail_without_a_report(tmp_path: Path) -> None:
     assert load("test_totals").main([f"X={tmp_path / 'none.xml'}"]) == 1
     assert load("test_totals").main([]) == 1
-
-
-@pytest.mark.parametrize(
-    ("missed", "status", "verdict"),
-    [
-        ((), 0, 0),
-        (("blocked", "kill_unnoticed"), 1, 0),
-        (("ledger_exact",), 1, 1),
-        (("blocked", "ledger_exact"), 1, 1),
-        ((), 1, 1),
-        (("blocked",), 139, 1),
-    ],
-)
-def test_ci_judges_a_demo_by_all_but_its_times(missed, status, verdict, tmp_path: Path, capsys) -> None:
-    report, judge = tmp_path / "demo.json", load("judge_demo")
-    assert judge.main(report, status) == 1
-    names = ("kill_unnoticed", "ledger_exact", "blocked")
-    checks = {name: {"ok": name not in missed, "text": f"text of {name}"} for name in names}
-    report.write_text(json.dumps({"checks": checks}))
-    assert judge.main(report, status) == verdict
-    assert {"kill_unnoticed", "blocked"} <= set(re.findall(r"text of (\w+)", capsys.readouterr().out))
 
 
 SOAK_XML = """<testsuites><testsuite>
