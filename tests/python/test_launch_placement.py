@@ -70,3 +70,5 @@ def test_on_slurm_the_syncer_can_have_a_node_of_its_own(changes, monkeypatch):
     placement = slurm.placement(options(**changes))
     assert re.findall(r"--nodelist=(\w+)", str(placement.seats)) == ["n2", "n3"]
     assert placement.cores.of_shard == 32
+    shared = slurm.placement(options(gpus=2))
+    assert (shared.cores.of_shard, [seat.variables for seat in shared.seats]) == (16, [{"OMP_NUM_THREADS": "16"}, {}])

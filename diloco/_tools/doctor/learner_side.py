@@ -400,7 +400,7 @@ class _Learner:
             caveat = "The syncer has not timed its merge yet, so this assumes a machine like this one for it."
         encode_s = 0.0  # a step that the run has timed includes it, and the kernels do it on the GPU
         if self.asked.step_s and not (torch.cuda.is_available() and _has_kernels()):
-            encode_s = encode_seconds(self.specs, settings, max(1, self.own["staging_threads"]))
+            encode_s = encode_seconds(self.specs, settings, self.own["staging_threads"])
         fragments = max(1, len(_C.explain_plan(self.specs, settings)[0].fragments) // len(self.shards))
         up_s, down_s = self.transfer_s.values()
         forecast = Forecast(settings, self.step_time()[0], fragments, merge_s, up_s, down_s, encode_s, on_device)

@@ -14,6 +14,10 @@ class Cores(NamedTuple):
     of_rank: int
     warning: str = ""
 
+    @property
+    def variables_of_rank(self) -> dict[str, str]:
+        return {"OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS") or str(self.of_rank)}
+
 
 def divide(options: LaunchOptions, ranks: int, ranks_have_gpus: bool) -> Cores:
     """The shards get half of the cores if only they compute on the CPU, else a quarter, and all if they are alone.

@@ -49,6 +49,8 @@ def _wait_for_syncer(address: str) -> None:
 
 
 def _torchrun(ranks: int, program: list[str], scratch: str) -> int:
+    # On a cluster only the node knows its cores. torchrun would give each rank one thread.
+    os.environ.setdefault("OMP_NUM_THREADS", str(max(1, len(os.sched_getaffinity(0)) // ranks)))
     gc.disable()  # Searching torch's objects for garbage, now and at the exit, would delay every restart.
     from torch.distributed import run
     from torch.distributed.elastic.multiprocessing.api import SignalException

@@ -22,8 +22,7 @@ def visible_gpus() -> list[str]:
 def placement(options: LaunchOptions) -> Placement:
     shares, shard_gpus = _divide_gpus(options)
     cores = divide(options, options.learners * options.ranks, any(shares))
-    threads = {"OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS") or str(cores.of_rank)}
-    seats = [Seat(variables=threads | {"CUDA_VISIBLE_DEVICES": ",".join(share)}) for share in shares]
+    seats = [Seat(variables=cores.variables_of_rank | {"CUDA_VISIBLE_DEVICES": ",".join(share)}) for share in shares]
     return Placement(seats, cores=cores, shard_gpus=shard_gpus)
 
 

@@ -78,7 +78,7 @@ def placement(options: LaunchOptions) -> Placement:
     if options.gpus == 0:
         step.append("--gres=none")
     seats = [
-        Seat([*step, f"--nodelist={node}", f"--job-name={name}"])
+        Seat([*step, f"--nodelist={node}", f"--job-name={name}"], cores.variables_of_rank if node == here else {})
         for name, node in zip(options.names, nodes, strict=False)
     ]
     return Placement(seats, dialled_as(address[1] if address else here), options.keys, signals_all=True, cores=cores)
