@@ -74,7 +74,9 @@ CALLS: dict[str, tuple[Any, tuple[Any, ...]]] = {
 
 
 def test_every_operator_is_called_here() -> None:
-    names = {name.removeprefix("diloco::") for name in torch._C._dispatch_get_all_op_names() if "diloco::" in name}
+    names = {
+        name.removeprefix("diloco::") for name in torch._C._dispatch_get_all_op_names() if name.startswith("diloco::")
+    }
     assert names == {op.__name__ for op, _ in CALLS.values()}
 
 
