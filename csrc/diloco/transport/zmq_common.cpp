@@ -95,7 +95,9 @@ Context::Context(unsigned most_threads) {
   zmq_version(&major, &minor, &patch);
   check_zmq_version(major, minor, patch);
   handle_ = zmq_ctx_new();
-  zmq_ctx_set(handle_, ZMQ_IO_THREADS, static_cast<int>(std::min(usable_cores(), most_threads)));
+  // libzmq deals connections to its threads in turn, and control and bulk connections alternate. Of an even number of threads, half
+  // would get all the bulk ones.
+  zmq_ctx_set(handle_, ZMQ_IO_THREADS, static_cast<int>(std::min(usable_cores(), most_threads) | 1U));
   keep_freed_chunks();
 }
 

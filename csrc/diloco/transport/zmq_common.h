@@ -57,8 +57,7 @@ void check_zmq_version(int major, int minor, int patch);
 
 class Context {
  public:
-  // One I/O thread of libzmq's: with several a server would see frames of connections before it hears that they are there.
-  // Starts one I/O thread for every core, but at most `most_threads`. Each connection stays with one of them.
+  // Starts one I/O thread for every core, but at most `most_threads`, rounded up to an odd number. Each connection stays with one of them.
   explicit Context(unsigned most_threads = 1);
   ~Context() { terminate(); }
   Context(const Context&) = delete;
