@@ -72,9 +72,17 @@ class LaneWatch {
     }
     return std::nullopt;
   }
+  bool heard_since(std::size_t lane, TimePoint since) const { return heard_.at(lane) > since; }
+  // Whether the peer's watch needs heartbeats on the lanes now. They share a narrow link with the chunks, so there are four in a limit.
+  bool take_turn(TimePoint now, Seconds heartbeat_timeout_s) {
+    if (now < turn_at_) return false;
+    turn_at_ = now + limit_s(heartbeat_timeout_s) / 4;
+    return true;
+  }
 
  private:
   std::vector<TimePoint> heard_;
+  TimePoint turn_at_ = 0.0;
 };
 
 }  // namespace diloco

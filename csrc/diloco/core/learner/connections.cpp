@@ -307,9 +307,11 @@ void Connections::beat(ShardLink& link) {
   beat.discarded = link.discarded;
   links_.send(link, Channel::kControl, {.type = MessageType::kHeartbeat}, encode(beat));
   if (!link.up()) return;
-  // A bulk connection may be idle for long. Middle boxes would forget it, and the syncer would take it for dead.
+  const bool all = link.lane_watch.take_turn(now(), settings().heartbeat_timeout_s);
   for (std::uint16_t lane = 0; lane < link.lanes; ++lane) {
-    links_.send(link, bulk_channel(lane), {.type = MessageType::kHeartbeat}, encode(Heartbeat{}));
+    // Middle boxes forget a connection on which nothing passes.
+    const bool idle = !link.lane_watch.heard_since(lane, now() - settings().heartbeat_interval_s);
+    if (all || idle) links_.send(link, bulk_channel(lane), {.type = MessageType::kHeartbeat}, encode(Heartbeat{}));
   }
 }
 

@@ -109,11 +109,7 @@ void Presence::beat(Session& session) {
     session.liveness.said(now());
     session.presence.told_tokens_ = context().tokens_of_others(session);
     send(session.control, MessageType::kHeartbeat, &session, encode(Heartbeat{}));
-    // These share a narrow link with the versions, so they are as few as the limit allows with room to spare.
-    if (now() >= session.presence.lanes_due_at_) {
-      session.presence.lanes_due_at_ = now() + (LaneWatch::limit_s(settings().heartbeat_timeout_s) / 4);
-      beat_on(session.lanes.front());
-    }
+    if (BulkLane& first = session.lanes.front(); first.watch.take_turn(now(), settings().heartbeat_timeout_s)) beat_on(first);
   }
   for (std::size_t part = 1; part < session.lanes.size(); ++part) {
     BulkLane& lane = session.lanes[part];
