@@ -4,7 +4,8 @@ diloco launch --learners 2 --ranks 4 --preset pretrain --max-tokens 2e9 --out ru
 
 On a CPU, use --ranks 1 and --max-tokens 3e4, and give the script --batch 1 --length 128. The default text is the source
 of Python's standard library, which is enough for a trial. A killed learner is restarted, takes the optimizer state of
-another one and continues its share of the text. The losses are in run/logs, and from_pretrained() loads --save.
+another one and continues its share of the text. The losses are in run/logs. Add --save DIRECTORY to get a model for
+from_pretrained(). The first run downloads the tokenizer.
 
 Needs: pip install transformers
 """
@@ -66,7 +67,7 @@ def train(options: argparse.Namespace, device: torch.device) -> None:
     scheduler = diloco.ProgressLR(optimizer, warmup=0.05, decay="cosine", final=0.1)  # it follows the token budget
     leads = distributed.get_rank() == 0
     if leads:
-        print(f"held-out loss at the start: {held_out_loss(gpt2, held_out, device):.4f}", flush=True)
+        print(f"held-out loss at the start, on {device}: {held_out_loss(gpt2, held_out, device):.4f}", flush=True)
     first = optimizer.recover(shared={"scheduler": scheduler}).step
     loader.resume(optimizer, tokens=options.length)
 

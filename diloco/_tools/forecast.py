@@ -74,11 +74,13 @@ class Forecast:
         if set(codecs.values()) - _NARROWER.keys():
             return "A faster link lifts that bound"
         flags = " ".join(f"--setting {name}={_NARROWER[codec]}" for name, codec in codecs.items())
-        return f"A faster link lifts that bound, and {flags} halves the bytes"
+        return f"A faster link lifts that bound, and {flags} halves the bytes at some cost in loss"
 
     def __str__(self) -> str:
-        asked = ", as asked" if round(self.steps) == self.asked else f" instead of every {self.asked}"
-        bound = {"learner": "The learners bound", "merge": "The merge bounds", "link": "The link bounds"}[self.bound]
+        asked = ", on schedule" if round(self.steps) == self.asked else f" instead of every {self.asked}"
+        bound = {"learner": "Only the learners' speed bounds", "merge": "The merge bounds", "link": "The link bounds"}[
+            self.bound
+        ]
         times = {"of merging": self.merge_s, "on the link": self.link_s, "of a learner's CPU": self.encode_s}
         *first, last = [f"{duration(seconds)} {what}" for what, seconds in times.items() if seconds] or ["no time"]
         needs = f"{', '.join(first)} and {last}" if first else last

@@ -28,7 +28,7 @@ def doctor(
         typer.Option(metavar="MODULE:FUNCTION|FILE", help="A function that returns the model, or a state_dict file."),
     ] = None,
     step_s: Annotated[
-        float, typer.Option("--step-s", min=0.0, metavar="S", help="Seconds per step. Default: the run's, or 1.")
+        float, typer.Option("--step-s", min=0.0, metavar="S", help="Seconds per step. --syncer knows the run's.")
     ] = 0.0,
     bind: Annotated[
         str | None,
@@ -54,14 +54,14 @@ def doctor(
     ] = None,
     merge_device: Annotated[str | None, typer.Option(metavar="DEVICE", help="The same as for diloco syncer.")] = None,
     link: Annotated[
-        str | None, typer.Option(metavar="RATE", help="What a learner's link carries each way, such as 100Mbit.")
+        str | None, typer.Option(metavar="RATE", help="Without --syncer: a learner's link, such as 100Mbit.")
     ] = None,
     timeout_s: Annotated[
         float, typer.Option("--timeout-s", min=1.0, help="Time limit in seconds for all requests to the syncer.")
     ] = 60.0,
     json_file: JsonFile = None,
 ) -> int:
-    """Check whether this machine is ready to run a syncer, or with --syncer, a learner."""
+    """Check whether this machine is ready to run a syncer, or with --syncer, a learner. Predict the sync interval."""
     from diloco._tools.doctor import LearnerSide, SyncerSide, check_learner, check_syncer
     from diloco._tools.doctor.interval import bytes_per_s
     from diloco._tools.doctor.report import SCHEMA
@@ -78,7 +78,7 @@ def doctor(
             "--merge-device and --link, or --syncer"
         )
     if link is not None and not (model and step_s):
-        raise CommandError("--link serves to predict the sync interval, which also needs --model and --step-s")
+        raise CommandError(f"--link serves to predict the sync interval; give {'--step-s' if model else '--model'} too")
     if merge_device and not model:
         raise CommandError("--merge-device is tried with a matrix of the model; give --model too")
     if not math.isfinite(step_s):

@@ -34,7 +34,8 @@ def launch(
     merge_device: Annotated[
         str | None,
         typer.Option(
-            metavar="DEVICE", help="Merge on GPUs: cuda gives each shard its own, and cuda:N shares that one."
+            metavar="DEVICE",
+            help="cuda gives each shard its own GPU. With cuda:N all use that GPU, beside its learner.",
         ),
     ] = None,
     merge_threads: Annotated[

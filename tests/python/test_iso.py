@@ -120,6 +120,8 @@ def test_doctor_estimates_the_merge_before_a_run():
         return check_syncer(side)
 
     assert asked(1e3).ready
+    crowded = SyncerSide("127.0.0.1:0", settings={"merge": "iso"}, model="test_iso:hidden_layers", merge_threads=9999)
+    assert "--merge-threads: expected at most this machine's" in check_syncer(crowded).verdict
     assert "give --step-s" in merge_check(asked(0.0)).text
     wrong = asked(1e-9).first_wrong
     assert wrong.name == "merge" and "--merge-threads" in wrong.text and "Raise sync_every to" in wrong.text

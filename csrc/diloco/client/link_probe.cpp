@@ -114,19 +114,22 @@ class Prober {
   }
 
   // Bytes per second of the fastest train, and what was moved.
-  double rate(bool up, std::uint64_t* moved) {
+  double rate(bool up, Seconds round_trip_s, std::uint64_t* moved) {
     double best = 0.0;
     for (const Train& train : kTrains) {
       std::vector<TimePoint> came;
+      TimePoint began = 0.0;
       bool whole = false;
       while (!whole) {
         came.clear();
+        began = monotonic_now();
         const std::uint64_t first = number_ + 1;
         for (std::uint64_t i = 0; i < train.frames; ++i) ask(up ? train.bytes : 0, up ? 0 : train.bytes);
         *moved += train.frames * train.bytes;
         whole = answers(first, train.frames, train.frames * train.bytes, &came);
       }
-      const Seconds took = std::max(came.back() - came.front(), 1e-6);
+      // On a busy machine the answers are read in one burst, so the time since the first request bounds the rate too.
+      const Seconds took = std::max({came.back() - came.front(), (came.back() - began - round_trip_s) / 2, 1e-6});
       best = std::max(best, static_cast<double>((came.size() - 1) * train.bytes) / took);
       if (took >= kLongEnough || came.size() < train.frames) break;
     }
@@ -159,8 +162,8 @@ LinkProbe probe_link(const std::string& endpoint, Seconds timeout, const KeyFile
   Prober prober(endpoint, monotonic_now() + timeout, keys);
   LinkProbe out;
   out.round_trip_s = prober.round_trip();
-  out.up_bytes_per_s = prober.rate(true, &out.up_bytes);
-  out.down_bytes_per_s = prober.rate(false, &out.down_bytes);
+  out.up_bytes_per_s = prober.rate(true, out.round_trip_s, &out.up_bytes);
+  out.down_bytes_per_s = prober.rate(false, out.round_trip_s, &out.down_bytes);
   out.waited_s = prober.waited();
   return out;
 }

@@ -43,8 +43,8 @@ def report_merge(report: Report, merge_s: float, source: str, settings: Mapping[
         cheaper = "; merge = rda costs far less than iso, and gives a worse model" if settings["merge"] == "iso" else ""
         raise Wrong(
             f"expected a merge that keeps up, but {text}. Raise sync_every to "
-            f"{math.ceil(_HEADROOM * merge_s / step_s)} or more, or give the syncer more cores (see --merge-threads) "
-            f"or a GPU (--merge-device cuda){cheaper}",
+            f"{math.ceil(_HEADROOM * merge_s / step_s)} or more, which leaves a margin, or give the syncer more cores "
+            f"(see --merge-threads) or a GPU (--merge-device cuda){cheaper}",
             merge_s_per_sync=merge_s,
         )
     report.add("merge", "ok", text, merge_s_per_sync=merge_s)

@@ -238,6 +238,11 @@ class _Syncer:
     @cached_property
     def merge_s(self) -> float:
         asked, members = self.asked, self.asked.learners or int(self.settings["min_quorum"])
+        if asked.merge_threads > cores():
+            raise Wrong(
+                f"--merge-threads: expected at most this machine's {counted(cores(), 'core')}, got "
+                f"{asked.merge_threads}; give fewer, or run this on the syncer's machine"
+            )
         try:
             return merge_seconds(self.specs, self.settings, members, asked.merge_threads or cores(), asked.merge_device)
         except (ValueError, RuntimeError) as error:  # of the device
@@ -245,7 +250,13 @@ class _Syncer:
 
     def check_merge(self) -> None:
         where = self.asked.merge_device or counted(self.asked.merge_threads or cores(), "thread")
-        report_merge(self.report, self.merge_s, f"estimated for {where} here", self.settings, self.asked.step_s)
+        report_merge(
+            self.report,
+            self.merge_s,
+            f"estimated for {where} under this machine's present load",
+            self.settings,
+            self.asked.step_s,
+        )
 
     def check_interval(self) -> None:
         fragments, rate = _C.explain_plan(self.specs, self.settings)[0].fragments, self.asked.link_bytes_per_s

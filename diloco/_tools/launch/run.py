@@ -117,7 +117,8 @@ def _opening(options: LaunchOptions, address: str, tokens: int, finished: bool) 
 
 def _where_it_merges(options: LaunchOptions, cores: Cores) -> str:
     who = "The syncer" if options.shards == 1 else f"Each of the {options.shards} shards"
-    where = f"on {options.merge_device or 'the CPU'} with {counted(cores.of_shard, 'thread')}"
+    device = f"torch's device {options.merge_device}" if options.merge_device else "the CPU"
+    where = f"on {device} with {counted(cores.of_shard, 'thread')}"
     return f"{who} merges {where}. The sync interval to expect follows after a few steps. {cores.warning}".strip()
 
 
