@@ -91,7 +91,7 @@ class Forecast:
 
 
 def forecast_of(status: Status) -> Forecast | None:
-    """From what a syncer has timed, which is enough after a few steps and rounds."""
+    """From what a syncer has timed, which is enough before the first sync has ended."""
     timings = status["timings"]
     rows = [row for row in status["learners"] if row["state"] == "live" and row["step"] >= _SETTLED_AFTER]
     if not (rows and timings["step_s"] and timings["expected_merge_s_per_sync"]):

@@ -83,8 +83,9 @@ def test_a_learner_that_is_ready(running: diloco.Syncer, tmp_path: Path) -> None
     assert (report["side"], report["ready"], report["verdict"]) == ("learner", True, "ready")
     checks = {check["name"]: check for check in report["checks"]}
     assert list(checks) == [
-        "address", "connect", "syncer", "clock", "settings", "link", "model", "memory", "bandwidth",
+        "address", "connect", "syncer", "clock", "settings", "link", "model", "memory", "bandwidth", "interval",
     ]  # fmt: skip
+    assert checks.pop("interval")["steps"] == QUICK["sync_every"]
     assert {check["state"] for check in checks.values()} == {"ok"}
     assert (checks["connect"]["local_address"], checks["connect"]["interface"]) == ("127.0.0.1", "lo")
     assert checks["syncer"]["learners"] == 1

@@ -95,7 +95,7 @@ class _Learner:
             self.report.check("memory", self.check_memory)
             if self.link:
                 self.report.check("bandwidth", self.check_bandwidth)
-        if self.status and self.status["timings"]["expected_merge_s_per_sync"] > 0:
+        if self.status and self.status["timings"]["merge_s_per_sync"] > 0:
             self.report.check("merge", self.check_merge)
         if self.transfer_s:
             self.report.check("interval", self.check_interval)
@@ -387,7 +387,11 @@ class _Learner:
         timings = self.status["timings"]
         step_s = self.asked.step_s or timings["step_s"]
         report_merge(
-            self.report, timings["expected_merge_s_per_sync"], "measured by the syncer", self.status["settings"], step_s
+            self.report,
+            timings["expected_merge_s_per_sync"] or timings["merge_s_per_sync"],
+            "measured by the syncer",
+            self.status["settings"],
+            step_s,
         )
 
     def check_interval(self) -> None:

@@ -12,6 +12,7 @@ from diloco._tools.units import duration
 from diloco.parameters import Spec
 
 _HEADROOM = 1.5  # of the advice, because the times of merges and steps vary
+_IN_A_SYNCER = 1.2  # it also validates, takes checksums and has cold caches; fitted to runs of GPT-2
 _SAMPLE = 1 << 22  # elements for each thread; larger matrices are merged at about the same rate
 
 
@@ -28,7 +29,7 @@ def merge_seconds(specs: list[Spec], settings: dict[str, str], members: int, thr
     native.add_sync(sample, alone, min(members, 64), device)
     native.run("sync")  # to warm up
     took = statistics.median(native.run("sync") for _ in range(5))
-    return took * sum(_C.merge_work(specs, settings)) / sum(_C.merge_work(sample, alone))
+    return _IN_A_SYNCER * took * sum(_C.merge_work(specs, settings)) / sum(_C.merge_work(sample, alone))
 
 
 def report_merge(report: Report, merge_s: float, source: str, settings: Mapping[str, str], step_s: float) -> None:

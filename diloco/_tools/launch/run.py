@@ -119,7 +119,7 @@ def _where_it_merges(options: LaunchOptions, cores: Cores) -> str:
     who = "The syncer" if options.shards == 1 else f"Each of the {options.shards} shards"
     device = f"torch's device {options.merge_device}" if options.merge_device else "the CPU"
     where = f"on {device} with {counted(cores.of_shard, 'thread')}"
-    return f"{who} merges {where}. The sync interval to expect follows after a few steps. {cores.warning}".strip()
+    return f"{who} merges {where}. The sync interval to expect follows in the first sync. {cores.warning}".strip()
 
 
 def _where_to_watch(urls: list[str]) -> str:

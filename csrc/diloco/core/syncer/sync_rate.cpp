@@ -14,14 +14,19 @@ Seconds SyncRate::merge_s_per_sync() const {
   return total;
 }
 
+// The first merges touch fresh memory and run beside the storing of the first weights. So until every fragment has been timed, the
+// quickest one stands for all.
 Seconds SyncRate::expected_merge_s_per_sync() const {
-  double all = 0.0, timed = 0.0;
+  double all = 0.0, timed = 0.0, quickest = kNever;
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
     const double work = fragments_.owns(p) ? merge_work(fragments_[p]) : 0.0;
     all += work;
-    timed += fragments_[p].merge_s > 0.0 ? work : 0.0;
+    if (work == 0.0 || fragments_[p].merge_s <= 0.0) continue;
+    timed += work;
+    quickest = std::min(quickest, fragments_[p].merge_s / work);
   }
-  return timed > all / 5.0 ? merge_s_per_sync() * all / timed : 0.0;
+  if (timed == all) return merge_s_per_sync();
+  return timed > all * 2.0 / 3.0 ? quickest * all : 0.0;
 }
 
 // It warns after a whole sync of the model has been too slow, so one interrupted merge is not enough.

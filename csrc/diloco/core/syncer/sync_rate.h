@@ -11,7 +11,7 @@ class SyncRate : Component {
   explicit SyncRate(const Component& base) : Component(base) {}
 
   Seconds merge_s_per_sync() const;
-  // The same, extrapolated to the fragments that have not been merged yet. It is 0 until a fifth of the work has been timed.
+  // The same, extrapolated to the fragments that have not been merged yet. It is 0 until two thirds of the work have been timed.
   Seconds expected_merge_s_per_sync() const;
   void time_merge(const Round& round);
   LogLevel pace_level() const;
