@@ -99,7 +99,7 @@ void DeviceMover::prepare(std::vector<Adoption> adoptions) {
     SlabPasses* passes = &passes_for(adoption.items, adoption.part_of_change ? kScattered : nullptr);
     const auto one =
         prepared_.emplace_back(std::make_shared<Prepared>(Prepared{std::move(adoption), {}, std::move(loads), taken, passes, 0}));
-    one->job = worker_.submit([this, one] {
+    one->job = worker_.submit([one] {
       const Adoption& given = one->adoption;
       one->decoded = given.action;
       if (given.part_of_change) one->decoded.image = given.part_of_change->decode(given.action.image->data());
