@@ -150,8 +150,9 @@ class Tap:
 
     def close(self) -> None:
         if not self._closing:
-            self._closing = True
-            self._wake_out.send(b"x")
+            with self._lock:  # or the relay could see the flag and close the socket first
+                self._closing = True
+                self._wake_out.send(b"x")
             self._thread.join()
 
     def __enter__(self) -> Tap:

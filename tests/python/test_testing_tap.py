@@ -123,3 +123,17 @@ def test_what_follows_a_long_silence_is_lost_without_a_word():
         client.sendall(b"hello")
         until(lambda: tap.connections and tap.connections[0].forgotten)
         assert nothing_comes(server)
+
+
+def test_it_closes_while_a_connection_wakes_its_relay(ends):
+    client, _, tap = ends
+
+    class Overtaken(socket.socket):
+        def send(self, data):
+            client.close()
+            tap._thread.join(0.2)
+            return super().send(data)
+
+    tap._wake_out = Overtaken(fileno=tap._wake_out.detach())
+    tap.close()
+    assert tap.connections[0].closed
