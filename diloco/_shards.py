@@ -84,9 +84,8 @@ def joined(answers: Sequence[Answer]) -> Status:
     out = dict(each[0])
     del out["shard"]
     for rule, keys in (
-        (sum, ("rounds_merged", "refused", "downlink", "memory", "bytes", "frames", "cut", "ledger")),
+        (sum, ("rounds_merged", "completeness", "refused", "downlink", "memory", "bytes", "frames", "cut", "ledger")),
         (max, ("epoch", "run_tokens", "trained", "paused", "sent_away", "stale", "timings", "effective", "time")),
-        (sum, ("completeness",)),
         (min, ("uptime_s", "ended")),
     ):
         out |= {key: _combined(rule, [status[key] for status in each]) for key in keys}
