@@ -12,7 +12,7 @@ const std::vector<PresetInfo>& presets() {
        {{"mode", "decoupled"},       {"sync_every", "16"},           {"num_fragments", "16"},
         {"merge", "iso"},            {"iso_gain", "3"},              {"outer_optimizer", "nesterov"},
         {"outer_lr", "0.7"},         {"outer_momentum", "0.6"},      {"adopt", "rebase"},
-        {"wire_dtype", "int4"},      {"downlink_dtype", "int4"},
+        {"wire_dtype", "int4"},      {"downlink_dtype", "int4"},     {"outliers", "refuse"},
         {"merge_overrides", R"(embed|(^|[._])emb|wte|wpe|lm_head|(^|\.)(head|output|classifier|router|gate)\.weight$|^fc\.weight$=mean)"}}},
       {"decoupled",
        "Decoupled DiLoCo (2026)",
@@ -58,7 +58,7 @@ const std::vector<PresetInfo>& presets() {
        "often, without momentum, and drops no updates.",
        {{"mode", "decoupled"},       {"sync_every", "16"},           {"num_fragments", "8"},
         {"overlap_steps", "2"},      {"merge", "mean"},              {"outer_optimizer", "sgd"},
-        {"outer_lr", "1"},           {"adopt", "rebase"}}},
+        {"outer_lr", "1"},           {"adopt", "rebase"},            {"outliers", "refuse"}}},
   };
   return all;
 }

@@ -26,6 +26,7 @@ enum class Anchor { kLearner, kSyncer };
 enum class Trigger { kDue, kArrival };
 enum class StepCounts { kFixed, kDylu };
 enum class Durability { kAsync, kMerge };
+enum class Outliers { kWarn, kRefuse };
 enum class Preset { kNone, kDecoupled, kStreaming, kDiloco, kAsync, kFinetune, kPretrain };
 enum class Adopt { kRebase, kOverwrite, kBlend };
 enum class Rounding { kNearest, kStochastic };
@@ -97,6 +98,7 @@ struct Settings {
   std::uint32_t max_learners = 256;
   std::uint32_t max_bad_payloads = 3;
   double max_norm_ratio = 1e4;      // of a contribution to what is usual; 0 = any norm will do
+  Outliers outliers = Outliers::kWarn;
   std::uint64_t max_tokens_per_step = 1 << 30;  // that a contribution may claim
   Seconds readmit_after_s = 0.0;    // how long the id of a learner that was sent away is refused
   Seconds heartbeat_interval_s = 1.0;

@@ -36,6 +36,7 @@ const Names<Anchor> kAnchors = {{Anchor::kLearner, "learner"}, {Anchor::kSyncer,
 const Names<Trigger> kTriggers = {{Trigger::kDue, "due"}, {Trigger::kArrival, "arrival"}};
 const Names<StepCounts> kStepCounts = {{StepCounts::kFixed, "fixed"}, {StepCounts::kDylu, "dylu"}};
 const Names<Durability> kDurabilities = {{Durability::kAsync, "async"}, {Durability::kMerge, "merge"}};
+const Names<Outliers> kOutliers = {{Outliers::kWarn, "warn"}, {Outliers::kRefuse, "refuse"}};
 const Names<Preset> kPresets = {{Preset::kNone, "none"},           {Preset::kDecoupled, "decoupled"},
                                 {Preset::kStreaming, "streaming"}, {Preset::kDiloco, "diloco"},
                                 {Preset::kAsync, "async"},         {Preset::kFinetune, "finetune"},
@@ -275,6 +276,10 @@ std::vector<Field> make_fields() {
       number("max_norm_ratio", &S::max_norm_ratio, "", at_least(0),
              "A contribution is refused if its norm is more than this times the median of the last ones merged into its "
              "fragment. 0: any finite norm will do.")
+          .live().needs_syncer(kEverybody),
+      choice("outliers", &S::outliers, kOutliers,
+             "What happens to a contribution that is several times as long as those of the other learners. warn: it is merged. "
+             "refuse: it is left out, and its learner is put back on the global weights. Either way the learner is named.")
           .live().needs_syncer(kEverybody),
       number("max_tokens_per_step", &S::max_tokens_per_step, "tokens", at_least(1),
              "A contribution that claims more is refused: tokens are its weight in a merge. The default is far above any batch.")

@@ -18,6 +18,7 @@ struct TensorSpec {
   std::vector<std::int64_t> shape;   // () for 0-d; a zero dimension gives an empty tensor
   Dtype dtype = Dtype::kF32;
   std::vector<std::string> aliases;  // other names of the same storage (tied tensors travel once)
+  bool buffer = false;               // no parameter: it is averaged, without an outer optimizer or a lossy codec
   std::uint64_t numel() const;       // 1 for 0-d; 2^64 - 1 if it does not fit or a dimension is negative
   bool operator==(const TensorSpec&) const = default;
 };

@@ -64,6 +64,7 @@ PayloadLayout payload_layout(const Layout& layout, const Plan& plan, FragmentId 
     const TensorSpec& tensor = layout.tensors.at(index);
     Segment segment;
     segment.tensor = index;
+    segment.buffer = tensor.buffer;
     segment.codec = segment_codec(kind, tensor, settings);
     segment.rows = plan.fragments[fragment].rows_of(index);
     segment.first = first_element(tensor, segment.rows);

@@ -93,6 +93,7 @@ struct Segment {
   std::uint64_t byte_offset = 0;     // first byte in the payload
   std::optional<Rows> rows = {};     // of the tensor; none: all of it
   std::uint64_t first = 0;           // first element in the tensor
+  bool buffer = false;               // TensorSpec::buffer
 };
 struct PayloadLayout {
   std::vector<Segment> segments;
