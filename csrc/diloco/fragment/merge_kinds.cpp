@@ -10,6 +10,8 @@
 namespace diloco {
 namespace {
 
+constexpr std::int64_t kLongestKernel = 15;
+
 bool matches(const TensorSpec& tensor, const std::regex& pattern) {
   if (std::regex_search(tensor.name, pattern)) return true;
   // A tied output head is an embedding under whichever of its names it is listed.
@@ -19,8 +21,8 @@ bool matches(const TensorSpec& tensor, const std::regex& pattern) {
 
 // Such a matrix is a small output layer or a router under a name that no rule knows. It has few singular values to even out,
 // and iso_gain makes it overshoot.
-bool is_thin(const TensorSpec& tensor) {
-  const MatrixStack stack = MatrixStack::of(tensor.shape);
+bool is_thin(const TensorSpec& tensor, IsoVersion version) {
+  const MatrixStack stack = MatrixStack::of(tensor.shape, version);
   const std::size_t side = std::min(stack.rows, stack.columns);
   return side < 16 && std::max(stack.rows, stack.columns) >= 8 * side;
 }
@@ -38,25 +40,27 @@ std::vector<MergeRule> rules_of(const Settings& settings) {
 
 }  // namespace
 
-MatrixStack MatrixStack::of(std::span<const std::int64_t> shape) {
+MatrixStack MatrixStack::of(std::span<const std::int64_t> shape, IsoVersion version) {
   const auto size = [&](std::size_t from, std::size_t to) {
     const auto some = shape.subspan(from, to - from);
     return static_cast<std::size_t>(std::accumulate(some.begin(), some.end(), std::int64_t{1}, std::multiplies<>()));
   };
   if (shape.size() < 2) return {1, 1, size(0, shape.size())};
-  if (shape.size() == 3) return {size(0, 1), size(1, 2), size(2, 3)};
+  if (shape.size() == 3 && (shape[2] > kLongestKernel || version < IsoVersion::kMasked)) return {size(0, 1), size(1, 2), size(2, 3)};
   return {1, size(0, 1), size(1, shape.size())};
 }
 
-std::vector<MergeKind> merge_kinds(const Layout& layout, std::span<const std::uint32_t> tensors, const Settings& settings) {
+std::vector<MergeKind> merge_kinds(const Layout& layout, std::span<const std::uint32_t> tensors, const Settings& settings,
+                                   IsoVersion version) {
   std::vector<MergeKind> kinds;
   const std::vector<MergeRule> rules = rules_of(settings);
   for (const std::uint32_t index : tensors) {
     const TensorSpec& tensor = layout.tensors.at(index);
     const auto rule = std::find_if(rules.begin(), rules.end(), [&](const MergeRule& r) { return matches(tensor, r.name); });
-    const bool hidden = tensor.shape.size() >= 2 && !(settings.merge == MergeKind::kIso && is_thin(tensor));
+    const bool hidden = tensor.shape.size() >= 2 && !(settings.merge == MergeKind::kIso && is_thin(tensor, version));
     const MergeKind usual = hidden ? settings.merge : MergeKind::kMean;
-    kinds.push_back(rule != rules.end() ? rule->merge : usual);
+    const MergeKind chosen = rule != rules.end() ? rule->merge : usual;
+    kinds.push_back(tensor.buffer ? MergeKind::kMean : chosen);
   }
   return kinds;
 }

@@ -12,20 +12,26 @@
 
 namespace diloco {
 
+// The isotropic merge on a CPU, as the event log numbers it. A change of any result needs a new version, and replay keeps the old ones.
+// From kMasked on, elements that no learner moved stay where they are, and a Conv1d weight is one matrix.
+enum class IsoVersion { kNewtonSchulz = 1, kRational = 2, kMasked = 3, kCurrent = kMasked };
+
 // A tensor as `count` row-major matrices, one after the other.
 struct MatrixStack {
   std::size_t count = 1, rows = 1, columns = 1;
 
-  // Three dimensions are a stack, such as experts. With more, the first one is the rows, as of a convolution. A vector is one row.
-  static MatrixStack of(std::span<const std::int64_t> shape);
+  // Three dimensions are a stack, such as experts, unless the last is as short as a kernel. Of a convolution, the first dimension is the
+  // rows. A vector is one row.
+  static MatrixStack of(std::span<const std::int64_t> shape, IsoVersion version = IsoVersion::kCurrent);
   std::size_t numel() const { return count * rows * columns; }
 };
 
 // One for each of `tensors`, which are indices into the layout.
-std::vector<MergeKind> merge_kinds(const Layout& layout, std::span<const std::uint32_t> tensors, const Settings& settings);
+std::vector<MergeKind> merge_kinds(const Layout& layout, std::span<const std::uint32_t> tensors, const Settings& settings,
+                                   IsoVersion version = IsoVersion::kCurrent);
 // Whether merging its row ranges one by one gives the merge of the whole tensor.
 inline bool splits_exactly(const TensorSpec& tensor, MergeKind kind) {
-  return kind == MergeKind::kMean || (kind == MergeKind::kIso && tensor.shape.size() == 3);
+  return kind == MergeKind::kMean || (kind == MergeKind::kIso && MatrixStack::of(tensor.shape).count > 1);
 }
 // The rules of settings.merge_overrides that match no tensor.
 std::vector<std::string> unmatched_rules(const Layout& layout, const Settings& settings);

@@ -24,6 +24,10 @@ void in_iso_pieces(const Parallel& parallel, std::size_t size, const std::functi
   parallel((size + kIsoPiece - 1) / kIsoPiece, [&](std::size_t i) { body(i * kIsoPiece, std::min(kIsoPiece, size - i * kIsoPiece)); });
 }
 
+void copy_zeros(const float* from, float* to, std::size_t count) {
+  std::transform(from, from + count, to, to, [](float source, float value) { return source == 0.0F ? 0.0F : value; });
+}
+
 }  // namespace
 
 bool IsoPlan::has(std::size_t segment) const { return std::ranges::binary_search(tensors, segment, {}, &Tensor::segment); }
@@ -56,6 +60,9 @@ void Isotropic::apply_to_one(float* values, std::size_t rows, std::size_t column
     found = inverse_root(wide ? matrix : matrix.transposed(), squares, std::ldexp(1.0, 4 * attempt));
   const auto root = kernels::MatrixView::row_major(found, side, side);
   matmul_.product(wide ? root.transposed() : matrix, wide ? matrix : root, flat, parallel_);
+  if (version_ >= IsoVersion::kMasked) {
+    in_iso_pieces(parallel_, size, [&](std::size_t at, std::size_t count) { copy_zeros(values + at, flat + at, count); });
+  }
   const Dots projection = dots(flat, values, size);
   scale(flat, gain * projection.products / projection.squares, values, size);
 }

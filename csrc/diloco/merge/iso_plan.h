@@ -8,9 +8,6 @@
 
 namespace diloco {
 
-// The arithmetic on a CPU, as the event log numbers it. A change of any rounding needs a new version, and replay keeps the old ones.
-enum class IsoVersion { kNewtonSchulz = 1, kRational = 2, kCurrent = kRational };
-
 // The tensors of a fragment that get the isotropic merge.
 struct IsoPlan {
   struct Tensor {

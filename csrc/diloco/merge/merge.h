@@ -121,6 +121,6 @@ MergeResult run_merge(const MergeJob& job);  // on the caller's thread, without 
 // cannot be read.
 std::vector<bool> rda_segments(const Layout& layout, const PayloadLayout& payload, const Settings& settings);
 // Which tensors get the isotropic merge, by the same rules.
-IsoPlan iso_plan(const Layout& layout, const PayloadLayout& payload, const Settings& settings);
+IsoPlan iso_plan(const Layout& layout, const PayloadLayout& payload, const Settings& settings, IsoVersion version = IsoVersion::kCurrent);
 
 }  // namespace diloco

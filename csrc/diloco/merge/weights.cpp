@@ -13,10 +13,11 @@ double undiscounted(Weights kind, double tokens, double steps) {
   return 0.0;
 }
 
-std::vector<MergeKind> kinds_by_segment(const Layout& layout, const PayloadLayout& payload, const Settings& settings) {
+std::vector<MergeKind> kinds_by_segment(const Layout& layout, const PayloadLayout& payload, const Settings& settings,
+                                        IsoVersion version = IsoVersion::kCurrent) {
   std::vector<std::uint32_t> tensors;
   for (const Segment& segment : payload.segments) tensors.push_back(segment.tensor);
-  return merge_kinds(layout, tensors, settings);
+  return merge_kinds(layout, tensors, settings, version);
 }
 
 }  // namespace
@@ -34,12 +35,13 @@ std::vector<bool> rda_segments(const Layout& layout, const PayloadLayout& payloa
   return use;
 }
 
-IsoPlan iso_plan(const Layout& layout, const PayloadLayout& payload, const Settings& settings) {
-  IsoPlan plan{{}, static_cast<float>(settings.iso_gain)};
-  const std::vector<MergeKind> kinds = kinds_by_segment(layout, payload, settings);
+IsoPlan iso_plan(const Layout& layout, const PayloadLayout& payload, const Settings& settings, IsoVersion version) {
+  IsoPlan plan{{}, static_cast<float>(settings.iso_gain), version};
+  const std::vector<MergeKind> kinds = kinds_by_segment(layout, payload, settings, version);
   for (std::size_t i = 0; i < kinds.size(); ++i) {
     const Segment& segment = payload.segments[i];
-    if (kinds[i] == MergeKind::kIso) plan.tensors.push_back({i, MatrixStack::of(block_of(layout.tensors[segment.tensor], segment.rows).shape)});
+    if (kinds[i] != MergeKind::kIso) continue;
+    plan.tensors.push_back({i, MatrixStack::of(block_of(layout.tensors[segment.tensor], segment.rows).shape, version)});
   }
   return plan;
 }

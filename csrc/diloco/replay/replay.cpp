@@ -217,7 +217,7 @@ Replayed Replay::take_merge(const Line& line, bool cosines) {
   MergeJob job = merge_job(settings_, fragment.format, fragment.state, fragment.image);
   job.next_version = {epoch_, before.n + 1};
   job.outer.lr = line.json.value("outer_lr", job.outer.lr);
-  job.iso.version = iso_version_;
+  job.iso = iso_plan(layout_, job.in, settings_, iso_version_);
   job.share = line.json.value("share", 1.0);
   job.as_sent = line.json.value("as_sent", false);
   if (const Version said = line.version(); said != job.next_version) {

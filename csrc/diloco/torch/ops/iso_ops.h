@@ -1,6 +1,6 @@
 // The operator diloco::isotropic(matrices, gain): the isotropic merge's rule (merge/iso.h) on a mean pseudo-gradient.
 //
-// `matrices` is f32, of any shape that MatrixStack::of() describes. The result is new and contiguous.
+// `matrices` is f32, and a stack if it has three dimensions. The result is new and contiguous.
 #pragma once
 
 #include <ATen/core/Tensor.h>
