@@ -132,6 +132,8 @@ def _learner(name: str, each: Sequence[Status]) -> Status:
             key: sum(row[key] for row, _ in same)
             for key in ("bad_payloads", "upload_s_per_sync", "download_s_per_sync")
         },
+        "outliers": sum(row["outliers"] for row, _ in rows),
+        "suspect": any(row["suspect"] for row, _ in rows),
         "lives": max(row["lives"] for row, _ in rows),
     }
 

@@ -91,6 +91,8 @@ def headlines(syncer: str, status: dict[str, Any]) -> list[str]:
         )
     if refused := ", ".join(f"{cause} {count}" for cause, count in status["refused"].items()):
         lines.append(f"contributions refused: {refused}")
+    if named := [f"{row['id']} ({counted(row['outliers'], 'time')})" for row in status["learners"] if row["outliers"]]:
+        lines.append(f"outliers: {', '.join(named)}; the syncer's log has the details")
     if away := ", ".join(f"{learner} for {units.duration(left)}" for learner, left in status["sent_away"].items()):
         lines.append(f"ejected: {away}")
     if status.get("stale"):

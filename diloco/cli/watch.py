@@ -23,8 +23,14 @@ from diloco._tools.terminal import LiteralConsole
 View = dict[str, Any]
 _LEVELS = "▁▂▃▄▅▆▇█"
 _CELLS = 24  # of a chart or a timeline
-_MARKS = {"training": ("=", "blue"), "late": ("~", "yellow"), "stalled": ("!", "magenta"), "gone": ("x", "red")}
-_LEGEND = "= training or complete   ~ late or incomplete   ! stalled   x gone"
+_MARKS = {
+    "training": ("=", "blue"),
+    "late": ("~", "yellow"),
+    "outlier": ("?", "red"),
+    "stalled": ("!", "magenta"),
+    "gone": ("x", "red"),
+}
+_LEGEND = "= training or complete   ~ late or incomplete   ? outlier   ! stalled   x gone"
 _LINE_EVERY_S = 10.0
 
 

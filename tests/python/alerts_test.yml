@@ -27,6 +27,8 @@ tests:
       - {series: 'diloco_learner_finished{shard="2",learner="done"}', values: 0x20}
       - {series: 'diloco_learner_loss{shard="0",learner="diverged"}', values: NaN+0x20}
       - {series: 'diloco_learner_loss{shard="1",learner="well"}', values: 2.5x20}
+      - {series: 'diloco_learner_outliers_total{shard="0",learner="flipped"}', values: 0x10 1x9}
+      - {series: 'diloco_learner_outliers_total{shard="1",learner="mended"}', values: 3x20}
       - {series: 'diloco_effective_sync_every_steps{shard="0"}', values: 70x20}
       - {series: 'diloco_effective_sync_every_steps{shard="1"}', values: 40x20}
       - {series: 'diloco_sync_every_steps{shard="0"}', values: 30x20}
@@ -42,5 +44,6 @@ tests:
           - {labels: '{alertname="DilocoLearnerLost",shard="0",learner="killed"}', value: 1}
           - {labels: '{alertname="DilocoLearnerLost",shard="0",learner="frozen"}', value: 1}
           - {labels: '{alertname="DilocoLossNotFinite",shard="0",learner="diverged"}', value: 1}
+          - {labels: '{alertname="DilocoLearnerOutlier",shard="0",learner="flipped"}', value: 1}
           - {labels: '{alertname="DilocoSyncsTooRare",shard="0"}', value: 1}
           - {labels: '{alertname="DilocoStorageFailing",shard="0"}', value: 1}

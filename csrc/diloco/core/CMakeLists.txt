@@ -17,6 +17,7 @@ diloco_layer(core
     learner/staging.cpp
     learner/token_ledger.cpp
     learner/uploads.cpp
+    lengths.cpp
     memory_budget.cpp
     outbox.cpp
     parcel_desk.cpp
@@ -33,10 +34,12 @@ diloco_layer(core
     syncer/finishing.cpp
     syncer/fragment_table.cpp
     syncer/growth.cpp
+    syncer/guard.cpp
     syncer/ledger.cpp
     syncer/machine.cpp
     syncer/merging.cpp
     syncer/orders.cpp
+    syncer/overshoot.cpp
     syncer/pacer.cpp
     syncer/payload_memory.cpp
     syncer/presence.cpp

@@ -44,6 +44,7 @@ struct Share {
   Version adopted;
   Version merged_in;                  // version its last merged work went into; none after a loss of state
   TimePoint contributed_at = -1.0;
+  std::uint64_t put_off_in = 0;  // the round that may leave the mailbox as it is
   std::array<TimePoint, 2> in_rounds_since = {-1.0, -1.0};  // when the last two rounds closed, if it was in them
   std::array<Copy, 4> staged;         // the last ones, by turns
   std::size_t next_staged = 0;
@@ -68,6 +69,7 @@ struct LifeBooks {
   std::string id;
   Incarnation incarnation = 0;
   bool alive = true;
+  bool outlier = false;                // a contribution was left out as one
   bool poisoned = false;               // has held NaN or huge values
   std::vector<std::uint64_t> tokens;   // after step s; [0] = 0
   Clock clock = 0;
@@ -134,6 +136,7 @@ struct FragmentBooks {
     // Since when K contributions are complete, and the moving average of the time that took, with this round's.
     std::optional<TimePoint> quorum_at;
     Seconds quorum_average = 0.0;
+    bool had_outlier = false;
   };
   std::optional<OpenRound> round;
   struct Closing {
@@ -273,11 +276,12 @@ struct ShardInvariants::Impl {
   void on_init(const nlohmann::json& line);
   void on_plan(const nlohmann::json& line);
   void on_epoch(const nlohmann::json& line);
+  void on_outlier(const nlohmann::json& line);
   void on_refuse(const nlohmann::json& line);
   void on_order(const std::string& order);
   void on_quorum(const nlohmann::json& line);
   bool somebody_finished = false, somebody_was_idle = false;
-  void take_members(FragmentBooks::Closing& closing, FragmentId p);
+  void take_members(FragmentBooks::Closing& closing, FragmentId p, const MergeJob& job);
   void check_close(FragmentId fragment, const nlohmann::json& line);
   void check_window(FragmentId fragment, double window_s, bool capped);
   std::size_t asked(FragmentId fragment) const;

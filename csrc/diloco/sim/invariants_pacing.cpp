@@ -44,7 +44,7 @@ void ShardInvariants::Impl::check_complete(FragmentId p, const MergeJob& job) {
     all_here = false;
     const TimePoint since = std::exchange(own.in_rounds_since, {-1.0, -1.0})[0];
     const bool undisturbed = since > std::max(std::ranges::max(run.well_since), run.shard_well_since[shard]) && !run.huge_values;
-    if (!undisturbed || life.poisoned || !rounds_can_be_complete(options)) continue;
+    if (!undisturbed || life.poisoned || life.outlier || !rounds_can_be_complete(options)) continue;
     fail("complete_rounds",
          fmt::format("fragment {} is merged without {}, which trains over the same link as the {} members", p, life.id, members.size()));
   }

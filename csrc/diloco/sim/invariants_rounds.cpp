@@ -81,10 +81,10 @@ bool ShardInvariants::Impl::somebody_trains() const {
   return std::any_of(sessions.begin(), sessions.end(), [](const auto& entry) { return !entry.second.finished; });
 }
 
-// Only learners that have said that they bring nothing may be left out of a quorum.
+// Only learners that have said that they bring nothing, and outliers, may be left out of a quorum.
 void ShardInvariants::Impl::on_quorum(const nlohmann::json& line) {
   auto& round = fragments.at(line["fragment"]).round;
-  if (!round || line["quorum"] == 0 || !(somebody_finished || somebody_was_idle)) {
+  if (!round || line["quorum"] == 0 || !(somebody_finished || somebody_was_idle || round->had_outlier)) {
     return fail("quorum", "a quorum is lowered without a reason: " + line.dump());
   }
   round->quorum = line["quorum"];
@@ -105,9 +105,13 @@ void ShardInvariants::Impl::check_order(const SyncerCore& syncer) {
 // ---- closed ----
 
 // What lies in the mailboxes, in the order of ids; on arrival what came first.
-void ShardInvariants::Impl::take_members(FragmentBooks::Closing& closing, FragmentId p) {
+void ShardInvariants::Impl::take_members(FragmentBooks::Closing& closing, FragmentId p, const MergeJob& job) {
   for (const auto& [incarnation, life] : lives) {
-    if (p < life->shares.size() && life->shares[p].mailbox) closing.members.emplace_back(life.get(), *life->shares[p].mailbox);
+    if (p >= life->shares.size() || !life->shares[p].mailbox) continue;
+    Share& own = life->shares[p];
+    const auto is_this = [&](const MergeMember& member) { return checksum(member.payload->bytes()) == own.mailbox->hash; };
+    if (own.put_off_in == fragments[p].round->id && std::ranges::none_of(job.members, is_this)) continue;
+    closing.members.emplace_back(life.get(), *own.mailbox);
   }
   std::sort(closing.members.begin(), closing.members.end(), [this](const auto& a, const auto& b) {
     if (on_arrival()) {
@@ -131,7 +135,7 @@ void ShardInvariants::runs_merge(const RunMerge& merge, const MergeResult& resul
   closing.job = merge.job;
   closing.outstanding = at.asked(p);
   at.note_quorum(p);
-  at.take_members(closing, p);
+  at.take_members(closing, p, merge.merge);
   at.check_complete(p, merge.merge);
   const auto& members = merge.merge.members;
   if (members.size() < books.round->quorum) {
@@ -455,6 +459,19 @@ void ShardInvariants::Impl::on_epoch(const nlohmann::json& line) {
   }
 }
 
+void ShardInvariants::Impl::on_outlier(const nlohmann::json& line) {
+  LifeBooks* of = life(incarnation_of(line));
+  auto& round = fragments.at(line["fragment"]).round;
+  if (!of || line["fate"] == "merged") return;
+  if (settings.outliers != Outliers::kRefuse) fail("mailbox", "an outlier is left out against the settings: " + line.dump());
+  of->outlier = true;
+  share(*of, line["fragment"]).contributed_at = now;
+  if (!round) return;
+  note_quorum(line["fragment"]);
+  round->had_outlier = round->disturbed = true;
+  if (line["fate"] == "put_off") share(*of, line["fragment"]).put_off_in = round->id;
+}
+
 void ShardInvariants::Impl::on_refuse(const nlohmann::json& line) {
   LifeBooks* of = life(incarnation_of(line));
   if (!of) return;
@@ -483,6 +500,7 @@ void ShardInvariants::record(const nlohmann::json& line, const MergeRecord* merg
   else if (event == "quorum") at.on_quorum(line);
   else if (event == "merge") at.on_merge(line, *merge);
   else if (event == "published") at.on_published(line);
+  else if (event == "outlier") at.on_outlier(line);
   else if (event == "refuse") at.on_refuse(line);
   else if (event == "init") at.on_init(line);
   else if (event == "epoch") at.on_epoch(line);

@@ -88,6 +88,7 @@ void choose_settings(Scenario& s) {
   set["heartbeat_timeout_s"] = fmt::format("{}", rounded(interval * random.uniform(2.0, 3.0)));
   if (random.chance(0.3)) set["lanes"] = std::to_string(2 + random.below(3));
   if (random.chance(0.3)) set["max_full_transfers"] = std::to_string(1 + random.below(2));
+  if (random.chance(0.3)) set["outliers"] = "refuse";
 }
 
 // Mostly one; never more than there are fragments.

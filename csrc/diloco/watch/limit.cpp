@@ -91,6 +91,11 @@ std::optional<Limit> absent_learner(const RunState& run, std::ptrdiff_t training
 Limit what_limits(const RunState& run) {
   if (const auto limit = missing_shards(run)) return *limit;
   if (const auto limit = no_rounds(run)) return *limit;
+  if (const LearnerRow* row = largest(run, in_state(LearnerState::kOutlier), [](const LearnerRow& one) { return one.tokens_per_s; })) {
+    return {"learner", fmt::format("An outlier limits the run: '{}' has sent much longer updates than the others. The syncer's log has "
+                                   "the details.",
+                                   row->id)};
+  }
   if (run.lockstep) {
     return {"lockstep", fmt::format("Lockstep limits the run: all learners wait for the slowest one in every round, which takes {}.",
                                     duration_text(run.round_s))};

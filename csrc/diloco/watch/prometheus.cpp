@@ -49,6 +49,7 @@ constexpr auto kOfLearner = std::to_array<Metric>({
     {"learner_steps_total", "/step", "Steps of the learner's present incarnation."},
     {"learner_tokens_total", "/tokens", "Tokens of the learner's present incarnation."},
     {"learner_incarnations_total", "/lives", "Processes that have joined under this learner id."},
+    {"learner_outliers_total", "/outliers", "Times that the learner was named as an outlier."},
     {"learner_finished", "/finished", "1 if the learner has begun to deliver its last work and leave."},
     {"learner_step_seconds", "/step_s", "Moving average of the duration of a step."},
     {"learner_last_contact_seconds", "/last_contact_s", "Time since the learner's last message."},

@@ -18,6 +18,7 @@ LearnerState state_of(const json& row) {
   if (row.at("state") == "gone") return row.value("finished", false) ? LearnerState::kFinished : LearnerState::kGone;
   if (row.at("step") == 0) return LearnerState::kStarting;
   if (row.at("state") == "stalled") return row.value("finished", false) ? LearnerState::kFinished : LearnerState::kStalled;
+  if (row.value("suspect", false)) return LearnerState::kOutlier;
   return row.value("in_rounds", 1.0) < 0.5 ? LearnerState::kLate : LearnerState::kTraining;
 }
 
@@ -123,6 +124,8 @@ const char* state_name(LearnerState state) {
       return "training";
     case LearnerState::kLate:
       return "late";
+    case LearnerState::kOutlier:
+      return "outlier";
     case LearnerState::kStarting:
       return "starting";
     case LearnerState::kStalled:

@@ -17,7 +17,7 @@ struct ShardAnswer {
 };
 
 // From the best to the worst. A late learner trains, and most rounds close without it.
-enum class LearnerState { kTraining, kLate, kStarting, kStalled, kFinished, kGone, kUnknown };
+enum class LearnerState { kTraining, kLate, kOutlier, kStarting, kStalled, kFinished, kGone, kUnknown };
 const char* state_name(LearnerState state);
 
 struct LearnerRow {
@@ -30,7 +30,7 @@ struct LearnerRow {
   Seconds upload_s = 0.0, download_s = 0.0;  // what one sync of the whole model takes on its link
   std::optional<double> loss;                // NaN if it is not finite
 
-  bool trains() const { return state <= LearnerState::kLate; }
+  bool trains() const { return state <= LearnerState::kOutlier; }
   Seconds link_s() const { return upload_s > download_s ? upload_s : download_s; }
 };
 

@@ -30,6 +30,9 @@ void Uploads::on_verdict(const Verdict& verdict) {
   LearnerFragment& fragment = fragments_[verdict.fragment];
   fragments_.discard(fragment.ledger.refuse_copy(verdict.from, verdict.to, verdict.reason));
   if (!verdict.readopt) return;
+  // Each shard refuses its part of one accident, and the work since the first verdict is sound.
+  if (verdict.reason == DiscardReason::kRefused && verdict.to <= dropped_to_) return;
+  dropped_to_ = tokens();
   // NaN in one fragment has reached all others through the forward pass: take everything again.
   for (auto& other : fragments_) other.readopt = verdict.reason;
   log(LogLevel::kError, fmt::format("the syncer refused fragment {} of this learner: {}; the global weights are "

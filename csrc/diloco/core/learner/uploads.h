@@ -21,6 +21,7 @@ class Uploads : Component {
 
  private:
   std::uint64_t next_tag_ = 1, contributions_sent_ = 0;
+  std::uint64_t dropped_to_ = 0;  // tokens at the last verdict that put the learner back on the global weights
 };
 
 }  // namespace diloco::learner_core

@@ -1,9 +1,7 @@
 // What the syncer remembers of one incarnation of a learner. The Ledger owns these records.
 #pragma once
 
-#include <cmath>
 #include <map>
-#include <numeric>
 #include <optional>
 #include <string>
 #include <vector>
@@ -24,8 +22,9 @@ struct Contribution {
   std::shared_ptr<const PartedLayout> parted = nullptr;  // as in MergeMember
   double discount = 1.0;                                 // on its weight, in the round that merges it
   bool given_up = false;                                 // its learner has said MISS: no newer copy of its work contains this one
+  double norm = 0.0;                                     // without buffers
+  std::uint64_t put_off_in = 0;                          // the round that left it out as an outlier, if any
   std::uint64_t bytes() const { return payload ? payload->size() : 0; }
-  double norm() const { return std::sqrt(std::inner_product(norms.begin(), norms.end(), norms.begin(), 0.0)); }
 };
 
 // What one life (incarnation) of a learner leaves behind, beside merged_to: all that decides how it is treated if it

@@ -55,6 +55,10 @@ void Merging::open_on_arrival() {
       if (held && (!first || held->arrived < first->arrived)) first = &*held;
     }
     if (!first) continue;
+    Round alone;
+    alone.fragment = p;
+    alone.only = first->incarnation;
+    if (guard_.review(alone) == 0) return open_on_arrival();  // it was refused, and another may be next
     Round& round = rounds_.add(p, first->begin.clock, first->arrived);
     round.quorum_at = now();
     round.only = first->incarnation;
@@ -83,7 +87,10 @@ void Merging::check_rounds(Seconds step) {
     view.deadline = round.deadline;
     view.capped = round.capped;
     const Decision decision = decide(view, settings(), now());
-    if (decision.action == RoundAction::kClose) close_round(round, decision.reason);
+    const std::size_t members = decision.action == RoundAction::kClose ? guard_.review(round) : 0;
+    if (members == 0) continue;
+    rounds_.lower_quorum(round, members);  // or one faulty learner could stop the run
+    close_round(round, decision.reason);
   }
 }
 
@@ -112,6 +119,7 @@ void Merging::on_merge_done(const MergeDone& done) {
     verdicts_.refuse(worst, DiscardReason::kNonfinite, "merging it would make the global weights infinite");
     return;
   }
+  overshoot_.watch(p, *done.result.next);
   round.result = done.result;
   round.phase = RoundPhase::kPersisting;
   nlohmann::json members = nlohmann::json::array();
@@ -122,7 +130,7 @@ void Merging::on_merge_done(const MergeDone& done) {
     account.merged_in[p] = round.result.next->version;
     account.merged_tokens += member.begin.to - member.begin.from;
     ledger_.count_tokens(account, member.begin.to);
-    fragments_[p].usual.merged(member.norm(), member.begin.c_steps);
+    fragments_[p].usual.merged(member.norm, member.begin.c_steps);
     const auto& held = account.mailbox[p];
     if (held && held->begin.from < account.merged_to[p]) verdicts_.refuse_held(account, p, "part of it has just been merged");
     members.push_back({{"learner", member.learner},
@@ -197,7 +205,7 @@ void Merging::close_round(Round& round, const std::string& reason) {
   pacer_.note_who_keeps_up();
   count_missed(round);
   for (auto& [incarnation, account] : ledger_.accounts()) {
-    if (!account.mailbox[p] || (round.only != 0 && incarnation != round.only)) continue;
+    if (!account.mailbox[p] || (round.only != 0 && incarnation != round.only) || round.left_out.contains(incarnation)) continue;
     round.members.push_back(std::move(*account.mailbox[p]));
     account.mailbox[p].reset();
   }

@@ -1,5 +1,5 @@
 // The life of a round: due, open, quorum and grace, close, merge, persist, publish. It owns the MergingNotes and the statistics of rounds,
-// and calls the Collector, the Publisher, Verdicts, the Pacer, the SyncRate and PayloadMemory.
+// and calls the Collector, the Publisher, the Guard, Overshoot, Verdicts, the Pacer, the SyncRate and PayloadMemory.
 #pragma once
 
 #include <cstdint>
@@ -7,6 +7,8 @@
 #include <string>
 
 #include "diloco/core/syncer/collector.h"
+#include "diloco/core/syncer/guard.h"
+#include "diloco/core/syncer/overshoot.h"
 #include "diloco/core/syncer/publisher.h"
 #include "diloco/core/syncer/verdicts.h"
 
@@ -19,9 +21,17 @@ struct Completeness {
 
 class Merging : Component {
  public:
-  Merging(const Component& base, Collector& collector, Publisher& publisher, Verdicts& verdicts, Pacer& pacer, SyncRate& rate,
-          PayloadMemory& memory)
-      : Component(base), collector_(collector), publisher_(publisher), verdicts_(verdicts), pacer_(pacer), rate_(rate), memory_(memory) {}
+  Merging(const Component& base, Collector& collector, Publisher& publisher, Guard& guard, Overshoot& overshoot, Verdicts& verdicts,
+          Pacer& pacer, SyncRate& rate, PayloadMemory& memory)
+      : Component(base),
+        collector_(collector),
+        publisher_(publisher),
+        guard_(guard),
+        overshoot_(overshoot),
+        verdicts_(verdicts),
+        pacer_(pacer),
+        rate_(rate),
+        memory_(memory) {}
 
   void open_rounds(std::optional<Clock> clock, Seconds step);
   void open_on_arrival();
@@ -42,6 +52,8 @@ class Merging : Component {
 
   Collector& collector_;
   Publisher& publisher_;
+  Guard& guard_;
+  Overshoot& overshoot_;
   Verdicts& verdicts_;
   Pacer& pacer_;
   SyncRate& rate_;

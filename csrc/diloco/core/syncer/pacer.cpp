@@ -120,6 +120,7 @@ double Pacer::share_of(const Round& round, double members_weight) {
     if (!session.has(p) || session.adopted[p].epoch != epoch() || session.finish.announced() || !sets_pace(session)) continue;
     if (missed_change(session.adopted[p], p)) continue;  // its work will get little weight
     const Account& account = *session.account;
+    if (round.left_out.contains(account.incarnation)) continue;  // its work will most likely never come
     const auto is_this = [&](const Contribution& member) { return member.incarnation == account.incarnation; };
     if (account.tokens <= account.merged_to[p] || std::ranges::any_of(round.members, is_this)) continue;
     // Of its unmerged steps, no more count than it makes while the members make theirs.

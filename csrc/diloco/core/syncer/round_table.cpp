@@ -33,7 +33,7 @@ void RoundTable::record_opening(const Round& round, const std::set<std::string>&
                         {"next_due", fragments_[round.fragment].due}});
 }
 
-// For learners that have answered that they have nothing to bring.
+// For learners that have answered that they have nothing to bring, and for outliers.
 void RoundTable::lower_quorum(Round& round, std::size_t quorum) {
   if (quorum >= round.quorum) return;
   round.quorum = static_cast<std::uint32_t>(quorum);

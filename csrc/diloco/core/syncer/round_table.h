@@ -27,10 +27,11 @@ struct Round {
   std::optional<TimePoint> quorum_at, deadline;
   TimePoint window_end = 0.0;  // of the window that was set at the quorum; grace = auto moves the deadline beyond it
   bool capped = false;
-  Incarnation only = 0;          // trigger = arrival: whose contribution made it, who is answered
-  std::set<SessionId> waiting;   // pulled and not delivered
-  std::set<std::string> pulled;  // learner ids, for reports
-  std::set<std::string> idle;    // lockstep: of them, those whose window had no tokens
+  Incarnation only = 0;            // trigger = arrival: whose contribution made it, who is answered
+  std::set<SessionId> waiting;     // pulled and not delivered
+  std::set<std::string> pulled;    // learner ids, for reports
+  std::set<std::string> idle;      // lockstep: of them, those whose window had no tokens
+  std::set<Incarnation> left_out;  // as outliers
   TimePoint closed_at = 0.0;
   std::string reason;
   std::vector<Contribution> members;  // while merging

@@ -20,6 +20,7 @@ struct Gathering;
 class PresenceNotes {
  public:
   const std::vector<std::uint64_t>& siblings() const { return siblings_; }  // as in its last heartbeat
+  double lr() const { return lr_; }
   TimePoint heartbeat_at() const { return heartbeat_at_; }
 
  private:

@@ -173,6 +173,8 @@ void Status::add_learners(nlohmann::json& out) const {
                         {"versions", versions_json(account.adopted)},
                         {"merged_fraction", tokens > 0 ? static_cast<double>(account.merged_tokens) / static_cast<double>(tokens) : 0.0},
                         {"bad_payloads", account.bad_payloads},
+                        {"outliers", guard_.outliers_of(account.learner)},
+                        {"suspect", guard_.suspects(account.learner)},
                         {"lives", sums.lives},
                         {"ranks", session ? session->ranks : 0},
                         {"parts", session ? session->lanes.size() : 0},

@@ -15,7 +15,7 @@ namespace diloco::syncer_core {
 class Status : Component {
  public:
   Status(const Component& base, Merging& merging, Bootstrap& bootstrap, StateRelay& relay, Publisher& publisher, Verdicts& verdicts,
-         Pacer& pacer, SyncRate& rate, PayloadMemory& memory, const Uploads& uploads)
+         Pacer& pacer, SyncRate& rate, PayloadMemory& memory, const Uploads& uploads, const Guard& guard)
       : Component(base),
         merging_(merging),
         bootstrap_(bootstrap),
@@ -25,7 +25,8 @@ class Status : Component {
         pacer_(pacer),
         rate_(rate),
         memory_(memory),
-        uploads_(uploads) {}
+        uploads_(uploads),
+        guard_(guard) {}
 
   std::string json_text() const;
   void say_waiting();
@@ -46,6 +47,7 @@ class Status : Component {
   SyncRate& rate_;
   PayloadMemory& memory_;
   const Uploads& uploads_;
+  const Guard& guard_;
   Reminder stuck_;  // that nothing can be merged
 };
 

@@ -113,6 +113,9 @@ void Uploads::on_screen_done(const ScreenDone& done) {
     return verdicts_.refuse(contribution, DiscardReason::kNonfinite, "the contribution holds NaN or Inf" + largest_tensor(contribution));
   }
   if (account.tombstoned) return;
+  for (std::size_t i = 0; i < contribution.norms.size(); ++i) {
+    if (!fragments_[p].contribution.segments[i].buffer) contribution.norm = std::hypot(contribution.norm, contribution.norms[i]);
+  }
   if (contribution.begin.base.epoch != epoch()) {
     return verdicts_.refuse_stale(
         contribution, fmt::format("its base version {} is of another epoch than {}", to_string(contribution.begin.base), epoch()));
@@ -146,6 +149,7 @@ void Uploads::on_screen_done(const ScreenDone& done) {
   if (asked_in != 0 && (!round || round->phase != RoundPhase::kCollecting)) {
     record(nlohmann::json{{"event", "late"}, {"learner", account.learner}, {"fragment", p}, {"round", asked_in}});
   }
+  if (held) contribution.put_off_in = held->put_off_in;
   held = std::move(contribution);
 }
 
@@ -275,7 +279,7 @@ Uploads::Implausible Uploads::implausible(const Contribution& contribution) cons
                                   "or raise that setting",
                                   tokens, begin.c_steps, settings().max_tokens_per_step)};
   }
-  const double norm = contribution.norm(), most = fragments_[begin.fragment].usual.most(settings().max_norm_ratio, begin.c_steps);
+  const double norm = contribution.norm, most = fragments_[begin.fragment].usual.most(settings().max_norm_ratio, begin.c_steps);
   if (norm <= most) return {};
   return {"norm", fmt::format("its norm is {:.3g}{}; after {} steps at most {:.3g} is plausible here, {:g} times what is usual "
                               "(max_norm_ratio)",

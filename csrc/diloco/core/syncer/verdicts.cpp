@@ -3,48 +3,60 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <utility>
 
 #include "diloco/core/syncer/event_line.h"
 
 namespace diloco::syncer_core {
 
-void Verdicts::refuse(const Contribution& contribution, DiscardReason reason, const std::string& text, std::string cause) {
+void Verdicts::refuse(const Contribution& contribution, DiscardReason reason, const std::string& text, const std::string& cause) {
   Account& account = ledger_.account(contribution.incarnation);
   const std::string& learner = account.learner;
   const Begin& begin = contribution.begin;
-  const bool readopt = reason != DiscardReason::kStale;
-  if (cause.empty()) cause = reason_name(reason);
-  ++refusals_[cause];
   if (reason != DiscardReason::kStale && begin.clock > account.bad_until) {
     // What was staged before the learner heard of it is the same accident, not a further one.
     ++account.bad_payloads;
     account.bad_until = std::max(account.clock, begin.clock);
   }
+  log(reason == DiscardReason::kStale ? LogLevel::kDebug : LogLevel::kWarning,
+      fmt::format("refused learner '{}' on fragment {}, tokens [{}, {}): {}", learner, begin.fragment, begin.from, begin.to, text));
+  const Session* session = tell(contribution, reason, text, cause.empty() ? reason_name(reason) : cause);
+  if (!session || account.bad_payloads < settings().max_bad_payloads) return;
+  if (settings().readmit_after_s > 0.0) sent_away_[learner] = now() + settings().readmit_after_s;
+  const std::string why =
+      fmt::format("learner '{}' sent {} contributions that {} (max_bad_payloads); look at its loss, then start it again", learner,
+                  account.bad_payloads, reason == DiscardReason::kNonfinite ? "were not finite" : "made no sense");
+  expel(*session, {"ejected", why}, "ejected: too many bad contributions");
+}
+
+// Returns the session that was told, if the learner has one.
+Session* Verdicts::tell(const Contribution& contribution, DiscardReason reason, const std::string& text, const std::string& cause) {
+  const std::string& learner = contribution.learner;
+  const Begin& begin = contribution.begin;
+  const bool readopt = reason != DiscardReason::kStale;
+  ++refusals_[cause];
   record(nlohmann::json{{"event", "refuse"},
                         {"learner", learner},
-                        {"incarnation", hex(account.incarnation)},
+                        {"incarnation", hex(contribution.incarnation)},
                         {"fragment", begin.fragment},
                         {"from", begin.from},
                         {"to", begin.to},
                         {"reason", reason_name(reason)},
                         {"cause", cause},
                         {"text", text}});
-  log(reason == DiscardReason::kStale ? LogLevel::kDebug : LogLevel::kWarning,
-      fmt::format("refused learner '{}' on fragment {}, tokens [{}, {}): {}", learner, begin.fragment, begin.from, begin.to, text));
   for (auto& [number, round] : rounds_.all()) {  // it may be asked again while the round is open
     if (round.fragment == begin.fragment) round.pulled.erase(learner);
   }
-  Session* session = sessions_.of_incarnation(account.incarnation);
-  if (!session) return;
+  Session* session = sessions_.of_incarnation(contribution.incarnation);
+  if (!session) return nullptr;
   const Verdict verdict{begin.fragment, begin.from, begin.to, reason, readopt, text};
   send(session->control, MessageType::kVerdict, session, encode(verdict), begin.fragment);
   if (readopt) session->finish.write_off_all();  // it has nothing else
-  if (account.bad_payloads < settings().max_bad_payloads) return;
-  if (settings().readmit_after_s > 0.0) sent_away_[learner] = now() + settings().readmit_after_s;
-  const std::string why =
-      fmt::format("learner '{}' sent {} contributions that {} (max_bad_payloads); look at its loss, then start it again", learner,
-                  account.bad_payloads, reason == DiscardReason::kNonfinite ? "were not finite" : "made no sense");
-  expel(*session, {"ejected", why}, "ejected: too many bad contributions");
+  return session;
+}
+
+void Verdicts::refuse_outlier(Account& account, FragmentId p, const std::string& text) {
+  if (const auto held = std::exchange(account.mailbox[p], std::nullopt)) tell(*held, DiscardReason::kRefused, text, "outlier");
 }
 
 // As stale; nothing if nothing is held.

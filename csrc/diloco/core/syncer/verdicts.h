@@ -16,9 +16,11 @@ class Verdicts : Component {
   explicit Verdicts(const Component& base) : Component(base) {}
 
   // For any reason but kStale, the learner is told to take the global weights again.
-  void refuse(const Contribution& contribution, DiscardReason reason, const std::string& text, std::string cause = {});
+  void refuse(const Contribution& contribution, DiscardReason reason, const std::string& text, const std::string& cause = {});
   void refuse_stale(const Contribution& contribution, const std::string& text) { refuse(contribution, DiscardReason::kStale, text); }
   void refuse_held(Account& account, FragmentId p, const std::string& text);
+  // Of what is held. Outliers eject nobody: their learner is merged again as soon as its contributions are sound.
+  void refuse_outlier(Account& account, FragmentId p, const std::string& text);
   void expel(const Session& session, const Reject& reject, const std::string& why_it_left);
   std::optional<Seconds> keeps_out(const std::string& learner);
   bool readmit(const std::string& learner) { return sent_away_.erase(learner) > 0; }
@@ -26,6 +28,8 @@ class Verdicts : Component {
   const std::map<std::string, std::uint64_t>& refusals() const { return refusals_; }
 
  private:
+  Session* tell(const Contribution& contribution, DiscardReason reason, const std::string& text, const std::string& cause);
+
   std::map<std::string, TimePoint> sent_away_;     // learner ids that nobody may join under yet, and until when
   std::map<std::string, std::uint64_t> refusals_;  // of contributions, by cause
 };

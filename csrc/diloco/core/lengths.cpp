@@ -1,0 +1,160 @@
+#include "diloco/core/lengths.h"
+
+#include <algorithm>
+#include <cmath>
+#include <iterator>
+#include <ranges>
+
+namespace diloco {
+namespace {
+
+constexpr std::size_t kRemembered = 8;  // contributions of a learner to a fragment
+constexpr std::size_t kFresh = 2;       // contributions of a new optimizer that get twice the room
+constexpr double kOutlier = 3.0, kClearlyLonger = 1.5;
+constexpr unsigned kLasting = 4;  // rounds
+
+// It takes the upper one of two values in doubt, and is 0 without values.
+template <class Range, class Value = std::identity>
+double quantile_of(const Range& range, double share, Value value = {}) {
+  std::vector<double> values;
+  std::ranges::transform(range, std::back_inserter(values), value);
+  if (values.empty()) return 0.0;
+  const auto at = values.begin() + static_cast<std::ptrdiff_t>(share * static_cast<double>(values.size()));
+  std::ranges::nth_element(values, at);
+  return *at;
+}
+
+double norm_as(const Length& length, const Length& like) { return length.norm() * length.scale_to(like); }
+
+// An adaptive optimizer that remembers large gradients takes short steps. A fresh one takes up to its learning rate.
+bool fits_fresh_optimizer(const Length& length, double others_rate) {
+  double numel = 0.0;
+  for (const Length::Tensor& tensor : length.tensors) numel += tensor.numel;
+  return length.rate <= 2.0 * others_rate && length.norm() <= length.rate * length.steps * std::sqrt(numel);
+}
+
+}  // namespace
+
+double Length::norm() const {
+  double squares = 0.0;
+  for (const Tensor& tensor : tensors) squares += tensor.norm * tensor.norm;
+  return std::sqrt(squares);
+}
+
+// A norm grows with the steps, at least like their root and at most in proportion. Even one step carries what the codec left behind.
+// The noise of a smaller batch lengthens the steps of SGD.
+double Length::scale_to(const Length& other) const {
+  const double more = other.steps / steps;
+  return std::max({more, std::sqrt(more), 0.5}) * std::sqrt(std::max(1.0, tokens_per_step / other.tokens_per_step));
+}
+
+double Lengths::Track::usual(const Length& like) const {
+  return quantile_of(accepted, 0.5, [&](const Length& one) { return norm_as(one, like); });
+}
+
+void Lengths::note(FragmentId p, Incarnation learner, Length length) {
+  auto& tracks = fragments_[p].by_learner;
+  // A run that lost its first learner may have begun anew with another model.
+  if (!tracks.empty() && tracks.begin()->second.latest.tensors.size() != length.tensors.size()) tracks.clear();
+  Track& own = tracks[learner];
+  own.latest = std::move(length);
+  const auto is_company = [&](Incarnation other) { return other != learner && connected_(other); };
+  own.had_company = own.had_company || std::ranges::any_of(std::views::keys(tracks), is_company);
+}
+
+double Lengths::excess(FragmentId p, Incarnation learner) const {
+  const Track& own = fragments_.at(p).by_learner.at(learner);
+  const Length& length = own.latest;
+  const bool fresh = own.accepted.size() < kFresh;
+  const double room = fresh ? 2.0 * kOutlier : kOutlier, norm = length.norm(), usual = own.usual(length);
+  if (norm <= room * usual) return 0.0;
+
+  const std::vector<const Track*> peers = peers_of(p, own);
+  const auto of_peer = [&](const Track* peer) { return std::max(norm_as(peer->latest, length), peer->usual(length)); };
+  const double expected = std::max(usual, quantile_of(peers, 0.5, of_peer));
+  if (peers.empty() || expected == 0.0 || norm <= room * expected) return 0.0;
+  if (fresh && fits_fresh_optimizer(length, quantile_of(peers, 0.5, [](const Track* peer) { return peer->latest.rate; }))) return 0.0;
+  return without_bursts(p, length) > room * expected ? norm / expected : 0.0;
+}
+
+void Lengths::accept(FragmentId p, Incarnation learner) {
+  Track& own = fragments_.at(p).by_learner.at(learner);
+  own.above = stays_above(p, own) ? own.above + 1 : 0;
+  own.accepted.push_front(own.latest);
+  if (own.accepted.size() > kRemembered) own.accepted.pop_back();
+}
+
+void Lengths::end_round(FragmentId p) {
+  Tracks& tracks = fragments_[p];
+  ++tracks.rounds;
+  for (auto& [learner, track] : tracks.by_learner) track.absent = connected_(learner) ? 0 : track.absent + 1;
+  std::erase_if(tracks.by_learner, [](const auto& entry) { return entry.second.absent > kRemembered; });
+}
+
+void Lengths::restart(Incarnation learner) {
+  for (auto& [p, tracks] : fragments_) {
+    if (const auto own = tracks.by_learner.find(learner); own != tracks.by_learner.end()) own->second.accepted.clear();
+  }
+}
+
+bool Lengths::settled(FragmentId p) const { return fragments_.at(p).rounds >= kLasting; }
+
+bool Lengths::strays(FragmentId p, Incarnation learner) const {
+  if (fragments_.at(p).by_learner.at(learner).above < kLasting) return false;
+  const auto lasting = std::ranges::count_if(std::views::values(fragments_), [&](const Tracks& tracks) {
+    const auto own = tracks.by_learner.find(learner);
+    return own != tracks.by_learner.end() && own->second.above >= kLasting;
+  });
+  return 2 * lasting > std::ssize(fragments_);
+}
+
+// Learners that have left stand in only for a learner that has had company. A later one may have been given another rate on purpose.
+std::vector<const Lengths::Track*> Lengths::peers_of(FragmentId p, const Track& own) const {
+  std::vector<const Track*> here, gone;
+  for (const auto& [learner, track] : fragments_.at(p).by_learner) {
+    if (&track != &own) (connected_(learner) ? here : gone).push_back(&track);
+  }
+  return here.empty() && own.had_company ? gone : here;
+}
+
+// It has to begin with a jump, since a learner with another batch or schedule may always have been above the others. The contribution
+// before the last is the measure for that, because the last may hold the first steps of the fault.
+bool Lengths::stays_above(FragmentId p, const Track& own) const {
+  const double bound = own.latest.norm() / kClearlyLonger;
+  if (own.above == 0 && (own.accepted.size() < kRemembered || norm_as(own.accepted[1], own.latest) >= bound)) return false;
+  const double others = quantile_of(peers_of(p, own), 0.5, [&](const Track* peer) { return norm_as(peer->latest, own.latest); });
+  return others > 0.0 && others < bound;
+}
+
+// For each tensor, a quantile of how far an element moved in the accepted contributions. It is empty if there are none.
+std::vector<double> Lengths::movement(const Tracks& tracks, const Length& like, double share) {
+  std::vector<const Length*> all;
+  for (const auto& [learner, track] : tracks.by_learner) {
+    for (const Length& one : track.accepted) all.push_back(&one);
+  }
+  std::vector<double> moved(all.empty() ? 0 : all.front()->tensors.size());
+  for (std::size_t i = 0; i < moved.size(); ++i) {
+    moved[i] = quantile_of(all, share, [&](const Length* one) {
+      return one->scale_to(like) * one->tensors[i].norm / std::sqrt(std::max(1.0, one->tensors[i].numel));
+    });
+  }
+  return moved;
+}
+
+// The norm without what erratic tensors may move at any time. The norm of a tiny tensor is mostly chance. And after a long rest, as of
+// a rarely used expert, one gradient makes Adam move a tensor about ten times as far as the busy ones.
+double Lengths::without_bursts(FragmentId p, const Length& length) const {
+  constexpr double kTiny = 32.0, kResting = 0.3, kBurst = 20.0;
+  std::vector<double> of_all;
+  for (const auto& [index, tracks] : fragments_) std::ranges::copy(movement(tracks, length, 0.5), std::back_inserter(of_all));
+  const double busy = quantile_of(of_all, 0.9);
+  const std::vector<double> often = movement(fragments_.at(p), length, 0.25);
+  Length rest = length;
+  for (std::size_t i = 0; i < often.size(); ++i) {
+    auto& [norm, numel] = rest.tensors[i];
+    if (numel < kTiny || often[i] < kResting * busy) norm = std::max(0.0, norm - kBurst * std::max(busy, often[i]) * std::sqrt(numel));
+  }
+  return rest.norm();
+}
+
+}  // namespace diloco

@@ -1,0 +1,73 @@
+// How long the recent contributions of each learner were, and whether a new one is out of proportion to them.
+// docs/design/algorithm.md gives the rule and its reasons.
+#pragma once
+
+#include <cstdint>
+#include <deque>
+#include <functional>
+#include <map>
+#include <utility>
+#include <vector>
+
+#include "diloco/base/types.h"
+
+namespace diloco {
+
+// Of one contribution.
+struct Length {
+  struct Tensor {
+    double norm = 0.0, numel = 0.0;
+  };
+  std::vector<Tensor> tensors;  // without buffers
+  double steps = 1.0, tokens_per_step = 1.0;
+  double rate = 0.0;  // its learner's learning rate; 0 if that is not known
+
+  double norm() const;
+  // How many times as long as this one the other may be, for its steps and its batch.
+  double scale_to(const Length& other) const;
+};
+
+class Lengths {
+ public:
+  explicit Lengths(std::function<bool(Incarnation)> connected) : connected_(std::move(connected)) {}
+
+  // The other methods are about the contribution that was noted last for the learner and the fragment.
+  void note(FragmentId p, Incarnation learner, Length length);
+  // How many times as long as expected it is, if it is an outlier; else 0.
+  double excess(FragmentId p, Incarnation learner) const;
+  void accept(FragmentId p, Incarnation learner);
+  // Forgets the learners that left some rounds ago.
+  void end_round(FragmentId p);
+  // The learner goes on with a fresh optimizer.
+  void restart(Incarnation learner);
+
+  // The fragment has had enough rounds for the start of a warm-up to be over.
+  bool settled(FragmentId p) const;
+  // On this fragment and most others, its contributions have jumped above the others' and stayed there, without being outliers.
+  bool strays(FragmentId p, Incarnation learner) const;
+
+ private:
+  struct Track {
+    Length latest;
+    std::deque<Length> accepted;  // the last ones of its present optimizer, newest first
+    bool had_company = false;     // it has trained beside another learner
+    unsigned above = 0;           // contributions in a row that were clearly longer than the others'
+    unsigned absent = 0;          // rounds since its learner left
+
+    double usual(const Length& like) const;
+  };
+  struct Tracks {
+    std::map<Incarnation, Track> by_learner;
+    std::uint64_t rounds = 0;
+  };
+
+  std::vector<const Track*> peers_of(FragmentId p, const Track& own) const;
+  bool stays_above(FragmentId p, const Track& own) const;
+  static std::vector<double> movement(const Tracks& tracks, const Length& like, double share);
+  double without_bursts(FragmentId p, const Length& length) const;
+
+  std::function<bool(Incarnation)> connected_;
+  std::map<FragmentId, Tracks> fragments_;
+};
+
+}  // namespace diloco

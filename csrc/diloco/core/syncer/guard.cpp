@@ -1,0 +1,128 @@
+#include "diloco/core/syncer/guard.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <ranges>
+#include <utility>
+
+#include "diloco/core/syncer/event_line.h"
+
+namespace diloco::syncer_core {
+
+std::size_t Guard::review(Round& round) {
+  const FragmentId p = round.fragment;
+  const bool refuses = settings().outliers == Outliers::kRefuse;
+  // The next round shows whether the others have followed, as they do when all raise their learning rate.
+  const bool can_wait = refuses && settings().mode == Mode::kDecoupled && round.only == 0;
+  std::vector<const Contribution*> sound;
+  std::vector<std::pair<Contribution*, double>> outliers;
+  for (Contribution* held : note_candidates(round)) {
+    if (const double ratio = can_wait || lengths_.settled(p) ? lengths_.excess(p, held->incarnation) : 0.0; ratio > 0.0) {
+      outliers.emplace_back(held, ratio);
+    } else {
+      sound.push_back(held);
+    }
+  }
+
+  round.left_out.clear();
+  for (const auto& [held, ratio] : outliers) {
+    if (!refuses) {
+      record_outlier(*held, ratio, "merged");
+      name(held->learner, finding_of(*held, ratio) + ". It is merged all the same; outliers = refuse would leave it out");
+      continue;
+    }
+    round.left_out.insert(held->incarnation);
+    const bool first_look = held->put_off_in == 0 || held->put_off_in == round.id;
+    if (can_wait && first_look && (!sound.empty() || rounds_.view_of(round).waited_for > 0)) {
+      if (std::exchange(held->put_off_in, round.id) == 0) record_outlier(*held, ratio, "put_off");
+    } else {
+      refuse(*held, ratio);
+    }
+  }
+
+  const std::size_t members = sound.size() + (refuses ? 0 : outliers.size());
+  if (members == 0) return 0;
+  for (const Contribution* held : sound) accept(*held);
+  lengths_.end_round(p);
+  ++closed_;
+  return members;
+}
+
+std::uint64_t Guard::outliers_of(const std::string& learner) const { return named_.contains(learner) ? named_.at(learner).outliers : 0; }
+
+bool Guard::suspects(const std::string& learner) const { return named_.contains(learner) && closed_ < named_.at(learner).until_round; }
+
+std::vector<Contribution*> Guard::note_candidates(const Round& round) {
+  rates_.clear();
+  for (const Session& session : sessions_.live()) rates_[session.account->incarnation] = session.presence.lr();
+  const std::vector<Segment>& segments = fragments_[round.fragment].contribution.segments;
+  std::vector<Contribution*> candidates;
+  for (auto& [incarnation, account] : ledger_.accounts()) {
+    auto& held = account.mailbox[round.fragment];
+    if (!held || (round.only != 0 && incarnation != round.only)) continue;
+    Length length;
+    for (std::size_t i = 0; i < segments.size(); ++i) {
+      if (!segments[i].buffer) length.tensors.push_back({held->norms[i], static_cast<double>(segments[i].numel)});
+    }
+    length.steps = static_cast<double>(held->begin.c_steps);
+    length.tokens_per_step = static_cast<double>(held->begin.to - held->begin.from) / length.steps;
+    length.rate = rates_.contains(incarnation) ? rates_.at(incarnation) : 0.0;
+    lengths_.note(round.fragment, incarnation, std::move(length));
+    candidates.push_back(&*held);
+  }
+  return candidates;
+}
+
+// The learner drops all its unmerged work, so whatever else has been put off goes too.
+void Guard::refuse(const Contribution& contribution, double ratio) {
+  const std::string finding = finding_of(contribution, ratio);
+  record_outlier(contribution, ratio, "refused");
+  name(contribution.learner, finding + ". It is left out, and the learner is put back on the global weights");
+  lengths_.restart(contribution.incarnation);
+  Account& account = ledger_.account(contribution.incarnation);
+  verdicts_.refuse_outlier(account, contribution.begin.fragment, finding);
+  for (const auto& held : account.mailbox) {
+    if (held && held->put_off_in != 0) verdicts_.refuse_outlier(account, held->begin.fragment, finding);
+  }
+}
+
+void Guard::accept(const Contribution& contribution) {
+  const FragmentId p = contribution.begin.fragment;
+  lengths_.accept(p, contribution.incarnation);
+  if (!lengths_.strays(p, contribution.incarnation)) return;
+  name(contribution.learner, "for several syncs its contributions have been much longer than the others'. They are still merged");
+}
+
+void Guard::record_outlier(const Contribution& contribution, double ratio, const char* fate) {
+  record(nlohmann::json{{"event", "outlier"},
+                        {"learner", contribution.learner},
+                        {"incarnation", hex(contribution.incarnation)},
+                        {"fragment", contribution.begin.fragment},
+                        {"ratio", ratio},
+                        {"fate", fate}});
+}
+
+// A fault that lasts is logged ever more rarely.
+void Guard::name(const std::string& learner, const std::string& finding) {
+  constexpr std::uint64_t kSuspectedSyncs = 8, kRarer = 8;
+  const bool again = suspects(learner);
+  Named& named = named_[learner];
+  ++named.outliers;
+  named.until_round = closed_ + kSuspectedSyncs * fragments_.owned();
+  if (again && named.outliers < named.logged * kRarer) return;
+  named.logged = named.outliers;
+  log(LogLevel::kWarning, fmt::format("learner '{}' is an outlier: {}. Check its loss, learning rate, data and hardware, and whether "
+                                      "it loaded other weights; `diloco ctl drain` takes it out of the run",
+                                      learner, finding));
+}
+
+std::string Guard::finding_of(const Contribution& contribution, double ratio) const {
+  const std::vector<Segment>& segments = fragments_[contribution.begin.fragment].contribution.segments;
+  const auto norm = [&](std::size_t i) { return segments[i].buffer ? 0.0 : contribution.norms[i]; };
+  const std::size_t worst = std::ranges::max(std::views::iota(std::size_t{0}, segments.size()), {}, norm);
+  return fmt::format("its contribution is {:.0f} times as long as expected, above all in '{}'", ratio,
+                     fragments_.layout()->tensors[segments[worst].tensor].name);
+}
+
+}  // namespace diloco::syncer_core

@@ -1,0 +1,45 @@
+// Keeps outliers out of a round that is about to close, and names their learners. It owns the lengths of recent contributions and the
+// counts of outliers, and calls Verdicts.
+#pragma once
+
+#include <cstdint>
+#include <map>
+#include <string>
+#include <vector>
+
+#include "diloco/core/lengths.h"
+#include "diloco/core/syncer/verdicts.h"
+
+namespace diloco::syncer_core {
+
+class Guard : Component {
+ public:
+  Guard(const Component& base, Verdicts& verdicts) : Component(base), verdicts_(verdicts) {}
+
+  // Judges what the mailboxes hold for the round, and fills its `left_out`. Returns how many contributions may be merged; the caller
+  // must close the round if there are any. No session ends here.
+  std::size_t review(Round& round);
+  std::uint64_t outliers_of(const std::string& learner) const;
+  bool suspects(const std::string& learner) const;  // it was named within the last few syncs
+
+ private:
+  struct Named {
+    std::uint64_t outliers = 0, logged = 0;  // now, and at the last line in the log
+    std::uint64_t until_round = 0;           // it is suspected until `closed_` gets here
+  };
+
+  std::vector<Contribution*> note_candidates(const Round& round);
+  void refuse(const Contribution& contribution, double ratio);
+  void accept(const Contribution& contribution);
+  void record_outlier(const Contribution& contribution, double ratio, const char* fate);
+  void name(const std::string& learner, const std::string& finding);
+  std::string finding_of(const Contribution& contribution, double ratio) const;
+
+  Verdicts& verdicts_;
+  std::map<Incarnation, double> rates_;  // the learning rates of those that were connected at the last review
+  Lengths lengths_{[this](Incarnation learner) { return rates_.contains(learner); }};
+  std::map<std::string, Named> named_;
+  std::uint64_t closed_ = 0;  // rounds
+};
+
+}  // namespace diloco::syncer_core

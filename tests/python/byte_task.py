@@ -1,0 +1,80 @@
+"""A small network that predicts bytes of text, trained by the production cores in simulated time."""
+
+import json
+import math
+from pydoc_data.topics import topics
+
+import torch
+from torch import nn
+
+from diloco.sim import LearnerSpec, VirtualCluster
+
+_TEXT = " ".join(" ".join(topics[key] for key in sorted(topics)).split())
+_WINDOWS = torch.tensor(list(_TEXT.encode("ascii", "ignore"))).unfold(0, 5, 1)
+HELD_OUT, TRAIN = _WINDOWS[::100], _WINDOWS[1::2]
+STEPS = 400
+
+
+class Network(nn.Module):
+    def __init__(self, experts=0):
+        super().__init__()
+        torch.manual_seed(0)
+        self.embed, self.up, self.mid = nn.Embedding(128, 8), nn.Linear(32, 48), nn.Linear(48, 48)
+        self.experts = nn.ModuleList(nn.Linear(48, 48, bias=False) for _ in range(experts))
+        self.lm_head, self.scale = nn.Linear(48, 128), nn.Parameter(torch.ones(()))
+
+    def forward(self, rows):
+        hidden = self.mid(self.up(self.embed(rows[:, :-1]).flatten(1)).relu()).relu()
+        for expert in self.experts:  # each is used about once in a hundred steps, and else has a gradient of zero
+            hidden = hidden + 0.1 * (torch.rand(()) < 0.01) * expert(hidden)
+        return nn.functional.cross_entropy(self.scale * self.lm_head(hidden), rows[:, -1])
+
+
+class Trainee:
+    def __init__(self, model, batch):
+        self.model, self.batch, self.data, self.rate, self.steps = model, batch, TRAIN, 5e-3, 0
+        self.optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+
+    def step(self, factor):
+        self.steps += 1
+        self.optimizer.param_groups[0]["lr"] = self.rate * factor
+        self.optimizer.zero_grad()
+        self.model(self.data[torch.randint(len(self.data), (self.batch,))]).backward()
+        nn.utils.clip_grad_norm_(self.model.parameters(), 1.0, foreach=True)
+        self.optimizer.step()
+        return self.batch
+
+
+def decay(now, _steps):
+    return 0.55 + 0.45 * math.cos(math.pi * now / STEPS)
+
+
+class Run(VirtualCluster):
+    """`schedule` gives the factor on the rate, from the time and a learner's own steps."""
+
+    def __init__(self, step_s=(1, 1, 1, 1), batches=(32,) * 4, schedule=decay, model=Network, **settings):
+        self.trainees, self._make = {}, model
+        super().__init__(
+            [LearnerSpec(f"l{i}", seconds, jitter=0.05) for i, seconds in enumerate(step_s)],
+            model=lambda _: model(),
+            begin=lambda i, module: self.trainees.update({i: Trainee(module, batches[i])}),
+            step=lambda i, _: self.trainees[i].step(schedule(self.now, self.trainees[i].steps + 1)),
+            **{"preset": "pretrain"} | settings,
+        )
+        self.run_until(0.5)
+
+    def final_loss(self):
+        self.run_until(STEPS)
+        assert self.check() == []
+        model = self._make()
+        model.load_state_dict(self.global_parameters())
+        return model(HELD_OUT).item()
+
+    def named(self):
+        return {row["id"] for row in self.status()["learners"] if row["outliers"]}
+
+    def fates(self):
+        return {event["fate"] for event in map(json.loads, self.records()) if event["event"] == "outlier"}
+
+    def said(self, words):
+        return [line for line in self.log_lines() if words in line]

@@ -1,0 +1,138 @@
+"""One learner with finite but wrong updates is left out and named, and healthy learners never are."""
+
+import functools
+
+import pytest
+import torch
+from byte_task import STEPS, TRAIN, Network, Run
+
+FAULT_AT = 0.7 * STEPS
+
+
+@functools.cache
+def healthy(**options):
+    return Run(**options).final_loss()
+
+
+def spoilt(fault, at=FAULT_AT, **options):
+    run = Run(**options)
+    run.run_until(at)
+    victim = run.trainees[1]
+    if fault == "flip":
+        victim.model.mid.weight.data[3, 5] += 100
+    elif fault == "lr":
+        victim.rate *= 30
+    elif fault == "reload":
+        with torch.random.fork_rng():
+            victim.model.load_state_dict(Network().state_dict())
+    else:
+        victim.data = torch.randint(128, TRAIN.shape)
+    return run
+
+
+@pytest.mark.parametrize("fault", ["flip", "lr", "reload"])
+@pytest.mark.parametrize("options", [{}, {"preset": "finetune"}, {"step_s": (1, 1)}], ids=str)
+def test_a_faulty_learner_is_left_out_and_named(fault, options):
+    run = spoilt(fault, **options)
+    assert run.final_loss() < 1.01 * healthy(**options)
+    assert run.named() == {"l1"} and run.status()["refused"]["outlier"] > 0
+    assert 1 <= len(run.said("learner 'l1' is an outlier")) <= 2
+    if fault != "lr":
+        assert len(run.said("the global weights are taken again")) == 1
+        assert "l1" in {member.learner for member in run.merges()[-1].members}
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"min_quorum": 4}, {"mode": "lockstep"}, {"grace": "none"}, {"preset": "async", "outliers": "refuse"}],
+    ids=str,
+)
+def test_rounds_of_every_kind_go_on_without_an_outlier(options):
+    run = spoilt("flip", **options)
+    run.final_loss()
+    assert run.named() == {"l1"} and run.said("above all in 'mid.weight'")
+    assert run.global_parameters()["mid.weight"].abs().max() < 3
+    assert any(member.learner == "l1" for merge in run.merges()[-8:] for member in merge.members)
+
+
+def test_a_rate_that_is_wrong_from_the_start_is_left_out():
+    run = spoilt("lr", at=0.5)
+    run.final_loss()
+    assert run.named() == {"l1"} and run.merged_fraction("l1") < 0.2
+
+
+def test_the_history_guards_a_learner_whose_only_peer_has_just_died():
+    run = spoilt("flip", step_s=(1, 1))
+    run.kill_learner(0)
+    run.final_loss()
+    assert run.named() == {"l1"} and run.global_parameters()["mid.weight"].abs().max() < 3
+
+
+def test_a_learner_that_trains_on_garbage_is_named():
+    run = spoilt("data")
+    run.final_loss()
+    assert run.named() == {"l1"}
+
+
+def test_other_settings_warn_and_merge():
+    run = spoilt("flip", preset="none")
+    run.final_loss()
+    assert run.named() == {"l1"} and run.fates() == {"merged"} and run.said("outliers = refuse")
+    assert run.status()["refused"] == {} and run.global_parameters()["mid.weight"][3, 5] > 5
+
+
+def different_data(run):
+    for index, trainee in run.trainees.items():
+        trainee.data = (TRAIN + 17 * index) % 128
+
+
+def fresh_optimizer(run):
+    run.run_until(200)
+    run.kill_learner(1)
+    run.start_learner(1)
+    run.run_until(300)
+    run.trainees[0].optimizer.state.clear()
+
+
+def outages(run):
+    run.run_until(100)
+    run.partition_learner(1)
+    run.run_until(150)
+    run.partition_learner(1, False)
+    run.run_until(200)
+    run.kill_syncer()
+    run.run_until(330)
+    run.start_syncer()
+
+
+def warm_up(_now, steps):
+    return min(1, steps / 250)
+
+
+def raised(now, _steps):
+    return 1 if now > 200 else 0.001
+
+
+HEALTHY = {
+    "speeds": ({"step_s": (1, 1.5, 3, 10)}, None),
+    "batches": ({"batches": (4, 16, 16, 256)}, None),
+    "data": ({}, different_data),
+    "warm-up": ({"schedule": warm_up, "step_s": (1, 3, 3, 4)}, None),
+    "warm-up of one of two": ({"schedule": warm_up, "step_s": (1, 1)}, fresh_optimizer),
+    "fresh optimizer": ({}, fresh_optimizer),
+    "outages": ({}, outages),
+    "experts": ({"model": lambda: Network(experts=6)}, None),
+    "raised rate": ({"schedule": raised, "step_s": (1, 1.3, 2, 3)}, None),
+    "raised rate of two": ({"schedule": raised, "step_s": (1, 3)}, None),
+    "raised rate of one alone": ({"schedule": raised, "step_s": (1,)}, None),
+}
+
+
+@pytest.mark.parametrize("case", HEALTHY)
+def test_healthy_runs_lose_nothing(case):
+    options, events = HEALTHY[case]
+    run = Run(**options)
+    if events:
+        events(run)
+    run.final_loss()
+    assert run.fates() <= {"put_off"} and not run.said("is an outlier") and not run.said("diverges")
