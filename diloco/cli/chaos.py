@@ -26,6 +26,9 @@ def chaos(
     shards: Annotated[
         int, typer.Option(metavar="N", help="Shards of the syncer, at most 4; its kills and stops hit one of them.")
     ] = 1,
+    preset: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Train with this preset, pretrain or finetune, in 4 fragments.")
+    ] = None,
     mtbi_chip_s: Annotated[
         float, typer.Option(metavar="S", help="Mean time between interruptions of one chip.")
     ] = FailureModel.mtbi_chip_s,
@@ -46,11 +49,11 @@ def chaos(
         float, typer.Option(metavar="FACTOR", help="The four times above are divided by this.")
     ] = FailureModel.speedup,
 ) -> int:
-    """Train a small model under kills, stops, bad links, a full disk and NaNs; check the invariants."""
+    """Train a small model under kills, stops, bad links, a full disk and wrong updates; check the invariants."""
     from diloco._tools.chaos.command import ChaosOptions, run_chaos
 
     try:
         model = FailureModel(mtbi_chip_s, chips, speed_variance, downscale_s, upscale_s, repair_s, speedup)
     except ValueError as error:
         raise CommandError(str(error)) from None
-    return run_chaos(ChaosOptions(kills, seed, model, in_process, json_file, picture, keep, shards))
+    return run_chaos(ChaosOptions(kills, seed, model, in_process, json_file, picture, keep, shards, preset))

@@ -59,6 +59,7 @@ def test_the_papers_parameters_set_the_times():
     ("arguments", "words"),
     [
         (["--chips", "0"], "--chips must be a finite number above 0, got 0"),
+        (["--preset", "diloco"], "--preset must be pretrain or finetune, got 'diloco'"),
         (["--repair-s", "nan"], "--repair-s must be a finite number above 0, got nan"),
         (["--speed-variance", "1"], "--speed-variance must be at least 0 and below 1"),
         (["--shards", "5"], "--shards must be from 1 to 4"),
@@ -129,6 +130,12 @@ def test_refusing_the_wrong_learners_is_a_violation(poisoned, cause):
     refuse = {"event": "refuse", "incarnation": "a", "cause": cause, "text": ""}
     run = outcome_of(join, refuse, hits=[Hit("nan", "learner-0", 7, "merged", 0, 1)] * poisoned)
     assert any(invariants.quarantine(run)) == (poisoned != (cause == "nonfinite"))
+
+
+@pytest.mark.parametrize(("norm", "holds"), [(3.0, True), (job.SPOILT, False)])
+def test_merging_a_spoilt_contribution_is_a_violation(norm, holds):
+    merge = {"event": "merge", "members": [{"learner": "learner-0", "norm": norm}]}
+    assert any(invariants.quarantine(outcome_of(merge))) != holds
 
 
 @pytest.mark.parametrize(("end", "holds"), [(2.03, True), (2.05, False), (1.95, True), (math.nan, False)])

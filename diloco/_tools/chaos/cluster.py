@@ -74,6 +74,7 @@ class Cluster:
         self.disk = Disk(record.state, record.shards)
         self.shards = [Shard(index, LiveLog(path)) for index, path in enumerate(record.event_logs)]
         self.learners: dict[str, Life] = {}  # the newest life of each
+        self.syncer_lives = asyncio.Lock()  # no shard is killed while another fault holds it
         self._forks = forks
         self._seed, self._speed_variance = seed, speed_variance
         self._routes: dict[str, tuple[str, str]] = {}
@@ -101,8 +102,8 @@ class Cluster:
     def joins(self, pid: int) -> int:
         return sum(shard.log.joins[pid] for shard in self.shards)
 
-    def nans(self, pid: int) -> int:
-        return sum(shard.log.nans[pid] for shard in self.shards)
+    def refusals(self, pid: int, *causes: str) -> int:
+        return sum(shard.log.refusals[pid, cause] for shard in self.shards for cause in causes)
 
     def _ports(self) -> list[int]:
         return [shard.port for shard in self.shards]
@@ -113,7 +114,7 @@ class Cluster:
     def start_syncer(self, shard: Shard) -> None:
         count = len(self.shards)
         turn = shard.lives if count == 1 else self._seed  # the shards of a run must have the same settings
-        options = job.SETTINGS | {
+        options = job.settings(self.record.preset) | {
             "durability": DURABILITIES[turn % len(DURABILITIES)],
             "event-log": str(self.record.event_logs[shard.index]),
             "state-dir": str(self.disk.path),
@@ -134,6 +135,7 @@ class Cluster:
         shard.process.close()
         shard.log.read()
         shard.log.open_rounds.clear()
+        shard.log.compared.clear()
         lines = shard.process.stderr_lines
         self.record.violations += [Violation("no_crash", line) for line in lines if "please report" in line]
         with (self.record.folder / f"{self._name(shard)}.log").open("a") as file:
@@ -155,7 +157,7 @@ class Cluster:
         self._starts[name] += 1
         argv = [sys.executable, "-m", "diloco._tools.chaos.learner", json.dumps(asdict(config))]
         process = Process(argv, name=name, stderr_copy=self.record.folder / f"{name}.log", forks=self._forks)
-        process.wait_for("born")  # From now on it takes SIGTERM and SIGUSR1 between two steps.
+        process.wait_for("born")  # From now on it takes its signals between two steps.
         self.learners[name] = Life(process)
 
     async def end_learner(self, name: str, number: int) -> None:

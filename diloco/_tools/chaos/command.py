@@ -32,6 +32,7 @@ class ChaosOptions:
     picture: str | None = None
     keep: Path | None = None
     shards: int = 1
+    preset: str | None = None
 
     def command(self) -> str:
         """That draws the same script."""
@@ -39,6 +40,7 @@ class ChaosOptions:
         words = [f"--{name.replace('_', '-')} {v}" for name, v in asdict(self.model).items() if v != usual[name]]
         words += ["--in-process"] if self.in_process else []
         words += [f"--shards {self.shards}"] if self.shards > 1 else []
+        words += [f"--preset {self.preset}"] if self.preset else []
         return " ".join([f"diloco chaos --kills {self.kills} --seed {self.seed}", *words])
 
 
@@ -48,6 +50,8 @@ def check_options(options: ChaosOptions) -> None:
         raise CommandError(
             f"--shards must be from 1 to {job.FRAGMENTS}, the number of the job's fragments, got {options.shards}"
         )
+    if options.preset not in (None, *job.PRESETS):
+        raise CommandError(f"--preset must be {' or '.join(job.PRESETS)}, got {options.preset!r}")
     check_outputs(options.json, options.picture, stdout=False)
     if options.keep:
         try:
@@ -91,7 +95,9 @@ def measure(options: ChaosOptions, folder: Path) -> dict[str, Any]:
         + (f"in this process ({no_namespaces})" if no_namespaces else "of namespaces"),
         flush=True,
     )
-    first, second = asyncio.run(run_both(script, seed, model.speed_variance, not no_namespaces, folder, options.shards))
+    first, second = asyncio.run(
+        run_both(script, seed, model.speed_variance, not no_namespaces, folder, options.shards, options.preset)
+    )
     print("auditing and replaying\n", flush=True)
     disturbed = read_back(first)
     measured = report.build(disturbed, read_back(second, disturbed.tokens) if second else None)

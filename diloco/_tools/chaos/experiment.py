@@ -19,11 +19,17 @@ LAST_MERGES = 8 * job.FRAGMENTS  # of every learner, after the last fault
 
 
 async def run_both(
-    script: list[Fault], seed: int, speed_variance: float, namespaces: bool, folder: Path, shards: int
+    script: list[Fault],
+    seed: int,
+    speed_variance: float,
+    namespaces: bool,
+    folder: Path,
+    shards: int,
+    preset: str | None,
 ) -> tuple[Record, Record | None]:
     """The disturbed run and its reference; none if the first one broke. ProcessError or HostError if they cannot be
     set up. No process is left, however it ends."""
-    disturbed, reference = (Record(folder / name, shards=shards) for name in ("disturbed", "reference"))
+    disturbed, reference = (Record(folder / name, shards=shards, preset=preset) for name in ("disturbed", "reference"))
     with ExitStack() as stack:
         forks = stack.enter_context(ForkServer())
         network = Network(namespaces, stack)

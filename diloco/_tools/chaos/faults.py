@@ -10,12 +10,13 @@ from contextlib import asynccontextmanager, contextmanager
 
 from diloco._tools.chaos import job
 from diloco._tools.chaos.cluster import POLL_S, Cluster, Shard
-from diloco._tools.chaos.learner import REPORT_EVERY
-from diloco._tools.chaos.record import Hit
-from diloco._tools.chaos.script import NETWORK_FAULTS, SILENCES, SYNCER, Fault
+from diloco._tools.chaos.learner import REPORT_EVERY, SPOILERS
+from diloco._tools.chaos.record import Hit, Violated
+from diloco._tools.chaos.script import FINITE_FAULTS, NETWORK_FAULTS, SILENCES, SYNCER, Fault
 
 LOSS = 0.1  # of the packets, both ways
 DELAY_MS = 150.0  # one way
+SPOIL_ATTEMPTS = 3  # a learner that is cut off meanwhile drops the spoilt weights by itself
 
 
 async def carry_out(cluster: Cluster, script: list[Fault]) -> None:
@@ -99,12 +100,32 @@ async def poison(cluster: Cluster, fault: Fault) -> None:
     await cluster.merged(fault.target)
     life = cluster.learners[fault.target]
     with logged(cluster, "nan", fault.target):
-        before = cluster.nans(life.pid)
-        life.send(signal.SIGUSR1)
+        before = cluster.refusals(life.pid, "nonfinite")
+        life.send(SPOILERS["nan"])
         await cluster.until(
-            lambda: cluster.nans(life.pid) > before, f"the NaN of {fault.target} to be refused", "quarantine"
+            lambda: cluster.refusals(life.pid, "nonfinite") > before,
+            f"the NaN of {fault.target} to be refused",
+            "quarantine",
         )
         await cluster.merged(fault.target, more=2)  # one may have been sent before the NaN
+
+
+async def spoil(cluster: Cluster, fault: Fault) -> None:
+    """Outliers are found by comparison, so the syncer must have seen other learners since it started."""
+    async with cluster.syncer_lives:
+        await cluster.until(
+            lambda: sum(len(shard.log.compared) for shard in cluster.shards) == job.FRAGMENTS, "rounds of two learners"
+        )
+        await cluster.merged(fault.target, more=job.FRAGMENTS)
+        life = cluster.learners[fault.target]
+        with logged(cluster, fault.kind, fault.target):
+            before = cluster.refusals(life.pid, "outlier", "norm")
+            for _ in range(SPOIL_ATTEMPTS):
+                life.send(SPOILERS[fault.kind])
+                await cluster.merged(fault.target, more=4 * job.FRAGMENTS)
+                if cluster.refusals(life.pid, "outlier", "norm") > before:
+                    return
+            raise Violated("quarantine", f"the {fault.kind} of {fault.target} was not refused")
 
 
 async def degrade_link(cluster: Cluster, fault: Fault) -> None:
@@ -212,13 +233,13 @@ async def fill_disk(cluster: Cluster, fault: Fault) -> None:
 
 
 async def kill_syncer(cluster: Cluster, fault: Fault) -> None:
-    async with killed_in_a_round(cluster, fault):
+    async with cluster.syncer_lives, killed_in_a_round(cluster, fault):
         await others_merge_on(cluster)
     cluster.start_syncer(cluster.shards[fault.shard])
 
 
 async def kill_on_full_disk(cluster: Cluster, fault: Fault) -> None:
-    async with disk_full(cluster, fault), killed_in_a_round(cluster, fault):
+    async with cluster.syncer_lives, disk_full(cluster, fault), killed_in_a_round(cluster, fault):
         pass
     cluster.start_syncer(cluster.shards[fault.shard])
 
@@ -230,6 +251,7 @@ OF_LEARNER = {
     "loss": degrade_link,
     "delay": degrade_link,
     "partition": partition,
+    **dict.fromkeys(FINITE_FAULTS, spoil),
     **dict.fromkeys(SILENCES, silence_connection),
 }
 OF_SYNCER = {"kill": kill_syncer, "kill_on_full_disk": kill_on_full_disk, "stop": stop_syncer, "full_disk": fill_disk}

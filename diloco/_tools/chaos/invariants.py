@@ -7,6 +7,8 @@ from collections.abc import Iterator
 import torch
 
 from diloco._native import _C
+from diloco._tools.chaos import job
+from diloco._tools.chaos.learner import SPOILERS
 from diloco._tools.chaos.outcome import Outcome
 from diloco._tools.chaos.record import Violation
 
@@ -19,7 +21,7 @@ INVARIANTS = {
     "ledger": "every token is merged once, discarded for a reason, or outstanding",
     "versions": "epochs only rise, and no version is skipped or made twice",
     "durability": "no version that was published with durability = merge is lost",
-    "quarantine": "every NaN sender is refused, no healthy learner is, and the weights are finite",
+    "quarantine": "spoilt updates are refused, no healthy learner is, and the weights are finite",
     "replay": "the event log and the captured payloads give every version again, bit for bit",
     "storage": "the state directory ends undamaged, with the last weights",
     "loss": f"the held-out loss is at most {100 * LOSS_TOLERANCE:g} % above the reference at equal merged tokens",
@@ -63,12 +65,15 @@ def durability(run: Outcome) -> Iterator[str]:
 
 def quarantine(run: Outcome) -> Iterator[str]:
     pids = {event["incarnation"]: event["pid"] for event in run.events if event["event"] == "join"}
-    poisoned = {hit.pid for hit in run.record.hits if hit.kind == "nan"}
+    poisoned = {hit.pid for hit in run.record.hits if hit.kind in SPOILERS}
     refused = {
         pids[e["incarnation"]]: e["text"] for e in run.events if e["event"] == "refuse" and e["cause"] != "stale"
     }
     yield from (f"the healthy learner with pid {pid} was refused: {refused[pid]}" for pid in refused.keys() - poisoned)
-    yield from (f"the NaN of the learner with pid {pid} was never refused" for pid in poisoned - refused.keys())
+    yield from (f"the spoilt learner with pid {pid} was never refused" for pid in poisoned - refused.keys())
+    for member in (one for event in run.events if event["event"] == "merge" for one in event["members"]):
+        if member["norm"] > job.SPOILT / 2:
+            yield f"a contribution of {member['learner']} with the norm {member['norm']:.0f} was merged"
     yield from (f"{name} is not finite" for name, tensor in run.weights.items() if not tensor.isfinite().all())
 
 

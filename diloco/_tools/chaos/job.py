@@ -13,10 +13,12 @@ STEP_S = 0.02  # a learner idles for the rest of a step, as a host does that wai
 # Earlier the loss falls too steeply for two runs to be compared. A slow machine trains longer, not less.
 LEAST_TOKENS = 1000 * len(LEARNERS) * BATCH * CONTEXT
 HEARTBEAT_TIMEOUT_S = 1.5
+SPOILT = 1000.0  # a flipped weight; sound contributions have a norm of about 1
 
-SETTINGS = {
+PRESETS = ("pretrain", "finetune")  # the others make learners wait, or drop their work
+
+_WITHOUT_PRESET = {
     "sync-every": "24",
-    "num-fragments": str(FRAGMENTS),
     "overlap-steps": "2",
     "merge": "rda",
     "outer-optimizer": "sgd",
@@ -25,10 +27,18 @@ SETTINGS = {
     "min-quorum": "1",
     "grace": "adaptive",
     "wire-dtype": "bf16",
+    "outliers": "refuse",
+}
+_ALWAYS = {
+    "num-fragments": str(FRAGMENTS),
     "heartbeat-interval-s": "0.25",
     "heartbeat-timeout-s": str(HEARTBEAT_TIMEOUT_S),
     "max-bad-payloads": "100",  # the script may poison one life several times
 }
+
+
+def settings(preset: str | None) -> dict[str, str]:
+    return ({"preset": preset} if preset else _WITHOUT_PRESET) | _ALWAYS
 
 
 def make_model(seed: int) -> ByteModel:

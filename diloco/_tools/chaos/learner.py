@@ -1,4 +1,4 @@
-"""One life of a learner: a plain training loop. SIGUSR1 puts a NaN into its weights, SIGTERM ends it in order."""
+"""One life of a learner: a plain training loop. SIGTERM ends it in order, and other signals spoil its weights."""
 
 from __future__ import annotations
 
@@ -16,11 +16,12 @@ import torch
 import diloco
 from diloco._tools.chaos import job
 from diloco._tools.demo.data import batches, load_part
-from diloco._tools.demo.model import loss_of
+from diloco._tools.demo.model import ByteModel, loss_of
 from diloco.logs import log_to_stderr
 from diloco.testing.hosts import enter
 
-SIGNALS = {signal.SIGUSR1, signal.SIGTERM}  # blocked from the start, and looked for between two steps
+SPOILERS = {"nan": signal.SIGUSR1, "flip": signal.SIGUSR2, "scramble": signal.SIGVTALRM}
+SIGNALS = {*SPOILERS.values(), signal.SIGTERM}  # blocked from the start, and looked for between two steps
 DONOR_PATIENCE_S = 1.0
 REPORT_EVERY = 4  # steps
 
@@ -34,6 +35,14 @@ class LearnerConfig:
     syncer: str
     host: str  # path of its network namespace, or ""
     ledger_dir: str
+
+
+def spoil(model: ByteModel, number: int) -> None:
+    if number == SPOILERS["scramble"]:
+        for parameter in model.parameters():
+            parameter.data.normal_(std=job.SPOILT / 10)
+    else:
+        model.lm_head.weight.data[0, 0] = math.nan if number == SPOILERS["nan"] else job.SPOILT
 
 
 def train(config: LearnerConfig) -> None:
@@ -59,9 +68,9 @@ def train(config: LearnerConfig) -> None:
             print(json.dumps({"event": "step", "step": step}), flush=True)
         time.sleep(max(0.0, ends - time.monotonic()))
         if signal.sigpending() & SIGNALS:
-            if signal.sigwait(SIGNALS) == signal.SIGTERM:
+            if (number := signal.sigwait(SIGNALS)) == signal.SIGTERM:
                 break
-            model.lm_head.weight.data[0, 0] = math.nan
+            spoil(model, number)
     optimizer.close()
 
 

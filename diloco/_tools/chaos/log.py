@@ -23,11 +23,12 @@ class LiveLog:
         self._tail = Tail(path)
         self._pids: dict[str, int] = {}  # by incarnation
         self.open_rounds: dict[int, str] = {}  # round: "collecting" or "storing"
+        self.compared: set[int] = set()  # fragments with a round of several learners, in the present life
         self.published = 0
         self.tokens = 0.0
         self.joins: Counter[int] = Counter()
         self.merges: Counter[int] = Counter()
-        self.nans: Counter[int] = Counter()  # contributions refused as not finite
+        self.refusals: Counter[tuple[int, str]] = Counter()  # by pid and cause
 
     def read(self) -> None:
         for event in self._tail.read():
@@ -42,10 +43,12 @@ class LiveLog:
                 self.open_rounds[event["round"]] = "collecting"
             case "merge":
                 self.open_rounds[event["round"]] = "storing"
+                if len(event["members"]) > 1:
+                    self.compared.add(event["fragment"])
                 self.tokens += tokens_of(event)
                 self.merges.update(self._pids[member["incarnation"]] for member in event["members"])
             case "published":
                 self.open_rounds.pop(event["round"], None)
                 self.published += 1
-            case "refuse" if event["cause"] == "nonfinite":
-                self.nans[self._pids[event["incarnation"]]] += 1
+            case "refuse":
+                self.refusals[self._pids[event["incarnation"]], event["cause"]] += 1

@@ -15,6 +15,8 @@ COLOURS = {
     "stop": "#b8c2cc",
     "full_disk": "#c98b2b",
     "nan": "#8d6ab8",
+    "flip": "#b06ab8",
+    "scramble": "#5f4a9e",
     "loss": "#3a9e78",
     "delay": "#2a6fbb",
     "partition": "#1b263b",

@@ -40,6 +40,7 @@ class Record:
     violations: list[Violation] = field(default_factory=list)  # seen while it ran
     seconds: float = 0.0
     shards: int = 1
+    preset: str | None = None
 
     @property
     def kills(self) -> list[Hit]:

@@ -13,6 +13,7 @@ from diloco._tools.lab.parameters import value
 SYNCER = "syncer"
 NETWORK_FAULTS = ("loss", "delay", "partition")
 SILENCES = ("silent_up", "silent_down")  # of one bulk connection, towards the syncer or the learner
+FINITE_FAULTS = ("flip", "scramble")  # of one weight of a learner, or of all
 KILLS_PER_OTHER_FAULT = 25  # of each kind
 OTHER_FAULT_S = (1.0, 3.0)  # on both sides of the job's heartbeat timeout
 JOINING_S = 0.05  # a learner that is killed twice lives at most so long in between
@@ -75,13 +76,14 @@ def draw(kills: int, seed: int, model: FailureModel, learners: Sequence[str], sh
         repaired_s = kill.at_s + dice.expovariate(model.speedup / model.repair_s)
         if repaired_s < horizon_s:
             faults.append(Fault(repaired_s, "stop", kill.target, up_s))
-    for _ in range(math.ceil(kills / KILLS_PER_OTHER_FAULT)):
+    of_each = math.ceil(kills / KILLS_PER_OTHER_FAULT)
+    for _ in range(of_each):
         others = [(kind, dice.choice(learners)) for kind in (*NETWORK_FAULTS, "stop")]
         for kind, target in (*others, ("stop", SYNCER), ("full_disk", SYNCER)):
             faults.append(Fault(moment(), kind, target, dice.uniform(*OTHER_FAULT_S)))
         faults.append(Fault(moment(), "nan", dice.choice(learners), 0.0))
     turns = {deadly: itertools.count(dice.randrange(shards)) for deadly in (True, False)}
-    for kind in SILENCES * math.ceil(kills / KILLS_PER_OTHER_FAULT):
+    for kind in SILENCES * of_each + FINITE_FAULTS * of_each:
         # A stream of its own, since the draws above depend on the number of shards.
         own = random.Random(f"{seed} {len(faults)}")
         faults.append(Fault(own.uniform(0.0, horizon_s), kind, own.choice(learners), 0.0))
