@@ -54,13 +54,14 @@ def test_a_released_launch_continues_and_its_isotropic_merges_replay_bit_for_bit
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_isotropic_merges_of_version_2_replay_and_a_later_version_is_refused():
-    sample = RELEASED / "iso-2"
+@pytest.mark.parametrize("version", [2, 3])
+def test_isotropic_merges_replay_and_a_later_version_is_refused(version):
+    sample = RELEASED / f"iso-{version}"
     done = run_diloco("replay", sample / "iso.jsonl", "--capture", sample / "iso")
     assert done.returncode == 0, done.stdout + done.stderr
     start = json.loads((sample / "iso.jsonl").read_text().splitlines()[0])
-    with pytest.raises(ValueError, match="expected an iso_version from 1 to 2, got 3"):
-        _C.Replay("", 1).take(json.dumps(start | {"iso_version": 3}), False)
+    with pytest.raises(ValueError, match="expected an iso_version from 1 to 3, got 4"):
+        _C.Replay("", 1).take(json.dumps(start | {"iso_version": 4}), False)
 
 
 def test_what_went_with_the_released_default_grace_is_still_accepted():

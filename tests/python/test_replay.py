@@ -148,7 +148,7 @@ def test_replay_has_the_same_bits_with_every_instruction_set(tape: Tape, instruc
     joined.write_bytes(b"".join(log.read_bytes() for log in tape.logs))
     done = run_program(program, joined, tape.capture, str(threads), timeout_s=60)
     assert (done.returncode, done.stdout) == (0, f"{len(tape.events('merge', 'init'))}\n"), done.stderr
-    for name, states in (("d5b3c54", 4), ("iso-2", 2)):  # both versions of the isotropic merge
+    for name, states in (("d5b3c54", 4), ("iso-2", 2), ("iso-3", 2)):  # all versions of the isotropic merge
         sample = Path(__file__).parents[1] / "released" / name
         done = run_program(program, sample / "iso.jsonl", sample / "iso", threads)
         assert (done.returncode, done.stdout) == (0, f"{states}\n"), done.stderr

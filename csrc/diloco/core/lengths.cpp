@@ -48,8 +48,11 @@ double Length::scale_to(const Length& other) const {
   return std::max({more, std::sqrt(more), 0.5}) * std::sqrt(std::max(1.0, tokens_per_step / other.tokens_per_step));
 }
 
+// In a linear warm-up the last norm is up to twice the median. Faster growth does not become usual.
 double Lengths::Track::usual(const Length& like) const {
-  return quantile_of(accepted, 0.5, [&](const Length& one) { return norm_as(one, like); });
+  if (accepted.empty()) return 0.0;
+  const double median = quantile_of(accepted, 0.5, [&](const Length& one) { return norm_as(one, like); });
+  return std::clamp(norm_as(accepted.front(), like), median, 2.0 * median);
 }
 
 void Lengths::note(FragmentId p, Incarnation learner, Length length) {

@@ -23,7 +23,8 @@ struct Contribution {
   double discount = 1.0;                                 // on its weight, in the round that merges it
   bool given_up = false;                                 // its learner has said MISS: no newer copy of its work contains this one
   double norm = 0.0;                                     // without buffers
-  std::uint64_t put_off_in = 0;                          // the round that left it out as an outlier, if any
+  double excess = 0.0;                                   // Lengths::excess(), once a round has looked at it
+  std::uint64_t put_off_in = 0;                          // the round that left it for the next one, if any
   std::uint64_t bytes() const { return payload ? payload->size() : 0; }
 };
 

@@ -9,41 +9,44 @@
 #include "diloco/core/syncer/event_line.h"
 
 namespace diloco::syncer_core {
+namespace {
+
+// A fault in one fragment spoils the gradients of all others, even where their norms do not show it.
+bool holds_outlier(const Account& account) {
+  return std::ranges::any_of(account.mailbox, [](const auto& held) { return held && held->excess > 0.0; });
+}
+
+}  // namespace
 
 std::size_t Guard::review(Round& round) {
   const FragmentId p = round.fragment;
   const bool refuses = settings().outliers == Outliers::kRefuse;
   // The next round shows whether the others have followed, as they do when all raise their learning rate.
-  const bool can_wait = refuses && settings().mode == Mode::kDecoupled && round.only == 0;
-  std::vector<const Contribution*> sound;
-  std::vector<std::pair<Contribution*, double>> outliers;
-  for (Contribution* held : note_candidates(round)) {
-    if (const double ratio = can_wait || lengths_.settled(p) ? lengths_.excess(p, held->incarnation) : 0.0; ratio > 0.0) {
-      outliers.emplace_back(held, ratio);
-    } else {
-      sound.push_back(held);
-    }
-  }
+  const bool patient = refuses && settings().mode == Mode::kDecoupled && round.only == 0;
+  const std::vector<Contribution*> candidates = note_candidates(round);
+  for (Contribution* held : candidates) held->excess = patient || lengths_.settled(p) ? lengths_.excess(p, held->incarnation) : 0.0;
+  const auto in_doubt = [this](const Contribution* held) { return holds_outlier(ledger_.account(held->incarnation)); };
+  const bool can_wait = patient && (!std::ranges::all_of(candidates, in_doubt) || rounds_.view_of(round).waited_for > 0);
 
   round.left_out.clear();
-  for (const auto& [held, ratio] : outliers) {
-    if (!refuses) {
-      record_outlier(*held, ratio, "merged");
-      name(held->learner, finding_of(*held, ratio) + ". It is merged all the same; outliers = refuse would leave it out");
-      continue;
-    }
-    round.left_out.insert(held->incarnation);
+  for (Contribution* held : candidates) {
     const bool first_look = held->put_off_in == 0 || held->put_off_in == round.id;
-    if (can_wait && first_look && (!sound.empty() || rounds_.view_of(round).waited_for > 0)) {
-      if (std::exchange(held->put_off_in, round.id) == 0) record_outlier(*held, ratio, "put_off");
+    if (can_wait && first_look && in_doubt(held)) {
+      round.left_out.insert(held->incarnation);
+      if (std::exchange(held->put_off_in, round.id) == 0) record_outlier(*held, "put_off");
+    } else if (held->excess == 0.0) {
+      accept(*held);
+    } else if (refuses) {
+      round.left_out.insert(held->incarnation);
+      refuse(*held);
     } else {
-      refuse(*held, ratio);
+      record_outlier(*held, "merged");
+      name(held->learner, finding_of(*held) + ". It is merged all the same; outliers = refuse would leave it out");
     }
   }
 
-  const std::size_t members = sound.size() + (refuses ? 0 : outliers.size());
+  const std::size_t members = candidates.size() - round.left_out.size();
   if (members == 0) return 0;
-  for (const Contribution* held : sound) accept(*held);
   lengths_.end_round(p);
   ++closed_;
   return members;
@@ -51,7 +54,10 @@ std::size_t Guard::review(Round& round) {
 
 std::uint64_t Guard::outliers_of(const std::string& learner) const { return named_.contains(learner) ? named_.at(learner).outliers : 0; }
 
-bool Guard::suspects(const std::string& learner) const { return named_.contains(learner) && closed_ < named_.at(learner).until_round; }
+bool Guard::suspects(const std::string& learner) const {
+  const auto named = named_.find(learner);
+  return named != named_.end() && (closed_ < named->second.until_round || now() < named->second.until);
+}
 
 std::vector<Contribution*> Guard::note_candidates(const Round& round) {
   rates_.clear();
@@ -75,9 +81,9 @@ std::vector<Contribution*> Guard::note_candidates(const Round& round) {
 }
 
 // The learner drops all its unmerged work, so whatever else has been put off goes too.
-void Guard::refuse(const Contribution& contribution, double ratio) {
-  const std::string finding = finding_of(contribution, ratio);
-  record_outlier(contribution, ratio, "refused");
+void Guard::refuse(const Contribution& contribution) {
+  const std::string finding = finding_of(contribution);
+  record_outlier(contribution, "refused");
   name(contribution.learner, finding + ". It is left out, and the learner is put back on the global weights");
   lengths_.restart(contribution.incarnation);
   Account& account = ledger_.account(contribution.incarnation);
@@ -94,22 +100,24 @@ void Guard::accept(const Contribution& contribution) {
   name(contribution.learner, "for several syncs its contributions have been much longer than the others'. They are still merged");
 }
 
-void Guard::record_outlier(const Contribution& contribution, double ratio, const char* fate) {
+void Guard::record_outlier(const Contribution& contribution, const char* fate) {
   record(nlohmann::json{{"event", "outlier"},
                         {"learner", contribution.learner},
                         {"incarnation", hex(contribution.incarnation)},
                         {"fragment", contribution.begin.fragment},
-                        {"ratio", ratio},
+                        {"ratio", contribution.excess},
                         {"fate", fate}});
 }
 
 // A fault that lasts is logged ever more rarely.
 void Guard::name(const std::string& learner, const std::string& finding) {
   constexpr std::uint64_t kSuspectedSyncs = 8, kRarer = 8;
+  constexpr Seconds kSuspectedS = 60.0;
   const bool again = suspects(learner);
   Named& named = named_[learner];
   ++named.outliers;
   named.until_round = closed_ + kSuspectedSyncs * fragments_.owned();
+  named.until = now() + kSuspectedS;
   if (again && named.outliers < named.logged * kRarer) return;
   named.logged = named.outliers;
   log(LogLevel::kWarning, fmt::format("learner '{}' is an outlier: {}. Check its loss, learning rate, data and hardware, and whether "
@@ -117,11 +125,11 @@ void Guard::name(const std::string& learner, const std::string& finding) {
                                       learner, finding));
 }
 
-std::string Guard::finding_of(const Contribution& contribution, double ratio) const {
+std::string Guard::finding_of(const Contribution& contribution) const {
   const std::vector<Segment>& segments = fragments_[contribution.begin.fragment].contribution.segments;
   const auto norm = [&](std::size_t i) { return segments[i].buffer ? 0.0 : contribution.norms[i]; };
   const std::size_t worst = std::ranges::max(std::views::iota(std::size_t{0}, segments.size()), {}, norm);
-  return fmt::format("its contribution is {:.0f} times as long as expected, above all in '{}'", ratio,
+  return fmt::format("its contribution is {:.0f} times as long as expected, above all in '{}'", contribution.excess,
                      fragments_.layout()->tensors[segments[worst].tensor].name);
 }
 

@@ -26,14 +26,15 @@ class Guard : Component {
   struct Named {
     std::uint64_t outliers = 0, logged = 0;  // now, and at the last line in the log
     std::uint64_t until_round = 0;           // it is suspected until `closed_` gets here
+    TimePoint until = 0.0;                   // and at least until then, for those who sample the status
   };
 
   std::vector<Contribution*> note_candidates(const Round& round);
-  void refuse(const Contribution& contribution, double ratio);
+  void refuse(const Contribution& contribution);
   void accept(const Contribution& contribution);
-  void record_outlier(const Contribution& contribution, double ratio, const char* fate);
+  void record_outlier(const Contribution& contribution, const char* fate);
   void name(const std::string& learner, const std::string& finding);
-  std::string finding_of(const Contribution& contribution, double ratio) const;
+  std::string finding_of(const Contribution& contribution) const;
 
   Verdicts& verdicts_;
   std::map<Incarnation, double> rates_;  // the learning rates of those that were connected at the last review
