@@ -7,6 +7,7 @@ from torch import Tensor
 from torch.distributed import ProcessGroup
 
 __version__: Final[str]
+BUFFER_INFINITY: Final[float]
 PROTOCOL_VERSION: Final[int]
 TORCH_VERSION: Final[str]
 
@@ -143,7 +144,7 @@ class ParcelLine:
 class Learner:
     def __init__(
         self,
-        parameters: list[tuple[str, Tensor, list[str]]],
+        parameters: list[tuple[str, Tensor, list[str], str]],
         syncer: str,
         learner_id: str,
         run_id: str,
@@ -157,13 +158,14 @@ class Learner:
         linger_s: float,
         keys: tuple[str, str],
         island: Island | None,
+        fixed: dict[str, str],
     ) -> None: ...
     def join(self, timeout_s: float, while_waiting: Callable[[], None] | None) -> bool: ...
     def boundary(
         self, tokens: int, lr: float, while_waiting: Callable[[], None] | None
     ) -> tuple[int, list[int], bool, int, float, float]: ...
     def report_loss(self, loss: float) -> None: ...
-    def grow(self, parameters: Sequence[tuple[str, Tensor, Sequence[str]]]) -> None: ...
+    def grow(self, parameters: Sequence[tuple[str, Tensor, Sequence[str], str]]) -> None: ...
     def take_cut(
         self,
     ) -> (
@@ -191,7 +193,7 @@ class Learner:
 class CollectiveLearner:
     def __init__(
         self,
-        parameters: list[tuple[str, Tensor, list[str]]],
+        parameters: list[tuple[str, Tensor, list[str], str]],
         group: ProcessGroup,
         control: ProcessGroup,
         settings: dict[str, str],

@@ -14,11 +14,12 @@ from diloco._dist.parallelism import refuse_parts_as_learners
 from diloco._learner.collective import CollectiveRuntime, kernels_run
 from diloco._learner.options import Selection, select
 from diloco._values.masters import Masters
+from diloco._values.untrained import LocalBuffers
 from diloco.learner import Learner
 from diloco.optimizer import DiLoCoOptimizer
 from diloco.parameters import Named
 
-_ARGUMENTS = ("group", "backend", "tokens", "masters")
+_ARGUMENTS = ("group", "backend", "tokens", "masters", "local_buffers")
 
 
 class CollectiveLearner(Learner):
@@ -32,6 +33,7 @@ class CollectiveLearner(Learner):
         group: A ProcessGroup, or one dimension of a DeviceMesh. The default is all ranks of the job.
         backend: "gloo" or "nccl" creates a new group of all ranks with that backend.
         masters: As for `Learner`.
+        local_buffers: As for `Learner`.
         **settings: Settings, which must be equal on all ranks. The defaults come from `DILOCO_*` variables and the
             preset. `mode` is lockstep, and settings that only a syncer reads are refused.
 
@@ -48,6 +50,7 @@ class CollectiveLearner(Learner):
         *,
         backend: str | None = None,
         masters: Masters = None,
+        local_buffers: LocalBuffers = False,
         **settings: config.SettingValue,
     ) -> None:
         selection = select(named_parameters, masters)
@@ -58,7 +61,7 @@ class CollectiveLearner(Learner):
         control = groups.control_of(data)
         if on_device and not kernels_run(selection.parameters[0].real.device, control):
             data, on_device = groups.control_of(data), False
-        runtime = CollectiveRuntime(selection, data, control, on_device, texts)
+        runtime = CollectiveRuntime(selection, data, control, on_device, texts, local_buffers)
         self._begin(runtime, selection, named_parameters, masters)
 
     def stats(self) -> dict[str, Any]:
@@ -91,8 +94,8 @@ class CollectiveDiLoCoOptimizer(DiLoCoOptimizer):
     It waits for all ranks at fixed steps. Every rank saves its own `state_dict()`, which includes the global weights,
     the outer optimizer and the rank's parameters. All ranks load together.
 
-    `optimizer`, `model`, `tokens` and `masters` are as for `DiLoCoOptimizer`. `group`, `backend` and the settings are
-    as for `CollectiveLearner`.
+    `optimizer`, `model`, `tokens` and `masters` are as for `DiLoCoOptimizer`. `group`, `backend`, `local_buffers` and
+    the settings are as for `CollectiveLearner`.
     """
 
     def __init__(
@@ -104,13 +107,16 @@ class CollectiveDiLoCoOptimizer(DiLoCoOptimizer):
         backend: str | None = None,
         masters: Masters = None,
         tokens: Callable[[], int] | None = None,
+        local_buffers: LocalBuffers = False,
         **settings: config.SettingValue,
     ) -> None:
         self._wrap(
             optimizer,
             model,
             tokens,
-            lambda chosen: CollectiveLearner(chosen, group, backend=backend, masters=masters, **settings),
+            lambda chosen: CollectiveLearner(
+                chosen, group, backend=backend, masters=masters, local_buffers=local_buffers, **settings
+            ),
             masters,
         )
 

@@ -22,14 +22,16 @@ from torch.distributed import ProcessGroup
 
 from diloco._dist.dtensor import is_sharded
 from diloco._dist.groups import Group, group_of
+from diloco._dist.island_buffers import IslandBuffers
 from diloco._dist.island_model import Copy, Holding, IslandModel, Spec, collision
-from diloco._dist.parallelism import real_box_of, refuse_fsdp1, stage_indices
+from diloco._dist.parallelism import box_of, real_box_of, refuse_fsdp1, stage_indices
 from diloco._dist.rendezvous import Meeting, gather
 from diloco._dist.replicas import REMEDY, ReplicaCheck, describe
 from diloco._dist.split import Split, split_work
-from diloco._errors import logger
+from diloco._errors import logger, name_list
 from diloco._native import _C
-from diloco.parameters import Named, Parameter, dtype_name, travels
+from diloco._values.buffers import Buffer
+from diloco.parameters import Given, Named, Parameter, dtype_name, travels
 
 # A group of ranks; None: the default group, if there is one; False: this process alone.
 Ranks: TypeAlias = Group | Literal[False] | None
@@ -48,12 +50,17 @@ class Island:
     foreign: list[Spec]  # tensors of other pipeline stages
     replicas: ReplicaCheck
     split: Split | None  # if the replicas split the work
+    buffers: list[Buffer]  # of this rank's, those that are synchronised
+    foreign_buffers: list[Spec]
 
-    def placeholders(self) -> list[tuple[str, torch.Tensor, list[str]]]:
+    def placeholders(self) -> list[Given]:
         """Empty tensors for those of other stages: the native learner is given them behind this rank's own."""
         return [
-            (spec.name, torch.empty(0, dtype=getattr(torch, spec.dtype), device="cpu"), list(spec.aliases))
+            (spec.name, torch.empty(0, dtype=getattr(torch, spec.dtype), device="cpu"), list(spec.aliases), "")
             for spec in self.foreign
+        ] + [
+            (spec.name, torch.empty(0, dtype=torch.float32, device="cpu"), list(spec.aliases), spec.dtype)
+            for spec in self.foreign_buffers
         ]
 
     def joined(self) -> None:
@@ -138,6 +145,7 @@ def make_island(
     ranks: Ranks,
     model: Named,
     parameters: list[Parameter],
+    buffers: list[Buffer],
     learner_id: str,
     settings: dict[str, str],
     *,
@@ -159,35 +167,67 @@ def make_island(
         meeting = Meeting(group)
         talk = meeting.group("talk", range(meeting.size))
         settings = settings | {"split_replicas": str(split_replicas)}
-        everybody = gather(talk, {"learner_id": learner_id, "settings": settings} | _describe(model, parameters))
+        everybody = gather(
+            talk, {"learner_id": learner_id, "settings": settings} | _describe(model, parameters, buffers)
+        )
         _check_agreement(everybody)
         whole = IslandModel([Holding.from_json(sent["holding"]) for sent in everybody])
         replicas = ReplicaCheck(talk, whole.copies(), parameters)
         learner_id, differing = everybody[0]["learner_id"], replicas.differing()
         _say_differences(differing, whole, learner_id)
+        held = IslandBuffers([Holding.from_json(sent["buffers"]) for sent in everybody], whole.stage_of)
+        if held.unequal:
+            logger.warning(
+                "[%s] buffers stay local, because the ranks do not have them in one shape and dtype: %s. The export "
+                "lacks them",
+                learner_id,
+                name_list(held.unequal),
+            )
+        by_name = {buffer.name: buffer for buffer in buffers}
+        buffers = [by_name[spec.name] for spec in held.specs if spec.name in by_name]
         split = None
         if split_replicas:
             apart = "they begin with different values" if differing else ""
-            split = _split_or_warn(apart or split_work(group, talk, whole, parameters, device_buffer_bytes), learner_id)
+            apart = apart or ("they hold different parts of the model" if len(set(held.boxes)) > 1 else "")
+            mirrors = [buffer.mirror for buffer in buffers]
+            split = _split_or_warn(
+                apart or split_work(group, talk, whole, parameters, mirrors, device_buffer_bytes), learner_id
+            )
         own = {parameter.name for parameter in parameters}
         foreign = [spec for spec in whole.specs if spec.name not in own]
-        names = [parameter.name for parameter in parameters] + [spec.name for spec in foreign]
-        native = _native(meeting, whole, names, split)
-    return Island(meeting.rank, meeting.size, native, learner_id, talk, whole, foreign, replicas, split)
+        others = [spec for spec in held.specs if spec.name not in by_name]
+        names = (
+            [one.name for one in parameters] + [one.name for one in buffers] + [one.name for one in foreign + others]
+        )
+        native = _native(meeting, whole, held, names, split)
+    return Island(
+        meeting.rank, meeting.size, native, learner_id, talk, whole, foreign, replicas, split, buffers, others
+    )
 
 
-def _describe(model: Named, parameters: list[Parameter]) -> dict[str, Any]:
+def _describe(model: Named, parameters: list[Parameter], buffers: list[Buffer]) -> dict[str, Any]:
     """What a rank tells the others of itself. A fault is told, too, or they would wait for this rank."""
     try:
         refuse_fsdp1(model, parameters)
         boxes = [real_box_of(parameter) for parameter in parameters]
+        held = _holding_of(buffers)
     except ValueError as error:
         return {"fault": str(error)}
     specs = []
     for parameter in parameters:
         shape, dtype = travels(parameter.tensor)
         specs.append(Spec(parameter.name, tuple(shape), dtype, tuple(parameter.aliases)))
-    return {"holding": asdict(Holding(tuple(specs), tuple(boxes), stage_indices(parameters)))}
+    return {"holding": asdict(Holding(tuple(specs), tuple(boxes), stage_indices(parameters))), "buffers": asdict(held)}
+
+
+def _holding_of(buffers: list[Buffer]) -> Holding:
+    specs, boxes = [], []
+    for buffer in buffers:
+        last = tuple(buffer.mirror.shape[buffer.tensor.dim() :])  # the dimension that its travelling form adds
+        offset, shape = box_of(Parameter(buffer.name, buffer.tensor))
+        specs.append(Spec(buffer.name, (*buffer.tensor.shape, *last), dtype_name(buffer.dtype), tuple(buffer.aliases)))
+        boxes.append((offset + (0,) * len(last), shape + last))
+    return Holding(tuple(specs), tuple(boxes), ())
 
 
 def _check_agreement(everybody: list[dict[str, Any]]) -> None:
@@ -226,10 +266,14 @@ def _split_or_warn(split: Split | str, learner_id: str) -> Split | None:
     return None
 
 
-def _native(meeting: Meeting, whole: IslandModel, names: list[str], split: Split | None) -> _C.Island:
+def _native(
+    meeting: Meeting, whole: IslandModel, buffers: IslandBuffers, names: list[str], split: Split | None
+) -> _C.Island:
     """`names`: of the tensors that this rank's native learner is given."""
-    kinds = list(dict.fromkeys(whole.boxes))  # in rank order
-    part_of = list(range(meeting.size)) if split else [kinds.index(boxes) for boxes in whole.boxes]
+    specs = whole.specs + buffers.specs
+    held = [first + second for first, second in zip(whole.boxes, buffers.boxes, strict=True)]
+    kinds = list(dict.fromkeys(held))  # in rank order
+    part_of = list(range(meeting.size)) if split else [kinds.index(boxes) for boxes in held]
     part, parts = part_of[meeting.rank], len(set(part_of))
     replicas = [rank for rank in range(meeting.size) if part_of[rank] == part]
     index = {name: number for number, name in enumerate(names)}
@@ -242,8 +286,8 @@ def _native(meeting: Meeting, whole: IslandModel, names: list[str], split: Split
         replica=replicas[0] != meeting.rank,
         stage=whole.stage_of[meeting.rank],
         stages=whole.stages,
-        order=[index[spec.name] for spec in whole.specs],
-        shapes=[spec.shape for spec in whole.specs],
+        order=[index[spec.name] for spec in specs],
+        shapes=[spec.shape for spec in specs],
         held=split.boxes if split else kinds[part] if parts > 1 else (),
         split=split.native if split else None,
     )

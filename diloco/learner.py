@@ -15,9 +15,9 @@ from diloco._arguments import path, seconds, token_count
 from diloco._learner.eager import eager
 from diloco._learner.goodput import goodput
 from diloco._learner.joining import join
-from diloco._learner.late_load import warn_of_late_loads
 from diloco._learner.options import LearnerOptions, Selection, select, takes_options
 from diloco._learner.runtime import Drained, Runtime, StepResult
+from diloco._learner.saving import copy_of_state
 from diloco._values.masters import Masters
 from diloco._values.overlap import refuse_overlap
 from diloco.parameters import Named, collect, repeatable
@@ -35,7 +35,7 @@ class Learner:
 
     Args:
         named_parameters: The model, or pairs of name and tensor. Trainable floating-point and complex tensors are
-            synchronised.
+            synchronised, and so are the persistent buffers of a model.
         syncer: The syncer's "host:port", or the comma-separated addresses of all its shards in order. The default is
             `DILOCO_SYNCER`, and then 127.0.0.1:29400.
         **options: The arguments below, and any setting (docs/reference/settings.md). A setting must equal the syncer's,
@@ -62,6 +62,11 @@ class Learner:
         masters: The optimizer's master weights (docs/reference/optimizers.md). A mapping from parameters or names to
             masters synchronises the masters in their own precision. A function from a parameter to its master or None
             suits masters that are created later or exist on some ranks only.
+        local_buffers: Names or patterns, such as `["*.running_*"]`, of buffers that each learner keeps to itself, or
+            True for all. The export lacks them. Give every learner the same. Other floating-point buffers become the
+            weighted mean of the learners' values, and integer and boolean ones those of the heaviest contribution that
+            changed them. Attention masks are recognised by their pattern and stored once. Buffers of a module that only
+            another optimizer trains stay local, and those of a quantised layer count as frozen.
 
     Raises:
         ValueError: An option is invalid, or the syncer refuses the learner.
@@ -77,7 +82,6 @@ class Learner:
 
     def _begin(self, runtime: Runtime, selection: Selection, given: Named | Selection, masters: Masters) -> None:
         self._runtime = runtime
-        warn_of_late_loads(selection.model, runtime.context)
         if given is not selection:  # else its optimizer attaches itself
             runtime.context.weights.attach(None, masters)
 
@@ -232,8 +236,8 @@ class Learner:
     def anchor_state_dict(self, *, aliases: bool = True, full: bool = False) -> dict[str, Tensor]:
         """Returns a copy of the global weights as last received, or of the initial weights before that.
 
-        It has every synchronised tensor, under the names of the model without its wrappers. Buffers and frozen tensors
-        are not included.
+        It has every synchronised parameter and buffer, under the names of the model without its DDP or compile
+        wrappers. Frozen tensors and masks are not included. `global_state_dict()` has those, and the model's own names.
 
         Args:
             aliases: Whether a tied tensor appears under all its names. Pass False for safetensors, which needs each
@@ -242,7 +246,15 @@ class Learner:
                 ranks. Otherwise a DTensor has this rank's shard, and no rank waits, except that with `split_replicas`
                 the last step's adoptions must have ended on all ranks.
         """
-        return self._runtime.context.anchor_state_dict(aliases=aliases, full=full)
+        return self._runtime.context.anchor_state_dict(aliases=aliases, full=full, buffers=True)
+
+    def global_state_dict(self) -> dict[str, Any]:
+        """Returns a copy of the model's own `state_dict()` on the CPU, with the global weights and buffers in it.
+
+        The ranks of a sharded or pipelined island call it together, and each gets whole tensors of all stages.
+        """
+        with self.global_weights():
+            return copy_of_state(self._runtime.context)
 
     def global_weights(self) -> AbstractContextManager[None]:
         """A context manager that swaps the global weights into the model, for evaluation or saving.
@@ -250,6 +262,7 @@ class Learner:
         The local weights wait in host memory and are restored bit for bit when the block ends, also after an exception.
         Blocks may be nested, and one rank of an island may enter one alone. Inside one, `state_dict()` and `close()`
         use the local weights. `step()`, `recover()`, `load_state_dict()` and adding parameters raise RuntimeError.
+        Save `model.state_dict()` inside the block, because its tensors share the model's memory.
         """
         context = self._runtime.context
         if not context.ever_adopted():

@@ -26,7 +26,7 @@ from diloco._optim.outer_state import OuterState
 from diloco._optim.scaler import caller, refuse_second_division
 from diloco._values.masters import Masters, paired
 from diloco.learner import Learner, disconnected_stats, runtime_of
-from diloco.parameters import Named, added, notice_buffers, of_optimizer, repeatable
+from diloco.parameters import Named, added, of_optimizer, repeatable
 from diloco.recovery.save import check, check_format, counters_only
 from diloco.recovery.state import Recovery, Stateful
 
@@ -86,7 +86,6 @@ class DiLoCoOptimizer(Optimizer):
             raise TypeError(f"tokens: expected a function that returns a step's number of tokens, got {tokens!r}")
         model = repeatable(model)
         parameters = of_optimizer(model, optimizer, paired(model, masters, optimizer))
-        notice_buffers(model)
         if optimizer.state:
             to_train_mode(optimizer)  # joining replaces the weights that the eval mode could be left from
         self._adopt_inner(optimizer)
@@ -223,6 +222,9 @@ class DiLoCoOptimizer(Optimizer):
                 "this DiLoCoOptimizer is closed; expected no step after close(). "
                 "Go on with its inner optimizer (.inner), or wrap that again."
             )
+        if learner is not None and self._runtime.loads.due:
+            learner.weights.check_open("step()")
+            self._runtime.loads.settle()
         if self._optimizer_step_pre_hooks:
             closure = self._run_pre_hooks(closure)
         if learner is not None and learner.weights.wants_before_step:
@@ -230,6 +232,7 @@ class DiLoCoOptimizer(Optimizer):
         initialising = False
         if learner is not None and closure is None and not self._inner.state:
             initialising = is_initialising_call(self._inner.param_groups, learner.island)
+            self._runtime.loads.due = initialising  # a checkpoint is about to be loaded
         self._stepping = True
         return closure, initialising
 
@@ -450,12 +453,13 @@ class DiLoCoOptimizer(Optimizer):
             for group in groups_with_modes(self._inner):
                 group["train_mode"] = True
         learner.weights.rewritten(complete=False)
+        self._runtime.loads.due = True  # the weights of the same checkpoint may have been copied into the model
 
     def _say_fresh_window(self, learner: LearnerContext) -> None:
         self._forgotten = False
         learner.warn(
-            "the state_dict that was loaded has no 'diloco' entry: training continues from the global weights, without "
-            "the checkpoint's unmerged updates"
+            "the state_dict that was loaded has no 'diloco' entry, so the learner's counters and unmerged updates are "
+            "not restored"
         )
 
     def __getstate__(self) -> dict[str, Any]:

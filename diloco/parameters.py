@@ -14,6 +14,7 @@ from diloco._errors import counted, logger, name_list
 from diloco._values.overlap import refuse_overlap
 
 Named = nn.Module | Mapping[str, Tensor] | Iterable[tuple[str, Tensor]]
+Given = tuple[str, Tensor, list[str], str]  # to a native learner: name, values, aliases, and a buffer's dtype or ""
 
 # Wrappers that may sit anywhere in a name: torch.compile, activation checkpointing, FSDP1.
 _WRAPPERS = ("_orig_mod.", "_checkpoint_wrapped_module.", "_fsdp_wrapped_module.")
@@ -39,6 +40,9 @@ class Parameter:
     @property
     def in_model(self) -> Tensor:
         return self.tensor if self.working is None else self.working
+
+    def given(self) -> Given:
+        return self.name, self.real, self.aliases, ""
 
     def follow(self) -> None:
         """Memory that was replaced (`p.data = ...`)."""
@@ -96,11 +100,15 @@ def named_tensors(model: Named) -> list[tuple[str, Tensor]]:
     return model
 
 
+def without_wrappers(name: str) -> str:
+    for wrapper in _WRAPPERS:
+        name = name.replace(wrapper, "")
+    return name
+
+
 def clean_names(names: list[str]) -> list[str]:
     """Names without the prefixes that compiling or wrapping a module adds, so that all learners agree."""
-    cleaned = names
-    for wrapper in _WRAPPERS:
-        cleaned = [name.replace(wrapper, "") for name in cleaned]
+    cleaned = [without_wrappers(name) for name in names]
     # DDP and DataParallel put everything below "module."; a sub-module that happens to be called so keeps its name.
     while cleaned and all(name.startswith("module.") for name in cleaned):
         cleaned = [name.removeprefix("module.") for name in cleaned]
@@ -122,7 +130,7 @@ def collect(model: Named, masters: Mapping[Tensor, Tensor] | None = None) -> lis
         master = (masters or {}).get(tensor, tensor)
         _check_tensor(name, master)
         new = Parameter(name, master, working=None if master is tensor else tensor)
-        known = found.setdefault(_storage_key(master), new)
+        known = found.setdefault(storage_key(master), new)
         if known.name != name:
             known.aliases.append(name)
     refuse_overlap([(parameter.name, parameter.real) for parameter in found.values()])
@@ -137,7 +145,7 @@ def specs(model: Named) -> list[Spec]:
     pairs = [(name, tensor) for name, tensor in named_tensors(model) if tensor.requires_grad]
     named: dict[object, tuple[Tensor, list[str]]] = {}
     for name, tensor in cleanly_named(pairs):
-        key = id(tensor) if tensor.is_meta else _storage_key(tensor)
+        key = id(tensor) if tensor.is_meta else storage_key(tensor)
         named.setdefault(key, (tensor, []))[1].append(name)
     return [(names[0], *travels(tensor), names[1:]) for tensor, names in named.values()]
 
@@ -184,11 +192,11 @@ def added(model: Named, tensors: Iterable[Tensor], given: Mapping[int, str], kno
     model as it is now or (by id) in `given`. A warning says which of them cannot travel."""
     names: dict[object, list[str]] = {}
     for name, tensor in cleanly_named(named_tensors(model)):
-        names.setdefault(_storage_key(tensor), []).append(name)
-    taken = {_storage_key(parameter.in_model) for parameter in known}
+        names.setdefault(storage_key(tensor), []).append(name)
+    taken = {storage_key(parameter.in_model) for parameter in known}
     found: list[Parameter] = []
     for tensor in tensors:
-        key = _storage_key(tensor)
+        key = storage_key(tensor)
         own = names.get(key) or clean_names([given[id(tensor)]] if id(tensor) in given else [])
         if not own or key in taken:
             continue
@@ -202,23 +210,6 @@ def added(model: Named, tensors: Iterable[Tensor], given: Mapping[int, str], kno
         taken.add(key)
         found.append(new)
     return found
-
-
-def notice_buffers(model: Named) -> None:
-    """Says which state of the model is left alone: BatchNorm's running statistics, a router's balance."""
-    if not isinstance(model, nn.Module):
-        return
-    names = [
-        f"{path}.{name}" if path else name
-        for path, module in model.named_modules()
-        for name, buffer in module._buffers.items()
-        if buffer is not None and buffer.is_floating_point() and name not in module._non_persistent_buffers_set
-    ]
-    if names:
-        buffers = counted(len(names), "floating-point buffer")
-        logger.warning(
-            "buffers stay local and are not merged; the model has %s: %s", buffers, name_list(clean_names(names))
-        )
 
 
 def shard_seed(learner_id: str, seed: int = 0) -> int:
@@ -240,7 +231,7 @@ def has_plain_storage(tensor: Tensor) -> bool:
         return False
 
 
-def _storage_key(tensor: Tensor) -> object:
+def storage_key(tensor: Tensor) -> object:
     if is_sharded(tensor) or not has_plain_storage(tensor) or tensor.numel() == 0:
         return id(tensor)
     return (tensor.device, tensor.data_ptr(), tensor.dtype, tuple(tensor.shape), tensor.stride())

@@ -13,6 +13,7 @@ from diloco import config
 from diloco._arguments import address, flag, path, seconds, text, whole_number
 from diloco._learner import exit
 from diloco._native import _C
+from diloco._values.forms import restored
 
 _MOST_THREADS = 1024
 _ARGUMENTS = (
@@ -99,14 +100,14 @@ class Syncer:
         return out
 
     def weights(self) -> dict[str, Tensor]:
-        """Returns a float32 copy of the global weights by name, including tied names.
+        """Returns a float32 copy of the global weights by name, including tied names. Buffers have their own dtype.
 
         It is empty until a learner has joined. One of several shards raises ValueError.
         """
         if self.status()["shard"][1] > 1:
             raise ValueError("one shard has only a part of the weights; run `diloco export` with all addresses")
         out: dict[str, Tensor] = {}
-        for name, tensor, aliases, _ in self._c.weights():
+        for name, tensor, aliases, _ in restored(self._c.weights()):
             out |= dict.fromkeys((name, *aliases), tensor)
         return out
 

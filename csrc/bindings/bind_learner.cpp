@@ -10,6 +10,7 @@
 #include <utility>
 
 #include "bindings.h"
+#include "diloco/fragment/buffers.h"
 #include "diloco/learner/learner.h"
 #include "diloco/torch/parameter_store.h"
 #include "diloco/torch/rank_group.h"
@@ -129,6 +130,8 @@ class PyLearner : public HeldLearner<Learner> {
     native_->grow([&] { store_->append(std::move(named)); });
   }
 
+  const Layout& layout() const { return store_->layout(); }
+
   void reroute_rows(const c10::intrusive_ptr<c10d::ProcessGroup>& group, at::Tensor buffer) {
     if (rows_) rows_->reroute(Collectives(group), std::move(buffer));
   }
@@ -143,8 +146,9 @@ std::unique_ptr<PyLearner> make_learner(const std::vector<PyParameter>& paramete
                                         std::map<std::string, std::string> settings, double give_up_after_s,
                                         std::uint64_t staging_bytes, std::uint32_t staging_threads,
                                         std::uint64_t device_buffer_bytes, bool device_kernels, std::string ledger_dir, double linger_s,
-                                        const PyKeys& keys, const PyIsland* island) {
+                                        const PyKeys& keys, const PyIsland* island, FixedTensors fixed) {
   LearnerOptions options;
+  options.fixed = std::move(fixed);
   options.syncer = std::move(syncer);
   options.learner_id = std::move(learner_id);
   options.run_id = std::move(run_id);
@@ -190,7 +194,7 @@ std::uint64_t tokens_under_way(PyLearner& self, const py::object& while_waiting)
   return self.get().tokens_under_way(interrupted);
 }
 
-// (colour, [(from, {to: step})] by fragment, [(parameter, fragment, step, values)]) or None.
+// (colour, [(from, {to: step})] by fragment, [(parameter, fragment, step, values)]) or None. Buffers are left out and not counted.
 py::object take_cut(PyLearner& self) {
   const auto recorded = self.get().take_cut();
   if (!recorded) return py::none();
@@ -200,9 +204,12 @@ py::object take_cut(PyLearner& self) {
     for (const Cut::Sent& sent : work.sent) steps[sent.to] = sent.step;
     fragments.append(py::make_tuple(work.from, steps));
   }
+  const std::vector<TensorSpec>& specs = self.layout().tensors;
   for (const auto& one : recorded->tensors) {
+    if (specs[one.index].buffer) continue;
+    const auto parameter = std::ranges::count(std::span(specs).first(one.index), false, &TensorSpec::buffer);
     const py::object rows = one.rows ? py::object(py::make_tuple(one.rows->first, one.rows->count)) : py::object(py::none());
-    tensors.append(py::make_tuple(one.index, one.fragment, one.step, one.values, rows));
+    tensors.append(py::make_tuple(parameter, one.fragment, one.step, one.values, rows));
   }
   return py::make_tuple(recorded->cut.colour, fragments, tensors);
 }
@@ -278,6 +285,7 @@ py::dict to_dict(const LearnerStats& stats) {
 }
 
 void bind_learner(py::module_& m) {
+  m.attr("BUFFER_INFINITY") = kBufferInfinity;
   py::class_<Windows>(m, "Windows")
       .def(py::init<std::vector<at::Tensor>, std::vector<std::vector<at::Tensor>>>(), py::arg("tensors"), py::arg("groups"))
       .def("take", &Windows::take);
@@ -298,7 +306,7 @@ void bind_learner(py::module_& m) {
       .def(py::init(&make_learner), py::arg("parameters"), py::arg("syncer"), py::arg("learner_id"), py::arg("run_id"),
            py::arg("settings"), py::arg("give_up_after_s"), py::arg("staging_bytes"), py::arg("staging_threads"),
            py::arg("device_buffer_bytes"), py::arg("device_kernels"), py::arg("ledger_dir"), py::arg("linger_s"),
-           py::arg("keys"), py::arg("island"))
+           py::arg("keys"), py::arg("island"), py::arg("fixed"))
       .def("join", &join, py::arg("timeout_s"), py::arg("while_waiting"))
       .def("boundary", &boundary, py::arg("tokens"), py::arg("lr"), py::arg("while_waiting"))
       .def("report_loss", [](PyLearner& self, double loss) { self.get().report_loss(loss); }, py::arg("loss"), GilFree())

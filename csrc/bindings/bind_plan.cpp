@@ -33,7 +33,7 @@ Layout layout_of(const std::vector<PySpec>& tensors) {
 std::vector<PySpec> specs_of(const Layout& layout) {
   std::vector<PySpec> specs;
   for (const auto& tensor : layout.tensors) {
-    specs.emplace_back(tensor.name, tensor.shape, dtype_name(tensor.dtype), tensor.aliases);
+    if (!tensor.buffer) specs.emplace_back(tensor.name, tensor.shape, dtype_name(tensor.dtype), tensor.aliases);
   }
   return specs;
 }

@@ -16,7 +16,11 @@ NamedWeights named_weights(const Layout& layout, const std::vector<std::vector<f
   NamedWeights out;
   for (std::size_t i = 0; i < values.size(); ++i) {
     const TensorSpec& spec = layout.tensors.at(i);
-    out.emplace_back(spec.name, copy_of(values[i], spec.shape), spec.aliases, dtype_name(spec.dtype));
+    out.emplace_back(spec.name, copy_of(values[i], spec.shape), spec.aliases, spec.buffer ? "buffer " + spec.buffer_dtype : dtype_name(spec.dtype));
+  }
+  for (const auto& [name, text] : layout.fixed) {
+    const std::size_t space = text.find(' ');
+    if (!values.empty() && space != std::string::npos) out.emplace_back(name, copy_of({}, {0}), std::vector<std::string>{}, "mask" + text.substr(space));
   }
   return out;
 }

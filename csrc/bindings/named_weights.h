@@ -1,4 +1,6 @@
 // Global weights as Python gets them: a tensor of its own for each parameter, with its name, aliases, and the parameter's own dtype.
+// Buffers come as they travel, with "buffer " before their dtype. A constant mask has no elements, and "mask " before its packed values.
+// diloco/_values/forms.py restores both.
 #pragma once
 
 #include <string>

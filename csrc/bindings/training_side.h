@@ -74,11 +74,12 @@ class HeldLearner : public Held<L> {
   std::shared_ptr<LogQueue> log_ = std::make_shared<LogQueue>();
 };
 
-using PyParameter = std::tuple<std::string, at::Tensor, std::vector<std::string>>;
+// Name, tensor, aliases, and NamedParameter::buffer_dtype.
+using PyParameter = std::tuple<std::string, at::Tensor, std::vector<std::string>, std::string>;
 
 inline std::vector<NamedParameter> named_parameters(const std::vector<PyParameter>& parameters) {
   std::vector<NamedParameter> named;
-  for (const auto& [name, tensor, aliases] : parameters) named.push_back({name, tensor, aliases});
+  for (const auto& [name, tensor, aliases, buffer_dtype] : parameters) named.push_back({name, tensor, aliases, {}, buffer_dtype});
   return named;
 }
 

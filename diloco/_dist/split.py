@@ -22,7 +22,7 @@ class Split:
     """What one rank does of the work."""
 
     native: _C.Split
-    boxes: list[Box | None]  # by parameter; None for another rank's scalar
+    boxes: list[Box | None]  # by parameter, then by buffer; None for another rank's scalar
     ring_bytes: int
     group: ProcessGroup
     exchange_bytes: int
@@ -38,7 +38,12 @@ class Split:
 
 
 def split_work(
-    group: ProcessGroup, talk: ProcessGroup, model: IslandModel, parameters: list[Parameter], buffer_bytes: int
+    group: ProcessGroup,
+    talk: ProcessGroup,
+    model: IslandModel,
+    parameters: list[Parameter],
+    mirrors: list[torch.Tensor],
+    buffer_bytes: int,
 ) -> Split | str:
     """This rank's share, or on all ranks why the work cannot be split. `group` moves the rows. Collective."""
     if model.stages > 1 or model.has_shards():
@@ -49,6 +54,8 @@ def split_work(
     if len(set(kinds)) > 1 or device.type not in {one.type for one in group._device_types}:
         return f"their process group cannot move tensors that are on {' and '.join(sorted(set(kinds)))}"
     cuts = [_cuts(len(tensor) if tensor.dim() else 1, ranks) for tensor in tensors]
+    cuts += [[0] + [len(mirror) if mirror.dim() else 1] * ranks for mirror in mirrors]  # buffers are rank 0's
+    tensors += mirrors
     elements = [
         [row * tensor.numel() // max(rows[-1], 1) for row in rows] for tensor, rows in zip(tensors, cuts, strict=True)
     ]

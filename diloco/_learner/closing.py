@@ -13,6 +13,7 @@ from diloco._errors import logger
 from diloco._learner import exit
 from diloco._learner.context import LearnerContext
 from diloco._learner.goodput import describe
+from diloco._learner.late_load import LateLoads
 from diloco.island import Island
 from diloco.recovery.roll_call import RollCall
 
@@ -22,8 +23,8 @@ _AGREE_S = 0.5  # the ranks have at least this long to agree, however long deliv
 
 
 class Closing:
-    def __init__(self, context: LearnerContext) -> None:
-        self._context = context
+    def __init__(self, context: LearnerContext, loads: LateLoads) -> None:
+        self._context, self._loads = context, loads
         self._leave_within_s: float | None = None  # it is being sent away, or this rank has asked the others to finish
         self._waited_s = 0.0  # in the native learner, while finishing
         self.roll_call: RollCall | None = None  # after a start from a snapshot
@@ -71,6 +72,8 @@ class Closing:
         context.write_log()
         if first and os.getpid() == context.pid:
             context.weights.close()
+            self._loads.close()
+            context.untrained.look(context.warn, at_values=finish)
             if self.roll_call is not None:
                 self.roll_call.close()
             stats = context.counts()
@@ -97,14 +100,22 @@ class Closing:
             # The other ranks wait in vain for one that returns here, within their time limit, and keep their weights.
             if not weights.may_use("the steps since the last contribution are not delivered"):
                 return
+            if self._loads.due:
+                self._loads.settle()
             weights.trust()  # the adoptions that follow are not a swap
             merged = False
             try:
                 before = context.waited_s(context.native.stats())
-                together = context.deliver(within_s, stays=self._leave_within_s is None)
+                with context.adopting():
+                    together = context.deliver(within_s, stays=self._leave_within_s is None)
                 stats = context.native.stats()
                 self._waited_s = context.waited_s(stats) - before
                 if not together:
+                    if context.steps > 0 and context.island is None and self._leave_within_s is None:
+                        context.warn(
+                            "close(finish=True) could not deliver the last steps, so the model keeps its local "
+                            "weights. Expected a learner that is still in the run, and the thread that made its steps"
+                        )
                     return
                 merged = context.rank > 0 or (context.ever_adopted() and stats["tokens_outstanding"] == 0)
                 if context.island is not None:

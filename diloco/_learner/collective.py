@@ -9,12 +9,16 @@ from torch.distributed import ProcessGroup
 
 from diloco._dist.dtensor import is_sharded
 from diloco._dist.rendezvous import gather
-from diloco._errors import logger
+from diloco._errors import logger, name_list
 from diloco._learner.context import LearnerContext
 from diloco._learner.options import Selection
 from diloco._learner.runtime import Runtime
 from diloco._learner.timing import Timing
 from diloco._native import _C
+from diloco._values.buffers import Buffer
+from diloco._values.digests import digests
+from diloco._values.untrained import LocalBuffers, Untrained
+from diloco.island import all_come
 from diloco.recovery.save import NOT_SAVED, check_format, counters_only, trained_weights
 
 
@@ -45,7 +49,7 @@ class CollectiveContext(LearnerContext):
     def ever_adopted(self) -> bool:
         return True
 
-    def beyond_run(self) -> set[int]:
+    def native_beyond_run(self) -> set[int]:
         return set()
 
     def cannot_grow(self) -> str:
@@ -72,6 +76,7 @@ class CollectiveRuntime(Runtime):
         control: ProcessGroup,
         on_device: bool,
         settings: dict[str, str],
+        local_buffers: LocalBuffers = False,
     ) -> None:
         timing, (model, parameters) = Timing(), selection
         for parameter in parameters:
@@ -82,21 +87,63 @@ class CollectiveRuntime(Runtime):
                     "(docs/guides/islands.md)"
                 )
 
-        def connect() -> _C.Learner:
-            tensors = [(p.name, p.real, p.aliases) for p in parameters]
+        untrained = Untrained(model, parameters, local_buffers)
+        for buffer in untrained.buffers if on_device else ():
+            buffer.mirror = buffer.mirror.to(parameters[0].real.device)
+
+        def connect(buffers: list[Buffer] = untrained.buffers) -> _C.Learner:
+            tensors = [p.given() for p in parameters] + [buffer.given() for buffer in buffers]
             native = _C.CollectiveLearner(
                 parameters=tensors, group=group, control=control, settings=settings, on_device=on_device
             )
             return cast(_C.Learner, native)  # it has what the context and the runtime call
 
-        context = CollectiveContext(model, parameters, timing, connect)
+        context = CollectiveContext(model, parameters, untrained, timing, connect)
+        self._first_buffers = context.buffers.copies()
+        context.buffers.write()
+        self._reconnect, self._control = connect, control
         context.rank, context.ranks = group.rank(), group.size()
         context.learner_id = f"rank-{context.rank}"
         super().__init__(context)
         self._native = cast(_C.CollectiveLearner, context.native)
+        self._compare_frozen()
         timing.joined()
         context.write_log()
         logger.info("[%s] %s", context.learner_id, self._native.describe())
+
+    def _compare_frozen(self) -> None:
+        untrained = self.context.untrained
+        own = digests([*untrained.frozen, *untrained.masks], [])
+        with all_come("make their learner"):
+            first = gather(self._control, own)[0]
+        if names := [name for name, digest in own.items() if first.get(name, digest) != digest]:
+            self.context.warn(
+                f"frozen tensors differ from those of rank 0: {name_list(names)}. They are not synchronised, so the "
+                "ranks train different models. Load the same values everywhere, or build the model with the same seed"
+            )
+
+    def _load_native(self, state: dict[str, Any]) -> bool:
+        """A run that began without buffers continues without them."""
+        context, buffers = self.context, self.context.untrained.buffers
+        saved = {name for names in state["plan"] for name in names}
+        with all_come("load their state"):
+            without = bool(buffers) and all(gather(self._control, not any(one.name in saved for one in buffers)))
+        if not without:
+            return self._native.load(state)
+        kept = [parameter.real.detach().to("cpu", copy=True) for parameter in context.parameters]
+        native = self._reconnect([])
+        try:
+            exact = cast(_C.CollectiveLearner, native).load(state)
+        except ValueError:
+            for parameter, values in zip(context.parameters, kept, strict=True):
+                parameter.real.data.copy_(values)
+            raise
+        context.native, self._native = native, cast(_C.CollectiveLearner, native)
+        context.warn(f"buffers stay local, because the run began without them: {name_list(b.name for b in buffers)}")
+        if not self.loads.loaded:  # else the model has those of its checkpoint
+            context.buffers.put(self._first_buffers)
+        context.buffers.clear()
+        return exact
 
     def state_dict(self) -> dict[str, Any]:
         context = self.context
@@ -109,7 +156,9 @@ class CollectiveRuntime(Runtime):
             )
             state["local"] = {name: tensor.clone() for name, tensor in weights.items()}
         stats = context.counts()
-        return counters_only(stats["total_steps"], stats["total_tokens"]) | {"collective": state}
+        return (
+            counters_only(stats["total_steps"], stats["total_tokens"]) | {"collective": state} | self._saved_buffers()
+        )
 
     def state_together(self, pending_tokens: int, full: bool) -> dict[str, Any]:
         return self.state_dict() | {"pending_tokens": pending_tokens}  # nothing of it is sharded
@@ -123,7 +172,8 @@ class CollectiveRuntime(Runtime):
                 "leave it out (of an optimizer's state_dict its 'diloco' entry), on every rank"
             )
         state = state_dict["collective"]
-        exact = self._native.load(state)
+        exact = self._load_native(state)
+        self._load_buffers(state_dict.get("buffers", {}) if exact else {})
         now = self._native.stats()
         context.before.steps = int(state_dict["steps"]) - now["steps"]
         context.before.tokens = int(state_dict["tokens"]) - now["tokens"]
@@ -139,3 +189,4 @@ class CollectiveRuntime(Runtime):
                 for parameter in context.parameters:
                     parameter.tensor.copy_(state["local"][parameter.name])
         context.weights.rewritten()
+        self.loads.accept()

@@ -6,7 +6,8 @@ import logging
 import os
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 import torch
@@ -19,6 +20,8 @@ from diloco._learner.loss import LossMean
 from diloco._learner.timing import Timing
 from diloco._learner.watch import Watch
 from diloco._native import _C
+from diloco._values.buffers import Buffer, Buffers
+from diloco._values.untrained import Untrained
 from diloco._values.weights import Weights
 from diloco.island import Island
 from diloco.parameters import Named, Parameter
@@ -44,6 +47,7 @@ class LearnerContext:
         self,
         model: Named,
         parameters: list[Parameter],
+        untrained: Untrained,
         timing: Timing,
         connect: Callable[[], _C.Learner],
         *,
@@ -54,7 +58,18 @@ class LearnerContext:
         self.parameters, self.timing, self.island, self.syncer, self.keys = parameters, timing, island, syncer, keys
         self.rank, self.ranks = (island.rank, island.ranks) if island else (0, 1)
         me = weakref.proxy(self)  # a learner that is dropped must close at once, without waiting for the collector
-        self.weights = Weights(model, parameters, lambda: me.anchors(), lambda line: me.warn(line))
+        self.model, self.untrained = model, untrained
+        self.buffers = Buffers(untrained.buffers, lambda line: me.warn(line))
+        # The native learner has the first parameters, then the buffers, then added parameters or other stages' tensors.
+        self._first_buffer = len(parameters)
+        self.weights = Weights(
+            model,
+            parameters,
+            lambda: me.anchors(),
+            self.buffers,
+            lambda: me.buffer_anchors(),
+            lambda line: me.warn(line),
+        )
         self.state = State(parameters, self.weights.copies)
         self.state.foreign = frozenset(spec.name for spec in island.foreign) if island else frozenset()
         self.watch = Watch(model, parameters)
@@ -83,7 +98,7 @@ class LearnerContext:
             return bool(stats["adoptions"])
         return bool(stats["versions"]) and all(epoch > 0 for epoch, _ in stats["versions"])
 
-    def beyond_run(self) -> set[int]:
+    def native_beyond_run(self) -> set[int]:
         return set(self.native.beyond_run())
 
     def cannot_grow(self) -> str:
@@ -107,9 +122,35 @@ class LearnerContext:
         stats = self.native.stats()
         return stats["state"] == "training" and all(epoch > 0 for epoch, _ in stats["versions"])
 
+    def parameters_among(self, native: Iterable[int]) -> list[int]:
+        """The indices in `parameters` for those of the native learner."""
+        first, buffers = self._first_buffer, len(self.buffers.all)
+        indices = (at if at < first else at - buffers for at in native if not first <= at < first + buffers)
+        return [index for index in indices if index < len(self.parameters)]
+
+    def beyond_run(self) -> set[int]:
+        return set(self.parameters_among(self.native_beyond_run()))
+
+    def buffer_anchors(self) -> Iterator[tuple[Buffer, Tensor]]:
+        """Of the buffers that the run has."""
+        own, active = self.native_beyond_run() if self.buffers.all else set(), set(self.buffers.active)
+        for index, buffer in enumerate(self.buffers.all, self._first_buffer):
+            if index not in own and buffer in active:
+                yield buffer, self.native.anchor(index, buffer.mirror)
+
+    @contextmanager
+    def adopting(self) -> Iterator[None]:
+        """Around calls outside a step in which the native learner may stage or adopt."""
+        self.buffers.read()
+        try:
+            yield
+        finally:
+            self.buffers.write()
+
     def anchor(self, index: int) -> Tensor:
         """Of the parameter with this index, in float32 on the CPU."""
-        return self.native.anchor(index, self.parameters[index].real)
+        native = index if index < self._first_buffer else index + len(self.buffers.all)
+        return self.native.anchor(native, self.parameters[index].real)
 
     def anchors(self) -> Iterator[tuple[Parameter, Tensor]]:
         """The global weights in float32. Parameters that only this learner trains have none."""
@@ -118,15 +159,20 @@ class LearnerContext:
             if index not in own:
                 yield parameter, self.anchor(index)
 
-    def anchor_state_dict(self, *, aliases: bool = True, full: bool = False) -> dict[str, Tensor]:
+    def anchor_state_dict(
+        self, *, aliases: bool = True, full: bool = False, buffers: bool = False
+    ) -> dict[str, Tensor]:
         once: dict[str, Tensor] = {}
         others: dict[str, Sequence[str]] = {parameter.name: parameter.aliases for parameter in self.parameters}
         for index, parameter in enumerate(self.parameters):
             values = parameter.as_parameter(self.anchor(index))
             once[parameter.name] = whole(values) if full else values
+        for buffer, numbers in self.buffer_anchors() if buffers else ():
+            values, others[buffer.name] = buffer.as_in_model(numbers), buffer.aliases
+            once[buffer.name] = whole(values) if full else values
         if full and self.island is not None:
             once = self.island.of_all_stages(once)
-            others |= {spec.name: spec.aliases for spec in self.island.foreign}
+            others |= {spec.name: spec.aliases for spec in (*self.island.foreign, *self.island.foreign_buffers)}
         return {name: values for first, values in once.items() for name in (first, *(others[first] if aliases else ()))}
 
     @torch.no_grad()

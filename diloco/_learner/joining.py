@@ -13,8 +13,11 @@ from diloco._learner.context import LearnerContext
 from diloco._learner.device_defaults import device_defaults
 from diloco._learner.options import OPTIONS, LearnerOptions, Selection
 from diloco._learner.runtime import Runtime
+from diloco._learner.saving import warn_of_other_names
 from diloco._learner.timing import Timing
 from diloco._native import _C
+from diloco._values.digests import digests
+from diloco._values.untrained import Untrained
 from diloco.island import make_island
 from diloco.recovery.giver import Giver
 
@@ -38,10 +41,12 @@ def join(selection: Selection, options: LearnerOptions) -> Runtime:
     for switch, value in {"split_replicas": options.split_replicas, "device_kernels": options.device_kernels}.items():
         if not isinstance(value, bool):
             raise TypeError(f"{switch}: expected True or False, got {value!r}")
+    untrained = Untrained(model, parameters, options.local_buffers)
     island = make_island(
         options.island,
         model,
         parameters,
+        untrained.buffers,
         name,
         texts | {"shards": str(1 + syncer.count(","))},
         split_replicas=options.split_replicas,
@@ -49,10 +54,14 @@ def join(selection: Selection, options: LearnerOptions) -> Runtime:
     )
     if island and island.split:
         own["device_buffer_bytes"] = island.split.ring_bytes
+    if island:
+        untrained.buffers = island.buffers
+    fixed = digests(untrained.frozen, untrained.masks, island.gather if island else lambda own: [own])
+    tensors = [p.given() for p in parameters] + [buffer.given() for buffer in untrained.buffers]
 
     def connect() -> _C.Learner:
         return _C.Learner(
-            parameters=[(p.name, p.real, p.aliases) for p in parameters] + (island.placeholders() if island else []),
+            parameters=tensors + (island.placeholders() if island else []),
             syncer=syncer,
             learner_id=island.learner_id if island else name,
             run_id=run_id,
@@ -63,15 +72,19 @@ def join(selection: Selection, options: LearnerOptions) -> Runtime:
             linger_s=EXIT_FLUSH_S,
             keys=keys,
             island=island.native if island else None,
+            fixed=fixed,
             **own,
         )
 
-    context = LearnerContext(model, parameters, timing, connect, island=island, syncer=syncer, keys=keys)
+    context = LearnerContext(model, parameters, untrained, timing, connect, island=island, syncer=syncer, keys=keys)
     runtime = Runtime(context, Giver(context.native, context.state, island))
     try:
-        _wait_for_weights(context, join_timeout_s)
+        with context.adopting():
+            _wait_for_weights(context, join_timeout_s)
         if island:
             island.joined()
+        runtime.loads.accept()
+        warn_of_other_names(context, fixed)
     except BaseException:
         context.native.close(0.0)
         raise

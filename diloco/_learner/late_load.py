@@ -1,4 +1,6 @@
-"""Says so when weights are loaded into a model whose learner is already in a run."""
+"""Weights that are loaded into a model whose learner has joined. Their difference to the global weights would count as
+its update, and set the run back. The next step decides, because a script may load other weights for an evaluation and
+then put the trained ones back, or load the learner's own state next."""
 
 from __future__ import annotations
 
@@ -8,29 +10,125 @@ from typing import Any
 from torch import nn
 
 from diloco._learner.context import LearnerContext
+from diloco._values.jumps import JumpWatch
+
+_ORDER = "Load the model first, then wrap the optimizer. To take a whole run back, start it from a snapshot"
+_ROUNDING = 1e-2  # of a parameter's norm: what an optimizer's modes or a constraint may change before the first step
+
+
+class LateLoads:
+    def __init__(self, context: LearnerContext) -> None:
+        self._context = context
+        self._jumps = JumpWatch()
+        self._unjoined = False  # weights were loaded before the global ones came
+        self._said_jump = self._merged_before = self.loaded = False
+        self._right = context.weights.sample()  # what the next step should begin with
+        self.due = True  # settle() has to look before the next step
+        model, self._handles = context.model, []
+        for module in model.modules() if isinstance(model, nn.Module) else ():
+            if module is model or any(one.requires_grad for one in module.parameters(recurse=False)):
+                self._handles.append(module.register_load_state_dict_post_hook(LateLoad(self)))
+
+    def accept(self) -> None:
+        """The learner itself has written the parameters. All ranks of an island call this together."""
+        context = self._context
+        self._merged_before = context.of_leader(lambda: any(n for _, n in context.native.stats()["versions"]))
+        if self._unjoined and context.ever_adopted():
+            self._meet_run()
+        self._right, self.loaded, self.due = context.weights.sample(), False, True
+
+    def notice(self, module: nn.Module) -> None:
+        context = self._context
+        if context.closed:
+            return
+        if module is context.model:
+            context.watch.look_at_all()  # load_state_dict(assign=True) puts other objects into their place
+        context.weights.loaded_by_user()
+        if not self.loaded:
+            context.warn(
+                "weights were loaded into a model that is in a run. Unless the learner's saved state is loaded next, "
+                f"they count as its update in a new run, and give way to the global weights in a trained one. {_ORDER}"
+            )
+        self.loaded = self.due = True
+
+    def settle(self) -> None:
+        """Call while the parameters should be as the last step or the learner left them. Before the first step this
+        also finds loads that bypass load_state_dict()."""
+        weights, loaded = self._context.weights, self.loaded
+        self.loaded = self.due = False
+        then, now = self._right.by_parameter(), weights.sample().by_parameter()
+        pairs = [(then[at], now[at]) for at in then if len(then[at]) and then[at].shape == now[at].shape]
+        changed = sum(not (new - old).norm() <= (0 if loaded else _ROUNDING) * old.norm() for old, new in pairs)
+        if changed > (0 if loaded else len(pairs) / 2):
+            self._undo()
+
+    def before_boundary(self) -> None:
+        """For a loop without an optimizer object, where the step has been made, perhaps by that very load."""
+        loaded, self.loaded, self.due = self.loaded, False, False
+        if not loaded:
+            return
+        back = self._jumps.stepped(self._right, self._context.weights.sample()) or self._jumps.evaluate()
+        if back or self._context.steps == 0:
+            self._undo()
+
+    def after_boundary(self, *, adopted: bool) -> None:
+        stepped, right = self._context.weights.last_boundary()
+        if self._jumps.stepped(self._right, stepped):
+            self._say_jump()
+        self._right = right
+        if adopted and self._unjoined:
+            self._meet_run()
+
+    def close(self) -> None:
+        for handle in self._handles:
+            handle.remove()
+        if self._jumps.evaluate():
+            self._say_jump()
+
+    def _undo(self) -> None:
+        context = self._context
+        joined = context.ever_adopted()
+        if self._merged_before or (joined and context.steps > 0):
+            self._take_global()
+        else:
+            self._unjoined = not joined
+        self._right = context.weights.sample()
+
+    def _meet_run(self) -> None:
+        """The first adoptions have put the loaded weights' difference on top of the run's."""
+        context = self._context
+        stats = context.native.stats()
+        self._unjoined = False
+        # Only rank 0 of an island knows the versions.
+        if stats["run_tokens"] > stats["tokens"] if context.island else any(n for _, n in stats["versions"]):
+            self._take_global()
+            self._right = context.weights.sample()
+
+    def _take_global(self) -> None:
+        self._context.weights.take_global()
+        self._context.warn(
+            "the weights that were loaded after joining would set the run back, so the global weights have replaced "
+            f"them. {_ORDER}"
+        )
+
+    def _say_jump(self) -> None:
+        if not self._said_jump:
+            self._said_jump = True
+            self._context.warn(
+                "the weights have jumped in one of the last steps, as if older ones had been copied into the model. "
+                f"That counts as this learner's update, and sets the run back unless the syncer refuses it. {_ORDER}"
+            )
 
 
 class LateLoad:
-    """A post-hook of load_state_dict. Copies of the model (deepcopy, pickle) get one that says nothing."""
+    """A post-hook of load_state_dict. Copies of the model (deepcopy, pickle) get one that does nothing."""
 
-    def __init__(self, learner: LearnerContext | None = None) -> None:
-        self._learner = weakref.ref(learner) if learner is not None else None
+    def __init__(self, loads: LateLoads | None = None) -> None:
+        self._loads = weakref.ref(loads) if loads is not None else None
 
     def __call__(self, module: nn.Module, incompatible_keys: Any) -> None:
-        learner = self._learner() if self._learner is not None else None
-        if learner is None or learner.closed:
-            return
-        learner.watch.look_at_all()  # load_state_dict(assign=True) puts other objects into their place
-        learner.weights.loaded_by_user()
-        learner.warn(
-            "weights were loaded into a model that is in a run: unless the learner's saved state is loaded next, their "
-            "difference to the global weights counts as its update. Load the model first, then wrap the optimizer"
-        )
+        if self._loads is not None and (loads := self._loads()) is not None:
+            loads.notice(module)
 
     def __reduce__(self) -> tuple[type[LateLoad], tuple[()]]:
         return LateLoad, ()
-
-
-def warn_of_late_loads(model: object, learner: LearnerContext) -> None:
-    if isinstance(model, nn.Module):
-        model.register_load_state_dict_post_hook(LateLoad(learner))  # type: ignore[no-untyped-call]

@@ -10,8 +10,9 @@ from typing import Any, NamedTuple, TypeVar
 
 from diloco import config
 from diloco._values.masters import Masters, paired
+from diloco._values.untrained import LocalBuffers
 from diloco.island import Ranks
-from diloco.parameters import Named, Parameter, collect, notice_buffers, repeatable
+from diloco.parameters import Named, Parameter, collect, repeatable
 
 _Init = TypeVar("_Init", bound=Callable[..., None])
 
@@ -30,6 +31,7 @@ class LearnerOptions:
     split_replicas: bool = False
     device_kernels: bool = True
     masters: Masters = None
+    local_buffers: LocalBuffers = False
     settings: Mapping[str, config.SettingValue] = field(default_factory=dict)  # all other keywords
 
     @classmethod
@@ -69,5 +71,4 @@ def select(model: Named | Selection, masters: Masters) -> Selection:
     parameters = collect(model, paired(model, masters))
     if not parameters:
         raise ValueError("nothing to synchronise: no parameter requires grad; unfreeze what is to be trained first")
-    notice_buffers(model)
     return Selection(model, parameters)

@@ -11,10 +11,12 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from diloco._dist.dtensor import is_sharded
 from diloco._errors import logger, name_list
 from diloco._learner import exit
 from diloco._learner.closing import Closing
 from diloco._learner.context import LearnerContext
+from diloco._learner.late_load import LateLoads
 from diloco._values.masters import Masters
 from diloco.config import launched
 from diloco.parameters import Parameter
@@ -61,7 +63,8 @@ class Runtime:
     """Learner is its public face, and DiLoCoOptimizer drives it directly. It has no giver without a syncer."""
 
     def __init__(self, context: LearnerContext, giver: Giver | None = None) -> None:
-        self.context, self.giver, self.closing = context, giver, Closing(context)
+        self.loads = LateLoads(context)
+        self.context, self.giver, self.closing = context, giver, Closing(context, self.loads)
         self.came_round = False  # at the last step
         self._views = [parameter for parameter in context.parameters if parameter.real is not parameter.tensor]
         self._adopted = self._fragments = 0  # adoptions since all places were looked at; how many make a round
@@ -80,7 +83,7 @@ class Runtime:
         context = self.context
         context.check_process()
         context.weights.check_open("add_parameters()")
-        context.native.grow([(p.name, p.real, p.aliases) for p in parameters])
+        context.native.grow([p.given() for p in parameters])
         context.write_log()
         context.parameters += parameters
         self._views += [parameter for parameter in parameters if parameter.real is not parameter.tensor]
@@ -100,6 +103,9 @@ class Runtime:
         context.watch.look()
         for parameter in self._views:
             parameter.follow()
+        if self.loads.due:
+            context.weights.check_open("step()")
+            self.loads.before_boundary()
         context.weights.before_boundary()
         context.steps += 1
         if context.state.waiting and not context.weights.replays:
@@ -114,6 +120,7 @@ class Runtime:
                 adopted, reset, news, counted, leave_within_s, step_wait_s = done
             finally:
                 context.weights.after_boundary(adopted=adopted > 0)
+            self.loads.after_boundary(adopted=adopted > 0)
             if context.island is not None:
                 context.recent.append(counted)
                 context.island.after_boundary()
@@ -126,6 +133,7 @@ class Runtime:
         self.came_round = adopted > 0 and self._comes_round(adopted)
         if self.came_round:
             context.watch.look_at_all()
+            context.untrained.came_round(context.warn)
         if leave_within_s > 0.0:
             self.closing.leave(leave_within_s)
             who = "diloco launch" if launched() else "`diloco ctl drain`"
@@ -135,8 +143,9 @@ class Runtime:
         if exit.after_step is not None:
             exit.after_step()
         carried, self._carried = self._carried, []
-        own = context.parameters  # behind them, the native learner has those of other pipeline stages
-        return StepResult(adopted, carried + [own[index].tensor for index in reset if index < len(own)])
+        if reset:
+            carried += [context.parameters[index].tensor for index in context.parameters_among(reset)]
+        return StepResult(adopted, carried)
 
     def _while_held(self) -> None:
         """In lockstep, who asks for state may be who is waited for."""
@@ -154,13 +163,41 @@ class Runtime:
         return True
 
     def state_dict(self) -> dict[str, Any]:
-        return save(self.context)
+        return save(self.context) | self._saved_buffers()
+
+    def _saved_buffers(self) -> dict[str, Any]:
+        """Those that this rank has whole."""
+        context = self.context
+        shared = {buffer for buffer, _ in context.buffer_anchors() if not is_sharded(buffer.tensor)}
+        if not shared:
+            return {}
+        with context.weights.trained():
+            return {"buffers": {buffer.name: values for buffer, values in context.buffers.copies() if buffer in shared}}
+
+    def _load_buffers(self, saved: Mapping[str, Tensor]) -> None:
+        """Those that are not `saved` get their global values."""
+        values = [(buffer, saved.get(buffer.name, anchor), anchor) for buffer, anchor in self.context.buffer_anchors()]
+        self.context.buffers.put(
+            (buffer, own if own.shape == anchor.shape else anchor) for buffer, own, anchor in values
+        )
 
     def state_together(self, pending_tokens: int, full: bool) -> dict[str, Any]:
         return save_together(self.context, pending_tokens, full=full)
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        self._replay(load(self.context, state_dict))
+        context, buffers = self.context, {}
+        if isinstance(state_dict, dict):  # load() refuses anything else
+            state_dict = dict(state_dict)
+            buffers = state_dict.pop("buffers", {})
+        with context.adopting():
+            replay = load(context, state_dict)
+        restored = "weights" in state_dict and context.of_leader(context.has_global_weights)
+        if restored:
+            versions = context.of_leader(lambda: [list(version) for version in context.native.stats()["versions"]])
+            self._load_buffers(buffers if versions == replay.account["versions"] else {})
+            self.loads.accept()
+        self._replay(replay)
+        self.loads.due = True
 
     def recover(
         self, shared: Mapping[str, Stateful], own: Mapping[str, Stateful], snapshot: Path | None, patience_s: float
@@ -169,11 +206,15 @@ class Runtime:
         context.state.shared, context.state.own = dict(shared), dict(own)
         start = time.perf_counter() - timing.blocked_s
         try:
-            result, replay, self.closing.roll_call = recover(context, snapshot, patience_s)
+            self.loads.settle()
+            with context.adopting():
+                result, replay, self.closing.roll_call = recover(context, snapshot, patience_s)
+            self.loads.accept()
             if replay is not None:
                 self._replay(replay)
         finally:
             context.weights.rewritten()
+        self.loads.due = True
         timing.recovered(time.perf_counter() - timing.blocked_s - start)
         if result.source != "fresh":
             context.before.steps = result.step - context.steps

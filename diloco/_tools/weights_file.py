@@ -7,17 +7,15 @@ from collections.abc import Iterable
 from pathlib import Path
 
 import torch
-from torch import Tensor
 
+from diloco._values.forms import Stored, restored
 from diloco.recovery.safetensors_header import lay_out
 
-Named = tuple[str, Tensor, list[str], str]  # name, f32 values, other names of the same tensor, dtype of the parameter
 
-
-def write_safetensors(path: Path, weights: Iterable[Named]) -> None:
+def write_safetensors(path: Path, weights: Iterable[Stored]) -> None:
     """Each tensor once, in its parameter's dtype. Other names of a tied one are in the metadata, as
     `safetensors.torch.save_model` has them and `load_model` wants them. One tensor at a time is in memory twice."""
-    by_name = {name: (tensor, getattr(torch, dtype), aliases) for name, tensor, aliases, dtype in weights}
+    by_name = {name: (tensor, getattr(torch, dtype), aliases) for name, tensor, aliases, dtype in restored(weights)}
     head, places = lay_out(
         {name: (dtype, tensor.shape) for name, (tensor, dtype, _) in by_name.items()},
         {alias: name for name, (_, _, aliases) in by_name.items() for alias in aliases},

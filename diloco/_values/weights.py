@@ -15,6 +15,7 @@ from diloco._dist.dtensor import is_sharded, local, reshard
 from diloco._errors import counted, name_list
 from diloco._optim.nested import groups_with_modes, in_eval_mode, tensors_of, to_train_mode
 from diloco._values import masters as _masters
+from diloco._values.buffers import Buffer, Buffers
 from diloco._values.copies import Copies
 from diloco._values.samples import Sample, Sampler
 from diloco._values.swapped import SwapGuard
@@ -22,6 +23,7 @@ from diloco._values.undone import UndoWatch, join_undone
 from diloco.parameters import Named, Parameter
 
 Anchors = Callable[[], Iterator[tuple[Parameter, Tensor]]]  # the global weights, one parameter at a time
+BufferAnchors = Callable[[], Iterator[tuple[Buffer, Tensor]]]
 
 _PASS_MASTERS = (
     "The optimizer or the training loop seems to write its own copy of the weights into the model. Pass that copy as "
@@ -34,8 +36,15 @@ class Weights:
     before_boundary() and after_boundary(), all others with rewritten()."""
 
     def __init__(
-        self, model: Named, parameters: list[Parameter], anchors: Anchors, warn: Callable[[str], None]
+        self,
+        model: Named,
+        parameters: list[Parameter],
+        anchors: Anchors,
+        buffers: Buffers,
+        buffer_anchors: BufferAnchors,
+        warn: Callable[[str], None],
     ) -> None:
+        self._mirrored, self._buffer_anchors = buffers, buffer_anchors
         self._model, self._parameters, self._anchors, self._warn = model, parameters, anchors, warn
         self._mastered = [parameter for parameter in parameters if parameter.working is not None]
         _masters.check_agreement(self._mastered, "before the first step")
@@ -90,6 +99,21 @@ class Weights:
         """model.load_state_dict() was called, so a return to the initial weights is not the optimizer's doing."""
         self._joined = None
 
+    def take_global(self) -> None:
+        """Replaces the local weights."""
+        self._write_global()
+        self.propagate(exactly=True)
+        self.rewritten()
+
+    def sample(self) -> Sample:
+        for parameter in self._parameters:
+            parameter.follow()
+        return self._sampler.take()
+
+    def last_boundary(self) -> tuple[Sample, Sample]:
+        """The values before and after it."""
+        return self._latest, self._guard.trained or self._latest
+
     def propagate(self, changed: list[Parameter] | None = None, *, exactly: bool = False) -> None:
         """Brings masters and the model up to date with the synchronised tensors."""
         if self.copies.places:
@@ -134,6 +158,8 @@ class Weights:
             raise RuntimeError(self._refusal)
         self._guard.trained = None  # until the boundary ends, every change is an adoption
         self._steps += 1
+        if self._mirrored.active:
+            self._mirrored.read()
         if self.copies.due(self._steps) and not self.replays:
             self._look_at_masters(now)
         if self._undo is not None and (undone := self._undo.stepped(now)):
@@ -144,6 +170,7 @@ class Weights:
     def after_boundary(self, *, adopted: bool) -> None:
         now = self._latest
         if adopted:
+            self._mirrored.write()
             self.propagate(self._adopted_ones() if self.copies.places else None)
             now = self._sampler.take()
             if self._undo is not None:
@@ -264,7 +291,7 @@ class Weights:
     def _keep(self) -> _Kept:
         for parameter in self._parameters:
             parameter.follow()
-        return _Kept(self._parameters, groups_with_modes(self.copies.optimizer))
+        return _Kept(self._parameters, self._mirrored, groups_with_modes(self.copies.optimizer))
 
     def _set_aside(self) -> None:
         self._drop_caches()
@@ -282,6 +309,7 @@ class Weights:
         for parameter, values in self._anchors():
             for tensor in _holders(parameter):
                 tensor.copy_(values)
+        self._mirrored.put(self._buffer_anchors())
 
     def _drop_caches(self) -> None:
         """Autocast keeps converted weights, and FSDP2 gathered ones, from one forward pass to the next."""
@@ -293,7 +321,8 @@ class Weights:
 class _Kept:
     """A copy of the weights in host memory, with the optimizer's modes that belong to them."""
 
-    def __init__(self, parameters: list[Parameter], groups: list[dict[str, Any]]) -> None:
+    def __init__(self, parameters: list[Parameter], buffers: Buffers, groups: list[dict[str, Any]]) -> None:
+        self._mirrored, self._copies = buffers, buffers.copies()
         self._values = [(p, [tensor.to("cpu", copy=True) for tensor in _holders(p)]) for p in parameters]
         self._modes = [(group, group["train_mode"]) for group in groups]
 
@@ -302,6 +331,7 @@ class _Kept:
             parameter.follow()
             for tensor, values in zip(_holders(parameter), kept, strict=True):
                 tensor.copy_(values)
+        self._mirrored.put(self._copies)
         for group, mode in self._modes:
             group["train_mode"] = mode
 

@@ -26,7 +26,10 @@ def run_export(
     key_file: KeyFile = None,
     syncer_key_file: SyncerKeyFile = None,
 ) -> int:
-    """Write the global weights as safetensors, with the names and dtypes of your parameters."""
+    """Write the global weights and buffers as safetensors, with your model's names and dtypes.
+
+    The names have no prefixes of DDP or torch.compile. Frozen tensors and local buffers are not included.
+    """
     from diloco._native import _C
     from diloco._tools.weights_file import write_safetensors
 
@@ -44,7 +47,7 @@ def run_export(
         write_safetensors(file, weights)
     except OSError as error:
         raise CommandError(f"cannot write {file}: {error.strerror}; choose a writable directory") from None
-    numel = sum(tensor.numel() for _, tensor, _, _ in weights)
+    numel = sum(tensor.numel() for _, tensor, _, form in weights if " " not in form)
     oldest, newest = min(versions), max(versions)
     print(
         f"{file}: {len(weights)} tensors, {numel} parameters, {file.stat().st_size} bytes; "

@@ -99,7 +99,7 @@ class Waits:
             return own["device_backlog"] == 0
         status = diloco.status(own["syncer"])
         merged = status["rounds_merged"] >= self.learner.stats()["contributions_sent"]
-        return merged and status["learners"][0]["clock"] >= own["clock"]
+        return merged and max(row["clock"] for row in status["learners"]) >= own["clock"]
 
 
 def peaks(device):
@@ -165,6 +165,41 @@ def island(device, syncer, steps, kind):
         adoptions = learner.stats()["adoptions"]
         learner.close(60, finish=True)
     say("done", wrong=wrong_elements(model.parameters(), 7 * steps), waits=waits.of_steps, adoptions=adoptions)
+
+
+def with_buffers(device, syncer, steps, kind, run_has_them):
+    """Each rank has buffers of its own. A single process begins the run, and reads its result."""
+    from torch.distributed.device_mesh import DeviceMesh
+    from torch.distributed.fsdp import fully_shard
+
+    def build():
+        model = Counter([(40, 50), (33, 20), (7,)])
+        model.frozen = nn.Parameter(increment_of(torch.zeros(9, 5)), requires_grad=False)
+        model.count, model.level = nn.Buffer(torch.tensor(2**40 + 250)), nn.Buffer(torch.zeros(5, 3))
+        return model
+
+    rank = distributed.get_rank() if distributed.is_initialized() else 0
+    alone = {"island": False, "learner_id": f"reader-{rank}", "local_buffers": not run_has_them}
+    diloco.Learner(build(), syncer, **alone).close()
+    model = own = build().to(device)
+    if kind in ("ddp", "split"):
+        model = nn.parallel.DistributedDataParallel(own)
+    elif kind == "fsdp2":
+        fully_shard(own, mesh=DeviceMesh.from_group(distributed.group.WORLD, device))
+    inner = torch.optim.SGD(own.weights.parameters(), lr=7.0)
+    learner = diloco.Learner(model, syncer, learner_id="a", split_replicas=kind == "split")
+    waits = Waits(learner, device)
+    for _ in range(steps):
+        inner.zero_grad()
+        model().backward()
+        own.count += 1 + rank
+        own.level = own.level + (0.25 + rank)
+        inner.step()
+        waits.during(learner.step)
+    learner.close(60, finish=True)
+    diloco.Learner(reader := build(), syncer, **alone).close()
+    found = [[one.count.item() - 2**40 - 250, *one.level.cpu().unique().tolist()] for one in (own, reader)]
+    say("done", own=found[0], read=found[1], waits=waits.of_steps, adoptions=learner.stats()["adoptions"])
 
 
 def local_values(model):

@@ -136,5 +136,5 @@ def wrap_all(
     models: list[nn.Module], make: Callable[[nn.Module], torch.optim.Optimizer] = sgd, **options: Any
 ) -> list[Any]:
     """A RankOptimizer over each model, one rank each."""
-    groups = gloo_groups(len(models))
+    groups = (recording_groups if options.get("on_device") else gloo_groups)(len(models))
     return on_all(len(models), lambda rank: RankOptimizer(make(models[rank]), models[rank], groups[rank], **options))

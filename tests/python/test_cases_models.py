@@ -4,7 +4,6 @@ F037, F039, F100, F110). The other kinds of parameters are in test_optimizer_par
 from __future__ import annotations
 
 import json
-import logging
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -104,12 +103,11 @@ def shifted_loss(model: nn.Module, step: int) -> torch.Tensor:
     return nn.functional.mse_loss(model(inputs + step // 100)[:, :2], targets)  # learner 1's data is shifted by 1
 
 
-def test_running_statistics_stay_each_learners_own(caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.WARNING, "diloco")
+def test_local_running_statistics_stay_each_learners_own() -> None:
     models: list[nn.Module] = [Normalised(), Normalised()]
     plain: list[nn.Module] = [Normalised(), Normalised()]
     with diloco.Syncer(**LOCKSTEP, shutdown_s=0.5) as syncer:
-        train_together(syncer.endpoint, models, 40, shifted_loss)
+        train_together(syncer.endpoint, models, 40, shifted_loss, local_buffers="norm.*")
         weights = syncer.weights()
     outer_rounds(plain, 10, shifted_loss, lambda p: torch.optim.SGD(p, lr=1.0))
     for model, wanted in zip(models, plain, strict=True):
@@ -120,7 +118,6 @@ def test_running_statistics_stay_each_learners_own(caplog: pytest.LogCaptureFixt
         assert model.norm.num_batches_tracked.dtype == torch.int64
     assert (models[0].norm.running_mean - models[1].norm.running_mean).abs().max() > 0.05
     assert set(weights) == {name for name, _ in models[0].named_parameters()}  # no buffer is on the wire
-    assert caplog.text.count("are not merged; the model has 2 floating-point buffers") == 2  # one each
 
 
 # ---- F037: tied embeddings ----

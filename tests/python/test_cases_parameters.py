@@ -253,7 +253,7 @@ class Experts(nn.Module):
         return out
 
 
-def test_experts_without_tokens_send_no_work_and_routers_balance_alone(caplog: pytest.LogCaptureFixture) -> None:
+def test_experts_without_tokens_send_no_work_and_routers_balance_alone() -> None:
     """Learner 0 routes to experts 0 to 3, learner 1 to 4 to 7. An idle expert counts as a displacement of zero with the
     learner's whole weight, so each moves by half of what its learner did; the router by the mean of both."""
 
@@ -264,7 +264,7 @@ def test_experts_without_tokens_send_no_work_and_routers_balance_alone(caplog: p
 
     models, plain, start = pair(), pair(), Experts()
     with diloco.Syncer(**LOCKSTEP, shutdown_s=0.5) as syncer:
-        train_together(syncer.endpoint, models, 12)
+        train_together(syncer.endpoint, models, 12, local_buffers=True)
         weights = syncer.weights()
         assert syncer.status()["rounds_merged"] == 3
     optimizers = [torch.optim.SGD(model.parameters(), lr=0.1) for model in plain]
@@ -293,7 +293,6 @@ def test_experts_without_tokens_send_no_work_and_routers_balance_alone(caplog: p
         torch.testing.assert_close(model.balance, bare.balance)
     assert models[0].tokens_seen[4:].sum() == 0 and models[1].tokens_seen[:4].sum() == 0
     assert not torch.equal(models[0].balance, models[1].balance)
-    assert caplog.text.count("are not merged; the model has 1 floating-point buffer: 'balance'") == 2
 
 
 # ---- F097, and what an adoption leaves alone ----

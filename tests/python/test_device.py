@@ -245,3 +245,19 @@ def test_a_loss_reaches_the_syncer_without_a_wait(job):
 def test_a_step_inside_a_graph_capture_is_refused(job):
     (report,) = job("captured", run_settings={})
     assert "captured into a graph" in report["text"] and report["steps"] == 0
+
+
+@pytest.mark.parametrize("device", MOCK_OR_GPU)
+@pytest.mark.parametrize("kind", RANKS)
+def test_the_buffers_of_rank_0_reach_the_run_without_a_wait(device, kind, job):
+    settings = {"preset": "pretrain"} | SCHEDULE
+    for report in job("with_buffers", device, RANKS[kind], settings, steps=40, kind=kind, run_has_them=True):
+        assert report["own"] == report["read"] == [40, 10]
+        assert report["adoptions"] >= 9 and not any(report["waits"][FIRST_STEPS:])
+        assert "frozen" not in report["log"]
+
+
+def test_a_sharded_island_continues_a_run_without_buffers(job):
+    reports = job("with_buffers", "mock", 2, {"preset": "pretrain"}, steps=20, kind="fsdp2", run_has_them=False)
+    assert [report["own"] for report in reports] == [[20, 5], [40, 25]] and reports[0]["adoptions"] >= 6
+    assert "buffers stay local, because the run began without them: 'count', 'level'" in reports[0]["log"]

@@ -111,6 +111,7 @@ def train_together(
     steps: int,
     loss: Callable[[nn.Module, int], torch.Tensor] = loss_of,
     lr: float = 0.1,
+    **options: Any,
 ) -> list[dict[str, Any]]:
     """One thread per model, SGD, each with its own data; learner i sees the batches 100 * i + step. Their stats."""
     # Wrapped one after the other, so that the first one's weights are the global ones.
@@ -121,6 +122,7 @@ def train_together(
             syncer=address,
             learner_id=f"learner-{index}",
             tokens=lambda: 16,
+            **options,
         )
         for index, model in enumerate(models)
     ]

@@ -37,7 +37,7 @@ PartedLayout::PartedLayout(const Layout& layout, const PayloadLayout& whole, con
     std::uint64_t sent = 0;
     for (std::size_t i = 0; i < whole.segments.size(); ++i) {
       const Segment& segment = whole.segments[i];
-      Piece piece{i, segment.codec, segment_start(sent), bytes_, runs_of(layout, segment, parts[part])};
+      Piece piece{i, segment.codec, segment_start(sent), bytes_, runs_of(layout, segment, parts[part]), segment.buffer};
       const std::uint64_t bytes = codec_bytes(segment.codec, piece.box.size());
       sent = piece.sent_at + bytes;
       if (bytes == 0 || !owned[part][segment.tensor]) continue;

@@ -21,6 +21,7 @@ class PartedLayout {
     Codec codec = Codec::kF32;
     std::uint64_t sent_at = 0, kept_at = 0;  // bytes in the rank's payload, and in what is kept
     BoxRuns box;
+    bool buffer = false;  // Segment::buffer
   };
 
   // `whole`: the layout of an unsharded contribution. `parts` have no parts_fault(), and `owned` are their owners().

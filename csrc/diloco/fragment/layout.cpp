@@ -25,6 +25,7 @@ std::vector<std::string> sorted_aliases(const TensorSpec& tensor) {
 }
 
 std::string describe(const TensorSpec& tensor) {
+  if (tensor.buffer) return fmt::format("a {} buffer that travels as {}", tensor.buffer_dtype, shape_text(tensor.shape));
   return fmt::format("{} {}", dtype_name(tensor.dtype), shape_text(tensor.shape));
 }
 
@@ -61,7 +62,7 @@ struct Differences {
 };
 
 void compare_tensor(const TensorSpec& ours, const TensorSpec& theirs, Differences& out) {
-  if (ours.shape != theirs.shape || ours.dtype != theirs.dtype) {
+  if (ours.shape != theirs.shape || ours.dtype != theirs.dtype || ours.buffer_dtype != theirs.buffer_dtype) {
     out.add(ours.name, fmt::format("parameter '{}': this learner has {}, the run has {}", ours.name, describe(ours),
                                    describe(theirs)));
   } else if (sorted_aliases(ours) != sorted_aliases(theirs)) {
@@ -148,6 +149,11 @@ std::string first_difference(const Layout& ours_of_learner, const Layout& of_run
       compare_tensor(*at->second, tensor, found);
       continue;
     }
+    if (tensor.buffer) {
+      found.add(tensor.name, fmt::format("buffer '{}': the run synchronises it, and this learner does not (pass the model itself, and the "
+                                         "same local_buffers everywhere)", tensor.name));
+      continue;
+    }
     found.add(tensor.name,
               fmt::format("parameter '{}': this learner has {}, the run has {}", tensor.name,
                           describe_missing(ours_of_learner, tensor.name), describe(tensor)));
@@ -167,7 +173,7 @@ std::string first_difference(const Layout& ours_of_learner, const Layout& of_run
 }
 
 void check_layout(const Layout& layout) {
-  if (layout.tensors.empty()) {
+  if (std::ranges::all_of(layout.tensors, &TensorSpec::buffer)) {
     throw ConfigError("nothing to synchronise: expected at least one trainable floating-point parameter, got none");
   }
   std::unordered_set<std::string_view> names;

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <cstdint>
+#include <map>
 #include <optional>
 #include <string>
 #include <vector>
@@ -19,13 +20,18 @@ struct TensorSpec {
   Dtype dtype = Dtype::kF32;
   std::vector<std::string> aliases;  // other names of the same storage (tied tensors travel once)
   bool buffer = false;               // no parameter: it is averaged, without an outer optimizer or a lossy codec
+  std::string buffer_dtype = {};     // of a buffer: torch's name for its dtype in the model. It travels as f32 (buffers.h)
   std::uint64_t numel() const;       // 1 for 0-d; 2^64 - 1 if it does not fit or a dimension is negative
   bool operator==(const TensorSpec&) const = default;
 };
 
-// Trainable tensors in the order of registration. That order is not significant: plans sort by name.
+// Tensors that training leaves alone, by name: a digest, and for a constant mask a space and its packed values. Only Python reads those.
+using FixedTensors = std::map<std::string, std::string>;
+
+// Trainable tensors and buffers in the order of registration. That order is not significant: plans sort by name.
 struct Layout {
   std::vector<TensorSpec> tensors;
+  FixedTensors fixed = {};
   std::uint64_t numel() const;       // saturates at 2^64 - 1
   bool operator==(const Layout&) const = default;
 };

@@ -93,8 +93,8 @@ std::vector<std::uint32_t> indices_in(const Layout& run, const Layout& own) {
   std::vector<std::uint32_t> indices;
   for (const TensorSpec& tensor : own.tensors) {
     const auto found = by_name.find(tensor.name);
-    if (found == by_name.end()) throw ConfigError(fmt::format("no parameter is named '{}'", tensor.name));
-    indices.push_back(found->second);
+    if (found == by_name.end() && !tensor.buffer) throw ConfigError(fmt::format("no parameter is named '{}'", tensor.name));
+    indices.push_back(found == by_name.end() ? kNotInRun : found->second);
   }
   return indices;
 }
@@ -103,7 +103,9 @@ Part in_order_of(const Layout& run, const Layout& own, const Part& part) {
   if (part.empty()) return {};
   const auto indices = indices_in(run, own);
   Part ordered(run.tensors.size());
-  for (std::size_t i = 0; i < part.size(); ++i) ordered[indices[i]] = part[i];
+  for (std::size_t i = 0; i < part.size(); ++i) {
+    if (indices[i] != kNotInRun) ordered[indices[i]] = part[i];
+  }
   return ordered;
 }
 

@@ -29,7 +29,8 @@ Box box_within(const Box& box, const std::optional<Rows>& rows);
 using Part = std::vector<Box>;
 
 // By tensor of `own`: where `run`, which may list them in another order, has the tensor of that name or alias. Throws
-// ConfigError if it has none.
+// ConfigError if it has none, but gives kNotInRun for a buffer.
+inline constexpr std::uint32_t kNotInRun = ~std::uint32_t{0};
 std::vector<std::uint32_t> indices_in(const Layout& run, const Layout& own);
 // `part` of `own` in the order of `run`; an empty one (everything is held) stays empty.
 Part in_order_of(const Layout& run, const Layout& own, const Part& part);

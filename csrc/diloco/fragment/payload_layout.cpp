@@ -1,6 +1,7 @@
 #include <algorithm>
 
 #include "diloco/base/errors.h"
+#include "diloco/fragment/buffers.h"
 #include "diloco/fragment/plan.h"
 #include "diloco/kernels/kernels.h"
 
@@ -23,6 +24,7 @@ Codec of_wire_dtype(WireDtype dtype, const TensorSpec& tensor) {
 }
 
 Codec segment_codec(PayloadKind kind, const TensorSpec& tensor, const Settings& settings) {
+  if (tensor.buffer) return Codec::kF32;
   switch (kind) {
     case PayloadKind::kContribution:
       return tensor.shape.size() < 2 ? Codec::kF32 : of_wire_dtype(settings.wire_dtype, tensor);
@@ -65,6 +67,7 @@ PayloadLayout payload_layout(const Layout& layout, const Plan& plan, FragmentId 
     Segment segment;
     segment.tensor = index;
     segment.buffer = tensor.buffer;
+    segment.verbatim = is_verbatim(tensor);
     segment.codec = segment_codec(kind, tensor, settings);
     segment.rows = plan.fragments[fragment].rows_of(index);
     segment.first = first_element(tensor, segment.rows);

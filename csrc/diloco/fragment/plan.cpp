@@ -12,6 +12,7 @@
 #include "diloco/base/amounts.h"
 #include "diloco/base/errors.h"
 #include "diloco/fragment/balanced.h"
+#include "diloco/fragment/buffers.h"
 #include "diloco/fragment/natural_order.h"
 
 namespace diloco {
@@ -123,7 +124,7 @@ void check_shards(const Plan& plan, std::uint32_t shards) {
 std::uint32_t fragment_count(const Layout& layout, std::uint32_t num_fragments) {
   check_layout(layout);
   if (num_fragments == 0) throw ConfigError("num_fragments: expected at least 1, got 0");
-  return static_cast<std::uint32_t>(std::min<std::size_t>(num_fragments, layout.tensors.size()));
+  return static_cast<std::uint32_t>(std::min<std::ptrdiff_t>(num_fragments, std::ranges::count(layout.tensors, false, &TensorSpec::buffer)));
 }
 
 Plan with_order_and_shards(Plan plan, const Layout& layout, std::uint32_t shards) {
@@ -147,12 +148,16 @@ bool Plan::has_rows() const {
 }
 
 Plan make_plan(const Layout& layout, Fragmenter fragmenter, std::uint32_t num_fragments, std::uint32_t shards) {
-  return with_order_and_shards(plan_of(layout, fragmenter, fragment_count(layout, num_fragments)), layout, shards);
+  const std::uint32_t count = fragment_count(layout, num_fragments);
+  const auto plan = [&](const Layout& parameters) { return plan_of(parameters, fragmenter, count); };
+  return with_order_and_shards(plan_with_buffers(layout, plan), layout, shards);
 }
 
 Plan make_plan(const Layout& layout, const Settings& settings, std::uint32_t shards) {
   if (settings.fragmenter != Fragmenter::kBalanced) return make_plan(layout, settings.fragmenter, settings.num_fragments, shards);
-  return with_order_and_shards(balanced_plan_with_rows(layout, fragment_count(layout, settings.num_fragments), settings), layout, shards);
+  const std::uint32_t count = fragment_count(layout, settings.num_fragments);
+  const auto plan = [&](const Layout& parameters) { return balanced_plan_with_rows(parameters, count, settings); };
+  return with_order_and_shards(plan_with_buffers(layout, plan), layout, shards);
 }
 
 Plan resume_plan(const Layout& layout, const Plan& split, const Settings& settings, std::uint32_t shards) {

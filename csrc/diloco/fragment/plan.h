@@ -94,6 +94,7 @@ struct Segment {
   std::optional<Rows> rows = {};     // of the tensor; none: all of it
   std::uint64_t first = 0;           // first element in the tensor
   bool buffer = false;               // TensorSpec::buffer
+  bool verbatim = false;             // is_verbatim() of buffers.h
 };
 struct PayloadLayout {
   std::vector<Segment> segments;

@@ -90,6 +90,7 @@ LearnerCoreOptions Learner::Impl::core_options() {
     result.layout = options.island->layout;
     result.island = IslandOptions{options.island->group->size(), options.island->rank.parts, options.island->held};
   }
+  result.layout.fixed = options.fixed;
   return result;
 }
 

@@ -42,6 +42,7 @@ struct LearnerOptions {
   std::string run_id;
   KeyFiles keys;                     // none: the connection is neither encrypted nor authenticated
   std::map<std::string, std::string> settings;  // insisted on
+  FixedTensors fixed;                // of the whole model, also in an island
   Seconds give_up_after_s = 0.0;     // 0 = never
   std::uint64_t staging_bytes = 0;   // 0 = what the schedule asks for
   std::uint32_t staging_threads = 1;  // that stage and adopt at a boundary, the training thread among them

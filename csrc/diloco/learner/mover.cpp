@@ -89,6 +89,7 @@ std::size_t Mover::grow() {
     anchor_of_.push_back({shared_ ? shared_->own(i) : first + offsets[i - known], layout.tensors[i].numel()});
     store_->read(i, anchor(i));
   }
+  add_buffers(known);
   return known;
 }
 
@@ -107,7 +108,7 @@ void Mover::append_pieces(const Layout& run, const PayloadLayout& payload, std::
       throw std::logic_error(fmt::format("the run's parameter '{}' is not in this learner's model", name));
     }
     out->push_back({found->second, segment.codec, segment.numel, segment.byte_offset, segment.element_offset, segment.rows,
-                    segment.first});
+                    segment.first, 0, 0, segment.buffer});
   }
 }
 

@@ -96,6 +96,9 @@ class Mover {
   void await_meeting(HostWorker::Job meeting);
   float* anchor(std::uint32_t tensor) { return anchor_of_[tensor].values; }
   float* anchor(const Piece& piece) { return anchor(piece.tensor) + piece.first; }
+  float* origin(const Piece& piece) { return piece.buffer ? zeros_ : anchor(piece); }  // a contribution is this minus the local values
+  void add_buffers(std::uint32_t first);
+  void adopt_buffer(const AdoptFragment& action, const Piece& image, const Piece* sent, const ParameterStore::BufferAdoption& adoption);
   float* dense(const Piece& piece);  // null if its tensor is not
   const float* values(const ConstBufferPtr& payload, const Piece& piece, BufferPtr* buffer);
   static float* scratch(BufferPtr* buffer, std::uint64_t numel);
@@ -114,6 +117,13 @@ class Mover {
   std::atomic<HostWorker::Job> begun_ = 0, last_meeting_ = 0;  // late ones: the last begin_adopting(), and the last of both kinds
   std::mutex anchor_mutex_;
   BufferPtr next_scratch_, sent_scratch_;  // largest piece; made when first needed, which dense tensors never do
+
+  struct HeldBuffer {
+    std::vector<float> global;  // as its anchor, which the training thread cannot read without waiting for the worker of a device
+    bool adopted = false;
+  };
+  std::unordered_map<std::uint32_t, HeldBuffer> buffers_;  // by store tensor
+  float* zeros_ = nullptr;                                 // in anchors_, as long as the largest buffer
 
   // Kept for their memory.
   std::vector<const float*> locals_;  // one for each piece; null where it has been written before

@@ -23,6 +23,10 @@ void check_fits(const ConstBufferPtr& payload, const Piece& piece) {
 
 std::uint64_t Mover::adopt(const AdoptFragment& given, Pieces image, Pieces sent, const PartOfChange* part_of_change) {
   if (!given.sent) sent = {};
+  std::vector<std::pair<std::size_t, ParameterStore::BufferAdoption>> buffers;
+  for (std::size_t i = 0; i < image.size(); ++i) {
+    if (image[i].buffer && image[i].numel > 0) buffers.emplace_back(i, store_->begin_buffer_adoption(image[i].slice()));
+  }
   const auto items = device_items(image, sent);
   const auto applied = device_ ? device_->adopt_prepared(given, items.size()) : std::nullopt;
   AdoptFragment action = applied.value_or(given);
@@ -59,6 +63,7 @@ std::uint64_t Mover::adopt(const AdoptFragment& given, Pieces image, Pieces sent
     }
   }
   parallel_(runs_.size(), [this, &action](std::size_t i) { adopt_run(action, runs_[i]); });
+  for (const auto& [i, adoption] : buffers) adopt_buffer(action, image[i], i < sent.size() ? &sent[i] : nullptr, adoption);
   return bytes;
 }
 

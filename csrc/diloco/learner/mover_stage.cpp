@@ -67,7 +67,7 @@ std::uint64_t Mover::stage(std::span<const StageInto> payloads) {
       if (local == nullptr && store_->on_device(piece.tensor)) {
         late = true;
       } else if (local == nullptr) {
-        note(into, store_->diff(piece.slice(), anchor(piece), piece.codec, loss_of(into, piece), &into.out[piece.byte_offset]));
+        note(into, store_->diff(piece.slice(), origin(piece), piece.codec, loss_of(into, piece), &into.out[piece.byte_offset]));
       } else if (!by_element(piece.codec)) {
         for (std::uint64_t at = 0; at < piece.numel; at += kRunElements) {
           blocks_.push_back({&into, &piece, local, at, std::min(kRunElements, piece.numel - at), true});
@@ -84,7 +84,9 @@ std::uint64_t Mover::stage(std::span<const StageInto> payloads) {
   write_windows();
   for (const Blocks& run : blocks_) note(*run.into, run.finite);
   for (const StageInto& into : payloads) {  // last: from here on the worker has the payload
-    if (const auto items = device_items(into.pieces); !items.empty()) device_->stage(into, items);
+    auto items = device_items(into.pieces);
+    for (DeviceItem& item : items) item.anchor = origin(item.piece);
+    if (!items.empty()) device_->stage(into, items);
   }
   return bytes;
 }
@@ -108,7 +110,7 @@ void Mover::write_windows() {
 bool Mover::encode_run(const StageInto& into, const Piece& piece, const float* local, std::uint64_t first, std::uint64_t count,
                        std::byte* out) {
   const Loss loss = loss_of(into, piece, first);
-  return encode_checked(piece.codec, {anchor(piece) + first, local + first, loss.residual, loss.left}, loss.at, count, loss.seed, out);
+  return encode_checked(piece.codec, {origin(piece) + first, local + first, loss.residual, loss.left}, loss.at, count, loss.seed, out);
 }
 
 void Mover::write(Window& window) {

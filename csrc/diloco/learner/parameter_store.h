@@ -3,9 +3,11 @@
 // others (strides, element types, devices) the store does what is asked.
 #pragma once
 
+#include <functional>
 #include <memory>
 #include <optional>
 #include <span>
+#include <stdexcept>
 
 #include "diloco/base/types.h"
 #include "diloco/core/island.h"
@@ -45,6 +47,10 @@ class ParameterStore {
   virtual bool diff(const TensorRows& slice, const float* anchor, Codec codec, const Loss& loss, std::byte* out) = 0;
   // As adopt_values(), on the tensor.
   virtual void adopt(const TensorRows& slice, const NewValues& values, float* anchor) = 0;
+  // For a store that has buffers (mover_buffers.cpp). It keeps the buffer's present values, and returns what later sets the buffer from
+  // those, the new global values and the values `since` which the local change counts. Without `since` it takes the global ones.
+  using BufferAdoption = std::function<void(const float* next, const float* since)>;
+  virtual BufferAdoption begin_buffer_adoption(const TensorRows&) { throw std::logic_error("this parameter store cannot hold buffers"); }
 
   // The ring of a device, or null. Tensors that are on_device() pass through it, and are neither dense() nor asked for a diff().
   virtual DeviceSlabs* slabs() { return nullptr; }

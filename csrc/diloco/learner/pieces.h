@@ -26,6 +26,7 @@ struct Piece {
   std::optional<Rows> rows = {};      // of the tensor; none: all of it
   std::uint64_t first = 0;            // first element in the tensor
   std::uint64_t lead = 0, trail = 0;  // elements of other ranks that share its first and its last block; only in a change
+  bool buffer = false;                // Segment::buffer
   TensorRows slice() const { return {tensor, rows}; }
 };
 using Pieces = std::span<const Piece>;

@@ -29,7 +29,9 @@ ArrivalScreen::ArrivalScreen(const PayloadLayout& layout) : norms_(layout.segmen
 }
 
 ArrivalScreen::ArrivalScreen(const PartedLayout& layout) : norms_(layout.segments()) {
-  for (const auto& piece : layout.pieces()) add({.codec = piece.codec, .numel = piece.box.size(), .byte_offset = piece.kept_at}, piece.segment);
+  for (const auto& piece : layout.pieces()) {
+    add({.codec = piece.codec, .numel = piece.box.size(), .byte_offset = piece.kept_at, .buffer = piece.buffer}, piece.segment);
+  }
 }
 
 void ArrivalScreen::add(const Segment& segment, std::size_t norm) {
@@ -77,6 +79,7 @@ ScreenResult ArrivalScreen::finish(const std::byte* payload) {
     square(i, segment.byte_offset, {payload + segment.byte_offset, part.bytes});
     const auto first = squares_.begin() + static_cast<std::ptrdiff_t>(part.first);
     const auto blocks = static_cast<std::ptrdiff_t>((segment.numel + kBlock - 1) / kBlock);
+    if (segment.buffer && all_finite(segment.codec, payload + segment.byte_offset, segment.numel)) continue;
     result.norms[part.norm] += std::accumulate(first, first + blocks, 0.0);
   }
   for (double& squared : result.norms) {

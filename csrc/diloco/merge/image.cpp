@@ -1,6 +1,8 @@
 #include <algorithm>
+#include <cstring>
 
 #include "diloco/base/errors.h"
+#include "diloco/codec/codec.h"
 #include "diloco/merge/merge.h"
 
 namespace diloco {
@@ -14,6 +16,18 @@ void add_checksums(Image* image, const Parallel& parallel) {
     const std::uint64_t begin = i * chunk;
     image->checksums[i] = checksum(all.subspan(begin, std::min<std::uint64_t>(chunk, all.size() - begin)));
   });
+}
+
+std::shared_ptr<const FragmentState> rounded_to_image(const FragmentState& state, const PayloadLayout& layout, const ConstBufferPtr& image) {
+  if (image == state.theta || layout.numel == 0) return nullptr;
+  auto rounded = std::make_shared<FragmentState>(state);
+  if (is_dense(layout)) {
+    rounded->theta = std::const_pointer_cast<Buffer>(image);  // a state is never written again
+  } else {
+    rounded->theta = Buffer::make(state.theta->size());
+    decode_payload(layout, image->data(), rounded->theta->f32());
+  }
+  return std::memcmp(rounded->theta->data(), state.theta->data(), state.theta->size()) == 0 ? nullptr : rounded;
 }
 
 }  // namespace diloco

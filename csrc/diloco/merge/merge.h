@@ -44,9 +44,12 @@ struct FragmentState {
   std::uint64_t outer_steps = 0;  // made with this outer state
 };
 
+// The same version with exactly the weights of its image, which learners hold. Null if it has them already.
+std::shared_ptr<const FragmentState> rounded_to_image(const FragmentState& state, const PayloadLayout& layout, const ConstBufferPtr& image);
+
 struct ScreenResult {
   bool finite = false;
-  std::vector<double> norms;  // l2 per segment, in f64 (fixed-order block sums)
+  std::vector<double> norms;  // l2 per segment, in f64 (fixed-order block sums); 0 for a finite buffer, whose values are no step
 };
 ScreenResult screen(const PayloadLayout& layout, const std::byte* payload);
 // Of all segments; infinite if one is no number.

@@ -6,6 +6,7 @@
 #include <numeric>
 
 #include "diloco/codec/codec.h"
+#include "diloco/merge/buffer_merge.h"
 
 namespace diloco {
 namespace {
@@ -97,6 +98,18 @@ void NextState::finish(const Part& part, const Terms& mean, std::optional<float>
     }
     if (job_.shadow && finite()) follow(part.index, begin, count);
   }
+}
+
+void NextState::finish_buffer(std::size_t index, SegmentMembers members) {
+  const Segment& segment = job_.in.segments[index];
+  if (segment.numel == 0) return;
+  merge_buffer(segment, members, job_.share, job_.previous->theta->f32() + segment.element_offset, theta_of(index));
+  for (std::uint64_t i = 0; i < outer_state_floats(job_.outer); ++i) {
+    std::fill_n(state_->outer_state->f32() + i * job_.in.numel + segment.element_offset, segment.numel, 0.0f);
+  }
+  if (!kernels::all_finite(reinterpret_cast<const std::byte*>(theta_of(index)), false, segment.numel)) finite_ = false;
+  if (job_.shadow) follow(index, 0, segment.numel);
+  if (std::byte* image = image_at(index, 0)) encode(Codec::kF32, theta_of(index), segment.numel, image);
 }
 
 void NextState::finish_in_one_pass(std::size_t index, std::uint64_t begin, std::uint64_t count, std::uint64_t first,

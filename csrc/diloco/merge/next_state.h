@@ -36,6 +36,8 @@ class NextState {
   float* workspace(std::size_t index) { return theta_of(index); }
   // Merge (gain * the sum of directions, or without a gain the mean), outer step, image and checks.
   void finish(const Part& part, const Terms& mean, std::optional<float> gain);
+  // The same for a whole buffer, which has no outer step.
+  void finish_buffer(std::size_t index, SegmentMembers members);
 
   bool finite() const { return finite_; }
   MergeResult result();

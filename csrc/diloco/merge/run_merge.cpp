@@ -243,7 +243,7 @@ void merge_tensors(NextState& next, const MergeJob& job, std::size_t from, std::
   std::vector<Part> together;
   std::vector<std::size_t> large;
   for (std::size_t index = from; index < from + tensors.size(); ++index) {
-    if (job.iso.has(index)) continue;
+    if (job.iso.has(index) || job.in.segments[index].buffer) continue;
     if (job.use_rda[index] && job.in.segments[index].numel > part_size(job)) {
       large.push_back(index);
       continue;
@@ -313,7 +313,13 @@ MergeResult run_merge(const MergeJob& job, BufferPool& pool, const Parallel& par
   std::vector<std::vector<float>> room(job.members.size());
   for (std::size_t index = 0; index < job.in.segments.size() && next.finite(); ++index) {
     tensors.push_back(members_of(job, index, total));
+    const bool buffer = job.in.segments[index].buffer;
+    if (buffer) next.finish_buffer(index, tensors.back());
     if (!shifted && !device) continue;
+    if (buffer) {
+      tensors.clear();
+      continue;
+    }
     // One at a time, so that there is never more than one tensor of each member in memory twice.
     shift(job, index, parallel, room, &tensors.back());
     if (device) merge_by_device(next, job, index, tensors.back(), device, parallel);

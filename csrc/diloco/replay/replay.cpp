@@ -82,6 +82,7 @@ Replayed Replay::take(const std::string& text, bool cosines) {
     if (event == "forget") forget_model();
     if (event == "plan") take_plan(line);
     if (event == "parts") take_parts(line);
+    if (event == "rounded") take_rounding(line);
     if (event == "init") return take_init(line);
     if (event == "merge") return take_merge(line, cosines);
     return {};
@@ -130,8 +131,10 @@ void Replay::take_plan(const Line& line) {
     index[tensor.at("name")] = static_cast<std::uint32_t>(layout.tensors.size());
     std::vector<std::int64_t> shape;
     for (const auto& size : tensor.at("shape")) shape.push_back(count_of<std::int64_t>(size));
-    layout.tensors.push_back({tensor.at("name"), shape, dtype_of(tensor.at("dtype")), tensor.at("aliases")});
+    layout.tensors.push_back({tensor.at("name"), shape, dtype_of(tensor.at("dtype")), tensor.at("aliases"), tensor.contains("buffer"),
+                              tensor.value("buffer", "")});
   }
+  layout.fixed = line.json.value("fixed", FixedTensors{});
   check_layout(layout);
   Plan plan;
   std::uint32_t shards = 1;
@@ -169,6 +172,12 @@ void Replay::take_parts(const Line& line) {
   own.tensors.resize(std::min(parts.at(0).size(), own.tensors.size()));
   if (const std::string fault = parts_fault(own, parts); !fault.empty()) throw ConfigError(fault);
   parts_[line.get<std::string>("incarnation")] = std::move(parts);
+}
+
+void Replay::take_rounding(const Line& line) {
+  Held& fragment = held_of(line);
+  if (!fragment.state) return;
+  if (auto rounded = rounded_to_image(*fragment.state, fragment.format.image_layout, fragment.image)) fragment.state = std::move(rounded);
 }
 
 Replay::Held& Replay::held_of(const Line& line) {
@@ -283,6 +292,10 @@ std::vector<double> Replay::cosines_of(MergeJob job) const {
     if (!member.parted) decode_payload(job.in, member.payload->data(), one.data());
     for (std::size_t i = 0; member.parted && i < job.in.segments.size(); ++i) {
       member.parted->decode(member.payload->data(), i, 0, job.in.segments[i].numel, one.data() + job.in.segments[i].element_offset);
+    }
+    for (const Segment& segment : job.in.segments) {
+      if (!segment.buffer) continue;
+      for (float* values : {one.data(), merged.data()}) std::fill_n(values + segment.element_offset, segment.numel, 0.0f);
     }
     const double norms = std::sqrt(dot(one, one) * dot(merged, merged));
     cosines.push_back(norms > 0.0 ? dot(one, merged) / norms : 0.0);

@@ -63,6 +63,7 @@ class Replay {
   void begin_epoch(std::uint64_t epoch);
   void take_plan(const Line& line);
   void take_parts(const Line& line);
+  void take_rounding(const Line& line);
   Replayed take_init(const Line& line);
   Replayed take_merge(const Line& line, bool cosines);
   Held& held_of(const Line& line);

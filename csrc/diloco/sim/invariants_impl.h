@@ -111,6 +111,7 @@ struct FragmentBooks {
   Version newest_before;                 // when the event began
   std::shared_ptr<const FragmentState> state;  // as the core shows it
   std::uint64_t theta_hash = 0;
+  bool rounded = false;                  // in this event, to what was published
   bool replaced = false;                 // in this event, with a reason
   Clock due = 0;
   Clock clock = 0;                       // published last in this life of its shard

@@ -2,10 +2,12 @@
 // persisted_first, untouched_bit_equal, own_shard: the life of a round, from the event log and from what is sent.
 #include <algorithm>
 #include <cmath>
+#include <utility>
 
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
+#include "diloco/codec/codec.h"
 #include "diloco/sim/invariants_impl.h"
 
 namespace diloco::sim {
@@ -377,6 +379,7 @@ void ShardInvariants::persists(const Persist& persist) {
     books.anchor_image_hash = first.mapped();
     return;
   }
+  if (books.rounded && persist.state->version == books.newest) return;
   if (!books.closing) return impl_->fail("persisted_first", "a version is persisted that no round has made");
   books.closing->persisted = checksum(persist.state->theta->bytes()) == books.closing->theta_hash;
 }
@@ -490,6 +493,7 @@ void ShardInvariants::record(const nlohmann::json& line, const MergeRecord* merg
   else if (event == "plan") at.on_plan(line);
   else if (event == "ctl") at.on_order(line["order"]);
   else if (event == "damaged_anchor") at.fail("payload_intact", "an anchor is not what its learner was sent: " + line.dump());
+  else if (event == "rounded") at.fragments.at(line["fragment"]).rounded = true;
   else if (event == "stop") at.stopped = true;
 }
 
@@ -537,7 +541,14 @@ void ShardInvariants::Impl::check_untouched(const SyncerCore& syncer) {
       continue;
     }
     const std::uint64_t hash = checksum(state->theta->bytes());
-    if (!books.replaced && hash != books.theta_hash) {
+    if (std::exchange(books.rounded, false)) {
+      const PayloadLayout layout = payload_layout(syncer.layout(), syncer.plan(), p, PayloadKind::kImage, settings);
+      const BufferPtr image = Buffer::make(layout.bytes);
+      encode_payload(layout, state->theta->f32(), image->data());
+      if (checksum(image->bytes()) != books.images.at(state->version).hash) {
+        fail("untouched_bit_equal", fmt::format("the weights of fragment {} are rounded to others than were published", p));
+      }
+    } else if (!books.replaced && hash != books.theta_hash) {
       fail("untouched_bit_equal", fmt::format("the weights of fragment {} have changed without a merge", p));
     }
     if (state->version != books.newest) {

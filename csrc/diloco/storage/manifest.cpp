@@ -1,5 +1,6 @@
 #include "diloco/storage/manifest.h"
 
+#include <algorithm>
 #include <charconv>
 #include <set>
 
@@ -14,7 +15,7 @@ namespace {
 
 using nlohmann::json;
 
-constexpr int kFormatOfWholeTensors = 1, kFormat = 2;  // 2 has row ranges, and is written only for a plan that has some
+constexpr int kFormatOfWholeTensors = 1, kFormatOfRows = 2, kFormat = 3;  // 3 has buffers; the lowest that fits is written
 constexpr int kMostLevels = 16;
 constexpr std::uint64_t kMostCount = std::uint64_t{1} << 62;  // as on the wire: counting on from it never wraps
 // Around the manifest's own object. Every byte of the file is either compared or in the checksum.
@@ -25,18 +26,27 @@ std::string envelope(int format, std::uint64_t sum) {
 }
 std::uint64_t sum_of(const std::string& text) { return checksum(std::as_bytes(std::span(text))); }
 
+int format_of(const Manifest& manifest) {
+  if (!manifest.model) return kFormatOfWholeTensors;
+  if (std::ranges::any_of(manifest.model->layout.tensors, &TensorSpec::buffer)) return kFormat;
+  return manifest.model->plan.has_rows() ? kFormatOfRows : kFormatOfWholeTensors;
+}
+
 json to_json(const RunModel& model) {
   json tensors = json::array(), fragments = json::array(), extents = json::array();
   for (const auto& tensor : model.layout.tensors) {
     tensors.push_back({{"name", tensor.name}, {"shape", tensor.shape}, {"dtype", dtype_name(tensor.dtype)},
                        {"aliases", tensor.aliases}});
+    if (tensor.buffer) tensors.back()["buffer"] = tensor.buffer_dtype;
   }
   for (const auto& fragment : model.plan.fragments) {
     fragments.push_back({{"tensors", fragment.tensors}, {"shard", fragment.shard}});
     for (const auto& [tensor, rows] : fragment.rows) fragments.back()["rows"].push_back({tensor, rows.first, rows.count});
   }
   for (const auto& extent : model.extents) extents.push_back({extent.tensors, extent.fragments});
-  return {{"tensors", tensors}, {"fragments", fragments}, {"began_with", model.plan.began_with}, {"extents", extents}};
+  json out = {{"tensors", tensors}, {"fragments", fragments}, {"began_with", model.plan.began_with}, {"extents", extents}};
+  if (!model.layout.fixed.empty()) out["fixed"] = model.layout.fixed;
+  return out;
 }
 
 // The library would convert any number to any other, and let the last of two equal keys win.
@@ -76,8 +86,10 @@ void check_extents(const RunModel& model) {
 RunModel model_of(const json& from) {
   RunModel model;
   for (const auto& tensor : from.at("tensors")) {
-    model.layout.tensors.push_back({tensor.at("name"), tensor.at("shape"), dtype_of(tensor.at("dtype")), tensor.at("aliases")});
+    model.layout.tensors.push_back({tensor.at("name"), tensor.at("shape"), dtype_of(tensor.at("dtype")), tensor.at("aliases"),
+                                    tensor.contains("buffer"), tensor.value("buffer", "")});
   }
+  model.layout.fixed = from.value("fixed", FixedTensors{});
   check_layout(model.layout);
   std::uint32_t shards = 1;
   for (const auto& given : from.at("fragments")) {
@@ -115,8 +127,7 @@ std::string encode_manifest(const Manifest& manifest) {
   if (!manifest.ordered.empty()) out["ordered"] = manifest.ordered;
   if (manifest.model) out["model"] = to_json(*manifest.model);
   const std::string text = out.dump();
-  const bool split = manifest.model && manifest.model->plan.has_rows();
-  return envelope(split ? kFormat : kFormatOfWholeTensors, sum_of(text)) + text + kEnd;
+  return envelope(format_of(manifest), sum_of(text)) + text + kEnd;
 }
 
 Manifest decode_manifest(const std::string& text) {
@@ -138,7 +149,7 @@ Manifest decode_manifest(const std::string& text) {
     manifest.settings = from.at("settings");
     if (from.contains("ordered")) manifest.ordered = from.at("ordered");
     if (from.contains("model")) manifest.model = model_of(from.at("model"));
-    if ((manifest.model && manifest.model->plan.has_rows()) != (format == kFormat)) throw ConfigError("its format is not that of its plan");
+    if (format_of(manifest) != format) throw ConfigError("its format is not that of its plan");
     for (const auto& versions : from.at("fragments")) {
       auto& files = manifest.fragments.emplace_back();
       for (const auto& file : versions) {

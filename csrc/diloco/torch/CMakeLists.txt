@@ -1,6 +1,6 @@
 # An OBJECT library: the linker would drop the operators' static registration out of a static archive.
 add_library(diloco_torch OBJECT
-  tensor_access.cpp parameter_store.cpp process_group.cpp rank_group.cpp row_exchange.cpp windows.cpp
+  tensor_access.cpp parameter_store.cpp process_group.cpp rank_group.cpp row_exchange.cpp windows.cpp buffer_rules.cpp
   ops/checks.cpp ops/fragment_ops.cpp ops/merge_ops.cpp ops/iso_ops.cpp ops/device_ops.cpp ops/operators.cpp ops/ops.cpp
   device/device_merge.cpp device/torch_slabs.cpp
   collective/agreement.cpp collective/collective_plan.cpp collective/collective.cpp collective/host_numbers.cpp

@@ -1,10 +1,14 @@
 #include "diloco/torch/parameter_store.h"
 
 #include <ATen/DeviceAccelerator.h>
+#include <ATen/ops/empty.h>
+#include <c10/core/DeviceGuard.h>
 
 #include <algorithm>
 
 #include "diloco/base/errors.h"
+#include "diloco/fragment/buffers.h"
+#include "diloco/torch/buffer_rules.h"
 #include "diloco/torch/device/torch_slabs.h"
 
 namespace diloco {
@@ -30,7 +34,8 @@ void TorchParameterStore::append(std::vector<NamedParameter> parameters) {
   Layout layout = layout_;
   for (auto& parameter : parameters) {
     layout.tensors.push_back({parameter.name, rows_of_tensor(parameter.tensor, parameter.rows).sizes().vec(),
-                              dtype_of(parameter.tensor, parameter.name), std::move(parameter.aliases)});
+                              dtype_of(parameter.tensor, parameter.name), std::move(parameter.aliases),
+                              !parameter.buffer_dtype.empty(), parameter.buffer_dtype});
   }
   check_layout(layout);
   layout_ = std::move(layout);
@@ -67,6 +72,20 @@ bool TorchParameterStore::diff(const TensorRows& slice, const float* anchor, Cod
 
 void TorchParameterStore::adopt(const TensorRows& slice, const NewValues& values, float* anchor) {
   adopt_tensor(view(slice), values, anchor, &scratch_);
+}
+
+ParameterStore::BufferAdoption TorchParameterStore::begin_buffer_adoption(const TensorRows& slice) {
+  const at::Tensor buffer = view(slice);
+  const bool verbatim = is_verbatim(layout_.tensors[slice.tensor]), pinned = on_device(slice.tensor);
+  return [buffer, verbatim, pinned, local = buffer.clone()](const float* next, const float* since) {
+    const c10::DeviceGuard on(buffer.device());
+    const auto uploaded = [&](const float* values) {
+      const at::Tensor host = at::empty(buffer.sizes(), at::TensorOptions().dtype(at::kFloat).pinned_memory(pinned));
+      std::copy_n(values, host.numel(), static_cast<float*>(host.data_ptr()));
+      return host.to(buffer.device(), at::kFloat, /*non_blocking=*/pinned);
+    };
+    buffer.copy_(since != nullptr ? rebased_buffer(local, uploaded(next), uploaded(since), verbatim) : uploaded(next));
+  };
 }
 
 }  // namespace diloco

@@ -21,6 +21,7 @@ struct NamedParameter {
   at::Tensor tensor;
   std::vector<std::string> aliases;  // other names of the same tensor
   std::optional<Rows> rows = {};     // the store has only these; a tensor without dimensions counts as one row
+  std::string buffer_dtype = {};     // if given, `tensor` is the f32 form of a buffer that has this dtype
 };
 
 class TorchParameterStore final : public ParameterStore {
@@ -38,6 +39,7 @@ class TorchParameterStore final : public ParameterStore {
   float* dense(std::uint32_t tensor) override;
   bool diff(const TensorRows& slice, const float* anchor, Codec codec, const Loss& loss, std::byte* out) override;
   void adopt(const TensorRows& slice, const NewValues& values, float* anchor) override;
+  BufferAdoption begin_buffer_adoption(const TensorRows& slice) override;
   bool on_device(std::uint32_t tensor) override;
   DeviceSlabs* slabs() override { return slabs_.get(); }
 

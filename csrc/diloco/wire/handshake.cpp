@@ -25,6 +25,7 @@ json layout_json(const Layout& layout) {
   json tensors = json::array();
   for (const TensorSpec& t : layout.tensors) {
     tensors.push_back({{"name", t.name}, {"shape", t.shape}, {"dtype", static_cast<std::uint64_t>(t.dtype)}, {"aliases", t.aliases}});
+    if (t.buffer) tensors.back()["buffer"] = t.buffer_dtype;
   }
   return tensors;
 }
@@ -40,6 +41,9 @@ TensorSpec read_tensor(const Value& value, const std::string& what) {
   if (t.shape.size() > kMaxDims) throw Refused(what + ".shape has more than " + std::to_string(kMaxDims) + " numbers");
   t.dtype = map.choice("dtype", Dtype::kF64);
   map.each("aliases", [&](const Value& alias, const std::string& which) { t.aliases.push_back(as_text(alias, which, kMaxName)); });
+  t.buffer = map.has("buffer");
+  if (t.buffer) t.buffer_dtype = map.text("buffer", kMaxShort);
+  if (t.buffer && t.buffer_dtype.empty()) throw Refused(what + ".buffer is empty");
   return t;
 }
 
@@ -56,7 +60,16 @@ Layout read_layout(const Map& map, const char* key) {
     total += numel;
     layout.tensors.push_back(std::move(tensor));
   });
+  if (!map.has("fixed")) return layout;
+  map.each("fixed", [&](const Value& value, const std::string& what) {
+    const auto pair = as_tuple(value, what, 2, "[name, digest]");
+    layout.fixed[as_text(pair[0], what, kMaxName)] = as_text(pair[1], what, kMaxLong);
+  });
   return layout;
+}
+
+void add_fixed(json& body, const Layout& layout) {
+  for (const auto& [name, text] : layout.fixed) body["fixed"].push_back(json::array({name, text}));
 }
 
 json plan_json(const Plan& plan) {
@@ -207,6 +220,7 @@ std::string encode(const Hello& m) {
              {"clock", m.clock},
              {"downlink_credit", m.downlink_credit},
              {"codecs", m.codecs}});
+  add_fixed(body, m.layout);
   if (!m.grown_from.empty()) body["grown_from"] = m.grown_from;
   if (m.split_plan.size() > 0) body["split_plan"] = plan_json(m.split_plan);
   if (!m.digests.empty()) body["digests"] = m.digests;
@@ -288,6 +302,7 @@ std::string encode(const Welcome& m) {
              {"versions", versions_json(m.versions)},
              {"merged_to", m.merged_to},
              {"held", held}});
+  add_fixed(body, m.layout);
   if (!m.grown_from.empty()) body["grown_from"] = m.grown_from;
   if (m.card.life != 0) body["card"] = card_json(m.card);
   return pack(body);

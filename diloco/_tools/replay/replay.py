@@ -12,6 +12,8 @@ from diloco._native import _C
 from diloco._tools.command import Progress
 from diloco._tools.replay.rounds import Event
 from diloco._tools.weights_file import write_safetensors
+from diloco._values.forms import restored
+from diloco.parameters import dtype_name
 
 
 def replay(
@@ -61,7 +63,9 @@ def text(report: dict[str, Any], capture: str) -> str:
 
 def save_weights(machine: _C.Replay, path: Path) -> None:
     """By parameter name, f32; a .safetensors file has tied tensors once."""
-    made = [(name, tensor, aliases, "float32") for name, tensor, aliases, _ in machine.weights()]
+    made = [
+        (name, tensor, aliases, dtype_name(tensor.dtype)) for name, tensor, aliases, _ in restored(machine.weights())
+    ]
     if not made:
         raise ValueError(
             f"--out {path}: not every fragment has weights where the replay ends; choose a round by --until"

@@ -214,9 +214,9 @@ TEST_F(StateDirectoryTest, AnotherRunIsRefusedWithBothValues) {
 TEST_F(StateDirectoryTest, ANewerFormatIsRefused) {
   store(1, 1);
   std::string text = bytes_of(path + "/manifest.json");
-  text.replace(text.find(":1,"), 3, ":3,");
+  text.replace(text.find(":1,"), 3, ":4,");
   write(path + "/manifest.json", text);
-  EXPECT_NE(refusal<ConfigError>([&] { open(); }).find("newer diloco (format 3, this one reads 2)"), std::string::npos);
+  EXPECT_NE(refusal<ConfigError>([&] { open(); }).find("newer diloco (format 4, this one reads 3)"), std::string::npos);
 }
 
 TEST_F(StateDirectoryTest, AFileInPlaceOfTheDirectoryIsRefused) {

@@ -9,6 +9,7 @@
 #include <utility>
 
 #include "diloco/base/amounts.h"
+#include "diloco/fragment/buffers.h"
 
 namespace diloco::learner_core {
 
@@ -45,9 +46,11 @@ bool ModelPlan::has_grown() const { return !growths_.empty() || !run_grown_from_
 // it; then the rest, as it was added.
 void ModelPlan::say_layout(Hello& hello) const {
   if (island() || !has_grown()) {
-    hello.layout = options().layout;
+    const bool in_parts = island() && options().island->parts > 1;  // its ranks list their boxes by the whole layout
+    hello.layout = in_parts ? options().layout : without_other_buffers(options().layout, layout_);
     return;
   }
+  hello.layout.fixed = options().layout.fixed;
   const std::vector<TensorSpec>& own = options().layout.tensors;
   std::unordered_map<std::string_view, std::size_t> index;
   for (std::size_t i = 0; i < own.size(); ++i) index.emplace(own[i].name, i);
@@ -63,7 +66,7 @@ void ModelPlan::say_layout(Hello& hello) const {
   };
   std::ptrdiff_t last = -1;
   for (std::size_t i = 0; i < own.size(); ++i) {
-    if (said[i]) continue;
+    if (said[i] || (plan_ && own[i].buffer)) continue;
     if (std::exchange(last, stage(i)) != last && !hello.layout.tensors.empty()) {
       hello.grown_from.push_back(static_cast<std::uint32_t>(hello.layout.tensors.size()));
     }
@@ -98,20 +101,28 @@ Layout ModelPlan::own_part_of(const Welcome& welcome) const {
   for (const TensorSpec& tensor : options().layout.tensors) {
     if (needed.contains(tensor.name)) own.tensors.push_back(tensor);
   }
-  return own;
+  return without_other_buffers(std::move(own), welcome.layout);
 }
 
 void ModelPlan::say_alone(const Welcome& welcome) {
-  const std::size_t alone = options().layout.tensors.size() - welcome.layout.tensors.size();
-  if (alone == 0) return;
   std::unordered_set<std::string_view> theirs;
   for (const TensorSpec& tensor : welcome.layout.tensors) theirs.insert(tensor.name);
-  const auto first = std::find_if(options().layout.tensors.begin(), options().layout.tensors.end(),
-                                  [&](const TensorSpec& tensor) { return !theirs.contains(tensor.name); });
+  std::vector<std::string> added, buffers;
+  for (const TensorSpec& tensor : options().layout.tensors) {
+    if (!theirs.contains(tensor.name)) (tensor.buffer ? buffers : added).push_back(tensor.name);
+  }
+  if (const std::string text = fixed_difference(options().layout, welcome.layout); !plan_ && !text.empty()) log(LogLevel::kWarning, text);
+  if (!plan_ && !buffers.empty()) {
+    log(LogLevel::kWarning, fmt::format("buffers stay local, because the run began without them: {}. The export lacks them, so save a "
+                                        "learner's model",
+                                        name_list(buffers)));
+  }
+  const std::size_t alone = added.size();
+  if (alone == 0) return;
   log(LogLevel::kWarning,
       fmt::format("the run does not have {} added while training ('{}'{}): this learner trains {} alone "
                   "until another learner adds the same",
-                  count_text(alone, "parameter"), first->name, alone > 1 ? " and others" : "", alone > 1 ? "them" : "it"));
+                  count_text(alone, "parameter"), added.front(), alone > 1 ? " and others" : "", alone > 1 ? "them" : "it"));
 }
 
 }  // namespace diloco::learner_core

@@ -226,6 +226,7 @@ void Admission::admit(PeerId peer, const Header& header, const Hello& hello) {
     bump_epoch(hello.highest_epoch + 1);
   }
 
+  if (!known) fragments_.compare_fixed(hello);
   Session& session = open_session(peer, header, hello, fits);
   greet(peer, session, fits);
 }
@@ -351,8 +352,10 @@ void Admission::bind_part(Session& session, BulkLane& lane, const Part& part) {
     return violation(session, fmt::format("part {} names {} tensors, the model has {}", &lane - session.lanes.data(), part.size(),
                                           session.tensors.size()));
   }
-  lane.part.resize(part.size());
-  for (std::size_t i = 0; i < part.size(); ++i) lane.part[session.tensors[i]] = part[i];
+  lane.part.resize(part.size() - static_cast<std::size_t>(std::ranges::count(session.tensors, kNotInRun)));
+  for (std::size_t i = 0; i < part.size(); ++i) {
+    if (session.tensors[i] < lane.part.size()) lane.part[session.tensors[i]] = part[i];
+  }
 }
 
 // A replay needs the parts, too, to read such contributions.
@@ -376,7 +379,7 @@ void Admission::complete_lanes(Session& session) {
     parts.reserve(session.lanes.size());
     for (const BulkLane& lane : session.lanes) parts.push_back(lane.part);
     Layout own = *fragments_.layout();  // without what the run has added since
-    own.tensors.resize(session.tensors.size());
+    own.tensors.resize(std::min(own.tensors.size(), parts.front().size()));
     if (const std::string fault = parts_fault(own, parts); !fault.empty()) {
       reject(session.control, "parts",
              fmt::format("the ranks of '{}' do not hold the model between them: {}", session.account->learner, fault));

@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <utility>
 
 #include "diloco/core/syncer/event_line.h"
 
@@ -72,11 +73,33 @@ void Finishing::answer_stays() {
       if (fragments_[p].state) back = session.adopted[p] >= (scheduled ? account.merged_in[p] : fragments_[p].state->version);
     }
     if (!back || (held && (scheduled || lockstep_goes_on()))) continue;
+    if (!scheduled && !round_weights()) continue;
     session.finish.stay_.reset();
     send(session.control, MessageType::kFinishAck, &session, held && !budget_.ended() ? why_unmerged() : std::string(), 0,
          session.pace.steps())
         .flags = budget_.ended() ? kFinishSettled | kFinishRunEnded : kFinishSettled;
   }
+}
+
+// A lossy downlink leaves the learners near the weights here, and later rounds would make up for it. Now that nobody trains, the
+// weights become what the learners hold, so that an export equals their model. False until that is stored.
+bool Finishing::round_weights() {
+  for (FragmentId p = 0; p < fragments_.size(); ++p) {
+    FragmentSlot& slot = fragments_[p];
+    if (!slot.state || std::exchange(rounded_[p], slot.version()) == slot.version()) continue;
+    auto rounded = rounded_to_image(*slot.state, slot.image_layout, slot.image.bytes);
+    if (!rounded) continue;
+    slot.state = std::move(rounded);
+    storing_[p] = slot.version();
+    record(nlohmann::json{{"event", "rounded"}, {"fragment", p}, {"version", to_json(slot.version())}});
+    publisher_.persist(p, {slot.state, {}, slot.clock, slot.round});
+  }
+  return storing_.empty();
+}
+
+bool Finishing::on_persisted(const Persisted& stored) {
+  const auto awaited = storing_.extract(stored.fragment);  // a newer version may have taken its place
+  return awaited && awaited.mapped() == stored.version;
 }
 
 // Whether work of the learner on the fragment is still to come. What is being screened may be refused; and if a merge under way

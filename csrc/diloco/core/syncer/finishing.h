@@ -4,6 +4,7 @@
 // them. It owns the FinishNotes, and calls Merging, the Collector, the Publisher and PayloadMemory.
 #pragma once
 
+#include <map>
 #include <string>
 
 #include "diloco/core/syncer/merging.h"
@@ -19,6 +20,7 @@ class Finishing : Component {
   void collect_rest();
   void open_last_rounds();
   void answer_stays();
+  bool on_persisted(const Persisted& stored);  // false unless these are weights that it has rounded
 
  private:
   bool owes(const Session& session, FragmentId p) const;
@@ -29,12 +31,15 @@ class Finishing : Component {
   void open_last_round(FragmentId p);
   bool work_is_moving() const;
   void end_run();
+  bool round_weights();
   std::string why_unmerged() const;
 
   Merging& merging_;
   Collector& collector_;
   Publisher& publisher_;
   PayloadMemory& memory_;
+  std::map<FragmentId, Version> rounded_;  // the last version that round_weights() has looked at
+  std::map<FragmentId, Version> storing_;
 };
 
 }  // namespace diloco::syncer_core

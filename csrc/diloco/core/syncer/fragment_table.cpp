@@ -7,6 +7,7 @@
 
 #include "diloco/base/amounts.h"
 #include "diloco/core/syncer/event_line.h"
+#include "diloco/fragment/buffers.h"
 
 namespace diloco::syncer_core {
 
@@ -138,13 +139,18 @@ void FragmentTable::announce_layout() {
   nlohmann::json tensors = nlohmann::json::array();
   for (const auto& tensor : layout_->tensors) {
     tensors.push_back({{"name", tensor.name}, {"shape", tensor.shape}, {"dtype", dtype_name(tensor.dtype)}, {"aliases", tensor.aliases}});
+    if (tensor.buffer) tensors.back()["buffer"] = tensor.buffer_dtype;
   }
-  record(nlohmann::json{{"event", "plan"}, {"fragments", fragments}, {"layout", tensors}});
-  std::string text = fmt::format("the model has {} in {} and {}", count_text(layout_->numel(), "parameter"),
-                                 count_text(layout_->tensors.size(), "tensor"), count_text(plan_.size(), "fragment"));
+  nlohmann::json line{{"event", "plan"}, {"fragments", fragments}, {"layout", tensors}};
+  if (!layout_->fixed.empty()) line["fixed"] = layout_->fixed;
+  record(line);
+  const Layout trained = without_buffers(*layout_);
+  std::string text = fmt::format("the model has {} in {} and {}", count_text(trained.numel(), "parameter"),
+                                 count_text(trained.tensors.size(), "tensor"), count_text(plan_.size(), "fragment"));
   if (options().shards > 1) {
     text += fmt::format(", {} of them on this shard, {} of {}", owned(), options().shard, options().shards);
   }
+  if (const std::size_t buffers = layout_->tensors.size() - trained.tensors.size()) text += ", and " + count_text(buffers, "buffer");
   log(LogLevel::kInfo, text);
   if (settings().merge == MergeKind::kIso) say_isotropic();
   Settings of_preset;
@@ -154,6 +160,17 @@ void FragmentTable::announce_layout() {
     log(LogLevel::kWarning, fmt::format("merge_overrides: \"{}\" matches no parameter of this model, such as '{}'; rules are "
                                         "separated by semicolons",
                                         rule, layout_->tensors.front().name));
+  }
+}
+
+// A run that knows no fixed tensors takes those of the first learner that has some.
+void FragmentTable::compare_fixed(const Hello& hello) {
+  if (layout_->fixed.empty() && !hello.layout.fixed.empty()) {
+    layout_->fixed = hello.layout.fixed;
+    model_.reset();
+  }
+  if (const std::string text = fixed_difference(hello.layout, *layout_); !text.empty() && options().shard == 0) {
+    log(LogLevel::kWarning, fmt::format("learner '{}': {}", hello.learner_id, text));
   }
 }
 
@@ -168,7 +185,7 @@ void FragmentTable::say_isotropic() const {
       if (payload.segments[i].first > 0) continue;  // a split tensor counts once
       isotropic += iso.has(i) ? 1 : 0;
       const TensorSpec& tensor = layout_->tensors[payload.segments[i].tensor];
-      if (tensor.shape.size() >= 2 && !iso.has(i)) others.push_back(fmt::format("'{}'", tensor.name));
+      if (tensor.shape.size() >= 2 && !tensor.buffer && !iso.has(i)) others.push_back(fmt::format("'{}'", tensor.name));
     }
   }
   const std::size_t count = others.size();

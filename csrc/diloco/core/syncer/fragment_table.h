@@ -98,6 +98,7 @@ class FragmentTable : InContext {
   void append(const std::vector<TensorSpec>& tensors);
   void clear();
   void announce_layout();
+  void compare_fixed(const Hello& hello);
 
  private:
   void say_isotropic() const;

@@ -9,6 +9,7 @@
 #include <utility>
 
 #include "diloco/base/amounts.h"
+#include "diloco/fragment/buffers.h"
 
 namespace diloco::syncer_core {
 
@@ -44,13 +45,14 @@ Growth::Fit Growth::fit(const Hello& hello) const {
   for (std::size_t stage = 0; stage <= hello.grown_from.size() && fit.beyond.empty(); ++stage) {
     begin = std::exchange(end, stage < hello.grown_from.size() ? hello.grown_from[stage] : hello.layout.tensors.size());
     for (std::size_t i = begin; i < end; ++i) {
-      if (!known.contains(hello.layout.tensors[i].name)) fit.beyond.push_back(hello.layout.tensors[i]);
+      const TensorSpec& tensor = hello.layout.tensors[i];
+      if (!tensor.buffer && !known.contains(tensor.name)) fit.beyond.push_back(tensor);
     }
   }
   // What it began with must be in the run; what it added later need not.
   const bool may_add = begin > 0 && options().shards == 1 && hello.ranks == 1;
   if (fit.tensors == 0 || (!fit.beyond.empty() && !may_add)) {
-    fit.difference = first_difference(hello.layout, *fragments_.layout());
+    fit.difference = first_difference(without_other_buffers(hello.layout, *fragments_.layout()), *fragments_.layout());
   }
   std::sort(fit.beyond.begin(), fit.beyond.end(), [](const TensorSpec& a, const TensorSpec& b) { return a.name < b.name; });
   return fit;

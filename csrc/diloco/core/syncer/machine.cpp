@@ -86,7 +86,8 @@ bool Machine::dispatch(const SyncerEvent& event) {
   if (const auto* done = std::get_if<ScreenDone>(&event)) uploads_.on_screen_done(*done);
   if (const auto* done = std::get_if<MergeDone>(&event)) merging_.on_merge_done(*done);
   if (const auto* done = std::get_if<InitDone>(&event)) bootstrap_.on_init_done(*done);
-  if (const auto* stored = std::get_if<Persisted>(&event); stored && !bootstrap_.on_persisted(stored->fragment))
+  if (const auto* stored = std::get_if<Persisted>(&event);
+      stored && !finishing_.on_persisted(*stored) && !bootstrap_.on_persisted(stored->fragment))
     merging_.on_persisted(stored->fragment);
   if (const auto* stop = std::get_if<ShutdownEvent>(&event); stop && !context().shutdown_at()) {
     context().shut_down_at(now() + stop->give_up_after_s);

@@ -23,6 +23,7 @@
 
 #include "diloco/base/errors.h"
 #include "diloco/outer/outer.h"
+#include "diloco/torch/buffer_rules.h"
 #include "diloco/torch/collective/collective_numbers.h"
 #include "diloco/torch/device/device_merge.h"
 #include "diloco/torch/ops/operators.h"
@@ -117,6 +118,7 @@ class DeviceNumbers final : public CollectiveNumbers {
     const std::vector<at::Tensor>& rows = take_rows(p);
     at::Tensor out = rows[static_cast<std::size_t>(plan_.rank)];
     operator_of<ops::fragment_diff>("fragment_diff").call(parameters_of(p), anchors_of(p), out, lists.byte_offsets, lists.codecs);
+    for (const Segment& buffer : fragment.plan.buffers) part(out, buffer).zero_().sub_(parameters_[buffer.tensor].reshape({-1}));
     fragment.finite = at::isfinite(operator_of<ops::fragment_norms>("fragment_norms")
                                        .call(out, lists.byte_offsets, lists.numels, lists.codecs)).all();
     const at::Tensor tail = out.narrow(0, static_cast<std::int64_t>(message.work), sizeof(Work));
@@ -233,9 +235,19 @@ class DeviceNumbers final : public CollectiveNumbers {
 
   // parameters <- formula; anchors <- next. `finite` may be undefined.
   void take(FragmentId p, at::TensorList next, std::optional<at::TensorList> sent, AdoptFormula formula, const at::Tensor& finite) {
+    std::vector<std::pair<at::Tensor, at::Tensor>> buffers;  // each with what it is to be
+    const std::vector<Segment>& segments = plan_.messages[p].contribution.segments;
+    for (std::size_t i = 0; i < segments.size(); ++i) {
+      if (!segments[i].buffer) continue;
+      const at::Tensor& local = parameters_[segments[i].tensor];
+      const at::Tensor global = next[i].view_as(local), since = (sent ? (*sent)[i].neg() : anchor_of(segments[i])).view_as(local);
+      const at::Tensor values = formula == AdoptFormula::kRebase ? rebased_buffer(local, global, since, segments[i].verbatim) : global;
+      buffers.emplace_back(local, finite.defined() ? values.where(finite, global) : values);
+    }
     operator_of<ops::fragment_adopt>("fragment_adopt")
         .call(parameters_of(p), anchors_of(p), next, sent, formula_name(formula), plan_.settings.blend_alpha,
               finite.defined() ? std::optional<at::Tensor>(finite) : std::nullopt);
+    for (const auto& [buffer, values] : buffers) buffer.copy_(values);
   }
 
   // Fetched anew: `p.data = ...` is followed. Detached: the operators record no gradient.

@@ -36,6 +36,7 @@ struct DeviceMergePlan {
   c10::List<bool> rda;
   IsoPlan iso;
   std::string outer_settings;
+  std::vector<Segment> buffers;  // of the contribution
 };
 
 // `payloads`: uint8, as long as the contribution or longer. `weights`: f64, not negative, not all 0. All on the device of the state,

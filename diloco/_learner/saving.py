@@ -1,0 +1,49 @@
+"""The global weights under the names of the model's own state_dict()."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+from torch import Tensor, nn
+
+from diloco._dist.dtensor import whole
+from diloco._errors import name_list
+from diloco._learner.context import LearnerContext
+from diloco.parameters import named_tensors, storage_key, without_wrappers
+
+
+def copy_of_state(context: LearnerContext) -> dict[str, Any]:
+    """Whole tensors on the CPU, of all pipeline stages. Tied ones stay tied within a stage."""
+    model = context.model
+    state = model.state_dict() if isinstance(model, nn.Module) else dict(named_tensors(model))
+    tensors = {name: value for name, value in state.items() if isinstance(value, Tensor)}
+    once = {storage_key(tensor): tensor for tensor in tensors.values()}
+    copies = {key: whole(tensor.detach()) for key, tensor in once.items()}
+    own = {name: copies[storage_key(tensor)] for name, tensor in tensors.items()}
+    state.update(context.island.of_all_stages(own) if context.island else own)
+    return state
+
+
+def warn_of_other_names(context: LearnerContext, fixed: dict[str, str]) -> None:
+    """Hooks may rename the entries of a state_dict(), and modules may add some that are no parameters or buffers."""
+    model = context.model
+    fsdp1 = getattr(sys.modules.get("torch.distributed.fsdp"), "FullyShardedDataParallel", ())
+    if not isinstance(model, nn.Module) or any(isinstance(module, fsdp1) for module in model.modules()):
+        return  # FSDP1 would copy the model
+    model = getattr(model, "_orig_mod", model)
+    if isinstance(model, nn.parallel.DistributedDataParallel | nn.DataParallel):
+        model = model.module
+    try:
+        keys = {without_wrappers(key) for key in model.state_dict()}
+    except Exception:  # a model that cannot be saved can still be trained
+        return
+    registered = (*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False))
+    other = keys - {without_wrappers(name) for name, _ in registered}
+    other |= {*(one.name for one in context.parameters), *(one.name for one in context.buffers.all)} - keys
+    other |= {mask.name for mask in context.untrained.masks if " " not in fixed[mask.name]}
+    if other and context.rank == 0:
+        context.warn(
+            f"the export will not match the model's state_dict() in {name_list(sorted(other))}. For a file that loads "
+            "strictly, save learner.global_state_dict()"
+        )

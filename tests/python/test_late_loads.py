@@ -1,0 +1,115 @@
+"""Weights that are loaded after joining. Every step adds 1 to every weight."""
+
+import pytest
+import torch
+from launched import until
+from torch import nn
+from toys import alone, snapshot
+
+import diloco
+
+REPLACED = "so the global weights have replaced them"
+
+
+class Life:
+    def __init__(self, syncer, bare=False, **options):
+        self.model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
+        for parameter in self.model.parameters():
+            parameter.data.zero_()
+            parameter.grad = -torch.ones_like(parameter)
+        self.old, inner = (
+            {n: t + 2 for n, t in snapshot(self.model).items()},
+            torch.optim.SGD(self.model.parameters(), 1),
+        )
+        if bare:
+            self.steps = [inner, diloco.Learner(self.model, syncer.endpoint, **options)]
+        else:
+            self.steps = [diloco.DiLoCoOptimizer(inner, self.model, syncer.endpoint, tokens=lambda: 1, **options)]
+        self.learner = self.steps[-1]
+
+    def train(self, steps):
+        for one in self.steps * steps:
+            one.step()
+        return self
+
+    def finish(self):
+        self.learner.close(finish=True)
+        return torch.cat([one.flatten() for one in self.model.parameters()]).unique().tolist()
+
+    def load(self):
+        self.model.load_state_dict(self.old)
+
+    def load_one_layer(self):
+        self.model[1].load_state_dict({name: self.old[f"1.{name}"] for name in ("weight", "bias")})
+
+    def copy(self):
+        for name, parameter in self.model.named_parameters():
+            parameter.data.copy_(self.old[name])
+
+    def copy_with_optimizer(self):
+        self.copy()
+        self.learner.load_state_dict(self.learner.inner.state_dict())
+
+    def load_and_recover(self):
+        self.load()
+        self.learner.recover()
+
+
+@pytest.mark.parametrize("how", ["load", "load_one_layer", "copy", "copy_with_optimizer", "load_and_recover"])
+def test_a_restarted_learner_continues_from_the_global_weights(how, caplog):
+    with alone(4) as syncer:
+        Life(syncer).train(40).finish()
+        getattr(life := Life(syncer), how)()
+        assert life.train(8).finish() == [48]
+    assert caplog.text.count(REPLACED) == 1
+
+
+@pytest.mark.parametrize(
+    ("how", "bare", "end"), [("load", False, 48), ("copy_with_optimizer", False, 48), ("load", True, 47)]
+)
+def test_a_load_during_training_does_not_set_the_run_back(how, bare, end, caplog):
+    with alone(4) as syncer:
+        getattr(life := Life(syncer, bare).train(40), how)()
+        assert life.train(8).finish() == [end]
+    assert REPLACED in caplog.text and "jumped" not in caplog.text
+
+
+def test_a_load_before_the_end_is_not_delivered():
+    with alone(4) as syncer:
+        (life := Life(syncer).train(41)).copy_with_optimizer()
+        assert life.finish() == [40]
+
+
+@pytest.mark.parametrize("bare", [False, True])
+def test_a_copy_during_training_is_reported(bare, caplog):
+    with alone(4) as syncer:
+        life = Life(syncer, bare).train(70)
+        assert "jumped" not in caplog.text
+        life.copy()
+        life.train(40)
+        assert "the weights have jumped" in caplog.text
+        life.finish()
+
+
+@pytest.mark.parametrize("bare", [False, True])
+def test_a_new_run_takes_loaded_weights_and_a_swap_for_evaluation_loses_nothing(bare, caplog):
+    with alone(4) as syncer:
+        (life := Life(syncer, bare)).load()
+        trained = snapshot(life.train(42).model)
+        life.load()
+        life.model.load_state_dict(trained)
+        assert life.train(6).finish() == [50]
+    assert REPLACED not in caplog.text and "jumped" not in caplog.text
+
+
+def test_weights_that_are_loaded_before_the_global_ones_arrive_are_not_added_to_them(tmp_path, caplog):
+    settings = {"preset": "finetune", "wire_dtype": "f32", "state_dir": tmp_path}
+    with diloco.Syncer(**settings) as syncer:
+        Life(syncer).train(40).finish()
+    with diloco.Syncer(**settings) as syncer:  # it waits for newer weights before it sends the stored ones
+        (life := Life(syncer, join_timeout_s=0)).load()
+        life.model.zero_grad()
+        life.train(1)
+        until(syncer.weights)
+        until(lambda: life.train(1) and REPLACED in caplog.text)
+        assert life.finish() == [40]
