@@ -458,8 +458,8 @@ class DiLoCoOptimizer(Optimizer):
     def _say_fresh_window(self, learner: LearnerContext) -> None:
         self._forgotten = False
         learner.warn(
-            "the state_dict that was loaded has no 'diloco' entry, so the learner's counters and unmerged updates are "
-            "not restored"
+            "the state_dict that was loaded has no 'diloco' entry: training continues without the checkpoint's "
+            "unmerged updates"
         )
 
     def __getstate__(self) -> dict[str, Any]:

@@ -27,7 +27,7 @@ class LateLoads:
         model, self._handles = context.model, []
         for module in model.modules() if isinstance(model, nn.Module) else ():
             if module is model or any(one.requires_grad for one in module.parameters(recurse=False)):
-                self._handles.append(module.register_load_state_dict_post_hook(LateLoad(self)))
+                self._handles.append(module.register_load_state_dict_post_hook(LateLoad(self)))  # type: ignore[no-untyped-call]
 
     def accept(self) -> None:
         """The learner itself has written the parameters. All ranks of an island call this together."""
@@ -46,7 +46,7 @@ class LateLoads:
         context.weights.loaded_by_user()
         if not self.loaded:
             context.warn(
-                "weights were loaded into a model that is in a run. Unless the learner's saved state is loaded next, "
+                "weights were loaded into a model that is in a run: unless the learner's saved state is loaded next, "
                 f"they count as its update in a new run, and give way to the global weights in a trained one. {_ORDER}"
             )
         self.loaded = self.due = True
@@ -71,11 +71,14 @@ class LateLoads:
         if back or self._context.steps == 0:
             self._undo()
 
-    def after_boundary(self, *, adopted: bool) -> None:
-        stepped, right = self._context.weights.last_boundary()
-        if self._jumps.stepped(self._right, stepped):
+    def stepped(self) -> None:
+        """Call when Weights has seen the step, before the adoptions."""
+        weights = self._context.weights
+        if self._jumps.stepped(self._right, weights.newest(), now=weights.has_read):
             self._say_jump()
-        self._right = right
+
+    def after_boundary(self, *, adopted: bool) -> None:
+        self._right = self._context.weights.newest()
         if adopted and self._unjoined:
             self._meet_run()
 

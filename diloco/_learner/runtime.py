@@ -107,6 +107,7 @@ class Runtime:
             context.weights.check_open("step()")
             self.loads.before_boundary()
         context.weights.before_boundary()
+        self.loads.stepped()
         context.steps += 1
         if context.state.waiting and not context.weights.replays:
             context.state.load_waiting(context.warn)

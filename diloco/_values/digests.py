@@ -13,12 +13,11 @@ from torch import Tensor
 
 from diloco._dist.dtensor import local
 from diloco._dist.parallelism import real_box_of
-from diloco._values.forms import pack_mask
+from diloco._values.forms import LONGEST_MASK_TEXT, pack_mask
 from diloco.parameters import Parameter, describe_tensor
 
 _BITS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 _CHUNK = 1 << 22  # elements, which are widened to 64 bits at once
-_LONGEST_TEXT = 16000  # the handshake's limit
 
 
 def digests(
@@ -40,7 +39,7 @@ def digests(
     found = {}
     for name, kind in kinds.items():
         digest = hashlib.blake2b(f"{kind} {sum(sums[name].values()) % 2**64}".encode(), digest_size=8).hexdigest()
-        found[name] = f"{digest} {texts[name]}" if 0 < len(texts.get(name, "")) <= _LONGEST_TEXT else digest
+        found[name] = f"{digest} {texts[name]}" if 0 < len(texts.get(name, "")) <= LONGEST_MASK_TEXT else digest
     return found
 
 

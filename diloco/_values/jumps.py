@@ -8,7 +8,7 @@ from torch import Tensor
 from diloco._values.samples import Sample
 
 _JUMP = 8  # times the length of the steps next to it
-_BATCH = 32  # steps that are evaluated together
+_BATCH = 320  # steps that are evaluated together, at most
 _KEPT = 32  # earlier values
 
 
@@ -18,13 +18,13 @@ class JumpWatch:
         self._earlier: list[Tensor] = []
         self._length = 0.0  # of the last step that was evaluated
 
-    def stepped(self, before: Sample, after: Sample) -> bool:
-        """Whether one of the last steps went back. It does not wait for a device to take the newest samples."""
+    def stepped(self, before: Sample, after: Sample, *, now: bool = False) -> bool:
+        """Whether one of the last steps went back. It looks `now`, or else rarely, and never waits for a device."""
         if before.layout != after.layout or (self._steps and self._steps[0][0].layout != after.layout):
             self._steps, self._earlier = [], []
             return False
         self._steps.append((before, after))
-        return len(self._steps) > _BATCH and self.evaluate(leave=2)
+        return len(self._steps) > (3 if now else _BATCH) and self.evaluate(leave=2)
 
     def evaluate(self, leave: int = 0) -> bool:
         steps = self._steps[: len(self._steps) - leave]

@@ -39,6 +39,7 @@ class UndoWatch:
         self._adoption: tuple[Sample, Sample, Sample] | None = None
         self._collected: list[tuple[Sample, Sample, Sample, Sample]] = []
         self._wait = self._left = 1
+        self.evaluated = False  # at the last step
         self._times: Counter[int] = Counter()
         self._elements: Counter[int] = Counter()
 
@@ -52,6 +53,7 @@ class UndoWatch:
 
     def stepped(self, now: Sample) -> list[int]:
         """The indices of the parameters whose adoptions are known to be undone."""
+        self.evaluated = False
         if self._adoption is not None:
             self._collected.append((*self._adoption, now))
             self._adoption = None
@@ -60,6 +62,7 @@ class UndoWatch:
         self._left -= 1
         if self._left > 0:
             return []
+        self.evaluated = True
         self._wait = self._left = min(2 * self._wait, _LONGEST_WAIT)
         return self.evaluate(leave_newest=self._collected[-1][-1] is now and now.parts.queued)
 

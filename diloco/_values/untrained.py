@@ -15,7 +15,7 @@ from diloco._dist.dtensor import is_sharded, local
 from diloco._errors import logger, name_list
 from diloco._values.buffers import Buffer, Place
 from diloco._values.digests import digests
-from diloco._values.forms import DTYPES, INTEGERS, LARGEST_MASK_BYTES
+from diloco._values.forms import DTYPES, INTEGERS, LARGEST_MASK_BYTES, LONGEST_MASK_TEXT, pack_mask
 from diloco.parameters import Named, Parameter, clean_names, cleanly_named, has_plain_storage, named_tensors
 
 LocalBuffers: TypeAlias = bool | str | Iterable[str]
@@ -166,10 +166,8 @@ def _is_mask(tensor: Tensor) -> bool:
     low, high = tensor.min(), tensor.max()
     if low == high or not ((tensor == low) | (tensor == high)).all():
         return False
-    if float(low) == -math.inf and float(high) == 0:
-        return True
     if tensor.dim() < 2 or min(tensor.shape[-2:]) < 3 or not torch.equal(tensor[..., 1:, 1:], tensor[..., :-1, :-1]):
-        return False
+        return float(low) == -math.inf and float(high) == 0 and len(pack_mask(tensor, [])) <= LONGEST_MASK_TEXT
     return bool(tensor[..., 0, 1:].any() or tensor[..., 1:, 0].any())  # a running covariance begins as the identity
 
 

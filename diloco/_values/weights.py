@@ -110,9 +110,14 @@ class Weights:
             parameter.follow()
         return self._sampler.take()
 
-    def last_boundary(self) -> tuple[Sample, Sample]:
-        """The values before and after it."""
-        return self._latest, self._guard.trained or self._latest
+    @property
+    def has_read(self) -> bool:
+        """Whether the last boundary was one of the few at which samples are read on the host."""
+        return self._undo is not None and self._undo.evaluated
+
+    def newest(self) -> Sample:
+        """The values that before_boundary() or after_boundary() saw last."""
+        return self._guard.trained or self._latest
 
     def propagate(self, changed: list[Parameter] | None = None, *, exactly: bool = False) -> None:
         """Brings masters and the model up to date with the synchronised tensors."""

@@ -202,6 +202,27 @@ def with_buffers(device, syncer, steps, kind, run_has_them):
     say("done", own=found[0], read=found[1], waits=waits.of_steps, adoptions=learner.stats()["adoptions"])
 
 
+def spread_buffers(device, syncer, kind):
+    """The ranks hold different buffers, as stages or as shards."""
+    from torch.distributed.tensor import DTensor, Shard, init_device_mesh
+
+    rank = distributed.get_rank()
+    model = nn.ModuleDict({f"stage{rank if kind == 'stages' else 0}": (own := Counter([(4, 4)]))})
+    counts = torch.zeros(2, dtype=torch.int64, device=device)
+    sharded = DTensor.from_local(counts, init_device_mesh(device, (2,)), [Shard(0)])
+    own.register_buffer("counts", counts if kind == "stages" else sharded)
+    learner = diloco.Learner(model, syncer, learner_id="a")
+    for _ in range(6):
+        counts += 1 + rank
+        learner.step()
+    states = learner.global_state_dict(), learner.anchor_state_dict(full=True)
+    learner.close()
+    say(
+        "done",
+        counts=[[n for name in sorted(state) if "counts" in name for n in state[name].tolist()] for state in states],
+    )
+
+
 def local_values(model):
     return [(one.to_local() if hasattr(one, "to_local") else one).detach() for one in model.parameters()]
 

@@ -261,3 +261,10 @@ def test_a_sharded_island_continues_a_run_without_buffers(job):
     reports = job("with_buffers", "mock", 2, {"preset": "pretrain"}, steps=20, kind="fsdp2", run_has_them=False)
     assert [report["own"] for report in reports] == [[20, 5], [40, 25]] and reports[0]["adoptions"] >= 6
     assert "buffers stay local, because the run began without them: 'count', 'level'" in reports[0]["log"]
+
+
+@pytest.mark.parametrize("kind", ["stages", "shards"])
+def test_buffers_that_are_spread_over_ranks_are_saved_whole(kind, job):
+    settings = {"preset": "diloco", "sync_every": 4}
+    for report in job("spread_buffers", "cpu", 2, settings, kind=kind):
+        assert report["counts"] == [[4, 4, 8, 8]] * 2

@@ -142,7 +142,7 @@ def test_global_weights_of_an_island_are_whole_in_a_file(ranks: Start, tmp_path:
         reports = ranks("exported", 2, how=how, syncer=running.endpoint, path=path).finish()
         merged = running.weights()
         assert running.status()["rounds_merged"] == 1
-    sharded = {"ddp": (), "fsdp": merged.keys(), "mixture": ("inner.weight", "inner.bias")}[how]
+    sharded = {"ddp": (), "fsdp": merged.keys() - {"runs"}, "mixture": ("inner.weight", "inner.bias")}[how]
     for rank, done in enumerate(reports):
         assert done["tied"] == [True, True]
         assert done["kinds"] == {name: "DTensor" if name in sharded else "Tensor" for name in merged}

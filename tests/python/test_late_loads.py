@@ -86,7 +86,7 @@ def test_a_copy_during_training_is_reported(bare, caplog):
         life = Life(syncer, bare).train(70)
         assert "jumped" not in caplog.text
         life.copy()
-        life.train(40)
+        life.train(100)
         assert "the weights have jumped" in caplog.text
         life.finish()
 

@@ -224,6 +224,14 @@ def test_finishing_on_another_thread_says_that_the_model_is_not_the_global_one(c
     assert "the model keeps its local weights" in caplog.text
 
 
+def test_a_buffer_that_is_not_finite_is_refused_and_restored():
+    with alone(2) as syncer, wrap(model := nn.BatchNorm1d(2), syncer) as optimizer:
+        model.running_var[0] = math.inf
+        for _ in range(6):
+            optimizer.step()
+        assert model.running_var.tolist() == syncer.weights()["running_var"].tolist() == [1, 1]
+
+
 def test_names_that_the_export_cannot_have_are_reported(caplog):
     model = small_model()
     model.register_state_dict_post_hook(lambda _, state, *__: state.update(renamed=state.pop("0.bias")))
@@ -256,6 +264,15 @@ def test_only_attention_masks_and_quantised_weights_count_as_constant():
     found = Untrained(model, collect(model))
     names = [[one.name for one in kind] for kind in (found.buffers, found.masks, found.frozen)]
     assert names == [["covariance", "codebook", "pruned"], ["causal"], ["packed.qweight"]]
+
+
+def test_a_large_mask_and_an_irregular_one_reach_the_export():
+    model = nn.Linear(2, 2)
+    model.large = nn.Buffer(torch.ones(4096, 4096, dtype=torch.bool).tril())
+    model.irregular = nn.Buffer(torch.where(torch.rand(400, 400) < 0.5, 0, -math.inf))
+    with alone(4) as syncer, wrap(model, syncer):
+        weights = syncer.weights()
+    assert torch.equal(weights["large"], model.large) and torch.equal(weights["irregular"], model.irregular)
 
 
 def with_frozen(value):
