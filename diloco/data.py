@@ -21,6 +21,7 @@ from diloco.collective import CollectiveLearner
 from diloco.config import variable
 from diloco.learner import Learner, runtime_of
 from diloco.optimizer import DiLoCoOptimizer
+from diloco.recovery.trained import tokens_of_earlier_lives, tokens_of_this_life
 
 __all__ = ["ShareLoader", "share"]
 
@@ -319,8 +320,9 @@ def _unchanged(batch: _T) -> _T:
 
 def _tokens_trained(learner: Learner) -> int:
     """Of all incarnations of this learner id."""
+    context = runtime_of(learner).context
     try:
-        status = runtime_of(learner).context.status()
+        return tokens_of_earlier_lives(context) + tokens_of_this_life(context)
     except ConnectionError as error:
         logger.warning(
             "[%s] cannot ask the syncer how much this learner has trained (%s); if it was restarted, it repeats its "
@@ -329,4 +331,3 @@ def _tokens_trained(learner: Learner) -> int:
             error,
         )
         return 0
-    return int(status["trained"].get(learner.learner_id, 0))

@@ -9,52 +9,55 @@ from typing import Any
 import torch
 
 from diloco._dist.parallelism import part_of
-from diloco._errors import counted, name_list
+from diloco._errors import name_list
 from diloco._learner.context import LearnerContext
 from diloco.recovery.load import Replay, steps_again
 from diloco.recovery.parcel import Shard, joined, unpack
 from diloco.recovery.snapshot import read_index, verify
-from diloco.recovery.state import Moments, Recovery
+from diloco.recovery.state import Recovery
+from diloco.recovery.stored import UnusableError, load_optimizer, load_own, moments_in, usable_on_all_ranks
 
 
-def choose(learner: LearnerContext, folder: Path) -> dict[str, Any] | None:
+def choose(learner: LearnerContext, folder: Path, *, named: bool) -> dict[str, Any] | None:
     """Whose files this learner would take; None if no learner is in the snapshot. Under "first": they are its own, and
-    this is its first life since, the only one in which the work in them has certainly not been merged. ValueError for
-    a snapshot that is damaged, or that the run does not come from."""
-    choice = learner.of_leader(lambda: _choose(learner, folder))
+    this is its first life since, the only one in which the work in them has certainly not been merged. UnusableError
+    for a snapshot that is damaged, or that the script has `named` although the run does not come from it."""
+    choice = learner.of_leader(lambda: _choose(learner, folder, named))
     if "fault" in choice:
-        raise ValueError(choice["fault"])
-    return choice or None
+        raise UnusableError(choice["fault"])
+    return choice | {"folder": folder, "named": named} if choice else None
 
 
-def restore(learner: LearnerContext, folder: Path, choice: dict[str, Any]) -> tuple[Recovery, Replay | None]:
-    """ValueError, before anything is changed, if the state does not fit."""
-    state, whose = learner.state, choice["whose"]
-    *parts, schedule = (unpack(folder / name) for name in choice["files"])
+def restore(learner: LearnerContext, choice: dict[str, Any]) -> tuple[Recovery, Replay | None]:
+    """UnusableError if the state does not fit."""
+    whose, folder = choice["whose"], choice["folder"]
+    with usable_on_all_ranks(learner, f"learner '{whose}' of snapshot '{folder}' does not fit"):
+        *parts, schedule = (unpack(folder / name) for name in choice["files"])
+        moments = moments_in(learner, parts)
     leader, account = parts[0], parts[0]["account"]
-    try:
-        state.check_outline(leader["outline"])
-    except ValueError as error:
-        raise ValueError(f"learner '{whose}' of snapshot '{folder}' does not fit: {error}") from None
-    moments: Moments = {}
-    for name in (parameter.name for parameter in state.parameters):  # one whole tensor at a time
-        if (found := joined([part["moments"].get(name) for part in parts])) is not None:
-            moments |= state.fitted({name: found})
-    learner.weights.copies.expect([name for part in parts for name in part["outline"].get("masters", ())])
-    state.load_moments(moments)
-    if account["steps"] > 0 and (shortfall := state.shortfall(moments)):
-        learner.warn(shortfall)
-    state.load_schedule(schedule)
+    load_optimizer(learner, parts, moments, schedule)
     if whose == learner.learner_id:
-        _load_own(learner, leader["own"])
+        load_own(learner, leader["own"], "the snapshot", insist=choice["named"])
     replay = None
     if choice["first"]:
         _put_back(learner, parts, choice["merged_to"])
-        replay = Replay(account, steps_again(account, choice["stats"], choice["mode"]))
+        steps = steps_again(account, choice["stats"], choice["mode"])
+        if "life_tokens" in leader:
+            steps = _with_total(steps, leader["life_tokens"] - max(choice["merged_to"]))
+        replay = Replay(account, steps)
     return Recovery("snapshot", account["steps"], (whose,)), replay
 
 
-def _choose(learner: LearnerContext, folder: Path) -> dict[str, Any]:
+def _with_total(steps: list[int], tokens: int) -> list[int]:
+    """The run has counted the tokens that any fragment contains, so only the last `tokens` count again."""
+    counts = []
+    for step in reversed(steps):
+        counts.append(min(step, max(0, tokens)))
+        tokens -= step
+    return counts[::-1]
+
+
+def _choose(learner: LearnerContext, folder: Path, named: bool) -> dict[str, Any]:
     try:
         index = read_index(folder)
         if not learner.has_global_weights():
@@ -66,10 +69,16 @@ def _choose(learner: LearnerContext, folder: Path) -> dict[str, Any]:
         began_from = seen["snapshot"]["began_from"]
         behind = any(now[1] < then[1] for now, then in zip(stats["versions"], index["versions"], strict=False))
         taken_since = index["versions"][0][0] == stats["versions"][0][0]
-        if behind or not (began_from in ("", index["id"]) or taken_since):
+        if named and (behind or not (began_from in ("", index["id"]) or taken_since)):
             raise ValueError(
                 f"the run at {learner.syncer} does not come from snapshot '{folder}'; give the syncer "
                 "(--from-snapshot) and the learners the same one"
+            )
+        if named and began_from != index["id"]:
+            learner.warn(
+                f"the syncer did not start from snapshot '{folder}', so the weights and the token count are not "
+                "restored from it. To go back to it, pass --from-snapshot to diloco launch, or to a syncer with an "
+                "empty state directory"
             )
         if not index["learners"]:
             return {}
@@ -82,16 +91,6 @@ def _choose(learner: LearnerContext, folder: Path) -> dict[str, Any]:
     first = began_from == index["id"] and whose == learner.learner_id and not trained
     others = sorted({*index["learners"], *index["missing"]} - {whose})
     return entry | {"whose": whose, "others": others, "first": first, "mode": seen["mode"], "stats": stats}
-
-
-def _load_own(learner: LearnerContext, ranks: list[bytes]) -> None:
-    saved = unpack(ranks[learner.rank]) if len(ranks) == learner.ranks else {}
-    for name, holder in learner.state.own.items():
-        if name in saved:
-            holder.load_state_dict(saved[name])
-        else:
-            why = "it is not in it" if len(ranks) == learner.ranks else f"it had {counted(len(ranks), 'rank')} then"
-            learner.warn(f"'{name}' is not restored from the snapshot: {why}")
 
 
 def _by_fragment(work: dict[str, Any]) -> dict[int, dict[int | None, Any]]:

@@ -138,6 +138,21 @@ class Giver:
             return  # a replica
         if self._split and self._island and self._island.rank > 0:
             moments = {}  # rank 0 has them whole
+
+        def state() -> dict[str, Any]:
+            return {
+                "account": account,
+                "life_tokens": self._c.tokens_under_way(lambda: None) + self._c.stats()["tokens"],
+                "fragments": fragments,
+                "work": self._work(tensors),
+                "outline": self._state.outline(),
+                "moments": moments,
+                "own": own,
+            }
+
+        self.kept = _Kept(colour, {b"state": own if isinstance(own, str) else _packed(state)})
+
+    def _work(self, tensors: Any) -> dict[str, dict[str, Any]]:
         work: dict[str, dict[str, Any]] = {}
         for index, fragment, sent_at, buffer, rows in tensors:
             if index >= len(self._state.parameters):
@@ -151,15 +166,7 @@ class Giver:
             else:
                 copies = work.setdefault(parameter.name, {"ranges": {}})["ranges"].setdefault(fragment, {})
             copies[sent_at] = _placed(as_tensor(buffer, torch.float32), parameter, box, rows)
-        state = {
-            "account": account,
-            "fragments": fragments,
-            "work": work,
-            "outline": self._state.outline(),
-            "moments": moments,
-            "own": own,
-        }
-        self.kept = _Kept(colour, {b"state": own if isinstance(own, str) else _packed(lambda: state)})
+        return work
 
     def _own_of_all_ranks(self) -> list[bytes] | str:
         """Replicas have no connection, so these go with the leader's part. All ranks are here at the same step."""

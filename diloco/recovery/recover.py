@@ -1,25 +1,25 @@
-"""Learner.recover(): a learner's own part of the snapshot that the run has just begun from; else donors; else what a
-snapshot has; else fresh moments."""
+"""Learner.recover(): the state that this learner left off with, at a stop or in the snapshot that the run has just
+begun from; else donors; else older stored state; else fresh moments."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from diloco._learner.context import LearnerContext
 from diloco.recovery.from_donor import Donations
-from diloco.recovery.from_snapshot import choose, restore
+from diloco.recovery.from_files import Files
 from diloco.recovery.load import Replay, wait_for_weights
 from diloco.recovery.parcel import as_tensor, pack, unpack
-from diloco.recovery.roll_call import RollCall
 from diloco.recovery.state import Moments, Recovery
 
 
 class Recovered(NamedTuple):
     result: Recovery
-    replay: Replay | None = None
-    roll_call: RollCall | None = None
+    replay: Replay | None
+    at_close: ExitStack
 
 
 def recover(learner: LearnerContext, snapshot: Path | None, patience_s: float) -> Recovered:
@@ -27,13 +27,14 @@ def recover(learner: LearnerContext, snapshot: Path | None, patience_s: float) -
         _check_travels(name, holder)
     _check_stages(learner)
     wait_for_weights(learner, patience_s)
-    choice = choose(learner, snapshot) if snapshot else None
-    if snapshot and choice and choice["first"]:
-        restored, replay = restore(learner, snapshot, choice)
-        others = choice["others"] if learner.rank == 0 else []
-        return Recovered(restored, replay, RollCall(learner, others, snapshot, patience_s) if others else None)
-    if not choice and learner.of_leader(lambda: _run_is_new(learner)):
-        return Recovered(Recovery("fresh", 0, ()))
+    files = Files(learner, snapshot, patience_s)
+    result, replay = files.restore_current() or (_from_others(learner, files, patience_s), None)
+    return Recovered(result, replay, files.at_close)
+
+
+def _from_others(learner: LearnerContext, files: Files, patience_s: float) -> Recovery:
+    if not files.has_snapshot and learner.of_leader(lambda: _run_is_new(learner)):
+        return Recovery("fresh", 0, ())
     moments: Moments = {}
     donors: list[str] = []
     for news in _on_all_ranks(learner, patience_s):
@@ -47,20 +48,21 @@ def recover(learner: LearnerContext, snapshot: Path | None, patience_s: float) -
         if news["schedule"]["step"] > 0 and (shortfall := learner.state.shortfall(moments)):
             learner.warn(shortfall)
         learner.state.load_schedule(news["schedule"])
-        return Recovered(Recovery("donor", news["schedule"]["step"], tuple(donors)))
-    if snapshot and choice:
-        restored, _ = restore(learner, snapshot, choice)
+        files.restore_own()
+        return Recovery("donor", news["schedule"]["step"], tuple(donors))
+    if older := files.restore_older():
+        restored, where = older
         learner.warn(
-            f"no donor ({news['trouble']}): the optimizer state and schedule are those of '{choice['whose']}' at step "
-            f"{restored.step} in snapshot '{snapshot}', and may be outdated"
+            f"no donor ({news['trouble']}): the optimizer state and schedule are those of '{restored.learners[0]}' at "
+            f"step {restored.step} in {where}, and may be outdated"
         )
-        return Recovered(restored)
+        return restored
     learner.warn(
         f"no donor ({news['trouble']}): the optimizer state of {len(learner.parameters) - len(moments)} of "
         f"{len(learner.parameters)} parameters starts fresh, as does a schedule that counts steps. If this run has "
         "a snapshot, pass it as snapshot="
     )
-    return Recovered(Recovery("fresh", 0, tuple(donors)))
+    return Recovery("fresh", 0, tuple(donors))
 
 
 def _check_travels(name: str, holder: Any) -> None:

@@ -69,7 +69,7 @@ def snapshot(
             index = _collect(lines, draft, patience_s, progress)
         for name in ("lock", "manifest.before.json"):
             (draft / name).unlink(missing_ok=True)
-        _write(draft / _INDEX, [json.dumps(index | {"sha256": _digest(index)}, indent=1).encode()])
+        write_synced(draft / _INDEX, [json.dumps(index | {"sha256": _digest(index)}, indent=1).encode()])
         _sync(draft)
         draft.rename(target)
         _sync(target.parent)
@@ -126,7 +126,7 @@ def _collect(lines: list[Line], draft: Path, patience_s: float, progress: Callab
             for stem, (part, parcel) in wanted.items():
                 line.ask(incarnation, part, parcel)
                 file = draft / f"learner-{number}-{stem}.safetensors"
-                files[file.name] = _write(file, chunks(line, patience_s))
+                files[file.name] = write_synced(file, chunks(line, patience_s))
             learners[name] = {"files": files, "merged_to": [table.get(incarnation, 0) for table in merged]}
         except ConnectionError as error:
             missing[name] = str(error)
@@ -140,7 +140,7 @@ def _digest(index: dict[str, Any]) -> str:
     return hashlib.sha256(json.dumps(index).encode()).hexdigest()
 
 
-def _write(target: Path, pieces: Iterable[bytes]) -> str:
+def write_synced(target: Path, pieces: Iterable[bytes | memoryview]) -> str:
     """On the disk when it returns their SHA-256."""
     digest = hashlib.sha256()
     with target.open("wb") as file:

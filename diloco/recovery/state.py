@@ -36,7 +36,7 @@ class Recovery(NamedTuple):
     """The result of `recover()`.
 
     Attributes:
-        source: Where the state came from.
+        source: Where the state came from. What a launched learner kept at its last stop counts as a snapshot.
         step: The step at which the loop should continue, or 0 for fresh state.
         learners: The ids of the learners that supplied the state, in order.
     """
@@ -166,6 +166,10 @@ class State:
             "groups": [{key: group[key] for key in _SCHEDULED if key in group} for group in self._groups],
             "counters": self._counters(),
         }
+
+    def base_rates(self) -> list[float]:
+        """The learning rates that the groups' schedules start from."""
+        return [float(group["initial_lr"]) for group in self._groups if "initial_lr" in group]
 
     def _counters(self) -> dict[str, dict[str, Any]]:
         """State that an optimizer outside torch.optim keeps in its groups, like a step count, by the group's label."""

@@ -157,10 +157,12 @@ def test_the_same_command_lines_later_do_not_go_back_to_it(of_four, run, trainer
         again.opt.close()
 
     later_life(old)
+    assert "did not start from snapshot" not in caplog.text
     old.kill()
     new = run.restart(old)
     new.wait_line("is not used: the run in")
     later_life(new)
+    assert f"the syncer did not start from snapshot '{folder}'" in caplog.text
     assert caplog.text.count(f"state and schedule are those of 'a' at step {first.step} in snapshot") == 2
 
 

@@ -1,5 +1,7 @@
 #include "diloco/client/collect_weights.h"
 
+#include <algorithm>
+
 #include <fmt/format.h>
 #include <nlohmann/json.hpp>
 
@@ -7,6 +9,23 @@
 #include "diloco/storage/state_directory.h"
 
 namespace diloco {
+namespace {
+
+// A learner that is in the snapshot counts as far as it is merged. It counts the rest again when it restores its unmerged updates.
+TrainedTable trained_at_cut(const Buffer& rows, const nlohmann::json& learners, const std::vector<Begin>& begins) {
+  const auto* text = reinterpret_cast<const char*>(rows.data());
+  TrainedTable trained;
+  for (const auto& row : nlohmann::json::parse(text, text + rows.size())) trained[row.at(0).get<Incarnation>()] = {row.at(1), row.at(2)};
+  for (const auto& one : learners) trained[one.at("incarnation").get<Incarnation>()] = {one.at("learner"), 0};
+  for (const Begin& begin : begins) {
+    for (const auto& [incarnation, to] : begin.merged) {
+      if (const auto row = trained.find(incarnation); row != trained.end()) row->second.tokens = std::max(row->second.tokens, to);
+    }
+  }
+  return trained;
+}
+
+}  // namespace
 
 void collect_weights(const std::vector<ParcelLine*>& shards, const std::string& contents, const std::string& folder,
                      const std::function<void(const MergedTable&)>& stored, const std::function<void()>& while_waiting) {
@@ -23,17 +42,24 @@ void collect_weights(const std::vector<ParcelLine*>& shards, const std::string& 
   for (const auto& extent : cut.at("extents")) model->extents.push_back({extent.at(0), extent.at(1)});
   const Settings settings = Settings::from_map(run.settings);
 
+  std::vector<Begin> begins(run.plan.size());
+  for (FragmentId p = 0; p < run.plan.size(); ++p) {
+    begins[p] = decoded(*shards[run.plan.fragments[p].shard], decode_begin, fmt::format("begin {}", p));
+  }
+  TrainedTable trained;
+  if (cut.contains("trained")) trained = trained_at_cut(*shards.front()->read("trained", while_waiting), cut.at("learners"), begins);
+
   Disk disk;
   StateDirectory directory(folder, settings, disk);
   for (FragmentId p = 0; p < run.plan.size(); ++p) {
     ParcelLine& line = *shards[run.plan.fragments[p].shard];
-    const Begin begin = decoded(line, decode_begin, fmt::format("begin {}", p));
+    const Begin& begin = begins[p];
     auto state = std::make_shared<FragmentState>();
     state->version = begin.base;
     state->outer_steps = cut.at("outer_steps").at(p);
     state->theta = line.read(fmt::format("theta {}", p), while_waiting);
     if (auto outer = line.read(fmt::format("outer {}", p), while_waiting); outer->size() > 0) state->outer_state = std::move(outer);
-    directory.save(model, p, {std::move(state), begin.merged, begin.clock, begin.round});
+    directory.save(model, p, {std::move(state), begin.merged, begin.clock, begin.round, trained});
     stored(begin.merged);
   }
 }

@@ -197,9 +197,12 @@ void StateRelay::take_cut() {
     learners.push_back(
         {{"learner", session.account->learner}, {"incarnation", session.account->incarnation}, {"parts", session.lanes.size()}});
   }
-  cut_->contents =
-      nlohmann::json{{"colour", colour_}, {"versions", versions}, {"outer_steps", outer_steps}, {"extents", sizes}, {"learners", learners}}
-          .dump();
+  nlohmann::json trained = nlohmann::json::array();
+  for (const auto& [incarnation, row] : ledger_.trained()) trained.push_back({incarnation, row.learner, row.tokens});
+  cut_->parcels["trained"] = buffer_with(trained.dump());
+  cut_->contents = nlohmann::json{{"colour", colour_}, {"versions", versions}, {"outer_steps", outer_steps},
+                                  {"extents", sizes},  {"learners", learners}, {"trained", true}}
+                       .dump();
   record(nlohmann::json{{"event", "snapshot"}, {"colour", colour_}, {"versions", versions}});
   log(LogLevel::kInfo, fmt::format("snapshot {} of the weights and {} begins", colour_, count_text(learners.size(), "learner")));
 }

@@ -1,0 +1,81 @@
+"""The places in the --out of a launched run that both the launcher and its learners use."""
+
+from __future__ import annotations
+
+import json
+import re
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple
+
+from diloco import config
+
+_SNAPSHOT = re.compile(r"(\d+)-at-\d+-tokens")
+
+
+class Origin(NamedTuple):
+    """The snapshot that a run last went back to."""
+
+    id: str
+    folder: Path
+
+
+@dataclass(frozen=True)
+class RunDirectory:
+    path: Path
+
+    @property
+    def snapshots(self) -> Path:
+        return self.path / "snapshots"
+
+    @property
+    def parting_states(self) -> Path:
+        return self.path / "state" / "learners"
+
+    @property
+    def origin_file(self) -> Path:
+        return self.path / "state" / "went-back.json"
+
+    @property
+    def rescued(self) -> Path:
+        """A symbolic link to weights that are newer than the state. A full disk usually still has room for a link."""
+        return self.path / "rescued"
+
+    def taken(self) -> list[Path]:
+        """The snapshots that the launcher took, the oldest first."""
+        return [folder for _, folder in self._numbered("snapshots/*")]
+
+    def abandoned(self) -> list[Path]:
+        return [folder for _, folder in self._numbered("abandoned-*/snapshots/*")]
+
+    def next_snapshot(self, tokens: int) -> Path:
+        used = self._numbered("snapshots/*") + self._numbered("abandoned-*/snapshots/*")
+        return self.snapshots / f"{max((number for number, _ in used), default=0) + 1:04}-at-{tokens}-tokens"
+
+    def origin(self) -> Origin | None:
+        """ValueError if the record is damaged."""
+        if not self.origin_file.exists():
+            return None
+        try:
+            record = json.loads(config.document(self.origin_file, "file"))
+            return Origin(record["id"], (self.path / record["snapshot"]).resolve())
+        except (ValueError, KeyError, TypeError):
+            raise ValueError(
+                f"{self.origin_file} is damaged: expected the id and the path of a snapshot. Remove it, and leave out "
+                "--from-snapshot unless the run should go back again"
+            ) from None
+
+    def record_origin(self, origin: Origin) -> None:
+        """A path inside the directory is stored as a relative one, so that the directory can be moved."""
+        root = self.path.resolve()
+        folder = origin.folder.relative_to(root) if origin.folder.is_relative_to(root) else origin.folder
+        self.origin_file.write_text(json.dumps({"id": origin.id, "snapshot": str(folder)}) + "\n")
+
+    def _numbered(self, pattern: str) -> list[tuple[int, Path]]:
+        return sorted((int(name[1]), one) for one in self.path.glob(pattern) if (name := _SNAPSHOT.fullmatch(one.name)))
+
+
+def of_this_learner() -> RunDirectory | None:
+    """None unless `diloco launch` has started this process, with access to its directory."""
+    given = config.variable("DILOCO_RUN_DIR")
+    return RunDirectory(Path(given)) if given else None

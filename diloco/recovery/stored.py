@@ -1,0 +1,72 @@
+"""Loads a learner's state from a snapshot or a parting state. The ranks of an island do it together."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from diloco._errors import counted
+from diloco._learner.context import LearnerContext
+from diloco.recovery.parcel import joined, unpack
+from diloco.recovery.state import Moments
+
+
+class UnusableError(ValueError):
+    """All ranks raise it, and nothing has been changed."""
+
+
+@contextmanager
+def usable_on_all_ranks(learner: LearnerContext, otherwise: str) -> Iterator[None]:
+    """A ValueError of any rank becomes an UnusableError whose text begins with `otherwise`."""
+    fault = ""
+    try:
+        yield
+    except ValueError as error:
+        fault = f"{otherwise}: {error}"
+    for found in filter(None, learner.island.gather(fault) if learner.island else [fault]):
+        raise UnusableError(found)
+
+
+def moments_in(learner: LearnerContext, parts: list[dict[str, Any]]) -> Moments:
+    """What this rank holds of them. ValueError if they do not fit."""
+    state = learner.state
+    state.check_outline(parts[0]["outline"])
+    moments: Moments = {}
+    for name in (parameter.name for parameter in state.parameters):  # one whole tensor at a time
+        if (found := joined([part["moments"].get(name) for part in parts])) is not None:
+            moments |= state.fitted({name: found})
+    return moments
+
+
+def load_optimizer(
+    learner: LearnerContext, parts: list[dict[str, Any]], moments: Moments, schedule: dict[str, Any]
+) -> None:
+    state = learner.state
+    learner.weights.copies.expect([name for part in parts for name in part["outline"].get("masters", ())])
+    state.load_moments(moments)
+    if shortfall := state.shortfall(moments):
+        learner.warn(shortfall)
+    wanted = state.base_rates()
+    state.load_schedule(schedule)
+    if wanted and state.base_rates() != wanted:
+        learner.warn(
+            f"the restored schedule replaces the script's learning rates {wanted} by {state.base_rates()}. To change "
+            "them, leave the scheduler out of shared=, and step it up to the recovered step"
+        )
+
+
+def load_own(learner: LearnerContext, ranks: list[bytes], source: str, *, insist: bool) -> None:
+    """With `insist`, it is an error if an object rejects its state."""
+    saved = unpack(ranks[learner.rank]) if len(ranks) == learner.ranks else {}
+    for name, holder in learner.state.own.items():
+        why = "it is not in it" if len(ranks) == learner.ranks else f"it had {counted(len(ranks), 'rank')} then"
+        if name in saved:
+            try:
+                holder.load_state_dict(saved[name])
+                continue
+            except Exception as error:  # of the script's own class
+                if insist:
+                    raise
+                why = str(error)
+        learner.warn(f"'{name}' is not restored from {source}: {why}")
