@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import shlex
 from typing import Annotated
@@ -68,6 +69,28 @@ def launch(
     kubernetes: Annotated[
         str | None, typer.Option(metavar="IMAGE", help="Only write Kubernetes manifests, which use this image.")
     ] = None,
+    claim: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME",
+            help="With --kubernetes: your ReadWriteMany volume claim. All pods mount the run's directory from it.",
+        ),
+    ] = None,
+    snapshot_every_s: Annotated[
+        float,
+        typer.Option(min=0, metavar="S", help="The time between two snapshots in OUT/snapshots. 0 takes none."),
+    ] = 3600.0,
+    keep_snapshots: Annotated[
+        int, typer.Option(min=1, metavar="N", help="How many are kept. One that you rename is never removed.")
+    ] = 3,
+    from_snapshot: Annotated[
+        str | None,
+        typer.Option(
+            metavar="SNAPSHOT",
+            help="Go back to this directory, or to this name in OUT/snapshots. Later state moves to OUT/abandoned-N. "
+            "Repeating the command continues the run.",
+        ),
+    ] = None,
 ) -> int:
     """Run a training script as a whole run: start the syncer and the learners, restart what dies, save the model."""
     from diloco._tools.launch import kubernetes as manifests
@@ -81,6 +104,10 @@ def launch(
     for flag, given in (("--sbatch", sbatch), ("--syncer-node", syncer_node)):
         if given and not slurm:
             raise CommandError(f"{flag} has no effect without --slurm; add that, or leave it out")
+    if claim is not None and kubernetes is None:
+        raise CommandError("--claim has no effect without --kubernetes; add that, or leave it out")
+    if not math.isfinite(snapshot_every_s):
+        raise CommandError(f"--snapshot-every-s: expected a number of seconds, or 0 for none; got {snapshot_every_s}")
     if not module and kubernetes is None and not os.path.exists(script):
         is_starter = script.rstrip("0123456789.") in ("python", "torchrun")
         advice = f"leave out '{script}', which the launcher runs itself" if is_starter else "for a module add --module"
@@ -107,6 +134,10 @@ def launch(
         merge_device=checked_device(merge_device, slurm or kubernetes is not None),
         merge_threads=merge_threads or 0,
         syncer_node=syncer_node,
+        snapshot_every_s=snapshot_every_s,
+        keep_snapshots=keep_snapshots,
+        from_snapshot=from_snapshot,
+        claim=claim,
     )
     if kubernetes is not None:
         return manifests.write(options, kubernetes)

@@ -7,6 +7,7 @@ import re
 import shutil
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +31,16 @@ def until(holds: Callable[[], Any], what: Callable[[], str] = str, timeout_s: fl
 
 def logs(out: Path) -> str:
     return "\n".join(f"==> {log.name}\n{log.read_text()[-3000:]}" for log in sorted(out.glob("logs/*")))
+
+
+def syncer_pids(out: Path) -> list[int]:
+    """Of the syncers that write into a log of that run."""
+    pids = []
+    for one in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):  # It has ended meanwhile, or belongs to another user.
+            if (one / "comm").read_text() == "diloco-syncer\n" and (one / "fd/1").readlink().is_relative_to(out):
+                pids.append(int(one.name))
+    return sorted(pids)
 
 
 def events(out: Path, kind: str) -> list[dict[str, Any]]:

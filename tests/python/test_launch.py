@@ -5,14 +5,13 @@ from __future__ import annotations
 import os
 import re
 import signal
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
 import torch
 from ended import gone
 from launch import run_diloco
-from launched import SCRIPT, SMALL, assert_delivered, events, logs, saved_model, seen_by, training, until
+from launched import SCRIPT, SMALL, assert_delivered, events, logs, saved_model, seen_by, syncer_pids, training, until
 from safetensors.torch import load_file
 from watching import view_at
 
@@ -22,16 +21,6 @@ from diloco._tools.launch import local
 from diloco._tools.launch.display import Display, Row
 from diloco._tools.launch.options import LaunchOptions, checked_settings
 from diloco._tools.launch.run import summary
-
-
-def syncer_pids(out: Path) -> list[int]:
-    """Of the syncers that write into a log of that run."""
-    pids = []
-    for one in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):  # It has ended meanwhile, or belongs to another user.
-            if (one / "comm").read_text() == "diloco-syncer\n" and (one / "fd/1").readlink().is_relative_to(out):
-                pids.append(int(one.name))
-    return sorted(pids)
 
 
 @pytest.mark.timeout(300)

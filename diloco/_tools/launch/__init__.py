@@ -3,4 +3,7 @@
 `run` starts the syncer's `shards` and one `child` for each learner, lets the `supervisor` watch them on a `display`,
 and saves the model. A learner's process is `island`, which is torchrun. Where it runs is a `placement`: `local`,
 `slurm` or `kubernetes`. On a cluster, `run` itself is started by `__main__` inside the job.
+
+`snapshots` are taken on the way, and `going_back` starts from one. At the end, `rescue` gets the newest weights onto a
+disk, and `result` writes the model.
 """

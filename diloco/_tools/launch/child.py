@@ -46,9 +46,9 @@ class Child:
         self._read_to = self._log_from
 
     def _start(self) -> None:
-        with self.log.open("ab") as log:
-            log.write(time.strftime(f"--- %F %T diloco launch starts {self.name}\n").encode())
-            log.flush()
+        with self.log.open("ab", buffering=0) as log:
+            with suppress(OSError):  # the disk may be full
+                log.write(time.strftime(f"--- %F %T diloco launch starts {self.name}\n").encode())
             self._log_from = log.tell()
             self._process = subprocess.Popen(
                 tied(self.command, self._ended_by),
@@ -99,13 +99,14 @@ class Child:
         with suppress(OSError), self.log.open("rb") as log:
             truncated = os.fstat(log.fileno()).st_size < self._read_to
             log.seek(0 if truncated else self._read_to)
-            *lines, begun = log.read().split(b"\n")
+            *lines, begun = log.read().replace(b"\r", b"\n").split(b"\n")
             self._read_to = log.tell() - len(begun)
             return [line.decode(errors="replace") for line in lines]
         return []
 
     def last_output(self) -> str:
         """The end of what it has written since it was last started."""
-        with self.log.open("rb") as log:
+        with suppress(OSError), self.log.open("rb") as log:
             log.seek(max(self._log_from, os.fstat(log.fileno()).st_size - _TAIL_BYTES))
             return "\n".join(log.read(_TAIL_BYTES).decode(errors="replace").splitlines()[-_TAIL_LINES:])
+        return ""

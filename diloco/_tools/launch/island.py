@@ -15,6 +15,7 @@ import tempfile
 import time
 
 import diloco
+from diloco._tools.launch.output import lossy_output
 from diloco._tools.launch.tied import tied
 
 SCRIPT_FAILED = 70
@@ -85,7 +86,7 @@ def main() -> int:
     ranks, program = int(sys.argv[1]), sys.argv[2:]
     os.environ.setdefault("OMP_NUM_THREADS", str(max(1, len(os.sched_getaffinity(0)) // ranks)))
     _wait_for_syncer(os.environ["DILOCO_SYNCER"])
-    with tempfile.TemporaryDirectory(prefix="diloco-torchrun-") as scratch:
+    with tempfile.TemporaryDirectory(prefix="diloco-torchrun-") as scratch, lossy_output():
         return _torchrun(ranks, program, scratch)
 
 

@@ -34,12 +34,22 @@ def write(options: LaunchOptions, image: str) -> int:
         raise CommandError("--kubernetes: expected --max-tokens, by which the syncer's Job knows when the run is over")
     options.make_directory()
     keys.make_keys(options.keys)
+    if options.from_snapshot is not None:
+        keys.shut_out_earlier_learners(options.keys, Path(options.from_snapshot).name)
     file = Path(options.out, "kubernetes.json")
     text = json.dumps({"apiVersion": "v1", "kind": "List", "items": manifests(options, image)}, indent=1)
     file.touch(mode=0o600)  # it has the secret keys
     file.write_text(f"{text}\n")
     start = shlex.join(["kubectl", "apply", "-f", str(file)])
     print(f"Wrote {file}, which contains secret keys. Start the run with `{start}`.\n{_WARNING}")
+    if options.from_snapshot is not None:
+        run = _name(options)
+        print(f"First end the earlier Jobs with `kubectl delete --cascade=foreground job {run}-syncer {run}-learners`.")
+    if not options.claim:
+        print(
+            "Without --claim the learners cannot reach the run's volume, so their optimizer state starts fresh when "
+            "the run is continued or goes back to a snapshot."
+        )
     return 0
 
 
@@ -49,24 +59,28 @@ def placement(options: LaunchOptions) -> Placement:
     return Placement([], os.environ["SYNCER_SERVICE"], Path(os.environ["SYNCER_KEYS"]), _FIRST_PORT, cores=cores)
 
 
+def _name(options: LaunchOptions) -> str:
+    return "diloco-" + re.sub(r"[^a-z0-9]+", "-", Path(options.out).absolute().name.lower())[:36].strip("-")
+
+
 def manifests(options: LaunchOptions, image: str) -> list[Manifest]:
-    run = "diloco-" + re.sub(r"[^a-z0-9]+", "-", Path(options.out).absolute().name.lower())[:36].strip("-")
+    run = _name(options)
     syncer, learners = f"{run}-syncer", f"{run}-learners"
     ports = range(_FIRST_PORT, _FIRST_PORT + options.shards)
     secrets = _contents(options.keys, keys.SYNCER_FILES)
     inside = replace(options, out=str(_RUN))
+    if options.from_snapshot is not None and Path(options.from_snapshot).is_relative_to(options.out):
+        inside = replace(inside, from_snapshot=str(_RUN / Path(options.from_snapshot).relative_to(options.out)))
     if options.config:
         secrets["settings.toml"] = config.document(options.config, "settings file")
         inside = replace(inside, config=str(_SECRETS / "settings.toml"))
 
     launcher = ["python", "-P", "-m", "diloco._tools.launch", "kubernetes", inside.as_json()]
     syncer_pod = _pod(syncer, image, launcher, {"SYNCER_SERVICE": syncer, "SYNCER_KEYS": str(_SECRETS)}, _SAVE_S)
-    syncer_pod["spec"]["volumes"].append({"name": "run", "persistentVolumeClaim": {"claimName": run}})
-    syncer_pod["spec"]["containers"][0]["volumeMounts"].append({"name": "run", "mountPath": str(_RUN)})
     syncer_pod["spec"]["containers"][0]["resources"] = _resources_of_syncer(options)
 
     address = ",".join(f"{syncer}:{port}" for port in ports)
-    variables = variables_of_learner("$(INDEX)", options.learners, address, _SECRETS)
+    variables = variables_of_learner("$(INDEX)", options.learners, address, _SECRETS, _RUN if options.claim else None)
     learner_pod = _pod(learners, image, island.command("python", options.ranks, options.program), variables, 40)
     learner_pod["spec"]["volumes"].append({"name": "shm", "emptyDir": {"medium": "Memory"}})  # NCCL and DataLoader
     container = learner_pod["spec"]["containers"][0]
@@ -75,6 +89,11 @@ def manifests(options: LaunchOptions, image: str) -> list[Manifest]:
     container["env"].insert(0, {"name": "INDEX", "valueFrom": index})
     if gpus := options.ranks if options.gpus is None else options.gpus:
         container["resources"] = {"limits": {"nvidia.com/gpu": str(gpus)}}
+
+    mount = {"name": "run", "mountPath": str(_RUN)} | ({"subPath": run} if options.claim else {})
+    for pod in (syncer_pod, learner_pod) if options.claim else (syncer_pod,):
+        pod["spec"]["volumes"].append({"name": "run", "persistentVolumeClaim": {"claimName": options.claim or run}})
+        pod["spec"]["containers"][0]["volumeMounts"].append(mount)
 
     # Evictions do not count as failures, and a pod is replaced only when its predecessor has ended.
     disruption = {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]}
@@ -86,7 +105,7 @@ def manifests(options: LaunchOptions, image: str) -> list[Manifest]:
     return [
         _object("Secret", syncer, stringData=secrets),
         _object("Secret", learners, stringData=_contents(options.keys, keys.LEARNER_FILES)),
-        _object("PersistentVolumeClaim", run, spec=volume),
+        *([] if options.claim else [_object("PersistentVolumeClaim", run, spec=volume)]),
         _object("Service", syncer, spec=service),
         _object("Job", syncer, spec=job | {"backoffLimit": options.max_restarts, "template": syncer_pod}),
         _object("Job", learners, spec=job | each_alone | {"template": learner_pod}),

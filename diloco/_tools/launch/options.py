@@ -9,6 +9,7 @@ from pathlib import Path
 
 from diloco import config
 from diloco._light import light
+from diloco._run_directory import RunDirectory
 from diloco._tools.command import CommandError, settings_from
 
 MOST_MERGE_THREADS = 256
@@ -29,6 +30,10 @@ class LaunchOptions:
     merge_device: str = ""
     merge_threads: int = 0  # of each shard; 0 leaves it to cores.py
     syncer_node: bool = False
+    snapshot_every_s: float = 3600.0  # 0 takes none
+    keep_snapshots: int = 3
+    from_snapshot: str | None = None
+    claim: str | None = None  # of a Kubernetes volume that all pods share
 
     @property
     def syncer_gpus(self) -> int:
@@ -46,6 +51,20 @@ class LaunchOptions:
     @property
     def model(self) -> Path:
         return Path(self.out, "model.safetensors")
+
+    @property
+    def outdated_model(self) -> Path:
+        return Path(self.out, "outdated.safetensors")
+
+    @property
+    def directory(self) -> RunDirectory:
+        return RunDirectory(Path(self.out))
+
+    @property
+    def manifests(self) -> list[Path]:
+        """Those that the shards write in the state directory."""
+        folders = [f"shard-{index}-of-{self.shards}" for index in range(self.shards)] if self.shards > 1 else [""]
+        return [self.state / folder / "manifest.json" for folder in folders]
 
     @property
     def keys(self) -> Path:

@@ -35,13 +35,18 @@ class Placement:
         return "[::]" if self.host.startswith("[") else "0.0.0.0"
 
 
-def variables_of_learner(index: int | str, learners: int, syncer: str, keys: Path | None) -> dict[str, str]:
+def variables_of_learner(
+    index: int | str, learners: int, syncer: str, keys: Path | None, out: Path | None
+) -> dict[str, str]:
+    """`out` is the run's directory, if the learner can reach it."""
     variables = {
         "DILOCO_LAUNCHED": "1",
         "DILOCO_SYNCER": syncer,
         "DILOCO_LEARNER_ID": learner_name(index),
         "DILOCO_SHARE": f"{index}/{learners}",
     }
+    if out:
+        variables["DILOCO_RUN_DIR"] = str(out)
     if keys:
         own, syncers = (str(keys / name) for name in LEARNER_FILES)
         variables |= {"DILOCO_KEY_FILE": own, "DILOCO_SYNCER_KEY_FILE": syncers}

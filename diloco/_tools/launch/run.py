@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
-import shlex
 import shutil
 import socket
 import sys
@@ -23,8 +22,11 @@ from diloco._tools.launch.changes import changes, settings_at_last
 from diloco._tools.launch.child import Child, State
 from diloco._tools.launch.cores import Cores
 from diloco._tools.launch.display import Display, Row
+from diloco._tools.launch.going_back import starting_state
 from diloco._tools.launch.options import LaunchOptions
 from diloco._tools.launch.placement import Placement, variables_of_learner
+from diloco._tools.launch.rescue import secure_weights, spare_places
+from diloco._tools.launch.result import save_model
 from diloco._tools.launch.shards import Shards
 from diloco._tools.launch.signals import counted_signals
 from diloco._tools.launch.strays import no_process_left
@@ -38,11 +40,14 @@ def run(options: LaunchOptions, placement: Placement) -> int:
     options.make_directory()
     began = time.monotonic()
     with _alone_in(Path(options.out)), counted_signals() as signals, closing(Display()) as display:
-        fresh = not options.state.exists()
+        fresh = not options.state.exists() and options.from_snapshot is None
         before = {} if fresh else settings_at_last("merge", options)
         with no_process_left():
-            shards = Shards(options, placement, lambda: bool(signals))
-            first = _first_status(options, shards)
+            with starting_state(options) as texts, no_process_left(only_after_error=True):
+                shards = Shards(options, placement, lambda: bool(signals))
+                first = _first_status(options, shards)
+            for text in texts:
+                display.say(text)
             Path(options.out, "address").write_text(f"{shards.address}\n")
             finished = 0 < int(first["settings"]["max_tokens"]) <= first["run_tokens"]
             display.say(_opening(options, shards.address, first["run_tokens"], finished))
@@ -52,20 +57,25 @@ def run(options: LaunchOptions, placement: Placement) -> int:
                 display.say(_where_it_merges(options, placement.cores))
                 display.say(_where_to_watch(shards.urls))
             learners = [] if finished else _start_learners(options, placement, shards.address)
-            supervisor = Supervisor(options, shards, learners, first, display, signals)
+            places = spare_places(options, lasting_host=bool(placement.seats))
+            supervisor = Supervisor(options, shards, learners, first, display, signals, places)
             if not finished:
                 supervisor.run()
             display.close()
             insisted = max(1, len(signals))
+            last = supervisor.last_status
+            rescued = secure_weights(options, shards, last, places, display.say, lambda: len(signals) > insisted)
             shards.stop(lambda: len(signals) > insisted)
-        failure = supervisor.failure or ("" if signals or finished else _unfinished(supervisor, learners))
+        for place in shards.moved_to.values() if rescued else ():
+            shutil.rmtree(place / "state", ignore_errors=True)
+        failure = supervisor.failure or ("" if signals or finished else _unfinished(options, supervisor, learners))
         if fresh and not supervisor.merged:
             _forget_first_weights(options)
         else:
             # Where the cluster starts the learners, they outlive the syncer of an earlier launch.
             restarted = any(child.restarts for child in shards.children) or (not placement.seats and not fresh)
-            display.say(summary(first, supervisor.status, supervisor.rows(), time.monotonic() - began, restarted))
-            failure = "\n".join(filter(None, [failure, _save(options, display)]))
+            display.say(summary(first, last, supervisor.rows(), time.monotonic() - began, restarted))
+            failure = "\n".join(filter(None, [failure, save_model(options, last, rescued, places, display.say)]))
         if failure:
             raise CommandError(failure, 1)
         if signals and not supervisor.spent:
@@ -135,16 +145,20 @@ def _start_learners(options: LaunchOptions, placement: Placement, address: str) 
     command = island.command(sys.executable, options.ranks, options.program)
     learners = []
     for index, (name, seat) in enumerate(zip(options.names, placement.seats, strict=False)):
-        variables = inherited | seat.variables | variables_of_learner(index, options.learners, address, placement.keys)
+        own = variables_of_learner(index, options.learners, address, placement.keys, Path(options.out).absolute())
+        variables = inherited | seat.variables | own
         learners.append(Child(name, [*seat.prefix, *command], variables, options.log(name)))
     return learners
 
 
-def _unfinished(supervisor: Supervisor, learners: list[Child]) -> str:
+def _unfinished(options: LaunchOptions, supervisor: Supervisor, learners: list[Child]) -> str:
     """Why a run whose learners have all ended is no success, or ""."""
     failed = [child for child in learners if child.state is State.FAILED]
     if failed and not supervisor.spent:
         return failed[0].report(f"{failed[0].name} did not finish")
+    joined = supervisor.status["learners"]
+    if joined and not any(row["step"] for row in joined) and options.directory.parting_states.exists():
+        return ""  # recover() has taken the scripts to the end of their loops
     if learners and not supervisor.merged:
         return learners[0].report(
             "the script ended, and none of its updates were merged; expected steps of a diloco.DiLoCoOptimizer, and "
@@ -166,6 +180,8 @@ def summary(first: Status, last: Status, rows: list[Row], seconds: float, syncer
         else:
             merged = 1000 * ledger["merged"] // ledger["processed"] / 10
             lines.append(f"The syncer merged {merged:g}% of the new tokens into the global weights, in {rounds}.")
+    elif last.get("learners"):
+        lines.append("The script made no step in this launch.")
     if device := last.get("merge_device"):
         lines.append(f"Merges: {units.device_merges(device)}.")
     if failed := [row.name for row in rows if row.state == State.FAILED]:
@@ -180,20 +196,3 @@ def _forget_first_weights(options: LaunchOptions) -> None:
     with suppress(OSError):
         if not any(outer_steps for _, outer_steps in _C.read_stored_weights(str(options.state))[1]):
             shutil.rmtree(options.state)
-
-
-def _save(options: LaunchOptions, display: Display) -> str:
-    """Why the model could not be saved, or ""."""
-    from diloco._native import _C
-    from diloco._tools.weights_file import write_safetensors
-
-    try:
-        weights, _, damage = _C.read_stored_weights(str(options.state))
-        for text in damage:
-            display.say(text)
-        write_safetensors(options.model, weights)
-    except (OSError, ValueError) as error:
-        return f"the model was not saved: {error}. `diloco export {shlex.quote(str(options.state))} FILE` tries again"
-    size = units.size(options.model.stat().st_size)
-    display.say(f"The trained parameters are in {options.model} ({size}), without frozen parameters and buffers.")
-    return ""

@@ -8,6 +8,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
@@ -42,6 +43,8 @@ def syncer_command(
     command += ["--shard", f"{index}/{options.shards}", "--state-dir", str(options.state)]
     command += ["--event-log", str(Path(options.out, f"events{suffix}.jsonl"))]
     command += ["--endpoint-file", str(_endpoint_file(options, index))]
+    if origin := options.directory.origin():  # it is read only until the state directory has the weights
+        command += ["--from-snapshot", str(origin.folder)]
     if placement.keys:
         command += ["--key-file", str(placement.keys / "syncer.secret")]
         command += ["--allow-list", str(placement.keys / "allowed")]
@@ -65,8 +68,10 @@ class Shards:
         others = [_ports(child, _endpoint_file(options, index), abandoned) for index, child in rest.items()]
         self.children = [_start(options, placement, 0, others), *rest.values()]
         ports = [_ports(self.children[0], _endpoint_file(options, 0), abandoned), *others]
+        self._options, self._placement, self._ports = options, placement, ports
+        self.moved_to: dict[int, Path] = {}
         for index, child in enumerate(self.children):
-            child.command = syncer_command(options, placement, index, ports[index], () if index else others)
+            child.command = self._command(options, index)
         self.address = ",".join(f"{placement.host}:{one.syncer}" for one in ports)
         self.urls = [f"http://127.0.0.1:{one.http}/" for one in ports]
         self._loopback = ",".join(f"127.0.0.1:{one.syncer}" for one in ports)
@@ -74,6 +79,22 @@ class Shards:
             "key_file": placement.keys / "operator.secret" if placement.keys else "",
             "syncer_key_file": placement.keys / "syncer.public" if placement.keys else "",
         }
+
+    def _command(self, options: LaunchOptions, index: int) -> list[str]:
+        return syncer_command(options, self._placement, index, self._ports[index], () if index else self._ports[1:])
+
+    def move(self, index: int, out: Path) -> None:
+        """From its next start on, this shard keeps its state and its event log there."""
+        self.children[index].command = self._command(replace(self._options, out=str(out)), index)
+        self.moved_to[index] = out
+
+    @property
+    def arguments(self) -> list[str]:
+        """With these, a command of diloco reaches the syncer as its operator."""
+        return [*(f"--{name.replace('_', '-')}={file}" for name, file in self._keys.items()), self._loopback]
+
+    def snapshot(self, folder: Path) -> None:
+        diloco.snapshot(self._loopback, folder, **self._keys)
 
     def status(self, timeout_s: float = _ANSWER_S) -> Status:
         """ConnectionError if no shard answers. ValueError for the moment in which shards know different learners."""

@@ -14,6 +14,7 @@ from pathlib import Path
 from diloco._errors import counted
 from diloco._tools.command import CommandError
 from diloco._tools.launch.cores import divide
+from diloco._tools.launch.going_back import wanted_snapshot
 from diloco._tools.launch.keys import make_keys
 from diloco._tools.launch.options import LaunchOptions
 from diloco._tools.launch.placement import Placement, Seat
@@ -25,6 +26,7 @@ _SHARES_A_NODE = re.compile(r"-c|--cpus-per-|--oversubscribe|-s$")
 def submit(options: LaunchOptions, sbatch: list[str]) -> int:
     if not shutil.which("sbatch"):
         raise CommandError("--slurm: expected sbatch on PATH; run this on a login node of the cluster")
+    wanted_snapshot(options)  # a mistyped one is refused before the wait in the queue
     options.make_directory()
     make_keys(options.keys)
     script = Path(options.out, "job.sh")

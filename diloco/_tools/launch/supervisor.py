@@ -6,6 +6,7 @@ import math
 import signal
 import time
 from contextlib import suppress
+from pathlib import Path
 
 from diloco._errors import counted
 from diloco._shards import Status
@@ -14,7 +15,9 @@ from diloco._tools.launch.display import Display, Row
 from diloco._tools.launch.island import FINISHED, SCRIPT_FAILED, describe_end
 from diloco._tools.launch.notices import Notices
 from diloco._tools.launch.options import LaunchOptions
+from diloco._tools.launch.rescue import move_off_full_disk
 from diloco._tools.launch.shards import Shards
+from diloco._tools.launch.snapshots import Snapshots
 
 _POLL_S = 0.25
 _STEPS_PAST_BUDGET = 4  # a script that asks `optimizer.finished` has left its loop after at most two
@@ -33,6 +36,7 @@ class Supervisor:
         status: Status,
         display: Display,
         signals: list[int],
+        spare_places: list[Path],
     ) -> None:
         self.status = status  # the last one that the syncer gave
         self.failure = ""
@@ -43,8 +47,11 @@ class Supervisor:
         self._earlier: dict[str, str] = {}  # by learner, the incarnation of a process that has died
         self._step_at_budget: dict[str, int] = {}  # by incarnation
         self._drained: set[str] = set()  # incarnations
+        self._spare_places = spare_places
+        self._fragments: dict[int, Status] = {}  # as last seen with weights
         self._killed: set[str] = set()
         self._notices = Notices()
+        self._snapshots = Snapshots(options, shards.arguments, display.say)
 
     @property
     def budget(self) -> int:
@@ -55,6 +62,11 @@ class Supervisor:
         return bool(0 < self.budget <= self.status["run_tokens"])
 
     @property
+    def last_status(self) -> Status:
+        """With the versions that a shard had before it was lost."""
+        return self.status | {"fragments": list(self._fragments.values())}
+
+    @property
     def _stopping(self) -> bool:
         return self._stopping_since < math.inf
 
@@ -62,7 +74,7 @@ class Supervisor:
         while True:
             # Before the status is asked for, which then has the last steps of these learners.
             ended = [child for child in self._learners.values() if child.has_ended()]
-            self._ask()
+            answered = self._ask()
             if self._signals and not self._stopping:
                 hint = (
                     ". Press Ctrl-C again to save the model without waiting"
@@ -84,6 +96,10 @@ class Supervisor:
                 child.restart_if_due()
             waiting = self.status["waiting"] if self._connected() and not self.spent else ""
             self._display.show(self.status["run_tokens"], self.budget, waiting, self.rows())
+            if self._stopping or self.spent or self._over():
+                self._snapshots.cancel()
+            elif answered:
+                self._snapshots.tend(self.status)
             if self._over():
                 return self._wait_for_last_rounds()
             time.sleep(_POLL_S)
@@ -118,6 +134,7 @@ class Supervisor:
     def _ask(self) -> bool:
         with suppress(ConnectionError, ValueError):
             self.status = self._shards.status()
+            self._fragments |= {one["index"]: one for one in self.status["fragments"] if any(one["version"])}
             self.merged = self.merged or self.status["rounds_merged"] > 0
             return True
         return False
@@ -125,6 +142,9 @@ class Supervisor:
     def _pass_on_notices(self) -> None:
         now = time.monotonic()
         texts = [] if self._stopping or self.spent else list(self._notices.interval(self.status, now))
+        texts += self._notices.storage(self.status, now)
+        for child in self._learners.values():
+            texts += self._notices.recovery(child.name, child.new_lines())
         for child in self._shards.children:
             texts += self._notices.warnings(child.name, child.new_lines(), now)
         for text in texts:
@@ -148,7 +168,7 @@ class Supervisor:
         how = "failed" if code == SCRIPT_FAILED else "died"
         if self._stopping:
             child.state = State.FAILED if child.name in self._killed else State.STOPPED
-        elif code == 0 and FINISHED in child.last_output():
+        elif code == 0 and self._has_finished(child):
             child.state = State.DONE
         elif code == SCRIPT_FAILED and not self.merged:
             child.state = State.FAILED
@@ -163,6 +183,13 @@ class Supervisor:
             self._give_up(child)
         if child.state is State.RESTARTING and (row := self._row(child.name)):
             self._earlier[child.name] = row["incarnation"]
+
+    def _has_finished(self, child: Child) -> bool:
+        """srun also ends with status 0 when its node is lost. On a full disk the log cannot tell the two apart."""
+        if child.command[0] != "srun" or FINISHED in child.last_output():
+            return True
+        row = self._row(child.name)
+        return bool(self.status["storage"]["failures"] and row and row["finished"])
 
     def _restart(self, child: Child, how: str) -> bool:
         most = self._options.max_restarts
@@ -183,13 +210,15 @@ class Supervisor:
             self._stop("stopping: too few learners are left")
 
     def _tend_shards(self) -> None:
-        for child in self._shards.children:
+        for index, child in enumerate(self._shards.children):
             if child.state is State.RUNNING and (code := child.returncode) is not None:
                 if self._stopping:
                     child.state = State.STOPPED
                 elif not self._restart(child, describe_end(code)):
                     self._fail(f"{child.name} has no restart left", child)
                     self._stop("stopping: the syncer is lost")
+                elif moved := move_off_full_disk(self._options, self._shards, index, self._spare_places):
+                    self._display.say(moved)
             child.restart_if_due()
 
     def _drain(self, row: Status) -> None:
