@@ -1,8 +1,9 @@
-"""Under `diloco launch`, a script that does not close its learner still delivers its last steps."""
+"""Under `diloco launch`, a script delivers its last steps even without close(), and shows its stacks if it hangs."""
 
 from __future__ import annotations
 
 import atexit
+import faulthandler
 import signal
 import sys
 import threading
@@ -19,6 +20,7 @@ def deliver_when_the_process_ends() -> None:
         return
     if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         leave_on_sigterm(_DELIVER_S)
+    faulthandler.register(config.STACKS_SIGNAL, 2)
     atexit.register(_deliver)
 
 

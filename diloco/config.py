@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 import os
+import signal
 import sys
 from collections.abc import Mapping
 from functools import cache
@@ -16,6 +17,7 @@ from diloco._light import light
 SettingValue: TypeAlias = str | int | float | bool | enum.Enum
 
 DEFAULT_SYNCER = "127.0.0.1:29400"
+STACKS_SIGNAL = signal.SIGRTMIN + 7  # makes a launched process log its stacks; scripts use SIGUSR1 and SIGUSR2
 # Variables that are no settings: the arguments of a learner, and what the build and the tests read.
 _OTHER_VARIABLES = (
     "DILOCO_SYNCER",

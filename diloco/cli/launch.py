@@ -50,8 +50,14 @@ def launch(
         typer.Option(min=0, metavar="N", help="GPUs of each learner, or 0 for the CPU. The default is an equal share."),
     ] = None,
     max_restarts: Annotated[
-        int, typer.Option(min=0, metavar="N", help="How often each learner and each shard is restarted.")
-    ] = 3,
+        int | None,
+        typer.Option(
+            min=0,
+            metavar="N",
+            help="How often each learner and each shard is restarted in all. The default is 3 times in a row, where a "
+            "minute of training ends a row. Without a budget, errors and hangs of the script always count.",
+        ),
+    ] = None,
     stop_s: Annotated[
         float, typer.Option(min=1, max=86400, metavar="S", help="How long learners may take to deliver and leave.")
     ] = 60.0,
@@ -91,6 +97,15 @@ def launch(
             "Repeating the command continues the run.",
         ),
     ] = None,
+    hang_s: Annotated[
+        float,
+        typer.Option(
+            min=0,
+            metavar="S",
+            help="A learner hangs if it makes no step and is idle for this long, or for --stop-s if the budget was "
+            "spent without it. One that starts, computes, reads or writes has 12 times as long. 0 ends no learner.",
+        ),
+    ] = 900.0,
 ) -> int:
     """Run a training script as a whole run: start the syncer and the learners, restart what dies, save the model."""
     from diloco._tools.launch import kubernetes as manifests
@@ -106,8 +121,9 @@ def launch(
             raise CommandError(f"{flag} has no effect without --slurm; add that, or leave it out")
     if claim is not None and kubernetes is None:
         raise CommandError("--claim has no effect without --kubernetes; add that, or leave it out")
-    if not math.isfinite(snapshot_every_s):
-        raise CommandError(f"--snapshot-every-s: expected a number of seconds, or 0 for none; got {snapshot_every_s}")
+    for flag, seconds in (("--snapshot-every-s", snapshot_every_s), ("--hang-s", hang_s)):
+        if not math.isfinite(seconds):
+            raise CommandError(f"{flag}: expected a number of seconds, or 0 for never; got {seconds}")
     if not module and kubernetes is None and not os.path.exists(script):
         is_starter = script.rstrip("0123456789.") in ("python", "torchrun")
         advice = f"leave out '{script}', which the launcher runs itself" if is_starter else "for a module add --module"
@@ -138,6 +154,7 @@ def launch(
         keep_snapshots=keep_snapshots,
         from_snapshot=from_snapshot,
         claim=claim,
+        hang_s=hang_s,
     )
     if kubernetes is not None:
         return manifests.write(options, kubernetes)

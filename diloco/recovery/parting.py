@@ -126,7 +126,7 @@ class PartingState:
     def _follow_last_step(self, steps: int) -> None:
         """A learner that is sent away leaves inside a step, before the script has called its schedulers."""
         for holder in self._learner.state.shared.values():
-            scheduler = getattr(holder, "scheduler", holder)  # accelerate wraps it
+            scheduler: Any = getattr(holder, "scheduler", holder)  # accelerate wraps it
             counts_steps = isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau)
             if counts_steps and 0 < scheduler.last_epoch == steps - 1:
                 scheduler.step()

@@ -5,5 +5,5 @@ and saves the model. A learner's process is `island`, which is torchrun. Where i
 `slurm` or `kubernetes`. On a cluster, `run` itself is started by `__main__` inside the job.
 
 `snapshots` are taken on the way, and `going_back` starts from one. At the end, `rescue` gets the newest weights onto a
-disk, and `result` writes the model.
+disk, and `result` writes the model. `restarts` limits restarts, and each island's `watchdog` ends it if it hangs.
 """

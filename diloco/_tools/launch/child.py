@@ -14,7 +14,6 @@ from pathlib import Path
 from diloco._tools.launch.tied import tied
 
 _TAIL_BYTES, _TAIL_LINES = 16384, 40
-_LONGEST_PAUSE_S = 30.0
 
 
 class State(enum.StrEnum):
@@ -71,9 +70,9 @@ class Child:
         """Whether its process is gone, and `state` does not say so yet."""
         return self.state is State.RUNNING and self.returncode is not None
 
-    def restart_soon(self) -> None:
+    def restart_after(self, pause_s: float) -> None:
         self.state = State.RESTARTING
-        self._restart_at = time.monotonic() + min(_LONGEST_PAUSE_S, 0.5 * 2 ** min(self.restarts, 10))
+        self._restart_at = time.monotonic() + pause_s
 
     def restart_if_due(self) -> None:
         if self.state is State.RESTARTING and time.monotonic() >= self._restart_at:

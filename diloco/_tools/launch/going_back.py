@@ -43,7 +43,8 @@ def starting_state(options: LaunchOptions) -> Iterator[list[str]]:
     """Gives sentences for the user. If the block fails to start the syncer, all files return to their places."""
     directory, wanted = options.directory, wanted_snapshot(options)
     with ExitStack() as undo:
-        aside, texts = _Aside(options, undo), []
+        aside = _Aside(options, undo)
+        texts: list[str] = []
         if wanted:
             texts += _go_back(options, wanted, aside, undo)
         elif directory.rescued.is_symlink():

@@ -1,7 +1,7 @@
-"""One learner as a torchrun job: python -m diloco._tools.launch.island RANKS SCRIPT ARGUMENT ...
+"""One learner as a torchrun job: python -m diloco._tools.launch.island [OPTION ...] RANKS SCRIPT ARGUMENT ...
 
-It differs from the plain `torchrun` in three ways. No rank outlives it, the script's own error is the last thing in the
-log, and the exit status tells an error of the script from a kill.
+It differs from the plain `torchrun` in four ways. No rank outlives it, a hung learner is ended, the script's own error
+is the last thing in the log, and the exit status tells an error of the script from a kill.
 """
 
 from __future__ import annotations
@@ -13,19 +13,27 @@ import signal
 import sys
 import tempfile
 import time
+from contextlib import closing
+from itertools import takewhile
 
 import diloco
+from diloco._shards import Status
+from diloco._tools.launch.options import LaunchOptions
 from diloco._tools.launch.output import lossy_output
+from diloco._tools.launch.restarts import HEALTHY_S
 from diloco._tools.launch.tied import tied
+from diloco._tools.launch.watchdog import Watchdog
 
 SCRIPT_FAILED = 70
+ENDED_AFTER_BUDGET, ENDED_AFTER_TRAINING = 72, 73  # failures of a pod, which its Job tells apart by the status alone
 FINISHED = "diloco launch: all ranks have finished"  # srun ends with status 0 when its node is lost, too
 _KILLED = 1
 _WAIT_FOR_SYNCER_S = 600.0
 
 
-def command(python: str, ranks: int, program: list[str]) -> list[str]:
-    return [python, "-P", "-m", __spec__.name, str(ranks), *program]
+def command(python: str, options: LaunchOptions, *, in_pod: bool = False) -> list[str]:
+    own = [f"--hang-s={options.hang_s}", f"--stop-s={options.stop_s}", *(["--in-pod"] if in_pod else [])]
+    return [python, "-P", "-m", __spec__.name, *own, str(options.ranks), *options.program]
 
 
 def describe_end(returncode: int) -> str:
@@ -34,17 +42,18 @@ def describe_end(returncode: int) -> str:
     return f"was killed by signal {-returncode} ({signal.strsignal(-returncode)})"
 
 
-def _wait_for_syncer(address: str) -> None:
+def _wait_for_syncer(address: str) -> Status:
     """A learner that started without its syncer would train alone, from weights of its own."""
     deadline = time.monotonic() + _WAIT_FOR_SYNCER_S
-    for attempt in range(sys.maxsize):
+    said = False
+    while True:
         try:
-            diloco.status(address)
-            return
+            return diloco.status(address)
         except ConnectionError as error:
             if time.monotonic() > deadline:
                 sys.exit(f"diloco launch: no syncer within {_WAIT_FOR_SYNCER_S:g} s: {error}")
-            if attempt == 0:
+            if not said:
+                said = True
                 print(f"diloco launch: waiting for the syncer: {error}", file=sys.stderr)
         time.sleep(0.5)
 
@@ -83,11 +92,16 @@ def _torchrun(ranks: int, program: list[str], scratch: str) -> int:
 
 
 def main() -> int:
-    ranks, program = int(sys.argv[1]), sys.argv[2:]
-    os.environ.setdefault("OMP_NUM_THREADS", str(max(1, len(os.sched_getaffinity(0)) // ranks)))
-    _wait_for_syncer(os.environ["DILOCO_SYNCER"])
-    with tempfile.TemporaryDirectory(prefix="diloco-torchrun-") as scratch, lossy_output():
-        return _torchrun(ranks, program, scratch)
+    own = dict(word.partition("=")[::2] for word in takewhile(lambda word: word.startswith("--"), sys.argv[1:]))
+    ranks, *program = sys.argv[1 + len(own) :]
+    status = _wait_for_syncer(os.environ["DILOCO_SYNCER"])
+    watchdog = Watchdog(float(own.get("--hang-s", 0)), float(own.get("--stop-s", 60)), status)
+    with closing(watchdog), tempfile.TemporaryDirectory(prefix="diloco-torchrun-") as scratch, lossy_output():
+        code = _torchrun(int(ranks), program, scratch)
+    code = watchdog.exit_status or code
+    if "--in-pod" in own and code and watchdog.judge.spent:
+        return ENDED_AFTER_BUDGET
+    return ENDED_AFTER_TRAINING if "--in-pod" in own and code and watchdog.judge.trained_s >= HEALTHY_S else code
 
 
 if __name__ == "__main__":

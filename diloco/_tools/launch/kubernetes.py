@@ -16,6 +16,7 @@ from diloco._tools.launch import island, keys
 from diloco._tools.launch.cores import divide
 from diloco._tools.launch.options import LaunchOptions
 from diloco._tools.launch.placement import Placement, variables_of_learner
+from diloco._tools.launch.restarts import Restarts
 
 Manifest = dict[str, Any]
 _RUN, _SECRETS = Path("/diloco/run"), Path("/diloco/secrets")
@@ -81,7 +82,7 @@ def manifests(options: LaunchOptions, image: str) -> list[Manifest]:
 
     address = ",".join(f"{syncer}:{port}" for port in ports)
     variables = variables_of_learner("$(INDEX)", options.learners, address, _SECRETS, _RUN if options.claim else None)
-    learner_pod = _pod(learners, image, island.command("python", options.ranks, options.program), variables, 40)
+    learner_pod = _pod(learners, image, island.command("python", options, in_pod=True), variables, 40)
     learner_pod["spec"]["volumes"].append({"name": "shm", "emptyDir": {"medium": "Memory"}})  # NCCL and DataLoader
     container = learner_pod["spec"]["containers"][0]
     container["volumeMounts"].append({"name": "shm", "mountPath": "/dev/shm"})
@@ -98,7 +99,11 @@ def manifests(options: LaunchOptions, image: str) -> list[Manifest]:
     # Evictions do not count as failures, and a pod is replaced only when its predecessor has ended.
     disruption = {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]}
     job = {"podFailurePolicy": {"rules": [disruption]}, "podReplacementPolicy": "Failed"}
-    each_alone = {"completionMode": "Indexed", "backoffLimitPerIndex": options.max_restarts}
+    rules = [disruption, _at_status(island.ENDED_AFTER_BUDGET, "FailIndex")]
+    if options.max_restarts is None:
+        rules.append(_at_status(island.ENDED_AFTER_TRAINING, "Ignore"))
+    limit = Restarts(options.max_restarts).limit
+    each_alone = {"completionMode": "Indexed", "backoffLimitPerIndex": limit, "podFailurePolicy": {"rules": rules}}
     each_alone |= {"completions": options.learners, "parallelism": options.learners}
     volume = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": _VOLUME}}}
     service = {"selector": {"app": syncer}, "ports": [{"name": f"shard-{p - _FIRST_PORT}", "port": p} for p in ports]}
@@ -107,9 +112,13 @@ def manifests(options: LaunchOptions, image: str) -> list[Manifest]:
         _object("Secret", learners, stringData=_contents(options.keys, keys.LEARNER_FILES)),
         *([] if options.claim else [_object("PersistentVolumeClaim", run, spec=volume)]),
         _object("Service", syncer, spec=service),
-        _object("Job", syncer, spec=job | {"backoffLimit": options.max_restarts, "template": syncer_pod}),
+        _object("Job", syncer, spec=job | {"backoffLimit": limit, "template": syncer_pod}),
         _object("Job", learners, spec=job | each_alone | {"template": learner_pod}),
     ]
+
+
+def _at_status(status: int, action: str) -> Manifest:
+    return {"action": action, "onExitCodes": {"operator": "In", "values": [status]}}
 
 
 def _resources_of_syncer(options: LaunchOptions) -> Manifest:

@@ -23,7 +23,7 @@ class LaunchOptions:
     ranks: int
     shards: int
     gpus: int | None  # of each learner
-    max_restarts: int
+    max_restarts: int | None  # None limits only failures in a row
     stop_s: float
     settings: dict[str, str] = field(default_factory=dict)
     config: str | None = None
@@ -33,6 +33,7 @@ class LaunchOptions:
     snapshot_every_s: float = 3600.0  # 0 takes none
     keep_snapshots: int = 3
     from_snapshot: str | None = None
+    hang_s: float = 900.0  # 0 ends no learner
     claim: str | None = None  # of a Kubernetes volume that all pods share
 
     @property

@@ -23,6 +23,7 @@ from diloco._tools.launch.child import Child, State
 from diloco._tools.launch.cores import Cores
 from diloco._tools.launch.display import Display, Row
 from diloco._tools.launch.going_back import starting_state
+from diloco._tools.launch.hang import budget_is_spent
 from diloco._tools.launch.options import LaunchOptions
 from diloco._tools.launch.placement import Placement, variables_of_learner
 from diloco._tools.launch.rescue import secure_weights, spare_places
@@ -49,7 +50,7 @@ def run(options: LaunchOptions, placement: Placement) -> int:
             for text in texts:
                 display.say(text)
             Path(options.out, "address").write_text(f"{shards.address}\n")
-            finished = 0 < int(first["settings"]["max_tokens"]) <= first["run_tokens"]
+            finished = budget_is_spent(first)
             display.say(_opening(options, shards.address, first["run_tokens"], finished))
             if not finished:
                 for change in changes(options, before, first["trained"]):
@@ -142,7 +143,7 @@ def _start_learners(options: LaunchOptions, placement: Placement, address: str) 
     # A learner whose variables disagree with the syncer's settings or keys would be refused.
     replaced = {f"DILOCO_{name.upper()}" for name in [*options.settings, "key_file", "syncer_key_file"]}
     inherited = {name: value for name, value in os.environ.items() if name not in replaced}
-    command = island.command(sys.executable, options.ranks, options.program)
+    command = island.command(sys.executable, options)
     learners = []
     for index, (name, seat) in enumerate(zip(options.names, placement.seats, strict=False)):
         own = variables_of_learner(index, options.learners, address, placement.keys, Path(options.out).absolute())

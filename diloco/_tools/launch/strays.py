@@ -6,8 +6,9 @@ import ctypes
 import os
 import signal
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from pathlib import Path
+from contextlib import contextmanager
+
+from diloco._tools.launch.processes import parents
 
 _PR_SET_CHILD_SUBREAPER = 36
 
@@ -37,9 +38,4 @@ def _kill_all_but(spared: set[int]) -> None:
 
 
 def _children() -> set[int]:
-    found = set()
-    for file in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError, IndexError):
-            if int((file / "stat").read_bytes().rpartition(b")")[2].split()[1]) == os.getpid():
-                found.add(int(file.name))
-    return found
+    return {pid for pid, parent in parents().items() if parent == os.getpid()}

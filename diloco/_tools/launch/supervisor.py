@@ -12,12 +12,15 @@ from diloco._errors import counted
 from diloco._shards import Status
 from diloco._tools.launch.child import Child, State
 from diloco._tools.launch.display import Display, Row
+from diloco._tools.launch.hang import budget_is_spent
 from diloco._tools.launch.island import FINISHED, SCRIPT_FAILED, describe_end
 from diloco._tools.launch.notices import Notices
 from diloco._tools.launch.options import LaunchOptions
 from diloco._tools.launch.rescue import move_off_full_disk
+from diloco._tools.launch.restarts import Restarts
 from diloco._tools.launch.shards import Shards
 from diloco._tools.launch.snapshots import Snapshots
+from diloco._tools.launch.watchdog import HUNG
 
 _POLL_S = 0.25
 _STEPS_PAST_BUDGET = 4  # a script that asks `optimizer.finished` has left its loop after at most two
@@ -49,6 +52,7 @@ class Supervisor:
         self._drained: set[str] = set()  # incarnations
         self._spare_places = spare_places
         self._fragments: dict[int, Status] = {}  # as last seen with weights
+        self._restarts = {child.name: Restarts(options.max_restarts) for child in [*learners, *shards.children]}
         self._killed: set[str] = set()
         self._notices = Notices()
         self._snapshots = Snapshots(options, shards.arguments, display.say)
@@ -59,7 +63,7 @@ class Supervisor:
 
     @property
     def spent(self) -> bool:
-        return bool(0 < self.budget <= self.status["run_tokens"])
+        return budget_is_spent(self.status)
 
     @property
     def last_status(self) -> Status:
@@ -82,6 +86,8 @@ class Supervisor:
                     else ""
                 )
                 self._stop(f"stopping: the learners deliver their work{hint}" if self._learners else "stopping")
+            if answered:
+                self._note_progress()
             for child in ended:
                 self._learner_ended(child)
             self._tend_shards()
@@ -139,6 +145,15 @@ class Supervisor:
             return True
         return False
 
+    def _note_progress(self) -> None:
+        now = time.monotonic()
+        for name in self._learners:
+            if row := self._row(name):
+                self._restarts[name].note(row["step"], now)
+        for child, shard in zip(self._shards.children, self.status.get("shards", [self.status]), strict=True):
+            if child.state is State.RUNNING:
+                self._restarts[child.name].note(shard.get("rounds_merged", 0), now)
+
     def _pass_on_notices(self) -> None:
         now = time.monotonic()
         texts = [] if self._stopping or self.spent else list(self._notices.interval(self.status, now))
@@ -165,7 +180,7 @@ class Supervisor:
     def _learner_ended(self, child: Child) -> None:
         code = child.returncode
         assert code is not None
-        how = "failed" if code == SCRIPT_FAILED else "died"
+        how = {SCRIPT_FAILED: "failed", HUNG: "hung"}.get(code, "died")
         if self._stopping:
             child.state = State.FAILED if child.name in self._killed else State.STOPPED
         elif code == 0 and self._has_finished(child):
@@ -192,14 +207,16 @@ class Supervisor:
         return bool(self.status["storage"]["failures"] and row and row["finished"])
 
     def _restart(self, child: Child, how: str) -> bool:
-        most = self._options.max_restarts
-        if child.restarts >= most:
+        restarts = self._restarts[child.name]
+        # Without a budget, a script that fails or hangs at its end would be repeated for ever.
+        pause_s = restarts.take(always_counts=not self.budget and child.returncode in (SCRIPT_FAILED, HUNG))
+        if pause_s is None:
             child.state = State.FAILED
-            restarts = counted(most, "restart is", "restarts are")
-            self._display.say(f"{child.name} {how}, and its {restarts} used up; see {child.log}")
+            used = counted(restarts.limit, "restart is", "restarts are")
+            self._display.say(f"{child.name} {how}, and its {used} used up; see {child.log}")
             return False
-        self._display.say(f"{child.name} {how}; restart {child.restarts + 1} of {most}; see {child.log}")
-        child.restart_soon()
+        self._display.say(f"{child.name} {how}; {restarts}; see {child.log}")
+        child.restart_after(pause_s)
         return True
 
     def _give_up(self, child: Child) -> None:
