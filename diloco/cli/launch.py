@@ -106,12 +106,36 @@ def launch(
             "spent without it. One that starts, computes, reads or writes has 12 times as long. 0 ends no learner.",
         ),
     ] = 900.0,
+    save_s: Annotated[
+        float,
+        typer.Option(min=1, max=86400, metavar="S", help="How long a cluster must leave for saving, after --stop-s."),
+    ] = 120.0,
+    http: Annotated[
+        str, typer.Option(metavar="HOST:PORT", help="The address of the page and metrics. Shard N uses PORT + N.")
+    ] = "127.0.0.1:0",
+    http_public: Annotated[
+        bool, typer.Option("--http-public", help="Allow an --http address that others can reach; HTTP has no keys.")
+    ] = False,
+    request: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME=QUANTITY",
+            help="With --kubernetes: learner_cpu, learner_memory, syncer_cpu, syncer_memory or storage; repeatable.",
+        ),
+    ] = None,
+    run_as: Annotated[
+        int | None,
+        typer.Option(
+            min=1, max=2**31 - 1, metavar="UID", help="With --kubernetes: the pods' user, for restricted pod security."
+        ),
+    ] = None,
 ) -> int:
     """Run a training script as a whole run: start the syncer and the learners, restart what dies, save the model."""
     from diloco._tools.launch import kubernetes as manifests
     from diloco._tools.launch import local
     from diloco._tools.launch import slurm as job
-    from diloco._tools.launch.options import LaunchOptions, checked_device, checked_settings
+    from diloco._tools.launch.options import LaunchOptions, checked_device, checked_http, checked_settings
+    from diloco._tools.launch.pods import checked_requests
     from diloco._tools.launch.run import run
 
     if slurm and kubernetes is not None:
@@ -119,11 +143,12 @@ def launch(
     for flag, given in (("--sbatch", sbatch), ("--syncer-node", syncer_node)):
         if given and not slurm:
             raise CommandError(f"{flag} has no effect without --slurm; add that, or leave it out")
-    if claim is not None and kubernetes is None:
-        raise CommandError("--claim has no effect without --kubernetes; add that, or leave it out")
-    for flag, seconds in (("--snapshot-every-s", snapshot_every_s), ("--hang-s", hang_s)):
+    for flag, used in (("--claim", claim), ("--request", request), ("--run-as", run_as)):
+        if used and kubernetes is None:
+            raise CommandError(f"{flag} has no effect without --kubernetes; add that, or leave it out")
+    for flag, seconds in (("--snapshot-every-s", snapshot_every_s), ("--hang-s", hang_s), ("--save-s", save_s)):
         if not math.isfinite(seconds):
-            raise CommandError(f"{flag}: expected a number of seconds, or 0 for never; got {seconds}")
+            raise CommandError(f"{flag}: expected a finite number of seconds, got {seconds}")
     if not module and kubernetes is None and not os.path.exists(script):
         is_starter = script.rstrip("0123456789.") in ("python", "torchrun")
         advice = f"leave out '{script}', which the launcher runs itself" if is_starter else "for a module add --module"
@@ -136,6 +161,7 @@ def launch(
         sbatch_words = shlex.split(" ".join(sbatch or []))
     except ValueError as error:
         raise CommandError(f"--sbatch: expected options as a shell reads them; {error}") from None
+    http_host, http_port = checked_http(http, http_public, shards)
     options = LaunchOptions(
         program=[*(["-m"] if module else []), script, *(arguments or [])],
         out=out,
@@ -155,6 +181,12 @@ def launch(
         from_snapshot=from_snapshot,
         claim=claim,
         hang_s=hang_s,
+        save_s=save_s,
+        http_host=http_host,
+        http_port=http_port,
+        http_public=http_public,
+        requests=checked_requests(request or []),
+        run_as=run_as,
     )
     if kubernetes is not None:
         return manifests.write(options, kubernetes)

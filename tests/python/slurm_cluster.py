@@ -62,6 +62,9 @@ def _configuration(directory: Path) -> str:
         "AuthInfo": f"socket={directory}/munge,cred_expire=5",  # a requeued job waits this long
         "ProctrackType": "proctrack/linuxproc",
         "TaskPlugin": "task/none",
+        "PreemptType": "preempt/partition_prio",
+        "PreemptMode": "REQUEUE",
+        "DefMemPerNode": 100,
         "MpiDefault": "none",
         "SelectType": "select/cons_tres",
         "SchedulerParameters": "sched_interval=1,batch_sched_delay=0",
@@ -73,5 +76,8 @@ def _configuration(directory: Path) -> str:
     }
     lines = [f"{key}={value}" for key, value in settings.items()]
     for index, node in enumerate(NODES):
-        lines.append(f"NodeName={node} NodeHostname={name} NodeAddr=127.0.0.1 Port={17001 + index} CPUs=2")
-    return "\n".join([*lines, "PartitionName=all Nodes=ALL Default=YES State=UP", ""])
+        lines.append(
+            f"NodeName={node} NodeHostname={name} NodeAddr=127.0.0.1 Port={17001 + index} CPUs=2 RealMemory=900"
+        )
+    lines.append("PartitionName=urgent Nodes=ALL PriorityTier=2 State=UP")
+    return "\n".join([*lines, "PartitionName=all Nodes=ALL Default=YES State=UP GraceTime=10", ""])

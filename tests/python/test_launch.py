@@ -160,6 +160,12 @@ def test_no_process_outlives_a_killed_launcher(program, tmp_path: Path) -> None:
         (["--gpus", "1", "--ranks", "2", SCRIPT], "at least one for each of 2 ranks"),
         (["--sbatch", "--time=1", SCRIPT], "no effect without --slurm"),
         (["--kubernetes", "image", SCRIPT], "expected --max-tokens"),
+        (["--kubernetes", "image", "--request", "storage=100", SCRIPT], "as in storage=64Gi"),
+        (["--kubernetes", "image", "--request", "memory=1Gi", SCRIPT], "expected one of learner_cpu"),
+        (["--claim", "mine", SCRIPT], "no effect without --kubernetes"),
+        (["--http", "0.0.0.0:9400", SCRIPT], "HTTP has no keys"),
+        (["--http", "9400", SCRIPT], "expected HOST:PORT"),
+        (["--snapshot-every-s", "nan", SCRIPT], "a finite number of seconds"),
         (["--out", SCRIPT, SCRIPT], "cannot make --out"),
     ],
 )

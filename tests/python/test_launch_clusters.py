@@ -6,19 +6,28 @@ import json
 import re
 import signal
 import sys
+import tempfile
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 from ended import gone
-from launch import run_diloco
+from launch import output_of, run_diloco
 from launched import SCRIPT, SMALL, assert_delivered, events, logs, saved_model, seen_by, training, until
 from slurm_cluster import Cluster
 
+from diloco._run_directory import RunDirectory
+from diloco._tools.launch import keys, slurm
 from diloco._tools.launch.options import LaunchOptions
-from diloco._tools.launch.placement import Placement
-from diloco._tools.launch.slurm import dialled_as, job_script
-from diloco.testing import Process
+from diloco._tools.launch.placement import Placement, dialled_as
+from diloco._tools.launch.slurm import job_script
+from diloco.recovery.parcel import unpack
+from diloco.recovery.snapshot import read_index
+from diloco.testing import Host, Process
+
+RECOVERS = Path(__file__).with_name("recovering_script.py")
 
 
 @pytest.mark.netns
@@ -37,6 +46,7 @@ def test_a_slurm_job_continues_after_a_requeue_and_a_lost_node_costs_one_learner
     assert cluster.ask("squeue", "-h", "-j", job, "-o", "%l %k") == "10:00 a b"
     first = [seen_by(out, training(out, name)) for name in ("learner-0", "learner-1")]
     assert [(seen["SLURMD_NODENAME"], seen["SLURM_CPUS_ON_NODE"]) for seen in first] == [("n1", "2"), ("n2", "2")]
+    assert "so it requests none" in done.stdout and "mem=1800M" in cluster.ask("scontrol", "show", "job", job)
     without_keys = run_diloco("status", (out / "address").read_text().strip(), place=cluster.host)
     assert without_keys.returncode == 1 and "wants keys" in without_keys.stderr
 
@@ -56,12 +66,40 @@ def test_a_slurm_job_continues_after_a_requeue_and_a_lost_node_costs_one_learner
     saved_model(out)
 
 
+@pytest.mark.netns
+@pytest.mark.timeout(300)
+@pytest.mark.usefixtures("warm_scripts")
+def test_a_preempted_job_is_saved_and_continues_with_its_optimizer_state(host, process, cleanup, tmp_path_factory):
+    home = tmp_path_factory.mktemp("slurm")
+    cluster, out = Cluster(home, host("cluster"), process), home / "run"
+    cleanup.callback(cluster.close)
+    words = ["launch", "--slurm", "--learners", 1, "--preset", "pretrain", "--max-restarts", 0, "--out", out, RECOVERS]
+    assert run_diloco(*words, env=cluster.env, place=cluster.host, cwd=home).returncode == 0
+    training(out, "learner-0")
+    cluster.ask("sbatch", "--partition=urgent", "--nodes=2", "--exclusive", "--output=/dev/null", "--wrap=true")
+    training(out, "learner-0", life=2)
+    said = (out / "logs/launch.log").read_text()
+    assert "The trained parameters are in" in said and "used up" not in said, said
+    seen = torch.load(home / "seen/start-0-0")
+    assert seen["step"] == seen["schedule"] == seen["counted"] > 0
+
+
+@pytest.mark.parametrize(("sbatch", "requested"), [([], True), (["-c", "32"], True), (["--gres=gpu:a100:8"], False)])
+def test_a_job_requests_a_gpu_for_each_rank_where_slurm_offers_them(sbatch, requested, monkeypatch, tmp_path) -> None:
+    monkeypatch.setattr(slurm, "_ask", lambda *_: "1")
+    monkeypatch.setattr("shutil.which", str)
+    slurm.submit(LaunchOptions([], str(tmp_path), 2, 8, 1, None, None, 60, save_s=900), sbatch)
+    wanted = (tmp_path / "job.sh").read_text().split()
+    assert ("--gpus-per-node=8" in wanted) == requested and "--signal=B:TERM@960" in wanted
+
+
 def test_a_job_takes_whole_nodes_unless_the_user_asks_for_cpus() -> None:
     options = LaunchOptions(["train.py"], "run", 4, 8, shards=1, gpus=8, max_restarts=3, stop_s=60)
     wanted = set(re.findall(r"#SBATCH (\S+)", job_script(options, ["--time=10"])))
     assert {"--exclusive", "--nodes=4", "--gpus-per-node=8", "--signal=B:TERM@180"} <= wanted
     for own in (["-c", "4"], ["--cpus-per-task=4"]):
         assert "--exclusive" not in job_script(options, own)
+    assert "--mem=0" in wanted and "--mem=0" not in job_script(options, ["--mem-per-gpu=80G"])
 
 
 @pytest.mark.parametrize(("node", "host", "bind"), [("127.0.0.1", "127.0.0.1", "0.0.0.0"), ("::1", "[::1]", "[::]")])
@@ -75,23 +113,38 @@ def write_manifests(tmp_path: Path, *words: object) -> dict[tuple[str, str], Any
     assert done.returncode == 0 and "never been run on a cluster" in done.stdout, done.stderr
     file = tmp_path / "My run/kubernetes.json"
     assert file.stat().st_mode & 0o077 == 0
-    items = json.loads(file.read_text())["items"]
-    return {(one["kind"], one["metadata"]["name"].removeprefix("diloco-my-run")): one for one in items}
+    assert '"PersistentVolumeClaim"' not in file.read_text()  # deleting the run keeps its model
+    items = [one for each in file.parent.glob("*.json") for one in json.loads(each.read_text())["items"]]
+    return {(one["kind"], re.sub(r"diloco-my-run(-[0-9a-f]{8})?", "", one["metadata"]["name"])): one for one in items}
+
+
+def test_each_run_has_names_of_its_own_and_keeps_them(tmp_path: Path) -> None:
+    def claim(home: str) -> str:
+        return write_manifests(tmp_path / home, "train.py")["PersistentVolumeClaim", ""]["metadata"]["name"]
+
+    assert claim("a") == claim("a") != claim("b")
+    (tmp_path / "released/My run").mkdir(parents=True)
+    keys.make_keys(tmp_path / "released/My run/keys")
+    assert claim("released") == "diloco-my-run"
 
 
 def test_manifests_fit_the_schemas_and_restart_one_learner_alone(tmp_path: Path) -> None:
     import kubernetes_validate
 
-    merging = ["--shards", 2, "--merge-device", "cuda", "--merge-threads", 6]
+    merging = ["--shards", 2, "--merge-device", "cuda", "--merge-threads", 6, "--run-as", 1000]
+    merging += ["--request", "storage=1Ti", "--request", "syncer-memory=200Gi", "--save-s", 900]
     manifests = write_manifests(tmp_path, "--learners", 4, "--ranks", 8, *merging, "train.py")
     (syncer,) = manifests["Job", "-syncer"]["spec"]["template"]["spec"]["containers"]
-    assert syncer["resources"] == {"requests": {"cpu": "12"}, "limits": {"nvidia.com/gpu": "2"}}
-    assert len(manifests) == 6
+    assert syncer["resources"] == {"requests": {"cpu": "12", "memory": "200Gi"}, "limits": {"nvidia.com/gpu": "2"}}
+    assert manifests["PersistentVolumeClaim", ""]["spec"]["resources"]["requests"] == {"storage": "1Ti"}
+    assert manifests["Job", "-syncer"]["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] == 960
+    assert len(manifests) == 7
     for one in manifests.values():
         kubernetes_validate.validate(one, "1.33", strict=True)
     learners = manifests["Job", "-learners"]["spec"]
     assert (learners["completionMode"], learners["parallelism"], learners["backoffLimitPerIndex"]) == ("Indexed", 4, 3)
-    assert learners["template"]["spec"]["containers"][0]["resources"] == {"limits": {"nvidia.com/gpu": "8"}}
+    (learner,) = learners["template"]["spec"]["containers"]
+    assert learner["resources"] == {"requests": {"cpu": "16", "memory": "64Gi"}, "limits": {"nvidia.com/gpu": "8"}}
     assert set(manifests["Secret", "-learners"]["stringData"]) == {"learner.secret", "syncer.public"}
     learners["backoffLimitPerPod"] = 1
     with pytest.raises(kubernetes_validate.ValidationError):
@@ -108,32 +161,74 @@ def mount_secret(secret: dict[str, Any], directory: Path, mode: int) -> None:
         (directory / name).symlink_to(f"..data/{name}")
 
 
+def node_of(manifests: dict[tuple[str, str], Any], address: str, host, tmp_path: Path) -> Host:
+    service = manifests["Service", "-syncer"]["metadata"]["name"]
+    (tmp_path / "hosts").write_text(f"127.0.0.1 localhost\n{address} {service}\n")
+    return host("node", hosts_file=tmp_path / "hosts")
+
+
+def start_pod(process, node: Host, home: Path, manifests: dict[tuple[str, str], Any], job: str, index=0) -> Process:
+    """The run's volume is `home/volume`."""
+    service = {"SERVICE_HOST": "10.0.0.9", "SERVICE_PORT": "29410", "SERVICE_PORT_SHARD_0": "29410"}
+    service |= {"PORT": "tcp://10.0.0.9:29410", "PORT_29410_TCP_ADDR": "10.0.0.9", "PORT_29410_TCP_PORT": "29410"}
+    of_services = {f"DILOCO_{name}{key}": value for name in ("", "SYNCER_") for key, value in service.items()}
+    pod, root = manifests["Job", job]["spec"]["template"]["spec"], Path(tempfile.mkdtemp(dir=home))
+    (container,) = pod["containers"]
+
+    def here(text: str) -> str:
+        return re.sub("/diloco/(?=secrets|mounted|run)", f"{root}/", text).replace("$$", "$")
+
+    mounts = {one["name"]: Path(here(one["mountPath"])) for one in container["volumeMounts"]}
+    mode = pod["volumes"][0]["secret"]["defaultMode"] | (0o440 if "fsGroup" in pod.get("securityContext", {}) else 0)
+    mount_secret(manifests["Secret", job], mounts["secrets"], mode)
+    if "private" in mounts:
+        mounts["private"].mkdir()
+    if "run" in mounts:
+        (home / "volume").mkdir(exist_ok=True)
+        mounts["run"].symlink_to(home / "volume")
+    env = {one["name"]: here(one.get("value", "0")).replace("$(INDEX)", str(index)) for one in container["env"]}
+    argv = [sys.executable if word == "python" else here(word) for word in container["command"]]
+    return process(Process, argv, name=job, env=env | of_services, place=node, cwd=home)
+
+
+@pytest.mark.netns
+@pytest.mark.timeout(300)
+@pytest.mark.usefixtures("warm_starts")
+def test_pods_go_back_to_a_snapshot_although_an_earlier_one_still_trains(host, process, tmp_path: Path) -> None:
+    words = ["--learners", 1, "--preset", "pretrain", "--claim", "shared", "--run-as", 1000, "--shards", 2]
+    words += ["--http", "0.0.0.0:9400", "--http-public"]
+    manifests = write_manifests(tmp_path, *words, "--snapshot-every-s", 0.2, RECOVERS)
+    node, run = node_of(manifests, "::1", host, tmp_path), RunDirectory(tmp_path / "volume")
+    start = partial(start_pod, process, node, tmp_path)
+    syncer, earlier = start(manifests, "-syncer"), start(manifests, "-learners")
+    until(lambda: len(run.taken()) >= 2, lambda: syncer.tail() + earlier.tail())
+    port = manifests["Service", "-syncer"]["spec"]["ports"][-1]["port"]
+    scrape = f"import http.client as h; c = h.HTTPConnection('127.0.0.2', {port}); c.request('GET', '/metrics')"
+    assert 'shard="1"' in output_of(sys.executable, "-c", f"{scrape}; print(c.getresponse().read())", place=node)
+    syncer.send_signal(signal.SIGTERM)
+    assert syncer.wait() == 143, syncer.tail()
+
+    good = run.taken()[0]
+    manifests = write_manifests(tmp_path, *words, "--from-snapshot", good.name, RECOVERS)
+    assert write_manifests(tmp_path, *words, "--from-snapshot", good.name, RECOVERS) == manifests
+    syncer = start(manifests, "-syncer")
+    syncer.wait_line("allow-list", stream="stdout")
+    start(manifests, "-learners")
+    training(run.path, "learner-0", life=2)
+    recovered = sorted(events(run.path, "recover"), key=lambda event: event["fragment"])
+    assert [event["from_version"] for event in recovered] == read_index(good)["versions"]
+    steps = unpack(good / "learner-0-part-0.safetensors")["account"]["steps"]
+    assert torch.load(tmp_path / "seen/start-0-0")["step"] == steps
+
+
 @pytest.mark.netns
 @pytest.mark.timeout(300)
 @pytest.mark.usefixtures("warm_scripts")
 def test_the_pods_of_the_manifests_train_to_the_budget(host, process, tmp_path: Path) -> None:
     (tmp_path / "run.toml").write_text("sync_every = 8\nnum_fragments = 4\n")
-    manifests = write_manifests(tmp_path, "--learners", 1, "--config", tmp_path / "run.toml", SCRIPT, "a:9", tmp_path)
-    (tmp_path / "hosts").write_text("127.0.0.1 localhost diloco-my-run-syncer\n")
-    node, out = host("node", hosts_file=tmp_path / "hosts"), tmp_path / "volume"
-    service = {"SERVICE_HOST": "10.0.0.9", "SERVICE_PORT": "29410", "SERVICE_PORT_SHARD_0": "29410"}
-    service |= {"PORT": "tcp://10.0.0.9:29410", "PORT_29410_TCP_ADDR": "10.0.0.9", "PORT_29410_TCP_PORT": "29410"}
-    of_services = {f"DILOCO_{name}{key}": value for name in ("", "SYNCER_") for key, value in service.items()}
-
-    def start(job: str) -> Process:
-        pod = manifests["Job", job]["spec"]["template"]["spec"]
-        secrets = tmp_path / f"secrets{job}"
-        if not secrets.exists():
-            mount_secret(manifests["Secret", job], secrets, pod["volumes"][0]["secret"]["defaultMode"])
-
-        def here(text: str) -> str:
-            return text.replace("/diloco/secrets", str(secrets)).replace("/diloco/run", str(out))
-
-        (container,) = pod["containers"]
-        env = {one["name"]: here(one.get("value", "0")).replace("$(INDEX)", "0") for one in container["env"]}
-        argv = [sys.executable, *map(here, container["command"][1:])]
-        return process(Process, argv, name=job, env=env | of_services, place=node)
-
+    manifests = write_manifests(tmp_path, "--learners", 2, "--config", tmp_path / "run.toml", SCRIPT, "a:9", tmp_path)
+    start = partial(start_pod, process, node_of(manifests, "127.0.0.1", host, tmp_path), tmp_path, manifests)
+    out = tmp_path / "volume"
     learner = start("-learners")
     learner.wait_line("waiting for the syncer")
     syncer = start("-syncer")
@@ -144,6 +239,10 @@ def test_the_pods_of_the_manifests_train_to_the_budget(host, process, tmp_path: 
 
     (tmp_path / "hurry").touch()
     assert start("-learners").wait() == 0
+    syncer.wait_line("in case learner-1 should still start", stream="stdout")
+    late = start("-learners", 1)
+    assert late.wait() == 0 and "the script is not started" in late.tail()
+    syncer.send_signal(signal.SIGTERM)
     assert syncer.wait() == 0, syncer.tail()
     assert_delivered(out, events(out, "join")[-1])
     saved_model(out)

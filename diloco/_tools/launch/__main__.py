@@ -12,7 +12,10 @@ from diloco._tools.launch.run import run
 @exits("launch", {OSError: 1})
 def main() -> int:
     options = LaunchOptions(**json.loads(sys.argv[2]))
-    return run(options, {"slurm": slurm.placement, "kubernetes": kubernetes.placement}[sys.argv[1]](options))
+    status = run(options, {"slurm": slurm.placement, "kubernetes": kubernetes.placement}[sys.argv[1]](options))
+    if sys.argv[1] == "slurm":
+        slurm.await_requeue(status)
+    return status
 
 
 if __name__ == "__main__":

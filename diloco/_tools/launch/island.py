@@ -10,6 +10,7 @@ import gc
 import logging
 import os
 import signal
+import socket
 import sys
 import tempfile
 import time
@@ -18,8 +19,10 @@ from itertools import takewhile
 
 import diloco
 from diloco._shards import Status
+from diloco._tools.launch.hang import budget_is_spent
 from diloco._tools.launch.options import LaunchOptions
 from diloco._tools.launch.output import lossy_output
+from diloco._tools.launch.placement import dialled_as
 from diloco._tools.launch.restarts import HEALTHY_S
 from diloco._tools.launch.tied import tied
 from diloco._tools.launch.watchdog import Watchdog
@@ -42,14 +45,17 @@ def describe_end(returncode: int) -> str:
     return f"was killed by signal {-returncode} ({signal.strsignal(-returncode)})"
 
 
-def _wait_for_syncer(address: str) -> Status:
+def _wait_for_syncer(address: str, in_pod: bool) -> Status:
     """A learner that started without its syncer would train alone, from weights of its own."""
     deadline = time.monotonic() + _WAIT_FOR_SYNCER_S
     said = False
     while True:
         try:
-            return diloco.status(address)
-        except ConnectionError as error:
+            if in_pod:  # the Service may have only an IPv6 address
+                shards = (one.rpartition(":") for one in address.split(","))
+                os.environ["DILOCO_SYNCER"] = ",".join(f"{dialled_as(host)}:{port}" for host, _, port in shards)
+            return diloco.status(os.environ["DILOCO_SYNCER"])
+        except (ConnectionError, socket.gaierror) as error:
             if time.monotonic() > deadline:
                 sys.exit(f"diloco launch: no syncer within {_WAIT_FOR_SYNCER_S:g} s: {error}")
             if not said:
@@ -94,7 +100,10 @@ def _torchrun(ranks: int, program: list[str], scratch: str) -> int:
 def main() -> int:
     own = dict(word.partition("=")[::2] for word in takewhile(lambda word: word.startswith("--"), sys.argv[1:]))
     ranks, *program = sys.argv[1 + len(own) :]
-    status = _wait_for_syncer(os.environ["DILOCO_SYNCER"])
+    status = _wait_for_syncer(os.environ["DILOCO_SYNCER"], "--in-pod" in own)
+    if "--in-pod" in own and budget_is_spent(status):
+        print("diloco launch: the run has spent its budget, so the script is not started", file=sys.stderr)
+        return 0
     watchdog = Watchdog(float(own.get("--hang-s", 0)), float(own.get("--stop-s", 60)), status)
     with closing(watchdog), tempfile.TemporaryDirectory(prefix="diloco-torchrun-") as scratch, lossy_output():
         code = _torchrun(int(ranks), program, scratch)

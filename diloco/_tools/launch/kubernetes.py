@@ -2,28 +2,31 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import re
 import shlex
+from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from diloco import config
 from diloco._tools.command import CommandError
-from diloco._tools.launch import island, keys
+from diloco._tools.launch import island, keys, pods
 from diloco._tools.launch.cores import divide
 from diloco._tools.launch.options import LaunchOptions
-from diloco._tools.launch.placement import Placement, variables_of_learner
+from diloco._tools.launch.placement import Placement, dialled_as, variables_of_learner
+from diloco._tools.launch.pods import SECRETS, Manifest
 from diloco._tools.launch.restarts import Restarts
 
-Manifest = dict[str, Any]
-_RUN, _SECRETS = Path("/diloco/run"), Path("/diloco/secrets")
+_RUN = Path("/diloco/run")
 _FIRST_PORT = 29410  # clear of torchrun's defaults
-_SAVE_S = 120
-_VOLUME = "100Gi"
+_LEARNER_GRACE_S = 40  # torchrun gives its ranks 30 s
 _WARNING = "These manifests are checked against the schemas of Kubernetes, and have never been run on a cluster."
+_EVICTED = {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]}
 
 
 def write(options: LaunchOptions, image: str) -> int:
@@ -33,103 +36,139 @@ def write(options: LaunchOptions, image: str) -> int:
         raise CommandError(str(error)) from None
     if options.settings.get("max_tokens", "0") == "0":
         raise CommandError("--kubernetes: expected --max-tokens, by which the syncer's Job knows when the run is over")
+    if options.merge_device not in ("", "cpu", "cuda", "cuda:0"):
+        raise CommandError(f"--merge-device: a pod has its own GPUs, so expected cuda; got {options.merge_device}")
     options.make_directory()
-    keys.make_keys(options.keys)
+    run = _name_and_keys(options)
     if options.from_snapshot is not None:
         keys.shut_out_earlier_learners(options.keys, Path(options.from_snapshot).name)
-    file = Path(options.out, "kubernetes.json")
-    text = json.dumps({"apiVersion": "v1", "kind": "List", "items": manifests(options, image)}, indent=1)
-    file.touch(mode=0o600)  # it has the secret keys
-    file.write_text(f"{text}\n")
-    start = shlex.join(["kubectl", "apply", "-f", str(file)])
-    print(f"Wrote {file}, which contains secret keys. Start the run with `{start}`.\n{_WARNING}")
-    if options.from_snapshot is not None:
-        run = _name(options)
-        print(f"First end the earlier Jobs with `kubectl delete --cascade=foreground job {run}-syncer {run}-learners`.")
-    if not options.claim:
-        print(
-            "Without --claim the learners cannot reach the run's volume, so their optimizer state starts fresh when "
-            "the run is continued or goes back to a snapshot."
-        )
+    # The claim has a file of its own, so that deleting the run's Jobs does not delete the model.
+    files = {} if options.claim else {"volume.json": [_volume(options, run)]}
+    files["kubernetes.json"] = [*_syncer(options, run, image), *_learners(options, run, image)]
+    start = _apply(options, *files)
+    for name, items in (files | {"reader.json": [_reader(options, run, image)]}).items():
+        Path(options.out, name).touch(mode=0o600)  # one has the secret keys
+        text = json.dumps({"apiVersion": "v1", "kind": "List", "items": items}, indent=1)
+        Path(options.out, name).write_text(f"{text}\n")
+    print(f"Wrote {Path(options.out, 'kubernetes.json')}, which contains secret keys. Start the run with {start}.")
+    print("\n".join([*_advice(options, run), _WARNING]))
     return 0
 
 
 def placement(options: LaunchOptions) -> Placement:
     """Inside the syncer's pod."""
-    cores = divide(options, ranks=0, ranks_have_gpus=False)
-    return Placement([], os.environ["SYNCER_SERVICE"], Path(os.environ["SYNCER_KEYS"]), _FIRST_PORT, cores=cores)
+    cores, host = divide(options, ranks=0, ranks_have_gpus=False), os.environ["SYNCER_SERVICE"]
+    with suppress(OSError):  # the name may not be known yet
+        host = dialled_as(host)
+    return Placement([], host, Path(os.environ["SYNCER_KEYS"]), _FIRST_PORT, cores=cores)
 
 
-def _name(options: LaunchOptions) -> str:
-    return "diloco-" + re.sub(r"[^a-z0-9]+", "-", Path(options.out).absolute().name.lower())[:36].strip("-")
+def _name_and_keys(options: LaunchOptions) -> str:
+    """A new run is named after its key too. A run whose keys have no name beside them keeps the one of its volume."""
+    words = re.sub(r"[^a-z0-9]+", "-", Path(options.out).absolute().name.lower())
+    file = options.keys / "name"
+    if not options.keys.exists():
+        keys.make_keys(options.keys)
+        digest = hashlib.sha256((options.keys / "syncer.public").read_bytes()).hexdigest()[:8]
+        file.write_text("-".join(filter(None, ["diloco", words[:27].strip("-"), digest])))
+    return file.read_text().strip() if file.exists() else f"diloco-{words[:36].strip('-')}"
 
 
-def manifests(options: LaunchOptions, image: str) -> list[Manifest]:
-    run = _name(options)
-    syncer, learners = f"{run}-syncer", f"{run}-learners"
-    ports = range(_FIRST_PORT, _FIRST_PORT + options.shards)
-    secrets = _contents(options.keys, keys.SYNCER_FILES)
+def _apply(options: LaunchOptions, *names: str) -> str:
+    return f"`kubectl apply {' '.join(f'-f {shlex.quote(str(Path(options.out, name)))}' for name in names)}`"
+
+
+def _advice(options: LaunchOptions, run: str) -> Iterator[str]:
+    if options.from_snapshot is not None:
+        yield f"First end the earlier Jobs with `kubectl delete --cascade=foreground job {run}-syncer {run}-learners`."
+    requests = ", ".join(f"{name}={quantity}" for name, quantity in pods.requests_of(options).items())
+    yield (
+        f"Fit the requests to your model with --request; they are {requests}. For each billion parameters, the volume "
+        f"needs about 28 GB, and {8 + 16 * options.learners} GB more for each snapshot."
+    )
+    if not options.claim:
+        yield (
+            "Without --claim the learners have no volume. Files that they write are lost, and their optimizer state "
+            "starts fresh when the run is continued or goes back to a snapshot."
+        )
+    yield (
+        f"Afterwards, fetch the model with {_apply(options, 'reader.json')} and "
+        f"`kubectl cp {run}-reader:{_RUN}/model.safetensors model.safetensors`."
+    )
+
+
+def _syncer(options: LaunchOptions, run: str, image: str) -> list[Manifest]:
+    name, secrets = f"{run}-syncer", _contents(options.keys, keys.SYNCER_FILES)
     inside = replace(options, out=str(_RUN))
     if options.from_snapshot is not None and Path(options.from_snapshot).is_relative_to(options.out):
         inside = replace(inside, from_snapshot=str(_RUN / Path(options.from_snapshot).relative_to(options.out)))
     if options.config:
         secrets["settings.toml"] = config.document(options.config, "settings file")
-        inside = replace(inside, config=str(_SECRETS / "settings.toml"))
-
+        inside = replace(inside, config=str(SECRETS / "settings.toml"))
     launcher = ["python", "-P", "-m", "diloco._tools.launch", "kubernetes", inside.as_json()]
-    syncer_pod = _pod(syncer, image, launcher, {"SYNCER_SERVICE": syncer, "SYNCER_KEYS": str(_SECRETS)}, _SAVE_S)
-    syncer_pod["spec"]["containers"][0]["resources"] = _resources_of_syncer(options)
-
-    address = ",".join(f"{syncer}:{port}" for port in ports)
-    variables = variables_of_learner("$(INDEX)", options.learners, address, _SECRETS, _RUN if options.claim else None)
-    learner_pod = _pod(learners, image, island.command("python", options, in_pod=True), variables, 40)
-    learner_pod["spec"]["volumes"].append({"name": "shm", "emptyDir": {"medium": "Memory"}})  # NCCL and DataLoader
-    container = learner_pod["spec"]["containers"][0]
-    container["volumeMounts"].append({"name": "shm", "mountPath": "/dev/shm"})
-    index = {"fieldRef": {"fieldPath": "metadata.annotations['batch.kubernetes.io/job-completion-index']"}}
-    container["env"].insert(0, {"name": "INDEX", "valueFrom": index})
-    if gpus := options.ranks if options.gpus is None else options.gpus:
-        container["resources"] = {"limits": {"nvidia.com/gpu": str(gpus)}}
-
-    mount = {"name": "run", "mountPath": str(_RUN)} | ({"subPath": run} if options.claim else {})
-    for pod in (syncer_pod, learner_pod) if options.claim else (syncer_pod,):
-        pod["spec"]["volumes"].append({"name": "run", "persistentVolumeClaim": {"claimName": options.claim or run}})
-        pod["spec"]["containers"][0]["volumeMounts"].append(mount)
-
-    # Evictions do not count as failures, and a pod is replaced only when its predecessor has ended.
-    disruption = {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]}
-    job = {"podFailurePolicy": {"rules": [disruption]}, "podReplacementPolicy": "Failed"}
-    rules = [disruption, _at_status(island.ENDED_AFTER_BUDGET, "FailIndex")]
-    if options.max_restarts is None:
-        rules.append(_at_status(island.ENDED_AFTER_TRAINING, "Ignore"))
-    limit = Restarts(options.max_restarts).limit
-    each_alone = {"completionMode": "Indexed", "backoffLimitPerIndex": limit, "podFailurePolicy": {"rules": rules}}
-    each_alone |= {"completions": options.learners, "parallelism": options.learners}
-    volume = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": _VOLUME}}}
-    service = {"selector": {"app": syncer}, "ports": [{"name": f"shard-{p - _FIRST_PORT}", "port": p} for p in ports]}
+    pod = pods.pod(options, name, image, launcher, {"SYNCER_SERVICE": name, "SYNCER_KEYS": str(SECRETS)})
+    pods.mount_secret(pod, name, options)
+    _mount_run(pod, options, run)
+    gpus = options.syncer_gpus or int(options.merge_device == "cuda:0")
+    pod["spec"]["containers"][0]["resources"] = pods.resources(options, "syncer", gpus)
+    pod["spec"]["terminationGracePeriodSeconds"] = round(options.stop_s + options.save_s)
+    ports = [{"name": f"shard-{index}", "port": _FIRST_PORT + index} for index in range(options.shards)]
+    if options.http_public and options.http_port:
+        ports += [{"name": f"http-{index}", "port": options.http_port + index} for index in range(options.shards)]
     return [
-        _object("Secret", syncer, stringData=secrets),
-        _object("Secret", learners, stringData=_contents(options.keys, keys.LEARNER_FILES)),
-        *([] if options.claim else [_object("PersistentVolumeClaim", run, spec=volume)]),
-        _object("Service", syncer, spec=service),
-        _object("Job", syncer, spec=job | {"backoffLimit": limit, "template": syncer_pod}),
-        _object("Job", learners, spec=job | each_alone | {"template": learner_pod}),
+        _object("Secret", name, stringData=secrets),
+        _object("Service", name, spec={"selector": {"app": name}, "ports": ports}),
+        _job(name, pod, [], backoffLimit=Restarts(options.max_restarts).limit),
     ]
 
 
-def _at_status(status: int, action: str) -> Manifest:
-    return {"action": action, "onExitCodes": {"operator": "In", "values": [status]}}
+def _learners(options: LaunchOptions, run: str, image: str) -> list[Manifest]:
+    name = f"{run}-learners"
+    address = ",".join(f"{run}-syncer:{_FIRST_PORT + index}" for index in range(options.shards))
+    variables = variables_of_learner("$(INDEX)", options.learners, address, SECRETS, _RUN if options.claim else None)
+    pod = pods.pod(options, name, image, island.command("python", options, in_pod=True), variables)
+    pods.mount_secret(pod, name, options)
+    pods.mount(pod, "shm", {"emptyDir": {"medium": "Memory"}}, Path("/dev/shm"))  # NCCL and DataLoader
+    if options.claim:
+        _mount_run(pod, options, run)
+    pod["spec"]["terminationGracePeriodSeconds"] = _LEARNER_GRACE_S
+    container = pod["spec"]["containers"][0]
+    index = {"fieldRef": {"fieldPath": "metadata.annotations['batch.kubernetes.io/job-completion-index']"}}
+    container["env"].insert(0, {"name": "INDEX", "valueFrom": index})
+    container["resources"] = pods.resources(options, "learner", options.ranks if options.gpus is None else options.gpus)
+    actions = {island.ENDED_AFTER_BUDGET: "FailIndex"}
+    if options.max_restarts is None:
+        actions[island.ENDED_AFTER_TRAINING] = "Ignore"
+    rules = [{"action": do, "onExitCodes": {"operator": "In", "values": [code]}} for code, do in actions.items()]
+    each_alone = {"completionMode": "Indexed", "backoffLimitPerIndex": Restarts(options.max_restarts).limit}
+    return [
+        _object("Secret", name, stringData=_contents(options.keys, keys.LEARNER_FILES)),
+        _job(name, pod, rules, completions=options.learners, parallelism=options.learners, **each_alone),
+    ]
 
 
-def _resources_of_syncer(options: LaunchOptions) -> Manifest:
-    resources = {}
-    if options.merge_threads:
-        resources["requests"] = {"cpu": str(options.shards * options.merge_threads)}
-    if options.merge_device.startswith("cuda"):
-        if options.merge_device not in ("cuda", "cuda:0"):
-            raise CommandError(f"--merge-device: a pod has its own GPUs, so expected cuda; got {options.merge_device}")
-        resources["limits"] = {"nvidia.com/gpu": str(options.syncer_gpus or 1)}
-    return resources
+def _volume(options: LaunchOptions, run: str) -> Manifest:
+    size = {"requests": {"storage": pods.requests_of(options)["storage"]}}
+    return _object("PersistentVolumeClaim", run, spec={"accessModes": ["ReadWriteOnce"], "resources": size})
+
+
+def _reader(options: LaunchOptions, run: str, image: str) -> Manifest:
+    """`kubectl cp` cannot read from a pod that has ended."""
+    pod = pods.pod(options, f"{run}-reader", image, ["sleep", "86400"], {})
+    pod["spec"]["containers"][0]["resources"] = {"requests": {"cpu": "100m", "memory": "128Mi"}}
+    _mount_run(pod, options, run)
+    return _object("Pod", f"{run}-reader", spec=pod["spec"])
+
+
+def _mount_run(pod: Manifest, options: LaunchOptions, run: str) -> None:
+    claim = {"persistentVolumeClaim": {"claimName": options.claim or run}}
+    pods.mount(pod, "run", claim, _RUN, **({"subPath": run} if options.claim else {}))
+
+
+def _job(name: str, pod: Manifest, rules: list[Manifest], **spec: Any) -> Manifest:
+    """Evictions do not count as failures, and a pod is replaced only when its predecessor has ended."""
+    policy = {"podFailurePolicy": {"rules": [_EVICTED, *rules]}, "podReplacementPolicy": "Failed"}
+    return _object("Job", name, spec=policy | spec | {"template": pod})
 
 
 def _contents(directory: Path, names: tuple[str, ...]) -> dict[str, str]:
@@ -139,21 +178,3 @@ def _contents(directory: Path, names: tuple[str, ...]) -> dict[str, str]:
 def _object(kind: str, name: str, **body: Any) -> Manifest:
     metadata = {"name": name, "annotations": {"diloco/status": _WARNING}}
     return {"apiVersion": "batch/v1" if kind == "Job" else "v1", "kind": kind, "metadata": metadata, **body}
-
-
-def _pod(name: str, image: str, command: list[str], variables: dict[str, str], grace_s: int) -> Manifest:
-    """It mounts the Secret of its own name."""
-    container = {
-        "name": "diloco",
-        "image": image,
-        "command": [word.replace("$", "$$") for word in command],  # Kubernetes expands $(NAME)
-        "env": [{"name": variable, "value": value} for variable, value in variables.items()],
-        "volumeMounts": [{"name": "secrets", "mountPath": str(_SECRETS), "readOnly": True}],
-    }
-    spec = {
-        "restartPolicy": "Never",
-        "terminationGracePeriodSeconds": grace_s,
-        "containers": [container],
-        "volumes": [{"name": "secrets", "secret": {"secretName": name, "defaultMode": 0o400}}],
-    }
-    return {"metadata": {"labels": {"app": name}}, "spec": spec}

@@ -34,6 +34,12 @@ class LaunchOptions:
     keep_snapshots: int = 3
     from_snapshot: str | None = None
     hang_s: float = 900.0  # 0 ends no learner
+    save_s: float = 120.0  # that a cluster must leave for the last rounds and the model
+    http_host: str = "127.0.0.1"
+    http_port: int = 0  # of shard 0; with 0 the kernel chooses every port
+    http_public: bool = False
+    requests: dict[str, str] = field(default_factory=dict)  # of Kubernetes resources
+    run_as: int | None = None  # the user of the pods
     claim: str | None = None  # of a Kubernetes volume that all pods share
 
     @property
@@ -94,6 +100,22 @@ def checked_device(given: str | None, on_cluster: bool) -> str:
     if on_cluster and not re.fullmatch(r"|cpu|cuda(:\d+)?", device):
         raise CommandError(f"--merge-device: expected cuda, or a GPU to share such as cuda:0; got '{given}'")
     return device
+
+
+def checked_http(address: str, public: bool, shards: int) -> tuple[str, int]:
+    """The host and the first port."""
+    found = re.fullmatch(r"([\w.-]+|\[[0-9a-fA-F:]+\]):([0-9]{1,5})", address.strip())
+    if not found or int(found[2]) + shards > 65536:
+        raise CommandError(f"--http: expected HOST:PORT, such as 0.0.0.0:9400; got '{address}'")
+    is_loopback = re.fullmatch(r"localhost|127\.[0-9.]+|\[::1\]", found[1]) is not None
+    if public and is_loopback:
+        raise CommandError("--http-public has no effect on a loopback address; add --http 0.0.0.0:9400")
+    if not public and not is_loopback:
+        raise CommandError(
+            f"--http: other machines can reach {found[1]}, and HTTP has no keys; expected a loopback address, or "
+            "--http-public if all of them may read the run's status"
+        )
+    return found[1], int(found[2])
 
 
 def checked_settings(pairs: list[str], preset: str | None, max_tokens: str | None) -> dict[str, str]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import socket
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -27,12 +29,19 @@ class Placement:
     signals_all: bool = False  # whether the cluster ends a run with SIGTERM to all of its processes at once
     cores: Cores = field(default_factory=lambda: Cores(1, 1))
     shard_gpus: list[str] = field(default_factory=list)  # empty if the shards see what the launcher sees
+    preempted: Callable[[], bool] = bool  # whether the cluster is about to take the job's nodes away
 
     @property
     def bind(self) -> str:
         if self.keys is None:
             return self.host
         return "[::]" if self.host.startswith("[") else "0.0.0.0"
+
+
+def dialled_as(node: str) -> str:
+    """A node without an IPv4 address is named by its IPv6 address, in brackets."""
+    found = socket.getaddrinfo(node, None)
+    return node if any(family == socket.AF_INET for family, *_ in found) else f"[{found[0][4][0]}]"
 
 
 def variables_of_learner(

@@ -56,10 +56,10 @@ def run(options: LaunchOptions, placement: Placement) -> int:
                 for change in changes(options, before, first["trained"]):
                     display.say(change)
                 display.say(_where_it_merges(options, placement.cores))
-                display.say(_where_to_watch(shards.urls))
+                display.say(_where_to_watch(shards.urls, options.http_public))
             learners = [] if finished else _start_learners(options, placement, shards.address)
             places = spare_places(options, lasting_host=bool(placement.seats))
-            supervisor = Supervisor(options, shards, learners, first, display, signals, places)
+            supervisor = Supervisor(options, shards, learners, first, display, signals, places, placement.preempted)
             if not finished:
                 supervisor.run()
             display.close()
@@ -133,10 +133,12 @@ def _where_it_merges(options: LaunchOptions, cores: Cores) -> str:
     return f"{who} merges {where}. The sync interval to expect follows in the first sync. {cores.warning}".strip()
 
 
-def _where_to_watch(urls: list[str]) -> str:
+def _where_to_watch(urls: list[str], public: bool) -> str:
     metrics = ", ".join(f"{url}metrics" for url in urls)
+    if public:
+        return f"Watch it at {urls[0]} in a browser. Prometheus can scrape {metrics}"
     host = f"the launcher's machine (host name '{socket.gethostname()}')"
-    return f"Watch it at {urls[0]} in a browser on {host}. Prometheus can scrape {metrics}"
+    return f"Watch it at {urls[0]} in a browser on {host}. Only there can Prometheus scrape {metrics} (see --http)."
 
 
 def _start_learners(options: LaunchOptions, placement: Placement, address: str) -> list[Child]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import signal
+import socket
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -22,6 +23,7 @@ from diloco._tools.launch.placement import Placement
 
 _PROGRAM = Path(diloco.__file__).parent / "bin" / "diloco-syncer"
 _ANSWER_S = 2.0
+_LOOPBACK_OF = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}
 
 
 class Ports(NamedTuple):
@@ -37,9 +39,12 @@ def syncer_command(
     with_torch = [sys.executable, "-P", "-m", "diloco", "syncer", "--merge-device", options.merge_device]
     command = with_torch if options.merge_device else [str(_PROGRAM)]
     command += ["--merge-threads", str(placement.cores.of_shard)]
-    command += ["--bind", f"{placement.bind}:{ports.syncer}", "--http", f"127.0.0.1:{ports.http}"]
+    command += ["--bind", f"{placement.bind}:{ports.syncer}", "--http", f"{options.http_host}:{ports.http}"]
+    if options.http_public:
+        command.append("--http-public")
     if others:
-        command += ["--http-shards", ",".join(f"127.0.0.1:{other.http}" for other in others)]
+        host = _LOOPBACK_OF.get(options.http_host, options.http_host)
+        command += ["--http-shards", ",".join(f"{host}:{other.http}" for other in others)]
     command += ["--shard", f"{index}/{options.shards}", "--state-dir", str(options.state)]
     command += ["--event-log", str(Path(options.out, f"events{suffix}.jsonl"))]
     command += ["--endpoint-file", str(_endpoint_file(options, index))]
@@ -73,7 +78,9 @@ class Shards:
         for index, child in enumerate(self.children):
             child.command = self._command(options, index)
         self.address = ",".join(f"{placement.host}:{one.syncer}" for one in ports)
-        self.urls = [f"http://127.0.0.1:{one.http}/" for one in ports]
+        name = placement.host if placement.keys else socket.gethostname()
+        host = name if options.http_host in _LOOPBACK_OF else options.http_host
+        self.urls = [f"http://{host}:{one.http}/" for one in ports]
         self._loopback = ",".join(f"127.0.0.1:{one.syncer}" for one in ports)
         self._keys: dict[str, Any] = {
             "key_file": placement.keys / "operator.secret" if placement.keys else "",
@@ -121,7 +128,9 @@ class Shards:
 def _start(options: LaunchOptions, placement: Placement, index: int, others: Sequence[Ports]) -> Child:
     _endpoint_file(options, index).unlink(missing_ok=True)
     name = f"syncer-{index}" if options.shards > 1 else "syncer"
-    ports = Ports(placement.first_port and placement.first_port + index)
+    ports = Ports(
+        placement.first_port and placement.first_port + index, options.http_port and options.http_port + index
+    )
     ended_by = signal.SIGINT if placement.signals_all else signal.SIGTERM  # it must outlast the learners' delivery
     command = syncer_command(options, placement, index, ports, others)
     variables = os.environ | {"OMP_NUM_THREADS": str(placement.cores.of_shard)}

@@ -6,9 +6,12 @@ import os
 import re
 import shlex
 import shutil
-import socket
+import signal
 import subprocess
 import sys
+import time
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from diloco._errors import counted
@@ -17,9 +20,10 @@ from diloco._tools.launch.cores import divide
 from diloco._tools.launch.going_back import wanted_snapshot
 from diloco._tools.launch.keys import make_keys
 from diloco._tools.launch.options import LaunchOptions
-from diloco._tools.launch.placement import Placement, Seat
+from diloco._tools.launch.placement import Placement, Seat, dialled_as
 
-_SAVE_S = 120  # for the last rounds and the model, after the learners have left
+_NAMES_GPUS = re.compile(r"-G|--gpus|--gres|--tres-per-task")
+_NAMES_MEMORY = re.compile(r"--mem($|=|-per-)")
 _SHARES_A_NODE = re.compile(r"-c|--cpus-per-|--oversubscribe|-s$")
 
 
@@ -30,6 +34,8 @@ def submit(options: LaunchOptions, sbatch: list[str]) -> int:
     options.make_directory()
     make_keys(options.keys)
     script = Path(options.out, "job.sh")
+    if options.gpus is None and not options.syncer_gpus and not any(map(_NAMES_GPUS.match, sbatch)):
+        options = _with_gpus_if_offered(options, sbatch, script)
     script.write_text(job_script(options, sbatch))
     job = _ask("sbatch", "--parsable", *sbatch, str(script.absolute())).partition(";")[0]
     print(
@@ -38,6 +44,18 @@ def submit(options: LaunchOptions, sbatch: list[str]) -> int:
         f"`scancel --batch --signal=TERM {job}` stops it and saves the model."
     )
     return 0
+
+
+def _with_gpus_if_offered(options: LaunchOptions, sbatch: list[str], script: Path) -> LaunchOptions:
+    wanted = replace(options, gpus=options.ranks)
+    script.write_text(job_script(wanted, sbatch))
+    try:
+        _ask("sbatch", "--test-only", *sbatch, str(script.absolute()))
+    except CommandError:
+        print("Slurm offers this job no GPU for each rank, so it requests none. --gpus N insists on them.")
+        return options
+    print("The job requests one GPU for each rank. --gpus 0 trains on the CPU.")
+    return wanted
 
 
 def _syncer_is_alone(options: LaunchOptions) -> bool:
@@ -53,9 +71,11 @@ def job_script(options: LaunchOptions, sbatch: list[str]) -> str:
     log = str(options.log("launch").absolute()).replace("%", "%%")
     wanted = ["--job-name=diloco", f"--nodes={_nodes(options)}", "--ntasks-per-node=1", "--no-kill", "--requeue"]
     wanted += [f"--output={shlex.quote(log)}", "--open-mode=append"]
-    wanted.append(f"--signal=B:TERM@{min(65535, round(options.stop_s) + _SAVE_S)}")
+    wanted.append(f"--signal=B:TERM@{min(65535, round(options.stop_s + options.save_s))}")
     if not any(_SHARES_A_NODE.match(word) for word in sbatch):
         wanted.append("--exclusive")
+        if not any(map(_NAMES_MEMORY.match, sbatch)):
+            wanted.append("--mem=0")  # all of it; even an exclusive job gets only the cluster's default
     if options.gpus or options.syncer_gpus:
         of_learner = options.ranks if options.gpus is None else options.gpus
         wanted.append(f"--gpus-per-node={max(of_learner, options.syncer_gpus)}")
@@ -83,13 +103,21 @@ def placement(options: LaunchOptions) -> Placement:
         Seat([*step, f"--nodelist={node}", f"--job-name={name}"], cores.variables_of_rank if node == here else {})
         for name, node in zip(options.names, nodes, strict=False)
     ]
-    return Placement(seats, dialled_as(address[1] if address else here), options.keys, signals_all=True, cores=cores)
+    host = dialled_as(address[1] if address else here)
+    return Placement(seats, host, options.keys, signals_all=True, cores=cores, preempted=_preempted)
 
 
-def dialled_as(node: str) -> str:
-    """A node without an IPv4 address is named by its IPv6 address, in brackets."""
-    found = socket.getaddrinfo(node, None)
-    return node if any(family == socket.AF_INET for family, *_ in found) else f"[{found[0][4][0]}]"
+def _preempted() -> bool:
+    """During a preemption's GraceTime, Slurm signals only the learners' steps."""
+    with suppress(CommandError):
+        return bool(re.search(r"\bPreemptTime=\d", _ask("scontrol", "show", "job", os.environ["SLURM_JOB_ID"])))
+    return False
+
+
+def await_requeue(exit_status: int) -> None:
+    """Slurm may not requeue a preempted job that ends by itself. Its SIGTERM ends this wait."""
+    while exit_status == 128 + signal.SIGTERM and _preempted():
+        time.sleep(5)
 
 
 def _ask(*command: str) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import signal
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -23,6 +24,7 @@ from diloco._tools.launch.snapshots import Snapshots
 from diloco._tools.launch.watchdog import HUNG
 
 _POLL_S = 0.25
+_LATE_PODS = 5  # times --stop-s
 _STEPS_PAST_BUDGET = 4  # a script that asks `optimizer.finished` has left its loop after at most two
 _AFTER_SIGTERM_S = 35.0  # torchrun gives its ranks 30 s
 _LAST_ROUNDS_S = 3.0  # without a merge for this long, and some round times, the rest cannot be merged
@@ -40,6 +42,7 @@ class Supervisor:
         display: Display,
         signals: list[int],
         spare_places: list[Path],
+        preempted: Callable[[], bool],
     ) -> None:
         self.status = status  # the last one that the syncer gave
         self.failure = ""
@@ -50,7 +53,9 @@ class Supervisor:
         self._earlier: dict[str, str] = {}  # by learner, the incarnation of a process that has died
         self._step_at_budget: dict[str, int] = {}  # by incarnation
         self._drained: set[str] = set()  # incarnations
-        self._spare_places = spare_places
+        self._spare_places, self._preempted = spare_places, preempted
+        self._spent_at = math.inf
+        self._left_early: set[str] = set()  # incarnations that were gone before the budget was spent
         self._fragments: dict[int, Status] = {}  # as last seen with weights
         self._restarts = {child.name: Restarts(options.max_restarts) for child in [*learners, *shards.children]}
         self._killed: set[str] = set()
@@ -79,6 +84,9 @@ class Supervisor:
             # Before the status is asked for, which then has the last steps of these learners.
             ended = [child for child in self._learners.values() if child.has_ended()]
             answered = self._ask()
+            if ended and not self._signals and self._preempted():
+                self._display.say("The job is being preempted.")
+                self._signals.append(signal.SIGTERM)
             if self._signals and not self._stopping:
                 hint = (
                     ". Press Ctrl-C again to save the model without waiting"
@@ -141,6 +149,8 @@ class Supervisor:
         with suppress(ConnectionError, ValueError):
             self.status = self._shards.status()
             self._fragments |= {one["index"]: one for one in self.status["fragments"] if any(one["version"])}
+            if not self.spent:
+                self._left_early = {row["incarnation"] for row in self.status["learners"] if row["state"] == "gone"}
             self.merged = self.merged or self.status["rounds_merged"] > 0
             return True
         return False
@@ -168,7 +178,20 @@ class Supervisor:
     def _over(self) -> bool:
         if self._learners:
             return not any(child.active for child in self._learners.values())
-        return self._stopping or (self.spent and not self._connected())
+        return self._stopping or (self.spent and not self._connected() and not self._awaits_late_pods())
+
+    def _awaits_late_pods(self) -> bool:
+        """A pod that starts after the end learns of it only from the syncer. Without one it would keep its GPUs."""
+        came = {row["id"] for row in self.status["learners"] if row["incarnation"] not in self._left_early}
+        late = sorted(set(self._options.names) - came)
+        if late and self._spent_at == math.inf:
+            self._spent_at = time.monotonic()
+            self._display.say(f"The syncer stays for {self._late_s:g} s, in case {', '.join(late)} should still start.")
+        return bool(late) and time.monotonic() < self._spent_at + self._late_s
+
+    @property
+    def _late_s(self) -> float:
+        return _LATE_PODS * self._options.stop_s
 
     def _stop(self, text: str) -> None:
         self._stopping_since = min(self._stopping_since, time.monotonic())
