@@ -5,6 +5,7 @@ Each is the work of a `diloco snapshot` process, so that no failure of it reache
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import sys
@@ -21,6 +22,7 @@ from diloco._tools.launch.island import describe_end
 from diloco._tools.launch.options import LaunchOptions
 
 _PATIENCE_S = 600.0  # for a learner that evaluates or writes a checkpoint
+_UNFINISHED = "unfinished-snapshot"
 _RETRY_S = 300.0
 # Bytes for each parameter, if the learners use Adam.
 _OF_SYNCER = {"sgd": 4, "nesterov": 8}
@@ -36,7 +38,7 @@ class Snapshots:
         origin = self._directory.origin()
         self._pinned = origin.folder if origin else None
         self._child: Child | None = None
-        self._target = Path()
+        self._target = self._directory.snapshots / _UNFINISHED
         self._tokens = self._size = 0  # of the last one
         self._announced = False
         self._due_at = time.monotonic() + options.snapshot_every_s
@@ -70,7 +72,7 @@ class Snapshots:
             if self._target.exists():
                 with suppress(OSError):
                     self._keep(child)
-        for draft in self._directory.snapshots.glob("*-tokens.partial-*"):
+        for draft in self._directory.snapshots.glob(f"{self._target.name}*"):
             shutil.rmtree(draft, ignore_errors=True)
 
     def _plan(self, status: Status) -> str:
@@ -93,7 +95,7 @@ class Snapshots:
 
     def _begin(self, status: Status) -> None:
         self._make_room(self._expected(status), self._reserve(status))
-        self._target, self._tokens = self._directory.next_snapshot(status["run_tokens"]), status["run_tokens"]
+        self._tokens = status["run_tokens"]
         command = [sys.executable, "-P", "-m", "diloco", "snapshot", f"--patience-s={_PATIENCE_S}", *self._syncer]
         command.append(str(self._target.absolute()))
         self._child = Child("snapshot", command, os.environ, self._options.log("snapshot"))
@@ -130,12 +132,13 @@ class Snapshots:
     def _keep(self, child: Child) -> None:
         self._due_at = time.monotonic() + self._options.snapshot_every_s
         self._size = _size_of(self._target)
-        learners, rotating = _learners_in(self._target), self._rotating()
+        taken = self._target.rename(self._directory.next_snapshot(_tokens_in(self._target)))
+        learners, rotating = _learners_in(taken), self._rotating()
         last_with_learners = list(filter(_learners_in, rotating))[-1:]
         for folder in rotating[: -self._options.keep_snapshots]:
             if folder not in last_with_learners:
                 _remove(folder)
-        self._say(f"Took the snapshot {self._target} ({units.size(self._size)}, {counted(learners, 'learner')}).")
+        self._say(f"Took the snapshot {taken} ({units.size(self._size)}, {counted(learners, 'learner')}).")
         for line in child.last_output().splitlines():
             if "is not in it" in line:
                 self._say(line)
@@ -160,6 +163,13 @@ def _bytes(status: Status, more_per_parameter: int) -> int:
     return (of_syncer + more_per_parameter) * sum(int(fragment["numel"]) for fragment in status["fragments"])
 
 
+def _tokens_in(folder: Path) -> int:
+    """The count at which a run from it begins."""
+    with next(folder.glob("fragment-*")).open("rb") as file:
+        header = json.loads(file.read(int.from_bytes(file.read(8), "little")))
+    return sum(tokens for _, _, tokens in json.loads(header["__metadata__"].get("trained", "[]")))
+
+
 def _learners_in(folder: Path) -> int:
     return len(list(folder.glob("learner-*-schedule.safetensors")))
 
@@ -170,4 +180,4 @@ def _size_of(folder: Path) -> int:
 
 def _remove(folder: Path) -> None:
     """It loses its name first, so that a half-removed one is never taken for a snapshot."""
-    shutil.rmtree(folder.rename(f"{folder}.partial-removed"), ignore_errors=True)
+    shutil.rmtree(folder.rename(folder.with_name(f"{_UNFINISHED}-{folder.name}")), ignore_errors=True)
