@@ -165,7 +165,7 @@ def test_no_process_outlives_a_killed_launcher(program, tmp_path: Path) -> None:
         (["--claim", "mine", SCRIPT], "no effect without --kubernetes"),
         (["--http", "0.0.0.0:9400", SCRIPT], "HTTP has no keys"),
         (["--http", "9400", SCRIPT], "expected HOST:PORT"),
-        (["--snapshot-every-s", "nan", SCRIPT], "a finite number of seconds"),
+        (["--snapshot-every-s", "inf", SCRIPT], "a finite number of seconds"),
         (["--out", SCRIPT, SCRIPT], "cannot make --out"),
     ],
 )
