@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import shlex
 from typing import Annotated
@@ -49,8 +50,14 @@ def launch(
         typer.Option(min=0, metavar="N", help="GPUs of each learner, or 0 for the CPU. The default is an equal share."),
     ] = None,
     max_restarts: Annotated[
-        int, typer.Option(min=0, metavar="N", help="How often each learner and each shard is restarted.")
-    ] = 3,
+        int | None,
+        typer.Option(
+            min=0,
+            metavar="N",
+            help="How often each learner and each shard is restarted in all. The default is 3 times in a row, where a "
+            "minute of training ends a row. Without a budget, errors and hangs of the script always count.",
+        ),
+    ] = None,
     stop_s: Annotated[
         float, typer.Option(min=1, max=86400, metavar="S", help="How long learners may take to deliver and leave.")
     ] = 60.0,
@@ -68,12 +75,67 @@ def launch(
     kubernetes: Annotated[
         str | None, typer.Option(metavar="IMAGE", help="Only write Kubernetes manifests, which use this image.")
     ] = None,
+    claim: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME",
+            help="With --kubernetes: your ReadWriteMany volume claim. All pods mount the run's directory from it.",
+        ),
+    ] = None,
+    snapshot_every_s: Annotated[
+        float,
+        typer.Option(min=0, metavar="S", help="The time between two snapshots in OUT/snapshots. 0 takes none."),
+    ] = 3600.0,
+    keep_snapshots: Annotated[
+        int, typer.Option(min=1, metavar="N", help="How many are kept. One that you rename is never removed.")
+    ] = 3,
+    from_snapshot: Annotated[
+        str | None,
+        typer.Option(
+            metavar="SNAPSHOT",
+            help="Go back to this directory, or to this name in OUT/snapshots. Later state moves to OUT/abandoned-N. "
+            "Repeating the command continues the run.",
+        ),
+    ] = None,
+    hang_s: Annotated[
+        float,
+        typer.Option(
+            min=0,
+            metavar="S",
+            help="A learner hangs if it makes no step and is idle for this long, or for --stop-s if the budget was "
+            "spent without it. One that starts, computes, reads or writes has 12 times as long. 0 ends no learner.",
+        ),
+    ] = 900.0,
+    save_s: Annotated[
+        float,
+        typer.Option(min=1, max=86400, metavar="S", help="How long a cluster must leave for saving, after --stop-s."),
+    ] = 120.0,
+    http: Annotated[
+        str, typer.Option(metavar="HOST:PORT", help="The address of the page and metrics. Shard N uses PORT + N.")
+    ] = "127.0.0.1:0",
+    http_public: Annotated[
+        bool, typer.Option("--http-public", help="Allow an --http address that others can reach; HTTP has no keys.")
+    ] = False,
+    request: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME=QUANTITY",
+            help="With --kubernetes: learner_cpu, learner_memory, syncer_cpu, syncer_memory or storage; repeatable.",
+        ),
+    ] = None,
+    run_as: Annotated[
+        int | None,
+        typer.Option(
+            min=1, max=2**31 - 1, metavar="UID", help="With --kubernetes: the pods' user, for restricted pod security."
+        ),
+    ] = None,
 ) -> int:
     """Run a training script as a whole run: start the syncer and the learners, restart what dies, save the model."""
     from diloco._tools.launch import kubernetes as manifests
     from diloco._tools.launch import local
     from diloco._tools.launch import slurm as job
-    from diloco._tools.launch.options import LaunchOptions, checked_device, checked_settings
+    from diloco._tools.launch.options import LaunchOptions, checked_device, checked_http, checked_settings
+    from diloco._tools.launch.pods import checked_requests
     from diloco._tools.launch.run import run
 
     if slurm and kubernetes is not None:
@@ -81,6 +143,12 @@ def launch(
     for flag, given in (("--sbatch", sbatch), ("--syncer-node", syncer_node)):
         if given and not slurm:
             raise CommandError(f"{flag} has no effect without --slurm; add that, or leave it out")
+    for flag, used in (("--claim", claim), ("--request", request), ("--run-as", run_as)):
+        if used and kubernetes is None:
+            raise CommandError(f"{flag} has no effect without --kubernetes; add that, or leave it out")
+    for flag, seconds in (("--snapshot-every-s", snapshot_every_s), ("--hang-s", hang_s), ("--save-s", save_s)):
+        if not math.isfinite(seconds):
+            raise CommandError(f"{flag}: expected a finite number of seconds, got {seconds}")
     if not module and kubernetes is None and not os.path.exists(script):
         is_starter = script.rstrip("0123456789.") in ("python", "torchrun")
         advice = f"leave out '{script}', which the launcher runs itself" if is_starter else "for a module add --module"
@@ -93,6 +161,7 @@ def launch(
         sbatch_words = shlex.split(" ".join(sbatch or []))
     except ValueError as error:
         raise CommandError(f"--sbatch: expected options as a shell reads them; {error}") from None
+    http_host, http_port = checked_http(http, http_public, shards)
     options = LaunchOptions(
         program=[*(["-m"] if module else []), script, *(arguments or [])],
         out=out,
@@ -107,6 +176,17 @@ def launch(
         merge_device=checked_device(merge_device, slurm or kubernetes is not None),
         merge_threads=merge_threads or 0,
         syncer_node=syncer_node,
+        snapshot_every_s=snapshot_every_s,
+        keep_snapshots=keep_snapshots,
+        from_snapshot=from_snapshot,
+        claim=claim,
+        hang_s=hang_s,
+        save_s=save_s,
+        http_host=http_host,
+        http_port=http_port,
+        http_public=http_public,
+        requests=checked_requests(request or []),
+        run_as=run_as,
     )
     if kubernetes is not None:
         return manifests.write(options, kubernetes)

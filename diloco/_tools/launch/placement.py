@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import socket
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -27,6 +29,7 @@ class Placement:
     signals_all: bool = False  # whether the cluster ends a run with SIGTERM to all of its processes at once
     cores: Cores = field(default_factory=lambda: Cores(1, 1))
     shard_gpus: list[str] = field(default_factory=list)  # empty if the shards see what the launcher sees
+    preempted: Callable[[], bool] = bool  # whether the cluster is about to take the job's nodes away
 
     @property
     def bind(self) -> str:
@@ -35,13 +38,24 @@ class Placement:
         return "[::]" if self.host.startswith("[") else "0.0.0.0"
 
 
-def variables_of_learner(index: int | str, learners: int, syncer: str, keys: Path | None) -> dict[str, str]:
+def dialled_as(node: str) -> str:
+    """A node without an IPv4 address is named by its IPv6 address, in brackets."""
+    found = socket.getaddrinfo(node, None)
+    return node if any(family == socket.AF_INET for family, *_ in found) else f"[{found[0][4][0]}]"
+
+
+def variables_of_learner(
+    index: int | str, learners: int, syncer: str, keys: Path | None, out: Path | None
+) -> dict[str, str]:
+    """`out` is the run's directory, if the learner can reach it."""
     variables = {
         "DILOCO_LAUNCHED": "1",
         "DILOCO_SYNCER": syncer,
         "DILOCO_LEARNER_ID": learner_name(index),
         "DILOCO_SHARE": f"{index}/{learners}",
     }
+    if out:
+        variables["DILOCO_RUN_DIR"] = str(out)
     if keys:
         own, syncers = (str(keys / name) for name in LEARNER_FILES)
         variables |= {"DILOCO_KEY_FILE": own, "DILOCO_SYNCER_KEY_FILE": syncers}

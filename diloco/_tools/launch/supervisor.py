@@ -5,18 +5,26 @@ from __future__ import annotations
 import math
 import signal
 import time
+from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 
 from diloco._errors import counted
 from diloco._shards import Status
 from diloco._tools.launch.child import Child, State
 from diloco._tools.launch.display import Display, Row
+from diloco._tools.launch.hang import budget_is_spent
 from diloco._tools.launch.island import FINISHED, SCRIPT_FAILED, describe_end
 from diloco._tools.launch.notices import Notices
 from diloco._tools.launch.options import LaunchOptions
+from diloco._tools.launch.rescue import move_off_full_disk
+from diloco._tools.launch.restarts import Restarts
 from diloco._tools.launch.shards import Shards
+from diloco._tools.launch.snapshots import Snapshots
+from diloco._tools.launch.watchdog import HUNG
 
 _POLL_S = 0.25
+_LATE_PODS = 5  # times --stop-s
 _STEPS_PAST_BUDGET = 4  # a script that asks `optimizer.finished` has left its loop after at most two
 _AFTER_SIGTERM_S = 35.0  # torchrun gives its ranks 30 s
 _LAST_ROUNDS_S = 3.0  # without a merge for this long, and some round times, the rest cannot be merged
@@ -33,6 +41,8 @@ class Supervisor:
         status: Status,
         display: Display,
         signals: list[int],
+        spare_places: list[Path],
+        preempted: Callable[[], bool],
     ) -> None:
         self.status = status  # the last one that the syncer gave
         self.failure = ""
@@ -43,8 +53,14 @@ class Supervisor:
         self._earlier: dict[str, str] = {}  # by learner, the incarnation of a process that has died
         self._step_at_budget: dict[str, int] = {}  # by incarnation
         self._drained: set[str] = set()  # incarnations
+        self._spare_places, self._preempted = spare_places, preempted
+        self._spent_at = math.inf
+        self._left_early: set[str] = set()  # incarnations that were gone before the budget was spent
+        self._fragments: dict[int, Status] = {}  # as last seen with weights
+        self._restarts = {child.name: Restarts(options.max_restarts) for child in [*learners, *shards.children]}
         self._killed: set[str] = set()
         self._notices = Notices()
+        self._snapshots = Snapshots(options, shards.arguments, display.say)
 
     @property
     def budget(self) -> int:
@@ -52,7 +68,12 @@ class Supervisor:
 
     @property
     def spent(self) -> bool:
-        return bool(0 < self.budget <= self.status["run_tokens"])
+        return budget_is_spent(self.status)
+
+    @property
+    def last_status(self) -> Status:
+        """With the versions that a shard had before it was lost."""
+        return self.status | {"fragments": list(self._fragments.values())}
 
     @property
     def _stopping(self) -> bool:
@@ -62,7 +83,10 @@ class Supervisor:
         while True:
             # Before the status is asked for, which then has the last steps of these learners.
             ended = [child for child in self._learners.values() if child.has_ended()]
-            self._ask()
+            answered = self._ask()
+            if ended and not self._signals and self._preempted():
+                self._display.say("The job is being preempted.")
+                self._signals.append(signal.SIGTERM)
             if self._signals and not self._stopping:
                 hint = (
                     ". Press Ctrl-C again to save the model without waiting"
@@ -70,6 +94,8 @@ class Supervisor:
                     else ""
                 )
                 self._stop(f"stopping: the learners deliver their work{hint}" if self._learners else "stopping")
+            if answered:
+                self._note_progress()
             for child in ended:
                 self._learner_ended(child)
             self._tend_shards()
@@ -84,6 +110,10 @@ class Supervisor:
                 child.restart_if_due()
             waiting = self.status["waiting"] if self._connected() and not self.spent else ""
             self._display.show(self.status["run_tokens"], self.budget, waiting, self.rows())
+            if self._stopping or self.spent or self._over():
+                self._snapshots.cancel()
+            elif answered:
+                self._snapshots.tend(self.status)
             if self._over():
                 return self._wait_for_last_rounds()
             time.sleep(_POLL_S)
@@ -118,13 +148,28 @@ class Supervisor:
     def _ask(self) -> bool:
         with suppress(ConnectionError, ValueError):
             self.status = self._shards.status()
+            self._fragments |= {one["index"]: one for one in self.status["fragments"] if any(one["version"])}
+            if not self.spent:
+                self._left_early = {row["incarnation"] for row in self.status["learners"] if row["state"] == "gone"}
             self.merged = self.merged or self.status["rounds_merged"] > 0
             return True
         return False
 
+    def _note_progress(self) -> None:
+        now = time.monotonic()
+        for name in self._learners:
+            if row := self._row(name):
+                self._restarts[name].note(row["step"], now)
+        for child, shard in zip(self._shards.children, self.status.get("shards", [self.status]), strict=True):
+            if child.state is State.RUNNING:
+                self._restarts[child.name].note(shard.get("rounds_merged", 0), now)
+
     def _pass_on_notices(self) -> None:
         now = time.monotonic()
         texts = [] if self._stopping or self.spent else list(self._notices.interval(self.status, now))
+        texts += self._notices.storage(self.status, now)
+        for child in self._learners.values():
+            texts += self._notices.recovery(child.name, child.new_lines())
         for child in self._shards.children:
             texts += self._notices.warnings(child.name, child.new_lines(), now)
         for text in texts:
@@ -133,7 +178,20 @@ class Supervisor:
     def _over(self) -> bool:
         if self._learners:
             return not any(child.active for child in self._learners.values())
-        return self._stopping or (self.spent and not self._connected())
+        return self._stopping or (self.spent and not self._connected() and not self._awaits_late_pods())
+
+    def _awaits_late_pods(self) -> bool:
+        """A pod that starts after the end learns of it only from the syncer. Without one it would keep its GPUs."""
+        came = {row["id"] for row in self.status["learners"] if row["incarnation"] not in self._left_early}
+        late = sorted(set(self._options.names) - came)
+        if late and self._spent_at == math.inf:
+            self._spent_at = time.monotonic()
+            self._display.say(f"The syncer stays for {self._late_s:g} s, in case {', '.join(late)} should still start.")
+        return bool(late) and time.monotonic() < self._spent_at + self._late_s
+
+    @property
+    def _late_s(self) -> float:
+        return _LATE_PODS * self._options.stop_s
 
     def _stop(self, text: str) -> None:
         self._stopping_since = min(self._stopping_since, time.monotonic())
@@ -145,10 +203,10 @@ class Supervisor:
     def _learner_ended(self, child: Child) -> None:
         code = child.returncode
         assert code is not None
-        how = "failed" if code == SCRIPT_FAILED else "died"
+        how = {SCRIPT_FAILED: "failed", HUNG: "hung"}.get(code, "died")
         if self._stopping:
             child.state = State.FAILED if child.name in self._killed else State.STOPPED
-        elif code == 0 and FINISHED in child.last_output():
+        elif code == 0 and self._has_finished(child):
             child.state = State.DONE
         elif code == SCRIPT_FAILED and not self.merged:
             child.state = State.FAILED
@@ -164,15 +222,24 @@ class Supervisor:
         if child.state is State.RESTARTING and (row := self._row(child.name)):
             self._earlier[child.name] = row["incarnation"]
 
+    def _has_finished(self, child: Child) -> bool:
+        """srun also ends with status 0 when its node is lost. On a full disk the log cannot tell the two apart."""
+        if child.command[0] != "srun" or FINISHED in child.last_output():
+            return True
+        row = self._row(child.name)
+        return bool(self.status["storage"]["failures"] and row and row["finished"])
+
     def _restart(self, child: Child, how: str) -> bool:
-        most = self._options.max_restarts
-        if child.restarts >= most:
+        restarts = self._restarts[child.name]
+        # Without a budget, a script that fails or hangs at its end would be repeated for ever.
+        pause_s = restarts.take(always_counts=not self.budget and child.returncode in (SCRIPT_FAILED, HUNG))
+        if pause_s is None:
             child.state = State.FAILED
-            restarts = counted(most, "restart is", "restarts are")
-            self._display.say(f"{child.name} {how}, and its {restarts} used up; see {child.log}")
+            used = counted(restarts.limit, "restart is", "restarts are")
+            self._display.say(f"{child.name} {how}, and its {used} used up; see {child.log}")
             return False
-        self._display.say(f"{child.name} {how}; restart {child.restarts + 1} of {most}; see {child.log}")
-        child.restart_soon()
+        self._display.say(f"{child.name} {how}; {restarts}; see {child.log}")
+        child.restart_after(pause_s)
         return True
 
     def _give_up(self, child: Child) -> None:
@@ -183,13 +250,15 @@ class Supervisor:
             self._stop("stopping: too few learners are left")
 
     def _tend_shards(self) -> None:
-        for child in self._shards.children:
+        for index, child in enumerate(self._shards.children):
             if child.state is State.RUNNING and (code := child.returncode) is not None:
                 if self._stopping:
                     child.state = State.STOPPED
                 elif not self._restart(child, describe_end(code)):
                     self._fail(f"{child.name} has no restart left", child)
                     self._stop("stopping: the syncer is lost")
+                elif moved := move_off_full_disk(self._options, self._shards, index, self._spare_places):
+                    self._display.say(moved)
             child.restart_if_due()
 
     def _drain(self, row: Status) -> None:
