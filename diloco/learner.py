@@ -146,12 +146,15 @@ class Learner:
         about one fragment's worth of state per step. Without a source the state stays fresh, and the log gives the
         reason.
 
+        Under `diloco launch` it finds the run's snapshots by itself. The learner then also stores its state when it
+        closes, and continues from that at its next start.
+
         Args:
             optimizer: The optimizer whose state is restored, and later given to others.
             shared: Named objects with `state_dict()` and `load_state_dict()` that are alike on all learners, such as
                 schedulers or a GradScaler. If there are any, the groups' `lr`, `momentum`, `betas` and `weight_decay`
                 are restored too.
-            own: Such objects that belong to this process, such as a data loader. Only snapshots contain them.
+            own: Such objects that belong to this process, such as a data loader. No donor supplies them.
             snapshot: A directory from `diloco snapshot`. It is used at this learner's first start under a syncer that
                 began from it, and later if there is no donor. A warning names its learners that have not joined after
                 `patience_s`.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from contextlib import ExitStack
 from datetime import timedelta
 
 import torch
@@ -15,7 +16,6 @@ from diloco._learner.context import LearnerContext
 from diloco._learner.goodput import describe
 from diloco._learner.late_load import LateLoads
 from diloco.island import Island
-from diloco.recovery.roll_call import RollCall
 
 EXIT_FLUSH_S = 1.0
 _GOODBYE_S = 0.5  # kept for it, however long finishing took
@@ -27,7 +27,7 @@ class Closing:
         self._context, self._loads = context, loads
         self._leave_within_s: float | None = None  # it is being sent away, or this rank has asked the others to finish
         self._waited_s = 0.0  # in the native learner, while finishing
-        self.roll_call: RollCall | None = None  # after a start from a snapshot
+        self.at_close = ExitStack()  # what recover() leaves to do
         exit.close_learner_at_exit(self)
 
     def close(self, flush_s: float, finish: bool) -> None:
@@ -74,8 +74,7 @@ class Closing:
             context.weights.close()
             self._loads.close()
             context.untrained.look(context.warn, at_values=finish)
-            if self.roll_call is not None:
-                self.roll_call.close()
+            self.at_close.close()
             stats = context.counts()
             tail = stats["tokens_outstanding"]
             if stats.get("epoch") == 0 and context.rank == 0:  # without a syncer there are no epochs

@@ -209,7 +209,7 @@ class Runtime:
         try:
             self.loads.settle()
             with context.adopting():
-                result, replay, self.closing.roll_call = recover(context, snapshot, patience_s)
+                result, replay, self.closing.at_close = recover(context, snapshot, patience_s)
             self.loads.accept()
             if replay is not None:
                 self._replay(replay)

@@ -52,7 +52,7 @@ struct SavedFragment {
   MergedTable merged;  // whose tokens are in it
   Clock clock = 0;     // of the round that made it
   std::uint64_t round = 0;
-  TrainedTable trained = {};  // of the whole run when this version was made; empty in a snapshot
+  TrainedTable trained = {};  // of the whole run when this version was made, or at a snapshot's cut
 };
 
 struct SavedRun {
