@@ -17,6 +17,7 @@ import island_leaving  # noqa: F401
 import island_optimizers  # noqa: F401
 import island_programs  # noqa: F401
 import island_recovery  # noqa: F401
+import island_rejoin  # noqa: F401
 import island_rows  # noqa: F401
 import island_split  # noqa: F401
 import island_stages  # noqa: F401

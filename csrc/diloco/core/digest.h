@@ -23,6 +23,14 @@ inline Digest digest_of(const Image& image, const PayloadLayout& layout) {
          (checksum(std::as_bytes(std::span(form))) & kDigestForm);
 }
 
+// The sum of these over a model is Hello::own_weights.
+inline Digest digest_of_tensor(const std::string& name, std::span<const float> values) {
+  Checksum sum;
+  sum.update(std::as_bytes(std::span(name)));
+  if (!values.empty()) sum.update(std::as_bytes(values));
+  return sum.digest();
+}
+
 // Both are known, were taken in the same way, and differ.
 inline bool contradict(Digest a, Digest b) { return a != 0 && b != 0 && a != b && ((a ^ b) & kDigestForm) == 0; }
 

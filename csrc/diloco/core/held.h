@@ -11,8 +11,8 @@ namespace diloco {
 struct ReadyImage {
   Version version;
   BufferPtr bytes;
-  bool change = false;  // `bytes` are a change to the adopted version, not an image
-  Clock clock = 0;      // this and the rest are known to a learner core only
+  PayloadKind kind = PayloadKind::kImage;  // of `bytes`
+  Clock clock = 0;                         // this and the rest are known to a learner core only
   MergedTable merged = {};
   Digest digest = 0;
 };
@@ -64,7 +64,7 @@ class HeldModel {
 };
 
 inline bool is_version(PayloadKind kind, const Settings& settings) {
-  return kind == PayloadKind::kImage || (kind == PayloadKind::kChange && settings.sends_changes());
+  return kind == PayloadKind::kImage || kind == PayloadKind::kOwn || ((is_change(kind) || is_half(kind)) && settings.sends_changes());
 }
 
 }  // namespace diloco

@@ -83,8 +83,8 @@ std::vector<std::int64_t> encode_exchange(const IslandReport& report, const Isla
     put(order ? static_cast<std::int64_t>(order->formula) : 0);
     put(order ? static_cast<std::int64_t>(order->sent_step) : 0);
     put(order ? order->back + 2 * order->dropped + 4 * order->prepare : 0);
-    const bool change = p < report.change.size() && report.change[p];
-    out.push_back(mine ? (order && order->reset_inner_state) + 2 * change : kNothing);
+    const auto kind = static_cast<std::int64_t>(p < report.kinds.size() ? report.kinds[p] : PayloadKind::kImage);
+    out.push_back(mine ? (order && order->reset_inner_state) + 2 * kind : kNothing);
     put(order ? number(order->sent_base) : 0);
     for (std::size_t i = 0; i < kCopiesKept; ++i) put(order ? static_cast<std::int64_t>(order->kept[i]) : 0);
   }
@@ -121,7 +121,7 @@ IslandPlan decode_exchange(const std::vector<std::int64_t>& minimum, std::uint64
     order.dropped = (at[8] & 2) != 0;
     order.prepare = (at[8] & 4) != 0;
     order.reset_inner_state = (at[9] & 1) != 0;
-    plan.change.push_back((at[9] & 2) != 0);
+    plan.kinds.push_back(static_cast<PayloadKind>(at[9] / 2));
     order.sent_base = version_of(at[10]);
     for (std::size_t i = 0; i < kCopiesKept; ++i) order.kept[i] = static_cast<std::uint64_t>(at[11 + i]);
     at += kEach;

@@ -14,6 +14,7 @@
 #include "diloco/base/types.h"
 #include "diloco/core/adopt_formula.h"
 #include "diloco/core/run_progress.h"
+#include "diloco/fragment/plan.h"
 
 namespace diloco {
 
@@ -54,7 +55,7 @@ struct IslandReport {
   std::vector<Version> ready;     // complete at this rank and not adopted; none if not
   // Complete at a rank that has a connection, for its replicas to be given; replicas report nothing.
   std::vector<std::optional<Version>> arrived;
-  std::vector<bool> change;       // of the leader: what has arrived is a change to the adopted version, not an image
+  std::vector<PayloadKind> kinds;  // of the leader: of what has arrived
   std::uint64_t tokens = 0;       // of this rank's last step
   Seconds leave_within_s = 0.0;   // it wants the island to finish, in so much time; 0: it does not
   bool finishing = false;         // it makes no more steps
@@ -64,7 +65,7 @@ struct IslandPlan {
   IslandOrders orders;
   // Per fragment: what all ranks (all with a connection) have; none if they have different ones.
   std::vector<Version> ready, arrived;
-  std::vector<bool> change;             // as the leader reports it
+  std::vector<PayloadKind> kinds;       // as the leader reports it
   std::uint64_t tokens = 0;             // of all ranks
   Seconds leave_within_s = 0.0;         // the least of the ranks that want to leave, in whole milliseconds; 0: none does
   bool finishing = false;               // all ranks are

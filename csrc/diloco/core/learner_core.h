@@ -138,6 +138,15 @@ struct AdoptFragment {  // training thread: local <- formula(next, local, anchor
   bool change = false;         // `image` has the layout of a change: next = anchor + it
   ConstBufferPtr sent;         // rebase: contribution payload that was merged, or null
   bool reset_inner_state = false;
+  bool half = false;           // the version is one (fragment/plan.h)
+
+  void take(PayloadKind kind, ConstBufferPtr bytes) {
+    image = kind == PayloadKind::kOwn ? nullptr : std::move(bytes);
+    change = is_change(kind);
+    half = is_half(kind);
+  }
+  bool rounds() const { return change && half; }
+  PayloadKind layout() const { return change ? PayloadKind::kChange : half ? PayloadKind::kHalfImage : PayloadKind::kImage; }
 };
 struct PrepareAdoption {  // this will probably be asked for at the next boundary; nothing changes yet
   AdoptFragment adoption;
@@ -200,6 +209,7 @@ struct LearnerCoreOptions {
   Seconds give_up_after_s = 0.0;     // 0 = never
   std::uint64_t staging_bytes = 0;   // 0 = no bound but the schedule
   bool prepares = false;             // its copies are late, and it wants a PrepareAdoption first
+  Digest own_weights = 0;            // as in HELLO
   bool gives_state = false;          // the shell answers ParcelAsked
   std::optional<IslandOptions> island;
   std::function<std::uint64_t()> random;  // jitter of the back-off

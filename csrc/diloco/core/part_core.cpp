@@ -212,13 +212,13 @@ class PartCore::Impl {
     if (!outcome.complete || !outcome.bytes) return;
     // The leader has checked that a change is one to what all ranks hold.
     const Begin& begin = *outcome.complete;
-    fragments[begin.fragment].ready = ReadyImage{begin.base, std::move(outcome.bytes), begin.kind == PayloadKind::kChange};
+    fragments[begin.fragment].ready = ReadyImage{begin.base, std::move(outcome.bytes), begin.kind};
   }
 
   void on(const ReplicaImage& image) {
     PartFragment& fragment = fragments.at(image.fragment);
     if (image.version <= fragment.adopted) return;
-    fragment.ready = ReadyImage{image.version, image.bytes, image.change};
+    fragment.ready = ReadyImage{image.version, image.bytes, image.kind};
   }
 
   // ---- boundaries ----
@@ -302,8 +302,7 @@ class PartCore::Impl {
         throw std::logic_error(fmt::format("part {}: the plan adopts version {} of fragment {}, which is not here",
                                            options.part, to_string(order.adopt), p));
       }
-      action.image = fragment.pending->bytes;
-      action.change = fragment.pending->change;
+      action.take(fragment.pending->kind, fragment.pending->bytes);
     }
     if (order.sent_step != 0) {
       const auto copy = fragment.find_copy(order.sent_step, order.sent_base);

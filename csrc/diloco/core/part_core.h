@@ -25,6 +25,7 @@ struct PartOptions {
   // Copies bytes [offset, offset + out.size()) of the anchor payload of the part.
   std::function<void(FragmentId fragment, std::uint64_t offset, std::span<std::byte> out)> read_anchor;
   std::function<std::uint64_t()> random;  // jitter of the back-off
+  Digest own_weights = 0;                 // as in LANE
 };
 
 struct PartWelcome {  // body of the leader's WELCOME
@@ -38,7 +39,7 @@ struct ReplicaImage {  // broadcast by the rank this one is a replica of
   FragmentId fragment = 0;
   Version version;
   BufferPtr bytes;
-  bool change = false;  // to the adopted version, not an image
+  PayloadKind kind = PayloadKind::kImage;
 };
 using PartEvent = std::variant<ChannelUp, ChannelDown, ChannelFrame, ChannelBytes, PartWelcome, PartPlanned, StagesDone, CopiesDone,
                                AdoptsDone, ReplicaImage, Tick, CloseEvent>;

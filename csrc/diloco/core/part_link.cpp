@@ -25,7 +25,7 @@ bool PartLink::on_channel_up(TimePoint now) {
   bulk_.open(settings_);
   for (std::uint16_t lane = 0; lane < lanes_; ++lane) {
     send({.type = MessageType::kLane, .lane = lane, .transfer = lane_token_, .offset = settings_.transfer_window_bytes()},
-         encode(Lane{options_.held}));
+         encode(Lane{options_.held, options_.own_weights}));
   }
   return true;
 }

@@ -162,6 +162,7 @@ PayloadLayouts payload_layouts(const Layout& layout, const Plan& plan, const Set
   for (FragmentId p = 0; p < plan.size(); ++p) {
     const PartMap cut(layout, payload_layout(layout, plan, p, PayloadKind::kChange, settings), part);
     payloads[p][static_cast<std::size_t>(PayloadKind::kChange)] = {{}, 0, cut.bytes()};
+    payloads[p][static_cast<std::size_t>(PayloadKind::kHalfChange)] = {{}, 0, cut.bytes()};
   }
   return payloads;
 }

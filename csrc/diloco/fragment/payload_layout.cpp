@@ -28,9 +28,12 @@ Codec segment_codec(PayloadKind kind, const TensorSpec& tensor, const Settings& 
   switch (kind) {
     case PayloadKind::kContribution:
       return tensor.shape.size() < 2 ? Codec::kF32 : of_wire_dtype(settings.wire_dtype, tensor);
+    case PayloadKind::kOwn:
     case PayloadKind::kAnchor: return Codec::kF32;
     case PayloadKind::kImage:
       return settings.sends_changes() ? Codec::kF32 : of_wire_dtype(settings.downlink_dtype, tensor);
+    case PayloadKind::kHalfImage: return tensor.shape.size() < 2 ? Codec::kF32 : Codec::kBf16;
+    case PayloadKind::kHalfChange:
     case PayloadKind::kChange:
       return tensor.shape.size() < 2 ? Codec::kF32 : of_wire_dtype(settings.downlink_dtype, tensor);
   }
@@ -62,6 +65,7 @@ std::uint64_t codec_bytes(Codec codec, std::uint64_t n) {
 PayloadLayout payload_layout(const Layout& layout, const Plan& plan, FragmentId fragment, PayloadKind kind,
                              const Settings& settings) {
   PayloadLayout result;
+  if (kind == PayloadKind::kOwn) return result;
   for (const std::uint32_t index : plan.fragments.at(fragment).tensors) {
     const TensorSpec& tensor = layout.tensors.at(index);
     Segment segment;
@@ -69,6 +73,7 @@ PayloadLayout payload_layout(const Layout& layout, const Plan& plan, FragmentId 
     segment.buffer = tensor.buffer;
     segment.verbatim = is_verbatim(tensor);
     segment.codec = segment_codec(kind, tensor, settings);
+    segment.halved = segment_codec(PayloadKind::kHalfImage, tensor, settings) == Codec::kBf16;
     segment.rows = plan.fragments[fragment].rows_of(index);
     segment.first = first_element(tensor, segment.rows);
     segment.numel = numel_of(tensor, segment.rows);

@@ -95,6 +95,7 @@ struct Segment {
   std::uint64_t first = 0;           // first element in the tensor
   bool buffer = false;               // TensorSpec::buffer
   bool verbatim = false;             // is_verbatim() of buffers.h
+  bool halved = false;               // in a half version
 };
 struct PayloadLayout {
   std::vector<Segment> segments;
@@ -102,8 +103,12 @@ struct PayloadLayout {
   std::uint64_t bytes = 0;
 };
 
-enum class PayloadKind : std::uint8_t { kContribution = 0, kAnchor = 1, kImage = 2, kChange = 3 };
-constexpr std::size_t kPayloadKinds = 4;
+enum class PayloadKind : std::uint8_t { kContribution = 0, kAnchor = 1, kImage = 2, kChange = 3, kHalfImage = 4, kHalfChange = 5, kOwn = 6 };
+constexpr std::size_t kPayloadKinds = 7;
+// A half version is exact in 16 bits: who adds its change then rounds the `halved` segments to bf16, and its image has them in bf16.
+// kOwn has no bytes: the version is the weights that the learner started with.
+constexpr bool is_change(PayloadKind kind) { return kind == PayloadKind::kChange || kind == PayloadKind::kHalfChange; }
+constexpr bool is_half(PayloadKind kind) { return kind == PayloadKind::kHalfImage || kind == PayloadKind::kHalfChange; }
 // contribution: settings.wire_dtype, 1-D and 0-d tensors always f32. anchor: all f32. image: settings.downlink_dtype
 // (param: bf16 parameters travel as bf16, everything else as f32), or with a compressed downlink all f32. change, only with
 // that: what takes who holds one image to the next, in settings.downlink_dtype, 1-D and 0-d tensors always f32.

@@ -16,6 +16,7 @@ constexpr std::uint64_t kBlock = 4096;
 
 // bf16 is stored as its upper 16 bits, round to nearest even; NaN stays NaN.
 void f32_to_bf16(const float* in, std::uint64_t n, std::byte* out);
+void round_to_bf16(float* values, std::uint64_t n);
 void bf16_to_f32(const std::byte* in, std::uint64_t n, float* out);
 
 // out = anchor - local, as f32 or bf16 bytes (displacement form: something to subtract). True if all that was written is

@@ -145,11 +145,11 @@ void Learner::Impl::share_images(const IslandPlan& plan_now) {
     std::function<void()> finished;
     const std::lock_guard lock(mutex);
     if (options.island->rank.replica) {
-      const bool change = plan_now.change[p];
-      bytes = Buffer::make(payload(p, change ? PayloadKind::kChange : PayloadKind::kImage).bytes);
-      finished = [this, p, version, bytes, change] {
+      const PayloadKind kind = plan_now.kinds[p];
+      bytes = Buffer::make(payload(p, kind).bytes);
+      finished = [this, p, version, bytes, kind] {
         const std::lock_guard in_thread(mutex);
-        feed_part(ReplicaImage{p, version, bytes, change});
+        feed_part(ReplicaImage{p, version, bytes, kind});
       };
     } else {
       // Read only here; the type is that of what the replicas write to.

@@ -120,13 +120,14 @@ void KernelPasses::adopt(const AdoptFragment& action, const Load& load, std::siz
 
 void KernelPasses::run_adoption(const AdoptFragment& action, const Load& load, std::size_t slab, bool correction) {
   const cuda::AdoptRule rule{kernel_formula(action.formula), action.blend_alpha, action.change, correction};
-  const bool with_anchors = rule.needs_anchor() || !action.image;
+  const bool with_anchors = rule.needs_anchor() || !action.image || action.half;
   if (with_anchors) upload_anchors(load);
   EncodedUpload next(slabs_, payload_), sent(slabs_, second_);
   std::vector<cuda::AdoptEncodedRow> rows;
   for (const Load::Part& part : load.parts) {
     cuda::AdoptEncodedRow& row = rows.emplace_back();
     row.numel = part.count;
+    row.rounds = action.rounds() && part.item.piece.halved;
     row.values = slabs_.device(slab) + part.offset;
     if (with_anchors) row.anchor = slabs_.device(anchors_) + part.offset;
     row.next = action.image ? next.add(*action.image, part.item.piece, part) : cuda::EncodedIn{cuda::in_f32(row.anchor)};

@@ -83,6 +83,7 @@ LearnerCoreOptions Learner::Impl::core_options() {
   result.give_up_after_s = options.give_up_after_s;
   result.staging_bytes = options.staging_bytes;
   result.prepares = mover.device() != nullptr;
+  result.own_weights = mover.digest_of_anchors();
   result.gives_state = options.gives_state;
   result.random = [this] { return random(); };
   result.read_anchor = read_anchor();
@@ -101,6 +102,7 @@ PartOptions Learner::Impl::part_options() {
   result.shards = shards;
   result.replica = options.island->rank.replica;
   result.layout = options.island->layout;
+  if (!result.replica) result.own_weights = mover.digest_of_anchors();
   result.held = options.island->held;
   result.read_anchor = read_anchor();
   result.random = [this] { return random(); };
@@ -132,7 +134,7 @@ void Learner::Impl::route(Stage& action) {
 Learner::Impl::Adoption Learner::Impl::adoption_of(AdoptFragment action) {
   Adoption adoption;
   const bool of_part = action.change && options.island && !options.island->held.empty();
-  adoption.image = pieces_of(action.fragment, action.change && !of_part ? PayloadKind::kChange : PayloadKind::kImage);
+  adoption.image = pieces_of(action.fragment, of_part ? PayloadKind::kImage : action.layout());
   if (of_part) {
     const PayloadLayout change = payload_layout(layout(), *plan(), action.fragment, PayloadKind::kChange, settings());
     const Part held = in_order_of(layout(), options.island->layout, options.island->held);

@@ -9,6 +9,8 @@
 #include <stdexcept>
 #include <utility>
 
+#include "diloco/core/digest.h"
+
 namespace diloco {
 namespace {
 
@@ -93,6 +95,13 @@ std::size_t Mover::grow() {
   return known;
 }
 
+Digest Mover::digest_of_anchors() {
+  Digest digest = 0;
+  const std::vector<TensorSpec>& tensors = store_->layout().tensors;
+  for (std::uint32_t i = 0; i < tensors.size(); ++i) digest += digest_of_tensor(tensors[i].name, {anchor(i), tensors[i].numel()});
+  return digest;
+}
+
 std::uint64_t Mover::anchor_bytes() const {
   std::uint64_t bytes = 0;
   for (const BufferPtr& anchors : anchors_) bytes += anchors->size();
@@ -108,7 +117,7 @@ void Mover::append_pieces(const Layout& run, const PayloadLayout& payload, std::
       throw std::logic_error(fmt::format("the run's parameter '{}' is not in this learner's model", name));
     }
     out->push_back({found->second, segment.codec, segment.numel, segment.byte_offset, segment.element_offset, segment.rows,
-                    segment.first, 0, 0, segment.buffer});
+                    segment.first, 0, 0, segment.buffer, segment.halved});
   }
 }
 

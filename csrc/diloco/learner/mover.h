@@ -34,6 +34,7 @@ class Mover {
   explicit Mover(std::shared_ptr<ParameterStore> store, Parallel parallel = serially, std::shared_ptr<SharedAnchors> shared = nullptr);
 
   const ParameterStore& store() const { return *store_; }
+  Digest digest_of_anchors();  // before any other thread uses them
   std::uint64_t anchor_bytes() const;
 
   // The store has further tensors: copies them into anchors of their own. Throws ConfigError if the layout is not usable.

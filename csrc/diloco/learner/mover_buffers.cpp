@@ -36,7 +36,7 @@ void Mover::adopt_buffer(const AdoptFragment& action, const Piece& image, const 
   whole.anchor = global;
   write_next(action, whole, global);
   const bool joins_trained_run = !held.adopted && action.version.n > 0;
-  held.adopted = held.adopted || action.image != nullptr;
+  held.adopted = held.adopted || !action.version.none();
   adoption(global, action.formula == AdoptFormula::kRebase && !joins_trained_run ? since.data() : nullptr);
 }
 

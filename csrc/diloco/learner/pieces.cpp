@@ -37,6 +37,7 @@ void decode_change(const AdoptRun& run, std::uint64_t at, std::uint64_t n, const
       if (base != nullptr) kernels::add(base + done, &block[skipped], count, out + done);
       if (base == nullptr) std::copy_n(&block[skipped], count, out + done);
     }
+    if (run.rounds) kernels::round_to_bf16(out + done, count);
     done += count;
   }
 }
@@ -97,7 +98,11 @@ Loss loss_of(const StageInto& into, const Piece& piece, std::uint64_t first) {
 }
 
 AdoptRun::AdoptRun(const AdoptFragment& action, const Piece& piece, const Piece* sent_piece, std::uint64_t first, std::uint64_t length)
-    : next_codec(piece.codec), count(length), lead(piece.lead), encoded(Covering(piece, first, length).numel) {
+    : next_codec(piece.codec),
+      count(length),
+      lead(piece.lead),
+      encoded(Covering(piece, first, length).numel),
+      rounds(action.rounds() && piece.halved) {
   if (action.image) next = action.image->data() + piece.byte_offset + codec_bytes(piece.codec, first);
   if (sent_piece == nullptr) return;
   sent_codec = sent_piece->codec;
@@ -111,7 +116,7 @@ void write_next(const AdoptFragment& action, const AdoptRun& run, float* out) {
 }
 
 void adopt_run(const AdoptFragment& action, const AdoptRun& run) {
-  const bool two_deltas = action.formula == AdoptFormula::kRebase && action.change && run.sent != nullptr;
+  const bool two_deltas = action.formula == AdoptFormula::kRebase && action.change && !run.rounds && run.sent != nullptr;
   if (const auto kind = quantiser_of(run.next_codec); kind && two_deltas && run.sent_codec == run.next_codec && run.encoded == run.count) {
     return kernels::rebase_quantised(*kind, run.next, run.sent, run.anchor, run.local, run.count);
   }
@@ -127,11 +132,11 @@ float keep_of(const AdoptFragment& action) {
 
 void write_correction(const AdoptFragment& action, const AdoptRun& run) {
   const bool rebase = action.formula == AdoptFormula::kRebase;
-  each_block(action, run, rebase, [&](std::uint64_t at, std::uint64_t n, const float* next, const float* sent) {
+  each_block(action, run, rebase && !run.rounds, [&](std::uint64_t at, std::uint64_t n, const float* next, const float* sent) {
     float* const out = run.local + at;
     if (!rebase) return kernels::scale(next, 1.0f - keep_of(action), out, n);
     std::copy_n(next, n, out);
-    if (!action.change) kernels::add_scaled(run.anchor + at, -1.0f, out, n);
+    if (!action.change || run.rounds) kernels::add_scaled(run.anchor + at, -1.0f, out, n);
     if (sent != nullptr) kernels::add_scaled(sent, 1.0f, out, n);
   });
 }

@@ -27,6 +27,7 @@ struct Piece {
   std::uint64_t first = 0;            // first element in the tensor
   std::uint64_t lead = 0, trail = 0;  // elements of other ranks that share its first and its last block; only in a change
   bool buffer = false;                // Segment::buffer
+  bool halved = false;                // Segment::halved
   TensorRows slice() const { return {tensor, rows}; }
 };
 using Pieces = std::span<const Piece>;
@@ -65,6 +66,7 @@ struct AdoptRun {
   float *anchor = nullptr, *local = nullptr;  // at the run's first element
   std::uint64_t count = 0;
   std::uint64_t lead = 0, encoded = 0;  // elements at `next`: before the run, and in all
+  bool rounds = false;                  // the sum of anchor and change to bf16
 };
 
 // out <- what the run is to be. `out` may be its anchor.
@@ -74,7 +76,7 @@ void write_next(const AdoptFragment& action, const AdoptRun& run, float* out);
 void adopt_run(const AdoptFragment& action, const AdoptRun& run);
 
 // Every formula is local <- keep * local + correction, where the correction does not depend on the local values. That form can
-// differ from adopt_run() in the last bit. Under rebase, the correction for a change does not depend on the anchor either.
+// differ from adopt_run() in the last bit. Under rebase, the correction for a change depends on the anchor only if it rounds.
 float keep_of(const AdoptFragment& action);
 void write_correction(const AdoptFragment& action, const AdoptRun& run);  // into run.local
 void advance_anchor(const AdoptFragment& action, const AdoptRun& run);    // anchor <- next

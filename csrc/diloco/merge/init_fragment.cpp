@@ -1,6 +1,7 @@
 #include "diloco/merge/init_fragment.h"
 
 #include <algorithm>
+#include <bit>
 
 #include "diloco/codec/codec.h"
 
@@ -43,6 +44,11 @@ InitResult run_init(const InitJob& job, BufferPool& pool) {
     // A large f32 can round to Inf in bf16.
     result.finite = screen(job.out, bytes->data()).finite;
     if (!result.finite) return result;
+    const auto fits_bf16 = [](float value) { return (std::bit_cast<std::uint32_t>(value) & 0xffff) == 0; };
+    result.exact = std::ranges::all_of(job.out.segments, [&](const Segment& segment) {
+      const std::span values(state->theta->f32() + segment.element_offset, segment.numel);
+      return segment.codec == Codec::kF32 || std::ranges::all_of(values, fits_bf16);
+    });
   }
   result.image = {bytes, job.chunk_bytes, {}};
   result.state = std::move(state);

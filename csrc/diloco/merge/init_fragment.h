@@ -22,6 +22,7 @@ struct InitResult {
   std::shared_ptr<const FragmentState> state;  // valid if finite
   Image image;                                 // valid if finite; without checksums
   std::optional<ContentSums> sums;             // taken by who keeps an event log
+  bool exact = true;                           // the image has not rounded the weights
 };
 
 // State and image come from the pool.

@@ -90,6 +90,7 @@ struct MergeJob {
   ConstBufferPtr shadow;
   PayloadLayout change;
   bool as_sent = false;  // the next theta is rounded to its image, so that the syncer holds exactly what learners hold
+  std::optional<PayloadLayout> half;  // with a shadow: the next version is a half one, whose image has this layout
 };
 
 // The image is a buffer of its own. Else it is theta itself: the same bytes are not kept twice.
@@ -104,6 +105,7 @@ struct MergeResult {
   std::shared_ptr<const FragmentState> next;  // valid if ok
   Image image;                                // valid if ok; without checksums
   Image change;                               // valid if ok, of a job with a shadow: added to that it is `image`, to the bit
+  Image half;                                 // valid if ok, of a half version: `image` in 16 bits
   Version previous;                           // of that shadow
   double delta_norm = 0.0;                    // l2 of the merged outer gradient
   std::optional<ContentSums> sums;            // taken by who keeps an event log

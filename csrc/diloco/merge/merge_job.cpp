@@ -13,6 +13,7 @@ FragmentFormat fragment_format(const Layout& layout, const Plan& plan, FragmentI
   format.anchor = payload_layout(layout, plan, p, PayloadKind::kAnchor, settings);
   format.image_layout = payload_layout(layout, plan, p, PayloadKind::kImage, settings);
   format.change_layout = payload_layout(layout, plan, p, PayloadKind::kChange, settings);
+  format.half_layout = payload_layout(layout, plan, p, PayloadKind::kHalfImage, settings);
   format.use_rda = rda_segments(layout, format.contribution, settings);
   format.iso = iso_plan(layout, format.contribution, settings);
   return format;

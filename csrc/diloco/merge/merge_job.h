@@ -13,7 +13,7 @@ namespace diloco {
 
 // How one fragment's payloads look, and by which rule each of its tensors is merged.
 struct FragmentFormat {
-  PayloadLayout contribution, anchor, image_layout, change_layout;
+  PayloadLayout contribution, anchor, image_layout, change_layout, half_layout;
   std::vector<bool> use_rda;
   IsoPlan iso;
 };

@@ -45,6 +45,7 @@ NextState::NextState(const MergeJob& job, BufferPool& pool)
     change_ = pool.make(job.change.bytes);
     clear_padding(job.change, change_->data());
   }
+  if (job.half) half_ = Buffer::make(job.half->bytes);
   std::size_t blocks = 0;
   for (const Segment& segment : job.in.segments) {
     first_block_.push_back(blocks);
@@ -168,6 +169,11 @@ void NextState::follow(std::size_t index, std::uint64_t begin, std::uint64_t cou
   std::byte* const encoded = change_->data() + change.byte_offset + codec_bytes(change.codec, begin);
   encode(change.codec, {.anchor = theta_of(index) + begin, .local = shadow}, begin, count, 0, encoded);
   decode_onto(shadow, change.codec, encoded, count, next);
+  if (job_.half) {
+    const Segment& half = job_.half->segments[index];
+    if (half.halved) kernels::round_to_bf16(next, count);
+    encode(half.codec, next, count, half_->data() + half.byte_offset + codec_bytes(half.codec, begin));
+  }
   if (!kernels::all_finite(reinterpret_cast<const std::byte*>(next), false, count)) finite_ = false;
 }
 
@@ -183,6 +189,7 @@ MergeResult NextState::result() {
   if (job_.shadow) {
     result.previous = job_.previous->version;
     result.change = {change_, job_.chunk_bytes, {}};
+    result.half = {half_, job_.chunk_bytes, {}};
   }
   result.next = state_;
   result.delta_norm = std::sqrt(std::accumulate(delta_squares_.begin(), delta_squares_.end(), 0.0));

@@ -60,6 +60,7 @@ class NextState {
   std::shared_ptr<FragmentState> state_;
   BufferPtr image_;  // null: theta is the image
   BufferPtr change_;
+  BufferPtr half_;
   const bool streams_;  // past the caches: the fragment is larger than they are, and nobody reads what was just written
   std::vector<std::size_t> first_block_;  // per segment, and the number of all
   std::vector<double> direction_squares_, delta_squares_;  // per block

@@ -228,6 +228,7 @@ Replayed Replay::take_merge(const Line& line, bool cosines) {
   job.outer.lr = line.json.value("outer_lr", job.outer.lr);
   job.iso = iso_plan(layout_, job.in, settings_, iso_version_);
   job.share = line.json.value("share", 1.0);
+  if (job.shadow && line.json.value("half", false)) job.half = fragment.format.half_layout;
   job.as_sent = line.json.value("as_sent", false);
   if (const Version said = line.version(); said != job.next_version) {
     return differs("version (lines are missing if the log's is later)", to_string(said), to_string(job.next_version));

@@ -4,6 +4,7 @@
 #include <utility>
 
 #include "diloco/codec/codec.h"
+#include "diloco/core/digest.h"
 #include "diloco/kernels/kernels.h"
 #include "diloco/sim/cluster_impl.h"
 
@@ -92,6 +93,7 @@ void Cluster::Impl::start_learner(std::size_t i) {
   };
   if (options.hooks.change_learner) options.hooks.change_learner(i, core);
   first_parameters(i, core.layout);
+  for (std::size_t t = 0; t < node.anchor.size(); ++t) core.own_weights += digest_of_tensor(core.layout.tensors[t].name, node.anchor[t]);
   node.core = std::make_unique<LearnerCore>(std::move(core));
   invariants.learner_starts(i, node.incarnation);
   update_well(i);
@@ -289,7 +291,7 @@ void Cluster::Impl::stage(std::size_t i, const Stage& stage) {
 
 void Cluster::Impl::apply(std::size_t i, const AdoptFragment& adopt) {
   LearnerNode& node = nodes[i];
-  const PayloadLayout& image = node.core->payload(adopt.fragment, adopt.change ? PayloadKind::kChange : PayloadKind::kImage);
+  const PayloadLayout& image = node.core->payload(adopt.fragment, adopt.layout());
   const PayloadLayout& contribution = node.core->payload(adopt.fragment, PayloadKind::kContribution);
   invariants.before_adoption(image, node.anchor, node.local);
   std::vector<float> next, sent;
@@ -301,12 +303,13 @@ void Cluster::Impl::apply(std::size_t i, const AdoptFragment& adopt) {
     sent.resize(n);
     if (adopt.image && adopt.change) decode_onto(next.data(), in.codec, adopt.image->data() + in.byte_offset, n, next.data());
     else if (adopt.image) decode(in.codec, adopt.image->data() + in.byte_offset, n, next.data());
+    if (adopt.rounds() && in.halved) kernels::round_to_bf16(next.data(), n);
     if (adopt.sent) decode(out.codec, adopt.sent->data() + out.byte_offset, n, sent.data());
     float* anchor = node.anchor[in.tensor].data() + in.first;
     float* local = node.local[in.tensor].data() + in.first;
     adopt_values({adopt.formula, next.data(), adopt.blend_alpha, adopt.sent ? sent.data() : nullptr}, anchor, local, n);
   }
-  if (options.settings.sends_changes()) {
+  if (options.settings.sends_changes() || !adopt.image) {
     invariants.holds(i, adopt, node.core->payload(adopt.fragment, PayloadKind::kImage), node.anchor);
   }
   invariants.adopted(i, adopt, image, contribution, node.anchor, node.local);

@@ -260,10 +260,11 @@ void Invariants::adopted(std::size_t learner, const AdoptFragment& adopt, const 
   RunBooks& at = *run_;
   LifeBooks& life = *at.current[learner];
   Share& share = at.share(life, adopt.fragment);
-  if (adopt.image) {
+  if (adopt.image || (share.adopted.none() && !adopt.version.none())) {
     const auto& images = at.fragments.at(adopt.fragment).images;
     const auto published = images.find(adopt.version);
-    const bool to_the_bit = adopt.change || (published != images.end() && published->second.hash == checksum(adopt.image->bytes()));
+    const bool checked_by_holds = adopt.change || adopt.half || !adopt.image;
+    const bool to_the_bit = checked_by_holds || (published != images.end() && published->second.hash == checksum(adopt.image->bytes()));
     if (published == images.end() || !to_the_bit) {
       at.fail("adopted_is_published",
               fmt::format("{} adopts fragment {} version {}, {}", life.id, adopt.fragment, to_string(adopt.version),

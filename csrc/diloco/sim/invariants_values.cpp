@@ -10,6 +10,7 @@
 #include <fmt/format.h>
 
 #include "diloco/codec/codec.h"
+#include "diloco/kernels/element.h"
 #include "diloco/sim/invariants_impl.h"
 
 namespace diloco::sim {
@@ -223,13 +224,14 @@ void ShardInvariants::Impl::check_shadow(const MergeJob& job, const MergeResult&
     double before = 0.0, after = 0.0, size = 0.0;
     for (std::uint64_t i = 0; i < in.numel; ++i) {
       const auto value = [&](const ConstBufferPtr& image) { return element(out, image->data(), i); };
-      if (static_cast<float>(value(job.shadow)) + change[i] != static_cast<float>(value(result.image.bytes))) {
+      const float sum = static_cast<float>(value(job.shadow)) + change[i];
+      if ((job.half && in.halved ? kernels::bf16_value(kernels::bf16_bits(sum)) : sum) != static_cast<float>(value(result.image.bytes))) {
         return fail("merge_value", fmt::format("fragment {}: the shadow {} becomes {}, the change is {}", p, value(job.shadow),
                                                value(result.image.bytes), change[i]));
       }
       const double theta = result.next->theta->f32()[in.element_offset + i];
       before += (theta - value(job.shadow)) * (theta - value(job.shadow));
-      after += (theta - value(result.image.bytes)) * (theta - value(result.image.bytes));
+      after += (theta - sum) * (theta - sum);
       size += theta * theta + value(job.shadow) * value(job.shadow);
     }
     if (std::sqrt(after) > kRounding * std::sqrt(before) + kF32 * std::sqrt(size)) {
@@ -321,7 +323,8 @@ void Invariants::check_adoption(const AdoptFragment& adopt, const PayloadLayout&
     if (adopt.image) decode(in.codec, adopt.image->data() + in.byte_offset, in.numel, given.data());
     for (std::uint64_t i = 0; i < in.numel; ++i) {
       const double anchor_before = at.anchor_before[in.tensor][in.first + i], local_before = at.local_before[in.tensor][in.first + i];
-      const double next = (adopt.image && !adopt.change ? 0.0 : anchor_before) + given[i];
+      double next = (adopt.image && !adopt.change ? 0.0 : anchor_before) + given[i];
+      if (adopt.rounds() && in.halved) next = kernels::bf16_value(kernels::bf16_bits(static_cast<float>(anchor_before) + given[i]));
       const double sent = adopt.sent ? element(contribution.segments[s], adopt.sent->data(), i) : 0.0;
       double expected = next, size = std::abs(next);
       if (adopt.formula == AdoptFormula::kBlend) {

@@ -226,6 +226,7 @@ std::string encode(const Hello& m) {
   if (!m.digests.empty()) body["digests"] = m.digests;
   if (m.shards > 1) body["shards"] = m.shards;
   if (m.can_finish) body["can_finish"] = true;
+  if (m.own_weights != 0) body["own_weights"] = m.own_weights;
   if (m.gives_state) body["gives_state"] = true;
   if (m.ranks > 1) {
     body["ranks"] = m.ranks;
@@ -269,6 +270,7 @@ std::optional<Hello> decode_hello(Bytes bytes, std::string* why) {
     }
     if (map.has("shards")) m.shards = map.u32("shards");
     if (map.has("can_finish")) m.can_finish = map.boolean("can_finish");
+    if (map.has("own_weights")) m.own_weights = map.uint("own_weights");
     if (map.has("gives_state")) m.gives_state = map.boolean("gives_state");
     if (!map.has("ranks")) return;
     m.ranks = map.u32("ranks");
@@ -284,10 +286,17 @@ std::optional<Hello> decode_hello(Bytes bytes, std::string* why) {
 
 // ---- LANE ----
 
-std::string encode(const Lane& m) { return pack({{"part", part_json(m.part)}}); }
+std::string encode(const Lane& m) {
+  json body = {{"part", part_json(m.part)}};
+  if (m.own_weights != 0) body["own_weights"] = m.own_weights;
+  return pack(body);
+}
 
 std::optional<Lane> decode_lane(Bytes bytes, std::string* why) {
-  return decode_map<Lane>(bytes, why, "LANE", [](const Map& map, Lane& m) { m.part = read_part(map, "part"); });
+  return decode_map<Lane>(bytes, why, "LANE", [](const Map& map, Lane& m) {
+    m.part = read_part(map, "part");
+    if (map.has("own_weights")) m.own_weights = map.uint("own_weights");
+  });
 }
 
 // ---- WELCOME ----

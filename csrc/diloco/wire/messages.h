@@ -58,6 +58,7 @@ struct Hello {
   std::uint32_t shards = 1;                      // addresses in the learner's list; not on the wire if 1
   bool can_finish = false;                       // may be sent FINISH; without the key it does not know it
   bool gives_state = false;                      // may be sent DONOR_REQUEST; the same
+  Digest own_weights = 0;                        // of the weights that this process started with; not on the wire if 0
   // An island: processes that train one copy of the model together. Its leader says HELLO for all; part 0 is the leader's.
   // Not on the wire for a learner of one process.
   std::uint32_t ranks = 1;                       // processes
@@ -68,6 +69,7 @@ struct Hello {
 // Body of LANE for the parts of an island but the leader's: what the rank holds, by tensor of its leader's HELLO.
 struct Lane {
   Part part;
+  Digest own_weights = 0;  // as in HELLO
 };
 
 // What a shard says of itself, so that a learner can tell whether the shards of its list are those of one run.

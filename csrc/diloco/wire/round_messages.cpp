@@ -215,17 +215,17 @@ std::string encode(const Begin& m) {
                       {"merged", merged_json(m.merged)}});
   if (m.step > 0) body["step"] = m.step;
   if (m.digest != 0) body["digest"] = m.digest;
-  if (m.kind == PayloadKind::kChange) body["previous"] = version_json(m.previous);
+  if (is_change(m.kind)) body["previous"] = version_json(m.previous);
   return pack(body);
 }
 
 std::optional<Begin> decode_begin(Bytes bytes, std::string* why) {
   return decode_map<Begin>(bytes, why, "BEGIN", [](const Map& map, Begin& m) {
-    m.kind = map.choice("kind", PayloadKind::kChange);
+    m.kind = map.choice("kind", PayloadKind::kOwn);
     m.fragment = map.u32("fragment");
     m.round = map.uint("round");
     m.base = as_version(map.at("base"), "base");
-    if (m.kind == PayloadKind::kChange) m.previous = as_version(map.at("previous"), "previous");
+    if (is_change(m.kind)) m.previous = as_version(map.at("previous"), "previous");
     m.from = map.uint("from");
     m.to = map.uint("to");
     check_interval(m.from, m.to);

@@ -38,7 +38,7 @@ TEST(IslandExchange, GivesTheLeadersOrdersToAll) {
   first.kept = {99, 98, 7, 0};
   orders.fragments[1].back = true;
   IslandReport own = report_of({{3, 41}, {}}, {Version{3, 41}, Version{}});
-  own.change = {true, false};
+  own.kinds = {PayloadKind::kHalfChange, PayloadKind::kImage};
   const auto leader = encode_exchange(own, &orders);
   const auto other = encode_exchange(report_of({{3, 41}, {3, 9}}, {Version{3, 41}, std::nullopt}), nullptr);
   EXPECT_EQ(leader.size(), exchange_length(2));
@@ -57,7 +57,7 @@ TEST(IslandExchange, GivesTheLeadersOrdersToAll) {
   EXPECT_EQ(order.sent_base, first.sent_base);
   EXPECT_EQ(order.kept, first.kept);
   EXPECT_TRUE(plan.orders.fragments[1].back);
-  EXPECT_EQ(plan.change, own.change);
+  EXPECT_EQ(plan.kinds, own.kinds);
   EXPECT_EQ(plan.tokens, 17u);
 }
 

@@ -147,7 +147,7 @@ TEST(DeviceMover, CountsEveryPassOnTheHostAndGivesItsReasonOnce) {
 
 enum class Preparation { kNone, kOfThis, kOfAnother, kTooLarge };
 
-void expect_the_adoption_of_the_host(AdoptFormula formula, WireDtype up, WireDtype down, Preparation preparation) {
+void expect_the_adoption_of_the_host(AdoptFormula formula, WireDtype up, WireDtype down, Preparation preparation, bool half = false) {
   const std::size_t slabs = preparation == Preparation::kTooLarge ? kSmallRing : kLargeRing;
   Side host(kNoRing, up, down), without_kernels(slabs, up, down, false), ring(slabs, up, down);
   std::uint64_t waits = 0;
@@ -155,8 +155,9 @@ void expect_the_adoption_of_the_host(AdoptFormula formula, WireDtype up, WireDty
     side->train();
     side->stage();
     side->mover.finish();
-    const AdoptFragment other = side->adoption(formula, down != WireDtype::kF32 && down != WireDtype::kBf16),
-                        action = side->adoption(formula, other.change);
+    const AdoptFragment other = side->adoption(formula, down != WireDtype::kF32 && down != WireDtype::kBf16);
+    AdoptFragment action = side->adoption(formula, other.change);
+    action.half = half;
     if (side != &host && preparation != Preparation::kNone) side->prepare(preparation == Preparation::kOfAnother ? other : action);
     side->train();
     side->mover.finish();
@@ -165,6 +166,12 @@ void expect_the_adoption_of_the_host(AdoptFormula formula, WireDtype up, WireDty
   }
   EXPECT_EQ(host.anchors(), ring.anchors());
   EXPECT_EQ(host.anchors(), without_kernels.anchors());
+  if (half) {
+    auto rounded = host.anchors();
+    for (auto& tensor : rounded) kernels::round_to_bf16(tensor.data(), tensor.size());
+    EXPECT_EQ(rounded[1], host.anchors()[1]);
+    EXPECT_NE(rounded[2], host.anchors()[2]);  // a vector
+  }
   EXPECT_EQ(ring.store->values, without_kernels.store->values);
   EXPECT_EQ(ring.mover.device()->kernel_passes(), 2u);
   EXPECT_EQ(ring.mover.device()->waits() == waits, preparation == Preparation::kOfThis);
@@ -185,6 +192,13 @@ TEST(DeviceMover, AdoptsAsTheHostDoesAndWaitsOnlyWithoutAPreparation) {
         expect_the_adoption_of_the_host(formula, WireDtype::kInt4, down, how);
       }
     }
+  }
+}
+
+TEST(DeviceMover, RoundsTheMatricesOfAHalfVersion) {
+  for (const AdoptFormula formula : {AdoptFormula::kOverwrite, AdoptFormula::kBlend, AdoptFormula::kRebase}) {
+    for (const Preparation how : {Preparation::kNone, Preparation::kOfThis})
+      expect_the_adoption_of_the_host(formula, WireDtype::kInt4, WireDtype::kInt4, how, true);
   }
 }
 

@@ -102,8 +102,7 @@ AdoptFragment Adoptions::action_of(FragmentId p, const ReadyImage& image, const 
   AdoptFragment action;
   action.fragment = p;
   action.version = image.version;
-  action.image = image.bytes;
-  action.change = image.change;
+  action.take(image.kind, image.bytes);
   action.formula = how.formula;
   action.blend_alpha = static_cast<float>(settings().blend_alpha);
   action.reset_inner_state = how.reset;

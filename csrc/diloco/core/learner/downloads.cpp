@@ -37,15 +37,14 @@ void Downloads::on_transfer(ShardLink& link, Reassembly::Outcome outcome) {
   RunProgress contained;
   for (const auto& [incarnation, to] : begin.merged) contained.add(incarnation == options().incarnation ? 0 : to);
   context().hear_progress(contained);
-  fragments_[begin.fragment].ready =
-      ReadyImage{begin.base, std::move(outcome.bytes), !begin.previous.none(), begin.clock, begin.merged, begin.digest};
+  fragments_[begin.fragment].ready = ReadyImage{begin.base, std::move(outcome.bytes), begin.kind, begin.clock, begin.merged, begin.digest};
 }
 
 // Why a new version cannot be adopted; "" if it can. What is added to other weights than it was taken from would never be
 // right again: the session ends, and HELLO tells what is held.
 std::string Downloads::unfit(const Begin& begin) const {
   const Version held = fragments_[begin.fragment].adopted;
-  if (begin.kind != PayloadKind::kChange || begin.previous == held) return {};
+  if ((!is_change(begin.kind) && begin.kind != PayloadKind::kOwn) || begin.previous == held) return {};
   return fmt::format("a change to version {} of fragment {}, this learner holds {}", to_string(begin.previous), begin.fragment,
                      to_string(held));
 }

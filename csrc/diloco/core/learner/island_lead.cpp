@@ -50,7 +50,7 @@ IslandReport IslandLead::report() const {
   for (const LearnerFragment& fragment : fragments_) {
     out.ready.push_back(fragment.anchor_sending ? Version{} : fragment.pending_version());
     out.arrived.emplace_back(fragment.pending_version());
-    out.change.push_back(fragment.pending && fragment.pending->change);
+    out.kinds.push_back(fragment.pending ? fragment.pending->kind : PayloadKind::kImage);
   }
   return out;
 }

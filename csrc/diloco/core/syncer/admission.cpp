@@ -139,6 +139,7 @@ void Admission::on_lane(const FrameEvent& frame) {
     std::string why;
     const auto body = decode_lane(frame.payload, &why);
     if (!body) return violation(session, "LANE: " + why);
+    lane->own_weights = body->own_weights;
     bind_part(session, *lane, body->part);
   }
   if (session.control != 0 && session.lanes_bound() == session.lanes.size()) complete_lanes(session);
@@ -263,6 +264,7 @@ Session& Admission::open_session(PeerId peer, const Header& header, const Hello&
     lane.uplink_credit.reset(settings().transfer_window_bytes(), settings().transfer_window_bytes());
   }
   session.lanes.front().downlink.reset(hello.downlink_credit, settings().transfer_window_bytes());
+  session.lanes.front().own_weights = hello.own_weights;
   if (hello.parts > 1) bind_part(session, session.lanes.front(), hello.part);
   sessions_.bind(peer, session);
 

@@ -213,6 +213,9 @@ void Bootstrap::begin_with(FragmentId p, const InitResult& first) {
     return elect_anchors();  // somebody newer came while these weights were on their way; nobody has seen them
   }
   slot.state = in_epoch(*first.state, epoch());
+  const Session* giver = !stored && begin.base.none() && first.exact && p < fragments_.plan().cycle() ? sessions_.find(from) : nullptr;
+  slot.own_weights = giver ? giver->own_weights() : std::vector<Digest>();
+  slot.half = {};
   slot.image = first.image;
   slot.origin = base;
   slot.first_epoch = epoch();

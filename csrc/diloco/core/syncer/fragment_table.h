@@ -36,13 +36,14 @@ class FirstWeights {
 
 struct FragmentSlot : FragmentFormat {
   std::shared_ptr<const FragmentState> state;
-  Image image;                               // of state; with a compressed downlink the shadow, what its holders hold
-  std::shared_ptr<const std::string> begin;  // encoded Begin of the image
+  Image image;                      // of state; with a compressed downlink the shadow, what its holders hold
+  Image half;                       // the same in 16 bits, if the version is a half one
+  std::vector<Digest> own_weights;  // of the learner that brought the first weights, as long as the state is those
+  std::map<PayloadKind, std::shared_ptr<const std::string>> begins;  // encoded, for each way to send the version
   // Compressed downlink, once a round has been merged: what takes the holders of the version before to the image.
   struct Change {
     Version previous;
     Image bytes;
-    std::shared_ptr<const std::string> begin;
   };
   std::optional<Change> change;
   std::map<Version, ConstBufferPtr> retained;  // anchor = syncer: images of earlier versions somebody works from
@@ -61,6 +62,8 @@ struct FragmentSlot : FragmentFormat {
   Seconds merge_s = 0.0;               // of its last merge, without the wait for earlier merges
   UsualNorm usual;                     // of what was merged
 
+  PayloadKind change_kind() const { return half.bytes ? PayloadKind::kHalfChange : PayloadKind::kChange; }
+  PayloadKind image_kind() const { return half.bytes ? PayloadKind::kHalfImage : PayloadKind::kImage; }
   Version version() const { return state ? state->version : Version{}; }
   // Learners have settled their accounts by these weights, or are about to: they give way to no others.
   bool gone_on() const { return state && (merged_here || open_round != 0 || !origin.none()); }

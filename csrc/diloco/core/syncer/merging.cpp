@@ -163,6 +163,7 @@ void Merging::on_merge_done(const MergeDone& done) {
                       {"share", round.share},
                       {"delta_norm", round.result.delta_norm}};
   if (round.as_sent) line["as_sent"] = true;
+  if (round.result.half.bytes) line["half"] = true;
   add_sums(line, done.result.sums);
   record(line);
   publisher_.persist(p, {round.result.next, {}, round.clock, round.id});
@@ -176,10 +177,12 @@ void Merging::on_persisted(FragmentId p) {
   if (settings().anchor == Anchor::kSyncer) slot.retained[slot.state->version] = slot.image.bytes;
   slot.change.reset();
   const bool follows = round.result.change.bytes && round.result.previous.epoch == epoch();
-  if (follows) slot.change = {round.result.previous, round.result.change, nullptr};
+  if (follows) slot.change = {round.result.previous, round.result.change};
   slot.state = round.result.next;
   if (slot.state->version.epoch != epoch()) slot.state = in_epoch(*slot.state, epoch());  // it was raised while this was being stored
   slot.image = round.result.image;
+  slot.half = round.result.half;
+  slot.own_weights.clear();
   slot.merged_here = true;
   slot.round = round.id;
   slot.clock = round.clock;
@@ -229,6 +232,7 @@ void Merging::close_round(Round& round, const std::string& reason) {
   if (pacer_.active()) job.share = pacer_.share_of(round, std::accumulate(round.weights.begin(), round.weights.end(), 0.0));
   round.share = job.share;
   round.as_sent = job.as_sent = image_apart(job) && budget_.spent_with(round.members);
+  if (!job.as_sent && pacer_.wants_half(p)) job.half = slot.half_layout;
   normalise(round.weights);
   say_same_data(round);
   round.outer_lr = job.outer.lr;

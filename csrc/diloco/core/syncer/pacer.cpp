@@ -30,20 +30,43 @@ void Pacer::note_who_keeps_up() {
 // A learner that has missed a change needs the fragment whole, which takes several times as long. If all such fragments were queued
 // at once, every round would wait for them. A link that is too slow even for the changes is not waited for, so it gets them at once.
 bool Pacer::catches_up_in_turns(const Session& session) {
+  if (catches_up_by_halves(session)) return true;
   if (!active() || !settings().sends_changes() || session.pace.steps() == 0 || session.finish.announced()) return false;
   return session.link.cost().down > 0.0 && pacing().keeps_up(session.link.cost(), 0, session.pacer.kept_up_);
+}
+
+// Where the model takes long in f32, the learner waits for half versions instead. A quorum of the others has to make them.
+bool Pacer::catches_up_by_halves(const Session& session) {
+  constexpr Seconds kShortS = 2.0;
+  if (!active() || !settings().sends_changes() || session.finish.announced() || context().paused() || budget_.spent()) return false;
+  Traffic model;
+  for (FragmentId p = 0; p < fragments_.size(); ++p) model.down += fragments_.owns(p) ? fragments_[p].image_layout.bytes : 0;
+  if (model.down_s(pacing().expected(session.link.cost())) < std::max(kShortS, 2.0 * settings().sync_every * pacing().step_s()))
+    return false;
+  const auto others = std::ranges::count_if(sessions_.live(), [&](const Session& other) {
+    return &other != &session && trains(other) && !other.finish.announced() && !other.catches_up() &&
+           other.fragments() >= session.fragments();
+  });
+  return std::cmp_greater_equal(others, settings().min_quorum) && pacing().keeps_up(session.link.cost(), 0, session.pacer.kept_up_);
+}
+
+bool Pacer::wants_half(FragmentId p) {
+  return std::ranges::any_of(sessions_.live(), [&](const Session& one) { return one.waits_for_whole(p) && catches_up_by_halves(one); });
 }
 
 // Behind a download that is still queued, whole fragments would pile up.
 bool Pacer::has_room_for_whole(const Session& session) {
   if (!catches_up_in_turns(session)) return true;
-  return session.downlink_idle() && !downlink_is_full(session) && now() >= session.pacer.whole_again_at_;
+  const bool free = session.downlink_idle() && !downlink_is_full(session);
+  return catches_up_by_halves(session) ? free || now() >= session.pacer.half_due_at_ : free && now() >= session.pacer.whole_again_at_;
 }
 
-// Whole fragments take a third of the link's time, unless they are short against a step. Rounds go on in between.
+// Whole fragments take a third of the link's time, unless they are short against a step. Rounds go on in between. Half ones take all
+// the time that the changes leave, and at least 40 %, which delays rounds only once the learner has most fragments.
 void Pacer::expect_whole(Session& session, FragmentId p) {
   if (!active()) return;
   expect_adoption(session, p);
+  session.pacer.half_due_at_ = now() + 2.5 * Traffic{0, fragments_[p].half_layout.bytes}.down_s(pacing().expected(session.link.cost()));
   session.pacer.whole_again_at_ = now() + 3.0 * Traffic{0, fragments_[p].image_layout.bytes}.down_s(session.link.cost()) - step_of(session);
 }
 
@@ -59,7 +82,7 @@ double Pacer::discount_of(const Contribution& member) {
 bool Pacer::downlink_is_full(const Session& session) {
   const Traffic in_flight{0, session.link.bytes_in_flight()};
   return session.publisher.awaits_acknowledgement() &&
-         in_flight.down_s(session.link.cost()) > session.link.round_trip_s() + pacing().step_s();
+         in_flight.down_s(pacing().expected(session.link.cost())) > session.link.round_trip_s() + pacing().step_s();
 }
 
 // The session is waited for until then, at twice the expected time of the download. It must have begun, or an idle link would seem
@@ -191,7 +214,12 @@ TimePoint Pacer::links_ready_at(FragmentId p) {
   for (const auto& [number, round] : rounds_.all()) open.push_back({round.opened, traffic_of(round.fragment)});
   TimePoint at = 0.0;
   for (Session& session : sessions_.live()) {
-    if (!session.has(p) || session.waits_for_whole(p) || !sets_pace(session)) continue;
+    if (!session.has(p) || session.waits_for_whole(p)) continue;
+    if (session.catches_up() && catches_up_by_halves(session)) {  // its link is full on purpose, and may be one version behind
+      if (session.publisher.holds_back(p)) at = std::max(at, session.pacer.adopts_by_[p]);
+      continue;
+    }
+    if (!sets_pace(session)) continue;
     at = std::max(at, room_at(session.link, pacing().expected(session.link.cost()), open, traffic_of(p), pacing().step_s()));
     // Its uplink is busy with the run's first weights.
     const auto from_it = [&](const FragmentSlot& slot) { return slot.init.is_from(session.id); };

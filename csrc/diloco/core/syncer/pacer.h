@@ -22,6 +22,8 @@ class Pacer : Component {
   bool lags(const Session& session);
   void note_who_keeps_up();
   bool catches_up_in_turns(const Session& session);
+  bool catches_up_by_halves(const Session& session);
+  bool wants_half(FragmentId p);
   bool has_room_for_whole(const Session& session);
   void expect_whole(Session& session, FragmentId p);
   double discount_of(const Contribution& member);

@@ -13,6 +13,7 @@ namespace diloco::syncer_core {
 namespace {
 
 constexpr std::uint64_t kChangeTag = 1ull << 63;  // | fragment: tag of a change's transfer
+constexpr std::uint64_t kOwnTag = 1ull << 62;
 // Who takes less than a credit window in this time hardly loads the link: it is served on, and the next one has its turn.
 constexpr Seconds kTurnS = 5.0;
 
@@ -32,18 +33,21 @@ void Publisher::persist(FragmentId p, SavedFragment saved) {
 void Publisher::publish(FragmentId p, std::uint64_t round, Clock clock, Incarnation only) {
   FragmentSlot& slot = fragments_[p];
   Begin begin;
-  begin.kind = PayloadKind::kImage;
   begin.fragment = p;
   begin.round = round;
   begin.base = slot.state->version;
   begin.clock = settings().trigger == Trigger::kArrival ? 0 : clock;  // there everybody counts its own steps
   begin.merged = ledger_.merged_table(p);
   begin.digest = digest_of(slot.image, slot.image_layout);
-  slot.begin = std::make_shared<const std::string>(encode(begin));
+  const auto offer = [&](PayloadKind kind) {
+    begin.kind = kind;
+    slot.begins[kind] = std::make_shared<const std::string>(encode(begin));
+  };
+  offer(slot.image_kind());
+  if (!slot.own_weights.empty()) offer(PayloadKind::kOwn);
   if (slot.change) {
-    begin.kind = PayloadKind::kChange;
     begin.previous = slot.change->previous;
-    slot.change->begin = std::make_shared<const std::string>(encode(begin));
+    offer(slot.change_kind());
   }
   for (Session& session : sessions_.live()) {
     if (!session.whole) continue;
@@ -81,8 +85,7 @@ void Publisher::queue_image(Session& session, FragmentId p) {
   // One that has not begun gives way; of an island some ranks may have begun it.
   const bool gives_way = !session.island() && session.lanes.front().downlink.waits(p);
   const bool on_its_way = session.publisher.sent(p) > session.adopted[p] && !gives_way;
-  const bool has_missed_one = session.adopted[p].epoch == epoch() && !follows(session, p);
-  if (!on_its_way && !(has_missed_one && pacer_.catches_up_in_turns(session))) return enqueue(session, p);
+  if (!on_its_way && !waits_its_turn(session, p)) return enqueue(session, p);
   session.publisher.held_back_.insert(p);
   if (gives_way) withdraw(session, p);
 }
@@ -98,6 +101,20 @@ bool Publisher::follows(const Session& session, FragmentId p) const {
   return slot.change && slot.change->previous == session.adopted[p];
 }
 
+// Whether the version is the weights that the learner started with. A tiny model is sent all the same, which measures the link.
+bool Publisher::has_already(const Session& session, FragmentId p) const {
+  constexpr std::uint64_t kTiny = 1 << 16;
+  const std::vector<Digest>& first = fragments_[p].own_weights;
+  const bool untouched = session.adopted[p].none() && fragments_[p].gave_way.none();
+  return untouched && !first.empty() && first == session.own_weights() && fragments_.layout()->numel() >= kTiny;
+}
+
+// Whether the learner needs the fragment whole, and catch_up() decides when.
+bool Publisher::waits_its_turn(const Session& session, FragmentId p) {
+  if (follows(session, p) || !fragments_[p].merged_here) return false;
+  return session.adopted[p].epoch == epoch() ? pacer_.catches_up_in_turns(session) : pacer_.catches_up_by_halves(session);
+}
+
 void Publisher::enqueue(Session& session, FragmentId p) {
   const FragmentSlot& slot = fragments_[p];
   if (session.island() || settings().sends_changes()) session.publisher.sent_[p] = slot.state->version;
@@ -106,13 +123,15 @@ void Publisher::enqueue(Session& session, FragmentId p) {
   transfer.fragment = p;
   transfer.kind = PayloadKind::kImage;
   transfer.version = slot.state->version;
-  const bool change = follows(session, p);
-  const Image& whole = change ? slot.change->bytes : slot.image;
-  const PayloadLayout& layout = change ? slot.change_layout : slot.image_layout;
-  transfer.tag = p | (change ? kChangeTag : 0);
-  transfer.begin = change ? slot.change->begin : slot.begin;
+  const bool change = follows(session, p), own = has_already(session, p);
+  const Image& whole = change ? slot.change->bytes : slot.half.bytes ? slot.half : slot.image;
+  const PayloadLayout& layout = change ? slot.change_layout : slot.half.bytes ? slot.half_layout : slot.image_layout;
+  transfer.tag = p | (change ? kChangeTag : 0) | (own ? kOwnTag : 0);
+  transfer.begin = slot.begins.at(own ? PayloadKind::kOwn : change ? slot.change_kind() : slot.image_kind());
   for (BulkLane& lane : session.lanes) {
-    if (lane.part.empty()) {
+    if (own) {
+      transfer.total = 0;
+    } else if (lane.part.empty()) {
       transfer.image = whole;
       transfer.total = layout.bytes;
     } else {
@@ -140,7 +159,9 @@ void Publisher::send_held_back(Session& session, FragmentId p) {
 void Publisher::catch_up() {
   if (!settings().sends_changes()) return;
   for (Session& session : sessions_.live()) {
-    for (auto p = furthest_behind(session); p && pacer_.has_room_for_whole(session); p = furthest_behind(session)) {
+    while (session.catches_up() && pacer_.has_room_for_whole(session)) {
+      const auto p = next_whole(session);
+      if (!p) break;
       enqueue(session, *p);
       pump(session);
       pacer_.expect_whole(session, *p);
@@ -148,12 +169,14 @@ void Publisher::catch_up() {
   }
 }
 
-std::optional<FragmentId> Publisher::furthest_behind(const Session& session) const {
+// The newest version, since it stays the newest for longest.
+std::optional<FragmentId> Publisher::next_whole(const Session& session) {
+  const bool halves = pacer_.catches_up_by_halves(session);
   std::optional<FragmentId> found;
   for (const FragmentId p : session.publisher.held_back_) {
-    const auto& state = fragments_[p].state;
-    if (!state || !session.waits_for_whole(p) || session.adopted[p] >= state->version) continue;
-    if (!found || session.adopted[p] < session.adopted[*found]) found = p;
+    const FragmentSlot& slot = fragments_[p];
+    if (!slot.state || !session.waits_for_whole(p) || session.adopted[p] >= slot.version() || (halves && !slot.half.bytes)) continue;
+    if (!found || slot.round > fragments_[*found].round) found = p;
   }
   return found;
 }
@@ -251,7 +274,7 @@ std::uint64_t Publisher::send_images(Session& session, std::uint64_t at_most) {
     if (part > 0) continue;
     for (const auto& [tag, end] : batch.finished) {
       session.publisher.delivered_at_byte_[static_cast<FragmentId>(tag)] = end;
-      ++(tag & kChangeTag ? changes_sent_ : images_sent_);
+      if ((tag & kOwnTag) == 0) ++(tag & kChangeTag ? changes_sent_ : images_sent_);
     }
   }
   session.link.sent(bytes, session.downlink_idle(), now());

@@ -42,8 +42,10 @@ class Publisher : Component {
     TimePoint until = 0.0;
   };
   bool follows(const Session& session, FragmentId p) const;
+  bool has_already(const Session& session, FragmentId p) const;
+  bool waits_its_turn(const Session& session, FragmentId p);
   void enqueue(Session& session, FragmentId p);
-  std::optional<FragmentId> furthest_behind(const Session& session) const;
+  std::optional<FragmentId> next_whole(const Session& session);
   std::uint64_t send_images(Session& session, std::uint64_t at_most);
   void note_delivery(Session& session, std::uint64_t received);
   bool turn_goes_on(Turn& turn);

@@ -39,6 +39,7 @@ struct BulkLane {
   std::uint64_t acknowledged = 0;                               // bytes of the downlink
   Liveness liveness;                                            // of parts after the first; that of the first is the control connection's
   Part part;                                                    // what the rank holds, by tensor of the run's layout; empty: everything
+  Digest own_weights = 0;                                       // as in its HELLO or LANE
   std::vector<bool> owned;                                      // by tensor: taken from this part
   std::map<std::uint64_t, std::shared_ptr<Gathering>> filling;  // by transfer under way: what it is a part of, if anybody wants it
 
@@ -94,6 +95,17 @@ struct Session {
   }
   bool waits_for_whole(FragmentId fragment) const {
     return publisher.holds_back(fragment) && publisher.sent(fragment) <= adopted[fragment];
+  }
+  bool catches_up() const {
+    return std::ranges::any_of(publisher.held_back(), [this](FragmentId p) { return waits_for_whole(p); });
+  }
+  // By part. It is empty unless every rank has told what it started with.
+  std::vector<Digest> own_weights() const {
+    std::vector<Digest> all;
+    for (const BulkLane& lane : lanes) {
+      if (lane.own_weights != 0) all.push_back(lane.own_weights);
+    }
+    return all.size() == ranks ? all : std::vector<Digest>();
   }
   bool downlink_idle() const {
     return std::ranges::all_of(lanes, [](const BulkLane& lane) { return lane.downlink.idle(); });

@@ -41,6 +41,7 @@ class PacerNotes {
   friend class Pacer;
   bool kept_up_ = false;                       // its link, when the last round closed
   TimePoint whole_again_at_ = 0.0;             // it is sent no other whole fragment before
+  TimePoint half_due_at_ = 0.0;                // it is then sent the next half image, even if its link has no room
   std::map<FragmentId, TimePoint> adopts_by_;  // the next round does not wait longer for it to adopt the newest version
 };
 
@@ -79,6 +80,7 @@ class PublisherNotes {
   }
   // A newer version waits for that, or a whole one for its turn between the changes.
   bool holds_back(FragmentId p) const { return held_back_.contains(p); }
+  const std::set<FragmentId>& held_back() const { return held_back_; }
   bool awaits_acknowledgement() const { return !delivered_at_byte_.empty(); }
 
  private:

@@ -186,7 +186,7 @@ void StateRelay::take_cut() {
     outer_steps.push_back(state ? state->outer_steps : 0);
     if (!state) continue;  // another shard's
     // Not the accounts: they are ahead of the weights while a round is being persisted.
-    cut_->parcels[fmt::format("begin {}", p)] = buffer_with(*fragments_[p].begin);
+    cut_->parcels[fmt::format("begin {}", p)] = buffer_with(*fragments_[p].begins.at(fragments_[p].image_kind()));
     cut_->parcels[fmt::format("theta {}", p)] = state->theta;
     cut_->parcels[fmt::format("outer {}", p)] = state->outer_state ? state->outer_state : Buffer::make(0);
   }

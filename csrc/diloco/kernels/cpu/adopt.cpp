@@ -1,6 +1,7 @@
 #include <cstring>
 
 #include "diloco/kernels/clones.h"
+#include "diloco/kernels/element.h"
 #include "diloco/kernels/kernels.h"
 #include "diloco/kernels/vectors.h"
 
@@ -22,6 +23,10 @@ DILOCO_INLINE void each(std::uint64_t n, const float* anchor, const float* local
 }  // namespace
 
 DILOCO_CLONES
+void round_to_bf16(float* values, std::uint64_t n) {
+  for (std::uint64_t i = 0; i < n; ++i) values[i] = bf16_value(bf16_bits(values[i]));
+}
+
 void add(const float* base, const float* change, std::uint64_t n, float* out) {
   for (std::uint64_t i = 0; i < n; ++i) out[i] = base[i] + change[i];
 }

@@ -26,7 +26,8 @@ struct AdoptEncodedRow {
   const float* anchor = nullptr;  // null unless the rule needs_anchor()
   float* values = nullptr;
   EncodedIn next;
-  EncodedIn sent;  // without bytes if nothing of this learner's was merged
+  EncodedIn sent;       // without bytes if nothing of this learner's was merged
+  bool rounds = false;  // the sum of anchor and change to bf16, which needs the anchor under every rule
 };
 
 struct AdoptRule {
@@ -56,22 +57,25 @@ struct AdoptEncoded {
       if (row.anchor != nullptr) load(in_f32(row.anchor), at, count, anchor);
       if (row.sent.bytes.data != nullptr) row.sent.decode(at, count, sent);
       if (!rule.correction && rule.formula != Adopt::kOverwrite) load(in_f32(row.values), at, count, values);
+      const bool change = rule.change && !row.rounds;
       for (std::uint32_t i = 0; i < kPiece; ++i) {
-        values[i] = rule.correction ? correction(next[i], anchor[i], sent[i]) : adopted(next[i], anchor[i], sent[i], values[i]);
+        if (row.rounds) next[i] = bf16_value(bf16_bits(anchor[i] + next[i]));
+        values[i] =
+            rule.correction ? correction(change, next[i], anchor[i], sent[i]) : adopted(change, next[i], anchor[i], sent[i], values[i]);
       }
       store(out_f32(row.values), at, count, values);
     });
   }
 
  private:
-  DILOCO_INLINE float correction(float given, float anchor, float sent) const {
-    if (rule.formula == Adopt::kRebase) return (rule.change ? given : given - anchor) + sent;
-    const float next = rule.change ? anchor + given : given;
+  DILOCO_INLINE float correction(bool change, float given, float anchor, float sent) const {
+    if (rule.formula == Adopt::kRebase) return (change ? given : given - anchor) + sent;
+    const float next = change ? anchor + given : given;
     return rule.formula == Adopt::kBlend ? (1.0f - rule.alpha) * next : next;
   }
 
-  DILOCO_INLINE float adopted(float given, float anchor, float sent, float local) const {
-    const float next = rule.change ? anchor + given : given;
+  DILOCO_INLINE float adopted(bool change, float given, float anchor, float sent, float local) const {
+    const float next = change ? anchor + given : given;
     if (rule.formula == Adopt::kRebase) return next - ((anchor - local) - sent);
     return rule.formula == Adopt::kBlend ? next + rule.alpha * (local - next) : next;
   }
