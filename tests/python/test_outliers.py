@@ -68,8 +68,9 @@ def test_the_history_guards_a_learner_whose_only_peer_has_just_died():
     assert run.named() == {"l1"} and run.global_parameters()["mid.weight"].abs().max() < 3
 
 
-def test_a_learner_that_trains_on_garbage_is_named():
-    run = spoilt("data")
+@pytest.mark.parametrize("options", [{}, {"preset": "finetune"}, {"step_s": (1, 1)}], ids=str)
+def test_a_learner_that_trains_on_garbage_is_named(options):
+    run = spoilt("data", **options)
     run.final_loss()
     assert run.named() == {"l1"}
 

@@ -10,8 +10,8 @@ namespace {
 
 constexpr std::size_t kRemembered = 8;  // contributions of a learner to a fragment
 constexpr std::size_t kFresh = 2;       // contributions of a new optimizer that get twice the room
-constexpr double kOutlier = 3.0, kClearlyLonger = 1.5;
-constexpr unsigned kLasting = 4;  // rounds
+constexpr double kOutlier = 3.0, kClearlyLonger = 1.3;
+constexpr unsigned kLasting = 3, kSettled = 4;  // rounds
 
 // It takes the upper one of two values in doubt, and is 0 without values.
 template <class Range, class Value = std::identity>
@@ -100,7 +100,7 @@ void Lengths::restart(Incarnation learner) {
   }
 }
 
-bool Lengths::settled(FragmentId p) const { return fragments_.at(p).rounds >= kLasting; }
+bool Lengths::settled(FragmentId p) const { return fragments_.at(p).rounds >= kSettled; }
 
 bool Lengths::strays(FragmentId p, Incarnation learner) const {
   if (fragments_.at(p).by_learner.at(learner).above < kLasting) return false;
