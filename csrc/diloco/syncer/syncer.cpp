@@ -31,6 +31,7 @@
 #include "diloco/syncer/line_sum.h"
 #include "diloco/syncer/link_target.h"
 #include "diloco/syncer/report.h"
+#include "diloco/syncer/sites.h"
 #include "diloco/syncer/workers.h"
 #include "diloco/storage/keeper.h"
 #include "diloco/storage/shard_folders.h"
@@ -226,7 +227,13 @@ struct Syncer::Impl {
   void take(TransportEvent& event) {
     if (auto* frame = std::get_if<InFrame>(&event)) {
       const bool order = frame->header.type == MessageType::kCtl || frame->header.type == MessageType::kMarker;
-      handle(FrameEvent{frame->peer, frame->header, frame->payload, frame->admitted_as, order && may_order(*frame)});
+      FrameEvent screened{frame->peer, frame->header, frame->payload, frame->admitted_as, order && may_order(*frame)};
+      if (const std::string why = sites.screen(screened, clock.now()); !why.empty()) {
+        log(LogLevel::kWarning, why);
+        transport->cut(frame->peer, why);
+        return handle(PeerGoneEvent{frame->peer, why});
+      }
+      handle(screened);
       if (frame->header.type == MessageType::kCtl) store_orders();
     } else if (auto* bytes = std::get_if<Arriving>(&event)) {
       handle(BytesEvent{bytes->peer});
@@ -269,7 +276,7 @@ struct Syncer::Impl {
 
   void execute(SendTo& action) {
     if (action.frame.header.type == MessageType::kStatusReply) {
-      action.frame.body = status_of(std::move(action.frame.body));
+      action.frame.body = sites.added_to(status_of(std::move(action.frame.body)), clock.now());
     }
     // If the peer is gone, the transport's own event tells, and why.
     static_cast<void>(transport->send(action.peer, std::move(action.frame)));
@@ -419,6 +426,7 @@ struct Syncer::Impl {
   Capture capture;
   Offload offload;
   std::unique_ptr<ServerTransport> transport;  // I/O thread, but for wake(), until `ended`
+  Sites sites{options.settings.run_id};
   std::unique_ptr<SyncerCore> core;            // I/O thread until `ended`, then whoever holds `mutex`
   std::string endpoint;
   std::mt19937_64 random;

@@ -1,0 +1,34 @@
+// What the syncer of `diloco launch --listen` does for the sites of its run. It belongs to the I/O thread.
+//
+// The launcher names the history of the weights in DILOCO_TIMELINE, and changes that name when the run goes back to a snapshot. A learner
+// gives the timeline in which it started as its run_id, so none can bring abandoned weights back. Without the variable nothing changes.
+#pragma once
+
+#include <map>
+#include <string>
+
+#include "diloco/core/syncer_core.h"
+
+namespace diloco {
+
+class Sites {
+ public:
+  explicit Sites(std::string run_id);
+
+  // Why the frame's sender must be disconnected, or "". A HELLO of this timeline gets the run's own run_id, and its payload is then valid
+  // until the next call. A key may drain its own learners. An operator's pause with the id "final" declares the weights final.
+  std::string screen(FrameEvent& frame, TimePoint now);
+
+  // The status with the key `sites`: the timeline, whether the weights are final, and the seconds since each key last asked for it.
+  std::string added_to(const std::string& status, TimePoint now) const;
+
+ private:
+  std::string screen_hello(FrameEvent& frame);
+  void screen_order(FrameEvent& frame);
+
+  std::string run_id_, timeline_, hello_;
+  bool final_ = false;
+  std::map<std::string, TimePoint> asked_at_;  // by the ids of the allow-list
+};
+
+}  // namespace diloco
