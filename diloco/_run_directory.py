@@ -37,9 +37,22 @@ class RunDirectory:
         return self.path / "state" / "went-back.json"
 
     @property
+    def timeline_file(self) -> Path:
+        """It names the history of the weights, so it goes wherever the state goes."""
+        return self.path / "state" / "timeline"
+
+    @property
+    def ledgers(self) -> Path:
+        return self.path / "ledgers"
+
+    @property
     def rescued(self) -> Path:
         """A symbolic link to weights that are newer than the state. A full disk usually still has room for a link."""
         return self.path / "rescued"
+
+    def of_timeline(self, timeline: str) -> RunDirectory:
+        """Where the learners of a joined site keep their state, so that none of it survives when the run goes back."""
+        return RunDirectory(self.path / f"timeline-{re.sub('[^0-9a-z]', '', timeline)}")
 
     def taken(self) -> list[Path]:
         """The snapshots that the launcher took, the oldest first."""

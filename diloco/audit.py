@@ -1,6 +1,7 @@
 """Recomputes the token ledger of a run from what the processes left behind, without importing the package.
 
     python audit.py EVENTS.jsonl [MORE.jsonl ...] --ledger-dir DIR [--json FILE]
+    python audit.py OUT_OF_A_LAUNCH [OUT_OF_ANOTHER_SITE ...] [--json FILE]
 
 Inputs: the syncer's event log (`--event-log`, JSON lines; give several files in the order they were written, and
 those of all shards) and the learners' ledger files (`<learner>.<incarnation>.ledger`, written in place, so that they
@@ -504,6 +505,29 @@ def render(report: dict[str, Any]) -> str:
     return "\n".join(lines)
 
 
+def inputs_of(given: list[Path], ledger_dir: Path | None) -> tuple[list[Path], list[Ledger]]:
+    """The event logs and the ledgers. A directory is the --out of a launch, or a copy of its `ledgers`."""
+    logs: list[Path] = []
+    folders = [ledger_dir] if ledger_dir else []
+    for path in given:
+        if not path.is_dir():
+            logs.append(path)
+            continue
+        own = sorted(path.glob("events*.jsonl"), key=lambda log: log.stat().st_mtime)
+        kept = [folder for folder in (path / "ledgers", path) if any(folder.glob("*.ledger"))]
+        if not (own or kept or (path / "logs").is_dir()):
+            raise AuditError(f"{path} has no event log and no ledgers; give the --out of `diloco launch`")
+        if own and logs:
+            raise AuditError(f"{path} has an event log too; give one run, and the sites that have joined it")
+        logs, folders = logs + own, folders + kept
+    if not logs:
+        raise AuditError("none of these directories has an event log; add the --out of the run's first site")
+    ledgers = sorted(
+        (one for folder in folders for one in read_ledgers(folder)), key=lambda one: (one.path, one.tokens, one.closed)
+    )
+    return logs, list({one.path: one for one in ledgers}.values())  # of two copies, the later one counts
+
+
 def main(argv: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="diloco audit", description=(__doc__ or "").split("\n", maxsplit=1)[0])
     parser.add_argument(
@@ -511,17 +535,22 @@ def main(argv: list[str] | None = None) -> int:
         nargs="+",
         type=Path,
         metavar="EVENTS",
-        help="event logs of the syncer or of all its shards, oldest first",
+        help="the --out of a launch and of each site that joined it, or event logs of all shards, oldest first",
     )
-    parser.add_argument("--ledger-dir", type=Path, required=True, help="directory with the learners' *.ledger files")
+    parser.add_argument("--ledger-dir", type=Path, help="directory with the learners' *.ledger files")
     parser.add_argument("--json", metavar="FILE", help="also write the report as JSON ('-': only that, to stdout)")
     args = parser.parse_args(argv)
+    if args.ledger_dir is None and not any(path.is_dir() for path in args.events):
+        parser.error(f"{args.events[0]} is no directory of a launch, and event logs need --ledger-dir")
     try:
         if args.json and args.json != "-":
             with open(args.json, "a", encoding="utf-8"):
                 pass
-        events, notes = read_events(args.events)
-        report = audit(events, read_ledgers(args.ledger_dir), notes)
+        logs, ledgers = inputs_of(args.events, args.ledger_dir)
+        events, notes = read_events(logs)
+        report = audit(events, ledgers, notes)
+        if args.ledger_dir is None and any("no ledger file" in error for error in report["errors"]):
+            report["notes"].append("add the --out of every site that has joined, or a copy of its `ledgers`")
     except (OSError, AuditError) as error:
         print(f"audit: {error}", file=sys.stderr)
         return 2 if isinstance(error, OSError) else 1

@@ -18,6 +18,7 @@ from diloco.cli.counts import CountsGroup
 from diloco.cli.ctl import give
 from diloco.cli.doctor import doctor
 from diloco.cli.export import run_export
+from diloco.cli.invite import invite
 from diloco.cli.launch import launch
 from diloco.cli.replay import run_replay
 from diloco.cli.simulate import app as simulate_app
@@ -74,6 +75,7 @@ def _top(
 
 
 app.command("launch", context_settings={"allow_interspersed_args": False})(launch)
+app.command("invite")(invite)
 app.command("status")(show_status)
 
 

@@ -5,22 +5,40 @@ from __future__ import annotations
 import math
 import os
 import shlex
+from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from diloco._tools.command import CommandError, exits
 
+_OF_THE_SYNCER = (
+    *("listen", "max_tokens", "preset", "setting", "config", "shards", "merge_device", "merge_threads", "syncer_node"),
+    *("shard_nodes", "snapshot_every_s", "keep_snapshots", "from_snapshot", "http", "http_public"),
+)
+_OF_A_JOINING_SITE = ("key_file", "proxy", "alone_s")
+
+
+def _refuse(context: typer.Context, names: tuple[str, ...], why: str) -> None:
+    for name in names:
+        if (source := context.get_parameter_source(name)) and source.name == "COMMANDLINE":
+            raise CommandError(f"--{name.replace('_', '-')} has no effect {why}")
+
 
 @exits("launch", {OSError: 1})
 def launch(
+    context: typer.Context,
     script: Annotated[str, typer.Argument(metavar="SCRIPT", help="Your training script. Options go before it.")],
     arguments: Annotated[list[str] | None, typer.Argument(metavar="ARGS", help="The script's own arguments.")] = None,
     out: Annotated[
         str, typer.Option(metavar="DIRECTORY", help="Where model, state and logs go. A run that is there continues.")
     ] = "diloco-run",
-    learners: Annotated[int, typer.Option(min=1, metavar="N", help="Learners, each of them one torchrun job.")] = 2,
-    ranks: Annotated[int, typer.Option(min=1, metavar="N", help="Processes of each learner.")] = 1,
+    learners: Annotated[
+        int, typer.Option(min=0, metavar="N", help="Learners, each of them one torchrun job. --listen allows 0.")
+    ] = 2,
+    ranks: Annotated[
+        int, typer.Option(min=1, metavar="N", help="Processes of each learner, on each of its nodes.")
+    ] = 1,
     max_tokens: Annotated[
         str | None, typer.Option(metavar="N", help="The token budget, such as 1e9. Without it the script decides.")
     ] = None,
@@ -47,7 +65,9 @@ def launch(
     ] = None,
     gpus: Annotated[
         int | None,
-        typer.Option(min=0, metavar="N", help="GPUs of each learner, or 0 for the CPU. The default is an equal share."),
+        typer.Option(
+            min=0, metavar="N", help="GPUs of a learner's node, or 0 for the CPU. The default is an equal share."
+        ),
     ] = None,
     max_restarts: Annotated[
         int | None,
@@ -129,15 +149,55 @@ def launch(
             min=1, max=2**31 - 1, metavar="UID", help="With --kubernetes: the pods' user, for restricted pod security."
         ),
     ] = None,
+    nodes: Annotated[int, typer.Option(min=1, metavar="N", help="On a cluster: the hosts of each learner.")] = 1,
+    shard_nodes: Annotated[
+        bool, typer.Option("--shard-nodes", help="On a cluster: a host for each shard. Kubernetes needs --claim.")
+    ] = False,
+    listen: Annotated[
+        str | None,
+        typer.Option(
+            metavar="HOST:PORT",
+            help="Let the sites of `diloco invite` join, which dial this address. Shard N uses PORT + N, unless you "
+            "list an address for each. Port 0 chooses a free port once. With --slurm, HOST is a node, which the job "
+            "asks for. With --kubernetes, it must lead to the run's load balancer.",
+        ),
+    ] = None,
+    join: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE.invite",
+            help="Add these learners to another site's run. It gives up if no syncer answers within --stop-s.",
+        ),
+    ] = None,
+    key_file: Annotated[
+        Path | None, typer.Option(metavar="FILE.secret", help="With --join: the site's own key, if it supplied one.")
+    ] = None,
+    proxy: Annotated[
+        str | None,
+        typer.Option(metavar="HOST:PORT", help="With --join: a SOCKS5 proxy, as of `ssh -D`. All nodes must reach it."),
+    ] = None,
+    alone_s: Annotated[
+        float, typer.Option(min=1, metavar="S", help="With --join: how long the site trains while the syncer is away.")
+    ] = 21600.0,
 ) -> int:
     """Run a training script as a whole run: start the syncer and the learners, restart what dies, save the model."""
     from diloco._tools.launch import kubernetes as manifests
-    from diloco._tools.launch import local
+    from diloco._tools.launch import local, sites
     from diloco._tools.launch import slurm as job
+    from diloco._tools.launch.join import join as join_run
     from diloco._tools.launch.options import LaunchOptions, checked_device, checked_http, checked_settings
     from diloco._tools.launch.pods import checked_requests
     from diloco._tools.launch.run import run
 
+    on_cluster = slurm or kubernetes is not None
+    if join is None:
+        _refuse(context, _OF_A_JOINING_SITE, "without --join; add that, or leave it out")
+    else:
+        _refuse(context, _OF_THE_SYNCER, "with --join, since the first site has the syncer; leave it out")
+    if (nodes > 1 or shard_nodes) and not on_cluster:
+        _refuse(context, ("shard_nodes", "nodes"), "on one machine; add --slurm or --kubernetes, or leave it out")
+    if not learners and listen is None:
+        raise CommandError("--learners: expected at least 1, or --listen so that other sites bring them; got 0")
     if slurm and kubernetes is not None:
         raise CommandError("expected --slurm or --kubernetes, got both")
     for flag, given in (("--sbatch", sbatch), ("--syncer-node", syncer_node)):
@@ -146,10 +206,11 @@ def launch(
     for flag, used in (("--claim", claim), ("--request", request), ("--run-as", run_as)):
         if used and kubernetes is None:
             raise CommandError(f"{flag} has no effect without --kubernetes; add that, or leave it out")
-    for flag, seconds in (("--snapshot-every-s", snapshot_every_s), ("--hang-s", hang_s), ("--save-s", save_s)):
+    times = {"--snapshot-every-s": snapshot_every_s, "--hang-s": hang_s, "--save-s": save_s, "--alone-s": alone_s}
+    for flag, seconds in times.items():
         if not math.isfinite(seconds):
             raise CommandError(f"{flag}: expected a finite number of seconds, got {seconds}")
-    if not module and kubernetes is None and not os.path.exists(script):
+    if learners and not module and kubernetes is None and not os.path.exists(script):
         is_starter = script.rstrip("0123456789.") in ("python", "torchrun")
         advice = f"leave out '{script}', which the launcher runs itself" if is_starter else "for a module add --module"
         raise CommandError(f"expected a Python script, and there is no file '{script}'; {advice}")
@@ -173,7 +234,7 @@ def launch(
         stop_s=stop_s,
         settings=checked_settings(setting or [], preset, max_tokens),
         config=config,
-        merge_device=checked_device(merge_device, slurm or kubernetes is not None),
+        merge_device=checked_device(merge_device, on_cluster),
         merge_threads=merge_threads or 0,
         syncer_node=syncer_node,
         snapshot_every_s=snapshot_every_s,
@@ -187,7 +248,13 @@ def launch(
         http_public=http_public,
         requests=checked_requests(request or []),
         run_as=run_as,
+        nodes=nodes,
+        shard_nodes=shard_nodes,
+        alone_s=alone_s,
     )
+    options = sites.as_joined(options, join, key_file, proxy) if join else sites.as_first(options, listen, on_cluster)
     if kubernetes is not None:
         return manifests.write(options, kubernetes)
-    return job.submit(options, sbatch_words) if slurm else run(options, local.placement(options))
+    if slurm:
+        return job.submit(options, sbatch_words)
+    return (join_run if join else run)(options, local.placement(options))

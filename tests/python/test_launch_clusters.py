@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import json
 import re
 import signal
 import sys
-import tempfile
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 import torch
 from ended import gone
 from launch import output_of, run_diloco
 from launched import SCRIPT, SMALL, assert_delivered, events, logs, saved_model, seen_by, training, until
+from pods import node_of, start_pod, write_manifests
 from slurm_cluster import Cluster
 
 from diloco._run_directory import RunDirectory
@@ -25,7 +23,6 @@ from diloco._tools.launch.placement import Placement, dialled_as
 from diloco._tools.launch.slurm import job_script
 from diloco.recovery.parcel import unpack
 from diloco.recovery.snapshot import read_index
-from diloco.testing import Host, Process
 
 RECOVERS = Path(__file__).with_name("recovering_script.py")
 
@@ -108,19 +105,11 @@ def test_the_syncer_listens_on_the_kind_of_address_that_its_node_has(node: str, 
     assert (placement.host, placement.bind) == (host, bind)
 
 
-def write_manifests(tmp_path: Path, *words: object) -> dict[tuple[str, str], Any]:
-    done = run_diloco("launch", "--kubernetes", "image:1", "--out", tmp_path / "My run", "--max-tokens", "2e7", *words)
-    assert done.returncode == 0 and "never been run on a cluster" in done.stdout, done.stderr
-    file = tmp_path / "My run/kubernetes.json"
-    assert file.stat().st_mode & 0o077 == 0
-    assert '"PersistentVolumeClaim"' not in file.read_text()  # deleting the run keeps its model
-    items = [one for each in file.parent.glob("*.json") for one in json.loads(each.read_text())["items"]]
-    return {(one["kind"], re.sub(r"diloco-my-run(-[0-9a-f]{8})?", "", one["metadata"]["name"])): one for one in items}
-
-
 def test_each_run_has_names_of_its_own_and_keeps_them(tmp_path: Path) -> None:
     def claim(home: str) -> str:
-        return write_manifests(tmp_path / home, "train.py")["PersistentVolumeClaim", ""]["metadata"]["name"]
+        manifests = write_manifests(tmp_path / home, "train.py")
+        assert (("PersistentVolumeClaim", "") in manifests) == (home == "released")
+        return manifests["Pod", "-reader"]["spec"]["volumes"][0]["persistentVolumeClaim"]["claimName"]
 
     assert claim("a") == claim("a") != claim("b")
     (tmp_path / "released/My run").mkdir(parents=True)
@@ -136,7 +125,8 @@ def test_manifests_fit_the_schemas_and_restart_one_learner_alone(tmp_path: Path)
     manifests = write_manifests(tmp_path, "--learners", 4, "--ranks", 8, *merging, "train.py")
     (syncer,) = manifests["Job", "-syncer"]["spec"]["template"]["spec"]["containers"]
     assert syncer["resources"] == {"requests": {"cpu": "12", "memory": "200Gi"}, "limits": {"nvidia.com/gpu": "2"}}
-    assert manifests["PersistentVolumeClaim", ""]["spec"]["resources"]["requests"] == {"storage": "1Ti"}
+    (claim,) = manifests["StatefulSet", ""]["spec"]["volumeClaimTemplates"]
+    assert claim["spec"]["resources"]["requests"] == {"storage": "1Ti"}
     assert manifests["Job", "-syncer"]["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] == 960
     assert len(manifests) == 7
     for one in manifests.values():
@@ -149,46 +139,6 @@ def test_manifests_fit_the_schemas_and_restart_one_learner_alone(tmp_path: Path)
     learners["backoffLimitPerPod"] = 1
     with pytest.raises(kubernetes_validate.ValidationError):
         kubernetes_validate.validate(manifests["Job", "-learners"], "1.33", strict=True)
-
-
-def mount_secret(secret: dict[str, Any], directory: Path, mode: int) -> None:
-    """As the kubelet does."""
-    (directory / "..2026_01_01").mkdir(parents=True)
-    (directory / "..data").symlink_to("..2026_01_01")
-    for name, text in secret["stringData"].items():
-        (directory / "..data" / name).write_text(text)
-        (directory / "..data" / name).chmod(mode)
-        (directory / name).symlink_to(f"..data/{name}")
-
-
-def node_of(manifests: dict[tuple[str, str], Any], address: str, host, tmp_path: Path) -> Host:
-    service = manifests["Service", "-syncer"]["metadata"]["name"]
-    (tmp_path / "hosts").write_text(f"127.0.0.1 localhost\n{address} {service}\n")
-    return host("node", hosts_file=tmp_path / "hosts")
-
-
-def start_pod(process, node: Host, home: Path, manifests: dict[tuple[str, str], Any], job: str, index=0) -> Process:
-    """The run's volume is `home/volume`."""
-    service = {"SERVICE_HOST": "10.0.0.9", "SERVICE_PORT": "29410", "SERVICE_PORT_SHARD_0": "29410"}
-    service |= {"PORT": "tcp://10.0.0.9:29410", "PORT_29410_TCP_ADDR": "10.0.0.9", "PORT_29410_TCP_PORT": "29410"}
-    of_services = {f"DILOCO_{name}{key}": value for name in ("", "SYNCER_") for key, value in service.items()}
-    pod, root = manifests["Job", job]["spec"]["template"]["spec"], Path(tempfile.mkdtemp(dir=home))
-    (container,) = pod["containers"]
-
-    def here(text: str) -> str:
-        return re.sub("/diloco/(?=secrets|mounted|run)", f"{root}/", text).replace("$$", "$")
-
-    mounts = {one["name"]: Path(here(one["mountPath"])) for one in container["volumeMounts"]}
-    mode = pod["volumes"][0]["secret"]["defaultMode"] | (0o440 if "fsGroup" in pod.get("securityContext", {}) else 0)
-    mount_secret(manifests["Secret", job], mounts["secrets"], mode)
-    if "private" in mounts:
-        mounts["private"].mkdir()
-    if "run" in mounts:
-        (home / "volume").mkdir(exist_ok=True)
-        mounts["run"].symlink_to(home / "volume")
-    env = {one["name"]: here(one.get("value", "0")).replace("$(INDEX)", str(index)) for one in container["env"]}
-    argv = [sys.executable if word == "python" else here(word) for word in container["command"]]
-    return process(Process, argv, name=job, env=env | of_services, place=node, cwd=home)
 
 
 @pytest.mark.netns

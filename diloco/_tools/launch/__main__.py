@@ -1,18 +1,23 @@
-"""The launcher inside a cluster's job: python -m diloco._tools.launch slurm|kubernetes OPTIONS_AS_JSON"""
+"""The launcher inside a cluster's job: python -m diloco._tools.launch slurm|kubernetes OPTIONS_AS_JSON [SHARD]"""
 
 import json
 import sys
 
 from diloco._tools.command import exits
 from diloco._tools.launch import kubernetes, slurm
+from diloco._tools.launch.join import join
 from diloco._tools.launch.options import LaunchOptions
 from diloco._tools.launch.run import run
+from diloco._tools.launch.shard_pod import run_shard
 
 
 @exits("launch", {OSError: 1})
 def main() -> int:
     options = LaunchOptions(**json.loads(sys.argv[2]))
-    status = run(options, {"slurm": slurm.placement, "kubernetes": kubernetes.placement}[sys.argv[1]](options))
+    placement = {"slurm": slurm.placement, "kubernetes": kubernetes.placement}[sys.argv[1]](options)
+    if sys.argv[3:]:
+        return run_shard(options, placement, int(sys.argv[3]))
+    status = (join if options.join else run)(options, placement)
     if sys.argv[1] == "slurm":
         slurm.await_requeue(status)
     return status

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from diloco._tools.launch.rotation import older_part, rotate
 from diloco._tools.launch.tied import tied
 
 _TAIL_BYTES, _TAIL_LINES = 16384, 40
@@ -45,6 +46,8 @@ class Child:
         self._read_to = self._log_from
 
     def _start(self) -> None:
+        rotate(self.log)
+        self._rotated = False
         with self.log.open("ab", buffering=0) as log:
             with suppress(OSError):  # the disk may be full
                 log.write(time.strftime(f"--- %F %T diloco launch starts {self.name}\n").encode())
@@ -94,18 +97,22 @@ class Child:
         return f"{why}. The end of {self.log}:\n{self.last_output()}"
 
     def new_lines(self) -> list[str]:
-        """The complete lines that it has written since the last call. A log that was removed has none."""
+        """The complete lines that it has written since the last call. This also keeps its log bounded."""
         with suppress(OSError), self.log.open("rb") as log:
             truncated = os.fstat(log.fileno()).st_size < self._read_to
             log.seek(0 if truncated else self._read_to)
             *lines, begun = log.read().replace(b"\r", b"\n").split(b"\n")
             self._read_to = log.tell() - len(begun)
+            if rotate(self.log):
+                self._read_to, self._log_from, self._rotated = 0, 0, True
             return [line.decode(errors="replace") for line in lines]
         return []
 
     def last_output(self) -> str:
         """The end of what it has written since it was last started."""
-        with suppress(OSError), self.log.open("rb") as log:
-            log.seek(max(self._log_from, os.fstat(log.fileno()).st_size - _TAIL_BYTES))
-            return "\n".join(log.read(_TAIL_BYTES).decode(errors="replace").splitlines()[-_TAIL_LINES:])
-        return ""
+        tail = b""
+        for file in [older_part(self.log), self.log] if self._rotated else [self.log]:
+            with suppress(OSError), file.open("rb") as log:
+                log.seek(max(self._log_from, os.fstat(log.fileno()).st_size - _TAIL_BYTES))
+                tail += log.read(_TAIL_BYTES)
+        return "\n".join(tail.decode(errors="replace").splitlines()[-_TAIL_LINES:])

@@ -24,12 +24,13 @@ def divide(options: LaunchOptions, ranks: int, ranks_have_gpus: bool) -> Cores:
     Each rank keeps one core, or OMP_NUM_THREADS."""
     cores, given = len(os.sched_getaffinity(0)), os.environ.get("OMP_NUM_THREADS", "")
     free = cores - ranks * (int(given) if given.isdecimal() else 1)
+    shards = options.shards_of_host
     part = 1 if not ranks else 2 if ranks_have_gpus and not options.merge_device else 4
-    of_shard = options.merge_threads or min(MOST_MERGE_THREADS, max(1, min(free, cores // part) // options.shards))
+    of_shard = options.merge_threads or min(MOST_MERGE_THREADS, max(1, min(free, cores // part) // max(1, shards)))
     warning = ""
-    if ranks and of_shard > 1 and of_shard * options.shards > free:
+    if ranks and of_shard > 1 and of_shard * shards > free:
         warning = (
-            f"--merge-threads {of_shard} for {counted(options.shards, 'shard')} will slow the training, since the "
+            f"--merge-threads {of_shard} for {counted(shards, 'shard')} will slow the training, since the "
             f"learners leave {max(0, free)} of this machine's {cores} cores."
         )
-    return Cores(of_shard, max(1, (cores - of_shard * options.shards) // max(1, ranks)), warning)
+    return Cores(of_shard, max(1, (cores - of_shard * shards) // max(1, ranks)), warning)

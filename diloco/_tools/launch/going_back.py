@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import secrets
 import shutil
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -61,6 +62,17 @@ def starting_state(options: LaunchOptions) -> Iterator[list[str]]:
         undo.pop_all()
 
 
+def timeline(options: LaunchOptions) -> str:
+    """With --listen the address stays when the run goes back, so the syncer admits only learners that know this."""
+    if not options.listen:
+        return ""
+    file = options.directory.timeline_file
+    if not (file.exists() and file.read_text().strip()):
+        options.state.mkdir(exist_ok=True)
+        file.write_text(f"{secrets.token_hex(8)}\n")
+    return file.read_text().strip()
+
+
 def _go_back(options: LaunchOptions, wanted: Origin, aside: _Aside, undo: ExitStack) -> Iterator[str]:
     from diloco.recovery.snapshot import read_index, verify
 
@@ -90,7 +102,9 @@ def _take_rescued(options: LaunchOptions, aside: _Aside, undo: ExitStack) -> Ite
     directory = options.directory
     source, orders = directory.rescued.resolve(), _lost_orders(options)
     try:
-        _clear_state(options, aside, undo, but=[directory.origin_file, directory.parting_states])
+        _clear_state(
+            options, aside, undo, but=[directory.origin_file, directory.parting_states, directory.timeline_file]
+        )
         for file in [*source.glob("fragment-*"), source / "manifest.json"]:
             shutil.copyfile(file, options.state / file.name)
         aside.move(directory.path, [directory.rescued])

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
+import socket
 
 from diloco._errors import counted
 from diloco._tools.command import CommandError
 from diloco._tools.launch.cores import divide
-from diloco._tools.launch.options import LaunchOptions
+from diloco._tools.launch.options import LaunchOptions, endpoints, is_loopback
 from diloco._tools.launch.placement import Placement, Seat
 
 
@@ -23,16 +24,27 @@ def placement(options: LaunchOptions) -> Placement:
     shares, shard_gpus = _divide_gpus(options)
     cores = divide(options, options.learners * options.ranks, any(shares))
     seats = [Seat(variables=cores.variables_of_rank | {"CUDA_VISIBLE_DEVICES": ",".join(share)}) for share in shares]
-    return Placement(seats, cores=cores, shard_gpus=shard_gpus)
+    keys, listen = options.keys if options.listen or options.join else None, endpoints(options.listen)
+    ports = [port for _, port in listen]
+    if listen and is_loopback(host := listen[0][0]):
+        return Placement(seats, host, keys, ports, cores=cores, shard_gpus=shard_gpus, interface=host)
+    everywhere = "[::]" if listen and socket.has_dualstack_ipv6() else ""  # the public address may be a router's
+    return Placement(seats, keys=keys, ports=ports, cores=cores, shard_gpus=shard_gpus, interface=everywhere)
 
 
 def _divide_gpus(options: LaunchOptions) -> tuple[list[list[str]], list[str]]:
     """Those of each learner, and those of the shards, which are the last ones."""
-    gpus = [] if options.gpus == 0 and not options.syncer_gpus else visible_gpus()
+    gpus = [] if (options.gpus == 0 or not options.learners) and not options.syncer_gpus else visible_gpus()
     if options.syncer_gpus and not gpus:
         raise CommandError("--merge-device cuda: expected a GPU, and none is visible; leave it out to merge on the CPU")
     left = len(gpus) - options.syncer_gpus
-    each = options.gpus if options.gpus is not None else max(options.ranks, left // options.learners) if gpus else 0
+    each = (
+        options.gpus
+        if options.gpus is not None
+        else max(options.ranks, left // max(1, options.learners))
+        if gpus
+        else 0
+    )
     if each * options.learners > left:
         wanted = counted(each * options.learners + options.syncer_gpus, "GPU")
         shards = " and one for each shard" if options.syncer_gpus else ""

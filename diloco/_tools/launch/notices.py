@@ -11,7 +11,9 @@ from diloco._tools.forecast import Forecast, forecast_of
 
 _WARNING = re.compile(r"\d\d:\d\d:\d\d diloco (WARNING|ERROR) \[syncer\] (?!waiting: )(.*)")  # the display has those
 _EXPECTED = re.compile(r"snapshot '.*' is not used: |snapshot \d+ is discarded: ")  # the launcher reports on these
-_OF_RECOVERY = re.compile(r"\[learner-\d+\] (no donor .*|the restored .*|.* (?:is|are) not (?:restored|kept)\b.*)")
+_OF_RECOVERY = re.compile(
+    r"\[(?:[\w-]+\.)?learner-\d+\] (no donor .*|the restored .*|.* (?:is|are) not (?:restored|kept)\b.*)"
+)
 _AGAIN_S = 600.0
 _CHANGE = 1.25  # of the interval, from which on it is stated again
 _LASTS_S = 20.0

@@ -41,15 +41,26 @@ class LaunchOptions:
     requests: dict[str, str] = field(default_factory=dict)  # of Kubernetes resources
     run_as: int | None = None  # the user of the pods
     claim: str | None = None  # of a Kubernetes volume that all pods share
+    nodes: int = 1  # of each learner; `ranks` and `gpus` are those of one node
+    shard_nodes: bool = False  # whether each shard has a host of its own
+    listen: str = ""  # the addresses by which other sites reach this site's shards
+    join: str = ""  # those of another site's shards
+    site: str = ""  # the name of a site that joins
+    proxy: str = ""
+    alone_s: float = 21600.0  # that a joined site trains without its syncer
 
     @property
     def syncer_gpus(self) -> int:
-        """How many GPUs the shards have to themselves. A device with an index is shared with the learners."""
-        return self.shards if self.merge_device == "cuda" else 0
+        """How many GPUs the shards of a host have to themselves. A device with an index is shared with learners."""
+        return self.shards_of_host if self.merge_device == "cuda" else 0
+
+    @property
+    def shards_of_host(self) -> int:
+        return 0 if self.join else 1 if self.shard_nodes else self.shards
 
     @property
     def names(self) -> list[str]:
-        return [learner_name(index) for index in range(self.learners)]
+        return [learner_name(index, self.site) for index in range(self.learners)]
 
     @property
     def state(self) -> Path:
@@ -90,8 +101,26 @@ class LaunchOptions:
         return json.dumps(asdict(self))
 
 
-def learner_name(index: int | str) -> str:
-    return f"learner-{index}"
+def learner_name(index: int | str, site: str = "") -> str:
+    return f"{site}.learner-{index}" if site else f"learner-{index}"
+
+
+def endpoints(addresses: str) -> list[tuple[str, int]]:
+    """The hosts and ports of a list that has been checked."""
+    return [(host, int(port)) for host, _, port in (one.rpartition(":") for one in addresses.split(",") if one)]
+
+
+def is_loopback(host: str) -> bool:
+    return re.fullmatch(r"localhost|127\.[0-9.]+|\[::1\]", host) is not None
+
+
+def checked_address(
+    flag: str, address: str, example: str = "gateway.example.org:29410", ports: int = 1
+) -> tuple[str, int]:
+    found = re.fullmatch(r"([\w.-]{1,253}|\[[0-9a-fA-F:]+\]):([0-9]{1,5})", address.strip(), re.ASCII)
+    if not found or int(found[2]) + ports > 65536:
+        raise CommandError(f"{flag}: expected HOST:PORT, such as {example}; got '{address}'")
+    return found[1], int(found[2])
 
 
 def checked_device(given: str | None, on_cluster: bool) -> str:
@@ -104,18 +133,15 @@ def checked_device(given: str | None, on_cluster: bool) -> str:
 
 def checked_http(address: str, public: bool, shards: int) -> tuple[str, int]:
     """The host and the first port."""
-    found = re.fullmatch(r"([\w.-]+|\[[0-9a-fA-F:]+\]):([0-9]{1,5})", address.strip())
-    if not found or int(found[2]) + shards > 65536:
-        raise CommandError(f"--http: expected HOST:PORT, such as 0.0.0.0:9400; got '{address}'")
-    is_loopback = re.fullmatch(r"localhost|127\.[0-9.]+|\[::1\]", found[1]) is not None
-    if public and is_loopback:
+    host, port = checked_address("--http", address, "0.0.0.0:9400", shards)
+    if public and is_loopback(host):
         raise CommandError("--http-public has no effect on a loopback address; add --http 0.0.0.0:9400")
-    if not public and not is_loopback:
+    if not public and not is_loopback(host):
         raise CommandError(
-            f"--http: other machines can reach {found[1]}, and HTTP has no keys; expected a loopback address, or "
+            f"--http: other machines can reach {host}, and HTTP has no keys; expected a loopback address, or "
             "--http-public if all of them may read the run's status"
         )
-    return found[1], int(found[2])
+    return host, port
 
 
 def checked_settings(pairs: list[str], preset: str | None, max_tokens: str | None) -> dict[str, str]:

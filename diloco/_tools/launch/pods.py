@@ -11,7 +11,7 @@ from diloco._tools.launch.options import LaunchOptions
 
 Manifest = dict[str, Any]
 SECRETS = Path("/diloco/secrets")
-_MOUNTED = Path("/diloco/mounted")
+MOUNTED = Path("/diloco/mounted")
 _REQUESTS = ("learner_cpu", "learner_memory", "syncer_cpu", "syncer_memory", "storage")
 
 
@@ -28,7 +28,11 @@ def checked_requests(pairs: list[str]) -> dict[str, str]:
 
 def requests_of(options: LaunchOptions) -> dict[str, str]:
     """The model's size is not known yet. A pod that requests nothing is the first to be evicted."""
-    ranks, shards, threads = options.ranks, options.shards, options.merge_threads or 4
+    ranks, shards, threads = (
+        options.ranks,
+        options.shards_of_host or 1,
+        options.merge_threads or (1 if options.join else 4),
+    )
     usual = (str(2 * ranks), f"{8 * ranks}Gi", str(threads * shards), f"{8 * shards}Gi", "100Gi")
     return dict(zip(_REQUESTS, usual, strict=True)) | options.requests
 
@@ -64,8 +68,8 @@ def mount(template: Manifest, name: str, source: Manifest, path: Path, **how: An
 def mount_secret(template: Manifest, name: str, options: LaunchOptions) -> None:
     """With fsGroup, the files of a Secret are readable by a group, which a key must not be. So they are copied."""
     secret = {"secret": {"secretName": name, "defaultMode": 0o400}}
-    mount(template, "secrets", secret, SECRETS if options.run_as is None else _MOUNTED, readOnly=True)
+    mount(template, "secrets", secret, SECRETS if options.run_as is None else MOUNTED, readOnly=True)
     if options.run_as is not None:
         mount(template, "private", {"emptyDir": {"medium": "Memory"}}, SECRETS)
-        copy = f'install -m 400 {_MOUNTED}/* {SECRETS} && exec "$$@"'
+        copy = f'install -m 400 {MOUNTED}/* {SECRETS} && exec "$$@"'
         template["spec"]["containers"][0]["command"][:0] = ["sh", "-c", copy, "sh"]

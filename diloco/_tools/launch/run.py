@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import shlex
 import shutil
 import socket
 import sys
@@ -18,12 +19,16 @@ from diloco._shards import Status
 from diloco._tools import units
 from diloco._tools.command import CommandError
 from diloco._tools.launch import island
+from diloco._tools.launch.admission import record_address
 from diloco._tools.launch.changes import changes, settings_at_last
 from diloco._tools.launch.child import Child, State
 from diloco._tools.launch.cores import Cores
 from diloco._tools.launch.display import Display, Row
 from diloco._tools.launch.going_back import starting_state
 from diloco._tools.launch.hang import budget_is_spent
+from diloco._tools.launch.hosting import HostSupervisor
+from diloco._tools.launch.keys import make_keys
+from diloco._tools.launch.line import timeline_of
 from diloco._tools.launch.options import LaunchOptions
 from diloco._tools.launch.placement import Placement, variables_of_learner
 from diloco._tools.launch.rescue import secure_weights, spare_places
@@ -32,51 +37,69 @@ from diloco._tools.launch.shards import Shards
 from diloco._tools.launch.signals import counted_signals
 from diloco._tools.launch.strays import no_process_left
 from diloco._tools.launch.supervisor import Supervisor
+from diloco._tools.launch.with_syncer import SyncerSupervisor
 
-_FIRST_ANSWER_S = 60.0
+_FIRST_ANSWER_S, _SHARD_PODS_S = 60.0, 3600.0
 
 
 def run(options: LaunchOptions, placement: Placement) -> int:
     """The exit status: 0, 1 for a failure, or 128 plus the signal that stopped the run. CommandError before a start."""
     options.make_directory()
     began = time.monotonic()
-    with _alone_in(Path(options.out)), counted_signals() as signals, closing(Display()) as display:
+    with alone_in(Path(options.out)), counted_signals() as signals, closing(Display()) as display:
         fresh = not options.state.exists() and options.from_snapshot is None
         before = {} if fresh else settings_at_last("merge", options)
+        if placement.keys:
+            make_keys(placement.keys)
         with no_process_left():
             with starting_state(options) as texts, no_process_left(only_after_error=True):
                 shards = Shards(options, placement, lambda: bool(signals))
-                first = _first_status(options, shards)
+                first = _first_status(options, shards, signals)
             for text in texts:
                 display.say(text)
-            Path(options.out, "address").write_text(f"{shards.address}\n")
+            if options.listen and not placement.in_pod:
+                record_address(options.keys, shards.public_address)
+            Path(options.out, "address").write_text(f"{shards.public_address}\n")
             finished = budget_is_spent(first)
-            display.say(_opening(options, shards.address, first["run_tokens"], finished))
+            display.say(_opening(options, shards.public_address, first["run_tokens"], finished))
             if not finished:
                 for change in changes(options, before, first["trained"]):
                     display.say(change)
                 display.say(_where_it_merges(options, placement.cores))
                 display.say(_where_to_watch(shards.urls, options.http_public))
-            learners = [] if finished else _start_learners(options, placement, shards.address)
-            places = spare_places(options, lasting_host=bool(placement.seats))
-            supervisor = Supervisor(options, shards, learners, first, display, signals, places, placement.preempted)
-            if not finished:
+                if options.listen and not placement.in_pod:
+                    display.say(f"`diloco invite {shlex.quote(options.out)} SITE` lets another site join.")
+            learners = [] if finished else start_learners(options, placement, shards.address)
+            places = spare_places(options, lasting_host=not placement.in_pod)
+            kind = HostSupervisor if options.listen else SyncerSupervisor
+            supervisor = kind(options, placement, shards, learners, first, display, signals, places)
+            if not finished or options.listen:
                 supervisor.run()
             display.close()
             insisted = max(1, len(signals))
             last = supervisor.last_status
             rescued = secure_weights(options, shards, last, places, display.say, lambda: len(signals) > insisted)
-            shards.stop(lambda: len(signals) > insisted)
+            host = (
+                supervisor
+                if isinstance(supervisor, HostSupervisor) and supervisor.is_final and (supervisor.merged or not fresh)
+                else None
+            )
+            if not host:
+                shards.stop(lambda: len(signals) > insisted)
+            failure = supervisor.failure or ("" if signals or finished else unfinished(options, supervisor, learners))
+            if fresh and not supervisor.merged:
+                _forget_first_weights(options)
+            else:
+                # Pods and the learners of other sites outlive the syncer of an earlier launch.
+                outlived = bool(placement.in_pod or options.listen) and not fresh
+                restarted = any(child.restarts for child in shards.children) or outlived
+                display.say(summary(first, last, supervisor.rows(), time.monotonic() - began, restarted))
+                failure = "\n".join(filter(None, [failure, save_model(options, last, rescued, places, display.say)]))
+            if host:
+                host.serve_model()
+                shards.stop(lambda: len(signals) > insisted)
         for place in shards.moved_to.values() if rescued else ():
             shutil.rmtree(place / "state", ignore_errors=True)
-        failure = supervisor.failure or ("" if signals or finished else _unfinished(options, supervisor, learners))
-        if fresh and not supervisor.merged:
-            _forget_first_weights(options)
-        else:
-            # Where the cluster starts the learners, they outlive the syncer of an earlier launch.
-            restarted = any(child.restarts for child in shards.children) or (not placement.seats and not fresh)
-            display.say(summary(first, last, supervisor.rows(), time.monotonic() - began, restarted))
-            failure = "\n".join(filter(None, [failure, save_model(options, last, rescued, places, display.say)]))
         if failure:
             raise CommandError(failure, 1)
         if signals and not supervisor.spent:
@@ -86,7 +109,7 @@ def run(options: LaunchOptions, placement: Placement) -> int:
 
 
 @contextmanager
-def _alone_in(directory: Path) -> Iterator[None]:
+def alone_in(directory: Path) -> Iterator[None]:
     with (directory / ".lock").open("a") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -98,13 +121,19 @@ def _alone_in(directory: Path) -> Iterator[None]:
         yield
 
 
-def _first_status(options: LaunchOptions, shards: Shards) -> Status:
+def _first_status(options: LaunchOptions, shards: Shards, signals: list[int]) -> Status:
     try:
         status = shards.status(_FIRST_ANSWER_S)
+        deadline = time.monotonic() + _SHARD_PODS_S
+        while errors := [one["error"] for one in status.get("shards", [])[len(shards.children) :] if one["error"]]:
+            if signals or time.monotonic() > deadline:
+                raise ConnectionError(errors[0])
+            time.sleep(0.5)
+            status = shards.status()
     except (ConnectionError, ValueError) as error:
         raise CommandError(f"the syncer does not answer: {error}", 1) from None
     least, most = status["quorum"], int(status["settings"]["max_learners"])
-    if not least <= options.learners <= most:
+    if not (0 if options.listen else least) <= options.learners <= most:
         raise CommandError(
             f"--learners: expected from min_quorum = {least} to max_learners = {most}, got {options.learners}; change "
             "it, or that setting"
@@ -119,7 +148,7 @@ def _opening(options: LaunchOptions, address: str, tokens: int, finished: bool) 
             "--max-tokens trains it further, and another --out begins a new run."
         )
     verb = f"Continuing the run after {tokens:,} tokens" if tokens else "Starting a run"
-    ranks = f" of {options.ranks} ranks" if options.ranks > 1 else ""
+    ranks = f" of {options.ranks * options.nodes} ranks" if options.ranks * options.nodes > 1 else ""
     return (
         f"{verb} with {counted(options.learners, 'learner')}{ranks}. The syncer is at {address}, and the logs are in "
         f"{options.log('').parent}."
@@ -141,26 +170,27 @@ def _where_to_watch(urls: list[str], public: bool) -> str:
     return f"Watch it at {urls[0]} in a browser on {host}. Only there can Prometheus scrape {metrics} (see --http)."
 
 
-def _start_learners(options: LaunchOptions, placement: Placement, address: str) -> list[Child]:
+def start_learners(options: LaunchOptions, placement: Placement, address: str) -> list[Child]:
     # A learner whose variables disagree with the syncer's settings or keys would be refused.
-    replaced = {f"DILOCO_{name.upper()}" for name in [*options.settings, "key_file", "syncer_key_file"]}
+    replaced = {f"DILOCO_{name.upper()}" for name in [*options.settings, "key_file", "syncer_key_file", "site"]}
     inherited = {name: value for name, value in os.environ.items() if name not in replaced}
     command = island.command(sys.executable, options)
     learners = []
     for index, (name, seat) in enumerate(zip(options.names, placement.seats, strict=False)):
-        own = variables_of_learner(index, options.learners, address, placement.keys, Path(options.out).absolute())
+        own = variables_of_learner(options, index, address, placement.keys, Path(options.out).absolute())
         variables = inherited | seat.variables | own
         learners.append(Child(name, [*seat.prefix, *command], variables, options.log(name)))
     return learners
 
 
-def _unfinished(options: LaunchOptions, supervisor: Supervisor, learners: list[Child]) -> str:
+def unfinished(options: LaunchOptions, supervisor: Supervisor, learners: list[Child]) -> str:
     """Why a run whose learners have all ended is no success, or ""."""
     failed = [child for child in learners if child.state is State.FAILED]
     if failed and not supervisor.spent:
         return failed[0].report(f"{failed[0].name} did not finish")
-    joined = supervisor.status["learners"]
-    if joined and not any(row["step"] for row in joined) and options.directory.parting_states.exists():
+    joined = [row for row in supervisor.status["learners"] if row["id"] in options.names]
+    kept = options.directory.of_timeline(timeline_of(supervisor.status)) if options.join else options.directory
+    if joined and not any(row["step"] for row in joined) and kept.parting_states.exists():
         return ""  # recover() has taken the scripts to the end of their loops
     if learners and not supervisor.merged:
         return learners[0].report(

@@ -11,18 +11,19 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from urllib.parse import urlsplit
 
 import diloco
-from diloco._shards import Status
 from diloco._tools.command import CommandError
 from diloco._tools.launch.child import Child
-from diloco._tools.launch.options import LaunchOptions
+from diloco._tools.launch.going_back import timeline
+from diloco._tools.launch.line import Line
+from diloco._tools.launch.options import LaunchOptions, endpoints
 from diloco._tools.launch.placement import Placement
+from diloco._tools.launch.tied import ended_by_sigint
 
 _PROGRAM = Path(diloco.__file__).parent / "bin" / "diloco-syncer"
-_ANSWER_S = 2.0
 _LOOPBACK_OF = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}
 
 
@@ -42,9 +43,9 @@ def syncer_command(
     command += ["--bind", f"{placement.bind}:{ports.syncer}", "--http", f"{options.http_host}:{ports.http}"]
     if options.http_public:
         command.append("--http-public")
-    if others:
-        host = _LOOPBACK_OF.get(options.http_host, options.http_host)
-        command += ["--http-shards", ",".join(f"{host}:{other.http}" for other in others)]
+    if others and all(other.http for other in others) and (options.http_public or not placement.shard_hosts):
+        hosts = _hosts(options, placement, _LOOPBACK_OF.get(options.http_host, options.http_host))[1:]
+        command += ["--http-shards", ",".join(f"{host}:{one.http}" for host, one in zip(hosts, others, strict=True))]
     command += ["--shard", f"{index}/{options.shards}", "--state-dir", str(options.state)]
     command += ["--event-log", str(Path(options.out, f"events{suffix}.jsonl"))]
     command += ["--endpoint-file", str(_endpoint_file(options, index))]
@@ -52,40 +53,55 @@ def syncer_command(
         command += ["--from-snapshot", str(origin.folder)]
     if placement.keys:
         command += ["--key-file", str(placement.keys / "syncer.secret")]
-        command += ["--allow-list", str(placement.keys / "allowed")]
+        command += ["--allow-list", str(placement.allow_list or placement.keys / "allowed")]
     if options.config:
         command += ["--config", options.config]
     for name, value in options.settings.items():
         command += [f"--{name.replace('_', '-')}", value]
-    return command
+    elsewhere = placement.shard_hosts.get(index)
+    return [*elsewhere.prefix, *ended_by_sigint(command)] if elsewhere and elsewhere.prefix else command
+
+
+def _hosts(options: LaunchOptions, placement: Placement, here: str) -> list[str]:
+    return [placement.shard_hosts[at].host if at in placement.shard_hosts else here for at in range(options.shards)]
+
+
+def _wanted_ports(options: LaunchOptions, placement: Placement, index: int) -> Ports:
+    return Ports(placement.ports[index] if placement.ports else 0, options.http_port and options.http_port + index)
 
 
 def _endpoint_file(options: LaunchOptions, index: int) -> Path:
     return Path(options.out, f".endpoint-{index}")
 
 
-class Shards:
+class Shards(Line):
     """Starts all shards and returns when they listen. A shard that is restarted takes its first port again."""
 
     def __init__(self, options: LaunchOptions, placement: Placement, abandoned: Callable[[], bool]) -> None:
         # Shard 0 serves the page of the whole run, so it starts when the ports of the others are known.
-        rest = {index: _start(options, placement, index, ()) for index in range(1, options.shards)}
-        others = [_ports(child, _endpoint_file(options, index), abandoned) for index, child in rest.items()]
-        self.children = [_start(options, placement, 0, others), *rest.values()]
+        name, later = timeline(options), range(1, options.shards)
+        in_pods = {index for index, one in placement.shard_hosts.items() if one.prefix is None}
+        rest = {index: start_shard(options, placement, index, (), name) for index in later if index not in in_pods}
+        bound = {index: _ports(child, _endpoint_file(options, index), abandoned) for index, child in rest.items()}
+        others = [bound.get(index) or _wanted_ports(options, placement, index) for index in later]
+        self.children = [start_shard(options, placement, 0, others, name), *rest.values()]
         ports = [_ports(self.children[0], _endpoint_file(options, 0), abandoned), *others]
         self._options, self._placement, self._ports = options, placement, ports
         self.moved_to: dict[int, Path] = {}
         for index, child in enumerate(self.children):
             child.command = self._command(options, index)
-        self.address = ",".join(f"{placement.host}:{one.syncer}" for one in ports)
-        name = placement.host if placement.keys else socket.gethostname()
-        host = name if options.http_host in _LOOPBACK_OF else options.http_host
-        self.urls = [f"http://{host}:{one.http}/" for one in ports]
-        self._loopback = ",".join(f"127.0.0.1:{one.syncer}" for one in ports)
-        self._keys: dict[str, Any] = {
-            "key_file": placement.keys / "operator.secret" if placement.keys else "",
-            "syncer_key_file": placement.keys / "syncer.public" if placement.keys else "",
-        }
+        self.address = self._at(_hosts(options, placement, placement.host))  # for this site's learners
+        self.public_address = self._at([host for host, _ in endpoints(options.listen)]) or self.address
+        pages = _hosts(options, placement, socket.gethostname() if placement.host == "127.0.0.1" else placement.host)
+        pages = pages if options.http_host in _LOOPBACK_OF else [options.http_host] * options.shards
+        self.urls = [f"http://{host}:{one.http}/" for host, one in zip(pages, ports, strict=True) if one.http]
+        here = "127.0.0.1" if placement.bind in _LOOPBACK_OF else placement.bind
+        super().__init__(
+            self._at(_hosts(options, placement, here)), placement.keys / "operator.secret" if placement.keys else None
+        )
+
+    def _at(self, hosts: list[str]) -> str:
+        return ",".join(f"{host}:{one.syncer}" for host, one in zip(hosts, self._ports, strict=False))
 
     def _command(self, options: LaunchOptions, index: int) -> list[str]:
         return syncer_command(options, self._placement, index, self._ports[index], () if index else self._ports[1:])
@@ -94,26 +110,6 @@ class Shards:
         """From its next start on, this shard keeps its state and its event log there."""
         self.children[index].command = self._command(replace(self._options, out=str(out)), index)
         self.moved_to[index] = out
-
-    @property
-    def arguments(self) -> list[str]:
-        """With these, a command of diloco reaches the syncer as its operator."""
-        return [*(f"--{name.replace('_', '-')}={file}" for name, file in self._keys.items()), self._loopback]
-
-    def snapshot(self, folder: Path) -> None:
-        diloco.snapshot(self._loopback, folder, **self._keys)
-
-    def status(self, timeout_s: float = _ANSWER_S) -> Status:
-        """ConnectionError if no shard answers. ValueError for the moment in which shards know different learners."""
-        return diloco.status(self._loopback, timeout_s, **self._keys)
-
-    def drain(self, learner: str, within_s: float) -> bool:
-        """Whether the learner was asked to deliver its work and leave."""
-        try:
-            diloco.ctl(self._loopback, "drain", learner, within_s=within_s, timeout_s=_ANSWER_S, **self._keys)
-        except (ConnectionError, ValueError):  # it has just left, or the syncer is being restarted
-            return False
-        return True
 
     def stop(self, abandoned: Callable[[], bool]) -> None:
         """Returns when they have stored the weights and ended."""
@@ -125,15 +121,17 @@ class Shards:
             child.kill()
 
 
-def _start(options: LaunchOptions, placement: Placement, index: int, others: Sequence[Ports]) -> Child:
+def start_shard(
+    options: LaunchOptions, placement: Placement, index: int, others: Sequence[Ports], timeline: str
+) -> Child:
     _endpoint_file(options, index).unlink(missing_ok=True)
     name = f"syncer-{index}" if options.shards > 1 else "syncer"
-    ports = Ports(
-        placement.first_port and placement.first_port + index, options.http_port and options.http_port + index
-    )
+    ports = _wanted_ports(options, placement, index)
     ended_by = signal.SIGINT if placement.signals_all else signal.SIGTERM  # it must outlast the learners' delivery
     command = syncer_command(options, placement, index, ports, others)
     variables = os.environ | {"OMP_NUM_THREADS": str(placement.cores.of_shard)}
+    if timeline:
+        variables["DILOCO_TIMELINE"] = timeline
     if placement.shard_gpus:
         variables["CUDA_VISIBLE_DEVICES"] = placement.shard_gpus[index]
     return Child(name, command, variables, options.log(name), ended_by)

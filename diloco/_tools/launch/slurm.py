@@ -1,4 +1,4 @@
-"""A run as one Slurm job. The launcher and the syncer are its batch step, and each learner is a step on a node."""
+"""A run as one Slurm job. The launcher and the syncer are its batch step, and each learner is a step on its nodes."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import re
 import shlex
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -16,12 +17,15 @@ from pathlib import Path
 
 from diloco._errors import counted
 from diloco._tools.command import CommandError
+from diloco._tools.launch.admission import record_address
 from diloco._tools.launch.cores import divide
 from diloco._tools.launch.going_back import wanted_snapshot
 from diloco._tools.launch.keys import make_keys
-from diloco._tools.launch.options import LaunchOptions
-from diloco._tools.launch.placement import Placement, Seat, dialled_as
+from diloco._tools.launch.nodes import variables_of_nodes
+from diloco._tools.launch.options import LaunchOptions, endpoints
+from diloco._tools.launch.placement import Placement, Seat, ShardHost, dialled_as
 
+_MEETING_PORTS = range(20000, 29000)  # below those that the kernel hands out
 _NAMES_GPUS = re.compile(r"-G|--gpus|--gres|--tres-per-task")
 _NAMES_MEMORY = re.compile(r"--mem($|=|-per-)")
 _SHARES_A_NODE = re.compile(r"-c|--cpus-per-|--oversubscribe|-s$")
@@ -31,10 +35,19 @@ def submit(options: LaunchOptions, sbatch: list[str]) -> int:
     if not shutil.which("sbatch"):
         raise CommandError("--slurm: expected sbatch on PATH; run this on a login node of the cluster")
     wanted_snapshot(options)  # a mistyped one is refused before the wait in the queue
+    if pinned := _listening_nodes(options):
+        sbatch = [f"--nodelist={','.join(dict.fromkeys(pinned))}", *sbatch]
     options.make_directory()
     make_keys(options.keys)
+    if options.listen:
+        record_address(options.keys, options.listen)
     script = Path(options.out, "job.sh")
-    if options.gpus is None and not options.syncer_gpus and not any(map(_NAMES_GPUS.match, sbatch)):
+    if (
+        options.learners
+        and options.gpus is None
+        and not options.syncer_gpus
+        and not any(map(_NAMES_GPUS.match, sbatch))
+    ):
         options = _with_gpus_if_offered(options, sbatch, script)
     script.write_text(job_script(options, sbatch))
     job = _ask("sbatch", "--parsable", *sbatch, str(script.absolute())).partition(";")[0]
@@ -58,12 +71,37 @@ def _with_gpus_if_offered(options: LaunchOptions, sbatch: list[str], script: Pat
     return wanted
 
 
-def _syncer_is_alone(options: LaunchOptions) -> bool:
-    return options.syncer_node or options.syncer_gpus > 0
+def _listening_nodes(options: LaunchOptions) -> list[str]:
+    """By shard, the node that --listen names. Every job of the run asks for these, so that the address stays."""
+    if not options.listen:
+        return []
+    known = [line.split() for line in _ask("sinfo", "--all", "-h", "-N", "-o", "%N %n %o").splitlines()]
+    nodes = []
+    for host, _ in endpoints(options.listen):
+        names = [host.strip("[]"), host.partition(".")[0]]
+        with suppress(OSError):
+            canonical, aliases, addresses = socket.gethostbyaddr(names[0])
+            names += [canonical, canonical.partition(".")[0], *aliases, *addresses]
+        if not (node := next((row[0] for name in names for row in known if name in row), None)):
+            raise CommandError(
+                f"--listen: expected a node of this cluster, got '{host}'. To listen on another host, launch there "
+                "with --learners 0 and without --slurm, and let the cluster --join that run"
+            )
+        nodes.append(node)
+    if len(set(nodes)) != (wanted := options.shards if options.shard_nodes else 1):
+        raise CommandError(f"--listen: expected {counted(wanted, 'node')}, got {', '.join(nodes)}; see --shard-nodes")
+    return nodes
+
+
+def _nodes_of_syncer(options: LaunchOptions) -> int:
+    """How many it has to itself."""
+    if options.shard_nodes:
+        return options.shards
+    return int(options.syncer_node or options.syncer_gpus > 0 or not options.learners)
 
 
 def _nodes(options: LaunchOptions) -> int:
-    return options.learners + _syncer_is_alone(options)
+    return options.learners * options.nodes + _nodes_of_syncer(options)
 
 
 def job_script(options: LaunchOptions, sbatch: list[str]) -> str:
@@ -88,23 +126,52 @@ def placement(options: LaunchOptions) -> Placement:
     """Inside the job."""
     nodes = _ask("scontrol", "show", "hostnames", os.environ["SLURM_JOB_NODELIST"]).split()
     if len(nodes) < _nodes(options):
-        raise CommandError(f"expected {_nodes(options)} nodes for this run, got {len(nodes)}; drop --nodes")
+        raise CommandError(
+            f"expected {_nodes(options)} nodes for this run, got {len(nodes)}; drop --nodes from --sbatch"
+        )
     here = os.environ["SLURMD_NODENAME"]
-    if _syncer_is_alone(options):
-        nodes.remove(here)
+    of_shards = [] if options.join else [here] * options.shards
+    if options.listen:
+        of_shards = _listening_nodes(options)
+    elif options.shard_nodes:
+        of_shards = sorted(nodes, key=lambda node: node != here)[: options.shards]
+    if missing := set(of_shards) - set(nodes):
+        raise CommandError(f"--listen names {', '.join(missing)}, which this job lacks; add it to your --nodelist")
+    if _nodes_of_syncer(options):
+        nodes = [node for node in nodes if node not in of_shards]
     has_gpus = options.gpus != 0 and bool(options.gpus or os.environ.get("SLURM_JOB_GPUS"))
-    cores = divide(options, options.ranks if here in nodes else 0, has_gpus)
-    address = re.search(r"\bNodeAddr=(\S+)", _ask("scontrol", "show", "node", here))
+    cores = divide(options, 0 if _nodes_of_syncer(options) else options.ranks, has_gpus)
+    seats = []
+    for index, name in enumerate(options.names):
+        own = nodes[index * options.nodes : (index + 1) * options.nodes]
+        variables = cores.variables_of_rank if set(own) & set(of_shards) else {}
+        step = [*_step(name, own), *(["--gres=none"] if options.gpus == 0 else [])]
+        if options.nodes > 1:
+            port = _MEETING_PORTS[int(os.environ["SLURM_JOB_ID"]) % len(_MEETING_PORTS)]  # jobs may share a node
+            variables |= variables_of_nodes({node: _address_of(node) for node in own}, port, "SLURMD_NODENAME")
+            step.append("--kill-on-bad-exit")
+        seats.append(Seat(step, variables))
+    # With --disable-status, srun passes on the SIGINT that stops a shard.
+    elsewhere = {
+        index: ShardHost(dialled_as(_address_of(node)), [*_step("syncer", [node]), "--overlap", "--disable-status"])
+        for index, node in enumerate(of_shards)
+        if node != here
+    }
+    host, ports = dialled_as(_address_of(here)), [port for _, port in endpoints(options.listen)]
+    return Placement(
+        seats, host, options.keys, ports, signals_all=True, cores=cores, preempted=_preempted, shard_hosts=elsewhere
+    )
+
+
+def _step(name: str, nodes: list[str]) -> list[str]:
     # --whole: all that the job has on the node. Depending on its version, Slurm would give the task one CPU.
-    step = ["srun", "--nodes=1", "--ntasks=1", "--whole", "--cpu-bind=none", "--export=ALL", "--unbuffered"]
-    if options.gpus == 0:
-        step.append("--gres=none")
-    seats = [
-        Seat([*step, f"--nodelist={node}", f"--job-name={name}"], cores.variables_of_rank if node == here else {})
-        for name, node in zip(options.names, nodes, strict=False)
-    ]
-    host = dialled_as(address[1] if address else here)
-    return Placement(seats, host, options.keys, signals_all=True, cores=cores, preempted=_preempted)
+    size = [f"--nodes={len(nodes)}", f"--ntasks={len(nodes)}", "--whole", "--cpu-bind=none"]
+    return ["srun", *size, "--export=ALL", "--unbuffered", f"--nodelist={','.join(nodes)}", f"--job-name={name}"]
+
+
+def _address_of(node: str) -> str:
+    found = re.search(r"\bNodeAddr=(\S+)", _ask("scontrol", "show", "node", node))
+    return found[1] if found else node
 
 
 def _preempted() -> bool:

@@ -19,6 +19,7 @@ from diloco._shards import Status
 from diloco._tools import units
 from diloco._tools.launch.child import Child
 from diloco._tools.launch.island import describe_end
+from diloco._tools.launch.line import connected
 from diloco._tools.launch.options import LaunchOptions
 
 _PATIENCE_S = 600.0  # for a learner that evaluates or writes a checkpoint
@@ -151,7 +152,7 @@ class Snapshots:
         return shutil.disk_usage(self._directory.snapshots).free
 
     def _expected(self, status: Status) -> int:
-        return self._size or _bytes(status, _OF_LEARNER * self._options.learners)
+        return self._size or _bytes(status, _OF_LEARNER * max(self._options.learners, len(connected(status))))
 
     def _reserve(self, status: Status) -> int:
         """For new versions in the state directory, the model and the learners' parting states."""

@@ -1,66 +1,62 @@
-"""Watches the processes of a run until it is over: restarts what dies, and sends the learners home at the end."""
+"""Watches the learners of a site until they have ended: restarts those that die, and sends them home at the end."""
 
 from __future__ import annotations
 
 import math
 import signal
 import time
-from collections.abc import Callable
-from contextlib import suppress
-from pathlib import Path
+from abc import ABC, abstractmethod
 
 from diloco._errors import counted
 from diloco._shards import Status
 from diloco._tools.launch.child import Child, State
 from diloco._tools.launch.display import Display, Row
 from diloco._tools.launch.hang import budget_is_spent
-from diloco._tools.launch.island import FINISHED, SCRIPT_FAILED, describe_end
+from diloco._tools.launch.island import FINISHED, SCRIPT_FAILED, first_status_in
+from diloco._tools.launch.line import Line
 from diloco._tools.launch.notices import Notices
 from diloco._tools.launch.options import LaunchOptions
-from diloco._tools.launch.rescue import move_off_full_disk
+from diloco._tools.launch.placement import Placement
 from diloco._tools.launch.restarts import Restarts
-from diloco._tools.launch.shards import Shards
-from diloco._tools.launch.snapshots import Snapshots
-from diloco._tools.launch.watchdog import HUNG
+from diloco._tools.launch.rotation import rotate
+from diloco._tools.launch.watchdog import HUNG, WENT_BACK
 
-_POLL_S = 0.25
 _LATE_PODS = 5  # times --stop-s
 _STEPS_PAST_BUDGET = 4  # a script that asks `optimizer.finished` has left its loop after at most two
 _AFTER_SIGTERM_S = 35.0  # torchrun gives its ranks 30 s
-_LAST_ROUNDS_S = 3.0  # without a merge for this long, and some round times, the rest cannot be merged
 
 
-class Supervisor:
+class Supervisor(ABC):
     """`learners` is empty where the cluster starts them. They are then left running when the launcher is stopped."""
+
+    _poll_s = 0.25
 
     def __init__(
         self,
         options: LaunchOptions,
-        shards: Shards,
+        placement: Placement,
+        line: Line,
         learners: list[Child],
         status: Status,
         display: Display,
         signals: list[int],
-        spare_places: list[Path],
-        preempted: Callable[[], bool],
     ) -> None:
         self.status = status  # the last one that the syncer gave
         self.failure = ""
         self.merged = False  # whether a round of this launch has been
-        self._options, self._shards, self._display, self._signals = options, shards, display, signals
+        self._options, self._line, self._display, self._signals = options, line, display, signals
         self._learners = {child.name: child for child in learners}
         self._stopping_since = math.inf
         self._earlier: dict[str, str] = {}  # by learner, the incarnation of a process that has died
+        self._earlier |= {row["id"]: row["incarnation"] for row in status["learners"] if row["id"] in self._learners}
         self._step_at_budget: dict[str, int] = {}  # by incarnation
         self._drained: set[str] = set()  # incarnations
-        self._spare_places, self._preempted = spare_places, preempted
+        self._placement = placement
         self._spent_at = math.inf
         self._left_early: set[str] = set()  # incarnations that were gone before the budget was spent
-        self._fragments: dict[int, Status] = {}  # as last seen with weights
-        self._restarts = {child.name: Restarts(options.max_restarts) for child in [*learners, *shards.children]}
+        self._restarts = {child.name: Restarts(options.max_restarts) for child in learners}
         self._killed: set[str] = set()
         self._notices = Notices()
-        self._snapshots = Snapshots(options, shards.arguments, display.say)
 
     @property
     def budget(self) -> int:
@@ -71,11 +67,6 @@ class Supervisor:
         return budget_is_spent(self.status)
 
     @property
-    def last_status(self) -> Status:
-        """With the versions that a shard had before it was lost."""
-        return self.status | {"fragments": list(self._fragments.values())}
-
-    @property
     def _stopping(self) -> bool:
         return self._stopping_since < math.inf
 
@@ -84,7 +75,7 @@ class Supervisor:
             # Before the status is asked for, which then has the last steps of these learners.
             ended = [child for child in self._learners.values() if child.has_ended()]
             answered = self._ask()
-            if ended and not self._signals and self._preempted():
+            if ended and not self._signals and self._placement.preempted():
                 self._display.say("The job is being preempted.")
                 self._signals.append(signal.SIGTERM)
             if self._signals and not self._stopping:
@@ -98,7 +89,7 @@ class Supervisor:
                 self._note_progress()
             for child in ended:
                 self._learner_ended(child)
-            self._tend_shards()
+            self._tend(answered)
             self._pass_on_notices()
             if self._stopping:
                 self._send_all_home()
@@ -107,21 +98,42 @@ class Supervisor:
             for child in self._learners.values():
                 if child.state is State.RESTARTING and (self._stopping or self.spent):
                     child.state = State.STOPPED
-                child.restart_if_due()
-            waiting = self.status["waiting"] if self._connected() and not self.spent else ""
-            self._display.show(self.status["run_tokens"], self.budget, waiting, self.rows())
-            if self._stopping or self.spent or self._over():
-                self._snapshots.cancel()
-            elif answered:
-                self._snapshots.tend(self.status)
+                if answered:  # a learner that waited for the syncer in vain would use up its restarts
+                    child.restart_if_due()
+            self._display.show(self.status["run_tokens"], self.budget, self._waiting(), self.rows())
+            rotate(self._options.log("launch"))
             if self._over():
-                return self._wait_for_last_rounds()
-            time.sleep(_POLL_S)
+                return
+            time.sleep(self._poll_s)
+
+    @abstractmethod
+    def _note_status(self) -> None:
+        """After each answer of the syncer. It keeps `merged` up to date."""
+
+    @abstractmethod
+    def _tend(self, answered: bool) -> None:
+        """Looks after what the site has beside its learners."""
+
+    @abstractmethod
+    def _syncer_runs(self) -> bool:
+        """Whether learners can be drained."""
+
+    def _note_silence(self, error: Exception) -> None:  # noqa: B027
+        """After a request that the syncer has not answered."""
+
+    def _give_up(self, child: Child) -> None:  # noqa: B027
+        """After a learner has used up its restarts."""
+
+    def _shown(self) -> list[str]:
+        return self._options.names
+
+    def _waiting(self) -> str:
+        return str(self.status["waiting"]) if self._connected() and not self.spent else ""
 
     def rows(self) -> list[Row]:
         known = {row["id"]: row for row in self.status["learners"]}
         rows = []
-        for name in self._options.names:
+        for name in self._shown():
             row, child = self._row(name), self._learners.get(name)
             rate = row["tokens_per_s"] if row and row["state"] == "live" else 0.0
             step = known[name]["step"] if name in known else 0
@@ -133,6 +145,8 @@ class Supervisor:
             return child.state
         if row is None or (row["step"] == 0 and row["state"] != "gone"):
             return "starting"
+        if child is None and row["finished"] and row["state"] == "gone":
+            return "left"
         if row["incarnation"] in self._drained or row["finished"]:
             return "leaving"
         return {"live": "training", "gone": "disconnected"}.get(row["state"], str(row["state"]))
@@ -143,26 +157,24 @@ class Supervisor:
         return next((row for row in rows if row["incarnation"] != self._earlier.get(name)), None)
 
     def _connected(self) -> list[Status]:
-        return [row for name in self._options.names if (row := self._row(name)) and row["state"] != "gone"]
+        return [row for name in self._shown() if (row := self._row(name)) and row["state"] != "gone"]
 
     def _ask(self) -> bool:
-        with suppress(ConnectionError, ValueError):
-            self.status = self._shards.status()
-            self._fragments |= {one["index"]: one for one in self.status["fragments"] if any(one["version"])}
-            if not self.spent:
-                self._left_early = {row["incarnation"] for row in self.status["learners"] if row["state"] == "gone"}
-            self.merged = self.merged or self.status["rounds_merged"] > 0
-            return True
-        return False
+        try:
+            self.status = self._line.status()
+        except (ConnectionError, ValueError) as error:
+            self._note_silence(error)
+            return False
+        if not self.spent:
+            self._left_early = {row["incarnation"] for row in self.status["learners"] if row["state"] == "gone"}
+        self._note_status()
+        return True
 
     def _note_progress(self) -> None:
         now = time.monotonic()
         for name in self._learners:
             if row := self._row(name):
                 self._restarts[name].note(row["step"], now)
-        for child, shard in zip(self._shards.children, self.status.get("shards", [self.status]), strict=True):
-            if child.state is State.RUNNING:
-                self._restarts[child.name].note(shard.get("rounds_merged", 0), now)
 
     def _pass_on_notices(self) -> None:
         now = time.monotonic()
@@ -170,8 +182,6 @@ class Supervisor:
         texts += self._notices.storage(self.status, now)
         for child in self._learners.values():
             texts += self._notices.recovery(child.name, child.new_lines())
-        for child in self._shards.children:
-            texts += self._notices.warnings(child.name, child.new_lines(), now)
         for text in texts:
             self._display.say(text)
 
@@ -182,6 +192,8 @@ class Supervisor:
 
     def _awaits_late_pods(self) -> bool:
         """A pod that starts after the end learns of it only from the syncer. Without one it would keep its GPUs."""
+        if not self._placement.in_pod or self._options.join:
+            return False
         came = {row["id"] for row in self.status["learners"] if row["incarnation"] not in self._left_early}
         late = sorted(set(self._options.names) - came)
         if late and self._spent_at == math.inf:
@@ -203,11 +215,16 @@ class Supervisor:
     def _learner_ended(self, child: Child) -> None:
         code = child.returncode
         assert code is not None
+        if self._options.nodes > 1:
+            code = first_status_in(child.last_output()) or code
         how = {SCRIPT_FAILED: "failed", HUNG: "hung"}.get(code, "died")
         if self._stopping:
             child.state = State.FAILED if child.name in self._killed else State.STOPPED
         elif code == 0 and self._has_finished(child):
             child.state = State.DONE
+        elif code == WENT_BACK:
+            self._display.say(f"The run has gone back to earlier weights, so {child.name} is restarted on them.")
+            child.restart_after(0)
         elif code == SCRIPT_FAILED and not self.merged:
             child.state = State.FAILED
             self._fail(f"{child.name} failed before the first round", child)
@@ -232,7 +249,7 @@ class Supervisor:
     def _restart(self, child: Child, how: str) -> bool:
         restarts = self._restarts[child.name]
         # Without a budget, a script that fails or hangs at its end would be repeated for ever.
-        pause_s = restarts.take(always_counts=not self.budget and child.returncode in (SCRIPT_FAILED, HUNG))
+        pause_s = restarts.take(always_counts=not self.budget and how in ("failed", "hung"))
         if pause_s is None:
             child.state = State.FAILED
             used = counted(restarts.limit, "restart is", "restarts are")
@@ -242,27 +259,8 @@ class Supervisor:
         child.restart_after(pause_s)
         return True
 
-    def _give_up(self, child: Child) -> None:
-        left = sum(one.state is not State.FAILED for one in self._learners.values())
-        if left < self.status["quorum"]:
-            remain, quorum = counted(left, "learner remains", "learners remain"), self.status["quorum"]
-            self._fail(f"{child.name} has no restart left; {remain}, and min_quorum is {quorum}", child)
-            self._stop("stopping: too few learners are left")
-
-    def _tend_shards(self) -> None:
-        for index, child in enumerate(self._shards.children):
-            if child.state is State.RUNNING and (code := child.returncode) is not None:
-                if self._stopping:
-                    child.state = State.STOPPED
-                elif not self._restart(child, describe_end(code)):
-                    self._fail(f"{child.name} has no restart left", child)
-                    self._stop("stopping: the syncer is lost")
-                elif moved := move_off_full_disk(self._options, self._shards, index, self._spare_places):
-                    self._display.say(moved)
-            child.restart_if_due()
-
     def _drain(self, row: Status) -> None:
-        if row["incarnation"] not in self._drained and self._shards.drain(row["id"], self._options.stop_s):
+        if row["incarnation"] not in self._drained and self._line.drain(row["id"], self._options.stop_s):
             self._drained.add(row["incarnation"])
 
     def _send_home_past_budget(self) -> None:
@@ -273,7 +271,7 @@ class Supervisor:
 
     def _send_all_home(self) -> None:
         overdue_s = time.monotonic() - self._stopping_since - self._options.stop_s
-        syncer_runs = all(child.active for child in self._shards.children)
+        syncer_runs = self._syncer_runs()
         for child in self._learners.values():
             if child.state is not State.RUNNING:
                 continue
@@ -285,14 +283,3 @@ class Supervisor:
                 child.terminate()
             elif row["state"] != "gone":
                 self._drain(row)
-
-    def _wait_for_last_rounds(self) -> None:
-        """What the learners have delivered is merged only after they have left."""
-        merged, since = -1, 0.0
-        while len(self._signals) < 2 and self._ask() and self.status["ledger"]["in_flight"] > 0:
-            timings = self.status["timings"]
-            if self.status["rounds_merged"] != merged:
-                merged, since = self.status["rounds_merged"], time.monotonic()
-            elif time.monotonic() - since > _LAST_ROUNDS_S + 3 * (timings["merge_s_per_sync"] or 0):
-                return
-            time.sleep(_POLL_S / 5)

@@ -14,9 +14,14 @@ def tied(command: list[str], number: signal.Signals) -> list[str]:
     return [sys.executable, "-I", "-S", __file__, str(int(number)), str(os.getpid()), *command]
 
 
+def ended_by_sigint(command: list[str]) -> list[str]:
+    """As tied() with SIGINT, for a program that a cluster starts on another host."""
+    return [sys.executable, "-I", "-S", __file__, str(int(signal.SIGINT)), "0", *command]
+
+
 if __name__ == "__main__":
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(int(sys.argv[1])))
-    if os.getppid() != int(sys.argv[2]):
+    if int(sys.argv[2]) not in (0, os.getppid()):
         sys.exit("its parent has ended already")
     if int(sys.argv[1]) == signal.SIGINT:
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])

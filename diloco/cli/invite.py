@@ -1,0 +1,44 @@
+"""`diloco invite`: admits another site to a launched run, or shuts it out."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from diloco._tools.command import CommandError, exits
+
+
+@exits("invite", {OSError: 1})
+def invite(
+    run: Annotated[Path, typer.Argument(metavar="DIRECTORY", help="The --out of a launch with --listen.")],
+    site: Annotated[str, typer.Argument(metavar="SITE", help="A name. Its learners are SITE.learner-N.")],
+    file: Annotated[
+        Path | None, typer.Option("--file", metavar="FILE", help="Where to write it. The default is SITE.invite.")
+    ] = None,
+    public_key: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE.public", help="The site's own key, of `diloco keygen`. No secret is then sent."),
+    ] = None,
+    revoke: Annotated[bool, typer.Option("--revoke", help="Disconnect the site, and void its invitation.")] = False,
+) -> int:
+    """Write the file with which another site joins a run, or revoke it. The run may be going on."""
+    from diloco._tools.launch import admission, kubernetes
+    from diloco._tools.launch.invitation import checked_site
+
+    if revoke and (file or public_key):
+        raise CommandError("--file and --public-key have no effect with --revoke; leave them out")
+    if revoke:
+        admission.revoke(run / "keys", checked_site(site))
+        print(f"The invitation of {site} is revoked. What that site has had merged stays merged.")
+    else:
+        file = file or Path(f"{site}.invite")
+        admission.invite(run / "keys", checked_site(site), public_key, file)
+        own_key = ["--key-file", public_key.with_suffix(".secret").name] if public_key else []
+        print(f"Wrote {file}." + ("" if public_key else " It contains a secret key, so send it privately."))
+        print(f"The site joins with `diloco launch {shlex.join(['--join', file.name, *own_key])} SCRIPT`.")
+    if command := kubernetes.update_allow_list(run):
+        print(f"On Kubernetes this takes effect only after {command}, within about two minutes.")
+    return 0
