@@ -510,6 +510,8 @@ def inputs_of(given: list[Path], ledger_dir: Path | None) -> tuple[list[Path], l
     logs: list[Path] = []
     folders = [ledger_dir] if ledger_dir else []
     for path in given:
+        if ledger_dir is None and not path.exists():
+            raise AuditError(f"{path}: no such directory; give the --out of each site")
         if not path.is_dir():
             logs.append(path)
             continue

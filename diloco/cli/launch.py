@@ -185,7 +185,14 @@ def launch(
     from diloco._tools.launch import local, sites
     from diloco._tools.launch import slurm as job
     from diloco._tools.launch.join import join as join_run
-    from diloco._tools.launch.options import LaunchOptions, checked_device, checked_http, checked_settings
+    from diloco._tools.launch.options import (
+        LaunchOptions,
+        checked_device,
+        checked_http,
+        checked_settings,
+        endpoints,
+        is_loopback,
+    )
     from diloco._tools.launch.pods import checked_requests
     from diloco._tools.launch.run import run
 
@@ -253,6 +260,8 @@ def launch(
         alone_s=alone_s,
     )
     options = sites.as_joined(options, join, key_file, proxy) if join else sites.as_first(options, listen, on_cluster)
+    if on_cluster and any(is_loopback(host) for host, _ in endpoints(options.proxy)):
+        print(f"Warning: each node looks for the proxy on its own {options.proxy}. Name its host if it runs elsewhere.")
     if kubernetes is not None:
         return manifests.write(options, kubernetes)
     if slurm:

@@ -94,9 +94,15 @@ def test_three_sites_end_with_one_model_after_a_cut_and_a_killed_launcher(host, 
     merged_again(out, "lyon.learner-0")
     assert [seen_by(out, life)["DILOCO_SITE"] for life in lives.values()] == list(lives)
 
-    first.send_signal(signal.SIGKILL)
-    until(lambda: not syncer_pids(out))
-    first = launch("first", listen, "--max-tokens", "1e8")
+    (slow_to_end,) = syncer_pids(out)
+    os.kill(slow_to_end, signal.SIGSTOP)
+    try:
+        first.send_signal(signal.SIGKILL)
+        first.wait()
+        first = launch("first", listen, "--max-tokens", "1e8")
+        says(first, "Waiting for the processes of an earlier launch")
+    finally:
+        os.kill(slow_to_end, signal.SIGCONT)
     lives["first"] = training(out, "learner-0", life=2)
     merged_again(out, "lyon.learner-0", "oslo.learner-0")
 
@@ -172,7 +178,7 @@ def test_an_invitation_to_another_run_is_refused_and_a_late_site_gets_the_model(
     earlier.send_signal(signal.SIGTERM)
     earlier.wait()
     first = invites("run", (tmp_path / "earlier/address").read_text(), "lyon")
-    foreign = launch("--join", "oslo.invite")
+    foreign = launch("--join", "oslo.invite", "--out", "here")
     assert foreign.wait() == 1 and "serves another run" in foreign.tail()
 
     killed = launch("--join", "lyon.invite", "--max-restarts", 0, "--out", "here")
@@ -194,7 +200,7 @@ def test_slurm_gives_a_learner_two_nodes_and_each_shard_one(host, process, progr
     cleanup.callback(cluster.close)
     there = {"env": cluster.env, "place": cluster.host, "cwd": home}
     slurm = ["launch", "--slurm", "--sbatch", "-c 1"]  # so that both jobs fit on the two nodes
-    listen = [*slurm, "--learners", 0, *PRETRAIN, "--max-tokens", 1200, "--out", out]
+    listen = [*slurm, "--learners", 0, *PRETRAIN, "--max-tokens", 700, "--out", out]
     assert "let the cluster --join" in run_diloco(*listen, "--listen", "10.99.0.1:7000", RECOVERS, **there).stderr
     succeeds(*listen, "--listen", "n2:7000,n1:7001", "--shards", 2, "--shard-nodes", RECOVERS, **there)
     succeeds("invite", out, "lyon", cwd=home)

@@ -64,7 +64,8 @@ def accept(options: LaunchOptions, invitation: Invitation, key_file: Path | None
         raise CommandError(f"--key-file: the invitation is for the key {invitation.public_key}, got {public}")
     keys, identity = options.keys, f"{invitation.site} {invitation.syncer_key}\n"
     if has_joined(options):
-        is_foreign = (keys / "site").read_text() != identity
+        was_used = any(Path(options.out, name).exists() for name in ("address", "job.sh", "kubernetes.json"))
+        is_foreign = was_used and (keys / "site").read_text() != identity
     else:
         is_foreign = any(keys.glob("*.*")) or options.state.exists() or options.model.exists()
     if is_foreign:
@@ -83,7 +84,7 @@ def has_joined(options: LaunchOptions) -> bool:
 def refusal(error: Exception) -> str:
     """What a failed request says about the site's invitation, or "" if the syncer is merely away."""
     if "is not on the allow-list" in str(error):
-        return "the syncer does not admit this site: its invitation was revoked. Ask the first site for a new one"
+        return "the syncer refuses this site: its invitation was revoked, or is not in force yet. Ask its sender"
     if "wrong server key" in str(error) or "uses none" in str(error):
         return "the syncer at the invitation's address serves another run. Ask for an invitation to that run"
     return ""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import fcntl
 import os
 import signal
 import subprocess
@@ -23,6 +24,16 @@ class State(enum.StrEnum):
     DONE = "done"
     STOPPED = "stopped"
     FAILED = "failed"
+
+
+def is_in_use(log: Path) -> bool:
+    """Whether a Child, of any launcher, still has it as its output."""
+    try:
+        with log.open("rb") as file:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False
 
 
 class Child:
@@ -49,6 +60,8 @@ class Child:
         rotate(self.log)
         self._rotated = False
         with self.log.open("ab", buffering=0) as log:
+            with suppress(OSError):  # the process inherits this lock, where the file system has locks
+                fcntl.flock(log, fcntl.LOCK_EX | fcntl.LOCK_NB)
             with suppress(OSError):  # the disk may be full
                 log.write(time.strftime(f"--- %F %T diloco launch starts {self.name}\n").encode())
             self._log_from = log.tell()

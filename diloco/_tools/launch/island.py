@@ -86,14 +86,14 @@ def _enter_timeline(timeline: str, joined: bool) -> None:
             run.of_timeline(timeline).parting_states.parent.mkdir(parents=True, exist_ok=True)
 
 
-def _wait_for_syncer(tunnel: Tunnel, of_service: bool) -> Status:
+def _wait_for_syncer(tunnel: Tunnel, in_pod: bool, joined: bool) -> Status:
     """A learner that started without its syncer would train alone, from weights of its own."""
     deadline = time.monotonic() + _WAIT_FOR_SYNCER_S
     said = False
     address = os.environ["DILOCO_SYNCER"] = tunnel.address
     while True:
         try:
-            if of_service:  # the Service may have only an IPv6 address
+            if in_pod and not joined:  # the Service may have only an IPv6 address
                 shards = (one.rpartition(":") for one in address.split(","))
                 os.environ["DILOCO_SYNCER"] = ",".join(f"{dialled_as(host)}:{port}" for host, _, port in shards)
             status = diloco.status(os.environ["DILOCO_SYNCER"], FAR_S)
@@ -102,7 +102,11 @@ def _wait_for_syncer(tunnel: Tunnel, of_service: bool) -> Status:
             return status
         except (ConnectionError, socket.gaierror) as error:
             if time.monotonic() > deadline:
-                sys.exit(f"diloco launch: no syncer within {_WAIT_FOR_SYNCER_S:g} s: {tunnel.error or error}")
+                print(
+                    f"diloco launch: no syncer within {_WAIT_FOR_SYNCER_S:g} s: {tunnel.error or error}",
+                    file=sys.stderr,
+                )
+                sys.exit(LOST_THE_RUN if joined else 1)
             if not said:
                 said = True
                 print(f"diloco launch: waiting for the syncer: {tunnel.error or error}", file=sys.stderr)
@@ -148,7 +152,7 @@ def main() -> int:
     ranks, *program = sys.argv[1 + len(own) :]
     hosts = nodes.of_this_process() if "--nodes" in own else nodes.Nodes([], 0, 0)
     tunnel = Tunnel(os.environ["DILOCO_SYNCER"], own.get("--proxy", ""))
-    status = _wait_for_syncer(tunnel, "--in-pod" in own and "--joined" not in own)
+    status = _wait_for_syncer(tunnel, "--in-pod" in own, "--joined" in own)
     if "--in-pod" in own and budget_is_spent(status):
         print("diloco launch: the run has spent its budget, so the script is not started", file=sys.stderr)
         return 0

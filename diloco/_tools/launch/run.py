@@ -21,7 +21,7 @@ from diloco._tools.command import CommandError
 from diloco._tools.launch import island
 from diloco._tools.launch.admission import record_address
 from diloco._tools.launch.changes import changes, settings_at_last
-from diloco._tools.launch.child import Child, State
+from diloco._tools.launch.child import Child, State, is_in_use
 from diloco._tools.launch.cores import Cores
 from diloco._tools.launch.display import Display, Row
 from diloco._tools.launch.going_back import starting_state
@@ -39,6 +39,7 @@ from diloco._tools.launch.strays import no_process_left
 from diloco._tools.launch.supervisor import Supervisor
 from diloco._tools.launch.with_syncer import SyncerSupervisor
 
+_EARLIER_S = 45.0  # torchrun gives its ranks 30 s
 _FIRST_ANSWER_S, _SHARD_PODS_S = 60.0, 3600.0
 
 
@@ -66,7 +67,7 @@ def run(options: LaunchOptions, placement: Placement) -> int:
                 for change in changes(options, before, first["trained"]):
                     display.say(change)
                 display.say(_where_it_merges(options, placement.cores))
-                display.say(_where_to_watch(shards.urls, options.http_public))
+                display.say(_where_to_watch(shards.urls, options.http_public, placement))
                 if options.listen and not placement.in_pod:
                     display.say(f"`diloco invite {shlex.quote(options.out)} SITE` lets another site join.")
             learners = [] if finished else start_learners(options, placement, shards.address)
@@ -118,7 +119,17 @@ def alone_in(directory: Path) -> Iterator[None]:
                 raise CommandError(
                     f"another launch is running in {directory}; stop it, or choose another --out", 1
                 ) from None
+        _outwait_earlier_launch(list(directory.glob("logs/*.log")))
         yield
+
+
+def _outwait_earlier_launch(logs: list[Path]) -> None:
+    """After a launcher is killed, its processes hold the port, the state and the ids while they deliver their work."""
+    deadline = time.monotonic() + _EARLIER_S
+    if any(map(is_in_use, logs)):
+        print("Waiting for the processes of an earlier launch to end.", flush=True)
+    while any(map(is_in_use, logs)) and time.monotonic() < deadline:
+        time.sleep(0.1)
 
 
 def _first_status(options: LaunchOptions, shards: Shards, signals: list[int]) -> Status:
@@ -162,11 +173,14 @@ def _where_it_merges(options: LaunchOptions, cores: Cores) -> str:
     return f"{who} merges {where}. The sync interval to expect follows in the first sync. {cores.warning}".strip()
 
 
-def _where_to_watch(urls: list[str], public: bool) -> str:
+def _where_to_watch(urls: list[str], public: bool, placement: Placement) -> str:
     metrics = ", ".join(f"{url}metrics" for url in urls)
     if public:
         return f"Watch it at {urls[0]} in a browser. Prometheus can scrape {metrics}"
     host = f"the launcher's machine (host name '{socket.gethostname()}')"
+    if placement.shard_hosts:
+        host = placement.shard_hosts[0].host if 0 in placement.shard_hosts else host
+        return f"Watch shard 0 at {urls[0]} in a browser on {host}. Other hosts need --http and --http-public."
     return f"Watch it at {urls[0]} in a browser on {host}. Only there can Prometheus scrape {metrics} (see --http)."
 
 
