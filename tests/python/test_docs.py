@@ -74,7 +74,7 @@ def test_the_install_steps_match_the_set_up() -> None:
 
 @pytest.mark.usefixtures("warm_starts")
 def test_the_readme_trains_and_saves_a_model(tmp_path: Path) -> None:
-    _, launch = blocks(README, "sh")
+    _, launch, _ = blocks(README, "sh")
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     done = run_diloco(*shlex.split(launch, comments=True)[1:], "--steps", 100, cwd=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr + logs(tmp_path / "run1")

@@ -1,24 +1,19 @@
-"""Islands of several hosts, started by examples/hosts/node.sh, on network namespaces whose cables are pulled."""
+"""Islands of several hosts, started by torchrun, on network namespaces whose cables are pulled."""
 
 from __future__ import annotations
 
 import os
-import shutil
 import signal
-import subprocess
 import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
 import pytest
-from ended import gone
-from launch import run_program
 
 from diloco.testing import Process
 
-ROOT = Path(__file__).parents[2]
-RECIPE = ROOT / "examples" / "hosts" / "node.sh"
+AGAIN = 'until "$@"; do echo "torchrun ended with an error" >&2; sleep 0.1; done'
 TIMEOUT_S = 5.0  # of the island's own collectives
 
 
@@ -36,24 +31,18 @@ class Site:
         self.between = link(self.hosts["a1"], self.hosts["a2"])
         self.ledgers = run.ledgers
 
-    def start(self, process: Callable[..., Any], name: str, island: str, **variables: str) -> Process:
-        options = f"--timeout-s {TIMEOUT_S:g} --ledgers {self.ledgers}"
-        env = {
-            "SYNCER": f"{self.up[name].address(self.syncer.place)}:{self.syncer.port}",
-            "ISLAND": island,
-            "SCRIPT": str(Path(__file__).with_name("island_node.py")),
-            "OPTIONS": options,
-            "PYTHON": sys.executable,
-            "PAUSE_S": "0.1",
-        }
-        place = self.hosts[name]
-        new: Process = process(Process, ["bash", str(RECIPE)], name=name, env=env | variables, place=place)
+    def start(self, process: Callable[..., Any], name: str, island: str, *torchrun: str, **variables: str) -> Process:
+        argv = ["bash", "-c", AGAIN, "bash", sys.executable, "-m", "torch.distributed.run", *torchrun]
+        argv += [str(Path(__file__).with_name("island_node.py")), "--learner-id", island]
+        argv += ["--syncer", f"{self.up[name].address(self.syncer.place)}:{self.syncer.port}"]
+        argv += ["--timeout-s", f"{TIMEOUT_S:g}", "--ledgers", str(self.ledgers)]
+        new: Process = process(Process, argv, name=name, env=variables, place=self.hosts[name])
         return new
 
     def node(self, process: Callable[..., Any], name: str, rank: int) -> Process:
         master, interface = self.between.address(self.hosts["a1"]), self.between.device(self.hosts[name])
-        variables = {"NODES": "2", "NODE_RANK": str(rank), "MASTER_ADDR": master, "INTERFACE": interface}
-        return self.start(process, name, "a", **variables)
+        torchrun = ["--nnodes=2", f"--node-rank={rank}", f"--master-addr={master}", "--master-port=29500"]
+        return self.start(process, name, "a", *torchrun, GLOO_SOCKET_IFNAME=interface)
 
     def cables_of_a2(self) -> list[Any]:
         return [self.up["a2"], self.between]
@@ -87,7 +76,7 @@ def test_hosts_are_lost_and_come_back(run, host, link, process, tmp_path, record
     site = Site(run, host, link, tmp_path)
     syncer = site.syncer
     a1, a2 = site.node(process, "a1", 0), site.node(process, "a2", 1)
-    b = site.start(process, "b", "b")
+    b = site.start(process, "b", "b", "--master-addr=127.0.0.1", "--master-port=29500")
     for island in ("a", "b"):
         syncer.wait_merges(island, 2, start=0)
     first = syncer.wait_for("join", of("a"))["incarnation"]
@@ -126,7 +115,7 @@ def test_hosts_are_lost_and_come_back(run, host, link, process, tmp_path, record
     syncer.wait_for("leave", of("a"), start=event)
     for node, start in said.items():
         node.wait_line(f"Timed out waiting {TIMEOUT_S * 1000:.0f}ms", start=start)
-        node.wait_line("ended with an error (try", start=start)
+        node.wait_line("torchrun ended with an error", start=start)
     syncer.wait_merges("b", 4)
     undisturbed(b, of_b)
     for cable in site.cables_of_a2():
@@ -140,7 +129,7 @@ def test_hosts_are_lost_and_come_back(run, host, link, process, tmp_path, record
     os.kill(worker["pid"], signal.SIGKILL)
     syncer.wait_for("leave", of("a"), start=event)
     for node, start in said.items():
-        node.wait_line("ended with an error (try", start=start)
+        node.wait_line("torchrun ended with an error", start=start)
     syncer.wait_for("join", of("a"), start=event)
     syncer.wait_merges("a", 2)
     undisturbed(b, of_b)
@@ -154,54 +143,3 @@ def test_hosts_are_lost_and_come_back(run, host, link, process, tmp_path, record
     report = run.end(syncer)
     assert len(report["learners"]["a"]["incarnations"]) == 3
     assert len(report["learners"]["b"]["incarnations"]) == 1
-
-
-# ---- the recipe ----
-
-
-def recipe(**variables: str) -> subprocess.CompletedProcess[str]:
-    return run_program(RECIPE, env=variables, cwd=ROOT, timeout_s=60)
-
-
-def test_the_recipe_is_clean() -> None:
-    checker = ["shellcheck"] if shutil.which("shellcheck") else ["bash", "-n"]
-    done = run_program(*checker, RECIPE, timeout_s=60)
-    assert done.returncode == 0, done.stdout + done.stderr
-
-
-def test_the_recipe_says_what_is_missing() -> None:
-    assert "SYNCER: expected host:port of the syncer" in recipe().stderr
-    done = recipe(SYNCER="127.0.0.1:1")
-    assert done.returncode != 0
-    assert "ISLAND: expected a name for the island" in done.stderr
-
-
-def test_the_recipe_starts_again_and_gives_up() -> None:
-    done = recipe(SYNCER="127.0.0.1:1", ISLAND="a", PYTHON="false", RESTARTS="2", PAUSE_S="0")
-    assert done.returncode == 1
-    assert done.stderr.splitlines() == [f"island a, host 0: ended with an error (try {n} of 3)" for n in (1, 2, 3)]
-
-
-def test_the_recipe_passes_on_what_it_is_given(tmp_path: Path) -> None:
-    said = tmp_path / "said"
-    python = tmp_path / "python"
-    python.write_text(f'#!/bin/sh\necho "$GLOO_SOCKET_IFNAME $NCCL_SOCKET_IFNAME $*" >{said}\n')
-    python.chmod(0o755)
-    given = {"SYNCER": "s:1", "ISLAND": "a", "INTERFACE": "eth7", "OPTIONS": "--steps 5", "PYTHON": str(python)}
-    given |= {"NODES": "3", "NODE_RANK": "2", "RANKS": "8", "MASTER_ADDR": "10.1.0.1", "SCRIPT": "train.py"}
-    assert recipe(**given).returncode == 0
-    launch = "--nnodes 3 --node-rank 2 --nproc-per-node 8 --master-addr 10.1.0.1 --master-port 29500"
-    wanted = f"eth7 eth7 -m torch.distributed.run {launch} --rdzv-conf timeout=600 --max-restarts 0"
-    assert said.read_text() == f"{wanted} train.py --syncer s:1 --learner-id a --steps 5\n"
-
-
-def test_the_recipe_ends_with_what_it_started(process: Callable[..., Any], tmp_path: Path) -> None:
-    python = tmp_path / "python"
-    python.write_text('#!/bin/sh\necho \'{"event": "start", "pid": \'$$\'}\'\nexec cat\n')
-    python.chmod(0o755)
-    env = {"SYNCER": "s:1", "ISLAND": "a", "PYTHON": str(python)}
-    node = process(Process, ["bash", str(RECIPE)], name="node", env=env)
-    child = node.wait_for("start")["pid"]
-    node.terminate()
-    assert node.wait() == 128 + signal.SIGTERM
-    assert gone(child)
