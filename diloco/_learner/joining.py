@@ -30,7 +30,8 @@ def join(selection: Selection, options: LearnerOptions) -> Runtime:
     ledger_dir = path("ledger_dir", options.ledger_dir, config.variable("DILOCO_LEDGER_DIR"))
     texts = config.environment_settings() | config.setting_texts(options.settings, "a learner", OPTIONS)
     from_environment = texts.pop("run_id", "")
-    run_id = from_environment if options.run_id is None else text("run_id", options.run_id)
+    named = None if options.run_id is None else text("run_id", options.run_id)
+    run_id = config.argument(named, "DILOCO_RUN_ID", from_environment)
     model, parameters = selection
     texts = device_defaults(parameter.real for parameter in parameters) | texts
     own = config.take_own_settings(texts)

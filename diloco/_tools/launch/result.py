@@ -48,7 +48,7 @@ def save_model(
     else:
         options.outdated_model.unlink(missing_ok=True)
     size = units.size(file.stat().st_size)
-    say(f"The trained parameters are in {file} ({size}), without frozen parameters and buffers.")
+    say(f"The trained parameters are in {file} ({size}), with the buffers and without frozen parameters.")
     return "\n".join(faults)
 
 
