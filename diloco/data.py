@@ -16,6 +16,7 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Sampler, default_collate
 
 from diloco._arguments import index_and_count
+from diloco._data.sites import SiteCount, SiteShare, is_of_one_site
 from diloco._errors import logger
 from diloco.collective import CollectiveLearner
 from diloco.config import variable
@@ -36,6 +37,8 @@ def share() -> tuple[int, int]:
     found = re.fullmatch(r"([0-9]+)/([0-9]+)", given)
     if not found or int(found[1]) >= int(found[2]):
         raise ValueError(f"DILOCO_SHARE: expected INDEX/COUNT with INDEX below COUNT, such as 0/2; got {given!r}")
+    if variable("DILOCO_SITE", ""):
+        return SiteShare((int(found[1]), SiteCount(found[2])))
     return int(found[1]), int(found[2])
 
 
@@ -82,6 +85,8 @@ class ShareLoader:
                 "a ShareLoader chooses the order of the samples itself; expected no sampler=, batch_sampler= or "
                 "in_order=False. Use shuffle= and seed="
             )
+        if is_of_one_site(share):
+            raise ValueError("share() counts one site; expected share=(index, count) among the learners of all sites")
         self.dataset, self.batch_size = dataset, batch_size
         self._share = index_and_count("share", share)
         self._ranks = None if ranks is None else index_and_count("ranks", ranks)

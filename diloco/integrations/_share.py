@@ -14,6 +14,7 @@ from torch.utils.data import (
 )
 
 from diloco._arguments import index_and_count
+from diloco._data.sites import is_of_one_site
 from diloco._errors import logger
 from diloco.data import ShareLoader
 from diloco.optimizer import DiLoCoOptimizer
@@ -28,7 +29,7 @@ _OPTIONS = (
 
 
 def checked(share: Share) -> Share:
-    return share if share is None or share is False else index_and_count("share", share)
+    return share if share is None or share is False or is_of_one_site(share) else index_and_count("share", share)
 
 
 def share_of(loader: Any, share: tuple[int, int], seed: int, ranks: tuple[int, int]) -> ShareLoader:

@@ -1,0 +1,1 @@
+"""The parts of `diloco.data` that serve a changing set of learners."""
