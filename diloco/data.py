@@ -10,13 +10,14 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import count, islice
-from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Generic, Literal, NamedTuple, TypeAlias, TypeVar
 
 import torch.distributed as dist
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Sampler, default_collate
 
 from diloco._arguments import index_and_count
-from diloco._data.sites import SiteCount, SiteShare, is_of_one_site
+from diloco._data.leased_steps import LeasedSteps
+from diloco._data.sites import SiteCount, SiteShare, fixed_or_leased
 from diloco._errors import logger
 from diloco.collective import CollectiveLearner
 from diloco.config import variable
@@ -29,10 +30,15 @@ __all__ = ["ShareLoader", "share"]
 _T = TypeVar("_T")
 _Position: TypeAlias = tuple[int, int]  # the epoch, and how many samples of the share the ranks have taken in it
 _MEASURED_BATCHES = 32
+_PREVIEWS = 4  # Scripts and frameworks look at a first batch before there is a learner to lease it.
 
 
 def share() -> tuple[int, int]:
-    """Returns this learner's `(index, count)` from `DILOCO_SHARE`, which `diloco launch` sets, or else `(0, 1)`."""
+    """Returns this learner's `(index, count)` from `DILOCO_SHARE`, which `diloco launch` sets, or else `(0, 1)`.
+
+    In a run with several sites the numbers count only this site's learners. A ShareLoader that is given them leases
+    its samples instead, and a script that reads them is warned.
+    """
     given = variable("DILOCO_SHARE", "0/1")
     found = re.fullmatch(r"([0-9]+)/([0-9]+)", given)
     if not found or int(found[1]) >= int(found[2]):
@@ -52,30 +58,35 @@ class ShareLoader:
     A loop over the loader continues where the last one stopped and ends with the epoch. The position counts the
     batches that the loop has received, not those that workers have prefetched.
 
+    With `share="lease"` the syncer hands out that order piece by piece, to whichever learners there are. Call resume()
+    or attach() before the loop. Every batch is then full, a loop ends with the run's epoch, and there is no len().
+
     Args:
         dataset: a map-style or an iterable dataset, the same on all learners. Every rank reads all of an iterable one
             and keeps its own samples, so it must yield the same order everywhere. Its `set_epoch` is called if it has
             one, `shuffle` does not apply to it, and at most one worker reads it.
-        share: `(index, count)`, this learner's number, from 0, and the number of learners.
+        share: `(index, count)`, this learner's number, from 0, and the number of learners, or `"lease"`.
         batch_size: samples in a batch of one rank.
         shuffle: whether each epoch has a new random order. Give all learners the same value.
         seed: the seed of that order. Give all learners the same value.
         drop_last: leaves out the last step of an epoch unless all ranks have a full batch.
         ranks: `(rank, count)` among the data-parallel ranks of this learner. The default is that of the default process
             group. Ranks that compute on the same batch (tensor or pipeline parallel) pass the same rank.
+        name: tells the leased datasets of a run apart, if it has several.
         **options: passed on to DataLoader, such as `collate_fn`, `num_workers` and `pin_memory`.
     """
 
     def __init__(
         self,
         dataset: Any,
-        share: tuple[int, int],
+        share: tuple[int, int] | Literal["lease"],
         batch_size: int = 1,
         *,
         shuffle: bool = True,
         seed: int = 0,
         drop_last: bool = False,
         ranks: tuple[int, int] | None = None,
+        name: str = "",
         **options: Any,
     ) -> None:
         if not isinstance(batch_size, int) or batch_size < 1:
@@ -85,13 +96,18 @@ class ShareLoader:
                 "a ShareLoader chooses the order of the samples itself; expected no sampler=, batch_sampler= or "
                 "in_order=False. Use shuffle= and seed="
             )
-        if is_of_one_site(share):
-            raise ValueError("share() counts one site; expected share=(index, count) among the learners of all sites")
         self.dataset, self.batch_size = dataset, batch_size
-        self._share = index_and_count("share", share)
+        share = fixed_or_leased(share)
+        self._share = (0, 1) if share == "lease" else share
         self._ranks = None if ranks is None else index_and_count("ranks", ranks)
         self._shuffle, self._seed, self._drop_last = bool(shuffle), operator.index(seed), drop_last
         self._is_stream = isinstance(dataset, IterableDataset)
+        if self._is_stream and share == "lease":
+            raise ValueError(
+                "leases, which share() stands for in a run with several sites, expected a map-style dataset, got an "
+                "iterable one. Pass share=(index, count) among the learners of all sites, or give each learner files "
+                "of its own and pass share=(0, 1)"
+            )
         if self._is_stream and options.get("num_workers", 0) > 1:
             logger.warning(
                 "an iterable dataset is read by one worker, not by %d: its order, and so the shares, would depend on "
@@ -106,11 +122,18 @@ class ShareLoader:
         self._loader = None if self._is_stream else DataLoader(dataset, batch_sampler=self._sampler, **options)
         self._position: _Position = (0, 0)
         self._previous = self._position  # before the last batch
+        self._leased = LeasedSteps(name, len(dataset), self._shuffle, self._seed) if share == "lease" else None
+        self._previews = 0
+
+    @property
+    def leases(self) -> bool:
+        """Whether the samples are leased from the run."""
+        return self._leased is not None
 
     @property
     def epoch(self) -> int:
         """The epoch of the next batch, from 0."""
-        return self._position[0]
+        return self._leased.epoch if self._leased else self._position[0]
 
     @property
     def ranks(self) -> tuple[int, int]:
@@ -118,33 +141,63 @@ class ShareLoader:
         return self._ranks or ((dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1))
 
     def __len__(self) -> int:
-        """The number of batches in a whole epoch. TypeError for an iterable dataset that has no length."""
+        """The number of batches in a whole epoch. TypeError with leases, or for a dataset that has no length."""
+        if self._leased:
+            raise TypeError(
+                "a loader that leases its samples has no len(), because its part of an epoch depends on the other "
+                "learners. Use len(loader.dataset), or follow the token budget with diloco.ProgressLR"
+            )
         return self._cutter().batches(self._size())
 
     def __iter__(self) -> Iterator[Any]:
+        if self._leased:
+            yield from self._leased_batches(self._leased)
+            return
         for after, _, batch in self._batches(self._position):
             self._previous, self._position = self._position, after
             yield batch
 
     def state_dict(self) -> dict[str, Any]:
         """The position in the share. It is the same on all ranks, and loads at any number of ranks and batch size."""
-        return self._state(self._position)
+        return self._order() | self._leased.state() if self._leased else self._state(self._position)
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        """The next loop starts at the saved position. ValueError if that is a position in another share or order."""
+        """The next loop starts at the saved position. ValueError if that is a position in another share or order.
+
+        A loader that leases also takes the position of a fixed share, and assumes that all shares had come as far.
+        """
+        if self._leased and "position" in state_dict:
+            samples = len(self.dataset)
+            read = state_dict["epoch"] * samples + min(samples, state_dict["position"] * state_dict["share"][1])
+            state_dict = {**state_dict, "share": "lease", "read": [0, read] if read else []}
         for name, ours in self._order().items():
             if state_dict.get(name) != ours:
                 raise ValueError(
                     f"this position was saved with {name} = {state_dict.get(name)}, and the loader has {ours}; make "
                     "the loader as it was then, or do not load the position"
                 )
-        self._previous = self._position = (int(state_dict["epoch"]), int(state_dict["position"]))
+        if self._leased:
+            self._leased.load(state_dict)
+        else:
+            self._previous = self._position = (int(state_dict["epoch"]), int(state_dict["position"]))
+
+    def attach(self, learner: DiLoCoOptimizer | Learner) -> None:
+        """Leases through this learner, like resume(), but never derives a position from the run's tokens.
+
+        Use it with a saved position, or with several datasets. All ranks of an island call it. It does nothing for a
+        fixed share. ValueError if the run's dataset has another length or order.
+        """
+        if self._leased:
+            self._attach(self._leased, learner, 0)
 
     def resume(self, learner: DiLoCoOptimizer | Learner, tokens: float | Callable[[Any], int] = 1) -> int:
         """Continues without a checkpoint, after the tokens that the syncer has counted for this learner id.
 
         Call it before the first step, on all ranks of an island. It returns the number of samples that it skipped,
         which is 0 for a new id. If the syncer does not answer, it warns and leaves the position as it is.
+
+        With leases it attaches the loader to the learner, and returns how many samples the whole run has read. The
+        run's tokens are used only if the syncer has no record of that, as after a stop of the whole run.
 
         Args:
             learner: the DiLoCoOptimizer or Learner.
@@ -153,6 +206,9 @@ class ShareLoader:
         """
         if not callable(tokens) and not tokens > 0:
             raise ValueError(f"tokens: expected more than 0 tokens per sample, or a function of a batch, got {tokens}")
+        if self._leased:
+            self._attach(self._leased, learner, tokens)
+            return self._leased.samples_read
         member = learner.learner if isinstance(learner, DiLoCoOptimizer) else learner
         if isinstance(member, CollectiveLearner):
             raise ValueError("resume: collective mode has no syncer that counts tokens; load the loader's state_dict()")
@@ -162,6 +218,50 @@ class ShareLoader:
             self._previous = self._position = divmod(samples, per_epoch) if per_epoch else (0, samples)
             logger.info("[%s] continues its share of the data after %d samples", member.learner_id, samples)
         return samples
+
+    def _attach(
+        self, leased: LeasedSteps, learner: DiLoCoOptimizer | Learner, tokens: float | Callable[[Any], int]
+    ) -> None:
+        member = learner.learner if isinstance(learner, DiLoCoOptimizer) else learner
+        if isinstance(member, CollectiveLearner):
+            raise ValueError("collective mode has no syncer that leases data; expected share=(index, count)")
+        runtime = runtime_of(member)
+        if self.ranks[1] > runtime.context.ranks:
+            raise ValueError(
+                f"the loader has ranks={self.ranks}; expected at most the learner's {runtime.context.ranks}. Pass "
+                "ranks=(rank, count) among the data-parallel ranks of this learner"
+            )
+        if callable(tokens):
+            counts = list(map(tokens, self._first_batches(leased, _MEASURED_BATCHES)))
+            tokens = sum(counts) / (len(counts) * self.batch_size)
+        ahead = self._options.get("num_workers", 0) * (self._options.get("prefetch_factor") or 2)
+        leased.attach(runtime, self._cutter().step, ahead, float(tokens))
+        self._previews = 0
+
+    def _first_batches(self, leased: LeasedSteps, batches: int) -> Iterator[Any]:
+        """These do not count as read."""
+        size = self.batch_size
+        return self._loaded(leased.indices(list(range(at * size, (at + 1) * size))) for at in range(batches))
+
+    def _leased_batches(self, leased: LeasedSteps) -> Iterator[Any]:
+        if not leased.attached and self._previews < _PREVIEWS:
+            self._previews += 1
+            yield from list(self._first_batches(leased, 1))
+        if not leased.attached:
+            raise RuntimeError(
+                "this loader leases its samples, as it does with share() in a run with several sites; expected "
+                "loader.resume(optimizer, tokens=...) or loader.attach(optimizer) with an open learner before the "
+                "loop. Give a second leased dataset its own name=, and data for evaluation share=(0, 1)"
+            )
+        for batch in self._loaded(leased.rest_of_epoch(*self.ranks)):
+            leased.deliver()
+            yield batch
+        leased.end_epoch()
+
+    def _loaded(self, batches: Iterable[list[int]]) -> Iterator[Any]:
+        assert self._loader is not None
+        self._sampler.batches = batches
+        yield from self._loader
 
     def _samples_trained(self, learner: Learner, tokens: float | Callable[[Any], int]) -> int:
         trained = _tokens_trained(learner)
@@ -185,11 +285,11 @@ class ShareLoader:
     @property
     def moved(self) -> bool:
         """Whether anything but the first batch has been read, or a position has been set."""
-        return self._previous != (0, 0)
+        return self._leased.samples_read > 0 if self._leased else self._previous != (0, 0)
 
     def state_before_last_batch(self) -> dict[str, Any]:
         """state_dict() for a caller that reads one batch ahead."""
-        return self._state(self._previous)
+        return self._order() | self._leased.state(before_last=True) if self._leased else self._state(self._previous)
 
     def _state(self, position: _Position) -> dict[str, Any]:
         return self._order() | {"epoch": position[0], "position": position[1]}
@@ -198,7 +298,8 @@ class ShareLoader:
         """What decides which sample is at a position."""
         if self._is_stream:
             return {"share": list(self._share), "samples": None}
-        return {"share": list(self._share), "samples": len(self.dataset), "shuffle": self._shuffle, "seed": self._seed}
+        share = "lease" if self._leased else list(self._share)
+        return {"share": share, "samples": len(self.dataset), "shuffle": self._shuffle, "seed": self._seed}
 
     def _size(self) -> int:
         return len(range(self._share[0], len(self.dataset), self._share[1]))

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import cache
-from typing import Any
+from typing import Any, Literal
 
+from diloco._arguments import index_and_count
 from diloco._errors import logger
 
 
@@ -33,7 +34,14 @@ def warn_of_equal_numbers() -> None:
     )
 
 
-def is_of_one_site(share: object) -> bool:
+def fixed_or_leased(share: object) -> tuple[int, int] | Literal["lease"]:
+    """Checks a `share` argument. The numbers of one site cannot divide a run's data, so they stand for a lease."""
+    if isinstance(share, str) and share != "lease":
+        raise ValueError(f'share: expected (index, count) or "lease", got {share!r}')
+    return "lease" if isinstance(share, str) or _is_of_one_site(share) else index_and_count("share", share)
+
+
+def _is_of_one_site(share: object) -> bool:
     return isinstance(share, SiteShare) or (
         isinstance(share, tuple | list) and len(share) == 2 and isinstance(share[1], SiteCount)
     )

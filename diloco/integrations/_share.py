@@ -13,14 +13,14 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
-from diloco._arguments import index_and_count
-from diloco._data.sites import is_of_one_site
+from diloco._data.sites import fixed_or_leased
 from diloco._errors import logger
 from diloco.data import ShareLoader
 from diloco.optimizer import DiLoCoOptimizer
 
-# (index, count); False: the learners' data differ already; None: the user has not said.
-Share: TypeAlias = tuple[int, int] | Literal[False] | None
+LoaderShare: TypeAlias = tuple[int, int] | Literal["lease"]
+# False: the learners' data differ already; None: the user has not said.
+Share: TypeAlias = LoaderShare | Literal[False] | None
 
 _OPTIONS = (
     *("collate_fn", "num_workers", "pin_memory", "timeout", "worker_init_fn", "multiprocessing_context"),
@@ -29,10 +29,10 @@ _OPTIONS = (
 
 
 def checked(share: Share) -> Share:
-    return share if share is None or share is False or is_of_one_site(share) else index_and_count("share", share)
+    return share if share is None or share is False else fixed_or_leased(share)
 
 
-def share_of(loader: Any, share: tuple[int, int], seed: int, ranks: tuple[int, int]) -> ShareLoader:
+def share_of(loader: Any, share: LoaderShare, seed: int, ranks: tuple[int, int]) -> ShareLoader:
     """A loader of this rank's part of the share, with the dataset and the options of `loader`."""
     if isinstance(loader, ShareLoader):
         raise ValueError("the loader is a ShareLoader and share= was given too; expected the share in one of the two")

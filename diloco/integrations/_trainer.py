@@ -12,7 +12,7 @@ from typing import Any
 from diloco._dist.dtensor import reshard
 from diloco.data import ShareLoader
 from diloco.integrations._recover import first_step
-from diloco.integrations._share import Share, share_of, warn_of_equal_batches
+from diloco.integrations._share import LoaderShare, Share, share_of, warn_of_equal_batches
 from diloco.optimizer import DiLoCoOptimizer
 
 _OUTER_STATE = "diloco_outer_state"  # a directory of torch.distributed.checkpoint
@@ -105,6 +105,8 @@ class JoinedTrainer:
             warn_of_equal_batches(optimizer, "join()")
         elif self._loader is not None and not self._has_position:
             self._loader.resume(optimizer, self._tokens)
+        elif self._loader is not None:
+            self._loader.attach(optimizer)
         return optimizer
 
     def _joined(self) -> DiLoCoOptimizer:
@@ -163,7 +165,7 @@ class JoinedTrainer:
 
     # ---- data ----
 
-    def _make_loader(self, share: tuple[int, int], make: Callable[[], Any]) -> _Epochs:
+    def _make_loader(self, share: LoaderShare, make: Callable[[], Any]) -> _Epochs:
         trainer, args = self.trainer, self.trainer.args
         if trainer.accelerator.split_batches:
             raise ValueError("share= expected split_batches to be off; give the batch size of one device instead")
@@ -176,6 +178,11 @@ class JoinedTrainer:
         together = ranks_per_batch(trainer)
         ranks = (args.process_index // together, args.world_size // together)
         self._loader = share_of(plain, share, args.seed if args.data_seed is None else args.data_seed, ranks)
+        if self._loader.leases and args.max_steps <= 0:
+            raise ValueError(
+                "a learner's part of an epoch is unknown with leased data, which share() stands for in a run with "
+                "several sites; expected max_steps in the TrainingArguments, got only num_train_epochs"
+            )
         self._has_position = False
         return _Epochs(self._loader)
 
@@ -203,6 +210,8 @@ class _Epochs:
         return len(self._loader)
 
     def __iter__(self) -> Iterator[Any]:
+        if self._loader.leases:
+            return chain.from_iterable(repeat(self._loader))
         if not hasattr(self.dataset, "__len__"):
             return iter(self._loader)
         return islice(chain.from_iterable(repeat(self._loader)), len(self))

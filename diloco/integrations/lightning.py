@@ -24,7 +24,7 @@ from diloco.data import ShareLoader
 from diloco.integrations._finish import checked_limit, finish
 from diloco.integrations._missing import missing
 from diloco.integrations._recover import first_step
-from diloco.integrations._share import Share, checked, share_of, warn_of_equal_batches
+from diloco.integrations._share import LoaderShare, Share, checked, share_of, warn_of_equal_batches
 from diloco.metrics import flatten
 from diloco.optimizer import DiLoCoOptimizer
 
@@ -70,6 +70,7 @@ class DiLoCoCallback(Callback):
         tokens: A function that returns the number of tokens in a batch. The default is `count_tokens`.
         share: `(index, count)` trains on that share of the dataset, and continues it after a restart. False states that
             the learners' data already differ. Without either, `fit()` warns, unless its loader is a ShareLoader.
+            `"lease"` leases the samples from the run.
         schedule: A function that creates a per-step scheduler from the wrapper, such as `diloco.ProgressLR`.
         finish_s: How long the end of training waits for the last merge. The default is 600 s.
         recover: Whether a learner that joins without a checkpoint copies the optimizer state, the schedulers and
@@ -185,15 +186,20 @@ class DiLoCoCallback(Callback):
             if self._share is None:
                 warn_of_equal_batches(self.optimizer, "DiLoCoCallback()")
             return
-        if self._has_position or any(loader.moved for loader in shared):
-            return  # a checkpoint, or the user, has set the position
-        if len(loaders) > 1:
+        placed = self._has_position or any(loader.moved for loader in shared)  # by a checkpoint, or by the user
+        if not placed and len(loaders) > 1:
             logger.warning(
                 "[%s] with several training loaders only a checkpoint has their positions; after a restart without "
                 "one this learner repeats its share of the data",
                 self.optimizer.learner.learner_id,
             )
-        elif loaders[0].resume(self.optimizer, self._tokens):
+        skipped = 0
+        for loader in shared:
+            if placed or len(loaders) > 1:
+                loader.attach(self.optimizer)
+            else:
+                skipped = loader.resume(self.optimizer, self._tokens)
+        if skipped or any(loader.leases for loader in shared):
             iter(trainer.fit_loop._data_fetcher)  # Lightning has begun to read at the former position
 
     # ---- checkpoints ----
@@ -312,14 +318,20 @@ def _data_ranks(trainer: Trainer) -> tuple[int, int]:
 class _IntoShare:
     """Makes a ShareLoader of a training loader at the point where Lightning would give it a DistributedSampler."""
 
-    def __init__(self, trainer: Trainer, share: tuple[int, int]) -> None:
+    def __init__(self, trainer: Trainer, share: LoaderShare) -> None:
         self._trainer, self._share, self._prepare = trainer, share, trainer._data_connector._prepare_dataloader
 
     def __call__(self, loader: Any, shuffle: bool, mode: RunningStage) -> Any:
         if mode != RunningStage.TRAINING:
             return self._prepare(loader, shuffle=shuffle, mode=mode)
         # Not the seed of seed_everything(): learners may differ in that, and they must agree on the order.
-        return share_of(loader, self._share, 0, _data_ranks(self._trainer))
+        shared = share_of(loader, self._share, 0, _data_ranks(self._trainer))
+        if shared.leases and self._trainer.reload_dataloaders_every_n_epochs:
+            raise ValueError(
+                "leased data expected one loader for the whole of fit(), got reload_dataloaders_every_n_epochs; set "
+                "that to 0, or pass share=(index, count)"
+            )
+        return shared
 
 
 def _loader_states(checkpoint: dict[str, Any]) -> list[dict[str, Any]]:

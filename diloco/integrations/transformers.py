@@ -60,6 +60,7 @@ def join(
         syncer: The syncer's address, as for `Learner`.
         share: `(index, count)` trains on that share of the dataset, and continues it after a restart. It turns on
             `ignore_data_skip`. False states that the learners' data already differ. Without either, `train()` warns.
+            `"lease"` leases the samples from the run, and needs `max_steps`.
         schedule: A function that creates a scheduler from the wrapper, such as `diloco.ProgressLR`. That scheduler
             replaces the Trainer's.
         finish_s: How long the end of training waits for the last merge. The default is 600 s.

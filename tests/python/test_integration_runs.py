@@ -128,6 +128,29 @@ def test_a_restarted_learner_continues_its_share(train: Train, data: Any, checkp
     assert [sample for model in parts for sample in model.seen] == whole.seen
 
 
+@pytest.mark.parametrize("checkpoint", [False, True])
+def test_a_site_leases_its_data_and_continues_it(
+    train: Train, checkpoint: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DILOCO_SITE", "lyon")
+    monkeypatch.setenv("DILOCO_SHARE", "1/2")
+    before, after = Model(), Model()
+    with alone(sync_every=3) as first, alone(sync_every=3) as second:
+        train(before, first.endpoint, 3, share=diloco.data.share())
+        at, steps, resume = (second, 12, 3) if checkpoint else (first, 9, 0)
+        train(after, at.endpoint, steps, ROWS, resume, share=diloco.data.share())
+    seen = before.seen + after.seen
+    once = SAMPLES if checkpoint else SAMPLES - BATCH  # Only a checkpoint takes back what Lightning has prefetched.
+    assert len(seen) == 12 * BATCH and len(set(seen[:once])) == once
+
+
+def test_the_trainer_refuses_to_count_the_epochs_of_leased_data(nobody: str, tmp_path: Path) -> None:
+    trainer = hf_trainer(Model(), tmp_path, max_steps=-1)
+    diloco.integrations.transformers.join(trainer, nobody, share="lease")
+    with pytest.raises(ValueError, match="expected max_steps"):
+        trainer.train()
+
+
 def test_lightning_takes_a_share_loader_and_refuses_what_it_cannot_share(
     nobody: str, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -109,6 +109,7 @@ void Machine::on_frame(const FrameEvent& frame) {
   if (header.type == MessageType::kCtl) return orders_.on_ctl(frame);
   if (header.type == MessageType::kMarker) return relay_.on_marker(frame);
   if (header.type == MessageType::kDonorOffer) return relay_.on_donor_offer(frame);
+  if (Leases::is_request(frame)) return leases_.on_request(frame);
   if (header.type == MessageType::kDonorRequest) return relay_.on_donor_request(frame);
   if (header.type == MessageType::kHello) return admission_.on_hello(frame);
   if (header.shard != options().shard) {

@@ -9,6 +9,7 @@
 
 #include "diloco/core/syncer/admission.h"
 #include "diloco/core/syncer/finishing.h"
+#include "diloco/core/syncer/leases.h"
 #include "diloco/core/syncer/presence.h"
 #include "diloco/core/syncer/probes.h"
 #include "diloco/core/syncer/status.h"
@@ -45,6 +46,7 @@ class Machine final : Evictions, public Component {
   Pacer pacer_{*this, rate_};
   Verdicts verdicts_{*this};
   StateRelay relay_{*this};
+  Leases leases_{*this};
   Probes probes_{*this};
   Overshoot overshoot_{*this};
   Guard guard_{*this, verdicts_};
