@@ -56,15 +56,22 @@ class ShareLoader:
     every sample once per epoch. (An epoch that ends with fewer samples than ranks repeats some if `batch_size` is 1.)
 
     A loop over the loader continues where the last one stopped and ends with the epoch. The position counts the
-    batches that the loop has received, not those that workers have prefetched.
+    batches that the loop has received, not those that workers have prefetched. It includes any that a prefetcher of
+    your own has taken. Batch sizes and rank counts may differ between learners, each learner counts its own epochs, and
+    no set_epoch() call is needed. An epoch's last two batches may be smaller.
 
     With `share="lease"` the syncer hands out that order piece by piece, to whichever learners there are. Call resume()
     or attach() before the loop. Every batch is then full, a loop ends with the run's epoch, and there is no len().
+    A lease lasts for 4 to 256 steps, besides those that workers prefetch, and is renewed in the background. Samples
+    that a killed learner had read and not yet reported are repeated. All ranks of an island loop over the loader
+    together, on the thread that attached it. The syncer stores nothing about leases, so after a stop of the whole run
+    only a saved position notices another dataset, or knows what was read while the syncer was away.
 
     Args:
         dataset: a map-style or an iterable dataset, the same on all learners. Every rank reads all of an iterable one
             and keeps its own samples, so it must yield the same order everywhere. Its `set_epoch` is called if it has
-            one, `shuffle` does not apply to it, and at most one worker reads it.
+            one, `shuffle` does not apply to it, and at most one worker reads it. Resuming reads it up to the
+            position. If that is too slow, give each learner its own files and pass `share=(0, 1)`.
         share: `(index, count)`, this learner's number, from 0, and the number of learners, or `"lease"`.
         batch_size: samples in a batch of one rank.
         shuffle: whether each epoch has a new random order. Give all learners the same value.
@@ -72,7 +79,7 @@ class ShareLoader:
         drop_last: leaves out the last step of an epoch unless all ranks have a full batch.
         ranks: `(rank, count)` among the data-parallel ranks of this learner. The default is that of the default process
             group. Ranks that compute on the same batch (tensor or pipeline parallel) pass the same rank.
-        name: tells the leased datasets of a run apart, if it has several.
+        name: tells the leased datasets of a run apart, if it has several. It may have 16.
         **options: passed on to DataLoader, such as `collate_fn`, `num_workers` and `pin_memory`.
     """
 
