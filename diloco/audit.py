@@ -21,6 +21,7 @@ Standard library only: this file can be copied next to the logs and run there.
 from __future__ import annotations
 
 import argparse
+import gzip
 import json
 import math
 import re
@@ -147,9 +148,28 @@ def read_ledgers(directory: Path) -> list[Ledger]:
     return [read_ledger(p) for p in sorted(directory.glob("*.ledger")) if was_begun(p)]
 
 
+def earlier_pieces(path: Path) -> dict[int, Path]:
+    """By number, what a launch has split off its event log: PATH.part1.gz and so on, or not yet compressed."""
+    name = re.compile(re.escape(path.name) + r"\.part(\d+)(\.gz)?")
+    files = sorted(path.parent.glob("*.part*"), reverse=True)
+    return {int(found[1]): file for file in files if (found := name.fullmatch(file.name))}
+
+
 def read_lines(path: Path) -> Iterator[bytes]:
-    """The lines of an event log, with their ends. AuditError for one that is too long or nested too deeply."""
-    with path.open("rb") as file:
+    """The lines of an event log and its earlier pieces, with their ends. AuditError if they cannot be a log."""
+    pieces = earlier_pieces(path)
+    for number in range(1, len(pieces) + 1):
+        if number not in pieces:
+            raise AuditError(f"expected every piece of {path}, and {path.name}.part{number}.gz is missing; put it back")
+        try:
+            yield from read_piece(pieces[number])
+        except (EOFError, gzip.BadGzipFile, zlib.error) as error:
+            raise AuditError(f"{pieces[number]} is damaged: {error}") from None
+    yield from read_piece(path)
+
+
+def read_piece(path: Path) -> Iterator[bytes]:
+    with gzip.open(path) if path.match("*.part*.gz") else path.open("rb") as file:
         for number, line in enumerate(iter(lambda: file.readline((LONGEST_LINE_MIB << 20) + 1), b""), 1):
             if len(line) > LONGEST_LINE_MIB << 20:
                 limit = f"longer than the limit of {LONGEST_LINE_MIB} MiB"

@@ -286,6 +286,7 @@ def test_a_network_that_is_too_slow_is_said(tmp_path: Path) -> None:
         ({"network": {"gbit_per_s": 0}}, "[network] gbit_per_s must be above 0 and at most 1e+06, got 0"),
         ({"fleet": {"downscale_s": -1}}, "[fleet] downscale_s must be at least 0, got -1"),
         ({"fleet": {"mtbi_chip_s": 0}}, "[fleet] mtbi_chip_s must be above 0, got 0"),
+        ({"fleet": {"chips": "640"}}, "got '640'; write a number without quotes"),
         ({"fleet": {"chips": 128}}, "[fleet] chips must be at least learners * chips_per_slice = 256, got 128"),
         ({"fleet": {"repair": "sometimes"}}, "must be one of exponential, fixed, weibull, got 'sometimes'"),
         ({"fleet": {"chip": 1}}, "[fleet] chip is unknown; did you mean chips?"),

@@ -6,6 +6,7 @@ import os
 import re
 import signal
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -227,11 +228,12 @@ def test_the_first_estimate_of_the_time_left_is_right(step_s: int, monkeypatch, 
 def test_the_summary_mentions_earlier_launches_and_syncers_only_if_there_were_some() -> None:
     last = {"run_tokens": 3000, "rounds_merged": 7, "settings": {"max_tokens": "0"}}
     last["ledger"] = {"processed": 8000, "merged": 7999}
-    assert summary({"run_tokens": 0}, last, [], 12, False).splitlines()[1:] == [
+    assert summary({"run_tokens": 0}, last, [], 12, None).splitlines()[1:] == [
         "This launch took 12.0 s, with 0 learner restarts.",
         "The syncer merged 99.9% of the new tokens into the global weights, in 7 rounds.",
     ]
-    assert summary({"run_tokens": 1000}, last, [], 12, True).splitlines()[1:] == [
+    logs = [SimpleNamespace(rounds=10, merged_tokens=3000)] * 2
+    assert summary({"run_tokens": 1000}, last | {"fragments": [{}] * 4}, [], 12, logs).splitlines()[1:] == [
         "This launch added 2,000 tokens and took 12.0 s, with 0 learner restarts.",
-        "The syncer was restarted, and has merged 7 rounds since.",
+        "The syncer was restarted, and merged 75% of the new tokens into the global weights, in 20 rounds.",
     ]

@@ -21,7 +21,7 @@ namespace {
 
 // Every whole line of this event that a file has already.
 template <class F>
-void for_each_earlier(const std::string& path, const std::string& event, F&& visit) {
+void for_each_in(const std::string& path, const std::string& event, F&& visit) {
   std::error_code none;
   if (!std::filesystem::is_regular_file(path, none)) return;  // a pipe would be waited on for ever
   std::ifstream file(path);
@@ -37,6 +37,12 @@ void for_each_earlier(const std::string& path, const std::string& event, F&& vis
   if (static_cast<std::size_t>(file.gcount()) == kLongestLine) {
     throw ConfigError("event log '" + path + "' has a line longer than the limit of 64 MiB, so no syncer wrote it; name another file");
   }
+}
+
+template <class F>
+void for_each_earlier(const std::string& path, const std::string& event, F&& visit) {
+  if (!path.empty()) for_each_in(path + ".head", event, visit);
+  for_each_in(path, event, visit);
 }
 
 }  // namespace
@@ -68,14 +74,21 @@ EventLog::EventLog(const std::string& path) {
     throw ConfigError("event log: cannot open '" + path + "' for appending: " + std::strerror(errno) +
                       "; name a file in a directory that exists and can be written");
   }
+  path_ = std::filesystem::absolute(path);
   // A predecessor killed in mid-write leaves a torn line; ours must not be glued to it.
   const off_t end = ::lseek(fd_.get(), 0, SEEK_END);
   char last = '\n';
   torn_ = end > 0 && ::pread(fd_.get(), &last, 1, end - 1) == 1 && last != '\n';
 }
 
+void EventLog::follow_rename() {
+  if (torn_ || ::access(path_.c_str(), F_OK) == 0) return;
+  if (const int next = ::open(path_.c_str(), O_RDWR | O_CREAT | O_APPEND | O_CLOEXEC, 0644); next >= 0) fd_.reset(next);
+}
+
 bool EventLog::append(const std::string& line) {
   if (fd_.get() < 0) return true;
+  follow_rename();
   const std::string text = (torn_ ? "\n" : "") + line + "\n";
   std::size_t done = 0;
   while (done < text.size()) {

@@ -21,11 +21,15 @@ class EventLog {
   explicit EventLog(const std::string& path);  // "" writes nothing; throws ConfigError if the file cannot be opened for appending
 
   // Adds a newline. False if the line could not be written whole; the reason is in last_error().
+  // If the file has been renamed, a new one is begun. PATH.head may keep the last `start` and `epoch` of the old one.
   bool append(const std::string& line);
   std::uint64_t failures() const { return failures_; }
   const std::string& last_error() const { return last_error_; }
 
  private:
+  void follow_rename();
+
+  std::string path_;
   Descriptor fd_;
   bool torn_ = false;  // the file ends in part of a line
   std::uint64_t failures_ = 0;

@@ -175,6 +175,9 @@ void describe(CLI::App& app, Arguments& arguments) {
   app.add_option("--http-shards", arguments.http.shards, "The --http addresses of the other shards, for the page [default none]")
       ->type_name("HOST:PORT,...")
       ->needs(http);
+  app.add_option("--http-record", arguments.http.record, "Keep the page's history here across restarts, and as report.html [default none]")
+      ->type_name("DIR")
+      ->needs(http);
   app.add_option("--merge-threads", syncer.merge_threads, "Threads that validate and merge [default: one for every core]")
       ->type_name("COUNT")
       ->transform(whole_number(parse_count, 1, 256));
@@ -261,12 +264,14 @@ void serve(Arguments arguments) {
   std::printf("listening on %s\n", syncer.endpoint().c_str());
   std::optional<watch::Dashboard> dashboard;
   if (http.server) {
-    dashboard.emplace(std::move(http), [&syncer] { return syncer.status_json(); });
+    dashboard.emplace(std::move(http), [&syncer] { return syncer.status_json(); },
+                      [&](const std::string& text) { log(LogLevel::kWarning, text); });
     std::printf("dashboard at %s\n", dashboard->url().c_str());
   }
   std::fflush(stdout);
   const int number = signals.wait();
   log(LogLevel::kInfo, fmt::format("received {}; a second signal ends the syncer at once", number == SIGINT ? "SIGINT" : "SIGTERM"));
+  if (dashboard) dashboard->finish();
   syncer.stop(shutdown_s);
 }
 

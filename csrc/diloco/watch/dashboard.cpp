@@ -13,11 +13,13 @@
 #include "diloco/watch/http_client.h"
 #include "diloco/watch/page.h"
 #include "diloco/watch/prometheus.h"
+#include "diloco/watch/record.h"
 
 namespace diloco::watch {
 namespace {
 
 constexpr Seconds kStaleAfter = 15.0;  // without the sample that was due
+constexpr Seconds kStoreEvery = 30.0;
 
 HttpReply prepared(const char* type, std::string_view body) { return {200, type, std::make_shared<const std::string>(body)}; }
 
@@ -46,18 +48,41 @@ std::vector<Endpoint> other_shards(const std::string& list, std::size_t shard_co
 DashboardPort open_dashboard_port(const HttpOptions& options, std::size_t shard_count) {
   if (options.address.empty()) return {};
   std::vector<Endpoint> shards = other_shards(options.shards, shard_count);
-  return {std::make_unique<HttpServer>(options.address, options.is_public), std::move(shards)};
+  return {std::make_unique<HttpServer>(options.address, options.is_public), std::move(shards), options.record};
 }
 
-Dashboard::Dashboard(DashboardPort port, std::function<std::string()> status) : status_(std::move(status)), port_(std::move(port)) {
+Dashboard::Dashboard(DashboardPort port, std::function<std::string()> status, std::function<void(const std::string&)> warn)
+    : status_(std::move(status)), warn_(std::move(warn)), port_(std::move(port)) {
+  if (const std::string fault = port_.record.empty() ? "" : restore_record(port_.record, view_); !fault.empty()) warn_(fault);
   const Seconds pause = sample();
   port_.server->serve([this](const std::string& path) { return reply_to(path); });
   sampler_ = std::thread(&Dashboard::keep_sampling, this, pause, stop_.get_future());
 }
 
-Dashboard::~Dashboard() {
+Dashboard::~Dashboard() { finish(); }
+
+void Dashboard::finish() {
+  if (!sampler_.joinable()) return;
   stop_.set_value();
   sampler_.join();
+  if (port_.record.empty()) return;
+  try {
+    sample();
+  } catch (const std::exception& error) {
+    warn_(fmt::format("the report lacks the last seconds of the run: {}", error.what()));
+  }
+  store();
+}
+
+void Dashboard::store() {
+  if (port_.record.empty()) return;
+  store_at_ = monotonic_now() + kStoreEvery;
+  try {
+    store_record(port_.record, view_text_);
+    store_failed_ = false;
+  } catch (const std::exception& error) {
+    if (!std::exchange(store_failed_, true)) warn_(fmt::format("the history of the run is not kept for now: {}", error.what()));
+  }
 }
 
 void Dashboard::keep_sampling(Seconds pause, const std::future<void>& stop) {
@@ -65,6 +90,7 @@ void Dashboard::keep_sampling(Seconds pause, const std::future<void>& stop) {
   while (stop.wait_for(std::chrono::duration<double>(pause)) == std::future_status::timeout) {
     try {
       pause = sample();
+      if (monotonic_now() >= store_at_) store();
     } catch (const std::exception& error) {  // the run matters more than its page
       const std::lock_guard lock(mutex_);
       trouble_ = error.what();
@@ -77,9 +103,10 @@ Seconds Dashboard::sample() {
   const std::string status = status_();
   const Seconds pause = pause_between_statuses(status.size());
   answers.insert(answers.begin(), {status, ""});
+  view_text_ = view_.update(answers, monotonic_now());
   std::map<std::string, HttpReply> replies{{kStatusPath, prepared("application/json", status)},
                                            {"/metrics", prepared("text/plain; version=0.0.4", prometheus_text(status))},
-                                           {"/view.json", prepared("application/json", view_.update(answers, monotonic_now()))}};
+                                           {"/view.json", prepared("application/json", view_text_)}};
   const std::lock_guard lock(mutex_);
   prepared_.swap(replies);
   trouble_.clear();

@@ -20,35 +20,44 @@
 namespace diloco::watch {
 
 struct HttpOptions {
-  std::string address;     // HOST:PORT; "" = no server
-  bool is_public = false;  // allow an address off loopback
-  std::string shards;      // the HTTP addresses of the other shards, separated by commas
+  std::string address;      // HOST:PORT; "" = no server
+  bool is_public = false;   // allow an address off loopback
+  std::string shards;       // the HTTP addresses of the other shards, separated by commas
+  std::string record = {};  // the directory of record.h; "" = none
 };
 
 // The port and the checked options. It is made before the syncer, so that a wrong option is refused before anything is stored.
 struct DashboardPort {
   std::unique_ptr<HttpServer> server;  // null without an address
   std::vector<Endpoint> other_shards;
+  std::string record;
 };
 // Throws ConfigError and TransportError.
 DashboardPort open_dashboard_port(const HttpOptions& options, std::size_t shard_count);
 
 class Dashboard {
  public:
-  // `status` returns the syncer's status as JSON text. It is called here, and then on the sampler's thread until the destructor returns.
-  Dashboard(DashboardPort port, std::function<std::string()> status);
+  // `status` returns the syncer's status as JSON text. It is called here, and then on the sampler's thread until finish() returns.
+  Dashboard(
+      DashboardPort port, std::function<std::string()> status, std::function<void(const std::string&)> warn = [](const std::string&) {});
   ~Dashboard();
   Dashboard(const Dashboard&) = delete;
 
+  void finish();  // takes the last sample, and stores the record
   std::string url() const { return port_.server->url(); }
 
  private:
   void keep_sampling(Seconds pause, const std::future<void>& stop);
   Seconds sample();  // returns the pause before the next one
+  void store();
   HttpReply reply_to(const std::string& path);
 
   std::function<std::string()> status_;
-  RunView view_;  // the sampler's
+  std::function<void(const std::string&)> warn_;
+  RunView view_;  // the sampler's, like the next three
+  std::string view_text_;
+  TimePoint store_at_ = 0.0;
+  bool store_failed_ = false;
 
   std::mutex mutex_;  // guards the next three
   std::map<std::string, HttpReply> prepared_;

@@ -26,6 +26,12 @@ nlohmann::json learner_json(const LearnerRow& row, const RunState& run) {
           {"link_use", measured ? or_null(std::min(1.0, row.link_s() / run.sync_interval_s())) : nullptr}};
 }
 
+LearnerState state_named(const std::string& name) {
+  auto state = LearnerState::kTraining;
+  while (state != LearnerState::kUnknown && name != state_name(state)) state = LearnerState{static_cast<int>(state) + 1};
+  return state;
+}
+
 // Where there is no room for all: first the learners in trouble, last those that left long ago.
 int urgency(const LearnerRow& row) {
   if (row.state >= LearnerState::kFinished) return row.state == LearnerState::kGone && row.last_contact_s < kForgetAfter ? 2 : 0;
@@ -40,19 +46,52 @@ Seconds pause_between_statuses(std::size_t status_bytes) {
 }
 
 std::string RunView::update(const std::vector<ShardAnswer>& answers, TimePoint now) {
-  if (!began_) began_ = now;
+  if (!began_) began_ = now - resumed_.at;
   const RunState run = join_shards(answers);
   remember(measure(run, now - *began_));
   follow_learners(run, now - *began_);
   return json_text(run);
 }
 
+void RunView::resume(const std::string& view) {
+  const auto earlier = nlohmann::json::parse(view);
+  RunView next;
+  for (const auto& one : earlier.at("history")) {
+    const auto known = [&](const char* key) { return one.at(key).is_null() ? std::nullopt : std::optional(one.at(key).get<double>()); };
+    Point& point = next.resumed_;
+    point.at = one.at("at_s");
+    point.recent.tokens_per_s = known("tokens_per_s");
+    point.recent.bytes_in_per_s = known("bytes_in_per_s");
+    point.recent.bytes_out_per_s = known("bytes_out_per_s");
+    point.recent.completeness = known("completeness");
+    point.loss = known("loss");
+    point.loss_min = known("loss_min");
+    point.loss_max = known("loss_max");
+    point.effective_sync_every = known("effective_sync_every");
+    point.rounds = one.at("rounds");
+    point.incomplete_rounds = one.at("incomplete_rounds");
+    point.tokens = one.at("tokens");
+    point.loss_sum = known("loss_sum").value_or(0.0);
+    point.losses = one.at("losses");
+    next.remember(point);
+  }
+  if (next.history_.size() > kMostPoints / 2) next.spacing_ = next.resumed_.at / static_cast<double>(next.history_.size());
+  for (const auto& row : earlier.at("learners")) {
+    Track& track = next.tracks_[row.at("id")];
+    track.row.id = row.at("id");
+    track.row.step = row.at("step");
+    for (const auto& change : row.at("timeline")) track.changes.emplace_back(change.at(0), state_named(change.at(1)));
+  }
+  *this = std::move(next);
+}
+
 RunView::Point RunView::measure(const RunState& run, Seconds at) {
   Point point;
   point.at = at;
   point.recent = rates_.add(run);
-  point.rounds = rates_.rounds();
-  point.incomplete_rounds = rates_.incomplete_rounds();
+  point.rounds = resumed_.rounds + rates_.rounds();
+  point.incomplete_rounds = resumed_.incomplete_rounds + rates_.incomplete_rounds();
+  point.tokens = run.tokens;
   if (run.step_s > 0.0) point.effective_sync_every = run.effective_sync_every;
   double sum = 0.0, count = 0.0;
   for (const auto& [id, row] : run.learners) {
@@ -63,14 +102,23 @@ RunView::Point RunView::measure(const RunState& run, Seconds at) {
     point.loss_min = std::min(point.loss_min.value_or(*row.loss), *row.loss);
     point.loss_max = std::max(point.loss_max.value_or(*row.loss), *row.loss);
   }
+  point.loss_sum = point.loss.value_or(0.0);
+  point.losses = point.loss ? 1.0 : 0.0;
   return point;
 }
 
-void RunView::remember(const Point& point) {
+void RunView::remember(Point point) {
   const std::size_t size = history_.size();
-  if (size >= 2 && history_[size - 1].at - history_[size - 2].at < spacing_) history_.pop_back();
+  if (size >= 2 && history_[size - 1].at - history_[size - 2].at < spacing_) {
+    point.absorb(history_.back());
+    history_.pop_back();
+  }
   if (history_.size() == kMostPoints) {
-    for (std::size_t i = 0; i < kMostPoints / 2; ++i) history_[i] = history_[2 * i];
+    point.absorb(history_.back());
+    for (std::size_t i = 1; i < kMostPoints / 2; ++i) {
+      history_[2 * i].absorb(history_[(2 * i) - 1]);
+      history_[i] = history_[2 * i];
+    }
     history_.resize(kMostPoints / 2);
     spacing_ = point.at / static_cast<double>(history_.size());
   }
@@ -117,6 +165,9 @@ std::string RunView::json_text(const RunState& run) const {
                        {"loss_min", or_null(point.loss_min)},
                        {"loss_max", or_null(point.loss_max)},
                        {"effective_sync_every", or_null(point.effective_sync_every)},
+                       {"tokens", point.tokens},
+                       {"loss_sum", point.loss_sum},
+                       {"losses", point.losses},
                        {"rounds", point.rounds},
                        {"incomplete_rounds", point.incomplete_rounds}});
   }

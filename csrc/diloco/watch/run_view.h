@@ -25,13 +25,18 @@ class RunView {
 
   // Takes the answers of all shards at `now`, in seconds of a monotonic clock, and returns the view as JSON text.
   std::string update(const std::vector<ShardAnswer>& answers, TimePoint now);
+  // Before the first update: goes on from the history in an earlier view. If the text is none, it throws and changes nothing.
+  void resume(const std::string& view);
 
  private:
   struct Point {
     Seconds at = 0.0;  // since the first sample
     Rates::Recent recent;
     std::optional<double> loss, loss_min, loss_max, effective_sync_every;
-    std::uint64_t rounds = 0, incomplete_rounds = 0;
+    std::uint64_t rounds = 0, incomplete_rounds = 0, tokens = 0;
+    double loss_sum = 0.0, losses = 0.0;  // of all samples since the point before
+
+    void absorb(const Point& earlier) { loss_sum += earlier.loss_sum, losses += earlier.losses; }
   };
   struct Track {
     LearnerRow row;
@@ -39,12 +44,13 @@ class RunView {
   };
 
   Point measure(const RunState& run, Seconds at);
-  void remember(const Point& point);
+  void remember(Point point);
   void follow_learners(const RunState& run, Seconds at);
   std::vector<const Track*> shown_learners() const;
   std::string json_text(const RunState& run) const;
 
   std::optional<TimePoint> began_;
+  Point resumed_;  // the last one of an earlier view, which times and counts are added to
   Rates rates_;
   std::vector<Point> history_;  // the last point is the present one
   Seconds spacing_ = 0.0;       // between the other points, at least

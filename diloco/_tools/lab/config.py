@@ -122,7 +122,9 @@ def whole(given: dict[str, Any], needed: bool = True) -> dict[str, dict[str, Any
                     raise ValueError(f"[{section}] {name} is missing; expected {field.range()}: {field.help}")
                 continue
             if not field.allows(found):
-                raise ValueError(f"[{section}] {name} must be {field.range()}, got {found!r}")
+                quoted = isinstance(found, str) and found.strip()[:1].isdigit()
+                advice = "; write a number without quotes" if quoted else ""
+                raise ValueError(f"[{section}] {name} must be {field.range()}, got {found!r}{advice}")
             out[section][name] = int(found) if field.whole else found
     combined(out)
     return out

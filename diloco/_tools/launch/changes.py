@@ -13,9 +13,13 @@ from diloco._tools.launch.options import LaunchOptions, learner_name
 
 def settings_at_last(event: str, options: LaunchOptions) -> dict[str, str]:
     """The settings that the syncer had started with when it last logged this event. Empty if no log tells."""
+    newest = max(Path(options.out).glob("events*.jsonl"), key=lambda path: path.stat().st_mtime, default=None)
+    return _settings_in(newest, event) or _settings_in(Path(f"{newest}.head"), event) if newest else {}
+
+
+def _settings_in(path: Path, event: str) -> dict[str, str]:
     try:
-        newest = max(Path(options.out).glob("events*.jsonl"), key=lambda path: path.stat().st_mtime)
-        with newest.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as log:
+        with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as log:
             marker = f'"event":"{event}"'.encode()
             if (at := log.rfind(marker)) < 0 or (at := log.rfind(b'"event":"start"', 0, at + len(marker))) < 0:
                 return {}

@@ -24,6 +24,7 @@ from diloco._tools.launch.changes import changes, settings_at_last
 from diloco._tools.launch.child import Child, State, is_in_use
 from diloco._tools.launch.cores import Cores
 from diloco._tools.launch.display import Display, Row
+from diloco._tools.launch.event_logs import EventLog, tended
 from diloco._tools.launch.going_back import starting_state
 from diloco._tools.launch.hang import budget_is_spent
 from diloco._tools.launch.hosting import HostSupervisor
@@ -33,7 +34,7 @@ from diloco._tools.launch.options import LaunchOptions
 from diloco._tools.launch.placement import Placement, variables_of_learner
 from diloco._tools.launch.rescue import secure_weights, spare_places
 from diloco._tools.launch.result import save_model
-from diloco._tools.launch.shards import Shards
+from diloco._tools.launch.shards import Shards, event_log
 from diloco._tools.launch.signals import counted_signals
 from diloco._tools.launch.strays import no_process_left
 from diloco._tools.launch.supervisor import Supervisor
@@ -52,6 +53,7 @@ def run(options: LaunchOptions, placement: Placement) -> int:
         before = {} if fresh else settings_at_last("merge", options)
         if placement.keys:
             make_keys(placement.keys)
+        logs = [EventLog(event_log(options, index)) for index in range(options.shards)]
         with no_process_left():
             with starting_state(options) as texts, no_process_left(only_after_error=True):
                 shards = Shards(options, placement, lambda: bool(signals))
@@ -75,7 +77,8 @@ def run(options: LaunchOptions, placement: Placement) -> int:
             kind = HostSupervisor if options.listen else SyncerSupervisor
             supervisor = kind(options, placement, shards, learners, first, display, signals, places)
             if not finished or options.listen:
-                supervisor.run()
+                with tended(logs):
+                    supervisor.run()
             display.close()
             insisted = max(1, len(signals))
             last = supervisor.last_status
@@ -94,7 +97,11 @@ def run(options: LaunchOptions, placement: Placement) -> int:
                 # Pods and the learners of other sites outlive the syncer of an earlier launch.
                 outlived = bool(placement.in_pod or options.listen) and not fresh
                 restarted = any(child.restarts for child in shards.children) or outlived
-                display.say(summary(first, last, supervisor.rows(), time.monotonic() - began, restarted))
+                display.say(
+                    summary(first, last, supervisor.rows(), time.monotonic() - began, logs if restarted else None)
+                )
+                if (report := Path(options.out, "report.html")).exists():
+                    display.say(f"{report} shows how the run went.")
                 failure = "\n".join(filter(None, [failure, save_model(options, last, rescued, places, display.say)]))
             if host:
                 host.serve_model()
@@ -214,19 +221,25 @@ def unfinished(options: LaunchOptions, supervisor: Supervisor, learners: list[Ch
     return ""
 
 
-def summary(first: Status, last: Status, rows: list[Row], seconds: float, syncer_restarted: bool) -> str:
+def summary(first: Status, last: Status, rows: list[Row], seconds: float, logs: list[EventLog] | None) -> str:
+    """`logs` are given if the syncer was restarted, since its ledger then lacks the earlier merges."""
     tokens, ledger, budget = last["run_tokens"], last["ledger"], int(last["settings"]["max_tokens"])
     lines = [f"The run has trained on {tokens:,} tokens" + (f" of a budget of {budget:,}." if budget else ".")]
     if ledger["processed"]:
         added = f" added {tokens - first['run_tokens']:,} tokens and" if first["run_tokens"] else ""
         restarts = counted(sum(row.restarts for row in rows), "learner restart")
         lines.append(f"This launch{added} took {units.duration(seconds)}, with {restarts}.")
-        rounds = counted(last["rounds_merged"], "round")
-        if syncer_restarted:  # its ledger lacks the earlier merges, so the share would be too low
-            lines.append(f"The syncer was restarted, and has merged {rounds} since.")
-        else:
-            merged = 1000 * ledger["merged"] // ledger["processed"] / 10
-            lines.append(f"The syncer merged {merged:g}% of the new tokens into the global weights, in {rounds}.")
+        rounds, merged, processed = last["rounds_merged"], ledger["merged"], ledger["processed"]
+        if logs is not None:
+            rounds, merged = sum(log.rounds for log in logs), sum(log.merged_tokens for log in logs)
+            processed = max(1, merged, (tokens - first["run_tokens"]) * len(last["fragments"]))
+        who, share = "The syncer" if logs is None else "The syncer was restarted, and", 1000 * merged // processed / 10
+        if logs is None or all(log.rounds for log in logs):
+            lines.append(
+                f"{who} merged {share:g}% of the new tokens into the global weights, in {counted(rounds, 'round')}."
+            )
+        else:  # a shard keeps its log elsewhere
+            lines.append(f"{who} has merged {counted(last['rounds_merged'], 'round')} since.")
     elif last.get("learners"):
         lines.append("The script made no step in this launch.")
     if device := last.get("merge_device"):

@@ -24,6 +24,7 @@ from diloco._tools.launch.placement import Placement
 from diloco._tools.launch.tied import ended_by_sigint
 
 _PROGRAM = Path(diloco.__file__).parent / "bin" / "diloco-syncer"
+_LAST_LOOK_S = 0.5  # in which shard 0 asks the others once more, for the report
 _LOOPBACK_OF = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}
 
 
@@ -36,7 +37,6 @@ def syncer_command(
     options: LaunchOptions, placement: Placement, index: int, ports: Ports, others: Sequence[Ports] = ()
 ) -> list[str]:
     """With the ports of all `others`, this shard's page shows the whole run."""
-    suffix = f"-{index}" if options.shards > 1 else ""
     with_torch = [sys.executable, "-P", "-m", "diloco", "syncer", "--merge-device", options.merge_device]
     command = with_torch if options.merge_device else [str(_PROGRAM)]
     command += ["--merge-threads", str(placement.cores.of_shard)]
@@ -47,7 +47,9 @@ def syncer_command(
         hosts = _hosts(options, placement, _LOOPBACK_OF.get(options.http_host, options.http_host))[1:]
         command += ["--http-shards", ",".join(f"{host}:{one.http}" for host, one in zip(hosts, others, strict=True))]
     command += ["--shard", f"{index}/{options.shards}", "--state-dir", str(options.state)]
-    command += ["--event-log", str(Path(options.out, f"events{suffix}.jsonl"))]
+    command += ["--event-log", str(event_log(options, index))]
+    if index == 0:
+        command += ["--http-record", options.out]
     command += ["--endpoint-file", str(_endpoint_file(options, index))]
     if origin := options.directory.origin():  # it is read only until the state directory has the weights
         command += ["--from-snapshot", str(origin.folder)]
@@ -60,6 +62,10 @@ def syncer_command(
         command += [f"--{name.replace('_', '-')}", value]
     elsewhere = placement.shard_hosts.get(index)
     return [*elsewhere.prefix, *ended_by_sigint(command)] if elsewhere and elsewhere.prefix else command
+
+
+def event_log(options: LaunchOptions, index: int) -> Path:
+    return Path(options.out, f"events-{index}.jsonl" if options.shards > 1 else "events.jsonl")
 
 
 def _hosts(options: LaunchOptions, placement: Placement, here: str) -> list[str]:
@@ -113,7 +119,10 @@ class Shards(Line):
 
     def stop(self, abandoned: Callable[[], bool]) -> None:
         """Returns when they have stored the weights and ended."""
-        for child in self.children:
+        self.children[0].terminate()
+        if len(self.children) > 1:
+            time.sleep(_LAST_LOOK_S)
+        for child in self.children[1:]:
             child.terminate()
         while any(child.returncode is None for child in self.children) and not abandoned():
             time.sleep(0.02)

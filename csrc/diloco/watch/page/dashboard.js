@@ -80,6 +80,47 @@ function charts(view, now) {
   ].map((one) => chart(view.history, one));
 }
 
+// ---- loss against tokens ----
+
+// About five round values.
+function ticks(low, high) {
+  const unit = 10 ** Math.floor(Math.log10((high - low) / 6));
+  const step = [1, 2, 5, 10].find((factor) => (high - low) / (factor * unit) <= 6) * unit;
+  return Array.from({ length: 7 }, (_, index) => (Math.ceil(low / step) + index) * step).filter((value) => value <= high);
+}
+
+// A run that went back to a snapshot has abandoned the points beyond it.
+function lossPoints(history) {
+  const points = [];
+  for (const { tokens, loss_sum, losses } of history.filter((point) => point.losses > 0)) {
+    while (points.length && points.at(-1).tokens >= tokens) points.pop();
+    points.push({ tokens, loss: loss_sum / losses });
+  }
+  return points;
+}
+
+// The scale leaves out the steep start, which would flatten the rest.
+function lossCurve(history) {
+  const points = lossPoints(history);
+  if (points.length < 2) return [];
+  const end = points.at(-1).tokens;
+  const losses = points.slice(Math.floor(points.length / 25)).map((point) => point.loss);
+  const margin = 0.08 * (Math.max(...losses) - Math.min(...losses)) || 1;
+  const [low, high] = [Math.min(...losses) - margin, Math.max(...losses) + margin];
+  const [left, right, top, bottom] = [45, WIDTH - 20, 6, 190];
+  const x = (tokens) => left + ((right - left) * tokens) / end;
+  const y = (loss) => top + ((bottom - top) * (high - loss)) / (high - low);
+  const mark = (d, at, text) => [svg("path", { class: "rule", d }), svg("text", at, text)];
+  const short = (value) => value.toLocaleString("en-US", { notation: "compact", maximumSignificantDigits: 5 });
+  const shapes = [
+    ...ticks(low, high).flatMap((at) => mark(`M${left} ${y(at)}H${right}`, { x: left - 5, y: y(at) + 3, "text-anchor": "end" }, short(at))),
+    ...ticks(0, end).flatMap((at) => mark(`M${x(at)} ${top}V${bottom}`, { x: x(at), y: bottom + 13, "text-anchor": "middle" }, short(at))),
+    svg("path", { d: `M${points.map((point) => `${x(point.tokens)} ${y(point.loss)}`).join("L")}` }),
+  ];
+  const title = `Training loss against tokens: from ${precise(points[0].loss)} to ${precise(points.at(-1).loss)}`;
+  return [html("h2", {}, title), svg("svg", { viewBox: `0 0 ${WIDTH} ${bottom + 16}` }, ...shapes)];
+}
+
 // ---- the timeline ----
 
 function bar(from, to, now, style, top = 0, height = HEIGHT) {
@@ -93,6 +134,17 @@ function learnerRow(learner, now) {
   const numbers = [count(learner.step), count(learner.tokens_per_s), loss, percent(learner.in_rounds), percent(learner.link_use)];
   const cells = [...numbers, drawing(bars)].map((content) => html("td", {}, content));
   return html("tr", {}, html("td", {}, learner.id), html("td", { class: learner.state }, learner.state), ...cells);
+}
+
+// The launcher names the learners of a joined site SITE.learner-N.
+function learnerRows(learners, now) {
+  const siteOf = (learner) => learner.id.match(/^([^.]+)\.learner-\d+$/)?.[1] ?? "";
+  const sites = [...new Set(learners.map(siteOf))].sort();
+  return sites.flatMap((site) => {
+    const heading = html("tr", {}, html("th", { colspan: 8 }, site ? `site ${site}` : "first site"));
+    const rows = learners.filter((learner) => siteOf(learner) === site).map((learner) => learnerRow(learner, now));
+    return sites.at(-1) ? [heading, ...rows] : rows;
+  });
 }
 
 // One bar for each sample with merged rounds, divided into the complete and the incomplete ones.
@@ -127,8 +179,10 @@ function draw(view) {
   byId("limit").className = view.limit.cause;
   byId("tokens").textContent = progressText(view);
   Object.assign(byId("bar"), { hidden: !view.budget, max: view.budget || 1, value: view.tokens });
-  byId("charts").replaceChildren(...charts(view, now));
-  byId("learners").replaceChildren(...view.learners.map((learner) => learnerRow(learner, now)));
+  byId("charts").replaceChildren(...charts(view, (byId("record") && view.history.findLast((point) => point.loss !== null)) || now));
+  byId("learners").replaceChildren(...learnerRows(view.learners, now));
+  byId("curve").replaceChildren(...lossCurve(view.history));
+  byId("curve").hidden = !byId("curve").hasChildNodes();
   byId("rounds").replaceChildren(...roundRows(view, now));
 }
 
@@ -145,4 +199,5 @@ async function refresh() {
   setTimeout(refresh, REFRESH_MS);
 }
 
-refresh();
+if (byId("record")) draw(JSON.parse(byId("record").textContent));
+else refresh();

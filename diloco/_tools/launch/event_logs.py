@@ -1,0 +1,101 @@
+"""Follows the event logs of a launch: counts what they say was merged, and compresses them piece by piece."""
+
+from __future__ import annotations
+
+import gzip
+import os
+import shutil
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from diloco.audit import earlier_pieces, parse_event
+
+PIECE_BYTES = 256 << 20
+_IN_HEAD = ("start", "epoch", "merge")  # the next syncer and the next launch ask for the last of these
+
+
+class EventLog:
+    """The syncer begins a new file when its log is renamed. Only one thread at a time may use this."""
+
+    def __init__(self, path: Path, piece_bytes: int = PIECE_BYTES) -> None:
+        self.rounds = self.merged_tokens = 0  # from now on; the tokens are summed over fragments
+        self._path, self._piece_bytes = path, piece_bytes
+        self._reading, self._offset = path, path.stat().st_size if path.exists() else 0
+        self._merged_to: dict[tuple[str, int], int] = {}
+        self._head: dict[str, bytes] = {}
+
+    def read(self) -> None:
+        if self._reading != self._path and self._path.exists():
+            self._read_on()
+            self._reading, self._offset = self._path, 0
+        self._read_on()
+
+    def tend(self) -> None:
+        """OSError leaves every line in some file."""
+        self.read()
+        if self._reading != self._path:
+            return
+        pieces = earlier_pieces(self._path)
+        for piece in pieces.values():
+            if piece.suffix != ".gz":
+                _compress(piece)
+        if self._offset >= self._piece_bytes and len(self._head) == len(_IN_HEAD):
+            Path(f"{self._path}.head").write_bytes(b"".join(self._head[kind] for kind in _IN_HEAD))
+            self._reading = self._path.rename(f"{self._path}.part{max(pieces, default=0) + 1}")
+
+    def _read_on(self) -> None:
+        with self._reading.open("rb") as file:
+            file.seek(self._offset)
+            while (line := file.readline()).endswith(b"\n"):
+                self._offset += len(line)
+                self._take(line)
+
+    def _take(self, line: bytes) -> None:
+        event = parse_event(line)
+        if event is None or event["event"] not in _IN_HEAD:
+            return
+        self._head[event["event"]] = line
+        self.rounds += event["event"] == "merge"
+        for member in event.get("members", ()):  # what a killed syncer had not published is merged again
+            key = member["incarnation"], event["fragment"]
+            before = max(member["from"], self._merged_to.get(key, 0))
+            self._merged_to[key] = max(before, member["to"])
+            self.merged_tokens += self._merged_to[key] - before
+
+
+def _compress(piece: Path) -> None:
+    partial = Path(f"{piece}.new")
+    try:
+        with piece.open("rb") as source, partial.open("wb") as target:
+            with gzip.GzipFile(piece.name, "wb", 6, target) as packed:
+                shutil.copyfileobj(source, packed)
+            target.flush()
+            os.fsync(target.fileno())
+        partial.rename(f"{piece}.gz")
+        piece.unlink()
+    finally:
+        partial.unlink(missing_ok=True)
+
+
+@contextmanager
+def tended(logs: list[EventLog], every_s: float = 30.0) -> Iterator[None]:
+    """After the block they are read to their end. A full disk is left for the syncer to report."""
+
+    def tend() -> None:
+        while not stop.wait(every_s):
+            for log in logs:
+                with suppress(OSError):
+                    log.tend()
+
+    stop, thread = threading.Event(), threading.Thread(target=tend, name="event logs", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        thread.join()
+    for log in logs:
+        with suppress(OSError):
+            log.read()
