@@ -15,6 +15,7 @@ from diloco._tools.command import CommandError
 from diloco._tools.launch import admission, keys, rotation
 from diloco._tools.launch.child import Child
 from diloco._tools.launch.contact import Contact
+from diloco._tools.launch.hosting import others_may_train
 from diloco._tools.launch.invitation import read_invitation
 
 SAMPLE = Path(__file__).parents[1] / "released/invitation-1/lyon.invite"
@@ -95,6 +96,15 @@ def test_a_site_gives_up_only_after_a_lasting_refusal_or_silence() -> None:
     assert "revoked" in contact.verdict(refused, 100, 13)
     contact.answered(50)
     assert not contact.verdict(silent, 100, 149) and "has not answered" in contact.verdict(silent, 100, 151)
+
+
+@pytest.mark.parametrize(
+    ("state", "finished", "silent_s", "waits"),
+    [("live", False, 0, True), ("gone", False, 9, True), ("gone", False, 301, False), ("gone", True, 1, False)],
+)
+def test_a_run_without_a_budget_waits_a_while_for_a_vanished_site(state, finished, silent_s, waits) -> None:
+    row = {"id": "lyon.learner-0", "state": state, "finished": finished, "last_contact_s": silent_s}
+    assert others_may_train({"learners": [row]}, ["learner-0"], 300) == waits
 
 
 def test_a_log_stays_bounded_and_keeps_its_end(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

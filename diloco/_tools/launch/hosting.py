@@ -6,6 +6,7 @@ import math
 import time
 from contextlib import suppress
 
+from diloco._shards import Status
 from diloco._tools import units
 from diloco._tools.launch.admission import invited_sites
 from diloco._tools.launch.child import Child
@@ -16,6 +17,12 @@ from diloco._tools.launch.with_syncer import SyncerSupervisor
 
 _QUIET_S = FAR_S + 2  # a site's launcher asks for the status more often than this
 _SLOWEST_BYTES_PER_S = 1 << 18
+
+
+def others_may_train(status: Status, own: list[str], patience_s: float) -> bool:
+    """A learner that has vanished without finishing may be restarting, or cut off for a moment."""
+    others = (row for row in status["learners"] if row["id"] not in own)
+    return any(row["state"] != "gone" or (not row["finished"] and row["last_contact_s"] < patience_s) for row in others)
 
 
 class HostSupervisor(SyncerSupervisor):
@@ -80,7 +87,7 @@ class HostSupervisor(SyncerSupervisor):
             self._ending_since = min(self._ending_since, time.monotonic())
             overdue = time.monotonic() > self._ending_since + BUSY_FACTOR * self._options.stop_s
             return overdue or (not connected(self.status) and super()._over())
-        if self._learners and not self.budget and not connected(self.status):
+        if self._learners and not self.budget and not others_may_train(self.status, self._options.names, self._late_s):
             return True
         if not self._said_that_it_waits and not self._placement.in_pod:
             self._said_that_it_waits = True
