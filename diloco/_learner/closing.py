@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from contextlib import ExitStack
 from datetime import timedelta
 
 import torch
@@ -13,8 +14,8 @@ from diloco._errors import logger
 from diloco._learner import exit
 from diloco._learner.context import LearnerContext
 from diloco._learner.goodput import describe
+from diloco._learner.late_load import LateLoads
 from diloco.island import Island
-from diloco.recovery.roll_call import RollCall
 
 EXIT_FLUSH_S = 1.0
 _GOODBYE_S = 0.5  # kept for it, however long finishing took
@@ -22,11 +23,11 @@ _AGREE_S = 0.5  # the ranks have at least this long to agree, however long deliv
 
 
 class Closing:
-    def __init__(self, context: LearnerContext) -> None:
-        self._context = context
+    def __init__(self, context: LearnerContext, loads: LateLoads) -> None:
+        self._context, self._loads = context, loads
         self._leave_within_s: float | None = None  # it is being sent away, or this rank has asked the others to finish
         self._waited_s = 0.0  # in the native learner, while finishing
-        self.roll_call: RollCall | None = None  # after a start from a snapshot
+        self.at_close = ExitStack()  # what recover() leaves to do
         exit.close_learner_at_exit(self)
 
     def close(self, flush_s: float, finish: bool) -> None:
@@ -71,8 +72,9 @@ class Closing:
         context.write_log()
         if first and os.getpid() == context.pid:
             context.weights.close()
-            if self.roll_call is not None:
-                self.roll_call.close()
+            self._loads.close()
+            context.untrained.look(context.warn, at_values=finish)
+            self.at_close.close()
             stats = context.counts()
             tail = stats["tokens_outstanding"]
             if stats.get("epoch") == 0 and context.rank == 0:  # without a syncer there are no epochs
@@ -97,14 +99,22 @@ class Closing:
             # The other ranks wait in vain for one that returns here, within their time limit, and keep their weights.
             if not weights.may_use("the steps since the last contribution are not delivered"):
                 return
+            if self._loads.due:
+                self._loads.settle()
             weights.trust()  # the adoptions that follow are not a swap
             merged = False
             try:
                 before = context.waited_s(context.native.stats())
-                together = context.deliver(within_s, stays=self._leave_within_s is None)
+                with context.adopting():
+                    together = context.deliver(within_s, stays=self._leave_within_s is None)
                 stats = context.native.stats()
                 self._waited_s = context.waited_s(stats) - before
                 if not together:
+                    if context.steps > 0 and context.island is None and self._leave_within_s is None:
+                        context.warn(
+                            "close(finish=True) could not deliver the last steps, so the model keeps its local "
+                            "weights. Expected a learner that is still in the run, and the thread that made its steps"
+                        )
                     return
                 merged = context.rank > 0 or (context.ever_adopted() and stats["tokens_outstanding"] == 0)
                 if context.island is not None:

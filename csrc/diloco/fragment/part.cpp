@@ -93,8 +93,8 @@ std::vector<std::uint32_t> indices_in(const Layout& run, const Layout& own) {
   std::vector<std::uint32_t> indices;
   for (const TensorSpec& tensor : own.tensors) {
     const auto found = by_name.find(tensor.name);
-    if (found == by_name.end()) throw ConfigError(fmt::format("no parameter is named '{}'", tensor.name));
-    indices.push_back(found->second);
+    if (found == by_name.end() && !tensor.buffer) throw ConfigError(fmt::format("no parameter is named '{}'", tensor.name));
+    indices.push_back(found == by_name.end() ? kNotInRun : found->second);
   }
   return indices;
 }
@@ -103,7 +103,9 @@ Part in_order_of(const Layout& run, const Layout& own, const Part& part) {
   if (part.empty()) return {};
   const auto indices = indices_in(run, own);
   Part ordered(run.tensors.size());
-  for (std::size_t i = 0; i < part.size(); ++i) ordered[indices[i]] = part[i];
+  for (std::size_t i = 0; i < part.size(); ++i) {
+    if (indices[i] != kNotInRun) ordered[indices[i]] = part[i];
+  }
   return ordered;
 }
 
@@ -160,6 +162,7 @@ PayloadLayouts payload_layouts(const Layout& layout, const Plan& plan, const Set
   for (FragmentId p = 0; p < plan.size(); ++p) {
     const PartMap cut(layout, payload_layout(layout, plan, p, PayloadKind::kChange, settings), part);
     payloads[p][static_cast<std::size_t>(PayloadKind::kChange)] = {{}, 0, cut.bytes()};
+    payloads[p][static_cast<std::size_t>(PayloadKind::kHalfChange)] = {{}, 0, cut.bytes()};
   }
   return payloads;
 }

@@ -6,6 +6,7 @@
 #include <numeric>
 
 #include "diloco/codec/codec.h"
+#include "diloco/merge/buffer_merge.h"
 
 namespace diloco {
 namespace {
@@ -44,6 +45,7 @@ NextState::NextState(const MergeJob& job, BufferPool& pool)
     change_ = pool.make(job.change.bytes);
     clear_padding(job.change, change_->data());
   }
+  if (job.half) half_ = Buffer::make(job.half->bytes);
   std::size_t blocks = 0;
   for (const Segment& segment : job.in.segments) {
     first_block_.push_back(blocks);
@@ -97,6 +99,18 @@ void NextState::finish(const Part& part, const Terms& mean, std::optional<float>
     }
     if (job_.shadow && finite()) follow(part.index, begin, count);
   }
+}
+
+void NextState::finish_buffer(std::size_t index, SegmentMembers members) {
+  const Segment& segment = job_.in.segments[index];
+  if (segment.numel == 0) return;
+  merge_buffer(segment, members, job_.share, job_.previous->theta->f32() + segment.element_offset, theta_of(index));
+  for (std::uint64_t i = 0; i < outer_state_floats(job_.outer); ++i) {
+    std::fill_n(state_->outer_state->f32() + i * job_.in.numel + segment.element_offset, segment.numel, 0.0f);
+  }
+  if (!kernels::all_finite(reinterpret_cast<const std::byte*>(theta_of(index)), false, segment.numel)) finite_ = false;
+  if (job_.shadow) follow(index, 0, segment.numel);
+  if (std::byte* image = image_at(index, 0)) encode(Codec::kF32, theta_of(index), segment.numel, image);
 }
 
 void NextState::finish_in_one_pass(std::size_t index, std::uint64_t begin, std::uint64_t count, std::uint64_t first,
@@ -155,6 +169,11 @@ void NextState::follow(std::size_t index, std::uint64_t begin, std::uint64_t cou
   std::byte* const encoded = change_->data() + change.byte_offset + codec_bytes(change.codec, begin);
   encode(change.codec, {.anchor = theta_of(index) + begin, .local = shadow}, begin, count, 0, encoded);
   decode_onto(shadow, change.codec, encoded, count, next);
+  if (job_.half) {
+    const Segment& half = job_.half->segments[index];
+    if (half.halved) kernels::round_to_bf16(next, count);
+    encode(half.codec, next, count, half_->data() + half.byte_offset + codec_bytes(half.codec, begin));
+  }
   if (!kernels::all_finite(reinterpret_cast<const std::byte*>(next), false, count)) finite_ = false;
 }
 
@@ -170,6 +189,7 @@ MergeResult NextState::result() {
   if (job_.shadow) {
     result.previous = job_.previous->version;
     result.change = {change_, job_.chunk_bytes, {}};
+    result.half = {half_, job_.chunk_bytes, {}};
   }
   result.next = state_;
   result.delta_norm = std::sqrt(std::accumulate(delta_squares_.begin(), delta_squares_.end(), 0.0));

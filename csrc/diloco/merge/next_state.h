@@ -36,6 +36,8 @@ class NextState {
   float* workspace(std::size_t index) { return theta_of(index); }
   // Merge (gain * the sum of directions, or without a gain the mean), outer step, image and checks.
   void finish(const Part& part, const Terms& mean, std::optional<float> gain);
+  // The same for a whole buffer, which has no outer step.
+  void finish_buffer(std::size_t index, SegmentMembers members);
 
   bool finite() const { return finite_; }
   MergeResult result();
@@ -58,6 +60,7 @@ class NextState {
   std::shared_ptr<FragmentState> state_;
   BufferPtr image_;  // null: theta is the image
   BufferPtr change_;
+  BufferPtr half_;
   const bool streams_;  // past the caches: the fragment is larger than they are, and nobody reads what was just written
   std::vector<std::size_t> first_block_;  // per segment, and the number of all
   std::vector<double> direction_squares_, delta_squares_;  // per block
