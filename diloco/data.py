@@ -19,6 +19,7 @@ from diloco._arguments import index_and_count
 from diloco._data.leased_steps import LeasedSteps
 from diloco._data.sites import SiteCount, SiteShare, fixed_or_leased
 from diloco._errors import logger
+from diloco._learner.runtime import Runtime, owner_of
 from diloco.collective import CollectiveLearner
 from diloco.config import variable
 from diloco.learner import Learner, runtime_of
@@ -191,11 +192,12 @@ class ShareLoader:
     def attach(self, learner: DiLoCoOptimizer | Learner) -> None:
         """Leases through this learner, like resume(), but never derives a position from the run's tokens.
 
-        Use it with a saved position, or with several datasets. All ranks of an island call it. It does nothing for a
-        fixed share. ValueError if the run's dataset has another length or order.
+        Use it with a saved position, or with several datasets. All ranks of an island call it. A loader in the `own`
+        of recover() does not need it, and it does nothing for a fixed share.
+        ValueError if the run's dataset has another length or order.
         """
         if self._leased:
-            self._attach(self._leased, learner, 0)
+            self._attach(self._leased, _leasing_runtime(learner), 0)
 
     def resume(self, learner: DiLoCoOptimizer | Learner, tokens: float | Callable[[Any], int] = 1) -> int:
         """Continues without a checkpoint, after the tokens that the syncer has counted for this learner id.
@@ -214,7 +216,7 @@ class ShareLoader:
         if not callable(tokens) and not tokens > 0:
             raise ValueError(f"tokens: expected more than 0 tokens per sample, or a function of a batch, got {tokens}")
         if self._leased:
-            self._attach(self._leased, learner, tokens)
+            self._attach(self._leased, _leasing_runtime(learner), tokens)
             return self._leased.samples_read
         member = learner.learner if isinstance(learner, DiLoCoOptimizer) else learner
         if isinstance(member, CollectiveLearner):
@@ -226,13 +228,7 @@ class ShareLoader:
             logger.info("[%s] continues its share of the data after %d samples", member.learner_id, samples)
         return samples
 
-    def _attach(
-        self, leased: LeasedSteps, learner: DiLoCoOptimizer | Learner, tokens: float | Callable[[Any], int]
-    ) -> None:
-        member = learner.learner if isinstance(learner, DiLoCoOptimizer) else learner
-        if isinstance(member, CollectiveLearner):
-            raise ValueError("collective mode has no syncer that leases data; expected share=(index, count)")
-        runtime = runtime_of(member)
+    def _attach(self, leased: LeasedSteps, runtime: Runtime, tokens: float | Callable[[Any], int]) -> None:
         if self.ranks[1] > runtime.context.ranks:
             raise ValueError(
                 f"the loader has ranks={self.ranks}; expected at most the learner's {runtime.context.ranks}. Pass "
@@ -251,6 +247,8 @@ class ShareLoader:
         return self._loaded(leased.indices(list(range(at * size, (at + 1) * size))) for at in range(batches))
 
     def _leased_batches(self, leased: LeasedSteps) -> Iterator[Any]:
+        if not leased.attached and (owner := owner_of(self)):
+            self._attach(leased, owner, 0)
         if not leased.attached and self._previews < _PREVIEWS:
             self._previews += 1
             yield from list(self._first_batches(leased, 1))
@@ -429,6 +427,13 @@ class _Stream(IterableDataset[Any]):
 
 def _unchanged(batch: _T) -> _T:
     return batch
+
+
+def _leasing_runtime(learner: DiLoCoOptimizer | Learner) -> Runtime:
+    member = learner.learner if isinstance(learner, DiLoCoOptimizer) else learner
+    if isinstance(member, CollectiveLearner):
+        raise ValueError("collective mode has no syncer that leases data; expected share=(index, count)")
+    return runtime_of(member)
 
 
 def _tokens_trained(learner: Learner) -> int:

@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
+from weakref import WeakSet
 
 import torch
 from torch import Tensor
@@ -57,6 +58,17 @@ class Drained(SystemExit):
 def _capture_check(parameters: list[Parameter]) -> Callable[[], bool] | None:
     kind = next((parameter.real.device.type for parameter in parameters if not parameter.real.is_cpu), "")
     return getattr(getattr(torch, kind, None), "is_current_stream_capturing", None)
+
+
+_recovered: WeakSet[Runtime] = WeakSet()
+
+
+def owner_of(holder: object) -> Runtime | None:
+    """Returns the open learner whose recover() was given `holder` in own=."""
+    for runtime in _recovered:
+        if not runtime.context.closed and any(holder is own for own in runtime.context.state.own.values()):
+            return runtime
+    return None
 
 
 class Runtime:
@@ -205,6 +217,7 @@ class Runtime:
     ) -> Recovery:
         context, timing = self.context, self.context.timing
         context.state.shared, context.state.own = dict(shared), dict(own)
+        _recovered.add(self)
         start = time.perf_counter() - timing.blocked_s
         try:
             self.loads.settle()

@@ -26,7 +26,8 @@ if os.environ["WORLD_SIZE"] != "1":
 kind = torch.optim.SGD if "sgd" in sys.argv else torch.optim.AdamW
 optimizer = diloco.DiLoCoOptimizer(kind(model.parameters(), lr=0.001 if "slow" in sys.argv else 0.01), model)
 scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9999)
-own, counted = (diloco.data.ShareLoader(range(10**5), diloco.data.share(), shuffle=False) for _ in range(2))
+fixed = tuple(map(int, os.environ.get("DILOCO_SHARE", "0/1").split("/")))  # At a site, share() would lease.
+own, counted = (diloco.data.ShareLoader(range(10**5), fixed, shuffle=False) for _ in range(2))
 step = 0 if "plain" in sys.argv else optimizer.recover(shared={"scheduler": scheduler}, own={"data": own}).step
 counted.resume(optimizer)
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 from launch import run_diloco
 from launched import logs, until
 from test_data import Stream
@@ -171,6 +172,13 @@ def test_a_stopped_learner_continues(syncer, reader, source: str, tmp_path: Path
         run.stop()
         run = syncer(options=options)
     assert seen + reader(run, "b", 10_000, shuffle=False, state=state).train(17) == list(range(200))
+
+
+def test_a_loader_that_recover_was_given_needs_no_other_call(syncer) -> None:
+    model, loader = small_model(), ShareLoader(range(1000), "lease", 4, shuffle=False)
+    with diloco.DiLoCoOptimizer(torch.optim.AdamW(model.parameters()), model, syncer=syncer().endpoint) as optimizer:
+        optimizer.recover(own={"data": loader})
+        assert torch.cat(list(islice(loader, 3))).tolist() == list(range(12))
 
 
 def test_stored_positions_open_and_damaged_ones_change_nothing(syncer, reader) -> None:
