@@ -467,6 +467,7 @@ void ShardInvariants::Impl::on_outlier(const nlohmann::json& line) {
   auto& round = fragments.at(line["fragment"]).round;
   if (!of || line["fate"] == "merged") return;
   if (settings.outliers != Outliers::kRefuse) fail("mailbox", "an outlier is left out against the settings: " + line.dump());
+  just_screened.reset();  // it has replaced what the mailbox held
   of->outlier = true;
   share(*of, line["fragment"]).contributed_at = now;
   if (!round) return;

@@ -67,7 +67,8 @@ TEST(Iso, ShapesBecomeMatrices) {
   EXPECT_EQ(sizes({}), (Sizes{1, 1, 1}));
   EXPECT_EQ(sizes({5}), (Sizes{1, 1, 5}));
   EXPECT_EQ(sizes({5, 7}), (Sizes{1, 5, 7}));
-  EXPECT_EQ(sizes({8, 5, 7}), (Sizes{8, 5, 7}));
+  EXPECT_EQ(sizes({8, 5, 16}), (Sizes{8, 5, 16}));
+  EXPECT_EQ(sizes({8, 5, 7}), (Sizes{1, 8, 35}));
   EXPECT_EQ(sizes({8, 5, 3, 3}), (Sizes{1, 8, 45}));
 }
 

@@ -4,6 +4,12 @@
 #include <utility>
 
 namespace diloco::syncer_core {
+namespace {
+
+// What was queued before its link had been measured may take many intervals.
+bool has_first_download_left(const Session& session) { return session.link.joining() || session.link.first_weights_left() > 0; }
+
+}  // namespace
 
 bool Pacer::active() const { return settings().grace == Grace::kAuto && settings().mode == Mode::kDecoupled; }
 
@@ -58,7 +64,8 @@ bool Pacer::wants_half(FragmentId p) {
 bool Pacer::has_room_for_whole(const Session& session) {
   if (!catches_up_in_turns(session)) return true;
   const bool free = session.downlink_idle() && !downlink_is_full(session);
-  return catches_up_by_halves(session) ? free || now() >= session.pacer.half_due_at_ : free && now() >= session.pacer.whole_again_at_;
+  if (!catches_up_by_halves(session)) return free && now() >= session.pacer.whole_again_at_;
+  return free || (now() >= session.pacer.half_due_at_ && !has_first_download_left(session));
 }
 
 // Whole fragments take a third of the link's time, unless they are short against a step. Rounds go on in between. Half ones take all
@@ -81,8 +88,8 @@ double Pacer::discount_of(const Contribution& member) {
 // only grow older. The end of a version is always acknowledged, so sending resumes.
 bool Pacer::downlink_is_full(const Session& session) {
   const Traffic in_flight{0, session.link.bytes_in_flight()};
-  return session.publisher.awaits_acknowledgement() &&
-         in_flight.down_s(pacing().expected(session.link.cost())) > session.link.round_trip_s() + pacing().step_s();
+  const LinkCost cost = session.catches_up() ? pacing().expected(session.link.cost()) : session.link.cost();
+  return session.publisher.awaits_acknowledgement() && in_flight.down_s(cost) > session.link.round_trip_s() + pacing().step_s();
 }
 
 // The session is waited for until then, at twice the expected time of the download. It must have begun, or an idle link would seem
@@ -215,7 +222,11 @@ TimePoint Pacer::links_ready_at(FragmentId p) {
   TimePoint at = 0.0;
   for (Session& session : sessions_.live()) {
     if (!session.has(p) || session.waits_for_whole(p)) continue;
-    if (session.catches_up() && catches_up_by_halves(session)) {  // its link is full on purpose, and may be one version behind
+    if (session.catches_up() && !has_first_download_left(session) && catches_up_by_halves(session)) {
+      // Its link is full on purpose, so a change may queue behind a half image.
+      const LinkCost cost = pacing().expected(session.link.cost());
+      const Seconds slack = pacing().step_s() + Traffic{0, fragments_[p].half_layout.bytes}.down_s(cost);
+      if (!sessions_.stalled(session)) at = std::max(at, room_at(session.link, cost, {}, traffic_of(p), slack));
       if (session.publisher.holds_back(p)) at = std::max(at, session.pacer.adopts_by_[p]);
       continue;
     }
