@@ -520,7 +520,9 @@ def render(report: dict[str, Any]) -> str:
     parts |= ledger["discarded"]
     lines += [f"  {name:<12}{tokens:>14}  {tokens / processed:7.2%}" for name, tokens in parts.items()]
     if report["void_merges"]:
-        lines.append(f"{report['void_merges']} merges are void: a restarted syncer went on from older versions")
+        lines.append(
+            f"{report['void_merges']} merges are void: a restarted syncer went on from older versions or a snapshot"
+        )
     lines.append("exact: the intervals partition every token" if report["ok"] else "NOT exact")
     return "\n".join(lines)
 

@@ -31,7 +31,8 @@ _FADING = 0.9  # of the movement, from one check of a tensor to its next
 REMEDY = (
     "Ranks with the same tensor are taken for replicas, and only the first one's values are sent. If each rank is a "
     "worker of its own, pass island=False and give each a learner_id. If they are meant to be replicas, average their "
-    f"gradients (DistributedDataParallel). If they are pipeline stages, their names collide. {KEEP_NAMES}"
+    f"gradients (DistributedDataParallel); if you do, one rank has corrupted its weights, so test its hardware. "
+    f"If they are pipeline stages, their names collide. {KEEP_NAMES}"
 )
 
 

@@ -82,6 +82,10 @@ class LateLoads:
         if adopted and self._unjoined:
             self._meet_run()
 
+    def put_back(self) -> None:
+        """The syncer has refused the last steps, so a jump among them is no news."""
+        self._jumps = JumpWatch()
+
     def close(self) -> None:
         for handle in self._handles:
             handle.remove()

@@ -149,7 +149,7 @@ class Runtime:
             context.untrained.came_round(context.warn)
         if leave_within_s > 0.0:
             self.closing.leave(leave_within_s)
-            who = "diloco launch" if launched() else "`diloco ctl drain`"
+            who = "diloco launch or `diloco ctl drain`" if launched() else "`diloco ctl drain`"
             who += " or SIGTERM to another rank" if context.ranks > 1 else ""
             context.warn(f"has left the run, as {who} asked")
             raise Drained(context.learner_id)
@@ -157,6 +157,7 @@ class Runtime:
             exit.after_step()
         carried, self._carried = self._carried, []
         if reset:
+            self.loads.put_back()
             carried += [context.parameters[index].tensor for index in context.parameters_among(reset)]
         return StepResult(adopted, carried)
 

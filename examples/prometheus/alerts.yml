@@ -35,7 +35,7 @@ groups:
         expr: increase(diloco_learner_outliers_total[15m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "Learner {{ $labels.learner }} sends much longer updates than the others. The syncer's log has the details."
+          summary: "Learner {{ $labels.learner }} sends much larger updates than the others. The syncer's log has the details."
 
       - alert: DilocoSyncsTooRare
         expr: diloco_effective_sync_every_steps > 2 * diloco_sync_every_steps and diloco_ended == 0

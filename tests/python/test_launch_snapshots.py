@@ -19,6 +19,7 @@ from safetensors.torch import load_file
 
 import diloco
 from diloco._run_directory import RunDirectory
+from diloco._tools.launch.going_back import wanted_snapshot
 from diloco._tools.launch.options import LaunchOptions
 from diloco._tools.launch.snapshots import Snapshots
 from diloco.recovery.parcel import unpack
@@ -176,3 +177,10 @@ def test_snapshots_leave_room_for_the_run_and_a_failed_one_leaves_nothing(monkey
     until(lambda: snapshots.tend(status) or "no address" in said[-1], lambda: str(said))
     assert "removed early" in said[2]
     assert sorted(options.directory.snapshots.iterdir()) == taken[1:]
+
+
+def test_a_renamed_snapshot_is_found_by_its_name(tmp_path):
+    index = next((Path(__file__).parents[1] / "released" / "521c019").rglob("snapshot.json"))
+    kept = shutil.copytree(index.parent, tmp_path / "snapshots" / "keep")
+    options = SimpleNamespace(directory=RunDirectory(tmp_path), from_snapshot="keep")
+    assert wanted_snapshot(options).folder == kept.resolve()

@@ -41,5 +41,6 @@ def test_it_is_named_everywhere_and_the_model_stays_whole(program, tmp_path):
     until(lambda: full_rounds() > before + 16, lambda: logs(out))
     (tmp_path / "hurry").touch()
     assert launcher.wait() == 0, launcher.tail() + logs(out)
+    launcher.wait_line("named as outliers: learner-1 (", stream="stdout")
     assert max(weights.abs().max() for weights in load_file(out / "model.safetensors").values()) < 10
     assert (out / "logs" / "learner-1.log").read_text().count("the global weights are taken again") == 1

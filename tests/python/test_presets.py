@@ -191,7 +191,7 @@ def test_a_learning_rate_far_from_the_others_is_said(capfd: pytest.CaptureFixtur
                 def told() -> bool:
                     nonlocal heard
                     heard += capfd.readouterr().err
-                    return "learner 'new' trains with learning rate 0.1, the others with 0.001" in heard
+                    return "learner 'new' trains with learning rate 0.1, and the nearest other with 0.001" in heard
 
                 until(told, timeout_s=20)
 

@@ -122,11 +122,19 @@ std::vector<const Lengths::Track*> Lengths::peers_of(FragmentId p, const Track& 
 
 // It has to begin with a jump, since a learner with another batch or schedule may always have been above the others. The contribution
 // before the last is the measure for that, because the last may hold the first steps of the fault.
-bool Lengths::stays_above(FragmentId p, const Track& own) const {
-  const double bound = own.latest.norm() / kClearlyLonger;
-  if (own.above == 0 && (own.accepted.size() < kRemembered || norm_as(own.accepted[1], own.latest) >= bound)) return false;
-  const double others = quantile_of(peers_of(p, own), 0.5, [&](const Track* peer) { return norm_as(peer->latest, own.latest); });
-  return others > 0.0 && others < bound;
+bool Lengths::stays_above(FragmentId p, Track& own) const {
+  const Length& length = own.latest;
+  const double bound = length.norm() / kClearlyLonger;
+  if (own.above == 0 && (own.accepted.size() < kRemembered || norm_as(own.accepted[1], length) >= bound)) return false;
+  const std::vector<const Track*> peers = peers_of(p, own);
+  if (own.above == 0) {
+    const auto before = [&](const Track* one) { return one->accepted.size() < kRemembered ? 0.0 : norm_as(one->accepted[1], length); };
+    const double others_before = quantile_of(peers, 0.5, before);
+    if (others_before == 0.0) return false;
+    own.lead = std::max(1.0, before(&own) / others_before);
+  }
+  const double others = quantile_of(peers, 0.5, [&](const Track* peer) { return norm_as(peer->latest, length); });
+  return others > 0.0 && own.lead * others < bound;
 }
 
 // For each tensor, a quantile of how far an element moved in the accepted contributions. It is empty if there are none.

@@ -52,6 +52,7 @@ class Lengths {
     std::deque<Length> accepted;  // the last ones of its present optimizer, newest first
     bool had_company = false;     // it has trained beside another learner
     unsigned above = 0;           // contributions in a row that were clearly longer than the others'
+    double lead = 1.0;            // its ratio to the others before those
     unsigned absent = 0;          // rounds since its learner left
 
     double usual(const Length& like) const;
@@ -62,7 +63,7 @@ class Lengths {
   };
 
   std::vector<const Track*> peers_of(FragmentId p, const Track& own) const;
-  bool stays_above(FragmentId p, const Track& own) const;
+  bool stays_above(FragmentId p, Track& own) const;
   static std::vector<double> movement(const Tracks& tracks, const Length& like, double share);
   double without_bursts(FragmentId p, const Length& length) const;
 

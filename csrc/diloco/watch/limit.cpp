@@ -92,7 +92,7 @@ Limit what_limits(const RunState& run) {
   if (const auto limit = missing_shards(run)) return *limit;
   if (const auto limit = no_rounds(run)) return *limit;
   if (const LearnerRow* row = largest(run, in_state(LearnerState::kOutlier), [](const LearnerRow& one) { return one.tokens_per_s; })) {
-    return {"learner", fmt::format("An outlier limits the run: '{}' has sent much longer updates than the others. The syncer's log has "
+    return {"learner", fmt::format("An outlier limits the run: '{}' has sent much larger updates than the others. The syncer's log has "
                                    "the details.",
                                    row->id)};
   }

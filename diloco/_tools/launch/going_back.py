@@ -26,7 +26,8 @@ def wanted_snapshot(options: LaunchOptions) -> Origin | None:
         return None
     from diloco.recovery.snapshot import read_index
 
-    known, given = directory.taken() + directory.abandoned(), Path(options.from_snapshot)
+    own = sorted(index.parent for index in directory.snapshots.glob("[!.]*/snapshot.json"))
+    known, given = own + directory.abandoned(), Path(options.from_snapshot)
     named = [folder for folder in known if given == Path(folder.name) and not given.exists()]
     folder = (named[0] if named else given).resolve()
     if origin and not folder.exists() and (origin.folder == folder or given == Path(origin.folder.name)):

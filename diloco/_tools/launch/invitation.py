@@ -49,7 +49,9 @@ def read_invitation(file: Path) -> Invitation:
         raise CommandError(f"--join: {error}") from None
     blocks = {one.partition(_END.replace(" ", ""))[0] for one in text.split(_BEGIN.replace(" ", ""))[1:]}
     if len(blocks) != 1:
-        raise CommandError(f"--join: expected one invitation of `diloco invite`, and {file} has {len(blocks)}")
+        raise CommandError(
+            f"--join: expected one invitation of `diloco invite`, and {file} has {len(blocks)}; copy it again"
+        )
     letters = blocks.pop()
     try:
         raw = base64.b32decode(letters + "=" * (-len(letters) % 8), casefold=True)

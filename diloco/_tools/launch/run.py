@@ -242,6 +242,10 @@ def summary(first: Status, last: Status, rows: list[Row], seconds: float, logs: 
             lines.append(f"{who} has merged {counted(last['rounds_merged'], 'round')} since.")
     elif last.get("learners"):
         lines.append("The script made no step in this launch.")
+    if named := [
+        f"{row['id']} ({counted(row['outliers'], 'time')})" for row in last.get("learners", ()) if row["outliers"]
+    ]:
+        lines.append(f"Learners that were named as outliers: {', '.join(named)}. The syncer's log has the details.")
     if device := last.get("merge_device"):
         lines.append(f"Merges: {units.device_merges(device)}.")
     if failed := [row.name for row in rows if row.state == State.FAILED]:

@@ -149,6 +149,8 @@ class Supervisor(ABC):
             return "left"
         if row["incarnation"] in self._drained or row["finished"]:
             return "leaving"
+        if row["state"] == "live" and row["suspect"]:
+            return "outlier"
         return {"live": "training", "gone": "disconnected"}.get(row["state"], str(row["state"]))
 
     def _row(self, name: str) -> Status | None:

@@ -97,7 +97,7 @@ void Guard::accept(const Contribution& contribution) {
   const FragmentId p = contribution.begin.fragment;
   lengths_.accept(p, contribution.incarnation);
   if (!lengths_.strays(p, contribution.incarnation)) return;
-  name(contribution.learner, "for several syncs its contributions have been much longer than the others'. They are still merged");
+  name(contribution.learner, "for several syncs its updates have been much larger than the others'. They are still merged");
 }
 
 void Guard::record_outlier(const Contribution& contribution, const char* fate) {
@@ -121,7 +121,7 @@ void Guard::name(const std::string& learner, const std::string& finding) {
   if (again && named.outliers < named.logged * kRarer) return;
   named.logged = named.outliers;
   log(LogLevel::kWarning, fmt::format("learner '{}' is an outlier: {}. Check its loss, learning rate, data and hardware, and whether "
-                                      "it loaded other weights; `diloco ctl drain` takes it out of the run",
+                                      "it loaded other weights; `diloco ctl drain ID --syncer ADDRESS` takes it out of the run",
                                       learner, finding));
 }
 
@@ -129,7 +129,7 @@ std::string Guard::finding_of(const Contribution& contribution) const {
   const std::vector<Segment>& segments = fragments_[contribution.begin.fragment].contribution.segments;
   const auto norm = [&](std::size_t i) { return segments[i].buffer ? 0.0 : contribution.norms[i]; };
   const std::size_t worst = std::ranges::max(std::views::iota(std::size_t{0}, segments.size()), {}, norm);
-  return fmt::format("its contribution is {:.0f} times as long as expected, above all in '{}'", contribution.excess,
+  return fmt::format("the norm of its update is {:.0f} times the expected one, above all in '{}'", contribution.excess,
                      fragments_.layout()->tensors[segments[worst].tensor].name);
 }
 

@@ -47,13 +47,18 @@ bool Pacer::catches_up_by_halves(const Session& session) {
   if (!active() || !settings().sends_changes() || session.finish.announced() || context().paused() || budget_.spent()) return false;
   Traffic model;
   for (FragmentId p = 0; p < fragments_.size(); ++p) model.down += fragments_.owns(p) ? fragments_[p].image_layout.bytes : 0;
-  if (model.down_s(pacing().expected(session.link.cost())) < std::max(kShortS, 2.0 * settings().sync_every * pacing().step_s()))
-    return false;
+  if (model.down_s(cost_of_catching_up(session)) < std::max(kShortS, 2.0 * settings().sync_every * pacing().step_s())) return false;
   const auto others = std::ranges::count_if(sessions_.live(), [&](const Session& other) {
     return &other != &session && trains(other) && !other.finish.announced() && !other.catches_up() &&
            other.fragments() >= session.fragments();
   });
   return std::cmp_greater_equal(others, settings().min_quorum) && pacing().keeps_up(session.link.cost(), 0, session.pacer.kept_up_);
+}
+
+// The first measurements of a new session can be far too low, as when the ranks of an island acknowledge at the same moment.
+LinkCost Pacer::cost_of_catching_up(const Session& session) {
+  const LinkCost own = pacing().expected(session.link.cost());
+  return {own.up, std::max(own.down, pacing().expected({}).down)};
 }
 
 bool Pacer::wants_half(FragmentId p) {
@@ -73,7 +78,7 @@ bool Pacer::has_room_for_whole(const Session& session) {
 void Pacer::expect_whole(Session& session, FragmentId p) {
   if (!active()) return;
   expect_adoption(session, p);
-  session.pacer.half_due_at_ = now() + 2.5 * Traffic{0, fragments_[p].half_layout.bytes}.down_s(pacing().expected(session.link.cost()));
+  session.pacer.half_due_at_ = now() + 2.5 * Traffic{0, fragments_[p].half_layout.bytes}.down_s(cost_of_catching_up(session));
   session.pacer.whole_again_at_ = now() + 3.0 * Traffic{0, fragments_[p].image_layout.bytes}.down_s(session.link.cost()) - step_of(session);
 }
 
@@ -88,7 +93,7 @@ double Pacer::discount_of(const Contribution& member) {
 // only grow older. The end of a version is always acknowledged, so sending resumes.
 bool Pacer::downlink_is_full(const Session& session) {
   const Traffic in_flight{0, session.link.bytes_in_flight()};
-  const LinkCost cost = session.catches_up() ? pacing().expected(session.link.cost()) : session.link.cost();
+  const LinkCost cost = session.catches_up() ? cost_of_catching_up(session) : session.link.cost();
   return session.publisher.awaits_acknowledgement() && in_flight.down_s(cost) > session.link.round_trip_s() + pacing().step_s();
 }
 
@@ -224,7 +229,7 @@ TimePoint Pacer::links_ready_at(FragmentId p) {
     if (!session.has(p) || session.waits_for_whole(p)) continue;
     if (session.catches_up() && !has_first_download_left(session) && catches_up_by_halves(session)) {
       // Its link is full on purpose, so a change may queue behind a half image.
-      const LinkCost cost = pacing().expected(session.link.cost());
+      const LinkCost cost = cost_of_catching_up(session);
       const Seconds slack = pacing().step_s() + Traffic{0, fragments_[p].half_layout.bytes}.down_s(cost);
       if (!sessions_.stalled(session)) at = std::max(at, room_at(session.link, cost, {}, traffic_of(p), slack));
       if (session.publisher.holds_back(p)) at = std::max(at, session.pacer.adopts_by_[p]);

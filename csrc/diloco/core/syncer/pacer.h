@@ -40,6 +40,7 @@ class Pacer : Component {
   Traffic traffic_of(FragmentId p) const;
   bool trains(const Session& session) const;
   const Pacing& pacing();
+  LinkCost cost_of_catching_up(const Session& session);
   bool keeps_up(const Session& session);
   bool missed_change(Version held, FragmentId p) const;
   Seconds step_of(const Session& session);
