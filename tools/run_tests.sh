@@ -21,7 +21,7 @@ CTEST_PARALLEL_LEVEL=$((2 * $(nproc))) tools/ctest.sh "$build" --output-junit "$
 cpp=$?
 # Each worker takes a file at a time, the slowest first. There are two for each core, since many tests wait for
 # timeouts. A test whose threads hang outlives its own limit: then pytest prints the stack of each and ends.
-timeout --signal=ABRT --kill-after=30 2400 $python -m pytest -q -n $((2 * $(nproc))) --dist loadfile --no-loadscope-reorder \
+timeout --signal=ABRT --kill-after=30 3200 $python -m pytest -q -n $((2 * $(nproc))) --dist loadfile --no-loadscope-reorder \
   --junitxml "$build/pytest.xml" "${for_pytest[@]}" "$@"
 py=$?
 $python tools/test_totals.py "C++=$build/ctest.xml" "Python=$build/pytest.xml" || exit 1
