@@ -164,6 +164,9 @@ TEST_P(RandomDelays, NoOrderOfFragmentsSticks) {
       learner.start_s = uniform(0.0, 60.0);
       learner.step_s = uniform(0.3, 3.0);
       learner.link = Link{uniform(0.001, 1.5), uniform(0.0, 1.5), uniform(400, 4000), uniform(400, 4000)};
+      // An uplink that cannot carry the STEPs and heartbeats alone has a queue that grows for ever.
+      const double reports = 176.0 / learner.step_s + 250.0;
+      learner.link->up_bytes_per_s = std::max(learner.link->up_bytes_per_s, reports);
     }
     Cluster cluster(options);
     cluster.run_until(60.0 + 2 * cluster.patience());
