@@ -309,6 +309,7 @@ void bind_learner(py::module_& m) {
            py::arg("keys"), py::arg("island"), py::arg("fixed"))
       .def("join", &join, py::arg("timeout_s"), py::arg("while_waiting"))
       .def("boundary", &boundary, py::arg("tokens"), py::arg("lr"), py::arg("while_waiting"))
+      .def("report_orthogonal", [](PyLearner& self) { self.get().report_orthogonal(); }, GilFree())
       .def("report_loss", [](PyLearner& self, double loss) { self.get().report_loss(loss); }, py::arg("loss"), GilFree())
       .def("grow", &PyLearner::grow, py::arg("parameters"))
       .def("reroute_rows", &PyLearner::reroute_rows, py::arg("group"), py::arg("buffer"))

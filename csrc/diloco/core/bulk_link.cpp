@@ -29,7 +29,8 @@ void BulkLink::open(const Settings& settings) {
   downlink_credit_.set_window(settings.transfer_window_bytes());
 }
 
-std::optional<std::uint64_t> BulkLink::queue_contribution(const Begin& begin, const StagedImage& image, std::uint64_t tag) {
+std::optional<std::uint64_t> BulkLink::queue_contribution(Begin begin, const StagedImage& image, std::uint64_t tag) {
+  begin.narrow = image.narrow;
   Transfer transfer = upload_of(begin, image.bytes->size(), tag);
   transfer.image = {image.bytes, image.chunk_bytes, image.checksums};
   return uplink_.push(std::move(transfer));

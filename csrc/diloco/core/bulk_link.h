@@ -28,7 +28,7 @@ class BulkLink {
   void open(const Settings& settings);
 
   // Returns the tag of a waiting contribution that this one replaces.
-  std::optional<std::uint64_t> queue_contribution(const Begin& begin, const StagedImage& image, std::uint64_t tag = 0);
+  std::optional<std::uint64_t> queue_contribution(Begin begin, const StagedImage& image, std::uint64_t tag = 0);
   // Its tag is kAnchorTag | fragment. `read` must outlive the transfer.
   void queue_anchor(FragmentId p, const Version& version, Clock clock, std::uint64_t bytes, const ReadAnchor& read,
                     const MergedTable& merged = {}, Digest digest = 0);

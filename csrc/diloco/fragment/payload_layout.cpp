@@ -26,6 +26,7 @@ Codec of_wire_dtype(WireDtype dtype, const TensorSpec& tensor) {
 Codec segment_codec(PayloadKind kind, const TensorSpec& tensor, const Settings& settings) {
   if (tensor.buffer) return Codec::kF32;
   switch (kind) {
+    case PayloadKind::kNarrowContribution:
     case PayloadKind::kContribution:
       return tensor.shape.size() < 2 ? Codec::kF32 : of_wire_dtype(settings.wire_dtype, tensor);
     case PayloadKind::kOwn:
@@ -33,6 +34,8 @@ Codec segment_codec(PayloadKind kind, const TensorSpec& tensor, const Settings& 
     case PayloadKind::kImage:
       return settings.sends_changes() ? Codec::kF32 : of_wire_dtype(settings.downlink_dtype, tensor);
     case PayloadKind::kHalfImage: return tensor.shape.size() < 2 ? Codec::kF32 : Codec::kBf16;
+    case PayloadKind::kNarrowChange:
+    case PayloadKind::kNarrowHalfChange:
     case PayloadKind::kHalfChange:
     case PayloadKind::kChange:
       return tensor.shape.size() < 2 ? Codec::kF32 : of_wire_dtype(settings.downlink_dtype, tensor);
@@ -73,6 +76,7 @@ PayloadLayout payload_layout(const Layout& layout, const Plan& plan, FragmentId 
     segment.buffer = tensor.buffer;
     segment.verbatim = is_verbatim(tensor);
     segment.codec = segment_codec(kind, tensor, settings);
+    if (is_narrow(kind) && segment.codec == Codec::kInt4) segment.codec = kNarrowCodec;
     segment.halved = segment_codec(PayloadKind::kHalfImage, tensor, settings) == Codec::kBf16;
     segment.rows = plan.fragments[fragment].rows_of(index);
     segment.first = first_element(tensor, segment.rows);

@@ -103,12 +103,23 @@ struct PayloadLayout {
   std::uint64_t bytes = 0;
 };
 
-enum class PayloadKind : std::uint8_t { kContribution = 0, kAnchor = 1, kImage = 2, kChange = 3, kHalfImage = 4, kHalfChange = 5, kOwn = 6 };
-constexpr std::size_t kPayloadKinds = 7;
+enum class PayloadKind : std::uint8_t {
+  kContribution = 0, kAnchor = 1, kImage = 2, kChange = 3, kHalfImage = 4, kHalfChange = 5, kOwn = 6,
+  kNarrowChange = 7, kNarrowHalfChange = 8, kNarrowContribution = 9
+};
+constexpr std::size_t kPayloadKinds = 10;
 // A half version is exact in 16 bits: who adds its change then rounds the `halved` segments to bf16, and its image has them in bf16.
-// kOwn has no bytes: the version is the weights that the learner started with.
-constexpr bool is_change(PayloadKind kind) { return kind == PayloadKind::kChange || kind == PayloadKind::kHalfChange; }
-constexpr bool is_half(PayloadKind kind) { return kind == PayloadKind::kHalfImage || kind == PayloadKind::kHalfChange; }
+// kOwn has no bytes: the version is the weights that the learner started with. A narrow payload has kNarrowCodec where the other has
+// int4. Messages call a narrow contribution kContribution, with a flag, because either answers a request.
+constexpr Codec kNarrowCodec = Codec::kInt2;
+constexpr PayloadKind contribution_kind(bool narrow) { return narrow ? PayloadKind::kNarrowContribution : PayloadKind::kContribution; }
+constexpr PayloadKind change_kind(bool narrow, bool half = false) {
+  if (narrow) return half ? PayloadKind::kNarrowHalfChange : PayloadKind::kNarrowChange;
+  return half ? PayloadKind::kHalfChange : PayloadKind::kChange;
+}
+constexpr bool is_narrow(PayloadKind kind) { return kind >= PayloadKind::kNarrowChange; }
+constexpr bool is_half(PayloadKind kind) { return kind == PayloadKind::kHalfImage || kind == change_kind(is_narrow(kind), true); }
+constexpr bool is_change(PayloadKind kind) { return kind == change_kind(is_narrow(kind), is_half(kind)); }
 // contribution: settings.wire_dtype, 1-D and 0-d tensors always f32. anchor: all f32. image: settings.downlink_dtype
 // (param: bf16 parameters travel as bf16, everything else as f32), or with a compressed downlink all f32. change, only with
 // that: what takes who holds one image to the next, in settings.downlink_dtype, 1-D and 0-d tensors always f32.

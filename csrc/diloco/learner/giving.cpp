@@ -10,10 +10,11 @@ namespace diloco {
 
 void Learner::Impl::route(Cut& action) {
   if (!options.gives_state) return;
-  cutting = Cutting{std::move(action), {}, adoptions.size()};
+  cutting = Cutting{std::move(action), {}, {}, adoptions.size()};
   if (options.island && options.island->rank.replica) return;  // another rank has the same numbers
   for (FragmentId p = 0; p < cutting->action.fragments.size(); ++p) {
     cutting->pieces.push_back(pieces_of(p, PayloadKind::kContribution));
+    cutting->narrow_pieces.push_back(pieces_of(p, PayloadKind::kNarrowContribution));
   }
 }
 
@@ -30,14 +31,16 @@ void Learner::Impl::record_cut(std::size_t adopted) {
   const Cutting now = *std::exchange(cutting, std::nullopt);
   recorded = RecordedCut{now.action, {}};
   for (FragmentId p = 0; p < now.pieces.size(); ++p) {
-    for (const Piece& piece : at(now.pieces[p])) {
+    for (std::size_t i = 0; i < at(now.pieces[p]).size(); ++i) {
+      const Piece& piece = at(now.pieces[p])[i];
       const auto room = [&](std::uint64_t step) {
         recorded->tensors.push_back({piece.tensor, p, step, Buffer::make(piece.numel * sizeof(float)), piece.rows});
         return recorded->tensors.back().values->f32();
       };
       mover.copy_displacement(piece.slice(), room(0));
       for (const Cut::Sent& sent : now.action.fragments[p].sent) {
-        decode(piece.codec, sent.payload->data() + piece.byte_offset, piece.numel, room(sent.step));
+        const Piece& encoded = sent.narrow ? at(now.narrow_pieces[p])[i] : piece;
+        decode(encoded.codec, sent.payload->data() + encoded.byte_offset, piece.numel, room(sent.step));
       }
     }
   }

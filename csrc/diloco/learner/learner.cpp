@@ -127,7 +127,7 @@ void Learner::Impl::execute(std::vector<LearnerAction> actions) {
 }
 
 void Learner::Impl::route(Stage& action) {
-  const Range pieces_to_stage = pieces_of(action.fragment, PayloadKind::kContribution);
+  const Range pieces_to_stage = pieces_of(action.fragment, contribution_kind(action.out->narrow));
   stages.push_back(Staging{std::move(action), pieces_to_stage, settings().chunk_bytes});
 }
 
@@ -136,13 +136,13 @@ Learner::Impl::Adoption Learner::Impl::adoption_of(AdoptFragment action) {
   const bool of_part = action.change && options.island && !options.island->held.empty();
   adoption.image = pieces_of(action.fragment, of_part ? PayloadKind::kImage : action.layout());
   if (of_part) {
-    const PayloadLayout change = payload_layout(layout(), *plan(), action.fragment, PayloadKind::kChange, settings());
+    const PayloadLayout change = payload_layout(layout(), *plan(), action.fragment, action.layout(), settings());
     const Part held = in_order_of(layout(), options.island->layout, options.island->held);
     if (!point_into_change(layout(), change, held, std::span(pieces).subspan(adoption.image.first))) {
       adoption.part_of_change.emplace(layout(), change, held, payload(action.fragment, PayloadKind::kImage));
     }
   }
-  if (action.sent) adoption.sent = pieces_of(action.fragment, PayloadKind::kContribution);
+  if (action.sent) adoption.sent = pieces_of(action.fragment, contribution_kind(action.sent_narrow));
   adoption.action = std::move(action);
   return adoption;
 }
@@ -242,6 +242,13 @@ void Learner::report_loss(double loss) {
   const std::lock_guard lock(impl_->mutex);
   if (!impl_->core) return;
   impl_->feed(LossReported{loss});
+  impl_->wake_if_needed();
+}
+
+void Learner::report_orthogonal() {
+  const std::lock_guard lock(impl_->mutex);
+  if (!impl_->core) return;
+  impl_->feed(Orthogonalises{});
   impl_->wake_if_needed();
 }
 

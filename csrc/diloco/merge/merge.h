@@ -69,6 +69,7 @@ struct MergeMember {
   ConstBufferPtr base_image;
   // Of an island whose ranks have encoded their parts in blocks: the layout of `payload`. Its norms must be known.
   std::shared_ptr<const PartedLayout> parted = nullptr;
+  bool narrow = false;
 };
 
 bool has_weight(const MergeMember& member);
@@ -91,6 +92,9 @@ struct MergeJob {
   PayloadLayout change;
   bool as_sent = false;  // the next theta is rounded to its image, so that the syncer holds exactly what learners hold
   std::optional<PayloadLayout> half;  // with a shadow: the next version is a half one, whose image has this layout
+  PayloadLayout narrow_in;            // of the members that are narrow
+
+  const PayloadLayout& layout_of(const MergeMember& member) const { return member.narrow ? narrow_in : in; }
 };
 
 // The image is a buffer of its own. Else it is theta itself: the same bytes are not kept twice.

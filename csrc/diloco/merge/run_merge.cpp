@@ -56,7 +56,7 @@ void check_job(const MergeJob& job) {
   if (!(job.share > 0.0 && job.share <= 1.0)) throw ConfigError(fmt::format("merge: expected a share in (0, 1], got {}", job.share));
   for (const MergeMember& member : job.members) {
     const std::size_t size = member.payload ? member.payload->size() : 0;
-    const std::uint64_t needed = member.parted ? member.parted->bytes() : job.in.bytes;
+    const std::uint64_t needed = member.parted ? member.parted->bytes() : job.layout_of(member).bytes;
     expect(size >= needed, "bytes of a payload", needed, size);
     expect((member.norms.empty() && !member.parted) || member.norms.size() == segments, "norms of a payload", segments, member.norms.size());
     if (member.base_image) {
@@ -82,7 +82,7 @@ std::size_t largest_member(const MergeJob& job) {
   for (std::size_t i = 0; i < job.members.size(); ++i) {
     const MergeMember& member = job.members[i];
     if (!has_weight(member)) continue;
-    const double norm = total_norm(member.norms.empty() ? screen(job.in, member.payload->data()).norms : member.norms);
+    const double norm = total_norm(member.norms.empty() ? screen(job.layout_of(member), member.payload->data()).norms : member.norms);
     if (norm > most) {
       most = norm;
       largest = i;
@@ -99,7 +99,7 @@ Tensor members_of(const MergeJob& job, std::size_t index, double total) {
   Tensor members;
   for (const MergeMember& member : job.members) {
     if (!has_weight(member)) continue;
-    const Segment& segment = job.in.segments[index];
+    const Segment& segment = job.layout_of(member).segments[index];
     const double norm = member.norms.empty() ? kUnknown : member.norms[index];
     const std::byte* payload = member.payload->data() + (member.parted ? 0 : segment.byte_offset);
     members.push_back({segment.codec, payload, member.weight / total, norm, member.parted.get(), index});
@@ -170,7 +170,7 @@ class Rda {
     return {parts * unknown_.size(), [this, blocks](std::size_t i) {
               const std::size_t m = i % unknown_.size(), block = i / unknown_.size() * kNormBlocks;
               const std::uint64_t begin = block * kBlock, count = std::min(kNormBlocks * kBlock, segment_.numel - begin);
-              block_squares(segment_.codec, unknown_[m]->payload + codec_bytes(segment_.codec, begin), count,
+              block_squares(unknown_[m]->codec, unknown_[m]->payload + codec_bytes(unknown_[m]->codec, begin), count,
                             squares_.data() + m * blocks + block);
             }};
   }

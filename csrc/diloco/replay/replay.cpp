@@ -227,6 +227,9 @@ Replayed Replay::take_merge(const Line& line, bool cosines) {
   job.next_version = {epoch_, before.n + 1};
   job.outer.lr = line.json.value("outer_lr", job.outer.lr);
   job.iso = iso_plan(layout_, job.in, settings_, iso_version_);
+  job.outer.momentum = line.json.value("outer_momentum", job.outer.momentum);
+  job.iso.gain = line.json.value("iso_gain", job.iso.gain);
+  if (job.shadow) job.change = fragment.format.change_as(line.json.value("narrow", false));
   job.share = line.json.value("share", 1.0);
   if (job.shadow && line.json.value("half", false)) job.half = fragment.format.half_layout;
   job.as_sent = line.json.value("as_sent", false);
@@ -240,12 +243,14 @@ Replayed Replay::take_merge(const Line& line, bool cosines) {
       fragment.state = nullptr;
       return {Kind::kNotCaptured, payload.trouble, {}};
     }
+    const bool narrow = member.value("narrow", false);
+    const PayloadLayout& in = fragment.format.contribution_as(narrow);
     std::shared_ptr<const PartedLayout> parted;
     if (member.value("parted", false)) {
       const std::vector<Part>& parts = parts_.at(member.at("incarnation"));
-      parted = std::make_shared<PartedLayout>(layout_, job.in, parts, owners(parts));
+      parted = std::make_shared<PartedLayout>(layout_, in, parts, owners(parts));
     }
-    if (const std::uint64_t bytes = parted ? parted->bytes() : job.in.bytes; payload.bytes->size() != bytes) {
+    if (const std::uint64_t bytes = parted ? parted->bytes() : in.bytes; payload.bytes->size() != bytes) {
       return differs("bytes of a contribution", std::to_string(bytes), std::to_string(payload.bytes->size()));
     }
     const Version base = Line::version_of(member.at("base"));
@@ -253,9 +258,9 @@ Replayed Replay::take_merge(const Line& line, bool cosines) {
                       member_weight(settings_, count_of(member.at("to")) - count_of(member.at("from")),
                                     count_of(member.at("steps")), base, before));
     const auto image = fragment.retained.find(base);
-    std::vector<double> norms = (parted ? ArrivalScreen(*parted) : ArrivalScreen(job.in)).finish(payload.bytes->data()).norms;
+    std::vector<double> norms = (parted ? ArrivalScreen(*parted) : ArrivalScreen(in)).finish(payload.bytes->data()).norms;
     job.members.push_back({member.at("learner"), std::move(payload.bytes), weights.back(), std::move(norms),
-                           image == fragment.retained.end() ? nullptr : image->second, parted});
+                           image == fragment.retained.end() ? nullptr : image->second, parted, narrow});
   }
   if (job.members.empty()) throw ConfigError("a merge without members");
   normalise(weights);
@@ -290,7 +295,7 @@ std::vector<double> Replay::cosines_of(MergeJob job) const {
   std::transform(before, before + job.in.numel, after, merged.begin(), std::minus<>());
   std::vector<double> cosines;
   for (const MergeMember& member : job.members) {
-    if (!member.parted) decode_payload(job.in, member.payload->data(), one.data());
+    if (!member.parted) decode_payload(job.layout_of(member), member.payload->data(), one.data());
     for (std::size_t i = 0; member.parted && i < job.in.segments.size(); ++i) {
       member.parted->decode(member.payload->data(), i, 0, job.in.segments[i].numel, one.data() + job.in.segments[i].element_offset);
     }

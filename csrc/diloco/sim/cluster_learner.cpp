@@ -279,7 +279,7 @@ bool Cluster::Impl::run(std::size_t i, LearnerAction& action) {
 
 void Cluster::Impl::stage(std::size_t i, const Stage& stage) {
   LearnerNode& node = nodes[i];
-  const PayloadLayout& layout = node.core->payload(stage.fragment, PayloadKind::kContribution);
+  const PayloadLayout& layout = node.core->payload(stage.fragment, contribution_kind(stage.out->narrow));
   for (const auto& segment : layout.segments) {
     const std::uint64_t at = segment.element_offset;
     const kernels::Values values{node.anchor[segment.tensor].data() + segment.first, node.local[segment.tensor].data() + segment.first,
@@ -292,7 +292,7 @@ void Cluster::Impl::stage(std::size_t i, const Stage& stage) {
 void Cluster::Impl::apply(std::size_t i, const AdoptFragment& adopt) {
   LearnerNode& node = nodes[i];
   const PayloadLayout& image = node.core->payload(adopt.fragment, adopt.layout());
-  const PayloadLayout& contribution = node.core->payload(adopt.fragment, PayloadKind::kContribution);
+  const PayloadLayout& contribution = node.core->payload(adopt.fragment, contribution_kind(adopt.sent_narrow));
   invariants.before_adoption(image, node.anchor, node.local);
   std::vector<float> next, sent;
   for (std::size_t s = 0; s < image.segments.size(); ++s) {

@@ -52,7 +52,7 @@ std::vector<double> elements(const Segment& segment, const std::byte* payload) {
 
 // A member's displacement on one tensor; against the present weights if it started from earlier ones.
 std::vector<double> displacement(const MergeJob& job, const MergeMember& member, std::size_t s) {
-  const Segment& segment = job.in.segments[s];
+  const Segment& segment = job.layout_of(member).segments[s];
   std::vector<double> values = elements(segment, member.payload->data());
   for (std::uint64_t i = 0; i < segment.numel && member.base_image; ++i) {
     values[i] += static_cast<double>(job.previous->theta->f32()[segment.element_offset + i]) -

@@ -125,6 +125,7 @@ struct Heartbeat {
   double lr = 0.0;  // of its inner optimizer; 0 = not known
   std::vector<std::uint64_t> siblings = {};  // as in ShardCard, while it is connected to all of several shards
   std::optional<double> loss = {};           // the last one that its script reported; NaN stands for all that are not finite
+  bool orthogonal = false;                   // its inner optimizer orthogonalises its updates, as Muon does
 };
 
 struct Arm {
@@ -141,6 +142,7 @@ struct Pull {
   // To a part of an island: which copy. Steps its leader's copy was made after; of an anchor, the version.
   std::uint64_t step = 0;
   Version base;
+  bool narrow = false;  // copies of the fragment are to be narrow from now on; one that is staged already will do
 };
 
 // Incarnations one run may have over its life: rows of a merged table, and what the syncer remembers. A row has at most
@@ -162,6 +164,7 @@ struct Begin {
   Clock clock = 0;          // learner's clock at staging; image: clock of the round
   MergedTable merged = {};  // anchor, image, change: merged_to of every incarnation contained in the bytes
   Digest digest = 0;        // anchor, image, change: of version `base`
+  bool narrow = false;      // contribution: its layout is that of PayloadKind::kNarrowContribution
 };
 
 struct Verdict {

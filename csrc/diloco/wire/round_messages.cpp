@@ -133,6 +133,7 @@ namespace {
 
 std::string pack_heartbeat(const Heartbeat& m) {
   json body = map_of({{"probe", m.probe}, {"discarded", m.discarded}, {"lr", m.lr}});
+  if (m.orthogonal) body["orthogonal"] = true;
   if (!m.siblings.empty()) body["siblings"] = m.siblings;
   if (m.loss && std::isfinite(*m.loss)) body["loss"] = *m.loss;
   if (m.loss && !std::isfinite(*m.loss)) body["loss_not_finite"] = true;  // a body may hold only finite numbers
@@ -148,7 +149,7 @@ const std::string& plain_heartbeat() {
 }  // namespace
 
 std::string encode(const Heartbeat& m) {
-  return m.probe || !m.discarded.empty() || m.lr != 0.0 || !m.siblings.empty() || m.loss ? pack_heartbeat(m) : plain_heartbeat();
+  return m.probe || !m.discarded.empty() || m.lr != 0.0 || !m.siblings.empty() || m.loss || m.orthogonal ? pack_heartbeat(m) : plain_heartbeat();
 }
 
 std::optional<Heartbeat> decode_heartbeat(Bytes bytes, std::string* why) {
@@ -161,6 +162,7 @@ std::optional<Heartbeat> decode_heartbeat(Bytes bytes, std::string* why) {
       m.discarded[reason] = as_uint(tokens, "discarded." + reason);
     }
     m.lr = map.number("lr");
+    m.orthogonal = map.has("orthogonal") && map.boolean("orthogonal");
     if (map.has("siblings")) m.siblings = read_uints(map, "siblings");
     if (map.has("loss")) {
       m.loss = as_number(map.at("loss"));
@@ -187,6 +189,7 @@ std::string encode(const Pull& m) {
                       {"held_to", m.held_to}});
   if (m.step > 0) body["step"] = m.step;
   if (!m.base.none()) body["base"] = version_json(m.base);
+  if (m.narrow) body["narrow"] = true;
   return pack(body);
 }
 
@@ -200,6 +203,7 @@ std::optional<Pull> decode_pull(Bytes bytes, std::string* why) {
     m.held_to = map.uint("held_to");
     if (map.has("step")) m.step = map.uint("step");
     if (map.has("base")) m.base = as_version(map.at("base"), "base");
+    m.narrow = map.has("narrow") && map.boolean("narrow");
   });
 }
 
@@ -214,6 +218,7 @@ std::string encode(const Begin& m) {
                       {"clock", m.clock},
                       {"merged", merged_json(m.merged)}});
   if (m.step > 0) body["step"] = m.step;
+  if (m.narrow) body["narrow"] = true;
   if (m.digest != 0) body["digest"] = m.digest;
   if (is_change(m.kind)) body["previous"] = version_json(m.previous);
   return pack(body);
@@ -221,7 +226,7 @@ std::string encode(const Begin& m) {
 
 std::optional<Begin> decode_begin(Bytes bytes, std::string* why) {
   return decode_map<Begin>(bytes, why, "BEGIN", [](const Map& map, Begin& m) {
-    m.kind = map.choice("kind", PayloadKind::kOwn);
+    m.kind = map.choice("kind", PayloadKind::kNarrowHalfChange);
     m.fragment = map.u32("fragment");
     m.round = map.uint("round");
     m.base = as_version(map.at("base"), "base");
@@ -234,6 +239,7 @@ std::optional<Begin> decode_begin(Bytes bytes, std::string* why) {
     m.clock = map.uint("clock");
     m.merged = read_merged(map, "merged");
     if (map.has("digest")) m.digest = map.uint("digest");
+    m.narrow = map.has("narrow") && map.boolean("narrow");
   });
 }
 

@@ -28,7 +28,8 @@ void Adoptions::cut_at(std::uint32_t wanted) {
   for (const LearnerFragment& fragment : fragments_) {
     Cut::Work& work = cut.fragments.emplace_back(Cut::Work{fragment.adopted, fragment.ledger.from(), {}});
     for (const SentImage& sent : fragment.ledger.sent()) {
-      if (sent.staged.from == fragment.ledger.from()) work.sent.push_back({sent.steps_at_to, sent.staged.to, sent.staged.image->bytes});
+      const StagedImage& copy = *sent.staged.image;
+      if (sent.staged.from == fragment.ledger.from()) work.sent.push_back({sent.steps_at_to, sent.staged.to, copy.bytes, copy.narrow});
     }
   }
   emit(std::move(cut));
@@ -106,7 +107,7 @@ AdoptFragment Adoptions::action_of(FragmentId p, const ReadyImage& image, const 
   action.formula = how.formula;
   action.blend_alpha = static_cast<float>(settings().blend_alpha);
   action.reset_inner_state = how.reset;
-  if (how.merged && how.formula == AdoptFormula::kRebase) action.sent = how.merged->staged.image->bytes;
+  if (how.merged && how.formula == AdoptFormula::kRebase) action.take_sent(*how.merged->staged.image);
   return action;
 }
 

@@ -303,6 +303,7 @@ void Connections::beat(ShardLink& link) {
   link.liveness.said(now());
   Heartbeat beat;
   beat.lr = counters().lr;
+  beat.orthogonal = counters().orthogonal;
   beat.loss = counters().loss;
   beat.siblings = siblings_of(links_);
   beat.discarded = link.discarded;

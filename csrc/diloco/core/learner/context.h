@@ -19,6 +19,7 @@ class Context {
     std::uint64_t steps = 0, tokens = 0;
     Clock clock = 0;
     double lr = 0.0;
+    bool orthogonal = false;
     std::optional<double> loss;
     RunProgress others;                        // as the syncer has told
     std::uint32_t colour = 0, colour_met = 0;  // of snapshots: the last one recorded, the newest heard of

@@ -41,11 +41,11 @@ bool Staging::wants_staging(FragmentId p) const {
 }
 
 // Refreshes the host copy of a fragment that will be asked for, or has been.
-void Staging::stage(FragmentId p) {
+void Staging::stage(FragmentId p, bool narrow) {
   LearnerFragment& fragment = fragments_[p];
   if (tokens() <= fragment.ledger.from() || !wants_staging(p)) return;
   pools_.resize(fragments_.size());
-  StagedImagePtr out = staging_image(p);
+  StagedImagePtr out = staging_image(p, narrow);
   if (!out) return;
   const std::uint64_t feedback = feedback_bytes(p);
   const BufferPtr left = feedback > 0 ? idle_buffer(pools_[p].residuals, feedback) : nullptr;
@@ -90,8 +90,9 @@ std::uint64_t Staging::residual_bytes() const {
 }
 
 // Two images per armed fragment, more only while sent ones keep them; those nobody else holds are used again.
-StagedImagePtr Staging::staging_image(FragmentId p) {
-  const std::uint64_t bytes = model_.payload(p, PayloadKind::kContribution).bytes;
+StagedImagePtr Staging::staging_image(FragmentId p, bool narrow) {
+  drop_other_width(pools_[p].images, narrow);
+  const std::uint64_t bytes = model_.payload(p, contribution_kind(narrow)).bytes;
   const std::uint64_t needed = bytes + feedback_bytes(p);
   const StagedImagePtr current = fragments_[p].staged ? fragments_[p].staged->image : nullptr;
   for (const auto& image : pools_[p].images) {
@@ -101,7 +102,7 @@ StagedImagePtr Staging::staging_image(FragmentId p) {
   const auto fits = [&] { return options().staging_bytes == 0 || image_bytes() + residual_bytes() + needed <= options().staging_bytes; };
   if (!fits()) release_idle(p);
   if (!fits()) return nullptr;  // it is staged at a later boundary
-  return pools_[p].images.emplace_back(make_staged_image(bytes));
+  return pools_[p].images.emplace_back(make_staged_image(bytes, narrow));
 }
 
 // Gives back the buffers of other fragments that nobody is about to ask for.

@@ -16,7 +16,8 @@ class Staging : Component {
   bool stages_on_schedule(FragmentId p) const;
   bool stages_ahead(FragmentId p) const;
   bool wants_staging(FragmentId p) const;
-  void stage(FragmentId p);
+  void stage(FragmentId p) { stage(p, fragments_[p].narrow); }
+  void stage(FragmentId p, bool narrow);
   void on_copies_done();
   std::uint64_t feedback_bytes(FragmentId p) const;
   std::uint64_t image_bytes() const;
@@ -29,7 +30,7 @@ class Staging : Component {
     std::vector<StagedImagePtr> images;
     std::vector<BufferPtr> residuals;  // error feedback
   };
-  StagedImagePtr staging_image(FragmentId p);
+  StagedImagePtr staging_image(FragmentId p, bool narrow);
   void release_idle(FragmentId but);
   static BufferPtr idle_buffer(std::vector<BufferPtr>& pool, std::uint64_t bytes);
   void say_poisoned(FragmentId p, bool finite);

@@ -22,6 +22,7 @@ void Uploads::on_pull(ShardLink& link, const Header& header, const Pull& pull) {
   });
   if (pull.held_to == 0) fragments_.discard(fragment.ledger.shrink_limbo(DiscardReason::kOverwritten));
   fragment.pull = pull;
+  fragment.narrow = pull.narrow;
   answer(pull.fragment);
   fragments_.miss_if_in_limbo(pull.fragment);
 }

@@ -364,7 +364,9 @@ void Admission::bind_part(Session& session, BulkLane& lane, const Part& part) {
 void Admission::lay_out_blocks(Session& session, const std::vector<Part>& parts, const std::vector<std::vector<bool>>& owned) {
   for (FragmentId p = 0; p < session.fragments(); ++p) {
     if (!fragments_.owns(p) || !has_blocks(fragments_[p].contribution)) continue;
-    session.parted[p] = std::make_shared<PartedLayout>(*fragments_.layout(), fragments_[p].contribution, parts, owned);
+    for (const bool narrow : {false, true}) {
+      session.parted[{p, narrow}] = std::make_shared<PartedLayout>(*fragments_.layout(), fragments_[p].contribution_as(narrow), parts, owned);
+    }
   }
   if (session.parted.empty()) return;
   nlohmann::json all = nlohmann::json::array();

@@ -44,6 +44,7 @@ struct FragmentSlot : FragmentFormat {
   struct Change {
     Version previous;
     Image bytes;
+    bool narrow = false;
   };
   std::optional<Change> change;
   std::map<Version, ConstBufferPtr> retained;  // anchor = syncer: images of earlier versions somebody works from
@@ -61,8 +62,10 @@ struct FragmentSlot : FragmentFormat {
   std::optional<SavedFragment> saved;  // of an earlier life, until this one has weights
   Seconds merge_s = 0.0;               // of its last merge, without the wait for earlier merges
   UsualNorm usual;                     // of what was merged
+  bool narrow_up = false, narrow_down = false;  // as the Fitter has chosen for its next transfers
 
-  PayloadKind change_kind() const { return half.bytes ? PayloadKind::kHalfChange : PayloadKind::kChange; }
+  const PayloadLayout& upload(const Begin& begin) const { return begin.kind == PayloadKind::kAnchor ? anchor : contribution_as(begin.narrow); }
+  PayloadKind change_kind() const { return diloco::change_kind(change->narrow, half.bytes != nullptr); }
   PayloadKind image_kind() const { return half.bytes ? PayloadKind::kHalfImage : PayloadKind::kImage; }
   Version version() const { return state ? state->version : Version{}; }
   // Learners have settled their accounts by these weights, or are about to: they give way to no others.

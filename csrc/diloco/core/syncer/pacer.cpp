@@ -169,7 +169,7 @@ double Pacer::share_of(const Round& round, double members_weight) {
 
 Traffic Pacer::traffic_of(FragmentId p) const {
   const FragmentSlot& slot = fragments_[p];
-  return {slot.contribution.bytes, (settings().sends_changes() ? slot.change_layout : slot.image_layout).bytes};
+  return {slot.contribution_as(slot.narrow_up).bytes, (settings().sends_changes() ? slot.change_as(slot.narrow_down) : slot.image_layout).bytes};
 }
 
 bool Pacer::trains(const Session& session) const {

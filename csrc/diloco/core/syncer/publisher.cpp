@@ -125,7 +125,7 @@ void Publisher::enqueue(Session& session, FragmentId p) {
   transfer.version = slot.state->version;
   const bool change = follows(session, p), own = has_already(session, p);
   const Image& whole = change ? slot.change->bytes : slot.half.bytes ? slot.half : slot.image;
-  const PayloadLayout& layout = change ? slot.change_layout : slot.half.bytes ? slot.half_layout : slot.image_layout;
+  const PayloadLayout& layout = change ? slot.change_as(slot.change->narrow) : slot.half.bytes ? slot.half_layout : slot.image_layout;
   transfer.tag = p | (change ? kChangeTag : 0) | (own ? kOwnTag : 0);
   transfer.begin = slot.begins.at(own ? PayloadKind::kOwn : change ? slot.change_kind() : slot.image_kind());
   for (BulkLane& lane : session.lanes) {

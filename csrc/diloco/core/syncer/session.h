@@ -64,7 +64,8 @@ struct Session {
   std::vector<TensorSpec> beyond;                                    // what it has added next, and the run does not have; by name
   bool beyond_adopted = false;                                       // it has a version of that: an earlier life of the syncer had it
   std::vector<Version> welcomed_at;                                  // as in its WELCOME
-  std::map<FragmentId, std::shared_ptr<const PartedLayout>> parted;  // of its contributions, where they have blocks
+  // Of its contributions, where they have blocks, by fragment and whether they are narrow.
+  std::map<std::pair<FragmentId, bool>, std::shared_ptr<const PartedLayout>> parted;
 
   // The learner reports these in HELLO and STEP.
   StepPace pace;
@@ -114,8 +115,9 @@ struct Session {
     const auto found = std::ranges::find_if(lanes, [peer](const BulkLane& lane) { return std::ranges::count(lane.peers, peer) > 0; });
     return found == lanes.end() ? nullptr : &*found;
   }
-  std::shared_ptr<const PartedLayout> parted_of(FragmentId fragment, PayloadKind kind) const {
-    return kind == PayloadKind::kContribution && parted.contains(fragment) ? parted.at(fragment) : nullptr;
+  std::shared_ptr<const PartedLayout> parted_of(const Begin& begin) const {
+    const auto found = parted.find({begin.fragment, begin.narrow});
+    return begin.kind == PayloadKind::kContribution && found != parted.end() ? found->second : nullptr;
   }
   OpenPulls::Request end_pull(FragmentId fragment) {
     link.upload_ended(fragment);

@@ -42,7 +42,7 @@ void Uploads::on_begin(Session& session, BulkLane& lane, const Header& header, c
     }
   }
   if (!lane.part.empty()) return gather(session, lane, header, begin, keep);
-  const PayloadLayout& expected = begin.kind == PayloadKind::kAnchor ? fragments_[p].anchor : fragments_[p].contribution;
+  const PayloadLayout& expected = fragments_[p].upload(begin);
   arrivals_.keep_at_least(sessions_.live_count() * fragments_[p].contribution.bytes);  // what a round gives back the next one takes
   Reassembly::Sink sink;
   if (begin.kind == PayloadKind::kContribution) {
@@ -113,9 +113,7 @@ void Uploads::on_screen_done(const ScreenDone& done) {
     return verdicts_.refuse(contribution, DiscardReason::kNonfinite, "the contribution holds NaN or Inf" + largest_tensor(contribution));
   }
   if (account.tombstoned) return;
-  for (std::size_t i = 0; i < contribution.norms.size(); ++i) {
-    if (!fragments_[p].contribution.segments[i].buffer) contribution.norm = std::hypot(contribution.norm, contribution.norms[i]);
-  }
+  contribution.norm = total_norm(contribution.norms);
   if (contribution.begin.base.epoch != epoch()) {
     return verdicts_.refuse_stale(
         contribution, fmt::format("its base version {} is of another epoch than {}", to_string(contribution.begin.base), epoch()));
@@ -182,13 +180,13 @@ void Uploads::on_transfer(Session& session, BulkLane& lane, const Header& header
 
   const OpenPulls::Request asked = session.end_pull(p);
   const Account& account = *session.account;
-  const auto parted = session.parted_of(p, begin.kind);
+  const auto parted = session.parted_of(begin);
   const JobId job =
       rounds_.start_job({p, 0, {account.learner, account.incarnation, begin, outcome.bytes, {}, asked.at, now(), asked.adopted, parted}});
   const auto begun = session.uploads.screens_.extract(p);
   std::shared_ptr<ArrivalScreen> screen = begun ? begun.mapped() : nullptr;
   if (parted) screen = std::make_shared<ArrivalScreen>(*parted);
-  if (!screen) screen = std::make_shared<ArrivalScreen>(fragments_[p].contribution);  // gathered from parts
+  if (!screen) screen = std::make_shared<ArrivalScreen>(fragments_[p].upload(begin));  // gathered from parts
   emit(RunScreen{job, std::move(screen), std::move(outcome.bytes)});
 }
 
@@ -196,8 +194,8 @@ void Uploads::on_transfer(Session& session, BulkLane& lane, const Header& header
 void Uploads::gather(Session& session, BulkLane& lane, const Header& header, const Begin& begin, bool keep) {
   const FragmentId p = begin.fragment;
   const auto part = static_cast<std::size_t>(&lane - session.lanes.data());
-  const PayloadLayout& payload = begin.kind == PayloadKind::kAnchor ? fragments_[p].anchor : fragments_[p].contribution;
-  const auto parted = session.parted_of(p, begin.kind);
+  const PayloadLayout& payload = fragments_[p].upload(begin);
+  const auto parted = session.parted_of(begin);
   if (!parted && has_blocks(payload)) return violation(session, fmt::format("BEGIN for fragment {} before all parts are connected", p));
   const auto key = std::pair(p, begin.kind);
   const auto found = session.uploads.gathering_.find(key);
@@ -225,6 +223,7 @@ void Uploads::gather(Session& session, BulkLane& lane, const Header& header, con
   if (part > 0 && whole) {
     if (whole->begun[part]) return violation(session, fmt::format("part {} of fragment {} is begun twice", part, p));
     const Begin& first = whole->begin;
+    if (begin.narrow != first.narrow) return violation(session, fmt::format("part {} of fragment {} has another codec than part 0", part, p));
     if (begin.base != first.base || begin.step != first.step || begin.c_steps != first.c_steps ||
         header.incarnation != session.account->incarnation) {
       return violation(session, fmt::format("part {} of fragment {} is of incarnation {:016x}, base {}, step {} ({} of its "
