@@ -46,6 +46,11 @@ class RunDirectory:
         return self.path / "ledgers"
 
     @property
+    def learners(self) -> Path:
+        """It has a directory for each learner, which belongs to the script."""
+        return self.path / "learners"
+
+    @property
     def rescued(self) -> Path:
         """A symbolic link to weights that are newer than the state. A full disk usually still has room for a link."""
         return self.path / "rescued"

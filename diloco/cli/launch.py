@@ -29,7 +29,10 @@ def _refuse(context: typer.Context, names: tuple[str, ...], why: str) -> None:
 def launch(
     context: typer.Context,
     script: Annotated[str, typer.Argument(metavar="SCRIPT", help="Your training script. Options go before it.")],
-    arguments: Annotated[list[str] | None, typer.Argument(metavar="ARGS", help="The script's own arguments.")] = None,
+    arguments: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="ARGS", help="The script's arguments. {learner_dir} becomes each learner's directory."),
+    ] = None,
     out: Annotated[
         str, typer.Option(metavar="DIRECTORY", help="Where model, state and logs go. A run that is there continues.")
     ] = "diloco-run",

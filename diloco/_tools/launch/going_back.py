@@ -89,6 +89,7 @@ def _go_back(options: LaunchOptions, wanted: Origin, aside: _Aside, undo: ExitSt
     _clear_state(options, aside, undo, but=[wanted.folder])
     directory.record_origin(wanted)
     aside.move(directory.snapshots, taken[earlier:])
+    aside.move(directory.learners, {file.parent for file in directory.learners.glob("*learner-*/*")})
     aside.move(directory.path, [options.model, options.outdated_model, directory.rescued])
     kept = f" What it abandons is kept in {aside.folder} until you remove it." if aside.folder.exists() else ""
     yield f"The run goes back to the snapshot {options.from_snapshot}.{kept}"
@@ -149,7 +150,7 @@ class _Aside:
 
     def __init__(self, options: LaunchOptions, undo: ExitStack) -> None:
         self._out, self._undo = Path(options.out), undo
-        homes = (self._out, options.state, options.directory.snapshots)
+        homes = (self._out, options.state, options.directory.snapshots, options.directory.learners)
         names = (f"abandoned-{number}" for number in count(1))
         self.folder = self._out / next(name for name in names if not any((home / name).exists() for home in homes))
 

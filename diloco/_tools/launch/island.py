@@ -18,10 +18,11 @@ import tempfile
 import time
 from contextlib import closing, suppress
 from itertools import takewhile
+from pathlib import Path
 
 import diloco
 from diloco import config
-from diloco._run_directory import of_this_learner
+from diloco._run_directory import RunDirectory, of_this_learner
 from diloco._shards import Status
 from diloco._tools.launch import nodes
 from diloco._tools.launch.hang import budget_is_spent
@@ -84,6 +85,18 @@ def _enter_timeline(timeline: str, joined: bool) -> None:
         os.environ["DILOCO_RUN_DIR"] = str(run.of_timeline(timeline).path)
         with suppress(OSError):  # the learner reports what it cannot keep
             run.of_timeline(timeline).parting_states.parent.mkdir(parents=True, exist_ok=True)
+
+
+def _with_own_directory(program: list[str]) -> list[str]:
+    """Makes the learner's directory, and puts it into the script's arguments. A pod may have no lasting place."""
+    name = os.environ["DILOCO_LEARNER_ID"]
+    run = of_this_learner() or RunDirectory(Path(tempfile.gettempdir(), "diloco"))
+    own = os.environ["DILOCO_LEARNER_DIR"] = str(run.learners / name)
+    try:
+        os.makedirs(own, exist_ok=True)
+    except OSError as error:
+        print(f"[{name}] its own files are not kept: {error}", file=sys.stderr)
+    return [word.replace("{learner_dir}", own) for word in program]
 
 
 def _wait_for_syncer(tunnel: Tunnel, in_pod: bool, joined: bool) -> Status:
@@ -166,7 +179,7 @@ def main() -> int:
     with closing(watchdog), tempfile.TemporaryDirectory(prefix="diloco-torchrun-") as scratch, lossy_output():
         _keep_a_ledger()
         _enter_timeline(timeline_of(status), "--joined" in own)
-        code = _torchrun(int(ranks), program, scratch, hosts)
+        code = _torchrun(int(ranks), _with_own_directory(program), scratch, hosts)
     code = watchdog.exit_status or code
     if code and hosts.hosts:
         print(_NODE_ENDS, code, file=sys.stderr)
