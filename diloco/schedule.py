@@ -11,6 +11,8 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from diloco._errors import logger
+from diloco._optim.combined import Several
+from diloco._optim.nested import rated
 from diloco.learner import Learner
 
 _DECAYS: dict[str, Callable[[float], float]] = {
@@ -27,7 +29,7 @@ class ProgressLR(LRScheduler):
     learner was given `max_tokens` too.
 
     Args:
-        optimizer: A `DiLoCoOptimizer`, or any optimizer together with `learner`.
+        optimizer: A `DiLoCoOptimizer`, or any optimizer together with `learner`. It may be a container of optimizers.
         warmup: The share of the budget over which the rate rises linearly from 0 to the optimizer's own.
         decay: "cosine", "linear", or a function that falls from 1 to 0 as its argument goes from 0 to 1.
         final: The rate at the end, as a share of the optimizer's own.
@@ -62,7 +64,16 @@ class ProgressLR(LRScheduler):
         self._decay = decay if callable(decay) else _DECAYS[decay]
         self._warmup, self._decay_from, self._final = float(warmup), float(decay_from), float(final)
         self._warned = False
-        super().__init__(optimizer)
+        ones = rated(optimizer)
+        target = Several(ones) if len(ones) > 1 else ones[0]
+        if not all("lr" in group for group in target.param_groups):
+            raise ValueError(
+                f"ProgressLR: expected an 'lr' in the groups of the optimizer or of those in it, and "
+                f"{type(optimizer).__name__} has none; set the rate yourself from the learner's progress"
+            )
+        if target is not optimizer:  # torch would warn that it was never stepped
+            target._opt_called = True  # type: ignore[attr-defined]
+        super().__init__(target)
 
     def factor(self, progress: float) -> float:
         """The learning rate at this progress, as a share of the optimizer's own."""

@@ -39,6 +39,22 @@ def all_ones(optimizer: Optimizer | None) -> list[tuple[str, Optimizer]]:
     return found
 
 
+def rated(optimizer: Optimizer) -> list[Optimizer]:
+    """The optimizers whose groups have the learning rates: itself, or for a container those in it."""
+
+    def has_rates(one: Optimizer) -> bool:
+        return all("lr" in group for group in one.param_groups)
+
+    if has_rates(optimizer):
+        return [optimizer]
+    found, taken = [], set[Tensor]()
+    for _, one in all_ones(optimizer):
+        if has_rates(one) and taken.isdisjoint(tensors_of(one)):
+            found.append(one)
+            taken.update(tensors_of(one))
+    return found or [optimizer]
+
+
 def _members(value: Any) -> list[Any]:
     if isinstance(value, dict):
         return list(value.values())

@@ -155,6 +155,33 @@ def test_the_schedule_follows_the_budget_and_a_late_learner_joins_it():
         late.close()
 
 
+class Container(torch.optim.Optimizer):
+    """Like torchtitan's, it has no learning rate of its own."""
+
+    def __init__(self, model, rates):
+        super().__init__(model.parameters(), {})
+        self.optimizers = [torch.optim.SGD([one], lr) for one, lr in zip(model.parameters(), rates, strict=False)]
+
+    def step(self):
+        for optimizer in self.optimizers:
+            optimizer.step()
+
+
+@pytest.mark.filterwarnings("error")
+def test_the_schedule_reaches_the_optimizers_in_a_container():
+    model = torch.nn.Linear(2, 2)
+    with (
+        diloco.Syncer(max_tokens=100) as syncer,
+        diloco.DiLoCoOptimizer(Container(model, [1.0, 2.0]), model, syncer.endpoint, tokens=lambda: 25) as opt,
+    ):
+        scheduler = diloco.ProgressLR(opt, warmup=0, decay="linear", final=0)
+        opt.step()
+        scheduler.step()
+        assert [one.param_groups[0]["lr"] for one in opt.inner.optimizers] == [0.75, 1.5]
+        with pytest.raises(ValueError, match="Container has none"):
+            diloco.ProgressLR(Container(model, []), learner=opt.learner)
+
+
 def test_the_schedule_is_refused_without_a_budget_and_waits_for_a_syncer(nobody, caplog):
     with diloco.Syncer() as syncer, counter(syncer.endpoint, "a")[1] as opt:
         assert (opt.progress, opt.finished) == (0.0, False)
