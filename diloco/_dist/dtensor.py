@@ -1,4 +1,4 @@
-"""DTensors: what this process holds of one, all of it, and putting values of its shape back into one."""
+"""DTensors and Spans: what this process holds of one, all of it, and putting values of its shape back into one."""
 
 from __future__ import annotations
 
@@ -6,13 +6,17 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from diloco._dist.span import Span
+
 
 def is_sharded(tensor: Tensor) -> bool:
-    return type(tensor).__name__ == "DTensor"
+    return type(tensor).__name__ == "DTensor" or type(tensor) is Span
 
 
 def local(tensor: Tensor) -> Tensor:
     """What this process holds: the tensor whose memory the optimizer changes."""
+    if type(tensor) is Span:
+        return tensor.own
     return tensor._local_tensor if is_sharded(tensor) else tensor  # type: ignore[attr-defined]
 
 
@@ -26,6 +30,8 @@ def like(values: Tensor, tensor: Tensor) -> Tensor:
     """`values`, of the shape of local(tensor), as a DTensor laid out as `tensor`; as they are if that is none."""
     if not is_sharded(tensor):
         return values
+    if isinstance(tensor, Span):
+        return tensor.with_values(values)
     from torch.distributed.tensor import DTensor
 
     sharded: Any = tensor

@@ -13,6 +13,7 @@ from torch.distributed import ProcessGroup
 
 from diloco._dist.dtensor import is_sharded, local
 from diloco._dist.island_model import Box
+from diloco._dist.span import Span
 from diloco.parameters import Named, Parameter
 
 
@@ -21,6 +22,8 @@ def box_of(parameter: Parameter) -> Box:
     tensor: Any = parameter.tensor
     if not is_sharded(tensor):
         return (0,) * tensor.dim(), tuple(tensor.shape)
+    if isinstance(tensor, Span):
+        return tensor.offset(), tuple(tensor.own.shape)
     from torch.distributed.tensor import Replicate, Shard
     from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
 

@@ -25,7 +25,7 @@ from diloco.recovery.safetensors_header import DTYPES, lay_out
 
 @dataclass(frozen=True)
 class Shard:
-    """What one rank holds of a tensor of `shape`: the elements from `offset` on."""
+    """What one rank holds of a tensor of `shape`: the elements from `offset` on. Flat values have a flat offset."""
 
     values: Tensor
     offset: Sequence[int]
@@ -109,7 +109,7 @@ def joined(parts: Sequence[Any]) -> Any:
     whole = first.values.new_zeros(tuple(first.shape))
     for part in parts:
         box = tuple(slice(at, at + size) for at, size in zip(part.offset, part.values.shape, strict=True))
-        whole[box] = part.values
+        (whole.view(-1) if part.values.dim() == 1 else whole)[box] = part.values
     return whole
 
 

@@ -1,5 +1,5 @@
 """Learner.recover(): the state that this learner left off with, at a stop or in the snapshot that the run has just
-begun from; else donors; else older stored state; else fresh moments."""
+begun from; else donors; else a framework's checkpoint; else older stored state; else fresh moments."""
 
 from __future__ import annotations
 
@@ -33,8 +33,10 @@ def recover(learner: LearnerContext, snapshot: Path | None, patience_s: float) -
 
 
 def _from_others(learner: LearnerContext, files: Files, patience_s: float) -> Recovery:
+    resumed_at = learner.state.resumed_at
+    resumed = Recovery("snapshot", resumed_at, (learner.learner_id,)) if resumed_at else None
     if not files.has_snapshot and learner.of_leader(lambda: _run_is_new(learner)):
-        return Recovery("fresh", 0, ())
+        return resumed or Recovery("fresh", 0, ())
     moments: Moments = {}
     donors: list[str] = []
     for news in _on_all_ranks(learner, patience_s):
@@ -50,6 +52,8 @@ def _from_others(learner: LearnerContext, files: Files, patience_s: float) -> Re
         learner.state.load_schedule(news["schedule"])
         files.restore_own()
         return Recovery("donor", news["schedule"]["step"], tuple(donors))
+    if resumed:
+        return resumed
     if older := files.restore_older():
         restored, where = older
         learner.warn(

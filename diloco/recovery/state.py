@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 
 from diloco._dist.dtensor import is_sharded, like
 from diloco._dist.parallelism import part_of
+from diloco._dist.span import Span
 from diloco._errors import name_list
 from diloco._optim.combined import inner_ones
 from diloco._optim.inner_checkpoint import load_keeping_precision
@@ -55,6 +56,7 @@ class State:
     own: Mapping[str, Stateful] = field(default_factory=dict)  # this process's alone: the position in its data
     waiting: Moments = field(default_factory=dict)  # for nested optimizers that are made at the first step
     foreign: frozenset[str] = frozenset()  # names of the parameters of other pipeline stages
+    resumed_at: int = 0  # the step of a framework's checkpoint that the optimizer has loaded
 
     @property
     def _groups(self) -> list[dict[str, Any]]:
@@ -260,6 +262,9 @@ def _held(value: Any, parameter: Parameter) -> Any:
         return value.rebuilt()
     if not isinstance(value, Tensor):
         return value
+    if isinstance(parameter.tensor, Span):  # a scalar's moments cannot be told from its counters
+        is_moment = value.dim() > 0 and value.shape == parameter.tensor.shape
+        return parameter.tensor.state_from(value) if is_moment else value.clone()
     if is_sharded(parameter.tensor) and value.shape == parameter.tensor.shape:
         return like(part_of(value, parameter).clone(), parameter.tensor)
     return value.clone()  # of a parcel, or of a mapped file
