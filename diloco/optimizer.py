@@ -21,12 +21,13 @@ from diloco._learner.runtime import Runtime
 from diloco._optim.combined import Several, inner_ones
 from diloco._optim.inner_checkpoint import in_our_order, load_keeping_precision, names_in_order, without_numpy
 from diloco._optim.inner_state import InnerReset, is_initialising_call
-from diloco._optim.nested import all_ones, groups_with_modes, in_eval_mode, tensors_of, to_train_mode
+from diloco._optim.nested import all_ones, groups_with_modes, in_eval_mode, rated, tensors_of, to_train_mode
 from diloco._optim.outer_state import OuterState
 from diloco._optim.scaler import caller, refuse_second_division
 from diloco._values.masters import Masters, paired
+from diloco.integrations._claimed import refuse_claimed
 from diloco.learner import Learner, disconnected_stats, runtime_of
-from diloco.parameters import Named, added, of_optimizer, repeatable
+from diloco.parameters import Named, added, named_tensors, of_optimizer, repeatable
 from diloco.recovery.save import check, check_format, counters_only
 from diloco.recovery.state import Recovery, Stateful
 
@@ -81,15 +82,16 @@ class DiLoCoOptimizer(Optimizer):
         make_learner: Callable[[Selection], Learner],
         masters: Masters = None,
     ) -> None:
+        model = repeatable(model)
+        refuse_claimed(tensor for _, tensor in named_tensors(model))
         optimizer = _checked_inner(optimizer)
         if tokens is not None and not callable(tokens):
             raise TypeError(f"tokens: expected a function that returns a step's number of tokens, got {tokens!r}")
-        model = repeatable(model)
         parameters = of_optimizer(model, optimizer, paired(model, masters, optimizer))
         if optimizer.state:
             to_train_mode(optimizer)  # joining replaces the weights that the eval mode could be left from
         self._adopt_inner(optimizer)
-        self._model = model
+        self._model, self._rated = model, rated(optimizer)[0]
         self._tokens = tokens
         self._learner = make_learner(Selection(model, parameters))
         self._runtime = runtime_of(self._learner)
@@ -125,10 +127,16 @@ class DiLoCoOptimizer(Optimizer):
     # ---- the inner optimizer's, always ----
 
     @property
-    def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override]
+    def param_groups(self) -> list[dict[str, Any]]:
         if not torch.compiler.is_compiling():
             refuse_second_division(caller(1), inner_ones(self._inner))
         return self._inner.param_groups
+
+    @param_groups.setter
+    def param_groups(self, _: list[dict[str, Any]]) -> None:
+        if self._learner is not None:
+            refuse_claimed(parameter.in_model for parameter in self._runtime.context.parameters)
+        raise AttributeError("the param_groups of a DiLoCoOptimizer are its inner optimizer's; change them in place")
 
     @property
     def state(self) -> Any:  # type: ignore[override]
@@ -223,6 +231,7 @@ class DiLoCoOptimizer(Optimizer):
                 "Go on with its inner optimizer (.inner), or wrap that again."
             )
         if learner is not None and self._runtime.loads.due:
+            refuse_claimed(parameter.in_model for parameter in learner.parameters)
             learner.weights.check_open("step()")
             self._runtime.loads.settle()
         if self._optimizer_step_pre_hooks:
@@ -272,7 +281,7 @@ class DiLoCoOptimizer(Optimizer):
     def _lr(self) -> float:
         """Of the first group, for the syncer to compare; 0 where an optimizer has none, or keeps it in a tensor on a
         device, which to read would wait for it."""
-        lr = self._inner.param_groups[0].get("lr", 0.0)
+        lr = self._rated.param_groups[0].get("lr", 0.0)
         if isinstance(lr, torch.Tensor):
             return float(lr) if lr.device.type == "cpu" else 0.0
         return float(lr)

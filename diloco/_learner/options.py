@@ -11,8 +11,9 @@ from typing import Any, NamedTuple, TypeVar
 from diloco import config
 from diloco._values.masters import Masters, paired
 from diloco._values.untrained import LocalBuffers
+from diloco.integrations._claimed import refuse_claimed
 from diloco.island import Ranks
-from diloco.parameters import Named, Parameter, collect, repeatable
+from diloco.parameters import Named, Parameter, collect, named_tensors, repeatable
 
 _Init = TypeVar("_Init", bound=Callable[..., None])
 
@@ -68,6 +69,7 @@ def select(model: Named | Selection, masters: Masters) -> Selection:
     if isinstance(model, Selection):
         return model
     model = repeatable(model)
+    refuse_claimed(tensor for _, tensor in named_tensors(model))
     parameters = collect(model, paired(model, masters))
     if not parameters:
         raise ValueError("nothing to synchronise: no parameter requires grad; unfreeze what is to be trained first")

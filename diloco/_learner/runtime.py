@@ -20,6 +20,7 @@ from diloco._learner.context import LearnerContext
 from diloco._learner.late_load import LateLoads
 from diloco._values.masters import Masters
 from diloco.config import launched
+from diloco.integrations._claimed import refuse_claimed
 from diloco.parameters import Parameter
 from diloco.recovery.giver import Giver
 from diloco.recovery.load import Replay, load
@@ -89,6 +90,11 @@ class Runtime:
         self.context.state.optimizer = optimizer
         self.context.weights.attach(optimizer, masters)
 
+    def resumed(self, step: int) -> None:
+        """A framework has loaded the optimizer's state from its own checkpoint of that step."""
+        self.context.state.resumed_at = step
+        self.context.before.steps = step - self.context.steps
+
     def add(self, parameters: list[Parameter]) -> None:
         if not parameters:
             return
@@ -110,6 +116,8 @@ class Runtime:
                 "step() is being captured into a graph, whose replays would never synchronise. Capture the inner "
                 "optimizer's step, and call diloco.Learner.step() after each replay"
             )
+        if context.steps == 0:
+            refuse_claimed(parameter.in_model for parameter in context.parameters)
         step_wait_s = 0.0  # for the training's own work on its device, which is no time of ours
         # All of this runs with a cold cache, after a step of training: it costs ten times what it seems to.
         context.watch.look()

@@ -2,6 +2,8 @@
 
     diloco.integrations.transformers   Hugging Face Trainer
     diloco.integrations.lightning      Lightning Trainer
+    diloco.integrations.deepspeed      a DeepSpeed engine in a loop of your own
+    diloco.integrations.torchtitan     a program that runs a torchtitan configuration
 
 Loops over accelerate, and loops of your own, need nothing from here: docs/guides/frameworks.md shows them.
 """
@@ -9,8 +11,10 @@ Loops over accelerate, and loops of your own, need nothing from here: docs/guide
 from importlib import import_module
 from types import ModuleType
 
+_MODULES = ("transformers", "lightning", "deepspeed", "torchtitan")
+
 
 def __getattr__(name: str) -> ModuleType:
-    if name in ("transformers", "lightning"):
+    if name in _MODULES:
         return import_module(f"{__name__}.{name}")
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}; it has 'transformers' and 'lightning'")
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}; it has {', '.join(map(repr, _MODULES))}")

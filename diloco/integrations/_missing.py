@@ -1,6 +1,8 @@
-"""What to say when the library of an integration is not installed."""
+"""What to say when the library of an integration is not installed, or has another version."""
 
 from __future__ import annotations
+
+from importlib import metadata
 
 
 def missing(library: str, error: ModuleNotFoundError) -> ModuleNotFoundError:
@@ -11,3 +13,16 @@ def missing(library: str, error: ModuleNotFoundError) -> ModuleNotFoundError:
         f"diloco.integrations.{library} needs {library}, which is not installed; run: pip install {library}",
         name=library,
     )
+
+
+def require_series(library: str, series: str) -> None:
+    """For integrations that rely on a library's internals. It imports nothing, since another version may fail to."""
+    remedy = f"run: pip install '{library}=={series}.*'"
+    try:
+        found = metadata.version(library)
+    except metadata.PackageNotFoundError:
+        raise ModuleNotFoundError(
+            f"diloco.integrations.{library} needs {library}, which is not installed; {remedy}", name=library
+        ) from None
+    if not found.startswith(f"{series}."):
+        raise ImportError(f"diloco.integrations.{library} supports {library} {series}, got {library} {found}; {remedy}")

@@ -14,7 +14,7 @@ def first_step(optimizer: DiLoCoOptimizer, schedulers: Sequence[Stateful], resum
     shared = {f"scheduler {number}": scheduler for number, scheduler in enumerate(schedulers)}
     if resumed_at == 0:
         return optimizer.recover(shared=shared, patience_s=patience_s).step
-    context = runtime_of(optimizer.learner).context
-    context.state.shared = shared
-    context.before.steps = resumed_at - context.steps  # a checkpoint from before it was a learner does not say
+    runtime = runtime_of(optimizer.learner)
+    runtime.context.state.shared = shared
+    runtime.resumed(resumed_at)  # a checkpoint from before it was a learner does not say
     return resumed_at

@@ -9,13 +9,17 @@ from itertools import chain, islice, repeat
 from pathlib import Path
 from typing import Any
 
+import torch
+
 from diloco._dist.dtensor import reshard
 from diloco.data import ShareLoader
+from diloco.integrations._around import around
 from diloco.integrations._recover import first_step
 from diloco.integrations._share import LoaderShare, Share, share_of, warn_of_equal_batches
 from diloco.optimizer import DiLoCoOptimizer
 
 _OUTER_STATE = "diloco_outer_state"  # a directory of torch.distributed.checkpoint
+_RANK_STATE = "diloco_rank_{0.process_index}_of_{0.world_size}.pt"  # under DeepSpeed
 _POSITION = "diloco_data.json"
 
 
@@ -25,9 +29,7 @@ def refuse_unsupported(trainer: Any) -> None:
     loaded_as = getattr(getattr(trainer.model, "config", None), "distributed_config", None)
     optim = getattr(args.optim, "value", args.optim)
     fsdp2 = "Use FSDP2 (fsdp_config={'version': 2}) or DDP"
-    if trainer.is_deepspeed_enabled:
-        what = f"DeepSpeed, whose engine steps its own flat copies of the parameters. {fsdp2}"
-    elif trainer.is_fsdp_xla_enabled or args.device.type == "xla":
+    if trainer.is_fsdp_xla_enabled or args.device.type == "xla":
         what = "XLA, whose tensors have no memory that a learner can read. Train on a CPU or a GPU"
     elif trainer.is_fsdp_enabled and getattr(state.fsdp_plugin, "fsdp_version", 1) != 2:
         what = f"FSDP1, which flattens the parameters. {fsdp2}"
@@ -64,12 +66,6 @@ def _innermost(prepared: Any) -> Any:
     return prepared
 
 
-def around(owner: Any, method: str, function: Callable[..., Any]) -> None:
-    """From now on `owner.method(...)` is `function(the former method, ...)`. Other objects of its class stay as is."""
-    former = getattr(owner, method)
-    setattr(owner, method, functools.update_wrapper(functools.partial(function, former), former))
-
-
 class JoinedTrainer:
     """Wraps the optimizer as late as possible, when the model is sharded and has the weights of its checkpoint."""
 
@@ -81,7 +77,8 @@ class JoinedTrainer:
         share: Share,
         patience_s: float | None,
     ) -> None:
-        """`wrap(optimizer, model)` makes the learner. `patience_s` is None without recover=True."""
+        """`wrap(optimizer, model)` makes the learner, and `wrap(None, engine)` does under DeepSpeed. `patience_s`
+        is None without recover=True."""
         self.trainer, self._wrap, self._schedule = trainer, wrap, schedule
         self._share, self._patience_s = share, patience_s
         self._optimizer: DiLoCoOptimizer | None = None
@@ -90,6 +87,8 @@ class JoinedTrainer:
         around(trainer, "train", self._train)
         around(trainer, "_load_optimizer_and_scheduler", self._load)
         around(trainer, "_save_optimizer_and_scheduler", self._save)
+        if trainer.is_deepspeed_enabled:
+            around(trainer, "training_step", self._count_and_step)
         if share:
             around(trainer, "get_train_dataloader", functools.partial(self._make_loader, share))
             trainer.args.ignore_data_skip = True  # the loader starts at its position without reading up to it
@@ -117,6 +116,8 @@ class JoinedTrainer:
         return self._optimizer
 
     def _wrapped(self) -> DiLoCoOptimizer:
+        if self.trainer.is_deepspeed_enabled:
+            return self._wrap(None, self.trainer.model_wrapped)
         prepared = _innermost(self.trainer.optimizer)
         found = prepared.optimizer
         if isinstance(found, DiLoCoOptimizer):
@@ -134,9 +135,16 @@ class JoinedTrainer:
         try:
             return train(*arguments, **options)
         except BaseException:
-            if isinstance(optimizer := unwrapped(self.trainer.optimizer), DiLoCoOptimizer):
-                optimizer.close()
+            for optimizer in (self._optimizer, unwrapped(self.trainer.optimizer)):
+                if isinstance(optimizer, DiLoCoOptimizer):
+                    optimizer.close()
             raise
+
+    def _count_and_step(self, step: Callable[..., Any], /, model: Any, inputs: Any, *more: Any, **options: Any) -> Any:
+        """DeepSpeed steps at the end of the backward pass, before the Trainer has counted the batch."""
+        assert self._optimizer is not None
+        self._optimizer.add_tokens(self._tokens(inputs))
+        return step(model, inputs, *more, **options)
 
     # ---- checkpoints ----
 
@@ -147,6 +155,8 @@ class JoinedTrainer:
 
             outer = unwrapped(self.trainer.optimizer).outer_state()
             save_shards({"outer": outer}, checkpoint_id=Path(output_dir, _OUTER_STATE))
+        if self.trainer.is_deepspeed_enabled and self._optimizer is not None:
+            torch.save(self._optimizer.state_dict(), Path(output_dir, _RANK_STATE.format(self.trainer.args)))
         if self._loader is not None and self.trainer.args.should_save:
             Path(output_dir, _POSITION).write_text(json.dumps(self._loader.state_dict()))
 
@@ -156,8 +166,15 @@ class JoinedTrainer:
         if self._loader is not None and (position := Path(checkpoint, _POSITION)).exists():
             self._loader.load_state_dict(json.loads(position.read_text()))
             self._has_position = True
+        # DeepSpeed has loaded its groups already, and a new scheduler would leave its first rate in them.
+        groups = self.trainer.optimizer.param_groups if self.trainer.is_deepspeed_enabled else []
+        loaded = [dict(group) for group in groups]
         optimizer = self._joined()
+        for group, options in zip(groups, loaded, strict=True):
+            group.update(options)
         load(checkpoint)
+        if (own := Path(checkpoint, _RANK_STATE.format(self.trainer.args))).exists():
+            optimizer.load_state_dict(torch.load(own, map_location="cpu", weights_only=True))
         if (outer := Path(checkpoint, _OUTER_STATE)).exists():
             from torch.distributed.checkpoint.state_dict_loader import load as load_shards
 

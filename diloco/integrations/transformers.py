@@ -15,10 +15,11 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from diloco._errors import logger
+from diloco.integrations._around import around
 from diloco.integrations._finish import checked_limit, finish
 from diloco.integrations._missing import missing
 from diloco.integrations._share import Share, checked
-from diloco.integrations._trainer import JoinedTrainer, around, ranks_per_batch, refuse_unsupported, unwrapped
+from diloco.integrations._trainer import JoinedTrainer, ranks_per_batch, refuse_unsupported, unwrapped
 from diloco.metrics import flatten
 from diloco.optimizer import DiLoCoOptimizer
 
@@ -70,15 +71,23 @@ def join(
         **options: The keyword arguments of `Learner`.
 
     Raises:
-        ValueError: The Trainer uses DeepSpeed, FSDP1 or another set-up that docs/reference/stacks.md lists as refused.
+        ValueError: The Trainer uses FSDP1 or another set-up that docs/reference/stacks.md lists as refused. DeepSpeed's
+            features are checked when `train()` has made the engine.
     """
     refuse_unsupported(trainer)
+    plugin = trainer.accelerator.state.deepspeed_plugin if trainer.is_deepspeed_enabled else None
+    if plugin and schedule and "scheduler" in plugin.deepspeed_config:
+        raise ValueError("expected one schedule, got schedule= and a 'scheduler' in DeepSpeed's config; remove one")
     callback, share = DiLoCoCallback(finish_s=finish_s), checked(share)
     if any(isinstance(other, DiLoCoCallback) and other._joined for other in trainer.callback_handler.callbacks):
         raise ValueError("this Trainer has joined a run already; expected one join(), which holds for every train()")
     trainer.pop_callback(DiLoCoCallback)  # one that was added by hand would count every token a second time
 
-    def wrap(optimizer: Optimizer, model: Any) -> DiLoCoOptimizer:
+    def wrap(optimizer: Optimizer | None, model: Any) -> DiLoCoOptimizer:
+        if optimizer is None:
+            from diloco.integrations import deepspeed
+
+            return deepspeed.join(model, syncer, **options)
         return DiLoCoOptimizer(optimizer, model, syncer, **options)
 
     def load_best_model(load: Callable[[], None]) -> None:
@@ -147,6 +156,8 @@ class DiLoCoCallback(TrainerCallback):
         if state.num_input_tokens_seen == 0 and args.include_num_input_tokens_seen == "all":
             new = args.train_batch_size * args.world_size
             self._warn_of_samples()
+        if self._joined and self._joined.trainer.is_deepspeed_enabled:
+            return  # the batch was counted before its step
         self.optimizer.add_tokens(len(range(args.process_index, new // self._ranks_per_batch, args.world_size)))
 
     def _warn_of_samples(self) -> None:
@@ -213,7 +224,7 @@ class DiLoCoCallback(TrainerCallback):
 def _given_by_hand(args: TrainingArguments, optimizer: Optimizer | None) -> DiLoCoOptimizer:
     found = unwrapped(optimizer)
     if getattr(args, "deepspeed_plugin", None) is not None:
-        raise ValueError("a Trainer cannot be a learner with DeepSpeed. Use FSDP2 or DDP, and join(trainer, ...)")
+        raise ValueError("with DeepSpeed, expected join(trainer, ...) instead of a DiLoCoCallback added by hand")
     if not isinstance(found, DiLoCoOptimizer):
         raise TypeError(
             f"expected the Trainer's optimizer to be a DiLoCoOptimizer, got {type(found).__name__}; use "

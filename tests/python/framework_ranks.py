@@ -10,6 +10,7 @@ import torch.distributed as dist
 import transformers
 from accelerate import Accelerator, PartialState
 from accelerate.utils import DistributedType, FullyShardedDataParallelPlugin
+from deepspeed_on_cpu import deepspeed, zero_config
 from island_task import Here, full, program, say
 from lightning.pytorch import Callback, LightningModule
 from lightning.pytorch import Trainer as LightningTrainer
@@ -44,8 +45,9 @@ def decay(optimizer: torch.optim.Optimizer) -> torch.optim.lr_scheduler.LRSchedu
 
 
 def report(model: nn.Module, optimizer: Any, seen: list[int], folder: str) -> None:
-    sharded = any(type(p).__name__ == "DTensor" for p in optimizer.param_groups[0]["params"])
-    weights = {name: full(tensor) for name, tensor in model.state_dict().items()}
+    sharded = any(type(p).__name__ in ("DTensor", "Span") for p in optimizer.param_groups[0]["params"])
+    with deepspeed.zero.GatheredParameters(list(model.parameters())):
+        weights = {name: full(tensor).clone() for name, tensor in model.state_dict().items()}
     torch.save(weights, f"{folder}/weights-{Here.rank}.pt")
     stats = optimizer.stats()
     say("done", seen=seen, sharded=sharded, steps=stats["total_steps"], tokens=stats["total_tokens"])
@@ -80,6 +82,15 @@ def select_fsdp(trainer: Trainer, state_dict_type: str, version: int = 2) -> Non
     trainer.is_fsdp_enabled = True
 
 
+def with_deepspeed(how: str) -> dict[str, Any]:
+    auto = ("train_micro_batch_size_per_gpu", "gradient_accumulation_steps", "gradient_clipping")
+    config = zero_config(int(how[4]), **dict.fromkeys(auto, "auto"))
+    if how.endswith("configured"):
+        config["optimizer"] = {"type": "AdamW", "params": {"lr": "auto", "torch_adam": True}}
+        config["scheduler"] = {"type": "WarmupLR", "params": {"warmup_max_lr": "auto", "warmup_num_steps": 6}}
+    return {"deepspeed": config, "bf16": True, "warmup_steps": 6}
+
+
 @program
 def hugging_face(how: str, syncer: str, name: str, share: list[int], folder: str, resume: bool = False) -> None:
     """8 samples a step for one epoch; it evaluates, and saves after the fourth step."""
@@ -99,6 +110,7 @@ def hugging_face(how: str, syncer: str, name: str, share: list[int], folder: str
         use_cpu=True,
         disable_tqdm=True,
         ddp_backend="gloo" if Here.ranks > 1 else None,
+        **(with_deepspeed(how) if how.startswith("zero") else {}),
     )
     seen: list[int] = []
 
@@ -112,7 +124,9 @@ def hugging_face(how: str, syncer: str, name: str, share: list[int], folder: str
     if how.startswith("fsdp"):
         kind = "SHARDED_STATE_DICT" if how == "fsdp2_shards" else "FULL_STATE_DICT"
         select_fsdp(trainer, kind, version=int(how[4]))
-    learner = join(trainer, syncer, learner_id=name, share=tuple(share), schedule=decay)
+    assert trainer.is_deepspeed_enabled == how.startswith("zero")
+    options = {"recover": True} if how.endswith("configured") else {"schedule": decay}
+    learner = join(trainer, syncer, learner_id=name, share=tuple(share), **options)
     trainer.train(resume_from_checkpoint=f"{folder}/checkpoint-4" if resume else None)
     trainer.save_model(f"{folder}/final")
     report(trainer.model, learner.optimizer, seen, folder)

@@ -1,4 +1,4 @@
-"""The Trainers of transformers and Lightning on two ranks: replicated, sharded and tensor parallel."""
+"""The Trainers of transformers and Lightning on two ranks: replicated, sharded, tensor parallel and with DeepSpeed."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def warnings_of(job: Job) -> list[str]:
 @pytest.mark.parametrize(
     ("framework", "how"),
     [
-        *[("hugging_face", how) for how in ("ddp", "fsdp2", "loaded_fsdp2", "loaded_tp")],
+        *[("hugging_face", how) for how in ("ddp", "fsdp2", "loaded_fsdp2", "loaded_tp", "zero1", "zero2", "zero3")],
         *[("lightning", how) for how in ("ddp", "fsdp2", "tp")],
     ],
 )
@@ -66,15 +66,23 @@ def test_two_ranks_beside_one_process(start: Start, framework: str, how: str, tm
     if how.endswith("tp"):
         assert two[0]["seen"] == two.pop()["seen"]
     assert sorted(one["seen"] + [sample for rank in two for sample in rank["seen"]]) == list(range(SAMPLES))
-    for found in (weights_in(folders["one"]), weights_in(folders["two"]), weights_in(folders["two"], 1)):
+    assert_equal(weights_in(folders["one"]), merged)
+    if how.startswith("zero"):
+        merged = {name: values.bfloat16() for name, values in merged.items()}
+    for found in (weights_in(folders["two"]), weights_in(folders["two"], 1)):
         assert_equal(found, merged)
     if framework == "hugging_face":
         assert_equal(load_file(folders["two"] / "final" / "model.safetensors"), merged)
     assert warnings_of(jobs[0]) + warnings_of(jobs[1]) == []
 
 
-@pytest.mark.parametrize("framework", ["hugging_face", "lightning"])
-@pytest.mark.parametrize("how", ["ddp", "fsdp2", "fsdp2_shards"])
+@pytest.mark.parametrize(
+    ("framework", "how"),
+    [
+        *[("hugging_face", how) for how in ("ddp", "fsdp2", "fsdp2_shards", "zero2_configured", "zero3")],
+        *[("lightning", how) for how in ("ddp", "fsdp2", "fsdp2_shards")],
+    ],
+)
 def test_a_resumed_island_ends_as_the_uninterrupted_one(start: Start, framework: str, how: str, tmp_path: Path) -> None:
     """A new run from the checkpoint of step 4 of 6. One learner and outer SGD with lr 1 leave the training as it is."""
 

@@ -319,10 +319,6 @@ def test_a_gradient_scaler_steps_the_wrapper(nobody: str, tmp_path: Path) -> Non
 
 def test_the_trainer_refuses_by_name(nobody: str, tmp_path: Path) -> None:
     join = diloco.integrations.transformers.join
-    trainer = hf_trainer(Model(), tmp_path)
-    trainer.is_deepspeed_enabled = True  # what deepspeed= sets; the library itself is no dependency of the tests
-    with pytest.raises(ValueError, match=r"cannot be a learner with DeepSpeed.*Use FSDP2"):
-        join(trainer, nobody)
     for optim in ("lomo", "galore_adamw_layerwise"):
         with pytest.raises(ValueError, match=f"cannot be a learner with optim='{optim}'"):
             join(hf_trainer(Model(), tmp_path, optim=optim), nobody)

@@ -1,0 +1,13 @@
+"""Hooks for the objects of libraries that offer none."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+
+def around(owner: Any, method: str, function: Callable[..., Any]) -> None:
+    """From now on `owner.method(...)` is `function(the former method, ...)`. Other objects of its class stay as is."""
+    former = getattr(owner, method)
+    setattr(owner, method, functools.update_wrapper(functools.partial(function, former), former))
