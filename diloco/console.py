@@ -1,4 +1,4 @@
-"""Lines for people, in the manner of torchtitan."""
+"""Lines for people who watch a training run."""
 
 from __future__ import annotations
 

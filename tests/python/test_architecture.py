@@ -40,6 +40,11 @@ def test_the_library_imports_no_tool_and_no_tool_imports_the_command_line():
     assert not [(a, b) for a, b in arrows if within(b, ["diloco.cli"]) and not within(a, ABOVE_THE_LIBRARY[:2])]
 
 
+def test_only_the_integrations_name_deepspeed_and_torchtitan():
+    naming = [name for name, file in FILES.items() if re.search("deepspeed|torchtitan", file.read_text(), re.I)]
+    assert naming and not [name for name in naming if not within(name, ["diloco.integrations"])]
+
+
 def test_there_is_no_import_cycle():
     TopologicalSorter({module: set(imports(module)) for module in FILES}).prepare()  # CycleError names it
 

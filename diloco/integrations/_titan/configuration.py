@@ -1,0 +1,57 @@
+"""Which configurations can be a learner, and where each learner writes."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any
+
+from torchtitan.tools import filesystem
+from torchtitan.trainer import Trainer
+
+from diloco._errors import logger
+from diloco.config import variable
+
+
+def refuse_unsupported(config: Any) -> None:
+    kind = type(config)._owner
+    if kind is not Trainer:
+        what = f"{kind.__name__}. Choose a configuration of torchtitan's own Trainer"
+    elif config.parallelism.pipeline_parallel_degree > 1:
+        what = "pipeline parallelism. Pass --parallelism.pipeline_parallel_degree 1"
+    elif config.checkpoint.create_seed_checkpoint:
+        what = "checkpoint.create_seed_checkpoint, which does not train. Run that with torchtitan.train"
+    elif config.comm.mode != "default":
+        what = f"comm.mode={config.comm.mode}. Pass --comm.mode default"
+    else:
+        return
+    raise ValueError(f"torchtitan cannot be a learner with {what}")
+
+
+def use_own_folders(config: Any) -> None:
+    """The learner's directory replaces the default folder, and a folder that the user chose gets one per learner."""
+    name, own = variable("DILOCO_LEARNER_ID"), variable("DILOCO_LEARNER_DIR")
+    if not name:
+        raise ValueError(
+            "expected DILOCO_LEARNER_ID, which keeps the learners' checkpoints apart; set it, or use diloco launch"
+        )
+
+    def apart(folder: str) -> str:
+        return folder if own and Path(folder).is_relative_to(own) else str(filesystem.join(folder, name))
+
+    checkpoint = config.checkpoint
+    common = filesystem.join(config.dump_folder, checkpoint.folder)
+    is_default = config.dump_folder == Trainer.Config.__dataclass_fields__["dump_folder"].default
+    config.dump_folder = own if own and is_default else apart(config.dump_folder)
+    if os.path.isabs(checkpoint.folder) or filesystem.is_remote(checkpoint.folder):
+        checkpoint.folder = apart(checkpoint.folder)
+    now = filesystem.join(config.dump_folder, checkpoint.folder)
+    would_load = checkpoint.enable and not checkpoint.initial_load_path and now != common and filesystem.isdir(common)
+    if would_load and any(entry.startswith("step-") for entry in filesystem.listdir(common)):
+        logger.warning(
+            "[%s] the checkpoints in %s are not loaded, because this learner keeps its own in %s. To start a run from "
+            "one of them, pass it as --checkpoint.initial_load_path",
+            name,
+            common,
+            now,
+        )

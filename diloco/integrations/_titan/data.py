@@ -1,0 +1,47 @@
+"""torchtitan's loaders divide the data among data-parallel ranks, so the ranks of all learners are numbered through."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from diloco._errors import logger
+from diloco.config import variable
+from diloco.data import share
+
+
+def data_ranks(given: str | None, ranks: int) -> tuple[int, int]:
+    """The number of the first of this learner's `ranks`, and how many the run has. `given` is --data-ranks."""
+    index, count = tuple.__iter__(share())  # without the warning that other sites have the same numbers
+    if given is None:
+        if variable("DILOCO_SITE"):
+            raise ValueError(
+                "in a run with several sites torchtitan would give each site the same data. Expected --data-ranks "
+                "FIRST/TOTAL among its arguments: TOTAL counts the data-parallel ranks of all sites, also of those "
+                f"that join later, and this site takes {count * ranks} of them from FIRST on"
+            )
+        if not variable("DILOCO_SHARE"):
+            logger.warning("this learner reads all the data; beside other learners, set DILOCO_SHARE=INDEX/COUNT")
+        return index * ranks, count * ranks
+    found = re.fullmatch(r"([0-9]+)/([0-9]+)", given)
+    if not found or int(found[1]) + count * ranks > int(found[2]):
+        raise ValueError(
+            f"--data-ranks: expected FIRST/TOTAL with room for this site's {count * ranks} data-parallel ranks, such "
+            f"as 0/{2 * count * ranks}; got {given!r}"
+        )
+    return int(found[1]) + index * ranks, int(found[2])
+
+
+class Position:
+    """The trainer's counters and its place in the data, for snapshots and stops. A later checkpoint wins."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"trainer": self._trainer.state_dict(), "data": self._trainer.dataloader.state_dict()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        if state["trainer"]["step"] > self._trainer.step:
+            self._trainer.dataloader.load_state_dict(state["data"])
+            self._trainer.load_state_dict(state["trainer"])

@@ -1,0 +1,130 @@
+"""torchtitan's Trainer as a learner. Its own loop runs, and its checkpoints keep their format."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
+from typing import Any
+
+from torchtitan.components.checkpointer.base import DATALOADER
+from torchtitan.trainer import Trainer
+
+from diloco._errors import logger
+from diloco.integrations._around import around
+from diloco.integrations._finish import finish
+from diloco.integrations._titan.checkpoints import load_newest
+from diloco.integrations._titan.data import Position, data_ranks
+from diloco.learner import runtime_of
+from diloco.metrics import flatten
+from diloco.optimizer import DiLoCoOptimizer
+from diloco.recovery.trained import tokens_of_earlier_lives
+
+
+class LearnerTrainer(Trainer):
+    """`step` counts this learner's own steps. The learning rate and the end follow the tokens of the whole run."""
+
+    optimizers: Any  # torchtitan's container, which is wrapped once the checkpoint is loaded
+    step: int
+    ntokens_seen: int
+
+    def __init__(self, config: Any, given_ranks: str | None) -> None:
+        # The last checkpoint is always written, because torchtitan cannot load the launcher's export.
+        self._checkpoints, config.checkpoint.enable = config.checkpoint.enable, True
+        super().__init__(config)
+        self._saved_last, self._steps_to_skip = False, 0
+        mesh = self.parallel_dims.get_optional_mesh("batch")
+        rank, ranks = (0, 1) if mesh is None else (mesh.get_local_rank(), mesh.size())
+        first, total = data_ranks(given_ranks, ranks)
+        training = config.training
+        self._rank_tokens = training.local_batch_size * training.seq_len * self.gradient_accumulation_steps
+        self._step_tokens = self._rank_tokens * ranks
+        self._configured_tokens = self._rank_tokens * total * training.steps
+        self.dataloader = self.checkpointer.states[DATALOADER] = config.dataloader.build(
+            dp_rank=first + rank,
+            dp_world_size=total,
+            tokenizer=self.tokenizer,
+            seq_len=training.seq_len,
+            local_batch_size=training.local_batch_size,
+            snapshot_every_n_steps=self.gradient_accumulation_steps,  # a run's snapshot may come at any step
+        )
+        around(self.checkpointer, "load", self._load_and_join)
+        around(self.checkpointer, "save", self._save)
+        around(self.metrics_processor, "log", self._log)
+
+    def _load_and_join(self, load: Callable[[int], bool], step: int = -1) -> bool:
+        loaded = self._checkpoints and (load_newest(self.checkpointer, load) if step == -1 else load(step))
+        patience_s = self.config.comm.init_timeout_seconds / 3  # the ranks that wait for rank 0 fail at that timeout
+        self.optimizers = DiLoCoOptimizer(
+            self.optimizers, self.model_parts[0], tokens=self._tokens, join_timeout_s=patience_s
+        )
+        runtime = runtime_of(self.optimizers.learner)
+        self._context = context = runtime.context
+        runtime.resumed(self.step)
+        self.optimizers.recover(own={"position": Position(self)}, patience_s=patience_s)
+        self._catch_up(context.of_leader(lambda: tokens_of_earlier_lives(context)))
+        runtime.resumed(self.step)
+        if context.rank == 0 and not self.optimizers.learner.max_tokens:
+            context.warn(
+                f"the run has no token budget, so it ends after the {self._configured_tokens} tokens of "
+                "training.steps, and a learner's last checkpoint may lack the last steps of the others. For one final "
+                f"model, pass --max-tokens {self._configured_tokens} to diloco launch"
+            )
+        if context.rank == 0 and self.step > 0 and context.budget()[0] == 0:
+            context.warn(f"the checkpoint is at step {self.step} and the run is new, so the schedule begins again")
+        return bool(loaded)
+
+    def _catch_up(self, trained: int) -> None:
+        """The run has the steps that this learner made after its stored position, so their data are skipped."""
+        seen_per_step = self._rank_tokens // self.parallel_dims.cp
+        self._steps_to_skip = steps = max(0, trained // self._step_tokens - self.ntokens_seen // seen_per_step)
+        if steps:
+            logger.info("[%s] skips the data of %d steps after step %d", self._context.learner_id, steps, self.step)
+        self.step += steps
+        self.ntokens_seen += steps * seen_per_step
+
+    def batch_generator(self, data_iterable: Iterable[Any]) -> Any:
+        skipped = self._steps_to_skip * self.gradient_accumulation_steps
+        return super().batch_generator(islice(data_iterable, skipped, None))
+
+    def _tokens(self) -> int:
+        return int(self._step_tokens) if self._context.rank == 0 else 0
+
+    def _scheduled_step(self) -> int:
+        """The step of the configuration that the run has reached. It is the same on all ranks."""
+        tokens, budget = self._context.budget()
+        return int(self.config.training.steps * tokens // (budget or self._configured_tokens))
+
+    def should_continue_training(self) -> bool:
+        """It reads the progress once for the next step, since more tokens may be reported at any moment."""
+        step = self._scheduled_step()
+        if self._context.closed or step >= self.config.training.steps:
+            return False
+        for scheduler in self.lr_schedulers:
+            scheduler.last_epoch, scheduler.optimizer._opt_called = step - 1, True  # or torch warns of the order
+        self.lr_schedulers.step()
+        return True
+
+    def train_step(self, data_iterator: Iterator[Any]) -> None:
+        super().train_step(data_iterator)
+        if self._scheduled_step() >= self.config.training.steps:
+            finish(self.optimizers, self.model_parts[0], None)
+
+    def train(self) -> None:
+        super().train()
+        if not self._saved_last:  # the data ran out, or the others spent the budget between two steps
+            self.checkpointer.maybe_wait_for_staging()
+            finish(self.optimizers, self.model_parts[0], None)
+            self.checkpointer.save(self.step)
+
+    def _save(self, save: Callable[..., bool], curr_step: int, last_step: bool = False) -> bool:
+        self._saved_last = last_step = self._context.closed
+        return (self._checkpoints or last_step) and save(curr_step, last_step=last_step)
+
+    def _log(self, log: Callable[..., None], step: int, loss: float, *more: Any, extra_metrics: dict[str, Any]) -> None:
+        self.optimizers.report_loss(loss)
+        log(step, loss, *more, extra_metrics=extra_metrics | flatten(self.optimizers.stats()))
+
+    def close(self) -> None:
+        if isinstance(self.optimizers, DiLoCoOptimizer):
+            self.optimizers.close()
+        super().close()

@@ -1,0 +1,41 @@
+"""Runs a torchtitan configuration as a learner. It takes the arguments of `torchtitan.train`:
+
+diloco launch --preset pretrain --max-tokens 1e11 --module diloco.integrations.torchtitan --module llama3 --config ...
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+from contextlib import closing
+
+import torch.distributed as dist
+
+from diloco.integrations._missing import require_series
+
+require_series("torchtitan", "0.3")
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    from torchtitan.config import ConfigManager
+    from torchtitan.observability.structured_logger import init_structured_logger
+    from torchtitan.tools.logging import init_logger
+
+    from diloco.integrations._titan.configuration import refuse_unsupported, use_own_folders
+    from diloco.integrations._titan.trainer import LearnerTrainer
+
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    parser.add_argument("--data-ranks", metavar="FIRST/TOTAL")
+    ours, theirs = parser.parse_known_args(arguments)
+    init_logger()
+    config = ConfigManager().parse_args(theirs)
+    refuse_unsupported(config)
+    use_own_folders(config)
+    init_structured_logger("training", output_dir=config.dump_folder, enable=config.debug.enable_structured_logging)
+    with closing(LearnerTrainer(config, ours.data_ranks)) as trainer:
+        trainer.train()
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()

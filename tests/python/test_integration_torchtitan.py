@@ -1,0 +1,200 @@
+"""The real torchtitan under diloco launch. Only forks import it, after the work-arounds of torchtitan_on_cpu.py."""
+
+import json
+import os
+import signal
+import sys
+from importlib import import_module, metadata
+
+import pytest
+import torch
+from launch import forks
+from launched import events, logs, until
+from safetensors.torch import load_file
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+from tokenizers import Tokenizer, models, pre_tokenizers
+from warm_starts import relayed_to
+
+import diloco
+from diloco.integrations._titan.data import data_ranks
+
+MODULE, ON_CPU, LENGTH = "diloco.integrations.torchtitan", "torchtitan_on_cpu", 16
+PRETRAIN = ("--preset", "pretrain", "--setting", "sync_every=4", "--setting", "num_fragments=2")
+pytestmark = pytest.mark.timeout(600)
+
+
+class Run:
+    def __init__(self, program, folder):
+        self.program, self.folder, self.out = program, folder, folder / "run"
+        tokenizer = Tokenizer(models.WordLevel({str(word): word for word in range(2000)}, "0"))
+        tokenizer.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+        tokenizer.add_special_tokens(["<s>", "</s>"])
+        tokenizer.save(str(folder / "tokenizer.json"))
+        (folder / "tokenizer_config.json").write_text(json.dumps({"bos_token": "<s>", "eos_token": "</s>"}))
+
+    def arguments(self, config):
+        return ["--module", ON_CPU, "--hf_assets_path", self.folder, "--config", *config.split()]
+
+    def launch(self, options, config):
+        words = [*PRETRAIN, *options.split(), "--out", self.out, "--module", MODULE, *self.arguments(config)]
+        self.launcher = self.program("launch", *words, module="diloco", cwd=self.folder)
+
+    def fork(self, *words, **options):
+        return self.program(*words, forks=forks(ON_CPU), cwd=self.folder, **options)
+
+    def until(self, holds):
+        until(lambda: holds() or not self.launcher.running, lambda: logs(self.out), 300)
+        assert holds(), logs(self.out)
+
+    def end(self):
+        assert self.launcher.wait(300) == 0, self.launcher.tail() + logs(self.out)
+
+    def status(self):
+        return diloco.status((self.out / "address").read_text().strip())
+
+    def own(self, learner):
+        return self.out / "learners" / f"learner-{learner}"
+
+    def steps(self, learner, rank=0):
+        file = self.own(learner) / f"steps-{rank}"
+        return [json.loads(line) for line in file.read_text().split("\n")[:-1]] if file.exists() else []
+
+    def hold(self, learner, step):
+        (file := self.folder / f"hold-learner-{learner}-{step}").touch()
+        return file
+
+    def assert_last_checkpoint_is_global(self, learner, config):
+        last = self.own(learner) / "checkpoint" / f"step-{self.steps(learner)[-1]['step']}"
+        config += f" --checkpoint.enable --checkpoint.initial_load_path {last} --dump_folder {self.folder}"
+        plain = self.fork(*self.arguments(config), code=f"import sys, {ON_CPU}; {ON_CPU}.load(*sys.argv[1:])")
+        assert plain.wait() == 0, plain.tail()
+        loaded, merged = torch.load(self.folder / "loaded.pt"), load_file(self.out / "model.safetensors")
+        torch.testing.assert_close({name: loaded[name] for name in merged}, merged, rtol=0, atol=0)
+        return merged
+
+
+@pytest.fixture
+def run(program, tmp_path, monkeypatch):
+    with relayed_to(forks(ON_CPU)) as variables:
+        for name, value in variables.items():
+            monkeypatch.setenv(name, value)
+        yield Run(program, tmp_path)
+
+
+@pytest.mark.parametrize(("model", "parallel"), [("llama3", ""), ("experts", "--parallelism.expert_parallel_degree 2")])
+def test_two_sharded_learners_survive_a_kill(run, model, parallel):
+    steps, holds = 44, [run.hold(0, 1), run.hold(1, 1), run.hold(0, 13), run.hold(1, 10)]
+    config = f"{model} {parallel} --training.steps 1000 --lr_scheduler.warmup_steps 200 --metrics.enable_tensorboard"
+    run.launch(f"--ranks 2 --max-tokens {steps * 2 * LENGTH}", f"{config} --checkpoint.enable --checkpoint.interval 6")
+    run.until(lambda: run.steps(0) and run.steps(1))
+    holds[0].unlink(), holds[1].unlink()
+    run.until(lambda: (len(run.steps(0)), len(run.steps(1)), len(run.steps(1, 1))) == (13, 10, 10))
+    run.until(lambda: run.status()["trained"]["learner-1"] >= 8 * 2 * LENGTH and run.status()["rounds_merged"])
+    os.kill(run.steps(1)[-1]["pid"], signal.SIGKILL)
+    holds[3].unlink()
+    run.until(lambda: len(run.steps(1)) > 10)
+    holds[2].unlink()
+    run.end()
+
+    again = run.steps(1)[10]
+    assert again["step"] in (9, 10), "an island reports its tokens a step late"
+    assert again["adam_step"] >= 13, "the donor's moments are newer than those of the checkpoint"
+    for learner in range(2):
+        for rank in range(2):
+            rows = run.steps(learner, rank)
+            assert [row["document"] for row in rows] == [[2 * learner + rank, row["step"] - 1] for row in rows]
+            for row in rows:
+                factor = min(row["progress"] / 0.2, (1 - row["progress"]) / 0.8)
+                assert row["lr"] / 8e-4 == pytest.approx(factor, abs=0.006)
+        merged = run.assert_last_checkpoint_is_global(learner, model)
+    assert sum(run.steps(learner)[-1]["step"] for learner in range(2)) >= steps
+    assert model == "llama3" or merged["layers.0.moe.expert_bias_E"].any()
+    board = EventAccumulator(str(next(run.own(0).glob("tb/*")))).Reload()
+    losses = [event.value for event in board.Scalars("loss_metrics/global_avg_loss")]
+    assert losses[-1] < 0.7 * losses[0]
+    assert board.Scalars("sync/contributions_merged")[-1].value > 0
+
+
+@pytest.mark.parametrize(("model", "experts"), [("llama3", 1), ("experts", 2)])
+def test_tensor_parallel_ranks_count_their_batch_once(run, model, experts):
+    """With FSDP2 and gradient accumulation, and with neither a budget nor checkpoints."""
+    parallel = f"--parallelism.tensor_parallel_degree 2 --parallelism.expert_parallel_degree {experts}"
+    run.launch("--learners 1 --ranks 4", f"{model} {parallel} --training.steps 4 --training.global_batch_size 4")
+    run.end()
+    steps = run.steps(0)[-1]["step"]
+    assert steps in (4, 5), "an island reports its tokens a step late"
+    assert max(one["to"] for merge in events(run.out, "merge") for one in merge["members"]) == steps * 4 * LENGTH
+    assert [run.steps(0, rank)[0]["document"] for rank in range(4)] == [[0, 0], [0, 0], [1, 0], [1, 0]]
+    assert f"pass --max-tokens {4 * 4 * LENGTH}" in (run.out / "logs" / "learner-0.log").read_text()
+    run.assert_last_checkpoint_is_global(0, model)
+
+
+def test_a_lone_learner_continues_from_its_checkpoint_and_from_a_stop(run):
+    hold, config = run.hold(0, 6), "llama3 --checkpoint.enable --checkpoint.interval 3 --dataloader.num_workers 1"
+    config += " --checkpoint.last_save_model_only"
+    run.launch(f"--learners 1 --max-tokens {8 * LENGTH}", config)
+    run.until(lambda: len(run.steps(0)) == 6)
+    run.until(lambda: run.status()["trained"]["learner-0"] == 5 * LENGTH and run.status()["rounds_merged"])
+    os.kill(run.steps(0)[-1]["pid"], signal.SIGKILL)
+    hold.unlink()
+    run.end()
+    run.launch(f"--learners 1 --max-tokens {12 * LENGTH}", config)
+    run.end()
+    rows = run.steps(0)[6:]
+    assert len({row["pid"] for row in rows}) == 2
+    found = [(row["step"], row["document"][1], row["adam_step"]) for row in rows]
+    assert found == [(step, step - 1, step - 3) for step in range(6, 6 + len(rows))]
+
+
+CONFIGURATIONS = """
+import os, pytest, torchtitan_on_cpu
+from unittest import mock
+from diloco.integrations._titan.configuration import refuse_unsupported, use_own_folders
+from diloco.integrations.torchtitan import main
+
+for words, text in [
+    ("--parallelism.pipeline_parallel_degree 2", "with pipeline parallelism"),
+    ("--checkpoint.create_seed_checkpoint", "with checkpoint.create_seed_checkpoint"),
+    ("", "expected DILOCO_LEARNER_ID"),
+]:
+    with pytest.raises(ValueError, match=text):
+        main(f"--module torchtitan_on_cpu --config llama3 {words}".split())
+config = torchtitan_on_cpu.llama3()
+with mock.patch.object(type(config), "_owner", type("Flux", (), {})), pytest.raises(ValueError, match="with Flux"):
+    refuse_unsupported(config)
+os.environ.update(DILOCO_LEARNER_ID="a", DILOCO_LEARNER_DIR="/run/a")
+os.makedirs("outputs/saved/step-0")
+for given, expected in [
+    (("./outputs", "saved"), ("/run/a", "saved")),
+    (("/run/a/titan", "/big"), ("/run/a/titan", "/big/a")),
+    (("/big", "saved"), ("/big/a", "saved")),
+]:
+    config = torchtitan_on_cpu.llama3()
+    config.checkpoint.enable, config.dump_folder, config.checkpoint.folder = True, *given
+    use_own_folders(config)
+    assert (config.dump_folder, config.checkpoint.folder) == expected
+"""
+
+
+def test_refusals_and_folders(run):
+    checks = run.fork(code=CONFIGURATIONS)
+    assert checks.wait() == 0, checks.tail()
+    assert "./outputs/saved are not loaded" in checks.tail()
+
+
+def test_sites_must_say_which_data_are_theirs(monkeypatch):
+    monkeypatch.setenv("DILOCO_SHARE", "1/2")
+    assert data_ranks(None, 4) == (4, 8)
+    monkeypatch.setenv("DILOCO_SITE", "lyon")
+    assert data_ranks("6/14", 4) == (10, 14)
+    for wrong in (None, "7/14", "6"):
+        with pytest.raises(ValueError, match="--data-ranks"):
+            data_ranks(wrong, 4)
+
+
+@pytest.mark.parametrize("library", ["torchtitan", "deepspeed"])
+def test_other_versions_are_refused(library, monkeypatch):
+    monkeypatch.delitem(sys.modules, f"diloco.integrations.{library}", raising=False)
+    monkeypatch.setattr(metadata, "version", lambda _: "0.30.0")
+    with pytest.raises(ImportError, match=f"got {library} 0.30.0; run: pip install"):
+        import_module(f"diloco.integrations.{library}")
