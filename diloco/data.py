@@ -8,16 +8,17 @@ from __future__ import annotations
 import operator
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
-from itertools import count, islice
-from typing import Any, Generic, Literal, NamedTuple, TypeAlias, TypeVar
+from itertools import islice
+from typing import Any, Literal
 
 import torch.distributed as dist
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Sampler, default_collate
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Sampler
 
 from diloco._arguments import index_and_count
+from diloco._data.cutter import Cutter, Position
 from diloco._data.leased_steps import LeasedSteps
 from diloco._data.sites import SiteCount, SiteShare, fixed_or_leased
+from diloco._data.stream import Stream
 from diloco._errors import logger
 from diloco._learner.runtime import Runtime, owner_of
 from diloco.collective import CollectiveLearner
@@ -28,8 +29,6 @@ from diloco.recovery.trained import tokens_of_earlier_lives, tokens_of_this_life
 
 __all__ = ["ShareLoader", "share"]
 
-_T = TypeVar("_T")
-_Position: TypeAlias = tuple[int, int]  # the epoch, and how many samples of the share the ranks have taken in it
 _MEASURED_BATCHES = 32
 _PREVIEWS = 4  # Scripts and frameworks look at a first batch before there is a learner to lease it.
 
@@ -69,10 +68,9 @@ class ShareLoader:
     only a saved position notices another dataset, or knows what was read while the syncer was away.
 
     Args:
-        dataset: a map-style or an iterable dataset, the same on all learners. Every rank reads all of an iterable one
-            and keeps its own samples, so it must yield the same order everywhere. Its `set_epoch` is called if it has
-            one, `shuffle` does not apply to it, and at most one worker reads it. Resuming reads it up to the
-            position. If that is too slow, give each learner its own files and pass `share=(0, 1)`.
+        dataset: a map-style or an iterable dataset, the same on all learners. An iterable one must yield the same order
+            everywhere, and `shuffle` does not apply to it. Its `set_epoch()`, `state_dict()` and `shard()` are used if
+            it has them, and all ranks loop over it together. docs/guides/data.md gives the limits.
         share: `(index, count)`, this learner's number, from 0, and the number of learners, or `"lease"`.
         batch_size: samples in a batch of one rank.
         shuffle: whether each epoch has a new random order. Give all learners the same value.
@@ -81,6 +79,7 @@ class ShareLoader:
         ranks: `(rank, count)` among the data-parallel ranks of this learner. The default is that of the default process
             group. Ranks that compute on the same batch (tensor or pipeline parallel) pass the same rank.
         name: tells the leased datasets of a run apart, if it has several. It may have 16.
+        per_rank: states that an iterable dataset divides itself among the ranks, so that the loader does not.
         **options: passed on to DataLoader, such as `collate_fn`, `num_workers` and `pin_memory`.
     """
 
@@ -95,6 +94,7 @@ class ShareLoader:
         drop_last: bool = False,
         ranks: tuple[int, int] | None = None,
         name: str = "",
+        per_rank: bool = False,
         **options: Any,
     ) -> None:
         if not isinstance(batch_size, int) or batch_size < 1:
@@ -109,26 +109,23 @@ class ShareLoader:
         self._share = (0, 1) if share == "lease" else share
         self._ranks = None if ranks is None else index_and_count("ranks", ranks)
         self._shuffle, self._seed, self._drop_last = bool(shuffle), operator.index(seed), drop_last
-        self._is_stream = isinstance(dataset, IterableDataset)
-        if self._is_stream and share == "lease":
+        is_stream = isinstance(dataset, IterableDataset)
+        if is_stream and share == "lease":
             raise ValueError(
                 "leases, which share() stands for in a run with several sites, expected a map-style dataset, got an "
                 "iterable one. Pass share=(index, count) among the learners of all sites, or give each learner files "
                 "of its own and pass share=(0, 1)"
             )
-        if self._is_stream and options.get("num_workers", 0) > 1:
-            logger.warning(
-                "an iterable dataset is read by one worker, not by %d: its order, and so the shares, would depend on "
-                "the number of workers. To read in parallel, give each learner files of its own",
-                options["num_workers"],
-            )
-            options["num_workers"] = 1
-        if not self._is_stream and len(dataset) < self._share[1]:
+        if per_rank and not is_stream:
+            raise ValueError("per_rank: expected an iterable dataset, got a map-style one; give all ranks the whole")
+        if not is_stream and len(dataset) < self._share[1]:
             raise ValueError(f"expected a sample for each of {self._share[1]} shares, got {len(dataset)} samples")
         self._options = options
+        self._stream = Stream(dataset, self._share, per_rank, options) if is_stream else None
+        self._per_rank = per_rank
         self._sampler = _Indices()
-        self._loader = None if self._is_stream else DataLoader(dataset, batch_sampler=self._sampler, **options)
-        self._position: _Position = (0, 0)
+        self._loader = None if is_stream else DataLoader(dataset, batch_sampler=self._sampler, **options)
+        self._position: Position = (0, 0)
         self._previous = self._position  # before the last batch
         self._leased = LeasedSteps(name, len(dataset), self._shuffle, self._seed) if share == "lease" else None
         self._previews = 0
@@ -141,6 +138,8 @@ class ShareLoader:
     @property
     def epoch(self) -> int:
         """The epoch of the next batch, from 0."""
+        if self._stream:
+            return self._stream.position.epoch
         return self._leased.epoch if self._leased else self._position[0]
 
     @property
@@ -155,11 +154,16 @@ class ShareLoader:
                 "a loader that leases its samples has no len(), because its part of an epoch depends on the other "
                 "learners. Use len(loader.dataset), or follow the token budget with diloco.ProgressLR"
             )
+        if self._per_rank:
+            raise TypeError("a loader with per_rank=True has no len(), because the other ranks' lengths are unknown")
         return self._cutter().batches(self._size())
 
     def __iter__(self) -> Iterator[Any]:
         if self._leased:
             yield from self._leased_batches(self._leased)
+            return
+        if self._stream:
+            yield from self._stream.rest_of_epoch(self._cutter())
             return
         for after, _, batch in self._batches(self._position):
             self._previous, self._position = self._position, after
@@ -167,6 +171,8 @@ class ShareLoader:
 
     def state_dict(self) -> dict[str, Any]:
         """The position in the share. It is the same on all ranks, and loads at any number of ranks and batch size."""
+        if self._stream:
+            return self._order() | self._stream.position.saved()
         return self._order() | self._leased.state() if self._leased else self._state(self._position)
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
@@ -174,7 +180,7 @@ class ShareLoader:
 
         A loader that leases also takes the position of a fixed share, and assumes that all shares had come as far.
         """
-        if self._leased and "position" in state_dict:
+        if self._leased and isinstance(state_dict.get("position"), int):
             samples = len(self.dataset)
             read = state_dict["epoch"] * samples + min(samples, state_dict["position"] * state_dict["share"][1])
             state_dict = {**state_dict, "share": "lease", "read": [0, read] if read else []}
@@ -186,6 +192,8 @@ class ShareLoader:
                 )
         if self._leased:
             self._leased.load(state_dict)
+        elif self._stream:
+            self._stream.load(state_dict)
         else:
             self._previous = self._position = (int(state_dict["epoch"]), int(state_dict["position"]))
 
@@ -223,8 +231,11 @@ class ShareLoader:
             raise ValueError("resume: collective mode has no syncer that counts tokens; load the loader's state_dict()")
         samples = runtime_of(member).context.of_leader(lambda: self._samples_trained(member, tokens))
         if samples:
-            per_epoch = None if self._is_stream else self._cutter().used(self._size())
-            self._previous = self._position = divmod(samples, per_epoch) if per_epoch else (0, samples)
+            if self._stream:
+                self._stream.start_after(samples)
+            else:
+                per_epoch = self._cutter().used(self._size())
+                self._previous = self._position = divmod(samples, per_epoch) if per_epoch else (0, samples)
             logger.info("[%s] continues its share of the data after %d samples", member.learner_id, samples)
         return samples
 
@@ -274,7 +285,8 @@ class ShareLoader:
             return 0
         if not callable(tokens):
             return round(trained / tokens)
-        seen = [(tokens(batch), samples) for _, samples, batch in islice(self._batches((0, 0)), _MEASURED_BATCHES)]
+        first = self._stream.preview(self._cutter()) if self._stream else (one[1:] for one in self._batches((0, 0)))
+        seen = [(tokens(batch), samples) for samples, batch in islice(first, _MEASURED_BATCHES)]
         mean = sum(n for n, _ in seen) / sum(samples for _, samples in seen)
         if not mean > 0:
             raise ValueError(f"tokens: expected a function that counts more than 0 tokens in {len(seen)} batches")
@@ -290,18 +302,22 @@ class ShareLoader:
     @property
     def moved(self) -> bool:
         """Whether anything but the first batch has been read, or a position has been set."""
+        if self._stream:
+            return self._stream.previous.moved
         return self._leased.samples_read > 0 if self._leased else self._previous != (0, 0)
 
     def state_before_last_batch(self) -> dict[str, Any]:
         """state_dict() for a caller that reads one batch ahead."""
+        if self._stream:
+            return self._order() | self._stream.previous.saved()
         return self._order() | self._leased.state(before_last=True) if self._leased else self._state(self._previous)
 
-    def _state(self, position: _Position) -> dict[str, Any]:
+    def _state(self, position: Position) -> dict[str, Any]:
         return self._order() | {"epoch": position[0], "position": position[1]}
 
     def _order(self) -> dict[str, Any]:
         """What decides which sample is at a position."""
-        if self._is_stream:
+        if self._stream:
             return {"share": list(self._share), "samples": None}
         share = "lease" if self._leased else list(self._share)
         return {"share": share, "samples": len(self.dataset), "shuffle": self._shuffle, "seed": self._seed}
@@ -309,18 +325,13 @@ class ShareLoader:
     def _size(self) -> int:
         return len(range(self._share[0], len(self.dataset), self._share[1]))
 
-    def _cutter(self) -> _Cutter:
-        return _Cutter(self.batch_size, *self.ranks, self._drop_last)
+    def _cutter(self) -> Cutter:
+        return Cutter(self.batch_size, *self.ranks, self._drop_last)
 
-    def _batches(self, start: _Position) -> Iterator[tuple[_Position, int, Any]]:
+    def _batches(self, start: Position) -> Iterator[tuple[Position, int, Any]]:
         """The rest of an epoch: for each batch the position after it, its number of samples, and the batch."""
         cutter = self._cutter()
-        if self._loader is None:
-            options: dict[str, Any] = self._options | {"collate_fn": _unchanged}
-            stream = _Stream(self.dataset, self._share, cutter, start, self._options.get("collate_fn"))
-            for (epoch, position), samples, batch in DataLoader(stream, batch_size=None, **options):
-                yield (epoch, position), samples, batch
-            return
+        assert self._loader is not None
         size = self._size()
         if not cutter.batches(size):
             raise cutter.no_batch(size)
@@ -336,55 +347,6 @@ class ShareLoader:
             yield cut.after, len(cut.samples), batch
 
 
-class _Cut(NamedTuple, Generic[_T]):
-    samples: list[_T]  # of this rank
-    after: _Position
-
-
-@dataclass(frozen=True)
-class _Cutter:
-    """Cuts a share into steps, and each step into one batch per rank."""
-
-    batch_size: int
-    rank: int
-    ranks: int
-    drop_last: bool
-
-    @property
-    def step(self) -> int:
-        return self.batch_size * self.ranks
-
-    def used(self, samples: int) -> int:
-        return samples - samples % self.step if self.drop_last else samples
-
-    def batches(self, samples: int) -> int:
-        return -(-self.used(samples) // self.step)
-
-    def cut(self, samples: Iterable[_T], start: _Position) -> Iterator[_Cut[_T]]:
-        source, (epoch, position) = iter(samples), start
-
-        def take() -> list[_T]:
-            taken = list(islice(source, self.step))
-            return taken[: self.used(len(taken))]
-
-        now = take()
-        while now:
-            following = take()
-            lacking = self.ranks - len(following)
-            if following and lacking > 0 and self.batch_size > 1:  # a rank without a last batch would block the others
-                now, following = now[:-lacking], now[-lacking:] + following
-            position += len(now)
-            own = now[self.rank :: self.ranks] or [now[self.rank % len(now)]]
-            yield _Cut(own, (epoch, position) if following else (epoch + 1, 0))
-            now = following
-
-    def no_batch(self, samples: int) -> ValueError:
-        return ValueError(
-            f"this share has {samples} samples; expected at least {self.step if self.drop_last else 1} for one step. "
-            "Use fewer shares, or smaller batches with drop_last"
-        )
-
-
 class _Indices(Sampler[list[int]]):
     """The batch sampler of a DataLoader that outlives an epoch, so that its workers can be persistent."""
 
@@ -395,38 +357,6 @@ class _Indices(Sampler[list[int]]):
 
     def __reduce__(self) -> tuple[type[_Indices], tuple[()]]:
         return _Indices, ()  # a generator cannot be pickled, and every loop sets a new one
-
-
-@dataclass
-class _Stream(IterableDataset[Any]):
-    """The batches of one rank from an iterable dataset. They carry their position, since a worker may make them."""
-
-    dataset: Any
-    share: tuple[int, int]
-    cutter: _Cutter
-    start: _Position
-    collate: Callable[[list[Any]], Any] | None
-
-    def __iter__(self) -> Iterator[tuple[_Position, int, Any]]:
-        epoch, position = self.start
-        while True:
-            if hasattr(self.dataset, "set_epoch"):
-                self.dataset.set_epoch(epoch)
-            read, cut = count(), None
-            own = islice(self.dataset, self.share[0], None, self.share[1])
-            counted = (sample for sample, _ in zip(own, read, strict=False))
-            for cut in self.cutter.cut(islice(counted, position, None), (epoch, position)):
-                yield cut.after, len(cut.samples), (self.collate or default_collate)(cut.samples)
-            if cut is not None:
-                return
-            size = next(read)  # the position is beyond this epoch, whose length is known only now
-            if not self.cutter.used(size):
-                raise self.cutter.no_batch(size)
-            epoch, position = epoch + 1, max(0, position - self.cutter.used(size))
-
-
-def _unchanged(batch: _T) -> _T:
-    return batch
 
 
 def _leasing_runtime(learner: DiLoCoOptimizer | Learner) -> Runtime:

@@ -61,13 +61,16 @@ class Meeting:
 
     def group(self, name: str, members: Sequence[int]) -> ProcessGroup:
         """Of those of the ranks, which alone call this, with the timeout of the group they met for."""
-        store, rank = PrefixStore(name, self._store), list(members).index(self.rank)
-        made = ProcessGroup(store, rank, len(members))
-        backend = dist.ProcessGroupGloo(store, rank, len(members), self._timeout)
-        backend._set_sequence_number_for_group()
-        made._set_default_backend(ProcessGroup.BackendType.GLOO)
-        made._register_backend(torch.device("cpu"), ProcessGroup.BackendType.GLOO, backend)
-        return made
+        return gloo_group(PrefixStore(name, self._store), list(members).index(self.rank), len(members), self._timeout)
+
+
+def gloo_group(store: dist.Store, rank: int, size: int, timeout: timedelta) -> ProcessGroup:
+    made = ProcessGroup(store, rank, size)
+    backend = dist.ProcessGroupGloo(store, rank, size, timeout)
+    backend._set_sequence_number_for_group()
+    made._set_default_backend(ProcessGroup.BackendType.GLOO)
+    made._register_backend(torch.device("cpu"), ProcessGroup.BackendType.GLOO, backend)
+    return made
 
 
 class _Patience:
@@ -88,12 +91,16 @@ class _Patience:
 def gather(group: ProcessGroup, value: Any) -> list[Any]:
     """Every rank's value, by rank: what JSON can say, in which there is no code. Tuples arrive as lists. Collective;
     RuntimeError if a rank is gone."""
-    data = torch.frombuffer(bytearray(json.dumps(value).encode()), dtype=torch.uint8)
+    return [json.loads(text) for text in gather_bytes(group, json.dumps(value).encode())]
+
+
+def gather_bytes(group: ProcessGroup, own: bytes) -> list[bytes]:
+    data = torch.frombuffer(bytearray(own), dtype=torch.uint8)
     sizes = [int(size) for size in _all_gather(group, torch.tensor([len(data)], device="cpu"))]
     padded = torch.zeros(max(sizes), dtype=torch.uint8, device="cpu")
     padded[: len(data)] = data
     rows = _all_gather(group, padded)
-    return [json.loads(row[:size].numpy().tobytes()) for row, size in zip(rows, sizes, strict=True)]
+    return [row[:size].numpy().tobytes() for row, size in zip(rows, sizes, strict=True)]
 
 
 def _all_gather(group: ProcessGroup, tensor: torch.Tensor) -> list[torch.Tensor]:

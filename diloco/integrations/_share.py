@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Literal, TypeAlias
 
+import torch.utils.data
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
@@ -41,23 +42,31 @@ def share_of(loader: Any, share: LoaderShare, seed: int, ranks: tuple[int, int])
             f"share= expected a DataLoader that batches its dataset in random or sequential order, got {why}. Give "
             "each learner a dataset of its own and pass share=False"
         )
-    shuffle = isinstance(loader.sampler, RandomSampler) or getattr(loader.sampler, "shuffle", False)
+    shuffle = _plain_type(loader.sampler) is RandomSampler or getattr(loader.sampler, "shuffle", False)
     options = {name: getattr(loader, name) for name in _OPTIONS}
     return ShareLoader(loader.dataset, share, loader.batch_size, shuffle=shuffle, seed=seed, ranks=ranks, **options)
 
 
+def _plain_type(one: object) -> type:
+    """torchdata's stateful classes count as torch's, since a ShareLoader keeps their state itself."""
+    kind = type(one)
+    if kind.__module__.startswith("torchdata.stateful_dataloader."):
+        return getattr(torch.utils.data, kind.__name__.removeprefix("Stateful"), kind)
+    return kind
+
+
 def _not_plain(loader: Any) -> str:
     """What a ShareLoader could not imitate, or ""."""
-    if type(loader) is not DataLoader:
+    if _plain_type(loader) is not DataLoader:
         return f"a {type(loader).__name__}"
-    if loader.batch_size is None or type(loader.batch_sampler) is not BatchSampler:
+    if loader.batch_size is None or _plain_type(loader.batch_sampler) is not BatchSampler:
         return "one with a batch_sampler or without a batch_size"
     if isinstance(loader.dataset, IterableDataset):
         return ""
     sampler: Any = loader.sampler
-    if type(sampler) not in (RandomSampler, SequentialSampler, DistributedSampler):
+    if _plain_type(sampler) not in (RandomSampler, SequentialSampler, DistributedSampler):
         return f"one with a {type(sampler).__name__}"
-    if type(sampler) is RandomSampler and (sampler.replacement or len(sampler) != len(loader.dataset)):  # type: ignore[arg-type]
+    if _plain_type(sampler) is RandomSampler and (sampler.replacement or len(sampler) != len(loader.dataset)):
         return "one whose RandomSampler has replacement or num_samples"
     return ""
 

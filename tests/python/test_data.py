@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 import torch
+from streams import Files, Remembering
 from torch.utils.data import IterableDataset
 from toys import small_model
 
@@ -30,7 +31,7 @@ class Stream(IterableDataset):
         return ((sample + self.epoch) % self.size for sample in range(self.size))
 
 
-KINDS = pytest.mark.parametrize("kind", [range, Stream], ids=["map", "iterable"])
+KINDS = pytest.mark.parametrize("kind", [range, Stream, Remembering, Files], ids=["map", "iterable", "state", "files"])
 
 
 def epoch(loader: ShareLoader) -> list[list[int]]:
@@ -61,7 +62,7 @@ def test_learners_of_any_shape_cover_every_epoch_once(kind: Any, size: int) -> N
             ranks = [epoch(loader) for loader in loaders]
             assert len({len(batches) for batches in ranks}) == 1  # or a rank would wait for the others forever
             assert all(1 <= len(batch) <= loaders[0].batch_size for batches in ranks for batch in batches)
-            assert kind is Stream or len(loaders[0]) == len(ranks[0])
+            assert kind is not range or len(loaders[0]) == len(ranks[0])
             seen += [sample for batches in ranks for sample in flat(batches)]
         assert sorted(seen) == list(range(size))
         orders.append(seen)
@@ -100,7 +101,7 @@ def test_a_saved_position_continues_the_share(kind: Any, stop: int) -> None:
 @KINDS
 @pytest.mark.parametrize("persistent", [False, True])
 def test_batches_that_workers_have_prefetched_do_not_count(kind: Any, persistent: bool) -> None:
-    workers = {"num_workers": 1 if kind is Stream else 2, "prefetch_factor": 4, "persistent_workers": persistent}
+    workers = {"num_workers": 2 if kind is range else 1, "prefetch_factor": 4, "persistent_workers": persistent}
     expected = take(ShareLoader(kind(37), (0, 2), 2), 14)
     first, second = (ShareLoader(kind(37), (0, 2), 2, **workers) for _ in range(2))
     assert take(first, 3) == expected[:3]

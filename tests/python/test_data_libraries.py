@@ -1,0 +1,130 @@
+"""ShareLoader with the streaming datasets of Hugging Face, and with torchdata's loader."""
+
+import json
+import os
+
+import pytest
+from launch import run_diloco
+from launched import logs
+from stream_ranks import continued, island, job, samples
+
+from diloco.data import ShareLoader
+from diloco.integrations._share import share_of
+
+os.environ["HF_HUB_OFFLINE"] = "1"
+datasets = pytest.importorskip("datasets")
+LENGTHS = [80 + 7 * (file % 6) for file in range(41)]
+ALL = list(range(sum(LENGTHS)))
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    folder, numbers = tmp_path_factory.mktemp("files"), iter(ALL)
+    for file, length in enumerate(LENGTHS):
+        datasets.Dataset.from_dict({"id": [next(numbers) for _ in range(length)]}).to_parquet(
+            folder / f"{file:02}.parquet"
+        )
+    return folder
+
+
+@pytest.fixture(scope="module")
+def stream(folder):
+    return datasets.IterableDataset.from_parquet(f"{folder}/*.parquet", cache_dir=str(folder / "cache"))
+
+
+@pytest.fixture(autouse=True)
+def no_pause_after_reading(monkeypatch):
+    monkeypatch.setattr(datasets.config, "SLEEP_TIME_ON_THREADS_SHUTDOWN", 0, raising=False)
+
+
+def counting(stream, read):
+    return stream.map(lambda row: read.append(row["id"]) or row)
+
+
+def test_a_rank_reads_little_more_than_it_trains_on(stream, record_property):
+    seen = []
+    with job():
+        for index, ranks in enumerate((2, 3)):
+            read = [[] for _ in range(ranks)]
+            own = samples(island(lambda rank, read=read: counting(stream, read[rank]), ranks, (index, 2), 8))
+            record_property(f"read by one of {ranks}", ratio := max(map(len, read)) * ranks / len(own))
+            assert 0.9 < ratio <= 1.2
+            seen += set(own)
+    assert sorted(seen) == ALL
+
+
+@pytest.mark.parametrize("steps", [30, 400, 700])
+def test_resuming_reads_as_little_at_any_position(stream, steps, record_property):
+    read = []
+    first, second = ([ShareLoader(counting(stream, into), (0, 2), 4)] for into in ([], read))
+    samples(first, steps)
+    assert samples(continued(second, first), 1) == samples(first, 1)
+    record_property("read to resume", len(read))
+    assert 0 < len(read) <= 18 * 4
+    assert samples(second, 400) == samples(first, 400)
+
+
+def test_shuffled_shares_are_disjoint_and_say_what_resuming_loses(stream, caplog):
+    a, b, again = ([ShareLoader(stream.shuffle(1, buffer_size=50), (index, 2), 8)] for index in (0, 1, 1))
+    first, second, other = samples(a), samples(a), samples(b)
+    assert first != second and sorted(first + other) == sorted(second + other) == ALL
+    seen = samples(b, 40)
+    assert "lacks its shuffle buffer" not in caplog.text
+    assert len(set(other) - {*seen, *samples(continued(again, b))}) <= 2 * 50
+    assert "lacks its shuffle buffer" in caplog.text
+
+
+def test_held_out_samples_stay_out(stream, caplog):
+    rest = stream.shuffle(1, buffer_size=50).skip(300).with_format("torch")
+    first, second = ([ShareLoader(rest, (index, 2), 8)] for index in (0, 1))
+    assert sorted(samples(first) + samples(second)) == sorted(int(row["id"]) for row in rest)
+    assert "in place of skip() and take()" in caplog.text
+
+
+def test_a_dataset_that_is_split_by_node_is_not_split_again(stream):
+    from datasets.distributed import split_dataset_by_node
+
+    with job():
+        assert set(samples(island(lambda rank: split_dataset_by_node(stream, rank, 2), 2, (0, 1), 8))) == set(ALL)
+
+
+@pytest.mark.parametrize("shuffle", [False, True])
+def test_a_trainers_stateful_loader_becomes_a_share(shuffle):
+    loader = pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader(range(40), 4, shuffle=shuffle)
+    assert samples([share_of(loader, (1, 2), 0, (0, 1))]) == samples(
+        [ShareLoader(range(40), (1, 2), 4, shuffle=shuffle)]
+    )
+
+
+SCRIPT = """
+import itertools, json, sys, datasets, torch, diloco
+folder, own, steps = sys.argv[1:]
+torch.distributed.init_process_group("gloo")
+stream = datasets.IterableDataset.from_parquet(f"{folder}/*.parquet", cache_dir=f"{folder}/cache")
+loader = diloco.data.ShareLoader(stream, diloco.data.share(), 8, num_workers=2)
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 4))
+optimizer = diloco.DiLoCoOptimizer(torch.optim.AdamW(model.parameters()), model)
+optimizer.recover(own={"data": loader})
+with open(f"{own}/seen-{torch.distributed.get_rank()}", "a") as seen:
+    for batch in itertools.islice(loader, int(steps)):
+        print(batch["id"].tolist(), file=seen)
+        optimizer.zero_grad()
+        model(batch["id"][:, None] / 4000).square().mean().backward()
+        optimizer.add_tokens(len(batch["id"]))
+        optimizer.step()
+optimizer.close(finish=True)
+"""
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.usefixtures("warm_starts")
+def test_a_launched_island_with_workers_reads_an_epoch_over_two_launches(folder, tmp_path):
+    (tmp_path / "train.py").write_text(SCRIPT)
+    out = tmp_path / "run"
+    for steps in (100, 9999):
+        words = ["--learners", 1, "--ranks", 2, "--preset", "pretrain", "--out", out, tmp_path / "train.py"]
+        done = run_diloco("launch", *words, folder, "{learner_dir}", steps)
+        assert done.returncode == 0 and "read again" not in done.stdout, done.stdout + done.stderr + logs(out)
+    lines = [line for file in out.glob("learners/learner-0/seen-*") for line in file.read_text().splitlines()]
+    assert sorted(sample for line in set(lines) for sample in json.loads(line)) == ALL
+    assert len(lines) <= len(set(lines)) + 1
