@@ -4,20 +4,23 @@ from __future__ import annotations
 
 import atexit
 import faulthandler
+import logging
 import signal
 import sys
 import threading
 
 from diloco import config
 from diloco._learner import exit
+from diloco._log_lines import print_lines
 from diloco.sigterm import leave_on_sigterm
 
 _DELIVER_S = 15.0  # with the ranks' time to meet, this stays below the 30 s that torchrun and Slurm give before SIGKILL
 
 
-def deliver_when_the_process_ends() -> None:
+def prepare_process() -> None:
     if not config.launched():
         return
+    print_lines(logging.WARNING)  # in the form that the launcher reads, however the script formats its own log
     if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         leave_on_sigterm(_DELIVER_S)
     faulthandler.register(config.STACKS_SIGNAL, 2)

@@ -34,4 +34,4 @@ __all__ = [
     "snapshot",
 ]
 
-_launched.deliver_when_the_process_ends()
+_launched.prepare_process()

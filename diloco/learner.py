@@ -122,6 +122,8 @@ class Learner:
         It is 0 without a budget and never decreases. Between two steps it is the same on all ranks of an island.
         """
         tokens, budget = self._runtime.context.budget()
+        if budget:  # A schedule that follows the budget is not repeated after a restart.
+            self._runtime.tokens_to_repeat = 0
         return min(1.0, tokens / budget) if budget else 0.0
 
     @property

@@ -310,6 +310,7 @@ void bind_learner(py::module_& m) {
       .def("join", &join, py::arg("timeout_s"), py::arg("while_waiting"))
       .def("boundary", &boundary, py::arg("tokens"), py::arg("lr"), py::arg("while_waiting"))
       .def("report_loss", [](PyLearner& self, double loss) { self.get().report_loss(loss); }, py::arg("loss"), GilFree())
+      .def("report_batches", [](PyLearner& self, std::uint64_t digest) { self.get().report_batches(digest); }, py::arg("digest"), GilFree())
       .def("grow", &PyLearner::grow, py::arg("parameters"))
       .def("reroute_rows", &PyLearner::reroute_rows, py::arg("group"), py::arg("buffer"))
       .def("beyond_run", [](PyLearner& self) { return self.get().beyond_run(); })

@@ -72,6 +72,7 @@ class Closing:
         context.write_log()
         if first and os.getpid() == context.pid:
             context.weights.close()
+            context.first_inputs.close()
             self._loads.close()
             context.untrained.look(context.warn, at_values=finish)
             self.at_close.close()

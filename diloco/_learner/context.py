@@ -16,6 +16,7 @@ from torch import Tensor
 from diloco import _shards
 from diloco._dist.dtensor import whole
 from diloco._errors import logger
+from diloco._learner.first_inputs import FirstInputs
 from diloco._learner.loss import LossMean
 from diloco._learner.timing import Timing
 from diloco._learner.watch import Watch
@@ -73,6 +74,7 @@ class LearnerContext:
         self.state = State(parameters, self.weights.copies)
         self.state.foreign = frozenset(spec.name for spec in island.foreign) if island else frozenset()
         self.watch = Watch(model, parameters)
+        self.first_inputs = FirstInputs(model if syncer and self.rank == 0 else ())
         self.before = Counters()
         self._loss = LossMean()
         self.recent: deque[int] = deque(maxlen=_STEPS_KEPT)  # token counts of the last steps

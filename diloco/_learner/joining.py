@@ -14,6 +14,7 @@ from diloco._learner.device_defaults import device_defaults
 from diloco._learner.options import OPTIONS, LearnerOptions, Selection
 from diloco._learner.runtime import Runtime
 from diloco._learner.saving import warn_of_other_names
+from diloco._learner.starting_over import tokens_before_restart
 from diloco._learner.timing import Timing
 from diloco._native import _C
 from diloco._values.digests import digests
@@ -86,6 +87,7 @@ def join(selection: Selection, options: LearnerOptions) -> Runtime:
             island.joined()
         runtime.loads.accept()
         warn_of_other_names(context, fixed)
+        runtime.tokens_to_repeat = tokens_before_restart(context)
     except BaseException:
         context.native.close(0.0)
         raise

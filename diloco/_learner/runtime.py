@@ -18,6 +18,7 @@ from diloco._learner import exit
 from diloco._learner.closing import Closing
 from diloco._learner.context import LearnerContext
 from diloco._learner.late_load import LateLoads
+from diloco._learner.starting_over import warn_if_starting_over
 from diloco._values.masters import Masters
 from diloco.config import launched
 from diloco.parameters import Parameter
@@ -78,6 +79,7 @@ class Runtime:
         self.loads = LateLoads(context)
         self.context, self.giver, self.closing = context, giver, Closing(context, self.loads)
         self.came_round = False  # at the last step
+        self.tokens_to_repeat = 0  # of earlier lives, until the script shows that it knows where it was
         self._views = [parameter for parameter in context.parameters if parameter.real is not parameter.tensor]
         self._adopted = self._fragments = 0  # adoptions since all places were looked at; how many make a round
         self._capturing = _capture_check(context.parameters)
@@ -113,6 +115,15 @@ class Runtime:
         step_wait_s = 0.0  # for the training's own work on its device, which is no time of ours
         # All of this runs with a cold cache, after a step of training: it costs ten times what it seems to.
         context.watch.look()
+        if (
+            context.first_inputs.active
+            and not context.weights.replays
+            and (digest := context.first_inputs.after_step())
+        ):
+            context.native.report_batches(digest)
+        if self.tokens_to_repeat:
+            warn_if_starting_over(context, self.tokens_to_repeat)
+            self.tokens_to_repeat = 0
         for parameter in self._views:
             parameter.follow()
         if self.loads.due:
@@ -200,6 +211,7 @@ class Runtime:
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         context, buffers = self.context, {}
+        self.tokens_to_repeat = 0
         if isinstance(state_dict, dict):  # load() refuses anything else
             state_dict = dict(state_dict)
             buffers = state_dict.pop("buffers", {})
@@ -219,6 +231,7 @@ class Runtime:
         context, timing = self.context, self.context.timing
         context.state.shared, context.state.own = dict(shared), dict(own)
         _recovered.add(self)
+        self.tokens_to_repeat = 0  # recover() itself warns if it finds nothing
         start = time.perf_counter() - timing.blocked_s
         try:
             self.loads.settle()

@@ -23,6 +23,7 @@ from diloco._learner.loss import is_loss
 from diloco.data import ShareLoader
 from diloco.integrations._finish import checked_limit, finish
 from diloco.integrations._missing import missing
+from diloco.integrations._output import warn_if_shared
 from diloco.integrations._recover import first_step
 from diloco.integrations._share import LoaderShare, Share, checked, share_of, warn_of_equal_batches
 from diloco.metrics import flatten
@@ -160,6 +161,8 @@ class DiLoCoCallback(Callback):
         if self._recover:
             self._take_donors_step(trainer, pl_module)
         self._continue_share(trainer)
+        for directory in {getattr(saver, "dirpath", None) for saver in trainer.checkpoint_callbacks}:
+            warn_if_shared(self.optimizer.learner, directory, "ModelCheckpoint's dirpath")
 
     def _take_donors_step(self, trainer: Trainer, pl_module: LightningModule) -> None:
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]

@@ -17,6 +17,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from diloco._errors import logger
 from diloco.integrations._finish import checked_limit, finish
 from diloco.integrations._missing import missing
+from diloco.integrations._output import warn_if_shared
 from diloco.integrations._share import Share, checked
 from diloco.integrations._trainer import JoinedTrainer, around, ranks_per_batch, refuse_unsupported, unwrapped
 from diloco.metrics import flatten
@@ -136,6 +137,7 @@ class DiLoCoCallback(TrainerCallback):
             self._ranks_per_batch = getattr(model, "tp_size", None) or 1
             return
         self._optimizer = self._joined.begin(state)
+        warn_if_shared(self._optimizer.learner, None if args.save_strategy == "no" else args.output_dir, "output_dir")
         self._ranks_per_batch = ranks_per_batch(self._joined.trainer)
         for other in self._joined.trainer.callback_handler.callbacks:
             if isinstance(other, PrinterCallback | ProgressCallback) and "on_log" not in vars(other):

@@ -107,6 +107,15 @@ def test_two_shares_cover_each_epoch_once(train: Train, data: Any, nobody: str) 
         assert sorted(models[0].seen[epoch] + models[1].seen[epoch]) == list(range(SAMPLES))
 
 
+def test_learners_that_save_into_one_directory_are_warned_before_the_first_save(
+    train: Train, nobody: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    for name, warns in (("a", False), ("a", False), ("b", True)):
+        with pytest.raises(KeyError, match="mine"):
+            train(Model(fails_at=1), nobody, 3, learner_id=name)
+        assert ("is also where 'a' saves" in caplog.text) == warns
+
+
 @pytest.mark.parametrize(("share", "warns"), [(None, True), (False, False), ((0, 2), False)])
 def test_a_learner_without_a_share_is_warned(
     train: Train, share: Any, warns: bool, nobody: str, caplog: pytest.LogCaptureFixture

@@ -162,6 +162,7 @@ def test_a_site_stops_returns_follows_a_snapshot_and_is_revoked(program, tmp_pat
 
     succeeds("invite", "--revoke", out, "lyon")
     assert lyon.wait(100) == 1 and "its invitation was revoked" in lyon.tail() and first.running
+    assert ".public file added" not in lyon.tail()
 
 
 def test_an_invitation_to_another_run_is_refused_and_a_late_site_gets_the_model(program, tmp_path: Path) -> None:

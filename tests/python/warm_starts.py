@@ -80,7 +80,7 @@ def take_over(order, fds):
     os.environ.clear()
     os.environ.update(order["env"])
     sys.path[:1] = [entry for entry in os.environ["PYTHONPATH"].split(os.pathsep) if entry not in sys.path[1:]]
-    _launched.deliver_when_the_process_ends()  # what `import diloco` does under this environment
+    _launched.prepare_process()  # what `import diloco` does under this environment
     if os.environ.get("WORLD_SIZE", "1") != "1":
         keep_gloo_from_spinning()
     words = order["words"]

@@ -43,6 +43,7 @@ diloco_layer(core
     syncer/pacer.cpp
     syncer/payload_memory.cpp
     syncer/presence.cpp
+    syncer/same_batches.cpp
     syncer/probes.cpp
     syncer/publisher.cpp
     syncer/round_table.cpp

@@ -66,6 +66,9 @@ struct Boundary {  // one real optimizer step has been made with this many token
 struct LossReported {  // heartbeats carry it from now on
   double loss = 0.0;
 };
+struct BatchesReported {  // heartbeats carry it from now on
+  std::uint64_t digest = 0;
+};
 struct IslandPlanned {  // leader of an island: what all ranks do now
   std::shared_ptr<const IslandPlan> plan;
 };
@@ -91,7 +94,7 @@ struct CloseEvent {
   std::uint64_t tokens = 0;  // likewise, if no FinishEvent has brought them
 };
 using LearnerEvent = std::variant<ChannelUp, ChannelDown, ChannelFrame, ChannelBytes, Boundary, IslandPlanned, Grow, StagesDone, Recheck,
-                                  CopiesDone, AdoptsDone, JoinAdopt, Tick, FinishEvent, CloseEvent, LossReported>;
+                                  CopiesDone, AdoptsDone, JoinAdopt, Tick, FinishEvent, CloseEvent, LossReported, BatchesReported>;
 
 // ---- actions ----
 struct ConnectChannel {

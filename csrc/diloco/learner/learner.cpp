@@ -237,6 +237,14 @@ bool Learner::finish(Seconds within_s, const std::function<void()>& interrupted,
   return finished;
 }
 
+void Learner::report_batches(std::uint64_t digest) {
+  impl_->check_process("report_batches()");
+  const std::lock_guard lock(impl_->mutex);
+  if (!impl_->core) return;
+  impl_->feed(BatchesReported{digest});
+  impl_->wake_if_needed();
+}
+
 void Learner::report_loss(double loss) {
   impl_->check_process("report_loss()");
   const std::lock_guard lock(impl_->mutex);

@@ -104,6 +104,8 @@ class Learner {
   BoundaryResult boundary(const Boundary& event, const std::function<void()>& interrupted = {});
   // For the syncer's status, with the next heartbeat. It does nothing on the ranks behind a leader. Any thread.
   void report_loss(double loss);
+  // The same for a digest of the first inputs, which the syncer compares with those of other learners.
+  void report_batches(std::uint64_t digest);
   // `append` puts tensors behind those the store has: they are part of the model from now on, and are synchronised once the
   // run has them (core/syncer/growth.h). Training thread, between boundaries. Throws ConfigError for an island or several shards, and what
   // `append` throws; then nothing has changed.

@@ -125,6 +125,7 @@ struct Heartbeat {
   double lr = 0.0;  // of its inner optimizer; 0 = not known
   std::vector<std::uint64_t> siblings = {};  // as in ShardCard, while it is connected to all of several shards
   std::optional<double> loss = {};           // the last one that its script reported; NaN stands for all that are not finite
+  std::uint64_t batches = 0;                 // a digest of its model's first inputs; 0 = not known
 };
 
 struct Arm {

@@ -134,6 +134,7 @@ namespace {
 std::string pack_heartbeat(const Heartbeat& m) {
   json body = map_of({{"probe", m.probe}, {"discarded", m.discarded}, {"lr", m.lr}});
   if (!m.siblings.empty()) body["siblings"] = m.siblings;
+  if (m.batches != 0) body["batches"] = m.batches;
   if (m.loss && std::isfinite(*m.loss)) body["loss"] = *m.loss;
   if (m.loss && !std::isfinite(*m.loss)) body["loss_not_finite"] = true;  // a body may hold only finite numbers
   return pack(body);
@@ -148,7 +149,8 @@ const std::string& plain_heartbeat() {
 }  // namespace
 
 std::string encode(const Heartbeat& m) {
-  return m.probe || !m.discarded.empty() || m.lr != 0.0 || !m.siblings.empty() || m.loss ? pack_heartbeat(m) : plain_heartbeat();
+  const bool says = m.probe || !m.discarded.empty() || m.lr != 0.0 || !m.siblings.empty() || m.loss || m.batches != 0;
+  return says ? pack_heartbeat(m) : plain_heartbeat();
 }
 
 std::optional<Heartbeat> decode_heartbeat(Bytes bytes, std::string* why) {
@@ -162,6 +164,7 @@ std::optional<Heartbeat> decode_heartbeat(Bytes bytes, std::string* why) {
     }
     m.lr = map.number("lr");
     if (map.has("siblings")) m.siblings = read_uints(map, "siblings");
+    if (map.has("batches")) m.batches = as_uint(map.at("batches"), "batches");
     if (map.has("loss")) {
       m.loss = as_number(map.at("loss"));
       if (!m.loss) throw Refused("loss must be a number");

@@ -22,6 +22,7 @@ from pathlib import Path
 
 import diloco
 from diloco import config
+from diloco._errors import logger
 from diloco._run_directory import RunDirectory, of_this_learner
 from diloco._shards import Status
 from diloco._tools.launch import nodes
@@ -75,7 +76,7 @@ def _keep_a_ledger() -> None:
                 mmap.mmap(file.fileno(), 0).close()  # not every network file system can
             os.environ["DILOCO_LEDGER_DIR"] = str(run.ledgers)
         except OSError as error:
-            print(f"[{os.environ['DILOCO_LEARNER_ID']}] its ledger is not kept: {error}", file=sys.stderr)
+            logger.warning("[%s] its ledger is not kept: %s", os.environ["DILOCO_LEARNER_ID"], error)
 
 
 def _enter_timeline(timeline: str, joined: bool) -> None:
@@ -95,7 +96,7 @@ def _with_own_directory(program: list[str]) -> list[str]:
     try:
         os.makedirs(own, exist_ok=True)
     except OSError as error:
-        print(f"[{name}] its own files are not kept: {error}", file=sys.stderr)
+        logger.warning("[%s] its own files are not kept: %s", name, error)
     return [word.replace("{learner_dir}", own) for word in program]
 
 

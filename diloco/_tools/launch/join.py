@@ -42,6 +42,7 @@ def join(options: LaunchOptions, placement: Placement) -> int:
             if supervisor.status["run_tokens"] and (supervisor.merged or not supervisor.failure):
                 fault = supervisor.fetch_model()
                 display.say(_summary(options, supervisor, time.monotonic() - began, fetched=not fault))
+                supervisor.repeat_warnings()
         ended = supervisor.spent or is_final(supervisor.status)
         failure = supervisor.failure or ("" if signals or ended else unfinished(options, supervisor, learners))
         if failure or fault:

@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 
 from diloco._shards import Status
+from diloco._tools.launch.admission import refusal
 from diloco._tools.launch.child import Child
 from diloco._tools.launch.contact import Contact
 from diloco._tools.launch.display import Display
@@ -102,7 +103,7 @@ class JoinedSupervisor(Supervisor):
             return
         if not self._away:
             self._away = True
-            self._display.say(f"The syncer does not answer, and this site keeps trying: {error}")
+            self._display.say(f"The syncer does not answer, and this site keeps trying: {refusal(error) or error}")
         patience_s = self._late_s if self._fetching else self._options.alone_s
         if why := self._contact.verdict(error, patience_s, time.monotonic()):
             self._lost, self.failure = True, self.failure or why

@@ -6,14 +6,23 @@ import math
 import re
 from collections.abc import Iterable, Iterator
 
+from diloco._errors import counted
 from diloco._shards import Status
 from diloco._tools.forecast import Forecast, forecast_of
 
 _WARNING = re.compile(r"\d\d:\d\d:\d\d diloco (WARNING|ERROR) \[syncer\] (?!waiting: )(.*)")  # the display has those
 _EXPECTED = re.compile(r"snapshot '.*' is not used: |snapshot \d+ is discarded: ")  # the launcher reports on these
-_OF_RECOVERY = re.compile(
-    r"\[(?:[\w-]+\.)?learner-\d+\] (no donor .*|the restored .*|.* (?:is|are) not (?:restored|kept)\b.*)"
+_OF_LEARNER = re.compile(r"\d\d:\d\d:\d\d diloco (?:WARNING|ERROR) \[[^\]]*\] (.*)")
+# Of a learner: what the launcher has caused, or reports in its own words. Any other warning may concern the model.
+_ROUTINE = re.compile(
+    r"has left the run|diloco launch replaces|the run's budget of|the run had ended before|no (syncer|shard)"
+    r"|the .* is back$|(in lockstep, )?waiting for|optimizer state: received"
 )
+_OF_QUALITY = re.compile(  # Most of the syncer's warnings concern only speed and connections.
+    r"same batches|equal contributions|diverges|trains with learning rate|frozen|^merge_overrides|progress is lost"
+    r"|refused learner .* on fragment|this learner alone|different weights|is not what it was sent"
+)
+_IN_SUMMARY = 20
 _AGAIN_S = 600.0
 _CHANGE = 1.25  # of the interval, from which on it is stated again
 _LASTS_S = 20.0
@@ -24,6 +33,7 @@ class Notices:
         self._stated: Forecast | None = None
         self._held_at = 0.0  # when the stated forecast last held
         self._warned_at: dict[str, float] = {}
+        self._kept: dict[str, tuple[str, list[str]]] = {}  # by kind, the first text and all who gave one
         self._storage_fails, self._storage_said_at = False, -math.inf
 
     def interval(self, status: Status, now: float) -> Iterator[str]:
@@ -46,16 +56,42 @@ class Notices:
             self._storage_fails = False
             yield "The weights are being stored again."
 
-    def recovery(self, learner: str, lines: Iterable[str]) -> Iterator[str]:
-        """Of lines of a learner's log: what it could not keep or restore. Its ranks may say the same."""
-        for text in dict.fromkeys(found[1] for found in map(_OF_RECOVERY.search, lines) if found):
-            yield f"{learner} warning: {text}"
+    def of_learner(self, learner: str, lines: Iterable[str], now: float) -> Iterator[str]:
+        """The warnings among lines of a learner's log."""
+        for text in (found[1] for found in map(_OF_LEARNER.search, lines) if found):
+            if not _ROUTINE.match(text) and self._is_news(learner + _kind(text), now):
+                self._keep(learner, text)
+                yield f"{learner} warning: {text}"
 
     def warnings(self, shard: str, lines: Iterable[str], now: float) -> Iterator[str]:
-        """Of lines of a shard's log. A warning that differs from a recent one only in its figures is left out."""
+        """Those among lines of a shard's log."""
         for found in filter(None, map(_WARNING.fullmatch, lines)):
             level, text = found.groups()
-            kind = re.sub(r"((?<!\w)'[^']*')|\d[\d.e+-]*", r"\1", text)  # names in quotes keep their digits
-            if not _EXPECTED.match(text) and now - self._warned_at.get(kind, -math.inf) > _AGAIN_S:
-                self._warned_at[kind] = now
+            if not _EXPECTED.match(text) and self._is_news(_kind(text), now):
+                if _OF_QUALITY.search(text):
+                    self._keep(shard, text)
                 yield f"{shard} {level.lower()}: {text}"
+
+    def summary(self) -> Iterator[str]:
+        """Repeats the warnings that may concern the model, which have long scrolled away."""
+        if self._kept:
+            yield "These warnings may concern the model's quality:"
+        for text, (first, *others) in list(self._kept.values())[:_IN_SUMMARY]:
+            yield f"- {first}{' and ' + counted(len(others), 'other') if others else ''}: {text}"
+        if len(self._kept) > _IN_SUMMARY:
+            yield f"The logs have {len(self._kept) - _IN_SUMMARY} more."
+
+    def _is_news(self, kind: str, now: float) -> bool:
+        if news := now - self._warned_at.get(kind, -math.inf) > _AGAIN_S:
+            self._warned_at[kind] = now
+        return news
+
+    def _keep(self, source: str, text: str) -> None:
+        _, sources = self._kept.setdefault(_kind(text), (text, []))
+        if source not in sources:
+            sources.append(source)
+
+
+def _kind(text: str) -> str:
+    """A warning without its figures. Names in quotes keep their digits."""
+    return re.sub(r"((?<!\w)'[^']*')|\d[\d.,e+-]*", r"\1", text)

@@ -42,6 +42,11 @@ from diloco._tools.launch.with_syncer import SyncerSupervisor
 
 _EARLIER_S = 45.0  # torchrun gives its ranks 30 s
 _FIRST_ANSWER_S, _SHARD_PODS_S = 60.0, 3600.0
+_NO_PRESET = (
+    "This run has no preset. With the default settings, four to eight learners ended with a loss 8 to 11 % above that "
+    "of data-parallel training (docs/results/quality.md). Begin a run with --preset pretrain, or with --preset "
+    "finetune for trained weights."
+)
 
 
 def run(options: LaunchOptions, placement: Placement) -> int:
@@ -66,6 +71,8 @@ def run(options: LaunchOptions, placement: Placement) -> int:
             finished = budget_is_spent(first)
             display.say(_opening(options, shards.public_address, first["run_tokens"], finished))
             if not finished:
+                if first["settings"]["preset"] == "none":
+                    display.say(_NO_PRESET)
                 for change in changes(options, before, first["trained"]):
                     display.say(change)
                 display.say(_where_it_merges(options, placement.cores))
@@ -100,6 +107,7 @@ def run(options: LaunchOptions, placement: Placement) -> int:
                 display.say(
                     summary(first, last, supervisor.rows(), time.monotonic() - began, logs if restarted else None)
                 )
+                supervisor.repeat_warnings()
                 if (report := Path(options.out, "report.html")).exists():
                     display.say(f"{report} shows how the run went.")
                 failure = "\n".join(filter(None, [failure, save_model(options, last, rescued, places, display.say)]))

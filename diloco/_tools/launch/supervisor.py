@@ -130,6 +130,10 @@ class Supervisor(ABC):
     def _waiting(self) -> str:
         return str(self.status["waiting"]) if self._connected() and not self.spent else ""
 
+    def repeat_warnings(self) -> None:
+        for line in self._notices.summary():
+            self._display.say(line)
+
     def rows(self) -> list[Row]:
         known = {row["id"]: row for row in self.status["learners"]}
         rows = []
@@ -183,7 +187,7 @@ class Supervisor(ABC):
         texts = [] if self._stopping or self.spent else list(self._notices.interval(self.status, now))
         texts += self._notices.storage(self.status, now)
         for child in self._learners.values():
-            texts += self._notices.recovery(child.name, child.new_lines())
+            texts += self._notices.of_learner(child.name, child.new_lines(), now)
         for text in texts:
             self._display.say(text)
 

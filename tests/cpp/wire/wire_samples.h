@@ -151,6 +151,7 @@ inline Heartbeat any_heartbeat(Random& random) {
     m.discarded[reason_name(static_cast<DiscardReason>(i))] = any_uint(random);
   }
   m.lr = static_cast<double>(below(random, 1000)) / 1000.0;
+  m.batches = any_uint(random);
   return m;
 }
 

@@ -304,6 +304,7 @@ void Connections::beat(ShardLink& link) {
   Heartbeat beat;
   beat.lr = counters().lr;
   beat.loss = counters().loss;
+  beat.batches = counters().batches;
   beat.siblings = siblings_of(links_);
   beat.discarded = link.discarded;
   links_.send(link, Channel::kControl, {.type = MessageType::kHeartbeat}, encode(beat));

@@ -20,6 +20,7 @@ class Context {
     Clock clock = 0;
     double lr = 0.0;
     std::optional<double> loss;
+    std::uint64_t batches = 0;
     RunProgress others;                        // as the syncer has told
     std::uint32_t colour = 0, colour_met = 0;  // of snapshots: the last one recorded, the newest heard of
   };

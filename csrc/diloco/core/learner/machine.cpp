@@ -31,6 +31,7 @@ std::vector<LearnerAction> Machine::handle(const LearnerEvent& event, TimePoint 
         if constexpr (std::is_same_v<E, FinishEvent>) leaving_.on_finish(e);
         if constexpr (std::is_same_v<E, CloseEvent>) leaving_.on_close(e);
         if constexpr (std::is_same_v<E, LossReported>) context().counters().loss = e.loss;
+        if constexpr (std::is_same_v<E, BatchesReported>) context().counters().batches = e.digest;
       },
       event);
   on_time();

@@ -31,6 +31,8 @@ void Presence::on_heartbeat(Session& session, const Heartbeat& heartbeat) {
   session.presence.lr_ = heartbeat.lr;
   session.account->loss = heartbeat.loss;
   check_lr(session);
+  const std::string same = same_batches_.note(session.account->learner, heartbeat.batches);
+  if (!same.empty() && options().shard == 0) log(LogLevel::kWarning, same);
   if (heartbeat.probe) send(session.control, MessageType::kHeartbeat, &session, encode(Heartbeat{}));
 }
 

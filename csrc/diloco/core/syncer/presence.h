@@ -5,6 +5,7 @@
 #include <string>
 
 #include "diloco/core/syncer/publisher.h"
+#include "diloco/core/syncer/same_batches.h"
 
 namespace diloco::syncer_core {
 
@@ -24,6 +25,7 @@ class Presence : Component {
   void beat(Session& session);
 
   Publisher& publisher_;
+  SameBatches same_batches_;
 };
 
 }  // namespace diloco::syncer_core

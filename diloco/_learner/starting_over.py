@@ -1,0 +1,32 @@
+"""Warns when `diloco launch` has started a learner again, and its script begins at step 0."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import torch
+
+from diloco._learner.context import LearnerContext
+from diloco.config import launched
+from diloco.recovery.trained import tokens_of_earlier_lives
+
+
+def tokens_before_restart(context: LearnerContext) -> int:
+    """It asks the syncer, so it belongs to joining and not to a step."""
+    if launched() and context.rank == 0 and any(merges for _, merges in context.native.stats()["versions"]):
+        with suppress(ConnectionError, ValueError):
+            return tokens_of_earlier_lives(context)
+    return 0
+
+
+def warn_if_starting_over(context: LearnerContext, earlier_tokens: int) -> None:
+    """In the first step. The script may have loaded its optimizer's state before it wrapped it."""
+    states = context.state.optimizer.state.values() if context.state.optimizer else ()
+    steps = (state.get("step") for state in states if isinstance(state, dict))
+    if not any(isinstance(step, int | float | torch.Tensor) and (torch.as_tensor(step) > 1).any() for step in steps):
+        context.warn(
+            f"it had trained on {earlier_tokens:,} tokens and starts again at step 0, so a script that counts steps "
+            "repeats its whole schedule on the trained model. Start the loop at optimizer.recover().step, with "
+            "shared={'scheduler': scheduler} if you have one, or give the Trainer's integration recover=True. With "
+            "--max-tokens, diloco.ProgressLR needs no step count"
+        )

@@ -1,0 +1,114 @@
+"""A script written for one torchrun job, under `diloco launch`: its faults are named, and the remedies work."""
+
+import pytest
+import torch
+from launch import run_diloco
+from launched import SMALL, logs, training, until
+
+import diloco
+from diloco._tools.launch.notices import Notices
+
+pytestmark = [pytest.mark.usefixtures("warm_starts"), pytest.mark.timeout(300)]
+
+# learner-1 is slower, and begins when the weights have moved.
+SCRIPT = """
+import itertools, logging, os, pathlib, sys, time, torch, diloco
+logging.basicConfig(filename=os.devnull)
+own, mended = pathlib.Path(sys.argv[1].removeprefix("--out=")), sys.argv[2] == "True"
+assert own.samefile(os.environ["DILOCO_LEARNER_DIR"])
+late = own.name == "learner-1"
+while late and not os.path.exists("go"):
+    time.sleep(0.01)
+seed, rank = 7, int(os.environ["RANK"])
+torch.manual_seed(seed + rank)
+model = torch.nn.Sequential(torch.nn.Linear(16, 32), torch.nn.Tanh(), torch.nn.Linear(32, 16))
+optimizer = diloco.DiLoCoOptimizer(torch.optim.AdamW(model.parameters(), lr=3e-3), model)
+first = optimizer.recover().step if mended else 0
+if mended:
+    torch.manual_seed(diloco.shard_seed(optimizer.learner.learner_id, seed + rank))
+with open(own / "starts", "a") as starts:
+    print(first, file=starts)
+for step in itertools.count(first):
+    if os.path.exists("end"):
+        break
+    if (own / "die").exists():
+        (own / "die").unlink()
+        os.kill(os.getpid(), 9)
+    inputs = torch.randn(8, 16)
+    optimizer.zero_grad()
+    (model(inputs) - inputs.roll(1, 1)).square().mean().backward()
+    optimizer.add_tokens(8)
+    optimizer.step()
+    if step == first + 8:  # The heartbeat that has this loss has the digest too.
+        optimizer.report_loss(1.0)
+    time.sleep(0.03 if late else 0.02)
+"""
+
+
+@pytest.mark.parametrize("mended", [False, True])
+def test_same_batches_and_a_start_from_step_0_are_in_the_display_and_the_summary(mended, program, tmp_path):
+    (tmp_path / "train.py").write_text(SCRIPT)
+    out = tmp_path / "run"
+    words = ["--preset", "pretrain", *SMALL, "--out", "run", "train.py", "--out={learner_dir}", mended]
+    launcher = program("launch", *words, module="diloco", cwd=tmp_path)
+    training(out, "learner-0")
+    (tmp_path / "go").touch()
+    training(out, "learner-1")
+    address = (out / "address").read_text().strip()
+    until(lambda: all(row["loss"] for row in diloco.status(address)["learners"]))
+    (out / "learners/learner-1/die").touch()
+    training(out, "learner-1", life=2)
+    (tmp_path / "end").touch()
+    assert launcher.wait() == 0, launcher.tail() + logs(out)
+    display, _, summary = "\n".join(launcher.stdout_lines).partition("The run has trained on")
+    for warning in ("'learner-0' and 'learner-1' train on the same batches", "starts again at step 0"):
+        assert display.count(warning) == summary.count(warning) == (not mended), display + summary
+    assert ("the model's quality" in summary) != mended and "no preset" not in display
+    _, restarted_at = map(int, (out / "learners/learner-1/starts").read_text().split())
+    assert (restarted_at > 0) == mended
+
+
+@pytest.mark.parametrize("knows", ["nothing", "checkpoint", "plain checkpoint", "budget"])
+def test_a_script_that_knows_where_it_was_is_not_warned(knows, monkeypatch, caplog):
+    def step(optimizer):
+        optimizer.zero_grad()
+        model(torch.randn(2, 4)).square().mean().backward()
+        optimizer.step()
+
+    monkeypatch.setenv("DILOCO_LAUNCHED", "1")
+    model = torch.nn.Linear(4, 4)
+    first, second = (torch.optim.AdamW(model.parameters()) for _ in range(2))
+    with diloco.Syncer(max_tokens=1000, shutdown_s=0.1) as syncer:
+        optimizer = diloco.DiLoCoOptimizer(first, model, syncer.endpoint, learner_id="a")
+        step(optimizer)
+        saved = optimizer.state_dict()
+        optimizer.close(finish=True)
+        if knows == "plain checkpoint":
+            second.load_state_dict(first.state_dict())
+        with diloco.DiLoCoOptimizer(second, model, syncer.endpoint, learner_id="a") as optimizer:
+            if knows == "checkpoint":
+                optimizer.load_state_dict(saved)
+            if knows == "budget":
+                diloco.ProgressLR(optimizer)
+            step(optimizer)
+    assert ("starts again at step 0" in caplog.text) == (knows == "nothing")
+
+
+def test_a_launch_without_a_preset_says_what_that_costs(tmp_path):
+    (tmp_path / "train.py").touch()
+    done = run_diloco("launch", "--learners", 1, "train.py", cwd=tmp_path)
+    assert "8 to 11 % above" in done.stdout.splitlines()[1]
+
+
+def test_a_warning_of_all_ranks_and_learners_is_summed_up_once_and_routine_is_left_out():
+    notices = Notices()
+    texts = [
+        "3 buffers stay local",
+        "1,004 buffers stay local",
+        "has left the run, as asked",
+        "no syncer at a:1 (gone)",
+    ]
+    lines = [f" 3%|#  | 10:00:00 diloco WARNING [-] {text}" for text in texts]
+    for name in "abc":
+        assert list(notices.of_learner(name, lines, 0.0)) == [f"{name} warning: {texts[0]}"]
+    assert list(notices.summary())[1:] == [f"- a and 2 others: {texts[0]}"]
