@@ -8,6 +8,7 @@ from collections import Counter
 from typing import TypeVar
 
 import torch.distributed as dist
+from torch.distributed.distributed_c10d import PrefixStore
 
 from diloco._dist.rendezvous import gather_bytes, gloo_group, timeout_of
 
@@ -28,7 +29,7 @@ class StreamRanks:
         name = f"{name}/{ranks}"
         _streams[name, rank] += 1
         prefix = f"diloco/stream/{os.environ.get('TORCHELASTIC_RESTART_COUNT')}/{name}/{_streams[name, rank]}"
-        self._store = dist.PrefixStore(prefix, dist.distributed_c10d._get_default_store())
+        self._store = PrefixStore(prefix, dist.distributed_c10d._get_default_store())
 
     def agree_on(self, key: str, value: str) -> bool:
         """Whether the first rank that came here had the same value. It waits for nobody."""
@@ -41,6 +42,6 @@ class StreamRanks:
 
     def _make_group(self) -> dist.ProcessGroup:
         """Processes that compute on the same batch have the same rank here, and each enters another group."""
-        store = dist.PrefixStore(f"group-{self._store.add(f'copies-{self._rank}', 1)}", self._store)
+        store = PrefixStore(f"group-{self._store.add(f'copies-{self._rank}', 1)}", self._store)
         assert dist.group.WORLD is not None
         return gloo_group(store, self._rank, self._ranks, timeout_of(dist.group.WORLD))

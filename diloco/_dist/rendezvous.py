@@ -64,7 +64,7 @@ class Meeting:
         return gloo_group(PrefixStore(name, self._store), list(members).index(self.rank), len(members), self._timeout)
 
 
-def gloo_group(store: dist.Store, rank: int, size: int, timeout: timedelta) -> ProcessGroup:
+def gloo_group(store: PrefixStore, rank: int, size: int, timeout: timedelta) -> ProcessGroup:
     made = ProcessGroup(store, rank, size)
     backend = dist.ProcessGroupGloo(store, rank, size, timeout)
     backend._set_sequence_number_for_group()

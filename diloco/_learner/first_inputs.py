@@ -29,8 +29,8 @@ class FirstInputs:
     """It sets its hooks only after the first step. Code that was compiled by then neither runs nor notices them."""
 
     def __init__(self, model: Named) -> None:
-        self._modules = [model] if isinstance(model, nn.Module) else []
-        self.active = bool(self._modules)
+        self._watched = [model] if isinstance(model, nn.Module) else []
+        self.active = bool(self._watched)
         self._level = 0
         self._calls: list[list[object]] = []
         self._steps: list[Download] = []
@@ -54,7 +54,7 @@ class FirstInputs:
     def close(self) -> None:
         self.active = False
         self._hooks.close()
-        self._calls, self._steps, self._modules = [], [], []
+        self._calls, self._steps, self._watched = [], [], []
 
     def _sample(self) -> None:
         leaves = [leaf for call in self._calls for leaf in call]
@@ -72,9 +72,9 @@ class FirstInputs:
         if self._level == _LEVELS:
             return self.close()
         if self._level:
-            self._modules = _compiled_around(self._modules) or [c for m in self._modules for c in m.children()]
+            self._watched = _compiled_around(self._watched) or [c for m in self._watched for c in m.children()]
         self._level += 1
-        for module in self._modules:
+        for module in self._watched:
             if not isinstance(module, torch.jit.ScriptModule) and id(module) not in _calls_of:
                 _calls_of[id(module)] = self._calls
                 self._hooks.callback(_calls_of.pop, id(module))

@@ -77,6 +77,7 @@ def test_a_run_goes_back_once_and_then_continues(learners, ranks, shards, progra
     abandoned, model = contents(run.path / "state"), (run.path / "model.safetensors").read_bytes()
 
     (tmp_path / "hold").touch()
+    (run.learners / "learner-0/later.pt").touch()
     command += ["--from-snapshot", good.relative_to(tmp_path)]
     launcher, began = start("--setting", "keep_versions=1000")
     parts = [unpack(good / f"learner-{index}-part-0.safetensors") for index in range(learners)]
@@ -86,6 +87,7 @@ def test_a_run_goes_back_once_and_then_continues(learners, ranks, shards, progra
     assert any(name.startswith("outer0.") and one.any() for name, one in first_versions(good).items())
     (tmp_path / "hold").unlink()
     assert contents(run.path / "abandoned-1/state") == abandoned
+    assert list(run.path.rglob("later.pt")) == [run.path / "abandoned-1/learners/learner-0/later.pt"]
     assert (run.path / "abandoned-1/model.safetensors").read_bytes() == model
     assert (run.taken(), [one.name for one in run.abandoned()]) == ([good], [later.name])
     for name in names:
