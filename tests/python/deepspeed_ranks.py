@@ -2,6 +2,7 @@
 
 import os
 import sys
+import threading
 import time
 from pathlib import Path
 from unittest import mock
@@ -120,6 +121,15 @@ def zero_trains(how, data, **options):
     one.optimizer.close(finish=True)
     state = one.optimizer.learner.global_state_dict()
     say("done", losses=[*losses, probe(one.model)], sums={name: t.double().sum().item() for name, t in state.items()})
+
+
+@program
+def zero_stays(how, **options):
+    """It stays connected, because the digest of its batches travels with a heartbeat."""
+    one = learner_of(how, **options)
+    for step in range(8):
+        one.step(batch(step))
+    threading.Event().wait()
 
 
 @program

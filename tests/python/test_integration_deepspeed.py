@@ -93,6 +93,14 @@ def test_neither_a_late_checkpoint_nor_a_nan_sets_the_run_back(start, stage, tmp
         start("zero_is_disturbed", 2, stage=stage, folder=str(tmp_path), syncer=syncer.endpoint).finish()
 
 
+def test_an_engine_with_the_batches_of_another_learner_is_noticed(start, syncer):
+    run = syncer(**LOCKSTEP)
+    pair = [start("zero_stays", 1, how=how, syncer=run.endpoint) for how in ("bfloat16", {"stage": 3})]
+    run.wait_line("train on the same batches")
+    for job in pair:
+        job.end()
+
+
 def test_other_uses_are_refused_by_name(start, nobody):
     start("zero_refuses", 1, syncer=nobody).finish()
 

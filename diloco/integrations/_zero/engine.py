@@ -10,6 +10,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from diloco._dist.dtensor import like, local
+from diloco._learner.first_inputs import FirstInputs
 from diloco._learner.options import Selection
 from diloco._optim.inner_state import InnerReset, reset_inner_state
 from diloco.integrations._around import around
@@ -39,6 +40,8 @@ class EngineOptimizer(DiLoCoOptimizer):
             tokens,
             lambda chosen: _EngineLearner(chosen, syncer, options, engine, self._update_model),
         )
+        if self.learner.rank == 0:  # the view of the model is never called
+            self._runtime.context.first_inputs = FirstInputs(engine.module)
         self._reset = _WholeReset(self._partitions)
         vars(self)["_opt_called"] = True  # or torch's schedulers warn that step() was not called
         self._runtime.resumed(engine.global_steps)
