@@ -18,8 +18,10 @@ from diloco._learner import exit
 from diloco._learner.closing import Closing
 from diloco._learner.context import LearnerContext
 from diloco._learner.late_load import LateLoads
+from diloco._learner.starting_over import warn_if_starting_over
 from diloco._values.masters import Masters
 from diloco.config import launched
+from diloco.integrations._claimed import refuse_claimed
 from diloco.parameters import Parameter
 from diloco.recovery.giver import Giver
 from diloco.recovery.load import Replay, load
@@ -78,6 +80,7 @@ class Runtime:
         self.loads = LateLoads(context)
         self.context, self.giver, self.closing = context, giver, Closing(context, self.loads)
         self.came_round = False  # at the last step
+        self.tokens_to_repeat = 0  # of earlier lives, until the script shows that it knows where it was
         self._views = [parameter for parameter in context.parameters if parameter.real is not parameter.tensor]
         self._adopted = self._fragments = 0  # adoptions since all places were looked at; how many make a round
         self._capturing = _capture_check(context.parameters)
@@ -88,6 +91,11 @@ class Runtime:
             raise TypeError(f"optimizer: expected a torch.optim.Optimizer, got {type(optimizer).__name__}")
         self.context.state.optimizer = optimizer
         self.context.weights.attach(optimizer, masters)
+
+    def resumed(self, step: int) -> None:
+        """A framework has loaded the optimizer's state from its own checkpoint of that step."""
+        self.context.state.resumed_at = step
+        self.context.before.steps = step - self.context.steps
 
     def add(self, parameters: list[Parameter]) -> None:
         if not parameters:
@@ -110,9 +118,20 @@ class Runtime:
                 "step() is being captured into a graph, whose replays would never synchronise. Capture the inner "
                 "optimizer's step, and call diloco.Learner.step() after each replay"
             )
+        if context.steps == 0:
+            refuse_claimed(parameter.in_model for parameter in context.parameters)
         step_wait_s = 0.0  # for the training's own work on its device, which is no time of ours
         # All of this runs with a cold cache, after a step of training: it costs ten times what it seems to.
         context.watch.look()
+        if (
+            context.first_inputs.active
+            and not context.weights.replays
+            and (digest := context.first_inputs.after_step())
+        ):
+            context.native.report_batches(digest)
+        if self.tokens_to_repeat:
+            warn_if_starting_over(context, self.tokens_to_repeat)
+            self.tokens_to_repeat = 0
         for parameter in self._views:
             parameter.follow()
         if self.loads.due:
@@ -200,6 +219,7 @@ class Runtime:
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         context, buffers = self.context, {}
+        self.tokens_to_repeat = 0
         if isinstance(state_dict, dict):  # load() refuses anything else
             state_dict = dict(state_dict)
             buffers = state_dict.pop("buffers", {})
@@ -219,6 +239,7 @@ class Runtime:
         context, timing = self.context, self.context.timing
         context.state.shared, context.state.own = dict(shared), dict(own)
         _recovered.add(self)
+        self.tokens_to_repeat = 0  # recover() itself warns if it finds nothing
         start = time.perf_counter() - timing.blocked_s
         try:
             self.loads.settle()

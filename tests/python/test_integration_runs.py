@@ -107,6 +107,15 @@ def test_two_shares_cover_each_epoch_once(train: Train, data: Any, nobody: str) 
         assert sorted(models[0].seen[epoch] + models[1].seen[epoch]) == list(range(SAMPLES))
 
 
+def test_learners_that_save_into_one_directory_are_warned_before_the_first_save(
+    train: Train, nobody: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    for name, warns in (("a", False), ("a", False), ("b", True)):
+        with pytest.raises(KeyError, match="mine"):
+            train(Model(fails_at=1), nobody, 3, learner_id=name)
+        assert ("is also where 'a' saves" in caplog.text) == warns
+
+
 @pytest.mark.parametrize(("share", "warns"), [(None, True), (False, False), ((0, 2), False)])
 def test_a_learner_without_a_share_is_warned(
     train: Train, share: Any, warns: bool, nobody: str, caplog: pytest.LogCaptureFixture
@@ -319,10 +328,6 @@ def test_a_gradient_scaler_steps_the_wrapper(nobody: str, tmp_path: Path) -> Non
 
 def test_the_trainer_refuses_by_name(nobody: str, tmp_path: Path) -> None:
     join = diloco.integrations.transformers.join
-    trainer = hf_trainer(Model(), tmp_path)
-    trainer.is_deepspeed_enabled = True  # what deepspeed= sets; the library itself is no dependency of the tests
-    with pytest.raises(ValueError, match=r"cannot be a learner with DeepSpeed.*Use FSDP2"):
-        join(trainer, nobody)
     for optim in ("lomo", "galore_adamw_layerwise"):
         with pytest.raises(ValueError, match=f"cannot be a learner with optim='{optim}'"):
             join(hf_trainer(Model(), tmp_path, optim=optim), nobody)

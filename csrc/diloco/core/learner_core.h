@@ -67,6 +67,9 @@ struct Orthogonalises {};  // the inner optimizer does; heartbeats say so from n
 struct LossReported {  // heartbeats carry it from now on
   double loss = 0.0;
 };
+struct BatchesReported {  // heartbeats carry it from now on
+  std::uint64_t digest = 0;
+};
 struct IslandPlanned {  // leader of an island: what all ranks do now
   std::shared_ptr<const IslandPlan> plan;
 };
@@ -92,7 +95,8 @@ struct CloseEvent {
   std::uint64_t tokens = 0;  // likewise, if no FinishEvent has brought them
 };
 using LearnerEvent = std::variant<ChannelUp, ChannelDown, ChannelFrame, ChannelBytes, Boundary, IslandPlanned, Grow, StagesDone, Recheck,
-                                  CopiesDone, AdoptsDone, JoinAdopt, Tick, FinishEvent, CloseEvent, LossReported, Orthogonalises>;
+                                  CopiesDone, AdoptsDone, JoinAdopt, Tick, FinishEvent, CloseEvent, LossReported, BatchesReported,
+                                  Orthogonalises>;
 
 // ---- actions ----
 struct ConnectChannel {

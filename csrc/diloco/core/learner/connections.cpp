@@ -305,6 +305,7 @@ void Connections::beat(ShardLink& link) {
   beat.lr = counters().lr;
   beat.orthogonal = counters().orthogonal;
   beat.loss = counters().loss;
+  beat.batches = counters().batches;
   beat.siblings = siblings_of(links_);
   beat.discarded = link.discarded;
   links_.send(link, Channel::kControl, {.type = MessageType::kHeartbeat}, encode(beat));

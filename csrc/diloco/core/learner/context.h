@@ -21,6 +21,7 @@ class Context {
     double lr = 0.0;
     bool orthogonal = false;
     std::optional<double> loss;
+    std::uint64_t batches = 0;
     RunProgress others;                        // as the syncer has told
     std::uint32_t colour = 0, colour_met = 0;  // of snapshots: the last one recorded, the newest heard of
   };
