@@ -92,6 +92,7 @@ def joined(answers: Sequence[Answer]) -> Status:
     for key in ("storage", "capture", "merge_device"):
         if kept := [status[key] for status in each if status.get(key)]:
             out[key] = _combined(_sum_or_worst, kept)
+    out["fitted"] = _combined(lambda values: " or ".join(sorted(set(values))), [status["fitted"] for status in each])
     out["snapshot"] = {
         "began_from": min(status["snapshot"]["began_from"] for status in each),
         "held": max(status["snapshot"]["held"] for status in each),

@@ -197,6 +197,7 @@ void bind_cluster(py::module_& m) {
       .def("start_learner", &PyCluster::start_learner, py::arg("learner"), py::arg("begin"))
       .def("freeze_learner", on_learner_switch(&Cluster::freeze_learner), py::arg("learner"), py::arg("frozen"))
       .def("partition_learner", on_learner_switch(&Cluster::partition_learner), py::arg("learner"), py::arg("cut_off"))
+      .def("report_orthogonal", on_learner(&Cluster::report_orthogonal), py::arg("learner"))
       .def("poison", on_learner(&Cluster::poison), py::arg("learner"))
       .def("kill_syncer", [](PyCluster& self) { self.get().kill_syncer(); })
       .def("start_syncer", [](PyCluster& self) { self.get().start_syncer(); })

@@ -19,6 +19,7 @@ from diloco._learner.closing import Closing
 from diloco._learner.context import LearnerContext
 from diloco._learner.late_load import LateLoads
 from diloco._learner.starting_over import warn_if_starting_over
+from diloco._optim.orthogonal import is_orthogonalised
 from diloco._values.masters import Masters
 from diloco.config import launched
 from diloco.integrations._claimed import refuse_claimed
@@ -109,6 +110,13 @@ class Runtime:
         self._views += [parameter for parameter in parameters if parameter.real is not parameter.tensor]
         context.watch.add(parameters)
 
+    def _before_first_step(self) -> None:
+        context = self.context
+        tensors = [parameter.in_model for parameter in context.parameters]
+        refuse_claimed(tensors)
+        if context.syncer and not context.closed and is_orthogonalised(tensors, context.state.optimizer):
+            context.native.report_orthogonal()
+
     def step(self, tokens: int, lr: float) -> StepResult:
         context = self.context
         start = time.perf_counter()
@@ -119,7 +127,7 @@ class Runtime:
                 "optimizer's step, and call diloco.Learner.step() after each replay"
             )
         if context.steps == 0:
-            refuse_claimed(parameter.in_model for parameter in context.parameters)
+            self._before_first_step()
         step_wait_s = 0.0  # for the training's own work on its device, which is no time of ours
         # All of this runs with a cold cache, after a step of training: it costs ten times what it seems to.
         context.watch.look()

@@ -80,6 +80,8 @@ def headlines(syncer: str, status: dict[str, Any]) -> list[str]:
         f"memory: the syncer uses {units.size(memory['rss_bytes'])}; pseudo-gradients that await a merge take "
         f"{units.size(memory['payload_bytes'])} (limit {units.size(memory['payload_limit_bytes'])})",
     ]
+    if status["fitted"]:
+        lines.append("chosen by the preset: " + ", ".join(map(" = ".join, status["fitted"].items())))
     if budget := int(status["settings"].get("max_tokens", 0)):
         lines.append(f"budget: {units.tokens_of_budget(status['run_tokens'], budget)}")
     if device := status.get("merge_device"):

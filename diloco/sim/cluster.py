@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from diloco._native import _C
+from diloco._optim.orthogonal import is_orthogonalised
 from diloco.config import SettingValue, setting_texts
 from diloco.parameters import collect
 from diloco.sim.types import LearnerSpec, Ledger, Member, Merge
@@ -285,8 +286,12 @@ class VirtualCluster:
 
     def _train(self, learner: int) -> int | None:
         assert self._step is not None
+        held = self._held[learner]
         with self._callback():
-            return self._step(learner, self._held[learner])
+            tokens = self._step(learner, held)
+        if self.steps(learner) == 0 and isinstance(held, nn.Module) and is_orthogonalised(list(held.parameters())):
+            self.cluster.report_orthogonal(learner)
+        return tokens
 
     def _let_go(self, learner: int) -> None:
         """The arrays of a life end with it: whoever still has its module keeps a copy of the values."""

@@ -7,12 +7,13 @@ const std::vector<PresetInfo>& presets() {
       {"pretrain",
        "ours",
        "For training from scratch. The isotropic merge with Nesterov momentum on hidden matrices, and a plain average with a lower "
-       "rate on embeddings, heads and routers. Both directions carry int4, the cheapest codec that costs little loss. The values were "
-       "tuned on one small task and confirmed on two others; docs/results/quality.md has the results.",
+       "rate on embeddings, heads and routers. The values suit up to eight learners with AdamW, and the syncer fits them to other runs. "
+       "They were tuned on one small task and confirmed on others; docs/results/quality.md has the results.",
        {{"mode", "decoupled"},       {"sync_every", "16"},           {"num_fragments", "16"},
         {"merge", "iso"},            {"iso_gain", "3"},              {"outer_optimizer", "nesterov"},
         {"outer_lr", "0.7"},         {"outer_momentum", "0.6"},      {"adopt", "rebase"},
         {"wire_dtype", "int4"},      {"downlink_dtype", "int4"},     {"outliers", "refuse"},
+        {"fit", "true"},
         {"merge_overrides", R"(embed|(^|[._])emb|wte|wpe|lm_head|(^|\.)(head|output|classifier|router|gate)\.weight$|^fc\.weight$=mean)"}}},
       {"decoupled",
        "Decoupled DiLoCo (2026)",

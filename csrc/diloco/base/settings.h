@@ -34,6 +34,7 @@ enum class WireDtype { kF32, kBf16, kParam, kInt8, kInt4, kInt2, kSign1, kE3m0, 
 
 struct Settings {
   Preset preset = Preset::kNone;  // defaults of the settings that set() was not called for; presets.h
+  bool fit = false;               // the syncer adapts some of those to the run; core/fit.h
 
   // Schedule.
   std::uint32_t sync_every = 24;     // H: inner steps between two syncs of one fragment

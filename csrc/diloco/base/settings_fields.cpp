@@ -131,6 +131,10 @@ std::vector<Field> make_fields() {
              "Supplies the settings that you do not set: pretrain for training from scratch, finetune for trained weights, or those of a "
              "paper. "
              "docs/reference/settings.md has the table."),
+      choice("fit", &S::fit, kSwitch,
+             "With preset = pretrain, the syncer adapts sync_every, both codecs, outer_lr, outer_momentum and iso_gain to the learners and "
+             "their links, unless you set them. It needs mode = decoupled and grace = auto. A stored run keeps its value.")
+          .needs_syncer("the syncer measures the run"),
       number("sync_every", &S::sync_every, "steps", at_least(1), "Inner steps between two syncs of one fragment (H)."),
       number("num_fragments", &S::num_fragments, "", between(1, 65536),
              "Number of fragments (P). It is capped at the number of tensors."),

@@ -17,6 +17,7 @@ diloco_layer(core
     learner/staging.cpp
     learner/token_ledger.cpp
     learner/uploads.cpp
+    fit.cpp
     lengths.cpp
     memory_budget.cpp
     outbox.cpp
@@ -34,6 +35,7 @@ diloco_layer(core
     syncer/finishing.cpp
     syncer/fragment_table.cpp
     syncer/growth.cpp
+    syncer/fitter.cpp
     syncer/guard.cpp
     syncer/ledger.cpp
     syncer/machine.cpp

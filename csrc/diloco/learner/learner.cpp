@@ -254,6 +254,7 @@ void Learner::report_loss(double loss) {
 }
 
 void Learner::report_orthogonal() {
+  impl_->check_process("step()");
   const std::lock_guard lock(impl_->mutex);
   if (!impl_->core) return;
   impl_->feed(Orthogonalises{});

@@ -215,6 +215,11 @@ struct ShardInvariants::Impl {
   const std::uint32_t shard;
   const ClusterOptions& options = run.options;
   const Settings& settings = run.settings;
+  std::map<std::string, std::string> fitted;  // as the last "fit" event said
+  std::uint32_t sync_every() const {
+    const auto found = fitted.find("sync_every");
+    return found == fitted.end() ? settings.sync_every : static_cast<std::uint32_t>(std::stoul(found->second));
+  }
   const TimePoint& now = run.now;
   TimePoint syncer_now = 0.0;  // the shard's own
 

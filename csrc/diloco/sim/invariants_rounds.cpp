@@ -37,15 +37,15 @@ bool close_to(double a, double b, double relative = 1e-9) { return std::abs(a - 
 
 // The clock in 1..H at which fragment p is due first; P fragments share the period evenly.
 Clock ShardInvariants::Impl::phase(FragmentId p) const {
-  const double share = static_cast<double>(settings.sync_every) * (p + 1) / static_cast<double>(fragments.size());
+  const double share = static_cast<double>(sync_every()) * (p + 1) / static_cast<double>(fragments.size());
   return static_cast<Clock>(std::ceil(share - 1e-9));
 }
 
 // At its phase again, at least half a period later.
 Clock ShardInvariants::Impl::due_after(FragmentId p, Clock opened) const {
-  const Clock earliest = opened + (settings.sync_every + 1) / 2;
+  const Clock earliest = opened + (sync_every() + 1) / 2;
   Clock due = phase(p);
-  if (due < earliest) due += (earliest - due + settings.sync_every - 1) / settings.sync_every * settings.sync_every;
+  if (due < earliest) due += (earliest - due + sync_every() - 1) / sync_every() * sync_every();
   return due;
 }
 
@@ -67,8 +67,8 @@ void ShardInvariants::Impl::on_open(const nlohmann::json& line) {
     }
     opened.emplace_back(p, books.due);
     // With grace = auto, a round that waited for the links moves its fragment's phase.
-    const bool moved = settings.grace == Grace::kAuto && line["next_due"] == at + settings.sync_every;
-    books.due = moved ? at + settings.sync_every : due_after(p, at);
+    const bool moved = settings.grace == Grace::kAuto && line["next_due"] == at + sync_every();
+    books.due = moved ? at + sync_every() : due_after(p, at);
   }
   if (settings.max_inflight > 0 && open_rounds >= settings.max_inflight && !on_arrival()) {
     fail("schedule", fmt::format("{} rounds are open, max_inflight is {}", open_rounds + 1, settings.max_inflight));
@@ -509,6 +509,8 @@ void ShardInvariants::record(const nlohmann::json& line, const MergeRecord* merg
   else if (event == "init") at.on_init(line);
   else if (event == "epoch") at.on_epoch(line);
   else if (event == "leave") at.close_session(incarnation_of(line), line["why"]);
+  else if (event == "start") at.fitted.clear();
+  else if (event == "fit") at.fitted = line["settings"];
   else if (event == "plan") at.on_plan(line);
   else if (event == "ctl") at.on_order(line["order"]);
   else if (event == "damaged_anchor") at.fail("payload_intact", "an anchor is not what its learner was sent: " + line.dump());

@@ -121,6 +121,14 @@ GatheredRun gather_run(const std::string& directory, Shard shard, std::shared_pt
   return gathered;
 }
 
+std::map<std::string, std::string> stored_settings(const std::string& directory, Shard shard) {
+  const auto own = read_state(shard_folder(directory, shard), [](const RunModel&, FragmentId) { return false; });
+  if (own && own->manifest.model) return own->manifest.settings;
+  const std::vector<Folder> folders = other_folders(directory, shard.count);
+  if (folders.empty() || !folders.front().manifest.model) return {};
+  return folders.front().manifest.settings;
+}
+
 GatheredRun read_whole_run(const std::string& directory) {
   const auto own = read_state(directory);
   GatheredRun gathered = gather_run(directory, {}, own ? own->run : nullptr, nullptr);

@@ -25,6 +25,9 @@ struct GatheredRun {
 // folder that is needed is missing or damaged, and ConfigError if the folders are of different runs.
 GatheredRun gather_run(const std::string& directory, Shard shard, std::shared_ptr<const SavedRun> own, const Settings* settings);
 
+// The settings that the run in a state directory or a snapshot last had; empty if there is no run.
+std::map<std::string, std::string> stored_settings(const std::string& directory, Shard shard);
+
 // All fragments, for a reader that is no syncer.
 GatheredRun read_whole_run(const std::string& directory);
 

@@ -72,11 +72,21 @@ CaptureOptions checked_capture(const SyncerOptions& options) {
   throw ConfigError("capture: payloads are of use only with the event log that names them; give --event-log FILE (event_log=) too");
 }
 
+// A run that was stored with the preset's fixed values keeps them, unless `fit` is given.
+SyncerOptions with_stored_fit(SyncerOptions options) {
+  if (!options.settings.fit || options.settings.given.contains("fit")) return options;
+  std::map<std::string, std::string> stored;
+  if (!options.state_dir.empty()) stored = stored_settings(options.state_dir, options.shard);
+  if (stored.empty() && !options.from_snapshot.empty()) stored = stored_settings(options.from_snapshot, {});
+  options.settings.fit = stored.empty() || stored["fit"] == "true";
+  return options;
+}
+
 }  // namespace
 
 struct Syncer::Impl {
   Impl(SyncerOptions given, std::unique_ptr<ServerTransport> given_transport)
-      : options(std::move(given)),
+      : options(with_stored_fit(std::move(given))),
         event_log(options.event_log),
         capture(checked_capture(options), [this](const std::string& why) { post([this, why] { say_capture_ended(why); }); }),
         offload(options.merge_device, [this](const std::string& text) { post([this, text] { log(LogLevel::kWarning, text); }); }),

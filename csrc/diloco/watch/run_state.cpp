@@ -66,6 +66,7 @@ RunState one_shard(const json& status) {
   run.budget = std::stoull(settings.at("max_tokens").get<std::string>());
   run.sync_every = std::stoull(settings.at("sync_every").get<std::string>());
   run.effective_sync_every = status.at("effective").at("sync_every");
+  for (const auto& [name, value] : status.value("fitted", std::map<std::string, std::string>())) run.fitted[name] = {value};
   run.step_s = timings.at("step_s");
   run.round_s = timings.at("round_s");
   run.merge_s_per_sync = timings.value("merge_s_per_sync", 0.0);
@@ -103,6 +104,7 @@ void add_shard(RunState& run, RunState shard) {
     run.waiting = fmt::format("on shard {}, {}", shard.shards.begin()->first, shard.waiting);
   }
   run.shards.merge(shard.shards);
+  for (auto& [name, values] : shard.fitted) run.fitted[name].merge(values);
   run.ended = run.ended && shard.ended;
   run.tokens = std::max(run.tokens, shard.tokens);
   run.effective_sync_every = std::max(run.effective_sync_every, shard.effective_sync_every);

@@ -4,6 +4,7 @@
 #include <cstdint>
 #include <map>
 #include <optional>
+#include <set>
 #include <string>
 #include <vector>
 
@@ -55,6 +56,7 @@ struct RunState {
   bool lockstep = false, ended = false;
   std::uint64_t tokens = 0, budget = 0, sync_every = 0;
   double effective_sync_every = 0.0;
+  std::map<std::string, std::set<std::string>> fitted;  // by setting, the values that the shards have chosen
   Seconds step_s = 0.0, round_s = 0.0, merge_s_per_sync = 0.0;
   WaitingRound oldest_round;                   // of those that wait for a learner
   std::map<std::string, LearnerRow> learners;  // by id

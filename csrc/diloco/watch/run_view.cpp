@@ -190,6 +190,7 @@ std::string RunView::json_text(const RunState& run) const {
                   {"left_s", run.budget > run.tokens && rate > 0.0 ? json(static_cast<double>(run.budget - run.tokens) / rate) : json()},
                   {"rounds_merged", rounds},
                   {"sync_every", run.sync_every},
+                  {"fitted", run.fitted},
                   {"sync_interval_s", run.sync_interval_s()},
                   {"learners_training", std::ranges::count_if(run.learners, [](const auto& entry) { return entry.second.trains(); })},
                   {"learners_omitted", tracks_.size() - learners.size()},

@@ -34,7 +34,7 @@ struct LearnerFragment : HeldVersions {
   std::uint64_t staged_step = 0;               // step at which staging was last ordered
   std::optional<std::uint64_t> prepared_step;  // at which its next adoption was announced
   bool armed = false;
-  bool narrow = false;  // as the last pull asked
+  bool narrow = false;             // as the last pull asked
   std::uint64_t idle_at = 0;       // lockstep: step after which it last answered that its window had no tokens
   std::optional<Clock> expecting;  // lockstep: clock of the round whose weights it will wait for, tau steps later
   std::optional<DiscardReason> readopt;

@@ -228,6 +228,7 @@ void Admission::admit(PeerId peer, const Header& header, const Hello& hello) {
   }
 
   if (!known) fragments_.compare_fixed(hello);
+  orders_.keep_fixed(hello.settings);
   Session& session = open_session(peer, header, hello, fits);
   greet(peer, session, fits);
 }
@@ -365,7 +366,8 @@ void Admission::lay_out_blocks(Session& session, const std::vector<Part>& parts,
   for (FragmentId p = 0; p < session.fragments(); ++p) {
     if (!fragments_.owns(p) || !has_blocks(fragments_[p].contribution)) continue;
     for (const bool narrow : {false, true}) {
-      session.parted[{p, narrow}] = std::make_shared<PartedLayout>(*fragments_.layout(), fragments_[p].contribution_as(narrow), parts, owned);
+      session.parted[{p, narrow}] =
+          std::make_shared<PartedLayout>(*fragments_.layout(), fragments_[p].contribution_as(narrow), parts, owned);
     }
   }
   if (session.parted.empty()) return;

@@ -48,12 +48,12 @@ bool FragmentTable::too_stale(const Version& base, FragmentId p) const {
 
 Clock FragmentTable::first_due_clock(FragmentId p) const {
   return settings().mode == Mode::kLockstep ? lockstep_next_staging(p, 1, settings(), plan_.cycle())
-                                            : first_due(p, settings().sync_every, plan_.cycle());
+                                            : first_due(p, sync_every_, plan_.cycle());
 }
 
 Clock FragmentTable::next_due_clock(FragmentId p, Clock opened_at) const {
   return settings().mode == Mode::kLockstep ? lockstep_next_staging(p, opened_at + 1, settings(), plan_.cycle())
-                                            : next_due(p, opened_at, settings().sync_every, plan_.cycle());
+                                            : next_due(p, opened_at, sync_every_, plan_.cycle());
 }
 
 std::uint64_t FragmentTable::largest_contribution() const {

@@ -59,12 +59,14 @@ struct FragmentSlot : FragmentFormat {
   Version gave_way;               // version of first weights that a holder's have replaced
   bool merged_here = false;       // an outer step was made in this epoch
   FirstWeights init;
-  std::optional<SavedFragment> saved;  // of an earlier life, until this one has weights
-  Seconds merge_s = 0.0;               // of its last merge, without the wait for earlier merges
-  UsualNorm usual;                     // of what was merged
+  std::optional<SavedFragment> saved;           // of an earlier life, until this one has weights
+  Seconds merge_s = 0.0;                        // of its last merge, without the wait for earlier merges
+  UsualNorm usual;                              // of what was merged
   bool narrow_up = false, narrow_down = false;  // as the Fitter has chosen for its next transfers
 
-  const PayloadLayout& upload(const Begin& begin) const { return begin.kind == PayloadKind::kAnchor ? anchor : contribution_as(begin.narrow); }
+  const PayloadLayout& upload(const Begin& begin) const {
+    return begin.kind == PayloadKind::kAnchor ? anchor : contribution_as(begin.narrow);
+  }
   PayloadKind change_kind() const { return diloco::change_kind(change->narrow, half.bytes != nullptr); }
   PayloadKind image_kind() const { return half.bytes ? PayloadKind::kHalfImage : PayloadKind::kImage; }
   Version version() const { return state ? state->version : Version{}; }
@@ -93,6 +95,8 @@ class FragmentTable : InContext {
   bool added(FragmentId p) const;
   std::uint32_t quorum_of(FragmentId p) const;
   bool too_stale(const Version& base, FragmentId p) const;
+  std::uint32_t sync_every() const { return sync_every_; }  // of the schedule, which the Fitter may make shorter than the setting
+  void set_sync_every(std::uint32_t steps) { sync_every_ = steps; }
   Clock first_due_clock(FragmentId p) const;
   Clock next_due_clock(FragmentId p, Clock opened_at) const;
   std::uint64_t largest_contribution() const;
@@ -115,6 +119,7 @@ class FragmentTable : InContext {
   std::vector<RunModel::Extent> extents_;
   std::shared_ptr<const RunModel> model_;
   std::vector<FragmentSlot> slots_;
+  std::uint32_t sync_every_ = settings().sync_every;
 };
 
 }  // namespace diloco::syncer_core

@@ -127,7 +127,7 @@ void Guard::name(const std::string& learner, const std::string& finding) {
 
 std::string Guard::finding_of(const Contribution& contribution) const {
   const std::vector<Segment>& segments = fragments_[contribution.begin.fragment].contribution.segments;
-  const auto norm = [&](std::size_t i) { return segments[i].buffer ? 0.0 : contribution.norms[i]; };
+  const auto norm = [&](std::size_t i) { return contribution.norms[i]; };
   const std::size_t worst = std::ranges::max(std::views::iota(std::size_t{0}, segments.size()), {}, norm);
   return fmt::format("the norm of its update is {:.0f} times the expected one, above all in '{}'", contribution.excess,
                      fragments_.layout()->tensors[segments[worst].tensor].name);

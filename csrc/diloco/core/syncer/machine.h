@@ -44,6 +44,7 @@ class Machine final : Evictions, public Component {
   PayloadMemory memory_{*this};
   SyncRate rate_{*this};
   Pacer pacer_{*this, rate_};
+  Fitter fitter_{*this, pacer_, rate_};
   Verdicts verdicts_{*this};
   StateRelay relay_{*this};
   Leases leases_{*this};
@@ -57,10 +58,10 @@ class Machine final : Evictions, public Component {
   Presence presence_{*this, publisher_};
   Bootstrap bootstrap_{*this, publisher_, verdicts_};
   Uploads uploads_{*this, bootstrap_, verdicts_};
-  Merging merging_{*this, collector_, publisher_, guard_, overshoot_, verdicts_, pacer_, rate_, memory_};
+  Merging merging_{*this, collector_, publisher_, guard_, overshoot_, verdicts_, pacer_, fitter_, rate_, memory_};
   Finishing finishing_{*this, merging_, collector_, publisher_, memory_};
   Admission admission_{*this, bootstrap_, growth_, orders_, publisher_, verdicts_, memory_};
-  Status status_{*this, merging_, bootstrap_, relay_, publisher_, verdicts_, pacer_, rate_, memory_, uploads_, guard_};
+  Status status_{*this, merging_, bootstrap_, relay_, publisher_, verdicts_, pacer_, rate_, memory_, uploads_, guard_, fitter_};
 
   bool mid_transfer_ = false;  // the present frame is a chunk that ends nothing
   TimePoint next_tick_ = 0.0;  // when time alone changes something

@@ -14,7 +14,8 @@ namespace diloco::syncer_core {
 void Merging::open_rounds(std::optional<Clock> clock, Seconds step) {
   pacer_.look_again();
   if (context().shutdown_at() || context().paused() || budget_.run_is_ending() || !fragments_.layout()) return;
-  const std::uint32_t limit = inflight_limit(settings(), fragments_.owned(), round_s_.value_or(0.0), step);
+  const double faster = static_cast<double>(settings().sync_every) / fragments_.sync_every();
+  const std::uint32_t limit = inflight_limit(settings(), fragments_.owned(), faster * round_s_.value_or(0.0), step);
   while (true) {
     FragmentSlot* earliest = nullptr;
     FragmentId p = 0;
@@ -31,6 +32,7 @@ void Merging::open_rounds(std::optional<Clock> clock, Seconds step) {
     }
     if (!earliest || rounds_.under_way() >= limit) return;
     if (!memory_.round_fits(p) || pacer_.links_delay(p)) return;
+    fitter_.before_round(p);
     Round& round = rounds_.add(p, settings().mode == Mode::kLockstep ? earliest->due : *clock, now());
     round.quorum = fragments_.quorum_of(p);
     if (earliest->opened_at > 0) rate_.say_pace(static_cast<double>(round.clock - earliest->opened_at), round_s_.value_or(0.0));
@@ -38,7 +40,7 @@ void Merging::open_rounds(std::optional<Clock> clock, Seconds step) {
     // A round that the links have delayed moves its fragment's phase. So fragments take equal turns when the interval stretches.
     const bool delayed = pacer_.has_delayed(earliest->due_since);
     earliest->due_since = 0.0;
-    earliest->due = delayed ? round.clock + settings().sync_every : fragments_.next_due_clock(p, round.clock);
+    earliest->due = delayed ? round.clock + fragments_.sync_every() : fragments_.next_due_clock(p, round.clock);
     collector_.pull_contributors();
     rounds_.record_opening(round, round.pulled);
   }
@@ -144,6 +146,7 @@ void Merging::on_merge_done(const MergeDone& done) {
                        {"norm", total_norm(member.norms)},
                        {"answer_s", member.arrived - member.asked}});
     if (member.parted) members.back()["parted"] = true;
+    if (member.begin.narrow) members.back()["narrow"] = true;
     if (member.discount != 1.0) members.back()["discount"] = member.discount;
     if (done.result.sums) members.back()["payload"] = hex(done.result.sums->payloads[i]);
   }
@@ -159,9 +162,12 @@ void Merging::on_merge_done(const MergeDone& done) {
                       {"wait_s", round.closed_at - *round.quorum_at},
                       {"grace_s", round.deadline.value_or(*round.quorum_at) - *round.quorum_at},
                       {"merge_s", now() - round.closed_at},
-                      {"outer_lr", round.outer_lr},
+                      {"outer_lr", round.outer.lr},
                       {"share", round.share},
                       {"delta_norm", round.result.delta_norm}};
+  if (round.outer.momentum != outer_options(settings()).momentum) line["outer_momentum"] = round.outer.momentum;
+  if (round.iso_gain != fragments_[p].iso.gain) line["iso_gain"] = round.iso_gain;
+  if (round.narrow) line["narrow"] = true;
   if (round.as_sent) line["as_sent"] = true;
   if (round.result.half.bytes) line["half"] = true;
   add_sums(line, done.result.sums);
@@ -177,7 +183,7 @@ void Merging::on_persisted(FragmentId p) {
   if (settings().anchor == Anchor::kSyncer) slot.retained[slot.state->version] = slot.image.bytes;
   slot.change.reset();
   const bool follows = round.result.change.bytes && round.result.previous.epoch == epoch();
-  if (follows) slot.change = {round.result.previous, round.result.change};
+  if (follows) slot.change = {round.result.previous, round.result.change, round.narrow};
   slot.state = round.result.next;
   if (slot.state->version.epoch != epoch()) slot.state = in_epoch(*slot.state, epoch());  // it was raised while this was being stored
   slot.image = round.result.image;
@@ -217,6 +223,7 @@ void Merging::close_round(Round& round, const std::string& reason) {
   });
 
   MergeJob job = merge_job(settings(), slot, slot.state, slot.image.bytes);
+  fitter_.apply_to(job, p);
   job.next_version = {epoch(), slot.state->version.n + 1};
   round.weights.clear();
   for (auto& member : round.members) {
@@ -224,8 +231,8 @@ void Merging::close_round(Round& round, const std::string& reason) {
     const double weight = member.discount * member_weight(settings(), member.begin.to - member.begin.from, member.begin.c_steps,
                                                           member.begin.base, slot.state->version);
     const auto base = slot.retained.find(member.begin.base);
-    job.members.push_back(
-        {member.learner, member.payload, weight, member.norms, base == slot.retained.end() ? nullptr : base->second, member.parted});
+    job.members.push_back({member.learner, member.payload, weight, member.norms, base == slot.retained.end() ? nullptr : base->second,
+                           member.parted, member.begin.narrow});
     round.weights.push_back(weight);
     ledger_.account(member.incarnation).merged_in[p] = job.next_version;  // not pulled again before it has adopted this
   }
@@ -235,7 +242,9 @@ void Merging::close_round(Round& round, const std::string& reason) {
   if (!job.as_sent && pacer_.wants_half(p)) job.half = slot.half_layout;
   normalise(round.weights);
   say_same_data(round);
-  round.outer_lr = job.outer.lr;
+  round.outer = job.outer;
+  round.iso_gain = job.iso.gain;
+  round.narrow = slot.narrow_down;
   emit(RunMerge{rounds_.start_job({p, round.id, {}}), std::move(job)});
 }
 

@@ -7,6 +7,7 @@
 #include <string>
 
 #include "diloco/core/syncer/collector.h"
+#include "diloco/core/syncer/fitter.h"
 #include "diloco/core/syncer/guard.h"
 #include "diloco/core/syncer/overshoot.h"
 #include "diloco/core/syncer/publisher.h"
@@ -22,7 +23,7 @@ struct Completeness {
 class Merging : Component {
  public:
   Merging(const Component& base, Collector& collector, Publisher& publisher, Guard& guard, Overshoot& overshoot, Verdicts& verdicts,
-          Pacer& pacer, SyncRate& rate, PayloadMemory& memory)
+          Pacer& pacer, Fitter& fitter, SyncRate& rate, PayloadMemory& memory)
       : Component(base),
         collector_(collector),
         publisher_(publisher),
@@ -30,6 +31,7 @@ class Merging : Component {
         overshoot_(overshoot),
         verdicts_(verdicts),
         pacer_(pacer),
+        fitter_(fitter),
         rate_(rate),
         memory_(memory) {}
 
@@ -56,6 +58,7 @@ class Merging : Component {
   Overshoot& overshoot_;
   Verdicts& verdicts_;
   Pacer& pacer_;
+  Fitter& fitter_;
   SyncRate& rate_;
   PayloadMemory& memory_;
   std::uint64_t rounds_merged_ = 0;

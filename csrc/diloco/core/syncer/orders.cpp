@@ -6,6 +6,7 @@
 #include <algorithm>
 
 #include "diloco/base/errors.h"
+#include "diloco/core/fit.h"
 #include "diloco/core/syncer/event_line.h"
 
 namespace diloco::syncer_core {
@@ -62,7 +63,7 @@ void Orders::obey_stored_orders() {
 std::map<std::string, std::string> Orders::ordered_settings() const {
   std::map<std::string, std::string> ordered;
   for (const auto& [name, at_first] : began_with_) {
-    if (settings().get(name) != at_first) ordered[name] = settings().get(name);
+    if (settings().get(name) != at_first || ended_fit_.contains(name)) ordered[name] = settings().get(name);
   }
   if (!settings().measures_grace()) ordered.erase("grace_gamma");  // nothing reads it, so no order may name it
   return ordered;
@@ -87,6 +88,15 @@ std::string Orders::settings_difference(const std::map<std::string, std::string>
     }
   }
   return {};
+}
+
+// What a learner insists on is as fixed as what the syncer was given.
+void Orders::keep_fixed(const std::map<std::string, std::string>& wanted) {
+  Settings next = settings();
+  for (const auto& [name, value] : wanted) {
+    if (is_fitted(next, name)) next.given.insert(name);
+  }
+  context().exchange_settings(std::move(next));
 }
 
 CtlReply Orders::obey(const Ctl& order) {
@@ -157,9 +167,11 @@ std::string Orders::change_settings(const std::map<std::string, std::string>& wa
   std::vector<std::string> changes;
   for (const SettingInfo& info : settings_table()) {
     const std::string old = before.get(info.name), now_is = settings().get(info.name);
-    if (old == now_is) continue;
+    const bool ends_fit = wanted.contains(info.name) && is_fitted(before, info.name);
+    if (old == now_is && !ends_fit) continue;
+    if (ends_fit) ended_fit_.insert(info.name);
     began_with_.try_emplace(info.name, old);
-    changes.push_back(fmt::format("{} = {} (was {})", info.name, now_is, old));
+    changes.push_back(fmt::format("{} = {} (was {})", info.name, now_is, ends_fit ? "fitted to the run" : old));
   }
   // A round keeps the quorum it was opened with, unless fewer will do now: it may wait for somebody who will not come.
   for (auto& [number, round] : rounds_.all()) round.quorum = std::min(round.quorum, fragments_.quorum_of(round.fragment));

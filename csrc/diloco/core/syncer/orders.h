@@ -5,6 +5,7 @@
 
 #include <deque>
 #include <map>
+#include <set>
 #include <string>
 #include <utility>
 
@@ -21,6 +22,7 @@ class Orders : Component {
   void obey_stored_orders();
   std::map<std::string, std::string> ordered_settings() const;
   std::string settings_difference(const std::map<std::string, std::string>& wanted) const;
+  void keep_fixed(const std::map<std::string, std::string>& wanted);
 
  private:
   CtlReply obey(const Ctl& order);
@@ -32,6 +34,7 @@ class Orders : Component {
   PayloadMemory& memory_;
   std::deque<std::pair<Ctl, CtlReply>> orders_;    // the last ones
   std::map<std::string, std::string> began_with_;  // settings that an order has changed, as they were at first
+  std::set<std::string> ended_fit_;                // settings that were fitted until an order
 };
 
 }  // namespace diloco::syncer_core

@@ -13,12 +13,10 @@ bool has_first_download_left(const Session& session) { return session.link.joini
 
 bool Pacer::active() const { return settings().grace == Grace::kAuto && settings().mode == Mode::kDecoupled; }
 
-// Before rounds are opened.
 void Pacer::look_again() {
   if (std::exchange(links_busy_until_, std::nullopt)) links_busy_at_ = now();
 }
 
-// Whether the round must wait for the links, or for earlier merges.
 bool Pacer::links_delay(FragmentId p) {
   const TimePoint ready = active() ? std::max(links_ready_at(p), merger_ready_at()) : now();
   if (ready > now()) links_busy_until_ = ready;
@@ -107,7 +105,6 @@ void Pacer::expect_adoption(Session& session, FragmentId p) {
   session.pacer.adopts_by_[p] = now() + 2.0 * std::max(0.0, delivered - now()) + 1.25 * step_of(session);
 }
 
-// As long as a learner that sets the pace is uploading, and at least for the adaptive window.
 void Pacer::follow_uploads(Round& round) {
   TimePoint until = now();
   for (const SessionId id : round.waiting) {
@@ -128,14 +125,13 @@ void Pacer::follow_uploads(Round& round) {
   round.deadline = std::min(until, cap);
 }
 
-// The fragments whose rounds will probably open within one step of this learner, while rounds are overdue.
 std::vector<FragmentId> Pacer::next_in_backlog(const Session& session, Seconds step) const {
   std::vector<FragmentId> next;
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
     if (fragments_[p].state && fragments_[p].open_round == 0) next.push_back(p);
   }
   std::ranges::stable_sort(next, {}, [this](FragmentId p) { return fragments_[p].due; });
-  const Seconds on_schedule = settings().sync_every * step / fragments_.owned();
+  const Seconds on_schedule = fragments_.sync_every() * step / fragments_.owned();
   TimePoint opens = links_busy_until_.value_or(now());
   std::size_t count = 0;
   for (; count < next.size() && opens <= now() + session.pace.step_s(step); ++count) {
@@ -146,8 +142,7 @@ std::vector<FragmentId> Pacer::next_in_backlog(const Session& session, Seconds s
   return next;
 }
 
-// The members' part of the weight that a complete round would have had. The work of the missing learners comes with a later
-// round, and would be applied on top of a step that had already stood for all.
+// The work of the missing learners comes with a later round, and would be applied on top of a step that had already stood for all.
 double Pacer::share_of(const Round& round, double members_weight) {
   const FragmentId p = round.fragment;
   double missing = 0.0;
@@ -169,7 +164,8 @@ double Pacer::share_of(const Round& round, double members_weight) {
 
 Traffic Pacer::traffic_of(FragmentId p) const {
   const FragmentSlot& slot = fragments_[p];
-  return {slot.contribution_as(slot.narrow_up).bytes, (settings().sends_changes() ? slot.change_as(slot.narrow_down) : slot.image_layout).bytes};
+  return {slot.contribution_as(slot.narrow_up).bytes,
+          (settings().sends_changes() ? slot.change_as(slot.narrow_down) : slot.image_layout).bytes};
 }
 
 bool Pacer::trains(const Session& session) const {

@@ -30,6 +30,7 @@ void Presence::on_heartbeat(Session& session, const Heartbeat& heartbeat) {
   session.presence.heartbeat_at_ = now();
   session.presence.lr_ = heartbeat.lr;
   session.account->loss = heartbeat.loss;
+  session.account->orthogonal = heartbeat.orthogonal;
   check_lr(session);
   const std::string same = same_batches_.note(session.account->learner, heartbeat.batches);
   if (!same.empty() && options().shard == 0) log(LogLevel::kWarning, same);

@@ -36,9 +36,12 @@ struct Round {
   std::string reason;
   std::vector<Contribution> members;  // while merging
   std::vector<double> weights;
-  double share = 1.0;     // MergeJob::share
-  bool as_sent = false;   // MergeJob::as_sent
-  float outer_lr = 0.0f;  // that it is merged with: an order may change the setting meanwhile
+  double share = 1.0;    // MergeJob::share
+  bool as_sent = false;  // MergeJob::as_sent
+  // What it is merged with. An order or the Fitter may change these meanwhile.
+  OuterOptions outer;
+  float iso_gain = 1.0F;
+  bool narrow = false;  // its change
   MergeResult result;
 };
 

@@ -15,7 +15,7 @@ namespace diloco::syncer_core {
 class Status : Component {
  public:
   Status(const Component& base, Merging& merging, Bootstrap& bootstrap, StateRelay& relay, Publisher& publisher, Verdicts& verdicts,
-         Pacer& pacer, SyncRate& rate, PayloadMemory& memory, const Uploads& uploads, const Guard& guard)
+         Pacer& pacer, SyncRate& rate, PayloadMemory& memory, const Uploads& uploads, const Guard& guard, const Fitter& fitter)
       : Component(base),
         merging_(merging),
         bootstrap_(bootstrap),
@@ -26,7 +26,8 @@ class Status : Component {
         rate_(rate),
         memory_(memory),
         uploads_(uploads),
-        guard_(guard) {}
+        guard_(guard),
+        fitter_(fitter) {}
 
   std::string json_text() const;
   void say_waiting();
@@ -48,6 +49,7 @@ class Status : Component {
   PayloadMemory& memory_;
   const Uploads& uploads_;
   const Guard& guard_;
+  const Fitter& fitter_;
   Reminder stuck_;  // that nothing can be merged
 };
 

@@ -223,7 +223,8 @@ void Uploads::gather(Session& session, BulkLane& lane, const Header& header, con
   if (part > 0 && whole) {
     if (whole->begun[part]) return violation(session, fmt::format("part {} of fragment {} is begun twice", part, p));
     const Begin& first = whole->begin;
-    if (begin.narrow != first.narrow) return violation(session, fmt::format("part {} of fragment {} has another codec than part 0", part, p));
+    if (begin.narrow != first.narrow)
+      return violation(session, fmt::format("part {} of fragment {} has another codec than part 0", part, p));
     if (begin.base != first.base || begin.step != first.step || begin.c_steps != first.c_steps ||
         header.incarnation != session.account->incarnation) {
       return violation(session, fmt::format("part {} of fragment {} is of incarnation {:016x}, base {}, step {} ({} of its "

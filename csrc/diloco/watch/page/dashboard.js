@@ -75,7 +75,7 @@ function charts(view, now) {
     { title: "Link use of the syncer", value: `${bitRate(now.bytes_in_per_s)} in`, note: `${bitRate(now.bytes_out_per_s)} out (amber)`,
       lines: { bytes_out_per_s: "second", bytes_in_per_s: "" }, format: bitRate, including: [0] },
     { title: "Effective sync interval", value: `${count(now.effective_sync_every)} steps`,
-      note: `${view.sync_interval_s ? `${duration(view.sync_interval_s)}; ` : ""}sync_every is ${view.sync_every}`,
+      note: `${view.sync_interval_s ? `${duration(view.sync_interval_s)}; ` : ""}sync_every is ${view.fitted?.sync_every?.join(" or ") ?? view.sync_every}`,
       lines: { effective_sync_every: "" }, format: count, including: [0, 2 * view.sync_every] },
   ].map((one) => chart(view.history, one));
 }
@@ -177,6 +177,8 @@ function draw(view) {
     `${count(view.rounds_merged)} rounds merged since the syncer started`;
   byId("limit").textContent = view.limit.sentence;
   byId("limit").className = view.limit.cause;
+  const fitted = Object.entries(view.fitted ?? {}).map(([name, values]) => `${name} = ${values.join(" or ")}`).join(", ");
+  Object.assign(byId("fitted"), { hidden: !fitted, textContent: `The preset has chosen ${fitted}.` });
   byId("tokens").textContent = progressText(view);
   Object.assign(byId("bar"), { hidden: !view.budget, max: view.budget || 1, value: view.tokens });
   byId("charts").replaceChildren(...charts(view, (byId("record") && view.history.findLast((point) => point.loss !== null)) || now));

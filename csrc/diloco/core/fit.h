@@ -1,0 +1,38 @@
+// The rule by which the setting `fit` adapts the values of preset = pretrain to a run. docs/design/algorithm.md gives the reasons.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <map>
+#include <string>
+
+#include "diloco/base/settings.h"
+
+namespace diloco {
+
+// What the syncer has measured. Times are in steps, and those of transfers and merges are for one sync of the model.
+struct RunTraits {
+  std::size_t learners = 0;
+  bool orthogonal = false;                  // most of them train with Muon or a relative
+  double up_steps = 0.0, down_steps = 0.0;  // in the codecs of the settings, on the slowest link that sets the pace
+  double merge_steps = 0.0;
+  double interval = 0.0;  // between two rounds of a fragment
+};
+
+// The values in force.
+struct Fit {
+  static Fit of(const Settings& settings);  // with nothing fitted
+  // The present values are kept while a measurement stays near their range, so that noise does not change them.
+  Fit next(const Settings& settings, const RunTraits& run) const;
+  std::map<std::string, std::string> to_map(const Settings& settings) const;  // those that are open to fitting, as settings
+
+  std::uint32_t sync_every = 0;
+  bool narrow_up = false, narrow_down = false;
+  double interval = 0.0;  // that the outer step is made for
+  double outer_lr = 0.0, outer_momentum = 0.0, iso_gain = 0.0;
+};
+
+// Whether this setting is open to fitting: the user has not set it, and the rule is made for the other settings.
+bool is_fitted(const Settings& settings, const std::string& name);
+
+}  // namespace diloco

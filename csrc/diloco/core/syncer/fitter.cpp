@@ -1,0 +1,109 @@
+#include "diloco/core/syncer/fitter.h"
+
+#include <fmt/format.h>
+#include <fmt/ranges.h>
+
+#include <algorithm>
+#include <utility>
+
+#include "diloco/base/amounts.h"
+#include "diloco/core/syncer/event_line.h"
+
+namespace diloco::syncer_core {
+
+void Fitter::before_round(FragmentId p) {
+  if (!settings().fit) return;
+  if (rounds_left_ == 0) {
+    rounds_left_ = fragments_.owned();
+    run_ = measure();
+  }
+  --rounds_left_;
+  choose();
+  const bool may_narrow = (fit_.narrow_up || fit_.narrow_down) && !has_mask(p);
+  fragments_[p].narrow_up = may_narrow && fit_.narrow_up;
+  fragments_[p].narrow_down = may_narrow && fit_.narrow_down;
+}
+
+void Fitter::apply_to(MergeJob& job, FragmentId p) {
+  if (!settings().fit) return;
+  choose();  // an order may have set a value since the round opened
+  job.outer.lr = static_cast<float>(fit_.outer_lr);
+  job.outer.momentum = static_cast<float>(fit_.outer_momentum);
+  job.iso.gain = static_cast<float>(fit_.iso_gain);
+  if (job.shadow) job.change = fragments_[p].change_as(fragments_[p].narrow_down);
+}
+
+RunTraits Fitter::measure() {
+  constexpr Seconds kShortestS = 0.5;  // a shorter time says more about the scheduler than about the link
+  const Seconds step = pacer_.step_s();
+  const auto in_steps = [step](Seconds time) { return step > 0.0 && time >= kShortestS ? time / step : 0.0; };
+  Traffic model;
+  for (FragmentId p = 0; p < fragments_.size(); ++p) {
+    if (!fragments_.owns(p)) continue;
+    model.up += fragments_[p].contribution.bytes;
+    model.down += fragments_[p].change_layout.bytes;
+  }
+  RunTraits run{.merge_steps = in_steps(rate_.merge_s_per_sync()), .interval = rate_.effective_sync_every()};
+  std::size_t orthogonal = 0;
+  for (const Session& session : sessions_.live()) {
+    if (session.pace.steps() == 0) continue;
+    ++run.learners;
+    orthogonal += session.account->orthogonal;
+    if (!pacer_.sets_pace(session)) continue;
+    run.up_steps = std::max(run.up_steps, in_steps(model.up_s(session.link.cost())));
+    run.down_steps = std::max(run.down_steps, in_steps(model.down_s(session.link.cost())));
+  }
+  run.orthogonal = orthogonal > 0 && 2 * orthogonal >= run.learners;
+  return run;
+}
+
+void Fitter::choose() {
+  const Fit before = std::exchange(fit_, fit_.next(settings(), run_));
+  if (fit_.sync_every != before.sync_every) {
+    fragments_.set_sync_every(fit_.sync_every);
+    run_.interval = fit_.sync_every;  // what was measured was the other schedule
+  }
+  if (values() == recorded_) return;
+  recorded_ = values();
+  record(nlohmann::json{{"event", "fit"},
+                        {"settings", recorded_},
+                        {"learners", run_.learners},
+                        {"orthogonal", run_.orthogonal},
+                        {"up_steps", run_.up_steps},
+                        {"down_steps", run_.down_steps},
+                        {"merge_steps", run_.merge_steps},
+                        {"interval", fit_.interval}});
+  std::vector<std::string> changes;
+  for (const auto& [name, value] : before.to_map(settings())) {
+    if (recorded_.at(name) != value) changes.push_back(fmt::format("{} = {}", name, recorded_.at(name)));
+  }
+  if (changes.empty()) return;
+  log(LogLevel::kInfo, fmt::format("the preset now uses {}, for {}{} and a sync every {:.0f} steps", fmt::join(changes, ", "),
+                                   count_text(run_.learners, "learner"), run_.orthogonal ? " with Muon or a relative" : "", fit_.interval));
+}
+
+// The narrow codec cannot send a zero beside other values, so it would move weights that the learners hold fixed. Those have no momentum,
+// or without an outer state are taken to be the zeros.
+bool Fitter::has_mask(FragmentId p) {
+  constexpr std::uint64_t kPairs = 512, kOneIn = 20, kStride = 2654435761, kSureAfter = 4;
+  const FragmentState& state = *fragments_[p].state;
+  if (state.outer_steps == 0) return true;  // nothing is known yet
+  for (const Segment& segment : fragments_[p].narrow_contribution.segments) {
+    if (segment.codec != kNarrowCodec || segment.numel < 2) continue;
+    const float* values = (state.outer_state ? state.outer_state : state.theta)->f32() + segment.element_offset;
+    std::uint64_t edges = 0;
+    for (std::uint64_t i = 0; i < kPairs; ++i) {
+      const std::uint64_t at = i * kStride % (segment.numel - 1);
+      edges += (values[at] == 0.0F) != (values[at + 1] == 0.0F);
+    }
+    if (edges * kOneIn < kPairs) continue;
+    if (state.outer_steps >= kSureAfter && !std::exchange(said_mask_, true)) {
+      log(LogLevel::kInfo, fmt::format("fragments with a sparsity mask, as on '{}', stay in int4, because int2 would not keep it",
+                                       fragments_.layout()->tensors[segment.tensor].name));
+    }
+    return true;
+  }
+  return false;
+}
+
+}  // namespace diloco::syncer_core

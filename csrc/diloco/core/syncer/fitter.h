@@ -1,0 +1,35 @@
+// Measures the run, applies the rule of core/fit.h about once per sync, and records every change. It owns the values in force, writes the
+// interval and the codecs into the FragmentTable, and reads the Pacer and the SyncRate.
+#pragma once
+
+#include <map>
+#include <string>
+
+#include "diloco/core/fit.h"
+#include "diloco/core/syncer/pacer.h"
+
+namespace diloco::syncer_core {
+
+class Fitter : Component {
+ public:
+  Fitter(const Component& base, Pacer& pacer, const SyncRate& rate) : Component(base), pacer_(pacer), rate_(rate) {}
+
+  void before_round(FragmentId p);
+  void apply_to(MergeJob& job, FragmentId p);
+  std::map<std::string, std::string> values() const { return fit_.to_map(settings()); }
+
+ private:
+  RunTraits measure();
+  void choose();
+  bool has_mask(FragmentId p);
+
+  Pacer& pacer_;
+  const SyncRate& rate_;
+  RunTraits run_;
+  Fit fit_ = Fit::of(settings());
+  std::map<std::string, std::string> recorded_;
+  std::size_t rounds_left_ = 0;  // until the run is measured again
+  bool said_mask_ = false;
+};
+
+}  // namespace diloco::syncer_core
