@@ -5,9 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 from matplotlib.figure import Figure
-from results import Results
-from run import DATA_PARALLEL, Run
-from tables import LEARNERS, MODEL_STEPS, NO_PRESET, PRETRAIN
+
+from benchmarks.quality.results import Results
+from benchmarks.quality.run import DATA_PARALLEL, Run
+from benchmarks.quality.tables import LEARNERS, MODEL_STEPS, NO_PRESET, PRETRAIN
 
 METHODS = {
     DATA_PARALLEL: ("data-parallel", "black"),

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
-from concurrent.futures import Executor
+import subprocess
+import threading
+from concurrent.futures import Executor, Future
 from dataclasses import asdict, fields, replace
 from pathlib import Path
 
-from run import Outcome, Run, train
+from benchmarks.quality.run import Outcome, Run, train
 
 FILE = Path(__file__).with_name("results.json")
 
@@ -18,21 +20,30 @@ def name_of(run: Run) -> str:
     return "; ".join([run.method, *changed])
 
 
-class Results:
-    """Without an executor nothing is trained, and a missing run is a KeyError."""
+def present_commit() -> str:
+    return subprocess.check_output(["git", "describe", "--always", "--dirty"], cwd=FILE.parent, text=True).strip()
 
-    def __init__(self, file: Path = FILE, executor: Executor | None = None) -> None:
-        self._file, self._executor = file, executor
+
+class Results:
+    """Without an executor nothing is trained, and a missing run is a KeyError. With `fresh`, the runs of other commits
+    count as missing. Several threads may ask at once."""
+
+    def __init__(self, file: Path = FILE, executor: Executor | None = None, fresh: bool = False) -> None:
+        self._file, self._executor, self._fresh = file, executor, fresh
+        self._commit = present_commit() if executor else ""
         recorded = json.loads(file.read_text()) if file.exists() else {}
         self._outcomes = {name: Outcome(**values) for name, values in recorded.items()}
+        self._training: dict[Run, Future[Outcome]] = {}
+        self._lock = threading.Lock()
 
     def of(self, *runs: Run) -> list[Outcome]:
-        missing = [run for run in dict.fromkeys(runs) if name_of(run) not in self._outcomes]
-        if self._executor:
-            for run, outcome in zip(missing, self._executor.map(train, missing), strict=True):
-                print(f"{name_of(run)}: {outcome}", flush=True)
-                self._outcomes[name_of(run)] = Outcome(**{k: round(v, 4) for k, v in asdict(outcome).items()})
-                self._save()
+        with self._lock:
+            missing = [run for run in runs if self._executor and self._lacks(run)]
+            for run in missing:
+                if self._executor and run not in self._training:
+                    self._training[run] = self._executor.submit(train, run)
+        for run in missing:
+            self._keep(run, self._training[run].result())
         return [self._outcomes[name_of(run)] for run in runs]
 
     def losses(self, *runs: Run) -> list[float]:
@@ -48,6 +59,14 @@ class Results:
                 return run
             run = best
 
-    def _save(self) -> None:
-        lines = [f"  {json.dumps(name)}: {json.dumps(asdict(one))}" for name, one in sorted(self._outcomes.items())]
-        self._file.write_text("{\n" + ",\n".join(lines) + "\n}\n")
+    def _lacks(self, run: Run) -> bool:
+        known = self._outcomes.get(name_of(run))
+        return known is None or (self._fresh and known.commit != self._commit)
+
+    def _keep(self, run: Run, outcome: Outcome) -> None:
+        figures = {name: round(value, 4) for name, value in asdict(outcome).items() if name != "commit"}
+        with self._lock:
+            print(f"{name_of(run)}: {figures}", flush=True)
+            self._outcomes[name_of(run)] = Outcome(**figures, commit=self._commit)
+            lines = [f"  {json.dumps(name)}: {json.dumps(asdict(one))}" for name, one in sorted(self._outcomes.items())]
+            self._file.write_text("{\n" + ",\n".join(lines) + "\n}\n")

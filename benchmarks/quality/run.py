@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass
+from itertools import islice
+from typing import Any
 
 import torch
-from task import BATCH, TASKS, TOKENS, Model, Trainer, held_out_loss
+from torch import nn
 
+import diloco
+from benchmarks.peers.race.rules import Torchft
+from benchmarks.peers.race.simulation import torchft_weights
+from benchmarks.quality.task import TOKENS
+from benchmarks.quality.trainer import Trainer
+from benchmarks.quality.workloads import WORKLOADS
 from diloco.sim import LearnerSpec, VirtualCluster
 
-DATA_PARALLEL = "data-parallel"
+DATA_PARALLEL, TORCHFT = "data-parallel", "torchft"
 STEP_JITTER = 0.05
 
 
@@ -17,7 +26,7 @@ STEP_JITTER = 0.05
 class Run:
     """Time is counted in steps of the fastest learner."""
 
-    method: str  # DATA_PARALLEL, or settings separated by blanks: "preset=pretrain sync_every=32"
+    method: str  # DATA_PARALLEL, or settings such as "preset=pretrain sync_every=32", which may follow TORCHFT
     task: str = "gpt"
     learners: int = 4
     lr: float = 6e-3
@@ -27,6 +36,9 @@ class Run:
     model_steps: float = 0.0  # the time that the model needs over a link in bf16; 0 is a free link
     step_times: tuple[float, ...] = ()  # of each learner; all are 1 if this is empty
     last_link_slower: float = 1.0  # the last learner's link is so many times slower
+
+    def settings(self) -> dict[str, Any]:
+        return dict(word.split("=", 1) for word in self.method.split() if "=" in word)
 
     def step_time(self, learner: int) -> float:
         return self.step_times[learner] if self.step_times else 1.0
@@ -38,55 +50,75 @@ class Outcome:
     complete_rounds: float = 1.0  # the share of the rounds that had all learners
     merged: float = 1.0  # the share of the tokens that was merged, for the learner with the least
     steps_between_syncs: float = 1.0
+    less_traffic: float = 1.0  # than the whole model in bf16 both ways at every step
+    commit: str = ""
 
 
 def train(run: Run) -> Outcome:
     torch.set_num_threads(1)
-    return data_parallel(run) if run.method == DATA_PARALLEL else decoupled(run)
+    return {DATA_PARALLEL: data_parallel, TORCHFT: torchft}.get(run.method.split()[0], decoupled)(run)
 
 
 def data_parallel(run: Run) -> Outcome:
     """A step has the tokens that all learners process in that time, so it never waits for a straggler."""
-    task = TASKS[run.task]
-    model = Model(task, run.seed)
-    batch = round(sum(BATCH / run.step_time(i) for i in range(run.learners)))
-    trainer = Trainer(task, model, run.seed, run.lr, batch, run.muon)
+    workload = WORKLOADS[run.task]
+    model = workload.model(run.seed)
+    batch = workload.batches(run.seed, round(sum(workload.batch / run.step_time(i) for i in range(run.learners))))
+    trainer = Trainer(model, run.lr, run.muon)
     for step in range(run.steps):
-        trainer.step(step / run.steps)
-    return Outcome(held_out_loss(task, model))
+        trainer.step(batch(), step / run.steps)
+    return Outcome(workload.held_out_loss(model))
+
+
+def torchft(run: Run) -> Outcome:
+    """The arithmetic of torchft's DiLoCo as the race has it: four learners on the main task, which exchange f32."""
+    settings = Torchft(lr=run.lr, **{name: json.loads(value) for name, value in run.settings().items()})
+    model = WORKLOADS["gpt"].model(0)
+    model.load_state_dict(next(islice(torchft_weights(settings, run.steps), run.steps - 1, None)))
+    loss = WORKLOADS["gpt"].held_out_loss(model)
+    return Outcome(loss, steps_between_syncs=settings.sync_every, less_traffic=settings.sync_every / 2)
 
 
 def decoupled(run: Run) -> Outcome:
-    task = TASKS[run.task]
-    model = Model(task, run.seed)
-    rate = 2 * sum(p.numel() for p in model.parameters()) / run.model_steps if run.model_steps else 0.0
+    workload = WORKLOADS[run.task]
+    model = workload.model(run.seed)
+    bf16_bytes = 2 * sum(p.numel() for p in model.parameters())
+    rate = bf16_bytes / run.model_steps if run.model_steps else 0.0
     slower = [1.0] * (run.learners - 1) + [run.last_link_slower]
     specs = [
         LearnerSpec(f"l{i}", run.step_time(i), tokens_per_step=TOKENS, jitter=STEP_JITTER, bytes_per_s=rate / slower[i])
         for i in range(run.learners)
     ]
+    batches = [workload.batches(1000 * run.seed + i, workload.batch, i) for i in range(run.learners)]
     trainers: dict[int, Trainer] = {}
-
-    def begin(learner: int, own: Model) -> None:
-        trainers[learner] = Trainer(task, own, 1000 * run.seed + learner, run.lr, muon=run.muon)
-
     cluster: VirtualCluster = VirtualCluster(
         specs,
-        model=lambda _: Model(task, run.seed),
-        begin=begin,
-        step=lambda learner, _: trainers[learner].step(cluster.now / run.steps),
-        settings=dict(setting.split("=", 1) for setting in run.method.split()),
+        model=lambda _: workload.model(run.seed),
+        begin=lambda i, own: trainers.update({i: Trainer(own, run.lr, run.muon)}),
+        step=lambda i, _: trainers[i].step(batches[i](), cluster.now / run.steps),
+        settings=run.settings(),
         seed=run.seed + 1,
         delay_s=0.1 if run.model_steps else 0.01,
     )
     cluster.run_until(run.steps)
     if violations := cluster.check():
         raise RuntimeError(f"an invariant of the virtual cluster did not hold in {run}: {violations[0]}")
-    model.load_state_dict(cluster.global_parameters())
-    merges = cluster.merges()
+    trainers.clear()
+    for name, values in cluster.global_parameters().items():
+        model.get_parameter(name).data = values
+    merges = [event for event in map(json.loads, cluster.records()) if event["event"] == "merge"]
     return Outcome(
-        loss=held_out_loss(task, model),
-        complete_rounds=sum(len(merge.members) == run.learners for merge in merges) / len(merges),
+        loss=workload.held_out_loss(model),
+        complete_rounds=sum(len(merge["members"]) == run.learners for merge in merges) / len(merges),
         merged=min(cluster.merged_fraction(spec.id) for spec in specs),
         steps_between_syncs=run.steps * len(cluster.fragments()) / len(merges),
+        less_traffic=2 * bf16_bytes * run.steps / payload_bytes(run, model, merges),
     )
+
+
+def payload_bytes(run: Run, model: nn.Module, merges: list[dict[str, Any]]) -> float:
+    """What the rounds have moved over a learner's link, in both directions."""
+    narrow = {"wire_dtype": "int2", "downlink_dtype": "int2"}
+    plans = [diloco.explain(model, **run.settings() | codecs).fragments for codecs in ({}, narrow)]
+    up = sum(plans["narrow" in one][merge["fragment"]].up_bytes for merge in merges for one in merge["members"])
+    return up / run.learners + sum(plans["narrow" in merge][merge["fragment"]].down_bytes for merge in merges)

@@ -1,8 +1,8 @@
 """Trains what results.json lacks, then rewrites the tables of docs/results/quality.md and its plot.
 
-    .venv/bin/python benchmarks/quality/study.py [--workers N] [TABLE ...]
+    .venv/bin/python -m benchmarks.quality.study [--fresh] [--workers N] [TABLE ...]
 
-Delete results.json, or lines of it, to measure them again. All runs take about 45 minutes of one core.
+All runs take about four hours of one core. A study that was interrupted continues where it was.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ import multiprocessing
 import os
 import re
 from collections.abc import Iterable
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from pathlib import Path
 
-from plot import draw
-from results import Results
-from tables import TABLES
+from benchmarks.quality.plot import draw
+from benchmarks.quality.results import Results
+from benchmarks.quality.tables import TABLES
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "results" / "quality.md"
 
@@ -37,13 +37,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("tables", nargs="*", metavar="TABLE", help=f"any of {', '.join(TABLES)}; default: all")
     parser.add_argument("--workers", type=int, default=len(os.sched_getaffinity(0)))
+    parser.add_argument("--fresh", action="store_true", help="also repeat the runs that another commit has made")
     given = parser.parse_args()
     if unknown := set(given.tables) - set(TABLES):
         parser.error(f"expected tables among {', '.join(TABLES)}, got {', '.join(sorted(unknown))}")
     with ProcessPoolExecutor(given.workers, multiprocessing.get_context("spawn")) as executor:
-        results = Results(executor=executor)
+        results = Results(executor=executor, fresh=given.fresh)
         names = given.tables or TABLES
-        with_tables(PAGE.read_text(), results, names)  # trains; the page may be edited meanwhile
+        with ThreadPoolExecutor(given.workers) as askers:  # trains; the page may be edited meanwhile
+            list(askers.map(lambda name: list(TABLES[name](results)), names))
         PAGE.write_text(with_tables(PAGE.read_text(), results, names))
         if not given.tables:
             draw(results, PAGE.with_suffix(".png"))

@@ -6,9 +6,9 @@ import statistics
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 
-from results import Results
-from run import DATA_PARALLEL, Run
-from task import TASKS
+from benchmarks.quality.results import Results
+from benchmarks.quality.run import DATA_PARALLEL, Run
+from benchmarks.quality.task import TASKS
 
 PRETRAIN, NO_PRESET = "preset=pretrain", "preset=none"
 LEARNERS = (1, 2, 4, 8)

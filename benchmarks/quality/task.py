@@ -1,4 +1,4 @@
-"""Three small language-modelling tasks on real text that every installation has, and the inner training step."""
+"""Three small language-modelling tasks on real text that every installation has."""
 
 from __future__ import annotations
 
@@ -119,6 +119,7 @@ class Task:
     block: Callable[[int], nn.Module]
     width: int
     depth: int
+    vocabulary: int = VOCABULARY  # a larger one is made of subwords
 
 
 TASKS = {
@@ -135,11 +136,11 @@ class Model(nn.Module):
         super().__init__()
         torch.manual_seed(seed)
         rotary = task.block is LlamaBlock
-        self.embed = nn.Embedding(VOCABULARY, task.width)
+        self.embed = nn.Embedding(task.vocabulary, task.width)
         self.wpe = None if rotary else nn.Embedding(CONTEXT, task.width)
         self.blocks = nn.Sequential(*(task.block(task.width) for _ in range(task.depth)))
         self.norm = nn.RMSNorm(task.width) if rotary else nn.LayerNorm(task.width, bias=False)
-        self.lm_head = linear(task.width, VOCABULARY)
+        self.lm_head = linear(task.width, task.vocabulary)
         for table in filter(None, (self.embed, self.wpe)):
             nn.init.normal_(table.weight, std=0.1)
 
@@ -151,10 +152,22 @@ class Model(nn.Module):
         return F.cross_entropy(logits.flatten(0, 1), sequences[:, 1:].flatten())
 
 
+def part_of(files: list[bytes], held_out: bool) -> list[bytes]:
+    """Every tenth file is held out."""
+    return [file for i, file in enumerate(files) if (i % 10 == 0) == held_out]
+
+
 @cache
 def text(task: Task, held_out: bool) -> Tensor:
-    """Every tenth file is held out."""
-    chosen = b"".join(file for i, file in enumerate(task.files()) if (i % 10 == 0) == held_out)
+    chosen = b"".join(part_of(task.files(), held_out))
+    if task.vocabulary > VOCABULARY:
+        from tokenizers import ByteLevelBPETokenizer
+
+        tokenizer = ByteLevelBPETokenizer()
+        tokenizer.train_from_iterator(
+            map(bytes.decode, part_of(task.files(), False)), task.vocabulary, show_progress=False
+        )
+        return torch.tensor(tokenizer.encode(chosen.decode()).ids)
     return torch.frombuffer(bytearray(chosen), dtype=torch.uint8).long() % VOCABULARY
 
 
@@ -171,50 +184,3 @@ def held_out_loss(task: Task, model: Model) -> float:
 def schedule(step: int, progress: float) -> float:
     """The factor on the learning rate at a step (from 1): a linear warm-up, and a cosine that ends at 5 %."""
     return min(1.0, step / WARMUP_STEPS) * (0.05 + 0.475 * (1 + math.cos(math.pi * min(1.0, progress))))
-
-
-class Muon(torch.optim.Optimizer):
-    """torch.optim.Muon with adjust_lr_fn="match_rms_adamw", in f32, because bf16 is slow on a CPU."""
-
-    MOMENTUM, WEIGHT_DECAY, ITERATIONS, COEFFICIENTS = 0.95, 0.01, 5, (3.4445, -4.7750, 2.0315)
-
-    def __init__(self, matrices: list[nn.Parameter]) -> None:
-        super().__init__(matrices, {"lr": 0.0})
-        self._momenta = [torch.zeros_like(matrix) for matrix in matrices]
-
-    @torch.no_grad()
-    def step(self, closure: None = None) -> None:
-        lr, (a, b, c) = self.param_groups[0]["lr"], self.COEFFICIENTS
-        for matrix, momentum in zip(self.param_groups[0]["params"], self._momenta, strict=True):
-            update = matrix.grad.lerp(momentum.lerp_(matrix.grad, 1 - self.MOMENTUM), self.MOMENTUM)
-            tall = matrix.shape[0] > matrix.shape[1]
-            x = (update.T if tall else update) / update.norm().clamp(min=1e-7)
-            for _ in range(self.ITERATIONS):
-                gram = x @ x.T
-                x = torch.addmm(x, torch.addmm(gram, gram, gram, beta=b, alpha=c), x, beta=a)
-            matrix.mul_(1 - lr * self.WEIGHT_DECAY).sub_(x.T if tall else x, alpha=lr * 0.2 * max(matrix.shape) ** 0.5)
-
-
-class Trainer:
-    """One model with its inner optimizers and its own stream of batches. `muon` takes Muon for the hidden matrices."""
-
-    def __init__(self, task: Task, model: Model, seed: int, lr: float, batch: int = BATCH, muon: bool = False) -> None:
-        self._model, self._data, self._lr, self._batch = model, text(task, False), lr, batch
-        self._generator = torch.Generator().manual_seed(seed)
-        self._steps = 0
-        hidden = [p for p in model.blocks.parameters() if muon and p.dim() == 2]
-        rest = [p for p in model.parameters() if not any(p is other for other in hidden)]
-        self._optimizers: list[torch.optim.Optimizer] = [torch.optim.AdamW(rest, betas=(0.9, 0.95), fused=True)]
-        if hidden:
-            self._optimizers.append(Muon(hidden))
-
-    def step(self, progress: float) -> int:
-        """Makes one step at this share of the run, and returns its tokens."""
-        self._steps += 1
-        self._model.zero_grad()
-        self._model(sample(self._data, self._batch, self._generator)).backward()
-        nn.utils.clip_grad_norm_(self._model.parameters(), 1.0, foreach=True)
-        for optimizer in self._optimizers:
-            optimizer.param_groups[0]["lr"] = self._lr * schedule(self._steps, progress)
-            optimizer.step()
-        return self._batch * CONTEXT

@@ -13,7 +13,7 @@ Weights = dict[str, Tensor]
 
 
 class Inner:
-    """The step of task.Trainer in two halves, because each contestant wraps the model or the optimizer."""
+    """The step of the study in two halves, because each contestant wraps the model or the optimizer."""
 
     def __init__(self, rank: int, lr: float) -> None:
         self.model = task.Model(TASK, SEED)

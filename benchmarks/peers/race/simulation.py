@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 
 import torch
@@ -23,7 +24,7 @@ def ddp_loss(lr: float, steps: int, decay: bool = False) -> float:
     return held_out_loss(first.model.state_dict())
 
 
-def torchft_weights(settings: Torchft) -> Iterator[Weights]:
+def torchft_weights(settings: Torchft, decay_steps: float = math.inf) -> Iterator[Weights]:
     """Yields the global weights after each step of torchft's (Streaming) DiLoCo. They are updated in place."""
     learners = [Inner(rank, settings.lr) for rank in range(LEARNERS)]
     local = [one.model.state_dict() for one in learners]
@@ -31,12 +32,14 @@ def torchft_weights(settings: Torchft) -> Iterator[Weights]:
     fragments = fragment_names(learners[0].model, settings.fragments)
     outers = [outer_optimizer([weights[n] for n in names], settings.outer_lr, settings.momentum) for names in fragments]
     period = settings.sync_every // settings.fragments
+    made = 0
     while True:
         for names, outer in zip(fragments, outers, strict=True):
             for step in range(1, period + 1):
                 for one in learners:
-                    one.prepare(one.model(one.batch()))
+                    one.prepare(one.model(one.batch()), made / decay_steps)
                     one.optimizer.step()
+                made += 1
                 if step == period - settings.delay:
                     for name in names:
                         weights[name].grad = weights[name] - torch.stack([own[name] for own in local]).mean(0)
