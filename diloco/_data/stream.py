@@ -85,7 +85,7 @@ class Stream:
             source.rewind()
         if self._others is None and can_talk(cutter.ranks):
             self._others = StreamRanks(f"{type(source.dataset).__name__}{source.share}", cutter.rank, cutter.ranks)
-            if self.position.by_file:
+            if source.files and not self._per_rank and node_of(source.dataset) is None:
                 self._compare_files(self._others)
         self._divide(cutter.ranks)
         position = self.position
@@ -153,12 +153,13 @@ class Stream:
         return None, 0
 
     def _compare_files(self, others: StreamRanks) -> None:
-        if len(set(files := others.gather(self._files))) > 1:
+        if len(set(files := others.gather(self._source.files))) > 1:
             raise ValueError(
                 f"expected the same dataset on all ranks, got ones of {files} files. Give each rank the whole dataset, "
                 "or give ShareLoader per_rank=True"
             )
-        self._compare(others, "first file", self._source.digest_of_first_file())
+        if self.position.by_file:
+            self._compare(others, "first file", self._source.digest_of_first_file())
 
     def _compare(self, others: StreamRanks, where: str, digest: str) -> None:
         if not others.agree_on(where, digest):

@@ -94,6 +94,8 @@ class StreamSource:
             self.warn(f"each rank reads {times} times as much of the iterable dataset as it trains on. {remedy}")
         if position.own_ranks and self.share[1] > 1:
             self.warn("the dataset divides itself by rank, so shares overlap unless all learners have as many ranks")
+        if traits.has_loaded_state(self.dataset):
+            self.warn("the state that was loaded into the dataset is not used; save and load the loader's state_dict()")
         unfinished = [place for place in position.places if not place.ended]
         if again := position.skip + sum(place.taken for place in unfinished if not place.state):
             self.warn(

@@ -29,6 +29,10 @@ def is_cut(dataset: Any) -> bool:
     return not _stages(dataset).isdisjoint({"SkipExamplesIterable", "TakeExamplesIterable"})
 
 
+def has_loaded_state(dataset: Any) -> bool:
+    return bool(getattr(dataset, "_starting_state_dict", None))
+
+
 def has_unsaved_buffer(dataset: Any) -> bool:
     return "BufferShuffledExamplesIterable" in _stages(dataset)
 

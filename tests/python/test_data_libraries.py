@@ -74,6 +74,13 @@ def test_shuffled_shares_are_disjoint_and_say_what_resuming_loses(stream, caplog
     assert "lacks its shuffle buffer" in caplog.text
 
 
+def test_a_state_in_the_dataset_itself_is_not_ignored_silently(stream, caplog):
+    own = stream.shard(1, 0)
+    own.load_state_dict(own.state_dict())
+    samples([ShareLoader(own, (0, 1))], 1)
+    assert "load the loader's state_dict()" in caplog.text
+
+
 def test_held_out_samples_stay_out(stream, caplog):
     rest = stream.shuffle(1, buffer_size=50).skip(300).with_format("torch")
     first, second = ([ShareLoader(rest, (index, 2), 8)] for index in (0, 1))

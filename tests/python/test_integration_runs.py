@@ -14,6 +14,7 @@ from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.strategies import DeepSpeedStrategy
 from safetensors.torch import load_file
+from streams import Files
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler
 from toys import alone
@@ -95,7 +96,9 @@ def assert_equal(found: Any, expected: Any) -> None:
 
 # ---- data ----
 
-DATA = pytest.mark.parametrize("data", [ROWS, Stream()], ids=["map", "iterable"])
+FILES = Files(SAMPLES)
+FILES.files = [[row] for row in ROWS]
+DATA = pytest.mark.parametrize("data", [ROWS, Stream(), FILES], ids=["map", "iterable", "files"])
 
 
 @DATA

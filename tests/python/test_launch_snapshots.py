@@ -132,7 +132,8 @@ def test_a_learner_without_a_donor_takes_the_newest_snapshot_and_a_plain_script_
     (tmp_path / "hold").touch()
     os.kill(training(run.path, "learner-0")["pid"], signal.SIGKILL)
     (seen,) = noted(tmp_path, "start", 1)
-    (newest,) = map(Path, re.findall(r"in snapshot '(.*)', and may be outdated", interrupt(launcher)))
+    newest, in_summary = map(Path, re.findall(r"in snapshot '(.*)', and may be outdated", interrupt(launcher)))
+    assert newest == in_summary
     assert not newest.name.startswith("0001")
     assert seen["loop"] == seen["own"] == unpack(newest / "learner-0-part-0.safetensors")["account"]["steps"]
 
