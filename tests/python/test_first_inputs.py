@@ -1,6 +1,5 @@
 """The digest by which the syncer finds learners that train on the same batches."""
 
-import copy
 import pickle
 from types import SimpleNamespace
 
@@ -28,7 +27,6 @@ def digest(seed, caller):
         call(torch.randn(3, 4, generator=generator))
         with torch.no_grad():
             model(torch.randn(3, 4))
-        pickle.dumps(copy.deepcopy(model))
         found += inputs.active and inputs.after_step()
     assert not inputs.active and not any(module._forward_pre_hooks for module in model.modules())
     return found
@@ -50,6 +48,13 @@ def test_it_depends_only_on_the_training_batches(caller):
 )
 def test_there_is_none_where_learners_may_differ_unseen(caller):
     assert digest(1, caller) == 0
+
+
+def test_a_watched_model_can_be_pickled_and_its_copy_is_not_watched():
+    def with_copy(model):
+        return lambda inputs: (model(inputs), pickle.loads(pickle.dumps(model))(torch.randn(4)))
+
+    assert digest(1, with_copy) == digest(1, lambda model: model)
 
 
 def test_a_model_that_is_compiled_later_has_one_and_is_compiled_once():
