@@ -12,7 +12,7 @@ from watching import ODD_IDS, installed, two_shards, url_of
 def test_an_open_page_follows_a_sharded_run_while_a_learner_is_killed(syncer, learner, cleanup, tmp_path) -> None:
     browser = Browser(installed("chromium-headless-shell"), tmp_path / "profile")
     cleanup.callback(browser.close)
-    shards = two_shards(syncer, max_tokens=10**8, run_id="<b>run</b>")
+    shards = two_shards(syncer, preset="pretrain", max_tokens=10**8, run_id="<b>run</b>")
     url = url_of(shards[0])
     browser.open(url)
 
@@ -32,6 +32,7 @@ def test_an_open_page_follows_a_sharded_run_while_a_learner_is_killed(syncer, le
     assert browser.texts("#run") == ["<b>run</b>"]
     assert "4 training · 2 of 2 syncer shards" in browser.texts("#summary")[0]
     assert re.match(r"[\d,]+ of 100,000,000 tokens \([\d.]+%\), .* left", browser.texts("#tokens")[0])
+    assert re.fullmatch(r"The preset has chosen .*iso_gain = 3, outer_lr = 0\.\d.*", browser.texts("#fitted")[0])
     assert len(browser.texts("#charts section")) == 5 and browser.texts("#rounds rect")
 
     learners["a[/x]"].kill()

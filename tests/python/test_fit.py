@@ -1,0 +1,169 @@
+"""preset = pretrain fits itself to the learners, their links and their optimizer, in simulated time."""
+
+import json
+
+import pytest
+import torch
+from torch import nn
+
+from diloco._optim.orthogonal import is_orthogonalised
+from diloco.sim import LearnerSpec, VirtualCluster
+
+PRESET = {"sync_every": "16", "wire_dtype": "int4", "downlink_dtype": "int4"}
+PRESET |= {"outer_lr": "0.7", "outer_momentum": "0.6", "iso_gain": "3"}
+FRAGMENTS, SHAPE = 4, (32, 512)
+SLOW = 160  # steps that a link needs for the model in bf16
+
+
+def run(until, model_steps=(0, 0), mask=1.0, **settings):
+    """There is one learner for each link in `model_steps`."""
+
+    def step(_, tensors):
+        for tensor in tensors.values():
+            tensor += moves[torch.randint(len(moves), ())]
+
+    torch.manual_seed(0)
+    moves, model_bytes = 1e-3 * mask * torch.randn(64, *SHAPE), 2 * FRAGMENTS * SHAPE[0] * SHAPE[1]
+    cluster = VirtualCluster(
+        [LearnerSpec(f"l{i}", bytes_per_s=steps and model_bytes / steps) for i, steps in enumerate(model_steps)],
+        layout={f"layers.{i}.weight": SHAPE for i in range(FRAGMENTS)},
+        step=step,
+        preset="pretrain",
+        chunk_bytes=1024,
+        **settings,
+    )
+    cluster.run_until(until)
+    return cluster
+
+
+def events(cluster, kind):
+    return [event for event in map(json.loads, cluster.records()) if event["event"] == kind]
+
+
+def in_use(cluster):
+    """What the last round was merged with. The status and the event log must say the same."""
+    merge = events(cluster, "merge")[-1]
+    used = {name: cluster.status()["settings"][name] for name in PRESET}
+    used |= {name: f"{merge[name]:.3g}" for name in PRESET if name in merge}
+    used |= {
+        name: "int2" for name, of in (("downlink_dtype", merge), ("wire_dtype", merge["members"][0])) if "narrow" in of
+    }
+    fitted = cluster.status()["fitted"]
+    used["sync_every"] = fitted.get("sync_every", used["sync_every"])
+    assert fitted.items() <= used.items() and cluster.check() == []
+    assert [event["settings"] for event in events(cluster, "fit")[-1:]] == ([fitted] if fitted else [])
+    return used
+
+
+def interval(cluster):
+    return cluster.status()["effective"]["sync_every"]
+
+
+def test_a_few_learners_on_fast_links_train_as_with_the_fixed_preset():
+    fitted, fixed = run(100), run(100, fit=False)
+    assert in_use(fitted) == in_use(fixed) == PRESET and len(events(fitted, "fit")) == 1
+    torch.testing.assert_close(fitted.global_parameters(), fixed.global_parameters(), rtol=0, atol=0)
+
+
+def test_the_interval_and_the_momentum_follow_learners_that_go_and_come():
+    of_many = PRESET | {"sync_every": "8", "outer_momentum": "0.75", "outer_lr": "0.64"}
+    cluster = run(70, [0] * 9)
+    assert in_use(cluster) == of_many and round(interval(cluster)) == 8
+    cluster.kill_learner(8)
+    cluster.run_until(170)
+    assert in_use(cluster) == PRESET and round(interval(cluster)) == 16
+    cluster.start_learner(8)
+    cluster.run_until(240)
+    assert in_use(cluster) == of_many
+
+
+@pytest.mark.parametrize("limit", [{"model_steps": [40] * 9}, {"model_steps": [0] * 9, "merge_s": 2.5}], ids=str)
+def test_many_learners_keep_the_interval_where_links_or_merges_have_no_room(limit):
+    assert in_use(run(300, **limit)) == PRESET
+
+
+def test_slow_links_carry_int2_until_faster_ones_set_the_pace():
+    cluster, fixed = (run(900, (SLOW, SLOW, 1), fit=fit) for fit in (True, False))
+    used = in_use(cluster)
+    assert used["wire_dtype"] == used["downlink_dtype"] == "int2" and float(used["outer_momentum"]) < 0.55
+    assert in_use(fixed) == PRESET and interval(cluster) < 0.7 * interval(fixed)
+    for slow in range(2):
+        cluster.kill_learner(slow)
+    cluster.run_until(1050)
+    assert in_use(cluster) == PRESET
+
+
+def test_int2_survives_restarts_of_a_learner_and_of_the_syncer():
+    cluster = run(900, [SLOW] * 3)
+    cluster.kill_learner(2)
+    cluster.start_learner(2)
+    cluster.run_until(1500)
+    assert any("half" in merge and "narrow" in merge for merge in events(cluster, "merge"))
+    cluster.kill_syncer()
+    cluster.start_syncer()
+    cluster.run_until(2500)
+    assert in_use(cluster)["wire_dtype"] == "int2" and len(cluster.merges()[-1].members) == 3
+
+
+@pytest.mark.parametrize("name", ["wire_dtype", "downlink_dtype", "outer_lr", "outer_momentum"])
+def test_what_the_user_sets_stays_fixed_even_at_the_presets_value(name):
+    used = in_use(run(800, [SLOW] * 2, **{name: PRESET[name]}))
+    assert used[name] == PRESET[name] and used != PRESET
+
+
+def test_an_interval_that_the_user_sets_gets_its_outer_step():
+    assert in_use(run(80, sync_every=64)) == PRESET | {"sync_every": "64", "outer_momentum": "0.27", "outer_lr": "0.88"}
+    assert in_use(run(50, [0] * 9, sync_every=16)) == PRESET
+
+
+def test_a_sparsity_mask_is_kept_on_slow_links():
+    mask = torch.arange(SHAPE[1]) % 4 < 2
+    cluster = run(0.5, [SLOW] * 2, mask)
+    first = cluster.parameters(0)
+    cluster.run_until(900)
+    assert cluster.status()["fitted"]["wire_dtype"] == "int2"
+    for name, weights in cluster.global_parameters().items():
+        assert (weights != first[name]).any(0).equal(mask)
+    assert sum("sparsity mask" in line for line in cluster.log_lines()) == 1
+
+
+@pytest.mark.parametrize("settings", [{}, {"iso_gain": "3"}], ids=str)
+def test_muon_gets_its_settings_unasked(settings):
+    optimizers = {}
+
+    def step(learner, model):
+        model.weight.grad = torch.randn(16, 16)
+        optimizers[learner].step()
+
+    cluster = VirtualCluster(
+        [LearnerSpec("a"), LearnerSpec("b")],
+        model=lambda _: nn.Linear(16, 16, bias=False),
+        begin=lambda learner, model: optimizers.update({learner: torch.optim.Muon(model.parameters())}),
+        step=step,
+        preset="pretrain",
+        **settings,
+    )
+    cluster.run_until(50)
+    assert in_use(cluster) == PRESET | {"sync_every": "8", "iso_gain": "1.3"} | settings
+
+
+@pytest.mark.parametrize(
+    ("name", "group", "expected"),
+    [
+        ("MuonWithAuxAdam", {}, True),
+        ("Dion2", {}, True),
+        ("Hybrid", {"use_muon": True}, True),
+        ("Hybrid", {"use_muon": False}, False),
+        ("Lion", {}, False),
+    ],
+)
+def test_relatives_are_known_by_their_names_or_groups(name, group, expected):
+    weights = [nn.Parameter(torch.zeros(2, 2))]
+    optimizer = type(name, (torch.optim.SGD,), {})([{"params": weights} | group])
+    assert is_orthogonalised(weights, optimizer) == expected
+    assert not is_orthogonalised([nn.Parameter(torch.zeros(2, 2))])  # it trains another model
+
+
+def test_fit_is_refused_without_the_preset():
+    with pytest.raises(ValueError, match="fit is used only with preset = pretrain"):
+        VirtualCluster([LearnerSpec("a")], layout={"w": [2]}, fit=True)
