@@ -140,6 +140,8 @@ def test_a_lone_learner_continues_from_its_checkpoint_and_from_a_stop(run):
     run.end()
     run.launch(f"--learners 1 --max-tokens {12 * LENGTH}", config)
     run.end()
+    log = (run.out / "logs" / "learner-0.log").read_text()
+    assert "is not restored" not in log
     rows = run.steps(0)[6:]
     assert len({row["pid"] for row in rows}) == 2
     found = [(row["step"], row["document"][1], row["adam_step"]) for row in rows]
@@ -180,6 +182,37 @@ def test_refusals_and_folders(run):
     checks = run.fork(code=CONFIGURATIONS)
     assert checks.wait() == 0, checks.tail()
     assert "./outputs/saved are not loaded" in checks.tail()
+
+
+POSITIONS = """
+import pytest, torchtitan_on_cpu
+from unittest import mock
+from streams import Remembering
+from torchtitan.components.dataloader import ParallelAwareDataloader
+from diloco.integrations._titan.position import Position
+from diloco.recovery.parcel import as_bytes, pack, unpack
+
+def trainer(step, rank=0):
+    loader = ParallelAwareDataloader(Remembering(9), dp_rank=rank, dp_world_size=2, batch_size=2)
+    return mock.Mock(dataloader=loader, step=step, state_dict=lambda: {"step": step})
+
+first, second = trainer(1), trainer(0)
+next(iter(first.dataloader))
+saved = unpack(as_bytes(pack(Position(first).state_dict())))
+with mock.patch("pickle.loads", side_effect=AssertionError("the position is unpickled")):
+    Position(second).load_state_dict(saved)
+    assert next(iter(second.dataloader)).tolist() == [2, 3]
+with pytest.raises(ValueError, match="rank 0 of 2, and this is rank 1 of 2"):
+    Position(trainer(0, rank=1)).load_state_dict(saved)
+first.dataloader.dataset.at = object()
+with pytest.raises(ValueError, match="reads the data again"):
+    Position(second).load_state_dict(Position(first).state_dict())
+"""
+
+
+def test_a_stored_position_is_not_unpickled(run):
+    checks = run.fork(code=POSITIONS)
+    assert checks.wait() == 0, checks.tail()
 
 
 def test_sites_must_say_which_data_are_theirs(monkeypatch):

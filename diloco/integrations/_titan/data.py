@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from typing import Any
 
 from diloco._errors import logger
 from diloco.config import variable
@@ -30,18 +29,3 @@ def data_ranks(given: str | None, ranks: int) -> tuple[int, int]:
             f"as 0/{2 * count * ranks}; got {given!r}"
         )
     return int(found[1]) + index * ranks, int(found[2])
-
-
-class Position:
-    """The trainer's counters and its place in the data, for snapshots and stops. A later checkpoint wins."""
-
-    def __init__(self, trainer: Any) -> None:
-        self._trainer = trainer
-
-    def state_dict(self) -> dict[str, Any]:
-        return {"trainer": self._trainer.state_dict(), "data": self._trainer.dataloader.state_dict()}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        if state["trainer"]["step"] > self._trainer.step:
-            self._trainer.dataloader.load_state_dict(state["data"])
-            self._trainer.load_state_dict(state["trainer"])

@@ -13,7 +13,8 @@ from diloco._errors import logger
 from diloco.integrations._around import around
 from diloco.integrations._finish import finish
 from diloco.integrations._titan.checkpoints import load_newest
-from diloco.integrations._titan.data import Position, data_ranks
+from diloco.integrations._titan.data import data_ranks
+from diloco.integrations._titan.position import Position
 from diloco.learner import runtime_of
 from diloco.metrics import flatten
 from diloco.optimizer import DiLoCoOptimizer
