@@ -141,7 +141,7 @@ def test_a_lone_learner_continues_from_its_checkpoint_and_from_a_stop(run):
     run.launch(f"--learners 1 --max-tokens {12 * LENGTH}", config)
     run.end()
     log = (run.out / "logs" / "learner-0.log").read_text()
-    assert "is not restored" not in log
+    assert "is not restored" not in log and "the export will not match" not in log
     rows = run.steps(0)[6:]
     assert len({row["pid"] for row in rows}) == 2
     found = [(row["step"], row["document"][1], row["adam_step"]) for row in rows]

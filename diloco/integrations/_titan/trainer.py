@@ -10,6 +10,7 @@ from torchtitan.components.checkpointer.base import DATALOADER
 from torchtitan.trainer import Trainer
 
 from diloco._errors import logger
+from diloco._learner.saving import saved_by_integration
 from diloco.integrations._around import around
 from diloco.integrations._finish import finish
 from diloco.integrations._titan.checkpoints import load_newest
@@ -55,6 +56,7 @@ class LearnerTrainer(Trainer):
     def _load_and_join(self, load: Callable[[int], bool], step: int = -1) -> bool:
         loaded = self._checkpoints and (load_newest(self.checkpointer, load) if step == -1 else load(step))
         patience_s = self.config.comm.init_timeout_seconds / 3  # the ranks that wait for rank 0 fail at that timeout
+        saved_by_integration.add(self.model_parts[0])
         self.optimizers = DiLoCoOptimizer(
             self.optimizers, self.model_parts[0], tokens=self._tokens, join_timeout_s=patience_s
         )
