@@ -79,7 +79,8 @@ class ShareLoader:
         ranks: `(rank, count)` among the data-parallel ranks of this learner. The default is that of the default process
             group. Ranks that compute on the same batch (tensor or pipeline parallel) pass the same rank.
         name: tells the leased datasets of a run apart, if it has several. It may have 16.
-        per_rank: states that an iterable dataset divides itself among the ranks, so that the loader does not.
+        per_rank: states that an iterable dataset divides itself among the ranks, so that the loader does not. A rank
+            that runs out is sent batches, which must consist of tensors and plain values.
         **options: passed on to DataLoader, such as `collate_fn`, `num_workers` and `pin_memory`.
     """
 

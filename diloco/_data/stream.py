@@ -15,7 +15,7 @@ from typing import Any
 from diloco._data.cutter import Cutter
 from diloco._data.strand import Piece
 from diloco._data.stream_position import Place, StreamPosition, loaded_position
-from diloco._data.stream_ranks import StreamRanks, can_talk
+from diloco._data.stream_ranks import StreamRanks, UnsendableError, can_talk
 from diloco._data.stream_source import StreamSource
 from diloco._data.stream_traits import node_of
 
@@ -30,6 +30,7 @@ class Stream:
         self._open_for: Cutter | None = None
         self._others: StreamRanks | None = None
         self._apart = False
+        self._together_in: int | None = None  # the epoch in which a batch could not be sent
         self._read_ahead = False  # whether the dataset may be somewhere else than the position
 
     def __getstate__(self) -> dict[str, Any]:
@@ -65,9 +66,13 @@ class Stream:
                     self._open(cutter)
                 before = self.position
                 piece = self._advance(cutter)
-            except BaseException:  # A reader that has raised is used up.
+            except BaseException as error:  # A reader that has raised is used up.
                 self._go_to(self.position)
-                raise
+                if not isinstance(error, UnsendableError) or self.position.own_ranks:
+                    raise
+                self._source.warn(f"all ranks read the rest of the epoch, because {error}")
+                self._together_in = self.position.epoch
+                continue
             ended = self.position.epoch > before.epoch
             if piece is not None and not before.skip:
                 self.previous, delivered = before, True
@@ -92,7 +97,7 @@ class Stream:
         if position.skip and len(position.places) == 1 and not self._apart:  # exact, and without making batches
             position = self.position = position._replace(places=(Place(position.skip),), skip=0)
         own = replace(cutter, rank=0, ranks=1) if self._apart else cutter
-        source.warn_of_limits(position, own.ranks)
+        source.warn_of_limits(position, 1 if position.epoch == self._together_in else own.ranks)
         self._readers = {
             index: source.strand(position, index, own).pieces()
             for index, place in enumerate(position.places)
@@ -110,6 +115,7 @@ class Stream:
             )
         files = source.own_files() if position.by_file else 0
         self._apart = self._others is not None and (own_ranks > 0 or files >= ranks)
+        self._apart &= position.epoch != self._together_in
         if not position.places:
             strands = source.workers(position.by_file)
             if self._others and self._apart:

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import os
-import pickle
 from collections import Counter
 from typing import TypeVar
 
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import PrefixStore
 
+from diloco._data.stream_parcel import from_bytes, to_bytes
 from diloco._dist.rendezvous import gather_bytes, gloo_group, timeout_of
 
 _T = TypeVar("_T")
 _streams: Counter[tuple[str, int]] = Counter()  # how many of each name a rank has begun
+
+
+class UnsendableError(TypeError):
+    """All ranks raise it together."""
 
 
 def can_talk(ranks: int) -> bool:
@@ -36,9 +40,19 @@ class StreamRanks:
         return self._store.compare_set(key, "", value).decode() == value
 
     def gather(self, value: _T) -> list[_T]:
-        """Collective. It pickles, as a DataLoader's workers do, because a batch can be any object."""
+        """Collective."""
         self._group = self._group or self._make_group()
-        return [pickle.loads(one) for one in gather_bytes(self._group, pickle.dumps(value))]
+        try:
+            own = to_bytes((value, ""))
+        except TypeError as error:
+            own = to_bytes((None, str(error)))
+        values, errors = zip(*map(from_bytes, gather_bytes(self._group, own)), strict=True)
+        if any(errors):
+            raise UnsendableError(
+                f"a rank has run out of data, and cannot be sent another's batch ({max(errors)}). Let collate_fn "
+                "return a dictionary of tensors"
+            )
+        return list(values)
 
     def _make_group(self) -> dist.ProcessGroup:
         """Processes that compute on the same batch have the same rank here, and each enters another group."""

@@ -2,7 +2,9 @@
 
 import copy
 import json
+from collections import UserDict, namedtuple
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -50,6 +52,28 @@ def test_ranks_with_unequal_files_end_each_epoch_together(ranks, drop_last, capl
                 assert ("repeat another's batch" in caplog.text) == (len(seen) > 120)
     assert sum(len(loader.dataset.read) for loader in loaders) == 2 * 120 + 4 * ranks  # The ranks compare four.
     assert "per_rank=True" not in caplog.text
+
+
+class Encoding(UserDict):
+    ids = property(lambda self: self["ids"])
+
+
+@pytest.mark.parametrize("kind", [Encoding, namedtuple("Named", "ids"), SimpleNamespace])
+def test_a_rank_that_runs_out_gets_batches_of_any_class_and_unpickles_nothing(kind, monkeypatch, caplog):
+    monkeypatch.delattr("pickle.loads")
+    with job():
+        loaders = island(lambda _: Files([40, 8]), 2, (0, 1), 4, collate_fn=lambda ids: kind(ids=torch.tensor(ids)))
+        for _ in range(2):
+            first, second = on_all(2, lambda rank: list(loaders[rank]))
+            assert len(first) == len(second) and {type(batch) for batch in second} == {kind}
+            assert sorted(torch.cat([batch.ids for batch in first + second]).tolist()) == list(range(48))
+    assert ("all ranks read the rest" in caplog.text) == (kind is SimpleNamespace)
+
+
+def test_a_batch_that_only_one_rank_can_read_must_be_plain():
+    with job(), pytest.raises(TypeError, match=r"got set\). Let collate_fn"):
+        loaders = island(lambda rank: Remembering(1 + rank), 2, (0, 1), per_rank=True, collate_fn=set)
+        on_all(2, lambda rank: list(loaders[rank]))
 
 
 def test_ranks_that_have_divided_the_files_already_are_noticed(caplog):
