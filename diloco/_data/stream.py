@@ -31,6 +31,7 @@ class Stream:
         self._others: StreamRanks | None = None
         self._apart = False
         self._together_in: int | None = None  # the epoch in which a batch could not be sent
+        self._placed = False  # whether the script has set the position since the last loop began
         self._read_ahead = False  # whether the dataset may be somewhere else than the position
 
     def __getstate__(self) -> dict[str, Any]:
@@ -44,9 +45,11 @@ class Stream:
                 "make the loader as it was then, or do not load the position"
             )
         self._go_to(position)
+        self._placed = True
 
     def start_after(self, samples: int) -> None:
         self._go_to(StreamPosition(files=self.position.files, skip=samples))
+        self._placed = True
 
     def preview(self, cutter: Cutter) -> Iterator[tuple[int, Any]]:
         """The first batches and their sizes. They do not count as read, and no other rank takes part."""
@@ -59,6 +62,7 @@ class Stream:
             yield piece.samples, piece.batch
 
     def rest_of_epoch(self, cutter: Cutter) -> Iterator[Any]:
+        self._follow_dataset()
         delivered = False
         while True:
             try:
@@ -73,12 +77,21 @@ class Stream:
                 self._source.warn(f"all ranks read the rest of the epoch, because {error}")
                 self._together_in = self.position.epoch
                 continue
+            self._source.note_in_dataset(self.position)
             ended = self.position.epoch > before.epoch
             if piece is not None and not before.skip:
                 self.previous, delivered = before, True
                 yield piece.batch
             if ended and delivered:
                 return
+
+    def _follow_dataset(self) -> None:
+        saved = self._source.newly_loaded()
+        if saved and not self._placed:
+            self.load(saved)
+        elif saved and loaded_position(saved) != self.position:
+            self._source.warn("the state that was loaded into the dataset is not used, since the loader has a position")
+        self._placed = False
 
     def _go_to(self, position: StreamPosition) -> None:
         self.previous = self.position = position

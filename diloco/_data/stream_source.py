@@ -23,6 +23,7 @@ class StreamSource:
         self._workers = max(1, options.get("num_workers", 0))
         self._splits_by_worker: bool | None = None
         self._first_state: str | None = None
+        self._loaded_state: dict[str, Any] | None = None
         self._warned: set[str] = set()
 
     def why_not_by_file(self) -> str:
@@ -88,14 +89,36 @@ class StreamSource:
         if self._first_state and traits.packed_states(self.dataset) != self._first_state:
             self.dataset.load_state_dict(*traits.unpacked_states(self._first_state))
 
+    def note_in_dataset(self, position: StreamPosition) -> None:
+        """Only copies of the dataset are read, so its own state_dict() would stay at the start."""
+        if (state := traits.live_state(self.dataset)) is not None:
+            state["diloco"] = position.saved() | {"share": list(self.share)}
+
+    def newly_loaded(self) -> dict[str, Any] | None:
+        """The saved position that the script has loaded into the dataset itself since the last call."""
+        state = traits.loaded_state(self.dataset)
+        if not state or state is self._loaded_state:
+            return None
+        noted: dict[str, Any] | None = state.get("diloco")
+        if noted and tuple(noted["share"]) != self.share:
+            raise ValueError(
+                f"the dataset's state was saved with share = {noted['share']}, and the loader has {list(self.share)}; "
+                "make the loader as it was then, or do not load the state"
+            )
+        if not noted and self.share[1] > 1:
+            self.warn(
+                "the state in the dataset does not say how it was divided, so the shares overlap unless all learners "
+                "have loaded the same one. Save and load the loader's state_dict() instead"
+            )
+        self._loaded_state = state
+        return noted or StreamPosition(state["epoch"], places=(Place(state=traits.as_text([state, None])),)).saved()
+
     def warn_of_limits(self, position: StreamPosition, ranks_per_strand: int) -> None:
         if (times := ranks_per_strand * (1 if position.by_file else self.share[1])) > 1:
             remedy = "It needs a file for each rank, and a process group" if position.by_file else self._remedy()
             self.warn(f"each rank reads {times} times as much of the iterable dataset as it trains on. {remedy}")
         if position.own_ranks and self.share[1] > 1:
             self.warn("the dataset divides itself by rank, so shares overlap unless all learners have as many ranks")
-        if traits.has_loaded_state(self.dataset):
-            self.warn("the state that was loaded into the dataset is not used; save and load the loader's state_dict()")
         unfinished = [place for place in position.places if not place.ended]
         if again := position.skip + sum(place.taken for place in unfinished if not place.state):
             self.warn(

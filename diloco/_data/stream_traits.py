@@ -29,8 +29,14 @@ def is_cut(dataset: Any) -> bool:
     return not _stages(dataset).isdisjoint({"SkipExamplesIterable", "TakeExamplesIterable"})
 
 
-def has_loaded_state(dataset: Any) -> bool:
-    return bool(getattr(dataset, "_starting_state_dict", None))
+def loaded_state(dataset: Any) -> dict[str, Any] | None:
+    """What the script has given to the load_state_dict() of a Hugging Face dataset."""
+    return getattr(dataset, "_starting_state_dict", None)
+
+
+def live_state(dataset: Any) -> dict[str, Any] | None:
+    """What the state_dict() of a Hugging Face dataset copies."""
+    return getattr(dataset, "_state_dict", None) if hasattr(dataset, "_starting_state_dict") else None
 
 
 def has_unsaved_buffer(dataset: Any) -> bool:
@@ -48,9 +54,13 @@ def packed_states(*holders: Any) -> str:
     """Those of a dataset and of its iterator, or "" if they have none that can be stored."""
     try:
         states = [one.state_dict() if hasattr(one, "load_state_dict") else None for one in holders]
-        return base64.b64encode(as_bytes(pack(states))).decode() if any(one is not None for one in states) else ""
+        return as_text(states) if any(one is not None for one in states) else ""
     except (AttributeError, TypeError, NotImplementedError):  # It has none yet, needs arguments, or is no plain data.
         return ""
+
+
+def as_text(states: list[Any]) -> str:
+    return base64.b64encode(as_bytes(pack(states))).decode()
 
 
 def unpacked_states(packed: str) -> list[Any]:

@@ -74,11 +74,31 @@ def test_shuffled_shares_are_disjoint_and_say_what_resuming_loses(stream, caplog
     assert "lacks its shuffle buffer" in caplog.text
 
 
-def test_a_state_in_the_dataset_itself_is_not_ignored_silently(stream, caplog):
-    own = stream.shard(1, 0)
-    own.load_state_dict(own.state_dict())
-    samples([ShareLoader(own, (0, 1))], 1)
-    assert "load the loader's state_dict()" in caplog.text
+@pytest.mark.parametrize("share", [(0, 1), (1, 2)])
+def test_a_script_may_save_and_load_the_dataset_in_place_of_the_loader(stream, share, caplog):
+    first, second, placed = (ShareLoader(stream.shard(1, 0), share, 8) for _ in range(3))
+    start = samples([first], 30)
+    for loader in (second, placed):
+        loader.dataset.load_state_dict(first.dataset.state_dict())
+    for steps in (3, None, 3):
+        assert samples([second], steps) == samples([first], steps)
+    assert not caplog.text
+    placed.load_state_dict(placed.state_dict())
+    assert samples([placed], 30) == start and "is not used" in caplog.text
+    with pytest.raises(ValueError, match="saved with share"):
+        samples([ShareLoader(second.dataset, (0, 2))], 1)
+
+
+@pytest.mark.parametrize("shares", [1, 2])
+def test_the_state_of_a_dataset_that_was_read_directly_is_continued(stream, shares, caplog):
+    """The loader of d5b3c54 read it that way."""
+    read, own = stream.map(dict), stream.map(dict)
+    next(row for row in read if row["id"] == 299)
+    own.load_state_dict(read.state_dict())
+    first, second = ([ShareLoader(one, (0, shares), 8)] for one in (own, stream.map(dict)))
+    assert samples(first, 20) + samples(continued(second, first)) == ALL[300::shares]
+    assert len(set(samples(second))) == len(ALL[::shares])
+    assert ("the shares overlap" in caplog.text) == (shares > 1)
 
 
 def test_held_out_samples_stay_out(stream, caplog):
