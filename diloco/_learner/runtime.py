@@ -96,6 +96,8 @@ class Runtime:
         """A framework has loaded the optimizer's state from its own checkpoint of that step."""
         self.context.state.resumed_at = step
         self.context.before.steps = step - self.context.steps
+        if step:
+            self.tokens_to_repeat = 0
 
     def add(self, parameters: list[Parameter]) -> None:
         if not parameters:
@@ -239,7 +241,6 @@ class Runtime:
         context, timing = self.context, self.context.timing
         context.state.shared, context.state.own = dict(shared), dict(own)
         _recovered.add(self)
-        self.tokens_to_repeat = 0  # recover() itself warns if it finds nothing
         start = time.perf_counter() - timing.blocked_s
         try:
             self.loads.settle()
@@ -253,6 +254,7 @@ class Runtime:
         self.loads.due = True
         timing.recovered(time.perf_counter() - timing.blocked_s - start)
         if result.source != "fresh":
+            self.tokens_to_repeat = 0
             context.before.steps = result.step - context.steps
             whose = name_list(result.learners)
             logger.info("[%s] recovered at step %d (%s: %s)", context.learner_id, result.step, result.source, whose)
