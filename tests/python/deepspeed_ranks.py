@@ -220,6 +220,49 @@ def zero_refuses(syncer):
     say("done")
 
 
+@program
+def zero_refuses_features(syncer):
+    def refused(engine, name):
+        with pytest.raises(ValueError, match=f"cannot be a learner with {name}\\. "):
+            join(engine, syncer)
+
+    with mock.patch.object(deepspeed.get_accelerator(), "is_fp16_supported", return_value=True):
+        refused(engine_of(Model(), stage=2, bf16={"enabled": False}, fp16={"enabled": True}), "fp16")
+    config = zero_config(3, train_micro_batch_size_per_gpu=8)
+    refused(deepspeed.initialize(model=Model(), config=config)[0], "no optimizer")
+    config = zero_config(
+        2, train_micro_batch_size_per_gpu=8, optimizer={"type": "Muon", "params": {"torch_adam": True}}
+    )
+    refused(deepspeed.initialize(model=Model(), config=config)[0], "Muon")
+
+    # The others need more ranks, GPUs or a compiler. They are switched on in a finished engine.
+    engine = engine_of(Model(), stage=3)
+    zero, offload = engine._config.zero_config, deepspeed.runtime.zero.config.DeepSpeedZeroOffloadParamConfig
+    quantized = [f"zero_quantized_{what}" for what in ("weights", "nontrainable_weights", "gradients")]
+    for owner, attribute, value, name in [
+        *((zero, name, True, name) for name in ("zenflow", "reflow", *quantized)),
+        (zero, "zero_hpz_partition_size", 2, "zero_hpz_partition_size"),
+        (zero, "offload_param", offload(device="cpu"), "offload_param to the CPU"),
+        (zero, "offload_param", offload(device="nvme"), "offload_param to NVMe"),
+        (engine.optimizer, "torch_autocast_gradscaler", object(), "fp16"),
+        (engine, "pipeline_parallelism", True, "pipeline parallelism"),
+        (engine, "mp_world_size", 2, "tensor parallelism"),
+        (engine._config.tensor_parallel_config, "autotp_size", 2, "tensor parallelism"),
+        (engine, "sequence_parallel_size", 2, "sequence parallelism"),
+        (engine, "has_moe_layers", True, "expert parallelism"),
+        (engine, "dp_world_size", 2, "a data-parallel group that lacks some ranks"),
+        (engine._config.compile_config, "deepcompile", True, "DeepCompile"),
+    ]:
+        assert attribute in vars(owner)
+        with mock.patch.dict(vars(owner), {attribute: value}):
+            refused(engine, name)
+    with pytest.raises(TypeError, match="returns first, got tuple"):
+        join((engine, None), syncer)
+    with pytest.raises(TypeError, match="leave out island="):
+        join(engine, syncer, island=False)
+    say("done")
+
+
 def launched(folder):
     """Learner 0 has stage 2 and learner 1 stage 3. Their steps count little until the file `hurry` exists."""
     dist.init_process_group("gloo")

@@ -43,6 +43,7 @@ def without_deepspeed(start, dtype):
         ({"stage": 1}, 2),
         ({"stage": 1, "data_types": {"grad_accum_dtype": "fp32"}}, 2),
         ({"stage": 2, "gradient_accumulation_steps": 2, "zero": {"round_robin_gradients": True}}, 2),
+        ({"stage": 2, "zero": {"parameter_alignment": True}}, 2),
         ({"stage": 3}, 2),
         ({"stage": 3}, 1),
         ({"stage": 2, "bf16": {"enabled": False}}, 3),
@@ -101,8 +102,9 @@ def test_an_engine_with_the_batches_of_another_learner_is_noticed(start, syncer)
         job.end()
 
 
-def test_other_uses_are_refused_by_name(start, nobody):
-    start("zero_refuses", 1, syncer=nobody).finish()
+@pytest.mark.parametrize("uses", ["zero_refuses", "zero_refuses_features"])
+def test_other_uses_are_refused_by_name(start, nobody, uses):
+    start(uses, 1, syncer=nobody).finish()
 
 
 @pytest.mark.frameworks

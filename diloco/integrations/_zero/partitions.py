@@ -13,7 +13,13 @@ from torch import Tensor
 from diloco.integrations._around import around
 from diloco.integrations._zero.rows import Piece
 
-_UNTESTED = ("zenflow", "zero_quantized_weights", "zero_quantized_nontrainable_weights", "zero_quantized_gradients")
+_UNTESTED = (
+    "zenflow",
+    "reflow",
+    "zero_quantized_weights",
+    "zero_quantized_nontrainable_weights",
+    "zero_quantized_gradients",
+)
 
 
 def refuse_unsupported(engine: Any) -> None:
