@@ -15,7 +15,7 @@ from typing import Any
 from diloco._data.cutter import Cutter
 from diloco._data.strand import Piece
 from diloco._data.stream_position import Place, StreamPosition, loaded_position
-from diloco._data.stream_ranks import StreamRanks, can_talk
+from diloco._data.stream_ranks import StreamRanks, UnsendableError, can_talk
 from diloco._data.stream_source import StreamSource
 from diloco._data.stream_traits import node_of
 
@@ -30,6 +30,8 @@ class Stream:
         self._open_for: Cutter | None = None
         self._others: StreamRanks | None = None
         self._apart = False
+        self._together_in: int | None = None  # the epoch in which a batch could not be sent
+        self._placed = False  # whether the script has set the position since the last loop began
         self._read_ahead = False  # whether the dataset may be somewhere else than the position
 
     def __getstate__(self) -> dict[str, Any]:
@@ -43,9 +45,11 @@ class Stream:
                 "make the loader as it was then, or do not load the position"
             )
         self._go_to(position)
+        self._placed = True
 
     def start_after(self, samples: int) -> None:
         self._go_to(StreamPosition(files=self.position.files, skip=samples))
+        self._placed = True
 
     def preview(self, cutter: Cutter) -> Iterator[tuple[int, Any]]:
         """The first batches and their sizes. They do not count as read, and no other rank takes part."""
@@ -58,6 +62,7 @@ class Stream:
             yield piece.samples, piece.batch
 
     def rest_of_epoch(self, cutter: Cutter) -> Iterator[Any]:
+        self._follow_dataset()
         delivered = False
         while True:
             try:
@@ -65,15 +70,28 @@ class Stream:
                     self._open(cutter)
                 before = self.position
                 piece = self._advance(cutter)
-            except BaseException:  # A reader that has raised is used up.
+            except BaseException as error:  # A reader that has raised is used up.
                 self._go_to(self.position)
-                raise
+                if not isinstance(error, UnsendableError) or self.position.own_ranks:
+                    raise
+                self._source.warn(f"all ranks read the rest of the epoch, because {error}")
+                self._together_in = self.position.epoch
+                continue
+            self._source.note_in_dataset(self.position)
             ended = self.position.epoch > before.epoch
             if piece is not None and not before.skip:
                 self.previous, delivered = before, True
                 yield piece.batch
             if ended and delivered:
                 return
+
+    def _follow_dataset(self) -> None:
+        saved = self._source.newly_loaded()
+        if saved and not self._placed:
+            self.load(saved)
+        elif saved and loaded_position(saved) != self.position:
+            self._source.warn("the state that was loaded into the dataset is not used, since the loader has a position")
+        self._placed = False
 
     def _go_to(self, position: StreamPosition) -> None:
         self.previous = self.position = position
@@ -92,7 +110,7 @@ class Stream:
         if position.skip and len(position.places) == 1 and not self._apart:  # exact, and without making batches
             position = self.position = position._replace(places=(Place(position.skip),), skip=0)
         own = replace(cutter, rank=0, ranks=1) if self._apart else cutter
-        source.warn_of_limits(position, own.ranks)
+        source.warn_of_limits(position, 1 if position.epoch == self._together_in else own.ranks)
         self._readers = {
             index: source.strand(position, index, own).pieces()
             for index, place in enumerate(position.places)
@@ -110,6 +128,7 @@ class Stream:
             )
         files = source.own_files() if position.by_file else 0
         self._apart = self._others is not None and (own_ranks > 0 or files >= ranks)
+        self._apart &= position.epoch != self._together_in
         if not position.places:
             strands = source.workers(position.by_file)
             if self._others and self._apart:
