@@ -3,6 +3,7 @@
 
 #include "bindings.h"
 #include "diloco/syncer/link_target.h"
+#include "diloco/core/fit.h"
 #include "diloco/core/memory_budget.h"
 #include "diloco/merge/merge_job.h"
 #include "diloco/client/link_probe.h"
@@ -22,6 +23,11 @@ Settings settings_of(const TextMap& given) {
 
 // Every setting, canonical, with those given; ConfigError if they do not fit together.
 TextMap complete_settings(const TextMap& given) { return settings_of(given).to_map(); }
+
+TextMap fitted_settings(const TextMap& given) {
+  const Settings settings = settings_of(given);
+  return Fit::of(settings).to_map(settings);
+}
 
 std::pair<LearnerBudget, SyncerBudget> memory_budget(const std::vector<PySpec>& tensors, const TextMap& given,
                                                      std::uint64_t staging_bytes, std::size_t learners) {
@@ -122,6 +128,7 @@ void bind_doctor(py::module_& m) {
   m.def("iso_stacks", &iso_stacks, py::arg("tensors"), py::arg("settings"));
   m.def("layout_difference", &layout_difference, py::arg("learners"), py::arg("runs"));
   m.def("complete_settings", &complete_settings, py::arg("given"));
+  m.def("fitted_settings", &fitted_settings, py::arg("given"));
   m.def("settings_from_file", &settings_from_file, py::arg("path"));
 }
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Container, Mapping
+from dataclasses import dataclass, replace
 from typing import Literal
 
 from diloco._shards import Status
@@ -12,6 +12,7 @@ from diloco._tools.units import duration
 
 Bound = Literal["link", "merge", "learner"]
 _SETTLED_AFTER = 4  # steps of a learner; its first ones are slow
+_NARROW_BEYOND, _INT2_OF_INT4 = 2, 34 / 66  # as in csrc/diloco/core/fit.cpp; the bytes of 128 elements
 _NARROWER = {"f32": "bf16", "bf16": "int8", "param": "int8", "int8": "int4", "e3m0": "int2", "int4": "int2"}
 
 
@@ -27,6 +28,14 @@ class Forecast:
     down_s: float
     encode_s: float = 0.0  # on a learner's CPU, which training waits for
     on_device: bool = False  # the merge
+
+    def with_fitted(self, names: Container[str]) -> Forecast:
+        """After the preset has chosen these codecs. The times must be those of int4."""
+        slow_s = _NARROW_BEYOND * self.asked * self.step_s
+        times = {"wire_dtype": self.up_s, "downlink_dtype": self.down_s}
+        narrow = {name: "int2" for name, seconds in times.items() if name in names and seconds > slow_s}
+        up_s, down_s = (seconds * (_INT2_OF_INT4 if name in narrow else 1) for name, seconds in times.items())
+        return replace(self, settings={**self.settings, **narrow}, up_s=up_s, down_s=down_s)
 
     @property
     def asked(self) -> int:
@@ -103,4 +112,8 @@ def forecast_of(status: Status) -> Forecast | None:
     up_s, down_s = max((link for link in links if max(link) <= waited_for), key=max)
     fragments = len(status["fragments"]) // len({fragment["shard"] for fragment in status["fragments"]})
     merge_s, on_device = timings["expected_merge_s_per_sync"], "merge_device" in status
-    return Forecast(status["settings"], timings["step_s"], fragments, merge_s, up_s, down_s, on_device=on_device)
+    fitted = status.get("fitted", {})
+    chosen = {name: values.split(" or ")[0] for name, values in fitted.items()}  # shards may differ
+    forecast = Forecast(status["settings"] | chosen, timings["step_s"], fragments, merge_s, up_s, down_s, 0, on_device)
+    in_first_sync = fitted and status["rounds_merged"] < len(status["fragments"])  # which travels in int4
+    return forecast.with_fitted(fitted) if in_first_sync else forecast

@@ -47,12 +47,17 @@ def simulated(link_steps, **settings):
 
 
 def test_a_run_has_the_interval_of_its_first_forecast_and_the_advice_lifts_it():
-    free, slow = simulated(4), simulated(48)
+    free, slow = simulated(4), simulated(48, fit=False)
     advised = simulated(48, **dict(re.findall(r"--setting (\w+)=(\w+)", slow[0].remedy)))
     assert [forecast.bound for forecast, _ in (free, slow, advised)] == ["learner", "link", "link"]
     for forecast, measured in (free, slow, advised):
         assert forecast.steps == pytest.approx(measured, rel=0.25)
     assert advised[1] < 0.6 * slow[1]
+
+
+def test_the_first_forecast_expects_the_codec_that_the_preset_will_choose():
+    forecast, measured = simulated(48)
+    assert forecast.steps == pytest.approx(measured, rel=0.25) and measured < 30 and "int2" not in forecast.remedy
 
 
 def test_the_launcher_restates_the_interval_only_after_a_lasting_change():

@@ -67,6 +67,7 @@ class _Syncer:
         self.everywhere = self.host in machine.EVERYWHERE
         self.addresses: list[str] = []  # it would listen on
         self.settings: dict[str, str] = {}
+        self.fitted: dict[str, str] = {}  # those that the preset will choose
         self.specs: list[Spec] = []
         self.allowed = 0  # keys that may connect
         self.report = Report("syncer", self.command())
@@ -208,7 +209,7 @@ class _Syncer:
             given = _C.settings_from_file(self.asked.config_file) if self.asked.config_file else {}
             given |= config.environment_settings()
             given |= config.setting_texts(self.asked.settings, "--setting", ())
-            self.settings = _C.complete_settings(given)
+            self.settings, self.fitted = _C.complete_settings(given), _C.fitted_settings(given)
         except (ValueError, TypeError) as error:
             raise Wrong(str(error), next="diloco-syncer --help") from None
         named = ", ".join(f"{name} = {self.settings[name]}" for name in sorted(given)) or "all as by default"
@@ -268,7 +269,7 @@ class _Syncer:
             up_s=rate and sum(fragment.up_bytes for fragment in fragments) / rate,
             down_s=rate and sum(fragment.down_bytes for fragment in fragments) / rate,
             on_device=bool(self.asked.merge_device),
-        )
+        ).with_fitted(self.fitted)
         report_interval(self.report, forecast, "" if rate else "Give --link to take the link into account.")
 
     def check_memory(self) -> None:

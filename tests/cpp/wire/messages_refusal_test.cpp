@@ -225,7 +225,7 @@ TEST(WireRefusal, OtherBodies) {
   const auto with = [&](const std::string& bytes, auto change) { json m = unpack(bytes); change(m); return pack(m); };
   expect_refused(decode_pull, with(encode(any_pull(random)), [](json& m) { m["kind"] = 2; }), "kind is 2");
   expect_refused(decode_pull, with(encode(any_pull(random)), [](json& m) { m["fragment"] = 1ull << 32; }), "fragment is 4294967296");
-  expect_refused(decode_begin, with(encode(any_begin(random)), [](json& m) { m["kind"] = 7; }), "kind is 7");
+  expect_refused(decode_begin, with(encode(any_begin(random)), [](json& m) { m["kind"] = 9; }), "kind is 9");
   expect_refused(decode_begin, with(encode(any_begin(random)), [](json& m) { m["from"] = 9; m["to"] = 8; }), "[9, 8) is backwards");
   expect_refused(decode_begin, with(encode(any_begin(random)), [](json& m) { m["merged"] = {{0, 5}}; }), "incarnation 0");
   expect_refused(decode_begin, with(encode(any_begin(random)), [](json& m) { m["merged"] = {{7, 5}, {7, 6}}; }), "repeats an incarnation");

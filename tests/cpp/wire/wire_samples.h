@@ -151,6 +151,7 @@ inline Heartbeat any_heartbeat(Random& random) {
     m.discarded[reason_name(static_cast<DiscardReason>(i))] = any_uint(random);
   }
   m.lr = static_cast<double>(below(random, 1000)) / 1000.0;
+  m.orthogonal = below(random, 2) == 1;
   m.batches = any_uint(random);
   return m;
 }
@@ -166,12 +167,13 @@ inline Arm any_arm(Random& random) {
 inline Pull any_pull(Random& random) {
   return {static_cast<PayloadKind>(below(random, 2)), static_cast<FragmentId>(random()), any_uint(random),
           any_uint(random), any_uint(random), any_uint(random), below(random, 2) ? any_uint(random) : 0,
-          below(random, 2) ? any_version(random) : Version{}};
+          below(random, 2) ? any_version(random) : Version{}, below(random, 2) == 1};
 }
 
 inline Begin any_begin(Random& random) {
   Begin m;
-  m.kind = static_cast<PayloadKind>(below(random, kPayloadKinds));
+  m.kind = static_cast<PayloadKind>(below(random, kPayloadKinds - 1));  // the last one is in no message
+  m.narrow = below(random, 2) == 1;
   m.fragment = static_cast<FragmentId>(random());
   m.round = any_uint(random);
   m.base = any_version(random);

@@ -15,8 +15,8 @@ std::string SameBatches::note(const std::string& learner, std::uint64_t digest) 
   warned_ = true;
   return fmt::format(
       "learners '{}' and '{}' train on the same batches, and together learn no more than one. Seed random batches with "
-      "torch.manual_seed(diloco.shard_seed(optimizer.learner.learner_id, seed + rank)), or load a dataset with "
-      "diloco.data.ShareLoader(dataset, diloco.data.share(), batch_size)",
+      "torch.manual_seed(diloco.shard_seed(optimizer.learner.learner_id, seed + rank)) and another seed after each restart, "
+      "or load a dataset with diloco.data.ShareLoader(dataset, diloco.data.share(), batch_size)",
       std::min(first, learner), std::max(first, learner));
 }
 
