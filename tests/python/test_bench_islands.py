@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from launch import forks, run_python
+from launch import forks, run_diloco
 from typer.testing import CliRunner
 from warm_starts import relayed_to
 
@@ -27,7 +27,7 @@ def tiny(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, Any], str]
     file = tmp_path_factory.mktemp("bench") / "islands.json"
     sizes = ["--ranks", 1, "--ranks", 2, "--million", 0.02, "--steps", 6]
     with relayed_to(forks()) as warm:
-        done = run_python("benchmarks/python/island_cost.py", *sizes, "--json", file, cwd=ROOT, env=warm)
+        done = run_diloco("bench", "islands", *sizes, "--json", file, cwd=ROOT, env=warm)
     assert done.returncode == 0, f"{done.stdout}\n{done.stderr}"
     report: dict[str, Any] = json.loads(file.read_text())
     return report, done.stdout
