@@ -39,6 +39,8 @@ plugins:
             show_root_heading: true
             show_source: false
 
+not_in_nav: /tests/released/README.md
+
 nav:
   - Overview: README.md
   - docs/tutorial.md
@@ -95,5 +97,3 @@ nav:
       - docs/dev/testing.md
       - docs/dev/invariants.md
       - Guarantees: docs/dev/guarantees.md
-      - Mutations: docs/dev/mutations.md
-      - tests/released/README.md

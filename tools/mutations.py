@@ -1,7 +1,7 @@
-"""Breaks the core on purpose and shows that the virtual cluster notices: docs/dev/mutations.md.
+"""Breaks the core on purpose and shows that the virtual cluster notices.
 
-    tools/mutations.py            all mutations and both controls; writes docs/dev/mutations.md
-    tools/mutations.py --quick    five mutations and one control; writes nothing
+    tools/mutations.py            all mutations and both controls
+    tools/mutations.py --quick    five mutations and one control
     tools/mutations.py NAME ...   these
 
 A mutation changes one to three lines of a copy of one source. The copy is compiled with the command of the build
@@ -382,26 +382,6 @@ def judge(mutation: Mutation) -> Result:
     return result
 
 
-def page(results: list[Result]) -> str:
-    lines = [
-        "<!-- Written by tools/mutations.py. -->",
-        "",
-        "# Mutations",
-        "",
-        "`tools/mutations.py` breaks a copy of the core in one to three lines for each row. The virtual cluster must",
-        f"report the expected [invariant](invariants.md), with seed {SEED} and within {EVENTS:,} events. A control",
-        "changes lines without changing their meaning, and must survive.",
-        "",
-        "| breaks | how | source | caught by | at event |",
-        "|---|---|---|---|---|",
-    ]
-    for result in results:
-        m = result.mutation
-        caught = f"`{result.invariant}`" if result.invariant else "survived"
-        lines.append(f"| {m.kind} | {m.name} | `{m.source}` | {caught} | {result.event or ''} |")
-    return "\n".join(lines) + "\n"
-
-
 def main(argv: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="tools/mutations.py", description="shows that the invariants can fail")
     parser.add_argument("name", nargs="*", help="words of a mutation's name; default: all")
@@ -421,8 +401,6 @@ def main(argv: list[str]) -> int:
             print(f"{result.mutation.kind:12} {result.mutation.name:60} {said}, event {result.event}", flush=True)
     bad = [result for result in results if result.problem]
     print(f"mutations: {len(results) - len(bad)} of {len(results)} as expected, {time.monotonic() - began:.0f} s")
-    if chosen == MUTATIONS:
-        (ROOT / "docs" / "dev" / "mutations.md").write_text(page(results))
     return 1 if bad else 0
 
 

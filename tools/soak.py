@@ -5,7 +5,7 @@ fuzzing. The report goes to build/soak/<date>-<commit>.md, outside version contr
 
 Without a name: all.
 
-mutations also rewrites docs/dev/mutations.md, and evidence rewrites docs/evidence.md and docs/evidence.json. chaos
+evidence also rewrites docs/evidence.md and docs/evidence.json. chaos
 leaves chaos.txt, .json and .png beside the report; they are the source of docs/results/faults.md.
 
 Exit status 0 only if each part ran something and nothing failed.
@@ -178,7 +178,7 @@ def links(folder: Path, *options: str) -> Part:
 
 
 def mutations(folder: Path) -> Part:
-    """`tools/mutations.py`: every one of them; writes docs/dev/mutations.md."""
+    """`tools/mutations.py`: every one of them."""
     began = time.monotonic()
     status = call(sys.executable, ROOT / "tools" / "mutations.py", soak=False)
     result = "passed" if status == 0 else f"exit status {status}"
