@@ -9,8 +9,8 @@ help:
 	@echo "make docs        build the manual in build/site/"
 	@echo "make test-gpu    run the device tests and the GPU benchmark on a machine with a GPU"
 	@echo "make soak        run the long tests; the report goes to build/soak/"
-	@echo "make soak-peers  compare with torchft and DiLoCo by hand; writes benchmarks/RESULTS-peers.md"
-	@echo "make race        as root, race DDP and torchft on slow links; writes benchmarks/RESULTS-race.md"
+	@echo "make soak-peers  compare with torchft and DiLoCo by hand; writes docs/results/peers.md"
+	@echo "make race        as root, race DDP and torchft on slow links; writes docs/results/race.md"
 
 setup:
 	@tools/setup.sh

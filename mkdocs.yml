@@ -84,13 +84,13 @@ nav:
       - docs/design/comparison.md
   - Results:
       - docs/results/quality.md
-      - The race: benchmarks/RESULTS-race.md
-      - Stragglers and crashes: benchmarks/RESULTS-peers.md
+      - The race: docs/results/race.md
+      - Stragglers and crashes: docs/results/peers.md
       - docs/results/faults.md
       - docs/results/performance.md
-      - benchmarks/RESULTS.md
+      - Benchmark table: docs/results/benchmarks.md
       - docs/results/lab.md
-      - The papers' claims: docs/evidence.md
+      - The papers' claims: docs/results/evidence.md
   - Contributors:
       - CONTRIBUTING.md
       - docs/dev/architecture.md

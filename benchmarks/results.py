@@ -1,4 +1,4 @@
-"""Writes benchmarks/RESULTS.md from a report: `diloco bench all --json FILE && python benchmarks/results.py FILE`."""
+"""Writes docs/results/benchmarks.md from the report of `diloco bench all --json FILE`, given as the argument."""
 
 from __future__ import annotations
 
@@ -7,19 +7,26 @@ import sys
 from pathlib import Path
 from typing import Any
 
-HEAD = """# Benchmark table
+PAGE = Path(__file__).resolve().parents[1] / "docs" / "results" / "benchmarks.md"
+HEAD = """<!-- Written by benchmarks/results.py. -->
 
-`diloco bench all --json FILE --picture benchmarks/RESULTS.png`, then `python benchmarks/results.py FILE`. Each row is
-measured in turns with a baseline, and its ratio is the median over the turns, with the range. Only the ratios are
-meaningful, because the memory speed of a shared machine varies by half. [Performance](../docs/results/performance.md)
+# Benchmark table
+
+```sh
+diloco bench all --json FILE --picture docs/results/benchmarks.png
+python benchmarks/results.py FILE
+```
+
+Each row is measured in turns with a baseline, and its ratio is the median over the turns, with the range. Only the
+ratios are meaningful, because the memory speed of a shared machine varies by half. [Performance](performance.md)
 explains the goals and the misses.
 
-![How far each row is from its goal](RESULTS.png)
+![How far each row is from its goal](benchmarks.png)
 """
 FLEET = """
 ## One syncer as the fleet and the model grow
 
-[Performance](../docs/results/performance.md#many-learners) explains the cost model.
+[Performance](performance.md#many-learners) explains the cost model.
 Fleets that do not fit this machine's memory are left out.
 
 | learners | parameters | rounds/s | CPU ms a round | by the model | peak MB | p99 of an answer, ms | least merged |
@@ -65,4 +72,4 @@ def page(report: dict[str, Any]) -> str:
 
 
 if __name__ == "__main__":
-    Path(__file__).with_name("RESULTS.md").write_text(page(json.loads(Path(sys.argv[1]).read_text())))
+    PAGE.write_text(page(json.loads(Path(sys.argv[1]).read_text())))

@@ -1,4 +1,4 @@
-"""MkDocs hook that roots the site at the repository, so that pages can link to the README, the results and examples."""
+"""MkDocs hook that roots the site at the repository, so that pages can link to the README and the examples."""
 
 from pathlib import Path
 
@@ -9,7 +9,6 @@ ROOT = Path(__file__).resolve().parent.parent
 PUBLISHED = (
     "*.md",
     "LICENSE",
-    "benchmarks/RESULTS*",
     "benchmarks/peers/by_hand.py",
     "docs/**/*.*",
     "examples/**/*.py",

@@ -5,7 +5,7 @@ fuzzing. The report goes to build/soak/<date>-<commit>.md, outside version contr
 
 Without a name: all.
 
-evidence also rewrites docs/evidence.md and docs/evidence.json. chaos
+evidence also rewrites docs/results/evidence.md and docs/results/evidence.json. chaos
 leaves chaos.txt, .json and .png beside the report; they are the source of docs/results/faults.md.
 
 Exit status 0 only if each part ran something and nothing failed.
@@ -148,7 +148,7 @@ def evidence(folder: Path, *options: str) -> Part:
     words = ["evidence", "--write", *options]
     began = time.monotonic()
     status = call(sys.executable, "-m", "diloco", *words, soak=False)
-    file = ROOT / "docs" / "evidence.json"
+    file = ROOT / "docs" / "results" / "evidence.json"
     verdicts: dict[str, int] = {}
     for table in json.loads(file.read_text())["tables"] if status in (0, 1) and file.exists() else []:
         for claim in table["claims"]:

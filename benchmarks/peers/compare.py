@@ -155,10 +155,13 @@ def report(stragglers: list[dict[str, Any]], kills: list[dict[str, Any]], comman
     machine, software = here["machine"], here["software"]
     names = {"ours": "this package", "torchft": f"{TORCHFT_RELEASE}, DiLoCo", "by_hand": "by hand, Gloo"}
     lines = [
+        "<!-- Written by benchmarks/peers/compare.py. -->",
+        "",
         "# Beside torchft and DiLoCo by hand",
         "",
         f"`{command}` on {machine['cpu']}, {machine['cores']} cores, torch {software['torch']}. "
         "Two learners on one machine, 4.2 M parameters, one thread each, a sync every 24 steps; one run of each.",
+        "Here torchft has one fragment and no overlap, whereas [the race](race.md) tunes both.",
         "",
     ]
     if stragglers:
@@ -211,7 +214,7 @@ def main() -> int:
     parser.add_argument("--peers", default="ours,torchft,by_hand")
     parser.add_argument("--slow", default=",".join(map(str, SLOW)))
     parser.add_argument("--json", type=Path, help="add what was found to this file, and report all that is in it")
-    parser.add_argument("--out", type=Path, default=ROOT / "benchmarks" / "RESULTS-peers.md")
+    parser.add_argument("--out", type=Path, default=ROOT / "docs" / "results" / "peers.md")
     given = parser.parse_args()
     found: dict[str, list[dict[str, Any]]] = {"straggler": [], "kill": []}
     if given.json and given.json.exists():

@@ -162,10 +162,16 @@ def _evidence(
     json_file: Annotated[
         str | None, typer.Option("--json", metavar="FILE", help="Also write the report as JSON.")
     ] = None,
-    folder: Annotated[str, typer.Option(metavar="FOLDER", help="The directory of the page and its data.")] = "docs",
+    folder: Annotated[
+        str | None,
+        typer.Option(
+            metavar="FOLDER",
+            help="The directory of the page and its data; default docs/results if the data is there, else docs.",
+        ),
+    ] = None,
     workers: Annotated[int, typer.Option(metavar="N", help="Processes; 0 = one per core.")] = 0,
 ) -> int:
-    """Test the papers' claims with small learners in simulated time. All tables take about 50 minutes on 2 cores."""
+    """Test the papers' claims with small learners in simulated time. Making all tables can take an hour."""
     from diloco._tools.evidence.command import EvidenceOptions, run_evidence
 
     options = EvidenceOptions(

@@ -285,6 +285,14 @@ def test_check_passes_on_what_was_recorded_and_catches_changes(tmp_path: Path, m
     assert "no row `gone` is recorded" in check((renamed,), folder, 1)[-1]
 
 
+@pytest.mark.parametrize("place", ["docs", "docs/results"])
+def test_a_report_is_found_without_a_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str) -> None:
+    (tmp_path / "docs" / "results").mkdir(parents=True)
+    written(tmp_path / place, monkeypatch)
+    monkeypatch.chdir(tmp_path)
+    assert run_evidence(EvidenceOptions(check=True, workers=1)) == 0
+
+
 def test_near() -> None:
     assert near("loss", 2.0, 2.02) and not near("loss", 2.0, 2.04)
     assert near("norm", 10.0, 10.9) and not near("norm", 10.0, 11.2)

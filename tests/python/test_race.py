@@ -21,7 +21,7 @@ from benchmarks.peers.race.curves import time_to_target  # noqa: E402
 from benchmarks.peers.race.rules import LEARNERS, SEED, Heat, Record, Torchft  # noqa: E402
 from benchmarks.quality import task  # noqa: E402
 
-RESULTS = ROOT / "benchmarks" / "RESULTS-race.json"
+RESULTS = ROOT / "docs" / "results" / "race.json"
 
 
 @pytest.fixture
@@ -150,4 +150,4 @@ def test_there_is_no_ratio_without_a_time_of_ours(results: Record) -> None:
 
 def test_the_recorded_page_is_that_of_the_recorded_results() -> None:
     recorded = json.loads(RESULTS.read_text())
-    assert page.write(recorded, "RESULTS-race.png") == RESULTS.with_suffix(".md").read_text()
+    assert page.write(recorded, "race.png") == RESULTS.with_suffix(".md").read_text()

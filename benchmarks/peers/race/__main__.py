@@ -1,4 +1,4 @@
-"""Races this package, torchft's DiLoCo and DDP to a fixed held-out loss, and writes benchmarks/RESULTS-race.*.
+"""Races this package, torchft's DiLoCo and DDP to a fixed held-out loss, and writes docs/results/race.*.
 
 Run it as root from the top of the checkout, after benchmarks/peers/setup.sh. Without options it runs all six heats with
 the rivals' settings that the JSON file records.
@@ -101,7 +101,7 @@ def arguments() -> argparse.Namespace:
     mode.add_argument("--report", action="store_true", help="only write the page and the plot from the JSON file")
     mode.add_argument("--search", action="store_true", help="search the rivals' settings again before the race")
     parser.add_argument("--scenario", choices=list(SLOWDOWNS), help="with --only: repeat this scenario alone")
-    default = ROOT / "benchmarks" / "RESULTS-race.json"
+    default = ROOT / "docs" / "results" / "race.json"
     parser.add_argument("--json", type=Path, default=default, help="the results; the page and the plot go beside it")
     given = parser.parse_args()
     if given.scenario and not given.only:

@@ -114,31 +114,15 @@ def ddp_search(found: Record) -> str:
 
 
 def torchft_search(trials: list[Record]) -> str:
-    def predicted(trial: Record, scenario: str) -> str:
-        if trial["steps"] is None:
-            return ""
-        text = f"{search.cost(trial, scenario) * rules.STEP_S:.0f} s"
-        return f"**{text}**" if trial is search.best_trial(trials, scenario) else text
-
-    rows = [
-        [
-            *(
-                trial["settings"][key]
-                for key in ("lr", "outer_lr", "momentum", "sync_every", "fragments", "delay", "alpha")
-            ),
-            f"over {trial['stopped']} (loss {trial['loss']:.3f})"
-            if trial["steps"] is None
-            else f"{trial['steps']:.0f}",
-            *(predicted(trial, scenario) for scenario in SLOWDOWNS),
-        ]
-        for trial in trials
-    ]
-    heading = ["Inner rate", "Outer rate", "Momentum", "`sync_every`", "Fragments", "Delay", "Alpha", "Steps"]
-    return table([*heading, *map(title, SLOWDOWNS)], rows)
+    keys = ("lr", "outer_lr", "momentum", "sync_every", "fragments", "delay", "alpha")
+    best = {scenario: search.best_trial(trials, scenario)["settings"] for scenario in SLOWDOWNS}
+    heading = ["Scenario", "Inner rate", "Outer rate", "Momentum", "`sync_every`", "Fragments", "Delay", "Alpha"]
+    return table(heading, ([title(scenario), *(found[key] for key in keys)] for scenario, found in best.items()))
 
 
 def write(results: Record, picture: str) -> str:
     blocks = [
+        "<!-- Written by benchmarks/peers/race/page.py. -->",
         "# The race: wall time to a fixed loss over slow links",
         prose(
             f"""This package, torchft's DiLoCo and DDP train the same model in real processes over rate-limited links,
@@ -156,7 +140,7 @@ def write(results: Record, picture: str) -> str:
         "```sh\n"
         "make race                       # Runs all contestants in both scenarios.\n"
         'make race ARGS="--only ours"    # Repeats one contestant with the same target and link.\n'
-        'make race ARGS="--report"       # Writes this page and the plot from RESULTS-race.json.\n'
+        'make race ARGS="--report"       # Writes this page and the plot from race.json.\n'
         'make race ARGS="--search"       # Searches the rivals\' settings again, and then races.\n'
         "```",
         "## Method",
@@ -173,11 +157,11 @@ def write(results: Record, picture: str) -> str:
         "Both searches simulate the rival's arithmetic in one process, with the seed and the batches of the race.",
         ddp_search(results["search"]["ddp"]),
         prose(
-            """torchft's settings come from a coordinate search. The outer optimizer is SGD with Nesterov momentum.
-            Delay is `fragment_sync_delay`, and Alpha is `fragment_update_alpha`.
-            The last two columns predict the time to the
-            target from the steps and from the part of each transfer that the delay does not hide. The settings with
-            the bold times race. A trial stops when it can no longer be the best in either scenario.
+            f"""torchft's settings come from a coordinate search, whose {len(results["search"]["torchft"])} trials are
+            in the JSON file. The outer optimizer is SGD with Nesterov momentum. Delay is `fragment_sync_delay`, and
+            Alpha is `fragment_update_alpha`. The search predicts the time to the target from the steps and from the
+            part of each transfer that the delay does not hide, and the settings with the shortest time race.
+            A trial stops when it can no longer be the best in either scenario.
             A wider search may find settings that are somewhat better."""
         ),
         torchft_search(results["search"]["torchft"]),

@@ -31,7 +31,7 @@ class EvidenceOptions:
     page: bool = False
     write: bool = False
     json: str | None = None
-    folder: str = "docs"
+    folder: str | None = None
     workers: int = 0
 
 
@@ -43,11 +43,16 @@ def chosen_tables(names: tuple[str, ...]) -> tuple[Table, ...]:
     return tuple(known[name] for name in names) if names else TABLES
 
 
+def default_folder() -> Path:
+    """Scripts written for earlier releases expect docs, so docs/results counts only once it holds a report."""
+    return Path("docs/results" if Path("docs/results/evidence.json").is_file() else "docs")
+
+
 @exits("evidence", {OSError: 2})
 def run_evidence(options: EvidenceOptions) -> int:
     """0: done, whatever the verdicts. 1: --check found a difference, or a learner was starved. 2: wrong arguments."""
     tables = chosen_tables(options.tables)
-    folder = Path(options.folder)
+    folder = default_folder() if options.folder is None else Path(options.folder)
     if options.write and not folder.is_dir():
         raise CommandError(f"--write: {folder} is not a directory")
     needs_recorded = options.check or options.page or (options.write and options.tables)

@@ -1,4 +1,4 @@
-"""docs/evidence.md from the report: nothing else goes into it, so that the check can write it again and compare."""
+"""evidence.md from the report: nothing else goes into it, so that the check can write it again and compare."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from diloco._errors import counted
 from diloco._tools.evidence.stats import CONTRADICTED, NOT_RESOLVED, REPRODUCED
 from diloco._tools.evidence.table import Table
 
-MARK = "<!-- Written by `diloco evidence` from docs/evidence.json; change the code in diloco/_tools/evidence. -->"
+MARK = "<!-- Written by `diloco evidence` from evidence.json; change the code in diloco/_tools/evidence. -->"
 
 INTRO = """\
 `diloco evidence` tests the claims of the papers, and of this project, with small learners that really train. The

@@ -1,4 +1,4 @@
-"""What the runs gave, as JSON values: docs/evidence.json."""
+"""What the runs gave, as JSON values: docs/results/evidence.json."""
 
 from __future__ import annotations
 

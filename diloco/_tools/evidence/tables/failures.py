@@ -12,7 +12,7 @@ TABLE = Table(
     title="Failures of 1.2 million chips",
     intro="Each of 1.2 million chips is interrupted once a year, which gives a failure every 26 s. They form one "
     "elastic data-parallel job, or M learners with 1/M of the chips and of the batch each. A failure pauses a "
-    "learner as in [the lab](results/lab.md), and all rows of a seed have the same failures. All train for 640 "
+    "learner as in [the lab](lab.md), and all rows of a seed have the same failures. All train for 640 "
     "steps of one second, at 1024 symbols per step in total, with H = 24, 8 fragments, `rebase`, outer SGD at "
     "rate 1, and one inner learning rate.",
     rows=(
@@ -54,5 +54,5 @@ TABLE = Table(
     curve_at=(100.0, 200.0, 300.0, 400.0, 500.0, 600.0, 640.0),
     notes="The paper's figures are task averages of a model of 5 billion parameters after a trillion tokens. The "
     "learning rate is not tuned to the batch, 8 times as large for a data-parallel job as for a learner of M = 8. "
-    "[Model quality](results/quality.md) compares the loss with tuned data-parallel training.",
+    "[Model quality](quality.md) compares the loss with tuned data-parallel training.",
 )

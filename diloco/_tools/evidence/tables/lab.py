@@ -86,7 +86,7 @@ CLAIMS = (
 TABLE = Table(
     name="lab",
     title="Goodput, scavenging, bandwidth",
-    intro="This table compares the models of [the lab](results/lab.md) with the papers' figures. Failures and step "
+    intro="This table compares the models of [the lab](lab.md) with the papers' figures. Failures and step "
     "times are sampled, and the production cores merge in simulated time without training. `diloco simulate "
     "table` prints the whole tables.",
     rows=tuple(Row(name, config) for name, config in rows().items()),
@@ -100,6 +100,6 @@ TABLE = Table(
     ),
     claims=CLAIMS,
     check="M = 4, 2.4M chips",
-    notes="The table of eager updates [cannot be reproduced](results/lab.md#bandwidth) by a model in which H alone "
+    notes="The table of eager updates [cannot be reproduced](lab.md#bandwidth) by a model in which H alone "
     "sets the traffic.",
 )
