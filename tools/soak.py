@@ -152,7 +152,8 @@ def evidence(folder: Path, *options: str) -> Part:
     verdicts: dict[str, int] = {}
     for table in json.loads(file.read_text())["tables"] if status in (0, 1) and file.exists() else []:
         for claim in table["claims"]:
-            verdicts[claim["verdict"]] = verdicts.get(claim["verdict"], 0) + 1
+            name = claim["verdict"] + (" (fitted)" if claim.get("fitted") else "")
+            verdicts[name] = verdicts.get(name, 0) + 1
     measured = {name: str(count) for name, count in sorted(verdicts.items())}
     result = "passed" if status == 0 else f"exit status {status}"
     row = Row(" ".join(["diloco", *words]), time.monotonic() - began, result, measured)

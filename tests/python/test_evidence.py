@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
@@ -291,6 +291,16 @@ def test_a_report_is_found_without_a_folder(tmp_path: Path, monkeypatch: pytest.
     written(tmp_path / place, monkeypatch)
     monkeypatch.chdir(tmp_path)
     assert run_evidence(EvidenceOptions(check=True, workers=1)) == 0
+
+
+def test_a_fit_is_called_a_fit_and_keeps_its_verdict_in_the_report() -> None:
+    table = replace(TINY, claims=tuple(replace(claim, fitted=True) for claim in TINY.claims), seeds=2)
+    report = build([(table, {"a | b": losses(1.0, 1.01), "worse": losses(2.0, 2.01)})], 3, 2.0, "diloco evidence")
+    first = report["tables"][0]["claims"][0]
+    assert (first["verdict"], first["fitted"]) == (REPRODUCED, True)
+    shown = page(report, (table,))
+    assert "0 reproduced, 2 contradicted, 0 not resolved at this size, 1 fitted" in shown
+    assert shown.count("**fitted**") == 1 and "This table has 2 seeds." in shown
 
 
 def test_near() -> None:

@@ -63,6 +63,7 @@ def claim_values(claim: Claim, results: Results) -> dict[str, Any]:
         "interval": [rounded(interval.low), rounded(interval.high)],
         "expected": [rounded(claim.low), rounded(claim.high)],
         "verdict": judged,
+        **({"fitted": True} if claim.fitted else {}),
     }
 
 

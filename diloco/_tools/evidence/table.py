@@ -54,6 +54,7 @@ class Claim:
     what: str  # the quantity in words
     low: float = 0.0
     high: float = math.inf
+    fitted: bool = False  # the model's parameters were fitted to this figure, so agreement confirms nothing
 
     def judge(self, results: Results) -> tuple[Interval, str]:
         interval = bootstrap(self.quantity(results))
@@ -72,6 +73,7 @@ class Table:
     notes: str = ""
     seeds: int = 0  # 0: as many as asked for
     curve_at: tuple[float, ...] = ()  # times of the curve that are shown
+    rows_shown: bool = True  # False leaves the rows to the JSON report
 
 
 def of(row: str, metric: str = "loss") -> Quantity:

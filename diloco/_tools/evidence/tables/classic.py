@@ -107,8 +107,8 @@ TABLE = Table(
         ),
     ),
     check="M = 4, iid",
-    notes="Claim 2, the degradation with H, is tested under 'Steps between two rounds'. Claims 8 and 10 are not "
-    "tested: synchronising the inner optimizer's state, and decaying the outer learning rate. For claim 4, a "
+    notes="The degradation with H is tested under 'Steps between two rounds'. Two claims of the paper are not "
+    "tested: synchronising the inner optimizer's state, and decaying the outer learning rate. A single "
     "learner's pseudo-gradients agree from round to round, so momentum 0.9 with rate 0.7 reaches a gain of 7, "
     "and 40 rounds are too few for that.",
 )

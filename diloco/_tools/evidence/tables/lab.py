@@ -16,6 +16,7 @@ def near(row: str, paper: float, source: str) -> Claim:
         f"goodput, within {100 * POINTS:.0f} points",
         paper - POINTS,
         paper + POINTS,
+        fitted=True,
     )
 
 
@@ -28,6 +29,7 @@ def scavenged(name: str, extra: float, paper: float) -> Claim:
         "relative time, within 0.1",
         paper - 0.1,
         paper + 0.1,
+        fitted=name == "data-parallel",
     )
 
 
@@ -100,6 +102,8 @@ TABLE = Table(
     ),
     claims=CLAIMS,
     check="M = 4, 2.4M chips",
-    notes="The table of eager updates [cannot be reproduced](lab.md#bandwidth) by a model in which H alone "
+    notes="The other claims rest on the same [fitted parameters](lab.md#parameters). The bandwidth model has one "
+    "fitted number, and the claim for Streaming DiLoCo also holds without it. "
+    "The table of eager updates [cannot be reproduced](lab.md#bandwidth) by a model in which H alone "
     "sets the traffic.",
 )

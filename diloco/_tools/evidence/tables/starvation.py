@@ -126,31 +126,19 @@ def starved(results: Results) -> list[str]:
     ]
 
 
-def percent(metric: str, heading: str) -> Column:
-    return Column(metric, heading, 1, percent=True)
-
-
 TABLE = Table(
     name="starvation",
     title="Nobody is starved",
     intro=f"The learners' steps take 1, 3, 1.18, 1.5 and 1.05 times {STEP_S} s in turn. The fastest makes {STEPS} "
     f"steps, with H = {EVERY}, {FRAGMENTS} fragments, `rebase` and no training. Transfer is each message's delay, in "
-    f"steps of the fastest learner. The last learner is disconnected at step {AWAY_FROM} for {AWAY} steps, and its "
-    "columns cover the time after that. Joined is the share of the merged rounds that a learner took part in, and "
-    "effective H is the mean number of steps in a merged contribution. Each column shows the worst learner of its "
-    "kind. evidence.json has each learner's ledger.",
+    f"steps of the fastest learner. The last learner is disconnected at step {AWAY_FROM} for {AWAY} steps. The runs "
+    "vary the number of learners M, the quorum K, the transfer and the jitter. The JSON report has each run and each "
+    "learner's ledger. Its values are those of the worst learner of a kind: `fast`, `slow` (3 times slower) or `back` "
+    "(after its return). `joined` is the share of the merged rounds that it took part in, and `h` is the mean number "
+    "of steps in a merged contribution.",
     rows=rows(),
-    columns=(
-        percent("fast_joined", "fastest: joined"),
-        percent("fast_merged", "merged"),
-        Column("fast_h", "effective H", 1),
-        percent("slow_joined", "3 times slower: joined"),
-        percent("slow_merged", "merged"),
-        Column("slow_h", "effective H", 1),
-        percent("back_joined", "returned: joined"),
-        percent("back_merged", "merged"),
-        percent("worst", "least merged of all"),
-    ),
+    columns=(Column("worst", "least merged of all", 1, percent=True),),
+    rows_shown=False,
     claims=(
         Claim(
             f"Every learner on a working link has at least {LEAST:.0%} of its work merged",
