@@ -1,4 +1,4 @@
-"""Writes the generated pages of the manual: settings, commands and cluster file from the code, and the guarantees.
+"""Writes the generated pages of the manual: settings, commands and cluster file from the code.
 
 python tools/gen_docs.py           writes the pages
 python tools/gen_docs.py --check   writes nothing; exit status 1, naming the file, if one is not what the code says
@@ -8,7 +8,6 @@ import difflib
 import os
 import subprocess
 import sys
-import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -71,24 +70,6 @@ tokens_per_step = 4e6
 [network]
 gbit_per_s = 10
 ```
-"""
-
-GUARANTEES_INTRO = """\
-Each promise names the tests that prove it, and `tools/check_guarantees.py` checks that they exist. Names with `::` are
-Python tests, `.ci/run: name` is a CI gate, and the other names are C++ tests or make targets. To add a promise, edit
-`docs/dev/guarantees.toml`.
-"""
-
-NOT_PROMISED = """\
-## Not promised
-
-- Nothing is promised on real GPUs or on a Kubernetes cluster.
-- A run is [not protected](../../SECURITY.md) against its own learners.
-- Without `--state-dir`, [progress can be lost](../design/failures.md#the-syncer-fails) if the syncer and the learners
-  die together, or if a learner returns late.
-- If a run has two syncers with separate state directories, only the weights of one of them continue.
-- The lab [does not reproduce](../results/lab.md#bandwidth) the bandwidth table of eager updates.
-- Training does not converge under every combination of settings.
 """
 
 
@@ -197,19 +178,10 @@ def cluster_page() -> str:
     return "\n".join([MARK, "", "# Cluster file", "", CLUSTER_INTRO, fields_table(), ""])
 
 
-def guarantees_page() -> str:
-    lines = [MARK, "", "# Guarantees", "", GUARANTEES_INTRO]
-    for section, promises in tomllib.loads((ROOT / "docs" / "dev" / "guarantees.toml").read_text()).items():
-        rows = [f"| {promise} | {', '.join(map(code, proofs))} |" for promise, proofs in promises.items()]
-        lines += [f"## {section}", "", "| Promise | Proof |", "|---|---|", *rows, ""]
-    return "\n".join([*lines, NOT_PROMISED])
-
-
 PAGES = {
     "docs/reference/settings.md": settings_page,
     "docs/reference/cli.md": cli_page,
     "docs/reference/cluster.md": cluster_page,
-    "docs/dev/guarantees.md": guarantees_page,
 }
 
 
