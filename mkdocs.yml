@@ -61,7 +61,7 @@ nav:
       - docs/guides/operate.md
       - docs/guides/troubleshooting.md
   - Reference:
-      - docs/reference/python.md
+      - Python API: docs/reference/python.md
       - Command line: docs/reference/cli.md
       - Settings: docs/reference/settings.md
       - docs/reference/stacks.md

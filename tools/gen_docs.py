@@ -1,11 +1,13 @@
-"""Writes the generated pages of the manual: settings, commands and cluster file from the code.
+"""Writes the generated pages of the manual: Python API, settings, commands and cluster file from the code.
 
 python tools/gen_docs.py           writes the pages
 python tools/gen_docs.py --check   writes nothing; exit status 1, naming the file, if one is not what the code says
 """
 
+import ast
 import difflib
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -71,6 +73,33 @@ tokens_per_step = 4e6
 gbit_per_s = 10
 ```
 """
+
+
+PYTHON_INTRO = """\
+`make docs` adds the full docstrings to this page. In Python, `help(diloco.DiLoCoOptimizer)` shows the same text.
+"""
+
+PYTHON_API = {
+    "Training": ["DiLoCoOptimizer", "Learner", "StepResult", "Recovery", "Drained", "ProgressLR", "leave_on_sigterm"],
+    "Data": ["data.share", "data.ShareLoader", "shard_seed"],
+    "Frameworks": [
+        "integrations.transformers.join",
+        "integrations.transformers.DiLoCoCallback",
+        "integrations.deepspeed.join",
+        "integrations.lightning.DiLoCoCallback",
+        "integrations.lightning.count_tokens",
+    ],
+    "Collective mode": ["CollectiveDiLoCoOptimizer", "CollectiveLearner"],
+    "The syncer": ["Syncer", "status.status", "ctl.ctl", "snapshot", "explain.explain", "Explanation"],
+    "Logs and metrics": [
+        "logs.log_to_stderr",
+        "console.Console",
+        "metrics.flatten",
+        "metrics.to_tensorboard",
+        "metrics.to_wandb",
+    ],
+    "Simulation": ["sim.VirtualCluster", "sim.LearnerSpec"],
+}
 
 
 def code(text: str) -> str:
@@ -178,7 +207,34 @@ def cluster_page() -> str:
     return "\n".join([MARK, "", "# Cluster file", "", CLUSTER_INTRO, fields_table(), ""])
 
 
+def summary(name: str) -> str:
+    """The first sentence of a docstring. It is read from the source, because the frameworks may not be installed."""
+    module, _, member = name.rpartition(".")
+    path = ROOT.joinpath(*module.split("."))
+    source = path / "__init__.py" if path.is_dir() else path.with_suffix(".py")
+    for node in ast.walk(ast.parse(source.read_text())):
+        if isinstance(node, ast.ImportFrom) and member in (alias.name for alias in node.names):
+            return summary(f"{node.module}.{member}")
+        if (
+            isinstance(node, ast.ClassDef | ast.FunctionDef)
+            and node.name == member
+            and (text := ast.get_docstring(node))
+        ):
+            return " ".join(re.split(r"(?<=\.)\s|\n\n", text)[0].split())
+    raise LookupError(f"{source} has no {member} with a docstring. Add one, or correct PYTHON_API.")
+
+
+def python_page() -> str:
+    lines = [MARK, "", "# Python API", "", PYTHON_INTRO]
+    for section, members in PYTHON_API.items():
+        names = [f"diloco.{member}" for member in members]
+        lines += [f"## {section}", "", *(f"- `{name}`: {summary(name)}" for name in names), ""]
+        lines += [f"::: {name}\n" for name in names]
+    return "\n".join(lines)
+
+
 PAGES = {
+    "docs/reference/python.md": python_page,
     "docs/reference/settings.md": settings_page,
     "docs/reference/cli.md": cli_page,
     "docs/reference/cluster.md": cluster_page,
