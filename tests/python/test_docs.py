@@ -67,14 +67,14 @@ def test_the_install_steps_match_the_set_up() -> None:
     setup = (ROOT / "tools" / "setup.sh").read_text()
     (version,) = re.findall(r"^TORCH=(.*)", setup, re.MULTILINE)
     needed = {"g++", "cmake", "ninja-build", *re.findall(r"[\w-]+-dev\b", setup)} - {"libgtest-dev"}
-    for page in (TUTORIAL, ROOT / "docs" / "guides" / "install.md"):
-        assert needed | {f"torch=={version}"} <= set(blocks(page, "sh")[0].split())
-    assert f"torch=={version}" in blocks(README, "sh")[0].split()
+    for page in (README, TUTORIAL, ROOT / "docs" / "guides" / "install.md"):
+        (install,) = (block for block in blocks(page, "sh") if "apt-get" in block)
+        assert needed | {f"torch=={version}"} <= set(install.split())
 
 
 @pytest.mark.usefixtures("warm_starts")
 def test_the_readme_trains_and_saves_a_model(tmp_path: Path) -> None:
-    _, launch, _ = blocks(README, "sh")
+    launch = blocks(README, "sh")[1].splitlines()[-1]
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     done = run_diloco(*shlex.split(launch, comments=True)[1:], "--steps", 100, cwd=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr + logs(tmp_path / "run1")
