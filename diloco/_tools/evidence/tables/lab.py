@@ -29,7 +29,7 @@ def scavenged(name: str, extra: float, paper: float) -> Claim:
         "relative time, within 0.1",
         paper - 0.1,
         paper + 0.1,
-        fitted=name == "data-parallel",
+        fitted=True,
     )
 
 
@@ -76,6 +76,7 @@ CLAIMS = (
             "share of the cells within one step of the grid, at least 90 %",
             0.9,
             1.0,
+            fitted=paper == published.STREAMING,
         )
         for name, paper in (
             ("Streaming DiLoCo", published.STREAMING),
