@@ -210,7 +210,7 @@ def cluster_page() -> str:
 def summary(name: str) -> str:
     """The first sentence of a docstring. It is read from the source, because the frameworks may not be installed."""
     module, _, member = name.rpartition(".")
-    path = ROOT.joinpath(*module.split("."))
+    path = ROOT.joinpath(*("diloco._training" if module == "diloco" else module).split("."))
     source = path / "__init__.py" if path.is_dir() else path.with_suffix(".py")
     for node in ast.walk(ast.parse(source.read_text())):
         if isinstance(node, ast.ImportFrom) and member in (alias.name for alias in node.names):
