@@ -294,7 +294,7 @@ def test_a_report_is_found_without_a_folder(tmp_path: Path, monkeypatch: pytest.
 
 
 def test_a_fit_is_called_a_fit_and_keeps_its_verdict_in_the_report() -> None:
-    table = replace(TINY, claims=tuple(replace(claim, fitted=True) for claim in TINY.claims), seeds=2)
+    table = replace(TINY, claims=tuple(replace(claim, fitted=True) for claim in TINY.claims), seeds=2, curve_at=())
     report = build([(table, {"a | b": losses(1.0, 1.01), "worse": losses(2.0, 2.01)})], 3, 2.0, "diloco evidence")
     first = report["tables"][0]["claims"][0]
     assert (first["verdict"], first["fitted"]) == (REPRODUCED, True)
