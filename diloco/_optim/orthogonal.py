@@ -24,7 +24,7 @@ def is_orthogonalised(tensors: Sequence[Tensor], optimizer: Optimizer | None = N
     return any("param_groups" in vars(one) and not own.isdisjoint(tensors_of(one)) for one in found)
 
 
-def _named_classes(base: type) -> list[type]:
+def _named_classes(base: type[object]) -> list[type]:
     below = [found for kind in base.__subclasses__() for found in _named_classes(kind)]
     return [base, *below] if _has_name(base) else below
 
