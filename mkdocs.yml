@@ -39,6 +39,8 @@ plugins:
             show_root_heading: true
             show_source: false
 
+not_in_nav: /tests/released/README.md
+
 nav:
   - Overview: README.md
   - docs/tutorial.md
@@ -59,7 +61,7 @@ nav:
       - docs/guides/operate.md
       - docs/guides/troubleshooting.md
   - Reference:
-      - docs/reference/python.md
+      - Python API: docs/reference/python.md
       - Command line: docs/reference/cli.md
       - Settings: docs/reference/settings.md
       - docs/reference/stacks.md
@@ -82,18 +84,16 @@ nav:
       - docs/design/comparison.md
   - Results:
       - docs/results/quality.md
-      - The race: benchmarks/RESULTS-race.md
-      - Stragglers and crashes: benchmarks/RESULTS-peers.md
+      - The race: docs/results/race.md
+      - Stragglers and crashes: docs/results/peers.md
       - docs/results/faults.md
       - docs/results/performance.md
-      - benchmarks/RESULTS.md
+      - Benchmark table: docs/results/benchmarks.md
       - docs/results/lab.md
-      - The papers' claims: docs/evidence.md
+      - The papers' claims: docs/results/evidence.md
   - Contributors:
       - CONTRIBUTING.md
       - docs/dev/architecture.md
       - docs/dev/testing.md
       - docs/dev/invariants.md
       - Guarantees: docs/dev/guarantees.md
-      - Mutations: docs/dev/mutations.md
-      - tests/released/README.md

@@ -1,14 +1,15 @@
-"""Writes the generated pages of the manual: settings, commands and cluster file from the code, and the guarantees.
+"""Writes the generated pages of the manual: Python API, settings, commands and cluster file from the code.
 
 python tools/gen_docs.py           writes the pages
 python tools/gen_docs.py --check   writes nothing; exit status 1, naming the file, if one is not what the code says
 """
 
+import ast
 import difflib
 import os
+import re
 import subprocess
 import sys
-import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -73,23 +74,32 @@ gbit_per_s = 10
 ```
 """
 
-GUARANTEES_INTRO = """\
-Each promise names the tests that prove it, and `tools/check_guarantees.py` checks that they exist. Names with `::` are
-Python tests, `.ci/run: name` is a CI gate, and the other names are C++ tests or make targets. To add a promise, edit
-`docs/dev/guarantees.toml`.
+
+PYTHON_INTRO = """\
+`make docs` adds the full docstrings to this page. In Python, `help(diloco.DiLoCoOptimizer)` shows the same text.
 """
 
-NOT_PROMISED = """\
-## Not promised
-
-- Nothing is promised on real GPUs or on a Kubernetes cluster.
-- A run is [not protected](../../SECURITY.md) against its own learners.
-- Without `--state-dir`, [progress can be lost](../design/failures.md#the-syncer-fails) if the syncer and the learners
-  die together, or if a learner returns late.
-- If a run has two syncers with separate state directories, only the weights of one of them continue.
-- The lab [does not reproduce](../results/lab.md#bandwidth) the bandwidth table of eager updates.
-- Training does not converge under every combination of settings.
-"""
+PYTHON_API = {
+    "Training": ["DiLoCoOptimizer", "Learner", "StepResult", "Recovery", "Drained", "ProgressLR", "leave_on_sigterm"],
+    "Data": ["data.share", "data.ShareLoader", "shard_seed"],
+    "Frameworks": [
+        "integrations.transformers.join",
+        "integrations.transformers.DiLoCoCallback",
+        "integrations.deepspeed.join",
+        "integrations.lightning.DiLoCoCallback",
+        "integrations.lightning.count_tokens",
+    ],
+    "Collective mode": ["CollectiveDiLoCoOptimizer", "CollectiveLearner"],
+    "The syncer": ["Syncer", "status.status", "ctl.ctl", "snapshot", "explain.explain", "Explanation"],
+    "Logs and metrics": [
+        "logs.log_to_stderr",
+        "console.Console",
+        "metrics.flatten",
+        "metrics.to_tensorboard",
+        "metrics.to_wandb",
+    ],
+    "Simulation": ["sim.VirtualCluster", "sim.LearnerSpec"],
+}
 
 
 def code(text: str) -> str:
@@ -197,19 +207,37 @@ def cluster_page() -> str:
     return "\n".join([MARK, "", "# Cluster file", "", CLUSTER_INTRO, fields_table(), ""])
 
 
-def guarantees_page() -> str:
-    lines = [MARK, "", "# Guarantees", "", GUARANTEES_INTRO]
-    for section, promises in tomllib.loads((ROOT / "docs" / "dev" / "guarantees.toml").read_text()).items():
-        rows = [f"| {promise} | {', '.join(map(code, proofs))} |" for promise, proofs in promises.items()]
-        lines += [f"## {section}", "", "| Promise | Proof |", "|---|---|", *rows, ""]
-    return "\n".join([*lines, NOT_PROMISED])
+def summary(name: str) -> str:
+    """The first sentence of a docstring. It is read from the source, because the frameworks may not be installed."""
+    module, _, member = name.rpartition(".")
+    path = ROOT.joinpath(*("diloco._training" if module == "diloco" else module).split("."))
+    source = path / "__init__.py" if path.is_dir() else path.with_suffix(".py")
+    for node in ast.walk(ast.parse(source.read_text())):
+        if isinstance(node, ast.ImportFrom) and member in (alias.name for alias in node.names):
+            return summary(f"{node.module}.{member}")
+        if (
+            isinstance(node, ast.ClassDef | ast.FunctionDef)
+            and node.name == member
+            and (text := ast.get_docstring(node))
+        ):
+            return " ".join(re.split(r"(?<=\.)\s|\n\n", text)[0].split())
+    raise LookupError(f"{source} has no {member} with a docstring. Add one, or correct PYTHON_API.")
+
+
+def python_page() -> str:
+    lines = [MARK, "", "# Python API", "", PYTHON_INTRO]
+    for section, members in PYTHON_API.items():
+        names = [f"diloco.{member}" for member in members]
+        lines += [f"## {section}", "", *(f"- `{name}`: {summary(name)}" for name in names), ""]
+        lines += [f"::: {name}\n" for name in names]
+    return "\n".join(lines)
 
 
 PAGES = {
+    "docs/reference/python.md": python_page,
     "docs/reference/settings.md": settings_page,
     "docs/reference/cli.md": cli_page,
     "docs/reference/cluster.md": cluster_page,
-    "docs/dev/guarantees.md": guarantees_page,
 }
 
 

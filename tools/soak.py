@@ -5,7 +5,7 @@ fuzzing. The report goes to build/soak/<date>-<commit>.md, outside version contr
 
 Without a name: all.
 
-mutations also rewrites docs/dev/mutations.md, and evidence rewrites docs/evidence.md and docs/evidence.json. chaos
+evidence also rewrites docs/results/evidence.md and docs/results/evidence.json. chaos
 leaves chaos.txt, .json and .png beside the report; they are the source of docs/results/faults.md.
 
 Exit status 0 only if each part ran something and nothing failed.
@@ -148,11 +148,12 @@ def evidence(folder: Path, *options: str) -> Part:
     words = ["evidence", "--write", *options]
     began = time.monotonic()
     status = call(sys.executable, "-m", "diloco", *words, soak=False)
-    file = ROOT / "docs" / "evidence.json"
+    file = ROOT / "docs" / "results" / "evidence.json"
     verdicts: dict[str, int] = {}
     for table in json.loads(file.read_text())["tables"] if status in (0, 1) and file.exists() else []:
         for claim in table["claims"]:
-            verdicts[claim["verdict"]] = verdicts.get(claim["verdict"], 0) + 1
+            name = claim["verdict"] + (" (fitted)" if claim.get("fitted") else "")
+            verdicts[name] = verdicts.get(name, 0) + 1
     measured = {name: str(count) for name, count in sorted(verdicts.items())}
     result = "passed" if status == 0 else f"exit status {status}"
     row = Row(" ".join(["diloco", *words]), time.monotonic() - began, result, measured)
@@ -178,7 +179,7 @@ def links(folder: Path, *options: str) -> Part:
 
 
 def mutations(folder: Path) -> Part:
-    """`tools/mutations.py`: every one of them; writes docs/dev/mutations.md."""
+    """`tools/mutations.py`: every one of them."""
     began = time.monotonic()
     status = call(sys.executable, ROOT / "tools" / "mutations.py", soak=False)
     result = "passed" if status == 0 else f"exit status {status}"

@@ -16,6 +16,7 @@ def near(row: str, paper: float, source: str) -> Claim:
         f"goodput, within {100 * POINTS:.0f} points",
         paper - POINTS,
         paper + POINTS,
+        fitted=True,
     )
 
 
@@ -28,6 +29,7 @@ def scavenged(name: str, extra: float, paper: float) -> Claim:
         "relative time, within 0.1",
         paper - 0.1,
         paper + 0.1,
+        fitted=True,
     )
 
 
@@ -74,6 +76,7 @@ CLAIMS = (
             "share of the cells within one step of the grid, at least 90 %",
             0.9,
             1.0,
+            fitted=paper == published.STREAMING,
         )
         for name, paper in (
             ("Streaming DiLoCo", published.STREAMING),
@@ -86,7 +89,7 @@ CLAIMS = (
 TABLE = Table(
     name="lab",
     title="Goodput, scavenging, bandwidth",
-    intro="This table compares the models of [the lab](results/lab.md) with the papers' figures. Failures and step "
+    intro="This table compares the models of [the lab](lab.md) with the papers' figures. Failures and step "
     "times are sampled, and the production cores merge in simulated time without training. `diloco simulate "
     "table` prints the whole tables.",
     rows=tuple(Row(name, config) for name, config in rows().items()),
@@ -100,6 +103,8 @@ TABLE = Table(
     ),
     claims=CLAIMS,
     check="M = 4, 2.4M chips",
-    notes="The table of eager updates [cannot be reproduced](results/lab.md#bandwidth) by a model in which H alone "
+    notes="The other claims rest on the same [fitted parameters](lab.md#parameters). The bandwidth model has one "
+    "fitted number, and the claim for Streaming DiLoCo also holds without it. "
+    "The table of eager updates [cannot be reproduced](lab.md#bandwidth) by a model in which H alone "
     "sets the traffic.",
 )
