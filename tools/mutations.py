@@ -221,14 +221,14 @@ MUTATIONS = [
     Mutation(
         "rebase adds the merged work a second time",
         "sign",
-        "  if (how.merged && how.formula == AdoptFormula::kRebase) action.sent = how.merged->staged.image->bytes;\n",
+        "  if (how.merged && how.formula == AdoptFormula::kRebase) action.take_sent(*how.merged->staged.image);\n",
         "",
         ("taken_off",),
     ),
     Mutation(
         "the clock of a fragment does not advance",
         "schedule",
-        "earliest->due = delayed ? round.clock + settings().sync_every : fragments_.next_due_clock(p, round.clock);",
+        "earliest->due = delayed ? round.clock + fragments_.sync_every() : fragments_.next_due_clock(p, round.clock);",
         "earliest->due = round.clock + 1 + 0 * delayed;",
         ("schedule",),
     ),

@@ -116,6 +116,37 @@ def test_an_interval_that_the_user_sets_gets_its_outer_step():
     assert in_use(run(50, [0] * 9, sync_every=16)) == PRESET
 
 
+@pytest.mark.parametrize(("settings", "share"), [({}, 0.5), ({"outer_lr": 0.7}, 1)], ids=str)
+def test_the_round_after_a_long_outage_takes_a_shorter_step(settings, share):
+    cluster = run(40, **settings)
+    cluster.kill_syncer()
+    cluster.run_until(315)
+    before = len(cluster.merges())
+    cluster.start_syncer()
+    cluster.run_until(400)
+    shares = [merge.share for merge in cluster.merges()[before:]]
+    assert shares[:FRAGMENTS] == pytest.approx([share] * FRAGMENTS, abs=0.03) and set(shares[FRAGMENTS:]) == {1}
+    assert cluster.check() == []
+
+
+@pytest.mark.parametrize("killed", [False, True])
+def test_only_learners_with_the_same_first_weights_share_their_upload(killed):
+    cluster = VirtualCluster(
+        [LearnerSpec(name, start_s=i) for i, name in enumerate(["first", "other", "same"])],
+        layout={f"layers.{i}.weight": (16, 512) for i in range(8)},
+        begin=lambda learner, tensors: [tensor.fill_(learner % 2 + 1) for tensor in tensors.values()],
+        step=lambda *_: None,
+        bytes_per_s=4000,
+        preset="pretrain",
+    )
+    cluster.run_until(15)
+    if killed:
+        cluster.kill_learner(2)
+    cluster.run_until(80 if killed else 50)  # one link needs 66 s
+    assert {event["from"] for event in events(cluster, "init")} == {"first", "same"} and cluster.check() == []
+    assert [set(weights.unique().tolist()) for weights in cluster.global_parameters().values()] == [{1}] * 8
+
+
 def test_a_sparsity_mask_is_kept_on_slow_links():
     mask = torch.arange(SHAPE[1]) % 4 < 2
     cluster = run(0.5, [SLOW] * 2, mask)

@@ -18,8 +18,8 @@ const std::vector<PresetInfo>& presets() {
       {"decoupled",
        "Decoupled DiLoCo (2026)",
        "Schedule, quorum, grace, weights, merge, anchor and overwriting are the paper's. It publishes no outer learning "
-       "rate: 0.4 with momentum 0.9 is our choice, Streaming DiLoCo's value, below DiLoCo's 0.7 because RDA keeps the "
-       "norm that averaging loses. gamma 0.8 is our choice too. Contributions travel as bf16.",
+       "rate: 0.4 with momentum 0.9 is our choice, Streaming DiLoCo's value. "
+       "gamma 0.8 is our choice too. Contributions travel as bf16.",
        {{"mode", "decoupled"},       {"sync_every", "24"},           {"num_fragments", "24"},
         {"overlap_steps", "2"},      {"min_quorum", "1"},            {"grace", "adaptive"},
         {"fragmenter", "balanced"},  {"weights", "tokens_per_step"}, {"merge", "rda"},

@@ -29,6 +29,13 @@ bool is_fitted(const Settings& settings, const std::string& name) {
   return name == "sync_every" || name == "outer_lr" || name == "outer_momentum" || name == "iso_gain";
 }
 
+double long_round_factor(const Settings& settings, const RunTraits& run, std::uint64_t steps) {
+  constexpr double kLongestTuned = 72.0;
+  const double usual = std::max({kLongestTuned, static_cast<double>(settings.sync_every), run.up_steps, run.down_steps, run.merge_steps});
+  const double times = static_cast<double>(steps) / usual;
+  return times > 2.0 && is_fitted(settings, "outer_lr") && is_fitted(settings, "iso_gain") ? 1.0 / std::sqrt(times) : 1.0;
+}
+
 Fit Fit::of(const Settings& settings) {
   return {.sync_every = settings.sync_every,
           .interval = static_cast<double>(settings.sync_every),

@@ -32,6 +32,10 @@ struct Fit {
   double outer_lr = 0.0, outer_momentum = 0.0, iso_gain = 0.0;
 };
 
+// The factor on a round whose members have all made at least so many steps, as after an outage. Their updates have grown with the root of
+// that number, and the gains that suit a usual round would overshoot.
+double long_round_factor(const Settings& settings, const RunTraits& run, std::uint64_t steps);
+
 // Whether this setting is open to fitting: the user has not set it, and the rule is made for the other settings.
 bool is_fitted(const Settings& settings, const std::string& name);
 

@@ -129,12 +129,31 @@ void Bootstrap::elect_anchors() {
       decode_first(begin, {}, nullptr);
       continue;
     }
+    if (held_by(*best, p).none() && !fragments_.added(p)) best = next_of_equals(*best);
+    if (!best) continue;
     slot.init.from_ = best->id;
     Pull pull;
     pull.kind = PayloadKind::kAnchor;
     pull.fragment = p;
     send(best->control, MessageType::kPull, best, encode(pull), p, best->uplink_credit().grant_now());
   }
+}
+
+// Learners that start with the same weights share their upload, so each is asked only as far as keeps its link busy. Null if all are busy.
+Session* Bootstrap::next_of_equals(Session& best) {
+  if (!settings().fit || fragments_.layout()->numel() < kTinyModel) return &best;
+  Session* first = sessions_.find_live(first_giver_);
+  if (!first) first = &best;
+  first_giver_ = first->id;
+  const auto owed_by = [this](const Session& one) {
+    return std::ranges::count_if(fragments_, [&](const FragmentSlot& slot) { return slot.init.from_ == one.id && slot.init.job_ == 0; });
+  };
+  const std::vector<Digest> weights = first->own_weights();
+  if (weights.empty() || owed_by(*first) < 2) return first;
+  for (Session& other : sessions_.live()) {
+    if (other.whole && owed_by(other) == 0 && other.own_weights() == weights) return &other;
+  }
+  return nullptr;
 }
 
 // Of a session that has ended: what it was asked for and has not delivered.
@@ -151,6 +170,7 @@ void Bootstrap::on_anchor(Session& session, const Begin& begin, BufferPtr bytes)
                                           begin.fragment, all, kMaxIncarnations));
   }
   decode_first(begin, session.account->learner, std::move(bytes));
+  if (first_giver_ != 0) elect_anchors();
 }
 
 void Bootstrap::on_init_done(const InitDone& done) {

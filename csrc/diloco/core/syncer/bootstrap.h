@@ -38,6 +38,7 @@ class Bootstrap : Component {
   Version before_this_life(FragmentId p, Version held) const;
   Version held_by(const Session& session, FragmentId p) const;
   Session* best_holder(FragmentId p);
+  Session* next_of_equals(Session& best);
   bool set_aside_if_damaged(FragmentId p, const Image& image);
 
   Publisher& publisher_;
@@ -46,6 +47,7 @@ class Bootstrap : Component {
   std::string from_snapshot_ = options().from_snapshot;
   std::map<Incarnation, std::string> fenced_;  // turned away, since this syncer is stale to them, and how that showed
   TimePoint say_fenced_at_ = 0.0;
+  SessionId first_giver_ = 0;  // whose weights a new run begins with
 };
 
 }  // namespace diloco::syncer_core

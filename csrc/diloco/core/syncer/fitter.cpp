@@ -24,13 +24,16 @@ void Fitter::before_round(FragmentId p) {
   fragments_[p].narrow_down = may_narrow && fit_.narrow_down;
 }
 
-void Fitter::apply_to(MergeJob& job, FragmentId p) {
+void Fitter::apply_to(MergeJob& job, const Round& round) {
   if (!settings().fit) return;
   choose();  // an order may have set a value since the round opened
   job.outer.lr = static_cast<float>(fit_.outer_lr);
   job.outer.momentum = static_cast<float>(fit_.outer_momentum);
   job.iso.gain = static_cast<float>(fit_.iso_gain);
-  if (job.shadow) job.change = fragments_[p].change_as(fragments_[p].narrow_down);
+  const auto steps = [](const Contribution& member) { return member.begin.c_steps; };
+  job.share *= long_round_factor(settings(), run_, steps(*std::ranges::min_element(round.members, {}, steps)));
+  const FragmentSlot& slot = fragments_[round.fragment];
+  if (job.shadow) job.change = slot.change_as(slot.narrow_down);
 }
 
 RunTraits Fitter::measure() {

@@ -15,7 +15,7 @@ class Fitter : Component {
   Fitter(const Component& base, Pacer& pacer, const SyncRate& rate) : Component(base), pacer_(pacer), rate_(rate) {}
 
   void before_round(FragmentId p);
-  void apply_to(MergeJob& job, FragmentId p);
+  void apply_to(MergeJob& job, const Round& round);
   std::map<std::string, std::string> values() const { return fit_.to_map(settings()); }
 
  private:

@@ -223,7 +223,6 @@ void Merging::close_round(Round& round, const std::string& reason) {
   });
 
   MergeJob job = merge_job(settings(), slot, slot.state, slot.image.bytes);
-  fitter_.apply_to(job, p);
   job.next_version = {epoch(), slot.state->version.n + 1};
   round.weights.clear();
   for (auto& member : round.members) {
@@ -237,6 +236,7 @@ void Merging::close_round(Round& round, const std::string& reason) {
     ledger_.account(member.incarnation).merged_in[p] = job.next_version;  // not pulled again before it has adopted this
   }
   if (pacer_.active()) job.share = pacer_.share_of(round, std::accumulate(round.weights.begin(), round.weights.end(), 0.0));
+  fitter_.apply_to(job, round);
   round.share = job.share;
   round.as_sent = job.as_sent = image_apart(job) && budget_.spent_with(round.members);
   if (!job.as_sent && pacer_.wants_half(p)) job.half = slot.half_layout;

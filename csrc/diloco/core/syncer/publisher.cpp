@@ -103,10 +103,9 @@ bool Publisher::follows(const Session& session, FragmentId p) const {
 
 // Whether the version is the weights that the learner started with. A tiny model is sent all the same, which measures the link.
 bool Publisher::has_already(const Session& session, FragmentId p) const {
-  constexpr std::uint64_t kTiny = 1 << 16;
   const std::vector<Digest>& first = fragments_[p].own_weights;
   const bool untouched = session.adopted[p].none() && fragments_[p].gave_way.none();
-  return untouched && !first.empty() && first == session.own_weights() && fragments_.layout()->numel() >= kTiny;
+  return untouched && !first.empty() && first == session.own_weights() && fragments_.layout()->numel() >= kTinyModel;
 }
 
 // Whether the learner needs the fragment whole, and catch_up() decides when.

@@ -12,6 +12,8 @@
 
 namespace diloco::syncer_core {
 
+constexpr std::uint64_t kTinyModel = 1 << 16;  // elements; below that, nothing is gained by sparing a transfer
+
 class Publisher : Component {
  public:
   Publisher(const Component& base, Pacer& pacer) : Component(base), pacer_(pacer) {}
