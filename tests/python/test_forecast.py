@@ -80,12 +80,13 @@ def test_the_launcher_passes_on_each_warning_of_the_syncer_once():
     assert list(passed) == [f"syncer warning: {late(0, 3)}", f"syncer warning: {late(1, 3)}"]
 
 
-def test_doctor_states_the_interval_for_a_model_a_step_and_a_link(tmp_path):
+@pytest.mark.parametrize(("given", "group_bytes"), [([], 34), (["--setting", "wire_dtype=int4"], 66)], ids=str)
+def test_doctor_states_the_interval_for_a_model_a_step_and_a_link(tmp_path, given, group_bytes):
     torch.save({f"w{i}": torch.zeros(128, 128) for i in range(16)}, tmp_path / "model.pt")
     words = ["--bind", "127.0.0.1:0", "--preset", "pretrain", "--model", tmp_path / "model.pt", "--step-s", 10]
-    done = run_diloco("doctor", *words, "--link", "1kbit", "--merge-threads", 1, "--json", "-")
+    done = run_diloco("doctor", *words, *given, "--link", "1kbit", "--merge-threads", 1, "--json", "-")
     (check,) = (check for check in json.loads(done.stdout)["checks"] if check["name"] == "interval")
-    assert (check["bound"], check["steps"]) == ("link", pytest.approx(16 * 128 * 66 / 125 / 10))
+    assert (check["bound"], check["steps"]) == ("link", pytest.approx(16 * 128 * group_bytes / 125 / 10))
 
 
 def test_a_link_is_given_in_bits():

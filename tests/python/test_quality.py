@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks" / "quality"))
+sys.path.append(str(Path(__file__).parents[2]))
 
-from results import Results
-from run import DATA_PARALLEL, Run, train
-from study import PAGE, with_tables
+from benchmarks.quality.results import Results
+from benchmarks.quality.run import DATA_PARALLEL, Run, train
+from benchmarks.quality.study import PAGE, with_tables
 
 
 @pytest.mark.timeout(600)
