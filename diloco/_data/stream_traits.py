@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
-import io
-import pickle
+from collections.abc import Mapping
 from typing import Any
 
 from torch import Tensor
@@ -67,19 +66,25 @@ def unpacked_states(packed: str) -> list[Any]:
     return list(unpack(base64.b64decode(packed)))
 
 
-class _ByValue(pickle.Pickler):
-    def persistent_id(self, value: Any) -> Any:
-        if isinstance(value, Tensor):  # Its pickle has its address.
-            return value.to_dense().tolist()
-        return sorted(map(repr, value)) if isinstance(value, set | frozenset) else None
-
-
 def digest_of(samples: list[Any]) -> str:
-    """It is equal for equal samples in any process, and for all that cannot be pickled."""
-    pickler = _ByValue(file := io.BytesIO())
-    pickler.fast = True  # Otherwise the bytes depend on which objects are identical.
+    """It is equal for equal samples in any process, and for all that cannot be read."""
     try:
-        pickler.dump(samples)
-    except (pickle.PicklingError, AttributeError, TypeError, ValueError, RuntimeError):
+        return hashlib.blake2b(repr(_plain(samples)).encode(), digest_size=8).hexdigest()
+    except (TypeError, ValueError, RuntimeError):
         return "unknown"
-    return hashlib.blake2b(file.getvalue(), digest_size=8).hexdigest()
+
+
+def _plain(value: Any) -> Any:
+    """Its contents, in types whose repr() is complete and has no address."""
+    if isinstance(value, str | bytes | int | float | None):
+        return value
+    if isinstance(value, Tensor):
+        return value.to_dense().tolist()
+    if isinstance(value, Mapping | list | tuple):
+        return [_plain(item) for item in (value.items() if isinstance(value, Mapping) else value)]
+    if isinstance(value, set | frozenset):
+        return sorted(repr(_plain(item)) for item in value)
+    for method in ("tolist", "tobytes", "__fspath__", "__getstate__"):  # arrays, images, paths and other objects
+        if hasattr(value, method):
+            return _plain(getattr(value, method)())
+    return None

@@ -52,11 +52,11 @@ def test_islands_change_to_int2_and_end_with_the_same_bits(ranks, tmp_path, dime
 
 
 def test_a_learner_alone_loses_nothing_to_int2_also_through_a_snapshot(tmp_path):
-    """With a plain mean its weights stay those of training alone, except for the downlink's rounding."""
+    """With a plain mean its weights stay those of training alone."""
     plain = {"preset": "pretrain", "merge": "mean", "outer_optimizer": "sgd", "outer_lr": 1, "outer_momentum": 0}
     plain |= {"downlink_dtype": "f32", "sync_every": 3, "max_carry_steps": 10**6, "chunk_bytes": 1024}
     log, model, gradient = tmp_path / "log", torch.nn.Linear(128, 32, bias=False), torch.randn(32, 128)
-    first = model.weight.detach().clone()
+    alone = model.weight.detach().clone()
 
     def join(address):
         return diloco.DiLoCoOptimizer(torch.optim.SGD(model.parameters(), lr=1e-4), model, address, learner_id="a")
@@ -83,7 +83,9 @@ def test_a_learner_alone_loses_nothing_to_int2_also_through_a_snapshot(tmp_path)
         steps = optimizer.recover(snapshot=tmp_path / "snapshot").step
         optimizer.close()
         assert syncer.status()["settings"]["fit"] == "true"
-    torch.testing.assert_close(model.weight.detach(), first - 1e-4 * steps * gradient, rtol=0, atol=2e-5)
+    for _ in range(steps):  # one by one, since the roundings of thousands of steps add up
+        alone.add_(gradient, alpha=-1e-4)
+    torch.testing.assert_close(model.weight.detach(), alone, rtol=0, atol=2e-5)
 
 
 @pytest.mark.parametrize("wrapped", [True, False])

@@ -20,6 +20,7 @@ def test_two_learners_train_under_pretrain(program: Callable[..., Process], nobo
     (tmp_path / "hurry").touch()
     assert launcher.wait() == 0, launcher.tail() + logs(out)
     assert events(out, "start")[0]["settings"]["merge"] == "iso"
+    assert len(events(out, "fit")[0]["settings"]) == 6  # the launcher fixes none of them
     for learner in learners:
         assert_delivered(out, learner)
     assert all(weights.isfinite().all() for weights in saved_model(out).values())

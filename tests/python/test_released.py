@@ -64,6 +64,11 @@ def test_isotropic_merges_replay_and_a_later_version_is_refused(version):
         _C.Replay("", 1).take(json.dumps(start | {"iso_version": 4}), False)
 
 
+def test_fitted_and_narrow_merges_replay():
+    done = run_diloco("replay", RELEASED / "fitted" / "events.jsonl", "--capture", RELEASED / "fitted" / "capture")
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
 def test_what_went_with_the_released_default_grace_is_still_accepted():
     with (
         diloco.Syncer(grace_gamma=0.5, grace_cap_s=2.0, shutdown_s=0.1) as syncer,
