@@ -7,31 +7,23 @@ from pathlib import Path
 from matplotlib.figure import Figure
 
 from benchmarks.quality.results import Results
-from benchmarks.quality.run import DATA_PARALLEL, Run
-from benchmarks.quality.tables import LEARNERS, MODEL_STEPS, NO_PRESET, PRETRAIN
-
-METHODS = {
-    DATA_PARALLEL: ("data-parallel", "black"),
-    PRETRAIN: ("preset = pretrain", "C0"),
-    NO_PRESET: ("no preset", "C1"),
-}
+from benchmarks.quality.run import DATA_PARALLEL, TORCHFT, Run
+from benchmarks.quality.tables import BY_TRAFFIC, LONG, PRETRAIN
 
 
 def draw(results: Results, file: Path) -> None:
-    figure = Figure(figsize=(9, 3.6), layout="constrained")
-    left, right = figure.subplots(1, 2, sharey=True)
-    for method, (label, colour) in METHODS.items():
-        left.plot(results.losses(*(Run(method, learners=n) for n in LEARNERS)), "o-", color=colour, label=label)
-        if method != DATA_PARALLEL:
-            right.plot(results.losses(*(Run(method, model_steps=s) for s in MODEL_STEPS)), "o-", color=colour)
-    together, alone = results.losses(Run(DATA_PARALLEL), Run(DATA_PARALLEL, learners=1))
-    right.axhline(together, color="black", label="data-parallel on a free link")
-    right.axhline(alone, color="grey", linestyle=":", label="one learner alone")
-    left.set(title="Free link", xlabel="learners", ylabel="held-out loss at equal tokens")
-    left.set_xticks(range(len(LEARNERS)), map(str, LEARNERS))
-    right.set(title="Four learners on slow links", xlabel="steps that the link needs for the model in bf16")
-    right.set_xticks(range(len(MODEL_STEPS)), [f"{steps:g}" for steps in MODEL_STEPS])
-    for axes in (left, right):
-        axes.grid(alpha=0.3)
-        axes.legend()
+    figure = Figure(figsize=(7, 3.8), layout="constrained")
+    axes = figure.subplots()
+    (baseline,) = results.losses(Run(DATA_PARALLEL, steps=LONG))
+    axes.plot(1, baseline, "o", color="black", label="data-parallel")
+    axes.axhline(baseline, color="black", linestyle=":")
+    for method, label in ((PRETRAIN, "preset = pretrain"), (TORCHFT, "torchft's DiLoCo")):
+        outcomes = results.of(*(run for run in BY_TRAFFIC.values() if run.method.startswith(method)))
+        axes.plot([one.less_traffic for one in outcomes], [one.loss for one in outcomes], "o-", label=label)
+    axes.set(
+        xscale="log", xlabel="times less traffic than data-parallel in bf16", ylabel="held-out loss at equal tokens"
+    )
+    axes.xaxis.set_major_formatter("{x:g}")
+    axes.grid(alpha=0.3)
+    axes.legend()
     figure.savefig(file, dpi=110)

@@ -50,7 +50,7 @@ class Outcome:
     complete_rounds: float = 1.0  # the share of the rounds that had all learners
     merged: float = 1.0  # the share of the tokens that was merged, for the learner with the least
     steps_between_syncs: float = 1.0
-    less_traffic: float = 1.0  # than the whole model in bf16 both ways at every step
+    less_traffic: float = 0.0  # times, than the whole model in bf16 both ways at every step; 0: not recorded
     commit: str = ""
 
 
@@ -67,7 +67,7 @@ def data_parallel(run: Run) -> Outcome:
     trainer = Trainer(model, run.lr, run.muon)
     for step in range(run.steps):
         trainer.step(batch(), step / run.steps)
-    return Outcome(workload.held_out_loss(model))
+    return Outcome(workload.held_out_loss(model), less_traffic=1.0)
 
 
 def torchft(run: Run) -> Outcome:

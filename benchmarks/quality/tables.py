@@ -7,8 +7,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 from benchmarks.quality.results import Results
-from benchmarks.quality.run import DATA_PARALLEL, Run
+from benchmarks.quality.run import DATA_PARALLEL, TORCHFT, Run
 from benchmarks.quality.task import TASKS
+from benchmarks.quality.workloads import WORKLOADS
 
 PRETRAIN, NO_PRESET = "preset=pretrain", "preset=none"
 LEARNERS = (1, 2, 4, 8)
@@ -16,6 +17,16 @@ MODEL_STEPS = (0.0, 10.8, 24.0, 48.0, 96.0)
 SLOW_LINK = MODEL_STEPS[1]
 CONFIRMATIONS = {"llama": 6, "experts": 3}  # learners
 SEEDS = (0, 1, 2)
+FIXED = f"{PRETRAIN} fit=false"
+LONG = 4800  # steps
+INT2 = "wire_dtype=int2 downlink_dtype=int2"
+BEST_TORCHFT = "fragments=4 delay=5 alpha=0.25 momentum=0.8"  # of the race's search, at sync_every=24 and lr=0.0045
+BY_TRAFFIC = {
+    "`pretrain`": Run(PRETRAIN, steps=LONG),
+    "`pretrain`, 240 steps for the model": Run(PRETRAIN, steps=LONG, model_steps=240.0),
+    **{f"`pretrain`, `int2`, H = {h}": Run(f"{PRETRAIN} sync_every={h} {INT2}", steps=LONG) for h in (68, 72)},
+    **{f"torchft, H = {h}": Run(f"{TORCHFT} sync_every={h} {BEST_TORCHFT}", lr=0.0045, steps=LONG) for h in (24, 240)},
+}
 
 Table = Iterator[list[str]]  # the header, then the rows
 
@@ -40,6 +51,44 @@ def by_link(results: Results) -> Table:
         baseline, ours, plain = results.of(synchronous, run, replace(run, method=NO_PRESET))
         rounds = [f"{ours.steps_between_syncs:.0f}", f"{100 * ours.complete_rounds:.0f} %"]
         yield [name, beside(ours.loss, baseline.loss), *rounds, beside(plain.loss, baseline.loss)]
+
+
+def by_traffic(results: Results) -> Table:
+    yield ["method", "times less traffic", "loss"]
+    baseline, *outcomes = results.of(Run(DATA_PARALLEL, steps=LONG), *BY_TRAFFIC.values())
+    for name, outcome in zip(BY_TRAFFIC, outcomes, strict=True):
+        yield [name, f"{outcome.less_traffic:.0f}", beside(outcome.loss, baseline.loss)]
+
+
+def by_fit(results: Results) -> Table:
+    yield ["case", "data-parallel", "`preset = pretrain`", "with `fit = false`"]
+    for name, run in {
+        "16 learners": Run(PRETRAIN, learners=16),
+        "Muon, at rate 0.012": Run(PRETRAIN, lr=0.012, muon=True),
+        "240 steps for the model, in a run of 4,800": Run(PRETRAIN, steps=LONG, model_steps=240.0),
+    }.items():
+        synchronous = replace(run, method=DATA_PARALLEL, model_steps=0.0)
+        baseline, *ours = results.losses(synchronous, run, replace(run, method=FIXED))
+        yield [name, f"{baseline:.3f}", *(beside(loss, baseline) for loss in ours)]
+
+
+def other_data(results: Results) -> Table:
+    yield ["task", "learning rate", "data-parallel", "`preset = pretrain`"]
+    for name in ("domains", "vision"):
+        best = results.at_best_lr(Run(DATA_PARALLEL, name))
+        baseline, ours = results.losses(best, replace(best, method=PRETRAIN))
+        yield [WORKLOADS[name].description, f"{best.lr:g}", f"{baseline:.3f}", beside(ours, baseline)]
+
+
+def at_one_rate(results: Results) -> Table:
+    yield ["case", "learning rate", "data-parallel", "`preset = pretrain`"]
+    for name, run in {
+        "Llama-style, 16 learners": Run(PRETRAIN, "llama", learners=16),
+        "Llama-style, Muon": Run(PRETRAIN, "llama", lr=0.012, muon=True),
+        "10.7 M parameters, 8,192 subwords, 400 steps": Run(PRETRAIN, "gpt-384", lr=0.0015, steps=400),
+    }.items():
+        baseline, ours = results.losses(replace(run, method=DATA_PARALLEL), run)
+        yield [name, f"{run.lr:g}", f"{baseline:.3f}", beside(ours, baseline)]
 
 
 def by_grace(results: Results) -> Table:
@@ -86,15 +135,18 @@ def on_wire(codec: str) -> str:
     return f"{PRETRAIN} wire_dtype={codec} downlink_dtype={codec}"
 
 
-def by_inner_optimizer(results: Results) -> Table:
-    yield ["inner optimizer", "learning rate", "data-parallel", "`preset = pretrain`", "no preset"]
-    for name, muon in (("AdamW", False), ("Muon", True)):
-        best = results.at_best_lr(Run(DATA_PARALLEL, muon=muon))
-        baseline, *ours = results.losses(best, replace(best, method=PRETRAIN), replace(best, method=NO_PRESET))
-        yield [name, f"{best.lr:g}", f"{baseline:.3f}", *(beside(loss, baseline) for loss in ours)]
-
-
 TABLES: dict[str, Callable[[Results], Table]] = {
     table.__name__: table
-    for table in (other_tasks, by_learners, by_link, one_slow_link, by_inner_optimizer, by_grace, by_wire)
+    for table in (
+        other_tasks,
+        by_learners,
+        by_link,
+        one_slow_link,
+        by_traffic,
+        by_fit,
+        other_data,
+        at_one_rate,
+        by_grace,
+        by_wire,
+    )
 }

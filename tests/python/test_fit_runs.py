@@ -55,7 +55,7 @@ def test_a_learner_alone_loses_nothing_to_int2_also_through_a_snapshot(tmp_path)
     """With a plain mean its weights stay those of training alone."""
     plain = {"preset": "pretrain", "merge": "mean", "outer_optimizer": "sgd", "outer_lr": 1, "outer_momentum": 0}
     plain |= {"downlink_dtype": "f32", "sync_every": 3, "max_carry_steps": 10**6, "chunk_bytes": 1024}
-    log, model, gradient = tmp_path / "log", torch.nn.Linear(128, 32, bias=False), torch.randn(32, 128)
+    log, model, gradient = tmp_path / "log", torch.nn.Linear(128, 256, bias=False), torch.randn(256, 128)
     alone = model.weight.detach().clone()
 
     def join(address):
@@ -69,7 +69,7 @@ def test_a_learner_alone_loses_nothing_to_int2_also_through_a_snapshot(tmp_path)
 
     with (
         diloco.Syncer(event_log=log, shutdown_s=0.1, **plain) as syncer,
-        slow_downlink(syncer.endpoint, 50_000, up_bytes_per_s=3_000) as address,
+        slow_downlink(syncer.endpoint, 400_000, up_bytes_per_s=20_000) as address,
         ThreadPoolExecutor() as beside,
     ):
         optimizer = join(address)
