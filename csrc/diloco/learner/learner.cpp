@@ -237,29 +237,17 @@ bool Learner::finish(Seconds within_s, const std::function<void()>& interrupted,
   return finished;
 }
 
-void Learner::report_batches(std::uint64_t digest) {
-  impl_->check_process("report_batches()");
-  const std::lock_guard lock(impl_->mutex);
-  if (!impl_->core) return;
-  impl_->feed(BatchesReported{digest});
-  impl_->wake_if_needed();
+void Learner::Impl::tell_core(const char* caller, const LearnerEvent& event) {
+  check_process(caller);
+  const std::lock_guard lock(mutex);
+  if (!core) return;
+  feed(event);
+  wake_if_needed();
 }
 
-void Learner::report_loss(double loss) {
-  impl_->check_process("report_loss()");
-  const std::lock_guard lock(impl_->mutex);
-  if (!impl_->core) return;
-  impl_->feed(LossReported{loss});
-  impl_->wake_if_needed();
-}
-
-void Learner::report_orthogonal() {
-  impl_->check_process("step()");
-  const std::lock_guard lock(impl_->mutex);
-  if (!impl_->core) return;
-  impl_->feed(Orthogonalises{});
-  impl_->wake_if_needed();
-}
+void Learner::report_batches(std::uint64_t digest) { impl_->tell_core("report_batches()", BatchesReported{digest}); }
+void Learner::report_loss(double loss) { impl_->tell_core("report_loss()", LossReported{loss}); }
+void Learner::report_orthogonal() { impl_->tell_core("step()", Orthogonalises{}); }
 
 void Learner::ask_ranks_to_finish(Seconds within_s) {
   impl_->check_process("ask_ranks_to_finish()");

@@ -39,6 +39,7 @@ struct Learner::Impl {
 
   // ---- feeding the core (learner.cpp); `mutex` is held ----
 
+  void tell_core(const char* caller, const LearnerEvent& event);  // takes `mutex` itself; a rank without a core does nothing
   void feed(const LearnerEvent& event);
   void feed_part(const PartEvent& event);
   void execute(std::vector<LearnerAction> actions);
