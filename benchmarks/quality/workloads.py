@@ -82,7 +82,7 @@ class ResidualNetwork(nn.Module):
 @cache
 def _images(held_out: bool) -> Tensor:
     if not FASHION.exists():
-        raise FileNotFoundError(f"expected Fashion-MNIST in {FASHION}; install Debian's dataset-fashion-mnist")
+        raise FileNotFoundError(f"expected Fashion-MNIST in {FASHION}; run tools/setup.sh quality")
     columns = []
     for name, header, width in (("labels-idx1", 8, 1), ("images-idx3", 16, 28 * 28)):
         with gzip.open(FASHION / f"{'t10k' if held_out else 'train'}-{name}-ubyte.gz") as file:
