@@ -117,3 +117,44 @@ def reject_of(raw: RawLearner) -> dict[str, Any]:
         pass
     body: dict[str, Any] = message.body()
     return body
+
+
+class TestSuccessor:
+    """What a killed learner has sent may arrive after the HELLO of its next life."""
+
+    @pytest.fixture(autouse=True)
+    def probed(self):
+        self.hello = pack(hello_body(layout_of(small_model()), "a"))
+        with (
+            diloco.Syncer(**QUICK | {"heartbeat_timeout_s": 30.0}, shutdown_s=0.2) as syncer,
+            RawLearner(syncer.endpoint, layout_of(small_model()), "a") as self.holder,
+            RawPeer(syncer.endpoint) as self.newcomer,
+            RawPeer(syncer.endpoint) as self.third,
+        ):
+            self.newcomer.send("hello", self.hello, incarnation=5)
+            beats = iter(lambda: self.holder.control.expect("heartbeat"), None)
+            self.probe = next(beat for beat in beats if beat.payload and beat.body()["probe"]).header["transfer"]
+            yield
+
+    def test_frames_that_were_on_their_way_do_not_refuse_it(self):
+        self.holder.step()
+        self.holder.say("heartbeat")
+        self.holder.say("heartbeat", transfer=self.probe + 1)
+        self.holder.say("goodbye")
+        assert self.newcomer.receive().name == "welcome"
+
+    def test_a_holder_that_still_sends_may_answer_late(self):
+        for _ in range(25):
+            self.holder.say("heartbeat")
+            time.sleep(0.1)
+        self.holder.say("heartbeat", transfer=self.probe)
+        assert self.newcomer.receive().body()["code"] == "duplicate_id"
+
+    def test_it_is_asked_again_after_a_hello_of_the_holder(self):
+        self.third.send("hello", self.hello, incarnation=self.holder.incarnation)
+        assert (self.third.receive().name, self.newcomer.receive().name) == ("welcome", "rehello")
+
+    @pytest.mark.parametrize("incarnation", [5, 6])
+    def test_its_next_attempt_or_life_is_asked_again(self, incarnation):
+        self.third.send("hello", self.hello, incarnation=incarnation)
+        assert self.third.receive().name == "rehello"

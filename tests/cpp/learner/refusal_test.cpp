@@ -232,18 +232,8 @@ TEST_P(Refusal, ALearnerThatWasReplacedIsToldSo) {
   Learner old(options, old_bowl.store, std::move(stoppable));
   ASSERT_TRUE(old.join(20));
   process.stopped = true;
-  // What it had said before may still be on its way, and counts as a sign of life: as often as it does, start again.
-  std::unique_ptr<Learner> newcomer;
-  for (const TimePoint deadline = monotonic_now() + 20; !newcomer && monotonic_now() < deadline;) {
-    auto started = net.learner(syncer->endpoint(), named("twin"), new_bowl.store);
-    try {
-      EXPECT_TRUE(started->join(20));
-      newcomer = std::move(started);
-    } catch (const ConfigError& error) {
-      expect_all(error.what(), {"duplicate_id"});
-    }
-  }
-  ASSERT_TRUE(newcomer);
+  const auto newcomer = net.learner(syncer->endpoint(), named("twin"), new_bowl.store);
+  ASSERT_TRUE(newcomer->join(20));
   process.stopped = false;
   std::string text = "not told";
   try {

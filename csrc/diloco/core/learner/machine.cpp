@@ -153,7 +153,8 @@ void Machine::on_message(ShardLink& link, const ChannelFrame& frame) {
   switch (header.type) {
     case MessageType::kHeartbeat:
       if (const auto beat = decode_heartbeat(frame.payload, &why)) {
-        if (beat->probe) links_.send(link, Channel::kControl, {.type = MessageType::kHeartbeat}, encode(Heartbeat{}));
+        const Header answer{.type = MessageType::kHeartbeat, .transfer = header.transfer};
+        if (beat->probe) links_.send(link, Channel::kControl, answer, encode(Heartbeat{}));
         return;
       }
       break;

@@ -13,7 +13,7 @@ namespace diloco::syncer_core {
 
 namespace {
 
-constexpr Seconds kProbeS = 2.0;  // how long the holder of a learner id may take to show it is alive
+constexpr Seconds kProbeS = 2.0;  // how long the holder of a learner id may be silent while it is probed
 
 // `codecs` as in HELLO. "param" is the parameters' own type, which everybody knows.
 bool knows(const std::string& codecs, const std::string& codec) {
@@ -32,6 +32,7 @@ std::string parts_refusal(const Settings& settings) {
 void Admission::on_hello(const FrameEvent& frame) {
   const PeerId peer = frame.peer;
   const Header& header = frame.header;
+  newcomer_gone(peer);  // only its last HELLO counts
   if (header.protocol != kProtocolVersion) {
     return reject(peer, "protocol",
                   fmt::format("this syncer speaks protocol {}, the learner speaks {}; install the same diloco version "
@@ -88,28 +89,24 @@ void Admission::on_hello(const FrameEvent& frame) {
                               "after `diloco ctl readmit {}`",
                               hello->learner_id, *left_s, hello->learner_id));
   }
-  // Who comes back is alive: a newcomer of its name that waits for the end of its session is refused first.
+  // The end of the old session must not let a newcomer in. This HELLO may be a dead process's last word, so it refuses nobody either.
   if (const Session* before = sessions_.of_peer(peer)) {
-    if (before->account->incarnation == header.incarnation) resolve_pending(before->id, true);
+    if (before->account->incarnation == header.incarnation) put_off_newcomer(before->id);
     evictions_.end_session(before->id, "said HELLO again", false);
   }
   for (Session& session : sessions_.live()) {
     if (session.account->learner != hello->learner_id) continue;
     if (session.account->incarnation == header.incarnation) {
-      resolve_pending(session.id, true);
+      put_off_newcomer(session.id);
       evictions_.end_session(session.id, "reconnected", true);
       break;
     }
-    for (const auto& [other, pending] : pending_hellos_) {
-      if (pending.probed == session.id) {
-        return reject(peer, "duplicate_id",
-                      fmt::format("another newcomer named '{}' is being checked; give every "
-                                  "learner its own learner_id",
-                                  hello->learner_id));
-      }
+    if (pending_hellos_.contains(session.id)) {  // the one that waits may be dead, or an earlier attempt of this one
+      send(peer, MessageType::kRehello, nullptr, {});
+      return;
     }
-    pending_hellos_[peer] = {peer, header, *hello, session.id, now() + kProbeS};
-    send(session.control, MessageType::kHeartbeat, &session, encode(Heartbeat{true, {}, 0.0}));
+    pending_hellos_[session.id] = {peer, header, *hello, ++probes_, now() + kProbeS};
+    send(session.control, MessageType::kHeartbeat, &session, encode(Heartbeat{true, {}, 0.0})).transfer = probes_;
     return;
   }
   admit(peer, header, *hello);
@@ -145,42 +142,50 @@ void Admission::on_lane(const FrameEvent& frame) {
   if (session.control != 0 && session.lanes_bound() == session.lanes.size()) complete_lanes(session);
 }
 
-void Admission::resolve_pending(SessionId probed, bool alive) {
-  std::vector<PendingHello> ready;
-  for (const auto& [peer, pending] : pending_hellos_) {
-    if (pending.probed == probed) ready.push_back(pending);
+// Only the answer proves that the holder lives, because other frames may have left before it died. The answer may be queued behind them.
+void Admission::hear_holder(const Session& session, const Header& header) {
+  const auto found = pending_hellos_.find(session.id);
+  if (found == pending_hellos_.end()) return;
+  found->second.deadline = now() + kProbeS;
+  if (header.type != MessageType::kHeartbeat || header.transfer != found->second.probe) return;
+  const Account& holder = *session.account;
+  reject(pending_hellos_.extract(found).mapped().peer, "duplicate_id",
+         fmt::format("learner_id '{}' is taken by a live learner (host {}, pid {}); give every learner its own", holder.learner,
+                     holder.host, holder.pid));
+}
+
+void Admission::admit_successor(SessionId holder) {
+  const auto waiting = pending_hellos_.extract(holder);
+  if (!waiting) return;
+  const PendingHello& pending = waiting.mapped();
+  if (const Session* there = sessions_.find_live(holder)) {
+    const std::string why = fmt::format("learner '{}' was silent and has been replaced by a newcomer (host {}, pid {})",
+                                        there->account->learner, pending.hello.host, pending.hello.pid);
+    verdicts_.expel(*there, {"superseded", why}, "superseded");
   }
-  for (const auto& pending : ready) {
-    pending_hellos_.erase(pending.peer);
-    const Session* there = sessions_.find_live(probed);
-    if (alive && there) {
-      const Account& holder = *there->account;
-      reject(pending.peer, "duplicate_id",
-             fmt::format("learner_id '{}' is taken by a live learner (host {}, pid {}); give every learner its own", holder.learner,
-                         holder.host, holder.pid));
-      continue;
-    }
-    if (there) {
-      const std::string why = fmt::format("learner '{}' was silent and has been replaced by a newcomer (host {}, pid {})",
-                                          there->account->learner, pending.hello.host, pending.hello.pid);
-      verdicts_.expel(*there, {"superseded", why}, "superseded");
-    }
-    admit(pending.peer, pending.header, pending.hello);
-  }
+  admit(pending.peer, pending.header, pending.hello);
+}
+
+void Admission::put_off_newcomer(SessionId holder) {
+  if (const auto waiting = pending_hellos_.extract(holder)) send(waiting.mapped().peer, MessageType::kRehello, nullptr, {});
+}
+
+void Admission::newcomer_gone(PeerId peer) {
+  std::erase_if(pending_hellos_, [peer](const auto& entry) { return entry.second.peer == peer; });
 }
 
 // A holder of an id that has not answered in time gives way to the newcomer.
 void Admission::expire_probes() {
-  std::vector<PendingHello> expired;
-  for (const auto& [peer, pending] : pending_hellos_) {
-    if (now() >= pending.deadline) expired.push_back(pending);
+  std::vector<SessionId> silent;
+  for (const auto& [holder, pending] : pending_hellos_) {
+    if (now() >= pending.deadline) silent.push_back(holder);
   }
-  for (const auto& pending : expired) resolve_pending(pending.probed, false);
+  for (const SessionId holder : silent) admit_successor(holder);
 }
 
 TimePoint Admission::probes_end_at() const {
   TimePoint at = kNever;
-  for (const auto& [peer, pending] : pending_hellos_) at = std::min(at, pending.deadline);
+  for (const auto& [holder, pending] : pending_hellos_) at = std::min(at, pending.deadline);
   return at;
 }
 

@@ -25,19 +25,21 @@ class Admission : Component {
 
   void on_hello(const FrameEvent& frame);
   void on_lane(const FrameEvent& frame);
-  void resolve_pending(SessionId probed, bool alive);
+  void hear_holder(const Session& session, const Header& header);
+  void admit_successor(SessionId holder);  // if a newcomer waits for its id
   void expire_probes();
   TimePoint probes_end_at() const;
-  void newcomer_gone(PeerId peer) { pending_hellos_.erase(peer); }
+  void newcomer_gone(PeerId peer);
 
  private:
   struct PendingHello {  // a newcomer with the id of a live learner, while the old session is probed
     PeerId peer = 0;
     Header header;
     Hello hello;
-    SessionId probed = 0;
+    std::uint64_t probe = 0;  // the number that the answer repeats
     TimePoint deadline = 0.0;
   };
+  void put_off_newcomer(SessionId holder);
   void admit(PeerId peer, const Header& header, const Hello& hello);
   Session& open_session(PeerId peer, const Header& header, const Hello& hello, Growth::Fit& fits);
   void greet(PeerId peer, Session& session, const Growth::Fit& fits);
@@ -54,7 +56,8 @@ class Admission : Component {
   Publisher& publisher_;
   Verdicts& verdicts_;
   PayloadMemory& memory_;
-  std::map<PeerId, PendingHello> pending_hellos_;
+  std::map<SessionId, PendingHello> pending_hellos_;  // by the holder of the id
+  std::uint64_t probes_ = 0;
   std::uint64_t life_ = 0;  // as in ShardCard
 };
 

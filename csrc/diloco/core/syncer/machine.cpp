@@ -142,7 +142,7 @@ void Machine::on_session_frame(Session& session, const FrameEvent& frame) {
     return violation(session, fmt::format("{} on the bulk connection of part {}", message_name(header.type), own - session.lanes.data()));
   }
   session.account->last_contact = now();
-  admission_.resolve_pending(session.id, true);
+  admission_.hear_holder(session, header);
 
   const bool transfers = header.type == MessageType::kBegin || header.type == MessageType::kChunk;
   if (transfers && (!own || header.lane >= own->peers.size() || own->peers[header.lane] != frame.peer)) {
@@ -202,7 +202,7 @@ void Machine::end_session(SessionId id, const std::string& why, bool cut) {
       {"event", "leave"}, {"learner", session.account->learner}, {"incarnation", hex(session.account->incarnation)}, {"why", why}});
   const std::string reason = why.starts_with(kConnectionLost) ? why.substr(kConnectionLost.size()) : why;
   log(LogLevel::kInfo, fmt::format("learner '{}' left: {}", session.account->learner, reason));
-  admission_.resolve_pending(id, false);
+  admission_.admit_successor(id);
   bootstrap_.elect_anchors();
 }
 
