@@ -24,6 +24,7 @@ class StreamSource:
         self._splits_by_worker: bool | None = None
         self._first_state: str | None = None
         self._loaded_state: dict[str, Any] | None = None
+        self._own_state = traits.packed_states(dataset.shard(1, 0), None) if traits.has_own_files(dataset) else ""
         self._warned: set[str] = set()
 
     def why_not_by_file(self) -> str:
@@ -97,7 +98,9 @@ class StreamSource:
     def newly_loaded(self) -> dict[str, Any] | None:
         """The saved position that the script has loaded into the dataset itself since the last call."""
         state = traits.loaded_state(self.dataset)
-        if not state or state is self._loaded_state:
+        if not state:
+            return self._moved_to()
+        if state is self._loaded_state:
             return None
         noted: dict[str, Any] | None = state.get("diloco")
         if noted and tuple(noted["share"]) != self.share:
@@ -105,13 +108,23 @@ class StreamSource:
                 f"the dataset's state was saved with share = {noted['share']}, and the loader has {list(self.share)}; "
                 "make the loader as it was then, or do not load the state"
             )
-        if not noted and self.share[1] > 1:
+        self._loaded_state = state
+        return noted or self._undivided(state["epoch"], traits.as_text([state, None]))
+
+    def _moved_to(self) -> dict[str, Any] | None:
+        """Only copies of a dataset with files are read, so any other state than theirs comes from the script."""
+        if not traits.has_own_files(self.dataset):
+            return None
+        before, self._own_state = self._own_state, traits.packed_states(self.dataset, None)
+        return self._undivided(0, self._own_state) if self._own_state != before else None
+
+    def _undivided(self, epoch: int, state: str) -> dict[str, Any]:
+        if self.share[1] > 1:
             self.warn(
                 "the state in the dataset does not say how it was divided, so the shares overlap unless all learners "
                 "have loaded the same one. Save and load the loader's state_dict() instead"
             )
-        self._loaded_state = state
-        return noted or StreamPosition(state["epoch"], places=(Place(state=traits.as_text([state, None])),)).saved()
+        return StreamPosition(epoch, places=(Place(state=state),)).saved()
 
     def warn_of_limits(self, position: StreamPosition, ranks_per_strand: int) -> None:
         if (times := ranks_per_strand * (1 if position.by_file else self.share[1])) > 1:

@@ -18,6 +18,11 @@ def files_of(dataset: Any) -> int:
     return files if isinstance(files, int) and callable(getattr(dataset, "shard", None)) else 0
 
 
+def has_own_files(dataset: Any) -> bool:
+    """Whether it has files and is not Hugging Face's."""
+    return files_of(dataset) > 0 and not hasattr(dataset, "_starting_state_dict")
+
+
 def node_of(dataset: Any) -> int | None:
     """The rank that split_dataset_by_node() was given."""
     return getattr(getattr(dataset, "_distributed", None), "rank", None)

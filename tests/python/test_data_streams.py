@@ -37,6 +37,16 @@ def test_resuming_reads_at_most_sixteen_steps_again(kind, steps):
     assert len(second[0].dataset.read) <= (16 + 2) * 2 * 2
 
 
+@pytest.mark.parametrize("kind", [Remembering, Files])
+@pytest.mark.parametrize("loader_first", [False, True])
+def test_a_state_that_the_script_loads_into_its_own_dataset_holds(kind, loader_first):
+    dataset = kind(100)
+    early = ShareLoader(dataset, (1, 2), 2)
+    dataset.load_state_dict({"at": 40})
+    loader = early if loader_first else ShareLoader(dataset, (1, 2), 2)
+    assert samples([loader], 1) + samples([loader], 1) == [41, 43, 45, 47]
+
+
 @pytest.mark.parametrize("ranks", [2, 3, 4])
 @pytest.mark.parametrize("drop_last", [False, True])
 def test_ranks_with_unequal_files_end_each_epoch_together(ranks, drop_last, caplog):
