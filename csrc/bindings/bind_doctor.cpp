@@ -66,6 +66,17 @@ std::optional<std::vector<PySpec>> run_layout(const std::string& endpoint, doubl
   return specs_of(run->layout);
 }
 
+// The shapes are those that travel, and the dtypes those of the model.
+std::vector<PySpec> run_buffers(const std::string& endpoint, double timeout_s, const PyKeys& keys) {
+  std::vector<PySpec> buffers;
+  if (const auto run = ask_run(endpoint, timeout_s, key_files(keys))) {
+    for (const TensorSpec& tensor : run->layout.tensors) {
+      if (tensor.buffer) buffers.emplace_back(tensor.name, tensor.shape, tensor.buffer_dtype, tensor.aliases);
+    }
+  }
+  return buffers;
+}
+
 // "" or what a syncer of this run would refuse the learner's model for.
 std::string layout_difference(const std::vector<PySpec>& learners, const std::vector<PySpec>& runs) {
   const Layout ours = layout_of(learners);
@@ -120,6 +131,7 @@ void bind_doctor(py::module_& m) {
     return probe_link(endpoint, timeout_s, key_files(keys));
   }, py::arg("endpoint"), py::arg("timeout_s"), py::arg("keys"), GilFree());
   m.def("run_layout", &run_layout, py::arg("endpoint"), py::arg("timeout_s"), py::arg("keys"), GilFree());
+  m.def("run_buffers", &run_buffers, py::arg("endpoint"), py::arg("timeout_s"), py::arg("keys"), GilFree());
   m.def("ask_protocol", [](const std::string& endpoint, double timeout_s, const PyKeys& keys) {
     const ProtocolAnswer answer = ask_protocol(endpoint, timeout_s, key_files(keys));
     return std::make_tuple(answer.protocol, answer.reject.code, answer.reject.text);

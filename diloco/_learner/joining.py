@@ -7,13 +7,14 @@ import time
 from diloco import config
 from diloco._arguments import address, path, seconds, text
 from diloco._default_id import default_learner_id
-from diloco._errors import logger
+from diloco._errors import logger, name_list
 from diloco._learner.closing import EXIT_FLUSH_S
 from diloco._learner.context import LearnerContext
 from diloco._learner.device_defaults import device_defaults
 from diloco._learner.options import OPTIONS, LearnerOptions, Selection
 from diloco._learner.runtime import Runtime
 from diloco._learner.saving import warn_of_other_names
+from diloco._learner.stand_ins import stand_ins
 from diloco._learner.starting_over import tokens_before_restart
 from diloco._learner.timing import Timing
 from diloco._native import _C
@@ -22,8 +23,19 @@ from diloco._values.untrained import Untrained
 from diloco.island import make_island
 from diloco.recovery.giver import Giver
 
+_LACKS_BUFFER = "the run synchronises it, and this learner does not"  # in the syncer's refusal
+
 
 def join(selection: Selection, options: LearnerOptions) -> Runtime:
+    try:
+        return _join(selection, options, lacks_buffers=False)
+    except ValueError as refusal:
+        if options.local_buffers or _LACKS_BUFFER not in str(refusal):
+            raise
+    return _join(selection, options, lacks_buffers=True)
+
+
+def _join(selection: Selection, options: LearnerOptions, *, lacks_buffers: bool) -> Runtime:
     timing = Timing()
     keys = config.key_files(options.key_file, options.syncer_key_file)
     give_up_after_s = seconds("give_up_after_s", options.give_up_after_s)
@@ -44,6 +56,14 @@ def join(selection: Selection, options: LearnerOptions) -> Runtime:
         if not isinstance(value, bool):
             raise TypeError(f"{switch}: expected True or False, got {value!r}")
     untrained = Untrained(model, parameters, options.local_buffers)
+    if lacks_buffers:
+        absent = stand_ins(syncer, keys, {buffer.name for buffer in untrained.buffers}, parameters[0].real.device)
+        untrained.buffers += absent
+        logger.warning(
+            "[%s] joins again, without the run's buffers %s: its own stay local. Pass the same whole model everywhere",
+            name,
+            name_list([buffer.name for buffer in absent]),
+        )
     island = make_island(
         options.island,
         model,

@@ -16,6 +16,7 @@ from torch.distributed.checkpoint import state_dict as dcp_state
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import lr_scheduler
+from whole_model import Whole, train
 
 import diloco
 
@@ -262,3 +263,16 @@ def exported(how: str, syncer: str, path: str) -> None:
         save_model(plain, path)
     tied = [one["head.weight"] is one["embed.weight"] for one in (parts, whole)]
     say("done", kinds={name: type(tensor).__name__ for name, tensor in parts.items()}, tied=tied)
+
+
+@program
+def parameters_only(syncer: str) -> None:
+    model = Whole()
+    inner, named = torch.optim.SGD(model.parameters(), lr=0.1), model.named_parameters(remove_duplicate=False)
+    opt = diloco.DiLoCoOptimizer(inner, named, syncer, learner_id="b", tokens=lambda: 1)
+    for _ in range(8):
+        train(model, opt, torch.eye(8, 32))
+    opt.load_state_dict(opt.state_dict())
+    train(model, opt, torch.eye(8, 32))
+    opt.close(finish=True)
+    say("done")

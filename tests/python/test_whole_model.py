@@ -255,6 +255,22 @@ def test_buffers_that_cannot_be_followed_are_named(caplog):
             wrap(Whole(), syncer, "b", local_buffers="count")
 
 
+@pytest.mark.parametrize("size", [1, 2])
+def test_a_learner_that_got_only_the_parameters_joins_and_leaves_the_buffers_as_they_are(ranks, size, tmp_path, capfd):
+    with diloco.Syncer(preset="pretrain", sync_every=4, num_fragments=2) as syncer:
+        first = wrap(model := Whole(), syncer)
+        train(model, first, torch.randn(8, 32))
+        first.close(finish=True)
+        job = ranks("parameters_only", size, syncer=syncer.endpoint)
+        job.finish()
+        assert "refused learner" not in capfd.readouterr().err
+        state = exported(syncer.endpoint, tmp_path)
+    buffers = {name: one for name, one in model.named_buffers() if name in state}
+    assert_equal({name: state[name] for name in buffers}, buffers)
+    assert not torch.equal(state["first.weight"], model.first.weight)
+    assert "without the run's buffers 'count'" in job.wait("warning", 0)["text"]
+
+
 def test_only_attention_masks_and_quantised_weights_count_as_constant():
     model = nn.Linear(2, 2)
     model.packed = nn.Module()
