@@ -1,4 +1,4 @@
-"""Checked against the built module by mypy.stubtest (tests/python/test_stub.py)."""
+"""Checked against the built module by mypy.stubtest (tests/python/project/test_stub.py)."""
 
 from collections.abc import Callable, Sequence
 from typing import Any, Final

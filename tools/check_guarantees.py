@@ -14,7 +14,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGES = ("docs/dev/guarantees.md", "docs/reference/stacks.md")
-PYTHON_TEST = re.compile(r"^(?:tests/python/)?(\w+\.py)::(?:\w+::)*(\w+)")
+PYTHON_TEST = re.compile(r"^(?:tests/python/(?:\w+/)*)?(\w+\.py)::(?:\w+::)*(\w+)")
 CPP_TEST = re.compile(r"^(?:\w+/)?([A-Z]\w+)\.([A-Z]\w*)")
 
 

@@ -80,7 +80,7 @@ def rows_of(*files: Path) -> list[Row]:
         result = outcome(case)
         if result == "passed" and not measured:
             continue
-        classname = case.get("classname", "").removeprefix("tests.python.")
+        classname = re.sub(r"^tests\.python\.(\w+\.)*?(?=test_)", "", case.get("classname", ""))
         name = re.sub(r"/\d+$", "", f"{classname}::{case.get('name')}")
         row = Row(name, float(case.get("time", 0)), result, measured)
         if name in rows:

@@ -107,7 +107,7 @@ def main() -> None:
     given = parser.parse_args()
     torch.set_num_threads(1)
     if given.device == "mock":
-        runpy.run_path(str(Path(__file__).resolve().parents[2] / "tests" / "python" / "mock_device.py"))["install"]()
+        runpy.run_path(str(Path(__file__).resolve().parents[2] / "tests/python/support/mock_device.py"))["install"]()
     result = measure(given.device, given.million, given.syncs, dict(word.split("=", 1) for word in given.settings))
     print(f"{'ns per parameter and sync':26}" + "".join(f"{key:>9}" for key in result))
     for name in result["ratio"]:

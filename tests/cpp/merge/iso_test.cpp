@@ -1,4 +1,4 @@
-// The isotropic merge in a round. tests/python/test_iso.py compares the rule with the SVD.
+// The isotropic merge in a round. tests/python/syncer/test_iso.py compares the rule with the SVD.
 #include "diloco/merge/iso.h"
 
 #include "diloco/base/errors.h"

@@ -1,4 +1,4 @@
-# An asynchronous accelerator for the Python tests, which load it with tests/python/mock_device.py.
+# An asynchronous accelerator for the Python tests, which load it with tests/python/support/mock_device.py.
 set(ops ${PROJECT_SOURCE_DIR}/csrc/diloco/torch/ops)
 add_library(diloco_mock_device MODULE streams.cpp runtime.cpp operators.cpp kernels.cpp launcher.cpp collectives.cpp
   ${ops}/device_ops.cpp ${ops}/checks.cpp)

@@ -1,4 +1,4 @@
-// A merge device against the host, with torch's CPU as the device. tests/python/test_merge_device.py runs it on an accelerator.
+// A merge device against the host, with torch's CPU as the device. tests/python/syncer/test_merge_device.py runs it on an accelerator.
 #include "diloco/torch/device/tensor_merger.h"
 
 #include "diloco/codec/parts.h"

@@ -1,4 +1,4 @@
-// The threads and sockets of the dashboard, for the sanitizers. tests/python/test_watch_*.py test what it shows.
+// The threads and sockets of the dashboard, for the sanitizers. tests/python/watch tests what it shows.
 #include "diloco/watch/dashboard.h"
 
 #include <gtest/gtest.h>

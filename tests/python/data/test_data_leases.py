@@ -1,0 +1,273 @@
+"""A ShareLoader that leases its samples from the run."""
+
+from __future__ import annotations
+
+import json
+import pickle
+import random
+import signal
+import threading
+from collections.abc import Iterator
+from itertools import chain, islice, repeat
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from launch import SUPPORT, run_diloco
+from launched import logs, until
+from test_data import Stream
+from toys import small_model
+
+import diloco
+from diloco._data.lease_line import LeaseLine
+from diloco._data.sites import warn_of_equal_numbers
+from diloco._data.spans import Spans
+from diloco.data import ShareLoader
+from diloco.learner import runtime_of
+
+TOKENS = 10
+
+
+def let_replies_arrive() -> None:
+    """A real step takes longer than a request. Waiting here keeps the tests independent of the machine's load."""
+    for thread in threading.enumerate():
+        if thread.name == "diloco-lease":
+            thread.join()
+
+
+class Reader:
+    def __init__(self, learner: diloco.Learner, samples: int, state: Any = None, **options: Any) -> None:
+        self.learner, self.loader = learner, ShareLoader(range(samples), "lease", 4, **options)
+        if state:
+            self.loader.load_state_dict(state)
+            self.loader.attach(learner)
+        else:
+            self.loader.resume(learner, TOKENS)
+        self.batches: Iterator[Any] = chain.from_iterable(repeat(self.loader))
+
+    def train(self, steps: int) -> list[int]:
+        seen = []
+        for batch in islice(self.batches, steps):
+            seen += batch.tolist()
+            self.learner.step(TOKENS * len(batch))
+            let_replies_arrive()
+        return seen
+
+    def becomes(self, state: str) -> None:
+        until(lambda: self.learner.stats()["state"] == state)
+
+
+@pytest.fixture
+def reader(cleanup):
+    def start(at: Any, learner_id: str, samples: int = 1000, **options: Any) -> Reader:
+        learner = diloco.Learner(small_model(), at.endpoint, learner_id=learner_id)
+        cleanup.callback(learner.close, 0.1)
+        return Reader(learner, samples, **options)
+
+    return start
+
+
+def test_spans_behave_like_sets() -> None:
+    draw, spans, plain = random.Random(0), Spans(), set()
+    for _ in range(2000):
+        begin, end = sorted(draw.sample(range(30), 2))
+        assert set(spans.missing(begin, end)) == set(range(begin, end)) - plain
+        other = Spans(sorted(draw.sample(range(30), 4)))
+        spans, plain = (spans | other, plain | set(other)) if begin % 2 else (spans - other, plain - set(other))
+        assert list(spans) == sorted(plain) and spans.edges == sorted(set(spans.edges))
+        assert list(spans.lowest(end)) == sorted(plain)[:end]
+        assert spans.first_missing() == min(set(range(31)) - plain)
+
+
+def test_an_epoch_is_covered_with_three_speeds_a_joiner_a_kill_and_a_syncer_restart(
+    syncer, reader, tap, record_property
+) -> None:
+    samples, seen, first = 20_000, [], syncer(preset="pretrain")
+    cable = tap(first)
+    speeds = {reader(at, f"speed-{n}", samples): n for at, n in [(first, 1), (first, 3), (cable, 2)]}
+    *_, killed = speeds
+
+    def train_up_to(fraction: float) -> None:
+        while len(seen) < fraction * samples:
+            for one, speed in speeds.items():
+                seen.extend(one.train(speed))
+
+    train_up_to(0.15)
+    speeds[reader(first, "joiner", samples)] = 2
+    train_up_to(0.3)
+    cable.close()  # The learner says nothing more, as after SIGKILL.
+    del speeds[killed]
+    train_up_to(0.45)
+    first.kill()
+    for one in speeds:
+        one.becomes("away")
+    train_up_to(0.6)
+    syncer(bind=first.endpoint, preset="pretrain")
+    for one in speeds:
+        one.becomes("training")
+    train_up_to(1.02)
+
+    distinct = set()
+    for count, sample in enumerate(seen, 1):
+        distinct.add(sample)
+        if count - len(distinct) > 0.01 * samples:
+            break
+    record_property("covered", len(distinct) / samples)
+    assert len(distinct) >= 0.95 * samples
+
+
+def test_the_lease_of_a_lost_learner_is_read_before_the_next_epoch(syncer, reader, tap) -> None:
+    run = syncer()
+    cable = tap(run)
+    reader(cable, "lost")
+    other = reader(run, "other")
+    cable.close()
+    run.wait_for("leave")
+    assert set(other.train(255)) == set(range(1000))
+
+
+def test_a_learner_that_is_cut_off_reads_other_samples_than_the_rest(syncer, reader, tap, caplog) -> None:
+    run = syncer()
+    cable = tap(run)
+    near, far = reader(run, "near"), reader(cable, "far")
+    cable.close()
+    far.becomes("away")
+    assert len(set(far.train(50) + near.train(100))) == 600
+    assert caplog.text.count("it has no lease on data") == 1
+
+
+def test_no_batch_waits_for_a_frozen_syncer(syncer, reader) -> None:
+    run = syncer()
+    one = reader(run, "a")
+    run.send_signal(signal.SIGSTOP)
+    try:
+        assert len({int(sample) for batch in islice(one.batches, 200) for sample in batch}) == 800
+        assert "diloco-lease" in [thread.name for thread in threading.enumerate()]
+    finally:
+        run.send_signal(signal.SIGCONT)
+
+
+@pytest.mark.parametrize("workers", [0, 2])
+def test_a_loop_continues_the_last_one_and_ends_with_the_epoch(syncer, reader, workers: int) -> None:
+    one, epochs = reader(syncer(), "a", 200, num_workers=workers), []
+    for number in range(2):
+        assert one.loader.epoch == number
+        epochs.append([])
+        for steps in (7, 1000):
+            one.batches = iter(one.loader)
+            epochs[-1] += one.train(steps)
+    assert epochs[0] != epochs[1] and sorted(epochs[0]) == sorted(epochs[1]) == list(range(200))
+
+
+@pytest.mark.parametrize("source", ["record", "state", "tokens"])
+def test_a_stopped_learner_continues(syncer, reader, source: str, tmp_path: Path) -> None:
+    options = ["--state-dir", str(tmp_path)] if source == "tokens" else []
+    run = syncer(options=options)
+    before = reader(run, "a", 10_000, shuffle=False)
+    seen = before.train(33)
+    state = pickle.loads(pickle.dumps(before.loader)).state_dict() if source == "state" else None
+    before.learner.close(finish=True)
+    if source != "record":
+        run.stop()
+        run = syncer(options=options)
+    assert seen + reader(run, "b", 10_000, shuffle=False, state=state).train(17) == list(range(200))
+
+
+def test_a_loader_that_recover_was_given_needs_no_other_call(syncer) -> None:
+    model, loader = small_model(), ShareLoader(range(1000), "lease", 4, shuffle=False)
+    with diloco.DiLoCoOptimizer(torch.optim.AdamW(model.parameters()), model, syncer=syncer().endpoint) as optimizer:
+        optimizer.recover(own={"data": loader})
+        assert torch.cat(list(islice(loader, 3))).tolist() == list(range(12))
+
+
+def test_stored_positions_open_and_damaged_ones_change_nothing(syncer, reader) -> None:
+    stored = json.loads((Path(__file__).parents[2] / "released/lease-1/position.json").read_text())
+    one = reader(syncer(), "a", shuffle=False, state=stored)
+    with pytest.raises(ValueError, match="expected pairs of rising positions"):
+        one.loader.load_state_dict(stored | {"read": [5, 2]})
+    assert one.loader.state_dict() == stored
+    assert one.train(5) == [*range(16), *range(24, 28)]
+
+    fixed = [ShareLoader(range(1000), (index, 2), 100) for index in range(2)]
+    seen = [int(sample) for loader in fixed for sample in next(iter(loader))]
+    assert sorted(seen + reader(syncer(), "a", state=fixed[1].state_dict()).train(200)) == list(range(1000))
+
+
+def test_another_length_or_order_is_refused_unless_it_has_its_own_name(syncer, reader) -> None:
+    run = syncer()
+    right = reader(run, "right")
+    for learner_id, other in {"a": {"samples": 999}, "b": {"seed": 1}, "c": {"shuffle": False}}.items():
+        with pytest.raises(ValueError, match="expected the run's dataset of 1000 samples with seed 0, got"):
+            reader(run, learner_id, **other)
+    assert sorted(Reader(right.learner, 40, name="second").train(10)) == list(range(40))
+    assert sorted(right.train(250)) == list(range(1000))
+
+
+def test_a_wrong_dataset_that_comes_first_after_a_restart_does_not_take_over(syncer, reader) -> None:
+    run = syncer()
+    right = reader(run, "right")
+    seen = right.train(10)
+    run.kill()
+    right.becomes("away")
+    again = syncer(bind=run.endpoint)
+    right.becomes("training")
+    wrong = reader(again, "wrong", seed=1)
+    assert len(set(seen + right.train(10))) == 80
+    with pytest.raises(ValueError, match="got 1000 samples with seed 1"):
+        wrong.train(10)
+
+
+def test_the_syncer_bounds_requests_and_serves_only_its_learners(syncer, reader) -> None:
+    one = reader(syncer(), "a")
+    line = LeaseLine(runtime_of(one.learner).context)
+    good = {"name": "x", "order": "", "samples": 9, "tokens": 0, "want": 2, "connected": 0, "read": [], "held": []}
+    bad = [{key: value} for key in good for value in (None, -1, [1], [2, 1], [0, 2**61], "x" * 129)]
+    for change in [*bad, {"samples": 0}, {"want": 2**33}, {"read": list(range(2 * 8193))}]:
+        assert "protocol's limits" in line.ask(good | change).result()["refused"], change
+    assert line.ask(good).result()["granted"] == [0, 2]
+    largest = list(range(2**59, 2**59 + 2 * 8192))
+    assert line.ask(good | {"read": largest}).result()["read"] == largest
+    assert ["refused" in line.ask(good | {"name": str(n)}).result() for n in range(15)] == [False] * 14 + [True]
+    one.learner.close()
+    assert "only a learner that is connected" in str(until(lambda: line.ask(good).exception()))
+
+
+def test_the_numbers_of_one_site_never_divide_data_silently(monkeypatch, caplog) -> None:
+    assert not ShareLoader(range(9), diloco.data.share()).leases
+    monkeypatch.setenv("DILOCO_SITE", "lyon")
+    warn_of_equal_numbers.cache_clear()
+    loader = ShareLoader(range(9), diloco.data.share())
+    assert loader.leases and not caplog.text
+    with pytest.raises(RuntimeError, match=r"expected loader\.resume"):
+        list(loader)
+    with pytest.raises(ValueError, match="expected a map-style dataset"):
+        ShareLoader(Stream(9), diloco.data.share())
+    index, count = diloco.data.share()
+    assert "numbers only the learners of this site" in caplog.text
+    assert ShareLoader(range(9), (index, count)).leases and not ShareLoader(range(9), (0, 1)).leases
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.usefixtures("warm_starts")
+def test_two_launched_sites_with_an_island_shards_and_a_proxy_read_different_samples(program, tmp_path: Path) -> None:
+    (tmp_path / "seen").mkdir()
+
+    def launch(*words: object) -> Any:
+        return program("launch", "--learners", 1, *words, SUPPORT / "leasing_script.py", module="diloco", cwd=tmp_path)
+
+    def seen(rank: str) -> list[int]:
+        return [int(word) for file in tmp_path.glob(f"seen/{rank}") for word in file.read_text().split()]
+
+    proxy = program("127.0.0.1", "127.0.0.1", script=SUPPORT / "socks_proxy.py").wait_line(":", stream="stdout")
+    first = launch("--listen", "127.0.0.1:0", "--preset", "pretrain", "--shards", 2, "--out", "run")
+    first.wait_line("lets another site join", stream="stdout", timeout_s=100)
+    assert run_diloco("invite", "run", "lyon", cwd=tmp_path).returncode == 0
+    lyon = launch("--join", "lyon.invite", "--ranks", 2, "--proxy", proxy, "--out", "lyon")
+    for rank in ("first-0", "lyon-0", "lyon-1"):
+        # A learner without a lease reads from far into the epoch.
+        until(lambda rank=rank: sum(at < 30_000 for at in seen(rank)) > 200, lambda: logs(tmp_path / "lyon"))
+    for launcher in (lyon, first):
+        launcher.send_signal(signal.SIGINT)
+        assert launcher.wait(100) == 130, launcher.tail()
+    assert len(seen("*")) == len(set(seen("*")))

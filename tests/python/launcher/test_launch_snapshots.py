@@ -1,0 +1,189 @@
+"""`diloco launch` takes snapshots, goes back to one, and continues a stopped run with its optimizer state."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import signal
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+from launch import SUPPORT, run_diloco
+from launched import logs, training, until
+from recovering import assert_equal
+from safetensors.torch import load_file
+
+import diloco
+from diloco._run_directory import RunDirectory
+from diloco._tools.launch.going_back import wanted_snapshot
+from diloco._tools.launch.options import LaunchOptions
+from diloco._tools.launch.snapshots import Snapshots
+from diloco.recovery.parcel import unpack
+from diloco.recovery.snapshot import read_index
+from diloco.testing import Process
+
+SCRIPT = SUPPORT / "recovering_script.py"
+LAUNCH = ("launch", "--preset", "pretrain", "--out", "run")
+RELEASED = Path(__file__).parents[2] / "released"
+pytestmark = [pytest.mark.timeout(300), pytest.mark.usefixtures("warm_starts")]
+
+
+def noted(directory: Path, when: str, count: int) -> list[dict[str, Any]]:
+    """By learner and rank. The notes are removed."""
+    until(lambda: len(list(directory.glob(f"seen/{when}-?-?"))) == count, lambda: logs(directory / "run"))
+    files = sorted(directory.glob(f"seen/{when}-?-?"))
+    notes = [torch.load(file) for file in files]
+    for file in files:
+        file.unlink()
+    return notes
+
+
+def interrupt(launcher: Process) -> str:
+    launcher.send_signal(signal.SIGINT)
+    assert launcher.wait() == 130, launcher.tail()
+    return "\n".join(launcher.stdout_lines)
+
+
+def contents(folder: Path) -> dict[Path, bytes]:
+    return {file.relative_to(folder): file.read_bytes() for file in folder.rglob("*") if file.is_file()}
+
+
+def first_versions(folder: Path) -> dict[str, torch.Tensor]:
+    """The weights and outer state in the oldest file of each fragment."""
+    files = sorted(folder.rglob("fragment-*"), key=lambda file: file.stem.rpartition("-")[2], reverse=True)
+    return {name: one for file in files for name, one in load_file(file).items() if name != "merged_to"}
+
+
+@pytest.mark.parametrize(("learners", "ranks", "shards"), [(2, 1, 2), (1, 2, 1)])
+def test_a_run_goes_back_once_and_then_continues(learners, ranks, shards, program, tmp_path: Path) -> None:
+    run, names = RunDirectory(tmp_path / "run"), [f"learner-{index}" for index in range(learners)]
+    command = [*LAUNCH, "--learners", learners, "--ranks", ranks, "--shards", shards, "--keep-snapshots", 2]
+
+    def start(*words: object) -> tuple[Process, list[dict[str, Any]]]:
+        launcher = program(*command, *words, SCRIPT, module="diloco", cwd=tmp_path)
+        return launcher, noted(tmp_path, "start", learners * ranks)
+
+    (tmp_path / "hold").touch()
+    launcher, _ = start("--snapshot-every-s", 0.2)
+    (tmp_path / "hold").unlink()
+    launcher.wait_line("Took the snapshot run/snapshots/0003", stream="stdout")
+    assert re.search(r"keeping 2 and writing the next needs [\d.]+ KiB", interrupt(launcher))
+    assert sorted(run.snapshots.iterdir()) == run.taken()
+    good, later = run.taken()
+    abandoned, model = contents(run.path / "state"), (run.path / "model.safetensors").read_bytes()
+
+    (tmp_path / "hold").touch()
+    (run.learners / "learner-0/later.pt").touch()
+    command += ["--from-snapshot", good.relative_to(tmp_path)]
+    launcher, began = start("--setting", "keep_versions=1000")
+    parts = [unpack(good / f"learner-{index}-part-0.safetensors") for index in range(learners)]
+    for at, seen in enumerate(began):
+        steps, moments = parts[at // ranks]["account"]["steps"], parts[at // ranks]["moments"]["0.weight"]
+        assert_equal(seen, moments | {"loop": steps, "schedule": steps, "own": steps * ranks, "counted": steps * ranks})
+    assert any(name.startswith("outer0.") and one.any() for name, one in first_versions(good).items())
+    (tmp_path / "hold").unlink()
+    assert contents(run.path / "abandoned-1/state") == abandoned
+    assert list(run.path.rglob("later.pt")) == [run.path / "abandoned-1/learners/learner-0/later.pt"]
+    assert (run.path / "abandoned-1/model.safetensors").read_bytes() == model
+    assert (run.taken(), [one.name for one in run.abandoned()]) == ([good], [later.name])
+    for name in names:
+        training(run.path, name, life=2)
+    said = interrupt(launcher)
+    assert_equal(first_versions(run.path / "state"), first_versions(good))
+    ended = noted(tmp_path, "end", learners * ranks)
+    assert f"has trained on {sum(seen['loop'] for seen in ended):,} tokens" in said
+
+    launcher, began = start("--snapshot-every-s", 0.2, "--keep-snapshots", 1)
+    for seen, before in zip(began, ended, strict=True):
+        assert_equal(seen, before | {"schedule": before["loop"], "counted": before["own"]})
+    launcher.wait_line("Took the snapshot", stream="stdout")
+    said = interrupt(launcher)
+    assert "already, so it continues" in said and "is not used" not in said
+    assert not (run.path / "abandoned-2").exists() and run.taken()[0] == good
+
+
+def test_a_larger_budget_continues_with_the_state_that_fits(tmp_path: Path) -> None:
+    def launch(budget: int, ranks: int, *arguments: str) -> tuple[str, list[Any], list[Any]]:
+        words = ["--learners", 1, "--ranks", ranks, "--max-tokens", budget, SCRIPT, *arguments]
+        done = run_diloco(*LAUNCH, *words, cwd=tmp_path)
+        assert done.returncode == 0, done.stderr + logs(tmp_path / "run")
+        return done.stdout, noted(tmp_path, "start", ranks), noted(tmp_path, "end", ranks)
+
+    _, _, halves = launch(40, 2, "fsdp")
+    said, (whole,), _ = launch(80, 1, "slow")
+    assert_equal(whole["exp_avg"], torch.cat([half["exp_avg"] for half in halves]))
+    assert whole["loop"] == whole["schedule"] == whole["step"] == halves[0]["loop"]
+    assert "'data' is not restored from the last stop: it had 2 ranks then" in said
+    assert "replaces the script's learning rates [0.001] by [0.01]" in said
+
+    said, (fresh,), _ = launch(120, 1, "sgd")
+    assert fresh["loop"] == 0 and re.search("learner-0 warning: .* it trains with AdamW, this learner with SGD", said)
+
+
+def test_a_learner_without_a_donor_takes_the_newest_snapshot_and_a_plain_script_its_data_position(program, tmp_path):
+    command, run = [*LAUNCH, "--learners", 1], RunDirectory(tmp_path / "run")
+    launcher = program(*command, "--snapshot-every-s", 0.2, SCRIPT, module="diloco", cwd=tmp_path)
+    noted(tmp_path, "start", 1)
+    launcher.wait_line("Took the snapshot run/snapshots/0002", stream="stdout")
+    (tmp_path / "hold").touch()
+    os.kill(training(run.path, "learner-0")["pid"], signal.SIGKILL)
+    (seen,) = noted(tmp_path, "start", 1)
+    newest, in_summary = map(Path, re.findall(r"in snapshot '(.*)', and may be outdated", interrupt(launcher)))
+    assert newest == in_summary
+    assert not newest.name.startswith("0001")
+    assert seen["loop"] == seen["own"] == unpack(newest / "learner-0-part-0.safetensors")["account"]["steps"]
+
+    launcher = program(*command, "--from-snapshot", newest.name, SCRIPT, "plain", module="diloco", cwd=tmp_path)
+    (seen,) = noted(tmp_path, "start", 1)
+    merged = max(read_index(newest)["learners"]["learner-0"]["merged_to"])
+    assert seen["counted"] == diloco.status((run.path / "address").read_text().strip())["run_tokens"] == merged > 0
+    assert newest.name.endswith(f"-at-{merged}-tokens")
+    assert "only where the script calls recover()" in interrupt(launcher)
+
+
+@pytest.mark.parametrize("linked", [False, True])
+def test_a_snapshot_that_cannot_be_used_changes_nothing(linked: bool, tmp_path: Path) -> None:
+    out = shutil.copytree(RELEASED / "d5b3c54/run", tmp_path / "run")
+    if linked:
+        (out / "state").symlink_to((out / "state").rename(tmp_path / "disk"))
+    for name, pattern in (("other", "none"), ("weights", "fragment-0000*"), ("moments", "learner-0-part*")):
+        for file in shutil.copytree(RELEASED / "521c019/snapshot", tmp_path / name).glob(pattern):
+            file.write_bytes(file.read_bytes()[:-1])
+    before = contents(out / "state"), (out / "model.safetensors").read_bytes()
+    for name, why in {"typo": "no snapshot", "other": "a run with", "weights": "whole", "moments": "damaged"}.items():
+        done = run_diloco(*LAUNCH, "--from-snapshot", name, SCRIPT, cwd=tmp_path)
+        assert done.returncode != 0 and why in done.stderr, done.stderr
+        assert (contents(out / "state"), (out / "model.safetensors").read_bytes()) == before
+        assert not list(tmp_path.rglob("abandoned-*"))
+
+
+def test_snapshots_leave_room_for_the_run_and_a_failed_one_leaves_nothing(monkeypatch, tmp_path: Path) -> None:
+    options = LaunchOptions([], str(tmp_path), 1, 1, 1, None, 0, 1.0, snapshot_every_s=1e-9)
+    options.make_directory()
+    status = {"rounds_merged": 1, "run_tokens": 5, "settings": {"outer_optimizer": "nesterov"}}
+    status |= {"fragments": [{"numel": 1000}], "learners": [{"state": "live", "step": 5}]}
+    for tokens in range(3):
+        (folder := options.directory.next_snapshot(tokens)).mkdir(parents=True)
+        (folder / "file").write_bytes(bytes(10_000))
+    taken, said, disk = options.directory.taken(), [], SimpleNamespace(free=23_000)  # it needs 24,000 and spares 20,000
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
+    snapshots = Snapshots(options, ["no address"], said.append)
+    snapshots.tend(status)
+    assert "too little" in said[0] and "no snapshot was taken: it needs 23.4 KiB" in said[1]
+    assert options.directory.taken() == taken
+
+    disk.free = 40_000
+    until(lambda: snapshots.tend(status) or "no address" in said[-1], lambda: str(said))
+    assert "removed early" in said[2]
+    assert sorted(options.directory.snapshots.iterdir()) == taken[1:]
+
+
+def test_a_renamed_snapshot_is_found_by_its_name(tmp_path):
+    index = next((Path(__file__).parents[2] / "released" / "521c019").rglob("snapshot.json"))
+    kept = shutil.copytree(index.parent, tmp_path / "snapshots" / "keep")
+    options = SimpleNamespace(directory=RunDirectory(tmp_path), from_snapshot="keep")
+    assert wanted_snapshot(options).folder == kept.resolve()

@@ -1,0 +1,108 @@
+"""The arrows of docs/dev/architecture.md: between the Python modules, and between the classes of the two cores."""
+
+import ast
+import re
+from graphlib import TopologicalSorter
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[3]
+FILES = {
+    ".".join(file.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): file
+    for file in sorted((ROOT / "diloco").rglob("*.py"))
+}
+TREES = {name: ast.parse(file.read_text()) for name, file in FILES.items()}
+ABOVE_THE_LIBRARY = ("diloco.__main__", "diloco.cli", "diloco._tools", "diloco.testing", "diloco.sim")
+
+
+def imports(module):
+    """Also those inside functions and under TYPE_CHECKING."""
+    for node in ast.walk(TREES[module]):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names if alias.name in FILES)
+        elif isinstance(node, ast.ImportFrom):
+            assert node.level == 0, f"{module} has a relative import"
+            for alias in node.names:
+                found = next((name for name in (f"{node.module}.{alias.name}", node.module) if name in FILES), None)
+                if found and found != module and alias.name != "_C":
+                    yield found
+
+
+def within(module, packages):
+    return any(module == package or module.startswith(f"{package}.") for package in packages)
+
+
+def test_the_library_imports_no_tool_and_no_tool_imports_the_command_line():
+    arrows = [(module, other) for module in FILES for other in imports(module)]
+    assert ("diloco.optimizer", "diloco.learner") in arrows
+    assert not [(a, b) for a, b in arrows if not within(a, ABOVE_THE_LIBRARY) and within(b, ABOVE_THE_LIBRARY)]
+    assert not [(a, b) for a, b in arrows if within(b, ["diloco.cli"]) and not within(a, ABOVE_THE_LIBRARY[:2])]
+
+
+def test_only_the_integrations_name_deepspeed_and_torchtitan():
+    naming = [name for name, file in FILES.items() if re.search("deepspeed|torchtitan", file.read_text(), re.I)]
+    assert naming and not [name for name in naming if not within(name, ["diloco.integrations"])]
+
+
+def test_there_is_no_import_cycle():
+    TopologicalSorter({module: set(imports(module)) for module in FILES}).prepare()  # CycleError names it
+
+
+def test_the_helper_packages_import_only_later_ones():
+    order = [f"diloco.{name}" for name in ("optimizer", "learner", "_learner", "_values", "_optim", "_dist")]
+    rank = {module: at for module in FILES for at, package in enumerate(order) if within(module, [package])}
+    assert set(rank.values()) == set(range(len(order)))
+    assert not [(a, b) for a in rank for b in imports(a) if b in rank and rank[b] < rank[a]]
+
+
+def test_tests_start_their_processes_through_diloco_testing():
+    """surface.py also runs against earlier releases, so it stands alone."""
+    starts = re.compile(r"subprocess\.(run|Popen|call|check_\w+)|os\.(system|popen|posix_spawn)")
+    found = {
+        file.name
+        for file in (ROOT / "tests" / "python").rglob("*.py")
+        for node in ast.walk(ast.parse(file.read_text()))
+        if isinstance(node, ast.Call) and starts.fullmatch(ast.unparse(node.func))
+    }
+    assert found == {"surface.py"}
+
+
+def private(name):
+    return name.startswith("_") and not name.startswith("__")
+
+
+def defined_members(tree):
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
+            if isinstance(node.value, ast.Name) and node.value.id == "self":
+                yield node.attr
+        elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+            yield node.name
+
+
+def test_no_module_uses_the_private_names_of_another():
+    members = {module: set(filter(private, defined_members(tree))) for module, tree in TREES.items()}
+    ours = set().union(*members.values()) - {"_parameters"}  # torch.nn.Module has that one too
+    assert "_runtime" in ours
+    found = []
+    for module, tree in TREES.items():
+        for node in ast.walk(tree):
+            if isinstance(node, ast.Attribute) and node.attr in ours - members[module]:
+                if not (isinstance(node.value, ast.Name) and node.value.id == "self"):  # a subclass may
+                    found.append(f"{module}:{node.lineno} {node.attr}")
+            elif isinstance(node, ast.ImportFrom) and node.module in FILES:
+                names = [alias.name for alias in node.names if private(alias.name) and alias.name != "_C"]
+                found += [f"{module}:{node.lineno} {name}" for name in names if f"{node.module}.{name}" not in FILES]
+    assert not found
+
+
+@pytest.mark.parametrize("core", ["syncer", "learner"])
+def test_no_two_classes_of_a_core_call_each_other(core):
+    """A class can call only what its two files include."""
+    arrows = {}
+    for file in (ROOT / "csrc" / "diloco" / "core" / core).iterdir():
+        included = re.findall(rf'#include "diloco/core/{core}/(\w+)\.h"', file.read_text())
+        arrows.setdefault(file.stem, set()).update(set(included) - {file.stem})
+    assert "context" in arrows["fragment_table"] or "link_table" in arrows["fragment_table"]
+    TopologicalSorter(arrows).prepare()

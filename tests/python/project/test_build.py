@@ -1,0 +1,263 @@
+"""What the build promises: layers that know only the layers below them, a core without Python and torch, what ships."""
+
+from __future__ import annotations
+
+import ast
+import importlib.util
+import os
+import re
+import shutil
+import sys
+import venv
+from pathlib import Path
+
+import pytest
+import torch
+from launch import output_of, run_program
+
+from diloco import config
+
+ROOT = Path(__file__).resolve().parents[3]
+CSRC = ROOT / "csrc" / "diloco"
+SOURCES = (".h", ".cpp", ".cu", ".cuh")
+BUILD = Path(os.environ.get("DILOCO_BUILD_DIR", ROOT / "build" / str(sys.implementation.cache_tag)))
+
+
+def torch_free_layers() -> list[str]:
+    listed = re.search(r"set\(DILOCO_TORCH_FREE_LAYERS\s+([\w\s]+)\)", (CSRC / "CMakeLists.txt").read_text())
+    assert listed
+    return listed.group(1).split()
+
+
+def depends(layer: str) -> set[str]:
+    """The layers `layer` may use: itself and what its diloco_layer() call names, followed to the end."""
+    call = re.search(r"\bDEPENDS\s+([a-z_\s]+)", (CSRC / layer / "CMakeLists.txt").read_text())
+    direct = call.group(1).split() if call else []
+    return {layer}.union(*(depends(below) for below in direct))
+
+
+def includes(layer: str) -> list[tuple[Path, str]]:
+    files = sorted(file for file in (CSRC / layer).rglob("*") if file.suffix in SOURCES)
+    assert files, f"{layer} has no sources"
+    pattern = re.compile(r'^\s*#\s*include\s*[<"]([^>"]+)[>"]', re.MULTILINE)
+    return [(file, name) for file in files for name in pattern.findall(file.read_text())]
+
+
+LAYERS = torch_free_layers()
+
+
+@pytest.mark.parametrize("layer", LAYERS)
+def test_includes_point_down(layer: str) -> None:
+    allowed = depends(layer)
+    assert allowed <= set(LAYERS[: LAYERS.index(layer) + 1]), "DEPENDS names a layer further right in the list"
+    wrong = [
+        f"{file.relative_to(ROOT)} includes {name}"
+        for file, name in includes(layer)
+        if name.startswith("diloco/") and name.split("/")[1] not in allowed
+    ]
+    assert not wrong
+
+
+@pytest.mark.parametrize("layer", LAYERS)
+def test_no_torch_and_no_python_included(layer: str) -> None:
+    foreign = re.compile(r"^(torch|ATen|c10|caffe2|pybind11)/|^Python\.h$")
+    assert not [f"{file.relative_to(ROOT)}: {name}" for file, name in includes(layer) if foreign.match(name)]
+
+
+def test_heavy_libraries_stay_out_of_headers_that_other_layers_see() -> None:
+    # fmt above all: torch brings another version, and one inline function compiled against both is two functions.
+    included = {layer: includes(layer) for layer in [*LAYERS, "torch", "../bindings"]}
+    seen = {
+        name
+        for layer, pairs in included.items()
+        for _, name in pairs
+        if name.startswith("diloco/") and f"/{layer}/" not in name
+    }
+    while True:
+        below = {
+            name for pairs in included.values() for file, name in pairs if str(file.relative_to(ROOT / "csrc")) in seen
+        }
+        if below <= seen:
+            break
+        seen |= below
+    heavy = re.compile(r"^(fmt|nlohmann|CLI|toml\+\+)/|^zmq")
+    assert "diloco/base/types.h" in seen
+    assert not sorted(name for name in seen if heavy.match(name))
+
+
+@pytest.mark.parametrize("layer", ["fragment", "codec", "outer", "wire", "merge", "quorum", "core"])
+def test_pure_layers_have_no_clock_thread_socket_file(layer: str) -> None:
+    impure = re.compile(
+        r"^(thread|mutex|condition_variable|future|chrono|random|fstream|filesystem|zmq.*|sys/.*|unistd\.h)$"
+    )
+    assert not [(file.name, name) for file, name in includes(layer) if impure.match(name)]
+
+
+@pytest.mark.parametrize("folder", ["torch", "../bindings"])
+def test_no_fmt_beside_torch(folder: str) -> None:
+    # torch carries an fmt of its own; a file that sees both would not link.
+    assert not [(file.name, name) for file, name in includes(folder) if name.startswith("fmt/")]
+
+
+@pytest.mark.parametrize("layer", LAYERS)
+def test_archive_has_no_torch_and_no_python_symbols(layer: str) -> None:
+    archive = BUILD / "csrc" / "diloco" / layer / f"libdiloco_{layer}.a"
+    assert archive.exists(), f"{archive} is not there; run `make test`"
+    listing = output_of("nm", "-u", "-C", str(archive))
+    undefined = re.findall(r"^\s+U (.+)$", listing, re.MULTILINE)
+    assert undefined, "nm lists nothing at all"
+    foreign = [symbol for symbol in undefined if re.match(r"_?Py[A-Z_]|.*\b(at|c10|torch|caffe2|pybind11)::", symbol)]
+    assert len(foreign) == 0, foreign[:10]
+
+
+def test_virtual_cluster_links_the_production_classes() -> None:
+    """The simulator calls the cores of libdiloco_core.a and defines nothing of theirs itself."""
+
+    def symbols(layer: str, *kinds: str) -> set[str]:
+        archive = BUILD / "csrc" / "diloco" / layer / f"libdiloco_{layer}.a"
+        listing = output_of("nm", "-C", str(archive))
+        found = re.findall(rf"^[0-9a-f ]{{16}} ([{''.join(kinds)}]) (diloco::(?!sim::).+)$", listing, re.MULTILINE)
+        return {name for _, name in found}
+
+    linked = symbols("sim", "U") & symbols("core", "T")
+    for core in ("SyncerCore", "LearnerCore"):
+        assert any(name.startswith(f"diloco::{core}::handle(") for name in linked), sorted(linked)
+        assert any(name.startswith(f"diloco::{core}::next_deadline(") for name in linked), sorted(linked)
+    assert not symbols("sim", "T")
+
+
+def test_native_program_needs_no_python_and_no_torch() -> None:
+    program = ROOT / "diloco" / "bin" / "diloco-syncer"
+    listing = output_of("ldd", str(program))
+    listing = re.sub(r"\(0x[0-9a-f]+\)", "", listing)  # an address may spell "c10"
+    assert "libzmq" in listing
+    assert not re.findall(r"\S*(?:python|torch|c10)\S*|.*not found.*", listing)
+    version = output_of("env", "-i", program, "--version", timeout_s=20)
+    assert (ROOT / "version.txt").read_text().strip() in version
+
+
+def test_headers_are_compiled_against_the_abi_of_the_torch_in_use() -> None:
+    assert torch.compiled_with_cxx11_abi()
+
+
+def test_no_setting_is_dead() -> None:
+    """Each is read by a layer above the table that defines it. The simulator, which checks settings, does not count."""
+    files = [file for file in CSRC.rglob("*") if file.suffix in (".h", ".cpp") and "settings" not in file.stem]
+    text = "\n".join(file.read_text() for file in files if "sim" not in file.relative_to(CSRC).parts)
+    reads = {
+        "max_carry_steps": "carry_limit_steps",
+        "max_staleness": "staleness_limit",
+        "credit_window_bytes": "transfer_window_bytes",
+    }  # through functions of Settings
+    names = config.setting_names()
+    names = [name for name in names if name != "preset"]  # gives the others their values
+    dead = [name for name in names if not re.search(rf"\.{reads.get(name, name)}\b(?!\s*=[^=])", text)]
+    assert len(names) > 20
+    assert not dead
+
+
+def test_types_are_shipped() -> None:
+    spec = importlib.util.find_spec("diloco")
+    assert spec and spec.origin
+    package = Path(spec.origin).parent
+    assert (package / "py.typed").exists()
+    assert (package / "_C.pyi").exists()
+
+
+def test_build_without_torch_stops_with_one_sentence(tmp_path: Path) -> None:
+    # As under build isolation in an environment without torch: only setuptools can be imported.
+    venv.create(tmp_path / "empty")
+    for name in ("setuptools", "_distutils_hack"):
+        spec = importlib.util.find_spec(name)
+        assert spec and spec.origin
+        (tmp_path / name).symlink_to(Path(spec.origin).parent)
+    bare = ["env", "-i", f"PYTHONPATH={tmp_path}", f"PATH={os.environ['PATH']}"]
+    result = run_program(
+        *bare, tmp_path / "empty/bin/python", "setup.py", "dist_info", "--output-dir", tmp_path, cwd=ROOT, timeout_s=60
+    )
+    assert result.returncode == 1
+    assert result.stdout == ""
+    lines = result.stderr.splitlines()
+    assert len(lines) == 1
+    assert "install torch 2.11 or newer" in lines[0] and "--no-build-isolation" in lines[0]
+
+
+@pytest.mark.skipif(shutil.which("nvcc", path="/usr/bin:/bin") is not None, reason="nvcc is where the compiler is")
+def test_cuda_without_nvcc_stops_with_one_sentence(tmp_path: Path) -> None:
+    command = ["cmake", "-S", ROOT, "-B", tmp_path, "-DDILOCO_BUILD_PYTHON=OFF", "-DDILOCO_USE_CUDA=ON"]
+    done = run_program("env", "-i", "PATH=/usr/bin:/bin", f"HOME={tmp_path}", *command, timeout_s=60)
+    assert done.returncode != 0
+    said = " ".join(done.stderr.split())
+    assert said.count("CMake Error") == 1
+    assert (
+        "DILOCO_USE_CUDA=ON needs nvcc of CUDA 12.8 or newer, and none is on PATH, in CUDACXX or in CUDA_HOME" in said
+    )
+
+
+@pytest.mark.parametrize(
+    ("torch_cuda", "nvcc", "architectures", "said"),
+    [
+        ("NO", "13.0", "", "kernels: OFF"),
+        ("13.0", "13.1", "", "kernels: ON 80;90;100"),
+        ("12.8", "12.9", "8.6 9.0a;12.0+PTX", "kernels: ON 86-real;90a-real;120"),
+        ("12.8", "13.0", "", "same major version as torch's CUDA 12.8, and .* is of release 13.0.*kernels: OFF"),
+        ("12.6", "12.6", "", "nvcc 12.8 or newer.*kernels: OFF"),
+        ("13.0", "13.0", "Hopper", "expected compute capabilities like .* got 'Hopper'"),
+    ],
+)
+def test_the_kernels_are_built_for_a_cuda_torch_with_a_matching_nvcc(torch_cuda, nvcc, architectures, said, tmp_path):
+    (tmp_path / "nvcc").write_text(f"#!/bin/sh\necho Cuda compilation tools, release {nvcc}, V{nvcc}.88\n")
+    (tmp_path / "nvcc").chmod(0o755)
+    script = tmp_path / "choose.cmake"
+    script.write_text(
+        f"cmake_minimum_required(VERSION 3.25)\ninclude({ROOT}/cmake/DilocoCudaChoice.cmake)\n"
+        'message("kernels: ${DILOCO_USE_CUDA} ${CMAKE_CUDA_ARCHITECTURES}")'
+    )
+    command = ["cmake", "-DDILOCO_USE_CUDA=AUTO", f"-DTORCH_CUDA_VERSION={torch_cuda}", "-P", script]
+    env = {"PATH": os.environ["PATH"], "CUDACXX": str(tmp_path / "nvcc"), "TORCH_CUDA_ARCH_LIST": architectures}
+    done = run_program("env", "-i", *map("=".join, env.items()), *command, timeout_s=60)
+    assert re.search(said, " ".join(done.stderr.split()))
+
+
+def test_missing_libraries_are_named_with_the_apt_and_the_conda_line(tmp_path: Path) -> None:
+    hidden = ["-DCMAKE_DISABLE_FIND_PACKAGE_fmt=ON", "-DZMQ_LIBRARY=OFF"]
+    command = ["cmake", "-S", ROOT, "-B", tmp_path, "-DDILOCO_BUILD_PYTHON=OFF", *hidden]
+    done = run_program(*command, timeout_s=60)
+    assert done.returncode != 0 and done.stderr.count("CMake Error") == 1
+    assert "not found: fmt, ZeroMQ." in " ".join(done.stderr.split())
+    assert "apt-get install libfmt-dev libzmq3-dev\n" in done.stderr
+    assert "conda install -c conda-forge fmt zeromq\n" in done.stderr
+
+
+def test_setup_py_stays_thin() -> None:
+    assert len((ROOT / "setup.py").read_text().splitlines()) <= 60
+
+
+def test_version_is_written_once() -> None:
+    from importlib.metadata import version
+
+    text = (ROOT / "version.txt").read_text().strip()
+    assert version("diloco") == text
+    for file in ("pyproject.toml", "setup.py", "CMakeLists.txt"):
+        assert text not in (ROOT / file).read_text()
+
+
+def test_nothing_in_the_package_runs_what_it_reads() -> None:
+    """F133: no pickle in any dress, neither from the network nor from a checkpoint."""
+    modules = {"pickle", "cPickle", "dill", "cloudpickle", "marshal", "shelve", "yaml", "joblib"}
+    methods = {"recv_pyobj", "all_gather_object", "broadcast_object_list", "scatter_object_list"}
+    for path in sorted((ROOT / "diloco").rglob("*.py")):
+        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+            where = f"{path.relative_to(ROOT)}:{getattr(node, 'lineno', 0)}"
+            if isinstance(node, ast.Import | ast.ImportFrom):
+                names = {alias.name.split(".")[0] for alias in node.names} | {str(getattr(node, "module", ""))}
+                assert not names & modules, where
+            if not isinstance(node, ast.Call):
+                continue
+            name = ast.unparse(node.func)
+            stands_in_for_python = path.name == "fork_parent.py"  # it runs the program of its own command line
+            assert (name not in ("eval", "exec") or stands_in_for_python) and name.rsplit(".", 1)[-1] not in methods, (
+                where
+            )
+            if name == "torch.load":
+                assert "weights_only=True" in ast.unparse(node), where

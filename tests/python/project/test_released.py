@@ -1,0 +1,87 @@
+"""The two compatibility promises: programs written for a release keep working, and what it stored opens whole."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+import surface
+import torch
+from launch import run_diloco, run_python
+
+import diloco
+from diloco._native import _C
+
+RELEASED = Path(__file__).parents[2] / "released"
+COMMITS = ["521c019", "d5b3c54"]
+
+# The program must stay as it is, and expects a merge within 40 steps of 10 ms. A starved syncer needs longer.
+WITH_LONGER_STEPS = """
+import runpy, sys, time
+time.sleep = lambda seconds, sleep=time.sleep: sleep(6 * seconds)
+del sys.argv[0]
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
+
+
+def run_program(*words):
+    done = run_python("-c", WITH_LONGER_STEPS, RELEASED / "program.py", *words)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.parametrize("commit", COMMITS)
+def test_every_released_name_flag_and_report_key_is_still_offered(commit):
+    released = json.loads((RELEASED / f"{commit}-surface.json").read_text())
+    assert sorted(set(released) - surface.offered()) == []
+
+
+@pytest.mark.parametrize("sample", ["521c019", "row-ranges"])
+@pytest.mark.usefixtures("warm_starts")
+def test_what_a_release_stored_opens_whole_and_training_continues(sample):
+    run_program("read", RELEASED / sample)
+
+
+@pytest.mark.usefixtures("warm_starts")
+def test_a_released_program_still_stores_a_whole_run(tmp_path):
+    run_program("write", tmp_path / "run")
+    stored = {path.name for path in (tmp_path / "run").iterdir()}
+    assert stored == {path.name for path in (RELEASED / "521c019").iterdir()} - {"keys"}
+
+
+@pytest.mark.usefixtures("warm_starts")
+def test_a_released_launch_continues_and_its_isotropic_merges_replay_bit_for_bit():
+    done = run_python(RELEASED / "launched.py", "read", RELEASED / "d5b3c54")
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.parametrize("version", [2, 3])
+def test_isotropic_merges_replay_and_a_later_version_is_refused(version):
+    sample = RELEASED / f"iso-{version}"
+    done = run_diloco("replay", sample / "iso.jsonl", "--capture", sample / "iso")
+    assert done.returncode == 0, done.stdout + done.stderr
+    start = json.loads((sample / "iso.jsonl").read_text().splitlines()[0])
+    with pytest.raises(ValueError, match="expected an iso_version from 1 to 3, got 4"):
+        _C.Replay("", 1).take(json.dumps(start | {"iso_version": 4}), False)
+
+
+def test_fitted_and_narrow_merges_replay():
+    done = run_diloco("replay", RELEASED / "fitted" / "events.jsonl", "--capture", RELEASED / "fitted" / "capture")
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_what_went_with_the_released_default_grace_is_still_accepted():
+    with (
+        diloco.Syncer(grace_gamma=0.5, grace_cap_s=2.0, shutdown_s=0.1) as syncer,
+        diloco.Learner(torch.nn.Linear(2, 2), syncer.endpoint, learner_id="a", grace="adaptive"),
+    ):
+        assert [learner["id"] for learner in syncer.status()["learners"]] == ["a"]
+
+
+def test_released_key_files_still_admit_a_learner(syncer, tmp_path):
+    keys = shutil.copytree(RELEASED / "521c019" / "keys", tmp_path / "keys")
+    for secret in keys.glob("*.secret"):
+        secret.chmod(0o600)  # git does not store this mode
+    running = syncer(options=["--key-file", str(keys / "syncer.secret"), "--allow-list", str(keys / "a.public")])
+    files = {"key_file": str(keys / "a.secret"), "syncer_key_file": str(keys / "syncer.public")}
+    with diloco.Learner(torch.nn.Linear(2, 2), running.endpoint, learner_id="a", **files):
+        assert [learner["id"] for learner in diloco.status(running.endpoint, **files)["learners"]] == ["a"]

@@ -1,0 +1,136 @@
+"""The isotropic merge: the operator beside the SVD, a run with replay, and what doctor says of its cost."""
+
+import json
+
+import pytest
+import torch
+from toys import train_step, with_singular_values
+from typer.testing import CliRunner
+
+import diloco
+from diloco._tools.bench.pretrain import eager_isotropic
+from diloco._tools.doctor import LearnerSide, SyncerSide, check_learner, check_syncer
+from diloco.cli import app
+from diloco.sim import LearnerSpec, VirtualCluster
+
+isotropic = torch.ops.diloco.isotropic
+
+
+def hidden_layers():
+    torch.manual_seed(0)
+    return torch.nn.Sequential(torch.nn.Linear(6, 32), torch.nn.Linear(32, 32), torch.nn.Linear(32, 2))
+
+
+@pytest.mark.parametrize("shape", [(40, 130), (130, 40), (40, 40)])
+def test_singular_values_are_replaced_by_about_their_mean(shape, device):
+    values = torch.logspace(0, -2, 40)
+    matrix, u, v = with_singular_values(values, *shape)
+    found = u.T @ isotropic(matrix.to(device), 2.0).cpu() @ v / 2.0
+    torch.testing.assert_close(found, found.diag().diag(), atol=1e-4, rtol=0)  # the singular vectors stay
+    assert 0.65 < found.diag().min() / values.mean() < found.diag().max() / values.mean() < 1.35
+    assert found.diag().mean().item() == pytest.approx(values.mean().item(), rel=0.1)
+
+
+def test_a_rank_deficient_matrix_gains_neither_rank_nor_length(device):
+    matrix, _, _ = with_singular_values(torch.tensor([5.0, 1.0, 0.1]), 30, 50)
+    found = isotropic(matrix.to(device)).cpu()
+    values = torch.linalg.svdvals(found)
+    assert values[2] > 0.5 * values[0] and values[3] < 1e-3 * values[0]
+    assert found.norm() <= matrix.norm()
+
+
+@pytest.mark.parametrize("shape", [(300, 700), (700, 300)])
+def test_a_steep_spectrum_is_evened_out_down_to_a_500th_of_the_norm(shape):
+    values = 1 / torch.arange(1.0, 301)
+    matrix, u, v = with_singular_values(values, *shape)
+    found, exact = isotropic(matrix), eager_isotropic(matrix.double())
+    assert (found - exact).norm() < 1e-3 * exact.norm()
+    flat = (u.T @ found @ v).diag()
+    assert flat.max() / flat.min() < 1.16 / 0.84
+
+
+def test_a_gram_matrix_that_rounding_has_made_indefinite_is_damped():
+    matrix = torch.linspace(0.3, 1.7, 16)[:, None].expand(16, 200_000)  # equal terms round the same way
+    assert (isotropic(matrix) - matrix).norm() < 0.05 * matrix.norm()
+
+
+def test_threads_and_strides_change_no_bit():
+    matrix = torch.randn(300, 200).T
+    before = torch.get_num_threads()
+    torch.set_num_threads(3)
+    try:
+        found = isotropic(matrix)
+    finally:
+        torch.set_num_threads(before)
+    assert torch.equal(found, isotropic(matrix.contiguous()))
+
+
+def test_wrong_arguments_are_refused():
+    with pytest.raises(ValueError, match="expected float32 matrices, got BFloat16"):
+        isotropic(torch.ones(2, 2, dtype=torch.bfloat16))
+    with pytest.raises(ValueError, match="expected a finite gain above 0, got 0"):
+        isotropic(torch.ones(2, 2), 0.0)
+
+
+def test_a_pretrain_run_with_an_incomplete_round_replays_bit_for_bit(run, tmp_path):
+    capture = tmp_path / "capture"
+    syncer = run.syncer(preset="pretrain", options=["--capture", str(capture)])
+    a, b = (run.learner(syncer, name, seed=ord(name), step_time_s=0.01) for name in "ab")
+    syncer.wait_for("merge", lambda merge: len(merge["members"]) == 2)  # only a learner that trains is missed
+    syncer.wait_merges("b", 8)
+    b.pause()
+    syncer.wait_merges("a", 8)
+    b.resume()
+    syncer.wait_merges("b", 4)
+    run.end(syncer, a, b)
+    merges = [line for line in map(json.loads, run.logs[0].read_text().splitlines()) if line["event"] == "merge"]
+    assert {merge["share"] < 1.0 for merge in merges} == {True, False}
+    done = CliRunner().invoke(app, ["replay", str(run.logs[0]), "--capture", str(capture)])
+    assert done.exit_code == 0, done.output
+
+
+def test_capture_is_refused_where_replay_could_not_repeat_the_merge(tmp_path):
+    with pytest.raises(ValueError, match="leave out capture or merge_device"):
+        diloco.Syncer(preset="pretrain", merge_device="cpu", event_log=tmp_path / "log", capture=tmp_path / "capture")
+
+
+def test_a_rule_of_the_user_adds_to_that_of_pretrain_and_the_log_names_the_exceptions():
+    names = ["tok_emb.weight", "member.weight", "out.weight", "hidden.weight"]
+    cluster = VirtualCluster(
+        [LearnerSpec("a")], layout=dict.fromkeys(names, (16, 16)), preset="pretrain", merge_overrides="^out=mean"
+    )
+    cluster.run_until(1.0)
+    (line,) = (line for line in cluster.log_lines() if "2 tensors get the isotropic merge" in line)
+    assert [name in line for name in names] == [True, False, True, False]
+
+
+def merge_check(report):
+    return next(check for check in report.checks if check.name == "merge")
+
+
+def test_doctor_estimates_the_merge_before_a_run():
+    def asked(step_s, preset="pretrain"):
+        side = SyncerSide("127.0.0.1:0", settings={"preset": preset}, model="test_iso:hidden_layers", step_s=step_s)
+        return check_syncer(side)
+
+    assert asked(1e3).ready
+    crowded = SyncerSide("127.0.0.1:0", settings={"merge": "iso"}, model="test_iso:hidden_layers", merge_threads=9999)
+    assert "--merge-threads: expected at most this machine's" in check_syncer(crowded).verdict
+    assert "give --step-s" in merge_check(asked(0.0)).text
+    wrong = asked(1e-9).first_wrong
+    assert wrong.name == "merge" and "--merge-threads" in wrong.text and "Raise sync_every to" in wrong.text
+    assert asked(1e-9, preset="finetune").ready
+
+
+def test_doctor_reports_the_merge_time_of_a_running_syncer():
+    model = hidden_layers()
+    inner = torch.optim.SGD(model.parameters(), lr=0.01)
+    with (
+        diloco.Syncer(preset="pretrain", mode="lockstep", shutdown_s=0.1) as syncer,
+        diloco.DiLoCoOptimizer(inner, model, syncer=syncer.endpoint, tokens=lambda: 1) as optimizer,
+    ):
+        for step in range(20):
+            train_step(model, optimizer, step)
+        slow, quick = (merge_check(check_learner(LearnerSide(syncer.endpoint, step_s=s))) for s in (1e3, 1e-9))
+    assert "measured by the syncer" in slow.text and "expected" not in slow.text
+    assert "expected a merge that keeps up" in quick.text

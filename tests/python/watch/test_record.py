@@ -1,0 +1,79 @@
+"""What a run leaves behind: its history, its report, and event logs in compressed pieces."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+from browser import Browser
+from launched import until
+from watching import QUICK, installed, url_of, view_at
+
+import diloco
+from diloco import audit
+from diloco._tools.launch.event_logs import EventLog
+
+
+def recording(syncer, directory):
+    return syncer(options=["--http", "127.0.0.1:0", "--http-record", str(directory)], **QUICK)
+
+
+def test_the_history_survives_the_syncer_and_ends_as_a_report(syncer, learner, cleanup, tmp_path):
+    names = ["</script><b>", "learner-0", "bonn.learner-0", "lyon.learner-0"]
+    first = recording(syncer, tmp_path)
+    learners = [learner(first, name, seed=seed, step_time_s=0.05) for seed, name in enumerate(names)]
+    until(lambda: sum(row["loss"] is not None for row in view_at(url_of(first))["learners"]) == len(names))
+    until(lambda: sum(point["losses"] for point in view_at(url_of(first))["history"]) >= 4)
+    before = view_at(url_of(first))["history"]
+    assert first.stop() == 0
+    for one in learners:
+        one.kill()
+
+    second = recording(syncer, tmp_path)
+    after = view_at(url_of(second))["history"]
+    assert after[: len(before)] == before and after[-1]["rounds"] >= before[-1]["rounds"] > 0
+    assert second.stop() == 0
+
+    browser = Browser(installed("chromium-headless-shell"), tmp_path / "profile")
+    cleanup.callback(browser.close)
+    browser.open((tmp_path / "report.html").as_uri())
+    until(lambda: browser.texts("#curve h2"), lambda: str(browser.complaints()))
+    (tmp_path / "report.png").write_bytes(browser.screenshot())
+    grouped = ["first site", *names[:2], "site bonn", names[2], "site lyon", names[3]]
+    assert browser.texts("#learners tr > :first-child") == grouped
+    assert browser.texts("#learners rect.training") and browser.texts("b") == browser.complaints() == []
+
+
+def test_a_stored_history_continues(syncer, tmp_path):
+    sample = Path(shutil.copy(Path(__file__).parents[2] / "released" / "history" / "history.json", tmp_path))
+    points = json.loads(sample.read_text())["history"]
+    assert view_at(url_of(recording(syncer, tmp_path)))["history"][: len(points)] == points
+
+
+def test_a_damaged_history_is_kept_and_stops_nothing(syncer, tmp_path):
+    (tmp_path / "history.json").write_text('{"history": [1')
+    running = recording(syncer, tmp_path)
+    running.wait_line("the page starts anew", stream="stderr")
+    assert running.stop() == 0 and (tmp_path / "history.json.damaged").read_text() == '{"history": [1'
+
+
+def test_a_log_that_is_split_while_it_is_written_is_audited_whole(learner, tmp_path):
+    path = tmp_path / "events.jsonl"
+    log = EventLog(path, piece_bytes=5000)
+    with diloco.Syncer(event_log=path, preset="pretrain", run_id="one") as running:
+        one = learner(running.endpoint, "a", dir=tmp_path, run_id="one")
+        until(lambda: log.tend() or (tmp_path / "events.jsonl.part3.gz").exists())
+        one.kill()
+    log.read()
+    events, notes = audit.read_events([path])
+    report = audit.audit(events, audit.read_ledgers(tmp_path), notes)
+    assert report["errors"] == [] and report["ledger"]["merged"] == log.merged_tokens > 0
+    with pytest.raises(ValueError, match="is of run 'one'"):
+        diloco.Syncer(event_log=path, run_id="another")
+
+    (tmp_path / "events.jsonl.part2.gz").write_bytes(b"junk")
+    with pytest.raises(audit.AuditError, match=r"part2\.gz is damaged"):
+        audit.read_events([path])
+    (tmp_path / "events.jsonl.part2.gz").unlink()
+    with pytest.raises(audit.AuditError, match=r"part2\.gz is missing"):
+        audit.read_events([path])
