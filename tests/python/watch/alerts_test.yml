@@ -1,5 +1,5 @@
 # For `promtool test rules`. Shard 0 has every fault. Shard 1 is healthy, and the run of shard 2 has ended.
-rule_files: [../../examples/prometheus/alerts.yml]
+rule_files: [../../../examples/prometheus/alerts.yml]
 tests:
   - interval: 1m
     input_series:
