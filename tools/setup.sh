@@ -20,8 +20,8 @@ system_packages() {
                 libcli11-dev libtomlplusplus-dev libevent-dev libgtest-dev iproute2 iptables libfaketime)
   # Only root can run the test on Slurm, and only that test needs these.
   if [ "${1:-}" = test ] && [ "$(id -u)" -eq 0 ]; then wanted+=(slurmctld slurmd slurm-client munge); fi
-  # The test of the syncer's page is skipped without a browser, so only root installs one unasked.
-  if [ "${1:-}" = test ] && [ "$(id -u)" -eq 0 ]; then wanted+=(chromium-headless-shell fonts-dejavu-core); fi
+  # The tests that need a browser or perf are skipped without them, so only root installs them unasked.
+  if [ "${1:-}" = test ] && [ "$(id -u)" -eq 0 ]; then wanted+=(chromium-headless-shell fonts-dejavu-core linux-perf); fi
   if [ "${1:-}" = quality ]; then wanted+=(dataset-fashion-mnist); fi
   if ! "$PYTHON" -c 'import ensurepip, venv' 2>/dev/null; then wanted+=(python3 python3-venv); fi
   if ! "$PYTHON" -c 'import os, sysconfig; os.stat(sysconfig.get_path("include") + "/Python.h")' 2>/dev/null; then

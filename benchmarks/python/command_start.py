@@ -5,6 +5,7 @@ python benchmarks/python/command_start.py
 It compares CPU time, the least of several runs, which other work on the machine changes less than wall time.
 """
 
+import argparse
 import resource
 import subprocess
 import sys
@@ -12,10 +13,10 @@ import tempfile
 
 from diloco.testing import SyncerProcess
 
-RUNS, GOAL = 5, 0.25
+GOAL = 0.25
 
 
-def cpu_s(*arguments: str) -> float:
+def cpu_s(runs: int, *arguments: str) -> float:
     def once() -> float:
         before = resource.getrusage(resource.RUSAGE_CHILDREN)
         with tempfile.TemporaryDirectory() as directory:
@@ -23,16 +24,21 @@ def cpu_s(*arguments: str) -> float:
         after = resource.getrusage(resource.RUSAGE_CHILDREN)
         return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
-    return min(once() for _ in range(RUNS))
+    return min(once() for _ in range(runs))
 
 
 def main() -> int:
-    baseline = cpu_s("-c", "import torch")
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--runs", type=int, default=5, help="how often each command is run")
+    runs = parser.parse_args().runs
+    if runs < 1:
+        parser.error(f"--runs: expected at least 1, got {runs}")
+    baseline = cpu_s(runs, "-c", "import torch")
     print(f"import torch: {baseline:.2f} s")
     shares = []
     with SyncerProcess() as syncer:
         for line in ("status {}", "ctl pause --syncer {}", "keygen a", "--version", "--help", "launch --help"):
-            taken = cpu_s("-m", "diloco", *line.format(syncer.endpoint).split())
+            taken = cpu_s(runs, "-m", "diloco", *line.format(syncer.endpoint).split())
             shares.append(taken / baseline)
             print(f"diloco {line.format('ADDRESS')}: {taken:.2f} s, {shares[-1]:.2f} of it")
     return int(max(shares) >= GOAL)

@@ -7,6 +7,7 @@ Needs `perf` (Debian: linux-perf), and root for the kernel's share.
 
 from __future__ import annotations
 
+import argparse
 import os
 import shutil
 import subprocess
@@ -19,7 +20,6 @@ from functools import partial
 
 from diloco._native import _C
 
-SECONDS = 2.0  # of each
 # By words in the name of a function or its library; the first that fits.
 GROUPS = {
     "kernel": ("[kernel",),
@@ -33,14 +33,14 @@ GROUPS = {
 }
 
 
-def profile(run: Callable[[], float]) -> list[float]:
+def profile(run: Callable[[], float], seconds: float) -> list[float]:
     """CPU milliseconds of one run: all, then by group."""
     with tempfile.NamedTemporaryFile() as data:
         record = ["perf", "record", "-q", "-e", "cpu-clock", "-o", data.name, "-p", str(os.getpid())]
-        perf = subprocess.Popen([*record, "--", "sh", "-c", f"echo; sleep {SECONDS}"], stdout=subprocess.PIPE)
+        perf = subprocess.Popen([*record, "--", "sh", "-c", f"echo; sleep {seconds}"], stdout=subprocess.PIPE)
         perf.stdout.readline()  # it cannot attach while threads come and go
         runs, cpu = 0, time.process_time()
-        while perf.poll() is None:
+        while runs == 0 or perf.poll() is None:
             run()
             runs += 1
         each_ms = 1e3 * (time.process_time() - cpu) / runs
@@ -50,31 +50,38 @@ def profile(run: Callable[[], float]) -> list[float]:
     counts = Counter(
         next(group for group, words in GROUPS.items() if any(w in line for w in words)) for line in samples
     )
-    return [each_ms, *(each_ms * counts[group] / len(samples) for group in GROUPS)]
+    return [each_ms, *(each_ms * counts[group] / max(1, len(samples)) for group in GROUPS)]
 
 
-def rows(title: str, native: _C.WireRuns | _C.Workloads, *names: str) -> None:
+def rows(seconds: float, title: str, native: _C.WireRuns | _C.Workloads, *names: str) -> None:
     for name in names:
         native.run(name)
     for name in names:
-        cells = [f"{ms:.1f}" if ms >= 0.05 else "" for ms in profile(partial(native.run, name))]
+        cells = [f"{ms:.1f}" if ms >= 0.05 else "" for ms in profile(partial(native.run, name), seconds)]
         print(f"| {title}: {name} | {' | '.join(cells)} |", flush=True)
 
 
 def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--million", type=int, default=16, help="parameters of the model, in millions")
+    parser.add_argument("--seconds", type=float, default=2.0, help="how long each row is sampled")
+    given = parser.parse_args()
+    million, seconds = given.million, given.seconds
+    if million < 1 or not seconds > 0:
+        parser.error(f"expected --million and --seconds above 0, got {million} and {seconds}")
     if not shutil.which("perf"):
         sys.exit("perf is not installed; on Debian: apt-get install linux-perf")
     print(f"| run | all | {' | '.join(GROUPS)} |\n{'|---' * (len(GROUPS) + 2)}|")
-    (wire := _C.WireRuns()).add_transport(64 << 20)
-    rows("64 MiB", wire, "raw tcp", "transport")
-    (wire := _C.WireRuns()).add_exchange(16 << 20, 2, False, 2)
-    rows("2 x 64 MiB, f32", wire, "star", "exchange")
+    (wire := _C.WireRuns()).add_transport(4 * million << 20)
+    rows(seconds, f"{4 * million} MiB", wire, "raw tcp", "transport")
+    (wire := _C.WireRuns()).add_exchange(million << 20, 2, False, 2)
+    rows(seconds, f"2 x {4 * million} MiB, f32", wire, "star", "exchange")
     del wire
     for dtype in ("f32", "bf16"):
-        (work := _C.Workloads(2)).add_merge(16_000_000, 1_000_000, 8, dtype == "bf16")
-        rows(f"8 x 16 M, {dtype}", work, "mean", "rda from memory")
-    (work := _C.Workloads(1)).add_staging(16_000_000, 1_000_000)
-    rows("16 M, bf16", work, "stage")
+        (work := _C.Workloads(2)).add_merge(million * 1_000_000, 1_000_000, 8, dtype == "bf16")
+        rows(seconds, f"8 x {million} M, {dtype}", work, "mean", "rda from memory")
+    (work := _C.Workloads(1)).add_staging(million * 1_000_000, 1_000_000)
+    rows(seconds, f"{million} M, bf16", work, "stage")
 
 
 if __name__ == "__main__":

@@ -1,9 +1,12 @@
 """Runs scripts of benchmarks/python that no gate runs, at sizes whose timings mean nothing."""
 
 import json
+import re
 from pathlib import Path
 
-from launch import run_python
+import pytest
+from launch import run_program, run_python
+from watching import installed
 
 SCRIPTS = Path(__file__).parents[3] / "benchmarks" / "python"
 
@@ -27,3 +30,21 @@ def test_the_costs_of_shards_are_measured() -> None:
 def test_a_collective_sync_is_timed_beside_its_baseline() -> None:
     printed = output("collective_cost.py", "--million", 1, cold=True)
     assert "merge and adopt" in printed and "all_reduce alone" in printed
+
+
+def test_the_start_of_each_command_is_timed() -> None:
+    done = run_python(SCRIPTS / "command_start.py", "--runs", 1)
+    shares = [float(share) for share in re.findall(r"^diloco .* s, (\S+) of it$", done.stdout, re.MULTILINE)]
+    assert len(shares) == 6 and max(shares) > 0 and "Traceback" not in done.stderr, done.stdout + done.stderr
+    assert done.returncode in (0, 1)  # 1 is a missed goal
+
+
+def test_the_profile_finds_the_functions_of_the_merge(tmp_path: Path) -> None:
+    probe = run_program(installed("perf"), "record", "-e", "cpu-clock", "-o", tmp_path / "probe", "true")
+    if probe.returncode != 0:
+        pytest.skip(f"this kernel does not let perf take samples: {probe.stderr}")
+    printed = output("cpu_profile.py", "--million", 1, "--seconds", 0.2)
+    head, _, *lines = ([cell.strip() for cell in line.split("|")[1:-1]] for line in printed.splitlines())
+    rows = [dict(zip(head, line, strict=True)) for line in lines]
+    assert len(rows) == 9 and all(float(row["all"]) > 0 for row in rows), printed
+    assert any(row["merge step"] for row in rows), printed
