@@ -12,7 +12,7 @@ set_target_properties(_C PROPERTIES INSTALL_RPATH "$ORIGIN/../torch/lib")
 Python3_add_library(_C_light MODULE WITH_SOABI light.cpp bind_settings.cpp)
 set_target_properties(_C_light PROPERTIES UNITY_BUILD ON)
 target_include_directories(_C_light PRIVATE ${PROJECT_SOURCE_DIR}/csrc)
-target_link_libraries(_C_light PRIVATE torch_headers diloco_flags diloco::client diloco::syncer)
+target_link_libraries(_C_light PRIVATE torch_headers diloco_flags diloco::client diloco::syncer nlohmann_json::nlohmann_json)
 
 install(TARGETS _C _C_light LIBRARY DESTINATION diloco COMPONENT python)
 install(TARGETS diloco-syncer diloco-fleet RUNTIME DESTINATION diloco/bin COMPONENT python)

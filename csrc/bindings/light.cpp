@@ -11,6 +11,7 @@
 #include "diloco/client/status_query.h"
 #include "diloco/syncer/link_target.h"
 #include "diloco/transport/transport.h"
+#include "diloco/watch/joined_status.h"
 #include "diloco/watch/run_view.h"
 #include "diloco/wire/header.h"
 #include "syncer_program.h"
@@ -55,6 +56,7 @@ void bind_light(py::module_& m) {
   m.def("query_status", &status, py::arg("endpoint"), py::arg("timeout_s"), py::arg("keys"), GilFree());
   m.def("give_order", &order, py::arg("endpoint"), py::arg("order"), py::arg("settings"), py::arg("learner"), py::arg("within_s"),
         py::arg("id"), py::arg("timeout_s"), py::arg("keys"), GilFree());
+  m.def("joined_status", &watch::joined_status_text, py::arg("answers"));
   py::class_<watch::RunView>(m, "RunView").def(py::init<>()).def("update", &update_view, py::arg("answers"), py::arg("now"));
   m.def("pause_between_statuses", &watch::pause_between_statuses, py::arg("status_bytes"));
   bind_syncer_program(m, nullptr);

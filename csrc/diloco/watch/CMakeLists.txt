@@ -6,8 +6,8 @@ endforeach()
 configure_file(page/page.cpp.in page.cpp @ONLY)
 
 diloco_layer(watch
-  SOURCES run_state.cpp limit.cpp rates.cpp run_view.cpp record.cpp prometheus.cpp http_server.cpp http_client.cpp dashboard.cpp
-          ${CMAKE_CURRENT_BINARY_DIR}/page.cpp
+  SOURCES joined_status.cpp run_state.cpp limit.cpp rates.cpp run_view.cpp record.cpp prometheus.cpp http_server.cpp http_client.cpp
+          dashboard.cpp ${CMAKE_CURRENT_BINARY_DIR}/page.cpp
   DEPENDS base fragment storage transport
   LIBS fmt::fmt nlohmann_json::nlohmann_json diloco::event
   PUBLIC_LIBS Threads::Threads)

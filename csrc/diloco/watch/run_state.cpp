@@ -2,16 +2,18 @@
 
 #include <fmt/format.h>
 
-#include <algorithm>
 #include <limits>
 #include <nlohmann/json.hpp>
-#include <tuple>
 #include <utility>
+
+#include "diloco/watch/joined_status.h"
 
 namespace diloco::watch {
 namespace {
 
 using nlohmann::json;
+
+constexpr const char* kNoStatus = "an answer is not the status of a diloco syncer";
 
 // Keys that are read with a default are missing in the status of an older syncer.
 LearnerState state_of(const json& row) {
@@ -53,20 +55,30 @@ ShardCounters counters_of(const json& status) {
   return counters;
 }
 
-RunState one_shard(const json& status) {
+std::set<std::string> choices_in(std::string_view text) {
+  std::set<std::string> values;
+  for (auto end = text.find(kBetweenChoices); end != std::string_view::npos; end = text.find(kBetweenChoices)) {
+    values.emplace(text.substr(0, end));
+    text.remove_prefix(end + kBetweenChoices.size());
+  }
+  values.emplace(text);
+  return values;
+}
+
+// From the status of one shard or of a whole run. What concerns single shards is left empty.
+RunState run_of(const json& status) {
   const json &settings = status.at("settings"), &timings = status.at("timings");
   RunState run;
   run.run_id = settings.at("run_id");
   run.waiting = status.at("waiting");
-  run.shard_count = status.at("shard").at(1);
-  run.shards[status.at("shard").at(0)] = counters_of(status);
   run.lockstep = status.at("mode") == "lockstep";
   run.ended = status.at("ended");
   run.tokens = status.at("run_tokens");
+  run.rounds_merged = status.at("rounds_merged");
   run.budget = std::stoull(settings.at("max_tokens").get<std::string>());
   run.sync_every = std::stoull(settings.at("sync_every").get<std::string>());
   run.effective_sync_every = status.at("effective").at("sync_every");
-  for (const auto& [name, value] : status.value("fitted", std::map<std::string, std::string>())) run.fitted[name] = {value};
+  for (const auto& [name, value] : status.value("fitted", std::map<std::string, std::string>())) run.fitted[name] = choices_in(value);
   run.step_s = timings.at("step_s");
   run.round_s = timings.at("round_s");
   run.merge_s_per_sync = timings.value("merge_s_per_sync", 0.0);
@@ -78,45 +90,42 @@ RunState one_shard(const json& status) {
   return run;
 }
 
-// The row of the shard that sees the learner in the best state, with the transfers to all shards and its worst share of rounds.
-LearnerRow joined(const LearnerRow& a, const LearnerRow& b) {
-  LearnerRow row = std::tie(a.state, a.last_contact_s) <= std::tie(b.state, b.last_contact_s) ? a : b;
-  row.upload_s = a.upload_s + b.upload_s;
-  row.download_s = a.download_s + b.download_s;
-  if (a.trains() && b.trains()) {
-    row.state = std::max(a.state, b.state);
-    row.in_rounds = a.in_rounds && b.in_rounds ? std::min(a.in_rounds, b.in_rounds) : std::max(a.in_rounds, b.in_rounds);
+// The answers that belong to the same run as the first.
+class Admitted {
+ public:
+  // Returns why the answer is left out, or "". Throws if it is no status.
+  std::string add(json status) {
+    const std::string run_id = run_of(status).run_id;
+    const ShardCounters counters = counters_of(status);
+    const std::uint32_t index = status.at("shard").at(0), count = status.at("shard").at(1);
+    if (statuses_.empty()) {
+      run_id_ = run_id;
+      count_ = count;
+    }
+    if (run_id != run_id_) return fmt::format("shard {} has run_id '{}', expected '{}'", index, run_id, run_id_);
+    if (count != count_) return fmt::format("a syncer is shard {} of {}, expected one of {}", index, count, count_);
+    if (!counters_.emplace(index, counters).second) return fmt::format("shard {} answers twice", index);
+    statuses_[index] = std::move(status);
+    return "";
   }
-  return row;
-}
 
-std::string why_foreign(const RunState& run, const RunState& shard) {
-  const std::uint32_t index = shard.shards.begin()->first;
-  if (shard.run_id != run.run_id) return fmt::format("shard {} has run_id '{}', expected '{}'", index, shard.run_id, run.run_id);
-  if (shard.shard_count != run.shard_count) {
-    return fmt::format("a syncer is shard {} of {}, expected one of {}", index, shard.shard_count, run.shard_count);
+  RunState joined() && {
+    if (statuses_.empty()) return {};
+    json answers = json::array();
+    for (auto& [index, status] : statuses_)
+      answers.push_back({{"index", index}, {"address", ""}, {"error", ""}, {"status", std::move(status)}});
+    RunState run = run_of(joined_status(answers));
+    run.shard_count = count_;
+    run.shards = std::move(counters_);
+    return run;
   }
-  return run.shards.contains(index) ? fmt::format("shard {} answers twice", index) : "";
-}
 
-void add_shard(RunState& run, RunState shard) {
-  if (run.waiting.empty() && !shard.waiting.empty()) {
-    run.waiting = fmt::format("on shard {}, {}", shard.shards.begin()->first, shard.waiting);
-  }
-  run.shards.merge(shard.shards);
-  for (auto& [name, values] : shard.fitted) run.fitted[name].merge(values);
-  run.ended = run.ended && shard.ended;
-  run.tokens = std::max(run.tokens, shard.tokens);
-  run.effective_sync_every = std::max(run.effective_sync_every, shard.effective_sync_every);
-  run.step_s = std::max(run.step_s, shard.step_s);
-  run.round_s = std::max(run.round_s, shard.round_s);
-  run.merge_s_per_sync = std::max(run.merge_s_per_sync, shard.merge_s_per_sync);
-  if (shard.oldest_round.age_s > run.oldest_round.age_s) run.oldest_round = shard.oldest_round;
-  for (const auto& [id, row] : shard.learners) {
-    const auto [known, is_new] = run.learners.emplace(id, row);
-    if (!is_new) known->second = joined(known->second, row);
-  }
-}
+ private:
+  std::string run_id_;
+  std::uint32_t count_ = 0;
+  std::map<std::uint32_t, json> statuses_;
+  std::map<std::uint32_t, ShardCounters> counters_;
+};
 
 }  // namespace
 
@@ -143,27 +152,21 @@ const char* state_name(LearnerState state) {
 }
 
 RunState join_shards(const std::vector<ShardAnswer>& answers) {
-  RunState run;
+  Admitted admitted;
   std::vector<std::string> errors;
   for (const ShardAnswer& answer : answers) {
-    if (answer.status.empty()) {
-      errors.push_back(answer.error);
-      continue;
-    }
-    RunState shard;
     try {
-      shard = one_shard(json::parse(answer.status));
+      std::string why = answer.status.empty() ? answer.error : admitted.add(json::parse(answer.status));
+      if (!why.empty()) errors.push_back(std::move(why));
     } catch (const std::exception&) {
-      errors.emplace_back("an answer is not the status of a diloco syncer");
-      continue;
+      errors.emplace_back(kNoStatus);
     }
-    if (run.shards.empty()) {
-      run = std::move(shard);
-    } else if (std::string why = why_foreign(run, shard); !why.empty()) {
-      errors.push_back(std::move(why));
-    } else {
-      add_shard(run, std::move(shard));
-    }
+  }
+  RunState run;
+  try {
+    run = std::move(admitted).joined();
+  } catch (const json::exception&) {  // in a key that the page does not show
+    errors.emplace_back(kNoStatus);
   }
   run.errors = std::move(errors);
   return run;

@@ -1,4 +1,4 @@
-// A whole run at one moment, put together from the statuses of its syncer shards.
+// A whole run at one moment, as the page needs it: its joined status (joined_status.h), and the counters of each syncer shard.
 #pragma once
 
 #include <cstdint>
@@ -54,7 +54,7 @@ struct RunState {
   std::map<std::uint32_t, ShardCounters> shards;  // those that answered, by index
   std::vector<std::string> errors;                // why answers are missing or left out
   bool lockstep = false, ended = false;
-  std::uint64_t tokens = 0, budget = 0, sync_every = 0;
+  std::uint64_t tokens = 0, rounds_merged = 0, budget = 0, sync_every = 0;
   double effective_sync_every = 0.0;
   std::map<std::string, std::set<std::string>> fitted;  // by setting, the values that the shards have chosen
   Seconds step_s = 0.0, round_s = 0.0, merge_s_per_sync = 0.0;

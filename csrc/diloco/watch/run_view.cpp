@@ -177,8 +177,6 @@ std::string RunView::json_text(const RunState& run) const {
     for (const auto& [at, state] : track->changes) row["timeline"].push_back({at, state_name(state)});
     learners.push_back(std::move(row));
   }
-  std::uint64_t rounds = 0;
-  for (const auto& [index, shard] : run.shards) rounds += shard.rounds;
   const double rate = history_.back().recent.tokens_per_s.value_or(0.0);
   const Limit limit = what_limits(run);
   const json view{{"run_id", run.run_id},
@@ -188,7 +186,7 @@ std::string RunView::json_text(const RunState& run) const {
                   {"tokens", run.tokens},
                   {"budget", run.budget},
                   {"left_s", run.budget > run.tokens && rate > 0.0 ? json(static_cast<double>(run.budget - run.tokens) / rate) : json()},
-                  {"rounds_merged", rounds},
+                  {"rounds_merged", run.rounds_merged},
                   {"sync_every", run.sync_every},
                   {"fitted", run.fitted},
                   {"sync_interval_s", run.sync_interval_s()},

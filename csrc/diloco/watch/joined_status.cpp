@@ -1,0 +1,208 @@
+#include "diloco/watch/joined_status.h"
+
+#include <fmt/format.h>
+#include <fmt/ranges.h>
+
+#include <algorithm>
+#include <cstdint>
+#include <initializer_list>
+#include <map>
+#include <nlohmann/json.hpp>
+#include <set>
+#include <utility>
+#include <vector>
+
+namespace diloco::watch {
+namespace {
+
+using nlohmann::json;
+using Values = std::vector<const json*>;  // what the shards say about one thing
+using Rule = json (*)(const Values&);     // it is given at least one value
+
+json highest(const Values& values) {
+  return *std::ranges::max(values, [](const json* a, const json* b) { return *a < *b; });
+}
+
+json lowest(const Values& values) {
+  return *std::ranges::min(values, [](const json* a, const json* b) { return *a < *b; });
+}
+
+template <typename Number>
+Number sum_as(const Values& values) {
+  Number sum = 0;
+  for (const json* value : values) sum += value->get<Number>();
+  return sum;
+}
+
+json distinct_texts(const Values& values) {
+  std::vector<std::string> texts;
+  for (const json* value : values) {
+    const auto& text = value->get_ref<const std::string&>();
+    if (!text.empty() && std::ranges::find(texts, text) == texts.end()) texts.push_back(text);
+  }
+  return fmt::format("{}", fmt::join(texts, ", "));
+}
+
+// Numbers are summed, texts are listed, and a flag holds if it holds anywhere.
+json total(const Values& values) {
+  if (values.front()->is_string()) return distinct_texts(values);
+  if (values.front()->is_boolean()) return highest(values);
+  return std::ranges::all_of(values, &json::is_number_unsigned) ? json(sum_as<std::uint64_t>(values)) : json(sum_as<double>(values));
+}
+
+json choices(const Values& values) {
+  std::set<std::string> texts;
+  for (const json* value : values) texts.insert(value->get<std::string>());
+  return fmt::format("{}", fmt::join(texts, kBetweenChoices));
+}
+
+// While the model grows, one shard may know more fragments than another.
+json newest_versions(const Values& lists) {
+  json newest = json::array();
+  for (const json* list : lists) {
+    for (std::size_t p = 0; p < list->size(); ++p) newest[p] = std::max(newest[p], list->at(p));
+  }
+  return newest;
+}
+
+Values members(const Values& objects, const std::string& key) {
+  Values found;
+  for (const json* object : objects) {
+    if (const auto member = object->find(key); member != object->end() && !member->is_null()) found.push_back(&*member);
+  }
+  return found;
+}
+
+// Objects are combined key by key.
+json combined(Rule rule, const Values& values) {
+  if (!values.front()->is_object()) return rule(values);
+  std::map<std::string, Values> by_key;
+  for (const json* object : values) {
+    for (const auto& [key, value] : object->get_ref<const json::object_t&>()) by_key[key].push_back(&value);
+  }
+  json out = json::object();
+  for (const auto& [key, each] : by_key) out[key] = combined(rule, each);
+  return out;
+}
+
+// A key that no shard has is not added.
+void combine(json& out, const Values& objects, Rule rule, std::initializer_list<const char*> keys) {
+  for (const char* key : keys) {
+    if (const Values values = members(objects, key); !values.empty()) out[key] = combined(rule, values);
+  }
+}
+
+json sorted_rows(const Values& lists, const char* key) {
+  json::array_t rows;
+  for (const json* list : lists) rows.insert(rows.end(), list->begin(), list->end());
+  std::ranges::stable_sort(rows, {}, [key](const json& row) { return row.at(key).get<std::uint64_t>(); });
+  return rows;
+}
+
+// One shard's row of a learner.
+struct Sighting {
+  const json* row;
+  double fragments;  // that the shard owns
+
+  // The least is that of the shard which sees the learner in the best state, and has heard from it last.
+  std::pair<int, double> remoteness() const {
+    const json& state = row->at("state");
+    return {state == "live" ? 0 : state == "stalled" ? 1 : 2, row->at("last_contact_s")};
+  }
+};
+
+json joined_learner(const std::vector<Sighting>& sightings) {
+  json out = *std::ranges::min(sightings, {}, &Sighting::remoteness).row;
+  Values all_lives, this_life, connected;  // a shard may still have the row of an earlier incarnation
+  double merged = 0.0, fragments = 0.0;
+  for (const auto& [row, owned] : sightings) {
+    all_lives.push_back(row);
+    if (row->at("incarnation") != out.at("incarnation")) continue;
+    this_life.push_back(row);
+    if (row->at("state") != "gone") connected.push_back(row);
+    merged += row->at("merged_fraction").get<double>() * owned;
+    fragments += owned;
+  }
+  out["merged_fraction"] = merged / std::max(1.0, fragments);
+  combine(out, all_lives, total, {"ledger", "outliers", "suspect"});
+  combine(out, all_lives, highest, {"lives"});
+  combine(out, this_life, total, {"bad_payloads", "upload_s_per_sync", "download_s_per_sync", "finished"});
+  combine(out, this_life, highest, {"step", "clock", "tokens"});
+  combine(out, this_life, lowest, {"last_contact_s"});
+  combine(out, this_life, newest_versions, {"versions"});
+  // A mean would hide a learner that one shard of several never merges.
+  combine(out, connected, lowest, {"in_rounds", "parts_connected"});
+  return out;
+}
+
+json joined_learners(const Values& statuses) {
+  std::vector<std::string> ids;  // in the order in which the shards list them
+  std::map<std::string, std::vector<Sighting>> by_id;
+  for (const json* status : statuses) {
+    for (const json& row : status->at("learners")) {
+      const auto [entry, is_new] = by_id.try_emplace(row.at("id").get<std::string>());
+      if (is_new) ids.push_back(entry->first);
+      entry->second.push_back({&row, static_cast<double>(status->at("fragments").size())});
+    }
+  }
+  json rows = json::array();
+  for (const std::string& id : ids) rows.push_back(joined_learner(by_id.at(id)));
+  return rows;
+}
+
+std::string joined_waiting(const json& answers) {
+  std::set<std::string> distinct;
+  std::vector<std::string> by_shard;
+  for (const json& answer : answers) {
+    const std::string text = answer.at("status").empty() ? answer.at("error") : answer.at("status").at("waiting");
+    distinct.insert(text);
+    if (!text.empty()) by_shard.push_back(fmt::format("shard {}: {}", answer.at("index").dump(), text));
+  }
+  return distinct.size() == 1 ? *distinct.begin() : fmt::format("{}", fmt::join(by_shard, "; "));
+}
+
+json shard_row(const json& answer) {
+  json row;
+  for (const char* key : {"index", "address", "error"}) row[key] = answer.at(key);
+  const json& status = answer.at("status");
+  if (status.empty()) return row;
+  for (const char* key : {"epoch", "uptime_s", "rounds_merged", "bytes"}) row[key] = status.at(key);
+  row["fragments"] = status.at("fragments").size();
+  row["rss_bytes"] = status.at("memory").at("rss_bytes");
+  return row;
+}
+
+}  // namespace
+
+json joined_status(const json& answers) {
+  Values each;
+  for (const json& answer : answers) {
+    if (!answer.at("status").empty()) each.push_back(&answer.at("status"));
+  }
+  json out = *each.at(0);  // its mode, quorum and settings stand for all
+  if (answers.size() == 1) return out;
+  out.erase("shard");
+  combine(out, each, total, {"rounds_merged", "completeness", "refused", "downlink", "memory", "bytes", "frames", "cut", "ledger"});
+  combine(out, each, total, {"storage", "capture", "merge_device"});
+  combine(out, each, highest, {"epoch", "run_tokens", "trained", "paused", "sent_away", "stale", "timings", "effective", "time"});
+  combine(out, each, lowest, {"uptime_s", "ended"});
+  combine(out, each, choices, {"fitted"});
+  const Values snapshots = members(each, "snapshot");
+  combine(out["snapshot"], snapshots, lowest, {"began_from"});
+  combine(out["snapshot"], snapshots, highest, {"held"});
+  if (const Values sites = members(each, "sites"); !sites.empty()) {
+    out["sites"] = *sites.front();
+    combine(out["sites"], sites, highest, {"final"});
+    combine(out["sites"], sites, lowest, {"asked_s"});
+  }
+  out["fragments"] = sorted_rows(members(each, "fragments"), "index");
+  out["rounds"] = sorted_rows(members(each, "rounds"), "round");
+  out["learners"] = joined_learners(each);
+  out["waiting"] = joined_waiting(answers);
+  for (const json& answer : answers) out["shards"].push_back(shard_row(answer));
+  return out;
+}
+
+std::string joined_status_text(const std::string& answers) { return joined_status(json::parse(answers)).dump(); }
+
+}  // namespace diloco::watch
