@@ -9,6 +9,7 @@
 #include "bindings.h"
 #include "diloco/base/version.h"
 #include "diloco/client/status_query.h"
+#include "diloco/core/fit.h"
 #include "diloco/syncer/link_target.h"
 #include "diloco/transport/transport.h"
 #include "diloco/watch/joined_status.h"
@@ -41,6 +42,14 @@ std::string update_view(watch::RunView& view, const std::vector<std::pair<std::s
   return view.update(answers, now);
 }
 
+// Whether the preset would take the narrow codec for a direction in which one sync needs so many steps.
+bool is_narrowed(std::uint32_t sync_every, double steps) {
+  Settings settings;
+  settings.fit = true;
+  settings.sync_every = sync_every;
+  return Fit::of(settings).next(settings, {.down_steps = steps}).narrow_down;
+}
+
 void bind_light(py::module_& m) {
   m.doc() = "Native part of diloco that needs no torch. Use the names of the package `diloco` instead.";
   py::register_local_exception_translator(&translate_errors);
@@ -56,6 +65,7 @@ void bind_light(py::module_& m) {
   m.def("query_status", &status, py::arg("endpoint"), py::arg("timeout_s"), py::arg("keys"), GilFree());
   m.def("give_order", &order, py::arg("endpoint"), py::arg("order"), py::arg("settings"), py::arg("learner"), py::arg("within_s"),
         py::arg("id"), py::arg("timeout_s"), py::arg("keys"), GilFree());
+  m.def("is_narrowed", &is_narrowed, py::arg("sync_every"), py::arg("steps"));
   m.def("joined_status", &watch::joined_status_text, py::arg("answers"));
   py::class_<watch::RunView>(m, "RunView").def(py::init<>()).def("update", &update_view, py::arg("answers"), py::arg("now"));
   m.def("pause_between_statuses", &watch::pause_between_statuses, py::arg("status_bytes"));

@@ -7,12 +7,13 @@ from collections.abc import Container, Mapping
 from dataclasses import dataclass, replace
 from typing import Literal
 
+from diloco._light import light
 from diloco._shards import Status
 from diloco._tools.units import duration
 
 Bound = Literal["link", "merge", "learner"]
 _SETTLED_AFTER = 4  # steps of a learner; its first ones are slow
-_NARROW_BEYOND, _INT2_OF_INT4 = 2, 34 / 66  # as in csrc/diloco/core/fit.cpp; the bytes of 128 elements
+_INT2_OF_INT4 = 34 / 66  # the bytes of 128 elements
 _NARROWER = {"f32": "bf16", "bf16": "int8", "param": "int8", "int8": "int4", "e3m0": "int2", "int4": "int2"}
 
 
@@ -31,9 +32,9 @@ class Forecast:
 
     def with_fitted(self, names: Container[str]) -> Forecast:
         """After the preset has chosen these codecs. The times must be those of int4."""
-        slow_s = _NARROW_BEYOND * self.asked * self.step_s
         times = {"wire_dtype": self.up_s, "downlink_dtype": self.down_s}
-        narrow = {name: "int2" for name, seconds in times.items() if name in names and seconds > slow_s}
+        slow = (name for name, seconds in times.items() if light.is_narrowed(self.asked, seconds / self.step_s))
+        narrow = {name: "int2" for name in slow if name in names}
         up_s, down_s = (seconds * (_INT2_OF_INT4 if name in narrow else 1) for name, seconds in times.items())
         return replace(self, settings={**self.settings, **narrow}, up_s=up_s, down_s=down_s)
 

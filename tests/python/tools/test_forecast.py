@@ -94,3 +94,10 @@ def test_a_link_is_given_in_bits():
     for text in ("100", "100MB/s", "100MBps", "0Mbit", "1,5Gbit", "-1Gbit", ""):
         with pytest.raises(ValueError, match="expected a rate in bits"):
             bytes_per_s(text)
+
+
+def test_only_a_slow_direction_that_is_open_to_fitting_goes_to_int2():
+    int4 = Forecast({"sync_every": "16"}, step_s=2.0, fragments=16, merge_s=0.0, up_s=63.0, down_s=66.0)
+    fitted = int4.with_fitted({"wire_dtype", "downlink_dtype"})
+    assert (fitted.up_s, fitted.down_s, fitted.settings) == (63, 34, {"sync_every": "16", "downlink_dtype": "int2"})
+    assert int4.with_fitted({"wire_dtype"}) == int4
