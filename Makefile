@@ -9,8 +9,8 @@ help:
 	@echo "make docs        build the manual in build/site/"
 	@echo "make test-gpu    run the device tests and the GPU benchmark on a machine with a GPU"
 	@echo "make soak        run the long tests; the report goes to build/soak/"
-	@echo "make soak-peers  compare with torchft and DiLoCo by hand; writes docs/results/peers.md"
 	@echo "make race        as root, race DDP and torchft on slow links; writes docs/results/race.md"
+	@echo "make soak-peers  the same as make race"
 
 setup:
 	@tools/setup.sh
@@ -34,9 +34,7 @@ test-gpu:
 soak: setup
 	@.venv/bin/python tools/soak.py $(ARGS)
 
-soak-peers: setup
-	@benchmarks/peers/setup.sh
-	@.venv/bin/python benchmarks/peers/compare.py $(ARGS)
+soak-peers: race
 
 race: setup
 	@benchmarks/peers/setup.sh

@@ -85,7 +85,6 @@ nav:
   - Results:
       - docs/results/quality.md
       - The race: docs/results/race.md
-      - Stragglers and crashes: docs/results/peers.md
       - docs/results/faults.md
       - docs/results/performance.md
       - Benchmark table: docs/results/benchmarks.md

@@ -22,19 +22,27 @@ from benchmarks.peers.race.rules import LEARNERS, SEED, Heat, Record, Torchft  #
 from benchmarks.quality import task  # noqa: E402
 from benchmarks.quality.trainer import Trainer  # noqa: E402
 from benchmarks.quality.workloads import WORKLOADS  # noqa: E402
+from diloco._tools.report import common  # noqa: E402
 
 RESULTS = ROOT / "docs" / "results" / "race.json"
 
 
+def made_up(seed: int, curve: list[list[float]]) -> Record:
+    measured = {"curve": curve, "pace": [paced([0.5])], "traffic": {"sent": 1000, "drops": 0}}
+    kill = {"restarted": 1, "longest_step_s": 0.25, "merged_after_s": 6.0 + seed}
+    return common("diloco.race.2", "make race", seed) | measured | {"kill": kill}
+
+
 @pytest.fixture
 def results() -> Record:
-    """The recorded results with made-up curves: ours reaches 2.0 at 15 s, DDP at 90 s, and torchft never."""
-    found = json.loads(RESULTS.read_text()) | {"target": 2.0}
-    for heats in found["heats"].values():
-        heats["ours"]["curve"] = [[10.0, 3.0, 100], [20.0, 1.0, 200]]
-        heats["ddp"]["curve"] = [[50.0, 2.8, 50], [100.0, 1.8, 100]]
-        heats["torchft"]["curve"] = [[15.0, 3.0, 100], [30.0, 2.5, 200]]
-    return found
+    """The recorded search with made-up heats: ours reaches 2.0 at 15 s, DDP at 90 s, and torchft never."""
+    curves = {
+        "ours": [[10.0, 3.0, 100], [20.0, 1.0, 200]],
+        "ddp": [[50.0, 2.8, 50], [100.0, 1.8, 100]],
+        "torchft": [[15.0, 3.0, 100], [30.0, 2.5, 200]],
+    }
+    heats = {s: {name: made_up(SEED, curve) for name, curve in curves.items()} for s in ("equal", "straggler")}
+    return json.loads(RESULTS.read_text()) | {"target": 2.0, "heats": heats, "other_seeds": {}}
 
 
 @pytest.mark.netns
@@ -42,18 +50,29 @@ def results() -> Record:
 def test_ours_and_ddp_train_through_the_harness() -> None:
     heats = [
         Heat("ours", "straggler", 50.0, 64, step_s=0.04, save_every=32),
-        Heat("ddp", "equal", 50.0, 8, save_every=8),
+        Heat("ddp", "equal", 50.0, 8, save_every=8, seed=1),
     ]
     with ThreadPoolExecutor(2) as pool:
         ours, ddp = pool.map(heat.run, heats)
-    assert [one["steps"] for one in ours["pace"]] == [64, 64, 64, 32]
+    assert [one["nominal_step_s"] for one in ours["pace"]] == [0.04, 0.04, 0.04, 0.08]
     assert [step for _, _, step in ours["curve"]] == [32, 64]
     assert ours["rounds"]["merged"] > 0
     assert ours["curve"][-1][1] < inner.held_out_loss(task.Model(inner.TASK, SEED).state_dict()) - 0.1
-    assert ddp["curve"][0][1] == pytest.approx(simulation.ddp_loss(heats[1].lr, 8), abs=2e-3)
+    assert ddp["curve"][0][1] == pytest.approx(simulation.ddp_loss(heats[1].lr, 8, seed=1), abs=2e-3)
     # A ring of four sends 1.5 times the gradient, which is 3 bytes per parameter in bf16, and it crosses the link.
     parameters = sum(parameter.numel() for parameter in task.Model(inner.TASK, SEED).parameters())
     assert ddp["traffic"]["sent"] > 8 * 3 * parameters
+
+
+@pytest.mark.netns
+@pytest.mark.usefixtures("warm_starts")
+def test_the_loop_by_hand_loses_nothing_to_a_kill_and_stops_at_the_target() -> None:
+    settings = Torchft(sync_every=4)
+    undisturbed = [inner.held_out_loss(weights) for weights in islice(simulation.torchft_weights(settings), 3, 12, 4)]
+    one = Heat("by_hand", "kill", 50.0, 20, torchft=settings, save_every=4, kill_step=4, down_s=0.0)
+    record = heat.run(one, target=undisturbed[-1] + 0.01)
+    assert [loss for _, loss, _ in record["curve"]] == pytest.approx(undisturbed, abs=2e-3)
+    assert record["kill"]["restarted"] == LEARNERS
 
 
 @pytest.mark.parametrize(
@@ -90,16 +109,29 @@ def test_a_missed_pace_is_named() -> None:
     assert "10.0 % of the steps were late" in pace.missed(paced([2.0] + [0.1] * 9))
 
 
-def test_a_heat_that_missed_its_pace_is_refused(
+def test_a_heat_that_missed_its_pace_is_refused_and_only_that_one_is_resumed(
     results: Record, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    compute_s = {"equal": 0.5, "straggler": 1.5}
-    monkeypatch.setattr(heat, "run", lambda one: {"pace": [paced([0.5]), paced([compute_s[one.scenario]])]})
+    compute_s, ran = {"equal": 0.5, "straggler": 1.5, "kill": 0.5}, []
+
+    def run(one: Heat, target: float) -> Record:
+        ran.append(one.scenario)
+        paces = [paced([0.5]), paced([compute_s[one.scenario]])]
+        return made_up(one.seed, [[7.0, target, 100]]) | {"heat": asdict(one), "pace": paces}
+
     file = tmp_path / "results.json"
-    assert not command.race(results, [command.planned(results, "ours", name) for name in compute_s], file)
-    heats = json.loads(file.read_text())["heats"]
-    assert sorted(heats["straggler"]) == ["ddp", "torchft"]
-    assert heats["equal"]["ours"]["pace"][1]["step_s"] == 1.0
+    file.write_text(json.dumps(results))
+    monkeypatch.setattr(heat, "run", run)
+    monkeypatch.setattr(command, "missing", lambda: "")
+    monkeypatch.setattr(sys, "argv", ["race", "--resume", "--only", "ours", "--json", str(file)])
+    assert command.main() == 1
+    assert sorted(json.loads(file.read_text())["heats"]["straggler"]) == ["ddp", "torchft"]
+    text = file.with_suffix(".md").read_text()
+    assert "| One learner killed | diloco | 7.0 s |" in text and "| diloco | 1 | 0.25 s | 6.00 s |" in text
+    assert "has 6 of the 36 heats" in " ".join(text.split())
+    compute_s["straggler"] = 0.5
+    assert command.main() == 0
+    assert ran == ["equal", "straggler", "kill", "straggler"]
 
 
 def test_only_rounds_with_all_learners_are_complete() -> None:
@@ -142,6 +174,17 @@ def test_the_page_and_the_plot_give_times_ratios_and_bounds(results: Record) -> 
     assert "| torchft DiLoCo | not within 30 s | more than 2.00x | - |" in text
     legends = [[label.get_text() for label in axes.get_legend().get_texts()] for axes in plot.draw(results).axes]
     assert legends == [["diloco: 15 s", "torchft DiLoCo: not reached", "DDP: 90 s"]] * 2
+
+
+def test_each_seed_has_its_own_target_and_ratios_pair_the_seeds(results: Record) -> None:
+    for seed, target in ((1, 2.8), (2, 1.8)):  # Ours takes 11 s and 16 s, and DDP takes 50 s and 100 s.
+        heats = {name: made_up(seed, one["curve"]) for name, one in results["heats"]["equal"].items()}
+        results["other_seeds"][str(seed)] = {"target": target, "heats": {"equal": heats}}
+    text = page.write(results, "race.png")
+    assert "| DDP | 90.0 s (50.0 to 100.0) | 6.00x (4.55 to 6.25) |" in text
+    assert "| not within 30 s, 21.0 s, not within 30 s |" in text
+    del results["heats"]["equal"]["ours"]
+    assert standings.ratio(results, "equal", "ddp") == "5.40x (4.55 to 6.25)"
 
 
 def test_there_is_no_ratio_without_a_time_of_ours(results: Record) -> None:

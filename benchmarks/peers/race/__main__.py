@@ -1,7 +1,7 @@
-"""Races this package, torchft's DiLoCo and DDP to a fixed held-out loss, and writes docs/results/race.*.
+"""Races this package, torchft's DiLoCo, DiLoCo by hand and DDP to a fixed loss, and writes docs/results/race.*.
 
-Run it as root from the top of the checkout, after benchmarks/peers/setup.sh. Without options it runs all six heats with
-the rivals' settings that the JSON file records.
+Run it as root from the top of the checkout, after benchmarks/peers/setup.sh. Without options it discards the recorded
+heats and runs all of them, with the rivals' settings that the JSON file records. Each heat is saved when it ends.
 """
 
 from __future__ import annotations
@@ -9,33 +9,39 @@ from __future__ import annotations
 import argparse
 import json
 import math
+import signal
 import sys
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import torch
 
-from benchmarks.peers.compare import ROOT, TORCHFT
 from benchmarks.peers.race import heat, pace, page, plot, search, simulation
 from benchmarks.peers.race.inner import Inner
 from benchmarks.peers.race.rules import (
     COMMUNICATION_SHARE,
     CONTESTANTS,
+    KILL_STEP,
     LEARNERS,
+    MOST_STEPS,
     REFERENCE_STEPS,
-    SEED,
-    SLOWDOWNS,
+    ROOT,
+    SCENARIOS,
+    SEEDS,
     STEP_S,
+    TORCHFT,
     Heat,
     Record,
     Torchft,
 )
+from benchmarks.peers.race.standings import by_seed
 from diloco._tools.report import common
-from diloco.testing import missing
+from diloco.testing import ProcessError, missing
 
 PROBE_STEPS = 16
-DDP_MARGIN, TORCHFT_MARGIN = 1.1, 1.25  # A rival's heat has this many times the steps that it needed in simulation.
+SIDE_BY_SIDE = 3
 
 
 def calibrated_rate_mbit(parameters: int) -> float:
@@ -48,50 +54,86 @@ def calibrated_rate_mbit(parameters: int) -> float:
 
 
 def new_race(found: Record) -> Record:
-    """The target is computed again, because the text is that of this machine's Python."""
+    """The targets are computed again, because the text is that of this machine's Python."""
     lr = found["ddp"]["lr"]
     parameters = sum(parameter.numel() for parameter in Inner(0, lr).model.parameters())
-    target, rate_mbit = simulation.ddp_loss(lr, REFERENCE_STEPS), calibrated_rate_mbit(parameters)
-    return {"parameters": parameters, "target": target, "rate_mbit": rate_mbit, "heats": {s: {} for s in SLOWDOWNS}}
+    first, *others = ({"target": simulation.ddp_loss(lr, REFERENCE_STEPS, seed=seed), "heats": {}} for seed in SEEDS)
+    other_seeds = dict(zip(map(str, SEEDS[1:]), others, strict=True))
+    return {
+        "parameters": parameters,
+        "rate_mbit": calibrated_rate_mbit(parameters),
+        **first,
+        "other_seeds": other_seeds,
+    }
 
 
-def planned(results: Record, contestant: str, scenario: str) -> Heat:
-    place = (contestant, scenario, results["rate_mbit"])
+def planned(results: Record, contestant: str, scenario: str, seed: int) -> Heat:
+    kill_step = KILL_STEP if scenario == "kill" else None
+    one = Heat(contestant, scenario, results["rate_mbit"], MOST_STEPS, seed=seed, kill_step=kill_step)
     if contestant == "ours":
-        return Heat(*place, 3 * REFERENCE_STEPS // 2)
+        return one
     if contestant == "ddp":
-        return Heat(*place, round(DDP_MARGIN * REFERENCE_STEPS), results["search"]["ddp"]["lr"])
-    trial = search.best_trial(results["search"]["torchft"], scenario)
-    settings = Torchft(**trial["settings"])
-    return Heat(*place, round(TORCHFT_MARGIN * (trial["steps"] or trial["stopped"])), settings.lr, settings)
+        return replace(one, lr=results["search"]["ddp"]["lr"])
+    trials = search.trials_for(contestant, results["search"]["torchft"])
+    settings = Torchft(**search.best_trial(trials, SCENARIOS[scenario])["settings"])
+    save_every = settings.sync_every if contestant == "by_hand" else one.save_every
+    return replace(one, lr=settings.lr, torchft=settings, save_every=save_every)
+
+
+def records_beside(results: Record, one: Heat) -> Record:
+    """The records of this heat's seed and scenario, by contestant."""
+    return by_seed(results)[one.seed]["heats"].setdefault(one.scenario, {})
+
+
+def is_recorded(results: Record, one: Heat) -> bool:
+    return records_beside(results, one).get(one.contestant, {}).get("heat") == asdict(one)
 
 
 def save(results: Record, file: Path) -> None:
-    file.write_text(json.dumps(results, separators=(",", ":")) + "\n")
+    """Also writes the page and the plot, so that they agree with the file after an interrupted race."""
+    part, picture = file.with_suffix(".part"), file.with_suffix(".png")
+    part.write_text(json.dumps(results, separators=(",", ":")) + "\n")
+    part.replace(file)
+    file.with_suffix(".md").write_text(page.write(results, picture.name))
+    plot.draw(results).savefig(picture, dpi=130)
 
 
-def finished(heats: list[Heat]) -> Iterator[tuple[Heat, Record]]:
-    """DDP mostly waits, so its two heats run side by side. A third heat beside them makes steps late on two cores."""
-    yield from ((one, heat.run(one)) for one in heats if one.contestant != "ddp")
+def attempt(one: Heat, target: float) -> Record | None:
+    """The heat's record, or None if it failed or missed its pace."""
+    name = f"The heat of {one.contestant} ({one.scenario}, seed {one.seed})"
+    try:
+        record = common("diloco.race.2", "make race", one.seed) | heat.run(one, target)
+    except ProcessError as error:
+        print(f"{name} failed: {error}", *getattr(error, "__notes__", ()), sep="\n", flush=True)
+        return None
+    if problem := next(filter(None, map(pace.missed, record["pace"])), ""):
+        print(f"{name} is refused, because {problem}. Its learners measured {record['pace']}.", flush=True)
+        return None
+    print(f"{name} is recorded.", flush=True)
+    return record
+
+
+def finished(heats: list[Heat], targets: dict[int, float], side_by_side: int) -> Iterator[tuple[Heat, Record | None]]:
+    """Only DDP waits so much that its heats can share two cores. They start in groups, since a start is much work."""
+    yield from ((one, attempt(one, targets[one.seed])) for one in heats if one.contestant != "ddp")
     waiting = [one for one in heats if one.contestant == "ddp"]
-    with ThreadPoolExecutor(len(SLOWDOWNS)) as pool:
-        yield from zip(waiting, pool.map(heat.run, waiting), strict=True)
+    for first in range(0, len(waiting), side_by_side):
+        with ThreadPoolExecutor(side_by_side) as pool:
+            group = {pool.submit(attempt, one, targets[one.seed]): one for one in waiting[first : first + side_by_side]}
+            yield from ((group[done], done.result()) for done in as_completed(group))
 
 
-def race(results: Record, heats: list[Heat], file: Path) -> bool:
-    """Returns whether all heats kept their pace."""
-    kept = True
-    for one, record in finished(heats):
-        if problem := next(filter(None, map(pace.missed, record["pace"])), ""):
-            print(f"The result of {one.contestant} ({one.scenario}) is refused, because {problem}.", flush=True)
-            print(f"Its learners measured {record['pace']}.", flush=True)
-            results["heats"][one.scenario].pop(one.contestant, None)
-            kept = False
-        else:
-            print(f"The heat of {one.contestant} ({one.scenario}) is recorded.", flush=True)
-            results["heats"][one.scenario][one.contestant] = common("diloco.race.1", "make race", SEED) | record
-        save(results, file)
-    return kept
+def race(results: Record, heats: list[Heat], file: Path, side_by_side: int = SIDE_BY_SIDE) -> bool:
+    """Replaces the records of these heats, and returns whether all of them could be recorded."""
+    for one in heats:
+        records_beside(results, one).pop(one.contestant, None)
+    save(results, file)
+    targets = {seed: found["target"] for seed, found in by_seed(results).items()}
+    for one, record in finished(heats, targets, side_by_side):
+        if record:
+            records_beside(results, one)[one.contestant] = record
+            save(results, file)
+    return all(is_recorded(results, one) for one in heats)
 
 
 def arguments() -> argparse.Namespace:
@@ -100,12 +142,19 @@ def arguments() -> argparse.Namespace:
     mode.add_argument("--only", nargs="+", choices=CONTESTANTS, help="repeat these contestants, and keep the others")
     mode.add_argument("--report", action="store_true", help="only write the page and the plot from the JSON file")
     mode.add_argument("--search", action="store_true", help="search the rivals' settings again before the race")
-    parser.add_argument("--scenario", choices=list(SLOWDOWNS), help="with --only: repeat this scenario alone")
+    parser.add_argument("--resume", action="store_true", help="run only the heats that are not recorded yet")
+    parser.add_argument("--scenario", choices=list(SCENARIOS), help="with --only or --resume: this scenario alone")
+    parser.add_argument("--seeds", nargs="+", type=int, choices=SEEDS, help="run only the heats of these seeds")
+    parser.add_argument("--side-by-side", type=int, default=SIDE_BY_SIDE, metavar="N", help="heats of DDP at a time")
     default = ROOT / "docs" / "results" / "race.json"
     parser.add_argument("--json", type=Path, default=default, help="the results; the page and the plot go beside it")
     given = parser.parse_args()
-    if given.scenario and not given.only:
-        parser.error("--scenario needs --only.")
+    if given.scenario and not (given.only or given.resume):
+        parser.error("--scenario needs --only or --resume.")
+    if given.resume and given.search:
+        parser.error("--search starts a new race, so it cannot go with --resume.")
+    if given.side_by_side < 1:
+        parser.error(f"--side-by-side must be at least 1, not {given.side_by_side}.")
     if not given.search and not given.json.exists():
         parser.error(f"{given.json} does not exist. Start a new file with --search.")
     if not given.report and (reason := missing()):
@@ -119,20 +168,25 @@ def main() -> int:
     given = arguments()
     torch.set_num_threads(1)
     results = {"search": search.everything()} if given.search else json.loads(given.json.read_text())
-    kept = True
-    if not given.report:
-        if not given.only:
-            results |= new_race(results["search"])
-            save(results, given.json)
-        scenarios = [given.scenario] if given.scenario else SLOWDOWNS
-        heats = [planned(results, name, scenario) for name in given.only or CONTESTANTS for scenario in scenarios]
-        kept = race(results, heats, given.json)
-    picture, text = given.json.with_suffix(".png"), given.json.with_suffix(".md")
-    plot.draw(results).savefig(picture, dpi=130)
-    text.write_text(page.write(results, picture.name))
-    print(f"The results are in {text}.")
+    if not (given.report or given.only or given.resume):
+        results |= new_race(results["search"])
+    if unknown := set(given.seeds or ()) - set(by_seed(results)):
+        sys.exit(f"{given.json} has no target for seed {min(unknown)}. Start a new race.")
+    heats = [
+        planned(results, name, scenario, seed)
+        for seed in given.seeds or by_seed(results)
+        for name in given.only or CONTESTANTS
+        for scenario in ([given.scenario] if given.scenario else SCENARIOS)
+    ]
+    if given.resume:
+        heats = [one for one in heats if not is_recorded(results, one)]
+    kept = race(results, [] if given.report else heats, given.json, given.side_by_side)
+    print(f"The results are in {given.json.with_suffix('.md')}." + ("" if kept else " Add the rest with --resume."))
     return 0 if kept else 1
 
 
 if __name__ == "__main__":
+    signal.signal(
+        signal.SIGINT, signal.SIG_DFL
+    )  # Ctrl-C does not wait for DDP's threads, whose processes die with them.
     sys.exit(main())

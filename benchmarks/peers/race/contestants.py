@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
@@ -11,9 +11,11 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
 
+import diloco
+from benchmarks.peers.by_hand import OuterLoop
 from benchmarks.peers.race.inner import Inner, Weights, fragment_names, outer_optimizer
 from benchmarks.peers.race.pace import Pace
-from benchmarks.peers.race.rules import LEARNERS, Heat
+from benchmarks.peers.race.rules import LEARNERS, Heat, Record
 from benchmarks.quality.task import TOKENS
 
 
@@ -23,13 +25,45 @@ class Seat:
 
     rank: int
     address: str  # of its own host
-    meeting: str  # the syncer, the lighthouse, or the URL of DDP's rendezvous
+    meeting: str  # the syncer, the lighthouse, or the URL of Gloo's rendezvous
+    restarted: bool
 
 
-class Ours:
-    def __init__(self, heat: Heat, seat: Seat, inner: Inner, pace: Pace, stack: ExitStack) -> None:
-        import diloco  # Imported here, so that the rivals' processes do not load it.
+class Contestant(ABC):
+    """It is never closed, because a heat ends by killing its processes."""
 
+    LIBRARY = "torch.distributed"  # It is imported before the clock starts.
+    SURVIVES = False  # whether the other learners can go on when one dies
+
+    @abstractmethod
+    def step(self) -> None: ...
+
+    @abstractmethod
+    def global_weights(self) -> Weights: ...
+
+    @abstractmethod
+    def merged(self) -> bool:
+        """Becomes true with the step after which the global weights first have work of this process."""
+
+    def connect(self) -> None:  # noqa: B027
+        """Is called once all learners exist, before the clock starts."""
+
+    def state_dict(self) -> Record:
+        """What a checkpoint needs besides the state of Inner."""
+        return {}
+
+    def load_state_dict(self, state: Record) -> None:  # noqa: B027
+        """Takes what state_dict() gave."""
+
+
+def join_gloo(seat: Seat) -> None:
+    dist.init_process_group("gloo", seat.meeting, timedelta(seconds=60), world_size=LEARNERS, rank=seat.rank)
+
+
+class Ours(Contestant):
+    LIBRARY, SURVIVES = "diloco.optimizer", True
+
+    def __init__(self, heat: Heat, seat: Seat, inner: Inner, pace: Pace) -> None:
         self._inner, self._pace = inner, pace
         inner.optimizer.register_step_post_hook(lambda *_: pace.hold())
         self._optimizer = diloco.DiLoCoOptimizer(
@@ -40,7 +74,6 @@ class Ours:
             tokens=lambda: TOKENS,
             join_timeout_s=60,
         )
-        stack.enter_context(self._optimizer)
 
     def step(self) -> None:
         self._inner.prepare(self._inner.model(self._inner.batch()))
@@ -50,15 +83,17 @@ class Ours:
     def global_weights(self) -> Weights:
         return self._optimizer.learner.anchor_state_dict()
 
+    def merged(self) -> bool:
+        return self._optimizer.stats()["contributions_merged"] > 0
 
-class Ddp:
+
+class Ddp(Contestant):
     """The model fills less than one bucket, so the all-reduce begins when the backward pass has ended."""
 
-    def __init__(self, heat: Heat, seat: Seat, inner: Inner, pace: Pace, stack: ExitStack) -> None:
-        dist.init_process_group("gloo", seat.meeting, timedelta(seconds=60), world_size=LEARNERS, rank=seat.rank)
-        stack.callback(dist.destroy_process_group)
+    def __init__(self, heat: Heat, seat: Seat, inner: Inner, pace: Pace) -> None:
+        join_gloo(seat)
         self._inner = inner
-        self._model = nn.parallel.DistributedDataParallel(inner.model)
+        self._model = nn.parallel.DistributedDataParallel(inner.model, init_sync=False)
 
         def resume(reduced: Any) -> Any:
             pace.resume()
@@ -77,9 +112,45 @@ class Ddp:
     def global_weights(self) -> Weights:
         return self._inner.model.state_dict()
 
+    def merged(self) -> bool:
+        return True
 
-class WithTorchft:
-    def __init__(self, heat: Heat, seat: Seat, inner: Inner, pace: Pace, stack: ExitStack) -> None:
+
+class ByHand(Contestant):
+    def __init__(self, heat: Heat, seat: Seat, inner: Inner, pace: Pace) -> None:
+        settings = heat.torchft
+        assert settings is not None
+        join_gloo(seat)
+        self._inner, self._pace, self._sync_every = inner, pace, settings.sync_every
+        self._outer = OuterLoop(inner.model, settings.outer_lr, settings.momentum)
+
+    def step(self) -> None:
+        self._inner.prepare(self._inner.model(self._inner.batch()))
+        self._inner.optimizer.step()
+        self._pace.hold()
+        if self._inner.steps % self._sync_every == 0:
+            self._outer.sync()
+        self._pace.resume()
+
+    def global_weights(self) -> Weights:
+        assert self.merged(), "the model holds the global weights only right after a sync"
+        return self._inner.model.state_dict()
+
+    def merged(self) -> bool:
+        return self._inner.steps % self._sync_every == 0
+
+    def state_dict(self) -> Record:
+        assert self.merged(), "a checkpoint between two syncs would also need the anchor"
+        return self._outer.optimizer.state_dict()
+
+    def load_state_dict(self, state: Record) -> None:
+        self._outer.optimizer.load_state_dict(state)
+
+
+class WithTorchft(Contestant):
+    LIBRARY, SURVIVES = "torchft.local_sgd", True
+
+    def __init__(self, heat: Heat, seat: Seat, inner: Inner, pace: Pace) -> None:
         from torchft.local_sgd import DiLoCo  # Only the environment that setup.sh makes has torchft.
 
         from benchmarks.peers.torchft_manager import manager_and_store
@@ -90,12 +161,10 @@ class WithTorchft:
         self._names = fragment_names(inner.model, settings.fragments)
         fragments = [nn.ParameterList(map(inner.model.get_parameter, names)) for names in self._names]
         outers = [outer_optimizer(list(one), settings.outer_lr, settings.momentum) for one in fragments]
-        parts = {"model": inner.model, "inner": inner.optimizer}
+        parts = {"model": inner.model}  # The checkpoint has the inner moments, so nobody waits for their transfer.
         manager, self._store = manager_and_store(
-            seat.rank, seat.meeting, seat.address, parts, min_replica_size=LEARNERS, init_sync=False
+            seat.rank, seat.meeting, seat.address, parts, min_replica_size=heat.fewest_learners, init_sync=False
         )
-        stack.callback(manager.shutdown, wait=False)
-        manager.start_quorum()  # This connects Gloo before the clock starts.
         inner.optimizer.register_step_post_hook(lambda *_: pace.hold())  # It runs before the hook that DiLoCo adds.
         self._manager = manager
         self._diloco = DiLoCo(
@@ -108,7 +177,13 @@ class WithTorchft:
             fragment_sync_delay=settings.delay,
             fragment_update_alpha=settings.alpha,
         )
-        stack.enter_context(self._diloco)
+        self._diloco.__enter__()
+
+    def connect(self) -> None:
+        self._manager.start_quorum()
+
+    def merged(self) -> bool:
+        return self._diloco._local_step == 0 and self._manager.num_participants() == LEARNERS
 
     def step(self) -> None:
         self._inner.prepare(self._inner.model(self._inner.batch()))
@@ -125,4 +200,4 @@ class WithTorchft:
         }
 
 
-KINDS = {"ours": Ours, "ddp": Ddp, "torchft": WithTorchft}
+KINDS = {"ours": Ours, "ddp": Ddp, "by_hand": ByHand, "torchft": WithTorchft}

@@ -1,26 +1,40 @@
-"""Runs one heat in real processes, and then evaluates the weights that it saved."""
+"""Runs one heat in real processes, until the weights that it saves reach the target."""
 
 from __future__ import annotations
 
 import json
+import math
 import os
 import sys
 import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import asdict
+from itertools import pairwise
 from pathlib import Path
 
 import torch
 
-from benchmarks.peers.compare import ROOT, TORCHFT
-from benchmarks.peers.race.contestants import Seat
+from benchmarks.peers.race.contestants import KINDS, Seat
 from benchmarks.peers.race.inner import held_out_loss
-from benchmarks.peers.race.rules import LEARNERS, PRESET, WIRE, Heat, Record
+from benchmarks.peers.race.rules import (
+    LEARNERS,
+    PRESET,
+    ROOT,
+    TORCHFT,
+    TORCHFT_HEARTBEAT_TIMEOUT_S,
+    VICTIM,
+    Heat,
+    Record,
+)
 from benchmarks.peers.race.star import Star
-from diloco.testing import Process, SyncerProcess
+from diloco.testing import Process, ProcessError, SyncerProcess
 
 PORT = 29400  # Every heat has a hub of its own, so the port is free.
-LONGEST_S = 3600.0
+LONGEST_S = 600.0  # of a wait for many steps
+# One thread evaluates for all heats. It gives up the raised priority of `make race`, so the learners go first.
+EVALUATOR = ThreadPoolExecutor(1, initializer=lambda: os.nice(max(0, -os.nice(0))))
 
 
 def pass_on_priority(process: Process) -> None:
@@ -29,35 +43,28 @@ def pass_on_priority(process: Process) -> None:
         Path(f"/proc/{process.pid}/autogroup").write_text(str(os.nice(0)))
 
 
-def start_server(contestant: str, star: Star, stack: ExitStack) -> Process | None:
-    """Starts the syncer or the lighthouse on the hub. DDP has no server."""
-    if contestant == "ddp":
-        return None
-    if contestant == "ours":
-        server = stack.enter_context(
-            SyncerProcess(
-                bind=f"0.0.0.0:{PORT}",
-                insecure=True,
-                place=star.hub,
-                preset=PRESET,
-                wire_dtype=WIRE,
-                downlink_dtype=WIRE,
-            )
-        )
-    else:
-        options = ["--bind", f"0.0.0.0:{PORT}", "--min_replicas", str(LEARNERS), "--quorum_tick_ms", "10"]
+def start_server(heat: Heat, star: Star, stack: ExitStack) -> Process | None:
+    """Starts the syncer or the lighthouse on the hub. The other contestants have no server."""
+    if heat.contestant == "ours":
+        server = SyncerProcess(bind=f"0.0.0.0:{PORT}", insecure=True, place=star.hub, preset=PRESET)
+    elif heat.contestant == "torchft":
+        options = ["--bind", f"0.0.0.0:{PORT}", "--min_replicas", str(heat.fewest_learners), "--quorum_tick_ms", "10"]
+        if heat.kill_step:
+            options += ["--heartbeat_timeout_ms", str(1000 * TORCHFT_HEARTBEAT_TIMEOUT_S)]
         server = Process([str(TORCHFT / "torchft_lighthouse"), *options], name="lighthouse", place=star.hub)
-        stack.enter_context(server)
-    pass_on_priority(server)
+    else:
+        return None
+    pass_on_priority(stack.enter_context(server))
     return server
 
 
-def start_learner(heat: Heat, rank: int, star: Star, directory: Path) -> Process:
-    meeting = (directory / "rendezvous").as_uri() if heat.contestant == "ddp" else f"{star.gateways[rank]}:{PORT}"
+def start_learner(heat: Heat, rank: int, star: Star, directory: Path, restarted: bool = False) -> Process:
+    rendezvous = directory / ("second-rendezvous" if restarted else "rendezvous")
+    meeting = f"{star.gateways[rank]}:{PORT}" if heat.contestant in ("ours", "torchft") else rendezvous.as_uri()
     python = str(TORCHFT / "python") if heat.contestant == "torchft" else sys.executable
-    arguments = [json.dumps(asdict(one)) for one in (heat, Seat(rank, star.addresses[rank], meeting))]
+    arguments = [json.dumps(asdict(one)) for one in (heat, Seat(rank, star.addresses[rank], meeting, restarted))]
     return Process(
-        [python, "-m", "benchmarks.peers.race.learner", *arguments, str(directory / "weights.pt")],
+        [python, "-m", "benchmarks.peers.race.learner", *arguments, str(directory)],
         name=f"{heat.contestant} learner {rank}",
         env={"GLOO_SOCKET_IFNAME": star.devices[rank]},
         cwd=ROOT,
@@ -78,24 +85,79 @@ def round_counts(events: list[Record]) -> dict[str, int]:
     return {"merged": len(members), "complete": members.count(LEARNERS)}
 
 
-def run(heat: Heat) -> Record:
+def steps_of(learner: Process) -> list[Record]:
+    return [event for event in learner.events if event["event"] == "step"]
+
+
+def wait_for_step(learner: Process, step: int) -> None:
+    learner.wait_for("step", lambda event: event["step"] >= step, timeout_s=LONGEST_S)
+
+
+def restarted_ranks(heat: Heat) -> list[int]:
+    """A process group ends with any of its ranks, so all of them start again, as they do under torchrun."""
+    if not heat.kill_step:
+        return []
+    return [VICTIM] if KINDS[heat.contestant].SURVIVES else list(range(LEARNERS))
+
+
+def kill_and_restart(heat: Heat, learners: list[Process], spares: dict[int, Process]) -> Record:
+    """Puts the spares in the place of their ranks in `learners`, and returns once the victim is merged again."""
+    first = learners[0]
+    for rank in spares:
+        wait_for_step(learners[rank], heat.kill_step)
+    killed = time.monotonic()
+    for rank, spare in spares.items():
+        learners[rank].kill()
+        learners[rank] = spare
+    time.sleep(max(0.0, killed + heat.down_s - time.monotonic()))
+    advance(list(spares.values()), "loaded")
+    merged = learners[VICTIM].wait_for("merged")["t"]
+    learners[0].wait_for("step", lambda event: event["t"] > merged)
+    ends = sorted(event["t"] for life in {first, learners[0]} for event in steps_of(life))
+    longest = max(later - earlier for earlier, later in pairwise(ends) if later > killed)
+    return {"restarted": len(spares), "longest_step_s": longest, "merged_after_s": merged - killed}
+
+
+def follow(heat: Heat, learner: Process, directory: Path, target: float, began: float) -> list[list[float]]:
+    """Evaluates the weights that learner 0 saves, up to the first ones that reach the target."""
+    curve = []
+    for step in range(heat.save_every, heat.steps + 1, heat.save_every):
+        wait_for_step(learner, step)
+        saved, weights = torch.load(directory / f"weights-{step}.pt")
+        curve.append([round(saved - began, 3), round(EVALUATOR.submit(held_out_loss, weights).result(), 4), step])
+        if curve[-1][1] <= target:
+            break
+    return curve
+
+
+def run(heat: Heat, target: float = -math.inf) -> Record:
     """Returns the heat's settings, each learner's pace, the traffic, and the curve as (seconds, loss, step)."""
     record: Record = {"heat": asdict(heat)}
-    with tempfile.TemporaryDirectory(prefix="diloco-race-") as name:
-        with ExitStack() as stack:
-            star = Star(heat.rate_mbit, stack)
-            server = start_server(heat.contestant, star, stack)
-            learners = [stack.enter_context(start_learner(heat, rank, star, Path(name))) for rank in range(LEARNERS)]
-            advance(learners, "loaded")
-            for learner in learners:
-                pass_on_priority(learner)
-            advance(learners, "connected")
-            record["pace"] = [learner.wait_for("trained", timeout_s=LONGEST_S)["pace"] for learner in learners]
-            if isinstance(server, SyncerProcess):
-                record["rounds"] = round_counts(server.events)
-            record["traffic"] = star.traffic()
-            advance(learners, "trained")
-            learners[0].wait_for("saved")
-        saved = torch.load(Path(name, "weights.pt"))
-    record["curve"] = [[round(seconds, 3), round(held_out_loss(weights), 4), step] for seconds, step, weights in saved]
+    with ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="diloco-race-")))
+        star = Star(heat.rate_mbit, stack)
+        server = start_server(heat, star, stack)
+        learners = [stack.enter_context(start_learner(heat, rank, star, directory)) for rank in range(LEARNERS)]
+        # The spares load now, because importing torch during the heat would make the steps of the others late.
+        spares = {
+            rank: stack.enter_context(start_learner(heat, rank, star, directory, restarted=True))
+            for rank in restarted_ranks(heat)
+        }
+        for process in (*learners, *spares.values()):
+            process.wait_for("loaded", timeout_s=LONGEST_S)
+            pass_on_priority(process)
+        for stage in ("loaded", "built", "connected"):
+            advance(learners, stage)
+        began = learners[0].wait_for("started")["t"]
+        if spares:
+            record["kill"] = kill_and_restart(heat, learners, spares)
+        record["curve"] = follow(heat, learners[0], directory, target, began)
+        if ended := [learner.name for learner in learners if not learner.running]:
+            raise ProcessError(f"{', '.join(ended)} ended during the heat")
+        for learner in learners:
+            learner.wait_for("step")
+        record["pace"] = [steps_of(learner)[-1]["pace"] for learner in learners]
+        record["traffic"] = star.traffic()
+        if isinstance(server, SyncerProcess):
+            record["rounds"] = round_counts(server.events)
     return record

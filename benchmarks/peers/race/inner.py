@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 
-from benchmarks.peers.race.rules import SEED
+from benchmarks.peers.race.rules import SEED, Record
 from benchmarks.quality import task
 
 TASK = task.TASKS["gpt"]
@@ -15,22 +15,32 @@ Weights = dict[str, Tensor]
 class Inner:
     """The step of the study in two halves, because each contestant wraps the model or the optimizer."""
 
-    def __init__(self, rank: int, lr: float) -> None:
-        self.model = task.Model(TASK, SEED)
+    def __init__(self, rank: int, lr: float, seed: int = SEED) -> None:
+        self.model = task.Model(TASK, seed)
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr, betas=(0.9, 0.95), fused=True)
-        self._lr, self._steps = lr, 0
-        self._data, self._generator = task.text(TASK, False), torch.Generator().manual_seed(1000 * SEED + rank)
+        self._lr, self.steps = lr, 0
+        self._data, self._generator = task.text(TASK, False), torch.Generator().manual_seed(1000 * seed + rank)
 
     def batch(self) -> Tensor:
         return task.sample(self._data, task.BATCH, self._generator)
 
     def prepare(self, loss: Tensor, progress: float = 0.0) -> None:
         """Does everything before optimizer.step(). With `progress` at 0 the rate is constant after the warm-up."""
-        self._steps += 1
-        self.optimizer.param_groups[0]["lr"] = self._lr * task.schedule(self._steps, progress)
+        self.steps += 1
+        self.optimizer.param_groups[0]["lr"] = self._lr * task.schedule(self.steps, progress)
         self.model.zero_grad()
         loss.backward()
         nn.utils.clip_grad_norm_(self.model.parameters(), 1.0, foreach=True)
+
+    def state_dict(self) -> Record:
+        position = {"steps": self.steps, "batches": self._generator.get_state()}
+        return {"model": self.model.state_dict(), "optimizer": self.optimizer.state_dict(), **position}
+
+    def load_state_dict(self, state: Record) -> None:
+        self.model.load_state_dict(state["model"])
+        self.optimizer.load_state_dict(state["optimizer"])
+        self.steps = state["steps"]
+        self._generator.set_state(state["batches"])
 
 
 def held_out_loss(weights: Weights) -> float:

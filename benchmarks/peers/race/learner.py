@@ -1,49 +1,68 @@
-"""One learner process of a heat. It reports each stage on stdout and waits for a line on stdin before the next."""
+"""One learner process of a heat. It reports its stages and steps on stdout, and waits on stdin after each stage."""
 
 from __future__ import annotations
 
+import importlib
 import json
 import sys
 import time
-from contextlib import ExitStack
+from pathlib import Path
 
 import torch
 
 from benchmarks.peers.race.contestants import KINDS, Seat
-from benchmarks.peers.race.inner import Inner, Weights
+from benchmarks.peers.race.inner import Inner
 from benchmarks.peers.race.pace import Pace
-from benchmarks.peers.race.rules import Heat, Torchft
+from benchmarks.peers.race.rules import VICTIM, Heat, Torchft
 
 
-def reach(stage: str, **values: object) -> None:
-    print(json.dumps({"event": stage, **values}), flush=True)
+def say(event: str, **values: object) -> None:
+    print(json.dumps({"event": event, "t": time.monotonic(), **values}), flush=True)
+
+
+def reach(stage: str) -> None:
+    say(stage)
     sys.stdin.readline()
 
 
-def train(heat: Heat, seat: Seat, weights_file: str) -> None:
+def train(heat: Heat, seat: Seat, directory: Path) -> None:
+    """Whatever follows a step here is part of the next step's padding, so it costs the contestant no time."""
     torch.set_num_threads(1)
-    inner, pace = Inner(seat.rank, heat.lr), Pace(heat.step_s * heat.slowdown(seat.rank))
-    saved: list[tuple[float, int, Weights]] = []
+    kind, checkpoint = KINDS[heat.contestant], directory / f"checkpoint-{seat.rank}.pt"
+    importlib.import_module(kind.LIBRARY)
+    inner, pace = Inner(seat.rank, heat.lr, heat.seed), Pace(heat.step_s * heat.slowdown(seat.rank))
     reach("loaded")
-    with ExitStack() as stack:
-        contestant = KINDS[heat.contestant](heat, seat, inner, pace, stack)
+    if seat.restarted:
+        inner_state, outer_state, pace = torch.load(checkpoint, weights_only=False)
+        inner.load_state_dict(inner_state)
+        contestant = kind(heat, seat, inner, pace)
+        contestant.load_state_dict(outer_state)
+    else:
+        contestant = kind(heat, seat, inner, pace)
+        reach("built")
+        contestant.connect()
         reach("connected")
-        began = time.monotonic()
-        pace.start()
-        for step in range(1, heat.steps_of(seat.rank) + 1):
-            contestant.step()
-            if seat.rank == 0 and step % heat.save_every == 0:  # The copy is part of the next step's padding.
-                weights = {name: tensor.clone() for name, tensor in contestant.global_weights().items()}
-                saved.append((time.monotonic() - began, step, weights))
-        reach("trained", pace=pace.summary())
-        if seat.rank == 0:
-            torch.save(saved, weights_file)
-        reach("saved")
+    say("started")
+    pace.start()
+    returning = seat.restarted
+    for step in range(inner.steps + 1, heat.steps + 1):
+        contestant.step()
+        if seat.rank == 0 and step % heat.save_every == 0:
+            torch.save((time.monotonic(), contestant.global_weights()), directory / f"weights-{step}.pt")
+        if step == heat.kill_step:
+            torch.save((inner.state_dict(), contestant.state_dict(), pace), checkpoint)
+        say("step", step=step, pace=pace.summary())
+        if step == heat.kill_step and seat.rank == VICTIM:
+            reach("ready for the kill")
+        if returning and contestant.merged():
+            returning = False
+            say("merged")
+    reach("trained")
 
 
 def main() -> None:
     heat, seat = json.loads(sys.argv[1]), json.loads(sys.argv[2])
-    train(Heat(**heat | {"torchft": heat["torchft"] and Torchft(**heat["torchft"])}), Seat(**seat), sys.argv[3])
+    train(Heat(**heat | {"torchft": heat["torchft"] and Torchft(**heat["torchft"])}), Seat(**seat), Path(sys.argv[3]))
 
 
 if __name__ == "__main__":

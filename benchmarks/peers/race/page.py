@@ -5,10 +5,9 @@ from __future__ import annotations
 import textwrap
 from collections.abc import Iterable, Sequence
 
-from benchmarks.peers.compare import TORCHFT_RELEASE
 from benchmarks.peers.race import pace, rules, search, standings
-from benchmarks.peers.race.rules import CONTESTANTS, SLOWDOWNS, Record
-from benchmarks.peers.race.standings import NAMES, title
+from benchmarks.peers.race.rules import CONTESTANTS, SCENARIOS, SLOWDOWNS, Record
+from benchmarks.peers.race.standings import NAMES, TITLES, spread
 
 
 def table(heading: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
@@ -21,54 +20,100 @@ def prose(text: str) -> str:
     )
 
 
-def recorded(results: Record) -> list[tuple[str, str, Record]]:
-    heats = results["heats"]
-    return [(s, name, heats[s][name]) for s in SLOWDOWNS for name in CONTESTANTS if name in heats[s]]
+def recorded(results: Record) -> list[tuple[str, str, list[Record]]]:
+    """Each scenario and contestant that has heats, with those of all seeds."""
+    cells = ((s, name, standings.heats(results, s, name)) for s in SCENARIOS for name in CONTESTANTS)
+    return [(scenario, name, list(heats.values())) for scenario, name, heats in cells if heats]
 
 
 def times(results: Record) -> str:
-    rows = []
-    for scenario, name, record in recorded(results):
-        seconds, steps = (read(record, results["target"]) for read in (standings.seconds, standings.steps))
-        rows.append(
-            [
-                title(scenario),
-                NAMES[name],
-                f"not within {record['curve'][-1][0]:.0f} s" if seconds is None else f"{seconds:.1f} s",
-                "" if name == "ours" else standings.ratio(results, scenario, name),
-                "-" if steps is None else f"{steps:.0f}",
-                f"{100 * record['pace'][0]['blocked_share']:.1f} %",
-            ]
-        )
-    return table(["Scenario", "Contestant", "Time to the target", "Over diloco's time", "Steps", "Blocked"], rows)
+    rows = [
+        [
+            TITLES[scenario],
+            NAMES[name],
+            spread([standings.seconds(one) or f"not within {one['curve'][-1][0]:.0f} s" for one in heats], 1, " s"),
+            "" if name == "ours" else standings.ratio(results, scenario, name),
+            spread([standings.steps(one) or "-" for one in heats], 0),
+            spread([100 * one["pace"][0]["blocked_share"] for one in heats], 1, " %"),
+            ", ".join(str(one["seed"]) for one in heats),
+        ]
+        for scenario, name, heats in recorded(results)
+    ]
+    heading = ["Scenario", "Contestant", "Time to the target", "Over diloco's time", "Steps", "Blocked", "Seeds"]
+    return table(heading, rows)
+
+
+def kills(results: Record) -> str:
+    rows = [
+        [
+            NAMES[name],
+            heats[0]["kill"]["restarted"],
+            *(spread([one["kill"][key] for one in heats], 2, " s") for key in ("longest_step_s", "merged_after_s")),
+        ]
+        for scenario, name, heats in recorded(results)
+        if scenario == "kill"
+    ]
+    heading = [
+        "Contestant",
+        "Learners restarted",
+        "Longest step of learner 0",
+        "From the kill to the victim's next merge",
+    ]
+    return table(heading, rows) if rows else "No heat with a kill is recorded."
 
 
 def conditions(results: Record) -> str:
     rows = []
-    for scenario, name, record in recorded(results):
-        paces, rounds = record["pace"], record.get("rounds")
+    for scenario, name, heats in recorded(results):
+        paces = [learner for one in heats for learner in one["pace"]]
+        complete, merged = (sum(one.get("rounds", {}).get(key, 0) for one in heats) for key in ("complete", "merged"))
         rows.append(
             [
-                title(scenario),
+                TITLES[scenario],
                 NAMES[name],
-                ", ".join(f"{1e3 * one['step_s']:.1f}" for one in paces),
+                f"{100 * max(abs(one['step_s'] / one['nominal_step_s'] - 1) for one in paces):.2f} %",
                 f"{100 * max(one['late_share'] for one in paces):.1f} %",
-                f"{record['traffic']['sent'] / paces[0]['steps'] / 1e3:.1f} kB",
-                record["traffic"]["drops"],
-                f"{rounds['complete']} of {rounds['merged']}" if rounds else "",
-                record["commit"][:7],
+                spread([one["traffic"]["sent"] / one["pace"][0]["steps"] / 1e3 for one in heats], 1, " kB"),
+                sum(one["traffic"]["drops"] for one in heats),
+                f"{complete} of {merged}" if merged else "",
+                ", ".join(dict.fromkeys(one["commit"][:7] for one in heats)),
             ]
         )
-    heading = ["Scenario", "Contestant", "Compute per step (ms)", "Late steps", "Sent per step", "Dropped packets"]
-    return table([*heading, "Complete rounds", "Commit"], rows)
+    heading = ["Scenario", "Contestant", "Compute time off by", "Late steps", "Sent per step", "Dropped packets"]
+    return table([*heading, "Complete rounds", "Commits"], rows)
 
 
-def hardware(results: Record) -> str:
+def coverage(results: Record) -> str:
+    heats = [one for _, _, some in recorded(results) for one in some]
     machines = {
-        f"{one['machine']['cpu']}, {one['machine']['cores']} cores, torch {one['software']['torch']}"
-        for _, _, one in recorded(results)
+        f"{one['machine']['cpu']}, {one['machine']['cores']} cores, torch {one['software']['torch']}" for one in heats
     }
-    return "; ".join(sorted(machines))
+    where = f", measured on {'; '.join(sorted(machines))}" if machines else ""
+    return f"This page has {len(heats)} of the {len(rules.SEEDS) * len(SCENARIOS) * len(CONTESTANTS)} heats{where}."
+
+
+def codec(results: Record) -> str:
+    """Records of the first schema were made with bf16."""
+    schemas = [one["schema"] for _, name, heats in recorded(results) if name == "ours" for one in heats]
+    if count := schemas.count("diloco.race.1"):
+        return f"In {count} of its {len(schemas)} heats, both directions carry bf16 in place of the preset's codec."
+    return "The preset is unchanged, so it uses its own codec, whereas the rivals send 16 or 32 bits per value."
+
+
+def kill_method() -> str:
+    rule = f"""After step {rules.KILL_STEP}, every learner writes a checkpoint at no cost, and the last learner gets
+        SIGKILL. A new process, which has already imported its libraries, loads that checkpoint {rules.DOWN_S:g} s later
+        and connects. This is the best moment for the rivals, because they have just completed a sync, so no step is
+        lost and no all-reduce waits for its timeout."""
+    items = [
+        "**diloco** trains on with the other learners. The new one gets the global weights from the syncer.",
+        f"""**torchft** waits for its heartbeat timeout, which is lowered from 5 s to
+        {rules.TORCHFT_HEARTBEAT_TIMEOUT_S} s, and then trains on with the other learners. The new one gets the weights
+        and the outer momentum from a peer, and the next all-reduce waits for that.""",
+        """**DDP and DiLoCo by hand** cannot go on without a rank. The race therefore ends all learners at once and
+        restarts them from their checkpoints, as torchrun would. Blocked leaves out the time until they are back.""",
+    ]
+    return prose(rule) + "\n\n" + "\n".join(prose(f"- {item}") for item in items)
 
 
 def method(results: Record) -> str:
@@ -79,7 +124,8 @@ def method(results: Record) -> str:
         every contestant.""",
         f"""**Schedule and target.** The learning rate is constant after the warm-up for all contestants, so none has to
         know the length of its run. The target is the held-out loss of data-parallel training after
-        {rules.REFERENCE_STEPS} steps at its best learning rate. It is computed before the race.""",
+        {rules.REFERENCE_STEPS} steps at its best learning rate.
+        Each seed has its own initial weights, batches and target.""",
         f"""**Links.** Each learner is a process in a network namespace of its own. Its link to a hub carries
         {results["rate_mbit"]} Mbit/s in each direction, without added latency. The rate comes from a short DDP run, and
         is chosen so that DDP communicates {100 * rules.COMMUNICATION_SHARE:.0f} % of the time. The hub routes between
@@ -89,15 +135,17 @@ def method(results: Record) -> str:
         an accelerator. The straggler's step takes {SLOWDOWNS["straggler"]} times as long. Communication, merging and
         the outer step take their real time.""",
         """**Clock.** The clock starts when all learners are connected and have the initial weights. Learner 0 copies
-        the global weights that it holds every few steps, and the copies are evaluated after the run. The time
-        to the target is the first crossing, interpolated linearly.""",
+        the global weights that it holds every few steps, and another process evaluates the copies.
+        The time to the target is the first crossing, interpolated linearly.""",
         f"""**diloco** runs with `preset = {rules.PRESET}` and the task's default learning rate of {rules.DEFAULT_LR}.
-        Both directions carry {rules.WIRE} in place of the preset's int4. The preset was tuned on this task.""",
+        {codec(results)} The preset was tuned on this task.""",
         """**DDP** runs over Gloo with `bf16_compress_hook`. The model fills less than one bucket, so the all-reduce
         does not overlap with the backward pass. A perfect overlap would save less than the compute time.""",
-        f"""**torchft** is `{TORCHFT_RELEASE}` over Gloo, with bucketed all-reduces and the best settings of the search
-        below for each scenario. It sends f32, because its quantized all-reduce needs Triton and an
-        accelerator.""",
+        """**DiLoCo by hand** is [a short loop](../../benchmarks/peers/by_hand.py) over Gloo, with one blocking
+        all-reduce in bf16 for each sync.""",
+        f"""**torchft** is `{rules.TORCHFT_RELEASE}` over Gloo, with bucketed all-reduces and the best settings of
+        the search below for each scenario. It sends f32, because its quantized all-reduce needs Triton
+        and an accelerator.""",
     ]
     return "\n".join(prose(f"- {item}") for item in items)
 
@@ -115,30 +163,40 @@ def ddp_search(found: Record) -> str:
 
 def torchft_search(trials: list[Record]) -> str:
     keys = ("lr", "outer_lr", "momentum", "sync_every", "fragments", "delay", "alpha")
-    best = {scenario: search.best_trial(trials, scenario)["settings"] for scenario in SLOWDOWNS}
-    heading = ["Scenario", "Inner rate", "Outer rate", "Momentum", "`sync_every`", "Fragments", "Delay", "Alpha"]
-    return table(heading, ([title(scenario), *(found[key] for key in keys)] for scenario, found in best.items()))
+    rows = []
+    for name in ("torchft", "by_hand"):
+        for scenario in SLOWDOWNS:
+            best = search.best_trial(search.trials_for(name, trials), scenario)["settings"]
+            rows.append([NAMES[name], TITLES[scenario], *(best[key] for key in keys)])
+    heading = ["Inner rate", "Outer rate", "Momentum", "`sync_every`", "Fragments", "Delay", "Alpha"]
+    return table(["Contestant", "Scenario", *heading], rows)
 
 
 def write(results: Record, picture: str) -> str:
+    targets = ", ".join(f"{race['target']:.3f} for seed {seed}" for seed, race in standings.by_seed(results).items())
     blocks = [
         "<!-- Written by benchmarks/peers/race/page.py. -->",
         "# The race: wall time to a fixed loss over slow links",
         prose(
-            f"""This package, torchft's DiLoCo and DDP train the same model in real processes over rate-limited links,
-            to a held-out loss of {results["target"]:.3f}. The model is tiny and the links are scaled down with it. Each
-            figure is one run with one seed. The machine: {hardware(results)}."""
+            f"""This package, torchft's DiLoCo, DiLoCo by hand and DDP train the same model in real processes over
+            rate-limited links, to a held-out loss of {targets}. The model is tiny and the links are scaled down with
+            it. A heat is one run of one contestant in one scenario with one seed. {coverage(results)}"""
         ),
         f"![Held-out loss against wall time]({picture})",
         times(results),
         prose(
-            """Steps and Blocked are those of learner 0, which is never the straggler. Blocked is the share of its wall
-            time that it spends communicating or waiting for other learners instead of computing."""
+            """A figure of several seeds is their median, with the range in parentheses. Ratios compare heats of the
+            same seed. Steps and Blocked are those of learner 0, which is never the straggler. Blocked is the share of
+            its wall time that it spends communicating or waiting for other learners instead of computing."""
         ),
+        "## The kill",
+        kill_method(),
+        kills(results),
         "## Commands",
         "The race needs root, for the network namespaces.",
         "```sh\n"
-        "make race                       # Runs all contestants in both scenarios.\n"
+        "make race                       # Discards the recorded heats, and runs all of them.\n"
+        'make race ARGS="--resume"       # Runs the heats that are missing or were refused.\n'
         'make race ARGS="--only ours"    # Repeats one contestant with the same target and link.\n'
         'make race ARGS="--report"       # Writes this page and the plot from race.json.\n'
         'make race ARGS="--search"       # Searches the rivals\' settings again, and then races.\n'
@@ -147,14 +205,15 @@ def write(results: Record, picture: str) -> str:
         method(results),
         "## Measured conditions",
         prose(
-            f"""A heat is one run of one contestant. DDP's two heats run side by side. A heat is refused if a
+            f"""Only DDP's heats run side by side. A heat is refused if a
             learner's mean compute time is off by more than {100 * pace.MOST_MEAN_ERROR:.0f} %, or if more than
             {100 * pace.MOST_LATE_SHARE:.0f} % of its steps are late, which means {pace.LATE} times their nominal time.
+            The table gives the worst learner for both.
             Sent bytes are those of learner 0, with all headers. A complete round has contributions of all learners."""
         ),
         conditions(results),
         "## The rivals' settings",
-        "Both searches simulate the rival's arithmetic in one process, with the seed and the batches of the race.",
+        f"Both searches simulate the rival's arithmetic in one process, with the batches of seed {rules.SEED}.",
         ddp_search(results["search"]["ddp"]),
         prose(
             f"""torchft's settings come from a coordinate search, whose {len(results["search"]["torchft"])} trials are
@@ -162,7 +221,9 @@ def write(results: Record, picture: str) -> str:
             Alpha is `fragment_update_alpha`. The search predicts the time to the target from the steps and from the
             part of each transfer that the delay does not hide, and the settings with the shortest time race.
             A trial stops when it can no longer be the best in either scenario.
-            A wider search may find settings that are somewhat better."""
+            A wider search may find settings that are somewhat better. DiLoCo by hand takes the best of the
+            {len(search.trials_for("by_hand", results["search"]["torchft"]))} trials with one fragment and no delay, so
+            it is tuned less than torchft. The kill uses the settings for equal learners."""
         ),
         torchft_search(results["search"]["torchft"]),
     ]

@@ -1,14 +1,14 @@
-"""Held-out loss against wall time, with one panel for each scenario."""
+"""Held-out loss against wall time for the first seed, with one panel for each scenario."""
 
 from __future__ import annotations
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from benchmarks.peers.race.rules import CONTESTANTS, LEARNERS, SLOWDOWNS, Record
-from benchmarks.peers.race.standings import NAMES, seconds, title
+from benchmarks.peers.race.rules import CONTESTANTS, LEARNERS, SCENARIOS, SEED, Record
+from benchmarks.peers.race.standings import NAMES, TITLES, seconds
 
-COLOURS = {"ours": "#0072B2", "torchft": "#D55E00", "ddp": "#555555"}
+COLOURS = {"ours": "#0072B2", "torchft": "#D55E00", "by_hand": "#009E73", "ddp": "#555555"}
 
 
 def panel(axes: Axes, heats: Record, target: float) -> None:
@@ -23,7 +23,7 @@ def panel(axes: Axes, heats: Record, target: float) -> None:
     )
     for name in (name for name in CONTESTANTS if name in heats):
         times, losses, _ = zip(*heats[name]["curve"], strict=True)
-        reached = seconds(heats[name], target)
+        reached = seconds(heats[name] | {"target": target})
         label = f"{NAMES[name]}: " + ("not reached" if reached is None else f"{reached:.0f} s")
         axes.plot(times, losses, color=COLOURS[name], linewidth=2.2 if name == "ours" else 1.6, label=label)
         if reached is not None:
@@ -37,15 +37,16 @@ def panel(axes: Axes, heats: Record, target: float) -> None:
 
 def draw(results: Record) -> Figure:
     figure = Figure(figsize=(10, 4), layout="constrained")
-    panels = figure.subplots(1, len(SLOWDOWNS), sharex=True, sharey=True)
-    for axes, scenario in zip(panels, SLOWDOWNS, strict=True):
-        panel(axes, results["heats"][scenario], results["target"])
-        axes.set_title(title(scenario))
+    scenarios = [scenario for scenario in SCENARIOS if results["heats"].get(scenario)] or list(SCENARIOS)
+    (panels,) = figure.subplots(1, len(scenarios), sharex=True, sharey=True, squeeze=False)
+    for axes, scenario in zip(panels, scenarios, strict=True):
+        panel(axes, results["heats"].get(scenario, {}), results["target"])
+        axes.set_title(TITLES[scenario])
     panels[0].set(ylabel="Held-out loss", xlim=(0, None), ylim=(results["target"] - 0.2, results["target"] + 0.7))
     heading = (
         f"{LEARNERS} learners, {results['parameters'] / 1e3:.0f} k parameters, {results['rate_mbit']} Mbit/s links"
     )
-    if ddp := results["heats"]["equal"].get("ddp"):
+    if ddp := results["heats"].get("equal", {}).get("ddp"):
         heading += f", on which DDP communicates {100 * ddp['pace'][0]['blocked_share']:.0f} % of the time"
-    figure.suptitle(heading)
+    figure.suptitle(f"Seed {SEED}: {heading}")
     return figure

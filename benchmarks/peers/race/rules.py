@@ -3,17 +3,28 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
+ROOT = Path(__file__).resolve().parents[3]
+TORCHFT = ROOT / "build" / "peers" / "bin"
+TORCHFT_RELEASE = "torchft-nightly 2026.10.26"  # as setup.sh installs it
+TORCHFT_HEARTBEAT_TIMEOUT_S = 2  # with a kill. A heartbeat may wait for half of that in the queue of a link.
+
 LEARNERS = 4
-SEED = 0
+VICTIM = LEARNERS - 1  # the rank that is slowed down or killed
+SEED = 0  # of the search and the plot
+SEEDS = (SEED, 1, 2)
 COMMUNICATION_SHARE = 0.9  # of DDP's wall time with equal learners
 REFERENCE_STEPS = 600  # The target is DDP's loss after this many steps.
+MOST_STEPS = 4 * REFERENCE_STEPS
 STEP_S = 0.07
-SLOWDOWNS = {"equal": 1, "straggler": 2}  # by scenario: the last learner's step time over that of the others
-CONTESTANTS = ("ours", "torchft", "ddp")
+KILL_STEP = 192  # Every interval that the search tries divides it, so each rival has just completed a sync.
+DOWN_S = 5.0  # from the kill until the new process begins to connect
+SLOWDOWNS = {"equal": 1, "straggler": 2}  # the victim's step time over that of the others
+SCENARIOS = {"equal": "equal", "straggler": "straggler", "kill": "equal"}  # with their keys in SLOWDOWNS
+CONTESTANTS = ("ours", "torchft", "by_hand", "ddp")
 PRESET = "pretrain"
-WIRE = "bf16"  # as DDP has it
 DEFAULT_LR = 6e-3  # The task's default, which this package runs with.
 Record = dict[str, Any]  # a part of the JSON file of results
 
@@ -38,15 +49,18 @@ class Heat:
     contestant: str
     scenario: str
     rate_mbit: float
-    steps: int  # of learner 0, which is never the straggler
+    steps: int  # The heat ends after this step of learner 0, unless it reaches its target earlier.
     lr: float = DEFAULT_LR
-    torchft: Torchft | None = None
+    torchft: Torchft | None = None  # also for the loop by hand, which is the case of one fragment and no delay
     step_s: float = STEP_S
     save_every: int = 16  # steps of learner 0 between two saved copies of the global weights
+    seed: int = SEED
+    kill_step: int | None = None
+    down_s: float = DOWN_S
+
+    @property
+    def fewest_learners(self) -> int:
+        return LEARNERS - 1 if self.kill_step else LEARNERS
 
     def slowdown(self, rank: int) -> int:
-        return SLOWDOWNS[self.scenario] if rank == LEARNERS - 1 else 1
-
-    def steps_of(self, rank: int) -> int:
-        """Only this package lets a straggler make fewer steps than the other learners."""
-        return self.steps // self.slowdown(rank) if self.contestant == "ours" else self.steps
+        return SLOWDOWNS[SCENARIOS[self.scenario]] if rank == VICTIM else 1

@@ -8,7 +8,7 @@ from dataclasses import asdict, replace
 
 from benchmarks.peers.race.curves import time_to_target
 from benchmarks.peers.race.inner import held_out_loss
-from benchmarks.peers.race.rules import REFERENCE_STEPS, SLOWDOWNS, Record, Torchft
+from benchmarks.peers.race.rules import MOST_STEPS, REFERENCE_STEPS, SLOWDOWNS, Record, Torchft
 from benchmarks.peers.race.simulation import (
     F32_ALL_REDUCE_STEPS,
     ddp_loss,
@@ -17,7 +17,6 @@ from benchmarks.peers.race.simulation import (
 )
 
 RATES = (3e-3, 4.5e-3, 6e-3, 9e-3, 12e-3)
-MOST_STEPS = 4 * REFERENCE_STEPS
 
 
 def search_ddp() -> Record:
@@ -37,6 +36,12 @@ def cost(trial: Record, scenario: str) -> float:
 
 def best_trial(trials: list[Record], scenario: str) -> Record:
     return min(trials, key=lambda trial: (cost(trial, scenario), trial["loss"]))
+
+
+def trials_for(contestant: str, trials: list[Record]) -> list[Record]:
+    """The loop by hand has torchft's arithmetic with one fragment, no delay and no mixing."""
+    plain = {"fragments": 1, "delay": 0, "alpha": 0.0}
+    return [trial for trial in trials if contestant == "torchft" or plain.items() <= trial["settings"].items()]
 
 
 def run_trial(settings: Torchft, target: float, earlier: list[Record]) -> Record:

@@ -8,15 +8,15 @@ from collections.abc import Iterator
 import torch
 
 from benchmarks.peers.race.inner import Inner, Weights, fragment_names, held_out_loss, outer_optimizer
-from benchmarks.peers.race.rules import COMMUNICATION_SHARE, LEARNERS, Torchft
+from benchmarks.peers.race.rules import COMMUNICATION_SHARE, LEARNERS, SEED, Torchft
 
 # torchft reduces f32, twice the bytes of DDP's bf16 all-reduce, whose duration the link rate is chosen to fix.
 F32_ALL_REDUCE_STEPS = 2 * COMMUNICATION_SHARE / (1 - COMMUNICATION_SHARE)
 
 
-def ddp_loss(lr: float, steps: int, decay: bool = False) -> float:
+def ddp_loss(lr: float, steps: int, decay: bool = False, seed: int = SEED) -> float:
     """The held-out loss after `steps`. With `decay` the rate follows the task's cosine, which ends at that step."""
-    learners = [Inner(rank, lr) for rank in range(LEARNERS)]
+    learners = [Inner(rank, lr, seed) for rank in range(LEARNERS)]
     first = learners[0]
     for step in range(steps):
         first.prepare(first.model(torch.cat([one.batch() for one in learners])), step / steps if decay else 0.0)
