@@ -26,6 +26,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from diloco._tools.chaos.invariants import LOSS_TOLERANCE
 from diloco._tools.chaos.report import text as chaos_text
@@ -106,6 +107,15 @@ def call(*command: str | Path, soak: bool = True) -> int:
         return 124
 
 
+def run(*words: str, file: Path | None = None, more: tuple[str | Path, ...] = ()) -> tuple[int, Row, Any]:
+    """Runs `diloco ...` or a script. Returns its status, a row named after `words`, and its JSON `file` or {}."""
+    python = [sys.executable, "-m"] if words[0] == "diloco" else [sys.executable]
+    began = time.monotonic()
+    status = call(*python, *words, *more, *(("--json", file) if file else ()), soak=False)
+    row = Row(" ".join(words), time.monotonic() - began, f"exit status {status}" if status else "passed")
+    return status, row, json.loads(file.read_text()) if file and file.exists() else {}
+
+
 def cpp(folder: Path) -> Part:
     """All of them run, which takes little more than those with a soak size alone; a share on each core."""
     cores = os.cpu_count() or 1
@@ -132,70 +142,51 @@ def python(folder: Path, *files: str) -> Part:
 
 def margin(folder: Path, seeds: int = MARGIN_SEEDS, *options: str) -> Part:
     """`diloco demo --margin-seeds`: fails if the margin over training alone is too small for its spread."""
-    words = ["demo", "--margin-seeds", str(seeds), *options]
-    file = folder / "margin.json"
-    began = time.monotonic()
-    status = call(sys.executable, "-m", "diloco", *words, "--plain", "--json", file, soak=False)
-    values = json.loads(file.read_text()) if file.exists() else {}
-    measured = {name: f"{values[name]:.4g}" for name in ("margin", "spread", "ratio") if name in values}
-    result = "passed" if status == 0 else f"exit status {status}"
-    row = Row(" ".join(["diloco", *words]), time.monotonic() - began, result, measured)
+    words = ["diloco", "demo", "--margin-seeds", str(seeds), *options]
+    status, row, values = run(*words, file=folder / "margin.json", more=("--plain",))
+    row.measured = {name: f"{values[name]:.4g}" for name in ("margin", "spread", "ratio") if name in values}
     return Part("margin", [row], status)
 
 
 def evidence(folder: Path, *options: str) -> Part:
     """`diloco evidence`: writes the whole page. Verdicts are findings and fail nothing; a starved learner does."""
-    words = ["evidence", "--write", *options]
-    began = time.monotonic()
-    status = call(sys.executable, "-m", "diloco", *words, soak=False)
+    status, row, _ = run("diloco", "evidence", "--write", *options)
     file = ROOT / "docs" / "results" / "evidence.json"
     verdicts: dict[str, int] = {}
     for table in json.loads(file.read_text())["tables"] if status in (0, 1) and file.exists() else []:
         for claim in table["claims"]:
             name = claim["verdict"] + (" (fitted)" if claim.get("fitted") else "")
             verdicts[name] = verdicts.get(name, 0) + 1
-    measured = {name: str(count) for name, count in sorted(verdicts.items())}
-    result = "passed" if status == 0 else f"exit status {status}"
-    row = Row(" ".join(["diloco", *words]), time.monotonic() - began, result, measured)
+    row.measured = {name: str(count) for name, count in sorted(verdicts.items())}
     return Part("evidence", [row], status)
 
 
 def links(folder: Path, *options: str) -> Part:
     """`benchmarks/python/link_throughput.py`: long links, with and without loss, over 1, 4 and 16 lanes."""
-    script, file = ROOT / "benchmarks" / "python" / "link_throughput.py", folder / "links.json"
-    began = time.monotonic()
-    status = call(sys.executable, script, "--json", file, *options, soak=False)
+    status, whole, cells = run("benchmarks/python/link_throughput.py", *options, file=folder / "links.json")
     rows = []
-    for found in json.loads(file.read_text()) if file.exists() else []:
+    for found in cells:
         cell = found["cell"]
         link = f"{cell['round_trip_ms']:g} ms, {cell['mbit']:g} Mbit/s, {cell['loss_percent']:g} % loss"
         measured = {name: f"{found[name]:.4g}" for name in found if name not in ("cell", "never_blocked")}
         result = "passed" if found["never_blocked"] else "training was blocked"
-        rows.append(Row(f"{link}, lanes {cell['lanes']}", 0.0, result, measured))
-    seconds = (time.monotonic() - began) / max(1, len(rows))
-    for row in rows:
-        row.seconds = seconds
+        rows.append(Row(f"{link}, lanes {cell['lanes']}", whole.seconds / len(cells), result, measured))
     return Part("links", rows, status)
 
 
 def mutations(folder: Path) -> Part:
     """`tools/mutations.py`: every one of them."""
-    began = time.monotonic()
-    status = call(sys.executable, ROOT / "tools" / "mutations.py", soak=False)
-    result = "passed" if status == 0 else f"exit status {status}"
-    return Part("mutations", [Row("tools/mutations.py", time.monotonic() - began, result)], status)
+    status, row, _ = run("tools/mutations.py")
+    return Part("mutations", [row], status)
 
 
 def fleet(folder: Path) -> Part:
     """`diloco bench fleet`: up to 200 light learners against a real syncer; fails if a goal is missed."""
-    file = folder / "fleet.json"
-    began = time.monotonic()
-    status = call(sys.executable, "-m", "diloco", "bench", "fleet", "--json", file, soak=False)
-    values = json.loads(file.read_text()) if file.exists() else {"results": [], "cells": []}
+    status, whole, values = run("diloco", "bench", "fleet", file=folder / "fleet.json")
     rows = [
         Row(
             f"diloco bench fleet: {row['name']}",
-            time.monotonic() - began,
+            whole.seconds,
             "passed" if row["reached"] else "missed its goal",
             {
                 row["unit"]: f"{row['value']:.4g}",
@@ -203,9 +194,9 @@ def fleet(folder: Path) -> Part:
                 "goal": f"{row['op']} {row['goal']:g}",
             },
         )
-        for row in values["results"]
+        for row in values.get("results", [])
     ]
-    for cell in values["cells"]:
+    for cell in values.get("cells", []):
         name = f"{cell['learners']} learners, {cell['parameters'] / 1e6:.3g} M parameters"
         numbers = {key: f"{value:.4g}" for key, value in cell.items() if isinstance(value, float)}
         measured = numbers or {"needs_bytes": str(cell["needed_bytes"])}
@@ -217,12 +208,9 @@ def fleet(folder: Path) -> Part:
 
 def donor(folder: Path) -> Part:
     """`benchmarks/python/donor_cost.py`: fails if giving moments blocks a step a tenth longer than staging does."""
-    script, file = "benchmarks/python/donor_cost.py", folder / "donor.json"
-    began = time.monotonic()
-    status = call(sys.executable, script, "--json", file, soak=False)
-    measured = {name: f"{ms:.3g}" for name, ms in (json.loads(file.read_text()) if file.exists() else {}).items()}
-    result = "passed" if status == 0 else f"exit status {status}"
-    return Part("donor", [Row(script, time.monotonic() - began, result, measured)], status)
+    status, row, values = run("benchmarks/python/donor_cost.py", file=folder / "donor.json")
+    row.measured = {name: f"{ms:.3g}" for name, ms in values.items()}
+    return Part("donor", [row], status)
 
 
 def fuzz(folder: Path, *names: str) -> Part:
@@ -238,25 +226,22 @@ def fuzz(folder: Path, *names: str) -> Part:
 def chaos(folder: Path) -> Part:
     """`diloco chaos`: fails on a violation, too few kills of a kind, too much time, or too low a loss."""
     words = ["chaos", "--kills", str(CHAOS_AT_LEAST["kills"]), "--seed", "0"]
-    name, file, kept = " ".join(["diloco", *words]), folder / "chaos.json", REPORTS / "chaos.json"
-    began = time.monotonic()
-    files = ["--json", file, "--picture", kept.with_suffix(".png")]
-    status = call(sys.executable, "-m", "diloco", *words, *files, soak=False)
-    seconds = time.monotonic() - began
-    if not file.exists():
-        return Part("chaos", [Row(name, seconds, f"exit status {status}")], status)
+    file, kept = folder / "chaos.json", REPORTS / "chaos.json"
+    status, row, written = run("diloco", *words, file=file, more=("--picture", kept.with_suffix(".png")))
+    if not written:
+        return Part("chaos", [Row(row.name, row.seconds, f"exit status {status}")], status)
     values = json.loads(file.read_text(), object_hook=nan_for_null)
     kept.write_text(file.read_text())
     where = f"commit {commit()}, {values['machine']['cpu']}, {values['machine']['cores']} cores"
-    kept.with_suffix(".txt").write_text(f"$ {name}\n{where}\n\n{chaos_text(values)}\n")
+    kept.with_suffix(".txt").write_text(f"$ {row.name}\n{where}\n\n{chaos_text(values)}\n")
     missed = sorted({f"{one['invariant']} violated" for one in values["violations"]})
     missed += [f"{key} below {least}" for key, least in CHAOS_AT_LEAST.items() if values[key] < least]
-    missed += [f"more than {CHAOS_LIMIT_S} s"] if seconds > CHAOS_LIMIT_S else []
+    missed += [f"more than {CHAOS_LIMIT_S} s"] if row.seconds > CHAOS_LIMIT_S else []
     if values["loss"]["end"] < (1 - LOSS_TOLERANCE) * values["loss"]["undisturbed"]:
         missed.append("loss too far below the reference")
     measured = {key: f"{values[key]:.4g}" for key in (*CHAOS_AT_LEAST, "goodput")}
     measured |= {f"loss {key}": f"{value:.4f}" for key, value in values["loss"].items()}
-    return Part("chaos", [Row(name, seconds, ", ".join(missed) or "passed", measured)], status)
+    return Part("chaos", [Row(row.name, row.seconds, ", ".join(missed) or "passed", measured)], status)
 
 
 def nan_for_null(values: dict[str, object]) -> dict[str, object]:
