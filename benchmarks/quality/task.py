@@ -14,6 +14,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from diloco._tools.workload.transformer import Block, Shape, Transformer, attention
+
 VOCABULARY, CONTEXT, HEADS = 128, 48, 2
 BATCH = 8  # sequences in one step of one learner
 TOKENS = BATCH * CONTEXT
@@ -39,34 +41,11 @@ def torch_headers() -> list[bytes]:
     return torch_files("include/c10/**/*.h", "include/ATen/core/**/*.h", "include/torch/csrc/jit/**/*.h")
 
 
-def attention(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
-    return F.scaled_dot_product_attention(q, k, v, is_causal=True).transpose(1, 2).flatten(2)
-
-
 def linear(inputs: int, outputs: int) -> nn.Linear:
     return nn.Linear(inputs, outputs, bias=False)
 
 
-class GptBlock(nn.Module):
-    def __init__(self, width: int) -> None:
-        super().__init__()
-        self.norm1, self.norm2 = nn.LayerNorm(width, bias=False), nn.LayerNorm(width, bias=False)
-        self.qkv, self.out = linear(width, 3 * width), linear(width, width)
-        self.add_feed_forward(width)
-
-    def add_feed_forward(self, width: int) -> None:
-        self.up, self.down = linear(width, 3 * width), linear(3 * width, width)
-
-    def feed_forward(self, x: Tensor) -> Tensor:
-        return self.down(self.up(x).relu())
-
-    def forward(self, x: Tensor) -> Tensor:
-        heads = self.qkv(self.norm1(x)).unflatten(-1, (3, HEADS, -1)).permute(2, 0, 3, 1, 4)
-        x = x + self.out(attention(*heads))
-        return x + self.feed_forward(self.norm2(x))
-
-
-class ExpertsBlock(GptBlock):
+class ExpertsBlock(Block):
     """Each token goes to two of four experts, whose weights are stacked. At this size it is fastest to run all four."""
 
     EXPERTS, CHOSEN = 4, 2
@@ -89,8 +68,9 @@ class ExpertsBlock(GptBlock):
 class LlamaBlock(nn.Module):
     """RMSNorm, rotary positions, separate projections and SwiGLU."""
 
-    def __init__(self, width: int) -> None:
+    def __init__(self, shape: Shape) -> None:
         super().__init__()
+        width = shape.width
         self.norm1, self.norm2 = nn.RMSNorm(width), nn.RMSNorm(width)
         self.q_proj, self.k_proj, self.v_proj, self.o_proj = (linear(width, width) for _ in range(4))
         self.gate_proj, self.up_proj = linear(width, 2 * width), linear(width, 2 * width)
@@ -116,39 +96,40 @@ class LlamaBlock(nn.Module):
 class Task:
     description: str
     files: Callable[[], list[bytes]]
-    block: Callable[[int], nn.Module]
+    block: Callable[[Shape], nn.Module]
     width: int
     depth: int
     vocabulary: int = VOCABULARY  # a larger one is made of subwords
 
 
 TASKS = {
-    "gpt": Task("GPT-style, on the sources of Python's standard library", python_sources, GptBlock, 48, 3),
+    "gpt": Task("GPT-style, on the sources of Python's standard library", python_sources, Block, 48, 3),
     "llama": Task("Llama-style, on torch's docstrings", torch_docstrings, LlamaBlock, 64, 2),
     "experts": Task("mixture of experts, on torch's C++ headers", torch_headers, ExpertsBlock, 40, 2),
 }
 
 
-class Model(nn.Module):
+class Model(Transformer):
     """Called with sequences of CONTEXT + 1 bytes, it returns the mean loss of predicting each next byte."""
 
     def __init__(self, task: Task, seed: int) -> None:
-        super().__init__()
         torch.manual_seed(seed)
-        rotary = task.block is LlamaBlock
-        self.embed = nn.Embedding(task.vocabulary, task.width)
-        self.wpe = None if rotary else nn.Embedding(CONTEXT, task.width)
-        self.blocks = nn.Sequential(*(task.block(task.width) for _ in range(task.depth)))
-        self.norm = nn.RMSNorm(task.width) if rotary else nn.LayerNorm(task.width, bias=False)
-        self.lm_head = linear(task.width, task.vocabulary)
+        self.rotary = task.block is LlamaBlock
+        shape = Shape(task.vocabulary, CONTEXT, task.width, task.depth, HEADS, expansion=3, bias=False)
+        super().__init__(shape, task.block)
+        if self.rotary:
+            self.norm = nn.RMSNorm(task.width)
         for table in filter(None, (self.embed, self.wpe)):
             nn.init.normal_(table.weight, std=0.1)
 
+    def add_positions(self, shape: Shape) -> None:
+        self.wpe = None if self.rotary else nn.Embedding(shape.context, shape.width)
+
+    def with_positions(self, x: Tensor) -> Tensor:
+        return x if self.wpe is None else x + self.wpe.weight
+
     def forward(self, sequences: Tensor) -> Tensor:
-        x = self.embed(sequences[:, :-1])
-        if self.wpe is not None:
-            x = x + self.wpe.weight
-        logits = self.lm_head(self.norm(self.blocks(x)))
+        logits = super().forward(sequences[:, :-1])
         return F.cross_entropy(logits.flatten(0, 1), sequences[:, 1:].flatten())
 
 

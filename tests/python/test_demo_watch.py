@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from diloco._tools.demo.record import Life, Record
-from diloco._tools.demo.watch import Tail, Watcher
+from diloco._tools.demo.watch import Watcher
+from diloco._tools.workload.tail import Tail
 
 
 def append(path: Path, *values: dict[str, Any]) -> None:

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import diloco
+from diloco._tools.workload.syncer import start_syncer
 from diloco.testing.child import Process
 from diloco.testing.processes import syncer_program
 
@@ -88,8 +89,10 @@ def measure(cell: Cell) -> Stretch:
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="diloco-fleet-")))
         log = folder / "events.jsonl"
-        syncer = stack.enter_context(_syncer(cell, log))
-        endpoint = syncer.wait_line("listening on ", stream="stdout").split("tcp://")[1].strip()
+        settings = {"sync_every": cell.sync_every, "num_fragments": cell.fragments, **cell.settings}
+        options = {"bind": "127.0.0.1:0", "event_log": log, "log_level": "warning"}
+        syncer, endpoint = start_syncer(options | settings, name="syncer")
+        stack.enter_context(syncer)
         fleets = [stack.enter_context(one) for one in _fleets(cell, endpoint, folder)]
         for fleet in fleets:
             fleet.wait_for("ready", timeout_s=_JOIN_S + 10)
@@ -109,13 +112,6 @@ def measure(cell: Cell) -> Stretch:
         syncer.wait()
         events = [json.loads(line) for line in log.read_text().splitlines()]
     return _stretch(before, after, events, reports)
-
-
-def _syncer(cell: Cell, log: Path) -> Process:
-    settings = {"sync_every": cell.sync_every, "num_fragments": cell.fragments, **cell.settings}
-    words = [word for name, value in settings.items() for word in ("--" + name.replace("_", "-"), str(value))]
-    argv = [syncer_program(), "--bind", "127.0.0.1:0", "--event-log", str(log), "--log-level", "warning", *words]
-    return Process(argv, name="syncer")
 
 
 def _fleets(cell: Cell, endpoint: str, folder: Path) -> Iterator[Process]:

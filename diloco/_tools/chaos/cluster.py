@@ -20,7 +20,8 @@ from diloco._tools.chaos.log import LiveLog
 from diloco._tools.chaos.network import Network
 from diloco._tools.chaos.record import Record, Violated, Violation
 from diloco._tools.chaos.script import SYNCER
-from diloco.testing import ForkServer, Process, syncer_program
+from diloco._tools.workload.syncer import start_syncer
+from diloco.testing import ForkServer, Process
 
 PATIENCE_S = 60.0  # far above what anything takes: a slow machine violates nothing
 POLL_S = 0.01
@@ -122,10 +123,9 @@ class Cluster:
             "shard": f"{shard.index}/{count}",
         }
         shard.lives += 1
-        argv = [syncer_program(), *self.network.bind_options(shard.port), *(f"--{k}={v}" for k, v in options.items())]
-        shard.process = Process(argv, name=self._name(shard), place=self.network.syncer_host)
-        shard.up = True
-        shard.port = int(shard.process.wait_line("listening on ", stream="stdout").rsplit(":", 1)[1])
+        bind = self.network.bind_options(shard.port)
+        shard.process, endpoint = start_syncer(options, *bind, name=self._name(shard), place=self.network.syncer_host)
+        shard.up, shard.port = True, int(endpoint.rsplit(":", 1)[1])
 
     def kill_syncer(self, shard: Shard) -> None:
         """SIGKILL, if it still runs; keeps what it has said. Idempotent."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from diloco._tools.demo.model import ByteModel
+from diloco._tools.workload.model import ByteModel
 
 LEARNERS = tuple(f"learner-{number}" for number in range(4))
 FRAGMENTS = 4

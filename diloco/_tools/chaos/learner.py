@@ -15,8 +15,8 @@ import torch
 
 import diloco
 from diloco._tools.chaos import job
-from diloco._tools.demo.data import batches, load_part
-from diloco._tools.demo.model import ByteModel, loss_of
+from diloco._tools.workload.data import batches, load_part
+from diloco._tools.workload.model import ByteModel, loss_of
 from diloco.logs import log_to_stderr
 from diloco.testing.hosts import enter
 

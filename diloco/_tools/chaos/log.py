@@ -6,7 +6,7 @@ from collections import Counter
 from pathlib import Path
 
 from diloco._tools.chaos.job import FRAGMENTS
-from diloco._tools.demo.watch import Tail
+from diloco._tools.workload.tail import Tail
 from diloco.testing.child import Event
 
 

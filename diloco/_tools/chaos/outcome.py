@@ -15,9 +15,9 @@ from diloco._native import _C
 from diloco._tools.chaos import job
 from diloco._tools.chaos.log import tokens_of
 from diloco._tools.chaos.record import Record
-from diloco._tools.demo import data
-from diloco._tools.demo.model import held_out_loss
 from diloco._tools.replay.rounds import as_of, times_of
+from diloco._tools.workload import data
+from diloco._tools.workload.model import held_out_loss
 from diloco.testing.child import Event
 
 WINDOWS = 4096  # of held-out text

@@ -17,7 +17,8 @@ from typing import Any
 
 from diloco._tools.demo.plan import PRESET, REFERENCE, SLOWDOWN
 from diloco._tools.demo.record import DataParallelConfig, LearnerConfig, Life
-from diloco.testing import ForkServer, Process, ProcessError, syncer_program
+from diloco._tools.workload.syncer import start_syncer
+from diloco.testing import ForkServer, Process, ProcessError
 
 ONE_THREAD = {"OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1"}
 
@@ -49,9 +50,10 @@ class Cluster:
 
     def start_syncer(self, name: str, *options: str) -> tuple[Process, str]:
         """The process and its endpoint, "127.0.0.1:port"."""
-        command = [syncer_program(), "--bind", "127.0.0.1:0", "--preset", PRESET, *options]
-        child = self.start(name, command)
-        return child, child.wait_line("listening on ", stream="stdout").split("tcp://")[1].strip()
+        settings, log = {"bind": "127.0.0.1:0", "preset": PRESET}, self.folder / f"{name}.log"
+        child, endpoint = start_syncer(settings, *options, name=name, env=ONE_THREAD, stderr_copy=log)
+        self._all.append(child)
+        return child, endpoint
 
     def start_learner(self, name: str, life: int, now: float) -> tuple[Life, Path]:
         """A life of a learner and the file with its progress."""

@@ -15,11 +15,11 @@ from pathlib import Path
 
 import torch
 
-from diloco._tools.demo import data
 from diloco._tools.demo.learner_process import Progress, save_weights
-from diloco._tools.demo.model import BATCH, CONTEXT, ByteModel, loss_of
 from diloco._tools.demo.plan import LEARNING_RATE, SLOWDOWN, WEIGHTS_EVERY
 from diloco._tools.demo.record import DataParallelConfig
+from diloco._tools.workload import data
+from diloco._tools.workload.model import BATCH, CONTEXT, ByteModel, loss_of
 
 WORKERS = 2  # threads that each compute the gradient of a part of the global batch
 

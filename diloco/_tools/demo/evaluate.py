@@ -13,10 +13,10 @@ from pathlib import Path
 
 import torch
 
-from diloco._tools.demo import data
-from diloco._tools.demo.model import CONTEXT, ByteModel, held_out_loss
 from diloco._tools.demo.plan import SLOWDOWN
 from diloco._tools.demo.record import LossPoint
+from diloco._tools.workload import data
+from diloco._tools.workload.model import CONTEXT, ByteModel, held_out_loss
 
 LIVE_WINDOWS = 96  # for the curve
 FINAL_WINDOWS = 512  # for the figures that are compared

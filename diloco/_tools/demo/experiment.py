@@ -18,7 +18,8 @@ from diloco._tools.demo.evaluate import CurveThread, Evaluator, Place, weight_fi
 from diloco._tools.demo.plan import REFERENCE, SLOWDOWN, VICTIM
 from diloco._tools.demo.record import Kill, LossPoint, Paired, Record
 from diloco._tools.demo.table import Phase, Screen
-from diloco._tools.demo.watch import StatusPoller, Tail, Watcher
+from diloco._tools.demo.watch import StatusPoller, Watcher
+from diloco._tools.workload.tail import Tail
 from diloco.testing import ForkServer, Process, ProcessError
 
 POLL_S = 0.1

@@ -16,11 +16,11 @@ from typing import Any
 import torch
 
 import diloco
-from diloco._tools.demo import data
-from diloco._tools.demo.model import BATCH, CONTEXT, ByteModel, loss_of
 from diloco._tools.demo.plan import LEARNING_RATE, SLOWDOWN, WEIGHTS_EVERY
 from diloco._tools.demo.record import LearnerConfig
-from diloco._tools.demo.timed import TimedAdamW
+from diloco._tools.workload import data
+from diloco._tools.workload.model import BATCH, CONTEXT, ByteModel, loss_of
+from diloco._tools.workload.timed import TimedAdamW, step_optimizer
 
 
 class Progress:
@@ -97,15 +97,6 @@ def full_speed(config: LearnerConfig, busy: float) -> float:
         return float(Path(config.pace).read_text())
     except (OSError, ValueError):
         return busy
-
-
-def step_optimizer(opt: Any, inner: Any, tokens: int) -> float:
-    """Makes the optimizer's step; seconds of it that were not the inner optimizer's."""
-    start = time.perf_counter()
-    if opt is not inner:
-        opt.add_tokens(tokens)
-    opt.step()
-    return time.perf_counter() - start - float(inner.seconds)
 
 
 def state_of(opt: Any) -> str:

@@ -2,9 +2,7 @@
 
 `python -m diloco._tools.demo.paired CONFIG.json`
 
-Two equal models see the same batches; one optimizer is wrapped and connected to a live syncer, the other is bare. Which
-one goes first alternates, so that drift of the machine cancels in the differences. Then the syncer is stopped,
-and the wrapped optimizer must go on without it. Result: JSON on `out`.
+Then the syncer is stopped, and the wrapped optimizer must go on without it. The result goes to `out` as JSON.
 """
 
 from __future__ import annotations
@@ -14,18 +12,17 @@ import os
 import signal
 import sys
 import threading
-import time
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
 import torch
 
 import diloco
-from diloco._tools.demo import data
-from diloco._tools.demo.learner_process import step_optimizer
-from diloco._tools.demo.model import BATCH, CONTEXT, ByteModel, loss_of
 from diloco._tools.demo.plan import FREE_STEPS, LEARNING_RATE, SLOWDOWN
-from diloco._tools.demo.timed import TimedAdamW
+from diloco._tools.workload import data
+from diloco._tools.workload.model import BATCH, CONTEXT, ByteModel
+from diloco._tools.workload.paired import Pair
 
 WARM_UP = 4
 PATIENCE_S = 60.0  # for steps that take milliseconds
@@ -58,27 +55,12 @@ def measure(syncer: str, syncer_pid: int, pairs: int, seed: int) -> dict[str, An
 
     torch.set_num_threads(1)
     batches = data.batches(data.load_part(0, len(SLOWDOWN)), seed, BATCH, CONTEXT)
-    models = [ByteModel(seed), ByteModel(seed)]
-    inner = [TimedAdamW(model.parameters(), lr=LEARNING_RATE) for model in models]
-    wrapped = diloco.DiLoCoOptimizer(inner[0], models[0], syncer=syncer, learner_id="paired")
-    optimizers: list[Any] = [wrapped, inner[1]]
-    times: list[list[float]] = [[], []]
-    inside: list[float] = []
-    for pair in range(pairs + WARM_UP):
-        inputs, targets = next(batches)
-        for which in (0, 1) if pair % 2 else (1, 0):
-            start = time.perf_counter()
-            loss = loss_of(models[which], inputs, targets)
-            optimizers[which].zero_grad()
-            loss.backward()  # type: ignore[no-untyped-call]
-            in_diloco = step_optimizer(optimizers[which], inner[which], inputs.numel())
-            if pair >= WARM_UP:
-                times[which].append(time.perf_counter() - start)
-                if which == 0:
-                    inside.append(in_diloco)
+    pair = Pair(ByteModel(seed), LEARNING_RATE)
+    wrapped = pair.join(syncer, "paired")
+    wrapped_s, bare_s, inside_s = zip(*islice(pair.steps(batches), WARM_UP, WARM_UP + pairs), strict=True)
     free_steps = steps_without_syncer(wrapped, syncer_pid)
     wrapped.close()
-    return {"wrapped_s": times[0], "bare_s": times[1], "inside_s": inside, "free_steps": free_steps}
+    return {"wrapped_s": wrapped_s, "bare_s": bare_s, "inside_s": inside_s, "free_steps": free_steps}
 
 
 if __name__ == "__main__":

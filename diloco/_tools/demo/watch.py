@@ -10,25 +10,7 @@ from typing import Any
 
 import diloco
 from diloco._tools.demo.record import Life, Member, Record, Round, Step
-from diloco.audit import parse_event
-
-
-class Tail:
-    """The new complete JSON lines of a growing file; a file that is not there yet is empty."""
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        self._offset = 0
-
-    def read(self) -> list[dict[str, Any]]:
-        if not self._path.exists():
-            return []
-        with self._path.open("rb") as file:
-            file.seek(self._offset)
-            fresh = file.read()
-        whole = fresh[: fresh.rfind(b"\n") + 1]
-        self._offset += len(whole)
-        return [event for line in whole.splitlines() if (event := parse_event(line))]  # a kill may have torn one
+from diloco._tools.workload.tail import Tail
 
 
 class Watcher:

@@ -22,3 +22,12 @@ class TimedAdamW(torch.optim.AdamW):
 
     # AdamW.step is hooked by torch already; hooking it twice would look like time spent in the wrapper.
     step.hooked = True  # type: ignore[attr-defined]
+
+
+def step_optimizer(opt: Any, inner: Any, tokens: int) -> float:
+    """Makes the optimizer's step; seconds of it that were not the inner optimizer's."""
+    start = time.perf_counter()
+    if opt is not inner:
+        opt.add_tokens(tokens)
+    opt.step()
+    return time.perf_counter() - start - float(inner.seconds)

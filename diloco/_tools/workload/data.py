@@ -1,4 +1,4 @@
-"""The demo's text: the source of Python's own standard library, as found on this machine, as bytes.
+"""The training text: the source of Python's own standard library, as found on this machine, as bytes.
 
 Every file belongs to exactly one part, chosen by a checksum of its path: one part is held out and never trained on, the
 others are the learners' shards. Nothing is downloaded.
