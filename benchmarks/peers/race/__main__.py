@@ -42,6 +42,7 @@ from diloco.testing import ProcessError, missing
 
 PROBE_STEPS = 16
 SIDE_BY_SIDE = 3
+DDP_SAVE_EVERY = 8  # It divides REFERENCE_STEPS, so DDP is evaluated at the step that sets the target.
 
 
 def calibrated_rate_mbit(parameters: int) -> float:
@@ -73,7 +74,7 @@ def planned(results: Record, contestant: str, scenario: str, seed: int) -> Heat:
     if contestant == "ours":
         return one
     if contestant == "ddp":
-        return replace(one, lr=results["search"]["ddp"]["lr"])
+        return replace(one, lr=results["search"]["ddp"]["lr"], save_every=DDP_SAVE_EVERY)
     trials = search.trials_for(contestant, results["search"]["torchft"])
     settings = Torchft(**search.best_trial(trials, SCENARIOS[scenario])["settings"])
     save_every = settings.sync_every if contestant == "by_hand" else one.save_every
