@@ -44,9 +44,8 @@ class Block(nn.Module):
 
     def forward(self, x: Tensor) -> Tensor:
         heads = self.qkv(self.norm1(x)).unflatten(-1, (3, self.shape.heads, -1)).permute(2, 0, 3, 1, 4)
-        x = x + self.out(attention(*heads))
-        fed: Tensor = self.feed_forward(self.norm2(x))
-        return x + fed
+        mixed: Tensor = x + self.out(attention(*heads))
+        return mixed + self.feed_forward(self.norm2(mixed))
 
 
 class Transformer(nn.Module):
