@@ -49,6 +49,20 @@ void collect_weights(const std::vector<ParcelLine*>& shards, const std::string& 
   TrainedTable trained;
   if (cut.contains("trained")) trained = trained_at_cut(*shards.front()->read("trained", while_waiting), cut.at("learners"), begins);
 
+  // A shard discards a snapshot that nobody asks for, and the fragments of the others may take longer than it waits.
+  constexpr Seconds kRemindS = 15.0;
+  TimePoint reminded = monotonic_now();
+  const auto read_large = [&](ParcelLine& line, const std::string& name) {
+    return line.read(name, [&] {
+      while_waiting();
+      if (monotonic_now() < reminded + kRemindS) return;
+      for (ParcelLine* other : shards) {
+        if (other != &line) other->read("run", while_waiting);
+      }
+      reminded = monotonic_now();
+    });
+  };
+
   Disk disk;
   StateDirectory directory(folder, settings, disk);
   for (FragmentId p = 0; p < run.plan.size(); ++p) {
@@ -57,8 +71,8 @@ void collect_weights(const std::vector<ParcelLine*>& shards, const std::string& 
     auto state = std::make_shared<FragmentState>();
     state->version = begin.base;
     state->outer_steps = cut.at("outer_steps").at(p);
-    state->theta = line.read(fmt::format("theta {}", p), while_waiting);
-    if (auto outer = line.read(fmt::format("outer {}", p), while_waiting); outer->size() > 0) state->outer_state = std::move(outer);
+    state->theta = read_large(line, fmt::format("theta {}", p));
+    if (auto outer = read_large(line, fmt::format("outer {}", p)); outer->size() > 0) state->outer_state = std::move(outer);
     directory.save(model, p, {std::move(state), begin.merged, begin.clock, begin.round, trained});
     stored(begin.merged);
   }

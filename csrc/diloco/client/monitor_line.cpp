@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <utility>
 #include <variant>
 
 #include "diloco/base/errors.h"
@@ -25,7 +26,14 @@ std::unique_ptr<ClientTransport> client(const std::string& endpoint, const KeyFi
 }  // namespace
 
 MonitorLine::MonitorLine(const std::string& endpoint, TimePoint deadline, const KeyFiles& keys)
-    : endpoint_(parse_endpoint(endpoint)), transport_(client(endpoint_, keys)) {
+    : endpoint_(parse_endpoint(endpoint)), keys_(keys), patience_s_(deadline - monotonic_now()) {
+  connect(deadline);
+  unused_since_ = monotonic_now();
+}
+
+void MonitorLine::connect(TimePoint deadline) {
+  if (transport_) transport_->close();
+  transport_ = client(endpoint_, keys_);
   transport_->connect(Channel::kControl);
   const TimePoint start = monotonic_now();
   while (monotonic_now() < deadline) {
@@ -41,7 +49,13 @@ MonitorLine::MonitorLine(const std::string& endpoint, TimePoint deadline, const 
 
 MonitorLine::~MonitorLine() { transport_->close(); }
 
-void MonitorLine::send(OutFrame frame) { static_cast<void>(transport_->send(Channel::kControl, std::move(frame))); }
+// A syncer cuts a connection whose first frame is late, as it is while the caller reads from another shard.
+void MonitorLine::send(OutFrame frame) {
+  constexpr Seconds kFreshS = 1.0;
+  const auto since = std::exchange(unused_since_, std::nullopt);
+  if (since && monotonic_now() > *since + kFreshS) connect(monotonic_now() + patience_s_);
+  static_cast<void>(transport_->send(Channel::kControl, std::move(frame)));
+}
 
 // Leaves events_ with what is new.
 void MonitorLine::wait(TimePoint deadline) {

@@ -27,9 +27,13 @@ class MonitorLine {
   const std::string& endpoint() const { return endpoint_; }  // canonical
 
  private:
+  void connect(TimePoint deadline);
   void wait(TimePoint deadline);
 
   const std::string endpoint_;
+  const KeyFiles keys_;
+  const Seconds patience_s_;
+  std::optional<TimePoint> unused_since_;
   std::unique_ptr<ClientTransport> transport_;
   std::vector<TransportEvent> events_;
   std::size_t at_ = 0;  // of the next event
