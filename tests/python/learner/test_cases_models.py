@@ -351,6 +351,16 @@ def test_equal_contributions_are_noticed_once(capfd: pytest.CaptureFixture[str])
     assert "'learner-0' and 'learner-1'" in said[0]
 
 
+def test_equal_norms_are_not_equal_contributions(capfd):
+    models = [nn.Linear(4, 4), nn.Linear(4, 4)]
+    for model in models:
+        nn.utils.vector_to_parameters(torch.zeros(20), model.parameters())
+    with diloco.Syncer(**LOCKSTEP, shutdown_s=0.5) as syncer:
+        train_together(syncer.endpoint, models, 8, lambda m, step: (-1) ** (step // 100) * m(torch.ones(4)).sum())
+        assert syncer.status()["rounds_merged"] > 0
+    assert SAME not in capfd.readouterr().err
+
+
 def test_shards_by_the_helper_are_not_the_same_data(capfd: pytest.CaptureFixture[str]) -> None:
     """The cure: one seed in the configuration of all, and shard_seed() makes it each learner's own; dropout too."""
     dropout = nn.Dropout(0.5)

@@ -295,7 +295,9 @@ void Merging::say_same_data(const Round& round) {
   for (std::size_t i = 1; i < round.members.size() && !same_data_warned_; ++i) {
     double norm = 0.0;
     for (const double value : round.members[i].norms) norm += value;
-    if (norm > 0.0 && round.members[i].norms == round.members[i - 1].norms) {
+    if (norm == 0.0 || round.members[i].norms != round.members[i - 1].norms) continue;
+    // Equal norms prove nothing, because Adam's first step has the same length on any data.
+    if (std::ranges::equal(round.members[i].payload->bytes(), round.members[i - 1].payload->bytes())) {
       same_data_warned_ = true;
       log(LogLevel::kWarning, fmt::format("learners '{}' and '{}' sent equal contributions: do they train on the same "
                                           "data in the same order?",
