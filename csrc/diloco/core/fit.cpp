@@ -15,7 +15,8 @@ constexpr double kNarrowBeyond = 2.0;    // times sync_every; up to there a long
 constexpr std::size_t kFewLearners = 8;  // more of them make the batch of an outer step needlessly large
 constexpr double kMemorySteps = 24.0;    // the mean age of the updates in the outer momentum
 constexpr double kLeastMomentum = 0.25, kMostMomentum = 0.75;
-constexpr double kOrthogonalGain = 1.3;  // such updates are nearly isotropic already, so the merge hardly shortens them
+constexpr double kOrthogonalGain = 1.4;      // such updates are nearly isotropic already, so the merge hardly shortens them
+constexpr double kOrthogonalMomentum = 0.5;  // and they carry a long momentum of their own
 
 double to_hundredths(double value) { return std::round(100.0 * value) / 100.0; }
 
@@ -60,7 +61,7 @@ Fit Fit::next(const Settings& settings, const RunTraits& run) const {
     fit.interval = std::max(run.interval / interval, interval / run.interval) > kFitMargin ? run.interval : interval;
   }
   if (is_fitted(settings, "outer_momentum")) {
-    const double most = many ? kMostMomentum : settings.outer_momentum;
+    const double most = many ? kMostMomentum : run.orthogonal ? kOrthogonalMomentum : settings.outer_momentum;
     fit.outer_momentum = to_hundredths(std::max(kLeastMomentum, std::min(kMemorySteps / (kMemorySteps + fit.interval), most)));
   }
   // Nesterov moves by lr * (1 + momentum) times a new update at once. That length decides whether it overshoots, so it is kept.

@@ -5,6 +5,8 @@
 namespace diloco {
 namespace {
 
+constexpr double kMostStretch = 8.0;  // times sync_every; in int2 that is about the longest interval that the preset is tuned for
+
 // The value that has `rank` smaller ones below it, or the largest; 0 if there is none.
 double ranked(std::vector<double>& values, std::size_t rank) {
   if (values.empty()) return 0.0;
@@ -37,6 +39,11 @@ Pacing::Pacing(std::span<const LearnerSpeed> learners, const Traffic& model, con
   }
   for (const LearnerSpeed& learner : learners) values.push_back(cycle_s(learner.link, learner.backlog));
   longest_cycle_s_ = std::max({settings.sync_every * step_s_, 2.0 * median(values), ranked(values, last_of_quorum)});
+  if (!settings.fit || settings.given.contains("sync_every")) return;
+  // Of two equal sites, one is usually beside the syncer. The other's half of the tokens is worth more than a short interval.
+  std::ranges::transform(learners, values.begin(), [this](const LearnerSpeed& learner) { return cycle_s(learner.link, 0); });
+  const Seconds slower_half = 2.0 * ranked(values, values.size() / 2);
+  longest_cycle_s_ = std::max(longest_cycle_s_, std::min(slower_half, kMostStretch * settings.sync_every * step_s_));
 }
 
 LinkCost Pacing::expected(const LinkCost& measured) const {

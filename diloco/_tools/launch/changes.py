@@ -24,7 +24,8 @@ def _settings_in(path: Path, event: str) -> dict[str, str]:
             if (at := log.rfind(marker)) < 0 or (at := log.rfind(b'"event":"start"', 0, at + len(marker))) < 0:
                 return {}
             log.seek(log.rfind(b"\n", 0, at) + 1)
-            return dict(json.loads(log.readline())["settings"])
+            start = json.loads(log.readline())
+            return dict(start["settings"]) | dict.fromkeys(start.get("fitted", ()), "chosen by the preset")
     except (OSError, ValueError, KeyError):
         return {}
 

@@ -11,6 +11,7 @@ from diloco._shards import Status
 from diloco._tools.forecast import Forecast, forecast_of
 
 _WARNING = re.compile(r"\d\d:\d\d:\d\d diloco (WARNING|ERROR) \[syncer\] (?!waiting: )(.*)")  # the display has those
+_CHOICE = re.compile(r"\d\d:\d\d:\d\d diloco (INFO) \[syncer\] (the preset now uses .*)")
 _EXPECTED = re.compile(r"snapshot '.*' is not used: |snapshot \d+ is discarded: ")  # the launcher reports on these
 _OF_LEARNER = re.compile(r"\d\d:\d\d:\d\d diloco (?:WARNING|ERROR) \[[^\]]*\] (.*)")
 # Of a learner: what the launcher has caused, or reports in its own words. Any other warning may concern the model.
@@ -64,10 +65,10 @@ class Notices:
                 yield f"{learner} warning: {text}"
 
     def warnings(self, shard: str, lines: Iterable[str], now: float) -> Iterator[str]:
-        """Those among lines of a shard's log."""
-        for found in filter(None, map(_WARNING.fullmatch, lines)):
+        """Those among lines of a shard's log, and the preset's choices."""
+        for found in filter(None, (_WARNING.fullmatch(line) or _CHOICE.fullmatch(line) for line in lines)):
             level, text = found.groups()
-            if not _EXPECTED.match(text) and self._is_news(_kind(text), now):
+            if not _EXPECTED.match(text) and self._is_news(text if level == "INFO" else _kind(text), now):
                 if _OF_QUALITY.search(text):
                     self._keep(shard, text)
                 yield f"{shard} {level.lower()}: {text}"

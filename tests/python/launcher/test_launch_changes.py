@@ -5,7 +5,8 @@ import re
 import pytest
 from launch import run_diloco
 
-from diloco._tools.launch.changes import settings_at_last
+import diloco
+from diloco._tools.launch.changes import changes, settings_at_last
 from diloco._tools.launch.options import LaunchOptions
 
 TRAINS = """
@@ -38,3 +39,13 @@ def test_options_are_compared_with_the_last_launch_that_trained(tmp_path):
 def test_a_damaged_event_log_does_not_prevent_a_launch(log, tmp_path):
     (tmp_path / "events.jsonl").write_bytes(log)
     assert settings_at_last("merge", LaunchOptions([], str(tmp_path), 1, 1, 1, None, 0, 1.0)) == {}
+
+
+def test_a_forgotten_setting_is_named_even_if_it_had_the_presets_value(tmp_path):
+    options = LaunchOptions([], str(tmp_path), 1, 1, 1, None, 0, 1.0)
+    for given in ({"sync_every": 16}, {}):
+        before = settings_at_last("start", options)
+        with diloco.Syncer(preset="pretrain", event_log=tmp_path / "events.jsonl", **given) as syncer:
+            syncer.status()
+    (said,) = changes(options, before, ())
+    assert ": sync_every from '16' to 'chosen by the preset'. " in said

@@ -175,7 +175,8 @@ def test_muon_gets_its_settings_unasked(settings):
         **settings,
     )
     cluster.run_until(50)
-    assert in_use(cluster) == PRESET | {"sync_every": "8", "iso_gain": "1.3"} | settings
+    of_muon = {"sync_every": "8", "iso_gain": "1.4", "outer_momentum": "0.5", "outer_lr": "0.75"}
+    assert in_use(cluster) == PRESET | of_muon | settings
 
 
 @pytest.mark.parametrize(
@@ -198,3 +199,15 @@ def test_relatives_are_known_by_their_names_or_groups(name, group, expected):
 def test_fit_is_refused_without_the_preset():
     with pytest.raises(ValueError, match="fit is used only with preset = pretrain"):
         VirtualCluster([LearnerSpec("a")], layout={"w": [2]}, fit=True)
+
+
+@pytest.mark.parametrize(("model_steps", "codec"), [([1, 96], "int4"), ([1, 300], "int2"), ([1, 1, 200, 300], "int2")])
+def test_rounds_wait_for_a_second_site_with_half_of_the_learners(model_steps, codec):
+    cluster = run(2500, model_steps)
+    assert {len(merge["members"]) for merge in events(cluster, "merge")[-2 * FRAGMENTS :]} == {len(model_steps)}
+    assert in_use(cluster)["wire_dtype"] == codec
+
+
+@pytest.mark.parametrize(("model_steps", "given"), [([1, 800], {}), ([1, 96], {"sync_every": 16}), ([1, 1, 96], {})])
+def test_but_not_for_a_hopeless_link_or_a_minority_nor_beyond_a_given_interval(model_steps, given):
+    assert round(interval(run(2500, model_steps, **given))) == 16

@@ -104,7 +104,8 @@ def test_muon_beside_adamw_is_found_and_its_merges_replay(tmp_path, wrapped):
 
         until(lambda: step() or sum("iso_gain" in merge for merge in merges(log)) >= 2)
         ours.close()
-        assert "chosen by the preset: " in (shown := run_diloco("status", syncer.endpoint).stdout) and "= 1.3" in shown
+        assert all("iso_gain" in merge for merge in merges(log))
+        assert "chosen by the preset: " in (shown := run_diloco("status", syncer.endpoint).stdout) and "= 1.4" in shown
     assert_replays(log, capture)
 
 
@@ -112,7 +113,7 @@ def test_an_order_fixes_a_value_beyond_a_restart_and_so_does_a_learner(tmp_path)
     with diloco.Syncer(preset="pretrain", state_dir=tmp_path, shutdown_s=0.1) as syncer:
         before = syncer.status()["fitted"]
         with diloco.Learner(torch.nn.Linear(2, 2), syncer.endpoint, wire_dtype="int4"):
-            assert diloco.ctl(syncer.endpoint, outer_lr=0.7) == "outer_lr = 0.7 (was fitted to the run)"
+            assert diloco.ctl(syncer.endpoint, outer_lr=0.7) == "outer_lr = 0.7 (was the preset's choice until now)"
         assert before.keys() - syncer.status()["fitted"] == {"outer_lr", "wire_dtype"}
     with diloco.Syncer(preset="pretrain", state_dir=tmp_path, shutdown_s=0.1) as syncer:
         assert before.keys() - syncer.status()["fitted"] == {"outer_lr"}

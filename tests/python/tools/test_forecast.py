@@ -101,3 +101,10 @@ def test_only_a_slow_direction_that_is_open_to_fitting_goes_to_int2():
     fitted = int4.with_fitted({"wire_dtype", "downlink_dtype"})
     assert (fitted.up_s, fitted.down_s, fitted.settings) == (63, 34, {"sync_every": "16", "downlink_dtype": "int2"})
     assert int4.with_fitted({"wire_dtype"}) == int4
+
+
+def test_each_choice_of_the_preset_is_passed_on_once():
+    lines = [f"10:00:00 diloco INFO [syncer] the preset now uses sync_every = {every}" for every in (8, 8, 16)]
+    assert list(Notices().warnings("syncer", lines, 0.0)) == [
+        f"syncer info: the preset now uses sync_every = {every}" for every in (8, 16)
+    ]

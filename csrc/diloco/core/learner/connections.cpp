@@ -109,6 +109,14 @@ void Connections::on_grow(const Grow& grow) {
   }
 }
 
+// The syncer must know it before the first step, which may open a round.
+void Connections::say_orthogonal() {
+  counters().orthogonal = true;
+  for (auto& link : links_) {
+    if (link.welcomed()) beat(link);
+  }
+}
+
 void Connections::keep_up(ShardLink& link) {
   if (link.down()) {
     if (now() < link.retry_at) return;

@@ -38,6 +38,7 @@ std::vector<SyncerAction> Machine::handle(const SyncerEvent& event, TimePoint ti
     nlohmann::json start{{"event", "start"}, {"epoch", epoch()}, {"settings", settings().to_map()}};
     if (options().shards > 1) start["shard"] = {options().shard, options().shards};
     if (merges_isotropically(settings())) start["iso_version"] = static_cast<int>(IsoVersion::kCurrent);
+    for (const auto& [name, value] : fitter_.values()) start["fitted"].push_back(name);
     record(std::move(start));
     orders_.obey_stored_orders();
     say_gains();

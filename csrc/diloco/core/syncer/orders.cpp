@@ -171,7 +171,7 @@ std::string Orders::change_settings(const std::map<std::string, std::string>& wa
     if (old == now_is && !ends_fit) continue;
     if (ends_fit) ended_fit_.insert(info.name);
     began_with_.try_emplace(info.name, old);
-    changes.push_back(fmt::format("{} = {} (was {})", info.name, now_is, ends_fit ? "fitted to the run" : old));
+    changes.push_back(fmt::format("{} = {} (was {})", info.name, now_is, ends_fit ? "the preset's choice until now" : old));
   }
   // A round keeps the quorum it was opened with, unless fewer will do now: it may wait for somebody who will not come.
   for (auto& [number, round] : rounds_.all()) round.quorum = std::min(round.quorum, fragments_.quorum_of(round.fragment));
