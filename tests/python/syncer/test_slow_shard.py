@@ -1,5 +1,6 @@
 """Reading the weights from one shard may take longer than the next one waits for a silent client."""
 
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager
 
 import pytest
@@ -9,6 +10,7 @@ from slow_downlink import slow_downlink
 from torch import nn
 
 import diloco
+from diloco._light import light
 from diloco.cli.export import run_export
 
 WIDTH = 128
@@ -43,6 +45,9 @@ def test_an_export_outlasts_the_wait_for_a_first_frame(model, tmp_path):
 
 @pytest.mark.timeout(300)
 def test_a_snapshot_outlasts_the_wait_for_its_reader(model, tmp_path):
-    with two_shards(model, first_takes_s=70) as syncer:
-        diloco.snapshot(syncer, tmp_path / "snapshot", patience_s=200)
+    with two_shards(model, first_takes_s=70) as syncer, ThreadPoolExecutor() as beside:
+        taken = beside.submit(diloco.snapshot, syncer, tmp_path / "snapshot", patience_s=200)
+        while wait([taken], timeout=1).not_done:  # An idle shard does not look at its clock.
+            light.query_status(syncer.split(",")[1], 30.0, ("", ""))
+        taken.result()
     assert_exports(tmp_path / "snapshot", model, tmp_path / "model.safetensors")
