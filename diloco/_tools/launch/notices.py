@@ -68,7 +68,7 @@ class Notices:
         """Those among lines of a shard's log, and the preset's choices."""
         for found in filter(None, (_WARNING.fullmatch(line) or _CHOICE.fullmatch(line) for line in lines)):
             level, text = found.groups()
-            if not _EXPECTED.match(text) and self._is_news(text if level == "INFO" else _kind(text), now):
+            if not _EXPECTED.match(text) and self._is_news(_kind(text), now):
                 if _OF_QUALITY.search(text):
                     self._keep(shard, text)
                 yield f"{shard} {level.lower()}: {text}"

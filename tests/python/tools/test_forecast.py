@@ -103,8 +103,7 @@ def test_only_a_slow_direction_that_is_open_to_fitting_goes_to_int2():
     assert int4.with_fitted({"wire_dtype"}) == int4
 
 
-def test_each_choice_of_the_preset_is_passed_on_once():
-    lines = [f"10:00:00 diloco INFO [syncer] the preset now uses sync_every = {every}" for every in (8, 8, 16)]
-    assert list(Notices().warnings("syncer", lines, 0.0)) == [
-        f"syncer info: the preset now uses sync_every = {every}" for every in (8, 16)
-    ]
+def test_the_presets_choices_are_passed_on_without_their_every_adjustment():
+    said = [f"the preset now uses {one}" for one in ("sync_every = 8", "outer_lr = 0.8", "outer_lr = 0.84")]
+    passed = Notices().warnings("syncer", [f"10:00:00 diloco INFO [syncer] {text}" for text in said], 0.0)
+    assert list(passed) == [f"syncer info: {text}" for text in said[:2]]
