@@ -12,7 +12,7 @@
 #include "diloco/core/fit.h"
 #include "diloco/syncer/link_target.h"
 #include "diloco/transport/transport.h"
-#include "diloco/watch/joined_status.h"
+#include "diloco/watch/run_state.h"
 #include "diloco/watch/run_view.h"
 #include "diloco/wire/header.h"
 #include "syncer_program.h"

@@ -203,6 +203,4 @@ json joined_status(const json& answers) {
   return out;
 }
 
-std::string joined_status_text(const std::string& answers) { return joined_status(json::parse(answers)).dump(); }
-
 }  // namespace diloco::watch

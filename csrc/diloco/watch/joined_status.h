@@ -3,7 +3,6 @@
 #pragma once
 
 #include <nlohmann/json_fwd.hpp>
-#include <string>
 #include <string_view>
 
 namespace diloco::watch {
@@ -15,7 +14,5 @@ inline constexpr std::string_view kBetweenChoices = " or ";
 // error and an empty status. A single answer's status is returned as it is. Throws std::exception if no status is there, or a malformed
 // one.
 nlohmann::json joined_status(const nlohmann::json& answers);
-// The same from and to JSON text.
-std::string joined_status_text(const std::string& answers);
 
 }  // namespace diloco::watch

@@ -172,4 +172,6 @@ RunState join_shards(const std::vector<ShardAnswer>& answers) {
   return run;
 }
 
+std::string joined_status_text(const std::string& answers) { return joined_status(json::parse(answers)).dump(); }
+
 }  // namespace diloco::watch

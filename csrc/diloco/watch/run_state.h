@@ -66,5 +66,7 @@ struct RunState {
 
 // The answers may be in any order. One that is no status, or of another run than the first, is left out and named in `errors`.
 RunState join_shards(const std::vector<ShardAnswer>& answers);
+// joined_status() from and to JSON text, for other layers.
+std::string joined_status_text(const std::string& answers);
 
 }  // namespace diloco::watch
