@@ -12,12 +12,14 @@ from benchmarks.quality.task import TASKS
 from benchmarks.quality.workloads import WORKLOADS
 
 PRETRAIN, NO_PRESET = "preset=pretrain", "preset=none"
-LEARNERS = (1, 2, 4, 8)
+LEARNERS, MANY_LEARNERS = (1, 2, 4, 8), (32, 64)
 MODEL_STEPS = (0.0, 10.8, 24.0, 48.0, 96.0)
 SLOW_LINK = MODEL_STEPS[1]
 CONFIRMATIONS = {"llama": 6, "experts": 3}  # learners
 SEEDS = (0, 1, 2)
+SEED_COLUMNS = ("data-parallel, seeds 0 to 2", "`preset = pretrain`", "mean")
 FIXED = f"{PRETRAIN} fit=false"
+TWO_SITES = Run(PRETRAIN, learners=2, model_steps=1.0, last_link_slower=100.0)
 LONG = 4800  # steps
 INT2 = "wire_dtype=int2 downlink_dtype=int2"
 BEST_TORCHFT = "fragments=4 delay=5 alpha=0.25 momentum=0.8"  # of the race's search, at sync_every=24 and lr=0.0045
@@ -35,11 +37,24 @@ def beside(loss: float, baseline: float) -> str:
     return f"{loss:.3f} ({100 * (loss / baseline - 1):+.1f} %)"
 
 
+def synchronous(run: Run) -> Run:
+    return replace(run, method=DATA_PARALLEL, model_steps=0.0, last_link_slower=1.0)
+
+
+def over_seeds(results: Results, run: Run) -> list[str]:
+    baseline, ours = (results.losses(*(replace(one, seed=seed) for seed in SEEDS)) for one in (synchronous(run), run))
+    each = [", ".join(f"{loss:.3f}" for loss in some) for some in (baseline, ours)]
+    return [*each, beside(statistics.mean(ours), statistics.mean(baseline))]
+
+
 def by_learners(results: Results) -> Table:
     yield ["learners", "data-parallel", "`preset = pretrain`", "no preset"]
     for learners in LEARNERS:
         baseline, *ours = results.losses(*(Run(m, learners=learners) for m in (DATA_PARALLEL, PRETRAIN, NO_PRESET)))
         yield [str(learners), f"{baseline:.3f}", *(beside(loss, baseline) for loss in ours)]
+    for run in (Run(PRETRAIN, learners=learners) for learners in MANY_LEARNERS):
+        baseline, loss = results.losses(synchronous(run), run)
+        yield [str(run.learners), f"{baseline:.3f}", beside(loss, baseline), ""]
 
 
 def by_link(results: Results) -> Table:
@@ -47,8 +62,7 @@ def by_link(results: Results) -> Table:
     links = {f"{steps:g}" if steps else "0 (free link)": Run(PRETRAIN, model_steps=steps) for steps in MODEL_STEPS}
     links["24, unequal learners"] = Run(PRETRAIN, model_steps=24.0, step_times=(1.0, 1.1, 1.25, 1.5))
     for name, run in links.items():
-        synchronous = replace(run, method=DATA_PARALLEL, model_steps=0.0)
-        baseline, ours, plain = results.of(synchronous, run, replace(run, method=NO_PRESET))
+        baseline, ours, plain = results.of(synchronous(run), run, replace(run, method=NO_PRESET))
         rounds = [f"{ours.steps_between_syncs:.0f}", f"{100 * ours.complete_rounds:.0f} %"]
         yield [name, beside(ours.loss, baseline.loss), *rounds, beside(plain.loss, baseline.loss)]
 
@@ -65,10 +79,10 @@ def by_fit(results: Results) -> Table:
     for name, run in {
         "16 learners": Run(PRETRAIN, learners=16),
         "Muon, at rate 0.012": Run(PRETRAIN, lr=0.012, muon=True),
+        "two learners, with 1 and 100 steps for the model": TWO_SITES,
         "240 steps for the model, in a run of 4,800": Run(PRETRAIN, steps=LONG, model_steps=240.0),
     }.items():
-        synchronous = replace(run, method=DATA_PARALLEL, model_steps=0.0)
-        baseline, *ours = results.losses(synchronous, run, replace(run, method=FIXED))
+        baseline, *ours = results.losses(synchronous(run), run, replace(run, method=FIXED))
         yield [name, f"{baseline:.3f}", *(beside(loss, baseline) for loss in ours)]
 
 
@@ -80,15 +94,36 @@ def other_data(results: Results) -> Table:
         yield [WORKLOADS[name].description, f"{best.lr:g}", f"{baseline:.3f}", beside(ours, baseline)]
 
 
-def at_one_rate(results: Results) -> Table:
-    yield ["case", "learning rate", "data-parallel", "`preset = pretrain`"]
+def by_size(results: Results) -> Table:
+    yield ["parameters", "vocabulary", "steps", "learning rate", "data-parallel", "`preset = pretrain`"]
+    for name, lr, steps in (("gpt", 0.006, 1200), ("gpt-128", 0.003, 800), ("gpt-384", 0.0015, 400)):
+        best = results.at_best_lr(Run(DATA_PARALLEL, name, lr=lr, steps=steps))
+        baseline, ours = results.losses(best, replace(best, method=PRETRAIN))
+        model = WORKLOADS[name].model(0)
+        sizes = sum(one.numel() for one in model.parameters()), len(model.get_parameter("embed.weight")), steps
+        yield [*(f"{size:,}" for size in sizes), f"{best.lr:g}", f"{baseline:.3f}", beside(ours, baseline)]
+
+
+def fine_tuning(results: Results) -> Table:
+    yield ["before", "learning rate", "data-parallel", "`preset = finetune`"]
+    untrained = Run(DATA_PARALLEL, "pretrained", steps=0)
+    best = results.at_best_lr(replace(untrained, lr=0.0004, steps=96))
+    before, baseline, ours = results.losses(untrained, best, replace(best, method="preset=finetune"))
+    yield [f"{before:.3f}", f"{best.lr:g}", f"{baseline:.3f}", beside(ours, baseline)]
+
+
+def fit_confirmed(results: Results) -> Table:
+    yield ["case", "times less traffic", *SEED_COLUMNS]
+    slow = Run(PRETRAIN, "llama", steps=LONG, model_steps=240.0)
+    muon = results.at_best_lr(Run(DATA_PARALLEL, "llama", lr=0.012, muon=True))
     for name, run in {
-        "Llama-style, 16 learners": Run(PRETRAIN, "llama", learners=16),
-        "Llama-style, Muon": Run(PRETRAIN, "llama", lr=0.012, muon=True),
-        "10.7 M parameters, 8,192 subwords, 400 steps": Run(PRETRAIN, "gpt-384", lr=0.0015, steps=400),
+        "16 learners": Run(PRETRAIN, "llama", learners=16),
+        f"Muon, at its best rate of {muon.lr:g}": replace(muon, method=PRETRAIN),
+        "240 steps for the model": slow,
+        "the same, with `int4` fixed": replace(slow, method=on_wire("int4")),
+        "`int2`, H = 72": Run(f"{PRETRAIN} sync_every=72 {INT2}", "llama", steps=LONG),
     }.items():
-        baseline, ours = results.losses(replace(run, method=DATA_PARALLEL), run)
-        yield [name, f"{run.lr:g}", f"{baseline:.3f}", beside(ours, baseline)]
+        yield [name, f"{results.of(run)[0].less_traffic:.0f}", *over_seeds(results, run)]
 
 
 def by_grace(results: Results) -> Table:
@@ -108,16 +143,11 @@ def one_slow_link(results: Results) -> Table:
 
 
 def other_tasks(results: Results) -> Table:
-    yield ["task", "width", "learners", "learning rate", "data-parallel, seeds 0 to 2", "`preset = pretrain`", "mean"]
+    yield ["task", "width", "learners", "learning rate", *SEED_COLUMNS]
     for name, learners in CONFIRMATIONS.items():
         best = results.at_best_lr(Run(DATA_PARALLEL, name, learners))
-        losses = results.losses(
-            *(replace(best, method=m, seed=seed) for m in (DATA_PARALLEL, PRETRAIN) for seed in SEEDS)
-        )
-        baseline, ours = losses[: len(SEEDS)], losses[len(SEEDS) :]
         task = [TASKS[name].description, str(TASKS[name].width), str(learners), f"{best.lr:g}"]
-        each = [", ".join(f"{loss:.3f}" for loss in some) for some in (baseline, ours)]
-        yield [*task, *each, beside(statistics.mean(ours), statistics.mean(baseline))]
+        yield [*task, *over_seeds(results, replace(best, method=PRETRAIN))]
 
 
 def by_wire(results: Results) -> Table:
@@ -145,7 +175,9 @@ TABLES: dict[str, Callable[[Results], Table]] = {
         by_traffic,
         by_fit,
         other_data,
-        at_one_rate,
+        fit_confirmed,
+        by_size,
+        fine_tuning,
         by_grace,
         by_wire,
     )
