@@ -43,9 +43,11 @@ def raw_tcp_s(size: int, advice: int) -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--scale", type=float, default=1.0, help="of the number of parameters")
-    scale = parser.parse_args().scale
+    parser.add_argument("--preset", default="none", help="of the syncer")
+    given = parser.parse_args()
+    scale = given.scale
     tensors = model(scale)
-    with SyncerProcess() as syncer, torch.no_grad():
+    with SyncerProcess(preset=given.preset) as syncer, torch.no_grad():
         began = time.perf_counter()
         with diloco.Learner(tensors, syncer.endpoint, learner_id="a", join_timeout_s=600) as learner:
             join_s, stats = time.perf_counter() - began, learner.stats()

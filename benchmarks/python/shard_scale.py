@@ -21,11 +21,12 @@ from diloco._tools.bench.fleet_cell import fleet_program
 from diloco.testing import Host, Process, SyncerProcess, connect
 
 FRAGMENTS, LEARNERS, SHARDS = 24, 2, 4
-SETTINGS = {"num_fragments": FRAGMENTS, "sync_every": FRAGMENTS, "downlink_dtype": "bf16", "heartbeat_timeout_s": 120}
+SETTINGS = {"num_fragments": FRAGMENTS, "sync_every": FRAGMENTS, "heartbeat_timeout_s": 120}
 PATIENCE_S = 600.0
 
 
-def start_shard(stack: ExitStack, index: int, count: int, **options: Any) -> SyncerProcess:
+def start_shard(stack: ExitStack, index: int, count: int, preset: str | None = None, **options: Any) -> SyncerProcess:
+    options |= {"preset": preset} if preset else {"downlink_dtype": "bf16"}
     shard: SyncerProcess = stack.enter_context(
         SyncerProcess(options=["--shard", f"{index}/{count}"], **SETTINGS, **options)
     )
@@ -92,10 +93,10 @@ def links(_: argparse.Namespace) -> dict[str, Any]:
     return {"link_bytes_per_s": rate_mbit * 1e6 / 8, "one": one, "four": four, "ratio": four / one, "goal": 3.5}
 
 
-def costs(count: int, parameters: float) -> dict[str, float]:
+def costs(count: int, parameters: float, preset: str | None) -> dict[str, float]:
     syncs = 2
     with ExitStack() as stack:
-        shards = [start_shard(stack, index, count) for index in range(count)]
+        shards = [start_shard(stack, index, count, preset) for index in range(count)]
         with learners(shards, parameters, parameters * 6e-10) as join_s:
             wait_for_syncs(shards, 1)
             before, used_s = contributions(shards), cpu_s(shards)
@@ -111,7 +112,7 @@ def costs(count: int, parameters: float) -> dict[str, float]:
 def size(options: argparse.Namespace) -> dict[str, Any]:
     report = {}
     for parameters in options.parameters:
-        one, four = costs(1, parameters), costs(SHARDS, parameters)
+        one, four = (costs(count, parameters, options.preset) for count in (1, SHARDS))
         ratio = four["peak_bytes_a_parameter"] / one["peak_bytes_a_parameter"]
         report[f"{parameters:g}"] = {"one": one, "four": four, "memory_ratio": ratio, "goal": 0.33}
     return report
@@ -123,7 +124,9 @@ def kill(options: argparse.Namespace) -> dict[str, Any]:
         folder = Path(name)
         logs = [folder / f"events-{index}.jsonl" for index in range(SHARDS)]
         with ExitStack() as stack:
-            shards = [start_shard(stack, index, SHARDS, event_log=log) for index, log in enumerate(logs)]
+            shards = [
+                start_shard(stack, index, SHARDS, options.preset, event_log=log) for index, log in enumerate(logs)
+            ]
             with learners(shards, parameters, parameters * 6e-10, f"--ledger-dir={folder}"):
                 wait_for_syncs(shards, 1)
                 shards[1].kill()
@@ -150,7 +153,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("part", choices=parts)
     parser.add_argument("--parameters", type=float, nargs="+", default=[1e8, 1e9], help="kill takes the last")
+    parser.add_argument("--preset", help="for size and kill; the tensors are vectors, which no merge orthogonalises")
     options = parser.parse_args()
+    if options.preset and options.part == "links":
+        parser.error("links fills its links with bf16, so it takes no --preset.")
     print(json.dumps(parts[options.part](options), indent=1))
 
 

@@ -18,12 +18,12 @@ def output(script: str, *words: object, cold: bool = False) -> str:
 
 
 def test_the_first_join_uploads_the_model() -> None:
-    report = json.loads(output("first_join.py", "--scale", 0.01))
+    report = json.loads(output("first_join.py", "--scale", 0.01, "--preset", "pretrain"))
     assert report["bytes_up_and_down"][0] > report["parameters"] > 0
 
 
 def test_the_costs_of_shards_are_measured() -> None:
-    (report,) = json.loads(output("shard_scale.py", "size", "--parameters", 5e6)).values()
+    (report,) = json.loads(output("shard_scale.py", "size", "--parameters", 5e6, "--preset", "pretrain")).values()
     assert report["memory_ratio"] > 0
 
 
