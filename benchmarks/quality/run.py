@@ -13,6 +13,7 @@ from torch import nn
 import diloco
 from benchmarks.peers.race.rules import Torchft
 from benchmarks.peers.race.simulation import torchft_weights
+from benchmarks.quality.faults import FaultyTrainer
 from benchmarks.quality.task import TOKENS
 from benchmarks.quality.trainer import Trainer
 from benchmarks.quality.workloads import WORKLOADS
@@ -36,12 +37,18 @@ class Run:
     model_steps: float = 0.0  # the time that the model needs over a link in bf16; 0 is a free link
     step_times: tuple[float, ...] = ()  # of each learner; all are 1 if this is empty
     last_link_slower: float = 1.0  # the last learner's link is so many times slower
+    fault: str = ""  # of the last learner, from faults.FAULTS
 
     def settings(self) -> dict[str, Any]:
         return dict(word.split("=", 1) for word in self.method.split() if "=" in word)
 
     def step_time(self, learner: int) -> float:
         return self.step_times[learner] if self.step_times else 1.0
+
+    def trainer(self, learner: int, model: nn.Module) -> Trainer:
+        if self.fault and learner == self.learners - 1:
+            return FaultyTrainer(model, self.lr, self.muon, self.fault)
+        return Trainer(model, self.lr, self.muon)
 
 
 @dataclass(frozen=True)
@@ -94,7 +101,7 @@ def decoupled(run: Run) -> Outcome:
     cluster: VirtualCluster = VirtualCluster(
         specs,
         model=lambda _: workload.model(run.seed),
-        begin=lambda i, own: trainers.update({i: Trainer(own, run.lr, run.muon)}),
+        begin=lambda i, own: trainers.update({i: run.trainer(i, own)}),
         step=lambda i, _: trainers[i].step(batches[i](), cluster.now / run.steps),
         settings=run.settings(),
         seed=run.seed + 1,

@@ -90,25 +90,35 @@ def _images(held_out: bool) -> Tensor:
     return torch.cat(columns, dim=1)
 
 
-class Pretrained(nn.Module):
-    """All weights are trained, without dropout."""
+class Gpt2(nn.Module):
+    """The pretrained model, or so many layers of it with random weights. All weights are trained, without dropout."""
 
-    def __init__(self, seed: int) -> None:
-        from transformers import AutoModelForCausalLM
+    def __init__(self, seed: int, new_layers: int = 0) -> None:
+        from transformers import AutoConfig, AutoModelForCausalLM
 
         super().__init__()
-        self.model = AutoModelForCausalLM.from_pretrained(PRETRAINED)
+        torch.manual_seed(seed)
+        if new_layers:
+            config = AutoConfig.from_pretrained(PRETRAINED, n_layer=new_layers)
+            self.model = AutoModelForCausalLM.from_config(config).eval()
+        else:
+            self.model = AutoModelForCausalLM.from_pretrained(PRETRAINED)
 
     def forward(self, rows: Tensor) -> Tensor:
         return F.cross_entropy(self.model(rows[:, :-1]).logits.flatten(0, 1), rows[:, 1:].flatten())
 
 
 @cache
-def _docstring_tokens(held_out: bool) -> Tensor:
+def _gpt2_tokens(files: Callable[[], list[bytes]], held_out: bool) -> Tensor:
     from transformers import AutoTokenizer
 
-    text = b"\n".join(task.part_of(task.torch_docstrings(), held_out)).decode()
+    text = b"\n".join(task.part_of(files(), held_out)).decode()
     return _windows(torch.tensor(AutoTokenizer.from_pretrained(PRETRAINED).encode(text, verbose=False)))
+
+
+def _gpt2(description: str, files: Callable[[], list[bytes]], new_layers: int = 0) -> Workload:
+    model = partial(Gpt2, new_layers=new_layers)
+    return Workload(description, model, partial(_gpt2_tokens, files), batch=1, held_out_rows=96)
 
 
 WORKLOADS = {name: _language(one) for name, one in TASKS.items()} | {
@@ -118,7 +128,6 @@ WORKLOADS = {name: _language(one) for name, one in TASKS.items()} | {
         "one learner each on Python, docstrings, C++ and YAML", partial(task.Model, TASKS["gpt"]), _four_texts, kinds=4
     ),
     "vision": Workload("residual network, on Fashion-MNIST", ResidualNetwork, _images, batch=16, held_out_rows=10_000),
-    "pretrained": Workload(
-        "distilgpt2, on torch's docstrings", Pretrained, _docstring_tokens, batch=1, held_out_rows=96
-    ),
+    "pretrained": _gpt2("distilgpt2, on torch's docstrings", task.torch_docstrings),
+    "gpt2": _gpt2("three layers of GPT-2, on Python's standard library", task.python_sources, new_layers=3),
 }
