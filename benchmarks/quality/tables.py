@@ -6,6 +6,7 @@ import statistics
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 
+from benchmarks.quality.faults import FAULTS
 from benchmarks.quality.results import Results
 from benchmarks.quality.run import DATA_PARALLEL, TORCHFT, Run
 from benchmarks.quality.task import TASKS
@@ -126,6 +127,19 @@ def fit_confirmed(results: Results) -> Table:
         yield [name, f"{results.of(run)[0].less_traffic:.0f}", *over_seeds(results, run)]
 
 
+def short_run(results: Results) -> Table:
+    yield ["AdamW alone", "`preset = pretrain`", "with `merge = mean`"]
+    methods = DATA_PARALLEL, PRETRAIN, f"{PRETRAIN} merge=mean"
+    baseline, *ours = results.losses(*(Run(method, "gpt2", learners=1, lr=0.0006, steps=96) for method in methods))
+    yield [f"{baseline:.3f}", *(beside(loss, baseline) for loss in ours)]
+
+
+def by_fault(results: Results) -> Table:
+    yield ["healthy", *FAULTS.values()]
+    healthy, *faulty = results.losses(*(Run(PRETRAIN, fault=fault) for fault in ("", *FAULTS)))
+    yield [f"{healthy:.3f}", *(beside(loss, healthy) for loss in faulty)]
+
+
 def by_grace(results: Results) -> Table:
     yield ["no preset, with", "loss", "complete rounds"]
     for settings in ("", "grace=adaptive", "grace_cap_s=0.05"):
@@ -178,6 +192,8 @@ TABLES: dict[str, Callable[[Results], Table]] = {
         fit_confirmed,
         by_size,
         fine_tuning,
+        short_run,
+        by_fault,
         by_grace,
         by_wire,
     )
