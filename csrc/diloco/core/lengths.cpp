@@ -55,6 +55,15 @@ double Lengths::Track::usual(const Length& like) const {
   return std::clamp(norm_as(accepted.front(), like), median, 2.0 * median);
 }
 
+// A learner that has just lost its company is held to it. Any other that is alone may have changed on purpose, and nobody can follow
+// it to show that. So it is believed if its rate explains the change or could do so, and if the change returns after a rejection.
+bool Lengths::Track::compares_with(const Track& gone) const {
+  if (had_company && gone.absent <= kRemembered) return true;
+  if (rejected_to && latest.from >= *rejected_to) return false;
+  if (latest.rate == 0.0 && !accepted_rate) return false;
+  return latest.rate <= 2.0 * std::max(accepted_rate.value_or(0.0), gone.latest.rate);
+}
+
 void Lengths::note(FragmentId p, Incarnation learner, Length length) {
   auto& tracks = fragments_[p].by_learner;
   // A run that lost its first learner may have begun anew with another model.
@@ -85,13 +94,27 @@ void Lengths::accept(FragmentId p, Incarnation learner) {
   own.above = stays_above(p, own) ? own.above + 1 : 0;
   own.accepted.push_front(own.latest);
   if (own.accepted.size() > kRemembered) own.accepted.pop_back();
+  own.accepted_rate = own.latest.rate;
+  if (own.accepted.size() > kFresh) own.rejected_to.reset();
+}
+
+void Lengths::reject(FragmentId p, Incarnation learner) {
+  const std::uint64_t to = fragments_.at(p).by_learner.at(learner).latest.to;
+  for (Tracks& tracks : std::views::values(fragments_)) {
+    const auto own = tracks.by_learner.find(learner);
+    if (own != tracks.by_learner.end() && !own->second.rejected_to) own->second.rejected_to = to;
+  }
 }
 
 void Lengths::end_round(FragmentId p) {
   Tracks& tracks = fragments_[p];
   ++tracks.rounds;
   for (auto& [learner, track] : tracks.by_learner) track.absent = connected_(learner) ? 0 : track.absent + 1;
-  std::erase_if(tracks.by_learner, [](const auto& entry) { return entry.second.absent > kRemembered; });
+  while (tracks.by_learner.size() > 2) {
+    const auto oldest = std::ranges::max_element(tracks.by_learner, {}, [](const auto& entry) { return entry.second.absent; });
+    if (oldest->second.absent <= kRemembered) break;
+    tracks.by_learner.erase(oldest);
+  }
 }
 
 void Lengths::restart(Incarnation learner) {
@@ -111,13 +134,14 @@ bool Lengths::strays(FragmentId p, Incarnation learner) const {
   return 2 * lasting > std::ssize(fragments_);
 }
 
-// Learners that have left stand in only for a learner that has had company. A later one may have been given another rate on purpose.
+// Learners that have left stand in when no other is here.
 std::vector<const Lengths::Track*> Lengths::peers_of(FragmentId p, const Track& own) const {
   std::vector<const Track*> here, gone;
   for (const auto& [learner, track] : fragments_.at(p).by_learner) {
     if (&track != &own) (connected_(learner) ? here : gone).push_back(&track);
   }
-  return here.empty() && own.had_company ? gone : here;
+  std::erase_if(gone, [&](const Track* track) { return !own.compares_with(*track); });
+  return here.empty() ? gone : here;
 }
 
 // It has to begin with a jump, since a learner with another batch or schedule may always have been above the others. The contribution

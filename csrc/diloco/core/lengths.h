@@ -6,6 +6,7 @@
 #include <deque>
 #include <functional>
 #include <map>
+#include <optional>
 #include <utility>
 #include <vector>
 
@@ -20,7 +21,8 @@ struct Length {
   };
   std::vector<Tensor> tensors;  // without buffers
   double steps = 1.0, tokens_per_step = 1.0;
-  double rate = 0.0;  // its learner's learning rate; 0 if that is not known
+  std::uint64_t from = 0, to = 0;  // its range of its learner's tokens
+  double rate = 0.0;               // its learner's learning rate; 0 if that is not known
 
   double norm() const;
   // How many times as long as this one the other may be, for its steps and its batch.
@@ -36,7 +38,8 @@ class Lengths {
   // How many times as long as expected it is, if it is an outlier; else 0.
   double excess(FragmentId p, Incarnation learner) const;
   void accept(FragmentId p, Incarnation learner);
-  // Forgets the learners that left some rounds ago.
+  void reject(FragmentId p, Incarnation learner);
+  // Forgets the learners that left some rounds ago, but keeps one to compare a sole survivor with.
   void end_round(FragmentId p);
   // The learner goes on with a fresh optimizer.
   void restart(Incarnation learner);
@@ -55,7 +58,11 @@ class Lengths {
     double lead = 1.0;            // its ratio to the others before those
     unsigned absent = 0;          // rounds since its learner left
 
+    std::optional<double> accepted_rate;
+    std::optional<std::uint64_t> rejected_to;  // where a recent outlier of its learner ended, on any fragment
+
     double usual(const Length& like) const;
+    bool compares_with(const Track& gone) const;
   };
   struct Tracks {
     std::map<Incarnation, Track> by_learner;

@@ -7,4 +7,4 @@ target_sources(diloco_core_tests PRIVATE
   probe_test.cpp
   probe_turns_test.cpp reminder_test.cpp
   session_test.cpp syncer_ledger_test.cpp
-  token_bucket_test.cpp token_ledger_test.cpp usual_norm_test.cpp)
+  token_bucket_test.cpp token_ledger_test.cpp usual_norm_test.cpp lengths_test.cpp)

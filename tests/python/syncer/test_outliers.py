@@ -68,6 +68,34 @@ def test_the_history_guards_a_learner_whose_only_peer_has_just_died():
     assert run.named() == {"l1"} and run.global_parameters()["mid.weight"].abs().max() < 3
 
 
+def left_alone(restarted_at=None, **options):
+    run = Run(step_s=(1, 1), **options)
+    run.run_until(50)
+    run.kill_learner(0)
+    if restarted_at:
+        run.run_until(restarted_at)
+        run.kill_learner(1)
+        run.start_learner(1)
+    run.run_until(FAULT_AT)
+    return run
+
+
+@pytest.mark.parametrize("restarted_at", [None, 50, FAULT_AT - 25])
+def test_a_learner_is_guarded_however_it_came_to_be_alone(restarted_at):
+    run = left_alone(restarted_at)
+    assert not run.named()
+    for weights in run.trainees[1].model.parameters():
+        weights.data += 100
+    run.final_loss()
+    assert run.named() == {"l1"} and max(one.abs().max() for one in run.global_parameters().values()) < 10
+
+
+def test_a_lasting_change_of_a_sole_survivor_is_believed():
+    run = left_alone(schedule=lambda now, _steps: 1 if now > FAULT_AT else 0.001)
+    run.final_loss()
+    assert run.merged_fraction("l1") > 0.85 and run.status()["refused"] == {"outlier": 1}
+
+
 @pytest.mark.parametrize("options", [{}, {"preset": "finetune"}, {"step_s": (1, 1)}], ids=str)
 def test_a_learner_that_trains_on_garbage_is_named(options):
     run = spoilt("data", **options)

@@ -40,6 +40,7 @@ std::size_t Guard::review(Round& round) {
       round.left_out.insert(held->incarnation);
       refuse(*held);
     } else {
+      lengths_.reject(p, held->incarnation);
       record_outlier(*held, "merged");
       name(held->learner, finding_of(*held) + ". It is merged all the same; outliers = refuse would leave it out");
     }
@@ -73,6 +74,8 @@ std::vector<Contribution*> Guard::note_candidates(const Round& round) {
     }
     length.steps = static_cast<double>(held->begin.c_steps);
     length.tokens_per_step = static_cast<double>(held->begin.to - held->begin.from) / length.steps;
+    length.from = held->begin.from;
+    length.to = held->begin.to;
     length.rate = rates_.contains(incarnation) ? rates_.at(incarnation) : 0.0;
     lengths_.note(round.fragment, incarnation, std::move(length));
     candidates.push_back(&*held);
@@ -85,6 +88,7 @@ void Guard::refuse(const Contribution& contribution) {
   const std::string finding = finding_of(contribution);
   record_outlier(contribution, "refused");
   name(contribution.learner, finding + ". It is left out, and the learner is put back on the global weights");
+  lengths_.reject(contribution.begin.fragment, contribution.incarnation);
   lengths_.restart(contribution.incarnation);
   Account& account = ledger_.account(contribution.incarnation);
   verdicts_.refuse_outlier(account, contribution.begin.fragment, finding);

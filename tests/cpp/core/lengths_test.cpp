@@ -1,0 +1,52 @@
+#include "diloco/core/lengths.h"
+
+#include <gtest/gtest.h>
+
+namespace diloco {
+namespace {
+
+constexpr Incarnation kGone = 1, kAlone = 2;
+constexpr double kRate = 1e-3;
+
+Length length_of(double norm, double rate = kRate, std::uint64_t from = 0) {
+  return {.tensors = {{norm, 1000.0}}, .from = from, .to = from + 10, .rate = rate};
+}
+
+// Two fragments, each with one round of a learner that has left, and then some of its successor.
+Lengths alone_for(int rounds) {
+  Lengths lengths([](Incarnation learner) { return learner == kAlone; });
+  for (int round = 0; round <= rounds; ++round) {
+    const Incarnation learner = round == 0 ? kGone : kAlone;
+    for (FragmentId p = 0; p < 2; ++p) {
+      lengths.note(p, learner, length_of(1.0));
+      lengths.accept(p, learner);
+      lengths.end_round(p);
+    }
+  }
+  return lengths;
+}
+
+double excess_of(Lengths& lengths, FragmentId p, const Length& length) {
+  lengths.note(p, kAlone, length);
+  return lengths.excess(p, kAlone);
+}
+
+TEST(Lengths, AJumpOfALearnerAloneIsAnOutlierUnlessItsRateRose) {
+  for (const int rounds : {0, 1, 50}) {
+    Lengths lengths = alone_for(rounds);
+    EXPECT_DOUBLE_EQ(excess_of(lengths, 0, length_of(100.0)), 100.0) << rounds;
+    EXPECT_DOUBLE_EQ(excess_of(lengths, 0, length_of(100.0, 100 * kRate)), 0.0) << rounds;
+  }
+}
+
+TEST(Lengths, OnlyWorkFromAfterARejectionConfirmsAJump) {
+  Lengths lengths = alone_for(50);
+  ASSERT_GT(excess_of(lengths, 0, length_of(100.0, kRate, 500)), 0.0);
+  lengths.reject(0, kAlone);
+  lengths.restart(kAlone);
+  EXPECT_DOUBLE_EQ(excess_of(lengths, 1, length_of(100.0, kRate, 505)), 100.0);
+  EXPECT_DOUBLE_EQ(excess_of(lengths, 1, length_of(100.0, kRate, 510)), 0.0);
+}
+
+}  // namespace
+}  // namespace diloco
