@@ -10,7 +10,7 @@ namespace {
 
 constexpr std::size_t kRemembered = 8;  // contributions of a learner to a fragment
 constexpr std::size_t kFresh = 2;       // contributions of a new optimizer that get twice the room
-constexpr double kOutlier = 3.0, kClearlyLonger = 1.3;
+constexpr double kClearlyLonger = 1.3;
 constexpr unsigned kLasting = 3, kSettled = 4;  // rounds
 
 // It takes the upper one of two values in doubt, and is 0 without values.
@@ -78,13 +78,14 @@ double Lengths::excess(FragmentId p, Incarnation learner) const {
   const Track& own = fragments_.at(p).by_learner.at(learner);
   const Length& length = own.latest;
   const bool fresh = own.accepted.size() < kFresh;
-  const double room = fresh ? 2.0 * kOutlier : kOutlier, norm = length.norm(), usual = own.usual(length);
+  const double room = fresh ? kGrossOutlier : kOutlier, norm = length.norm(), usual = own.usual(length);
   if (norm <= room * usual) return 0.0;
 
   const std::vector<const Track*> peers = peers_of(p, own);
   const auto of_peer = [&](const Track* peer) { return std::max(norm_as(peer->latest, length), peer->usual(length)); };
   const double expected = std::max(usual, quantile_of(peers, 0.5, of_peer));
   if (peers.empty() || expected == 0.0 || norm <= room * expected) return 0.0;
+  if (peers.front()->absent > 0 && norm <= kGrossOutlier * expected) return 0.0;  // no round can go on while a burst is looked into
   if (fresh && fits_fresh_optimizer(length, quantile_of(peers, 0.5, [](const Track* peer) { return peer->latest.rate; }))) return 0.0;
   return without_bursts(p, length) > room * expected ? norm / expected : 0.0;
 }

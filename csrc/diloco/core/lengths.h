@@ -14,6 +14,9 @@
 
 namespace diloco {
 
+// Times the expected norm. The second holds where there is reason to doubt the first.
+inline constexpr double kOutlier = 3.0, kGrossOutlier = 6.0;
+
 // Of one contribution.
 struct Length {
   struct Tensor {

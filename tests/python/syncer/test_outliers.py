@@ -68,6 +68,15 @@ def test_the_history_guards_a_learner_whose_only_peer_has_just_died():
     assert run.named() == {"l1"} and run.global_parameters()["mid.weight"].abs().max() < 3
 
 
+@pytest.mark.parametrize(("jump", "fates"), [(1.0, {"put_off"}), (2.0, {"put_off", "refused"})])
+def test_a_burst_in_one_fragment_is_merged_unless_it_is_gross(jump, fates):
+    run = Run()
+    run.run_until(FAULT_AT)
+    run.trainees[1].model.embed.weight.data[0, 0] += jump  # of a byte that the text lacks
+    run.final_loss()
+    assert run.fates() == fates
+
+
 def left_alone(restarted_at=None, **options):
     run = Run(step_s=(1, 1), **options)
     run.run_until(50)

@@ -16,6 +16,15 @@ bool holds_outlier(const Account& account) {
   return std::ranges::any_of(account.mailbox, [](const auto& held) { return held && held->excess > 0.0; });
 }
 
+// A batch with rare tokens can make Adam move one fragment a few times as far as usual. The fragments that were put off with it tell
+// that from a wrong rate or other weights, which show in them too.
+bool is_burst(const Account& account, const Contribution& contribution) {
+  auto others =
+      account.mailbox | std::views::filter([&](const auto& held) { return held && &*held != &contribution && held->put_off_in != 0; });
+  return contribution.excess <= kGrossOutlier && !others.empty() &&
+         std::ranges::all_of(others, [](const auto& held) { return held->excess == 0.0; });
+}
+
 }  // namespace
 
 std::size_t Guard::review(Round& round) {
@@ -34,7 +43,8 @@ std::size_t Guard::review(Round& round) {
     if (can_wait && first_look && in_doubt(held)) {
       round.left_out.insert(held->incarnation);
       if (std::exchange(held->put_off_in, round.id) == 0) record_outlier(*held, "put_off");
-    } else if (held->excess == 0.0) {
+    } else if (held->excess == 0.0 || is_burst(ledger_.account(held->incarnation), *held)) {
+      held->excess = 0.0;
       accept(*held);
     } else if (refuses) {
       round.left_out.insert(held->incarnation);
