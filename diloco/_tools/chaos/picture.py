@@ -56,5 +56,5 @@ def draw_faults(axes: Axes, faults: list[dict[str, Any]]) -> None:
             lengths = [fault["until_s"] - fault["at_s"] for fault in found]
             axes.barh(rows, lengths, height, [fault["at_s"] for fault in found], color=colour, label=kind)
     axes.set_yticks(range(len(ROWS)), ROWS)
-    axes.set(xlabel="seconds", xlim=(0, None), ylim=(len(ROWS) - 0.3, -1.1))
-    axes.legend(ncols=len(COLOURS), loc="upper center", frameon=False)
+    axes.set(xlabel="seconds", xlim=(0, None), ylim=(len(ROWS) - 0.3, -1.5))
+    axes.legend(ncols=6, loc="upper center", frameon=False)
