@@ -85,16 +85,16 @@ double Lengths::excess(FragmentId p, Incarnation learner) const {
   const auto of_peer = [&](const Track* peer) { return std::max(norm_as(peer->latest, length), peer->usual(length)); };
   const double expected = std::max(usual, quantile_of(peers, 0.5, of_peer));
   if (peers.empty() || expected == 0.0 || norm <= room * expected) return 0.0;
-  if (peers.front()->absent > 0 && norm <= kGrossOutlier * expected) return 0.0;  // no round can go on while a burst is looked into
   if (fresh && fits_fresh_optimizer(length, quantile_of(peers, 0.5, [](const Track* peer) { return peer->latest.rate; }))) return 0.0;
   return without_bursts(p, length) > room * expected ? norm / expected : 0.0;
 }
 
-void Lengths::accept(FragmentId p, Incarnation learner) {
+void Lengths::accept(FragmentId p, Incarnation learner, bool burst) {
   Track& own = fragments_.at(p).by_learner.at(learner);
   own.above = stays_above(p, own) ? own.above + 1 : 0;
   own.accepted.push_front(own.latest);
   if (own.accepted.size() > kRemembered) own.accepted.pop_back();
+  own.burst = burst;
   own.accepted_rate = own.latest.rate;
   if (own.accepted.size() > kFresh) own.rejected_to.reset();
 }
@@ -122,6 +122,13 @@ void Lengths::restart(Incarnation learner) {
   for (auto& [p, tracks] : fragments_) {
     if (const auto own = tracks.by_learner.find(learner); own != tracks.by_learner.end()) own->second.accepted.clear();
   }
+}
+
+bool Lengths::bursts_beside(FragmentId p, Incarnation learner) const {
+  return std::ranges::any_of(fragments_, [&](const auto& entry) {
+    const auto own = entry.second.by_learner.find(learner);
+    return entry.first != p && own != entry.second.by_learner.end() && own->second.burst;
+  });
 }
 
 bool Lengths::settled(FragmentId p) const { return fragments_.at(p).rounds >= kSettled; }

@@ -40,13 +40,15 @@ class Lengths {
   void note(FragmentId p, Incarnation learner, Length length);
   // How many times as long as expected it is, if it is an outlier; else 0.
   double excess(FragmentId p, Incarnation learner) const;
-  void accept(FragmentId p, Incarnation learner);
+  void accept(FragmentId p, Incarnation learner, bool burst = false);
   void reject(FragmentId p, Incarnation learner);
   // Forgets the learners that left some rounds ago, but keeps one to compare a sole survivor with.
   void end_round(FragmentId p);
   // The learner goes on with a fresh optimizer.
   void restart(Incarnation learner);
 
+  // Its last accepted contribution to some other fragment was a burst.
+  bool bursts_beside(FragmentId p, Incarnation learner) const;
   // The fragment has had enough rounds for the start of a warm-up to be over.
   bool settled(FragmentId p) const;
   // On this fragment and most others, its contributions have jumped above the others' and stayed there, without being outliers.
@@ -56,6 +58,7 @@ class Lengths {
   struct Track {
     Length latest;
     std::deque<Length> accepted;  // the last ones of its present optimizer, newest first
+    bool burst = false;           // the newest of those was one
     bool had_company = false;     // it has trained beside another learner
     unsigned above = 0;           // contributions in a row that were clearly longer than the others'
     double lead = 1.0;            // its ratio to the others before those

@@ -34,7 +34,6 @@ double excess_of(Lengths& lengths, FragmentId p, const Length& length) {
 TEST(Lengths, AJumpOfALearnerAloneIsAnOutlierUnlessItsRateRose) {
   for (const int rounds : {0, 1, 50}) {
     Lengths lengths = alone_for(rounds);
-    EXPECT_DOUBLE_EQ(excess_of(lengths, 0, length_of(4.0)), 0.0) << rounds;
     EXPECT_DOUBLE_EQ(excess_of(lengths, 0, length_of(100.0)), 100.0) << rounds;
     EXPECT_DOUBLE_EQ(excess_of(lengths, 0, length_of(100.0, 100 * kRate)), 0.0) << rounds;
   }

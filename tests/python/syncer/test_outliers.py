@@ -68,13 +68,18 @@ def test_the_history_guards_a_learner_whose_only_peer_has_just_died():
     assert run.named() == {"l1"} and run.global_parameters()["mid.weight"].abs().max() < 3
 
 
-@pytest.mark.parametrize(("jump", "fates"), [(1.0, {"put_off"}), (2.0, {"put_off", "refused"})])
-def test_a_burst_in_one_fragment_is_merged_unless_it_is_gross(jump, fates):
-    run = Run()
+@pytest.mark.parametrize("can_wait", [True, False])
+@pytest.mark.parametrize(("embed", "head", "refused"), [(1.0, 0, False), (2.5, 0, True), (1.0, 3.0, True)])
+def test_a_burst_is_merged_unless_it_is_gross_or_in_two_fragments(embed, head, refused, can_wait):
+    run = Run(step_s=(1, 1))
     run.run_until(FAULT_AT)
-    run.trainees[1].model.embed.weight.data[0, 0] += jump  # of a byte that the text lacks
+    if not can_wait:
+        run.kill_learner(0)
+    model = run.trainees[1].model
+    model.embed.weight.data[0, 0] += embed  # of a byte that the text lacks
+    model.lm_head.weight.data[0, 0] -= head
     run.final_loss()
-    assert run.fates() == fates
+    assert ("put_off" in run.fates()) == can_wait and ("refused" in run.fates()) == refused
 
 
 def left_alone(restarted_at=None, **options):

@@ -11,18 +11,8 @@
 namespace diloco::syncer_core {
 namespace {
 
-// A fault in one fragment spoils the gradients of all others, even where their norms do not show it.
-bool holds_outlier(const Account& account) {
-  return std::ranges::any_of(account.mailbox, [](const auto& held) { return held && held->excess > 0.0; });
-}
-
-// A batch with rare tokens can make Adam move one fragment a few times as far as usual. The fragments that were put off with it tell
-// that from a wrong rate or other weights, which show in them too.
-bool is_burst(const Account& account, const Contribution& contribution) {
-  auto others =
-      account.mailbox | std::views::filter([&](const auto& held) { return held && &*held != &contribution && held->put_off_in != 0; });
-  return contribution.excess <= kGrossOutlier && !others.empty() &&
-         std::ranges::all_of(others, [](const auto& held) { return held->excess == 0.0; });
+std::ptrdiff_t outliers_in(const Account& account) {
+  return std::ranges::count_if(account.mailbox, [](const auto& held) { return held && held->excess > 0.0; });
 }
 
 }  // namespace
@@ -34,7 +24,8 @@ std::size_t Guard::review(Round& round) {
   const bool patient = refuses && settings().mode == Mode::kDecoupled && round.only == 0;
   const std::vector<Contribution*> candidates = note_candidates(round);
   for (Contribution* held : candidates) held->excess = patient || lengths_.settled(p) ? lengths_.excess(p, held->incarnation) : 0.0;
-  const auto in_doubt = [this](const Contribution* held) { return holds_outlier(ledger_.account(held->incarnation)); };
+  // A fault in one fragment spoils the gradients of all others, even where their norms do not show it.
+  const auto in_doubt = [this](const Contribution* held) { return outliers_in(ledger_.account(held->incarnation)) > 0; };
   const bool can_wait = patient && (!std::ranges::all_of(candidates, in_doubt) || rounds_.view_of(round).waited_for > 0);
 
   round.left_out.clear();
@@ -43,8 +34,7 @@ std::size_t Guard::review(Round& round) {
     if (can_wait && first_look && in_doubt(held)) {
       round.left_out.insert(held->incarnation);
       if (std::exchange(held->put_off_in, round.id) == 0) record_outlier(*held, "put_off");
-    } else if (held->excess == 0.0 || is_burst(ledger_.account(held->incarnation), *held)) {
-      held->excess = 0.0;
+    } else if (held->excess == 0.0 || is_burst(*held)) {
       accept(*held);
     } else if (refuses) {
       round.left_out.insert(held->incarnation);
@@ -93,6 +83,12 @@ std::vector<Contribution*> Guard::note_candidates(const Round& round) {
   return candidates;
 }
 
+// A batch with rare tokens can make Adam move one fragment a few times as far as usual. A wrong rate or other weights show in more.
+bool Guard::is_burst(const Contribution& contribution) const {
+  return contribution.excess <= kGrossOutlier && outliers_in(ledger_.account(contribution.incarnation)) == 1 &&
+         !lengths_.bursts_beside(contribution.begin.fragment, contribution.incarnation);
+}
+
 // The learner drops all its unmerged work, so whatever else has been put off goes too.
 void Guard::refuse(const Contribution& contribution) {
   const std::string finding = finding_of(contribution);
@@ -109,7 +105,7 @@ void Guard::refuse(const Contribution& contribution) {
 
 void Guard::accept(const Contribution& contribution) {
   const FragmentId p = contribution.begin.fragment;
-  lengths_.accept(p, contribution.incarnation);
+  lengths_.accept(p, contribution.incarnation, contribution.excess > 0.0);
   if (!lengths_.strays(p, contribution.incarnation)) return;
   name(contribution.learner, "for several syncs its updates have been much larger than the others'. They are still merged");
 }

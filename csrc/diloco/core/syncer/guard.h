@@ -30,6 +30,7 @@ class Guard : Component {
   };
 
   std::vector<Contribution*> note_candidates(const Round& round);
+  bool is_burst(const Contribution& contribution) const;
   void refuse(const Contribution& contribution);
   void accept(const Contribution& contribution);
   void record_outlier(const Contribution& contribution, const char* fate);
