@@ -187,6 +187,8 @@ class Runtime:
         carried, self._carried = self._carried, []
         if reset:
             self.loads.put_back()
+            if self.giver is not None:
+                self.giver.note_reset()
             carried += [context.parameters[index].tensor for index in context.parameters_among(reset)]
         return StepResult(adopted, carried)
 

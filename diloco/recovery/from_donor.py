@@ -16,7 +16,7 @@ from diloco._learner.context import LearnerContext
 from diloco._shards import addresses
 from diloco.recovery.line import Line, chunks
 from diloco.recovery.parcel import joined, unpack
-from diloco.recovery.state import Moments
+from diloco.recovery.state import RESETS, Moments
 
 Item = tuple[str, list[str], int]  # a parameter, keys of its state, their bytes
 
@@ -98,10 +98,14 @@ class Donations:
             raise ValueError("one tensor of its optimizer state is more than a quarter of this machine's memory")
         left = Counter(name for name, _, _ in items)
         begun: Moments = {}
+        resets: dict[str, int | None] = {}
         for batch in self._with_progress(_batches(items, 4 * self._learner.native.largest_fragment())):
             request = json.dumps([(name, keys) for name, keys, _ in batch])
             answers = self._read(donor, lines, request, sum(size for _, _, size in batch))
             for (name, keys, _), values in zip(batch, answers, strict=True):
+                # An old first moment over a fresh second one would make huge steps.
+                if resets.setdefault(name, values.get(RESETS)) != values.get(RESETS):
+                    raise ValueError(f"its optimizer state was reset while it gave that of '{name}'")
                 begun.setdefault(name, {}).update({key: values[key] for key in keys})
                 left[name] -= 1
             complete = {name: begun.pop(name) for name in list(begun) if left[name] == 0}

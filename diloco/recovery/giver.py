@@ -22,7 +22,7 @@ from diloco.parameters import Parameter, travels
 from diloco.recovery.parcel import Shard, as_bytes, as_tensor, pack
 from diloco.recovery.pool import Pool, byte_count
 from diloco.recovery.room import Room
-from diloco.recovery.state import Moments, State, states_of
+from diloco.recovery.state import RESETS, Moments, State, states_of
 
 _HEAD_BYTES = 1 << 20  # of a parcel, beside its moments
 _SMALL = (b"index", b"schedule")  # parcels of a donation that hold no moments
@@ -43,6 +43,11 @@ class Giver:
         self.pool = Pool(state, island)  # while it is active, after_step() is due at every step
         self._room: Room | None = None  # as long as a donation lasts
         self.kept: _Kept | None = None  # while there is one, after_step() is due at every step
+        self._resets = 0
+
+    def note_reset(self) -> None:
+        """The optimizer's state is about to start afresh."""
+        self._resets += 1
 
     def after_step(self, step: int, account: Callable[[list[int]], dict[str, Any]]) -> None:
         """`step`: number of the one that is ending, from 1. `account`: what a snapshot keeps of the counters."""
@@ -114,7 +119,7 @@ class Giver:
         ]
         if len(batch) > 1 and byte_count(batch) > budget:
             raise ValueError(f"{byte_count(batch)} bytes are asked for at once, at most {budget} may be")
-        return batch
+        return [values and values | {RESETS: self._resets} for values in batch]
 
     def _ready_for(self, name: bytes) -> bool:
         """The index is asked for a step before the first moments: their room is made meanwhile."""

@@ -22,6 +22,7 @@ from diloco.parameters import Parameter
 from diloco.recovery.parcel import Wrapped, tensors_in
 
 Moments = dict[str, dict[str, Any]]  # optimizer.state by parameter name; keys like "base/step" are of a nested one
+RESETS = "#resets"  # the key, beside donated moments, of how often the donor's state had been reset
 
 _DECIDE_MOMENTS = ("amsgrad", "centered", "momentum")  # options with which an optimizer keeps other ones
 _SCHEDULED = ("lr", "initial_lr", "momentum", "betas", "weight_decay")  # what schedulers write into param_groups

@@ -120,6 +120,31 @@ def test_moments_are_verified(live, trainer, caplog, poison, text):
     assert_equal(c.moments(), b.moments())
 
 
+def test_moments_from_before_and_after_a_reset_are_not_paired(live, donor, trainer, caplog, monkeypatch):
+    a, b = donor(live, "a"), trainer(live, "b")
+    given, pack = [], giver.pack
+    monkeypatch.setattr(giver, "pack", lambda tree, *more: given.append(tree) or pack(tree, *more))
+
+    def step():
+        a.idle()
+        if (
+            given
+            and isinstance(batch := given.pop(), list)
+            and "exp_avg" in batch[-1]
+            and "exp_avg_sq" not in batch[-1]
+        ):
+            with monkeypatch.context() as silent:
+                silent.setattr(a.opt.learner._runtime.giver, "answer", lambda _: None)
+                a.model[0].weight.data[0, 0] = torch.nan
+                while a.moments()["0.weight"]["step"] > 0:
+                    a.idle()
+                a.step()
+
+    meanwhile(b.recover, step)
+    assert "its optimizer state was reset while it gave that of '0.weight'" in caplog.text
+    assert not b.moments()["0.weight"]
+
+
 def test_fresh_moments_are_the_last_resort_and_said_aloud(live, donor, trainer, caplog):
     a = donor(live, "a")
     assert "no donor" not in caplog.text  # a new run
