@@ -39,6 +39,7 @@ TABLE = Table(
             "goodput, within 83 % and 93 %",
             0.83,
             0.93,
+            fitted=True,
         ),
         Claim(
             "Failures cost M = 8 less than they cost data-parallel",
