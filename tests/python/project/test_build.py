@@ -234,10 +234,12 @@ def test_setup_py_stays_thin() -> None:
 
 
 def test_version_is_written_once() -> None:
-    from importlib.metadata import version
+    from importlib.metadata import distributions
+    from site import getsitepackages
 
     text = (ROOT / "version.txt").read_text().strip()
-    assert version("diloco") == text
+    # `pip install .` leaves metadata in the repository, which may be of an earlier release.
+    assert {one.version for one in distributions(name="diloco", path=getsitepackages())} == {text}
     for file in ("pyproject.toml", "setup.py", "CMakeLists.txt"):
         assert text not in (ROOT / file).read_text()
 
