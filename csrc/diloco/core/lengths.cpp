@@ -45,7 +45,7 @@ double Length::norm() const {
 // The noise of a smaller batch lengthens the steps of SGD.
 double Length::scale_to(const Length& other) const {
   const double more = other.steps / steps;
-  return std::max({more, std::sqrt(more), 0.5}) * std::sqrt(std::max(1.0, tokens_per_step / other.tokens_per_step));
+  return std::max({more, std::sqrt(more), 0.5}) * std::sqrt(std::max(1.0, tokens_per_step() / other.tokens_per_step()));
 }
 
 // In a linear warm-up the last norm is up to twice the median. Faster growth does not become usual.

@@ -14,7 +14,7 @@
 
 namespace diloco {
 
-// Times the expected norm. The second holds where there is reason to doubt the first.
+// Times the expected norm. The second is the limit for a fresh optimizer, and for a burst in one fragment.
 inline constexpr double kOutlier = 3.0, kGrossOutlier = 6.0;
 
 // Of one contribution.
@@ -23,11 +23,12 @@ struct Length {
     double norm = 0.0, numel = 0.0;
   };
   std::vector<Tensor> tensors;  // without buffers
-  double steps = 1.0, tokens_per_step = 1.0;
+  double steps = 1.0;
   std::uint64_t from = 0, to = 0;  // its range of its learner's tokens
   double rate = 0.0;               // its learner's learning rate; 0 if that is not known
 
   double norm() const;
+  double tokens_per_step() const { return static_cast<double>(to - from) / steps; }
   // How many times as long as this one the other may be, for its steps and its batch.
   double scale_to(const Length& other) const;
 };
@@ -58,13 +59,13 @@ class Lengths {
   struct Track {
     Length latest;
     std::deque<Length> accepted;  // the last ones of its present optimizer, newest first
-    bool burst = false;           // the newest of those was one
+    bool burst = false;           // the newest of those was accepted although it was an outlier
     bool had_company = false;     // it has trained beside another learner
     unsigned above = 0;           // contributions in a row that were clearly longer than the others'
     double lead = 1.0;            // its ratio to the others before those
     unsigned absent = 0;          // rounds since its learner left
 
-    std::optional<double> accepted_rate;
+    std::optional<double> accepted_rate;       // of the last accepted one; unlike `accepted`, it outlasts a restart
     std::optional<std::uint64_t> rejected_to;  // where a recent outlier of its learner ended, on any fragment
 
     double usual(const Length& like) const;

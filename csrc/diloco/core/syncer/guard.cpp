@@ -73,7 +73,6 @@ std::vector<Contribution*> Guard::note_candidates(const Round& round) {
       if (!segments[i].buffer) length.tensors.push_back({held->norms[i], static_cast<double>(segments[i].numel)});
     }
     length.steps = static_cast<double>(held->begin.c_steps);
-    length.tokens_per_step = static_cast<double>(held->begin.to - held->begin.from) / length.steps;
     length.from = held->begin.from;
     length.to = held->begin.to;
     length.rate = rates_.contains(incarnation) ? rates_.at(incarnation) : 0.0;
