@@ -13,7 +13,7 @@ import diloco
 from diloco._native import _C
 
 RELEASED = Path(__file__).parents[2] / "released"
-COMMITS = ["521c019", "d5b3c54"]
+COMMITS = ["521c019", "d5b3c54", "7e497f7"]
 
 # The program must stay as it is, and expects a merge within 40 steps of 10 ms. A starved syncer needs longer.
 WITH_LONGER_STEPS = """
@@ -51,6 +51,13 @@ def test_a_released_program_still_stores_a_whole_run(tmp_path):
 @pytest.mark.usefixtures("warm_starts")
 def test_a_released_launch_continues_and_its_isotropic_merges_replay_bit_for_bit():
     done = run_python(RELEASED / "launched.py", "read", RELEASED / "d5b3c54")
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.timeout(400)
+@pytest.mark.usefixtures("host", "warm_starts")  # the program makes a network namespace
+def test_a_released_run_over_two_sites_continues_and_goes_back():
+    done = run_python(RELEASED / "sites.py", "read", RELEASED / "7e497f7")
     assert done.returncode == 0, done.stdout + done.stderr
 
 
