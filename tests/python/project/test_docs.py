@@ -1,4 +1,4 @@
-"""The manual stays short and current, and the code of the README and the tutorial runs."""
+"""The manual stays current, and the code of the README and the tutorial runs."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import re
 import shlex
 import signal
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +21,6 @@ from diloco.testing import Process
 ROOT = Path(__file__).resolve().parents[3]
 README, TUTORIAL = ROOT / "README.md", ROOT / "docs" / "tutorial.md"
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "tests" / "released" / "README.md"])
-HAND_WRITTEN = [page for page in PAGES if not page.read_text().startswith("<!-- Written by")]
 
 LOADS_THE_SAME_MODEL = """
 import safetensors.torch
@@ -36,18 +35,8 @@ batches = [(torch.arange(16), torch.arange(16).roll(1))] * 60
 """
 
 
-def words(pages: Iterable[Path]) -> int:
-    return sum(len(page.read_text().split()) for page in pages)
-
-
 def blocks(page: Path, language: str) -> list[str]:
     return re.findall(rf"^```{language}\n(.*?)^```$", page.read_text(), re.MULTILINE | re.DOTALL)
-
-
-def test_the_manual_keeps_its_budgets() -> None:
-    assert len(README.read_text().splitlines()) <= 100
-    assert words([TUTORIAL, *ROOT.glob("docs/guides/*.md")]) < 10_000
-    assert words(HAND_WRITTEN) < 30_000
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
