@@ -25,8 +25,9 @@ def invite(
     revoke: Annotated[bool, typer.Option("--revoke", help="Disconnect the site, and void its invitation.")] = False,
 ) -> int:
     """Write the file with which another site joins a run, or revoke it. The run may be going on."""
-    from diloco._tools.launch import admission, kubernetes
-    from diloco._tools.launch.invitation import checked_site
+    from diloco._launcher.clusters import kubernetes
+    from diloco._launcher.sites import admission
+    from diloco._launcher.sites.invitation import checked_site
 
     if revoke and (file or public_key):
         raise CommandError("--file and --public-key have no effect with --revoke; leave them out")

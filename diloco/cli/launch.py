@@ -184,11 +184,11 @@ def launch(
     ] = 21600.0,
 ) -> int:
     """Run a training script as a whole run: start the syncer and the learners, restart what dies, save the model."""
-    from diloco._tools.launch import kubernetes as manifests
-    from diloco._tools.launch import local, sites
-    from diloco._tools.launch import slurm as job
-    from diloco._tools.launch.join import join as join_run
-    from diloco._tools.launch.options import (
+    from diloco._launcher.clusters import kubernetes as manifests
+    from diloco._launcher.clusters import local
+    from diloco._launcher.clusters import slurm as job
+    from diloco._launcher.clusters.pods import checked_requests
+    from diloco._launcher.options import (
         LaunchOptions,
         checked_device,
         checked_http,
@@ -196,8 +196,9 @@ def launch(
         endpoints,
         is_loopback,
     )
-    from diloco._tools.launch.pods import checked_requests
-    from diloco._tools.launch.run import run
+    from diloco._launcher.shell.join import join as join_run
+    from diloco._launcher.shell.run import run
+    from diloco._launcher.sites import sites
 
     on_cluster = slurm or kubernetes is not None
     if join is None:

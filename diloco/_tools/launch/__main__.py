@@ -1,27 +1,6 @@
-"""The launcher inside a cluster's job: python -m diloco._tools.launch slurm|kubernetes OPTIONS_AS_JSON [SHARD]"""
-
-import json
 import sys
 
-from diloco._tools.command import exits
-from diloco._tools.launch import kubernetes, slurm
-from diloco._tools.launch.join import join
-from diloco._tools.launch.options import LaunchOptions
-from diloco._tools.launch.run import run
-from diloco._tools.launch.shard_pod import run_shard
-
-
-@exits("launch", {OSError: 1})
-def main() -> int:
-    options = LaunchOptions(**json.loads(sys.argv[2]))
-    placement = {"slurm": slurm.placement, "kubernetes": kubernetes.placement}[sys.argv[1]](options)
-    if sys.argv[3:]:
-        return run_shard(options, placement, int(sys.argv[3]))
-    status = (join if options.join else run)(options, placement)
-    if sys.argv[1] == "slurm":
-        slurm.await_requeue(status)
-    return status
-
+from diloco._launcher.__main__ import main
 
 if __name__ == "__main__":
     sys.exit(main())

@@ -17,11 +17,11 @@ from safetensors.torch import load_file
 from watching import view_at
 
 import diloco
+from diloco._launcher.clusters import local
+from diloco._launcher.options import LaunchOptions, checked_settings
+from diloco._launcher.shell.display import Display, Row
+from diloco._launcher.shell.run import summary
 from diloco._tools.command import CommandError
-from diloco._tools.launch import local
-from diloco._tools.launch.display import Display, Row
-from diloco._tools.launch.options import LaunchOptions, checked_settings
-from diloco._tools.launch.run import summary
 
 
 @pytest.mark.timeout(300)

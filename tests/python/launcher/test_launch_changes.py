@@ -6,8 +6,8 @@ import pytest
 from launch import run_diloco
 
 import diloco
-from diloco._tools.launch.changes import changes, settings_at_last
-from diloco._tools.launch.options import LaunchOptions
+from diloco._launcher.options import LaunchOptions
+from diloco._launcher.state.changes import changes, settings_at_last
 
 TRAINS = """
 import torch, diloco

@@ -16,11 +16,12 @@ from launched import SCRIPT, SMALL, assert_delivered, events, logs, saved_model,
 from pods import node_of, start_pod, write_manifests
 from slurm_cluster import Cluster
 
+from diloco._launcher.clusters import slurm
+from diloco._launcher.clusters.placement import Placement, dialled_as
+from diloco._launcher.clusters.slurm import job_script
+from diloco._launcher.options import LaunchOptions
+from diloco._launcher.sites import keys
 from diloco._run_directory import RunDirectory
-from diloco._tools.launch import keys, slurm
-from diloco._tools.launch.options import LaunchOptions
-from diloco._tools.launch.placement import Placement, dialled_as
-from diloco._tools.launch.slurm import job_script
 from diloco.recovery.parcel import unpack
 from diloco.recovery.snapshot import read_index
 

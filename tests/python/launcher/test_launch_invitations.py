@@ -11,12 +11,13 @@ import pytest
 from launch import run_diloco
 from launched import until
 
+from diloco._launcher.core.contact import Contact
+from diloco._launcher.shell import rotation
+from diloco._launcher.shell.child import Child
+from diloco._launcher.shell.hosting import others_may_train
+from diloco._launcher.sites import admission, keys
+from diloco._launcher.sites.invitation import read_invitation
 from diloco._tools.command import CommandError
-from diloco._tools.launch import admission, keys, rotation
-from diloco._tools.launch.child import Child
-from diloco._tools.launch.contact import Contact
-from diloco._tools.launch.hosting import others_may_train
-from diloco._tools.launch.invitation import read_invitation
 
 SAMPLE = Path(__file__).parents[2] / "released/invitation-1/lyon.invite"
 MAILED = {

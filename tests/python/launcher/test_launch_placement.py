@@ -4,10 +4,10 @@ import re
 
 import pytest
 
+from diloco._launcher.clusters import local, slurm
+from diloco._launcher.options import LaunchOptions
+from diloco._launcher.shell.shards import Ports, syncer_command
 from diloco._tools.command import CommandError
-from diloco._tools.launch import local, slurm
-from diloco._tools.launch.options import LaunchOptions
-from diloco._tools.launch.shards import Ports, syncer_command
 
 
 @pytest.fixture(autouse=True)

@@ -6,7 +6,7 @@ from launch import run_diloco
 from launched import SMALL, logs, training, until
 
 import diloco
-from diloco._tools.launch.notices import Notices
+from diloco._launcher.shell.notices import Notices
 
 pytestmark = [pytest.mark.usefixtures("warm_starts"), pytest.mark.timeout(300)]
 

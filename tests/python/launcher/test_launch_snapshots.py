@@ -18,10 +18,10 @@ from recovering import assert_equal
 from safetensors.torch import load_file
 
 import diloco
+from diloco._launcher.options import LaunchOptions
+from diloco._launcher.state.going_back import wanted_snapshot
+from diloco._launcher.state.snapshots import Snapshots
 from diloco._run_directory import RunDirectory
-from diloco._tools.launch.going_back import wanted_snapshot
-from diloco._tools.launch.options import LaunchOptions
-from diloco._tools.launch.snapshots import Snapshots
 from diloco.recovery.parcel import unpack
 from diloco.recovery.snapshot import read_index
 from diloco.testing import Process

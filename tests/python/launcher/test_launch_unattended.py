@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from launched import SCRIPT, logs, training, until
 
-from diloco._tools.launch.hang import HangJudge
-from diloco._tools.launch.restarts import Restarts
+from diloco._launcher.core.hang import HangJudge
+from diloco._launcher.core.restarts import Restarts
 
 
 def pauses(restarts: Restarts, *lives_s: float, always_counts: bool = False) -> list[float | None]:
@@ -33,7 +33,7 @@ def test_by_default_only_failures_in_a_row_are_limited() -> None:
 
 @pytest.mark.usefixtures("warm_starts")
 def test_a_learner_that_has_trained_has_its_restarts_again(program, nobody, tmp_path: Path) -> None:
-    code = "from diloco._tools.launch import restarts; from diloco.cli import app; restarts.HEALTHY_S = 0; app()"
+    code = "from diloco._launcher.core import restarts; from diloco.cli import app; restarts.HEALTHY_S = 0; app()"
     launcher = program("launch", "--learners", 1, "--preset", "pretrain", SCRIPT, nobody, ".", code=code, cwd=tmp_path)
 
     def said(text: str) -> int:

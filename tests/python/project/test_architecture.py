@@ -13,7 +13,14 @@ FILES = {
     for file in sorted((ROOT / "diloco").rglob("*.py"))
 }
 TREES = {name: ast.parse(file.read_text()) for name, file in FILES.items()}
-ABOVE_THE_LIBRARY = ("diloco.__main__", "diloco.cli", "diloco._tools", "diloco.testing", "diloco.sim")
+ABOVE_THE_LIBRARY = (
+    "diloco.__main__",
+    "diloco.cli",
+    "diloco._launcher",
+    "diloco._tools",
+    "diloco.testing",
+    "diloco.sim",
+)
 
 
 def imports(module):

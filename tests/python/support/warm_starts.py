@@ -24,7 +24,7 @@ from diloco.testing import Process, child_environment
 from diloco.testing.fork_parent import _renumber, _run, _run_and_end_quickly
 
 # They hold no learner, so the interpreter's teardown would test nothing.
-LAUNCHERS = ("diloco", "diloco._tools.launch.island", "torch.distributed.run")
+LAUNCHERS = ("diloco", "diloco._launcher.node.island", "torch.distributed.run")
 
 
 @contextmanager

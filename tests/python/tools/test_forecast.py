@@ -7,10 +7,10 @@ import pytest
 import torch
 from launch import run_diloco
 
+from diloco._launcher.shell.notices import Notices
 from diloco._native import _C
 from diloco._tools.doctor.interval import bytes_per_s
 from diloco._tools.forecast import Forecast, forecast_of
-from diloco._tools.launch.notices import Notices
 from diloco.sim import LearnerSpec, VirtualCluster
 
 PRETRAIN = _C.complete_settings({"preset": "pretrain"})

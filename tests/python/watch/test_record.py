@@ -11,7 +11,7 @@ from watching import QUICK, installed, url_of, view_at
 
 import diloco
 from diloco import audit
-from diloco._tools.launch.event_logs import EventLog
+from diloco._launcher.state.event_logs import EventLog
 
 
 def recording(syncer, directory):

@@ -1,0 +1,27 @@
+"""The launcher inside a cluster's job: python -m diloco._launcher slurm|kubernetes OPTIONS_AS_JSON [SHARD]"""
+
+import json
+import sys
+
+from diloco._launcher.clusters import kubernetes, slurm
+from diloco._launcher.clusters.shard_pod import run_shard
+from diloco._launcher.options import LaunchOptions
+from diloco._launcher.shell.join import join
+from diloco._launcher.shell.run import run
+from diloco._tools.command import exits
+
+
+@exits("launch", {OSError: 1})
+def main() -> int:
+    options = LaunchOptions(**json.loads(sys.argv[2]))
+    placement = {"slurm": slurm.placement, "kubernetes": kubernetes.placement}[sys.argv[1]](options)
+    if sys.argv[3:]:
+        return run_shard(options, placement, int(sys.argv[3]))
+    status = (join if options.join else run)(options, placement)
+    if sys.argv[1] == "slurm":
+        slurm.await_requeue(status)
+    return status
+
+
+if __name__ == "__main__":
+    sys.exit(main())

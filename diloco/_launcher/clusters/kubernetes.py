@@ -1,0 +1,312 @@
+"""A run as Kubernetes manifests. One Job has the launcher with the syncer, and an indexed Job has the learners."""
+
+from __future__ import annotations
+
+import hashlib
+import ipaddress
+import json
+import os
+import re
+import shlex
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from diloco import config
+from diloco._launcher.clusters import pods
+from diloco._launcher.clusters.cores import divide
+from diloco._launcher.clusters.placement import Placement, ShardHost, dialled_as, variables_of_learner
+from diloco._launcher.clusters.pods import SECRETS, Manifest
+from diloco._launcher.core.restarts import Restarts
+from diloco._launcher.node import island
+from diloco._launcher.node.nodes import variables_of_nodes
+from diloco._launcher.node.watchdog import LOST_THE_RUN, WENT_BACK
+from diloco._launcher.options import LaunchOptions, endpoints
+from diloco._launcher.sites import keys
+from diloco._launcher.sites.admission import record_address
+from diloco._tools.command import CommandError
+
+_RUN = Path("/diloco/run")
+_FIRST_PORT = 29410  # clear of torchrun's defaults
+_MEETING_PORT = 29500
+_LEARNER_GRACE_S = 40  # torchrun gives its ranks 30 s
+_WARNING = "These manifests are checked by an API server of Kubernetes, and have never been run on a cluster."
+_EVICTED = {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]}
+
+
+def write(options: LaunchOptions, image: str) -> int:
+    try:
+        options = replace(options, settings=config.environment_settings() | options.settings)
+    except ValueError as error:
+        raise CommandError(str(error)) from None
+    if options.settings.get("max_tokens", "0") == "0" and not options.join:
+        raise CommandError("--kubernetes: expected --max-tokens, by which the syncer's Job knows when the run is over")
+    if options.merge_device not in ("", "cpu", "cuda", "cuda:0"):
+        raise CommandError(f"--merge-device: a pod has its own GPUs, so expected cuda; got {options.merge_device}")
+    if options.shard_nodes and not options.claim:
+        raise CommandError("--shard-nodes: the pods of the shards share the run's directory, so expected --claim")
+    options.make_directory()
+    run = _name_and_keys(options)
+    if options.from_snapshot is not None:
+        keys.shut_out_earlier_learners(options.keys, Path(options.from_snapshot).name)
+    if options.listen:
+        record_address(options.keys, options.listen)
+    launcher = _of_joined_site if options.join else _syncer
+    items = [*_volume(options, run, image), *launcher(options, run, image), *_learners(options, run, image)]
+    _write_list(Path(options.out, "kubernetes.json"), items)
+    _write_list(Path(options.out, "reader.json"), [_reader(options, run, image)])
+    start = _apply(Path(options.out, "kubernetes.json"))
+    print(f"Wrote {Path(options.out, 'kubernetes.json')}, which contains secret keys. Start the run with {start}.")
+    print("\n".join([*_advice(options, run, items), _WARNING]))
+    return 0
+
+
+def update_allow_list(out: Path) -> str:
+    """Puts the present allow-list into the run's manifests. Returns the command that applies it, or "" without any."""
+    file = out / "kubernetes.json"
+    if not file.exists():
+        return ""
+    try:
+        items = json.loads(config.document(file, "manifest", 64))["items"]
+        (secret,) = (one for one in items if "allowed" in one.get("stringData", {}))
+    except (ValueError, KeyError, TypeError):
+        raise CommandError(
+            f"{file} lacks the syncer's Secret; launch again to write it anew, and apply it", 1
+        ) from None
+    secret["stringData"] |= _contents(out / "keys", ("allowed",))
+    _write_list(file, items)
+    return _apply(file)
+
+
+def placement(options: LaunchOptions) -> Placement:
+    """Inside the pod of the launcher or of a shard."""
+    secrets = Path(os.environ["SYNCER_KEYS"])
+    if options.join:
+        return Placement([], keys=secrets, in_pod=True)
+    hosts = _services(options, os.environ["SYNCER_SERVICE"])
+    with suppress(OSError):  # the names may not be known yet
+        hosts = [dialled_as(host) for host in hosts]
+    return Placement(
+        [],
+        hosts[0],
+        secrets,
+        [_FIRST_PORT + index for index in range(options.shards)],
+        cores=divide(options, ranks=0, ranks_have_gpus=False),
+        in_pod=True,
+        shard_hosts={index: ShardHost(host, None) for index, host in enumerate(hosts) if index and options.shard_nodes},
+        allow_list=keys.mirrored(Path(os.environ["SYNCER_ALLOW_LIST"])) if options.listen else None,
+    )
+
+
+def _services(options: LaunchOptions, first: str) -> list[str]:
+    """By shard."""
+    return [f"{first}-{index}" if index and options.shard_nodes else first for index in range(options.shards)]
+
+
+def _write_list(file: Path, items: list[Manifest]) -> None:
+    keys.write_private(file, json.dumps({"apiVersion": "v1", "kind": "List", "items": items}, indent=1) + "\n")
+
+
+def _name_and_keys(options: LaunchOptions) -> str:
+    """A new run is named after its key too. A run whose keys have no name beside them keeps the one of its volume."""
+    words = re.sub(r"[^a-z0-9]+", "-", Path(options.out).absolute().name.lower())
+    file = options.keys / "name"
+    if not options.keys.exists() or (options.join and not file.exists()):
+        keys.make_keys(options.keys)
+        digest = hashlib.sha256((options.keys / "syncer.public").read_bytes() + options.site.encode()).hexdigest()[:8]
+        file.write_text("-".join(filter(None, ["diloco", words[:27].strip("-"), digest])))
+    return file.read_text().strip() if file.exists() else f"diloco-{words[:36].strip('-')}"
+
+
+def _claim(options: LaunchOptions, run: str) -> str:
+    return options.claim or (f"run-{run}-0" if (options.keys / "name").exists() else run)
+
+
+def _apply(file: Path) -> str:
+    return f"`kubectl apply -f {shlex.quote(str(file))}`"
+
+
+def _advice(options: LaunchOptions, run: str, items: list[Manifest]) -> Iterator[str]:
+    jobs = " ".join(one["metadata"]["name"] for one in items if one["kind"] == "Job")
+    if options.from_snapshot is not None:
+        yield f"First end the earlier Jobs with `kubectl delete --cascade=foreground job {jobs}`."
+    if items[0]["kind"] == "PersistentVolumeClaim":
+        yield f"Warning: deleting this run's manifests deletes its model. `kubectl delete job {jobs}` keeps it."
+    elif not options.claim:
+        yield (
+            f"The volume outlasts the manifests, until `kubectl delete pvc {_claim(options, run)}`. The pod {run}-0 "
+            "only makes that claim, and never starts."
+        )
+    if balancers := [one["metadata"]["name"] for one in items if one.get("spec", {}).get("type") == "LoadBalancer"]:
+        yield f"Other sites dial {options.listen}, which must lead to the load balancer of {', '.join(balancers)}."
+    requests = ", ".join(f"{name}={quantity}" for name, quantity in pods.requests_of(options).items())
+    yield (
+        f"Fit the requests to your model with --request; they are {requests}. For each billion parameters, the volume "
+        f"needs about 28 GB, and {8 + 16 * options.learners} GB more for each snapshot."
+    )
+    if not options.claim:
+        yield (
+            "Without --claim the learners have no volume. Their ledgers and files are lost, and their optimizer state "
+            "starts fresh when the run is continued or goes back to a snapshot."
+        )
+    yield (
+        f"Afterwards, fetch the model with {_apply(Path(options.out, 'reader.json'))} and "
+        f"`kubectl cp {run}-reader:{_RUN}/model.safetensors model.safetensors`."
+    )
+
+
+def _syncer(options: LaunchOptions, run: str, image: str) -> list[Manifest]:
+    name, secrets = f"{run}-syncer", _contents(options.keys, keys.SYNCER_FILES)
+    inside = replace(options, out=str(_RUN))
+    if options.from_snapshot is not None and Path(options.from_snapshot).is_relative_to(options.out):
+        inside = replace(inside, from_snapshot=str(_RUN / Path(options.from_snapshot).relative_to(options.out)))
+    if options.config:
+        secrets["settings.toml"] = config.document(options.config, "settings file")
+        inside = replace(inside, config=str(SECRETS / "settings.toml"))
+    variables = {"SYNCER_SERVICE": name}
+    if options.listen:
+        variables["SYNCER_ALLOW_LIST"] = str((SECRETS if options.run_as is None else pods.MOUNTED) / "allowed")
+    items, services = [_object("Secret", name, stringData=secrets)], _services(options, name)
+    for service in dict.fromkeys(services):
+        shards = [index for index, one in enumerate(services) if one == service]
+        ports = [{"name": f"shard-{index}", "port": _FIRST_PORT + index} for index in shards]
+        if options.http_public and options.http_port:
+            ports += [{"name": f"http-{index}", "port": options.http_port + index} for index in shards]
+        items.append(_object("Service", service, spec={"selector": {"app": service}, "ports": ports}))
+        if options.listen:
+            items.append(_load_balancer(options, service, shards))
+        words = [inside.as_json(), *([str(shards[0])] if shards[0] else [])]
+        items.append(_launcher(options, run, image, service, name, words, variables))
+    return items
+
+
+def _load_balancer(options: LaunchOptions, app: str, shards: list[int]) -> Manifest:
+    """It leaves out the page, which has no keys."""
+    public = endpoints(options.listen)
+    ports = [{"name": f"shard-{at}", "port": public[at][1], "targetPort": _FIRST_PORT + at} for at in shards]
+    spec = {"type": "LoadBalancer", "selector": {"app": app}, "ports": ports}
+    with suppress(ValueError):
+        spec["loadBalancerIP"] = str(ipaddress.ip_address(public[shards[0]][0].strip("[]")))
+    return _object("Service", f"{app}-sites", spec=spec)
+
+
+def _of_joined_site(options: LaunchOptions, run: str, image: str) -> list[Manifest]:
+    """Its launcher shows the progress and fetches the model."""
+    words = [replace(options, out=str(_RUN)).as_json()]
+    return [_launcher(options, run, image, f"{run}-launcher", f"{run}-learners", words, {})]
+
+
+def _launcher(
+    options: LaunchOptions, run: str, image: str, name: str, secret: str, words: list[str], variables: dict[str, str]
+) -> Manifest:
+    command = ["python", "-P", "-m", "diloco._launcher", "kubernetes", *words]
+    pod = pods.pod(options, name, image, command, variables | {"SYNCER_KEYS": str(SECRETS)})
+    pods.mount_secret(pod, secret, options)
+    _mount_run(pod, options, run)
+    gpus = options.syncer_gpus or int(options.merge_device == "cuda:0")
+    pod["spec"]["containers"][0]["resources"] = pods.resources(options, "syncer", gpus)
+    pod["spec"]["terminationGracePeriodSeconds"] = round(options.stop_s + options.save_s)
+    if options.shard_nodes:
+        pod["metadata"]["labels"]["diloco/shard-of"] = run
+        apart = {"labelSelector": {"matchLabels": {"diloco/shard-of": run}}, "topologyKey": "kubernetes.io/hostname"}
+        pod["spec"]["affinity"] = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [apart]}}
+    return _job(name, pod, [], backoffLimit=Restarts(options.max_restarts).limit)
+
+
+def _learners(options: LaunchOptions, run: str, image: str) -> list[Manifest]:
+    """The index of a Job counts the learners, or with --nodes the pods of one learner."""
+    if not options.learners:
+        return []
+    name, services = f"{run}-learners", _services(options, f"{run}-syncer")
+    address = options.join or ",".join(f"{host}:{_FIRST_PORT + index}" for index, host in enumerate(services))
+    items = [_object("Secret", name, stringData=_contents(options.keys, keys.LEARNER_FILES))]
+    out = _RUN if options.claim else None
+    if options.nodes == 1:
+        variables = variables_of_learner(options, "$(INDEX)", address, SECRETS, out)
+        return [*items, _learner_job(options, run, image, name, options.learners, variables)]
+    headless = {"clusterIP": "None", "selector": {"app": name}, "publishNotReadyAddresses": True}
+    items.append(_object("Service", name, spec=headless))
+    for index in range(options.learners):
+        job = f"{run}-learner-{index}"
+        hosts = {str(node): f"{job}-{node}.{name}" for node in range(options.nodes)}
+        variables = variables_of_learner(options, index, address, SECRETS, out)
+        variables |= variables_of_nodes(hosts, _MEETING_PORT, "INDEX")
+        items.append(_learner_job(options, run, image, job, options.nodes, variables))
+        items[-1]["spec"]["template"]["spec"]["subdomain"] = name
+    return items
+
+
+def _learner_job(
+    options: LaunchOptions, run: str, image: str, job: str, count: int, variables: dict[str, str]
+) -> Manifest:
+    name = f"{run}-learners"
+    pod = pods.pod(options, name, image, island.command("python", options, in_pod=True), variables)
+    pods.mount_secret(pod, name, options)
+    pods.mount(pod, "shm", {"emptyDir": {"medium": "Memory"}}, Path("/dev/shm"))  # NCCL and DataLoader
+    if options.claim:
+        _mount_run(pod, options, run)
+    pod["spec"]["terminationGracePeriodSeconds"] = _LEARNER_GRACE_S
+    container = pod["spec"]["containers"][0]
+    index = {"fieldRef": {"fieldPath": "metadata.annotations['batch.kubernetes.io/job-completion-index']"}}
+    container["env"].insert(0, {"name": "INDEX", "valueFrom": index})
+    container["resources"] = pods.resources(options, "learner", options.ranks if options.gpus is None else options.gpus)
+    actions = {island.ENDED_AFTER_BUDGET: "FailIndex", LOST_THE_RUN: "FailIndex", WENT_BACK: "Ignore"}
+    if options.max_restarts is None:
+        actions[island.ENDED_AFTER_TRAINING] = "Ignore"
+    rules = [{"action": do, "onExitCodes": {"operator": "In", "values": [code]}} for code, do in actions.items()]
+    each_alone = {"completionMode": "Indexed", "backoffLimitPerIndex": Restarts(options.max_restarts).limit}
+    return _job(job, pod, rules, completions=count, parallelism=count, **each_alone)
+
+
+def _volume(options: LaunchOptions, run: str, image: str) -> list[Manifest]:
+    """A claim that is listed in a file is deleted with it. One that a StatefulSet makes for its pod is kept."""
+    if options.claim:
+        return []
+    size = {"requests": {"storage": pods.requests_of(options)["storage"]}}
+    claim = {"accessModes": ["ReadWriteOnce"], "resources": size}
+    if _claim(options, run) == run:  # the run's claim has a name that no StatefulSet would give it
+        return [_object("PersistentVolumeClaim", run, spec=claim)]
+    pod = pods.pod(options, run, image, ["true"], {})
+    pod["spec"] |= {"restartPolicy": "Always", "schedulingGates": [{"name": "diloco/only-makes-the-claim"}]}
+    pod["spec"]["containers"][0]["resources"] = {"requests": {"cpu": "1m", "memory": "1Mi"}}
+    spec = {"serviceName": run, "selector": {"matchLabels": {"app": run}}, "template": pod}
+    return [
+        _object(
+            "StatefulSet", run, spec=spec | {"volumeClaimTemplates": [{"metadata": {"name": "run"}, "spec": claim}]}
+        )
+    ]
+
+
+def _reader(options: LaunchOptions, run: str, image: str) -> Manifest:
+    """`kubectl cp` cannot read from a pod that has ended."""
+    pod = pods.pod(options, f"{run}-reader", image, ["sleep", "86400"], {})
+    pod["spec"]["containers"][0]["resources"] = {"requests": {"cpu": "100m", "memory": "128Mi"}}
+    _mount_run(pod, options, run)
+    return _object("Pod", f"{run}-reader", spec=pod["spec"])
+
+
+def _mount_run(pod: Manifest, options: LaunchOptions, run: str) -> None:
+    claim = {"persistentVolumeClaim": {"claimName": _claim(options, run)}}
+    pods.mount(pod, "run", claim, _RUN, **({"subPath": run} if options.claim else {}))
+
+
+def _job(name: str, pod: Manifest, rules: list[Manifest], **spec: Any) -> Manifest:
+    """Evictions do not count as failures, and a pod is replaced only when its predecessor has ended."""
+    policy = {"podFailurePolicy": {"rules": [_EVICTED, *rules]}, "podReplacementPolicy": "Failed"}
+    return _object("Job", name, spec=policy | spec | {"template": pod})
+
+
+def _contents(directory: Path, names: tuple[str, ...]) -> dict[str, str]:
+    return {name: (directory / name).read_text() for name in names}
+
+
+def _object(kind: str, name: str, **body: Any) -> Manifest:
+    metadata = {"name": name, "annotations": {"diloco/status": _WARNING}}
+    return {
+        "apiVersion": {"Job": "batch/v1", "StatefulSet": "apps/v1"}.get(kind, "v1"),
+        "kind": kind,
+        "metadata": metadata,
+        **body,
+    }

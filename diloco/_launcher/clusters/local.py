@@ -1,0 +1,65 @@
+"""All learners on this machine, each with its share of the GPUs and the cores."""
+
+from __future__ import annotations
+
+import os
+import socket
+
+from diloco._errors import counted
+from diloco._launcher.clusters.cores import divide
+from diloco._launcher.clusters.placement import Placement, Seat
+from diloco._launcher.options import LaunchOptions, endpoints, is_loopback
+from diloco._tools.command import CommandError
+
+
+def visible_gpus() -> list[str]:
+    if (named := os.environ.get("CUDA_VISIBLE_DEVICES")) is not None:
+        return [] if named.strip() == "-1" else [gpu.strip() for gpu in named.split(",") if gpu.strip()]
+    import torch
+
+    return [str(index) for index in range(torch.cuda.device_count())]
+
+
+def placement(options: LaunchOptions) -> Placement:
+    shares, shard_gpus = _divide_gpus(options)
+    cores = divide(options, options.learners * options.ranks, any(shares))
+    seats = [Seat(variables=cores.variables_of_rank | {"CUDA_VISIBLE_DEVICES": ",".join(share)}) for share in shares]
+    keys, listen = options.keys if options.listen or options.join else None, endpoints(options.listen)
+    ports = [port for _, port in listen]
+    if listen and is_loopback(host := listen[0][0]):
+        return Placement(seats, host, keys, ports, cores=cores, shard_gpus=shard_gpus, interface=host)
+    everywhere = "[::]" if listen and socket.has_dualstack_ipv6() else ""  # the public address may be a router's
+    return Placement(seats, keys=keys, ports=ports, cores=cores, shard_gpus=shard_gpus, interface=everywhere)
+
+
+def _divide_gpus(options: LaunchOptions) -> tuple[list[list[str]], list[str]]:
+    """Those of each learner, and those of the shards, which are the last ones."""
+    gpus = [] if (options.gpus == 0 or not options.learners) and not options.syncer_gpus else visible_gpus()
+    if options.syncer_gpus and not gpus:
+        raise CommandError("--merge-device cuda: expected a GPU, and none is visible; leave it out to merge on the CPU")
+    left = len(gpus) - options.syncer_gpus
+    each = (
+        options.gpus
+        if options.gpus is not None
+        else max(options.ranks, left // max(1, options.learners))
+        if gpus
+        else 0
+    )
+    if each * options.learners > left:
+        wanted = counted(each * options.learners + options.syncer_gpus, "GPU")
+        shards = " and one for each shard" if options.syncer_gpus else ""
+        own = list(dict.fromkeys(gpus))
+        shared = [own[i % len(own)] for i in range(each * options.learners + options.syncer_gpus) if len(own) >= each]
+        sharing = f", or share GPUs by naming them again, as in CUDA_VISIBLE_DEVICES={','.join(shared)}"
+        raise CommandError(
+            f"expected {wanted}, {each} for each learner{shards}, and {counted(len(gpus), 'is', 'are')} visible. "
+            f"Start fewer learners or ranks, or train on the CPU with --gpus 0{sharing if shared else ''}"
+        )
+    shares = [gpus[index * each : (index + 1) * each] for index in range(options.learners)]
+    for name, share in zip(options.names, shares, strict=True):
+        if len(set(share)) < len(share):
+            raise CommandError(
+                f"CUDA_VISIBLE_DEVICES: expected different GPUs within a learner, and {name} would get "
+                f"{','.join(share)}, of which CUDA uses none. List each learner's GPUs in turn, as in 0,1,0,1"
+            )
+    return shares, gpus[left:]

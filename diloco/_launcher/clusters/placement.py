@@ -1,0 +1,77 @@
+"""Where the syncer listens and how each learner is started: all that differs between one machine and a cluster."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from diloco._launcher.clusters.cores import Cores
+from diloco._launcher.options import LaunchOptions, learner_name
+from diloco._launcher.sites.invitation import FIRST_SITE
+from diloco._launcher.sites.keys import LEARNER_FILES
+
+
+@dataclass(frozen=True)
+class Seat:
+    """How one learner is started: words before its command, and variables of its own."""
+
+    prefix: list[str] = field(default_factory=list)
+    variables: dict[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class ShardHost:
+    """Where a shard runs that is not on the launcher's host."""
+
+    host: str
+    prefix: list[str] | None  # words before its command; None if the cluster starts it
+
+
+@dataclass(frozen=True)
+class Placement:
+    seats: list[Seat]  # empty if the cluster starts and restarts the learners
+    host: str = "127.0.0.1"  # of the syncer, for the learners
+    keys: Path | None = None  # with keys the syncer listens on all interfaces
+    ports: list[int] = field(default_factory=list)  # of the shards; the kernel chooses those that are missing or 0
+    signals_all: bool = False  # whether the cluster ends a run with SIGTERM to all of its processes at once
+    cores: Cores = field(default_factory=lambda: Cores(1, 1))
+    shard_gpus: list[str] = field(default_factory=list)  # empty if the shards see what the launcher sees
+    preempted: Callable[[], bool] = bool  # whether the cluster is about to take the job's nodes away
+    in_pod: bool = False
+    interface: str = ""  # to listen on, in place of the one that follows from `host` and `keys`
+    shard_hosts: dict[int, ShardHost] = field(default_factory=dict)
+    allow_list: Path | None = None  # in place of the one in `keys`
+
+    @property
+    def bind(self) -> str:
+        if self.interface or self.keys is None:
+            return self.interface or self.host
+        return "[::]" if self.host.startswith("[") else "0.0.0.0"
+
+
+def dialled_as(node: str) -> str:
+    """A node without an IPv4 address is named by its IPv6 address, in brackets."""
+    found = socket.getaddrinfo(node, None)
+    return node if any(family == socket.AF_INET for family, *_ in found) else f"[{found[0][4][0]}]"
+
+
+def variables_of_learner(
+    options: LaunchOptions, index: int | str, syncer: str, keys: Path | None, out: Path | None
+) -> dict[str, str]:
+    """`out` is the run's directory, if the learner can reach it."""
+    variables = {
+        "DILOCO_LAUNCHED": "1",
+        "DILOCO_SYNCER": syncer,
+        "DILOCO_LEARNER_ID": learner_name(index, options.site),
+        "DILOCO_SHARE": f"{index}/{options.learners}",
+    }
+    if options.listen or options.join:
+        variables["DILOCO_SITE"] = options.site or FIRST_SITE
+    if out:
+        variables["DILOCO_RUN_DIR"] = str(out)
+    if keys:
+        own, syncers = (str(keys / name) for name in LEARNER_FILES)
+        variables |= {"DILOCO_KEY_FILE": own, "DILOCO_SYNCER_KEY_FILE": syncers}
+    return variables

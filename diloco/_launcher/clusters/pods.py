@@ -1,0 +1,75 @@
+"""The pods of a run on Kubernetes: what they request, and as whom they run."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+from diloco._launcher.options import LaunchOptions
+from diloco._tools.command import CommandError, settings_from
+
+Manifest = dict[str, Any]
+SECRETS = Path("/diloco/secrets")
+MOUNTED = Path("/diloco/mounted")
+_REQUESTS = ("learner_cpu", "learner_memory", "syncer_cpu", "syncer_memory", "storage")
+
+
+def checked_requests(pairs: list[str]) -> dict[str, str]:
+    requests = settings_from("--request", [pair if "=" in pair else f"{pair}=" for pair in pairs])
+    for name, quantity in requests.items():
+        if name not in _REQUESTS:
+            raise CommandError(f"--request: expected one of {', '.join(_REQUESTS)}; got '{name}'")
+        unit, example = ("m?", "16") if name.endswith("cpu") else ("[MGTP]i?", "64Gi")
+        if not re.fullmatch(rf"(?=.*[1-9])[0-9]+(\.[0-9]+)?{unit}", quantity):
+            raise CommandError(f"--request: expected a quantity as in {name}={example}; got '{quantity}'")
+    return requests
+
+
+def requests_of(options: LaunchOptions) -> dict[str, str]:
+    """The model's size is not known yet. A pod that requests nothing is the first to be evicted."""
+    ranks, shards, threads = (
+        options.ranks,
+        options.shards_of_host or 1,
+        options.merge_threads or (1 if options.join else 4),
+    )
+    usual = (str(2 * ranks), f"{8 * ranks}Gi", str(threads * shards), f"{8 * shards}Gi", "100Gi")
+    return dict(zip(_REQUESTS, usual, strict=True)) | options.requests
+
+
+def resources(options: LaunchOptions, role: str, gpus: int) -> Manifest:
+    requests = {kind: requests_of(options)[f"{role}_{kind}"] for kind in ("cpu", "memory")}
+    return {"requests": requests} | ({"limits": {"nvidia.com/gpu": str(gpus)}} if gpus else {})
+
+
+def pod(options: LaunchOptions, name: str, image: str, command: list[str], variables: dict[str, str]) -> Manifest:
+    if options.run_as is not None:  # the image need not know this user
+        variables = variables | {"HOME": "/tmp", "USER": "diloco"}
+    container: Manifest = {
+        "name": "diloco",
+        "image": image,
+        "command": [word.replace("$", "$$") for word in command],  # Kubernetes expands $(NAME)
+        "env": [{"name": variable, "value": value} for variable, value in variables.items()],
+        "volumeMounts": [],
+    }
+    spec: Manifest = {"restartPolicy": "Never", "containers": [container], "volumes": []}
+    if options.run_as is not None:
+        container["securityContext"] = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
+        user = dict.fromkeys(("runAsUser", "runAsGroup", "fsGroup"), options.run_as)
+        spec["securityContext"] = {**user, "runAsNonRoot": True, "seccompProfile": {"type": "RuntimeDefault"}}
+    return {"metadata": {"labels": {"app": name}}, "spec": spec}
+
+
+def mount(template: Manifest, name: str, source: Manifest, path: Path, **how: Any) -> None:
+    template["spec"]["volumes"].append({"name": name, **source})
+    template["spec"]["containers"][0]["volumeMounts"].append({"name": name, "mountPath": str(path), **how})
+
+
+def mount_secret(template: Manifest, name: str, options: LaunchOptions) -> None:
+    """With fsGroup, the files of a Secret are readable by a group, which a key must not be. So they are copied."""
+    secret = {"secret": {"secretName": name, "defaultMode": 0o400}}
+    mount(template, "secrets", secret, SECRETS if options.run_as is None else MOUNTED, readOnly=True)
+    if options.run_as is not None:
+        mount(template, "private", {"emptyDir": {"medium": "Memory"}}, SECRETS)
+        copy = f'install -m 400 {MOUNTED}/* {SECRETS} && exec "$$@"'
+        template["spec"]["containers"][0]["command"][:0] = ["sh", "-c", copy, "sh"]

@@ -1,0 +1,194 @@
+"""A run as one Slurm job. The launcher and the syncer are its batch step, and each learner is a step on its nodes."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import time
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from diloco._errors import counted
+from diloco._launcher.clusters.cores import divide
+from diloco._launcher.clusters.placement import Placement, Seat, ShardHost, dialled_as
+from diloco._launcher.node.nodes import variables_of_nodes
+from diloco._launcher.options import LaunchOptions, endpoints
+from diloco._launcher.sites.admission import record_address
+from diloco._launcher.sites.keys import make_keys
+from diloco._launcher.state.going_back import wanted_snapshot
+from diloco._tools.command import CommandError
+
+_MEETING_PORTS = range(20000, 29000)  # below those that the kernel hands out
+_NAMES_GPUS = re.compile(r"-G|--gpus|--gres|--tres-per-task")
+_NAMES_MEMORY = re.compile(r"--mem($|=|-per-)")
+_SHARES_A_NODE = re.compile(r"-c|--cpus-per-|--oversubscribe|-s$")
+
+
+def submit(options: LaunchOptions, sbatch: list[str]) -> int:
+    if not shutil.which("sbatch"):
+        raise CommandError("--slurm: expected sbatch on PATH; run this on a login node of the cluster")
+    wanted_snapshot(options)  # a mistyped one is refused before the wait in the queue
+    if pinned := _listening_nodes(options):
+        sbatch = [f"--nodelist={','.join(dict.fromkeys(pinned))}", *sbatch]
+    options.make_directory()
+    make_keys(options.keys)
+    if options.listen:
+        record_address(options.keys, options.listen)
+    script = Path(options.out, "job.sh")
+    if (
+        options.learners
+        and options.gpus is None
+        and not options.syncer_gpus
+        and not any(map(_NAMES_GPUS.match, sbatch))
+    ):
+        options = _with_gpus_if_offered(options, sbatch, script)
+    script.write_text(job_script(options, sbatch))
+    job = _ask("sbatch", "--parsable", *sbatch, str(script.absolute())).partition(";")[0]
+    print(
+        f"Submitted Slurm job {job} with {counted(_nodes(options), 'node')}. Its progress is in "
+        f"{options.log('launch')}.\n"
+        f"`scancel --batch --signal=TERM {job}` stops it and saves the model."
+    )
+    return 0
+
+
+def _with_gpus_if_offered(options: LaunchOptions, sbatch: list[str], script: Path) -> LaunchOptions:
+    wanted = replace(options, gpus=options.ranks)
+    script.write_text(job_script(wanted, sbatch))
+    try:
+        _ask("sbatch", "--test-only", *sbatch, str(script.absolute()))
+    except CommandError:
+        print("Slurm offers this job no GPU for each rank, so it requests none. --gpus N insists on them.")
+        return options
+    print("The job requests one GPU for each rank. --gpus 0 trains on the CPU.")
+    return wanted
+
+
+def _listening_nodes(options: LaunchOptions) -> list[str]:
+    """By shard, the node that --listen names. Every job of the run asks for these, so that the address stays."""
+    if not options.listen:
+        return []
+    known = [line.split() for line in _ask("sinfo", "--all", "-h", "-N", "-o", "%N %n %o").splitlines()]
+    nodes = []
+    for host, _ in endpoints(options.listen):
+        names = [host.strip("[]"), host.partition(".")[0]]
+        with suppress(OSError):
+            canonical, aliases, addresses = socket.gethostbyaddr(names[0])
+            names += [canonical, canonical.partition(".")[0], *aliases, *addresses]
+        if not (node := next((row[0] for name in names for row in known if name in row), None)):
+            raise CommandError(
+                f"--listen: expected a node of this cluster, got '{host}'. To listen on another host, launch there "
+                "with --learners 0 and without --slurm, and let the cluster --join that run"
+            )
+        nodes.append(node)
+    if len(set(nodes)) != (wanted := options.shards if options.shard_nodes else 1):
+        raise CommandError(f"--listen: expected {counted(wanted, 'node')}, got {', '.join(nodes)}; see --shard-nodes")
+    return nodes
+
+
+def _nodes_of_syncer(options: LaunchOptions) -> int:
+    """How many it has to itself."""
+    if options.shard_nodes:
+        return options.shards
+    return int(options.syncer_node or options.syncer_gpus > 0 or not options.learners)
+
+
+def _nodes(options: LaunchOptions) -> int:
+    return options.learners * options.nodes + _nodes_of_syncer(options)
+
+
+def job_script(options: LaunchOptions, sbatch: list[str]) -> str:
+    """Options on sbatch's command line, which are the user's, win over these."""
+    log = str(options.log("launch").absolute()).replace("%", "%%")
+    wanted = ["--job-name=diloco", f"--nodes={_nodes(options)}", "--ntasks-per-node=1", "--no-kill", "--requeue"]
+    wanted += [f"--output={shlex.quote(log)}", "--open-mode=append"]
+    wanted.append(f"--signal=B:TERM@{min(65535, round(options.stop_s + options.save_s))}")
+    if not any(_SHARES_A_NODE.match(word) for word in sbatch):
+        wanted.append("--exclusive")
+        if not any(map(_NAMES_MEMORY.match, sbatch)):
+            wanted.append("--mem=0")  # all of it; even an exclusive job gets only the cluster's default
+    if options.gpus or options.syncer_gpus:
+        of_learner = options.ranks if options.gpus is None else options.gpus
+        wanted.append(f"--gpus-per-node={max(of_learner, options.syncer_gpus)}")
+    command = [sys.executable, "-P", "-m", "diloco._launcher", "slurm", options.as_json()]
+    lines = ["#!/bin/sh", *(f"#SBATCH {option}" for option in wanted)]
+    return "\n".join([*lines, f"cd {shlex.quote(os.getcwd())} || exit 1", f"exec {shlex.join(command)}", ""])
+
+
+def placement(options: LaunchOptions) -> Placement:
+    """Inside the job."""
+    nodes = _ask("scontrol", "show", "hostnames", os.environ["SLURM_JOB_NODELIST"]).split()
+    if len(nodes) < _nodes(options):
+        raise CommandError(
+            f"expected {_nodes(options)} nodes for this run, got {len(nodes)}; drop --nodes from --sbatch"
+        )
+    here = os.environ["SLURMD_NODENAME"]
+    of_shards = [] if options.join else [here] * options.shards
+    if options.listen:
+        of_shards = _listening_nodes(options)
+    elif options.shard_nodes:
+        of_shards = sorted(nodes, key=lambda node: node != here)[: options.shards]
+    if missing := set(of_shards) - set(nodes):
+        raise CommandError(f"--listen names {', '.join(missing)}, which this job lacks; add it to your --nodelist")
+    if _nodes_of_syncer(options):
+        nodes = [node for node in nodes if node not in of_shards]
+    has_gpus = options.gpus != 0 and bool(options.gpus or os.environ.get("SLURM_JOB_GPUS"))
+    cores = divide(options, 0 if _nodes_of_syncer(options) else options.ranks, has_gpus)
+    seats = []
+    for index, name in enumerate(options.names):
+        own = nodes[index * options.nodes : (index + 1) * options.nodes]
+        variables = cores.variables_of_rank if set(own) & set(of_shards) else {}
+        step = [*_step(name, own), *(["--gres=none"] if options.gpus == 0 else [])]
+        if options.nodes > 1:
+            port = _MEETING_PORTS[int(os.environ["SLURM_JOB_ID"]) % len(_MEETING_PORTS)]  # jobs may share a node
+            variables |= variables_of_nodes({node: _address_of(node) for node in own}, port, "SLURMD_NODENAME")
+            step.append("--kill-on-bad-exit")
+        seats.append(Seat(step, variables))
+    # With --disable-status, srun passes on the SIGINT that stops a shard.
+    elsewhere = {
+        index: ShardHost(dialled_as(_address_of(node)), [*_step("syncer", [node]), "--overlap", "--disable-status"])
+        for index, node in enumerate(of_shards)
+        if node != here
+    }
+    host, ports = dialled_as(_address_of(here)), [port for _, port in endpoints(options.listen)]
+    return Placement(
+        seats, host, options.keys, ports, signals_all=True, cores=cores, preempted=_preempted, shard_hosts=elsewhere
+    )
+
+
+def _step(name: str, nodes: list[str]) -> list[str]:
+    # --whole: all that the job has on the node. Depending on its version, Slurm would give the task one CPU.
+    size = [f"--nodes={len(nodes)}", f"--ntasks={len(nodes)}", "--whole", "--cpu-bind=none"]
+    return ["srun", *size, "--export=ALL", "--unbuffered", f"--nodelist={','.join(nodes)}", f"--job-name={name}"]
+
+
+def _address_of(node: str) -> str:
+    found = re.search(r"\bNodeAddr=(\S+)", _ask("scontrol", "show", "node", node))
+    return found[1] if found else node
+
+
+def _preempted() -> bool:
+    """During a preemption's GraceTime, Slurm signals only the learners' steps."""
+    with suppress(CommandError):
+        return bool(re.search(r"\bPreemptTime=\d", _ask("scontrol", "show", "job", os.environ["SLURM_JOB_ID"])))
+    return False
+
+
+def await_requeue(exit_status: int) -> None:
+    """Slurm may not requeue a preempted job that ends by itself. Its SIGTERM ends this wait."""
+    while exit_status == 128 + signal.SIGTERM and _preempted():
+        time.sleep(5)
+
+
+def _ask(*command: str) -> str:
+    done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
+    if done.returncode != 0:
+        raise CommandError(f"`{shlex.join(command)}` failed: {done.stderr.strip()}", 1)
+    return done.stdout.strip()

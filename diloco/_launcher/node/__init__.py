@@ -1,0 +1,1 @@
+"""What runs on a learner's host, around the user's script."""

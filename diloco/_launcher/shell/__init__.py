@@ -1,0 +1,1 @@
+"""The processes, requests and output of a launch. It observes for the core, and carries out its actions."""

@@ -1,0 +1,159 @@
+"""The syncer of a launched run: one process for each shard. It is the native program, unless a device needs torch."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import socket
+import sys
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import NamedTuple
+from urllib.parse import urlsplit
+
+import diloco
+from diloco._launcher.clusters.placement import Placement
+from diloco._launcher.options import LaunchOptions, endpoints
+from diloco._launcher.shell.child import Child
+from diloco._launcher.shell.line import Line
+from diloco._launcher.shell.tied import ended_by_sigint
+from diloco._launcher.state.going_back import timeline
+from diloco._tools.command import CommandError
+
+_PROGRAM = Path(diloco.__file__).parent / "bin" / "diloco-syncer"
+_LAST_LOOK_S = 0.5  # in which shard 0 asks the others once more, for the report
+_LOOPBACK_OF = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}
+
+
+class Ports(NamedTuple):
+    syncer: int
+    http: int = 0
+
+
+def syncer_command(
+    options: LaunchOptions, placement: Placement, index: int, ports: Ports, others: Sequence[Ports] = ()
+) -> list[str]:
+    """With the ports of all `others`, this shard's page shows the whole run."""
+    with_torch = [sys.executable, "-P", "-m", "diloco", "syncer", "--merge-device", options.merge_device]
+    command = with_torch if options.merge_device else [str(_PROGRAM)]
+    command += ["--merge-threads", str(placement.cores.of_shard)]
+    command += ["--bind", f"{placement.bind}:{ports.syncer}", "--http", f"{options.http_host}:{ports.http}"]
+    if options.http_public:
+        command.append("--http-public")
+    if others and all(other.http for other in others) and (options.http_public or not placement.shard_hosts):
+        hosts = _hosts(options, placement, _LOOPBACK_OF.get(options.http_host, options.http_host))[1:]
+        command += ["--http-shards", ",".join(f"{host}:{one.http}" for host, one in zip(hosts, others, strict=True))]
+    command += ["--shard", f"{index}/{options.shards}", "--state-dir", str(options.state)]
+    command += ["--event-log", str(event_log(options, index))]
+    if index == 0:
+        command += ["--http-record", options.out]
+    command += ["--endpoint-file", str(_endpoint_file(options, index))]
+    if origin := options.directory.origin():  # it is read only until the state directory has the weights
+        command += ["--from-snapshot", str(origin.folder)]
+    if placement.keys:
+        command += ["--key-file", str(placement.keys / "syncer.secret")]
+        command += ["--allow-list", str(placement.allow_list or placement.keys / "allowed")]
+    if options.config:
+        command += ["--config", options.config]
+    for name, value in options.settings.items():
+        command += [f"--{name.replace('_', '-')}", value]
+    elsewhere = placement.shard_hosts.get(index)
+    return [*elsewhere.prefix, *ended_by_sigint(command)] if elsewhere and elsewhere.prefix else command
+
+
+def event_log(options: LaunchOptions, index: int) -> Path:
+    return Path(options.out, f"events-{index}.jsonl" if options.shards > 1 else "events.jsonl")
+
+
+def _hosts(options: LaunchOptions, placement: Placement, here: str) -> list[str]:
+    return [placement.shard_hosts[at].host if at in placement.shard_hosts else here for at in range(options.shards)]
+
+
+def _wanted_ports(options: LaunchOptions, placement: Placement, index: int) -> Ports:
+    return Ports(placement.ports[index] if placement.ports else 0, options.http_port and options.http_port + index)
+
+
+def _endpoint_file(options: LaunchOptions, index: int) -> Path:
+    return Path(options.out, f".endpoint-{index}")
+
+
+class Shards(Line):
+    """Starts all shards and returns when they listen. A shard that is restarted takes its first port again."""
+
+    def __init__(self, options: LaunchOptions, placement: Placement, abandoned: Callable[[], bool]) -> None:
+        # Shard 0 serves the page of the whole run, so it starts when the ports of the others are known.
+        name, later = timeline(options), range(1, options.shards)
+        in_pods = {index for index, one in placement.shard_hosts.items() if one.prefix is None}
+        rest = {index: start_shard(options, placement, index, (), name) for index in later if index not in in_pods}
+        bound = {index: _ports(child, _endpoint_file(options, index), abandoned) for index, child in rest.items()}
+        others = [bound.get(index) or _wanted_ports(options, placement, index) for index in later]
+        self.children = [start_shard(options, placement, 0, others, name), *rest.values()]
+        ports = [_ports(self.children[0], _endpoint_file(options, 0), abandoned), *others]
+        self._options, self._placement, self._ports = options, placement, ports
+        self.moved_to: dict[int, Path] = {}
+        for index, child in enumerate(self.children):
+            child.command = self._command(options, index)
+        self.address = self._at(_hosts(options, placement, placement.host))  # for this site's learners
+        self.public_address = self._at([host for host, _ in endpoints(options.listen)]) or self.address
+        pages = _hosts(options, placement, socket.gethostname() if placement.host == "127.0.0.1" else placement.host)
+        pages = pages if options.http_host in _LOOPBACK_OF else [options.http_host] * options.shards
+        self.urls = [f"http://{host}:{one.http}/" for host, one in zip(pages, ports, strict=True) if one.http]
+        here = "127.0.0.1" if placement.bind in _LOOPBACK_OF else placement.bind
+        super().__init__(
+            self._at(_hosts(options, placement, here)), placement.keys / "operator.secret" if placement.keys else None
+        )
+
+    def _at(self, hosts: list[str]) -> str:
+        return ",".join(f"{host}:{one.syncer}" for host, one in zip(hosts, self._ports, strict=False))
+
+    def _command(self, options: LaunchOptions, index: int) -> list[str]:
+        return syncer_command(options, self._placement, index, self._ports[index], () if index else self._ports[1:])
+
+    def move(self, index: int, out: Path) -> None:
+        """From its next start on, this shard keeps its state and its event log there."""
+        self.children[index].command = self._command(replace(self._options, out=str(out)), index)
+        self.moved_to[index] = out
+
+    def stop(self, abandoned: Callable[[], bool]) -> None:
+        """Returns when they have stored the weights and ended."""
+        self.children[0].terminate()
+        if len(self.children) > 1:
+            time.sleep(_LAST_LOOK_S)
+        for child in self.children[1:]:
+            child.terminate()
+        while any(child.returncode is None for child in self.children) and not abandoned():
+            time.sleep(0.02)
+        for child in self.children:
+            child.kill()
+
+
+def start_shard(
+    options: LaunchOptions, placement: Placement, index: int, others: Sequence[Ports], timeline: str
+) -> Child:
+    _endpoint_file(options, index).unlink(missing_ok=True)
+    name = f"syncer-{index}" if options.shards > 1 else "syncer"
+    ports = _wanted_ports(options, placement, index)
+    ended_by = signal.SIGINT if placement.signals_all else signal.SIGTERM  # it must outlast the learners' delivery
+    command = syncer_command(options, placement, index, ports, others)
+    variables = os.environ | {"OMP_NUM_THREADS": str(placement.cores.of_shard)}
+    if timeline:
+        variables["DILOCO_TIMELINE"] = timeline
+    if placement.shard_gpus:
+        variables["CUDA_VISIBLE_DEVICES"] = placement.shard_gpus[index]
+    return Child(name, command, variables, options.log(name), ended_by)
+
+
+def _ports(child: Child, file: Path, abandoned: Callable[[], bool]) -> Ports:
+    while not file.exists():
+        if (code := child.returncode) is not None:
+            said = re.sub(r"(?m)^diloco.syncer: error: ", "", child.last_output())
+            raise CommandError(f"the syncer did not start: {said}", 2 if code == 2 else 1)
+        if abandoned():
+            raise CommandError("stopped before the syncer had started", 1)
+        time.sleep(0.01)
+    syncer, http = (urlsplit(path.read_text().strip()).port for path in (file, Path(f"{file}.http")))
+    assert syncer and http
+    return Ports(syncer, http)

@@ -1,0 +1,1 @@
+"""What lets a run span sites: keys, invitations, addresses and the proxy."""

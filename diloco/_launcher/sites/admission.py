@@ -1,0 +1,115 @@
+"""Which sites belong to a run: the first site's allow-list, and the keys from a joining site's invitation."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import re
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from diloco._launcher.options import LaunchOptions, learner_name
+from diloco._launcher.sites.invitation import Invitation
+from diloco._launcher.sites.keys import read_pair, read_public, write_private
+from diloco._light import light
+from diloco._tools.command import CommandError
+
+_OF_SITE = re.compile(r"\s*\S{40}\s+([\w-]+)\.learner-\*(\s+#.*)?\s*")
+
+
+def invited_sites(keys: Path) -> list[str]:
+    return [site for line in (keys / "allowed").read_text().splitlines() if (site := _site_of(line))]
+
+
+def listens_at(keys: Path) -> str:
+    """The address that invitations name, or "" for a run without --listen."""
+    return (keys / "listen").read_text().strip() if (keys / "listen").exists() else ""
+
+
+def record_address(keys: Path, address: str) -> None:
+    if listens_at(keys) != address:
+        write_private(keys / "listen", f"{address}\n")
+
+
+def invite(keys: Path, site: str, public_file: Path | None, file: Path) -> None:
+    with _editing(keys) as lines:
+        if site in map(_site_of, lines):
+            raise CommandError(f"the site {site} is invited already; choose another name, or --revoke it first")
+        if file.exists():
+            raise CommandError(f"{file} exists already and is not replaced; remove it, or choose another --file")
+        public, secret = (read_public(public_file), "") if public_file else _new_pair(keys)
+        if any(line.split()[:1] == [public] for line in lines):
+            raise CommandError(f"the run knows the key in {public_file} already; each site needs a key of its own")
+        write_private(
+            file, Invitation(site, listens_at(keys), read_public(keys / "syncer.public"), public, secret).text()
+        )
+        lines.append(f"{public} {learner_name('*', site)}")
+
+
+def revoke(keys: Path, site: str) -> None:
+    with _editing(keys) as lines:
+        if site not in map(_site_of, lines):
+            raise CommandError(f"expected an invited site ({', '.join(invited_sites(keys)) or 'none'}), got '{site}'")
+        lines[:] = [line for line in lines if _site_of(line) != site]
+
+
+def accept(options: LaunchOptions, invitation: Invitation, key_file: Path | None) -> None:
+    """Puts the site's keys into its --out, which must be new or belong to this site of this run."""
+    if key_file is None and not invitation.secret_key:
+        raise CommandError("--join: this invitation is for the site's own key; add --key-file with its .secret file")
+    public, secret = read_pair(key_file) if key_file else (invitation.public_key, invitation.secret_key)
+    if public != invitation.public_key:
+        raise CommandError(f"--key-file: the invitation is for the key {invitation.public_key}, got {public}")
+    keys, identity = options.keys, f"{invitation.site} {invitation.syncer_key}\n"
+    if has_joined(options):
+        was_used = any(Path(options.out, name).exists() for name in ("address", "job.sh", "kubernetes.json"))
+        is_foreign = was_used and (keys / "site").read_text() != identity
+    else:
+        is_foreign = any(keys.glob("*.*")) or options.state.exists() or options.model.exists()
+    if is_foreign:
+        raise CommandError(f"--out {options.out} belongs to another run or site than this invitation; choose another")
+    options.make_directory()
+    keys.mkdir(mode=0o700, exist_ok=True)
+    write_private(keys / "site", identity)
+    write_private(keys / "syncer.public", f"{invitation.syncer_key} syncer\n")
+    write_private(keys / "learner.secret", f"public {public}\nsecret {secret}\n")
+
+
+def has_joined(options: LaunchOptions) -> bool:
+    return (options.keys / "site").exists()
+
+
+def refusal(error: Exception) -> str:
+    """What a failed request says about the site's invitation, or "" if the syncer is merely away."""
+    if "is not on the allow-list" in str(error):
+        return "the syncer refuses this site: its invitation was revoked, or is not in force yet. Ask its sender"
+    if "wrong server key" in str(error) or "uses none" in str(error):
+        return "the syncer at the invitation's address serves another run. Ask for an invitation to that run"
+    return ""
+
+
+def _site_of(line: str) -> str:
+    return found[1] if (found := _OF_SITE.fullmatch(line)) else ""
+
+
+def _new_pair(keys: Path) -> tuple[str, str]:
+    with tempfile.TemporaryDirectory(dir=keys) as scratch:
+        light.write_key_files(scratch, "site")
+        return read_pair(Path(scratch, "site.secret"))
+
+
+@contextmanager
+def _editing(keys: Path) -> Iterator[list[str]]:
+    if not listens_at(keys):
+        raise CommandError(f"expected the --out of a launch with --listen, and {keys.parent} is none; launch it first")
+    with (keys / ".lock").open("a") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+        except OSError as error:  # some cluster file systems have no locks
+            if error.errno not in (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP):
+                raise
+        lines = (keys / "allowed").read_text().splitlines()
+        yield lines
+        write_private(keys / "allowed", "\n".join([*lines, ""]))

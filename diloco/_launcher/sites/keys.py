@@ -1,0 +1,106 @@
+"""The keys of a run: the syncer's, one pair for the first site's learners, and the launcher's own."""
+
+from __future__ import annotations
+
+import re
+import string
+import tempfile
+import threading
+import time
+from contextlib import suppress
+from pathlib import Path
+
+from diloco import config
+from diloco._launcher.options import learner_name
+from diloco._light import light
+from diloco._tools.command import CommandError
+
+SYNCER_FILES = ("syncer.secret", "syncer.public", "operator.secret", "allowed")
+LEARNER_FILES = ("learner.secret", "syncer.public")
+_Z85 = string.digits + string.ascii_letters + ".-:+=^!/*?&<>()[]{}@%$#"
+
+
+def write_private(file: Path, text: str) -> None:
+    """Readers see the old text or the new one."""
+    try:
+        with tempfile.TemporaryDirectory(dir=file.parent) as scratch:
+            draft = Path(scratch, "draft")
+            draft.touch(mode=0o600)
+            draft.write_text(text)
+            draft.replace(file)
+    except OSError as error:
+        raise OSError(f"cannot write {file}: {error.strerror}") from None
+
+
+def read_public(file: Path) -> str:
+    found = [word for word in re.findall(r"(?m)^\s*(\S+)", _text_of(file)) if _is_key(word)]
+    if len(found) != 1:
+        raise CommandError(f"expected a .public file of `diloco keygen` with one key, and {file} has {len(found)}")
+    return str(found[0])
+
+
+def read_pair(file: Path) -> tuple[str, str]:
+    """The public and the secret key."""
+    found = {word.lower(): key for word, key in re.findall(r"(?m)^\s*(\w+)[ \t]+(\S+)", _text_of(file)) if _is_key(key)}
+    if not {"public", "secret"} <= found.keys():
+        raise CommandError(f"expected a .secret file of `diloco keygen`, and {file} has no key pair")
+    return found["public"], found["secret"]
+
+
+def _text_of(file: Path) -> str:
+    try:
+        return config.document(file, "key file")
+    except ValueError as error:
+        raise CommandError(str(error)) from None
+
+
+def _is_key(word: str) -> bool:
+    """A line with anything else would make the syncer refuse its whole allow-list."""
+    if len(word) != 40 or not set(word) <= set(_Z85):
+        return False
+    groups = (word[at : at + 5] for at in range(0, 40, 5))
+    return all(sum(_Z85.index(one) * 85**power for power, one in enumerate(group[::-1])) < 2**32 for group in groups)
+
+
+def mirrored(mounted: Path) -> Path:
+    """A copy that follows a file of a mounted Secret. The kubelet swaps a link, which the syncer would not notice."""
+    copy = Path(tempfile.mkdtemp(prefix="diloco-keys-"), mounted.name)
+    write_private(copy, mounted.read_text())
+
+    def follow() -> None:
+        while True:
+            time.sleep(1)
+            with suppress(OSError):
+                if (text := mounted.read_text()) != copy.read_text():
+                    write_private(copy, text)
+
+    threading.Thread(target=follow, name="diloco-keys", daemon=True).start()
+    return copy
+
+
+def make_keys(directory: Path) -> None:
+    """The directory appears whole or not at all, and a run that continues keeps the keys it has."""
+    if directory.exists():
+        return
+    with tempfile.TemporaryDirectory(dir=directory.parent) as scratch:
+        draft = Path(scratch, "keys")
+        draft.mkdir(mode=0o700)
+        public = {name: light.write_key_files(str(draft), name) for name in ("syncer", "learner", "operator")}
+        (draft / "allowed").touch(mode=0o600)
+        (draft / "allowed").write_text(f"{public['learner']} {learner_name('*')}\n{public['operator']} @operator\n")
+        draft.rename(directory)
+
+
+def shut_out_earlier_learners(directory: Path, snapshot: str) -> None:
+    """Gives the learners a new key, once for each return to a snapshot. A pod that outlives the abandoned run would
+    otherwise reach the new syncer at the same address, and bring its newer weights back."""
+    record, allowed = directory / "went-back-to", directory / "allowed"
+    if record.exists() and record.read_text() == snapshot:
+        return
+    others = [line for line in allowed.read_text().splitlines() if not line.endswith(f" {learner_name('*')}")]
+    with tempfile.TemporaryDirectory(dir=directory) as scratch:
+        public = light.write_key_files(scratch, "learner")
+        for file in Path(scratch).iterdir():
+            file.replace(directory / file.name)
+    allowed.write_text("\n".join([f"{public} {learner_name('*')}", *others, ""]))
+    record.write_text(snapshot)

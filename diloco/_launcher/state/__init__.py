@@ -1,0 +1,1 @@
+"""The run's directory: the state that a launch starts from, snapshots, event logs and the model."""

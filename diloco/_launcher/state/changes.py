@@ -1,0 +1,44 @@
+"""How a launch differs from the one that it continues. A forgotten option must not change a run unnoticed."""
+
+from __future__ import annotations
+
+import json
+import mmap
+from collections.abc import Collection, Iterator
+from pathlib import Path
+
+from diloco._errors import counted
+from diloco._launcher.options import LaunchOptions, learner_name
+
+
+def settings_at_last(event: str, options: LaunchOptions) -> dict[str, str]:
+    """The settings that the syncer had started with when it last logged this event. Empty if no log tells."""
+    newest = max(Path(options.out).glob("events*.jsonl"), key=lambda path: path.stat().st_mtime, default=None)
+    return _settings_in(newest, event) or _settings_in(Path(f"{newest}.head"), event) if newest else {}
+
+
+def _settings_in(path: Path, event: str) -> dict[str, str]:
+    try:
+        with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as log:
+            marker = f'"event":"{event}"'.encode()
+            if (at := log.rfind(marker)) < 0 or (at := log.rfind(b'"event":"start"', 0, at + len(marker))) < 0:
+                return {}
+            log.seek(log.rfind(b"\n", 0, at) + 1)
+            start = json.loads(log.readline())
+            return dict(start["settings"]) | dict.fromkeys(start.get("fitted", ()), "chosen by the preset")
+    except (OSError, ValueError, KeyError):
+        return {}
+
+
+def changes(options: LaunchOptions, before: dict[str, str], trained: Collection[str]) -> Iterator[str]:
+    """`before` are the settings of the last merge, and `trained` the ids of the learners that the run has had."""
+    now = settings_at_last("start", options)
+    if names := [name for name in before if now.get(name, before[name]) != before[name]]:
+        listed = ", ".join(f"{name} from '{before[name]}' to '{now[name]}'" for name in names)
+        yield f"This launch changes the settings of the run: {listed}. If you forgot an option, launch again with it."
+    had = sum(name.startswith(learner_name("")) for name in trained)
+    if had not in (0, options.learners):
+        yield (
+            f"Warning: {counted(had, 'learner')} trained in this run so far, and --learners is {options.learners}. The "
+            "data shares depend on that option, so changing it repeats some samples and skips others."
+        )

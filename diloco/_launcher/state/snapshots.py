@@ -1,0 +1,184 @@
+"""Takes snapshots of a launched run at an interval, and keeps the last few.
+
+Each is the work of a `diloco snapshot` process, so that no failure of it reaches the run.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from diloco._errors import counted
+from diloco._launcher.node.island import describe_end
+from diloco._launcher.options import LaunchOptions
+from diloco._launcher.shell.child import Child
+from diloco._launcher.shell.line import connected
+from diloco._shards import Status
+from diloco._tools import units
+
+_PATIENCE_S = 600.0  # for a learner that evaluates or writes a checkpoint
+_UNFINISHED = "unfinished-snapshot"
+_RETRY_S = 300.0
+# Bytes for each parameter, if the learners use Adam.
+_OF_SYNCER = {"sgd": 4, "nesterov": 8}
+_MOST_OF_SYNCER, _OF_LEARNER, _OF_PARTING, _OF_MODEL = 12, 16, 8, 4
+
+
+class Snapshots:
+    """`syncer` are the arguments with which a command reaches the syncer."""
+
+    def __init__(self, options: LaunchOptions, syncer: list[str], say: Callable[[str], None]) -> None:
+        self._options, self._syncer, self._say = options, syncer, say
+        self._directory = options.directory
+        origin = self._directory.origin()
+        self._pinned = origin.folder if origin else None
+        self._child: Child | None = None
+        self._target = self._directory.snapshots / _UNFINISHED
+        self._tokens = self._size = 0  # of the last one
+        self._announced = False
+        self._due_at = time.monotonic() + options.snapshot_every_s
+        for newest in self._directory.taken()[-1:]:  # each launch of a run may be shorter than the interval
+            self._due_at -= min(options.snapshot_every_s, max(0.0, time.time() - newest.stat().st_mtime))
+        self.cancel()
+
+    def tend(self, status: Status) -> None:
+        """It waits for no learner, and reports trouble instead of raising it."""
+        if not (self._options.snapshot_every_s and status["rounds_merged"]):
+            return
+        try:
+            if not self._announced:
+                self._announced = True
+                self._say(self._plan(status))
+            if self._child is not None:
+                self._watch(self._child, status)
+            elif self._is_due(status):
+                self._begin(status)
+        except OSError as error:
+            self.cancel()
+            pause_s = min(_RETRY_S, self._options.snapshot_every_s)
+            self._due_at = time.monotonic() + pause_s
+            self._say(f"Warning: no snapshot was taken: {error}. The next try is in {units.duration(pause_s)}.")
+
+    def cancel(self) -> None:
+        """Ends the one that is being taken, and removes unfinished ones."""
+        child, self._child = self._child, None
+        if child is not None:
+            child.kill()
+            if self._target.exists():
+                with suppress(OSError):
+                    self._keep(child)
+        for draft in self._directory.snapshots.glob(f"{self._target.name}*"):
+            shutil.rmtree(draft, ignore_errors=True)
+
+    def _plan(self, status: Status) -> str:
+        options, each = self._options, self._expected(status)
+        held = sum(map(_size_of, self._rotating()))
+        needed, free = (options.keep_snapshots + 1) * each, self._free()
+        short = needed - held + self._reserve(status) > free
+        return (
+            f"A snapshot goes to {self._directory.snapshots} every {units.duration(options.snapshot_every_s)}. With "
+            f"Adam each takes about {units.size(each)}, so keeping {options.keep_snapshots} and writing the next needs "
+            f"{units.size(needed)}. The disk has {units.size(free)} free"
+            + (", which is too little beside the run's own files, so fewer or none are kept." if short else ".")
+        )
+
+    def _is_due(self, status: Status) -> bool:
+        """Learners that are starting would not be in it, so it waits a while for them."""
+        training = sum(row["state"] != "gone" and row["step"] > 0 for row in status["learners"])
+        wait_s = 0.0 if training >= self._options.learners else min(_RETRY_S, self._options.snapshot_every_s)
+        return training > 0 and status["run_tokens"] != self._tokens and time.monotonic() >= self._due_at + wait_s
+
+    def _begin(self, status: Status) -> None:
+        self._make_room(self._expected(status), self._reserve(status))
+        self._tokens = status["run_tokens"]
+        command = [sys.executable, "-P", "-m", "diloco", "snapshot", f"--patience-s={_PATIENCE_S}", *self._syncer]
+        command.append(str(self._target.absolute()))
+        self._child = Child("snapshot", command, os.environ, self._options.log("snapshot"))
+
+    def _make_room(self, size: int, reserve: int) -> None:
+        """Older ones give way if that is enough. The newest stays until it has a successor."""
+        older = self._rotating()[:-1]
+        lacking = size + reserve - self._free()
+        if lacking > sum(map(_size_of, older)):
+            raise OSError(
+                f"it needs {units.size(size)} and must leave {units.size(reserve)} to the run, but the disk has "
+                f"{units.size(self._free())} free. Make room, or make {self._directory.snapshots} a symbolic link to "
+                "another disk"
+            )
+        for folder in older:
+            if lacking > 0:
+                lacking -= _size_of(folder)
+                _remove(folder)
+                self._say(f"{folder} was removed early, to make room for the next snapshot.")
+
+    def _watch(self, child: Child, status: Status) -> None:
+        if (code := child.returncode) is None:
+            if self._free() < self._reserve(status) and not self._target.exists():
+                drafts = self._directory.snapshots.glob(f"{self._target.name}.partial-*")
+                self._size = max(self._expected(status), sum(map(_size_of, drafts)))
+                raise OSError("it would have taken the disk space that the run needs")
+        elif self._target.exists():
+            self._child = None
+            self._keep(child)
+        else:
+            said = child.last_output().partition("nothing was written: ")[2]
+            raise OSError(said or f"its process {describe_end(code)}; see {child.log}")
+
+    def _keep(self, child: Child) -> None:
+        self._due_at = time.monotonic() + self._options.snapshot_every_s
+        self._size = _size_of(self._target)
+        taken = self._target.rename(self._directory.next_snapshot(_tokens_in(self._target)))
+        learners, rotating = _learners_in(taken), self._rotating()
+        last_with_learners = list(filter(_learners_in, rotating))[-1:]
+        for folder in rotating[: -self._options.keep_snapshots]:
+            if folder not in last_with_learners:
+                _remove(folder)
+        self._say(f"Took the snapshot {taken} ({units.size(self._size)}, {counted(learners, 'learner')}).")
+        for line in child.last_output().splitlines():
+            if "is not in it" in line:
+                self._say(line)
+
+    def _rotating(self) -> list[Path]:
+        return [folder for folder in self._directory.taken() if folder.resolve() != self._pinned]
+
+    def _free(self) -> int:
+        self._directory.snapshots.mkdir(exist_ok=True)
+        return shutil.disk_usage(self._directory.snapshots).free
+
+    def _expected(self, status: Status) -> int:
+        return self._size or _bytes(status, _OF_LEARNER * max(self._options.learners, len(connected(status))))
+
+    def _reserve(self, status: Status) -> int:
+        """For new versions in the state directory, the model and the learners' parting states."""
+        return _bytes(status, _OF_MODEL + _OF_PARTING * self._options.learners)
+
+
+def _bytes(status: Status, more_per_parameter: int) -> int:
+    of_syncer = _OF_SYNCER.get(status["settings"]["outer_optimizer"], _MOST_OF_SYNCER)
+    return (of_syncer + more_per_parameter) * sum(int(fragment["numel"]) for fragment in status["fragments"])
+
+
+def _tokens_in(folder: Path) -> int:
+    """The count at which a run from it begins."""
+    with next(folder.glob("fragment-*")).open("rb") as file:
+        header = json.loads(file.read(int.from_bytes(file.read(8), "little")))
+    return sum(tokens for _, _, tokens in json.loads(header["__metadata__"].get("trained", "[]")))
+
+
+def _learners_in(folder: Path) -> int:
+    return len(list(folder.glob("learner-*-schedule.safetensors")))
+
+
+def _size_of(folder: Path) -> int:
+    return sum(file.stat().st_size for file in folder.iterdir())
+
+
+def _remove(folder: Path) -> None:
+    """It loses its name first, so that a half-removed one is never taken for a snapshot."""
+    shutil.rmtree(folder.rename(folder.with_name(f"{_UNFINISHED}-{folder.name}")), ignore_errors=True)
