@@ -55,7 +55,8 @@ def test_a_released_launch_continues_and_its_isotropic_merges_replay_bit_for_bit
 
 
 @pytest.mark.timeout(400)
-@pytest.mark.usefixtures("host", "warm_starts")  # the program makes a network namespace
+@pytest.mark.netns
+@pytest.mark.usefixtures("warm_starts")
 def test_a_released_run_over_two_sites_continues_and_goes_back():
     done = run_python(RELEASED / "sites.py", "read", RELEASED / "7e497f7")
     assert done.returncode == 0, done.stdout + done.stderr
