@@ -13,7 +13,10 @@ incarnation lives or was closed, and `lost` once it is dead. A merge does not co
 an older version of the fragment (`recover`): those tokens are `lost`. A hole is also explained where the learner
 declared the work sent and given up locally: `in_flight` while the syncer may still merge it, `lost` once the learner is
 gone. Tokens from before a fragment's tensors were added to the model are `absent`: they do not count as processed
-there. Any deviation is an error line and exit status 1.
+there. What a run gave up by going back to a snapshot is `abandoned`. Any deviation is an error line and exit status 1.
+
+The logs are read twice: first for the history of the weights, and then for the merges. Adjacent intervals are joined
+at once, so the memory grows with the incarnations and fragments, and not with the merges.
 
 Standard library only: this file can be copied next to the logs and run there.
 """
@@ -28,10 +31,12 @@ import re
 import struct
 import sys
 import zlib
-from collections import Counter
+from bisect import bisect_left, bisect_right
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from itertools import accumulate, count, islice
 from pathlib import Path
 from typing import Any
 
@@ -40,7 +45,15 @@ HEADER = struct.Struct("<8sQQQQQQQ64s")
 ENTRY = struct.Struct("<QQQQ")
 LONGEST_LINE_MIB, MOST_NESTING = 64, 64  # of an event
 MOST_SHARDS = 1024
+MOST_ERRORS = 1000  # Further ones are only counted.
+ENTRIES_PER_READ = 128
+NESTING = dict(zip(b"[{]}", (1, 1, -1, -1), strict=True))
+NO_STRUCTURE = bytes(set(range(256)) - set(b'[{]}"'))
+OF_HISTORY = re.compile(rb'"event"\s*:\s*"(?:start|plan|join|leave|init|recover|snapshot)"')
 REASONS = ("overwritten", "blended", "carry_limit", "lost", "stale", "nonfinite", "refused", "in_flight", "absent")
+
+Event = dict[str, Any]
+Version = tuple[int, int]
 
 # The fields of events that are read here or by `diloco replay`, and their forms: see has_form().
 VERSION = (int, int)
@@ -55,6 +68,7 @@ FIELDS: dict[str, dict[str, object]] = {
     "leave": {"learner": str, "incarnation": str, "why": str},
     "init": {"fragment": int, "version": VERSION},
     "recover": {"fragment": int, "version": VERSION, "from_version": VERSION},
+    "snapshot": {"versions": [VERSION]},
     "open": {"pulled": [str]},
     "refuse": {"text": str},
     "merge": {
@@ -69,69 +83,40 @@ class AuditError(Exception):
 
 
 @dataclass(frozen=True)
-class Interval:
-    start: int
-    end: int
-    what: str  # "merged" or a reason
-    where: str  # for messages
-
-
-@dataclass
 class Ledger:
     """One ledger file: one incarnation's own account."""
 
-    path: str
+    path: Path
     learner: str
     incarnation: str
     tokens: int
     fragments: int
     closed: bool
     pid: int
-    discards: list[tuple[int, int, int, str]] = field(default_factory=list)  # fragment, from, to, reason
+    entries: int
 
-
-@dataclass
-class Log:
-    """What the audit needs from the event log."""
-
-    fragments: int = 0
-    merges: list[dict[str, Any]] = field(default_factory=list)
-    void: int = 0
-    void_spans: dict[tuple[str, int], list[tuple[int, int]]] = field(default_factory=dict)  # (incarnation, fragment)
-    refused: int = 0
-    life: dict[str, str] = field(default_factory=dict)  # incarnation -> its last join/leave event
-    order: dict[str, list[str]] = field(default_factory=dict)  # learner -> incarnations in the order they joined
-    notes: list[str] = field(default_factory=list)
-    errors: list[str] = field(default_factory=list)
+    def discards(self) -> Iterator[tuple[int, int, int, int]]:
+        """Gives fragment, from, to and reason. The file is closed in between, since a run can have thousands."""
+        for first in range(0, self.entries, ENTRIES_PER_READ):
+            with self.path.open("rb", buffering=0) as file:
+                file.seek(HEADER.size + first * ENTRY.size)
+                raw = file.read(min(ENTRIES_PER_READ, self.entries - first) * ENTRY.size)
+            yield from ENTRY.iter_unpack(raw)
 
 
 def read_ledger(path: Path) -> Ledger:
-    """Reads one ledger file; raises AuditError if it is not one."""
+    """Reads the header of one ledger file; raises AuditError if it is not one."""
     with path.open("rb") as file:
-        raw = file.read(128)
-        if len(raw) == 128 and raw.startswith(MAGIC):
-            raw += file.read(min(HEADER.unpack_from(raw)[4] * ENTRY.size, path.stat().st_size))
-    if len(raw) < 128:
-        raise AuditError(f"{path.name}: {len(raw)} bytes, a ledger file has at least 128")
-    magic, incarnation, tokens, fragments, entries, state, pid, _, learner = HEADER.unpack_from(raw)
+        raw = file.read(HEADER.size)
+    if len(raw) < HEADER.size:
+        raise AuditError(f"{path.name}: {len(raw)} bytes, a ledger file has at least {HEADER.size}")
+    magic, incarnation, tokens, fragments, entries, state, pid, _, learner = HEADER.unpack(raw)
     if magic != MAGIC:
         raise AuditError(f"{path.name}: starts with {magic!r}, expected {MAGIC!r}")
-    if 128 + entries * ENTRY.size > len(raw):
-        raise AuditError(f"{path.name}: promises {entries} entries but has {len(raw)} bytes")
-    ledger = Ledger(
-        path=path.name,
-        learner=learner.rstrip(b"\0").decode("utf-8", "replace"),
-        incarnation=f"{incarnation:016x}",
-        tokens=tokens,
-        fragments=fragments,
-        closed=state == 1,
-        pid=pid,
-    )
-    for i in range(entries):
-        fragment, start, end, reason = ENTRY.unpack_from(raw, 128 + i * ENTRY.size)
-        name = REASONS[reason] if reason < len(REASONS) else f"unknown {reason}"
-        ledger.discards.append((fragment, start, end, name))
-    return ledger
+    if HEADER.size + entries * ENTRY.size > (size := path.stat().st_size):
+        raise AuditError(f"{path.name}: promises {entries} entries but has {size} bytes")
+    name = learner.rstrip(b"\0").decode("utf-8", "replace")
+    return Ledger(path, name, f"{incarnation:016x}", tokens, fragments, state == 1, pid, entries)
 
 
 def was_begun(path: Path) -> bool:
@@ -157,8 +142,10 @@ def earlier_pieces(path: Path) -> dict[int, Path]:
 
 def read_lines(path: Path) -> Iterator[bytes]:
     """The lines of an event log and its earlier pieces, with their ends. AuditError if they cannot be a log."""
-    pieces = earlier_pieces(path)
-    for number in range(1, len(pieces) + 1):
+    for number in count(1):
+        pieces = earlier_pieces(path)  # A launch may split off another one while these are read.
+        if number > len(pieces):
+            break
         if number not in pieces:
             raise AuditError(f"expected every piece of {path}, and {path.name}.part{number}.gz is missing; put it back")
         try:
@@ -184,46 +171,56 @@ def read_piece(path: Path) -> Iterator[bytes]:
 def is_too_deep(line: bytes) -> bool:
     if line.count(b"[") + line.count(b"{") <= MOST_NESTING:
         return False
-    depth = 0
-    for token in re.finditer(rb'"(?:[^"\\]++|\\.)*+"?|([\[{])|([\]}])', line):
-        depth += bool(token[1]) - bool(token[2])
-        if depth > MOST_NESTING:
-            return True
-    return False
+    marks = re.sub(rb"\\.", b"", line).translate(None, NO_STRUCTURE).replace(b'""', b"")
+    outside_strings = b"".join(marks.split(b'"')[::2])
+    return max(accumulate(map(NESTING.__getitem__, outside_strings)), default=0) > MOST_NESTING
 
 
-def read_events(paths: Iterable[Path]) -> tuple[list[dict[str, Any]], list[str]]:
-    """Events of all files in order, and notes. A torn last line of a file is tolerated; any other bad line is not, nor
-    one with a wrong checksum."""
-    events: list[dict[str, Any]] = []
-    notes: list[str] = []
-    for path in paths:
+class EventFile:
+    """An event log that can be read repeatedly. It always ends where it first did, even if the syncer writes on."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._length: int | None = None
+        self._piped = list(read_lines(path)) if path.is_fifo() else None
+
+    def outline(self) -> Iterator[Event]:
+        """The few events that a History needs. The other lines are not parsed."""
+        for where, line in self._lines():
+            if OF_HISTORY.search(line) and (event := event_in(line, where) or event_behind_tear(line, where)):
+                yield event
+
+    def events(self, notes: list[str]) -> Iterator[Event]:
+        """A torn line is noted if it is a syncer's last. Any other bad line or a wrong checksum is an AuditError."""
+        torn = ""
+        for where, line in self._lines():
+            if torn and b'"start"' not in line:
+                raise AuditError(torn)
+            if not (event := event_in(line, where)):
+                notes.append(f"{where} is torn and was left out")
+                event = event_behind_tear(line, where)
+            torn = "" if event else f"{where}: not an event: {line[:60]!r}"
+            if event:
+                yield event
+
+    def _lines(self) -> Iterator[tuple[str, bytes]]:
+        number, lines = 0, read_lines(self._path) if self._piped is None else self._piped
         try:
-            lines = [line.removesuffix(b"\n") for line in read_lines(path)]
+            for number, line in enumerate(islice(lines, self._length), 1):
+                if line.strip():
+                    yield f"{self._path.name} line {number}", line.removesuffix(b"\n")
         except OSError as error:
-            raise AuditError(f"{path}: {error.strerror}; give the syncer's --event-log file") from error
-        for number, line in enumerate(lines, 1):
-            if not line.strip():
-                continue
-            event = parse_event(line)
-            if event is not None:
-                check_event(event, line, f"{path.name} line {number}")
-                events.append(event)
-                continue
-            # A killed syncer leaves half a line; the next one goes on behind it.
-            rest = line[max(line.rfind(b'{"event"'), 0) :]
-            restart = parse_event(rest)
-            last = not any(later.strip() for later in lines[number:])
-            if restart is not None:
-                check_event(restart, rest, f"{path.name} line {number}")
-                events.append(restart)
-            elif not last and not any(b'"start"' in later for later in lines[number : number + 1]):
-                raise AuditError(f"{path.name} line {number}: not an event: {line[:60]!r}")
-            notes.append(f"{path.name} line {number} is torn and was left out")
-    return events, notes
+            raise AuditError(f"{self._path}: {error.strerror}; give the syncer's --event-log file") from error
+        self._length = number
 
 
-def missing_shards(events: Iterable[dict[str, Any]]) -> list[str]:
+def read_events(paths: Iterable[Path]) -> tuple[list[Event], list[str]]:
+    """The events of all files in order, and notes about torn lines."""
+    notes: list[str] = []
+    return [event for path in paths for event in EventFile(path).events(notes)], notes
+
+
+def missing_shards(events: Iterable[Event]) -> list[str]:
     """One sentence for each shard of the syncer whose log is not among these events."""
     seen = {tuple(event["shard"]) for event in events if event["event"] == "start" and "shard" in event}
     counts = sorted({count for _, count in seen if count <= MOST_SHARDS})
@@ -233,28 +230,34 @@ def missing_shards(events: Iterable[dict[str, Any]]) -> list[str]:
     ]
 
 
-def check_event(event: dict[str, Any], line: bytes, where: str) -> None:
+def event_in(line: bytes, where: str) -> Event | None:
+    if (event := parse_event(line)) is None:
+        return None
     if not sum_holds(line):
         raise AuditError(f"{where} was changed or damaged: its checksum is another one")
     for name, form in {"t": float, **FIELDS.get(event["event"], {})}.items():
         if name in event and not has_form(event[name], form):
             raise AuditError(f"{where}: '{name}' is not as a syncer writes it: {event[name]!a:.60}")
+    return event
 
 
-def has_form(value: Any, form: object) -> bool:
+def event_behind_tear(line: bytes, where: str) -> Event | None:
+    """A killed syncer leaves half a line, and the next one goes on behind it."""
+    return event_in(line[max(line.rfind(b'{"event"'), 0) :], where)
+
+
+def has_form(value: Any, form: Any) -> bool:
     """A form is int (a count), float (finite), str, a tuple of forms, [form] for any number of them, or a dictionary
     of forms, whose fields may be missing."""
+    if form is int or form is float:
+        return 0 <= value < 2**64 if type(value) is int else type(value) is form and math.isfinite(value)
+    if form is str:
+        return isinstance(value, str) and (value.isascii() or value.encode(errors="replace").decode() == value)
     if isinstance(form, dict):
         return isinstance(value, dict) and all(has_form(value[name], form[name]) for name in form if name in value)
     if isinstance(form, list):
         return isinstance(value, list) and all(has_form(one, form[0]) for one in value)
-    if isinstance(form, tuple):
-        return isinstance(value, list) and len(value) == len(form) and all(map(has_form, value, form))
-    if form is str:
-        return isinstance(value, str) and value.encode(errors="replace").decode() == value
-    if isinstance(value, float):
-        return form is float and math.isfinite(value)
-    return type(value) is int and 0 <= value < 2**64
+    return isinstance(value, list) and len(value) == len(form) and all(map(has_form, value, form))
 
 
 @contextmanager
@@ -279,7 +282,7 @@ def distinct(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return fields
 
 
-def parse_event(line: bytes) -> dict[str, Any] | None:
+def parse_event(line: bytes) -> Event | None:
     try:
         event = json.loads(line, object_pairs_hook=distinct)
     except (ValueError, RecursionError):
@@ -287,224 +290,326 @@ def parse_event(line: bytes) -> dict[str, Any] | None:
     return event if isinstance(event, dict) and isinstance(event.get("event"), str) else None
 
 
-def version_of(event: dict[str, Any], key: str = "version") -> tuple[int, int]:
+def version_of(event: Event, key: str = "version") -> Version:
     epoch, n = event[key]
     return int(epoch), int(n)
 
 
-def digest(events: list[dict[str, Any]], notes: list[str]) -> Log:
-    """Sorts the events out and drops the merges that a restarted syncer did not continue from."""
-    log = Log(notes=list(notes))
-    last: dict[int, tuple[int, int]] = {}
-    void_since: dict[int, int] = {}
-    for event in events:
-        kind = event["event"]
-        if kind == "plan":
-            log.fragments = len(event["fragments"])
-        elif kind == "merge":
-            fragment, version = int(event["fragment"]), version_of(event)
-            if fragment in last and version <= last[fragment]:
-                log.errors.append(f"fragment {fragment}: version {list(version)} follows {list(last[fragment])}")
-            last[fragment] = version
-            check_members(event, log)
-            log.merges.append(event)
-        elif kind == "recover":
-            kept = version_of(event, "from_version")
-            settle_origin(log.merges, void_since, int(event["fragment"]), kept, version_of(event))
-        elif kind == "init" and event.get("from") != "recovered":
-            settle_origin(log.merges, void_since, int(event["fragment"]), (0, 0), version_of(event))
-        elif kind == "refuse":
-            log.refused += 1
-        elif kind in ("join", "leave"):
-            incarnation, learner = str(event["incarnation"]), str(event["learner"])
-            log.life[incarnation] = kind
-            lives = log.order.setdefault(learner, [])
-            if kind == "join" and incarnation not in lives:
-                lives.append(incarnation)
-    drop_void(log, void_since)
-    return log
+@dataclass
+class SyncerLife:
+    """What one process of a shard began with, and which incarnations joined it."""
+
+    recoveries: dict[int, Event] = field(default_factory=dict)  # by fragment
+    joined: set[str] = field(default_factory=set)
+
+    def began_from(self, snapshots: set[tuple[int, Version]]) -> bool:
+        return bool(self.recoveries) and all(
+            event.get("from") == "storage" and (fragment, version_of(event, "from_version")) in snapshots
+            for fragment, event in self.recoveries.items()
+        )
 
 
-def check_members(event: dict[str, Any], log: Log) -> None:
-    members = event["members"]
-    where = f"round {event.get('round')}, fragment {event['fragment']}"
+class Lineage:
+    """The versions of one fragment form a tree, in which each life of the syncer begins a branch at some version."""
+
+    def __init__(self, origins: dict[int, tuple[Version, SyncerLife]], snapshots: set[tuple[int, Version]]) -> None:
+        """`origins` are by epoch. Branch 0 has the merges before the first of them."""
+        self._epochs = sorted(origins)
+        self._origins = [origins[epoch][0] for epoch in self._epochs]
+        self._kept = dict(self._ancestry(len(origins)))
+        self._abandoned: dict[int, Version] = {}
+        # A crash just after a snapshot also returns to its versions. But no learner outlives going back, and one that
+        # outlives a crash may send the same work again.
+        lives = [origins[epoch][1] for epoch in self._epochs]
+        last_seen = {incarnation: at for at, life in enumerate(lives) for incarnation in life.joined}
+        outlived_until = -1
+        for at, life in enumerate(lives):
+            if outlived_until < at and life.began_from(snapshots):
+                for branch, last in self._ancestry(at):
+                    self._abandoned[branch] = max(last, self._abandoned.get(branch, last))
+            outlived_until = max([outlived_until, *(last_seen[incarnation] for incarnation in life.joined)])
+
+    def fate(self, version: Version) -> str:
+        branch = bisect_right(self._epochs, version[0])
+        if version <= self._kept.get(branch, (0, 0)):
+            return "merged"
+        return "abandoned" if version <= self._abandoned.get(branch, (0, 0)) else "void"
+
+    def _ancestry(self, branch: int) -> Iterator[tuple[int, Version]]:
+        """The branches that the end of this one descends from, each with its last version that is an ancestor."""
+        yield branch, (2**64, 0)
+        while branch:
+            origin = self._origins[branch - 1]
+            branch = min(branch - 1, bisect_right(self._epochs, origin[0]))
+            yield branch, origin
+
+
+class History:
+    """What must be known before the merges are counted: which of them the weights contain, and who is dead."""
+
+    def __init__(self, events: Iterable[Event]) -> None:
+        self.fragments = 0
+        self.joined: dict[str, int] = {}  # the incarnations, numbered in the order in which they joined
+        self._newest: dict[str, str] = {}  # by learner: its incarnation
+        self._left: set[str] = set()
+        origins: dict[int, dict[int, tuple[Version, SyncerLife]]] = defaultdict(dict)
+        snapshots: set[tuple[int, Version]] = set()
+        life, starts = SyncerLife(), {}
+        for event in events:
+            kind = event["event"]
+            if kind == "start":
+                life, starts[str(event.get("shard"))] = SyncerLife(), event
+            elif kind == "plan":
+                self.fragments = len(event["fragments"])
+            elif kind == "snapshot":
+                snapshots.update((fragment, (epoch, n)) for fragment, (epoch, n) in enumerate(event["versions"]))
+            elif kind == "recover":  # The last beginning in an epoch counts.
+                life.recoveries[event["fragment"]] = event
+                origins[event["fragment"]][version_of(event)[0]] = version_of(event, "from_version"), life
+            elif kind == "init" and event.get("from") != "recovered":
+                origins[event["fragment"]][version_of(event)[0]] = (0, 0), life
+            elif kind == "join":
+                life.joined.add(event["incarnation"])
+                self._join(event["learner"], event["incarnation"])
+            elif kind == "leave":
+                self._left.add(event["incarnation"])
+        self.missing_shards = missing_shards(starts.values())
+        self._lineages = {fragment: Lineage(by_epoch, snapshots) for fragment, by_epoch in origins.items()}
+
+    def _join(self, learner: str, incarnation: str) -> None:
+        self._left.discard(incarnation)
+        if incarnation not in self.joined:
+            self.joined[incarnation], self._newest[learner] = len(self.joined), incarnation
+
+    def fate(self, merge: Event) -> str:
+        """It is "merged" into the newest weights, "abandoned" by going back, or "void" after a crash."""
+        lineage = self._lineages.get(merge["fragment"])
+        return lineage.fate(version_of(merge)) if lineage else "merged"
+
+    def state(self, ledger: Ledger) -> str:
+        """One that is not closed is lost if the syncer saw it leave, or saw a later life of the same learner join."""
+        own = ledger.incarnation
+        replaced = own in self.joined and self._newest.get(ledger.learner, own) != own
+        return "closed" if ledger.closed else "lost" if replaced or own in self._left else "running"
+
+
+class Spans(list[int]):
+    """A set of tokens, as the ascending starts and ends of intervals that do not touch."""
+
+    __slots__ = ()
+
+    def add(self, start: int, end: int) -> int:
+        """Returns how many of these tokens it had already."""
+        if self and self[-1] == start:
+            self[-1] = end
+            return 0
+        low, high = bisect_left(self, start) // 2 * 2, (bisect_right(self, end) + 1) // 2 * 2
+        met = self[low:high]
+        self[low:high] = min([start, *met]), max([end, *met])
+        return sum(min(end, to) - max(start, since) for since, to in zip(met[::2], met[1::2], strict=True))
+
+    def covers(self, start: int, end: int) -> bool:
+        at = bisect_right(self, start)
+        return at % 2 == 1 and end <= self[at]
+
+    def holes(self) -> list[tuple[int, int]]:
+        return [(start, end) for start, end in zip([0, *self[1::2]], self[::2], strict=False) if start < end]
+
+
+class Errors:
+    def __init__(self) -> None:
+        self._first: list[str] = []
+        self.count = 0
+
+    def add(self, text: str) -> None:
+        self.count += 1
+        if self.count <= MOST_ERRORS:
+            self._first.append(text)
+
+    def texts(self) -> list[str]:
+        more = self.count - MOST_ERRORS
+        return self._first + ([f"{more} more errors are not shown"] if more > 0 else [])
+
+
+@dataclass(slots=True)
+class Track:
+    """The tokens of one incarnation on one fragment."""
+
+    settled: Spans = field(default_factory=Spans)  # These are merged, abandoned or discarded, each only once.
+    void: Spans = field(default_factory=Spans)
+    explained: Spans = field(default_factory=Spans)  # These are settled, void, or declared as sent.
+    next_entry: int = 0  # Earlier entries of the ledger file are booked.
+    merged: bool = False
+
+
+class Account:
+    """One incarnation. Its ledger file is read in step with its merges, since discards fill the holes between them."""
+
+    def __init__(self, ledger: Ledger, errors: Errors) -> None:
+        self._ledger, self._errors = ledger, errors
+        self._tracks: dict[int, Track] = defaultdict(Track)
+        self._sums: Counter[str] = Counter()
+        self._entries = enumerate(ledger.discards())
+        self._read_to = 0  # the first token of the entry that was read last
+
+    def take(self, fragment: int, start: int, end: int, fate: str, where: str) -> None:
+        if fragment not in self._tracks:  # Its discards were passed over, perhaps for the whole log of another shard.
+            self._entries, self._read_to = enumerate(self._ledger.discards()), 0
+        self._book(fragment, start, end, fate, where)
+        while self._read_to < end and (entry := next(self._entries, None)):
+            number, discard = entry
+            self._read_to = discard[1]
+            if discard[0] in self._tracks:
+                self._book_entry(number, *discard)
+
+    def close(self, history: History) -> dict[str, Any]:
+        """Its part of the report, summed over fragments."""
+        ledger, sums = self._ledger, self._sums
+        fragments, state = ledger.fragments or history.fragments, history.state(ledger)
+        for number, discard in enumerate(ledger.discards()):
+            self._book_entry(number, *discard)
+        for stray in sorted(fragment for fragment in self._tracks if fragment >= fragments):
+            self._errors.add(f"learner {ledger.learner}: fragment {stray} is accounted for, but there are {fragments}")
+        tail = "abandoned" if sums["abandoned"] else "lost" if state == "lost" else "outstanding"
+        for fragment in range(fragments):
+            track = self._tracks[fragment]
+            for start, end in track.settled.holes():
+                if not track.explained.covers(start, end):
+                    self._fault(fragment, f"gap [{start}, {end}): {end - start} tokens unaccounted")
+                elif state == "running" and not track.void.covers(start, end):
+                    sums["in_flight"] += end - start
+                else:
+                    sums["lost"] += end - start
+            sums[tail] += max(0, ledger.tokens - max(track.settled, default=0))
+        return {
+            "incarnation": ledger.incarnation,
+            "tokens": ledger.tokens,
+            "pid": ledger.pid,
+            "state": state,
+            "processed": ledger.tokens * fragments - sums.pop("absent", 0),
+            **{key: sums.pop(key, 0) for key in ("merged", "outstanding", "in_flight")},
+            "discarded": dict(+sums),
+            "fragments_merged": [fragment for fragment in range(fragments) if self._tracks[fragment].merged],
+        }
+
+    def _book_entry(self, number: int, fragment: int, start: int, end: int, reason: int) -> None:
+        if number >= self._tracks[fragment].next_entry:
+            self._tracks[fragment].next_entry = number + 1
+            what = REASONS[reason] if reason < len(REASONS) else f"unknown {reason}"
+            self._book(fragment, start, end, what, self._ledger.path.name)
+
+    def _book(self, fragment: int, start: int, end: int, what: str, where: str) -> None:
+        track, tokens = self._tracks[fragment], self._ledger.tokens
+        if start >= end:
+            self._fault(fragment, f"empty or reversed interval [{start}, {end}) {what} ({where})")
+            return
+        track.explained.add(start, end)
+        if what == "void":
+            track.void.add(start, end)
+        elif what != "in_flight":
+            self._sums[what] += end - start
+            track.merged |= what == "merged"
+            if end > tokens:
+                self._fault(fragment, f"[{start}, {end}) {what} ({where}) reaches past the {tokens} tokens processed")
+            if twice := track.settled.add(start, end):
+                self._fault(fragment, f"[{start}, {end}) {what} ({where}) overlaps others: {twice} tokens twice")
+
+    def _fault(self, fragment: int, text: str) -> None:
+        self._errors.add(f"learner {self._ledger.learner} ({self._ledger.incarnation}), fragment {fragment}: {text}")
+
+
+def faults_of(merge: Event, before: Version | None) -> Iterator[str]:
+    members, where = merge["members"], f"round {merge.get('round')}, fragment {merge['fragment']}"
+    if before and version_of(merge) <= before:
+        yield f"fragment {merge['fragment']}: version {merge['version']} follows {list(before)}"
     if not members:
-        log.errors.append(f"{where}: merged without members")
-    elif abs(sum(float(m.get("weight", 1 / len(members))) for m in members) - 1.0) > 1e-5:
-        log.errors.append(f"{where}: weights add up to {sum(float(m['weight']) for m in members):.6f}, not to 1")
+        yield f"{where}: merged without members"
+    elif abs((weight := sum(member.get("weight", 1 / len(members)) for member in members)) - 1.0) > 1e-5:
+        yield f"{where}: weights add up to {weight:.6f}, not to 1"
 
 
-def settle_origin(
-    merges: list[dict[str, Any]],
-    void_since: dict[int, int],
-    fragment: int,
-    kept: tuple[int, int],
-    version: tuple[int, int],
-) -> None:
-    """A life of the syncer begins `fragment` at `version`, from what had been `kept`: later merges of earlier epochs
-    never reached it. The last beginning of a life counts. `void_since`: index of a merge -> epoch that voided it."""
-    epoch = version[0]
-    for index, merge in enumerate(merges):
-        if int(merge["fragment"]) != fragment or version_of(merge)[0] >= epoch:
+def book_merges(
+    events: Iterable[Event], history: History, accounts: dict[str, Account], errors: Errors
+) -> Counter[str]:
+    """Returns the number of merges by their fate, and that of "refused" contributions."""
+    counts: Counter[str] = Counter()
+    newest: dict[int, Version] = {}
+    unknown: set[str] = set()
+    for event in events:
+        counts["refused"] += event["event"] == "refuse"
+        if event["event"] != "merge":
             continue
-        if void_since.get(index) == epoch:
-            del void_since[index]
-        if version_of(merge) > kept and index not in void_since:
-            void_since[index] = epoch
+        fragment, fate = event["fragment"], history.fate(event)
+        for text in faults_of(event, newest.get(fragment)):
+            errors.add(text)
+        newest[fragment] = version_of(event)
+        counts[fate] += 1
+        where = f"round {event.get('round')}, version {event['version']}"
+        for member in event["members"]:
+            learner, incarnation = member["learner"], member["incarnation"]
+            if incarnation in accounts:
+                accounts[incarnation].take(fragment, member["from"], member["to"], fate, where)
+            elif fate == "merged" and incarnation not in unknown:
+                unknown.add(incarnation)
+                errors.add(f"learner {learner}: no ledger file for its incarnation {incarnation}")
+    return counts
 
 
-def drop_void(log: Log, void_since: dict[int, int]) -> None:
-    log.void = len(void_since)
-    for index in void_since:
-        merge = log.merges[index]
-        for member in merge["members"]:
-            spans = log.void_spans.setdefault((str(member["incarnation"]), int(merge["fragment"])), [])
-            spans.append((int(member["from"]), int(member["to"])))
-    log.merges = [merge for index, merge in enumerate(log.merges) if index not in void_since]
-
-
-def inside(spans: list[tuple[int, int]], start: int, end: int) -> bool:
-    """Whether the spans together cover [start, end)."""
-    for low, high in sorted(spans):
-        if low <= start:
-            start = max(start, high)
-    return start >= end
-
-
-def partition(
-    label: str, intervals: list[Interval], tokens: int, explained: list[tuple[int, int]]
-) -> tuple[int, list[tuple[int, int]], list[str]]:
-    """The end of what is covered, the holes before it that are explained, and one message per deviation."""
-    errors: list[str] = []
-    holes: list[tuple[int, int]] = []
-    covered = 0
-    for i in sorted(intervals, key=lambda i: (i.start, i.end)):
-        text = f"[{i.start}, {i.end}) {i.what} ({i.where})"
-        if i.start >= i.end:
-            errors.append(f"{label}: empty or reversed interval {text}")
-            continue
-        if i.end > tokens:
-            errors.append(f"{label}: {text} reaches past the {tokens} tokens processed")
-        if i.start < covered:
-            twice = min(covered, i.end) - i.start
-            errors.append(f"{label}: {text} overlaps what ends at {covered}: {twice} tokens twice")
-        elif i.start > covered and inside(explained, covered, i.start):
-            holes.append((covered, i.start))
-        elif i.start > covered:
-            errors.append(f"{label}: gap [{covered}, {i.start}) before {text}: {i.start - covered} tokens unaccounted")
-        covered = max(covered, i.end)
-    return covered, holes, errors
-
-
-def is_lost(ledger: Ledger, log: Log) -> bool:
-    """Dead: not closed, and the syncer saw it leave or a later life of the same learner join."""
-    if ledger.closed:
-        return False
-    lives = log.order.get(ledger.learner, [])
-    replaced = ledger.incarnation in lives and lives[-1] != ledger.incarnation
-    return replaced or log.life.get(ledger.incarnation) == "leave"
-
-
-@fields_required()
-def audit(events: list[dict[str, Any]], ledgers: list[Ledger], notes: Iterable[str] = ()) -> dict[str, Any]:
-    """The whole audit as a report: ok, errors, ledger (summed over fragments), learners, rounds."""
-    log = digest(events, list(notes))
-    errors = log.errors
-    errors += missing_shards(events)
-    merged: dict[tuple[str, int], list[Interval]] = {}
-    owners: dict[str, str] = {}
-    for event in log.merges:
-        for m in event["members"]:
-            owners[str(m["incarnation"])] = str(m["learner"])
-            where = f"round {event.get('round')}, version {list(version_of(event))}"
-            merged.setdefault((str(m["incarnation"]), int(event["fragment"])), []).append(
-                Interval(int(m["from"]), int(m["to"]), "merged", where)
-            )
-    known = {ledger.incarnation for ledger in ledgers}
-    for incarnation in sorted(owners.keys() - known):
-        errors.append(f"learner {owners[incarnation]}: no ledger file for its incarnation {incarnation}")
+def report_of(events: Iterable[Event], history: History, ledgers: list[Ledger], notes: list[str]) -> dict[str, Any]:
+    errors = Errors()
+    for text in history.missing_shards:
+        errors.add(text)
+    by_incarnation = {ledger.incarnation: ledger for ledger in ledgers}
+    accounts = {incarnation: Account(ledger, errors) for incarnation, ledger in by_incarnation.items()}
+    counts = book_merges(events, history, accounts, errors)
     total = {"processed": 0, "merged": 0, "outstanding": 0, "in_flight": 0}
     discarded: Counter[str] = Counter()
     learners: dict[str, dict[str, Any]] = {}
-    for ledger in ledgers:
-        one = account(ledger, log, merged, errors)
+    for incarnation, ledger in by_incarnation.items():
+        one = accounts.pop(incarnation).close(history)
         for key in total:
             total[key] += one[key]
         discarded.update(one["discarded"])
         learners.setdefault(ledger.learner, {"incarnations": []})["incarnations"].append(one)
-    position = {incarnation: n for n, incarnation in enumerate(i for lives in log.order.values() for i in lives)}
     for one_learner in learners.values():
         lives = one_learner["incarnations"]
-        lives.sort(key=lambda life: position.get(life["incarnation"], len(position)))
+        lives.sort(key=lambda life: history.joined.get(life["incarnation"], len(history.joined)))
         processed = sum(life["processed"] for life in lives)
         one_learner["merged_fraction"] = sum(life["merged"] for life in lives) / processed if processed else 0.0
         one_learner["fragments_merged"] = len({f for life in lives for f in life["fragments_merged"]})
     accounted = total["merged"] + total["outstanding"] + total["in_flight"] + sum(discarded.values())
-    if not errors and accounted != total["processed"]:
-        errors.append(f"{accounted} tokens accounted for, {total['processed']} processed")
+    if not errors.count and accounted != total["processed"]:
+        errors.add(f"{accounted} tokens accounted for, {total['processed']} processed")
     return {
-        "ok": not errors,
-        "errors": errors,
-        "notes": log.notes,
+        "ok": not errors.count,
+        "errors": errors.texts(),
+        "notes": notes,
         "ledger": {**total, "discarded": dict(discarded)},
         "learners": learners,
-        "fragments": log.fragments,
-        "rounds": len(log.merges),
-        "void_merges": log.void,
-        "refused": log.refused,
+        "fragments": history.fragments,
+        "rounds": counts["merged"],
+        "void_merges": counts["void"] + counts["abandoned"],
+        "abandoned_merges": counts["abandoned"],
+        "refused": counts["refused"],
     }
 
 
-def account(
-    ledger: Ledger, log: Log, merged: dict[tuple[str, int], list[Interval]], errors: list[str]
-) -> dict[str, Any]:
-    """One incarnation: sums over its fragments; deviations are appended to `errors`."""
-    fragments = ledger.fragments or log.fragments
-    lost = is_lost(ledger, log)
-    one: dict[str, Any] = {
-        "incarnation": ledger.incarnation,
-        "tokens": ledger.tokens,
-        "pid": ledger.pid,
-        "state": "closed" if ledger.closed else "lost" if lost else "running",
-        "processed": ledger.tokens * fragments,
-        "merged": 0,
-        "outstanding": 0,
-        "in_flight": 0,
-        "discarded": {},
-        "fragments_merged": [],
-    }
-    strays = {f for i, f in merged if i == ledger.incarnation} | {f for f, *_ in ledger.discards}
-    for fragment in sorted(f for f in strays if f >= fragments):
-        errors.append(f"learner {ledger.learner}: fragment {fragment} is accounted for, but there are {fragments}")
-    for fragment in range(fragments):
-        intervals = list(merged.get((ledger.incarnation, fragment), ()))
-        if intervals:
-            one["fragments_merged"].append(fragment)
-        one["merged"] += sum(i.end - i.start for i in intervals)
-        void = log.void_spans.get((ledger.incarnation, fragment), [])
-        sent = [(start, end) for f, start, end, reason in ledger.discards if f == fragment and reason == "in_flight"]
-        for f, start, end, reason in ledger.discards:
-            if f != fragment or reason == "in_flight":
-                continue
-            intervals.append(Interval(start, end, reason, ledger.path))
-            if reason == "absent":
-                one["processed"] -= end - start
-            else:
-                one["discarded"][reason] = one["discarded"].get(reason, 0) + end - start
-        label = f"learner {ledger.learner} ({ledger.incarnation}), fragment {fragment}"
-        covered, holes, problems = partition(label, intervals, ledger.tokens, void + sent)
-        errors.extend(problems)
-        for start, end in holes:
-            if one["state"] == "running" and not inside(void, start, end):
-                one["in_flight"] += end - start
-            else:
-                one["discarded"]["lost"] = one["discarded"].get("lost", 0) + end - start
-        tail = max(0, ledger.tokens - covered)
-        if lost and tail:
-            one["discarded"]["lost"] = one["discarded"].get("lost", 0) + tail
-        elif not lost:
-            one["outstanding"] += tail
-    return one
+@fields_required()
+def audit(events: list[Event], ledgers: list[Ledger], notes: Iterable[str] = ()) -> dict[str, Any]:
+    """The whole audit as a report: ok, errors, ledger (summed over fragments), learners, rounds."""
+    return report_of(events, History(events), ledgers, list(notes))
+
+
+@fields_required()
+def audit_files(given: list[Path], ledger_dir: Path | None = None) -> dict[str, Any]:
+    """The same report for the arguments of the command, without holding the events in memory."""
+    logs, folders = inputs_of(given, ledger_dir)
+    files = [EventFile(log) for log in logs]
+    history = History(event for file in files for event in file.outline())
+    ledgers = [one for folder in folders for one in read_ledgers(folder)]
+    ledgers.sort(key=lambda one: (one.path.name, one.tokens, one.closed))  # Of two copies, the later one counts.
+    notes: list[str] = []
+    return report_of((event for file in files for event in file.events(notes)), history, ledgers, notes)
 
 
 def render(report: dict[str, Any]) -> str:
@@ -519,16 +624,16 @@ def render(report: dict[str, Any]) -> str:
     parts = {"merged": ledger["merged"], "outstanding": ledger["outstanding"], "in_flight": ledger["in_flight"]}
     parts |= ledger["discarded"]
     lines += [f"  {name:<12}{tokens:>14}  {tokens / processed:7.2%}" for name, tokens in parts.items()]
-    if report["void_merges"]:
-        lines.append(
-            f"{report['void_merges']} merges are void: a restarted syncer went on from older versions or a snapshot"
-        )
+    if abandoned := report["abandoned_merges"]:
+        lines.append(f"{abandoned} merges were abandoned when the run went back to a snapshot")
+    if void := report["void_merges"] - abandoned:
+        lines.append(f"{void} merges are void: a restarted syncer went on from older versions")
     lines.append("exact: the intervals partition every token" if report["ok"] else "NOT exact")
     return "\n".join(lines)
 
 
-def inputs_of(given: list[Path], ledger_dir: Path | None) -> tuple[list[Path], list[Ledger]]:
-    """The event logs and the ledgers. A directory is the --out of a launch, or a copy of its `ledgers`."""
+def inputs_of(given: list[Path], ledger_dir: Path | None) -> tuple[list[Path], list[Path]]:
+    """The event logs, and where the ledgers are. A directory is the --out of a launch, or a copy of its `ledgers`."""
     logs: list[Path] = []
     folders = [ledger_dir] if ledger_dir else []
     for path in given:
@@ -546,10 +651,7 @@ def inputs_of(given: list[Path], ledger_dir: Path | None) -> tuple[list[Path], l
         logs, folders = logs + own, folders + kept
     if not logs:
         raise AuditError("none of these directories has an event log; add the --out of the run's first site")
-    ledgers = sorted(
-        (one for folder in folders for one in read_ledgers(folder)), key=lambda one: (one.path, one.tokens, one.closed)
-    )
-    return logs, list({one.path: one for one in ledgers}.values())  # of two copies, the later one counts
+    return logs, folders
 
 
 def main(argv: list[str] | None = None) -> int:
@@ -570,9 +672,7 @@ def main(argv: list[str] | None = None) -> int:
         if args.json and args.json != "-":
             with open(args.json, "a", encoding="utf-8"):
                 pass
-        logs, ledgers = inputs_of(args.events, args.ledger_dir)
-        events, notes = read_events(logs)
-        report = audit(events, ledgers, notes)
+        report = audit_files(args.events, args.ledger_dir)
         if args.ledger_dir is None and any("no ledger file" in error for error in report["errors"]):
             report["notes"].append("add the --out of every site that has joined, or a copy of its `ledgers`")
     except (OSError, AuditError) as error:

@@ -19,13 +19,14 @@ with atheris.instrument_imports(include=["audit", "rounds"]):
     import rounds
 
 TAPE = Path(f"/proc/self/fd/{os.memfd_create('tape')}")
-LEDGERS = [audit.Ledger("a.ledger", "a", "0a", tokens=64, fragments=0, closed=False, pid=1)]
+LEDGERS = [audit.Ledger(Path("a.ledger"), "a", "0a", tokens=64, fragments=0, closed=False, pid=1, entries=0)]
 ODD_VALUES = [None, True, -1, 0, 1, 2, 2**64, 10**400, 0.5, 1e308, "", "a", "b", "\ud800", [], [1], [2, 1], [[]], {}]
 
 
 def read(text: bytes) -> None:
     TAPE.write_bytes(text)
     with suppress(audit.AuditError), audit.fields_required():
+        audit.History(audit.EventFile(TAPE).outline())
         events, notes = audit.read_events([TAPE])
         audit.render(audit.audit(events, LEDGERS, notes)).encode()
         for at, event in enumerate(events):

@@ -78,7 +78,8 @@ def read_back(record: Record, until_tokens: float = math.inf) -> Outcome:
     """The curve ends with the merge that reaches `until_tokens`, or the last. AuditError if a file is unreadable."""
     events, notes = audit.read_events(record.event_logs)
     outcome = Outcome(record, events, audit.audit(events, audit.read_ledgers(record.ledgers), notes))
-    merges = audit.digest(events, []).merges
+    history = audit.History(events)
+    merges = [event for event in events if event["event"] == "merge" and history.fate(event) == "merged"]
     if record.shards > 1:
         times = dict(zip(map(id, events), times_of(events), strict=True))
         merges.sort(key=lambda merge: times[id(merge)])

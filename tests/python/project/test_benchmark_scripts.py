@@ -22,6 +22,10 @@ def test_the_first_join_uploads_the_model() -> None:
     assert report["bytes_up_and_down"][0] > report["parameters"] > 0
 
 
+def test_a_generated_log_passes_the_audit() -> None:
+    assert "MiB" in output("audit_scale.py", 96, 3, 1)
+
+
 def test_the_costs_of_shards_are_measured() -> None:
     (report,) = json.loads(output("shard_scale.py", "size", "--parameters", 5e6, "--preset", "pretrain")).values()
     assert report["memory_ratio"] > 0

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import json
+import os
+import random
 import subprocess
 import sys
+import tracemalloc
 from pathlib import Path
 from typing import Any
 
@@ -34,8 +37,7 @@ def write_ledger(
     raw = audit.HEADER.pack(
         audit.MAGIC, incarnation, tokens, fragments, len(entries), int(closed), 7, 0, learner.encode().ljust(64, b"\0")
     )
-    for fragment, start, end, reason in entries:
-        raw += audit.ENTRY.pack(fragment, start, end, audit.REASONS.index(reason))
+    raw += b"".join(audit.ENTRY.pack(*numbers, audit.REASONS.index(reason)) for *numbers, reason in entries)
     path = folder / f"{learner}.{hexed(incarnation)}.ledger"
     path.write_bytes(raw)
     return path
@@ -263,6 +265,117 @@ def test_refusals_are_counted_but_are_no_account(tmp_path: Path) -> None:
     report = run_audit(tmp_path, refuse)
     assert report["ok"] and report["refused"] == 1
     assert report["ledger"]["discarded"] == {"nonfinite": 10}
+
+
+def snapshot(version: tuple[int, int]) -> Event:
+    return {"event": "snapshot", "versions": [list(version)] * 2}
+
+
+def restart(epoch: int, kept: tuple[int, int], fragment: int = 0) -> list[Event]:
+    versions = {"from_version": list(kept), "version": [epoch, kept[1]]}
+    return [{"event": "start"}, {"event": "recover", "fragment": fragment, "from": "storage", **versions}]
+
+
+TWO_SNAPSHOTS = [
+    {"event": "init", "fragment": 0, "version": [1, 0], "from": "a"},
+    join("a", A),
+    merge(0, (1, 1), ("a", A, 0, 10)),
+    snapshot((1, 1)),
+    merge(0, (1, 2), ("a", A, 10, 30)),
+    snapshot((1, 2)),
+    merge(0, (1, 3), ("a", A, 30, 70)),
+]
+
+
+@pytest.mark.parametrize(
+    ("again", "merged", "rounds"), [([], 15, 2), (restart(3, (1, 1)), 10, 1), (restart(3, (1, 2)), 30, 2)]
+)
+def test_going_back_abandons_what_the_snapshot_lacks(tmp_path: Path, again: list[Event], merged, rounds) -> None:
+    write_ledger(tmp_path, "a", A, 100, fragments=1)
+    write_ledger(tmp_path, "a", A2, 5, fragments=1)
+    back = [*restart(2, (1, 1)), join("a", A2), merge(0, (2, 2), ("a", A2, 0, 5))]
+    report = run_audit(tmp_path, *TWO_SNAPSHOTS, *back, *again)
+    assert report["errors"] == []
+    assert (report["ledger"]["merged"], report["ledger"]["discarded"]) == (merged, {"abandoned": 105 - merged})
+    assert (report["rounds"], report["abandoned_merges"], report["void_merges"]) == (rounds, 4 - rounds, 4 - rounds)
+    assert "abandoned when the run went back" in audit.render(report) and "void" not in audit.render(report)
+
+
+def test_a_crash_just_after_a_snapshot_abandons_nothing(tmp_path: Path) -> None:
+    write_ledger(tmp_path, "a", A, 100, fragments=1)
+    crashed = [*TWO_SNAPSHOTS, *restart(2, (1, 2)), join("a", A), merge(0, (2, 3), ("a", A, 30, 100))]
+    report = run_audit(tmp_path, *crashed)
+    assert report["ok"] and (report["ledger"]["merged"], report["abandoned_merges"]) == (100, 0)
+    report = run_audit(tmp_path, *crashed, *restart(3, (1, 1)))
+    assert report["ok"] and report["ledger"]["discarded"] == {"abandoned": 90}
+    assert (report["abandoned_merges"], report["void_merges"]) == (2, 3)
+
+
+def test_abandoned_work_is_checked_like_any_other(tmp_path: Path) -> None:
+    write_ledger(tmp_path, "a", A, 100, fragments=1)
+    report = run_audit(tmp_path, *TWO_SNAPSHOTS, merge(0, (1, 4), ("a", A, 60, 80)), *restart(2, (1, 1)))
+    assert "10 tokens twice" in report["errors"][0]
+
+
+def test_spans_behave_like_a_set_of_tokens() -> None:
+    dice = random.Random(0)
+    for _ in range(300):
+        spans, tokens = audit.Spans(), set()
+        for start in dice.choices(range(40), k=10):
+            new = range(start, start + dice.randint(1, 8))
+            assert spans.covers(start, new.stop) == tokens.issuperset(new)
+            assert spans.add(start, new.stop) == len(tokens.intersection(new))
+            tokens.update(new)
+            assert {token for hole in spans.holes() for token in range(*hole)} == set(range(max(tokens))) - tokens
+            assert spans == sorted(set(spans))
+
+
+def write_long_run(folder: Path, syncs: int, learners: int) -> None:
+    """It has two shards, and abandons its second half. A discard follows each merge, so no two merges are adjacent."""
+    folder.mkdir()
+    parts = ((0, 8, "in_flight"), (8, 10, "overwritten"))
+    discards = [(f, 10 * n + a, 10 * n + b, why) for n in range(syncs) for f in (0, 1) for a, b, why in parts]
+    for number in range(learners):
+        write_ledger(folder, f"l{number}", number, 10 * syncs, discards)
+    for shard in (0, 1):
+        with (folder / f"events-{shard}.jsonl").open("w") as log:
+            for n in range(syncs):
+                members = ((f"l{number}", number, 10 * n, 10 * n + 8) for number in range(learners))
+                print(json.dumps(merge(shard, (1, n + 1), *members)), file=log)
+            for event in (snapshot((1, syncs // 2)), *restart(2, (1, syncs // 2), shard)):
+                print(json.dumps(event), file=log)
+
+
+def test_the_memory_does_not_grow_with_the_merges(tmp_path: Path, sized) -> None:
+    def peak(syncs: int) -> int:
+        write_long_run(tmp_path / str(syncs), syncs, 2)
+        tracemalloc.start()
+        try:
+            report = audit.audit_files([tmp_path / str(syncs)])
+            assert report["ok"] and report["rounds"] == report["abandoned_merges"] == syncs
+            return tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+
+    assert peak(200) + 32_000 > peak(sized("syncs", 2200, 100_000))  # That allows less than a pointer for each merge.
+
+
+def test_errors_beyond_a_thousand_are_only_counted(tmp_path: Path) -> None:
+    write_ledger(tmp_path, "a", A, 100)
+    errors = run_audit(tmp_path, *(merge(0, (1, n), ("a", A, 0, 10)) for n in range(1006)))["errors"]
+    assert errors[1000:] == ["5 more errors are not shown"]
+
+
+def test_a_log_that_grows_or_comes_through_a_pipe_is_the_same_at_both_readings(tmp_path: Path) -> None:
+    line, (source, sink) = json.dumps(PLAN) + "\n", os.pipe()
+    with open(sink, "w") as pipe:
+        pipe.write(line)
+    with open(source):
+        for path in (log_of(tmp_path, line), Path(f"/dev/fd/{source}")):
+            file = audit.EventFile(path)
+            assert list(file.outline()) == [PLAN]
+            log_of(tmp_path, line * 2)
+            assert list(file.events([])) == [PLAN]
 
 
 def log_of(tmp_path: Path, text: str) -> Path:
