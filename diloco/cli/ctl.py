@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -9,15 +10,26 @@ import typer
 import diloco
 from diloco._tools.command import exits, settings_from
 from diloco.cli.options import AnswerTimeout, KeyFile, SyncerKeyFile
+from diloco.cli.target import find
+
+_ORDERS = ("set", "pause", "resume", "drain", "readmit")
+_DEFAULT = "127.0.0.1:29400"
 
 
 @exits("ctl", {ValueError: 2, TypeError: 2, ConnectionError: 1})
 def give(
-    order: Annotated[str, typer.Argument(metavar="ORDER", help="set, pause, resume, drain or readmit.")],
+    order: Annotated[
+        str,
+        typer.Argument(
+            metavar="[DIRECTORY] ORDER", help="The --out of a launch, and then set, pause, resume, drain or readmit."
+        ),
+    ],
     what: Annotated[
         list[str] | None, typer.Argument(metavar="WHAT", help="NAME=VALUE pairs for set, or else a learner id.")
     ] = None,
-    syncer: Annotated[str, typer.Option(metavar="HOST:PORT", help="Address of the syncer.")] = "127.0.0.1:29400",
+    syncer: Annotated[
+        str, typer.Option(metavar="HOST:PORT", help="The address of a syncer, in place of a directory.")
+    ] = _DEFAULT,
     within_s: Annotated[
         float, typer.Option("--within-s", min=0.0, help="Seconds that a drained learner has to send its updates.")
     ] = 30.0,
@@ -28,13 +40,19 @@ def give(
     key_file: KeyFile = None,
     syncer_key_file: SyncerKeyFile = None,
 ) -> int:
-    """Change settings, pause or resume merging, or drain or readmit a learner. Run it on the syncer's machine or with
-    the operator's key.
+    """Change settings, pause or resume merging, or drain or readmit a learner. Give it the first site's
+    directory, or run it on the syncer's machine or with the operator's key.
     """
-    settings, learner = _arguments(order, what or [])
-    keys = {"key_file": key_file, "syncer_key_file": syncer_key_file}
+    what = what or []
+    if order not in _ORDERS and (Path(order).is_dir() or (what and what[0] in _ORDERS)):
+        if syncer != _DEFAULT:
+            raise ValueError(f"expected a directory or --syncer, got both {order} and {syncer}; leave out one of them")
+        syncer, (order, *what) = order, what or [""]
+    settings, learner = _arguments(order, what)
+    target = find(syncer, key_file, syncer_key_file, timeout_s)
+    keys = {"key_file": target.key_file, "syncer_key_file": target.syncer_key_file}
     options = {"within_s": within_s, "order_id": order_id, "timeout_s": timeout_s, **keys}
-    print(diloco.ctl(syncer, order, learner, **options, **settings))  # type: ignore[arg-type]
+    print(diloco.ctl(target.address, order, learner, **options, **settings))  # type: ignore[arg-type]
     return 0
 
 
@@ -49,5 +67,5 @@ def _arguments(order: str, what: list[str]) -> tuple[dict[str, str], str]:
     if order not in ("pause", "resume"):
         raise ValueError(f"expected set, pause, resume, drain or readmit, got '{order}'")
     if what:
-        raise ValueError(f"{order}: expected nothing after it, got {' '.join(what)}")
+        raise ValueError(f"{order}: expected nothing after it, got {' '.join(what)}; a directory goes before the order")
     return {}, ""

@@ -2,22 +2,29 @@
 
 from __future__ import annotations
 
+import shutil
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from diloco import _shards
+from diloco._run_directory import RunDirectory
 from diloco._tools.command import CommandError, exits, say
 from diloco.cli.options import KeyFile, SyncerKeyFile
-from diloco.config import key_files
+from diloco.cli.target import find, has_joined, is_run
 
 
 @exits("export", {ValueError: 2, OSError: 1})
 def run_export(
     source: Annotated[
         str,
-        typer.Argument(metavar="HOST:PORT|FOLDER", help="A running syncer, a --state-dir or a snapshot."),
+        typer.Argument(
+            metavar="DIRECTORY|HOST:PORT", help="The --out of a launch, a --state-dir, a snapshot or a running syncer."
+        ),
     ],
     file: Annotated[Path, typer.Argument(metavar="FILE.safetensors", help="The output file, replaced atomically.")],
     timeout_s: Annotated[
@@ -33,20 +40,28 @@ def run_export(
     from diloco._native import _C
     from diloco._tools.weights_file import write_safetensors
 
-    if Path(source).is_dir():
-        weights, versions, damage = _C.read_stored_weights(source)
+    folder, target = Path(source), None
+    if not folder.is_dir() and ("/" in source.removeprefix("tcp://") or ":" not in source):
+        raise CommandError(f"'{source}' is neither a directory nor the HOST:PORT of a syncer")
+    if not folder.is_dir() or (is_run(folder) and not _has_weights(folder)):
+        try:
+            target = find(source, key_file, syncer_key_file)
+        except ConnectionError as error:
+            if not (stored := _stored_weights(RunDirectory(folder))):
+                raise CommandError(f"{source} has no weights yet, and {error}", 1) from None
+            say("export", f"no syncer of this run answers, so the weights are those in {stored}")
+            if stored.is_file():
+                return _copy(stored, file)
+            folder = stored
+    if target:
+        _shards.ask(target.address, timeout_s, target.keys, need_all=True)
+        weights, versions = _C.ask_weights(target.address, timeout_s, target.keys)
+    else:
+        weights, versions, damage = _C.read_stored_weights(str(folder))
         for text in damage:
             say("export", text)
-    elif "/" in source.removeprefix("tcp://") or ":" not in source:
-        raise CommandError(f"'{source}' is neither a directory nor the HOST:PORT of a syncer")
-    else:
-        keys = key_files(key_file, syncer_key_file)
-        _shards.ask(source, timeout_s, keys, need_all=True)
-        weights, versions = _C.ask_weights(source, timeout_s, keys)
-    try:
+    with _writing(file):
         write_safetensors(file, weights)
-    except OSError as error:
-        raise CommandError(f"cannot write {file}: {error.strerror}; choose a writable directory") from None
     numel = sum(tensor.numel() for _, tensor, _, form in weights if " " not in form)
     oldest, newest = min(versions), max(versions)
     print(
@@ -54,3 +69,35 @@ def run_export(
         f"fragments of versions {oldest[0]}.{oldest[1]} to {newest[0]}.{newest[1]}"
     )
     return 0
+
+
+def _has_weights(folder: Path) -> bool:
+    return any(folder.glob("fragment-*")) or any(folder.glob("shard-*/fragment-*"))
+
+
+def _stored_weights(run: RunDirectory) -> Path | None:
+    """Where a stopped run has its newest weights. A joined site has only the model that it last fetched."""
+    model, state = run.path / "model.safetensors", run.path / "state"
+    if has_joined(run.path):
+        return model if model.exists() else None
+    if run.rescued.is_symlink():
+        return run.rescued.resolve()
+    if _has_weights(state):
+        return state
+    origin = run.origin()  # A syncer stores the weights of a snapshot only once a learner has joined.
+    return origin.folder if origin else None
+
+
+def _copy(model: Path, file: Path) -> int:
+    with _writing(file), tempfile.TemporaryDirectory(dir=file.parent) as scratch:
+        shutil.copyfile(model, Path(scratch, file.name)).replace(file)
+    print(f"{file}: the model that this site last fetched, {file.stat().st_size} bytes")
+    return 0
+
+
+@contextmanager
+def _writing(file: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise CommandError(f"cannot write {file}: {error.strerror}; choose a writable directory") from None

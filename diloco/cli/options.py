@@ -4,6 +4,9 @@ from typing import Annotated
 
 import typer
 
+Run = Annotated[
+    str, typer.Argument(metavar="DIRECTORY|HOST:PORT", help="The --out of a launch, or the address of a syncer.")
+]
 JsonFile = Annotated[str | None, typer.Option("--json", metavar="FILE", help="Write the report as JSON; - for stdout.")]
 AnswerTimeout = Annotated[float, typer.Option("--timeout-s", min=0.1, help="How long to wait for the answer, in s.")]
 KeyFile = Annotated[

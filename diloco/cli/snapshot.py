@@ -15,14 +15,15 @@ import typer
 import diloco
 from diloco._errors import counted
 from diloco._tools.command import CommandError, exits, handling, say
-from diloco.cli.options import KeyFile, SyncerKeyFile
+from diloco.cli.options import KeyFile, Run, SyncerKeyFile
+from diloco.cli.target import find
 
 _PROGRESS_S = 5.0
 
 
 @exits("snapshot")
 def run_snapshot(
-    syncer: Annotated[str, typer.Argument(metavar="HOST:PORT", help="Address of the syncer.")],
+    syncer: Run,
     folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="A new directory for the snapshot.")],
     patience_s: Annotated[
         float, typer.Option("--patience-s", min=0.1, help="Leave out a learner that is silent for this many seconds.")
@@ -39,10 +40,11 @@ def run_snapshot(
             said = time.monotonic()
             say("snapshot", text)
 
-    keys = {"key_file": key_file, "syncer_key_file": syncer_key_file}
     try:
+        target = find(syncer, key_file, syncer_key_file)
+        keys = {"key_file": target.key_file, "syncer_key_file": target.syncer_key_file}
         with handling(signal.default_int_handler, signal.SIGTERM):  # like Ctrl-C, it leaves no partial directory
-            index = diloco.snapshot(syncer, folder, patience_s=patience_s, progress=progress, **keys)
+            index = diloco.snapshot(target.address, folder, patience_s=patience_s, progress=progress, **keys)
     except (OSError, ValueError) as error:
         raise CommandError(f"nothing was written: {error}", 1 if isinstance(error, ConnectionError) else 2) from None
     except KeyboardInterrupt:

@@ -14,13 +14,13 @@ from diloco._tools import units
 from diloco._tools.command import exits
 from diloco._tools.report import check_outputs, write_json
 from diloco._tools.terminal import LiteralConsole
-from diloco.cli.options import AnswerTimeout, KeyFile, SyncerKeyFile
-from diloco.config import key_files
+from diloco.cli.options import AnswerTimeout, KeyFile, Run, SyncerKeyFile
+from diloco.cli.target import find
 
 
 @exits("status", {ValueError: 2, ConnectionError: 1})
 def show_status(
-    syncer: Annotated[str, typer.Argument(metavar="HOST:PORT", help="Address of the syncer.")] = "127.0.0.1:29400",
+    syncer: Run = "127.0.0.1:29400",
     json_file: Annotated[
         str | None, typer.Option("--json", metavar="FILE", help="Also write the whole status as JSON; - for stdout.")
     ] = None,
@@ -34,16 +34,17 @@ def show_status(
     """Print how a running syncer is: learners, fragments, rounds and what they wait for, ledger, memory."""
     if watch and json_file is not None:
         raise typer.BadParameter("--json writes one status, and --watch shows many; leave out one of them")
+    check_outputs(json_file)
+    target = find(syncer, key_file, syncer_key_file, timeout_s)
     if watch:
         from diloco.cli.watch import watch_status
 
-        watch_status(syncer, timeout_s, key_files(key_file, syncer_key_file))
+        watch_status(target.address, timeout_s, target.keys)
         return 0
-    check_outputs(json_file)
-    status = diloco.status(syncer, timeout_s, key_file=key_file, syncer_key_file=syncer_key_file)
+    status = diloco.status(target.address, timeout_s, key_file=target.key_file, syncer_key_file=target.syncer_key_file)
     write_json(status, json_file, indent=1)
     if json_file != "-":
-        render(syncer, status, LiteralConsole())
+        render(target.address, status, LiteralConsole())
     return 0
 
 

@@ -90,7 +90,7 @@ def test_the_tutorial_survives_a_kill_and_ends_with_a_better_model(
     _, launch, status, kill, check = (block.strip() for block in blocks(TUTORIAL, "sh"))
     for name, script in zip(("finetune.py", "check.py"), blocks(TUTORIAL, "python"), strict=True):
         (tmp_path / name).write_text(script)
-    assert (status, kill) == ("diloco status $(cat run1/address)", "kill -9 PID") and " 32000 " in launch
+    assert (status, kill) == ("diloco status run1", "kill -9 PID") and " 32000 " in launch
     arguments = shlex.split(launch.replace("32000", str(sized("tokens", 2500, 32000))))
     out = tmp_path / "run1"
 
@@ -110,7 +110,7 @@ def test_the_tutorial_survives_a_kill_and_ends_with_a_better_model(
         os.kill(victim_pid, signal.SIGSTOP)
         survivor_pid = wait_for(lambda: joins(survivor))["pid"]
         os.kill(survivor_pid, signal.SIGSTOP)
-        shown = run_diloco("status", (out / "address").read_text().strip()).stdout
+        shown = run_diloco("status", out).stdout
         os.kill(victim_pid, signal.SIGKILL)
         restarted = wait_for(lambda: joins(victim)[1:])["incarnation"]
         wait_for(lambda: list(merged_to(out, restarted)))
