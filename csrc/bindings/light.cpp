@@ -29,7 +29,7 @@ std::string order(const std::string& endpoint, const std::string& name, std::map
                   double within_s, std::string id, double timeout_s, const PyKeys& keys) {
   Ctl ctl{std::move(id), Order::kSet, std::move(settings), std::move(learner), within_s};
   while (order_name(ctl.order) != name) {
-    if (ctl.order == Order::kReadmit) throw ConfigError("unknown order '" + name + "'");
+    if (ctl.order == kLastOrder) throw ConfigError("unknown order '" + name + "'");
     ctl.order = static_cast<Order>(static_cast<int>(ctl.order) + 1);
   }
   return give_order(endpoint, std::move(ctl), timeout_s, key_files(keys));

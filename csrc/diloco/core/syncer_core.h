@@ -115,6 +115,13 @@ struct SyncerCoreOptions {
   std::function<std::uint64_t()> random;      // session ids and lane tokens
 };
 
+// What the launchers of a run tell each other about its end, through the orders stop, finalise and confirm. It is not stored.
+struct RunEnding {
+  bool stopping = false, final = false;
+  std::map<std::string, std::string> confirmed;  // by the ids of a key: the weights that its holder has saved
+  bool operator==(const RunEnding&) const = default;
+};
+
 class SyncerCore {
  public:
   explicit SyncerCore(SyncerCoreOptions options);
@@ -136,6 +143,7 @@ class SyncerCore {
   std::uint64_t epoch() const;
   std::map<std::string, std::string> ordered_settings() const;  // those that orders have changed, as they are now
   std::uint64_t payload_bytes_held() const;
+  const RunEnding& ending() const;
 
  private:
   struct Impl;

@@ -230,6 +230,7 @@ void resolve(Arguments& arguments) {
   apply_environment(settings, variables, kOtherVariables);
   for (const auto& [name, value] : arguments.settings) settings.set(name, value);
   settings.validate();
+  if (variables.contains("DILOCO_TIMELINE")) arguments.syncer.timeline = variables.at("DILOCO_TIMELINE");
   if (arguments.log_level.empty()) {
     const auto given = variables.find("DILOCO_LOG_LEVEL");
     arguments.log_level = given == variables.end() ? "info" : lower_case(given->second);

@@ -2,7 +2,6 @@
 
 #include <fmt/format.h>
 
-#include <cstdlib>
 #include <nlohmann/json.hpp>
 #include <span>
 #include <utility>
@@ -12,9 +11,7 @@
 
 namespace diloco {
 
-Sites::Sites(std::string run_id) : run_id_(std::move(run_id)) {
-  if (const char* given = std::getenv("DILOCO_TIMELINE")) timeline_ = given;
-}
+Sites::Sites(std::string run_id, std::string timeline) : run_id_(std::move(run_id)), timeline_(std::move(timeline)) {}
 
 std::string Sites::screen(FrameEvent& frame, TimePoint now) {
   if (timeline_.empty() || frame.admitted_as.empty()) return {};
@@ -43,17 +40,16 @@ std::string Sites::screen_hello(FrameEvent& frame) {
 void Sites::screen_order(FrameEvent& frame) {
   std::string why;
   const auto order = decode_ctl(frame.payload, &why);
-  if (!order) return;
-  if (order->order == Order::kDrain && may_be(frame.admitted_as, order->learner)) frame.may_order = true;
-  if (order->order == Order::kPause && order->id == "final" && frame.may_order) final_ = true;
+  if (order && order->order == Order::kDrain && may_be(frame.admitted_as, order->learner)) frame.may_order = true;
 }
 
-std::string Sites::added_to(const std::string& status, TimePoint now) const {
-  if (timeline_.empty()) return status;
+std::string Sites::added_to(const std::string& status, const RunEnding& ending, TimePoint now) const {
+  if (timeline_.empty() && ending == RunEnding{}) return status;
   auto asked = nlohmann::json::object();
   for (const auto& [ids, at] : asked_at_) asked[ids] = now - at;
   auto out = nlohmann::json::parse(status);
-  out["sites"] = {{"timeline", timeline_}, {"final", final_}, {"asked_s", asked}};
+  out["sites"] = {
+      {"timeline", timeline_}, {"stopping", ending.stopping}, {"final", ending.final}, {"confirmed", ending.confirmed}, {"asked_s", asked}};
   return out.dump(-1, ' ', false, nlohmann::json::error_handler_t::replace);
 }
 

@@ -13,21 +13,21 @@ namespace diloco {
 
 class Sites {
  public:
-  explicit Sites(std::string run_id);
+  Sites(std::string run_id, std::string timeline);
 
   // Why the frame's sender must be disconnected, or "". A HELLO of this timeline gets the run's own run_id, and its payload is then valid
-  // until the next call. A key may drain its own learners. An operator's pause with the id "final" declares the weights final.
+  // until the next call. A key may drain its own learners.
   std::string screen(FrameEvent& frame, TimePoint now);
 
-  // The status with the key `sites`: the timeline, whether the weights are final, and the seconds since each key last asked for it.
-  std::string added_to(const std::string& status, TimePoint now) const;
+  // The status with the key `sites`: the timeline, the ending, and the seconds since each key last asked for it. A run without a
+  // timeline has that key only once it is ending.
+  std::string added_to(const std::string& status, const RunEnding& ending, TimePoint now) const;
 
  private:
   std::string screen_hello(FrameEvent& frame);
-  void screen_order(FrameEvent& frame);
+  static void screen_order(FrameEvent& frame);
 
   std::string run_id_, timeline_, hello_;
-  bool final_ = false;
   std::map<std::string, TimePoint> asked_at_;  // by the ids of the allow-list
 };
 

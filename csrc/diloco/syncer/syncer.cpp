@@ -286,7 +286,7 @@ struct Syncer::Impl {
 
   void execute(SendTo& action) {
     if (action.frame.header.type == MessageType::kStatusReply) {
-      action.frame.body = sites.added_to(status_of(std::move(action.frame.body)), clock.now());
+      action.frame.body = sites.added_to(status_of(std::move(action.frame.body)), core->ending(), clock.now());
     }
     // If the peer is gone, the transport's own event tells, and why.
     static_cast<void>(transport->send(action.peer, std::move(action.frame)));
@@ -436,7 +436,7 @@ struct Syncer::Impl {
   Capture capture;
   Offload offload;
   std::unique_ptr<ServerTransport> transport;  // I/O thread, but for wake(), until `ended`
-  Sites sites{options.settings.run_id};
+  Sites sites{options.settings.run_id, options.timeline};
   std::unique_ptr<SyncerCore> core;            // I/O thread until `ended`, then whoever holds `mutex`
   std::string endpoint;
   std::mt19937_64 random;

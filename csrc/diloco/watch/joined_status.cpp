@@ -192,8 +192,9 @@ json joined_status(const json& answers) {
   combine(out["snapshot"], snapshots, highest, {"held"});
   if (const Values sites = members(each, "sites"); !sites.empty()) {
     out["sites"] = *sites.front();
-    combine(out["sites"], sites, highest, {"final"});
-    combine(out["sites"], sites, lowest, {"asked_s"});
+    combine(out["sites"], sites, highest, {"stopping", "confirmed"});
+    combine(out["sites"], sites, lowest, {"final", "asked_s"});
+    if (sites.size() < each.size()) out["sites"]["final"] = false;
   }
   out["fragments"] = sorted_rows(members(each, "fragments"), "index");
   out["rounds"] = sorted_rows(members(each, "rounds"), "round");

@@ -6,9 +6,9 @@ namespace diloco {
 using namespace wire_detail;
 
 const char* order_name(Order order) {
-  static constexpr std::array kNames = {"set", "pause", "resume", "drain", "readmit"};
-  static_assert(kNames.size() == static_cast<std::size_t>(Order::kReadmit) + 1);
-  return order <= Order::kReadmit ? kNames[static_cast<std::size_t>(order)] : "unknown";
+  static constexpr std::array kNames = {"set", "pause", "resume", "drain", "readmit", "stop", "finalise", "confirm"};
+  static_assert(kNames.size() == static_cast<std::size_t>(kLastOrder) + 1);
+  return order <= kLastOrder ? kNames[static_cast<std::size_t>(order)] : "unknown";
 }
 
 std::string encode(const Ctl& m) {
@@ -23,7 +23,7 @@ std::optional<Ctl> decode_ctl(Bytes bytes, std::string* why) {
   return decode_map<Ctl>(bytes, why, "CTL", [](const Map& map, Ctl& m) {
     m.id = map.text("id", kMaxLearnerId);
     if (m.id.empty()) throw Refused("id is empty");
-    m.order = map.choice("order", Order::kReadmit);
+    m.order = map.choice("order", kLastOrder);
     m.settings = read_settings(map, "settings");
     m.learner = map.text("learner", kMaxLearnerId);
     m.within_s = map.number("within_s");

@@ -178,12 +178,13 @@ struct Verdict {
 
 // An operator's order to a running syncer. Each is complete by itself, so their sequence has no numbers; one that is repeated
 // because no answer came does nothing twice.
-enum class Order : std::uint8_t { kSet = 0, kPause, kResume, kDrain, kReadmit };
+enum class Order : std::uint8_t { kSet = 0, kPause, kResume, kDrain, kReadmit, kStop, kFinalise, kConfirm };
+constexpr Order kLastOrder = Order::kConfirm;
 const char* order_name(Order order);
 struct Ctl {
   std::string id;  // of this order, 1..64 bytes of text; random from `diloco ctl`
   Order order = Order::kSet;
-  std::map<std::string, std::string> settings;  // set: all of them or none
+  std::map<std::string, std::string> settings;  // set: all of them or none; confirm: `weights`
   std::string learner;                          // drain, readmit
   Seconds within_s = 0.0;                       // drain: how long it may take to bring the rest of its work
   bool operator==(const Ctl&) const = default;

@@ -52,7 +52,9 @@ OF_THE_RUN: dict[str, tuple[Any, Any, Any]] = {
     "capture": (None, {"bytes": 5}, {"bytes": 5}),
     "merge_device.name": ("cuda:0", "cuda:1", "cuda:0, cuda:1"),
     "sites.timeline": ("t", "t", "t"),
-    "sites.final": (False, True, True),
+    "sites.final": (True, False, False),
+    "sites.stopping": (False, True, True),
+    "sites.confirmed": ({"lyon.*": "w"}, {"oslo.*": "w"}, {"lyon.*": "w", "oslo.*": "w"}),
     "sites.asked_s": ({"lyon.*": 9.0}, {"lyon.*": 1.0, "oslo.*": 2.0}, {"lyon.*": 1.0, "oslo.*": 2.0}),
     "fragments": ([{"index": 1}], [{"index": p} for p in (0, 2, 3)], [{"index": p} for p in range(4)]),
 }

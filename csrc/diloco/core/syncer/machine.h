@@ -27,6 +27,7 @@ class Machine final : Evictions, public Component {
   TimePoint next_deadline() const;
   std::string status_json() const { return status_.json_text(); }
   std::map<std::string, std::string> ordered_settings() const { return orders_.ordered_settings(); }
+  const RunEnding& ending() const { return orders_.ending(); }
   std::uint64_t payload_bytes_held() const { return memory_.bytes_held(); }
 
  private:

@@ -4,6 +4,7 @@
 #include <fmt/ranges.h>
 
 #include <algorithm>
+#include <ranges>
 
 #include "diloco/base/errors.h"
 #include "diloco/core/fit.h"
@@ -33,8 +34,12 @@ void Orders::on_ctl(const FrameEvent& frame) {
   std::string why;
   const auto order = decode_ctl(frame.payload, &why);
   CtlReply reply{false, why};
-  if (!frame.may_order) {
+  if (order && order->order == Order::kConfirm) {
+    reply = confirm(*order, frame.admitted_as);
+  } else if (!frame.may_order) {
     reply.text = "this syncer takes orders from its own machine only: run `diloco ctl` there, on a loopback address";
+  } else if (order && (order->order == Order::kStop || order->order == Order::kFinalise)) {
+    reply = announce(*order);
   } else if (order) {
     const auto before = std::find_if(orders_.begin(), orders_.end(), [&](const auto& known) { return known.first.id == order->id; });
     if (before == orders_.end()) {
@@ -99,6 +104,32 @@ void Orders::keep_fixed(const std::map<std::string, std::string>& wanted) {
   context().exchange_settings(std::move(next));
 }
 
+// A key has one entry, so the allow-list bounds their number.
+CtlReply Orders::confirm(const Ctl& order, std::string_view ids) {
+  constexpr std::size_t kLongestText = 4096;
+  if (ids.empty()) return {false, "confirm: expected a key that names the site, and this syncer uses none; launch the run with --listen"};
+  const auto weights = order.settings.find("weights");
+  if (weights == order.settings.end() || order.settings.size() > 1) {
+    return {false, fmt::format("confirm: expected only the setting weights, got [{}]; give weights=TEXT",
+                               fmt::join(std::views::keys(order.settings), ", "))};
+  }
+  if (weights->second.size() > kLongestText) {
+    return {false,
+            fmt::format("confirm: expected at most {} bytes as weights, got {}; give a digest", kLongestText, weights->second.size())};
+  }
+  ending_.confirmed[std::string(ids)] = weights->second;
+  return {true, fmt::format("'{}' has confirmed its weights", ids)};
+}
+
+// A launcher repeats these until it sees them in the status, so only a change is recorded.
+CtlReply Orders::announce(const Ctl& order) {
+  const bool final = order.order == Order::kFinalise;
+  const std::string text = final ? "merging is paused, and the weights are final once no round is open" : "all sites are asked to stop";
+  if (final) context().set_paused(true);
+  if (!std::exchange(final ? ending_.final : ending_.stopping, true)) record_order(order, text);
+  return {true, text};
+}
+
 CtlReply Orders::obey(const Ctl& order) {
   CtlReply reply;
   try {
@@ -110,13 +141,17 @@ CtlReply Orders::obey(const Ctl& order) {
   if (orders_.size() == kOrdersKept) orders_.pop_front();
   orders_.emplace_back(order, reply);
   log(LogLevel::kInfo, fmt::format("order '{}': {}", order.id, reply.text));
+  record_order(order, reply.text);
+  return reply;
+}
+
+void Orders::record_order(const Ctl& order, const std::string& text) {
   record(nlohmann::json{{"event", "ctl"},
                         {"id", order.id},
                         {"order", order_name(order.order)},
                         {"settings", order.settings},
                         {"learner", order.learner},
-                        {"text", reply.text}});
-  return reply;
+                        {"text", text}});
 }
 
 // What holds now, as a sentence. Throws ConfigError, and then nothing has changed.
@@ -130,6 +165,7 @@ std::string Orders::carry_out(const Ctl& order) {
                          settings().mode == Mode::kLockstep ? " to the next step at which they wait" : "");
     case Order::kResume:
       context().set_paused(false);
+      ending_.stopping = ending_.final = false;
       for (auto& slot : fragments_) slot.opened_at = 0;  // how long it was says nothing about the network
       return "merging has resumed";
     case Order::kDrain:
@@ -140,6 +176,10 @@ std::string Orders::carry_out(const Ctl& order) {
       }
       return fmt::format("learner '{}' may join again", order.learner);
     }
+    case Order::kStop:
+    case Order::kFinalise:
+    case Order::kConfirm:
+      break;  // on_ctl() answers these without looking at their ids
   }
   throw ConfigError("unknown order");
 }

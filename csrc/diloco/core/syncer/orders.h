@@ -1,6 +1,6 @@
 // Orders of an operator while the run goes on (`diloco ctl`): other settings, merging paused and resumed, a learner sent home in order, or
 // let in again. Each is done or refused at once, is a line of the event log, and is done once however often it comes. It owns the last
-// orders and the first values of the settings that they changed, and calls Verdicts and PayloadMemory.
+// orders, the first values of the settings that they changed and the RunEnding, and calls Verdicts and PayloadMemory.
 #pragma once
 
 #include <deque>
@@ -23,8 +23,12 @@ class Orders : Component {
   std::map<std::string, std::string> ordered_settings() const;
   std::string settings_difference(const std::map<std::string, std::string>& wanted) const;
   void keep_fixed(const std::map<std::string, std::string>& wanted);
+  const RunEnding& ending() const { return ending_; }
 
  private:
+  CtlReply confirm(const Ctl& order, std::string_view ids);
+  CtlReply announce(const Ctl& order);
+  void record_order(const Ctl& order, const std::string& text);
   CtlReply obey(const Ctl& order);
   std::string carry_out(const Ctl& order);
   std::string change_settings(const std::map<std::string, std::string>& wanted);
@@ -32,6 +36,7 @@ class Orders : Component {
 
   Verdicts& verdicts_;
   PayloadMemory& memory_;
+  RunEnding ending_;
   std::deque<std::pair<Ctl, CtlReply>> orders_;    // the last ones
   std::map<std::string, std::string> began_with_;  // settings that an order has changed, as they were at first
   std::set<std::string> ended_fit_;                // settings that were fitted until an order
