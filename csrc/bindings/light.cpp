@@ -7,6 +7,7 @@
 #include <vector>
 
 #include "bindings.h"
+#include "diloco/base/codes.h"
 #include "diloco/base/version.h"
 #include "diloco/client/status_query.h"
 #include "diloco/core/fit.h"
@@ -50,6 +51,17 @@ bool is_narrowed(std::uint32_t sync_every, double steps) {
   return Fit::of(settings).next(settings, {.down_steps = steps}).narrow_down;
 }
 
+void bind_codes(py::module_& m) {
+  const auto kind = [](const CodeInfo& info) {
+    return info.kind == CodeKind::kQuality ? "quality" : info.kind == CodeKind::kRoutine ? "routine" : "other";
+  };
+  py::class_<CodeInfo>(m, "CodeInfo")
+      .def_readonly("name", &CodeInfo::name)
+      .def_property_readonly("kind", kind)
+      .def_readonly("meaning", &CodeInfo::meaning);
+  m.def("codes_table", [] { return std::vector(codes_table().begin(), codes_table().end()); });
+}
+
 void bind_light(py::module_& m) {
   m.doc() = "Native part of diloco that needs no torch. Use the names of the package `diloco` instead.";
   py::register_local_exception_translator(&translate_errors);
@@ -59,6 +71,7 @@ void bind_light(py::module_& m) {
   m.attr("PYBIND11_INTERNALS_VERSION") = PYBIND11_INTERNALS_VERSION;
   m.attr("ZMQ_VERSION") = zmq_version_text();
   bind_settings(m);
+  bind_codes(m);
   m.def("parse_endpoints", &parse_endpoints, py::arg("list"));
   m.def("write_key_files", &write_key_files, py::arg("folder"), py::arg("name"));
   m.def("link_target", &link_target, py::arg("path"));

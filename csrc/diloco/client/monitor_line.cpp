@@ -6,6 +6,7 @@
 #include <utility>
 #include <variant>
 
+#include "diloco/base/codes.h"
 #include "diloco/base/errors.h"
 
 namespace diloco {
@@ -18,7 +19,7 @@ std::unique_ptr<ClientTransport> client(const std::string& endpoint, const KeyFi
 }
 
 [[noreturn]] void throw_lost(const std::string& endpoint, const Disconnected& down) {
-  if (down.refused) throw TransportError(down.why);
+  if (down.refused) throw TransportError(coded(down.code, down.why));
   throw TransportError(fmt::format("no syncer answers at {}: {}; is diloco-syncer running there?", endpoint,
                                    down.why.empty() ? "connection lost" : down.why));
 }

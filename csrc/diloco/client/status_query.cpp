@@ -5,17 +5,40 @@
 #include <fmt/format.h>
 
 #include "diloco/base/clock.h"
+#include "diloco/base/codes.h"
 #include "diloco/base/errors.h"
+#include "diloco/client/link_probe.h"
 #include "diloco/client/monitor_line.h"
 
 namespace diloco {
+namespace {
+
+// A syncer of another protocol hangs up on everything but a HELLO.
+void throw_if_other_protocol(const std::string& endpoint, TimePoint deadline, const KeyFiles& keys) {
+  std::uint16_t protocol = 0;
+  try {
+    protocol = ask_protocol(endpoint, deadline - monotonic_now(), keys).protocol;
+  } catch (const TransportError&) {
+    return;
+  }
+  if (protocol == kProtocolVersion) return;
+  throw TransportError(coded("other-protocol", fmt::format("expected a syncer of protocol {} at {}, got one of protocol {}; install the "
+                                                           "same diloco version on both sides", kProtocolVersion, endpoint, protocol)));
+}
+
+}  // namespace
 
 std::string query_status(const std::string& endpoint, Seconds timeout, const KeyFiles& keys) {
   const TimePoint deadline = monotonic_now() + timeout;
   MonitorLine line(endpoint, deadline, keys);
   line.send(Header{.type = MessageType::kStatus});
-  if (const auto reply = line.next({MessageType::kStatusReply}, deadline)) {
-    return {reinterpret_cast<const char*>(reply->payload.data()), reply->payload.size()};
+  try {
+    if (const auto reply = line.next({MessageType::kStatusReply}, deadline)) {
+      return {reinterpret_cast<const char*>(reply->payload.data()), reply->payload.size()};
+    }
+  } catch (const TransportError&) {
+    throw_if_other_protocol(line.endpoint(), deadline, keys);
+    throw;
   }
   throw TransportError(fmt::format("no answer within {:g} s from {}; is a diloco syncer listening there?", timeout,
                                    line.endpoint()));

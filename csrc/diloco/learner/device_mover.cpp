@@ -8,6 +8,7 @@
 
 #include "diloco/base/checksum.h"
 #include "diloco/base/clock.h"
+#include "diloco/base/codes.h"
 
 namespace diloco {
 namespace {
@@ -60,7 +61,7 @@ SlabPasses& DeviceMover::passes_for(const std::vector<Item>& items, const char* 
 }
 
 void DeviceMover::say_once(const std::string& text) {
-  if (said_.insert(text).second) notices_.push_back({LogLevel::kWarning, text});
+  if (said_.insert(text).second) notices_.push_back({LogLevel::kWarning, coded("slow-device-path", text)});
 }
 
 void DeviceMover::stage(const StageInto& into, const std::vector<Item>& items) {

@@ -160,8 +160,8 @@ void Learner::Impl::route(Progress& action) {
 
 void Learner::Impl::route(Rejected& action) {
   refused = true;
-  failure = fmt::format("the syncer at {} refused learner '{}' ({}): {}", options.syncer, id, action.reject.code,
-                        action.reject.text);
+  failure = coded(refusal_code(action.reject.code), fmt::format("the syncer at {} refused learner '{}' ({}): {}", options.syncer, id,
+                                                                action.reject.code, action.reject.text));
 }
 
 void Learner::Impl::route(GaveUp& action) {

@@ -18,6 +18,7 @@
 #include <variant>
 #include <vector>
 
+#include "diloco/base/codes.h"
 #include "diloco/base/core_clock.h"
 #include "diloco/base/log_line.h"
 #include "diloco/codec/parts.h"
@@ -153,7 +154,7 @@ struct Learner::Impl {
     } catch (...) {
       bug = fmt::format("internal error in {}; please report this", where);
     }
-    if (++bugs <= 10 || bugs % 1000 == 0) write_stderr(log_line("ERROR", id, bug));
+    if (++bugs <= 10 || bugs % 1000 == 0) write_stderr(log_line("ERROR", id, coded("internal-error", bug)));
   }
 
   struct Staging {

@@ -7,6 +7,7 @@
 
 #include "diloco/base/amounts.h"
 #include "diloco/base/clock.h"
+#include "diloco/base/codes.h"
 #include "diloco/base/errors.h"
 #include "diloco/learner/learner_impl.h"
 
@@ -71,9 +72,10 @@ std::uint32_t Learner::Impl::queue_on_device() {
   mover.device()->prepare(std::move(next));
   if (const std::uint64_t wanted = mover.device()->wanted_bytes(); wanted > 0 && !std::exchange(said_small_ring, true)) {
     const std::lock_guard lock(mutex);
-    keep_log({LogLevel::kWarning, fmt::format("the fragments of one step need {} of the device buffer, which has {}, so training "
-                                              "waits for such steps. Raise device_buffer_bytes or num_fragments",
-                                              bytes_text(wanted), bytes_text(mover.device()->ring_bytes()))});
+    keep_log({LogLevel::kWarning,
+              coded("small-device-buffer", fmt::format("the fragments of one step need {} of the device buffer, which has {}, so training "
+                                                       "waits for such steps. Raise device_buffer_bytes or num_fragments",
+                                                       bytes_text(wanted), bytes_text(mover.device()->ring_bytes())))});
   }
   return adopted;
 }
@@ -234,7 +236,8 @@ bool Learner::Impl::finish(Seconds within_s, const std::function<void()>& interr
   if (options.island) {
     const auto give_up = [this](const std::exception& error) {
       const std::lock_guard lock(mutex);
-      keep_log({LogLevel::kWarning, fmt::format("the island leaves without uploading its remaining updates: {}", error.what())});
+      keep_log({LogLevel::kWarning,
+                coded("work-not-delivered", fmt::format("the island leaves without uploading its remaining updates: {}", error.what()))});
     };
     try {
       island_finish(within_s, interrupted, stays);
@@ -264,7 +267,7 @@ void Learner::Impl::close(Seconds flush_s) {
   try {
     finish_copies();
   } catch (const std::exception& error) {  // the device may be gone; what was copied is lost, and the rest is not
-    write_stderr(log_line("ERROR", id, fmt::format("close(): copies from the device are lost: {}", error.what())));
+    write_stderr(log_line("ERROR", id, coded("device-failed", fmt::format("close(): copies from the device are lost: {}", error.what()))));
   }
   if (splits()) options.island->anchors->leave();
   const std::uint64_t tokens = options.island ? last_tokens(flush_s) : 0;

@@ -11,6 +11,7 @@
 
 #include "diloco/base/amounts.h"
 #include "diloco/base/clock.h"
+#include "diloco/base/codes.h"
 #include "diloco/base/errors.h"
 
 namespace diloco {
@@ -94,9 +95,9 @@ void Keeper::run() {
                           : durability_ == Durability::kMerge
                               ? "; no new weights are sent until it can be stored (durability = merge)"
                               : "; training continues, and what is merged from now on would be lost with this syncer";
-      told_.log(LogLevel::kError, fmt::format("storage: {}{}", error, means));
+      told_.log(LogLevel::kError, coded("storage-failed", fmt::format("storage: {}{}", error, means)));
     }
-    if (error.empty() && pause > 0.0) told_.log(LogLevel::kInfo, "storage: versions are stored again");
+    if (error.empty() && pause > 0.0) told_.log(LogLevel::kInfo, coded("storage-recovered", "storage: versions are stored again"));
 
     lock.lock();
     if (error.empty()) {
@@ -117,17 +118,19 @@ void Keeper::store_ordered(std::unique_lock<std::mutex>& lock) {
   try {
     directory_->save_ordered(std::move(settings));
   } catch (const std::exception& failed) {
-    told_.log(LogLevel::kError, fmt::format("storage: {}; until a version is stored, a restart undoes the last order", failed.what()));
+    told_.log(LogLevel::kError,
+              coded("storage-failed",
+                    fmt::format("storage: {}; until a version is stored, a restart undoes the last order", failed.what())));
   }
   lock.lock();
 }
 
 void Keeper::say_budget(const RunModel& model, std::uint32_t shard) {
   const std::uint64_t budget = directory_->budget_bytes(model, shard), free = directory_->free_bytes();
-  const bool short_of = free > 0 && free < budget;
-  told_.log(short_of ? LogLevel::kWarning : LogLevel::kInfo,
-            fmt::format("storage: '{}' takes at most {}, and its disk has {} free{}", directory_->path(), bytes_text(budget),
-                        bytes_text(free), short_of ? ": not enough; make room, or lower keep_versions" : ""));
+  const std::string text = fmt::format("storage: '{}' takes at most {}, and its disk has {} free", directory_->path(),
+                                       bytes_text(budget), bytes_text(free));
+  if (free == 0 || free >= budget) return told_.log(LogLevel::kInfo, text);
+  told_.log(LogLevel::kWarning, coded("storage-space", text + ": not enough; make room, or lower keep_versions"));
 }
 
 std::string Keeper::status_json() const {

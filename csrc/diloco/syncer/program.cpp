@@ -17,6 +17,7 @@
 #include <string>
 #include <vector>
 
+#include "diloco/base/codes.h"
 #include "diloco/base/errors.h"
 #include "diloco/base/log_line.h"
 #include "diloco/base/typed_text.h"
@@ -266,7 +267,7 @@ void serve(Arguments arguments) {
   std::optional<watch::Dashboard> dashboard;
   if (http.server) {
     dashboard.emplace(std::move(http), [&syncer] { return syncer.status_json(); },
-                      [&](const std::string& text) { log(LogLevel::kWarning, text); });
+                      [&](const std::string& text) { log(LogLevel::kWarning, coded("history-failed", text)); });
     std::printf("dashboard at %s\n", dashboard->url().c_str());
   }
   std::fflush(stdout);

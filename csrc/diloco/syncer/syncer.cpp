@@ -20,6 +20,7 @@
 #include <variant>
 
 #include "diloco/base/amounts.h"
+#include "diloco/base/codes.h"
 #include "diloco/base/core_clock.h"
 #include "diloco/base/cores.h"
 #include "diloco/base/errors.h"
@@ -60,10 +61,10 @@ std::string bind_naming_torchrun(ServerTransport& transport, const std::string& 
   try {
     return transport.bind(address);
   } catch (const TransportError& error) {
-    const std::string_view text = error.what();
-    if (text.find("port 29400 is already in use") == std::string_view::npos) throw;
-    throw TransportError(fmt::format("{}. Port 29400 is also the default of torchrun's c10d rendezvous: if a torchrun job runs here, "
-                                     "give it another port with --rdzv-endpoint HOST:PORT", text));
+    const auto [code, text] = split_code(error.what());
+    if (code != "port-in-use" || !address.ends_with(":29400")) throw;
+    throw TransportError(coded(code, fmt::format("{}. Port 29400 is also the default of torchrun's c10d rendezvous: if a torchrun job "
+                                                 "runs here, give it another port with --rdzv-endpoint HOST:PORT", text)));
   }
 }
 
@@ -89,7 +90,8 @@ struct Syncer::Impl {
       : options(with_stored_fit(std::move(given))),
         event_log(options.event_log),
         capture(checked_capture(options), [this](const std::string& why) { post([this, why] { say_capture_ended(why); }); }),
-        offload(options.merge_device, [this](const std::string& text) { post([this, text] { log(LogLevel::kWarning, text); }); }),
+        offload(options.merge_device,
+                [this](const std::string& text) { post([this, text] { log(LogLevel::kWarning, "merge-on-host", text); }); }),
         workers(options.merge_threads > 0 ? options.merge_threads : usable_cores()) {
     const Settings& settings = options.settings;
     const std::string bind = checked_bind(options);
@@ -102,8 +104,9 @@ struct Syncer::Impl {
     limits.max_unsent_bytes = settings.transfer_window_bytes() + kControlBytes;
     const auto keys = read_server_keys(link_target(options.key_file), link_target(options.allow_list));
     if (keys && keys->allow_list != options.allow_list) {
-      log(LogLevel::kWarning, fmt::format("allow-list '{}' is a symbolic link, which is followed once: changes are noticed in '{}'",
-                                          options.allow_list, keys->allow_list));
+      log(LogLevel::kWarning, "allow-list-link",
+          fmt::format("allow-list '{}' is a symbolic link, which is followed once: changes are noticed in '{}'",
+                      options.allow_list, keys->allow_list));
     }
     transport = given_transport ? std::move(given_transport) : make_zmq_server(limits, keys);
     endpoint = bind_naming_torchrun(*transport, bind);
@@ -129,26 +132,28 @@ struct Syncer::Impl {
     const std::uint32_t wanted = (1 + settings.lanes) * settings.max_learners + 64;  // and a few that only look
     const std::uint64_t limit = open_files_limit(), room = room_for_connections(limit);
     if (wanted <= room) return wanted;
-    log(LogLevel::kWarning, fmt::format("the limit of {} open files is too low for max_learners = {}: connections beyond {} are "
-                                        "rejected; raise it with `ulimit -n {}`, or lower max_learners",
-                                        limit, settings.max_learners, room, wanted + kOtherDescriptors));
+    log(LogLevel::kWarning, "few-open-files",
+        fmt::format("the limit of {} open files is too low for max_learners = {}: connections beyond {} are "
+                    "rejected; raise it with `ulimit -n {}`, or lower max_learners",
+                    limit, settings.max_learners, room, wanted + kOtherDescriptors));
     return static_cast<std::uint32_t>(room);
   }
 
   void open_state(SyncerCoreOptions& core_options) {
     auto directory = std::make_unique<StateDirectory>(shard_folder(options.state_dir, options.shard), options.settings, disk);
-    for (const auto& text : directory->damage()) log(LogLevel::kError, "storage: " + text);
+    for (const auto& text : directory->damage()) log(LogLevel::kError, "storage-damaged", "storage: " + text);
     core_options.keeps_state = true;
     const GatheredRun gathered = gather_run(options.state_dir, options.shard, directory->take_run(), &options.settings);
-    for (const auto& text : gathered.damage) log(LogLevel::kError, "storage: " + text);
+    for (const auto& text : gathered.damage) log(LogLevel::kError, "storage-damaged", "storage: " + text);
     for (const auto& folder : gathered.taken_from) {
       log(LogLevel::kInfo, fmt::format("storage: the number of shards has changed, so fragments are taken over from '{}'", folder));
     }
     core_options.saved = gathered.run;
     core_options.ordered = gathered.taken_from.empty() ? directory->ordered() : gathered.ordered;
     for (const auto& [name, value] : directory->overruled()) {
-      log(LogLevel::kWarning, fmt::format("the stored order {} = {} no longer holds: this syncer was started with another {} "
-                                          "than the last", name, value, name));
+      log(LogLevel::kWarning, "order-lapsed",
+          fmt::format("the stored order {} = {} no longer holds: this syncer was started with another {} "
+                      "than the last", name, value, name));
     }
     if (core_options.saved) {
       const auto fragments = std::ranges::count(core_options.saved->model.plan.fragments, options.shard.index, &Fragment::shard);
@@ -168,8 +173,9 @@ struct Syncer::Impl {
   void open_snapshot(SyncerCoreOptions& core_options) {
     const auto stored = core_options.saved;
     if (stored && stored->whole(options.shard.index)) {
-      return log(LogLevel::kWarning, fmt::format("snapshot '{}' is not used: the run in '{}' continues. To go back to the snapshot, "
-                                                 "give an empty state directory", options.from_snapshot, options.state_dir));
+      return log(LogLevel::kWarning, "snapshot-unused",
+                 fmt::format("snapshot '{}' is not used: the run in '{}' continues. To go back to the snapshot, "
+                             "give an empty state directory", options.from_snapshot, options.state_dir));
     }
     Snapshot snapshot = read_snapshot(options.from_snapshot, options.settings, options.shard);
     if (stored) snapshot.run.epoch = std::max(snapshot.run.epoch, stored->epoch);
@@ -203,7 +209,7 @@ struct Syncer::Impl {
       tick_served = clock.now() >= core->next_deadline();
       if (tick_served) handle(Tick{});
       if (monotonic_now() > force_stop_at && !stopped) {
-        log(LogLevel::kError, "stopped by force: the rounds did not end in the stated time; please report this");
+        log(LogLevel::kError, "internal-error", "stopped by force: the rounds did not end in the stated time; please report this");
         finish();
       }
     }
@@ -221,14 +227,16 @@ struct Syncer::Impl {
     const std::string bind = parse_endpoint(options.bind), host = bind.substr(6, bind.rfind(':') - 6);  // after tcp://
     const bool address = host.starts_with('[') || host.find_first_not_of("0123456789.") == std::string::npos;
     if (address || host == "localhost" || !is_loopback_endpoint(bind)) return;
-    log(LogLevel::kWarning, fmt::format("bind '{}' leads to a loopback address, {} (a line in /etc/hosts?): learners on other "
-                                        "machines do not get there; bind an address of this machine, or 0.0.0.0",
-                                        options.bind, endpoint));
+    log(LogLevel::kWarning, "loopback-name",
+        fmt::format("bind '{}' leads to a loopback address, {} (a line in /etc/hosts?): learners on other "
+                    "machines do not get there; bind an address of this machine, or 0.0.0.0",
+                    options.bind, endpoint));
   }
 
   void say_capture_ended(const std::string& why) {
-    log(LogLevel::kError, fmt::format("nothing more is kept in '{}': {}; the run continues, and `diloco replay` can replay it up to "
-                                      "here", options.capture.folder, why));
+    log(LogLevel::kError, "capture-ended",
+        fmt::format("nothing more is kept in '{}': {}; the run continues, and `diloco replay` can replay it up to "
+                    "here", options.capture.folder, why));
   }
 
   // Whether its sender may give orders (`diloco ctl`): whoever is on this machine, or has the operator's key.
@@ -239,7 +247,7 @@ struct Syncer::Impl {
       const bool order = frame->header.type == MessageType::kCtl || frame->header.type == MessageType::kMarker;
       FrameEvent screened{frame->peer, frame->header, frame->payload, frame->admitted_as, order && may_order(*frame)};
       if (const std::string why = sites.screen(screened, clock.now()); !why.empty()) {
-        log(LogLevel::kWarning, why);
+        log(LogLevel::kWarning, "other-timeline", why);
         transport->cut(frame->peer, why);
         return handle(PeerGoneEvent{frame->peer, why});
       }
@@ -250,7 +258,7 @@ struct Syncer::Impl {
     } else if (auto* gone = std::get_if<PeerGone>(&event)) {
       handle(PeerGoneEvent{gone->peer, gone->why});
     } else if (auto* stranger = std::get_if<TurnedAway>(&event)) {
-      log(LogLevel::kWarning, stranger->text);
+      log(LogLevel::kWarning, "key-trouble", stranger->text);
     }
   }
 
@@ -351,9 +359,10 @@ struct Syncer::Impl {
   void execute(Record& action) {
     if (!std::exchange(start_recorded, true)) action.line = with_wall_time(action.line);
     if (!event_log.append(with_line_sum(action.line)) && event_log.failures() == 1) {
-      log(LogLevel::kError, fmt::format("event log '{}' cannot be written: {}; lines are being lost and the audit will "
-                                        "not add up; free space or move the file",
-                                        options.event_log, event_log.last_error()));
+      log(LogLevel::kError, "event-log-failed",
+          fmt::format("event log '{}' cannot be written: {}; lines are being lost and the audit will "
+                      "not add up; free space or move the file",
+                      options.event_log, event_log.last_error()));
     }
   }
   void execute(Log& action) { log(action.level, action.text); }
@@ -363,7 +372,7 @@ struct Syncer::Impl {
     if (stopped) return;
     stopped = true;
     if (event_log.failures() > 0) {
-      log(LogLevel::kError, fmt::format("{} lines of the event log were lost", event_log.failures()));
+      log(LogLevel::kError, "event-log-failed", fmt::format("{} lines of the event log were lost", event_log.failures()));
     }
   }
 
@@ -397,6 +406,7 @@ struct Syncer::Impl {
     return answer.get();
   }
 
+  void log(LogLevel level, std::string_view code, std::string_view text) { log(level, coded(code, text)); }
   void log(LogLevel level, const std::string& text) {
     try {
       if (options.log) {
@@ -424,7 +434,8 @@ struct Syncer::Impl {
   void report_bug(const char* where, const char* what) {
     const std::uint64_t count = ++bugs;
     if (count > 10 && count % 1000 != 0) return;
-    log(LogLevel::kError, fmt::format("internal error in {}: {}; please report this ({} so far)", where, what, count));
+    log(LogLevel::kError, "internal-error",
+        fmt::format("internal error in {}: {}; please report this ({} so far)", where, what, count));
   }
 
   const SyncerOptions options;

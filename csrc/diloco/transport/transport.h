@@ -52,6 +52,7 @@ struct Disconnected {   // client
   Channel channel = Channel::kControl;
   std::string why;
   bool refused = false;  // for the keys: it will go on like that until somebody changes them
+  std::string code = {};  // of base/codes.h, if refused
 };
 // Bytes have been read of a connection, and no frame has come of them yet. It tells a slow link, on which one frame can take minutes,
 // from a dead one. At most ten a second for each connection. A server reports peers that have delivered a frame, a client bulk channels.

@@ -42,7 +42,7 @@ struct Line {
   bool connected = false;  // so does ZeroMQ's own handshake, and the owner knows
   bool ended = false;
   std::string why;
-  bool refused = false;  // for the keys
+  std::string refusal;  // its code, if the keys do not fit
   std::unique_ptr<GreetingProbe> probe;  // looks why the handshake has failed; `ended` waits for it
 
   void end(const std::string& reason) {  // the first reason counts
@@ -176,7 +176,7 @@ void Client::serve(Channel channel, TimePoint now, std::vector<TransportEvent>* 
   if (watched && one.has_read_more(now) && events->size() == told) events->emplace_back(Arriving{.channel = channel});
   if (!one.connected && now >= one.started + connect_limit()) one.end("no answer from " + one.remote->endpoint);
   if (!one.ended) return;
-  events->emplace_back(Disconnected{channel, one.why, one.refused});
+  events->emplace_back(Disconnected{channel, one.why, !one.refusal.empty(), one.refusal});
   one.close(0);
 }
 
@@ -189,7 +189,7 @@ void Client::drain_monitor(Line& line, Channel channel, std::vector<TransportEve
       line.connected = true;
       events->emplace_back(Connected{channel});
     } else if (event->event == ZMQ_EVENT_HANDSHAKE_FAILED_AUTH) {
-      line.refused = true;
+      line.refusal = "key-not-admitted";
       line.end("the key " + (keys_ ? keys_->own.open : "") + " is not on the allow-list of the syncer at " + line.remote->endpoint +
                "; have its .public file added there");
     } else if (is_handshake_failure(event->event)) {
@@ -218,8 +218,8 @@ void Client::ask_why(Line& line) {
 
 void Client::explain(Line& line, const std::string& mechanism) const {
   const bool with_keys = mechanism == "CURVE";
-  line.refused = with_keys || (keys_ && mechanism == "NULL");
-  if (!line.refused) return;
+  if (!with_keys && !(keys_ && mechanism == "NULL")) return;
+  line.refusal = keys_ ? "other-run" : "key-not-admitted";
   if (!keys_) {
     line.why = "the syncer at " + line.remote->endpoint + " wants keys, and none were given here: expected key_file and syncer_key_file "
                "(DILOCO_KEY_FILE, DILOCO_SYNCER_KEY_FILE)";

@@ -2,6 +2,7 @@
 #include <utility>
 
 #include "diloco/base/clock.h"
+#include "diloco/base/codes.h"
 #include "diloco/base/errors.h"
 #include "diloco/transport/connection_table.h"
 #include "diloco/transport/endpoint.h"
@@ -85,8 +86,8 @@ std::string Server::bind(const std::string& text) {
   if (zmq_bind(router_.get(), endpoint.canonical().c_str()) == 0) return router_.last_endpoint();
   switch (zmq_errno()) {
     case EADDRINUSE:
-      throw TransportError("cannot listen on " + asked + ": port " + port +
-                           " is already in use (another syncer?); choose another port, or 0 to have one chosen");
+      throw TransportError(coded("port-in-use", "cannot listen on " + asked + ": port " + port +
+                                                " is already in use (another syncer?); choose another port, or 0 to have one chosen"));
     case EADDRNOTAVAIL:
     case ENODEV:
       throw TransportError("cannot listen on " + asked + ": " + endpoint.host +

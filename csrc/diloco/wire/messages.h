@@ -101,7 +101,7 @@ struct Welcome {
 constexpr const char* kStaleSyncer = "stale_syncer";
 
 struct Reject {
-  std::string code;  // "layout", "run_id", "protocol", "settings", "duplicate_id", "superseded", "role", "full",
+  std::string code;  // "layout", "buffers", "run_id", "protocol", "settings", "duplicate_id", "superseded", "role", "full",
                      // "learner_id", "ejected", "malformed", "shard", "memory", "codec", "key", "lanes", "parts", kStaleSyncer
   std::string text;  // one or two sentences: expected, got, what to do
 };

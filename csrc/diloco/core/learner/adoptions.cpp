@@ -129,15 +129,17 @@ void Adoptions::adopt_as(FragmentId p, const ReadyImage& image, const AdoptPlan&
   if (staging_.feedback_bytes(p) > 0) fragment.ledger.commit_residual(merged_to);
   if (merged_to < fragment.ledger.merged_to()) {
     // A syncer that lost its state went on from older weights. Its event log says which merges that undid.
-    log(LogLevel::kWarning, fmt::format("fragment {}: the syncer lost what it had merged of this learner after token {}", p, merged_to));
+    log(LogLevel::kWarning, "progress-lost",
+        fmt::format("fragment {}: the syncer lost what it had merged of this learner after token {}", p, merged_to));
   }
   // Merged, but the copy is gone, so its work cannot be told apart from the rest of the local work.
   const bool copy_is_gone = merged_to > fragment.ledger.from() && !how.merged;
   fragments_.discard(fragment.ledger.take_version(merged_to));
   if (copy_is_gone) {
-    log(LogLevel::kWarning, fmt::format("fragment {}: tokens up to {} were merged from a copy that is no longer here; "
-                                        "the local work since then is dropped",
-                                        p, merged_to));
+    log(LogLevel::kWarning, "work-dropped",
+        fmt::format("fragment {}: tokens up to {} were merged from a copy that is no longer here; "
+                    "the local work since then is dropped",
+                    p, merged_to));
     fragments_.drop_local_work(p, DiscardReason::kOverwritten);
   }
   fragment.ledger.forget_copies(

@@ -69,9 +69,10 @@ std::string Boundaries::holding_for() const {
 void Boundaries::say_over_budget() {
   constexpr std::uint64_t kSayAt = 8;  // a loop that looks at the budget may still make a step or two
   if (!context().budget_spent() || ++steps_over_budget_ != kSayAt) return;
-  log(LogLevel::kWarning, fmt::format("the run's budget of max_tokens = {} is spent and this learner keeps training, so its updates may be "
-                                      "dropped. Leave the loop when optimizer.finished is true, then call close(finish=True)",
-                                      settings().max_tokens));
+  log(LogLevel::kWarning, "over-budget",
+      fmt::format("the run's budget of max_tokens = {} is spent and this learner keeps training, so its updates may be "
+                  "dropped. Leave the loop when optimizer.finished is true, then call close(finish=True)",
+                  settings().max_tokens));
 }
 
 // Lockstep: a window of steps without tokens has nothing to send, and the round must not wait for it. What those steps changed
@@ -107,7 +108,7 @@ bool Boundaries::must_finish() const {
 void Boundaries::say_holding() {
   if (!stands_still_.due(holding_ && !context().finish_by(), now())) return;
   const auto away = std::ranges::find_if(links_, [](const ShardLink& link) { return !link.up(); });
-  log(LogLevel::kWarning,
+  log(LogLevel::kWarning, "learner-waits",
       fmt::format("in lockstep, waiting for {}: {}", holding_for(),
                   away != links_.end()
                       ? fmt::format("the {} is away", links_.name_of(*away))

@@ -21,7 +21,7 @@ void Connections::on_channel_up(ShardLink& link, Channel channel) {
     link.state = ShardLink::State::kUp;
     link.failures = link.refusals = 0;
     link.trouble.clear();
-    if (link.told_away) log(LogLevel::kWarning, fmt::format("the {} is back", links_.name_of(link)));
+    if (link.told_away) log(LogLevel::kWarning, "syncer-back", fmt::format("the {} is back", links_.name_of(link)));
     if (link.ever_joined) ++link.reconnects;
     link.told_away = link.told_stale = false;
     link.ever_joined = true;
@@ -77,7 +77,7 @@ void Connections::on_welcome(ShardLink& link, const Header& header, Bytes payloa
   if (!std::ranges::all_of(links_, &ShardLink::ever_joined)) {
     if (auto text = foreign_shard(links_, from_syncer.heartbeat_interval_s); !text.empty()) return refuse({"shard", std::move(text)});
     if (auto text = untrained_shard(links_); !text.empty() && !std::exchange(said_untrained_, true))
-      log(LogLevel::kWarning, std::move(text));
+      log(LogLevel::kWarning, "shard-untrained", text);
   }
   context().hear_progress({header.others_tokens, header.run_clock});
   context().set_settings(from_syncer);
@@ -176,12 +176,13 @@ void Connections::lose(ShardLink& link, const std::string& why, bool at_once) {
   if (!link.told_away && !context().closing()) {
     link.told_away = true;
     const char* meanwhile = settings().mode == Mode::kLockstep ? "in lockstep training waits for it" : "training continues locally";
-    log(LogLevel::kWarning, fmt::format("no {} ({}); {}, and the learner keeps retrying", links_.name_of(link), why, meanwhile));
+    log(LogLevel::kWarning, "syncer-away",
+        fmt::format("no {} ({}); {}, and the learner keeps retrying", links_.name_of(link), why, meanwhile));
   }
 }
 
 void Connections::broken(ShardLink& link, MessageType type, const std::string& text) {
-  log(LogLevel::kWarning, fmt::format("the {} sent a bad {}: {}", links_.name_of(link), message_name(type), text));
+  log(LogLevel::kWarning, "protocol-violation", fmt::format("the {} sent a bad {}: {}", links_.name_of(link), message_name(type), text));
   lose(link, "protocol violation", false);
 }
 
@@ -296,10 +297,11 @@ void Connections::say_versions(const ShardLink& link, const Welcome& welcome) {
                                      links_.name_of(link), count_text(missing.count, "fragment"), missing.first));
   }
   if (rolled_back.count > 0) {
-    log(LogLevel::kWarning, fmt::format("the {} has older weights of {} than this learner ({}): it was rolled "
-                                        "back. Its weights are taken; what was merged between is lost, and work done here "
-                                        "counts from them on",
-                                        links_.name_of(link), count_text(rolled_back.count, "fragment"), rolled_back.first));
+    log(LogLevel::kWarning, "progress-lost",
+        fmt::format("the {} has older weights of {} than this learner ({}): it was rolled "
+                    "back. Its weights are taken; what was merged between is lost, and work done here "
+                    "counts from them on",
+                    links_.name_of(link), count_text(rolled_back.count, "fragment"), rolled_back.first));
   }
   if (gone_on.count > 0) {
     log(LogLevel::kInfo, fmt::format("the {} has newer weights of {} ({}): they are adopted as they arrive", links_.name_of(link),

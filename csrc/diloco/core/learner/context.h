@@ -9,6 +9,7 @@
 #include <utility>
 #include <vector>
 
+#include "diloco/base/codes.h"
 #include "diloco/core/learner_core.h"
 
 namespace diloco::learner_core {
@@ -90,6 +91,7 @@ class InContext {
   Clock clock() const { return counters().clock; }
   void emit(LearnerAction&& action) const { context_.emit(std::move(action)); }
   void log(LogLevel level, std::string text) const { emit(Log{level, std::move(text)}); }
+  void log(LogLevel level, std::string_view code, std::string_view text) const { log(level, coded(code, text)); }
 
  private:
   Context& context_;

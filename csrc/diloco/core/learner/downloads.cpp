@@ -25,7 +25,7 @@ void Downloads::on_begin(ShardLink& link, const Header& header, const Begin& beg
 
 void Downloads::on_transfer(ShardLink& link, Reassembly::Outcome outcome) {
   if (!outcome.error.empty()) {
-    log(LogLevel::kWarning, fmt::format("the {} broke the protocol: {}", links_.name_of(link), outcome.error));
+    log(LogLevel::kWarning, "protocol-violation", fmt::format("the {} broke the protocol: {}", links_.name_of(link), outcome.error));
     return connections_.lose(link, "protocol violation", false);
   }
   links_.announce_credit(link, outcome.complete.has_value());

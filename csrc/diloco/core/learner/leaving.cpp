@@ -35,9 +35,10 @@ void Leaving::on_finish_ack(ShardLink& link, const ChannelFrame& frame) {
     fragments_.drop_local_work(p, DiscardReason::kStale);
   }
   if (late == 0) return;
-  log(LogLevel::kWarning, fmt::format("the run had ended before this learner finished, so the updates of its last {} tokens are dropped. "
-                                      "It has the final weights, as the others do",
-                                      late));
+  log(LogLevel::kWarning, "run-ended-first",
+      fmt::format("the run had ended before this learner finished, so the updates of its last {} tokens are dropped. "
+                  "It has the final weights, as the others do",
+                  late));
 }
 
 void Leaving::on_close(const CloseEvent& event) {
@@ -72,8 +73,9 @@ void Leaving::count_late(std::uint64_t late_tokens) {
 void Leaving::say_unfinished() {
   if (const auto owed = std::ranges::find(links_, false, &ShardLink::let_go); owed != links_.end()) {
     if (tokens() == 0) return;
-    log(LogLevel::kWarning, fmt::format("leaving before the {} has all updates: {}; the rest are lost", links_.name_of(*owed),
-                                        owed->up() ? "delivery has not ended in time (flush_s)" : "it is away"));
+    log(LogLevel::kWarning, "work-not-delivered",
+        fmt::format("leaving before the {} has all updates: {}; the rest are lost", links_.name_of(*owed),
+                    owed->up() ? "delivery has not ended in time (flush_s)" : "it is away"));
     return;
   }
   const auto open = std::ranges::find_if(links_, [](const ShardLink& link) { return !link.settled || !link.settled->empty(); });
@@ -83,12 +85,13 @@ void Leaving::say_unfinished() {
   std::uint64_t unmerged = 0;
   for (const auto& fragment : fragments_) unmerged = std::max(unmerged, fragment.ledger.outstanding(tokens()));
   if (unmerged == 0) {
-    log(LogLevel::kWarning, fmt::format("all work is merged, but the global weights here may not be the last ones: {}. `diloco export` "
-                                        "gives those",
-                                        why));
+    log(LogLevel::kWarning, "weights-not-final",
+        fmt::format("all work is merged, but the global weights here may not be the last ones: {}. `diloco export` "
+                    "gives those",
+                    why));
     return;
   }
-  log(LogLevel::kWarning,
+  log(LogLevel::kWarning, "weights-not-final",
       fmt::format("the updates of the last {} tokens are delivered, but have not returned merged: {}. The model keeps "
                   "its local weights, and its copy of the global ones lacks these updates. `diloco export` has them once "
                   "the syncer has merged them",

@@ -111,15 +111,17 @@ void ModelPlan::say_alone(const Welcome& welcome) {
   for (const TensorSpec& tensor : options().layout.tensors) {
     if (!theirs.contains(tensor.name)) (tensor.buffer ? buffers : added).push_back(tensor.name);
   }
-  if (const std::string text = fixed_difference(options().layout, welcome.layout); !plan_ && !text.empty()) log(LogLevel::kWarning, text);
+  if (const std::string text = fixed_difference(options().layout, welcome.layout); !plan_ && !text.empty())
+    log(LogLevel::kWarning, "frozen-tensors-differ", text);
   if (!plan_ && !buffers.empty()) {
-    log(LogLevel::kWarning, fmt::format("buffers stay local, because the run began without them: {}. The export lacks them, so save a "
-                                        "learner's model",
-                                        name_list(buffers)));
+    log(LogLevel::kWarning, "buffers-local",
+        fmt::format("buffers stay local, because the run began without them: {}. The export lacks them, so save a "
+                    "learner's model",
+                    name_list(buffers)));
   }
   const std::size_t alone = added.size();
   if (alone == 0) return;
-  log(LogLevel::kWarning,
+  log(LogLevel::kWarning, "parameters-local",
       fmt::format("the run does not have {} added while training ('{}'{}): this learner trains {} alone "
                   "until another learner adds the same",
                   count_text(alone, "parameter"), added.front(), alone > 1 ? " and others" : "", alone > 1 ? "them" : "it"));

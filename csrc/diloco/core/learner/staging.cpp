@@ -126,7 +126,7 @@ BufferPtr Staging::idle_buffer(std::vector<BufferPtr>& pool, std::uint64_t bytes
 void Staging::say_poisoned(FragmentId p, bool finite) {
   if (finite || poisoned_) return;
   poisoned_ = true;  // until the global weights have been taken again
-  log(LogLevel::kWarning,
+  log(LogLevel::kWarning, "update-not-finite",
       fmt::format("after step {} the update of fragment {} is not finite: the syncer will refuse it, and then the global weights "
                   "are taken again, with fresh optimizer state. Look at the loss and the learning rate",
                   steps(), p));

@@ -36,9 +36,10 @@ void Uploads::on_verdict(const Verdict& verdict) {
   dropped_to_ = tokens();
   // NaN in one fragment has reached all others through the forward pass: take everything again.
   for (auto& other : fragments_) other.readopt = verdict.reason;
-  log(LogLevel::kError, fmt::format("the syncer refused fragment {} of this learner: {}; the global weights are "
-                                    "taken again at the next step, with fresh optimizer state",
-                                    verdict.fragment, verdict.text));
+  log(LogLevel::kError, "contribution-refused",
+      fmt::format("the syncer refused fragment {} of this learner: {}; the global weights are "
+                  "taken again at the next step, with fresh optimizer state",
+                  verdict.fragment, verdict.text));
 }
 
 // A waiting pull and a staged copy make an upload.

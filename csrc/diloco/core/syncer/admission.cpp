@@ -215,7 +215,7 @@ void Admission::admit(PeerId peer, const Header& header, const Hello& hello) {
   }
   Growth::Fit fits = growth_.fit(hello);
   if (!fits.difference.empty()) {
-    return reject(peer, "layout",
+    return reject(peer, growth_.fits_but_for_buffers(hello) ? "buffers" : "layout",
                   fits.difference +
                       "; every learner of a run trains the same model (for another "
                       "model start another syncer, or give diloco launch another --out)");
@@ -326,7 +326,7 @@ void Admission::bump_epoch(std::uint64_t at_least) {
   const bool first = epoch() == 0;
   context().next_epoch(at_least);
   if (first) return;
-  log(LogLevel::kWarning,
+  log(LogLevel::kWarning, "new-epoch",
       fmt::format("a learner has seen a later epoch, which is normal after a restart; the syncer epoch is now {}", epoch()));
   for (auto& [incarnation, account] : ledger_.accounts()) {  // bases of an earlier epoch are not merged
     for (FragmentId p = 0; p < account.mailbox.size(); ++p) verdicts_.refuse_held(account, p, "the epoch has changed");
@@ -341,7 +341,7 @@ void Admission::bump_epoch(std::uint64_t at_least) {
 }
 
 void Admission::forget_run() {
-  log(LogLevel::kWarning,
+  log(LogLevel::kWarning, "run-begins-anew",
       "the first learner left before all its weights had arrived, and this one has another model: the run "
       "begins anew with it");
   record(nlohmann::json{{"event", "forget"}});

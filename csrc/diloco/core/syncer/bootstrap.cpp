@@ -73,9 +73,10 @@ void Bootstrap::maybe_recover(Session& session) {
     FragmentSlot& slot = fragments_[p];
     if (!slot.state || reported <= slot.origin) continue;
     if (slot.gone_on()) {
-      log(LogLevel::kWarning, fmt::format("fragment {}: learner '{}' holds the later version {}, but this syncer has already "
-                                          "continued from {}; that progress is lost",
-                                          p, session.account->learner, to_string(reported), to_string(slot.origin)));
+      log(LogLevel::kWarning, "progress-lost",
+          fmt::format("fragment {}: learner '{}' holds the later version {}, but this syncer has already "
+                      "continued from {}; that progress is lost",
+                      p, session.account->learner, to_string(reported), to_string(slot.origin)));
       continue;
     }
     if (slot.init.from_ == 0) {
@@ -215,14 +216,16 @@ void Bootstrap::begin_with(FragmentId p, const InitResult& first) {
   const Begin begin = *std::exchange(slot.init.begin_, std::nullopt);
   const bool stored = slot.init.learner_.empty();
   if (!first.finite && stored) {
-    log(LogLevel::kError, fmt::format("fragment {}: the stored weights do not fit into downlink_dtype = {}; they are taken from "
-                                      "a learner",
-                                      p, settings().get("downlink_dtype")));
+    log(LogLevel::kError, "first-weights-unusable",
+        fmt::format("fragment {}: the stored weights do not fit into downlink_dtype = {}; they are taken from "
+                    "a learner",
+                    p, settings().get("downlink_dtype")));
     slot.saved.reset();
     return elect_anchors();
   }
   if (!first.finite) {
-    log(LogLevel::kError, fmt::format("fragment {}: the weights of learner '{}' are not finite; it is ejected", p, slot.init.learner_));
+    log(LogLevel::kError, "first-weights-unusable",
+        fmt::format("fragment {}: the weights of learner '{}' are not finite; it is ejected", p, slot.init.learner_));
     const std::string why = "its initial weights are not finite (NaN or Inf)";
     if (const Session* session = sessions_.find_live(from)) verdicts_.expel(*session, {"ejected", why}, why);
     return elect_anchors();
@@ -311,10 +314,11 @@ Session* Bootstrap::best_holder(FragmentId p) {
   const auto& [digest, most] = *std::ranges::max_element(parties, {}, [](const auto& party) { return party.second.size(); });
   for (const auto& [other, party] : parties) {
     if (!contradict(digest, other)) continue;
-    log(LogLevel::kError, fmt::format("fragment {}: {} such as '{}' and {} such as '{}' hold different weights as version {}; the former "
-                                      "count. Has this run had two syncers at a time?",
-                                      p, count_text(most.size(), "learner"), most.front()->account->learner, party.size(),
-                                      party.front()->account->learner, to_string(newest_held)));
+    log(LogLevel::kError, "weights-differ",
+        fmt::format("fragment {}: {} such as '{}' and {} such as '{}' hold different weights as version {}; the former "
+                    "count. Has this run had two syncers at a time?",
+                    p, count_text(most.size(), "learner"), most.front()->account->learner, party.size(), party.front()->account->learner,
+                    to_string(newest_held)));
   }
   return most.front();
 }
@@ -334,10 +338,11 @@ bool Bootstrap::set_aside_if_damaged(FragmentId p, const Image& image) {
                         {"learner", slot.init.learner_},
                         {"version", to_json(slot.init.begin_->base)},
                         {"taken", !other_copy}});
-  log(LogLevel::kError, fmt::format("fragment {}: what learner '{}' holds as version {} is not what it was sent; {}. Check the "
-                                    "memory of its machine",
-                                    p, slot.init.learner_, to_string(slot.init.begin_->base),
-                                    other_copy ? "the newest other copy is taken" : "it is taken, as there is no other copy"));
+  log(LogLevel::kError, "anchor-damaged",
+      fmt::format("fragment {}: what learner '{}' holds as version {} is not what it was sent; {}. Check the "
+                  "memory of its machine",
+                  p, slot.init.learner_, to_string(slot.init.begin_->base),
+                  other_copy ? "the newest other copy is taken" : "it is taken, as there is no other copy"));
   if (!other_copy) return false;
   if (sick) {  // the damage is in anchor - local too, and would come back as work
     const Verdict verdict{p, 0, 0, DiscardReason::kRefused, true, "its anchor is no longer what it was sent"};

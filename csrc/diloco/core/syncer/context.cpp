@@ -64,7 +64,7 @@ void InContext::turn_away(PeerId peer, const std::string& code, const std::strin
 
 void InContext::reject(PeerId peer, const std::string& code, const std::string& text) const {
   turn_away(peer, code, text);
-  log(LogLevel::kWarning, "refused a peer (" + code + "): " + text);
+  log(LogLevel::kWarning, refusal_code(code), "refused a peer (" + code + "): " + text);
   record(nlohmann::json{{"event", "reject"}, {"code", code}, {"text", text}});
 }
 

@@ -10,6 +10,7 @@
 #include <utility>
 #include <vector>
 
+#include "diloco/base/codes.h"
 #include "diloco/core/run_progress.h"
 #include "diloco/core/syncer/session.h"
 #include "diloco/core/syncer_core.h"
@@ -75,6 +76,7 @@ class InContext {
   std::uint64_t epoch() const { return context_.epoch(); }
   void emit(SyncerAction&& action) const { context_.emit(std::move(action)); }
   void log(LogLevel level, std::string text) const { emit(Log{level, std::move(text)}); }
+  void log(LogLevel level, std::string_view code, std::string_view text) const { log(level, coded(code, text)); }
   void record(nlohmann::json line) const;
   Header& send(PeerId peer, MessageType type, const Session* session, std::string body, FragmentId fragment = 0,
                std::uint64_t offset = 0) const {

@@ -205,7 +205,7 @@ void Finishing::end_run() {
                                    context().progress().tokens, settings().max_tokens));
   for (const Session& session : sessions_.live()) {
     if (session.finish.announced() || session.pace.steps() == 0) continue;
-    log(LogLevel::kWarning,
+    log(LogLevel::kWarning, "finished-late",
         fmt::format("learner '{}' did not finish in time, so its last work is not in the final weights", session.account->learner));
   }
 }

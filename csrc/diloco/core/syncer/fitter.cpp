@@ -81,8 +81,9 @@ void Fitter::choose() {
     if (recorded_.at(name) != value) changes.push_back(fmt::format("{} = {}", name, recorded_.at(name)));
   }
   if (changes.empty()) return;
-  log(LogLevel::kInfo, fmt::format("the preset now uses {}, for {}{} and a sync every {:.0f} steps", fmt::join(changes, ", "),
-                                   count_text(run_.learners, "learner"), run_.orthogonal ? " with Muon or a relative" : "", fit_.interval));
+  log(LogLevel::kInfo, "preset-choice",
+      fmt::format("the preset now uses {}, for {}{} and a sync every {:.0f} steps", fmt::join(changes, ", "),
+                  count_text(run_.learners, "learner"), run_.orthogonal ? " with Muon or a relative" : "", fit_.interval));
 }
 
 // The narrow codec cannot send a zero beside other values, so it would move weights that the learners hold fixed. Those have no momentum,

@@ -157,9 +157,10 @@ void FragmentTable::announce_layout() {
   of_preset.set("preset", settings().get("preset"));
   if (settings().merge_overrides == of_preset.merge_overrides) return;  // common names, which few models have all of
   for (const auto& rule : unmatched_rules(*layout_, settings())) {
-    log(LogLevel::kWarning, fmt::format("merge_overrides: \"{}\" matches no parameter of this model, such as '{}'; rules are "
-                                        "separated by semicolons",
-                                        rule, layout_->tensors.front().name));
+    log(LogLevel::kWarning, "unmatched-merge-rule",
+        fmt::format("merge_overrides: \"{}\" matches no parameter of this model, such as '{}'; rules are "
+                    "separated by semicolons",
+                    rule, layout_->tensors.front().name));
   }
 }
 
@@ -170,7 +171,7 @@ void FragmentTable::compare_fixed(const Hello& hello) {
     model_.reset();
   }
   if (const std::string text = fixed_difference(hello.layout, *layout_); !text.empty() && options().shard == 0) {
-    log(LogLevel::kWarning, fmt::format("learner '{}': {}", hello.learner_id, text));
+    log(LogLevel::kWarning, "frozen-tensors-differ", fmt::format("learner '{}': {}", hello.learner_id, text));
   }
 }
 

@@ -58,6 +58,16 @@ Growth::Fit Growth::fit(const Hello& hello) const {
   return fit;
 }
 
+// Whether it would fit if it had the run's buffers. Such a learner can join again with stand-ins for them.
+bool Growth::fits_but_for_buffers(Hello hello) const {
+  std::unordered_set<std::string> names;
+  for (const TensorSpec& tensor : hello.layout.tensors) names.insert(tensor.name);
+  for (const TensorSpec& tensor : fragments_.layout()->tensors) {
+    if (tensor.buffer && !names.contains(tensor.name)) hello.layout.tensors.push_back(tensor);
+  }
+  return fit(hello).difference.empty();
+}
+
 // How many of the fragments that HELLO reports on are the run's: none, if they are those of another plan. A learner may know
 // fewer (the run has grown) or more (the syncer came back without state, and has not grown again yet).
 std::uint32_t Growth::known_fragments(const Hello& hello, const Fit& fit) const {
@@ -73,12 +83,13 @@ void Growth::say_fit(const std::string& learner, const Fit& fit) {
   if (behind) {
     const std::vector<TensorSpec> rest(fragments_.layout()->tensors.begin() + static_cast<std::ptrdiff_t>(fit.tensors),
                                        fragments_.layout()->tensors.end());
-    log(LogLevel::kWarning, fmt::format("learner '{}' does not have {}, added to the run while it trained: it takes part in {} "
-                                        "of {} fragments until it adds the same",
-                                        learner, names_of(rest), fit.fragments, fragments_.plan().size()));
+    log(LogLevel::kWarning, "parameters-missing",
+        fmt::format("learner '{}' does not have {}, added to the run while it trained: it takes part in {} "
+                    "of {} fragments until it adds the same",
+                    learner, names_of(rest), fit.fragments, fragments_.plan().size()));
   }
   if (fit.beyond.empty()) return;
-  log(LogLevel::kWarning,
+  log(LogLevel::kWarning, "parameters-local",
       fmt::format("learner '{}' has added {}, which the run does not have{}: trained by this learner alone{}", learner,
                   names_of(fit.beyond), behind ? " (others were added to it)" : "", behind ? "" : " until another one adds the same"));
 }
@@ -132,7 +143,7 @@ bool Growth::grow(const std::vector<TensorSpec>& tensors) {
     text = fmt::format("it needs {} bytes for contributions, payload_memory_bytes are {}", needed, options().payload_memory_bytes);
   }
   if (!text.empty()) {
-    log(LogLevel::kError, fmt::format("the run cannot take {}: {}", names_of(tensors), text));
+    log(LogLevel::kError, "growth-refused", fmt::format("the run cannot take {}: {}", names_of(tensors), text));
     fragments_.take_model(*before);
     return false;
   }

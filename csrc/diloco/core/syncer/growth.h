@@ -24,6 +24,7 @@ class Growth : Component {
   Growth(const Component& base, PayloadMemory& memory) : Component(base), memory_(memory) {}
 
   Fit fit(const Hello& hello) const;
+  bool fits_but_for_buffers(Hello hello) const;
   std::uint32_t known_fragments(const Hello& hello, const Fit& fit) const;
   void say_fit(const std::string& learner, const Fit& fit);
   bool grow_if_agreed(SessionId greeted);

@@ -129,9 +129,10 @@ void Guard::name(const std::string& learner, const std::string& finding) {
   named.until = now() + kSuspectedS;
   if (again && named.outliers < named.logged * kRarer) return;
   named.logged = named.outliers;
-  log(LogLevel::kWarning, fmt::format("learner '{}' is an outlier: {}. Check its loss, learning rate, data and hardware, and whether "
-                                      "it loaded other weights; `diloco ctl drain ID --syncer ADDRESS` takes it out of the run",
-                                      learner, finding));
+  log(LogLevel::kWarning, "outlier",
+      fmt::format("learner '{}' is an outlier: {}. Check its loss, learning rate, data and hardware, and whether "
+                  "it loaded other weights; `diloco ctl drain ID --syncer ADDRESS` takes it out of the run",
+                  learner, finding));
 }
 
 std::string Guard::finding_of(const Contribution& contribution) const {

@@ -271,7 +271,7 @@ void Machine::say_gains() {
   }
   log(LogLevel::kInfo,
       fmt::format("preset {}, outer optimizer {}: {}", settings().get("preset"), settings().get("outer_optimizer"), reach));
-  for (const auto& warning : outer_warnings(settings())) log(LogLevel::kWarning, warning);
+  for (const auto& warning : outer_warnings(settings())) log(LogLevel::kWarning, "outer-settings", warning);
 }
 
 }  // namespace diloco::syncer_core

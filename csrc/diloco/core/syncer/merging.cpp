@@ -260,18 +260,19 @@ void Merging::count_missed(const Round& round) {
     const auto late = std::ranges::count_if(session.merging.missed_, [](const auto& entry) { return entry.second >= kSayAt; });
     if (late > 1) continue;
     if (pacer_.lags(session)) {
-      log(rate_.pace_level(),
+      log(rate_.pace_level(), "learner-late",
           fmt::format("learner '{}' was too late for {} rounds of fragment {} in a row: its link is much slower than the "
                       "others'. Its work gets little weight, and is dropped when it is older than max_carry_steps; only "
                       "a faster link would let it help",
                       session.account->learner, missed, round.fragment));
       continue;
     }
-    log(rate_.pace_level(), fmt::format("learner '{}' was too late for {} rounds of fragment {} in a row; what it sends is "
-                                        "merged in later ones ({} would help)",
-                                        session.account->learner, missed, round.fragment,
-                                        pacer_.active() && settings().grace_cap_s == 0.0 ? "a faster link, or shorter steps,"
-                                                                                         : "a longer grace window, or a faster link,"));
+    log(rate_.pace_level(), "learner-late",
+        fmt::format("learner '{}' was too late for {} rounds of fragment {} in a row; what it sends is "
+                    "merged in later ones ({} would help)",
+                    session.account->learner, missed, round.fragment,
+                    pacer_.active() && settings().grace_cap_s == 0.0 ? "a faster link, or shorter steps,"
+                                                                     : "a longer grace window, or a faster link,"));
   }
 }
 
@@ -299,9 +300,10 @@ void Merging::say_same_data(const Round& round) {
     // Equal norms prove nothing, because Adam's first step has the same length on any data.
     if (std::ranges::equal(round.members[i].payload->bytes(), round.members[i - 1].payload->bytes())) {
       same_data_warned_ = true;
-      log(LogLevel::kWarning, fmt::format("learners '{}' and '{}' sent equal contributions: do they train on the same "
-                                          "data in the same order?",
-                                          round.members[i - 1].learner, round.members[i].learner));
+      log(LogLevel::kWarning, "same-data",
+          fmt::format("learners '{}' and '{}' sent equal contributions: do they train on the same "
+                      "data in the same order?",
+                      round.members[i - 1].learner, round.members[i].learner));
     }
   }
 }

@@ -50,7 +50,7 @@ void Orders::on_ctl(const FrameEvent& frame) {
       reply.text = fmt::format("order '{}' was given before and said something else; give this one an id of its own", order->id);
     }
   }
-  if (!reply.done) log(LogLevel::kWarning, "refused a control command: " + reply.text);
+  if (!reply.done) log(LogLevel::kWarning, "order-refused", "refused a control command: " + reply.text);
   send(frame.peer, MessageType::kCtlReply, nullptr, encode(reply));
 }
 
@@ -60,7 +60,7 @@ void Orders::obey_stored_orders() {
   for (const auto& [name, value] : options().ordered) groups[name.starts_with("grace") ? "grace" : name][name] = value;
   for (const auto& [group, wanted] : groups) {
     const CtlReply reply = obey({"stored " + group, Order::kSet, wanted, {}, 0.0});
-    if (!reply.done) log(LogLevel::kWarning, fmt::format("the stored order for {} no longer holds: {}", group, reply.text));
+    if (!reply.done) log(LogLevel::kWarning, "order-lapsed", fmt::format("the stored order for {} no longer holds: {}", group, reply.text));
   }
 }
 

@@ -50,9 +50,10 @@ void Overshoot::warn(FragmentId p, std::size_t segment) {
   quiet_until_ = now() + kAgainS;
   const char* remedy =
       amplified ? "The isotropic merge amplifies this tensor: lower iso_gain, or average it through merge_overrides" : "Lower outer_lr";
-  log(LogLevel::kWarning, fmt::format("the outer step diverges on '{}': for several rounds it has overshot, and the learners have "
-                                      "moved the weights back. {}",
-                                      fragments_.layout()->tensors[slot.contribution.segments[segment].tensor].name, remedy));
+  log(LogLevel::kWarning, "outer-step-diverges",
+      fmt::format("the outer step diverges on '{}': for several rounds it has overshot, and the learners have "
+                  "moved the weights back. {}",
+                  fragments_.layout()->tensors[slot.contribution.segments[segment].tensor].name, remedy));
 }
 
 }  // namespace diloco::syncer_core

@@ -33,7 +33,7 @@ void Presence::on_heartbeat(Session& session, const Heartbeat& heartbeat) {
   session.account->orthogonal = heartbeat.orthogonal;
   check_lr(session);
   const std::string same = same_batches_.note(session.account->learner, heartbeat.batches);
-  if (!same.empty() && options().shard == 0) log(LogLevel::kWarning, same);
+  if (!same.empty() && options().shard == 0) log(LogLevel::kWarning, "same-data", same);
   if (heartbeat.probe) send(session.control, MessageType::kHeartbeat, &session, encode(Heartbeat{}));
 }
 
@@ -79,10 +79,11 @@ void Presence::check_lr(Session& session) {
   }
   session.presence.lr_apart_ = nearest > 0.0 && apart > kFactor ? session.presence.lr_apart_ + 1 : 0;
   if (session.presence.lr_apart_ != kSayAt) return;
-  log(LogLevel::kWarning, fmt::format("learner '{}' trains with learning rate {:.3g}, and the nearest other with {:.3g}: does one follow "
-                                      "another schedule? The run is at clock {}; with the setting max_tokens, diloco.ProgressLR gives all "
-                                      "learners one schedule",
-                                      session.account->learner, session.presence.lr_, nearest, session.pace.clock()));
+  log(LogLevel::kWarning, "learning-rates-differ",
+      fmt::format("learner '{}' trains with learning rate {:.3g}, and the nearest other with {:.3g}: does one follow "
+                  "another schedule? The run is at clock {}; with the setting max_tokens, diloco.ProgressLR gives all "
+                  "learners one schedule",
+                  session.account->learner, session.presence.lr_, nearest, session.pace.clock()));
 }
 
 // Which of the learner, its ranks and their connections has been silent for too long; "" if none.

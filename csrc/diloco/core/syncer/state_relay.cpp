@@ -223,7 +223,8 @@ void StateRelay::give_own_parcel(const FrameEvent& frame) {
 
 void StateRelay::drop_idle_cut() {
   if (!cut_ || now() < cut_->used_at + kCutKeptS) return;
-  log(LogLevel::kWarning, fmt::format("snapshot {} is discarded: no client has asked for it in {:g} s", cut_->colour, kCutKeptS));
+  log(LogLevel::kWarning, "snapshot-discarded",
+      fmt::format("snapshot {} is discarded: no client has asked for it in {:g} s", cut_->colour, kCutKeptS));
   if (cut_->reader) {
     emit(CutPeer{*cut_->reader, "it does not collect its snapshot"});
     on_reader_gone(*cut_->reader);

@@ -95,7 +95,7 @@ std::string Status::json_text() const {
 void Status::say_waiting() {
   const std::string text = sessions_.live_count() > 0 && !sessions_.somebody_stays() ? waiting_text() : std::string();
   if (!stuck_.due(!text.empty(), now())) return;
-  log(LogLevel::kWarning, "waiting: " + text);
+  log(LogLevel::kWarning, "syncer-waits", "waiting: " + text);
 }
 
 std::string Status::waiting_text() const {

@@ -36,7 +36,7 @@ void SyncRate::time_merge(const Round& round) {
   const Seconds period = settings().sync_every * sessions_.xi_step(), needed = merge_s_per_sync();
   slow_merges_ = period > 0.0 && needed > period ? slow_merges_ + 1 : 0;
   if (slow_merges_ != fragments_.owned() + 1) return;
-  log(pace_level(),
+  log(pace_level(), "slow-merge",
       fmt::format("the merge cannot keep up: one sync of the model takes {:.3g} s of merging, and sync_every = {} steps take {:.3g} s, "
                   "so syncs are delayed. Raise sync_every to {:.0f} or more, or give the syncer more cores (see --merge-threads) or a "
                   "GPU (--merge-device cuda){}",
@@ -60,9 +60,10 @@ void SyncRate::say_pace(double gap, Seconds round_s) {
   if (std::min(effective, gap) <= 1.5 * settings().sync_every || long_gaps_ <= fragments_.owned() || slow_warned_) return;
   slow_warned_ = true;
   if (slow_merges_ > 0) return;  // the link is not the cause, and time_merge() says what is
-  log(pace_level(), fmt::format("each fragment is synced every {:.0f} steps instead of sync_every = {}: a round takes {:.2g} s, a step "
-                                "{:.2g} s; a faster link, a larger sync_every or a smaller wire_dtype would help",
-                                effective, settings().sync_every, round_s, sessions_.xi_step()));
+  log(pace_level(), "slow-sync",
+      fmt::format("each fragment is synced every {:.0f} steps instead of sync_every = {}: a round takes {:.2g} s, a step "
+                  "{:.2g} s; a faster link, a larger sync_every or a smaller wire_dtype would help",
+                  effective, settings().sync_every, round_s, sessions_.xi_step()));
 }
 
 }  // namespace diloco::syncer_core

@@ -254,7 +254,8 @@ void Uploads::give_up_gathering(Session& session, FragmentId p, PayloadKind kind
   it->second->given_up = true;
   it->second->whole.reset();
   session.uploads.gathering_.erase(it);
-  log(LogLevel::kWarning, fmt::format("what '{}' sent of fragment {} does not count: {}", session.account->learner, p, why));
+  log(LogLevel::kWarning, "upload-dropped",
+      fmt::format("what '{}' sent of fragment {} does not count: {}", session.account->learner, p, why));
   if (kind == PayloadKind::kAnchor) {
     fragments_[p].init.give_up(session.id);
     return bootstrap_.elect_anchors();

@@ -18,7 +18,7 @@ void Verdicts::refuse(const Contribution& contribution, DiscardReason reason, co
     ++account.bad_payloads;
     account.bad_until = std::max(account.clock, begin.clock);
   }
-  log(reason == DiscardReason::kStale ? LogLevel::kDebug : LogLevel::kWarning,
+  log(reason == DiscardReason::kStale ? LogLevel::kDebug : LogLevel::kWarning, "contribution-refused",
       fmt::format("refused learner '{}' on fragment {}, tokens [{}, {}): {}", learner, begin.fragment, begin.from, begin.to, text));
   const Session* session = tell(contribution, reason, text, cause.empty() ? reason_name(reason) : cause);
   if (!session || account.bad_payloads < settings().max_bad_payloads) return;

@@ -9,6 +9,7 @@
 #include <utility>
 
 #include "diloco/base/clock.h"
+#include "diloco/base/codes.h"
 #include "diloco/base/errors.h"
 #include "diloco/fragment/schedule.h"
 #include "diloco/merge/merge.h"
@@ -58,6 +59,7 @@ struct CollectiveLearner::Impl {
   void discard(DiscardReason reason, std::uint64_t from, std::uint64_t to) {
     if (to > from) totals.discarded[reason_name(reason)] += to - from;
   }
+  void log(LogLevel level, std::string_view code, std::string_view text) { log(level, coded(code, text)); }
   void log(LogLevel level, const std::string& text) {
     if (options.log) options.log(level, text);
   }
@@ -121,7 +123,7 @@ void CollectiveLearner::Impl::start() {
     numbers->begin(p, weights);
   }
   if (group.rank() != 0) return;
-  for (const auto& warning : outer_warnings(settings)) log(LogLevel::kWarning, warning);
+  for (const auto& warning : outer_warnings(settings)) log(LogLevel::kWarning, "outer-settings", warning);
   for (const auto& rule : unmatched_rules(layout, settings)) {
     log(LogLevel::kInfo, "merge_overrides: no tensor matches \"" + rule + "\"");
   }
@@ -229,7 +231,7 @@ void CollectiveLearner::Impl::drop_poison(FragmentId except) {
 // Every rank sees the same contributions, so all count alike and stop at the same step.
 void CollectiveLearner::Impl::count_bad(const std::vector<int>& refused) {
   for (const int rank : refused) {
-    log(LogLevel::kWarning, "a contribution of " + rank_text(rank) + " was not finite and is not merged");
+    log(LogLevel::kWarning, "contribution-refused", "a contribution of " + rank_text(rank) + " was not finite and is not merged");
     const std::uint64_t count = ++bad_payloads[static_cast<std::size_t>(rank)];
     if (count < plan.settings.max_bad_payloads) continue;
     throw ConfigError(rank_text(rank) + " sent " + std::to_string(count) +
@@ -242,18 +244,20 @@ void CollectiveLearner::Impl::warn(const Merged& merged) {
   constexpr double kFactor = 4.0;
   constexpr unsigned kSayAt = 10;  // merges in a row
   if (merged.twin && !std::exchange(told_twin, true)) {
-    log(LogLevel::kWarning, rank_text(*merged.twin - 1) + " and " + rank_text(*merged.twin) +
-                                " sent equal contributions: do they train on the same data in the same order?");
+    log(LogLevel::kWarning, "same-data",
+        rank_text(*merged.twin - 1) + " and " + rank_text(*merged.twin) +
+            " sent equal contributions: do they train on the same data in the same order?");
   }
   if (merged.works.empty()) return;
   const auto less = [](const Work& a, const Work& b) { return a.lr < b.lr; };
   const auto [low, high] = std::minmax_element(merged.works.begin(), merged.works.end(), less);
   lr_apart = low->lr > 0.0 && high->lr > kFactor * low->lr ? lr_apart + 1 : 0;
   if (lr_apart != kSayAt) return;
-  log(LogLevel::kWarning, rank_text(static_cast<int>(high - merged.works.begin())) + " trains with learning rate " +
-                              std::to_string(high->lr) + ", " +
-                              rank_text(static_cast<int>(low - merged.works.begin())) + " with " +
-                              std::to_string(low->lr) + ": do they follow different schedules?");
+  log(LogLevel::kWarning, "learning-rates-differ",
+      rank_text(static_cast<int>(high - merged.works.begin())) + " trains with learning rate " +
+          std::to_string(high->lr) + ", " +
+          rank_text(static_cast<int>(low - merged.works.begin())) + " with " +
+          std::to_string(low->lr) + ": do they follow different schedules?");
 }
 
 // Why the state is none of a run with this plan; "" if it is.
@@ -317,7 +321,7 @@ bool CollectiveLearner::Impl::load(const CollectiveState& state) {
                         "); load what all ranks saved at the same step");
     }
     if (step != first_step) {  // so it is where GradScaler has skipped a step on some ranks
-      log(LogLevel::kWarning, name + " continues from its step " + step + ", rank 0 from step " + first_step);
+      log(LogLevel::kWarning, "steps-differ", name + " continues from its step " + step + ", rank 0 from step " + first_step);
     }
     exact = exact && texts[rank].starts_with("o");
   }

@@ -21,6 +21,7 @@
 #include <utility>
 #include <vector>
 
+#include "diloco/base/codes.h"
 #include "diloco/base/errors.h"
 #include "diloco/kernels/kernels.h"
 #include "diloco/torch/each_view.h"
@@ -53,7 +54,7 @@ at::Tensor pinned_floats(std::int64_t count, const at::Device& device) {
   } catch (const c10::Error& error) {
     TORCH_WARN("diloco: ", 4 * count, " bytes of pinned host memory are not available, so copies to and from ", device,
                " use ordinary memory and are slower. Give the job more memory, or lower device_buffer_bytes. ",
-               error.what_without_backtrace());
+               error.what_without_backtrace(), coded("slow-device-path", ""));
     return at::empty({count}, options);
   }
 }
@@ -176,7 +177,7 @@ class TorchSlabs final : public DeviceSlabs {
       for (const Slab& slab : slabs_) await(slab.transferred, kShortestPause);
       release();
     } catch (const std::exception& error) {
-      TORCH_WARN("diloco: ", device_, " failed during the last transfers: ", error.what());
+      TORCH_WARN("diloco: ", device_, " failed during the last transfers: ", error.what(), coded("device-failed", ""));
     }
   }
 
@@ -204,7 +205,7 @@ std::unique_ptr<DeviceSlabs> make_slabs(const at::Device& device, std::uint64_t 
                       " has not that much memory free. Lower the setting, or wrap the optimizer before the memory is taken");
   } catch (const c10::Error& error) {
     TORCH_WARN("diloco: ", device, " offers no streams and events, so every copy from it blocks the training. ",
-               error.what_without_backtrace());
+               error.what_without_backtrace(), coded("slow-device-path", ""));
     return nullptr;
   }
 }
