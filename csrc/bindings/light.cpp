@@ -11,6 +11,7 @@
 #include "diloco/base/version.h"
 #include "diloco/client/status_query.h"
 #include "diloco/core/fit.h"
+#include "diloco/storage/file_lock.h"
 #include "diloco/syncer/link_target.h"
 #include "diloco/transport/transport.h"
 #include "diloco/watch/run_state.h"
@@ -51,6 +52,11 @@ bool is_narrowed(std::uint32_t sync_every, double steps) {
   return Fit::of(settings).next(settings, {.down_steps = steps}).narrow_down;
 }
 
+const char* lock(int fd, bool exclusive) {
+  const LockOutcome outcome = try_lock(fd, exclusive);
+  return outcome == LockOutcome::kLocked ? "locked" : outcome == LockOutcome::kHeld ? "held" : "unsupported";
+}
+
 void bind_codes(py::module_& m) {
   const auto kind = [](const CodeInfo& info) {
     return info.kind == CodeKind::kQuality ? "quality" : info.kind == CodeKind::kRoutine ? "routine" : "other";
@@ -74,6 +80,7 @@ void bind_light(py::module_& m) {
   bind_codes(m);
   m.def("parse_endpoints", &parse_endpoints, py::arg("list"));
   m.def("write_key_files", &write_key_files, py::arg("folder"), py::arg("name"));
+  m.def("try_lock", &lock, py::arg("fd"), py::arg("exclusive") = true, GilFree());
   m.def("link_target", &link_target, py::arg("path"));
   m.def("query_status", &status, py::arg("endpoint"), py::arg("timeout_s"), py::arg("keys"), GilFree());
   m.def("give_order", &order, py::arg("endpoint"), py::arg("order"), py::arg("settings"), py::arg("learner"), py::arg("within_s"),

@@ -1,7 +1,6 @@
 #include "diloco/storage/directory_lock.h"
 
 #include <fcntl.h>
-#include <sys/file.h>
 #include <sys/stat.h>
 #include <unistd.h>
 
@@ -12,6 +11,7 @@
 #include <fmt/format.h>
 
 #include "diloco/base/errors.h"
+#include "diloco/storage/file_lock.h"
 
 namespace diloco {
 namespace {
@@ -39,16 +39,14 @@ DirectoryLock::DirectoryLock(const std::string& directory) : path_(directory + "
       throw StorageError(fmt::format("state directory '{}' cannot be written: {}; name one that can", directory,
                                      std::strerror(errno)));
     }
-    if (::flock(file_.get(), LOCK_EX | LOCK_NB) == 0) continue;
-    const int error = errno;
+    const LockOutcome outcome = try_lock(file_.get());
+    locked_ = outcome == LockOutcome::kLocked;
+    if (outcome != LockOutcome::kHeld) continue;
     std::array<char, 400> holder{};
     if (::pread(file_.get(), holder.data(), holder.size() - 1, 0) < 0) holder[0] = '\0';
-    if (error != EWOULDBLOCK) {
-      throw StorageError(fmt::format("state directory '{}' cannot be locked: {}", directory, std::strerror(error)));
-    }
     throw StorageError(fmt::format("state directory '{}' is in use by {}; stop that syncer, or give this one a directory of its "
                                    "own", directory, holder[0] ? holder.data() : "another process"));
-  } while (!same_file(file_.get(), path_));  // it was removed between open() and flock()
+  } while (!same_file(file_.get(), path_));  // it was removed between open() and try_lock()
   // Only for people: a full disk does not make the lock worth less.
   const std::string text = this_process();
   if (::ftruncate(file_.get(), 0) == 0) {

@@ -14,10 +14,12 @@ class DirectoryLock {
   // Throws StorageError if the file is no longer the one that was locked: somebody removed it, and another process may have
   // taken the directory.
   void check() const;
+  bool locked() const { return locked_; }  // false on a file system without locks
 
  private:
   const std::string path_;
   Descriptor file_;
+  bool locked_ = false;
 };
 
 }  // namespace diloco

@@ -54,6 +54,7 @@ class StateDirectory {
   StateDirectory(std::string path, const Settings& settings, Disk& disk);
 
   const std::string& path() const { return path_; }
+  bool locked() const { return lock_ && lock_->locked(); }
   // From an earlier life of the syncer; the caller's to keep.
   std::shared_ptr<const SavedRun> take_run() { return std::move(run_); }
   const std::vector<std::string>& damage() const { return damage_; }

@@ -142,6 +142,11 @@ struct Syncer::Impl {
   void open_state(SyncerCoreOptions& core_options) {
     auto directory = std::make_unique<StateDirectory>(shard_folder(options.state_dir, options.shard), options.settings, disk);
     for (const auto& text : directory->damage()) log(LogLevel::kError, "storage-damaged", "storage: " + text);
+    if (!directory->locked()) {
+      log(LogLevel::kWarning, "no-locks",
+          fmt::format("state directory '{}' cannot be locked, because its file system offers neither flock nor fcntl locks. The run "
+                      "goes on; make sure that no second syncer uses this directory", directory->path()));
+    }
     core_options.keeps_state = true;
     const GatheredRun gathered = gather_run(options.state_dir, options.shard, directory->take_run(), &options.settings);
     for (const auto& text : gathered.damage) log(LogLevel::kError, "storage-damaged", "storage: " + text);
