@@ -20,13 +20,19 @@ constexpr double kOrthogonalMomentum = 0.5;  // and they carry a long momentum o
 
 double to_hundredths(double value) { return std::round(100.0 * value) / 100.0; }
 
+bool measures_run(const Settings& settings) { return settings.fit && settings.mode == Mode::kDecoupled && settings.grace == Grace::kAuto; }
+
+bool has_tuned_step(const Settings& settings) {
+  return settings.merge == MergeKind::kIso && settings.outer_optimizer == OuterKind::kNesterov;
+}
+
 }  // namespace
 
 bool is_fitted(const Settings& settings, const std::string& name) {
-  if (!settings.fit || settings.given.contains(name) || settings.mode != Mode::kDecoupled || settings.grace != Grace::kAuto) return false;
+  if (!measures_run(settings) || settings.given.contains(name)) return false;
   if (name == "wire_dtype") return settings.adopt == Adopt::kRebase || settings.error_feedback;
   if (name == "downlink_dtype") return true;
-  if (settings.merge != MergeKind::kIso || settings.outer_optimizer != OuterKind::kNesterov) return false;
+  if (!has_tuned_step(settings)) return false;
   return name == "sync_every" || name == "outer_lr" || name == "outer_momentum" || name == "iso_gain";
 }
 
@@ -34,7 +40,22 @@ double long_round_factor(const Settings& settings, const RunTraits& run, std::ui
   constexpr double kLongestTuned = 72.0;
   const double usual = std::max({kLongestTuned, static_cast<double>(settings.sync_every), run.up_steps, run.down_steps, run.merge_steps});
   const double times = static_cast<double>(steps) / usual;
-  return times > 2.0 && is_fitted(settings, "outer_lr") && is_fitted(settings, "iso_gain") ? 1.0 / std::sqrt(times) : 1.0;
+  return times > 2.0 && measures_run(settings) && has_tuned_step(settings) ? 1.0 / std::sqrt(times) : 1.0;
+}
+
+RunTraits SteadyTraits::next(RunTraits run, TimePoint now) {
+  constexpr Seconds kRestartS = 600.0;
+  if (run.learners >= complete_.learners)
+    short_since_.reset();
+  else if (!short_since_)
+    short_since_ = now;
+  if (!short_since_ || now >= *short_since_ + kRestartS) {
+    short_since_.reset();
+    return complete_ = run;
+  }
+  run.learners = complete_.learners;
+  run.orthogonal = complete_.orthogonal;
+  return run;
 }
 
 Fit Fit::of(const Settings& settings) {
@@ -51,17 +72,17 @@ Fit Fit::next(const Settings& settings, const RunTraits& run) const {
   fit.narrow_up = is_fitted(settings, "wire_dtype") && run.up_steps * (narrow_up ? kFitMargin : 1.0) > too_slow;
   fit.narrow_down = is_fitted(settings, "downlink_dtype") && run.down_steps * (narrow_down ? kFitMargin : 1.0) > too_slow;
 
-  const bool many = run.learners > kFewLearners;
+  fit.many = static_cast<double>(run.learners) * (many ? kFitMargin : 1.0) > kFewLearners;
   const std::uint32_t half = settings.sync_every / 2;
   const bool room = std::max({run.up_steps, run.down_steps, run.merge_steps}) * (sync_every == half ? 1.0 : kFitMargin) <= half;
-  if (is_fitted(settings, "sync_every") && (many || run.orthogonal) && room) fit.sync_every = half;
+  if (is_fitted(settings, "sync_every") && (fit.many || run.orthogonal) && room) fit.sync_every = half;
 
   fit.interval = fit.sync_every;
   if (fit.sync_every == sync_every && run.interval > kFitMargin * sync_every) {
     fit.interval = std::max(run.interval / interval, interval / run.interval) > kFitMargin ? run.interval : interval;
   }
   if (is_fitted(settings, "outer_momentum")) {
-    const double most = many ? kMostMomentum : run.orthogonal ? kOrthogonalMomentum : settings.outer_momentum;
+    const double most = fit.many ? kMostMomentum : run.orthogonal ? kOrthogonalMomentum : settings.outer_momentum;
     fit.outer_momentum = to_hundredths(std::max(kLeastMomentum, std::min(kMemorySteps / (kMemorySteps + fit.interval), most)));
   }
   // Nesterov moves by lr * (1 + momentum) times a new update at once. That length decides whether it overshoots, so it is kept.

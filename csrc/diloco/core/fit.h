@@ -4,9 +4,11 @@
 #include <cstddef>
 #include <cstdint>
 #include <map>
+#include <optional>
 #include <string>
 
 #include "diloco/base/settings.h"
+#include "diloco/base/types.h"
 
 namespace diloco {
 
@@ -19,6 +21,16 @@ struct RunTraits {
   double interval = 0.0;  // between two rounds of a fragment
 };
 
+// Learners that have gone count for ten more minutes, with their optimizers, because they may only be restarting. Their links do not.
+class SteadyTraits {
+ public:
+  RunTraits next(RunTraits run, TimePoint now);
+
+ private:
+  RunTraits complete_;  // as last measured with nobody missing
+  std::optional<TimePoint> short_since_;
+};
+
 // The values in force.
 struct Fit {
   static Fit of(const Settings& settings);  // with nothing fitted
@@ -28,12 +40,13 @@ struct Fit {
 
   std::uint32_t sync_every = 0;
   bool narrow_up = false, narrow_down = false;
+  bool many = false;      // the values are those for many learners
   double interval = 0.0;  // that the outer step is made for
   double outer_lr = 0.0, outer_momentum = 0.0, iso_gain = 0.0;
 };
 
 // The factor on a round whose members have all made at least so many steps, as after an outage. Their updates have grown with the root of
-// that number, and the gains that suit a usual round would overshoot.
+// that number, and the gains that suit a usual round would overshoot. That holds for gains that the user has set, too.
 double long_round_factor(const Settings& settings, const RunTraits& run, std::uint64_t steps);
 
 // Whether this setting is open to fitting: the user has not set it, and the rule is made for the other settings.

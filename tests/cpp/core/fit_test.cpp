@@ -32,6 +32,35 @@ TEST(FitRule, TheMomentumFollowsTheIntervalAndTheFirstStepKeepsItsLength) {
   }
 }
 
+TEST(FitRule, ALongRoundIsDampedWhicheverGainsAreSet) {
+  for (const char* name : {"outer_lr", "iso_gain", "outer_momentum"}) {
+    EXPECT_EQ(long_round_factor(pretrain_with({{name, "0.5"}}), {}, 288), 0.5) << name;
+  }
+  EXPECT_EQ(long_round_factor(pretrain_with({{"fit", "false"}}), {}, 288), 1.0);
+}
+
+TEST(FitRule, TheValuesForManyLearnersStayUntilSixAreLeft) {
+  const Settings settings = pretrain_with();
+  Fit fit = Fit::of(settings);
+  for (const auto& [learners, every] : {std::pair{8U, 16U}, {9U, 8U}, {8U, 8U}, {7U, 8U}, {6U, 16U}, {8U, 16U}}) {
+    fit = fit.next(settings, {.learners = learners});
+    EXPECT_EQ(fit.sync_every, every) << learners;
+    EXPECT_EQ(fit.outer_momentum, every == 8 ? 0.75 : 0.6) << learners;
+  }
+}
+
+TEST(FitRule, ALearnerThatHasGoneCountsForTenMinutes) {
+  const RunTraits both{.learners = 2, .orthogonal = true, .up_steps = 40.0}, one{.learners = 1, .up_steps = 1.0};
+  SteadyTraits steady;
+  for (const TimePoint start : {0.0, 2000.0}) {
+    steady.next(both, start);
+    steady.next(one, start + 1000);
+    const RunTraits run = steady.next(one, start + 1599);
+    EXPECT_TRUE(run.learners == 2 && run.orthogonal && run.up_steps == 1.0);
+  }
+  EXPECT_EQ(steady.next(one, 3600).learners, 1U);
+}
+
 TEST(FitRule, OtherAlgorithmsAreLeftAlone) {
   const auto fitted = [](const Settings& settings) { return Fit::of(settings).to_map(settings).size(); };
   EXPECT_EQ(fitted(pretrain_with()), 6U);

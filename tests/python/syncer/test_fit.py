@@ -69,11 +69,13 @@ def test_the_interval_and_the_momentum_follow_learners_that_go_and_come():
     of_many = PRESET | {"sync_every": "8", "outer_momentum": "0.75", "outer_lr": "0.64"}
     cluster = run(70, [0] * 9)
     assert in_use(cluster) == of_many and round(interval(cluster)) == 8
-    cluster.kill_learner(8)
-    cluster.run_until(170)
+    for learner in range(3):
+        cluster.kill_learner(learner)
+    cluster.run_until(170 + 600)  # For ten minutes they may only be restarting.
     assert in_use(cluster) == PRESET and round(interval(cluster)) == 16
-    cluster.start_learner(8)
-    cluster.run_until(240)
+    for learner in range(3):
+        cluster.start_learner(learner)
+    cluster.run_until(240 + 600)
     assert in_use(cluster) == of_many
 
 
@@ -116,7 +118,7 @@ def test_an_interval_that_the_user_sets_gets_its_outer_step():
     assert in_use(run(50, [0] * 9, sync_every=16)) == PRESET
 
 
-@pytest.mark.parametrize(("settings", "share"), [({}, 0.5), ({"outer_lr": 0.7}, 1)], ids=str)
+@pytest.mark.parametrize(("settings", "share"), [({}, 0.5), ({"outer_lr": 0.5}, 0.5), ({"fit": False}, 1)], ids=str)
 def test_the_round_after_a_long_outage_takes_a_shorter_step(settings, share):
     cluster = run(40, **settings)
     cluster.kill_syncer()
@@ -211,3 +213,13 @@ def test_rounds_wait_for_a_second_site_with_half_of_the_learners(model_steps, co
 @pytest.mark.parametrize(("model_steps", "given"), [([1, 800], {}), ([1, 96], {"sync_every": 16}), ([1, 1, 96], {})])
 def test_but_not_for_a_hopeless_link_or_a_minority_nor_beyond_a_given_interval(model_steps, given):
     assert round(interval(run(2500, model_steps, **given))) == 16
+
+
+def test_restarting_learners_changes_no_choice():
+    cluster = run(40, model_steps=[0] * 9)
+    chosen = events(cluster, "fit")
+    for act in (cluster.kill_learner, cluster.start_learner):
+        for learner in range(4):
+            act(learner)
+        cluster.run_until(cluster.now + 40)
+    assert events(cluster, "fit") == chosen and in_use(cluster)["sync_every"] == "8"

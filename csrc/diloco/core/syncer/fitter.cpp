@@ -15,7 +15,7 @@ void Fitter::before_round(FragmentId p) {
   if (!settings().fit) return;
   if (rounds_left_ == 0) {
     rounds_left_ = fragments_.owned();
-    run_ = measure();
+    run_ = steady_.next(measure(), now());
   }
   --rounds_left_;
   choose();

@@ -25,6 +25,7 @@ class Fitter : Component {
 
   Pacer& pacer_;
   const SyncRate& rate_;
+  SteadyTraits steady_;
   RunTraits run_;
   Fit fit_ = Fit::of(settings());
   std::map<std::string, std::string> recorded_;
