@@ -12,6 +12,7 @@
 #include "diloco/client/status_query.h"
 #include "diloco/core/fit.h"
 #include "diloco/storage/file_lock.h"
+#include "diloco/syncer/descriptors.h"
 #include "diloco/syncer/link_target.h"
 #include "diloco/transport/transport.h"
 #include "diloco/watch/run_state.h"
@@ -57,6 +58,10 @@ const char* lock(int fd, bool exclusive) {
   return outcome == LockOutcome::kLocked ? "locked" : outcome == LockOutcome::kHeld ? "held" : "unsupported";
 }
 
+std::uint64_t open_files_for(std::uint64_t learners, std::uint64_t lanes) {
+  return connections_for(learners, learners, lanes) + kOtherDescriptors;
+}
+
 void bind_codes(py::module_& m) {
   const auto kind = [](const CodeInfo& info) {
     return info.kind == CodeKind::kQuality ? "quality" : info.kind == CodeKind::kRoutine ? "routine" : "other";
@@ -81,6 +86,7 @@ void bind_light(py::module_& m) {
   m.def("parse_endpoints", &parse_endpoints, py::arg("list"));
   m.def("write_key_files", &write_key_files, py::arg("folder"), py::arg("name"));
   m.def("try_lock", &lock, py::arg("fd"), py::arg("exclusive") = true, GilFree());
+  m.def("open_files_for", &open_files_for, py::arg("learners"), py::arg("lanes"));
   m.def("link_target", &link_target, py::arg("path"));
   m.def("query_status", &status, py::arg("endpoint"), py::arg("timeout_s"), py::arg("keys"), GilFree());
   m.def("give_order", &order, py::arg("endpoint"), py::arg("order"), py::arg("settings"), py::arg("learner"), py::arg("within_s"),

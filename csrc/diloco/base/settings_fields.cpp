@@ -273,7 +273,7 @@ std::vector<Field> make_fields() {
              "learners. merge: a version is stored before any learner has it, and rounds wait for the disk."),
       number("keep_versions", &S::keep_versions, "versions", between(1, 1000),
              "With --state-dir: versions kept of each fragment. An older one is used if the newest is damaged."),
-      number("max_learners", &S::max_learners, "learners", between(1, 65536), "Learners beyond this number are refused.")
+      number("max_learners", &S::max_learners, "learners", between(1, 65536), "More learners are refused. An island counts as one.")
           .needs_syncer(kEverybody),
       number("max_bad_payloads", &S::max_bad_payloads, "", at_least(1),
              "Number of invalid contributions (NaN, infinity, too large) after which a learner is ejected."),

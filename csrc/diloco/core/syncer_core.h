@@ -144,6 +144,7 @@ class SyncerCore {
   std::map<std::string, std::string> ordered_settings() const;  // those that orders have changed, as they are now
   std::uint64_t payload_bytes_held() const;
   const RunEnding& ending() const;
+  std::vector<std::size_t> parts_of_learners() const;  // of those that are connected
 
  private:
   struct Impl;

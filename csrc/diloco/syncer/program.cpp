@@ -22,6 +22,7 @@
 #include "diloco/base/log_line.h"
 #include "diloco/base/typed_text.h"
 #include "diloco/base/version.h"
+#include "diloco/syncer/descriptors.h"
 #include "diloco/syncer/report.h"
 #include "diloco/syncer/syncer.h"
 #include "diloco/watch/dashboard.h"
@@ -251,6 +252,7 @@ std::function<void(LogLevel, const std::string&)> logger(const std::string& leve
 
 void serve(Arguments arguments) {
   const SignalGuard signals;
+  raise_open_files_limit();
   if (arguments.die_with_parent) {
     const pid_t parent = ::getppid();
     ::prctl(PR_SET_PDEATHSIG, SIGTERM);

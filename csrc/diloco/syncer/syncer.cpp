@@ -13,6 +13,7 @@
 #include <future>
 #include <limits>
 #include <mutex>
+#include <numeric>
 #include <random>
 #include <thread>
 #include <tuple>
@@ -127,16 +128,21 @@ struct Syncer::Impl {
   }
 
   // Connections that took every descriptor would leave none to store versions with, and libzmq would spin on the next one.
-  std::uint32_t most_connections() {
+  // How many parts a learner has is known only once it is here. It may then also need a connection to a donor.
+  std::uint32_t most_connections(const std::vector<std::size_t>& parts_of_learners = {}) {
     const Settings& settings = options.settings;
-    const std::uint32_t wanted = (1 + settings.lanes) * settings.max_learners + 64;  // and a few that only look
+    const std::uint64_t here = parts_of_learners.size(), parts = std::reduce(parts_of_learners.begin(), parts_of_learners.end());
+    const std::uint64_t wanted = connections_for(settings.max_learners, settings.max_learners - here + parts, settings.lanes);
+    const std::uint64_t needed = here == 0 ? wanted : connections_for(here, parts, settings.lanes);
     const std::uint64_t limit = open_files_limit(), room = room_for_connections(limit);
-    if (wanted <= room) return wanted;
-    log(LogLevel::kWarning, "few-open-files",
-        fmt::format("the limit of {} open files is too low for max_learners = {}: connections beyond {} are "
-                    "rejected; raise it with `ulimit -n {}`, or lower max_learners",
-                    limit, settings.max_learners, room, wanted + kOtherDescriptors));
-    return static_cast<std::uint32_t>(room);
+    if (needed > room && wanted > warned_of_connections) {
+      warned_of_connections = wanted;
+      log(LogLevel::kWarning, "few-open-files",
+          fmt::format("the limit of {} open files is too low for {}: connections beyond {} are rejected; raise it with `ulimit -n {}`{}",
+                      limit, here == 0 ? fmt::format("max_learners = {}", settings.max_learners) : count_text(parts, "rank"), room,
+                      wanted + kOtherDescriptors, here == 0 ? ", or lower max_learners" : ""));
+    }
+    return static_cast<std::uint32_t>(std::min({wanted + here, room, std::uint64_t{UINT32_MAX}}));
   }
 
   void open_state(SyncerCoreOptions& core_options) {
@@ -301,6 +307,7 @@ struct Syncer::Impl {
     if (action.frame.header.type == MessageType::kStatusReply) {
       action.frame.body = sites.added_to(status_of(std::move(action.frame.body)), core->ending(), clock.now());
     }
+    if (action.frame.header.type == MessageType::kWelcome) transport->set_max_peers(most_connections(core->parts_of_learners()));
     // If the peer is gone, the transport's own event tells, and why.
     static_cast<void>(transport->send(action.peer, std::move(action.frame)));
   }
@@ -459,6 +466,7 @@ struct Syncer::Impl {
   std::deque<SyncerEvent> queue;                                      // I/O thread: what handle() has yet to feed
   bool start_recorded = false, stopped = false;                       // I/O thread
   TimePoint force_stop_at = std::numeric_limits<double>::infinity();  // I/O thread
+  std::uint64_t warned_of_connections = 0;                            // I/O thread
   std::atomic<std::uint64_t> bugs{0};
 
   std::mutex mutex;  // guards the next three

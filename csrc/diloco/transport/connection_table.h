@@ -20,6 +20,7 @@ class ConnectionTable {
   using Peers = std::unordered_map<std::string, Peer>;  // by routing id
 
   explicit ConnectionTable(const TransportLimits& limits) : limits_(limits) {}
+  void set_max_peers(std::uint32_t most) { limits_.max_peers = most; }
 
   // What the monitor reports. on_disconnected() returns the address of a connection that was known.
   void on_accepted(int fd);
@@ -56,7 +57,7 @@ class ConnectionTable {
   void disown(const std::string& routing_id, Peer& peer, Connection& connection);
   void shut(int fd);
 
-  const TransportLimits limits_;
+  TransportLimits limits_;
   std::unordered_map<int, Connection> connections_;      // by descriptor
   std::set<int> silent_;                                 // descriptors that have not sent a frame
   std::map<int, Ended> just_ended_;                      // descriptors whose connection ended, until its last frame has been read

@@ -95,6 +95,8 @@ class ServerTransport {
   virtual void cut(PeerId peer, const std::string& why) = 0;
   // Whether the peer's connection comes from a loopback address. False for one that is gone, or cannot be told.
   virtual bool is_local(PeerId peer) const = 0;
+  // Replaces limits.max_peers for the connections to come.
+  virtual void set_max_peers(std::uint32_t most) = 0;
   virtual void wake() = 0;
   virtual void close() = 0;  // idempotent; lingers up to limits.linger_s
   virtual TransportCounters counters() const = 0;

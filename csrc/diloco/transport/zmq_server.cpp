@@ -43,6 +43,7 @@ class Server {
   bool send(PeerId peer, OutFrame frame);
   void cut(PeerId peer) { table_.cut(peer); }
   bool is_local(PeerId peer) const { return table_.is_local(peer); }
+  void set_max_peers(std::uint32_t most) { table_.set_max_peers(most); }
   void wake() { waker_.wake(); }
   void close();
   TransportCounters counters() const {
@@ -245,6 +246,7 @@ class ZmqServer : public ServerTransport {
   bool send(PeerId peer, OutFrame frame) override { return server_->send(peer, std::move(frame)); }
   void cut(PeerId peer, const std::string&) override { server_->cut(peer); }
   bool is_local(PeerId peer) const override { return server_->is_local(peer); }
+  void set_max_peers(std::uint32_t most) override { server_->set_max_peers(most); }
   void wake() override { server_->wake(); }
   void close() override {
     if (!server_.in_child()) server_->close();

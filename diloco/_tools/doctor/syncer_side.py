@@ -27,7 +27,6 @@ from diloco._tools.report import cores, total_memory
 from diloco._tools.units import size
 from diloco.parameters import Spec
 
-_OTHER_DESCRIPTORS = 64  # event log, pipes, libzmq's own, libraries
 _QUESTION_S = 1.0  # to whoever has the port: a syncer of this machine answers in milliseconds
 
 
@@ -217,13 +216,13 @@ class _Syncer:
 
     def check_descriptors(self) -> None:
         learners, limit = int(self.settings["max_learners"]), self.asked.open_files_limit()
-        each = 1 + int(self.settings["lanes"])
-        needed = each * learners + 64 + _OTHER_DESCRIPTORS
+        others, needed = (light.open_files_for(count, int(self.settings["lanes"])) for count in (0, learners))
+        each = (needed - others) // learners
         if limit < needed:
             raise Wrong(
                 f"expected room for {needed} open descriptors (max_learners = {learners}: {each} connections each, "
                 f"and others), got a limit of {limit}; raise it, or lower max_learners to "
-                f"{max(1, (limit - 64 - _OTHER_DESCRIPTORS) // each)}",
+                f"{max(1, (limit - others) // each)}",
                 next=f"ulimit -n {needed}",
                 needed=needed,
                 limit=limit,

@@ -33,6 +33,11 @@ class Server : public ServerTransport {
     return endpoint.canonical();
   }
 
+  void set_max_peers(std::uint32_t most) override {
+    const std::lock_guard lock(network_->mutex);
+    state_.limits.max_peers = most;
+  }
+
   void poll(Seconds timeout, std::vector<TransportEvent>* events) override {
     std::unique_lock lock(network_->mutex);
     const TimePoint until = monotonic_now() + timeout;

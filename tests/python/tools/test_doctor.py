@@ -342,17 +342,17 @@ def test_a_port_that_is_taken() -> None:
 def test_too_few_descriptors() -> None:
     report = check_syncer(SyncerSide(bind="127.0.0.1:0", open_files_limit=lambda: 256))
     said = wrong(report, "descriptors")
-    assert "expected room for 640 open descriptors (max_learners = 256" in said
-    assert "lower max_learners to 64" in said
-    assert report.next == "ulimit -n 640"
-    asked = SyncerSide(bind="127.0.0.1:0", open_files_limit=lambda: 256, settings={"max_learners": "64"})
+    assert "expected room for 896 open descriptors (max_learners = 256" in said
+    assert "lower max_learners to 42" in said
+    assert report.next == "ulimit -n 896"
+    asked = SyncerSide(bind="127.0.0.1:0", open_files_limit=lambda: 256, settings={"max_learners": "42"})
     assert check_syncer(asked).ready
 
 
 def test_every_lane_takes_a_descriptor() -> None:
     report = check_syncer(SyncerSide(bind="127.0.0.1:0", open_files_limit=lambda: 1024, settings={"lanes": "4"}))
-    assert "lower max_learners to 179" in wrong(report, "descriptors")
-    assert report.next == "ulimit -n 1408"
+    assert "lower max_learners to 149" in wrong(report, "descriptors")
+    assert report.next == "ulimit -n 1664"
 
 
 def test_a_shell_reads_the_next_command_as_it_is_meant() -> None:

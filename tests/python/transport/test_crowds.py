@@ -9,9 +9,10 @@ import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 
+import pytest
 from light import FIRST, end_light, events_of, layout_at, start_light, wait_all_merged
-from raw_learner import RawLearner
-from zmtp import RawPeer
+from raw_learner import RawLearner, hello_body
+from zmtp import RawPeer, pack
 
 from diloco.testing import syncer_program
 
@@ -122,6 +123,30 @@ def test_a_syncer_with_few_descriptors_turns_connections_away_and_stores_on(run,
     syncer.wait_merges(FIRST, 8)
     assert syncer.status()["storage"]["error"] == ""
     assert not events_of(syncer, "leave")
+
+
+@pytest.mark.parametrize(("learners", "ranks"), [(8, 64), (100, 1)])
+def test_max_learners_have_room_for_their_ranks_leases_and_donors(learners, ranks, syncer, cleanup):
+    running = syncer(program=["prlimit", "--nofile=256:", syncer_program()], max_learners=learners, **PATIENT)
+    layout = [{"name": "w", "shape": [ranks], "dtype": 0, "aliases": []}]
+    island = {"ranks": ranks, "parts": ranks, "part": [[[0], [1]]]} if ranks > 1 else {}
+
+    def connect(*message, **fields):
+        peer = cleanup.enter_context(RawPeer(running.endpoint))
+        peer.send(*message, **fields)
+        return peer
+
+    for life in range(1, learners + 1):
+        welcome = connect("hello", pack(hello_body(layout, f"l{life}", **island)), incarnation=life).expect("welcome")
+        session = {"session": welcome.header["session"], "transfer": welcome.body()["lane_token"], "parts": ranks}
+        for rank in range(ranks):
+            connect("lane", pack({"part": [[[rank], [1]]]}) if rank else b"", part=rank, **session)
+        for _ in ("for leases", "for a donor"):
+            connect("status").expect("status_reply")
+    while sum(row["parts_connected"] for row in running.status()["learners"]) < learners * ranks:
+        assert not events_of(running, "leave")
+    late = connect("hello", pack(hello_body(layout, "late")), incarnation=learners + 1)
+    assert late.expect("reject").body()["code"] == "full"
 
 
 def test_reconnecting_leaks_no_descriptor(run, process, tap, sized):

@@ -190,12 +190,10 @@ TimePoint Admission::probes_end_at() const {
 }
 
 void Admission::admit(PeerId peer, const Header& header, const Hello& hello) {
-  std::size_t ranks = hello.parts;  // those of an island with a connection count as one learner each
-  for (const auto& [id, session] : sessions_.all()) ranks += session.control != 0 ? session.lanes.size() : 0;
-  if (ranks > settings().max_learners) {
+  if (sessions_.live_count() >= settings().max_learners) {
     return reject(peer, "full",
-                  fmt::format("max_learners = {} learners are here already{}", settings().max_learners,
-                              ranks > sessions_.live_count() + 1 ? " (each part of an island counts as one)" : ""));
+                  fmt::format("max_learners = {} learners are here already; let one leave, or start the syncer with a larger max_learners",
+                              settings().max_learners));
   }
   if (!ledger_.has_room_for(header.incarnation) && !ledger_.make_room(rounds_.incarnations_in_use())) {
     return reject(peer, "full",

@@ -18,7 +18,7 @@ namespace diloco::syncer_core {
 namespace {
 
 constexpr std::string_view kLeasePrefix = "lease ";
-constexpr std::size_t kMostDatasets = 16, kMostHolders = 4096, kMostReadSpans = 8192, kMostHeldSpans = 256, kLongestLeaseText = 128;
+constexpr std::size_t kMostDatasets = 16, kMostReadSpans = 8192, kMostHeldSpans = 256, kLongestLeaseText = 128;
 constexpr std::uint64_t kLastPosition = std::uint64_t{1} << 60, kLargestLease = std::uint64_t{1} << 32;
 constexpr Seconds kHoldersAwaitedS = 30.0;
 
@@ -65,7 +65,10 @@ void Leases::on_request(const FrameEvent& frame) {
   emit(SendTo{frame.peer, no_parcel(frame.header, "only a learner that is connected may lease data, with its own key")});
 }
 
-std::optional<Leases::Request> Leases::parse(const FrameEvent& frame) {
+// Learners that are away keep their leases for a while, so a small run has more holders than learners.
+std::size_t Leases::most_holders() const { return std::max<std::size_t>(4096, settings().max_learners); }
+
+std::optional<Leases::Request> Leases::parse(const FrameEvent& frame) const {
   auto body = nlohmann::json::parse(lease_text(frame).substr(kLeasePrefix.size()), nullptr, false);
   if (!body.is_object() || !body["tokens"].is_number()) return std::nullopt;
   Request request;
@@ -74,7 +77,7 @@ std::optional<Leases::Request> Leases::parse(const FrameEvent& frame) {
       read_lease_field(body["name"], kLongestLeaseText, request.name) &&
       read_lease_field(body["order"], kLongestLeaseText, request.order) &&
       read_lease_field(body["samples"], kLastPosition, request.samples) && read_lease_field(body["want"], kLargestLease, request.want) &&
-      read_lease_field(body["connected"], kMostHolders, request.connected) &&
+      read_lease_field(body["connected"], most_holders(), request.connected) &&
       read_lease_field(body["read"], kMostReadSpans, request.read) && read_lease_field(body["held"], kMostHeldSpans, request.held);
   if (!valid || request.samples == 0 || request.tokens < 0) return std::nullopt;
   return request;
@@ -99,11 +102,11 @@ nlohmann::json Leases::answer(const Request& request, const Account& account) {
     dataset = open(request);
   }
   if (!dataset.holders.contains(account.learner)) {
-    if (dataset.holders.size() == kMostHolders) {
+    if (dataset.holders.size() == most_holders()) {
       std::erase_if(dataset.holders, [&](const auto& one) { return !sessions_.of_incarnation(one.second.incarnation); });
     }
-    if (dataset.holders.size() == kMostHolders) {
-      return lease_refusal(fmt::format("expected at most {} learners with leases, got one more; use fixed shares", kMostHolders));
+    if (dataset.holders.size() == most_holders()) {
+      return lease_refusal(fmt::format("expected at most {} learners with leases, got one more; use fixed shares", most_holders()));
     }
     dataset.awaited = std::max(dataset.awaited, request.connected);
     ++dataset.arrived;

@@ -44,7 +44,8 @@ class Leases : Component {
     SampleSpans taken() const;
   };
 
-  static std::optional<Request> parse(const FrameEvent& frame);
+  std::size_t most_holders() const;
+  std::optional<Request> parse(const FrameEvent& frame) const;
   nlohmann::json answer(const Request& request, const Account& account);
   Dataset open(const Request& request) const;
   void release_absent(Dataset& dataset) const;
