@@ -6,6 +6,7 @@
 #include <nlohmann/json.hpp>
 
 #include "diloco/base/errors.h"
+#include "diloco/core/retired_rows.h"
 #include "diloco/storage/state_directory.h"
 
 namespace diloco {
@@ -23,6 +24,12 @@ TrainedTable trained_at_cut(const Buffer& rows, const nlohmann::json& learners, 
     }
   }
   return trained;
+}
+
+// Each shard retires incarnations by itself. Those that the first one has retired would count twice if another's fragment named them.
+void drop_retired(const TrainedTable& trained, std::vector<Begin>& begins) {
+  if (std::ranges::none_of(trained, is_retired_row, &TrainedTable::value_type::first)) return;
+  for (Begin& begin : begins) std::erase_if(begin.merged, [&](const auto& row) { return !trained.contains(row.first); });
 }
 
 }  // namespace
@@ -48,6 +55,7 @@ void collect_weights(const std::vector<ParcelLine*>& shards, const std::string& 
   }
   TrainedTable trained;
   if (cut.contains("trained")) trained = trained_at_cut(*shards.front()->read("trained", while_waiting), cut.at("learners"), begins);
+  drop_retired(trained, begins);
 
   // A shard discards a snapshot that nobody asks for, and the fragments of the others may take longer than it waits.
   constexpr Seconds kRemindS = 15.0;

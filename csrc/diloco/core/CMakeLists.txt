@@ -25,6 +25,7 @@ diloco_layer(core
     part_core.cpp
     part_link.cpp
     reassembly.cpp
+    retired_rows.cpp
     saved_run.cpp
     syncer_core.cpp
     syncer/admission.cpp

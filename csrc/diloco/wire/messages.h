@@ -146,7 +146,7 @@ struct Pull {
   bool narrow = false;  // copies of the fragment are to be narrow from now on; one that is staged already will do
 };
 
-// Incarnations one run may have over its life: rows of a merged table, and what the syncer remembers. A row has at most
+// Incarnations of one run that are not retired: rows of a merged table, and what the syncer remembers. A row has at most
 // 19 bytes, so the largest table fits a BEGIN.
 constexpr std::size_t kMaxIncarnations = 1 << 16;
 

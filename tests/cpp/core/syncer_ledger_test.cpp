@@ -24,8 +24,21 @@ class SyncerLedger : public testing::Test {
     hello.tokens = tokens;
     return ledger.account_for(incarnation, hello);
   }
+  // After another hour, so many learners have each had one more incarnation, whose ten tokens are merged.
+  void restart(int learners, bool new_ids = false) {
+    context.set_time(context.now() + 3600);
+    for (int i = 0; i < learners; ++i) {
+      ASSERT_TRUE(ledger.has_room_for(++lives));
+      Account& account = join(lives, std::to_string(new_ids ? lives : i), 10);
+      account.merged_to = {10, 10};
+      account.merged_tokens = 20;
+    }
+    ledger.settle_superseded({});
+    ledger.retire_oldest({});
+  }
   std::uint64_t run_tokens() { return context.progress().tokens; }
 
+  Incarnation lives = 0;
   Context context{two_fragments()};
   FragmentTable fragments{context};
   Ledger ledger{context, fragments};
@@ -46,8 +59,8 @@ TEST_F(SyncerLedger, AfterARestartTheHighestOfStoreWeightsAndLearnerCounts) {
   do {
     for (const bool learner_first : {false, true}) {
       ledger.clear();
-      ledger.take_up({{1, {"a", tokens[0]}}});
-      ledger.take_up({{1, {"a", 50}}});  // of a fragment that was stored earlier
+      const TrainedTable newer{{1, {"a", tokens[0]}}}, older{{1, {"a", 50}}};
+      ledger.take_up({&newer, &older});
       if (learner_first) join(1, "a", tokens[3]);
       ledger.settle(1, 0, tokens[1]);
       ledger.settle(1, 1, tokens[2]);
@@ -101,12 +114,58 @@ TEST_F(SyncerLedger, MakingRoomForgetsOnlyIncarnationsThatDecideNothing) {
   EXPECT_EQ(ledger.incarnations(), 4u);
 }
 
-TEST_F(SyncerLedger, IncarnationsInTheWeightsAreNeverForgotten) {
+TEST_F(SyncerLedger, MakingRoomKeepsTheIncarnationsInTheWeights) {
   for (Incarnation one = 1; one <= kMaxIncarnations; ++one) ledger.settle(one, 0, 1);
   EXPECT_FALSE(ledger.make_room({}));
   EXPECT_TRUE(ledger.has_room_for(kMaxIncarnations));
   EXPECT_FALSE(ledger.has_room_for(kMaxIncarnations + 1));
   EXPECT_EQ(ledger.incarnations_with({{1, 5}, {kMaxIncarnations + 1, 5}}), kMaxIncarnations + 1);
+}
+
+TEST_F(SyncerLedger, HourlyRestartsGoOnBeyondTheLimitOnIncarnations) {
+  const Incarnation cut_off = join(++lives, "cut off", 10).incarnation;
+  for (int hour = 0; hour < 1100; ++hour) ASSERT_NO_FATAL_FAILURE(restart(64));
+  const TrainedTable trained = ledger.trained();
+  EXPECT_EQ(ledger.merged_table(0).size(), 64U + 1024 + 1);
+  EXPECT_EQ(trained.size(), 1U + 64 + 1024 + 64);
+  EXPECT_EQ(join_trained({&trained}).tokens, 10 * lives);
+  EXPECT_EQ(ledger.retired().by_learner().at("7").sums.merged, 20U * (1100 - 17));
+  EXPECT_TRUE(ledger.life_of(cut_off) && ledger.life_of(lives - 1087));
+  EXPECT_TRUE(ledger.retired().bars(lives - 1088));
+}
+
+TEST_F(SyncerLedger, LearnersThatNeverRepeatAnIdAreRetiredToo) {
+  for (int hour = 0; hour < 10; ++hour) restart(1000, true);
+  const TrainedTable trained = ledger.trained();
+  EXPECT_EQ(ledger.merged_table(0).size(), 1000U + 4096 + 1);
+  EXPECT_EQ(ledger.retired().by_learner().size(), 4097U);
+  EXPECT_EQ(join_trained({&trained}).tokens, 10 * lives);
+}
+
+TEST_F(SyncerLedger, FragmentsFromBeforeAndAfterARetirementCountEachTokenOnce) {
+  std::vector<TrainedTable> trained;
+  std::vector<MergedTable> merged;
+  for (int hour = 0; hour < 20; ++hour) restart(64);
+  for (const FragmentId p : {0, 1}) {
+    restart(64);
+    trained.push_back(ledger.trained());
+    merged.push_back(ledger.merged_table(p));
+  }
+  for (const bool stored : {false, true}) {
+    for (const FragmentId first : {0, 1}) {
+      ledger.clear();
+      if (stored) ledger.take_up({&trained[first], &trained[1 - first]});
+      for (const FragmentId p : {first, 1 - first}) ledger.settle(p, merged[p]);
+      EXPECT_EQ(run_tokens(), 10 * lives) << stored << first;
+      std::uint64_t of_all = 0, of_one = 0;
+      for (const auto& [incarnation, row] : ledger.trained()) {
+        of_all += row.tokens;
+        of_one += row.learner == "7" ? row.tokens : 0;
+      }
+      EXPECT_EQ(of_all, 10 * lives);
+      EXPECT_EQ(of_one, stored ? 220U : 0U);
+    }
+  }
 }
 
 }  // namespace

@@ -35,6 +35,7 @@ struct Life {
   std::vector<Version> merged_in;  // per fragment: version its last contribution went into
   std::uint64_t tokens = 0, steps = 0;
   Clock clock = 0;
+  TimePoint last_contact = 0.0;
   std::uint32_t fragments = 0;                     // the plan's first ones, that its model has
   std::uint64_t merged_tokens = 0;                 // summed over fragments
   std::map<std::string, std::uint64_t> discarded;  // as reported
@@ -54,12 +55,11 @@ struct Account : Life {
   std::vector<std::uint64_t> merged_to;              // per fragment: nothing before it is merged again
   std::vector<std::optional<Contribution>> mailbox;  // per fragment: complete and screened
   std::vector<Clock> due;                            // per fragment, trigger = arrival: its clock at the next pull
-  TimePoint last_contact = 0.0;
-  std::optional<double> loss;    // as in its last heartbeat
-  bool orthogonal = false;       // likewise
-  std::vector<Version> adopted;  // last known
-  unsigned unheard = 0;          // sessions that ended for silence without a word after the WELCOME
-  bool finished = false;         // has said FINISH: no more steps come
+  std::optional<double> loss;                        // as in its last heartbeat
+  bool orthogonal = false;                           // likewise
+  std::vector<Version> adopted;                      // last known
+  unsigned unheard = 0;                              // sessions that ended for silence without a word after the WELCOME
+  bool finished = false;                             // has said FINISH: no more steps come
 
   // The mailbox has a copy that reaches to the last token that the learner has reported.
   bool has_delivered_all(FragmentId p) const { return mailbox[p] && mailbox[p]->begin.to >= tokens; }

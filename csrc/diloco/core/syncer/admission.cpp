@@ -82,6 +82,11 @@ void Admission::on_hello(const FrameEvent& frame) {
           fmt::format("incarnation {} belongs to learner '{}', not '{}'", hex(header.incarnation), life->learner, hello->learner_id));
     }
     if (life->tombstoned) return reject(peer, "superseded", life->tombstone);
+  } else if (ledger_.retired().bars(header.incarnation)) {
+    return reject(peer, "superseded",
+                  fmt::format("this process of learner '{}' was away for so many restarts of others that the run no longer knows which of "
+                              "its work is merged; start it again",
+                              hello->learner_id));
   }
   if (const auto left_s = verdicts_.keeps_out(hello->learner_id)) {
     return reject(peer, "ejected",
@@ -197,8 +202,8 @@ void Admission::admit(PeerId peer, const Header& header, const Hello& hello) {
   }
   if (!ledger_.has_room_for(header.incarnation) && !ledger_.make_room(rounds_.incarnations_in_use())) {
     return reject(peer, "full",
-                  fmt::format("this run has had {} incarnations of learners, at most {} are remembered; "
-                              "start a new run from a checkpoint",
+                  fmt::format("this run has {} incarnations of learners, at most {} are remembered; "
+                              "try again in ten minutes, when those that are gone have been retired",
                               ledger_.incarnations(), kMaxIncarnations));
   }
   bool first = !fragments_.layout();

@@ -24,12 +24,14 @@ constexpr std::size_t kFencedKept = 4096;
 void Bootstrap::take_up(const SavedRun& run) {
   fragments_.take_model(run.model);
   context().leave_epochs(run.epoch);
+  std::vector<const TrainedTable*> trained;
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
     fragments_[p].saved = run.fragments.at(p);
     if (!fragments_[p].saved) continue;
     rounds_.number_after(fragments_[p].saved->round);
-    ledger_.take_up(fragments_[p].saved->trained);
+    trained.push_back(&fragments_[p].saved->trained);
   }
+  ledger_.take_up(trained);
 }
 
 // A learner with more outer steps, of an epoch no earlier than this syncer's weights, comes from a syncer that this one does not
@@ -245,10 +247,8 @@ void Bootstrap::begin_with(FragmentId p, const InitResult& first) {
   slot.clock = std::max(slot.clock, begin.clock);
   context().progress().clock = std::max(context().progress().clock, slot.clock);
   slot.due = std::max(slot.due, begin.clock > 0 ? fragments_.next_due_clock(p, begin.clock) : Clock{0});
-  for (const auto& [incarnation, to] : begin.merged) {
-    // The bytes contain these intervals; nothing before `to` may be merged again, nothing after it has been.
-    ledger_.settle(incarnation, p, to);
-  }
+  // The bytes contain these intervals; nothing before their ends may be merged again, and nothing after them has been.
+  ledger_.settle(p, begin.merged);
   if (!stored && slot.saved) from_snapshot_.clear();  // a learner has brought newer weights
   const bool recovered = !base.none();
   const Version kept = slot.saved ? slot.saved->state->version : Version{};

@@ -54,7 +54,7 @@ void Ledger::count_tokens(Life& life, std::uint64_t tokens) {
 }
 
 // Weights taken over contain this incarnation's work up to `to`. So the run's count of tokens outlives the syncer.
-void Ledger::settle(Incarnation incarnation, FragmentId p, std::uint64_t to) {
+void Ledger::settle(Incarnation incarnation, FragmentId p, std::uint64_t to, bool may_be_retired) {
   if (const auto it = accounts_.find(incarnation); it != accounts_.end()) {
     it->second.in_table = true;
     it->second.merged_to[p] = to;
@@ -66,27 +66,111 @@ void Ledger::settle(Incarnation incarnation, FragmentId p, std::uint64_t to) {
     it->second.in_table = true;
     count_tokens(it->second, to);
   } else {
-    context().progress().add(to - std::min(to, std::max(furthest(merged_to), stored_tokens(incarnation))));
+    const std::uint64_t more = to - std::min(to, counted_tokens(incarnation));
+    context().progress().add(more - (may_be_retired ? retired_.take_back(more) : 0));
   }
   merged_to.resize(fragments_.plan().size(), 0);
   merged_to[p] = to;
 }
 
-// At the start, before anything else is counted.
-void Ledger::take_up(const TrainedTable& stored) {
-  for (const auto& [incarnation, row] : stored) {
-    if (row.tokens <= stored_tokens(incarnation)) continue;
-    context().progress().add(row.tokens - stored_tokens(incarnation));
-    stored_[incarnation] = row;
+// The fragments' tables are of different ages, so one may name incarnations that another has in its kRetiredRow. Nothing tells which
+// those are, and in doubt tokens are left out rather than counted twice.
+void Ledger::settle(FragmentId p, const MergedTable& table) {
+  const auto row = std::ranges::find(table, kRetiredRow, &MergedTable::value_type::first);
+  const std::uint64_t retired = row == table.end() ? 0 : row->second;
+  for (const auto& [incarnation, to] : table) {
+    if (!is_retired_row(incarnation)) settle(incarnation, p, to, retired < retired_in_weights_);
   }
+  if (retired <= retired_in_weights_) return;
+  retired_in_weights_ = retired;
+  std::set<Incarnation> others = remembered();
+  for (const auto& [incarnation, to] : table) others.erase(incarnation);
+  RunProgress counted{retired_.tokens()};
+  for (const Incarnation other : others) counted.add(life_of(other) ? 0 : counted_tokens(other));
+  if (retired <= counted.tokens) return;
+  retired_.add("", retired - counted.tokens);
+  context().progress().add(retired - counted.tokens);
+}
+
+// At the start, before anything else is counted.
+void Ledger::take_up(const std::vector<const TrainedTable*>& stored) {
+  JoinedTrained joined = join_trained(stored);
+  stored_ = std::move(joined.lives);
+  for (const auto& [learner, tokens] : joined.retired) retired_.add(learner, tokens);
+  context().progress().add(joined.tokens);
 }
 
 TrainedTable Ledger::trained() const {
   TrainedTable table = stored_;
   for (const auto& [incarnation, life] : past_) table[incarnation] = {life.learner, life.tokens};
   for (const auto& [incarnation, account] : accounts_) table[incarnation] = {account.learner, account.tokens};
+  if (retired_.tokens() > 0) {  // Such a table is complete, so that any incarnation which it lacks is known to be retired.
+    for (const auto& [incarnation, merged_to] : settled_) table[incarnation].tokens = counted_tokens(incarnation);
+    Incarnation row = kRetiredRow;
+    for (const auto& [learner, total] : retired_.by_learner()) table[++row] = {learner, total.trained.tokens};
+  }
   std::erase_if(table, [](const auto& row) { return row.second.tokens == 0; });
   return table;
+}
+
+// First weights that are still to come would bring the retired incarnations back.
+bool Ledger::retiring_is_due() const { return now() >= retire_at_ && fragments_.layout() && fragments_.without_weights() == 0; }
+
+// An incarnation with a successor is almost surely dead. Any other may only be cut off, or not have found this syncer yet.
+void Ledger::retire_oldest(const std::set<Incarnation>& used) {
+  constexpr std::size_t kSucceededKept = 1024, kOthersKept = 4096;
+  constexpr Seconds kEveryS = 60.0, kComesBackS = 600.0;
+  retire_at_ = now() + kEveryS;
+  std::set<std::string> learners;
+  for (const auto& [incarnation, account] : accounts_) learners.insert(account.learner);
+  std::vector<std::pair<Seconds, Incarnation>> succeeded, others;
+  for (const Incarnation one : remembered()) {
+    if (used.contains(one)) continue;
+    const Life* life = life_of(one);
+    const Seconds away_s = life ? now() - life->last_contact : context().uptime();
+    if (!accounts_.contains(one) && learners.contains(learner_of(one))) {
+      succeeded.emplace_back(away_s, one);
+    } else if (away_s > kComesBackS) {
+      others.emplace_back(away_s, one);
+    }
+  }
+  for (const auto& [lives, kept] : {std::pair(&succeeded, kSucceededKept), std::pair(&others, kOthersKept)}) {
+    std::ranges::sort(*lives);
+    for (std::size_t i = kept; i < lives->size(); ++i) retire((*lives)[i].second);
+  }
+}
+
+void Ledger::retire(Incarnation incarnation) {
+  LifeSums sums;
+  if (const Life* life = life_of(incarnation)) sums.add(*life, fragments_.owned(life->fragments));
+  retired_.add(learner_of(incarnation), counted_tokens(incarnation), sums);
+  retired_.bar(incarnation);
+  accounts_.erase(incarnation);
+  settled_.erase(incarnation);
+  past_.erase(incarnation);
+  stored_.erase(incarnation);
+}
+
+std::set<Incarnation> Ledger::remembered() const {
+  std::set<Incarnation> all;
+  for (const auto& [incarnation, account] : accounts_) all.insert(incarnation);
+  for (const auto& [incarnation, merged_to] : settled_) all.insert(incarnation);
+  for (const auto& [incarnation, row] : stored_) all.insert(incarnation);
+  return all;
+}
+
+// It is "" if only a merged table has named the incarnation.
+std::string Ledger::learner_of(Incarnation incarnation) const {
+  if (const Life* life = life_of(incarnation)) return life->learner;
+  const auto row = stored_.find(incarnation);
+  return row == stored_.end() ? "" : row->second.learner;
+}
+
+// Its part of the run's count.
+std::uint64_t Ledger::counted_tokens(Incarnation incarnation) const {
+  if (const Life* life = life_of(incarnation)) return life->tokens;
+  const auto row = settled_.find(incarnation);
+  return std::max(stored_tokens(incarnation), row == settled_.end() ? 0 : furthest(row->second));
 }
 
 std::uint64_t Ledger::stored_tokens(Incarnation incarnation) const {
@@ -115,10 +199,11 @@ MergedTable Ledger::merged_table(FragmentId p) const {
   for (const auto& [incarnation, merged_to] : settled_) {
     if (merged_to[p] > 0) table.emplace_back(incarnation, merged_to[p]);
   }
+  if (retired_.tokens() > 0) table.emplace_back(kRetiredRow, retired_.tokens());
   return table;
 }
 
-std::size_t Ledger::incarnations() const { return accounts_.size() + settled_.size(); }
+std::size_t Ledger::incarnations() const { return accounts_.size() + settled_.size() + (retired_.tokens() > 0 ? 1 : 0); }
 
 // Incarnations to remember once this table, and those of the anchors being decoded, are taken over.
 std::size_t Ledger::incarnations_with(const MergedTable& table) const {
@@ -161,6 +246,8 @@ void Ledger::clear() {
   settled_.clear();
   past_.clear();
   stored_.clear();
+  retired_ = {};
+  retired_in_weights_ = 0;
   context().progress() = {};
 }
 

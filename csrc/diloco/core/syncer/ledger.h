@@ -1,7 +1,9 @@
 // The token ledger: for every incarnation of every learner, how many tokens it has trained on and how far they are merged.
 //
 // A learner that is killed and started again is a new incarnation. The earlier one may still come back, if it was only frozen, and is
-// then treated as if it had never been away. So nothing that decides about it is ever forgotten, and as little as possible is kept.
+// then treated as if it had never been away. Every version names the incarnations in it, so when they have become many, those that
+// have been gone for longest are retired: their tokens still count, and they may not come back.
+//
 // It reads the FragmentTable, and keeps the run's count of tokens in the Context.
 #pragma once
 
@@ -12,6 +14,7 @@
 #include <vector>
 
 #include "diloco/core/syncer/fragment_table.h"
+#include "diloco/core/syncer/retired_lives.h"
 
 namespace diloco::syncer_core {
 
@@ -23,6 +26,7 @@ class Ledger : InContext {
   auto accounts() { return std::ranges::subrange(accounts_.begin(), accounts_.end()); }
   Account& account(Incarnation incarnation) { return accounts_.at(incarnation); }
   const std::map<Incarnation, Life>& past() const { return past_; }
+  const RetiredLives& retired() const { return retired_; }
   bool is_superseded(Incarnation incarnation) const { return superseded_.contains(incarnation); }
   bool has_superseded() const { return !superseded_.empty(); }
   bool has_room_for(Incarnation incarnation) const {
@@ -31,9 +35,12 @@ class Ledger : InContext {
   const Life* life_of(Incarnation incarnation) const;
   Account& account_for(Incarnation incarnation, const Hello& hello);
   void count_tokens(Life& life, std::uint64_t tokens);
-  void settle(Incarnation incarnation, FragmentId p, std::uint64_t to);
+  void settle(Incarnation incarnation, FragmentId p, std::uint64_t to, bool may_be_retired = false);
+  void settle(FragmentId p, const MergedTable& table);
   void settle_superseded(const std::set<Incarnation>& used);
-  void take_up(const TrainedTable& stored);
+  bool retiring_is_due() const;
+  void retire_oldest(const std::set<Incarnation>& used);
+  void take_up(const std::vector<const TrainedTable*>& stored);
   TrainedTable trained() const;
   MergedTable merged_table(FragmentId p) const;
   std::size_t incarnations() const;
@@ -44,6 +51,10 @@ class Ledger : InContext {
 
  private:
   std::uint64_t stored_tokens(Incarnation incarnation) const;
+  std::uint64_t counted_tokens(Incarnation incarnation) const;
+  std::set<Incarnation> remembered() const;
+  std::string learner_of(Incarnation incarnation) const;
+  void retire(Incarnation incarnation);
   void fit(Account& account, Clock clock) const;
 
   const FragmentTable& fragments_;
@@ -53,6 +64,9 @@ class Ledger : InContext {
   std::map<Incarnation, std::vector<std::uint64_t>> settled_;
   std::map<Incarnation, Life> past_;  // of those of them that said HELLO here; a merged table names the others
   TrainedTable stored_;               // as the state directory had it; the run has counted these tokens
+  RetiredLives retired_;
+  std::uint64_t retired_in_weights_ = 0;  // the most tokens that a table which was taken over had in its kRetiredRow
+  TimePoint retire_at_ = 0.0;
 };
 
 }  // namespace diloco::syncer_core

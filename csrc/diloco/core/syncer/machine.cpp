@@ -51,6 +51,7 @@ std::vector<SyncerAction> Machine::handle(const SyncerEvent& event, TimePoint ti
   }
   sessions_.sweep();
   if (ledger_.has_superseded()) ledger_.settle_superseded(rounds_.incarnations_in_use());
+  if (ledger_.retiring_is_due()) ledger_.retire_oldest(rounds_.incarnations_in_use());
   return context().take_actions(relay_.held_colour());
 }
 

@@ -18,27 +18,6 @@ nlohmann::json versions_json(const std::vector<Version>& versions) {
   return out;
 }
 
-// Tokens times fragments, but for those from before a fragment's tensors were added to the model.
-std::uint64_t processed_by(const Life& life, std::uint64_t fragments) {
-  const auto absent = life.discarded.find(reason_name(DiscardReason::kAbsent));
-  const std::uint64_t all = life.tokens * fragments;
-  return all - (absent == life.discarded.end() ? 0 : std::min(all, absent->second));
-}
-
-// A ledger over lives.
-struct Sums {
-  std::uint64_t lives = 0, processed = 0, merged = 0;
-  std::map<std::string, std::uint64_t> discarded;
-  void add(const Life& life, std::uint64_t fragments) {
-    ++lives;
-    processed += processed_by(life, fragments);
-    merged += life.merged_tokens;
-    for (const auto& [reason, tokens] : life.discarded) {
-      if (reason != reason_name(DiscardReason::kAbsent)) discarded[reason] += tokens;
-    }
-  }
-};
-
 }  // namespace
 
 std::string Status::json_text() const {
@@ -61,6 +40,7 @@ std::string Status::json_text() const {
   out["run_tokens"] = context().progress().tokens;
   std::map<std::string, std::uint64_t> trained;
   for (const auto& [incarnation, row] : ledger_.trained()) trained[row.learner] += row.tokens;
+  trained.erase("");
   out["trained"] = trained;
   out["ended"] = budget_.ended();
   out["paused"] = context().paused();
@@ -132,8 +112,9 @@ void Status::add_learners(nlohmann::json& out) const {
   using nlohmann::json;
   std::map<Incarnation, const Session*> live;
   for (const Session& session : sessions_.live()) live[session.account->incarnation] = &session;
-  Sums all;
-  std::map<std::string, Sums> by_learner;
+  LifeSums all;
+  std::map<std::string, LifeSums> by_learner;
+  for (const auto& [learner, total] : ledger_.retired().by_learner()) all.add(by_learner[learner] = total.sums);
   const auto count = [&](const Life& life) {
     all.add(life, fragments_.owned(life.fragments));
     by_learner[life.learner].add(life, fragments_.owned(life.fragments));
@@ -151,7 +132,7 @@ void Status::add_learners(nlohmann::json& out) const {
     const auto it = live.find(incarnation);
     const Session* session = it == live.end() ? nullptr : it->second;
     const std::uint64_t tokens = processed_by(account, fragments_.owned(account.fragments));
-    const Sums& sums = by_learner.at(account.learner);
+    const LifeSums& sums = by_learner.at(account.learner);
     const LinkCost cost = session ? session->link.cost() : LinkCost{};
     const bool finite = !account.loss || std::isfinite(*account.loss);
     learners.push_back({{"id", account.learner},
