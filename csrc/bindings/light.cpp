@@ -1,8 +1,13 @@
-// diloco._C_light: what the command line needs without torch. That is settings, keys, status, orders and the syncer's program.
+// diloco._C_light: what the command line needs without torch. That is settings, keys, codes, status, orders, stored state and the syncer's
+// program.
 #include <pybind11/stl.h>
+#include <pybind11/stl/filesystem.h>
 
+#include <filesystem>
 #include <map>
+#include <sstream>
 #include <string>
+#include <tuple>
 #include <utility>
 #include <vector>
 
@@ -11,7 +16,9 @@
 #include "diloco/base/version.h"
 #include "diloco/client/status_query.h"
 #include "diloco/core/fit.h"
+#include "diloco/quorum/pacing.h"
 #include "diloco/storage/file_lock.h"
+#include "diloco/storage/shard_folders.h"
 #include "diloco/syncer/descriptors.h"
 #include "diloco/syncer/link_target.h"
 #include "diloco/transport/transport.h"
@@ -53,6 +60,42 @@ bool is_narrowed(std::uint32_t sync_every, double steps) {
   return Fit::of(settings).next(settings, {.down_steps = steps}).narrow_down;
 }
 
+// Which links rounds wait for. Each is given as the seconds that one sync takes up and down.
+std::vector<bool> links_keep_up(const std::vector<std::pair<double, double>>& links, double step_s, std::uint32_t sync_every,
+                                std::uint32_t min_quorum, bool fitted) {
+  Settings settings;
+  settings.sync_every = sync_every;
+  settings.min_quorum = min_quorum;
+  settings.fit = fitted;
+  std::vector<LearnerSpeed> learners;
+  learners.reserve(links.size());
+  for (const auto& [up_s, down_s] : links) learners.push_back({{up_s, down_s}, step_s});
+  const Pacing pacing(learners, {1, 1}, settings);
+  std::vector<bool> keep_up;
+  keep_up.reserve(links.size());
+  for (const LearnerSpeed& learner : learners) keep_up.push_back(pacing.keeps_up(learner.link));
+  return keep_up;
+}
+
+std::vector<std::string> public_keys_in(const std::string& text) {
+  std::vector<std::string> keys;
+  std::istringstream lines(text);
+  for (std::string line; std::getline(lines, line);) {
+    if (const std::string key = split_key_line(line).key; is_key(key)) keys.push_back(key);
+  }
+  return keys;
+}
+
+std::pair<std::string, std::string> key_pair_in(const std::string& text, const std::filesystem::path& path) {
+  const KeyPair pair = parse_key_pair(text, path);
+  return {pair.open, pair.secret};
+}
+
+auto stored(const std::filesystem::path& directory) {
+  const StoredState state = stored_state(directory);
+  return std::tuple(state.steps, state.tokens, state.ordered);
+}
+
 const char* lock(int fd, bool exclusive) {
   const LockOutcome outcome = try_lock(fd, exclusive);
   return outcome == LockOutcome::kLocked ? "locked" : outcome == LockOutcome::kHeld ? "held" : "unsupported";
@@ -85,6 +128,9 @@ void bind_light(py::module_& m) {
   bind_codes(m);
   m.def("parse_endpoints", &parse_endpoints, py::arg("list"));
   m.def("write_key_files", &write_key_files, py::arg("folder"), py::arg("name"));
+  m.def("public_keys_in", &public_keys_in, py::arg("text"));
+  m.def("key_pair_in", &key_pair_in, py::arg("text"), py::arg("path"));
+  m.def("stored_state", &stored, py::arg("directory"), GilFree());
   m.def("try_lock", &lock, py::arg("fd"), py::arg("exclusive") = true, GilFree());
   m.def("open_files_for", &open_files_for, py::arg("learners"), py::arg("lanes"));
   m.def("link_target", &link_target, py::arg("path"));
@@ -92,6 +138,8 @@ void bind_light(py::module_& m) {
   m.def("give_order", &order, py::arg("endpoint"), py::arg("order"), py::arg("settings"), py::arg("learner"), py::arg("within_s"),
         py::arg("id"), py::arg("timeout_s"), py::arg("keys"), GilFree());
   m.def("is_narrowed", &is_narrowed, py::arg("sync_every"), py::arg("steps"));
+  m.def("links_keep_up", &links_keep_up, py::arg("links"), py::arg("step_s"), py::arg("sync_every"), py::arg("min_quorum"),
+        py::arg("fitted"));
   m.def("joined_status", &watch::joined_status_text, py::arg("answers"));
   py::class_<watch::RunView>(m, "RunView").def(py::init<>()).def("update", &update_view, py::arg("answers"), py::arg("now"));
   m.def("pause_between_statuses", &watch::pause_between_statuses, py::arg("status_bytes"));

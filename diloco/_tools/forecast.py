@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import statistics
 from collections.abc import Container, Mapping
 from dataclasses import dataclass, replace
+from itertools import compress
 from typing import Literal
 
 from diloco._light import light
@@ -14,7 +14,6 @@ from diloco._tools.units import duration
 Bound = Literal["link", "merge", "learner"]
 _SETTLED_AFTER = 4  # steps of a learner; its first ones are slow
 _INT2_OF_INT4 = 34 / 66  # the bytes of 128 elements
-_MOST_STRETCH = 8
 _NARROWER = {"f32": "bf16", "bf16": "int8", "param": "int8", "int8": "int4", "e3m0": "int2", "int4": "int2"}
 
 
@@ -108,16 +107,11 @@ def forecast_of(status: Status) -> Forecast | None:
     if not (rows and timings["step_s"] and timings["expected_merge_s_per_sync"]):
         return None
     links = [(row["upload_s_per_sync"], row["download_s_per_sync"]) for row in rows]
-    # Rounds do not wait for a link that is far slower than the others (csrc/diloco/quorum/pacing.h).
-    times = sorted(map(max, links))
-    waited_for = max(2 * statistics.median_low(times), *times[: status["quorum"]])
-    if "sync_every" in status.get("fitted", {}):
-        longest_s = _MOST_STRETCH * int(status["settings"]["sync_every"]) * timings["step_s"]
-        waited_for = max(waited_for, min(2 * statistics.median_high(times), longest_s))
-    up_s, down_s = max((link for link in links if max(link) <= waited_for), key=max)
+    fitted, asked = status.get("fitted", {}), int(status["settings"]["sync_every"])
+    waited_for = light.links_keep_up(links, timings["step_s"], asked, status["quorum"], "sync_every" in fitted)
+    up_s, down_s = max(compress(links, waited_for), key=max)
     fragments = len(status["fragments"]) // len({fragment["shard"] for fragment in status["fragments"]})
     merge_s, on_device = timings["expected_merge_s_per_sync"], "merge_device" in status
-    fitted = status.get("fitted", {})
     chosen = {name: values.split(" or ")[0] for name, values in fitted.items()}  # shards may differ
     forecast = Forecast(status["settings"] | chosen, timings["step_s"], fragments, merge_s, up_s, down_s, 0, on_device)
     in_first_sync = fitted and status["rounds_merged"] < len(status["fragments"])  # which travels in int4

@@ -70,6 +70,29 @@ class Reader : RegularFile {
   Checksum checksum_;
 };
 
+// Returns the number of rows of merged_to.
+std::uint64_t read_header(Reader& reader, SavedFragment& saved, FragmentState& state) {
+  std::uint64_t size = 0;
+  reader.read(&size, sizeof size);
+  if (size > std::min(reader.left(), kMostHeaderBytes)) reader.fail("has a header that is longer than the file");
+  std::string text(size, '\0');
+  reader.read(text.data(), size);
+  try {
+    const auto header = nlohmann::json::parse(text);
+    const auto& metadata = header.at("__metadata__");
+    const auto number = [&](const char* key) { return std::stoull(metadata.at(key).get<std::string>()); };
+    saved.clock = number("clock");
+    saved.round = number("round");
+    state.outer_steps = number("outer_steps");
+    for (const auto& row : nlohmann::json::parse(metadata.value("trained", "[]"))) {
+      saved.trained[row.at(0).get_ref<const std::uint64_t&>()] = {row.at(1), row.at(2).get_ref<const std::uint64_t&>()};
+    }
+    return header.at("merged_to").at("shape").at(0).get_ref<const std::uint64_t&>();  // converts nothing
+  } catch (const std::exception& error) {
+    reader.fail(fmt::format("is damaged: {}", error.what()));
+  }
+}
+
 }  // namespace
 
 StoredFile write_fragment(Disk& disk, const std::string& directory, const std::string& name, const RunModel& model,
@@ -90,34 +113,23 @@ StoredFile write_fragment(Disk& disk, const std::string& directory, const std::s
   return file;
 }
 
+TrainedTable read_trained(const std::string& directory, const StoredFile& file) {
+  Reader reader(directory + "/" + file.name, file.bytes);
+  SavedFragment saved;
+  FragmentState state;
+  read_header(reader, saved, state);
+  return std::move(saved.trained);
+}
+
 SavedFragment read_fragment(const std::string& directory, const StoredFile& file, const RunModel& model,
                             FragmentId fragment) {
   Reader reader(directory + "/" + file.name, file.bytes);
   const std::uint64_t theta_bytes = model.plan.fragments.at(fragment).numel * sizeof(float);
-  std::uint64_t size = 0;
-  reader.read(&size, sizeof size);
-  if (size > std::min(reader.left(), kMostHeaderBytes)) reader.fail("has a header that is longer than the file");
-  std::string text(size, '\0');
-  reader.read(text.data(), size);
   // Whatever a changed header says, nothing larger than the file is made of it.
   SavedFragment saved;
   auto state = std::make_shared<FragmentState>();
   state->version = file.version;
-  std::uint64_t rows = 0;
-  try {
-    const auto header = nlohmann::json::parse(text);
-    const auto& metadata = header.at("__metadata__");
-    const auto number = [&](const char* key) { return std::stoull(metadata.at(key).get<std::string>()); };
-    saved.clock = number("clock");
-    saved.round = number("round");
-    state->outer_steps = number("outer_steps");
-    for (const auto& row : nlohmann::json::parse(metadata.value("trained", "[]"))) {
-      saved.trained[row.at(0).get_ref<const std::uint64_t&>()] = {row.at(1), row.at(2).get_ref<const std::uint64_t&>()};
-    }
-    rows = header.at("merged_to").at("shape").at(0).get_ref<const std::uint64_t&>();  // converts nothing
-  } catch (const std::exception& error) {
-    reader.fail(fmt::format("is damaged: {}", error.what()));
-  }
+  const std::uint64_t rows = read_header(reader, saved, *state);
   if (reader.left() < theta_bytes || rows > (reader.left() - theta_bytes) / sizeof(Row)) {
     reader.fail("is damaged: it is shorter than its header says");
   }

@@ -25,5 +25,7 @@ StoredFile write_fragment(Disk& disk, const std::string& directory, const std::s
                           FragmentId fragment, const SavedFragment& saved);
 // Throws StorageError with what is wrong: missing, of another size, changed by as much as a bit.
 SavedFragment read_fragment(const std::string& directory, const StoredFile& file, const RunModel& model, FragmentId fragment);
+// Reads only the header, so it notices a file that is missing or of another size, and not every change.
+TrainedTable read_trained(const std::string& directory, const StoredFile& file);
 
 }  // namespace diloco

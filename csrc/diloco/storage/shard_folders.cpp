@@ -4,10 +4,12 @@
 
 #include <algorithm>
 #include <cstdio>
+#include <deque>
 #include <filesystem>
 #include <utility>
 
 #include "diloco/base/errors.h"
+#include "diloco/core/retired_rows.h"
 
 namespace diloco {
 namespace {
@@ -72,6 +74,39 @@ RunModel common_model(const std::vector<Folder>& folders, const SavedRun* own, c
   return *model;
 }
 
+std::vector<Folder> all_folders(const std::string& directory) {
+  std::error_code error;
+  const std::filesystem::directory_iterator listing(directory, error);
+  if (error && error != std::errc::no_such_file_or_directory) {
+    throw StorageError(fmt::format("expected a state directory or a snapshot, and '{}' cannot be read: {}", directory, error.message()));
+  }
+  try {
+    return other_folders(directory, 0);
+  } catch (const ConfigError& newer_format) {
+    throw StorageError(newer_format.what());
+  }
+}
+
+StoredState state_of(const std::vector<Folder>& folders) {
+  StoredState state;
+  std::map<FragmentId, const Folder*> holders;
+  for (const Folder& folder : folders) {
+    if (folder.shard.count == folders.front().shard.count)
+      state.ordered.insert(folder.manifest.ordered.begin(), folder.manifest.ordered.end());
+    for (FragmentId p = 0; p < folder.manifest.fragments.size(); ++p) {
+      if (is_newer(folder.newest(p), holders.contains(p) ? holders[p]->newest(p) : Version{})) holders[p] = &folder;
+    }
+  }
+  std::deque<TrainedTable> read;
+  std::vector<const TrainedTable*> tables;
+  for (const auto& [p, folder] : holders) {
+    state.steps[p] = folder->newest(p).n;
+    tables.push_back(&read.emplace_back(read_trained(folder->path, folder->manifest.fragments[p].front())));
+  }
+  state.tokens = join_trained(tables).tokens;
+  return state;
+}
+
 }  // namespace
 
 std::string shard_folder(const std::string& directory, Shard shard) {
@@ -127,6 +162,18 @@ std::map<std::string, std::string> stored_settings(const std::string& directory,
   const std::vector<Folder> folders = other_folders(directory, shard.count);
   if (folders.empty() || !folders.front().manifest.model) return {};
   return folders.front().manifest.settings;
+}
+
+StoredState stored_state(const std::string& directory) {
+  std::string failed;
+  while (true) {
+    try {
+      return state_of(all_folders(directory));
+    } catch (const StorageError& error) {
+      // A syncer may have replaced a file since its manifest was read. No name is used twice, so only damage fails twice alike.
+      if (std::exchange(failed, error.what()) == error.what()) throw;
+    }
+  }
 }
 
 GatheredRun read_whole_run(const std::string& directory) {

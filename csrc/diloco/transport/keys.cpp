@@ -110,8 +110,10 @@ std::string read_guarded_file(const std::string& path, bool secret) {
   return plain_text(text, "key file '" + path + "'");
 }
 
-KeyPair read_key_pair(const std::string& path) {
-  std::istringstream text(read_guarded_file(path, true));
+KeyPair read_key_pair(const std::string& path) { return parse_key_pair(read_guarded_file(path, true), path); }
+
+KeyPair parse_key_pair(const std::string& contents, const std::string& path) {
+  std::istringstream text(contents);
   KeyPair pair;
   for (std::string line; std::getline(text, line);) {
     const auto [word, key] = split_key_line(line);

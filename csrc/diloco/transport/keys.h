@@ -39,6 +39,7 @@ struct ServerKeys {
 // nullopt if neither file is named; ConfigError if only one is.
 std::optional<ServerKeys> read_server_keys(const std::string& key_file, const std::string& allow_list);
 KeyPair read_key_pair(const std::string& path);
+KeyPair parse_key_pair(const std::string& contents, const std::string& path);  // `path` is for the message
 
 // Makes a pair for the learner id (or the syncer) `name`, writes both files into `folder` and returns the public key. An
 // older file is never replaced.

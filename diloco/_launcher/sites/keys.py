@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import re
-import string
 import tempfile
 import threading
 import time
@@ -17,7 +15,6 @@ from diloco._tools.command import CommandError
 
 SYNCER_FILES = ("syncer.secret", "syncer.public", "operator.secret", "allowed")
 LEARNER_FILES = ("learner.secret", "syncer.public")
-_Z85 = string.digits + string.ascii_letters + ".-:+=^!/*?&<>()[]{}@%$#"
 
 
 def write_private(file: Path, text: str) -> None:
@@ -33,18 +30,18 @@ def write_private(file: Path, text: str) -> None:
 
 
 def read_public(file: Path) -> str:
-    found = [word for word in re.findall(r"(?m)^\s*(\S+)", _text_of(file)) if _is_key(word)]
+    found = light.public_keys_in(_text_of(file))
     if len(found) != 1:
         raise CommandError(f"expected a .public file of `diloco keygen` with one key, and {file} has {len(found)}")
-    return str(found[0])
+    return found[0]
 
 
 def read_pair(file: Path) -> tuple[str, str]:
     """The public and the secret key."""
-    found = {word.lower(): key for word, key in re.findall(r"(?m)^\s*(\w+)[ \t]+(\S+)", _text_of(file)) if _is_key(key)}
-    if not {"public", "secret"} <= found.keys():
-        raise CommandError(f"expected a .secret file of `diloco keygen`, and {file} has no key pair")
-    return found["public"], found["secret"]
+    try:
+        return light.key_pair_in(_text_of(file), file)
+    except ValueError as error:
+        raise CommandError(str(error)) from None
 
 
 def _text_of(file: Path) -> str:
@@ -52,14 +49,6 @@ def _text_of(file: Path) -> str:
         return config.document(file, "key file")
     except ValueError as error:
         raise CommandError(str(error)) from None
-
-
-def _is_key(word: str) -> bool:
-    """A line with anything else would make the syncer refuse its whole allow-list."""
-    if len(word) != 40 or not set(word) <= set(_Z85):
-        return False
-    groups = (word[at : at + 5] for at in range(0, 40, 5))
-    return all(sum(_Z85.index(one) * 85**power for power, one in enumerate(group[::-1])) < 2**32 for group in groups)
 
 
 def mirrored(mounted: Path) -> Path:
