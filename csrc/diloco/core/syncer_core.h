@@ -86,6 +86,7 @@ struct RunInit {  // decode an uploaded anchor into the first state of a fragmen
 struct RunMerge {
   JobId job = 0;
   MergeJob merge;
+  FragmentId fragment = 0;
 };
 struct Persist : SavedFragment {  // before Publish; answered by Persisted. All but the state only with `keeps_state`
   FragmentId fragment = 0;

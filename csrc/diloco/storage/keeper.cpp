@@ -133,6 +133,11 @@ void Keeper::say_budget(const RunModel& model, std::uint32_t shard) {
   told_.log(LogLevel::kWarning, coded("storage-space", text + ": not enough; make room, or lower keep_versions"));
 }
 
+bool Keeper::failing() const {
+  const std::lock_guard lock(mutex_);
+  return !error_.empty();
+}
+
 std::string Keeper::status_json() const {
   const std::lock_guard lock(mutex_);
   return nlohmann::json{{"state_dir", directory_->path()}, {"stored", stored_}, {"replaced", replaced_},

@@ -34,6 +34,7 @@ class Keeper {
   void stop();
   // `storage` of `diloco status`, as JSON text.
   std::string status_json() const;
+  bool failing() const;  // the last write did not succeed
 
  private:
   void run();

@@ -6,22 +6,44 @@
 
 namespace diloco {
 
-MergeResult Offload::merge(const MergeJob& job, BufferPool& pool, const Parallel& parallel) {
+MergeResult Offload::merge(FragmentId fragment, const MergeJob& job, BufferPool& pool, const Parallel& parallel) {
   if (!device_.merge) return run_merge(job, pool, parallel);
   std::string reason = "its result was not finite";
   try {
-    if (MergeResult result = run_merge(job, pool, parallel, device_.merge); result.ok) {
+    MergeResult result = run_merge(job, pool, parallel, device_.merge);
+    note_attempt(fragment, false);
+    if (result.ok) {
       const std::lock_guard lock(mutex_);
       ++merges_;
       return result;
     }
   } catch (const std::exception& error) {
     reason = error.what();
+    note_attempt(fragment, true);
   }
   // Only the host's verdict may cost a learner its contribution.
   MergeResult result = run_merge(job, pool, parallel);
   if (result.ok) count_fallback(reason.substr(0, reason.find('\n')));
   return result;
+}
+
+void Offload::note_attempt(FragmentId fragment, bool threw) {
+  const std::lock_guard lock(mutex_);
+  if (!threw) {
+    proven_.insert(fragment);
+    errors_in_a_row_ = 0;
+    began_unproven_ = false;
+  } else if (proven_.contains(fragment)) {
+    ++errors_in_a_row_;
+  } else if (errors_in_a_row_ == 0) {
+    began_unproven_ = true;
+  }
+}
+
+bool Offload::needs_restart() const {
+  constexpr unsigned kSeveral = 5;
+  const std::lock_guard lock(mutex_);
+  return errors_in_a_row_ >= kSeveral && !began_unproven_;
 }
 
 void Offload::count_fallback(const std::string& reason) {

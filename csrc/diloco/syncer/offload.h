@@ -21,11 +21,16 @@ class Offload {
   // `warn` hears of each reason for a merge on the host once, on the thread that merges.
   Offload(MergeDevice device, std::function<void(const std::string&)> warn) : device_(std::move(device)), warn_(std::move(warn)) {}
 
-  MergeResult merge(const MergeJob& job, BufferPool& pool, const Parallel& parallel);
+  MergeResult merge(FragmentId fragment, const MergeJob& job, BufferPool& pool, const Parallel& parallel);
+  // Whether a new process is likely to get the device back. After some errors CUDA fails every call until the process ends. The sign is
+  // several errors in a row, which began with a fragment that the device had merged before. A device that fails at once, or whenever a
+  // certain fragment comes, would do the same after a restart.
+  bool needs_restart() const;
   // The status's `merge_device`, or "" without a device.
   std::string status_json() const;
 
  private:
+  void note_attempt(FragmentId fragment, bool threw);
   void count_fallback(const std::string& reason);
 
   const MergeDevice device_;
@@ -34,6 +39,9 @@ class Offload {
   std::uint64_t merges_ = 0, fallbacks_ = 0;
   std::string last_reason_;
   std::set<std::string> said_;
+  std::set<FragmentId> proven_;   // those that the device has merged
+  unsigned errors_in_a_row_ = 0;  // on such fragments
+  bool began_unproven_ = false;   // the present row of errors began with another one
 };
 
 }  // namespace diloco

@@ -35,6 +35,8 @@ namespace {
 
 constexpr int kBadArguments = 2;
 constexpr int kTroubleAtStart = 1;
+constexpr int kWantsRestart = 1;
+constexpr int kNoSignal = 0;
 
 // Variables of this project that are no settings.
 const std::vector<std::string> kOtherVariables = {
@@ -250,7 +252,7 @@ std::function<void(LogLevel, const std::string&)> logger(const std::string& leve
   };
 }
 
-void serve(Arguments arguments) {
+int serve(Arguments arguments) {
   const SignalGuard signals;
   raise_open_files_limit();
   if (arguments.die_with_parent) {
@@ -261,6 +263,7 @@ void serve(Arguments arguments) {
   const Seconds shutdown_s = arguments.syncer.shutdown_s;
   const auto log = logger(arguments.log_level);
   arguments.syncer.log = log;
+  if (environment()["DILOCO_LAUNCHED"] == "1") arguments.syncer.restart = [&signals] { signals.raise_now(kNoSignal); };
   watch::DashboardPort http = watch::open_dashboard_port(arguments.http, arguments.syncer.shard.count);
   const std::string endpoint_file = arguments.syncer.endpoint_file;
   if (http.server && !endpoint_file.empty()) write_endpoint_file(endpoint_file + ".http", http.server->url());
@@ -274,9 +277,12 @@ void serve(Arguments arguments) {
   }
   std::fflush(stdout);
   const int number = signals.wait();
-  log(LogLevel::kInfo, fmt::format("received {}; a second signal ends the syncer at once", number == SIGINT ? "SIGINT" : "SIGTERM"));
+  if (number != kNoSignal) {
+    log(LogLevel::kInfo, fmt::format("received {}; a second signal ends the syncer at once", number == SIGINT ? "SIGINT" : "SIGTERM"));
+  }
   if (dashboard) dashboard->finish();
   syncer.stop(shutdown_s);
+  return number == kNoSignal ? kWantsRestart : 0;
 }
 
 }  // namespace
@@ -299,8 +305,7 @@ int run_syncer_program(int argc, char** argv, OpenMergeDevice open_device) {
       if (!open_device) throw ConfigError("--merge-device needs torch, which this program does not load; run `diloco syncer` with the same options");
       arguments.syncer.merge_device = open_device(arguments.merge_device, arguments.syncer);
     }
-    serve(std::move(arguments));
-    return 0;
+    return serve(std::move(arguments));
   } catch (const CLI::Success& wanted) {  // --help, --version
     return app.exit(wanted);
   } catch (const CLI::Error& error) {

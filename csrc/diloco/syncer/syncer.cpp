@@ -250,6 +250,15 @@ struct Syncer::Impl {
                     "here", options.capture.folder, why));
   }
 
+  // Slow merges are better than ending the only holder of the newest weights.
+  void ask_for_restart() {
+    if (stopped || !keeper || keeper->failing() || std::exchange(asked_for_restart, true)) return;
+    log(LogLevel::kError, "merge-device-lost",
+        fmt::format("{} has failed in several rounds in a row after it had worked. This shard stores its state and exits, so that its "
+                    "launcher restarts it; if that recurs, check the device", options.merge_device.name));
+    options.restart();
+  }
+
   // Whether its sender may give orders (`diloco ctl`): whoever is on this machine, or has the operator's key.
   bool may_order(const InFrame& frame) const { return transport->is_local(frame.peer) || frame.admitted_as == kOperator; }
 
@@ -326,7 +335,8 @@ struct Syncer::Impl {
       MergeDone done{work->job, {}};
       const auto parallel = [this](std::size_t count, const auto& body) { workers.parallel(count, body); };
       guarded("merge", [&] {
-        MergeResult result = offload.merge(work->merge, buffers, parallel);
+        MergeResult result = offload.merge(work->fragment, work->merge, buffers, parallel);
+        if (options.restart && offload.needs_restart()) post([this] { ask_for_restart(); });
         if (result.ok) add_checksums(&result.image, parallel);
         if (result.change.bytes) add_checksums(&result.change, parallel);
         done.result = std::move(result);
@@ -465,6 +475,7 @@ struct Syncer::Impl {
   std::mt19937_64 random;
   std::deque<SyncerEvent> queue;                                      // I/O thread: what handle() has yet to feed
   bool start_recorded = false, stopped = false;                       // I/O thread
+  bool asked_for_restart = false;                                     // I/O thread
   TimePoint force_stop_at = std::numeric_limits<double>::infinity();  // I/O thread
   std::uint64_t warned_of_connections = 0;                            // I/O thread
   std::atomic<std::uint64_t> bugs{0};

@@ -37,6 +37,9 @@ struct SyncerOptions {
   Seconds shutdown_s = 10.0;         // how long stop() lets open rounds finish
   // Given every log line (level, text), on the I/O thread; null = stderr in one line format.
   std::function<void(LogLevel, const std::string&)> log;
+  // Called at most once, on the I/O thread, when only a new process can get the merge device back and the state is being stored. It must
+  // not wait. Null where nothing would start that process.
+  std::function<void()> restart;
 };
 
 class Syncer {
@@ -60,7 +63,7 @@ class Syncer {
 };
 
 // The whole command-line program, shared by the native binary and `diloco syncer`. Blocks until SIGTERM/SIGINT.
-// Returns the exit status: 0 after SIGTERM, 2 for bad arguments, 1 for trouble at start (port in use).
+// Returns the exit status: 0 after SIGTERM, 2 for bad arguments, 1 for trouble at start (port in use) or a lost merge device.
 // Without `open_device`, which needs torch, it refuses --merge-device.
 using OpenMergeDevice = MergeDevice (*)(const std::string& name, const SyncerOptions& options);
 int run_syncer_program(int argc, char** argv, OpenMergeDevice open_device = nullptr);

@@ -245,7 +245,7 @@ void Merging::close_round(Round& round, const std::string& reason) {
   round.outer = job.outer;
   round.iso_gain = job.iso.gain;
   round.narrow = slot.narrow_down;
-  emit(RunMerge{rounds_.start_job({p, round.id, {}}), std::move(job)});
+  emit(RunMerge{rounds_.start_job({p, round.id, {}}), std::move(job), round.fragment});
 }
 
 // A learner whose answers come too late for round after round: its work is merged later and later. Said for the first of
