@@ -68,6 +68,7 @@ nav:
       - docs/reference/optimizers.md
       - docs/reference/status.md
       - docs/reference/files.md
+      - Codes: docs/reference/codes.md
       - Cluster file: docs/reference/cluster.md
       - docs/reference/timeouts.md
       - docs/reference/protocol.md

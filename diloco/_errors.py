@@ -3,9 +3,25 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 logger = logging.getLogger("diloco")
+Warn = Callable[[str, str], None]  # It takes a code and a text.
+
+
+def log_warning(code: str, text: str, *values: object, exc_info: BaseException | None = None) -> None:
+    """Logs `text % values`, followed by its code from csrc/diloco/base/codes.cpp."""
+    logger.warning(f"{text} [{code}]", *values, exc_info=exc_info, stacklevel=2)
+
+
+def code_of(error: BaseException) -> str:
+    """The code of a refusal or of a failed request, or "" if the error has none."""
+    return str(getattr(error, "code", ""))
+
+
+def with_code(code: str, error: Exception) -> Exception:
+    vars(error)["code"] = code
+    return error
 
 
 def counted(count: int, one: str, several: str = "") -> str:

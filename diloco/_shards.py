@@ -8,6 +8,7 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, NamedTuple
 
+from diloco._errors import code_of, with_code
 from diloco._interruptible import result_of, started
 from diloco._light import light
 
@@ -18,6 +19,7 @@ class Answer(NamedTuple):
     address: str
     status: Status  # empty if the shard has not answered
     error: str
+    code: str = ""  # of the error
 
 
 def addresses(syncer: str) -> list[str]:
@@ -27,14 +29,14 @@ def addresses(syncer: str) -> list[str]:
 
 def ask(syncer: str, timeout_s: float, keys: tuple[str, str], *, need_all: bool) -> list[Answer]:
     """ValueError if the list is not that of one run. ConnectionError if no shard answers, or with `need_all` if one
-    does not."""
+    does not. A shard that refuses the caller tells more than a silent one, so its code is preferred."""
     calls = {one: started(partial(light.query_status, one, timeout_s, keys)) for one in addresses(syncer)}
     answers = [_answer(address, call) for address, call in calls.items()]
     check(answers)
-    silent = [(index, answer.error) for index, answer in enumerate(answers) if answer.error]
-    if len(silent) == len(answers) or (silent and need_all):
-        index, error = silent[0]
-        raise ConnectionError(f"shard {index}: {error}" if len(answers) > 1 else error)
+    failed = [(index, answer) for index, answer in enumerate(answers) if answer.error]
+    if len(failed) == len(answers) or (failed and need_all):
+        index, (_, _, error, code) = min(failed, key=lambda one: one[1].code == "no-answer")
+        raise with_code(code, ConnectionError(f"shard {index}: {error}" if len(answers) > 1 else error))
     return answers
 
 
@@ -42,13 +44,13 @@ def _answer(address: str, call: Future[str]) -> Answer:
     try:
         return Answer(address, json.loads(result_of(call)), "")
     except ConnectionError as error:
-        return Answer(address, {}, str(error))
+        return Answer(address, {}, str(error), code_of(error))
 
 
 def check(answers: Sequence[Answer]) -> None:
     """ValueError that names the first shard which is out of place or of another run."""
     here = [(index, answer) for index, answer in enumerate(answers) if answer.status]
-    for index, (address, status, _) in here:
+    for index, (address, status, *_) in here:
         own, count = status["shard"]
         if (own, count) != (index, len(answers)):
             raise ValueError(

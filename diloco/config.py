@@ -11,7 +11,7 @@ from functools import cache
 from typing import TypeAlias
 
 from diloco._arguments import path
-from diloco._errors import logger
+from diloco._errors import log_warning
 from diloco._light import light
 
 SettingValue: TypeAlias = str | int | float | bool | enum.Enum
@@ -98,7 +98,7 @@ def launched() -> bool:
 def argument(value: str | None, name: str, default: str) -> str:
     """Under `diloco launch` the variable wins, so that a script with a fixed address or id runs unchanged."""
     if value is not None and launched() and (imposed := variable(name, value)) != value:
-        logger.warning("diloco launch replaces the script's %r by %s=%s", value, name, imposed)
+        log_warning("argument-replaced", "diloco launch replaces the script's %r by %s=%s", value, name, imposed)
         return imposed
     return value if value is not None else variable(name, default)
 

@@ -9,6 +9,7 @@ from functools import partial
 
 from diloco import _shards, config
 from diloco._arguments import address, seconds, text
+from diloco._errors import code_of, with_code
 from diloco._interruptible import interruptible
 from diloco._light import light
 
@@ -45,7 +46,7 @@ def ctl(
 
     Raises:
         ValueError: The syncer refuses the command.
-        ConnectionError: No answer came within `timeout_s`.
+        ConnectionError: No answer came within `timeout_s`. Its `code` tells why, as for `diloco.status()`.
     """
     texts = config.setting_texts(settings, "an order", ())
     keys = config.key_files(key_file, syncer_key_file)
@@ -64,9 +65,8 @@ def ctl(
         except (ValueError, ConnectionError) as error:
             if not replies:
                 raise
-            raise type(error)(
-                f"shard {index}: {error}. The shards before it have carried the order out; repeat it, or take it back"
-            ) from None
+            advice = "The shards before it have carried the order out; repeat it, or take it back"
+            raise with_code(code_of(error), type(error)(f"shard {index}: {error}. {advice}")) from None
         if order == "drain":  # the learner tells the other shards itself
             break
     return replies[0]

@@ -19,7 +19,7 @@ from diloco._data.cutter import Cutter, Position
 from diloco._data.leased_steps import LeasedSteps
 from diloco._data.sites import SiteCount, SiteShare, fixed_or_leased
 from diloco._data.stream import Stream
-from diloco._errors import logger
+from diloco._errors import log_warning, logger
 from diloco._learner.runtime import Runtime, owner_of
 from diloco.collective import CollectiveLearner
 from diloco.config import variable
@@ -292,7 +292,8 @@ class ShareLoader:
         if not mean > 0:
             raise ValueError(f"tokens: expected a function that counts more than 0 tokens in {len(seen)} batches")
         if any(n / samples != mean for n, samples in seen):
-            logger.warning(
+            log_warning(
+                "data-position",
                 "[%s] the position in the data is estimated from %.1f tokens per sample, so some samples may be "
                 "repeated or skipped. A checkpoint has the exact position",
                 learner.learner_id,
@@ -373,7 +374,8 @@ def _tokens_trained(learner: Learner) -> int:
     try:
         return tokens_of_earlier_lives(context) + tokens_of_this_life(context)
     except ConnectionError as error:
-        logger.warning(
+        log_warning(
+            "data-position",
             "[%s] cannot ask the syncer how much this learner has trained (%s); if it was restarted, it repeats its "
             "share of the data",
             learner.learner_id,

@@ -28,7 +28,7 @@ from diloco._dist.parallelism import box_of, real_box_of, refuse_fsdp1, stage_in
 from diloco._dist.rendezvous import Meeting, gather
 from diloco._dist.replicas import REMEDY, ReplicaCheck, describe
 from diloco._dist.split import Split, split_work
-from diloco._errors import logger, name_list
+from diloco._errors import log_warning, name_list
 from diloco._native import _C
 from diloco._values.buffers import Buffer
 from diloco.parameters import Given, Named, Parameter, dtype_name, travels
@@ -177,7 +177,8 @@ def make_island(
         _say_differences(differing, whole, learner_id)
         held = IslandBuffers([Holding.from_json(sent["buffers"]) for sent in everybody], whole.stage_of)
         if held.unequal:
-            logger.warning(
+            log_warning(
+                "buffers-local",
                 "[%s] buffers stay local, because the ranks do not have them in one shape and dtype: %s. The export "
                 "lacks them",
                 learner_id,
@@ -251,13 +252,16 @@ def _say_differences(copies: list[Copy], whole: IslandModel, learner_id: str) ->
         other = next(rank for rank in ranks if whole.stage_of[rank] != whole.stage_of[ranks[0]])
         raise collision(list(dict.fromkeys(copy.name for copy in between)), ranks[0], other)
     if copies:
-        logger.warning("[%s] %s, which the run's weights will replace. %s", learner_id, describe(copies), REMEDY)
+        log_warning(
+            "replicas-differ", "[%s] %s, which the run's weights will replace. %s", learner_id, describe(copies), REMEDY
+        )
 
 
 def _split_or_warn(split: Split | str, learner_id: str) -> Split | None:
     if isinstance(split, Split):
         return split
-    logger.warning(
+    log_warning(
+        "replicas-not-split",
         "[%s] split_replicas has no effect, and every rank keeps host memory for all that it holds. Expected equal "
         "copies of the whole model on the ranks of one host, but %s",
         learner_id,

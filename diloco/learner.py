@@ -271,7 +271,10 @@ class Learner:
         """
         context = self._runtime.context
         if not context.ever_adopted():
-            context.warn("global_weights(): none have been received yet, so the block sees the model's initial weights")
+            context.warn(
+                "no-global-weights",
+                "global_weights(): none have been received yet, so the block sees the model's initial weights",
+            )
         return context.weights.showing_global()
 
     def state_dict(self) -> dict[str, Any]:

@@ -13,7 +13,7 @@ import torch
 from torch.optim import Optimizer
 
 from diloco._arguments import token_count
-from diloco._errors import counted, logger, name_list
+from diloco._errors import counted, log_warning, name_list
 from diloco._learner.context import LearnerContext
 from diloco._learner.eager import eager
 from diloco._learner.options import Selection, takes_options
@@ -191,7 +191,8 @@ class DiLoCoOptimizer(Optimizer):
         alone = [p for p in new if id(p) not in self._names]
         self._alone |= {id(p) for p in alone}
         if alone:
-            logger.warning(
+            log_warning(
+                "parameters-local",
                 "[%s] this process alone trains %s (%s); to synchronise the whole model, close this optimizer and "
                 "wrap the inner one again, everywhere",
                 learner.learner_id,
@@ -264,7 +265,9 @@ class DiLoCoOptimizer(Optimizer):
         if result.reset:
             refused = set(result.reset)
             outcome = self._reset.apply([p for p in self._runtime.context.parameters if p.tensor in refused])
-            self._runtime.context.warn(f"a contribution was refused; the global weights were reloaded and {outcome}")
+            self._runtime.context.warn(
+                "contribution-refused", f"a contribution was refused; the global weights were reloaded and {outcome}"
+            )
 
     def _look_at_groups(self, learner: LearnerContext) -> None:
         """What is synchronised must be what is trained. Not at every step: it walks over all parameters."""
@@ -294,9 +297,10 @@ class DiLoCoOptimizer(Optimizer):
             return tokens
         if not self._told_tokens:
             self._told_tokens = True
-            logger.warning(
+            log_warning(
+                "tokens-not-counted",
                 "neither tokens= nor add_tokens() is used: every step counts as one token, so learners with different "
-                "batch sizes weigh the same"
+                "batch sizes weigh the same",
             )
         return 1
 
@@ -467,8 +471,9 @@ class DiLoCoOptimizer(Optimizer):
     def _say_fresh_window(self, learner: LearnerContext) -> None:
         self._forgotten = False
         learner.warn(
+            "work-dropped",
             "the state_dict that was loaded has no 'diloco' entry: training continues without the checkpoint's "
-            "unmerged updates"
+            "unmerged updates",
         )
 
     def __getstate__(self) -> dict[str, Any]:
@@ -496,7 +501,8 @@ def _was_stepped(wrapper: weakref.ref[DiLoCoOptimizer], *_: object) -> None:
     opt._runtime.context.weights.trust()
     opt._stepped_directly += 1
     if opt._stepped_directly == 1:
-        logger.warning(
+        log_warning(
+            "inner-step",
             "[%s] the inner optimizer was stepped directly, not through its DiLoCoOptimizer: such steps are not "
             "counted, and nothing is sent or adopted at them. Give the DiLoCoOptimizer to whatever calls step()",
             opt._learner.learner_id,

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from diloco._dist.dtensor import is_sharded, like, local
-from diloco._errors import counted, logger, name_list
+from diloco._errors import counted, log_warning, name_list
 from diloco._values.overlap import refuse_overlap
 
 Named = nn.Module | Mapping[str, Tensor] | Iterable[tuple[str, Tensor]]
@@ -183,7 +183,7 @@ def of_optimizer(model: Named, optimizer: torch.optim.Optimizer, masters: Mappin
         )
     if left:
         stay = counted(len(left), "trainable parameter stays", "trainable parameters stay")
-        logger.warning("%s local, because this optimizer does not have %s", stay, name_list(left))
+        log_warning("parameters-local", "%s local, because this optimizer does not have %s", stay, name_list(left))
     return parameters
 
 
@@ -205,7 +205,7 @@ def added(model: Named, tensors: Iterable[Tensor], given: Mapping[int, str], kno
             new = Parameter(own[0], tensor, own[1:])
             refuse_overlap([(parameter.name, parameter.real) for parameter in (*known, *found, new)])
         except ValueError as error:
-            logger.warning("%s", error)
+            log_warning("parameters-local", "%s", error)
             continue
         taken.add(key)
         found.append(new)
@@ -268,6 +268,10 @@ def _check_tensor(name: str, tensor: Tensor) -> None:
         raise ValueError(f"parameter '{name}' is a conjugated view; resolve_conj() it before wrapping the optimizer")
     if tensor.dtype in _LESS_PRECISE:
         dtype = dtype_name(tensor.dtype)
-        logger.warning(
-            "parameter '%s' is %s; it is synchronised with %s precision", name, dtype, _LESS_PRECISE[tensor.dtype]
+        log_warning(
+            "less-precision",
+            "parameter '%s' is %s; it is synchronised with %s precision",
+            name,
+            dtype,
+            _LESS_PRECISE[tensor.dtype],
         )

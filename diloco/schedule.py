@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from diloco._errors import logger
+from diloco._errors import log_warning
 from diloco._optim.combined import Several
 from diloco._optim.nested import rated
 from diloco.learner import Learner
@@ -98,7 +98,8 @@ class ProgressLR(LRScheduler):
             )
         if not self._warned:
             self._warned = True
-            logger.warning(
+            log_warning(
+                "no-budget",
                 "[%s] the budget is not known before the syncer has been reached, so ProgressLR stays at its first "
                 "learning rate until then; give the learner max_tokens= too, to let it begin alone",
                 self._learner.learner_id,

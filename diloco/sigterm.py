@@ -12,7 +12,7 @@ from types import FrameType
 
 from diloco import config
 from diloco._arguments import seconds
-from diloco._errors import logger
+from diloco._errors import log_warning
 from diloco._learner import exit
 from diloco.optimizer import in_a_step
 
@@ -84,7 +84,7 @@ class _Leave:
             return
         exit.after_close = None
         if isinstance(error := sys.exc_info()[1], Exception):  # the process ends before Python would print it
-            logger.warning("after SIGTERM training ended with an error", exc_info=error)
+            log_warning("error-at-exit", "after SIGTERM training ended with an error", exc_info=error)
         self._leave()
 
     def _watch(self, meet_s: float) -> None:
@@ -95,7 +95,7 @@ class _Leave:
         else:
             time.sleep(self._flush_s + _GOODBYE_S)
             why = f"closing takes longer than flush_s = {self._flush_s:g}"
-        logger.warning("leave_on_sigterm(): work that is not delivered is lost: %s", why)
+        log_warning("work-not-delivered", "leave_on_sigterm(): work that is not delivered is lost: %s", why)
         _end_by_sigterm()
 
     def _leave(self) -> None:

@@ -24,7 +24,8 @@ def status(
     shard that does not answer is left out of it, and named under `waiting` and `shards`.
 
     Raises ValueError (malformed address, wrong list of shards, bad key file), ConnectionError (nobody there, keys that
-    do not fit, or no answer within `timeout_s` seconds).
+    do not fit, or no answer within `timeout_s` seconds). The attribute `code` of a ConnectionError is
+    "key-not-admitted", "other-run" (the syncer has another key, or none), "other-protocol" or "no-answer".
     """
     syncer, timeout_s = address("syncer", syncer), seconds("timeout_s", timeout_s)
     keys = config.key_files(key_file, syncer_key_file)

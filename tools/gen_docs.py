@@ -1,4 +1,4 @@
-"""Writes the generated pages of the manual: Python API, settings, commands and cluster file from the code.
+"""Writes the generated pages of the manual: Python API, settings, commands, cluster file and codes from the code.
 
 python tools/gen_docs.py           writes the pages
 python tools/gen_docs.py --check   writes nothing; exit status 1, naming the file, if one is not what the code says
@@ -74,6 +74,17 @@ gbit_per_s = 10
 ```
 """
 
+CODES_INTRO = """\
+Every warning and error in the log of a syncer or a learner ends with its code in brackets. Match the code in your own
+programs, because the wording may change. The `ValueError` of a refused learner has its code in the attribute `code`,
+and so does the `ConnectionError` of `diloco.status()` and `diloco.ctl()`.
+"""
+
+CODE_KINDS = {
+    "quality": ("The model's quality", "These may concern the model. `diloco launch` repeats them at its end."),
+    "other": ("Speed, connections and files", "`diloco launch` shows these warnings when they occur."),
+    "routine": ("Routine under a launcher", "`diloco launch` causes these, or reports them in its own words."),
+}
 
 PYTHON_INTRO = """\
 `make docs` adds the full docstrings to this page. In Python, `help(diloco.DiLoCoOptimizer)` shows the same text.
@@ -207,6 +218,14 @@ def cluster_page() -> str:
     return "\n".join([MARK, "", "# Cluster file", "", CLUSTER_INTRO, fields_table(), ""])
 
 
+def codes_page() -> str:
+    lines = [MARK, "", "# Codes of warnings and refusals", "", CODES_INTRO]
+    for kind, (heading, intro) in CODE_KINDS.items():
+        rows = sorted(f"| `{info.name}` | {info.meaning} |" for info in light.codes_table() if info.kind == kind)
+        lines += [f"## {heading}", "", intro, "", "| Code | Meaning |", "|---|---|", *rows, ""]
+    return "\n".join(lines)
+
+
 def summary(name: str) -> str:
     """The first sentence of a docstring. It is read from the source, because the frameworks may not be installed."""
     module, _, member = name.rpartition(".")
@@ -238,6 +257,7 @@ PAGES = {
     "docs/reference/settings.md": settings_page,
     "docs/reference/cli.md": cli_page,
     "docs/reference/cluster.md": cluster_page,
+    "docs/reference/codes.md": codes_page,
 }
 
 

@@ -119,8 +119,9 @@ class Lease:
         if self._trouble and not self._warned:
             self._warned = True
             learner.warn(
+                "no-lease",
                 f"it has no lease on data ({self._trouble}). It chooses unread samples itself until it gets one, and "
-                "other learners may choose some of the same"
+                "other learners may choose some of the same",
             )
 
 

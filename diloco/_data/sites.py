@@ -7,7 +7,7 @@ from functools import cache
 from typing import Any, Literal
 
 from diloco._arguments import index_and_count
-from diloco._errors import logger
+from diloco._errors import log_warning
 
 
 class SiteCount(int):
@@ -28,9 +28,10 @@ class SiteShare(tuple[int, int]):
 
 @cache
 def warn_of_equal_numbers() -> None:
-    logger.warning(
+    log_warning(
+        "shares-overlap",
         "share() numbers only the learners of this site, so other sites get the same data if the script selects it by "
-        "these numbers. A ShareLoader that is given them avoids that, and so does shard_seed() for generated data"
+        "these numbers. A ShareLoader that is given them avoids that, and so does shard_seed() for generated data",
     )
 
 

@@ -74,7 +74,7 @@ class Stream:
                 self._go_to(self.position)
                 if not isinstance(error, UnsendableError) or self.position.own_ranks:
                     raise
-                self._source.warn(f"all ranks read the rest of the epoch, because {error}")
+                self._source.warn("slow-reading", f"all ranks read the rest of the epoch, because {error}")
                 self._together_in = self.position.epoch
                 continue
             self._source.note_in_dataset(self.position)
@@ -90,7 +90,10 @@ class Stream:
         if saved and not self._placed:
             self.load(saved)
         elif saved and loaded_position(saved) != self.position:
-            self._source.warn("the state that was loaded into the dataset is not used, since the loader has a position")
+            self._source.warn(
+                "data-position",
+                "the state that was loaded into the dataset is not used, since the loader has a position",
+            )
         self._placed = False
 
     def _go_to(self, position: StreamPosition) -> None:
@@ -183,9 +186,10 @@ class Stream:
     def _compare(self, others: StreamRanks, where: str, digest: str) -> None:
         if not others.agree_on(where, digest):
             self._source.warn(
+                "uneven-ranks",
                 "the iterable dataset yields other samples on each rank, and the loader divides them among the ranks, "
                 "so it drops some. If the dataset divides itself by rank, give ShareLoader per_rank=True, or remove "
-                "that division. If it shuffles, give it one seed on all ranks. Random augmentation does no harm"
+                "that division. If it shuffles, give it one seed on all ranks. Random augmentation does no harm",
             )
 
     def _step_apart(self, cutter: Cutter, places: list[Place]) -> tuple[Piece | None, int]:
@@ -208,7 +212,9 @@ class Stream:
         if not served or (waiting and cutter.drop_last):
             return None, 0
         if waiting:  # A rank without a last batch would block the others.
-            self._source.warn("some ranks repeat another's batch in the last step of an epoch; drop_last omits it")
+            self._source.warn(
+                "uneven-ranks", "some ranks repeat another's batch in the last step of an epoch; drop_last omits it"
+            )
             last = filter(None, self._others.gather(served.get(cutter.rank)))
             served |= dict(zip(waiting, cycle(last), strict=False))
         return served[cutter.rank], sum(piece.samples for piece in served.values())

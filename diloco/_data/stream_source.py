@@ -11,7 +11,7 @@ from diloco._data import stream_traits as traits
 from diloco._data.cutter import Cutter
 from diloco._data.strand import Strand
 from diloco._data.stream_position import Place, StreamPosition
-from diloco._errors import counted, logger
+from diloco._errors import counted, log_warning
 
 _FILES_PER_SHARE = 5  # Then one file more makes a share at most 1.2 times as large as another.
 
@@ -56,7 +56,7 @@ class StreamSource:
             why = "all would yield the same samples. Let it divide its files by torch.utils.data.get_worker_info()"
         else:
             return self._workers
-        self.warn(f"this iterable dataset is read by one worker, not by {self._workers}, because {why}")
+        self.warn("slow-reading", f"this iterable dataset is read by one worker, not by {self._workers}, because {why}")
         return 1
 
     def _workers_differ(self) -> bool:
@@ -121,33 +121,42 @@ class StreamSource:
     def _undivided(self, epoch: int, state: str) -> dict[str, Any]:
         if self.share[1] > 1:
             self.warn(
+                "shares-overlap",
                 "the state in the dataset does not say how it was divided, so the shares overlap unless all learners "
-                "have loaded the same one. Save and load the loader's state_dict() instead"
+                "have loaded the same one. Save and load the loader's state_dict() instead",
             )
         return StreamPosition(epoch, places=(Place(state=state),)).saved()
 
     def warn_of_limits(self, position: StreamPosition, ranks_per_strand: int) -> None:
         if (times := ranks_per_strand * (1 if position.by_file else self.share[1])) > 1:
             remedy = "It needs a file for each rank, and a process group" if position.by_file else self._remedy()
-            self.warn(f"each rank reads {times} times as much of the iterable dataset as it trains on. {remedy}")
+            self.warn(
+                "slow-reading",
+                f"each rank reads {times} times as much of the iterable dataset as it trains on. {remedy}",
+            )
         if position.own_ranks and self.share[1] > 1:
-            self.warn("the dataset divides itself by rank, so shares overlap unless all learners have as many ranks")
+            self.warn(
+                "shares-overlap",
+                "the dataset divides itself by rank, so shares overlap unless all learners have as many ranks",
+            )
         unfinished = [place for place in position.places if not place.ended]
         if again := position.skip + sum(place.taken for place in unfinished if not place.state):
             self.warn(
+                "slow-reading",
                 f"the iterable dataset is read again for {counted(again, 'sample')}, up to its position. A saved "
-                "state_dict() of the loader avoids that, if the dataset has a state_dict() of plain values"
+                "state_dict() of the loader avoids that, if the dataset has a state_dict() of plain values",
             )
         if any(place.state for place in unfinished) and traits.has_unsaved_buffer(self.dataset):
             self.warn(
+                "data-position",
                 "the dataset's state lacks its shuffle buffer, so each worker skips about buffer_size samples now, "
-                "and may repeat a few batches. Shuffle the files' contents beforehand if that matters"
+                "and may repeat a few batches. Shuffle the files' contents beforehand if that matters",
             )
 
     def _remedy(self) -> str:
         return self.why_not_by_file() or "A loader without per_rank or an earlier position divides it by file"
 
-    def warn(self, text: str) -> None:
+    def warn(self, code: str, text: str) -> None:
         if text not in self._warned:
             self._warned.add(text)
-            logger.warning("%s", text)
+            log_warning(code, "%s", text)

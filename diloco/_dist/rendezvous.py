@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torch.distributed import ProcessGroup
 from torch.distributed.distributed_c10d import PrefixStore
 
-from diloco._errors import logger
+from diloco._errors import log_warning
 
 _POLL_S = 0.005
 _PATIENCE_S = 10.0  # then it is said who is missing
@@ -84,7 +84,9 @@ class _Patience:
             raise RuntimeError(f"rank {rank} was not there after {self._timeout_s:g} s")
         if waited >= _PATIENCE_S and not self._said:
             self._said = True
-            logger.warning("waiting for rank %d to make its learner too, for %g s at most", rank, self._timeout_s)
+            log_warning(
+                "learner-waits", "waiting for rank %d to make its learner too, for %g s at most", rank, self._timeout_s
+            )
         time.sleep(_POLL_S)
 
 

@@ -80,8 +80,9 @@ class Closing:
             tail = stats["tokens_outstanding"]
             if stats.get("epoch") == 0 and context.rank == 0:  # without a syncer there are no epochs
                 context.warn(
+                    "never-joined",
                     f"closed without ever having joined the syncer at {context.syncer}, so none of its "
-                    f"{stats['steps']} steps were merged"
+                    f"{stats['steps']} steps were merged",
                 )
             if finish and tail == 0 and (context.island is None or context.rank == 0):
                 logger.info("[%s] closed; no work is left to merge", context.learner_id)
@@ -113,8 +114,9 @@ class Closing:
                 if not together:
                     if context.steps > 0 and context.island is None and self._leave_within_s is None:
                         context.warn(
+                            "work-not-delivered",
                             "close(finish=True) could not deliver the last steps, so the model keeps its local "
-                            "weights. Expected a learner that is still in the run, and the thread that made its steps"
+                            "weights. Expected a learner that is still in the run, and the thread that made its steps",
                         )
                     return
                 merged = context.rank > 0 or (context.ever_adopted() and stats["tokens_outstanding"] == 0)

@@ -9,7 +9,7 @@ from torch.distributed import ProcessGroup
 
 from diloco._dist.dtensor import is_sharded
 from diloco._dist.rendezvous import gather
-from diloco._errors import logger, name_list
+from diloco._errors import log_warning, logger, name_list
 from diloco._learner.context import LearnerContext
 from diloco._learner.options import Selection
 from diloco._learner.runtime import Runtime
@@ -33,7 +33,8 @@ def kernels_run(device: torch.device, control: ProcessGroup) -> bool:
         why = str(error).splitlines()[0]
     failed = [f"rank {rank}: {text}" for rank, text in enumerate(gather(control, why)) if text]
     if failed:
-        logger.warning(
+        log_warning(
+            "slow-device-path",
             "the kernels cannot run on %s (%s), so fragments are merged in host memory and travel over Gloo, which is "
             "slower. Install diloco again where nvcc matches torch's CUDA, with this GPU in TORCH_CUDA_ARCH_LIST",
             device.type,
@@ -62,8 +63,9 @@ class CollectiveContext(LearnerContext):
         """It delivers nothing: the other ranks would have to take part."""
         if stays and self.native.stats()["tokens_outstanding"] > 0:
             self.warn(
+                "weights-not-final",
                 "in collective mode finish=True merges nothing more, so the last steps are in this rank's model only; "
-                "anchor_state_dict() has the global weights of the last rounds"
+                "anchor_state_dict() has the global weights of the last rounds",
             )
         return True
 
@@ -118,8 +120,9 @@ class CollectiveRuntime(Runtime):
             first = gather(self._control, own)[0]
         if names := [name for name, digest in own.items() if first.get(name, digest) != digest]:
             self.context.warn(
+                "frozen-tensors-differ",
                 f"frozen tensors differ from those of rank 0: {name_list(names)}. They are not synchronised, so the "
-                "ranks train different models. Load the same values everywhere, or build the model with the same seed"
+                "ranks train different models. Load the same values everywhere, or build the model with the same seed",
             )
 
     def _load_native(self, state: dict[str, Any]) -> bool:
@@ -139,7 +142,10 @@ class CollectiveRuntime(Runtime):
                 parameter.real.data.copy_(values)
             raise
         context.native, self._native = native, cast(_C.CollectiveLearner, native)
-        context.warn(f"buffers stay local, because the run began without them: {name_list(b.name for b in buffers)}")
+        context.warn(
+            "buffers-local",
+            f"buffers stay local, because the run began without them: {name_list(b.name for b in buffers)}",
+        )
         if not self.loads.loaded:  # else the model has those of its checkpoint
             context.buffers.put(self._first_buffers)
         context.buffers.clear()
@@ -180,9 +186,10 @@ class CollectiveRuntime(Runtime):
         context.write_log()
         if not exact:
             context.warn(
+                "work-dropped",
                 f"the state of rank {state['rank']} of {state['ranks']} is loaded on rank {context.rank} of "
                 f"{context.ranks}: training continues from the global weights of step {state['clock']}; updates that "
-                "were not merged then are dropped"
+                "were not merged then are dropped",
             )
         else:
             with torch.no_grad():

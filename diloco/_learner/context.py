@@ -15,7 +15,7 @@ from torch import Tensor
 
 from diloco import _shards
 from diloco._dist.dtensor import whole
-from diloco._errors import logger
+from diloco._errors import log_warning, logger
 from diloco._learner.first_inputs import FirstInputs
 from diloco._learner.loss import LossMean
 from diloco._learner.timing import Timing
@@ -60,7 +60,7 @@ class LearnerContext:
         self.rank, self.ranks = (island.rank, island.ranks) if island else (0, 1)
         me = weakref.proxy(self)  # a learner that is dropped must close at once, without waiting for the collector
         self.model, self.untrained = model, untrained
-        self.buffers = Buffers(untrained.buffers, lambda line: me.warn(line))
+        self.buffers = Buffers(untrained.buffers, lambda code, line: me.warn(code, line))
         # The native learner has the first parameters, then the buffers, then added parameters or other stages' tensors.
         self._first_buffer = len(parameters)
         self.weights = Weights(
@@ -69,7 +69,7 @@ class LearnerContext:
             lambda: me.anchors(),
             self.buffers,
             lambda: me.buffer_anchors(),
-            lambda line: me.warn(line),
+            lambda code, line: me.warn(code, line),
         )
         self.state = State(parameters, self.weights.copies)
         self.state.foreign = frozenset(spec.name for spec in island.foreign) if island else frozenset()
@@ -226,8 +226,8 @@ class LearnerContext:
                 "to the parent"
             )
 
-    def warn(self, line: str) -> None:
-        logger.warning("[%s] %s", self.learner_id, line)
+    def warn(self, code: str, line: str) -> None:
+        log_warning(code, "[%s] %s", self.learner_id, line)
 
     def write_log(self) -> None:
         for level, line in self.native.take_log():

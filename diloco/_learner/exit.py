@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from typing import Protocol
 from weakref import WeakSet
 
-from diloco._errors import logger
+from diloco._errors import log_warning
 
 
 class Stoppable(Protocol):
@@ -102,4 +102,4 @@ def _carefully() -> Iterator[None]:
     try:
         yield
     except Exception as error:  # the exit status must stay what the program made it
-        logger.warning("while closing at exit: %s", error)
+        log_warning("error-at-exit", "while closing at exit: %s", error)

@@ -7,7 +7,7 @@ import time
 from diloco import config
 from diloco._arguments import address, path, seconds, text
 from diloco._default_id import default_learner_id
-from diloco._errors import logger, name_list
+from diloco._errors import code_of, log_warning, logger, name_list
 from diloco._learner.closing import EXIT_FLUSH_S
 from diloco._learner.context import LearnerContext
 from diloco._learner.device_defaults import device_defaults
@@ -23,14 +23,12 @@ from diloco._values.untrained import Untrained
 from diloco.island import make_island
 from diloco.recovery.giver import Giver
 
-_LACKS_BUFFER = "the run synchronises it, and this learner does not"  # in the syncer's refusal
-
 
 def join(selection: Selection, options: LearnerOptions) -> Runtime:
     try:
         return _join(selection, options, lacks_buffers=False)
     except ValueError as refusal:
-        if options.local_buffers or _LACKS_BUFFER not in str(refusal):
+        if options.local_buffers or code_of(refusal) != "refused-buffers":
             raise
     return _join(selection, options, lacks_buffers=True)
 
@@ -59,7 +57,8 @@ def _join(selection: Selection, options: LearnerOptions, *, lacks_buffers: bool)
     if lacks_buffers:
         absent = stand_ins(syncer, keys, {buffer.name for buffer in untrained.buffers}, parameters[0].real.device)
         untrained.buffers += absent
-        logger.warning(
+        log_warning(
+            "buffers-local",
             "[%s] joins again, without the run's buffers %s: its own stay local. Pass the same whole model everywhere",
             name,
             name_list([buffer.name for buffer in absent]),
@@ -133,6 +132,7 @@ def _wait_for_weights(context: LearnerContext, timeout_s: float) -> None:
             )
     elif stats["state"] == "joining":  # the core itself says when nobody is there
         context.warn(
+            "no-global-weights",
             f"the global weights of the syncer at {context.syncer} did not arrive within {timeout_s:g} s. Training "
-            "starts from the local weights, and the learner joins when they arrive"
+            "starts from the local weights, and the learner joins when they arrive",
         )

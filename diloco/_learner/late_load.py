@@ -46,8 +46,9 @@ class LateLoads:
         context.weights.loaded_by_user()
         if not self.loaded:
             context.warn(
+                "weights-loaded-late",
                 "weights were loaded into a model that is in a run: unless the learner's saved state is loaded next, "
-                f"they count as its update in a new run, and give way to the global weights in a trained one. {_ORDER}"
+                f"they count as its update in a new run, and give way to the global weights in a trained one. {_ORDER}",
             )
         self.loaded = self.due = True
 
@@ -114,16 +115,18 @@ class LateLoads:
     def _take_global(self) -> None:
         self._context.weights.take_global()
         self._context.warn(
+            "weights-loaded-late",
             "the weights that were loaded after joining would set the run back, so the global weights have replaced "
-            f"them. {_ORDER}"
+            f"them. {_ORDER}",
         )
 
     def _say_jump(self) -> None:
         if not self._said_jump:
             self._said_jump = True
             self._context.warn(
+                "weights-loaded-late",
                 "the weights have jumped in one of the last steps, as if older ones had been copied into the model. "
-                f"That counts as this learner's update, and sets the run back unless the syncer refuses it. {_ORDER}"
+                f"That counts as this learner's update, and sets the run back unless the syncer refuses it. {_ORDER}",
             )
 
 

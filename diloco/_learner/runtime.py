@@ -180,7 +180,7 @@ class Runtime:
             self.closing.leave(leave_within_s)
             who = "diloco launch or `diloco ctl drain`" if launched() else "`diloco ctl drain`"
             who += " or SIGTERM to another rank" if context.ranks > 1 else ""
-            context.warn(f"has left the run, as {who} asked")
+            context.warn("left-on-request", f"has left the run, as {who} asked")
             raise Drained(context.learner_id)
         if exit.after_step is not None:
             exit.after_step()

@@ -49,6 +49,7 @@ def warn_of_other_names(context: LearnerContext, fixed: dict[str, str]) -> None:
     other |= {mask.name for mask in context.untrained.masks if " " not in fixed[mask.name]}
     if other and context.rank == 0:
         context.warn(
+            "export-names",
             f"the export will not match the model's state_dict() in {name_list(sorted(other))}. For a file that loads "
-            "strictly, save learner.global_state_dict()"
+            "strictly, save learner.global_state_dict()",
         )

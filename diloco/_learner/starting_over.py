@@ -25,9 +25,10 @@ def warn_if_starting_over(context: LearnerContext, earlier_tokens: int) -> None:
     steps = (state.get("step") for state in states if isinstance(state, dict))
     if not any(isinstance(step, int | float | torch.Tensor) and (torch.as_tensor(step) > 1).any() for step in steps):
         context.warn(
+            "schedule-restarts",
             f"it had trained on {earlier_tokens:,} tokens and starts again at step 0, so a script that counts steps "
             "repeats its whole schedule on the trained model. Resume from a checkpoint in $DILOCO_LEARNER_DIR, or use "
             "--max-tokens with diloco.ProgressLR. While another learner still trains, the loop can also start at "
             "optimizer.recover(shared={'scheduler': scheduler}).step, or a Trainer's with recover=True. Add the first "
-            "step to the seed of random batches, or they repeat"
+            "step to the seed of random batches, or they repeat",
         )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from diloco._errors import name_list
+from diloco._errors import Warn, name_list
 from diloco._optim.nested import local_ones, tensors_of
 from diloco.parameters import Parameter
 
@@ -41,7 +41,7 @@ def in_our_order(
     own: dict[str, Any],
     optimizer: Optimizer,
     names: Mapping[int, str],
-    warn: Callable[[str], None],
+    warn: Warn,
 ) -> dict[str, Any]:
     """torch pairs saved state with parameters by position. This moves each state to the position that its parameter has
     now. `own` is the checkpoint's "diloco" entry. ValueError if a parameter has changed its group."""
@@ -50,8 +50,9 @@ def in_our_order(
         saved = [name for name in own.get("weights", ()) if name in set(names.values())]
         if saved and saved != list(names.values()):
             warn(
+                "state-by-position",
                 "the model's parameters were in another order when this state was saved, and the optimizer's state has "
-                "no names. It is paired by position, which is right only if the optimizer has its earlier order"
+                "no names. It is paired by position, which is right only if the optimizer has its earlier order",
             )
         return state_dict
     if theirs == ours or [len(group) for group in theirs] != [len(group) for group in ours]:

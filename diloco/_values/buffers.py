@@ -3,13 +3,14 @@ replace a buffer at any step, and because it knows no integers."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, MutableMapping
+from collections.abc import Iterable, MutableMapping
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from diloco._dist.dtensor import like, local
+from diloco._errors import Warn
 from diloco._values.forms import from_numbers, hide_infinities, numbers_of, with_infinities
 from diloco.parameters import Given, describe_tensor, dtype_name
 
@@ -74,7 +75,7 @@ class Buffer:
 class Buffers:
     """Call read() before the native learner may stage or adopt, and write() when it has adopted."""
 
-    def __init__(self, buffers: list[Buffer], warn: Callable[[str], None]) -> None:
+    def __init__(self, buffers: list[Buffer], warn: Warn) -> None:
         self.all, self.active, self._warn = buffers, list(buffers), warn
         self._group()
 
@@ -97,9 +98,10 @@ class Buffers:
             if now := buffer.follow():
                 self.active.remove(buffer)
                 self._warn(
+                    "buffers-local",
                     f"buffer '{buffer.name}' has become {now}, so it stays local from now on, and the export has its "
                     "earlier form. Expected one shape and dtype all along; run a forward pass before you wrap the "
-                    "optimizer, or name it in local_buffers"
+                    "optimizer, or name it in local_buffers",
                 )
         if moved:
             self._group()

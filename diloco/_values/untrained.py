@@ -4,7 +4,7 @@ frozen tensors that are compared, and buffers that stay local."""
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from fnmatch import fnmatchcase
 from typing import NamedTuple, TypeAlias
 
@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from diloco._dist.dtensor import is_sharded, local
-from diloco._errors import logger, name_list
+from diloco._errors import Warn, log_warning, name_list
 from diloco._values.buffers import Buffer, Place
 from diloco._values.digests import digests
 from diloco._values.forms import DTYPES, INTEGERS, LARGEST_MASK_BYTES, LONGEST_MASK_TEXT, pack_mask
@@ -77,34 +77,37 @@ class Untrained:
                 places: list[Place] = [(found.module._buffers, found.key) for found in each]
                 self.buffers.append(Buffer(names, places))
         if unfit:
-            logger.warning(
+            log_warning(
+                "buffers-local",
                 "buffers stay local, and the export lacks them: %s. Expected dense tensors of a common dtype with "
                 "memory of their own; name them in local_buffers if that is intended",
                 name_list(unfit),
             )
 
-    def came_round(self, warn: Callable[[str], None]) -> None:
+    def came_round(self, warn: Warn) -> None:
         """Looks ever more rarely, and without waiting for a device."""
         self._rounds += 1
         if self._rounds.bit_count() == 1:
             self.look(warn, at_values=False)
 
-    def look(self, warn: Callable[[str], None], *, at_values: bool) -> None:
+    def look(self, warn: Warn, *, at_values: bool) -> None:
         """Warns once of each buffer that is new, and of each mask that is not constant after all."""
         now = {found.name: found.tensor for found in self._persistent()}
         if new := [name for name in now if name not in self._known]:
             self._known.update(new)
             warn(
+                "buffers-local",
                 f"buffers stay local, because the model got them after joining: {name_list(new)}. The export lacks "
-                "them; create them before you wrap the optimizer, or save a learner's model"
+                "them; create them before you wrap the optimizer, or save a learner's model",
             )
         masks = [Parameter(name, now[name]) for name in self._mask_digests if name in now]
         found = digests([mask for mask in masks if at_values or mask.real.is_cpu], [])
         if changed := [name for name, digest in found.items() if digest != self._mask_digests[name]]:
             self._mask_digests = {name: one for name, one in self._mask_digests.items() if name not in changed}
             warn(
+                "buffers-local",
                 f"buffers that were taken for constant masks have changed: {name_list(changed)}. They stay local, and "
-                "the export has their first values, so save a learner's model"
+                "the export has their first values, so save a learner's model",
             )
 
 
@@ -130,8 +133,11 @@ def _patterns(given: LocalBuffers, names: list[str]) -> list[str]:
         raise TypeError(f"local_buffers: expected True, False, or names and patterns like '*.cache', got {given!r}")
     if unused := [pattern for pattern in patterns if not any(_matches(name, pattern) for name in names)]:
         # No error, because a pipeline stage has only some of the model.
-        logger.warning(
-            "local_buffers: no buffer matches %s; there are %s", name_list(unused), name_list(names) or "none"
+        log_warning(
+            "unmatched-local-buffer",
+            "local_buffers: no buffer matches %s; there are %s",
+            name_list(unused),
+            name_list(names) or "none",
         )
     return patterns
 
@@ -174,7 +180,8 @@ def _is_mask(tensor: Tensor) -> bool:
 def _say_cost(buffers: list[Buffer], parameters: list[Parameter]) -> None:
     numel = sum(buffer.mirror.numel() for buffer in buffers)
     if numel > max(_COSTLY, _COSTLY_SHARE * sum(parameter.tensor.numel() for parameter in parameters)):
-        logger.warning(
+        log_warning(
+            "large-buffers",
             "buffers add %.1f MB to every sync, above all '%s'. Register those that training does not change with "
             "persistent=False, or name them in local_buffers",
             4e-6 * numel,

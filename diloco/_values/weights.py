@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from diloco._dist.dtensor import is_sharded, local, reshard
-from diloco._errors import counted, name_list
+from diloco._errors import Warn, counted, name_list
 from diloco._optim.nested import groups_with_modes, in_eval_mode, tensors_of, to_train_mode
 from diloco._values import masters as _masters
 from diloco._values.buffers import Buffer, Buffers
@@ -42,7 +42,7 @@ class Weights:
         anchors: Anchors,
         buffers: Buffers,
         buffer_anchors: BufferAnchors,
-        warn: Callable[[str], None],
+        warn: Warn,
     ) -> None:
         self._mirrored, self._buffer_anchors = buffers, buffer_anchors
         self._model, self._parameters, self._anchors, self._warn = model, parameters, anchors, warn
@@ -196,9 +196,10 @@ class Weights:
         others = sorted(followed - self.copies.places.keys())
         if others and self._steps == 1 and not torch.equal(self._initial.flat(), self._earlier.flat()):
             self._warn(
+                "optimizer-copies",
                 f"the optimizer's copies of the initial weights ({name_list(others)}) were set to the global weights "
                 "when this learner joined, but they are not master weights and receive no later adoptions. If they "
-                "must keep the initial values, set them again after wrapping the optimizer and making one step"
+                "must keep the initial values, set them again after wrapping the optimizer and making one step",
             )
         if self._mastered and self.copies.optimizer is not None:
             written = set(tensors_of(self.copies.optimizer))  # the loop writes the others, after the step
@@ -215,8 +216,9 @@ class Weights:
     def _report_undone(self, undone: list[int]) -> None:
         self._undo = None
         self._warn(
+            "adoption-undone",
             f"the step after an adoption has put the earlier values back ({self._names(undone)}), so this learner "
-            f"does not train on the global weights and pulls them towards its own. {_PASS_MASTERS}"
+            f"does not train on the global weights and pulls them towards its own. {_PASS_MASTERS}",
         )
 
     def _names(self, indices: list[int]) -> str:
@@ -240,9 +242,10 @@ class Weights:
         """Whether the parameters have their trained values. If not, a warning names them and the `consequence`."""
         if names := self.swapped():
             self._warn(
+                "weights-swapped",
                 f"{counted(len(names), 'parameter does', 'parameters do')} not have the values of the last step "
                 f"({name_list(names)}), so {consequence}. Put the trained weights back first. To change weights as "
-                "part of training, do so in a step post hook of the inner optimizer"
+                "part of training, do so in a step post hook of the inner optimizer",
             )
         return not names
 

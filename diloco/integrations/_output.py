@@ -8,7 +8,7 @@ from pathlib import Path
 from urllib.parse import quote, unquote
 
 from diloco import config
-from diloco._errors import logger, name_list
+from diloco._errors import log_warning, name_list
 from diloco.learner import Learner
 
 _MARK = ".diloco-learner-"
@@ -30,7 +30,8 @@ def warn_if_shared(learner: Learner, directory: str | os.PathLike[str] | None, a
         users = {unquote(mark.name.removeprefix(_MARK)) for mark in folder.glob(f"{_MARK}*")}
         if others := sorted(users - {learner.learner_id}):
             remedy = "os.environ['DILOCO_LEARNER_DIR'], which is {learner_dir} in the script's arguments"
-            logger.warning(
+            log_warning(
+                "checkpoints-shared",
                 "[%s] %s is also where %s saves, so the learners overwrite each other's checkpoints and cannot resume "
                 "from them. Set %s to %s",
                 learner.learner_id,

@@ -15,7 +15,7 @@ from torch.utils.data import (
 )
 
 from diloco._data.sites import fixed_or_leased
-from diloco._errors import logger
+from diloco._errors import log_warning
 from diloco.data import ShareLoader
 from diloco.optimizer import DiLoCoOptimizer
 
@@ -73,7 +73,8 @@ def _not_plain(loader: Any) -> str:
 
 def warn_of_equal_batches(optimizer: DiLoCoOptimizer, where: str) -> None:
     if optimizer.learner.rank == 0:
-        logger.warning(
+        log_warning(
+            "no-share",
             "[%s] this learner has no share of the data: learners with the same dataset and seed train on the same "
             "batches, and together learn no more than one. Pass share=(index, count) to %s, or share=False if the "
             "learners' data differ already",

@@ -18,7 +18,7 @@ import torch
 from torch.optim.lr_scheduler import LRScheduler
 
 from diloco._dist.dtensor import reshard
-from diloco._errors import logger
+from diloco._errors import log_warning
 from diloco._learner.loss import is_loss
 from diloco.data import ShareLoader
 from diloco.integrations._finish import checked_limit, finish
@@ -191,7 +191,8 @@ class DiLoCoCallback(Callback):
             return
         placed = self._has_position or any(loader.moved for loader in shared)  # by a checkpoint, or by the user
         if not placed and len(loaders) > 1:
-            logger.warning(
+            log_warning(
+                "data-position",
                 "[%s] with several training loaders only a checkpoint has their positions; after a restart without "
                 "one this learner repeats its share of the data",
                 self.optimizer.learner.learner_id,

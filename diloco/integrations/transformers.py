@@ -14,7 +14,7 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from diloco._errors import logger
+from diloco._errors import log_warning
 from diloco.integrations._around import around
 from diloco.integrations._finish import checked_limit, finish
 from diloco.integrations._missing import missing
@@ -165,9 +165,10 @@ class DiLoCoCallback(TrainerCallback):
     def _warn_of_samples(self) -> None:
         if not self._counts_samples:
             self._counts_samples = True
-            logger.warning(
+            log_warning(
+                "tokens-not-counted",
                 "the Trainer finds no tokens in its batches, so each sample counts as one token. Set the model's "
-                "main_input_name to the entry of a batch that has the tokens"
+                "main_input_name to the entry of a batch that has the tokens",
             )
 
     def on_substep_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
@@ -212,9 +213,10 @@ class DiLoCoCallback(TrainerCallback):
 
     def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         if args.load_best_model_at_end and state.best_model_checkpoint and not self.optimizer.learner.closed:
-            logger.warning(
+            log_warning(
+                "work-dropped",
                 "load_best_model_at_end replaced the weights before the last steps were merged, so those are dropped. "
-                "Use join(trainer, ...), which merges them first"
+                "Use join(trainer, ...), which merges them first",
             )
             self.optimizer.close()
         self._finish()

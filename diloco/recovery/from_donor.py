@@ -52,7 +52,7 @@ class Donations:
             except Exception as error:  # lost, silent, or whatever a peer's bytes make of the checks
                 self._trouble[name] = str(error)
                 left = counted(len(self._missing), "parameter")
-                self._learner.warn(f"donor '{name}' failed with {left} left: {error}")
+                self._learner.warn("donor-failed", f"donor '{name}' failed with {left} left: {error}")
         trouble = "; ".join(f"'{name}': {why}" for name, why in self._trouble.items())
         yield {"trouble": trouble or "no other learner is training"}
 
@@ -141,7 +141,8 @@ class Donations:
             if (now := time.monotonic()) >= said + _PROGRESS_S:
                 said, rest_s = now, (now - began) * (len(batches) / done - 1)
                 self._learner.warn(
-                    f"optimizer state: received {done} of {len(batches)} chunks, about {rest_s:.0f} s left"
+                    "state-arriving",
+                    f"optimizer state: received {done} of {len(batches)} chunks, about {rest_s:.0f} s left",
                 )
 
 

@@ -88,7 +88,10 @@ class Files:
         if self._named and not origin:
             return None
         if self._named and origin and self._named.resolve() != origin.folder:
-            self._learner.warn(f"snapshot '{self._named}' is not restored: the run went back to '{origin.folder}'")
+            self._learner.warn(
+                "state-not-restored",
+                f"snapshot '{self._named}' is not restored: the run went back to '{origin.folder}'",
+            )
         found = []
         for order, folder in enumerate([*([origin.folder] if origin else []), *run.taken()]):
             with suppress(OSError, ValueError):  # the launcher may be removing it
@@ -103,4 +106,4 @@ class Files:
         except UnusableError as error:
             if insist:
                 raise
-            self._learner.warn(f"stored state is not restored: {error}")
+            self._learner.warn("state-not-restored", f"stored state is not restored: {error}")

@@ -76,9 +76,10 @@ def _choose(learner: LearnerContext, folder: Path, named: bool) -> dict[str, Any
             )
         if named and began_from != index["id"]:
             learner.warn(
+                "state-not-restored",
                 f"the syncer did not start from snapshot '{folder}', so the weights and the token count are not "
                 "restored from it. To go back to it, pass --from-snapshot to diloco launch, or to a syncer with an "
-                "empty state directory"
+                "empty state directory",
             )
         if not index["learners"]:
             return {}
@@ -127,6 +128,7 @@ def _put_back(learner: LearnerContext, parts: list[dict[str, Any]], merged_to: l
             parameter.real.copy_(learner.anchor(index) - part_of(joined(kept), parameter))
     if dropped:
         learner.warn(
+            "work-dropped",
             f"unmerged work on {name_list(dropped)} is dropped: it cannot be told from what the snapshot's weights "
-            "contain"
+            "contain",
         )

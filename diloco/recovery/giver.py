@@ -15,7 +15,7 @@ import torch
 from diloco._dist.dtensor import is_sharded
 from diloco._dist.island_model import Box
 from diloco._dist.parallelism import real_box_of
-from diloco._errors import logger
+from diloco._errors import log_warning
 from diloco._native import _C
 from diloco.island import Island
 from diloco.parameters import Parameter, travels
@@ -83,7 +83,9 @@ class Giver:
 
     def _give(self, ticket: int, parcel: _C.Buffer | str) -> None:
         if isinstance(parcel, str):
-            logger.warning("[%s] cannot give the state that it is asked for: %s", self._c.learner_id(), parcel)
+            log_warning(
+                "donor-failed", "[%s] cannot give the state that it is asked for: %s", self._c.learner_id(), parcel
+            )
             self._c.decline_parcel(ticket, parcel)
         else:
             self._c.give_parcel(ticket, parcel)
@@ -137,7 +139,9 @@ class Giver:
         own = self._own_of_all_ranks()
         moments = self.pool.collect(None, values=True) if self.pool.divided else self._state.moments()
         if why := moments if isinstance(moments, str) else self.pool.conflict:
-            logger.warning("[%s] the snapshot has none of its optimizer state: %s", self._c.learner_id(), why)
+            log_warning(
+                "state-not-kept", "[%s] the snapshot has none of its optimizer state: %s", self._c.learner_id(), why
+            )
             moments = {}
         if not tensors:
             return  # a replica

@@ -48,8 +48,9 @@ def load(learner: LearnerContext, state: dict[str, Any]) -> Replay:
     _restore_masters(learner, state)
     if state["steps"] > 0:  # accelerate loads a new optimizer's own state into it, which has no work to lose
         learner.warn(
+            "work-dropped",
             f"loaded without a syncer ({stats['state']}): work that was not merged when the state was saved cannot "
-            "be put on top of global weights now; training continues from the model's weights"
+            "be put on top of global weights now; training continues from the model's weights",
         )
     return Replay(state, [])
 
@@ -111,9 +112,10 @@ def _take_up(learner: LearnerContext, state: dict[str, Any]) -> list[int]:
     again = steps_again(state, stats, seen.get("mode"))
     if dropped:
         learner.warn(
+            "work-dropped",
             f"resumed: the checkpoint's unmerged updates are dropped for {len(dropped)} of "
             f"{len(learner.parameters) + len(learner.state.foreign)} tensors ({name_list(dropped)}): they have been "
-            "merged since, or may be"
+            "merged since, or may be",
         )
         return [0] * len(again) if seen.get("mode") == "lockstep" else []
     logger.log(
@@ -222,8 +224,9 @@ def _roll_back(learner: LearnerContext, state: dict[str, Any], stats: dict[str, 
     for anchor, parameter in zip(anchors, learner.parameters, strict=True):
         parameter.real.copy_(anchor)
     learner.warn(
+        "work-dropped",
         f"{_both_versions(state, stats)}; this learner starts from the syncer's weights, and the checkpoint's unmerged "
-        "updates are dropped"
+        "updates are dropped",
     )
 
 

@@ -73,7 +73,7 @@ class PartingState:
             write_synced(draft, [as_tensor(parcel).numpy().data])
             draft.replace(file)
         except Exception as error:  # of the disk, or of the script's own state_dict()
-            learner.warn(f"the optimizer state is not kept for the next launch: {error}")
+            learner.warn("state-not-kept", f"the optimizer state is not kept for the next launch: {error}")
             with suppress(OSError):
                 draft.unlink()
 

@@ -48,7 +48,7 @@ def _from_others(learner: LearnerContext, files: Files, patience_s: float) -> Re
     learner.native.join(0.0, learner.write_log)  # the versions that have come meanwhile
     if "schedule" in news:
         if news["schedule"]["step"] > 0 and (shortfall := learner.state.shortfall(moments)):
-            learner.warn(shortfall)
+            learner.warn("state-not-restored", shortfall)
         learner.state.load_schedule(news["schedule"])
         files.restore_own()
         return Recovery("donor", news["schedule"]["step"], tuple(donors))
@@ -57,14 +57,16 @@ def _from_others(learner: LearnerContext, files: Files, patience_s: float) -> Re
     if older := files.restore_older():
         restored, where = older
         learner.warn(
+            "no-donor",
             f"no donor ({news['trouble']}): the optimizer state and schedule are those of '{restored.learners[0]}' at "
-            f"step {restored.step} in {where}, and may be outdated"
+            f"step {restored.step} in {where}, and may be outdated",
         )
         return restored
     learner.warn(
+        "no-donor",
         f"no donor ({news['trouble']}): the optimizer state of {len(learner.parameters) - len(moments)} of "
         f"{len(learner.parameters)} parameters starts fresh, as does a schedule that counts steps. If this run has "
-        "a snapshot, pass it as snapshot="
+        "a snapshot, pass it as snapshot=",
     )
     return Recovery("fresh", 0, tuple(donors))
 

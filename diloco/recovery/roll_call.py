@@ -6,7 +6,7 @@ import threading
 from functools import partial
 from pathlib import Path
 
-from diloco._errors import counted, logger, name_list
+from diloco._errors import counted, log_warning, name_list
 from diloco._learner.context import LearnerContext
 from diloco.status import status
 
@@ -38,7 +38,8 @@ class RollCall:
             return
         self._answered = True
         if missing := [name for name in self._expected if name not in present]:
-            logger.warning(
+            log_warning(
+                "learners-missing",
                 "[%s] this run lacks %s of snapshot '%s': %s. A learner's unmerged updates and its share of the data "
                 "are missing until it is started with the same learner_id",
                 self._learner_id,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple, Protocol
 
@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 from diloco._dist.dtensor import is_sharded, like
 from diloco._dist.parallelism import part_of
 from diloco._dist.span import Span
-from diloco._errors import name_list
+from diloco._errors import Warn, name_list
 from diloco._optim.combined import inner_ones
 from diloco._optim.inner_checkpoint import load_keeping_precision
 from diloco._optim.nested import all_ones, is_torchs, local_ones, tensors_of
@@ -138,14 +138,15 @@ class State:
                 saved["state"][number] = states[tensor]
         load_keeping_precision(optimizer, saved, self.parameters, same_model=True)
 
-    def load_waiting(self, warn: Callable[[str], None]) -> None:
+    def load_waiting(self, warn: Warn) -> None:
         """Call after a step, by which the nested optimizers have been made."""
         self.load_moments(self.waiting)
         if self.waiting:
             places = sorted({_prefix(key).rstrip("/") for own in self.waiting.values() for key in own})
             warn(
+                "state-not-restored",
                 f"the recovered state of {name_list(self.waiting)} is not used: it belongs to a nested optimizer "
-                f"({name_list(places)}) that this learner's optimizer does not have, so that state starts fresh"
+                f"({name_list(places)}) that this learner's optimizer does not have, so that state starts fresh",
             )
         self.waiting = {}
 

@@ -46,13 +46,14 @@ def load_optimizer(
     learner.weights.copies.expect([name for part in parts for name in part["outline"].get("masters", ())])
     state.load_moments(moments)
     if shortfall := state.shortfall(moments):
-        learner.warn(shortfall)
+        learner.warn("state-not-restored", shortfall)
     wanted = state.base_rates()
     state.load_schedule(schedule)
     if wanted and state.base_rates() != wanted:
         learner.warn(
+            "schedule-replaced",
             f"the restored schedule replaces the script's learning rates {wanted} by {state.base_rates()}. To change "
-            "them, leave the scheduler out of shared=, and step it up to the recovered step"
+            "them, leave the scheduler out of shared=, and step it up to the recovered step",
         )
 
 
@@ -69,4 +70,4 @@ def load_own(learner: LearnerContext, ranks: list[bytes], source: str, *, insist
                 if insist:
                     raise
                 why = str(error)
-        learner.warn(f"'{name}' is not restored from {source}: {why}")
+        learner.warn("state-not-restored", f"'{name}' is not restored from {source}: {why}")

@@ -11,7 +11,7 @@ _ANSWER_S = 5.0
 def tokens_of_earlier_lives(learner: LearnerContext) -> int:
     """Call it on rank 0. ConnectionError if a shard does not answer."""
     counts = []
-    for _, status, _ in _shards.ask(learner.syncer, _ANSWER_S, learner.keys, need_all=True):
+    for _, status, *_ in _shards.ask(learner.syncer, _ANSWER_S, learner.keys, need_all=True):
         own = (row for row in status["learners"] if int(row["incarnation"], 16) == learner.native.incarnation())
         counts.append(status["trained"].get(learner.learner_id, 0) - sum(row["tokens"] for row in own))
     return int(max(counts))

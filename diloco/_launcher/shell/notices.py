@@ -7,22 +7,13 @@ import re
 from collections.abc import Iterable, Iterator
 
 from diloco._errors import counted
+from diloco._light import light
 from diloco._shards import Status
 from diloco._tools.forecast import Forecast, forecast_of
 
-_WARNING = re.compile(r"\d\d:\d\d:\d\d diloco (WARNING|ERROR) \[syncer\] (?!waiting: )(.*)")  # the display has those
-_CHOICE = re.compile(r"\d\d:\d\d:\d\d diloco (INFO) \[syncer\] (the preset now uses .*)")
-_EXPECTED = re.compile(r"snapshot '.*' is not used: |snapshot \d+ is discarded: ")  # the launcher reports on these
-_OF_LEARNER = re.compile(r"\d\d:\d\d:\d\d diloco (?:WARNING|ERROR) \[[^\]]*\] (.*)")
-# Of a learner: what the launcher has caused, or reports in its own words. Any other warning may concern the model.
-_ROUTINE = re.compile(
-    r"has left the run|diloco launch replaces|the run's budget of|the run had ended before|no (syncer|shard)"
-    r"|the .* is back$|(in lockstep, )?waiting for|optimizer state: received"
-)
-_OF_QUALITY = re.compile(  # Most of the syncer's warnings concern only speed and connections.
-    r"same batches|equal contributions|diverges|trains with learning rate|frozen|^merge_overrides|progress is lost"
-    r"|refused learner .* on fragment|this learner alone|different weights|is not what it was sent"
-)
+# A progress bar may stand before a line.
+_LINE = re.compile(r"\d\d:\d\d:\d\d diloco (?P<level>[A-Z]+) \[[^\]]*\] (?P<text>.*?(?: \[(?P<code>[a-z-]+)\])?)$")
+_KINDS = {info.name: info.kind for info in light.codes_table()}
 _IN_SUMMARY = 20
 _AGAIN_S = 600.0
 _CHANGE = 1.25  # of the interval, from which on it is stated again
@@ -34,7 +25,7 @@ class Notices:
         self._stated: Forecast | None = None
         self._held_at = 0.0  # when the stated forecast last held
         self._warned_at: dict[str, float] = {}
-        self._kept: dict[str, tuple[str, list[str]]] = {}  # by kind, the first text and all who gave one
+        self._kept: dict[str, tuple[str, list[str]]] = {}  # by gist, the first text and all who gave one
         self._storage_fails, self._storage_said_at = False, -math.inf
 
     def interval(self, status: Status, now: float) -> Iterator[str]:
@@ -59,19 +50,11 @@ class Notices:
 
     def of_learner(self, learner: str, lines: Iterable[str], now: float) -> Iterator[str]:
         """The warnings among lines of a learner's log."""
-        for text in (found[1] for found in map(_OF_LEARNER.search, lines) if found):
-            if not _ROUTINE.match(text) and self._is_news(learner + _kind(text), now):
-                self._keep(learner, text)
-                yield f"{learner} warning: {text}"
+        return self._pass_on(learner, lines, now, scope=learner)
 
     def warnings(self, shard: str, lines: Iterable[str], now: float) -> Iterator[str]:
-        """Those among lines of a shard's log, and the preset's choices."""
-        for found in filter(None, (_WARNING.fullmatch(line) or _CHOICE.fullmatch(line) for line in lines)):
-            level, text = found.groups()
-            if not _EXPECTED.match(text) and self._is_news(_kind(text), now):
-                if _OF_QUALITY.search(text):
-                    self._keep(shard, text)
-                yield f"{shard} {level.lower()}: {text}"
+        """Those among lines of a shard's log, and the preset's choices. What all shards say is passed on once."""
+        return self._pass_on(shard, lines, now, scope="")
 
     def summary(self) -> Iterator[str]:
         """Repeats the warnings that may concern the model, which have long scrolled away."""
@@ -82,17 +65,26 @@ class Notices:
         if len(self._kept) > _IN_SUMMARY:
             yield f"The logs have {len(self._kept) - _IN_SUMMARY} more."
 
-    def _is_news(self, kind: str, now: float) -> bool:
-        if news := now - self._warned_at.get(kind, -math.inf) > _AGAIN_S:
-            self._warned_at[kind] = now
+    def _pass_on(self, source: str, lines: Iterable[str], now: float, *, scope: str) -> Iterator[str]:
+        for found in filter(None, map(_LINE.search, lines)):
+            level, text, code = found.group("level", "text", "code")
+            matters = level in ("WARNING", "ERROR") or code == "preset-choice"
+            if matters and _KINDS.get(code) != "routine" and self._is_news(scope + _gist(text), now):
+                if _KINDS.get(code) == "quality":
+                    self._keep(source, text)
+                yield f"{source} {level.lower()}: {text}"
+
+    def _is_news(self, gist: str, now: float) -> bool:
+        if news := now - self._warned_at.get(gist, -math.inf) > _AGAIN_S:
+            self._warned_at[gist] = now
         return news
 
     def _keep(self, source: str, text: str) -> None:
-        _, sources = self._kept.setdefault(_kind(text), (text, []))
+        _, sources = self._kept.setdefault(_gist(text), (text, []))
         if source not in sources:
             sources.append(source)
 
 
-def _kind(text: str) -> str:
+def _gist(text: str) -> str:
     """A warning without its figures. Names in quotes keep their digits."""
     return re.sub(r"((?<!\w)'[^']*')|\d[\d.,e+-]*", r"\1", text)

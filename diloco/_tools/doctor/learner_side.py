@@ -17,6 +17,7 @@ from typing import Any
 import torch
 
 from diloco import _shards, config
+from diloco._errors import code_of
 from diloco._light import light
 from diloco._native import _C
 from diloco._tools.doctor import machine
@@ -188,7 +189,7 @@ class _Learner:
         except ValueError as error:  # a key file
             raise Wrong(str(error), next="diloco keygen --help") from None
         except ConnectionError as error:
-            raise self._why_no_status(str(error)) from None
+            raise self._why_no_status(str(error), code_of(error)) from None
         self.answers.append(_shards.Answer(self.address, status, ""))
         learners = status["learners"]
         here = sum(one["state"] != "gone" for one in learners)
@@ -205,10 +206,10 @@ class _Learner:
         text += f"; it waits: {waiting}" if here and waiting else ""
         self.report.add("syncer", "ok", text, protocol=_C.PROTOCOL_VERSION, learners=here)
 
-    def _why_no_status(self, said: str) -> Wrong:
-        if not said.startswith("no "):  # somebody answers, and the keys do not fit
+    def _why_no_status(self, said: str, code: str) -> Wrong:
+        if code in ("key-not-admitted", "other-run"):
             return Wrong(said)
-        if "was closed by the other side" in said:  # a syncer of another protocol understands only a HELLO
+        if code == "other-protocol":
             with suppress(ConnectionError):
                 protocol, _, text = _C.ask_protocol(self.address, min(10.0, self.left_s()), self.asked.keys)
                 if protocol != _C.PROTOCOL_VERSION:

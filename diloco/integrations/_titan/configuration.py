@@ -9,7 +9,7 @@ from typing import Any
 from torchtitan.tools import filesystem
 from torchtitan.trainer import Trainer
 
-from diloco._errors import logger
+from diloco._errors import log_warning
 from diloco.config import variable
 
 
@@ -48,7 +48,8 @@ def use_own_folders(config: Any) -> None:
     now = filesystem.join(config.dump_folder, checkpoint.folder)
     would_load = checkpoint.enable and not checkpoint.initial_load_path and now != common and filesystem.isdir(common)
     if would_load and any(entry.startswith("step-") for entry in filesystem.listdir(common)):
-        logger.warning(
+        log_warning(
+            "checkpoints-ignored",
             "[%s] the checkpoints in %s are not loaded, because this learner keeps its own in %s. To start a run from "
             "one of them, pass it as --checkpoint.initial_load_path",
             name,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from diloco._errors import logger
+from diloco._errors import log_warning
 from diloco.config import variable
 from diloco.data import share
 
@@ -20,7 +20,9 @@ def data_ranks(given: str | None, ranks: int) -> tuple[int, int]:
                 f"that join later, and this site takes {count * ranks} of them from FIRST on"
             )
         if not variable("DILOCO_SHARE"):
-            logger.warning("this learner reads all the data; beside other learners, set DILOCO_SHARE=INDEX/COUNT")
+            log_warning(
+                "no-share", "this learner reads all the data; beside other learners, set DILOCO_SHARE=INDEX/COUNT"
+            )
         return index * ranks, count * ranks
     found = re.fullmatch(r"([0-9]+)/([0-9]+)", given)
     if not found or int(found[1]) + count * ranks > int(found[2]):

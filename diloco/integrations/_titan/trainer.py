@@ -68,12 +68,16 @@ class LearnerTrainer(Trainer):
         runtime.resumed(self.step)
         if context.rank == 0 and not self.optimizers.learner.max_tokens:
             context.warn(
+                "no-budget",
                 f"the run has no token budget, so it ends after the {self._configured_tokens} tokens of "
                 "training.steps, and a learner's last checkpoint may lack the last steps of the others. For one final "
-                f"model, pass --max-tokens {self._configured_tokens} to diloco launch"
+                f"model, pass --max-tokens {self._configured_tokens} to diloco launch",
             )
         if context.rank == 0 and self.step > 0 and context.budget()[0] == 0:
-            context.warn(f"the checkpoint is at step {self.step} and the run is new, so the schedule begins again")
+            context.warn(
+                "schedule-restarts",
+                f"the checkpoint is at step {self.step} and the run is new, so the schedule begins again",
+            )
         return bool(loaded)
 
     def _catch_up(self, trained: int) -> None:

@@ -6,7 +6,6 @@ from launch import run_diloco
 from launched import SMALL, logs, training, until
 
 import diloco
-from diloco._launcher.shell.notices import Notices
 
 pytestmark = [pytest.mark.usefixtures("warm_starts"), pytest.mark.timeout(300)]
 
@@ -100,17 +99,3 @@ def test_a_launch_without_a_preset_says_what_that_costs(tmp_path):
     (tmp_path / "train.py").touch()
     done = run_diloco("launch", "--learners", 1, "train.py", cwd=tmp_path)
     assert "8 to 11 % above" in done.stdout.splitlines()[1]
-
-
-def test_a_warning_of_all_ranks_and_learners_is_summed_up_once_and_routine_is_left_out():
-    notices = Notices()
-    texts = [
-        "3 buffers stay local",
-        "1,004 buffers stay local",
-        "has left the run, as asked",
-        "no syncer at a:1 (gone)",
-    ]
-    lines = [f" 3%|#  | 10:00:00 diloco WARNING [-] {text}" for text in texts]
-    for name in "abc":
-        assert list(notices.of_learner(name, lines, 0.0)) == [f"{name} warning: {texts[0]}"]
-    assert list(notices.summary())[1:] == [f"- a and 2 others: {texts[0]}"]

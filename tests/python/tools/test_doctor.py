@@ -179,6 +179,9 @@ def test_a_syncer_of_another_protocol(impostor: Any) -> None:
     assert said.startswith("expected a syncer of protocol 7, got one of protocol 1: ")
     assert text in said
     assert report.next.startswith("diloco --version")
+    with pytest.raises(ConnectionError, match="got one of protocol 1") as caught:
+        diloco.status(impostor(answer))
+    assert caught.value.code == "other-protocol"
 
 
 def test_a_full_run() -> None:

@@ -73,13 +73,6 @@ def test_the_launcher_restates_the_interval_only_after_a_lasting_change():
     assert [said(*moment) for moment in run] == [[], [16], [], [], [], [], [40], []]
 
 
-def test_the_launcher_passes_on_each_warning_of_the_syncer_once():
-    late = "learner 'learner-{}' was too late for {} rounds".format
-    lines = [f"10:00:00 diloco WARNING [syncer] {text}" for text in (late(0, 3), late(0, 4), "waiting: ", late(1, 3))]
-    passed = Notices().warnings("syncer", ["10:00:00 diloco INFO [syncer] joined", *lines], 0.0)
-    assert list(passed) == [f"syncer warning: {late(0, 3)}", f"syncer warning: {late(1, 3)}"]
-
-
 @pytest.mark.parametrize(("given", "group_bytes"), [([], 34), (["--setting", "wire_dtype=int4"], 66)], ids=str)
 def test_doctor_states_the_interval_for_a_model_a_step_and_a_link(tmp_path, given, group_bytes):
     torch.save({f"w{i}": torch.zeros(128, 128) for i in range(16)}, tmp_path / "model.pt")
@@ -101,9 +94,3 @@ def test_only_a_slow_direction_that_is_open_to_fitting_goes_to_int2():
     fitted = int4.with_fitted({"wire_dtype", "downlink_dtype"})
     assert (fitted.up_s, fitted.down_s, fitted.settings) == (63, 34, {"sync_every": "16", "downlink_dtype": "int2"})
     assert int4.with_fitted({"wire_dtype"}) == int4
-
-
-def test_the_presets_choices_are_passed_on_without_their_every_adjustment():
-    said = [f"the preset now uses {one}" for one in ("sync_every = 8", "outer_lr = 0.8", "outer_lr = 0.84")]
-    passed = Notices().warnings("syncer", [f"10:00:00 diloco INFO [syncer] {text}" for text in said], 0.0)
-    assert list(passed) == [f"syncer info: {text}" for text in said[:2]]
