@@ -79,6 +79,7 @@ void Keeper::run() {
     waiting_.erase(at);
     next = version.fragment + 1;
     const bool last_try = stopping_;
+    writing_ = true;
     lock.unlock();
 
     if (!std::exchange(budget_said, true)) say_budget(*version.model, version.model->plan.fragments[version.fragment].shard);
@@ -100,6 +101,7 @@ void Keeper::run() {
     if (error.empty() && pause > 0.0) told_.log(LogLevel::kInfo, coded("storage-recovered", "storage: versions are stored again"));
 
     lock.lock();
+    writing_ = false;
     if (error.empty()) {
       ++stored_;
       pause = say_at = 0.0;
@@ -141,7 +143,7 @@ bool Keeper::failing() const {
 std::string Keeper::status_json() const {
   const std::lock_guard lock(mutex_);
   return nlohmann::json{{"state_dir", directory_->path()}, {"stored", stored_}, {"replaced", replaced_},
-                        {"waiting", waiting_.size()}, {"failures", failures_}, {"error", error_},
+                        {"waiting", waiting_.size() + (writing_ ? 1 : 0)}, {"failures", failures_}, {"error", error_},
                         {"rounds_wait", durability_ == Durability::kMerge && !error_.empty()}}
       .dump();
 }

@@ -49,7 +49,7 @@ class Keeper {
   std::condition_variable changed_;
   std::map<FragmentId, Persist> waiting_;
   std::optional<std::map<std::string, std::string>> ordered_;  // waiting, too
-  bool stopping_ = false;
+  bool stopping_ = false, writing_ = false;
   std::uint64_t stored_ = 0, replaced_ = 0, failures_ = 0;  // versions; the second never written, as a newer one came
   std::string error_;                                      // "" = the last write succeeded
   std::thread thread_;
