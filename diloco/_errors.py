@@ -9,9 +9,13 @@ logger = logging.getLogger("diloco")
 Warn = Callable[[str, str], None]  # It takes a code and a text.
 
 
+def coded(code: str, text: str) -> str:
+    return f"{text} [{code}]"
+
+
 def log_warning(code: str, text: str, *values: object, exc_info: BaseException | None = None) -> None:
     """Logs `text % values`, followed by its code from csrc/diloco/base/codes.cpp."""
-    logger.warning(f"{text} [{code}]", *values, exc_info=exc_info, stacklevel=2)
+    logger.warning(coded(code, text), *values, exc_info=exc_info, stacklevel=2)
 
 
 def code_of(error: BaseException) -> str:

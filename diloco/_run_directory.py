@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 from dataclasses import dataclass
 from pathlib import Path
@@ -55,6 +56,29 @@ class RunDirectory:
         """A symbolic link to weights that are newer than the state. A full disk usually still has room for a link."""
         return self.path / "rescued"
 
+    def moved(self, shard: int | str) -> Path:
+        """A symbolic link to the state of a shard that had to leave a full disk."""
+        return self.path / f"moved-{shard}"
+
+    @property
+    def endings(self) -> Path:
+        return self.path / "endings"
+
+    @property
+    def launch_file(self) -> Path:
+        return self.path / "launch.json"
+
+    @property
+    def result_file(self) -> Path:
+        return self.path / "result.json"
+
+    @property
+    def stop_file(self) -> Path:
+        return self.path / ".stop"
+
+    def stop_asked(self) -> bool:
+        return os.path.exists(self.stop_file)
+
     def of_timeline(self, timeline: str) -> RunDirectory:
         """Where the learners of a joined site keep their state, so that none of it survives when the run goes back."""
         return RunDirectory(self.path / f"timeline-{re.sub('[^0-9a-z]', '', timeline)}")
@@ -87,7 +111,9 @@ class RunDirectory:
         """A path inside the directory is stored as a relative one, so that the directory can be moved."""
         root = self.path.resolve()
         folder = origin.folder.relative_to(root) if origin.folder.is_relative_to(root) else origin.folder
-        self.origin_file.write_text(json.dumps({"id": origin.id, "snapshot": str(folder)}) + "\n")
+        draft = self.origin_file.with_suffix(".new")
+        draft.write_text(json.dumps({"id": origin.id, "snapshot": str(folder)}) + "\n")
+        draft.replace(self.origin_file)
 
     def _numbered(self, pattern: str) -> list[tuple[int, Path]]:
         return sorted((int(name[1]), one) for one in self.path.glob(pattern) if (name := _SNAPSHOT.fullmatch(one.name)))

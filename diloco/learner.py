@@ -129,8 +129,7 @@ class Learner:
     @property
     def finished(self) -> bool:
         """Whether the budget is spent. Then leave the loop and call `close(finish=True)`."""
-        tokens, budget = self._runtime.context.budget()
-        return 0 < budget <= tokens
+        return self._runtime.closing.sees_the_end()
 
     def recover(
         self,
@@ -309,7 +308,7 @@ class Learner:
                 Finish on the training thread, and in an island on all ranks after the same step.
         """
         flush_s = (_FINISH_S if finish else _FLUSH_S) if flush_s is None else seconds("flush_s", flush_s)
-        self._runtime.closing.close(flush_s, finish)
+        self._runtime.closing.close_as_asked(flush_s, finish)
 
     def __enter__(self) -> Learner:
         return self

@@ -4,10 +4,9 @@ import json
 import sys
 
 from diloco._launcher.clusters import kubernetes, slurm
-from diloco._launcher.clusters.shard_pod import run_shard
 from diloco._launcher.options import LaunchOptions
-from diloco._launcher.shell.join import join
 from diloco._launcher.shell.run import run
+from diloco._launcher.shell.shard_pod import run_shard
 from diloco._tools.command import exits
 
 
@@ -17,7 +16,7 @@ def main() -> int:
     placement = {"slurm": slurm.placement, "kubernetes": kubernetes.placement}[sys.argv[1]](options)
     if sys.argv[3:]:
         return run_shard(options, placement, int(sys.argv[3]))
-    status = (join if options.join else run)(options, placement)
+    status = run(options, placement)
     if sys.argv[1] == "slurm":
         slurm.await_requeue(status)
     return status

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from dataclasses import asdict, dataclass, field
+from functools import cached_property
 from pathlib import Path
 
 from diloco import config
@@ -23,7 +24,7 @@ class LaunchOptions:
     ranks: int
     shards: int
     gpus: int | None  # of each learner
-    max_restarts: int | None  # None limits only failures in a row
+    max_restarts: int | None  # None gives up only in a run that has not trained
     stop_s: float
     settings: dict[str, str] = field(default_factory=dict)
     config: str | None = None
@@ -31,7 +32,7 @@ class LaunchOptions:
     merge_threads: int = 0  # of each shard; 0 leaves it to cores.py
     syncer_node: bool = False
     snapshot_every_s: float = 3600.0  # 0 takes none
-    keep_snapshots: int = 3
+    keep_snapshots: int | None = None  # None thins them by age
     from_snapshot: str | None = None
     hang_s: float = 900.0  # 0 ends no learner
     save_s: float = 120.0  # that a cluster must leave for the last rounds and the model
@@ -58,7 +59,7 @@ class LaunchOptions:
     def shards_of_host(self) -> int:
         return 0 if self.join else 1 if self.shard_nodes else self.shards
 
-    @property
+    @cached_property
     def names(self) -> list[str]:
         return [learner_name(index, self.site) for index in range(self.learners)]
 
@@ -79,10 +80,14 @@ class LaunchOptions:
         return RunDirectory(Path(self.out))
 
     @property
-    def manifests(self) -> list[Path]:
-        """Those that the shards write in the state directory."""
+    def shard_names(self) -> list[str]:
+        return [f"syncer-{index}" for index in range(self.shards)] if self.shards > 1 else ["syncer"]
+
+    @property
+    def state_folders(self) -> list[Path]:
+        """By shard."""
         folders = [f"shard-{index}-of-{self.shards}" for index in range(self.shards)] if self.shards > 1 else [""]
-        return [self.state / folder / "manifest.json" for folder in folders]
+        return [self.state / folder for folder in folders]
 
     @property
     def keys(self) -> Path:

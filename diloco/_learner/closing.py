@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 import time
 from contextlib import ExitStack
 from datetime import timedelta
@@ -15,6 +16,8 @@ from diloco._learner import exit
 from diloco._learner.context import LearnerContext
 from diloco._learner.goodput import describe
 from diloco._learner.late_load import LateLoads
+from diloco._rank_reports import report
+from diloco.config import launched
 from diloco.island import Island
 
 EXIT_FLUSH_S = 1.0
@@ -35,6 +38,22 @@ class Closing:
             flush_s, finish = self._leave_within_s, True
         with exit.closing():
             self._close(flush_s, finish)
+
+    def close_as_asked(self, flush_s: float, finish: bool) -> None:
+        """By the script. It has finished training, unless an error or a signal makes it leave. Before the end of a
+        budget only `finish` shows that, since a script may also close its learner in order to be restarted."""
+        context = self._context
+        freely = launched() and not (context.closed or sys.exc_info()[1] or self._leave_within_s is not None)
+        if freely and not self.sees_the_end() and (finish or (context.steps and not context.budget()[1])):
+            report("finished", context)
+        self.close(flush_s, finish)
+
+    def sees_the_end(self) -> bool:
+        """Whether the budget is spent. What a script does once it knows that is no hang."""
+        tokens, budget = self._context.budget()
+        if spent := 0 < budget <= tokens:
+            report("spent")
+        return spent
 
     def leave(self, within_s: float) -> None:
         """A learner that is sent away delivers its work, and does not wait for the merge."""

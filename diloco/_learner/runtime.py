@@ -20,6 +20,7 @@ from diloco._learner.context import LearnerContext
 from diloco._learner.late_load import LateLoads
 from diloco._learner.starting_over import warn_if_starting_over
 from diloco._optim.orthogonal import is_orthogonalised
+from diloco._rank_reports import report
 from diloco._values.masters import Masters
 from diloco.config import launched
 from diloco.integrations._claimed import refuse_claimed
@@ -116,6 +117,7 @@ class Runtime:
         context = self.context
         tensors = [parameter.in_model for parameter in context.parameters]
         refuse_claimed(tensors)
+        report("trains", context)
         if context.syncer and not context.closed and is_orthogonalised(tensors, context.state.optimizer):
             context.native.report_orthogonal()
 
@@ -177,6 +179,8 @@ class Runtime:
             context.watch.look_at_all()
             context.untrained.came_round(context.warn)
         if leave_within_s > 0.0:
+            if not self.closing.sees_the_end():
+                report("stopped", context)
             self.closing.leave(leave_within_s)
             who = "diloco launch or `diloco ctl drain`" if launched() else "`diloco ctl drain`"
             who += " or SIGTERM to another rank" if context.ranks > 1 else ""

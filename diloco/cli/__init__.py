@@ -24,6 +24,7 @@ from diloco.cli.replay import run_replay
 from diloco.cli.simulate import app as simulate_app
 from diloco.cli.snapshot import run_snapshot
 from diloco.cli.status import show_status
+from diloco.cli.stop import stop
 
 
 def _exit_with(status: int, **_: object) -> None:
@@ -76,6 +77,7 @@ def _top(
 
 app.command("launch", context_settings={"allow_interspersed_args": False})(launch)
 app.command("invite")(invite)
+app.command("stop")(stop)
 app.command("status")(show_status)
 
 

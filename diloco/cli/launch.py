@@ -10,6 +10,7 @@ from typing import Annotated
 
 import typer
 
+from diloco._errors import coded
 from diloco._tools.command import CommandError, exits
 
 _OF_THE_SYNCER = (
@@ -77,8 +78,8 @@ def launch(
         typer.Option(
             min=0,
             metavar="N",
-            help="How often each learner and each shard is restarted in all. The default is 3 times in a row, where a "
-            "minute of training ends a row. Without a budget, errors and hangs of the script always count.",
+            help="How often each learner and each shard is restarted in all. By default a run that has trained "
+            "keeps trying, with pauses of up to five minutes, and a new run gives up after 3 restarts in a row.",
         ),
     ] = None,
     stop_s: Annotated[
@@ -110,8 +111,14 @@ def launch(
         typer.Option(min=0, metavar="S", help="The time between two snapshots in OUT/snapshots. 0 takes none."),
     ] = 3600.0,
     keep_snapshots: Annotated[
-        int, typer.Option(min=1, metavar="N", help="How many are kept. One that you rename is never removed.")
-    ] = 3,
+        int | None,
+        typer.Option(
+            min=1,
+            metavar="N",
+            help="Keep only the last N. The default keeps the last 3, and up to 4 that reach back about a day. One "
+            "that you rename is never removed.",
+        ),
+    ] = None,
     from_snapshot: Annotated[
         str | None,
         typer.Option(
@@ -126,7 +133,8 @@ def launch(
             min=0,
             metavar="S",
             help="A learner hangs if it makes no step and is idle for this long, or for --stop-s if the budget was "
-            "spent without it. One that starts, computes, reads or writes has 12 times as long. 0 ends no learner.",
+            "spent without it. One that starts, computes, reads or writes has 12 times as long. One that has "
+            "finished training is never ended, and 0 ends none.",
         ),
     ] = 900.0,
     save_s: Annotated[
@@ -196,9 +204,8 @@ def launch(
         endpoints,
         is_loopback,
     )
-    from diloco._launcher.shell.join import join as join_run
     from diloco._launcher.shell.run import run
-    from diloco._launcher.sites import sites
+    from diloco._launcher.sites import addresses
 
     on_cluster = slurm or kubernetes is not None
     if join is None:
@@ -263,11 +270,15 @@ def launch(
         shard_nodes=shard_nodes,
         alone_s=alone_s,
     )
-    options = sites.as_joined(options, join, key_file, proxy) if join else sites.as_first(options, listen, on_cluster)
+    if join:
+        options = addresses.as_joined(options, join, key_file, proxy)
+    else:
+        options = addresses.as_first(options, listen, on_cluster)
     if on_cluster and any(is_loopback(host) for host, _ in endpoints(options.proxy)):
-        print(f"Warning: each node looks for the proxy on its own {options.proxy}. Name its host if it runs elsewhere.")
+        text = f"Warning: each node looks for the proxy on its own {options.proxy}. Name its host if it runs elsewhere."
+        print(coded("loopback-proxy", text))
     if kubernetes is not None:
         return manifests.write(options, kubernetes)
     if slurm:
         return job.submit(options, sbatch_words)
-    return (join_run if join else run)(options, local.placement(options))
+    return run(options, local.placement(options))

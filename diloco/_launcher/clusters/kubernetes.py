@@ -15,17 +15,18 @@ from pathlib import Path
 from typing import Any
 
 from diloco import config
+from diloco._errors import coded
 from diloco._launcher.clusters import pods
 from diloco._launcher.clusters.cores import divide
-from diloco._launcher.clusters.placement import Placement, ShardHost, dialled_as, variables_of_learner
+from diloco._launcher.clusters.placement import Placement, ShardHost, dialled_as, island_command, variables_of_learner
 from diloco._launcher.clusters.pods import SECRETS, Manifest
-from diloco._launcher.core.restarts import Restarts
-from diloco._launcher.node import island
+from diloco._launcher.core.events import How
+from diloco._launcher.core.process import IN_A_ROW
 from diloco._launcher.node.nodes import variables_of_nodes
-from diloco._launcher.node.watchdog import LOST_THE_RUN, WENT_BACK
 from diloco._launcher.options import LaunchOptions, endpoints
 from diloco._launcher.sites import keys
 from diloco._launcher.sites.admission import record_address
+from diloco._launcher.state.endings import ALWAYS_AGAIN, NEVER_AGAIN, STATUS_OF
 from diloco._tools.command import CommandError
 
 _RUN = Path("/diloco/run")
@@ -133,7 +134,8 @@ def _advice(options: LaunchOptions, run: str, items: list[Manifest]) -> Iterator
     if options.from_snapshot is not None:
         yield f"First end the earlier Jobs with `kubectl delete --cascade=foreground job {jobs}`."
     if items[0]["kind"] == "PersistentVolumeClaim":
-        yield f"Warning: deleting this run's manifests deletes its model. `kubectl delete job {jobs}` keeps it."
+        text = f"Warning: deleting this run's manifests deletes its model. `kubectl delete job {jobs}` keeps it."
+        yield coded("volume-not-kept", text)
     elif not options.claim:
         yield (
             f"The volume outlasts the manifests, until `kubectl delete pvc {_claim(options, run)}`. The pod {run}-0 "
@@ -212,7 +214,7 @@ def _launcher(
         pod["metadata"]["labels"]["diloco/shard-of"] = run
         apart = {"labelSelector": {"matchLabels": {"diloco/shard-of": run}}, "topologyKey": "kubernetes.io/hostname"}
         pod["spec"]["affinity"] = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [apart]}}
-    return _job(name, pod, [], backoffLimit=Restarts(options.max_restarts).limit)
+    return _job(name, pod, [], backoffLimit=_most_failures(options))
 
 
 def _learners(options: LaunchOptions, run: str, image: str) -> list[Manifest]:
@@ -242,7 +244,7 @@ def _learner_job(
     options: LaunchOptions, run: str, image: str, job: str, count: int, variables: dict[str, str]
 ) -> Manifest:
     name = f"{run}-learners"
-    pod = pods.pod(options, name, image, island.command("python", options, in_pod=True), variables)
+    pod = pods.pod(options, name, image, island_command("python", options, in_pod=True), variables)
     pods.mount_secret(pod, name, options)
     pods.mount(pod, "shm", {"emptyDir": {"medium": "Memory"}}, Path("/dev/shm"))  # NCCL and DataLoader
     if options.claim:
@@ -252,12 +254,16 @@ def _learner_job(
     index = {"fieldRef": {"fieldPath": "metadata.annotations['batch.kubernetes.io/job-completion-index']"}}
     container["env"].insert(0, {"name": "INDEX", "valueFrom": index})
     container["resources"] = pods.resources(options, "learner", options.ranks if options.gpus is None else options.gpus)
-    actions = {island.ENDED_AFTER_BUDGET: "FailIndex", LOST_THE_RUN: "FailIndex", WENT_BACK: "Ignore"}
+    actions = {NEVER_AGAIN: "FailIndex", STATUS_OF[How.LOST_THE_RUN]: "FailIndex", STATUS_OF[How.WENT_BACK]: "Ignore"}
     if options.max_restarts is None:
-        actions[island.ENDED_AFTER_TRAINING] = "Ignore"
+        actions[ALWAYS_AGAIN] = "Ignore"
     rules = [{"action": do, "onExitCodes": {"operator": "In", "values": [code]}} for code, do in actions.items()]
-    each_alone = {"completionMode": "Indexed", "backoffLimitPerIndex": Restarts(options.max_restarts).limit}
+    each_alone = {"completionMode": "Indexed", "backoffLimitPerIndex": _most_failures(options)}
     return _job(job, pod, rules, completions=count, parallelism=count, **each_alone)
+
+
+def _most_failures(options: LaunchOptions) -> int:
+    return IN_A_ROW if options.max_restarts is None else options.max_restarts
 
 
 def _volume(options: LaunchOptions, run: str, image: str) -> list[Manifest]:

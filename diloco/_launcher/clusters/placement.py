@@ -75,3 +75,12 @@ def variables_of_learner(
         own, syncers = (str(keys / name) for name in LEARNER_FILES)
         variables |= {"DILOCO_KEY_FILE": own, "DILOCO_SYNCER_KEY_FILE": syncers}
     return variables
+
+
+def island_command(python: str, options: LaunchOptions, *, in_pod: bool = False) -> list[str]:
+    own = [f"--hang-s={options.hang_s}", f"--stop-s={options.stop_s}", *(["--in-pod"] if in_pod else [])]
+    if options.join:
+        own += ["--joined", f"--proxy={options.proxy}", f"--alone-s={options.alone_s if in_pod else 0}"]
+    if options.nodes > 1:
+        own.append("--nodes")
+    return [python, "-P", "-m", "diloco._launcher.node.island", *own, str(options.ranks), *options.program]

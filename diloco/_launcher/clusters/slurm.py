@@ -54,7 +54,7 @@ def submit(options: LaunchOptions, sbatch: list[str]) -> int:
     print(
         f"Submitted Slurm job {job} with {counted(_nodes(options), 'node')}. Its progress is in "
         f"{options.log('launch')}.\n"
-        f"`scancel --batch --signal=TERM {job}` stops it and saves the model."
+        f"Once it runs, `diloco stop {shlex.quote(options.out)}` stops it and saves the model."
     )
     return 0
 

@@ -4,26 +4,38 @@ from __future__ import annotations
 
 import math
 
-from diloco._launcher.sites.admission import refusal
+from diloco._launcher.core.events import Silence
 from diloco._tools import units
 
 _REFUSED_S = 3.0  # a new key takes a second to be admitted, and a syncer that restarts can look like another one
+_REFUSALS = {
+    "key-not-admitted": (
+        "the syncer refuses this site: its invitation was revoked, or is not in force yet. Ask its sender"
+    ),
+    "other-run": "the syncer at the invitation's address serves another run. Ask for an invitation to that run",
+    "other-protocol": "",  # the syncer's own words name both versions
+}
+
+
+def reason(silence: Silence) -> str:
+    return _REFUSALS.get(silence.code) or silence.text
 
 
 class Contact:
-    def __init__(self, now: float) -> None:
-        self.answered(now)
+    def __init__(self) -> None:
+        self.answered()
 
-    def answered(self, now: float) -> None:
-        self._answered_at, self._refused_at = now, math.inf
+    def answered(self) -> None:
+        self._silent_at = self._refused_at = math.inf
 
-    def verdict(self, error: Exception, patience_s: float, now: float) -> str:
+    def verdict(self, silence: Silence, patience_s: float, now: float) -> str:
         """After a failed request: why the site gives up, or ""."""
-        why = refusal(error)
-        self._refused_at = min(self._refused_at, now) if why else math.inf
-        if why or now - self._answered_at < patience_s:
-            return why if now - self._refused_at >= _REFUSED_S else ""
+        self._silent_at = min(self._silent_at, now)
+        self._refused_at = min(self._refused_at, now) if silence.code in _REFUSALS else math.inf
+        if silence.code in _REFUSALS or now - self._silent_at < patience_s:
+            return reason(silence) if now - self._refused_at >= _REFUSED_S else ""
         return (
             f"the syncer has not answered for {units.duration(patience_s)}, so the run is over, stopped or out of "
-            f"reach ({error}). Ask the first site, which has the model. If the run goes on, the same command joins it"
+            f"reach ({silence.text}). Ask the first site, which has the model. If the run goes on, the same command "
+            "joins it"
         )

@@ -1,7 +1,7 @@
 """One learner as a torchrun job: python -m diloco._launcher.node.island [OPTION ...] RANKS SCRIPT ARGUMENT ...
 
 It differs from the plain `torchrun` in four ways. No rank outlives it, a hung learner is ended, the script's own error
-is the last thing in the log, and the exit status tells an error of the script from a kill.
+is the last thing in the log, and a report tells how the learner has ended.
 """
 
 from __future__ import annotations
@@ -10,60 +10,45 @@ import gc
 import logging
 import mmap
 import os
-import re
 import signal
 import socket
 import sys
 import tempfile
 import time
 from contextlib import closing, suppress
-from itertools import takewhile
+from itertools import count, takewhile
 from pathlib import Path
 
-import diloco
 from diloco import config
-from diloco._errors import logger
+from diloco._errors import log_warning
 from diloco._launcher.clusters.placement import dialled_as
-from diloco._launcher.core.hang import budget_is_spent
-from diloco._launcher.core.restarts import HEALTHY_S
+from diloco._launcher.core.events import How, Silence, ending_of
+from diloco._launcher.core.process import HEALTHY_S
+from diloco._launcher.core.ranks import Ranks
+from diloco._launcher.core.view import site_of, view_of
 from diloco._launcher.node import nodes
+from diloco._launcher.node.listener import Listener
 from diloco._launcher.node.output import lossy_output
-from diloco._launcher.node.watchdog import LOST_THE_RUN, WENT_BACK, Watchdog
-from diloco._launcher.options import LaunchOptions
-from diloco._launcher.shell.line import FAR_S, timeline_of
-from diloco._launcher.shell.tied import tied
-from diloco._launcher.sites.socks import Tunnel
+from diloco._launcher.node.tied import tied
+from diloco._launcher.node.watchdog import Watchdog
+from diloco._launcher.sites.line import Line
+from diloco._launcher.state.endings import ALWAYS_AGAIN, NEVER_AGAIN, STATUS_OF, Report, Reports, task_of
 from diloco._run_directory import RunDirectory, of_this_learner
 from diloco._shards import Status
 
-SCRIPT_FAILED = 70
-ENDED_AFTER_BUDGET, ENDED_AFTER_TRAINING = 72, 73  # failures of a pod, which its Job tells apart by the status alone
-FINISHED = "diloco launch: all ranks have finished"  # srun ends with status 0 when its node is lost, too
-_KILLED = 1
-_NODE_ENDS = "diloco launch: this node ends with status"
+_LIMITS = {"hang": 0, "stop": 60, "alone": 0}  # in seconds, for the manifests of a release that lacks one
 _LEDGER_BYTES = 1 << 20
 _WAIT_FOR_SYNCER_S = 600.0
 
 
-def command(python: str, options: LaunchOptions, *, in_pod: bool = False) -> list[str]:
-    own = [f"--hang-s={options.hang_s}", f"--stop-s={options.stop_s}", *(["--in-pod"] if in_pod else [])]
-    if options.join:
-        own += ["--joined", f"--proxy={options.proxy}", f"--alone-s={options.alone_s if in_pod else 0}"]
-    if options.nodes > 1:
-        own.append("--nodes")
-    return [python, "-P", "-m", __spec__.name, *own, str(options.ranks), *options.program]
+def _say(text: str) -> None:
+    with suppress(OSError):
+        print(f"diloco launch: {text}", file=sys.stderr)
 
 
-def describe_end(returncode: int) -> str:
-    if returncode >= 0:
-        return f"exited with status {returncode}"
-    return f"was killed by signal {-returncode} ({signal.strsignal(-returncode)})"
-
-
-def first_status_in(log: str) -> int:
-    """Why a learner of several nodes has ended, or 0. srun reports only that it has killed the other nodes."""
-    found = [int(status) for status in re.findall(rf"{_NODE_ENDS} (\d+)", log)]
-    return WENT_BACK if WENT_BACK in found else found[0] if found else 0
+def _run_directory() -> RunDirectory:
+    """A pod may have no lasting place."""
+    return of_this_learner() or RunDirectory(Path(tempfile.gettempdir(), "diloco"))
 
 
 def _keep_a_ledger() -> None:
@@ -76,7 +61,7 @@ def _keep_a_ledger() -> None:
                 mmap.mmap(file.fileno(), 0).close()  # not every network file system can
             os.environ["DILOCO_LEDGER_DIR"] = str(run.ledgers)
         except OSError as error:
-            logger.warning("[%s] its ledger is not kept: %s", os.environ["DILOCO_LEARNER_ID"], error)
+            log_warning("files-not-kept", "[%s] its ledger is not kept: %s", os.environ["DILOCO_LEARNER_ID"], error)
 
 
 def _enter_timeline(timeline: str, joined: bool) -> None:
@@ -89,45 +74,38 @@ def _enter_timeline(timeline: str, joined: bool) -> None:
 
 
 def _with_own_directory(program: list[str]) -> list[str]:
-    """Makes the learner's directory, and puts it into the script's arguments. A pod may have no lasting place."""
-    name = os.environ["DILOCO_LEARNER_ID"]
-    run = of_this_learner() or RunDirectory(Path(tempfile.gettempdir(), "diloco"))
+    """Makes the learner's directory, and puts it into the script's arguments."""
+    name, run = os.environ["DILOCO_LEARNER_ID"], _run_directory()
     own = os.environ["DILOCO_LEARNER_DIR"] = str(run.learners / name)
     try:
         os.makedirs(own, exist_ok=True)
     except OSError as error:
-        logger.warning("[%s] its own files are not kept: %s", name, error)
+        log_warning("files-not-kept", "[%s] its own files are not kept: %s", name, error)
     return [word.replace("{learner_dir}", own) for word in program]
 
 
-def _wait_for_syncer(tunnel: Tunnel, in_pod: bool, joined: bool) -> Status:
+def _wait_for_syncer(line: Line, by_service: bool) -> Status | None:
     """A learner that started without its syncer would train alone, from weights of its own."""
-    deadline = time.monotonic() + _WAIT_FOR_SYNCER_S
-    said = False
-    address = os.environ["DILOCO_SYNCER"] = tunnel.address
-    while True:
-        try:
-            if in_pod and not joined:  # the Service may have only an IPv6 address
-                shards = (one.rpartition(":") for one in address.split(","))
-                os.environ["DILOCO_SYNCER"] = ",".join(f"{dialled_as(host)}:{port}" for host, _, port in shards)
-            status = diloco.status(os.environ["DILOCO_SYNCER"], FAR_S)
-            if errors := [one["error"] for one in status.get("shards", []) if one["error"]]:
-                raise ConnectionError(errors[0])
-            return status
-        except (ConnectionError, socket.gaierror) as error:
-            if time.monotonic() > deadline:
-                print(
-                    f"diloco launch: no syncer within {_WAIT_FOR_SYNCER_S:g} s: {tunnel.error or error}",
-                    file=sys.stderr,
-                )
-                sys.exit(LOST_THE_RUN if joined else 1)
-            if not said:
-                said = True
-                print(f"diloco launch: waiting for the syncer: {tunnel.error or error}", file=sys.stderr)
+    deadline, shards = time.monotonic() + _WAIT_FOR_SYNCER_S, [one.rpartition(":") for one in line.address.split(",")]
+    for attempt in count():
+        with suppress(socket.gaierror):
+            if by_service:  # it may have only an IPv6 address
+                line.address = ",".join(f"{dialled_as(host)}:{port}" for host, _, port in shards)
+        os.environ["DILOCO_SYNCER"], answer = line.address, line.status()
+        if not isinstance(answer, Silence) and not view_of(answer).silent:
+            return answer
+        why = answer.text if isinstance(answer, Silence) else answer["waiting"]
+        if time.monotonic() > deadline:
+            break
+        if not attempt:
+            _say(f"waiting for the syncer: {why}")
         time.sleep(0.5)
+    _say(f"no syncer within {_WAIT_FOR_SYNCER_S:g} s: {why}")
+    return None
 
 
-def _torchrun(ranks: int, program: list[str], scratch: str, hosts: nodes.Nodes) -> int:
+def _torchrun(ranks: int, program: list[str], scratch: str, hosts: nodes.Nodes, pipe: str) -> int:
+    """0, 1 if a rank has failed, or 128 plus the signal that has ended it."""
     # On a cluster only the node knows its cores. torchrun would give each rank one thread.
     os.environ.setdefault("OMP_NUM_THREADS", str(max(1, len(os.sched_getaffinity(0)) // ranks)))
     hosts.choose_interface()
@@ -138,57 +116,80 @@ def _torchrun(ranks: int, program: list[str], scratch: str, hosts: nodes.Nodes) 
 
     gc.freeze()
     gc.enable()
-    python, *arguments = tied([sys.executable, "-u", *program], signal.SIGKILL)
+    python, *arguments = tied([sys.executable, "-u", *program], signal.SIGKILL, pipe)
     own = [*hosts.torchrun_options, f"--nproc-per-node={ranks}", f"--log-dir={scratch}", "--no-python"]
     parsed = run.parse_args([*own, python])  # type: ignore[no-untyped-call]
     # Past torchrun's parser, which takes some of a script's options for its own, and its macros, which begin with $.
     parsed.training_script_args = [argument.replace("$", "$$") for argument in arguments]
-    logging.disable(logging.ERROR)
+    for name in [name for name in logging.root.manager.loggerDict if name.startswith("torch")]:
+        logging.getLogger(name).disabled = True
     try:
         run.run(parsed)  # type: ignore[no-untyped-call]
     except SignalException as error:
         return 128 + error.sigval
-    except ChildFailedError as error:
-        failures = sorted(error.failures.items())
-        for rank, failure in failures:
-            who = f"rank {rank} of this learner" if ranks > 1 or hosts.hosts else "the script"
-            print(f"diloco launch: {who} {describe_end(failure.exitcode)}", file=sys.stderr)
-        codes = [failure.exitcode for _, failure in failures]
-        # torchrun ends the other ranks with SIGTERM. After any other signal, their errors are only its consequence.
-        by_itself = max(codes) > 0 and all(code > 0 or code == -signal.SIGTERM for code in codes)
-        return SCRIPT_FAILED if by_itself else _KILLED
-    print(FINISHED, file=sys.stderr)
+    except ChildFailedError:
+        return 1
     return 0
+
+
+def _status_of_pod(status: int, name: str, watchdog: Watchdog) -> int:
+    """After a failure. Its Job counts failures to a limit, which must not end a run that has trained."""
+    view = watchdog.view
+    if watchdog.judge.spent or view.stopping or view.final:
+        return NEVER_AGAIN
+    if watchdog.judge.trained_s >= HEALTHY_S:
+        return ALWAYS_AGAIN
+    if status < 128 and view.has_trained(site_of(name)):
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(ALWAYS_AGAIN))
+        _say(f"the run has trained, so this pod is replaced in {HEALTHY_S:g} s")
+        time.sleep(HEALTHY_S)
+        return ALWAYS_AGAIN
+    return status
 
 
 def main() -> int:
     own = dict(word.partition("=")[::2] for word in takewhile(lambda word: word.startswith("--"), sys.argv[1:]))
-    ranks, *program = sys.argv[1 + len(own) :]
+    size, *program = sys.argv[1 + len(own) :]
+    name, in_pod, joined = os.environ["DILOCO_LEARNER_ID"], "--in-pod" in own, "--joined" in own
     hosts = nodes.of_this_process() if "--nodes" in own else nodes.Nodes([], 0, 0)
-    tunnel = Tunnel(os.environ["DILOCO_SYNCER"], own.get("--proxy", ""))
-    status = _wait_for_syncer(tunnel, "--in-pod" in own, "--joined" in own)
-    if "--in-pod" in own and budget_is_spent(status):
-        print("diloco launch: the run has spent its budget, so the script is not started", file=sys.stderr)
-        return 0
-    watchdog = Watchdog(
-        float(own.get("--hang-s", 0)),
-        float(own.get("--stop-s", 60)),
-        status,
-        float(own.get("--alone-s", 0)),
-        hosts.rank == 0,
+    status = _wait_for_syncer(
+        Line(os.environ["DILOCO_SYNCER"], None, proxy=own.get("--proxy", "")), in_pod and not joined
     )
-    with closing(watchdog), tempfile.TemporaryDirectory(prefix="diloco-torchrun-") as scratch, lossy_output():
-        _keep_a_ledger()
-        _enter_timeline(timeline_of(status), "--joined" in own)
-        code = _torchrun(int(ranks), _with_own_directory(program), scratch, hosts)
-    code = watchdog.exit_status or code
-    if code and hosts.hosts:
-        print(_NODE_ENDS, code, file=sys.stderr)
-    if code in (WENT_BACK, LOST_THE_RUN):
+    if status is None:
+        return STATUS_OF[How.LOST_THE_RUN] if joined else 1
+    view, reports = view_of(status), Reports(_run_directory(), name, len(hosts.hosts) or 1)
+    task, failed_at = task_of(program, view), 0.0
+    has_finished = of_this_learner() and any(one.task == task for one in reports.read())
+    if in_pod and (view.spent or view.stopping or view.final or has_finished):
+        _say("the run is ending or this learner has finished, so the script is not started")
+        return 0
+
+    def report(ranks: Ranks, how: How | None = None) -> None:
+        nonlocal failed_at
+        if ranks.first_failure and not failed_at:  # at once, since srun kills this process when another host fails
+            failed_at, how = time.time(), watchdog.verdict or ranks.how(succeeded=False)
+        finished = ranks.finished or how is How.FINISHED
+        done = task if finished and not ranks.saw_the_budget else ""
+        reports.write(hosts.rank, Report(finished, done, how or "", failed_at or time.time()))
+
+    with tempfile.TemporaryDirectory(prefix="diloco-torchrun-") as scratch, lossy_output():
+        listener = Listener(scratch, report)
+        hang_s, stop_s, alone_s = (float(own.get(f"--{one}-s", usual)) for one, usual in _LIMITS.items())
+        watchdog = Watchdog(hang_s, stop_s, alone_s, view, listener, hosts.rank == 0)
+        with closing(listener), closing(watchdog):
+            _keep_a_ledger()
+            _enter_timeline(view.timeline, joined)
+            code = _torchrun(int(size), _with_own_directory(program), scratch, hosts, listener.pipe)
+        ranks = listener.ranks
+        how = watchdog.verdict or ranks.how(succeeded=code == 0)
+        if ranks.first_failure and code == 1:
+            who = f"rank {ranks.first_failure[0]} of this learner" if int(size) > 1 or hosts.hosts else "the script"
+            _say(f"{who} {ending_of(ranks.first_failure[1]).text}")
+    report(ranks, how)
+    code = STATUS_OF.get(how, code)
+    if how not in (How.FAILED, How.KILLED, How.HUNG):
         return code
-    if "--in-pod" in own and code and watchdog.judge.spent:
-        return ENDED_AFTER_BUDGET
-    return ENDED_AFTER_TRAINING if "--in-pod" in own and code and watchdog.judge.trained_s >= HEALTHY_S else code
+    return NEVER_AGAIN if ranks.finished else _status_of_pod(code, name, watchdog) if in_pod else code
 
 
 if __name__ == "__main__":

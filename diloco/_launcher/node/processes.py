@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import re
+import signal
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -26,6 +28,12 @@ def descendants() -> list[int]:
     return found[1:]
 
 
+def kill_descendants() -> None:
+    for pid in descendants():
+        with suppress(OSError):
+            os.kill(pid, signal.SIGKILL)
+
+
 def catches(pid: int, number: int) -> bool:
     """Whether it has a handler for this signal. OSError if it has ended."""
     mask = re.search(rb"SigCgt:\s*(\w+)", Path(f"/proc/{pid}/status").read_bytes())
@@ -37,9 +45,10 @@ class Activity:
         self._at = now
         self._counts: dict[int, tuple[float, float, int]] = {}
 
-    def busy(self, now: float) -> bool:
-        """Whether any descendant has computed, read or written since the last call, or waits for a disk."""
-        before, seconds, busy = self._counts, now - self._at, False
+    def busy(self, now: float, pulses: Mapping[int, float]) -> bool:
+        """Whether any descendant has computed, read or written since the last call, or waits for a disk. A rank whose
+        main thread uses a core without a new pulse is spinning, as it does when its GPU hangs."""
+        before, since, busy = self._counts, self._at, False
         self._counts, self._at = {}, now
         for pid in descendants():
             with suppress(OSError, IndexError):
@@ -48,7 +57,9 @@ class Activity:
                 self._counts[pid] = counts = _cpu_s(main) + _queued_s(folder), _cpu_s(_stat(folder)), _moved(folder)
                 limits = _BUSY_MAIN_CORES, _BUSY_CORES, _BUSY_BYTES_PER_S
                 rows = zip(counts, before.get(pid, (0, 0, 0)), limits, strict=True)
-                busy = busy or main[0] == b"D" or any(new - old > limit * seconds for new, old, limit in rows)
+                in_main, in_all, moves = (new - old > limit * (now - since) for new, old, limit in rows)
+                computes = pulses.get(pid, now) >= since if in_main else in_all
+                busy = busy or main[0] == b"D" or computes or moves
         return busy
 
 

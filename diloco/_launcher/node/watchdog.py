@@ -5,22 +5,24 @@ It also ends a learner whose run has gone back to a snapshot, and a pod whose si
 
 from __future__ import annotations
 
+import math
 import os
-import signal
 import sys
 import threading
 import time
 from contextlib import suppress
 
-import diloco
+from diloco._errors import log_warning
 from diloco._launcher.core.contact import Contact
+from diloco._launcher.core.events import How, Silence
 from diloco._launcher.core.hang import HangJudge
-from diloco._launcher.node.processes import Activity, catches, descendants
-from diloco._launcher.shell.line import FAR_S, NEAR_S, timeline_of
-from diloco._shards import Status
+from diloco._launcher.core.view import View, view_of
+from diloco._launcher.node.listener import Listener
+from diloco._launcher.node.processes import Activity, catches, descendants, kill_descendants
+from diloco._launcher.sites.line import Line
+from diloco._launcher.state.endings import STATUS_OF
 from diloco.config import STACKS_SIGNAL
 
-HUNG, WENT_BACK, LOST_THE_RUN = 71, 74, 75
 _LONGEST_POLL_S = 5.0
 _STACKS_S = 0.3  # for each process to write them
 _KILL_S = 35.0  # a process that waits inside the kernel may never end
@@ -30,44 +32,50 @@ class Watchdog:
     """`alone_s` is 0 unless the learner is a pod of a joined site. Only the first node of a learner `leads`, and the
     others may be idle while it writes a checkpoint."""
 
-    def __init__(self, hang_s: float, stop_s: float, status: Status, alone_s: float, leads: bool) -> None:
-        self._timeline, self._alone_s, self._leads = timeline_of(status), alone_s, leads
-        self.exit_status = 0  # set when it ends the learner
-        self.judge = HangJudge(os.environ["DILOCO_LEARNER_ID"], hang_s, stop_s, status)
+    def __init__(
+        self, hang_s: float, stop_s: float, alone_s: float, view: View, listener: Listener, leads: bool
+    ) -> None:
+        self.view, self._alone_s, self._listener, self._leads = view, alone_s, listener, leads
+        self.verdict: How | None = None  # set when it ends the learner
+        self.judge = HangJudge(os.environ["DILOCO_LEARNER_ID"], hang_s, stop_s, view)
         self._poll_s = min(_LONGEST_POLL_S, max(1.0, min(hang_s or stop_s, stop_s)) / 4)
-        self._ends_it = hang_s > 0
+        self._hang_s = hang_s
         self._ended = threading.Event()
-        self._thread = threading.Thread(target=self._watch, name="diloco-watchdog")
+        self._thread = threading.Thread(target=self._watch, name="diloco-watchdog", daemon=True)
         self._thread.start()
 
     def close(self) -> None:
         self._ended.set()
-        self._thread.join()
 
     def _watch(self) -> None:
         activity, now = Activity(time.monotonic()), 0.0
-        contact = Contact(time.monotonic())
+        line, contact, idle_s = Line(os.environ["DILOCO_SYNCER"], None), Contact(), 0.0
         while not self._ended.wait(self._poll_s):
-            status = None
-            try:
-                status = diloco.status(os.environ["DILOCO_SYNCER"], FAR_S if self._timeline else NEAR_S)
-                contact.answered(time.monotonic())
-            except (ConnectionError, ValueError) as error:
-                if (
-                    self._alone_s
-                    and not self.judge.spent
-                    and (why := contact.verdict(error, self._alone_s, time.monotonic()))
-                ):
-                    return self._kill(LOST_THE_RUN, why)
-            if status and timeline_of(status) != self._timeline:
-                return self._kill(WENT_BACK, "the run has gone back to earlier weights, so this learner must restart")
+            answer, finished = line.status(), self._listener.ranks.finished
+            if isinstance(answer, Silence):
+                why = contact.verdict(answer, self._alone_s, time.monotonic())
+                if why and self._alone_s and not (finished or self.judge.spent):
+                    return self._kill(How.LOST_THE_RUN, why)
+            elif (view := view_of(answer)).timeline != self.view.timeline:
+                return self._kill(
+                    How.WENT_BACK, "the run has gone back to earlier weights, so this learner must restart"
+                )
+            else:
+                self.view = view
+                contact.answered()
             now += self._poll_s  # the time in which the whole job is suspended does not count
-            busy = activity.busy(time.monotonic()) or not self._leads
-            if (why := self.judge.verdict(status, busy, now)) and self._ends_it:
-                self._end_learner(why)
+            busy = activity.busy(time.monotonic(), self._listener.pulses) or not self._leads
+            current = None if isinstance(answer, Silence) else self.view
+            if why := self.judge.verdict(current, now, busy=busy, finished=finished):
+                return self._end_learner(why)
+            idle_s = idle_s + self._poll_s if finished and not busy else 0.0
+            if idle_s - self._poll_s < (self._hang_s or math.inf) <= idle_s:
+                log_warning(
+                    "idle-after-training", "the script is idle after its training; if it hangs, stop the launch"
+                )
 
     def _end_learner(self, why: str) -> None:
-        self.exit_status = HUNG
+        self.verdict = How.HUNG
         print(f"diloco launch: the learner hangs: {why}. If it did not, raise --hang-s and --stop-s.", file=sys.stderr)
         for pid in descendants():
             with suppress(OSError):
@@ -75,13 +83,13 @@ class Watchdog:
                     print(f"diloco launch: the stacks of process {pid}:", file=sys.stderr)
                     os.kill(pid, STACKS_SIGNAL)
                     time.sleep(_STACKS_S)
-        self._kill(HUNG, "the learner is ended")
+        self._kill(How.HUNG, "the learner is ended")
 
-    def _kill(self, exit_status: int, why: str) -> None:
-        self.exit_status = exit_status
+    def _kill(self, verdict: How, why: str) -> None:
+        self.verdict = verdict
         print(f"diloco launch: {why}", file=sys.stderr)
-        for pid in descendants():
-            with suppress(OSError):
-                os.kill(pid, signal.SIGKILL)
-        if not self._ended.wait(_KILL_S):
-            os._exit(self.exit_status)
+        deadline = time.monotonic() + _KILL_S
+        while not self._ended.wait(0.1):  # torchrun may not have started the ranks yet
+            kill_descendants()
+            if time.monotonic() > deadline:
+                os._exit(STATUS_OF[verdict])

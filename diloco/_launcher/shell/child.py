@@ -2,38 +2,22 @@
 
 from __future__ import annotations
 
-import enum
-import fcntl
 import os
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from diloco._launcher.node.tied import tied
+from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell.rotation import older_part, rotate
-from diloco._launcher.shell.tied import tied
+from diloco._light import light
 
 _TAIL_BYTES, _TAIL_LINES = 16384, 40
-
-
-class State(enum.StrEnum):
-    RUNNING = "running"
-    RESTARTING = "restarting"
-    DONE = "done"
-    STOPPED = "stopped"
-    FAILED = "failed"
-
-
-def is_in_use(log: Path) -> bool:
-    """Whether a Child, of any launcher, still has it as its output."""
-    try:
-        with log.open("rb") as file:
-            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except OSError as error:
-        return isinstance(error, BlockingIOError)
-    return False
+_NOT_STARTED = 127
 
 
 class Child:
@@ -48,66 +32,50 @@ class Child:
         ended_by: signal.Signals = signal.SIGTERM,
     ) -> None:
         self.name, self.command, self.log = name, command, log
-        self.state = State.RUNNING
-        self.restarts = 0
-        self._terminated = False
+        self.starts = 0
         self._environment, self._ended_by = environment, ended_by
-        self._restart_at = 0.0
-        self._start()
-        self._read_to = self._log_from
+        self._process: subprocess.Popen[bytes] | None = None
+        self._ends_taken, self._rotated = 0, False
+        self._log_from = self._read_to = log.stat().st_size if log.exists() else 0
 
-    def _start(self) -> None:
+    def start(self) -> None:
+        """A process that cannot be started has ended at once. One whose log cannot be opened runs without it."""
         rotate(self.log)
-        self._rotated = False
-        with self.log.open("ab", buffering=0) as log:
-            with suppress(OSError):  # the process inherits this lock, where the file system has locks
-                fcntl.flock(log, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            with suppress(OSError):  # the disk may be full
-                log.write(time.strftime(f"--- %F %T diloco launch starts {self.name}\n").encode())
-            self._log_from = log.tell()
+        self.starts, self._process, self._rotated, output = self.starts + 1, None, False, subprocess.DEVNULL
+        with suppress(OSError), ExitStack() as stack:
+            with suppress(OSError):
+                log = stack.enter_context(self.log.open("ab", buffering=0))
+                output, self._log_from = log.fileno(), log.tell()
+                light.try_lock(output)  # the process inherits this lock, by which a later launcher notices it
+                self._log_from += log.write(time.strftime(f"--- %F %T diloco launch starts {self.name}\n").encode())
             self._process = subprocess.Popen(
                 tied(self.command, self._ended_by),
                 env=self._environment,
                 stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
+                stdout=output,
+                stderr=output,
                 start_new_session=True,
             )
 
     @property
-    def active(self) -> bool:
-        return self.state in (State.RUNNING, State.RESTARTING)
-
-    @property
     def returncode(self) -> int | None:
-        return self._process.poll()
+        return self._process.poll() if self._process else _NOT_STARTED
 
-    def has_ended(self) -> bool:
-        """Whether its process is gone, and `state` does not say so yet."""
-        return self.state is State.RUNNING and self.returncode is not None
-
-    def restart_after(self, pause_s: float) -> None:
-        self.state = State.RESTARTING
-        self._restart_at = time.monotonic() + pause_s
-
-    def restart_if_due(self) -> None:
-        if self.state is State.RESTARTING and time.monotonic() >= self._restart_at:
-            self.state = State.RUNNING
-            self.restarts += 1
-            self._start()
+    def take_end(self) -> int | None:
+        """The return code, once for each start."""
+        if self._ends_taken == self.starts or self.returncode is None:
+            return None
+        self._ends_taken = self.starts
+        return self.returncode
 
     def terminate(self) -> None:
-        """Only once, since a second signal would cut the delivery short."""
-        if not self._terminated:
-            self._terminated = True
+        if self._process:
             self._process.send_signal(self._ended_by)
 
     def kill(self) -> None:
-        self._process.kill()
-        self._process.wait()
-
-    def report(self, why: str) -> str:
-        return f"{why}. The end of {self.log}:\n{self.last_output()}"
+        if self._process:
+            self._process.kill()
+            self._process.wait()
 
     def new_lines(self) -> list[str]:
         """The complete lines that it has written since the last call. This also keeps its log bounded."""
@@ -129,3 +97,8 @@ class Child:
                 log.seek(max(self._log_from, os.fstat(log.fileno()).st_size - _TAIL_BYTES))
                 tail += log.read(_TAIL_BYTES)
         return "\n".join(tail.decode(errors="replace").splitlines()[-_TAIL_LINES:])
+
+
+def command_child(name: str, words: list[str], options: LaunchOptions) -> Child:
+    """A command of diloco, in a process of its own so that no failure of it reaches the run."""
+    return Child(name, [sys.executable, "-P", "-m", "diloco", *words], os.environ, options.log(name))

@@ -14,6 +14,9 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
+from diloco._launcher.core.learners import Learners
+from diloco._launcher.options import LaunchOptions
+from diloco._shards import Status
 from diloco._tools import units
 from diloco._tools.terminal import LiteralConsole
 
@@ -29,6 +32,31 @@ class Row(NamedTuple):
     step: int
     tokens_per_s: float
     restarts: int
+
+
+def rows_of(options: LaunchOptions, status: Status, learners: Learners) -> list[Row]:
+    """The first site also shows the learners of the others."""
+    known, rows = {row["id"]: row for row in status["learners"]}, []
+    for name in dict.fromkeys([*options.names, *(sorted(known) if options.listen else ())]):
+        row, process = known[name] if learners.member(name) else None, learners.processes.get(name)
+        state = process.state if process and not process.running else _state(name, row, learners)
+        rate = row["tokens_per_s"] if row and row["state"] == "live" else 0.0
+        rows.append(Row(name, state, known.get(name, {}).get("step", 0), rate, process.restarts if process else 0))
+    return rows
+
+
+def _state(name: str, row: Status | None, learners: Learners) -> str:
+    if name in learners.finished:
+        return "finished"
+    if row is None or (row["step"] == 0 and row["state"] != "gone"):
+        return "starting"
+    if name not in learners.processes and row["finished"] and row["state"] == "gone":
+        return "left"
+    if row["incarnation"] in learners.drained_at or row["finished"]:
+        return "leaving"
+    if row["state"] == "live" and row["suspect"]:
+        return "outlier"
+    return {"live": "training", "gone": "disconnected"}.get(row["state"], str(row["state"]))
 
 
 class _Console(LiteralConsole):

@@ -6,7 +6,7 @@ import math
 import re
 from collections.abc import Iterable, Iterator
 
-from diloco._errors import counted
+from diloco._errors import coded, counted
 from diloco._light import light
 from diloco._shards import Status
 from diloco._tools.forecast import Forecast, forecast_of
@@ -43,7 +43,8 @@ class Notices:
         if error and now - self._storage_said_at > (_AGAIN_S if self._storage_fails else _LASTS_S):
             self._storage_fails, self._storage_said_at = True, now
             means = "No round ends" if status["storage"]["rounds_wait"] else "New weights are only in memory"
-            yield f"Error: the weights are not being stored: {error}. {means} until you make room or repair the disk."
+            text = f"Error: the weights are not being stored: {error}. {means} until you make room or repair the disk."
+            yield coded("storage-failed", text)
         elif self._storage_fails and not error:
             self._storage_fails = False
             yield "The weights are being stored again."

@@ -1,270 +1,192 @@
-"""A launched run from its start to the saved model and the summary."""
+"""The loop of a launch: it observes, lets the machine decide, and carries the actions out."""
 
 from __future__ import annotations
 
-import errno
-import fcntl
-import os
-import shlex
-import shutil
-import socket
-import sys
+import signal
 import time
-from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
-from diloco._errors import counted
-from diloco._launcher.clusters.cores import Cores
-from diloco._launcher.clusters.placement import Placement, variables_of_learner
-from diloco._launcher.core.hang import budget_is_spent
-from diloco._launcher.node import island
+from diloco._errors import coded
+from diloco._launcher.clusters.placement import Placement
+from diloco._launcher.core import events
+from diloco._launcher.core.context import Phase
+from diloco._launcher.core.events import Action, Ending, How, Observation, Say, Silence
+from diloco._launcher.core.machine import Machine
+from diloco._launcher.core.view import view_of
 from diloco._launcher.options import LaunchOptions
-from diloco._launcher.shell.child import Child, State, is_in_use
-from diloco._launcher.shell.display import Display, Row
-from diloco._launcher.shell.hosting import HostSupervisor
-from diloco._launcher.shell.line import timeline_of
-from diloco._launcher.shell.shards import Shards, event_log
+from diloco._launcher.shell import texts
+from diloco._launcher.shell.child import Child, command_child
+from diloco._launcher.shell.display import Display, rows_of
+from diloco._launcher.shell.islands import Islands
+from diloco._launcher.shell.notices import Notices
+from diloco._launcher.shell.rotation import rotate
 from diloco._launcher.shell.signals import counted_signals
 from diloco._launcher.shell.strays import no_process_left
-from diloco._launcher.shell.supervisor import Supervisor
-from diloco._launcher.shell.with_syncer import SyncerSupervisor
-from diloco._launcher.sites.admission import record_address
-from diloco._launcher.sites.keys import make_keys
-from diloco._launcher.state.changes import changes, settings_at_last
-from diloco._launcher.state.event_logs import EventLog, tended
-from diloco._launcher.state.going_back import starting_state
-from diloco._launcher.state.rescue import secure_weights, spare_places
-from diloco._launcher.state.result import save_model
+from diloco._launcher.shell.syncer import Syncer
+from diloco._launcher.sites.line import Line
+from diloco._launcher.state import presence
 from diloco._shards import Status
-from diloco._tools import units
 from diloco._tools.command import CommandError
 
-_EARLIER_S = 45.0  # torchrun gives its ranks 30 s
-_FIRST_ANSWER_S, _SHARD_PODS_S = 60.0, 3600.0
-_NO_PRESET = (
-    "This run has no preset. With the default settings, four to eight learners ended with a loss 8 to 11 % above that "
-    "of data-parallel training (docs/results/quality.md). Begin a run with --preset pretrain, or with --preset "
-    "finetune for trained weights."
-)
+_POLL_S, _FAR_POLL_S, _ENDING_POLL_S = 0.25, 0.5, 0.05
+_FETCH_S = 7 * 86400  # the machine ends it when the syncer is lost
 
 
 def run(options: LaunchOptions, placement: Placement) -> int:
-    """The exit status: 0, 1 for a failure, or 128 plus the signal that stopped the run. CommandError before a start."""
+    """The exit status: 0, or 128 plus the signal that stopped the launch. CommandError for a failure."""
     options.make_directory()
-    began = time.monotonic()
-    with alone_in(Path(options.out)), counted_signals() as signals, closing(Display()) as display:
-        fresh = not options.state.exists() and options.from_snapshot is None
-        before = {} if fresh else settings_at_last("merge", options)
-        if placement.keys:
-            make_keys(placement.keys)
-        logs = [EventLog(event_log(options, index)) for index in range(options.shards)]
-        with no_process_left():
-            with starting_state(options) as texts, no_process_left(only_after_error=True):
-                shards = Shards(options, placement, lambda: bool(signals))
-                first = _first_status(options, shards, signals)
-            for text in texts:
-                display.say(text)
-            if options.listen and not placement.in_pod:
-                record_address(options.keys, shards.public_address)
-            Path(options.out, "address").write_text(f"{shards.public_address}\n")
-            finished = budget_is_spent(first)
-            display.say(_opening(options, shards.public_address, first["run_tokens"], finished))
-            if not finished:
-                if first["settings"]["preset"] == "none":
-                    display.say(_NO_PRESET)
-                for change in changes(options, before, first["trained"]):
-                    display.say(change)
-                display.say(_where_it_merges(options, placement.cores))
-                display.say(_where_to_watch(shards.urls, options.http_public, placement))
-                if options.listen and not placement.in_pod:
-                    display.say(f"`diloco invite {shlex.quote(options.out)} SITE` lets another site join.")
-            learners = [] if finished else start_learners(options, placement, shards.address)
-            places = spare_places(options, lasting_host=not placement.in_pod)
-            kind = HostSupervisor if options.listen else SyncerSupervisor
-            supervisor = kind(options, placement, shards, learners, first, display, signals, places)
-            if not finished or options.listen:
-                with tended(logs):
-                    supervisor.run()
-            display.close()
-            insisted = max(1, len(signals))
-            last = supervisor.last_status
-            rescued = secure_weights(options, shards, last, places, display.say, lambda: len(signals) > insisted)
-            host = (
-                supervisor
-                if isinstance(supervisor, HostSupervisor) and supervisor.is_final and (supervisor.merged or not fresh)
-                else None
-            )
-            if not host:
-                shards.stop(lambda: len(signals) > insisted)
-            failure = supervisor.failure or ("" if signals or finished else unfinished(options, supervisor, learners))
-            if fresh and not supervisor.merged:
-                _forget_first_weights(options)
+    with presence.alone_in(options.directory), counted_signals() as signals, no_process_left(), ExitStack() as stack:
+        display = stack.enter_context(closing(Display()))
+        syncer = None if options.join else stack.enter_context(closing(Syncer(options, placement, display.say)))
+        options.directory.result_file.unlink(missing_ok=True)
+        return _Shell(options, placement, syncer, display, signals).run()
+
+
+class _Shell:
+    def __init__(
+        self, options: LaunchOptions, placement: Placement, syncer: Syncer | None, display: Display, signals: list[int]
+    ) -> None:
+        self._options, self._placement, self._syncer = options, placement, syncer
+        self._display, self._signals, self._notices = display, signals, Notices()
+        self._machine, self._islands = Machine(options, placement.in_pod), Islands(options, placement)
+        self._children: dict[str, Child] = {}
+        self._line: Line | None = None
+        self._first: Status = {}  # the status with which the launch began
+        self._status: Status = {}
+        self._began = time.monotonic()
+
+    def run(self) -> int:
+        options = self._options
+        if options.join and self._placement.keys:
+            line = self._connect(Line(options.join, self._placement.keys / "learner.secret", proxy=options.proxy))
+            words = ["export", f"--timeout-s={_FETCH_S}", *line.arguments, str(options.model.absolute())]
+            self._children[events.FETCH] = command_child(events.FETCH, words, options)
+        results: dict[Action, Ending] = {}
+        while True:
+            before, seen, results = self._machine.phase, self._observe(results), {}
+            for action in self._machine.handle(seen, time.monotonic() - self._began):
+                if isinstance(action, events.Exit):
+                    return self._conclude(action)
+                if result := self._carry_out(action):
+                    results[action] = result
+            self._show(seen, before)
+            if self._machine.phase is before:
+                ends = before in (Phase.STARTING, Phase.FINALISING, Phase.SAVING, Phase.CLOSING)
+                time.sleep(_ENDING_POLL_S if ends and self._syncer else _POLL_S if self._syncer else _FAR_POLL_S)
+
+    def _connect(self, line: Line) -> Line:
+        self._line = line
+        presence.announce(self._options.directory, line.address, **line.key_files)
+        return line
+
+    def _observe(self, results: dict[Action, Ending]) -> Observation:
+        codes = {name: code for name, child in self._children.items() if (code := child.take_end()) is not None}
+        if codes and not self._signals and self._placement.preempted():
+            self._display.say("The job is being preempted.")
+            self._signals.append(signal.SIGTERM)
+        seen = Observation({name: self._islands.ending(name, code) for name, code in codes.items()}, results=results)
+        if self._line and self._machine.phase is not Phase.CLOSING:
+            if isinstance(status := self._line.status(), Silence):
+                seen = seen._replace(answer=status)
             else:
-                # Pods and the learners of other sites outlive the syncer of an earlier launch.
-                outlived = bool(placement.in_pod or options.listen) and not fresh
-                restarted = any(child.restarts for child in shards.children) or outlived
-                display.say(
-                    summary(first, last, supervisor.rows(), time.monotonic() - began, logs if restarted else None)
-                )
-                supervisor.repeat_warnings()
-                if (report := Path(options.out, "report.html")).exists():
-                    display.say(f"{report} shows how the run went.")
-                failure = "\n".join(filter(None, [failure, save_model(options, last, rescued, places, display.say)]))
-            if host:
-                host.serve_model()
-                shards.stop(lambda: len(signals) > insisted)
-        for place in shards.moved_to.values() if rescued else ():
-            shutil.rmtree(place / "state", ignore_errors=True)
-        if failure:
-            raise CommandError(failure, 1)
-        if signals and not supervisor.spent:
-            display.say("The same command continues the run.")
-            return 128 + signals[0]
-    return 0
+                self._status, seen = status, seen._replace(answer=view_of(status))
+        finished, asked = self._islands.finished(seen.answer), self._options.directory.stop_asked()
+        seen = seen._replace(finished=finished, signals=tuple(self._signals), stop_asked=asked)
+        return self._syncer.add_to(seen, self._machine.phase) if self._syncer else seen
 
+    def _carry_out(self, action: Action) -> Ending | None:
+        syncer = self._syncer
+        match action:
+            case Say():
+                self._display.say(self._text(action))
+            case events.Begin(trains):
+                self._begin(trains)
+            case events.Start(name):
+                self._islands.prepare(name)
+                if syncer:
+                    syncer.prepare(name)
+                self._children[name].start()
+            case events.Terminate(name):
+                self._children[name].terminate()
+            case events.Kill(name):
+                self._children[name].kill()
+            case events.Order() if self._line:
+                return Ending(How.FINISHED if self._line.give(action, self._options.stop_s) else How.FAILED)
+            case events.Open() if syncer:
+                if (result := syncer.open(lambda: bool(self._signals))).how is How.FINISHED:
+                    self._children |= {child.name: child for child in syncer.shards.children}
+                    self._connect(syncer.shards.line)
+                return result
+            case events.Rescue() if syncer:
+                return syncer.rescue()
+            case events.WriteModel() if syncer:
+                return syncer.write_model(action, tell=self._machine.learners.running)
+            case events.Forget() if syncer:
+                syncer.forget()
+        return None
 
-@contextmanager
-def alone_in(directory: Path) -> Iterator[None]:
-    with (directory / ".lock").open("a") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:  # some cluster file systems have no locks
-            if error.errno == errno.EWOULDBLOCK:
-                raise CommandError(
-                    f"another launch is running in {directory}; stop it, or choose another --out", 1
-                ) from None
-        _outwait_earlier_launch(list(directory.glob("logs/*.log")))
-        yield
+    def _begin(self, trains: bool) -> None:
+        options, syncer, self._first = self._options, self._syncer, self._status
+        self._children |= self._islands.children(syncer.shards.address if syncer else options.join)
+        lines = syncer.begin(self._status, trains) if syncer else [texts.joining(options, self._status, trains)]
+        with suppress(OSError):
+            Path(options.out, "address").write_text(f"{syncer.shards.public_address if syncer else options.join}\n")
+        for line in lines:
+            self._display.say(line)
 
+    def _text(self, said: Say) -> str:
+        if not (child := self._children.get(said.log_of)):
+            return coded(said.code, said.text) if said.code else said.text
+        return f"{coded(said.code, said.text)}. The end of {child.log}:\n{child.last_output()}"
 
-def _outwait_earlier_launch(logs: list[Path]) -> None:
-    """After a launcher is killed, its processes hold the port, the state and the ids while they deliver their work."""
-    deadline = time.monotonic() + _EARLIER_S
-    if any(map(is_in_use, logs)):
-        print("Waiting for the processes of an earlier launch to end.", flush=True)
-    while any(map(is_in_use, logs)) and time.monotonic() < deadline:
-        time.sleep(0.1)
-
-
-def _first_status(options: LaunchOptions, shards: Shards, signals: list[int]) -> Status:
-    try:
-        status = shards.status(_FIRST_ANSWER_S)
-        deadline = time.monotonic() + _SHARD_PODS_S
-        while errors := [one["error"] for one in status.get("shards", [])[len(shards.children) :] if one["error"]]:
-            if signals or time.monotonic() > deadline:
-                raise ConnectionError(errors[0])
-            time.sleep(0.5)
-            status = shards.status()
-    except (ConnectionError, ValueError) as error:
-        raise CommandError(f"the syncer does not answer: {error}", 1) from None
-    least, most = status["quorum"], int(status["settings"]["max_learners"])
-    if not (0 if options.listen else least) <= options.learners <= most:
-        raise CommandError(
-            f"--learners: expected from min_quorum = {least} to max_learners = {most}, got {options.learners}; change "
-            "it, or that setting"
-        )
-    return status
-
-
-def _opening(options: LaunchOptions, address: str, tokens: int, finished: bool) -> str:
-    if finished:
-        return (
-            f"The run in {options.out} has spent its budget already, so the script is not started. A larger "
-            "--max-tokens trains it further, and another --out begins a new run."
-        )
-    verb = f"Continuing the run after {tokens:,} tokens" if tokens else "Starting a run"
-    ranks = f" of {options.ranks * options.nodes} ranks" if options.ranks * options.nodes > 1 else ""
-    return (
-        f"{verb} with {counted(options.learners, 'learner')}{ranks}. The syncer is at {address}, and the logs are in "
-        f"{options.log('').parent}."
-    )
-
-
-def _where_it_merges(options: LaunchOptions, cores: Cores) -> str:
-    who = "The syncer" if options.shards == 1 else f"Each of the {options.shards} shards"
-    device = f"torch's device {options.merge_device}" if options.merge_device else "the CPU"
-    where = f"on {device} with {counted(cores.of_shard, 'thread')}"
-    return f"{who} merges {where}. The sync interval to expect follows in the first sync. {cores.warning}".strip()
-
-
-def _where_to_watch(urls: list[str], public: bool, placement: Placement) -> str:
-    metrics = ", ".join(f"{url}metrics" for url in urls)
-    if public:
-        return f"Watch it at {urls[0]} in a browser. Prometheus can scrape {metrics}"
-    host = f"the launcher's machine (host name '{socket.gethostname()}')"
-    if placement.shard_hosts:
-        host = placement.shard_hosts[0].host if 0 in placement.shard_hosts else host
-        return f"Watch shard 0 at {urls[0]} in a browser on {host}. Other hosts need --http and --http-public."
-    return f"Watch it at {urls[0]} in a browser on {host}. Only there can Prometheus scrape {metrics} (see --http)."
-
-
-def start_learners(options: LaunchOptions, placement: Placement, address: str) -> list[Child]:
-    # A learner whose variables disagree with the syncer's settings or keys would be refused.
-    replaced = {f"DILOCO_{name.upper()}" for name in [*options.settings, "key_file", "syncer_key_file", "site"]}
-    inherited = {name: value for name, value in os.environ.items() if name not in replaced}
-    command = island.command(sys.executable, options)
-    learners = []
-    for index, (name, seat) in enumerate(zip(options.names, placement.seats, strict=False)):
-        own = variables_of_learner(options, index, address, placement.keys, Path(options.out).absolute())
-        variables = inherited | seat.variables | own
-        learners.append(Child(name, [*seat.prefix, *command], variables, options.log(name)))
-    return learners
-
-
-def unfinished(options: LaunchOptions, supervisor: Supervisor, learners: list[Child]) -> str:
-    """Why a run whose learners have all ended is no success, or ""."""
-    failed = [child for child in learners if child.state is State.FAILED]
-    if failed and not supervisor.spent:
-        return failed[0].report(f"{failed[0].name} did not finish")
-    joined = [row for row in supervisor.status["learners"] if row["id"] in options.names]
-    kept = options.directory.of_timeline(timeline_of(supervisor.status)) if options.join else options.directory
-    if joined and not any(row["step"] for row in joined) and kept.parting_states.exists():
-        return ""  # recover() has taken the scripts to the end of their loops
-    if learners and not supervisor.merged:
-        return learners[0].report(
-            "the script ended, and none of its updates were merged; expected steps of a diloco.DiLoCoOptimizer, and "
-            "close(finish=True) where the script closes it"
-        )
-    return ""
-
-
-def summary(first: Status, last: Status, rows: list[Row], seconds: float, logs: list[EventLog] | None) -> str:
-    """`logs` are given if the syncer was restarted, since its ledger then lacks the earlier merges."""
-    tokens, ledger, budget = last["run_tokens"], last["ledger"], int(last["settings"]["max_tokens"])
-    lines = [f"The run has trained on {tokens:,} tokens" + (f" of a budget of {budget:,}." if budget else ".")]
-    if ledger["processed"]:
-        added = f" added {tokens - first['run_tokens']:,} tokens and" if first["run_tokens"] else ""
-        restarts = counted(sum(row.restarts for row in rows), "learner restart")
-        lines.append(f"This launch{added} took {units.duration(seconds)}, with {restarts}.")
-        rounds, merged, processed = last["rounds_merged"], ledger["merged"], ledger["processed"]
-        if logs is not None:
-            rounds, merged = sum(log.rounds for log in logs), sum(log.merged_tokens for log in logs)
-            processed = max(1, merged, (tokens - first["run_tokens"]) * len(last["fragments"]))
-        who, share = "The syncer" if logs is None else "The syncer was restarted, and", 1000 * merged // processed / 10
-        if logs is None or all(log.rounds for log in logs):
-            lines.append(
-                f"{who} merged {share:g}% of the new tokens into the global weights, in {counted(rounds, 'round')}."
+    def _show(self, seen: Observation, before: Phase) -> None:
+        if not self._first:
+            return
+        status, notices, now = self._status, self._notices, time.monotonic()
+        view, away = view_of(status), isinstance(seen.answer, Silence)
+        trains = self._machine.phase is Phase.TRAINING and not view.spent
+        lines = [*(notices.interval(status, now) if trains else ()), *notices.storage(status, now)]
+        for name, child in self._children.items():
+            read = notices.of_learner if name in self._options.names else notices.warnings
+            lines += read(name, child.new_lines(), now)
+        for line in lines:
+            self._display.say(line)
+        if self._syncer and not (trains and away):
+            self._syncer.snapshots.tend(status) if trains else self._syncer.snapshots.cancel()
+        if before in (Phase.TRAINING, Phase.DRAINING) or self._machine.learners.running:
+            waiting = "the syncer does not answer" if away else status["waiting"] if view.connected and trains else ""
+            self._display.show(
+                view.tokens, view.budget, waiting, rows_of(self._options, status, self._machine.learners)
             )
-        else:  # a shard keeps its log elsewhere
-            lines.append(f"{who} has merged {counted(last['rounds_merged'], 'round')} since.")
-    elif last.get("learners"):
-        lines.append("The script made no step in this launch.")
-    if named := [
-        f"{row['id']} ({counted(row['outliers'], 'time')})" for row in last.get("learners", ()) if row["outliers"]
-    ]:
-        lines.append(f"Learners that were named as outliers: {', '.join(named)}. The syncer's log has the details.")
-    if device := last.get("merge_device"):
-        lines.append(f"Merges: {units.device_merges(device)}.")
-    if failed := [row.name for row in rows if row.state == State.FAILED]:
-        lines.append(f"Learners that did not finish: {', '.join(failed)}.")
-    return "\n".join(lines)
+        else:
+            self._display.close()
+        rotate(self._options.log("launch"))
 
-
-def _forget_first_weights(options: LaunchOptions) -> None:
-    """Nothing was trained, and the corrected script may have another model or other weights to start from."""
-    from diloco._native import _C
-
-    with suppress(OSError):
-        if not any(outer_steps for _, outer_steps in _C.read_stored_weights(str(options.state))[1]):
-            shutil.rmtree(options.state)
+    def _conclude(self, end: events.Exit) -> int:
+        options, say, seconds = self._options, self._display.say, time.monotonic() - self._began
+        self._display.close()
+        if self._first and self._status["run_tokens"]:
+            rows = rows_of(options, self._status, self._machine.learners)
+            if self._syncer:
+                summary, model = self._syncer.summary(self._first, self._status, rows, seconds)
+            else:
+                summary, model = texts.site_summary(options, self._status, rows, seconds, end)
+            for line in filter(None, [summary, *self._notices.summary(), model]):
+                say(line)
+        if without := [site for site, has_it in end.sites.items() if not has_it]:
+            say(texts.without_model(options, without, end.status))
+        presence.write_record(
+            options.directory.result_file,
+            status=end.status,
+            codes=[failure.code for failure in end.failures],
+            sites_with_model=[site for site, has_it in end.sites.items() if has_it],
+            sites_without_model=without,
+        )
+        if end.failures:
+            raise CommandError("\n".join(map(self._text, end.failures)), end.status)
+        if end.complete:
+            self._islands.forget()
+        elif end.status or not end.is_over:
+            say("The same command joins the run again." if options.join else "The same command continues the run.")
+        return end.status

@@ -16,16 +16,20 @@ from urllib.parse import urlsplit
 
 import diloco
 from diloco._launcher.clusters.placement import Placement
+from diloco._launcher.core.events import Ending, How, ending_of
+from diloco._launcher.node.tied import ended_by_sigint
 from diloco._launcher.options import LaunchOptions, endpoints
 from diloco._launcher.shell.child import Child
-from diloco._launcher.shell.line import Line
-from diloco._launcher.shell.tied import ended_by_sigint
+from diloco._launcher.sites.line import NEAR_S, Line
 from diloco._launcher.state.going_back import timeline
-from diloco._tools.command import CommandError
 
 _PROGRAM = Path(diloco.__file__).parent / "bin" / "diloco-syncer"
-_LAST_LOOK_S = 0.5  # in which shard 0 asks the others once more, for the report
 _LOOPBACK_OF = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}
+
+
+class StartError(Exception):
+    def __init__(self, ending: Ending) -> None:
+        self.ending = ending
 
 
 class Ports(NamedTuple):
@@ -80,7 +84,7 @@ def _endpoint_file(options: LaunchOptions, index: int) -> Path:
     return Path(options.out, f".endpoint-{index}")
 
 
-class Shards(Line):
+class Shards:
     """Starts all shards and returns when they listen. A shard that is restarted takes its first port again."""
 
     def __init__(self, options: LaunchOptions, placement: Placement, abandoned: Callable[[], bool]) -> None:
@@ -93,7 +97,6 @@ class Shards(Line):
         self.children = [start_shard(options, placement, 0, others, name), *rest.values()]
         ports = [_ports(self.children[0], _endpoint_file(options, 0), abandoned), *others]
         self._options, self._placement, self._ports = options, placement, ports
-        self.moved_to: dict[int, Path] = {}
         for index, child in enumerate(self.children):
             child.command = self._command(options, index)
         self.address = self._at(_hosts(options, placement, placement.host))  # for this site's learners
@@ -102,9 +105,8 @@ class Shards(Line):
         pages = pages if options.http_host in _LOOPBACK_OF else [options.http_host] * options.shards
         self.urls = [f"http://{host}:{one.http}/" for host, one in zip(pages, ports, strict=True) if one.http]
         here = "127.0.0.1" if placement.bind in _LOOPBACK_OF else placement.bind
-        super().__init__(
-            self._at(_hosts(options, placement, here)), placement.keys / "operator.secret" if placement.keys else None
-        )
+        key_file = placement.keys / "operator.secret" if placement.keys else ""
+        self.line = Line(self._at(_hosts(options, placement, here)), key_file, NEAR_S)
 
     def _at(self, hosts: list[str]) -> str:
         return ",".join(f"{host}:{one.syncer}" for host, one in zip(hosts, self._ports, strict=False))
@@ -115,44 +117,42 @@ class Shards(Line):
     def move(self, index: int, out: Path) -> None:
         """From its next start on, this shard keeps its state and its event log there."""
         self.children[index].command = self._command(replace(self._options, out=str(out)), index)
-        self.moved_to[index] = out
 
-    def stop(self, abandoned: Callable[[], bool]) -> None:
-        """Returns when they have stored the weights and ended."""
-        self.children[0].terminate()
-        if len(self.children) > 1:
-            time.sleep(_LAST_LOOK_S)
-        for child in self.children[1:]:
-            child.terminate()
-        while any(child.returncode is None for child in self.children) and not abandoned():
-            time.sleep(0.02)
+    def stop(self) -> None:
+        """Lets them store their weights after an error of the launcher itself. Otherwise they have ended already."""
+        deadline = time.monotonic() + self._options.save_s
         for child in self.children:
-            child.kill()
+            child.terminate()
+        while any(child.returncode is None for child in self.children) and time.monotonic() < deadline:
+            time.sleep(0.02)
 
 
 def start_shard(
     options: LaunchOptions, placement: Placement, index: int, others: Sequence[Ports], timeline: str
 ) -> Child:
     _endpoint_file(options, index).unlink(missing_ok=True)
-    name = f"syncer-{index}" if options.shards > 1 else "syncer"
-    ports = _wanted_ports(options, placement, index)
+    name, ports = options.shard_names[index], _wanted_ports(options, placement, index)
     ended_by = signal.SIGINT if placement.signals_all else signal.SIGTERM  # it must outlast the learners' delivery
     command = syncer_command(options, placement, index, ports, others)
-    variables = os.environ | {"OMP_NUM_THREADS": str(placement.cores.of_shard)}
+    variables = os.environ | {"OMP_NUM_THREADS": str(placement.cores.of_shard), "DILOCO_LAUNCHED": "1"}
     if timeline:
         variables["DILOCO_TIMELINE"] = timeline
     if placement.shard_gpus:
         variables["CUDA_VISIBLE_DEVICES"] = placement.shard_gpus[index]
-    return Child(name, command, variables, options.log(name), ended_by)
+    child = Child(name, command, variables, options.log(name), ended_by)
+    child.start()
+    return child
 
 
 def _ports(child: Child, file: Path, abandoned: Callable[[], bool]) -> Ports:
     while not file.exists():
         if (code := child.returncode) is not None:
-            said = re.sub(r"(?m)^diloco.syncer: error: ", "", child.last_output())
-            raise CommandError(f"the syncer did not start: {said}", 2 if code == 2 else 1)
+            how, said, _ = ending_of(code)
+            said = re.sub(r"(?m)^diloco.syncer: error: ", "", child.last_output()) or f"it {said}"
+            how, status = (How.REFUSED, 2) if code == 2 else (how if code else How.KILLED, 1)
+            raise StartError(Ending(how, f"the syncer did not start: {said}", status))
         if abandoned():
-            raise CommandError("stopped before the syncer had started", 1)
+            raise StartError(Ending(How.STOPPED))
         time.sleep(0.01)
     syncer, http = (urlsplit(path.read_text().strip()).port for path in (file, Path(f"{file}.http")))
     assert syncer and http

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import errno
-import fcntl
 import re
 import tempfile
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -81,15 +80,6 @@ def has_joined(options: LaunchOptions) -> bool:
     return (options.keys / "site").exists()
 
 
-def refusal(error: Exception) -> str:
-    """What a failed request says about the site's invitation, or "" if the syncer is merely away."""
-    if "is not on the allow-list" in str(error):
-        return "the syncer refuses this site: its invitation was revoked, or is not in force yet. Ask its sender"
-    if "wrong server key" in str(error) or "uses none" in str(error):
-        return "the syncer at the invitation's address serves another run. Ask for an invitation to that run"
-    return ""
-
-
 def _site_of(line: str) -> str:
     return found[1] if (found := _OF_SITE.fullmatch(line)) else ""
 
@@ -105,11 +95,8 @@ def _editing(keys: Path) -> Iterator[list[str]]:
     if not listens_at(keys):
         raise CommandError(f"expected the --out of a launch with --listen, and {keys.parent} is none; launch it first")
     with (keys / ".lock").open("a") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX)
-        except OSError as error:  # some cluster file systems have no locks
-            if error.errno not in (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP):
-                raise
+        while light.try_lock(lock.fileno()) == "held":
+            time.sleep(0.01)
         lines = (keys / "allowed").read_text().splitlines()
         yield lines
         write_private(keys / "allowed", "\n".join([*lines, ""]))

@@ -7,7 +7,7 @@ import mmap
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from diloco._errors import counted
+from diloco._errors import coded, counted
 from diloco._launcher.options import LaunchOptions, learner_name
 
 
@@ -35,10 +35,12 @@ def changes(options: LaunchOptions, before: dict[str, str], trained: Collection[
     now = settings_at_last("start", options)
     if names := [name for name in before if now.get(name, before[name]) != before[name]]:
         listed = ", ".join(f"{name} from '{before[name]}' to '{now[name]}'" for name in names)
-        yield f"This launch changes the settings of the run: {listed}. If you forgot an option, launch again with it."
+        text = f"This launch changes the settings of the run: {listed}. If you forgot an option, launch again with it."
+        yield coded("settings-changed", text)
     had = sum(name.startswith(learner_name("")) for name in trained)
     if had not in (0, options.learners):
-        yield (
+        yield coded(
+            "shares-overlap",
             f"Warning: {counted(had, 'learner')} trained in this run so far, and --learners is {options.learners}. The "
-            "data shares depend on that option, so changing it repeats some samples and skips others."
+            "data shares depend on that option, so changing it repeats some samples and skips others.",
         )

@@ -1,18 +1,26 @@
-"""Chooses the state that a launch starts from: the stored one, rescued weights, or a snapshot. Nothing is deleted."""
+"""Chooses the state that a launch starts from: the stored one, rescued weights, or a snapshot.
+
+Nothing that was trained is deleted. Each change is recorded by its last step, so the same command repeats one that a
+crash has interrupted.
+"""
 
 from __future__ import annotations
 
-import json
+import os
 import secrets
 import shutil
-from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, suppress
 from itertools import count
 from pathlib import Path
 
+from diloco._launcher.core.view import lacking
 from diloco._launcher.options import LaunchOptions
+from diloco._light import light
 from diloco._run_directory import Origin
 from diloco._tools.command import CommandError
+
+_OF_A_STATE = ("fragment-", "shard-", "learners", "lock", "timeline")
 
 
 def wanted_snapshot(options: LaunchOptions) -> Origin | None:
@@ -40,27 +48,40 @@ def wanted_snapshot(options: LaunchOptions) -> Origin | None:
     return None if origin and origin.id == wanted.id else wanted
 
 
-@contextmanager
-def starting_state(options: LaunchOptions) -> Iterator[list[str]]:
-    """Gives sentences for the user. If the block fails to start the syncer, all files return to their places."""
-    directory, wanted = options.directory, wanted_snapshot(options)
-    with ExitStack() as undo:
-        aside = _Aside(options, undo)
-        texts: list[str] = []
-        if wanted:
-            texts += _go_back(options, wanted, aside, undo)
-        elif directory.rescued.is_symlink():
-            texts += _take_rescued(options, aside, undo)
-        elif not any(options.state.glob("*")) and directory.taken():
-            aside.move(directory.snapshots, directory.taken())
-            texts.append(f"The run has no state and begins anew. Its earlier snapshots are now in {aside.folder}.")
-        if options.from_snapshot is not None and not wanted:
-            texts.append(
-                f"The run has gone back to {options.from_snapshot} already, so it continues. To go back to it once "
-                f"more, remove {directory.origin_file} and launch again."
-            )
-        yield texts
-        undo.pop_all()
+def prepare_state(options: LaunchOptions, undo: ExitStack) -> list[str]:
+    """Returns sentences for the user. `undo` returns all files to their places."""
+    directory, wanted, aside = options.directory, wanted_snapshot(options), _Aside(options, undo)
+    if wanted:
+        return list(_go_back(options, wanted, aside, undo))
+    texts = list(_take_rescued(options, aside, undo))
+    # Other sites may hold trained weights of this timeline that were never stored here.
+    if forget_if_untrained(options, but=[directory.timeline_file]) and directory.taken():
+        aside.move(directory.snapshots, directory.taken())
+        texts.append(f"The run has no state and begins anew. Its earlier snapshots are now in {aside.folder}.")
+    if options.from_snapshot is not None:
+        texts.append(
+            f"The run has gone back to {options.from_snapshot} already, so it continues. To go back to it once "
+            f"more, remove {directory.origin_file} and launch again."
+        )
+    return texts
+
+
+def forget_if_untrained(options: LaunchOptions, but: Sequence[Path] = ()) -> bool:
+    """Whether the state had no outer step. One that cannot be read, or has a part elsewhere, is left alone."""
+    directory = options.directory
+    with suppress(OSError):
+        has_more = directory.origin_file.exists() or _links(options) or any(options.state.rglob("set-aside-*"))
+        if not (has_more or any(light.stored_state(str(options.state))[0].values())):
+            shutil.rmtree(directory.endings, ignore_errors=True)
+            with suppress(OSError):
+                for manifest in sorted(options.state.glob("shard-*/manifest*")) + sorted(
+                    options.state.glob("manifest*")
+                ):
+                    manifest.unlink()  # first, so that a crash leaves none that names missing files
+                _remove(one for one in _entries(options.state, but) if one.name.startswith(_OF_A_STATE))
+                options.state.rmdir()
+            return True
+    return False
 
 
 def timeline(options: LaunchOptions) -> str:
@@ -86,11 +107,11 @@ def _go_back(options: LaunchOptions, wanted: Origin, aside: _Aside, undo: ExitSt
     taken = directory.taken()
     earlier = next((at + 1 for at, folder in enumerate(taken) if folder.resolve() == wanted.folder), 0)
     orders = _lost_orders(options)
-    _clear_state(options, aside, undo, but=[wanted.folder])
-    directory.record_origin(wanted)
+    _clear(options.state, aside, undo, but=[wanted.folder])
     aside.move(directory.snapshots, taken[earlier:])
     aside.move(directory.learners, {file.parent for file in directory.learners.glob("*learner-*/*")})
-    aside.move(directory.path, [options.model, options.outdated_model, directory.rescued])
+    aside.move(directory.path, [options.model, options.outdated_model, directory.endings, *_links(options)])
+    directory.record_origin(wanted)
     kept = f" What it abandons is kept in {aside.folder} until you remove it." if aside.folder.exists() else ""
     yield f"The run goes back to the snapshot {options.from_snapshot}.{kept}"
     yield (
@@ -100,47 +121,68 @@ def _go_back(options: LaunchOptions, wanted: Origin, aside: _Aside, undo: ExitSt
     yield from orders
 
 
+def _links(options: LaunchOptions) -> list[Path]:
+    """To weights that had no room in the state directory."""
+    directory = options.directory
+    return [one for one in [*directory.path.glob(directory.moved("*").name), directory.rescued] if one.is_symlink()]
+
+
 def _take_rescued(options: LaunchOptions, aside: _Aside, undo: ExitStack) -> Iterator[str]:
     directory = options.directory
-    source, orders = directory.rescued.resolve(), _lost_orders(options)
-    try:
-        _clear_state(
-            options, aside, undo, but=[directory.origin_file, directory.parting_states, directory.timeline_file]
-        )
-        for file in [*source.glob("fragment-*"), source / "manifest.json"]:
-            shutil.copyfile(file, options.state / file.name)
-        aside.move(directory.path, [directory.rescued])
-    except OSError as error:
-        raise CommandError(
-            f"the newest weights were rescued to {source}, and cannot be copied back: {error}. Make room or bring that "
-            f"directory back, or remove the link {directory.rescued} to continue from older weights",
-            1,
-        ) from None
-    yield f"The rescued weights are back in {options.state}. You can remove {source} and {aside.folder}."
-    yield from orders
+    for link in _links(options):
+        source, orders = link.resolve(), _lost_orders(options)
+        target = options.state / source.name if source.name.startswith("shard-") else options.state
+        try:
+            (source / "manifest.json").stat()
+            if not _is_ahead(options.state, source if target == options.state else source.parent):
+                _clear(target, aside, undo, [directory.origin_file, directory.parting_states, directory.timeline_file])
+                for file in [*source.glob("fragment-*"), source / "manifest.json"]:
+                    with shutil.copyfile(file, target / file.name).open("rb") as copy:
+                        os.fsync(copy.fileno())
+            aside.move(directory.path, [link])
+        except OSError as error:
+            raise CommandError(
+                f"the newest weights were rescued to {source}, and cannot be copied back: {error}. Make room or bring "
+                f"that directory back, or remove the link {link} to continue from older weights",
+                1,
+            ) from None
+        yield f"The rescued weights are back in {options.state}. You can remove {source} and {aside.folder}."
+        yield from orders if link == directory.rescued else ()
+        aside = _Aside(options, undo)
 
 
-def _clear_state(options: LaunchOptions, aside: _Aside, undo: ExitStack, but: list[Path]) -> None:
+def _is_ahead(state: Path, source: Path) -> bool:
+    """Room may have been made, and more have been merged, before the launcher that rescued the weights died."""
+    with suppress(OSError):
+        here, there = (light.stored_state(str(one))[0] for one in (state, source))
+        return not lacking(here, there) and any(here.get(index, 0) > steps for index, steps in there.items())
+    return False
+
+
+def _clear(folder: Path, aside: _Aside, undo: ExitStack, but: Sequence[Path]) -> None:
     """The directory itself stays, since it may be a link to another disk or a mount point."""
+    if folder.name.startswith("shard-"):
+        aside.move(folder.parent, [folder])
+        undo.callback(shutil.rmtree, folder, ignore_errors=True)
+    folder.mkdir(exist_ok=True)
+    aside.move(folder, _entries(folder, but))
+    undo.callback(lambda: _remove(_entries(folder, but)))
 
-    def entries() -> list[Path]:
-        found = (one for one in options.state.iterdir() if not one.name.startswith(("abandoned-", "lost+found")))
-        return [one for one in found if not any(kept.resolve().is_relative_to(one.resolve()) for kept in but)]
 
-    def remove_new_entries() -> None:
-        for entry in entries():
-            shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
+def _entries(folder: Path, but: Sequence[Path]) -> list[Path]:
+    found = (one for one in folder.iterdir() if not one.name.startswith(("abandoned-", "lost+found")))
+    return [one for one in found if not any(kept.resolve().is_relative_to(one.resolve()) for kept in but)]
 
-    options.state.mkdir(exist_ok=True)
-    aside.move(options.state, entries())
-    undo.callback(remove_new_entries)
+
+def _remove(entries: Iterable[Path]) -> None:
+    for entry in entries:
+        shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
 
 
 def _lost_orders(options: LaunchOptions) -> list[str]:
     ordered: dict[str, str] = {}
-    for file in options.manifests:
-        with suppress(OSError, ValueError, KeyError):
-            ordered |= json.loads(file.read_text())["manifest"]["ordered"]
+    with suppress(OSError):
+        ordered = light.stored_state(str(options.state))[2]
     flags = " ".join(f"--setting {name}={value}" for name, value in ordered.items())
     return [f"Earlier orders of `diloco ctl set` no longer hold. To keep them, launch with {flags}."] if flags else []
 

@@ -20,7 +20,7 @@ import diloco
 from diloco._launcher.clusters import local
 from diloco._launcher.options import LaunchOptions, checked_settings
 from diloco._launcher.shell.display import Display, Row
-from diloco._launcher.shell.run import summary
+from diloco._launcher.shell.texts import summary
 from diloco._tools.command import CommandError
 
 

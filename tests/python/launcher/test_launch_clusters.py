@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import re
+import shutil
 import signal
 import sys
 from functools import partial
@@ -13,7 +15,7 @@ import torch
 from ended import gone
 from launch import SUPPORT, output_of, run_diloco
 from launched import SCRIPT, SMALL, assert_delivered, events, logs, saved_model, seen_by, training, until
-from pods import node_of, start_pod, write_manifests
+from pods import node_of, read_manifests, start_pod, write_manifests
 from slurm_cluster import Cluster
 
 from diloco._launcher.clusters import slurm
@@ -26,6 +28,7 @@ from diloco.recovery.parcel import unpack
 from diloco.recovery.snapshot import read_index
 
 RECOVERS = SUPPORT / "recovering_script.py"
+RELEASED = Path(__file__).parents[2] / "released/clusters"
 
 
 @pytest.mark.netns
@@ -197,3 +200,50 @@ def test_the_pods_of_the_manifests_train_to_the_budget(host, process, tmp_path: 
     assert syncer.wait() == 0, syncer.tail()
     assert_delivered(out, events(out, "join")[-1])
     saved_model(out)
+
+
+@pytest.mark.netns
+@pytest.mark.timeout(300)
+@pytest.mark.usefixtures("warm_scripts")
+def test_the_job_script_of_a_release_still_trains(host, process, cleanup, tmp_path_factory) -> None:
+    home = tmp_path_factory.mktemp("slurm")
+    cluster = Cluster(home, host("cluster"), process)
+    cleanup.callback(cluster.close)
+    shutil.copy(RECOVERS, home / "train.py")
+    (home / "run/logs").mkdir(parents=True)
+    path = f"--export=ALL,PATH={Path(sys.executable).parent}:{os.environ['PATH']}"
+    cluster.ask("sbatch", f"--chdir={home}", path, RELEASED / "job.sh")
+    until(lambda: cluster.ask("squeue", "-h", "-t", "all", "-o", "%T") == "COMPLETED", lambda: logs(home / "run"))
+    assert events(home / "run", "merge") and (home / "run/model.safetensors").exists()
+
+
+@pytest.mark.netns
+@pytest.mark.timeout(300)
+@pytest.mark.usefixtures("warm_scripts")
+def test_the_manifests_of_a_release_still_train(host, process, tmp_path: Path) -> None:
+    manifests = read_manifests(RELEASED)
+    shutil.copy(RECOVERS, tmp_path / "train.py")
+    node = node_of(manifests, "127.0.0.1", host, tmp_path)
+    for pod in [start_pod(process, node, tmp_path, manifests, job) for job in ("-learners", "-syncer")]:
+        assert pod.wait(100) == 0, pod.tail()
+    assert events(tmp_path / "volume", "merge") and (tmp_path / "volume/model.safetensors").exists()
+
+
+@pytest.mark.netns
+@pytest.mark.timeout(300)
+@pytest.mark.usefixtures("warm_starts")
+def test_stop_completes_all_pods_and_a_later_error_does_not_count_against_a_job(host, process, tmp_path: Path) -> None:
+    script, out = Path(shutil.copy(SCRIPT, tmp_path)), tmp_path / "volume"
+    manifests = write_manifests(tmp_path, "--learners", 1, "--preset", "pretrain", script, "a:9", tmp_path)
+    start = partial(start_pod, process, node_of(manifests, "127.0.0.1", host, tmp_path), tmp_path, manifests)
+    syncer, learner = start("-syncer"), start("-learners")
+    life = training(out, "learner-0")
+    assert (run_diloco("stop", out).returncode, syncer.wait(), learner.wait()) == (0, 0, 0), syncer.tail()
+    assert_delivered(out, life)
+
+    script.write_text("raise OSError")
+    syncer, learner = start("-syncer"), start("-learners")
+    learner.wait_line("so this pod is replaced in")
+    learner.send_signal(signal.SIGTERM)
+    ignored = {"action": "Ignore", "onExitCodes": {"operator": "In", "values": [learner.wait()]}}
+    assert ignored in manifests["Job", "-learners"]["spec"]["podFailurePolicy"]["rules"]

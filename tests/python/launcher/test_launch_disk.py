@@ -15,6 +15,8 @@ from launched import syncer_pids, training, until
 from safetensors.torch import load_file
 
 import diloco
+from diloco._launcher.core.view import lacking
+from diloco._light import light
 from diloco.testing import Process
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(300), pytest.mark.usefixtures("warm_starts")]  # mount needs root
@@ -129,3 +131,20 @@ def test_rounds_that_wait_for_the_disk_leave_no_result(small: Run) -> None:
     small.fill_until(lambda: not launcher.running, launcher)
     assert launcher.wait() == 1 and "no round could end" in launcher.tail(), launcher.tail()
     assert not (small.out / "model.safetensors").exists()
+
+
+@pytest.mark.parametrize("shards", [1, 2])
+def test_a_shard_that_has_left_the_disk_is_found_after_the_launcher_has_died(small: Run, shards: int) -> None:
+    launcher = small.launch("--shards", shards)
+    small.fill_while_training(launcher)
+    os.kill(syncer_pids(small.out)[0], signal.SIGKILL)
+    small.fill_until_said("stores its weights in", launcher)
+    (moved,), old = small.home.glob("diloco-rescue-*/state"), light.stored_state(small.out / "state")[0]
+    small.fill_until(lambda: min(light.stored_state(moved)[0].values()) > max(old.values()) + 2, launcher)
+    launcher.send_signal(signal.SIGKILL)
+    small.fill_until(lambda: not syncer_pids(small.out), launcher)
+    (small.disk / "ballast").unlink()
+    (small.home / "hurry").touch()
+    again = small.launch("--shards", shards)
+    assert again.wait(100) == 0 and "The rescued weights are back" in again.tail(80), again.tail()
+    assert not lacking(light.stored_state(small.out / "state")[0], light.stored_state(moved)[0])

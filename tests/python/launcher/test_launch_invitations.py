@@ -12,9 +12,13 @@ from launch import run_diloco
 from launched import until
 
 from diloco._launcher.core.contact import Contact
+from diloco._launcher.core.context import Context
+from diloco._launcher.core.events import Observation, Silence
+from diloco._launcher.core.guests import Guests
+from diloco._launcher.core.view import Member, View
+from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell import rotation
 from diloco._launcher.shell.child import Child
-from diloco._launcher.shell.hosting import others_may_train
 from diloco._launcher.sites import admission, keys
 from diloco._launcher.sites.invitation import read_invitation
 from diloco._tools.command import CommandError
@@ -74,6 +78,7 @@ def test_every_changed_or_lost_letter_is_noticed(tmp_path: Path) -> None:
         ("launch --join lyon.invite --out run -m x", "belongs to another run or site"),
         ("launch --join lyon.invite --key-file run/keys/learner.secret -m x", "the invitation is for the key"),
         ("launch --join run/keys/allowed -m x", "expected one invitation"),
+        ("stop other", "expected the --out of a launch"),
         ("audit run", "has no event log"),
     ],
 )
@@ -92,29 +97,33 @@ def test_a_mistake_is_refused_and_changes_no_file(command: str, message: str, tm
 
 
 def test_a_site_gives_up_only_after_a_lasting_refusal_or_silence() -> None:
-    contact, refused, silent = Contact(0), ConnectionError("is not on the allow-list"), ConnectionError("no answer")
+    contact, refused, silent = Contact(), Silence("key-not-admitted", ""), Silence("no-answer", "")
     assert not any(contact.verdict(error, 100, now) for error, now in ((refused, 1), (silent, 2), (refused, 9)))
     assert "revoked" in contact.verdict(refused, 100, 13)
-    contact.answered(50)
-    assert not contact.verdict(silent, 100, 149) and "has not answered" in contact.verdict(silent, 100, 151)
+    contact.answered()
+    assert not any(contact.verdict(silent, 100, now) for now in (50, 149))
+    assert "has not answered" in contact.verdict(silent, 100, 151)
 
 
 @pytest.mark.parametrize(
-    ("state", "finished", "silent_s", "waits"),
-    [("live", False, 0, True), ("gone", False, 9, True), ("gone", False, 301, False), ("gone", True, 1, False)],
+    ("connected", "finished", "silent_s", "waits"),
+    [(True, False, 0, True), (False, False, 9, True), (False, False, 301, False), (False, True, 1, False)],
 )
-def test_a_run_without_a_budget_waits_a_while_for_a_vanished_site(state, finished, silent_s, waits) -> None:
-    row = {"id": "lyon.learner-0", "state": state, "finished": finished, "last_contact_s": silent_s}
-    assert others_may_train({"learners": [row]}, ["learner-0"], 300) == waits
+def test_a_run_without_a_budget_waits_a_while_for_a_vanished_site(connected, finished, silent_s, waits) -> None:
+    guests = Guests(context := Context(LaunchOptions([], "", 1, 1, 1, None, None, 60), in_pod=False))
+    context.observe(
+        Observation(answer=View({"lyon.learner-0": Member("1", 5, connected, finished, True, silent_s)})), 0
+    )
+    guests.observe({})
+    assert guests.may_train() == waits
 
 
 def test_a_log_stays_bounded_and_keeps_its_end(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(rotation, "MOST_BYTES", 1000)
     child = Child("a", [sys.executable, "-c", "print(*range(5000), sep='\\n')"], os.environ, tmp_path / "a.log")
     for _ in range(3):
-        child.restart_if_due()
-        until(child.has_ended)
+        child.start()
+        until(lambda: child.take_end() == 0)
         assert child.new_lines()[-5000:] == [str(number) for number in range(5000)]
         assert sum(file.stat().st_size for file in tmp_path.iterdir()) <= 2000
         assert child.last_output().endswith("4998\n4999")
-        child.restart_after(0)

@@ -260,3 +260,36 @@ def test_pods_of_two_clusters_give_a_learner_two_nodes_and_each_shard_one(host, 
         assert pod.wait(100) == 0, pod.tail(80)
     assert (b / "seen/end-0-1").exists()
     assert_one_model(a / "volume", b / "volume")
+
+
+def test_stop_ends_all_sites_with_one_model_and_the_same_commands_continue(program, tmp_path: Path) -> None:
+    out, here = tmp_path / "run", tmp_path / "here"
+
+    def launch(*words: object) -> Process:
+        return program("launch", "--learners", 1, *words, SCRIPT, "a:9", tmp_path, module="diloco", cwd=tmp_path)
+
+    listen = ["--listen", "127.0.0.1:0", *PRETRAIN, "--shards", 2, "--max-tokens", "2e7", "--out", out]
+    join = ["--join", "lyon.invite", "--out", here]
+    says(first := launch(*listen), "lets another site join")
+    for site in ("lyon", "oslo"):
+        succeeds("invite", out, site, cwd=tmp_path)
+    lyon = launch(*join)
+    lives = [training(out, name) for name in ("learner-0", "lyon.learner-0")]
+    assert succeeds("stop", out).endswith("have not confirmed that they got it: oslo.\n")
+    assert (first.wait(), lyon.wait()) == (0, 0), first.tail() + lyon.tail()
+    for life in lives:
+        assert_delivered(out, life)
+    assert_one_model(out, here)
+    assert "no launch is running" in run_diloco("stop", out).stderr
+
+    first, lyon = launch(*listen), launch(*join)
+    training(out, "lyon.learner-0", life=2)
+    succeeds("stop", here)
+    assert lyon.wait() == 0 and first.running
+    (tmp_path / "hurry").touch()
+    assert first.wait() == 0 and "lyon, oslo." in says(first, "[site-without-model]")
+
+    succeeds("invite", "--revoke", out, "oslo")
+    first, lyon = launch(*listen), launch(*join)  # as that message advises
+    assert (first.wait(), lyon.wait()) == (0, 0) and "site-without-model" not in first.tail()
+    assert_one_model(out, here)

@@ -6,6 +6,7 @@ import os
 import re
 import shutil
 import signal
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -18,9 +19,10 @@ from recovering import assert_equal
 from safetensors.torch import load_file
 
 import diloco
+from diloco._launcher.core import retention
 from diloco._launcher.options import LaunchOptions
-from diloco._launcher.state.going_back import wanted_snapshot
-from diloco._launcher.state.snapshots import Snapshots
+from diloco._launcher.shell.snapshots import Snapshots
+from diloco._launcher.state.going_back import prepare_state, wanted_snapshot
 from diloco._run_directory import RunDirectory
 from diloco.recovery.parcel import unpack
 from diloco.recovery.snapshot import read_index
@@ -179,7 +181,7 @@ def test_snapshots_leave_room_for_the_run_and_a_failed_one_leaves_nothing(monkey
     disk.free = 40_000
     until(lambda: snapshots.tend(status) or "no address" in said[-1], lambda: str(said))
     assert "removed early" in said[2]
-    assert sorted(options.directory.snapshots.iterdir()) == taken[1:]
+    assert sorted(options.directory.snapshots.iterdir()) == taken[::2]
 
 
 def test_a_renamed_snapshot_is_found_by_its_name(tmp_path):
@@ -187,3 +189,41 @@ def test_a_renamed_snapshot_is_found_by_its_name(tmp_path):
     kept = shutil.copytree(index.parent, tmp_path / "snapshots" / "keep")
     options = SimpleNamespace(directory=RunDirectory(tmp_path), from_snapshot="keep")
     assert wanted_snapshot(options).folder == kept.resolve()
+
+
+@pytest.mark.parametrize("every_h", [0.25, 1, 1.1, 4])
+def test_by_default_one_snapshot_is_about_a_day_old(every_h):
+    times = []
+    for number in range(1000):
+        times.append(now := 3600 * every_h * number)
+        last, times = times[-3:], [times[index] for index in sorted(retention.kept(times, None))]
+        assert times[-3:] == last and len(times) <= retention.MOST_KEPT
+        assert min(now, 20 * 3600) <= now - times[0] < 29 * 3600
+    assert retention.kept(times, 2) == {len(times) - 2, len(times) - 1}
+
+
+class CrashError(BaseException):
+    pass
+
+
+def test_going_back_is_completed_by_the_same_command_wherever_a_crash_has_left_it(monkeypatch, tmp_path):
+    def prepare(moves_until_crash):
+        out = shutil.copytree(RELEASED / "7e497f7/a", tmp_path / str(moves_until_crash))
+        shutil.copytree(out / "snapshots/kept", out / "snapshots/0007-at-6000-tokens")
+        options, moves = LaunchOptions([], str(out), 1, 1, 1, None, 0, 1.0, from_snapshot="kept"), []
+
+        def rename(source, target, really=Path.rename):
+            if len(moves) == moves_until_crash:
+                raise CrashError
+            moves.append(source)
+            return really(source, target)
+
+        with monkeypatch.context() as patch, suppress(CrashError):
+            patch.setattr(Path, "rename", rename)
+            prepare_state(options, ExitStack())
+        prepare_state(options, ExitStack())
+        files = contents(out)
+        return len(moves), [file for file in sorted(files) if "abandoned" not in str(file)], sorted(files.values())
+
+    count, *undisturbed = prepare(-1)
+    assert count > 10 and all(list(prepare(moves)[1:]) == undisturbed for moves in range(count))

@@ -10,30 +10,44 @@ from typing import Any
 import pytest
 from launched import SCRIPT, logs, training, until
 
+from diloco._launcher.core.context import Context
+from diloco._launcher.core.events import Observation
 from diloco._launcher.core.hang import HangJudge
-from diloco._launcher.core.restarts import Restarts
+from diloco._launcher.core.process import Process
+from diloco._launcher.core.view import Member, View
+from diloco._launcher.options import LaunchOptions
 
 
-def pauses(restarts: Restarts, *lives_s: float, always_counts: bool = False) -> list[float | None]:
-    """Each life takes long to start, works for its time, and then hangs for long."""
-    found = []
+def pauses(most: int | None, *lives_s: float, trained: bool = False) -> list[float | None]:
+    """Each life takes long to start, works for its time, and then hangs for long. No round is merged meanwhile."""
+    context, found = Context(LaunchOptions([], "", 1, 1, 1, None, most, 60), in_pod=False), []
+    context.observe(Observation(answer=View()), 0)
+    process = Process("a", context)
     for life_s in lives_s:
-        for steps, now in ((0, 0), (1, 500), (2, 500 + life_s), (2, 9000)):
-            restarts.note(steps, now)
-        found.append(restarts.take(always_counts=always_counts))
+        for steps, seconds in ((0, 0), (1, 500), (2, life_s), (2, 900)):
+            context.now += seconds
+            process.note(steps)
+        failed_at, restarts = context.now, process.failed("died", patient=trained)
+        while restarts and not process.running:
+            context.now += 0.5
+            process.restart_if_due()
+        found.append(context.now - failed_at if restarts else None)
     return found
 
 
 def test_by_default_only_failures_in_a_row_are_limited() -> None:
-    assert pauses(Restarts(None), *[100] * 50) == [0.5] * 50
-    assert pauses(Restarts(None), 1, 1, 1, 100, 1, 1, 1) == [0.5, 2, 8, 0.5, 2, 8, None]
-    assert pauses(Restarts(None), 100, 100, 100, 100, always_counts=True) == [0.5, 2, 8, None]
-    assert pauses(Restarts(2), 100, 100, 100) == [0.5, 0.5, None]
+    assert pauses(None, *[100] * 50) == [0.5] * 50
+    assert pauses(None, 1, 1, 1, 100, 1, 1, 1) == [0.5, 2, 8, 0.5, 2, 8, None]
+    assert pauses(2, 100, 100, 100, trained=True) == [0.5, 0.5, None]
+
+
+def test_a_run_that_has_trained_retries_slowly_until_it_has_stood_still_for_six_hours() -> None:
+    assert pauses(None, *[1] * 14, trained=True) == [0.5, 2, 8, 30, 60, 120, *[300] * 7, None]
 
 
 @pytest.mark.usefixtures("warm_starts")
 def test_a_learner_that_has_trained_has_its_restarts_again(program, nobody, tmp_path: Path) -> None:
-    code = "from diloco._launcher.core import restarts; from diloco.cli import app; restarts.HEALTHY_S = 0; app()"
+    code = "from diloco._launcher.core import process; from diloco.cli import app; process.HEALTHY_S = 0; app()"
     launcher = program("launch", "--learners", 1, "--preset", "pretrain", SCRIPT, nobody, ".", code=code, cwd=tmp_path)
 
     def said(text: str) -> int:
@@ -49,27 +63,25 @@ def test_a_learner_that_has_trained_has_its_restarts_again(program, nobody, tmp_
 
 def hangs_at(*, busy: bool = False, spent_at: int = 10**6, away: bool = False, **changes: Any) -> int | None:
     """The learner makes its last step at second 10. `hang_s` is 100, and `stop_s` 5."""
-    judge = HangJudge("a", 100, 5, {"learners": []})
+    judge, own = HangJudge("a", 100, 5, View()), {key: changes.pop(key) for key in changes.keys() & Member._fields}
     for now in range(3000):
-        row = {"id": "a", "incarnation": "1", "state": "stalled", "step": min(now, 10), "step_s": 1, "clock": 10}
-        status = {"settings": {"max_tokens": spent_at}, "run_tokens": now, "mode": "decoupled", "paused": False}
-        status |= {"quorum": 1, "storage": {"rounds_wait": False}}
-        status["learners"] = [row | {"finished": False} | changes, row | {"id": "b"}]
-        if judge.verdict(None if away and now > 20 else status | changes, busy, now):
+        member = Member("1", min(now, 10), True, False, True, clock=10, step_s=1)
+        view = View({"a": member._replace(**own), "b": member}, tokens=now, budget=spent_at, **changes)
+        if judge.verdict(None if away and now > 20 else view, now, busy=busy, finished=False):
             return now
     return None
 
 
 def test_a_pause_is_a_hang_only_if_nothing_explains_it() -> None:
-    assert hangs_at() == hangs_at(mode="lockstep") == 111
+    assert hangs_at() == hangs_at(lockstep=True) == 111
     assert hangs_at(busy=True) == hangs_at(busy=True, spent_at=10) == 1211
     assert hangs_at(busy=True, spent_at=60) == 121
     assert hangs_at(step=0) == 1201 and hangs_at(step_s=50) == 510
     assert hangs_at(spent_at=50) == hangs_at(spent_at=50, step=0) == 56
     assert hangs_at(spent_at=10) == hangs_at(spent_at=10, away=True) == 111  # this is the code after its loop
     assert hangs_at(away=True) is None
-    for held in ({"clock": 11}, {"paused": True}, {"quorum": 3}, {"storage": {"rounds_wait": True}}):
-        assert hangs_at(mode="lockstep", **held) is None
+    for held in ({"clock": 11}, {"paused": True}, {"quorum": 3}, {"rounds_wait": True}):
+        assert hangs_at(lockstep=True, **held) is None
 
 
 HANGS = """
@@ -102,3 +114,25 @@ def test_a_hung_learner_shows_its_stacks_is_restarted_and_does_not_keep_the_run_
     assert "learner-0 hung; restart 1 of 3" in said and "learner-0 hung after the budget was spent" in said
     assert (tmp_path / "run/logs/learner-0.log").read_text().count("in wait_for_data") == 2
     assert (tmp_path / "run/model.safetensors").exists()
+
+
+# A spin lock that is taken twice stands in for the wait for a hung GPU.
+SPINS = """
+import ctypes, os, time, torch, diloco
+learner = diloco.Learner(torch.nn.Linear(2, 2))
+learner.step(tokens=1)
+matrix, end = torch.randn(800, 800), time.monotonic() + 9
+while time.monotonic() < end: matrix @ matrix
+open("evaluated", "w").close()
+libc, lock = ctypes.CDLL(None), ctypes.byref(ctypes.c_int())
+libc.pthread_spin_init(lock, 0), libc.pthread_spin_lock(lock), libc.pthread_spin_lock(lock)
+"""
+
+
+@pytest.mark.timeout(300)
+def test_a_rank_that_spins_is_idle_and_one_that_computes_on_one_line_is_not(program, tmp_path) -> None:
+    (tmp_path / "train.py").write_text(SPINS)
+    words = ["--learners", 1, "--max-restarts", 0, "--hang-s", 5, "train.py"]
+    launcher = program("launch", *words, module="diloco", cwd=tmp_path)
+    assert launcher.wait(250) == 1 and (tmp_path / "evaluated").exists(), launcher.tail()
+    assert "has neither computed nor used a disk" in logs(tmp_path / "diloco-run")

@@ -13,14 +13,7 @@ FILES = {
     for file in sorted((ROOT / "diloco").rglob("*.py"))
 }
 TREES = {name: ast.parse(file.read_text()) for name, file in FILES.items()}
-ABOVE_THE_LIBRARY = (
-    "diloco.__main__",
-    "diloco.cli",
-    "diloco._launcher",
-    "diloco._tools",
-    "diloco.testing",
-    "diloco.sim",
-)
+ABOVE_THE_LIBRARY = [f"diloco.{name}" for name in ("__main__", "cli", "_launcher", "_tools", "testing", "sim")]
 
 
 def imports(module):
@@ -61,6 +54,17 @@ def test_the_helper_packages_import_only_later_ones():
     rank = {module: at for module in FILES for at, package in enumerate(order) if within(module, [package])}
     assert set(rank.values()) == set(range(len(order)))
     assert not [(a, b) for a in rank for b in imports(a) if b in rank and rank[b] < rank[a]]
+
+
+def test_the_core_of_the_launcher_imports_nothing_that_touches_the_world():
+    core = [module for module in FILES if within(module, ["diloco._launcher.core"])]
+    nodes = [node for module in core for node in ast.walk(TREES[module])]
+    named = {alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names}
+    named |= {node.module for node in nodes if isinstance(node, ast.ImportFrom)}
+    assert named - set(core) == {
+        *("__future__", "collections", "collections.abc", "dataclasses", "enum", "math", "signal", "typing", "zlib"),
+        *("diloco._errors", "diloco._launcher.options", "diloco._shards", "diloco._tools"),
+    }
 
 
 def test_tests_start_their_processes_through_diloco_testing():

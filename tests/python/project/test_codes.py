@@ -39,7 +39,7 @@ def test_every_native_warning_has_a_code():
 
 def test_the_library_warns_only_through_the_function_that_takes_a_code():
     calls = python_calls(r"(logger|logging|warnings)\.(warn|warning|error|exception|critical)")
-    assert [file.name for file, _ in calls if "_launcher" not in file.parts] == ["_errors.py"]
+    assert [file.name for file, _ in calls] == ["_errors.py"]
 
 
 def test_the_table_has_exactly_the_codes_of_the_sources():
@@ -48,4 +48,7 @@ def test_the_table_has_exactly_the_codes_of_the_sources():
     used |= {"refused-" + code.replace("_", "-") for code in re.findall(REFUSAL, native)}
     given = {ast.unparse(call.args[0]) for _, call in python_calls(r"log_warning|(.*\.)?_?warn")}
     used |= {code.strip("'") for code in given - {"code"}}
+    for pattern, at in ((r"coded|.*context\.fail", 0), ("Say", 1), (r".*\.say_once", 2)):
+        calls = python_calls(pattern)
+        used |= {code.value for _, call in calls for code in call.args[at : at + 1] if isinstance(code, ast.Constant)}
     assert used == set(CODES)

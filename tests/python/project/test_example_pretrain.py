@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from launch import run_diloco
 from launched import events, logs, training
 from safetensors.torch import load_file
 
@@ -33,3 +34,38 @@ def test_gpt2_lowers_its_held_out_loss_through_a_kill(program, tmp_path):
     assert after < 0.6 * before
     merged = load_file(out / "model.safetensors")
     assert all(torch.equal(values, merged[name]) for name, values in load_file(saved / "model.safetensors").items())
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.frameworks
+@pytest.mark.usefixtures("warm_starts")
+def test_gpt2_trains_at_two_sites_through_a_kill_a_stop_and_a_continuation(program, tmp_path):
+    out, here = tmp_path / "run", tmp_path / "here"
+    script = [SCRIPT, "--layers", 2, "--width", 32, "--batch", 1, "--length", 32, "--lr", 1e-2]
+    listen = ["--listen", "127.0.0.1:0", "--preset", "pretrain", "--max-tokens", 16000, "--out", out]
+    # In lockstep no learner can spend this small budget while the other one starts.
+    listen += ["--setting", "num_fragments=4", "--setting", "min_quorum=2", "--setting", "mode=lockstep"]
+    join = ["--join", "lyon.invite", "--out", here]
+
+    def launch(words):
+        words = ["launch", "--learners", 1, *words, *script, "--text", argparse.__file__]
+        return program(*words, module="diloco", cwd=tmp_path)
+
+    def one_model(*launchers):
+        assert [one.wait(400) for one in launchers] == [0, 0], "".join(one.tail() for one in launchers) + logs(here)
+        (model,) = {(site / "model.safetensors").read_bytes() for site in (out, here)}
+        return model
+
+    first = launch(listen)
+    first.wait_line("lets another site join", stream="stdout")
+    assert run_diloco("invite", out, "lyon", cwd=tmp_path).returncode == 0
+    lyon = launch(join)
+    os.kill(training(out, "lyon.learner-0")["pid"], signal.SIGKILL)
+    training(out, "lyon.learner-0", life=2)
+    assert run_diloco("stop", out).returncode == 0
+    assert one_model(first, lyon) != one_model(launch(listen), launch(join))
+    before, stopped, after = map(
+        float, re.findall(r"held-out loss .*: (\S+)", (out / "logs/learner-0.log").read_text())
+    )
+    assert after < stopped < before and after < 0.6 * before
+    assert run_diloco("audit", out, here).returncode == 0

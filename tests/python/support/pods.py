@@ -20,7 +20,11 @@ def write_manifests(tmp_path: Path, *words: object) -> dict[tuple[str, str], Any
     assert done.returncode == 0 and "never been run on a cluster" in done.stdout, done.stderr
     file = tmp_path / "My run/kubernetes.json"
     assert file.stat().st_mode & 0o077 == 0
-    items = [one for each in file.parent.glob("*.json") for one in json.loads(each.read_text())["items"]]
+    return read_manifests(file.parent)
+
+
+def read_manifests(directory: Path) -> dict[tuple[str, str], Any]:
+    items = [one for each in directory.glob("*.json") for one in json.loads(each.read_text())["items"]]
     return {(one["kind"], re.sub(r"diloco-my-run(-[0-9a-f]{8})?", "", one["metadata"]["name"])): one for one in items}
 
 

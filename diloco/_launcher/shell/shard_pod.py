@@ -1,4 +1,4 @@
-"""A shard in a pod of its own. It starts when the launcher has prepared the state, and ends with the run."""
+"""A shard in a pod of its own. It starts when the launcher has prepared the state, and ends when that has succeeded."""
 
 from __future__ import annotations
 
@@ -8,11 +8,12 @@ from contextlib import suppress
 
 from diloco import config
 from diloco._launcher.clusters.placement import Placement, dialled_as
-from diloco._launcher.core.hang import budget_is_spent
+from diloco._launcher.core.view import view_of
 from diloco._launcher.options import LaunchOptions
-from diloco._launcher.shell.line import FAR_S, timeline_of
 from diloco._launcher.shell.shards import start_shard
 from diloco._launcher.shell.signals import counted_signals
+from diloco._launcher.sites.line import FAR_S
+from diloco._launcher.state.presence import read_record
 from diloco._light import light
 from diloco._shards import Status
 
@@ -23,16 +24,14 @@ def run_shard(options: LaunchOptions, placement: Placement, index: int) -> int:
     while (status := _of_first_shard(placement)) is None:
         time.sleep(_POLL_S)
     with counted_signals() as signals:
-        child, heard_at = start_shard(options, placement, index, (), timeline_of(status)), time.monotonic()
+        child, ends = start_shard(options, placement, index, (), view_of(status).timeline), False
         while child.returncode is None:
             time.sleep(_POLL_S)
-            if newer := _of_first_shard(placement):
-                status, heard_at = newer, time.monotonic()
-            if signals or (budget_is_spent(status) and time.monotonic() > heard_at + FAR_S):
+            if not ends and (ends := bool(signals) or read_record(options.directory.result_file).get("status") == 0):
                 child.terminate()
             for line in child.new_lines():
                 print(line, flush=True)
-    return 128 + signals[0] if signals else int(child.returncode != 0)
+    return 128 + signals[0] if signals else int(child.returncode != 0 or not ends)
 
 
 def _of_first_shard(placement: Placement) -> Status | None:

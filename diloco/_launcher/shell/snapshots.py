@@ -1,24 +1,20 @@
-"""Takes snapshots of a launched run at an interval, and keeps the last few.
-
-Each is the work of a `diloco snapshot` process, so that no failure of it reaches the run.
-"""
+"""Takes snapshots of a launched run at an interval, as far as its disk allows."""
 
 from __future__ import annotations
 
-import json
-import os
 import shutil
-import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from diloco._errors import counted
-from diloco._launcher.node.island import describe_end
+from diloco._errors import coded, counted
+from diloco._launcher.core import retention
+from diloco._launcher.core.events import ending_of
 from diloco._launcher.options import LaunchOptions
-from diloco._launcher.shell.child import Child
-from diloco._launcher.shell.line import connected
+from diloco._launcher.shell.child import Child, command_child
+from diloco._launcher.state.presence import read_record
+from diloco._light import light
 from diloco._shards import Status
 from diloco._tools import units
 
@@ -63,7 +59,8 @@ class Snapshots:
             self.cancel()
             pause_s = min(_RETRY_S, self._options.snapshot_every_s)
             self._due_at = time.monotonic() + pause_s
-            self._say(f"Warning: no snapshot was taken: {error}. The next try is in {units.duration(pause_s)}.")
+            text = f"Warning: no snapshot was taken: {error}. The next try is in {units.duration(pause_s)}."
+            self._say(coded("no-snapshot", text))
 
     def cancel(self) -> None:
         """Ends the one that is being taken, and removes unfinished ones."""
@@ -72,18 +69,18 @@ class Snapshots:
             child.kill()
             if self._target.exists():
                 with suppress(OSError):
-                    self._keep(child)
+                    self._keep()
         for draft in self._directory.snapshots.glob(f"{self._target.name}*"):
             shutil.rmtree(draft, ignore_errors=True)
 
     def _plan(self, status: Status) -> str:
         options, each = self._options, self._expected(status)
-        held = sum(map(_size_of, self._rotating()))
-        needed, free = (options.keep_snapshots + 1) * each, self._free()
+        held, count = sum(map(_size_of, self._rotating())), options.keep_snapshots or retention.MOST_KEPT
+        needed, free = (count + 1) * each, self._free()
         short = needed - held + self._reserve(status) > free
         return (
             f"A snapshot goes to {self._directory.snapshots} every {units.duration(options.snapshot_every_s)}. With "
-            f"Adam each takes about {units.size(each)}, so keeping {options.keep_snapshots} and writing the next needs "
+            f"Adam each takes about {units.size(each)}, so keeping {count} and writing the next needs "
             f"{units.size(needed)}. The disk has {units.size(free)} free"
             + (", which is too little beside the run's own files, so fewer or none are kept." if short else ".")
         )
@@ -97,9 +94,9 @@ class Snapshots:
     def _begin(self, status: Status) -> None:
         self._make_room(self._expected(status), self._reserve(status))
         self._tokens = status["run_tokens"]
-        command = [sys.executable, "-P", "-m", "diloco", "snapshot", f"--patience-s={_PATIENCE_S}", *self._syncer]
-        command.append(str(self._target.absolute()))
-        self._child = Child("snapshot", command, os.environ, self._options.log("snapshot"))
+        words = ["snapshot", f"--patience-s={_PATIENCE_S}", *self._syncer, str(self._target.absolute())]
+        self._child = command_child("snapshot", words, self._options)
+        self._child.start()
 
     def _make_room(self, size: int, reserve: int) -> None:
         """Older ones give way if that is enough. The newest stays until it has a successor."""
@@ -111,7 +108,7 @@ class Snapshots:
                 f"{units.size(self._free())} free. Make room, or make {self._directory.snapshots} a symbolic link to "
                 "another disk"
             )
-        for folder in older:
+        for folder in older if self._options.keep_snapshots else reversed(older):  # the old ones are the rare ones
             if lacking > 0:
                 lacking -= _size_of(folder)
                 _remove(folder)
@@ -125,24 +122,24 @@ class Snapshots:
                 raise OSError("it would have taken the disk space that the run needs")
         elif self._target.exists():
             self._child = None
-            self._keep(child)
+            self._keep()
         else:
-            said = child.last_output().partition("nothing was written: ")[2]
-            raise OSError(said or f"its process {describe_end(code)}; see {child.log}")
+            said = child.last_output().rpartition("\n")[2]
+            raise OSError(f"its process {ending_of(code).text} ({said}); see {child.log}")
 
-    def _keep(self, child: Child) -> None:
+    def _keep(self) -> None:
         self._due_at = time.monotonic() + self._options.snapshot_every_s
         self._size = _size_of(self._target)
-        taken = self._target.rename(self._directory.next_snapshot(_tokens_in(self._target)))
+        taken = self._target.rename(self._directory.next_snapshot(light.stored_state(str(self._target))[1]))
         learners, rotating = _learners_in(taken), self._rotating()
         last_with_learners = list(filter(_learners_in, rotating))[-1:]
-        for folder in rotating[: -self._options.keep_snapshots]:
-            if folder not in last_with_learners:
+        kept = retention.kept([folder.stat().st_mtime for folder in rotating], self._options.keep_snapshots)
+        for index, folder in enumerate(rotating):
+            if index not in kept and folder not in last_with_learners:
                 _remove(folder)
         self._say(f"Took the snapshot {taken} ({units.size(self._size)}, {counted(learners, 'learner')}).")
-        for line in child.last_output().splitlines():
-            if "is not in it" in line:
-                self._say(line)
+        for name, why in read_record(taken / "snapshot.json").get("missing", {}).items():
+            self._say(coded("state-not-kept", f"Warning: learner '{name}' is not in that snapshot ({why})."))
 
     def _rotating(self) -> list[Path]:
         return [folder for folder in self._directory.taken() if folder.resolve() != self._pinned]
@@ -152,7 +149,8 @@ class Snapshots:
         return shutil.disk_usage(self._directory.snapshots).free
 
     def _expected(self, status: Status) -> int:
-        return self._size or _bytes(status, _OF_LEARNER * max(self._options.learners, len(connected(status))))
+        connected = sum(row["state"] != "gone" for row in status["learners"])
+        return self._size or _bytes(status, _OF_LEARNER * max(self._options.learners, connected))
 
     def _reserve(self, status: Status) -> int:
         """For new versions in the state directory, the model and the learners' parting states."""
@@ -162,13 +160,6 @@ class Snapshots:
 def _bytes(status: Status, more_per_parameter: int) -> int:
     of_syncer = _OF_SYNCER.get(status["settings"]["outer_optimizer"], _MOST_OF_SYNCER)
     return (of_syncer + more_per_parameter) * sum(int(fragment["numel"]) for fragment in status["fragments"])
-
-
-def _tokens_in(folder: Path) -> int:
-    """The count at which a run from it begins."""
-    with next(folder.glob("fragment-*")).open("rb") as file:
-        header = json.loads(file.read(int.from_bytes(file.read(8), "little")))
-    return sum(tokens for _, _, tokens in json.loads(header["__metadata__"].get("trained", "[]")))
 
 
 def _learners_in(folder: Path) -> int:

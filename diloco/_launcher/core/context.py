@@ -1,0 +1,88 @@
+"""What all parts of the machine know about the present, and where they put their actions."""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections.abc import Hashable
+
+from diloco._launcher.core.events import Action, Observation, Say
+from diloco._launcher.core.view import View
+from diloco._launcher.options import LaunchOptions
+
+
+class Phase(enum.Enum):
+    STARTING = enum.auto()  # until the syncer answers, and suits this launch
+    TRAINING = enum.auto()
+    DRAINING = enum.auto()  # the launch was stopped, and its learners deliver their work
+    FINALISING = enum.auto()  # until the weights change no more
+    SAVING = enum.auto()  # until they are on a disk of this site
+    SERVING = enum.auto()  # until the other sites have them, and the scripts have ended
+    CLOSING = enum.auto()  # until the shards have ended, and the model is written
+    ENDED = enum.auto()
+
+
+class Context:
+    """`in_pod` means that the cluster starts and restarts the learners."""
+
+    def __init__(self, options: LaunchOptions, in_pod: bool) -> None:
+        self.options, self.in_pod = options, in_pod
+        self.late_s = 5 * options.stop_s  # for which a site or a pod that has vanished is awaited
+        self.now = self.elapsed_s = 0.0
+        self.seen = Observation()
+        self.answer: View | None = None  # of this moment
+        self.view = View()  # the last answer
+        self.spent = False  # it stays so, although a restarted shard may know fewer tokens
+        self.stopping = False
+        self.failures: list[Say] = []
+        self._actions: list[Action] = []
+        self._said: set[Hashable] = set()
+        self._since: dict[Hashable, float] = {}
+
+    def observe(self, seen: Observation, now: float) -> None:
+        seen = seen._replace(stop_asked=True) if self.seen.stop_asked else seen
+        self.seen, self.elapsed_s, self.now = seen, now - self.now, now
+        self.answer = seen.answer if isinstance(seen.answer, View) else None
+        if answer := self.answer:
+            same_run = (answer.timeline, answer.budget) == (self.view.timeline, self.view.budget)
+            self.spent = answer.spent or (self.spent and same_run)
+            self.lasted("no merge", answer.rounds_merged == self.view.rounds_merged)
+            self.view = answer
+
+    @property
+    def whole(self) -> View | None:
+        """The answer of this moment, if it comes from all shards."""
+        return self.answer if self.answer and not self.answer.silent else None
+
+    @property
+    def unmerged_s(self) -> float:
+        """The time since a round was last seen to be merged."""
+        return self.lasted("no merge")
+
+    def lasted(self, what: Hashable, holds: bool = True) -> float:
+        """For how long every call about `what` has said that it holds, or minus infinity."""
+        if holds:
+            return self.now - self._since.setdefault(what, self.now)
+        self._since.pop(what, None)
+        return -math.inf
+
+    def do(self, action: Action) -> None:
+        self._actions.append(action)
+
+    def say_once(self, topic: Hashable, text: str, code: str = "") -> None:
+        if topic not in self._said:
+            self._said.add(topic)
+            self.do(Say(text, code))
+
+    def stop(self, why: str) -> None:
+        self.stopping = True
+        self.say_once("stop", f"stopping: {why}")
+
+    def fail(self, code: str, text: str, log_of: str = "") -> None:
+        """The launch will end with this error. Only the first of each code is kept."""
+        if all(failure.code != code for failure in self.failures):
+            self.failures.append(Say(text, code, log_of))
+
+    def take_actions(self) -> list[Action]:
+        actions, self._actions = self._actions, []
+        return actions

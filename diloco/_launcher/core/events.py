@@ -1,0 +1,138 @@
+"""What goes into the machine of a launch, and what comes out."""
+
+from __future__ import annotations
+
+import enum
+import signal
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from diloco._launcher.core.view import Steps, View
+
+FETCH = "fetch"  # the process that downloads the model at a joined site
+LEFT = "left"  # what a site confirms when it does not wait for the final model
+
+
+class How(enum.StrEnum):
+    FINISHED = "finished"
+    STOPPED = "stopped"  # it was drained
+    FAILED = "failed"  # by an error of its own
+    KILLED = "died"
+    HUNG = "hung"
+    WENT_BACK = "went back"
+    LOST_THE_RUN = "lost the run"
+    REFUSED = "refused"  # another try would end alike
+
+
+class Ending(NamedTuple):
+    how: How
+    text: str = ""
+    status: int = 1  # with which a launch ends if this ends it
+
+
+def ending_of(returncode: int) -> Ending:
+    """Of a process that leaves no report."""
+    if returncode < 0:
+        return Ending(How.KILLED, f"was killed by signal {-returncode} ({signal.strsignal(-returncode)})")
+    return Ending(How.FAILED if returncode else How.FINISHED, f"exited with status {returncode}")
+
+
+class Silence(NamedTuple):
+    """A request that the syncer has not answered."""
+
+    code: str
+    text: str
+
+
+@dataclass(frozen=True)
+class Open:
+    """Prepare the state directory, and start all shards."""
+
+
+@dataclass(frozen=True)
+class Begin:
+    """The syncer suits this launch, so what `Open` has moved stays moved."""
+
+    trains: bool
+
+
+@dataclass(frozen=True)
+class Start:
+    name: str
+
+
+@dataclass(frozen=True)
+class Terminate:
+    name: str
+
+
+@dataclass(frozen=True)
+class Kill:
+    name: str
+
+
+@dataclass(frozen=True)
+class Order:
+    """`subject` is the learner of "drain", and the label of "confirm"."""
+
+    verb: str
+    subject: str = ""
+
+
+@dataclass(frozen=True)
+class Rescue:
+    """Copy the syncer's weights to any disk that has room."""
+
+
+@dataclass(frozen=True)
+class WriteModel:
+    """From the stored weights, or from the rescued ones. Only `current` weights become model.safetensors."""
+
+    current: bool
+    rescued: bool
+
+
+@dataclass(frozen=True)
+class Forget:
+    """Remove a state that was never trained. The corrected script may have another model or other first weights."""
+
+
+@dataclass(frozen=True)
+class Say:
+    """Warnings and failures have a `code`. `log_of` names a process whose last output belongs to the text."""
+
+    text: str
+    code: str = ""
+    log_of: str = ""
+
+
+@dataclass(frozen=True)
+class Exit:
+    status: int
+    failures: Sequence[Say]
+    complete: bool  # whether the launch has come to its end by itself, and leaves nothing to continue
+    has_model: bool
+    is_over: bool  # whether that is the run's final model
+    sites: Mapping[str, bool]  # whether each invited site has this site's model
+
+
+Action = Open | Begin | Start | Terminate | Kill | Order | Rescue | WriteModel | Forget | Say | Exit
+
+
+class Observation(NamedTuple):
+    """`ended` is read before `answer`, and that before `stored`, so each is at least as new as the one before it."""
+
+    ended: Mapping[str, Ending] = {}  # each end of a process is observed once
+    answer: View | Silence = Silence("no-answer", "")
+    stored: Steps | None = None  # None if the state directory was not read
+    results: Mapping[Action, Ending] = {}  # of the last Open, Order, Rescue and WriteModel actions
+    finished: Collection[str] = ()  # the learners that have finished training, whose scripts may still run
+    signals: Sequence[int] = ()  # all so far
+    stop_asked: bool = False
+    invited: Sequence[str] = ()
+    served: Collection[str] = ()  # the sites that got the stored weights from an earlier launch
+    displaced: bool = False  # whether a shard stores its weights outside --out
+
+    def succeeded(self, action: Action) -> bool:
+        return action in self.results and self.results[action].how is How.FINISHED

@@ -1,0 +1,282 @@
+"""The phases of a launch at the site that has the syncer."""
+
+from __future__ import annotations
+
+from diloco._errors import counted
+from diloco._launcher.core.context import Context, Phase
+from diloco._launcher.core.events import Begin, Forget, How, Open, Order, Rescue, WriteModel
+from diloco._launcher.core.guests import Guests
+from diloco._launcher.core.hang import BUSY_FACTOR
+from diloco._launcher.core.learners import AFTER_SIGTERM_S, Learners
+from diloco._launcher.core.process import IN_A_ROW
+from diloco._launcher.core.shards import Shards
+from diloco._launcher.core.view import Steps, View, lacking
+
+_OPEN_AGAIN_S = 3.0
+_FIRST_ANSWER_S, _SHARD_PODS_S = 60.0, 3600.0
+_LAST_ROUNDS_S = 3.0  # without a merge for this long, and some round times, the rest cannot be merged
+_RESCUE_AGAIN_S = 30.0
+_WORTH_A_WORD_S = 10.0
+
+
+class FirstSite:
+    def __init__(self, context: Context, learners: Learners) -> None:
+        self._context, self._learners, self._options = context, learners, context.options
+        self._shards, self._guests = Shards(context), Guests(context)
+        self.trained = self.merged = False  # whether a round has been merged in the run, and in this launch
+        self.failure_status = 1
+        self._opened = self._begun = False
+        self._open_at, self._open_errors = 0.0, 0
+        self._rounds_at_end: int | None = None
+        self._rescue_at = 0.0
+        self._rescued: Steps = {}
+        self._rescuing: Steps = {}
+        self._written: tuple[WriteModel, Steps] | None = None
+        self._write_error = ""
+
+    @property
+    def is_over(self) -> bool:
+        return self._context.spent
+
+    @property
+    def is_current(self) -> bool:
+        return self._written is not None
+
+    @property
+    def sites(self) -> dict[str, bool]:
+        return self._guests.having(self._written[1]) if self._written else {}
+
+    @property
+    def _weights(self) -> Steps:
+        """A shard that no learner has joined holds the stored ones."""
+        return {**self._shards.stored, **self._shards.newest}
+
+    @property
+    def _serves(self) -> bool:
+        """Whether the run ends at all sites. After a signal or a failure, the others wait for this one's return."""
+        context = self._context
+        ends_here = context.seen.signals or (context.stopping and not context.seen.stop_asked)
+        return bool(self._options.listen) and self._begun and not ends_here
+
+    def observe(self, phase: Phase) -> None:
+        context, shards = self._context, self._shards
+        self._take_results()
+        shards.observe(trains_on=phase is Phase.TRAINING and not (context.spent or context.stopping))
+        self._guests.observe({**shards.stored, **context.view.steps})
+        self.trained = self.trained or any(shards.stored.values()) or any(shards.newest.values())
+        self.merged = self.merged or context.view.rounds_merged > 0
+        trains = phase in (Phase.STARTING, Phase.TRAINING, Phase.DRAINING)
+        shards.tend(
+            wanted=trains or (self._serves and phase is not Phase.CLOSING),
+            patient=trains and self.trained,
+            needed=trains and self.trained and self._learners.hold_weights(),
+        )
+        if self._opened and trains and shards.lost:
+            context.fail("syncer-lost", "the syncer has no restart left", self._options.shard_names[0])
+            context.stop("the syncer is lost")
+
+    def send_home(self) -> None:
+        context = self._context
+        held = not self._shards.lost and self._learners.hold_weights()
+        if context.lasted("held", held) > _WORTH_A_WORD_S:
+            text = "The learners may have newer weights than the syncer, so they stay until it has taken those."
+            context.say_once("held", f"{text} Pressing Ctrl-C twice gives them up.", "waiting-for-syncer")
+        if held:
+            return
+        by_user = bool(context.seen.signals or context.seen.stop_asked)
+        self._learners.send_home(by_user=by_user, reachable=not self._shards.lost)
+        if context.seen.stop_asked and (view := context.whole):
+            if not view.stopping:  # so that other sites and pods know why their learners leave
+                context.do(Order("stop"))
+            elif view.has_weights:
+                self._learners.drain(name for name in view.connected if name not in self._learners.processes)
+
+    def start(self) -> Phase:
+        context, view = self._context, self._context.whole
+        if context.failures or context.seen.signals:
+            others_may_have_trained = self._opened and (context.seen.invited or context.in_pod)
+            return Phase.FINALISING if others_may_have_trained else Phase.CLOSING
+        if not self._opened:
+            if context.now >= self._open_at:
+                context.do(Open())
+        elif view is None:
+            if context.lasted("first answer") > (_SHARD_PODS_S if context.answer or self.trained else _FIRST_ANSWER_S):
+                why = getattr(context.seen.answer, "text", "a shard has not started")
+                context.fail("no-answer", f"the syncer does not answer: {why}")
+        elif not (0 if self._options.listen else view.quorum) <= self._options.learners <= view.max_learners:
+            self.failure_status = 2
+            limits = f"from min_quorum = {view.quorum} to max_learners = {view.max_learners}"
+            text = f"--learners: expected {limits}, got {self._options.learners}; change it, or that setting"
+            context.fail("learner-count", text)
+        else:
+            self._begun = True
+            self._guests.begin(self._shards.stored if not view.steps else {}, context.spent)
+            context.do(Begin(trains=not context.spent))
+            if not context.spent and not context.stopping:
+                self._learners.start()
+            return Phase.TRAINING
+        return Phase.STARTING
+
+    def trains(self) -> bool:
+        context, learners = self._context, self._learners
+        if context.spent and context.whole and context.whole.has_weights:
+            learners.drain_past_budget(context.view.connected if self._options.listen else self._options.names)
+        left, quorum = len(learners.processes) - len(learners.failed), context.view.quorum
+        # Other sites can make up the quorum at any time.
+        if left < quorum and not (self._options.listen or context.stopping or context.spent):
+            for name in [name for name in learners.failed if name not in learners.finished][:1]:
+                remain = counted(left, "learner remains", "learners remain")
+                context.fail(
+                    "too-few-learners", f"{name} has no restart left; {remain}, and min_quorum is {quorum}", name
+                )
+                context.stop("too few learners are left")
+        if learners.training or self._others_train():
+            return True
+        self._shards.forgive()
+        return False
+
+    def _others_train(self) -> bool:
+        context, options = self._context, self._options
+        if not (options.listen or context.in_pod) or context.seen.signals or self._shards.lost:
+            return False
+        if context.stopping and not context.seen.stop_asked:
+            return False
+        if context.stopping or context.spent:  # a learner that hangs elsewhere must not keep the run open
+            limit_s = options.stop_s + AFTER_SIGTERM_S if context.stopping else BUSY_FACTOR * options.stop_s
+            view = context.whole
+            may_return = not (view and view.has_weights) and self._guests.may_train()
+            present = not view or bool(view.connected) or may_return
+            return context.lasted("others end") < limit_s and present
+        if self._learners.processes and not context.view.budget and context.whole and not self._guests.may_train():
+            return False
+        if not context.in_pod and context.whole:
+            context.say_once("open", "No learner trains at this site. The run stays open for others until you stop it.")
+        return True
+
+    def finalise(self) -> Phase:
+        context, view = self._context, self._context.answer
+        if not self._hears_syncer():
+            return Phase.FINALISING
+        if view and self._last_rounds_go_on(view):
+            return Phase.FINALISING
+        if view and not view.paused:
+            context.do(Order("pause"))
+            return Phase.FINALISING
+        self._shards.settled = True
+        return Phase.SAVING
+
+    def _last_rounds_go_on(self, view: View) -> bool:
+        """What the learners have delivered is merged only after they have left. Others may keep sending."""
+        context = self._context
+        if self._rounds_at_end is None:
+            self._rounds_at_end = view.rounds_merged
+        waited_s = context.lasted("last rounds")
+        if min(waited_s, context.unmerged_s) > _LAST_ROUNDS_S + 3 * view.merge_s or len(context.seen.signals) > 1:
+            return False
+        if view.paused:
+            return view.rounds_open and bool(view.in_flight or view.connected)
+        enough = view.rounds_merged >= self._rounds_at_end + 2 * len(view.versions)
+        return view.in_flight and not (view.connected and (enough or waited_s > self._options.save_s / 2))
+
+    def _hears_syncer(self) -> bool:
+        """A silent syncer may hold the only copy of the newest weights, so it is awaited for as long as it lives."""
+        heard = self._shards.are_heard()
+        if self._context.lasted("unheard", not heard) > _WORTH_A_WORD_S:
+            text = "The syncer does not answer, and may have the newest weights, so the launcher waits for it."
+            self._context.say_once("unheard", f"{text} Pressing Ctrl-C twice gives them up.", "waiting-for-syncer")
+        return heard
+
+    def save(self) -> Phase:
+        context, shards, view = self._context, self._shards, self._context.answer
+        if not shards.settled:
+            return Phase.FINALISING
+        if not self._hears_syncer():
+            return Phase.SAVING
+        if view is None:
+            return Phase.SERVING
+        is_whole = not (view.silent or lacking({**shards.stored, **view.steps}, shards.newest))
+        if self._serves and is_whole and not view.final:
+            context.do(Order("finalise"))
+        if not (lacking(shards.stored, view.steps) and lacking(self._rescued, view.steps)):
+            return Phase.SAVING if view.storing and not view.storage_error else Phase.SERVING
+        stuck = context.lasted("not stored", not view.storing) > _RESCUE_AGAIN_S
+        if (view.storage_error or context.seen.displaced or stuck) and context.now >= self._rescue_at:
+            self._rescuing = view.steps
+            context.do(Rescue())
+        return Phase.SAVING
+
+    def serve(self) -> Phase:
+        """A shard that is restarted now merges again, so this checks all that the earlier phases have reached."""
+        context = self._context
+        if (phase := self.save()) is not Phase.SERVING:
+            return phase
+        stays = not context.seen.signals and self._begun and not self._shards.lost
+        waits = stays and self._serves and self._guests.await_sites(self._weights)
+        waits |= stays and bool(self._shards.newest) and not context.stopping and self._guests.await_pods()
+        if not (waits or self._learners.running):
+            self._shards.end(at_once=False)
+            return Phase.CLOSING
+        self._write_model()  # else it is written when the syncer has freed its memory
+        return Phase.SERVING
+
+    def close(self, at_once: bool) -> Phase:
+        context = self._context
+        self._shards.end(at_once)
+        if self._shards.running or self._learners.running or self._write_model():
+            return Phase.CLOSING
+        if self._written:
+            self._report_model(*self._written)
+        elif not self.trained and context.seen.stored is not None:
+            context.do(Forget())
+        return Phase.ENDED
+
+    def _write_model(self) -> bool:
+        """False if there is nothing new to write."""
+        shards = self._shards
+        rescued = lacking(self._rescued, shards.newest) < lacking(shards.stored, shards.newest)
+        steps = self._rescued if rescued else shards.stored
+        wanted = WriteModel(not self._why_outdated(steps), rescued), steps
+        if not (self.trained and (self._begun or self.merged)) or wanted == self._written:
+            return False
+        self._written = wanted
+        self._context.do(wanted[0])
+        return True
+
+    def _why_outdated(self, steps: Steps) -> str:
+        view = self._context.view
+        if behind := lacking(steps, self._shards.newest):
+            why = view.storage_error or "the syncer did not stop in order"
+            return f"the state lacks {counted(behind, 'merged round')} ({why})"
+        return f"no round could end since the storage failed ({view.storage_error})" if view.rounds_wait else ""
+
+    def _report_model(self, written: WriteModel, steps: Steps) -> None:
+        context, options = self._context, self._options
+        if not written.current:
+            text = f"the newest weights were not stored, so there is no {options.model}: {self._why_outdated(steps)}"
+            context.fail("weights-lost", text)
+        elif self._shards.unsure and (self._learners.processes or self._shards.newest):
+            text = f"the syncer was lost before its last rounds were seen, so {options.model} may lack them"
+            context.fail("weights-lost", f"{text}. The same command continues from that model")
+        if self._write_error:
+            context.fail("model-not-saved", self._write_error)
+
+    def _take_results(self) -> None:
+        context = self._context
+        for action, result in context.seen.results.items():
+            match action, result.how:
+                case Open(), How.FINISHED:
+                    self._opened = True
+                    self._shards.started()
+                case Open(), How.KILLED | How.FAILED | How.REFUSED:
+                    self._open_at, self._open_errors = context.now + _OPEN_AGAIN_S, self._open_errors + 1
+                    may_pass = result.how is How.KILLED or (result.how is How.FAILED and self.trained)
+                    if not may_pass or self._open_errors > IN_A_ROW:
+                        self.failure_status = result.status
+                        context.fail("start-refused", result.text)
+                case Rescue(), How.FINISHED:
+                    self._rescued = self._rescuing
+                case Rescue(), _:
+                    self._rescue_at = context.now + _RESCUE_AGAIN_S
+                    context.say_once("rescue", result.text, "no-room-for-weights")
+                case WriteModel(), _:
+                    self._write_error = result.text

@@ -1,0 +1,81 @@
+"""Whom the first site waits for beside its own processes: the other sites, and learners that are pods."""
+
+from __future__ import annotations
+
+from diloco._launcher.core.context import Context
+from diloco._launcher.core.events import LEFT
+from diloco._launcher.core.view import Steps, site_of
+from diloco._tools import units
+
+_QUIET_S = 12.0  # a site's launcher asks for the status more often than this
+_SLOWEST_BYTES_PER_S = 1 << 18
+
+
+class Guests:
+    """It remembers what a restarted syncer has forgotten."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._expected: set[str] = set()  # sites
+        self._has: dict[str, Steps] = {}  # by site
+        self._vanished_at: dict[str, float] = {}  # by learner of another site that has not delivered its work
+        self._left_early: set[str] = set()  # incarnations that were gone before the budget was spent
+        self._came: set[str] = set()  # learners that have learnt of the end
+
+    def begin(self, stored: Steps, over: bool) -> None:
+        """A run that is over is launched again for the sites that lack its model."""
+        seen = self._context.seen
+        self._has = dict.fromkeys(seen.served, stored)
+        self._expected |= set(seen.invited if over else ())
+
+    def observe(self, view_holds: Steps) -> None:
+        context = self._context
+        if not (view := context.whole):
+            return
+        self._expected |= view.asked_s.keys()
+        for site, label in view.confirmed.items():
+            if label == LEFT:
+                self._expected.discard(site)
+            elif label and label == view.label:
+                self._has[site] = view_holds
+        for name, member in view.members.items():
+            if member.delivered and not member.connected:
+                self._vanished_at.pop(name, None)
+            elif name not in context.options.names:
+                self._vanished_at[name] = context.now - (0 if member.connected else member.silent_s)
+        if not context.spent:
+            self._left_early = {one.incarnation for one in view.members.values() if not one.connected}
+        else:
+            self._came |= {name for name, one in view.members.items() if one.incarnation not in self._left_early}
+
+    def may_train(self) -> bool:
+        """A learner that has vanished without finishing may be restarting, or cut off for a moment."""
+        context = self._context
+        recent = (name for name, at in self._vanished_at.items() if context.now - at < context.late_s)
+        return any(context.view.confirmed.get(site_of(name)) != LEFT for name in recent)
+
+    def having(self, model: Steps | None) -> dict[str, bool]:
+        return {site: site in self._has and self._has[site] == model for site in self._context.seen.invited}
+
+    def await_pods(self) -> bool:
+        """A pod that starts after the end learns of it only from the syncer. Without one it would keep its GPUs."""
+        context = self._context
+        if late := sorted(set(context.options.names) - self._came) if context.in_pod and context.spent else []:
+            text = f"The syncer stays for {context.late_s:g} s, in case {', '.join(late)} should still start."
+            context.say_once("late pods", text)
+        return bool(late) and context.lasted("late pods") < context.late_s
+
+    def await_sites(self, model: Steps) -> bool:
+        """Those that still ask, and for a while those that were cut off."""
+        context, view = self._context, self._context.view
+        waited_s, limit_s = context.lasted("serving"), context.late_s + view.size / _SLOWEST_BYTES_PER_S
+        awaited = []
+        for site, has_it in self.having(model).items():
+            asks = view.asked_s.get(site, view.uptime_s) < _QUIET_S
+            cut_off = site in self._expected and not has_it and waited_s < context.late_s
+            if (asks or cut_off) and view.confirmed.get(site) not in (LEFT, view.label):
+                awaited.append(site)
+        if awaited:
+            text = f"The syncer stays for at most {units.duration(limit_s)}, so that {', '.join(awaited)} can fetch"
+            context.say_once("serving", f"{text} the model. Ctrl-C ends it now.")
+        return bool(awaited) and waited_s < limit_s

@@ -1,0 +1,224 @@
+"""The phases of a launch at a site that has joined a run: it follows a distant syncer, and fetches the model."""
+
+from __future__ import annotations
+
+from diloco._launcher.core.contact import Contact, reason
+from diloco._launcher.core.context import Context, Phase
+from diloco._launcher.core.events import FETCH, LEFT, Begin, How, Order, Say, Silence
+from diloco._launcher.core.learners import Learners
+from diloco._launcher.core.process import Process, State
+from diloco._launcher.core.view import View
+from diloco._tools import units
+
+_FETCHES = 6  # that may fail while the syncer answers
+_FETCH_AGAIN_S = 2.0
+_BRIEF_S = 15.0  # a silence that is shorter than this may be one lost answer
+
+
+class JoinedSite:
+    def __init__(self, context: Context, learners: Learners) -> None:
+        self._context, self._learners, self._options = context, learners, context.options
+        self.trained = self.merged = False  # whether this site has been merged in the run, and in this launch
+        self.failure_status = 1
+        self.sites: dict[str, bool] = {}
+        self._contact = Contact()
+        self._begun = self._lost = self._told_to_stop = self._has_model = False
+        self._run_trained = False  # whether it has had a model, which a restarted syncer may have lost
+        self._away_s = -1.0
+        self._fetch, self._fetch_errors = Process(FETCH, context), 0
+        self._fetched_at = View()  # the answer with which the last fetch began
+        self._final_label = self._confirmed = ""
+
+    @property
+    def is_current(self) -> bool:
+        return self._fetch.state is State.DONE and not self._is_outdated
+
+    @property
+    def is_over(self) -> bool:
+        return self._has_final and (self._context.spent or not self._told_to_stop)
+
+    @property
+    def _has_final(self) -> bool:
+        return self.is_current and self._fetched_at.final
+
+    @property
+    def _is_outdated(self) -> bool:
+        """Whether the run has gone back since the last fetch began, or has declared other weights final."""
+        went_back = self._fetched_at.timeline != self._context.view.timeline
+        return went_back or self._final_label not in ("", self._fetched_at.label)
+
+    @property
+    def _wants_model(self) -> bool:
+        """A new site whose script fails at once does not wait for a download."""
+        took_part = self._begun and (self.trained or not self._context.failures)
+        return took_part and self._run_trained and not self.is_current
+
+    @property
+    def _can_fetch(self) -> bool:
+        return self._wants_model and self._has_model and self._fetch.state is not State.FAILED
+
+    def observe(self, phase: Phase) -> None:
+        context, view = self._context, self._context.whole
+        self._follow_contact(phase)
+        members = filter(None, map(self._learners.member, self._options.names))
+        self.merged = self.merged or (self._begun and any(member.merged for member in members))
+        self.trained = self.trained or self.merged
+        self._run_trained |= any(context.view.steps.values())
+        for action in context.seen.results:
+            if isinstance(action, Order) and action.verb == "confirm" and context.seen.succeeded(action):
+                self._confirmed = action.subject
+        if ending := context.seen.ended.get(FETCH):
+            self._fetch_ended(ending.how)
+        if not view or phase is Phase.CLOSING:
+            return
+        self._has_model = view.has_model
+        self._run_trained |= self._has_model
+        self._final_label = view.label if view.final else ""
+        if not self._begun:
+            return
+        if view.stopping:
+            self._told_to_stop = True
+            context.stop("the first site stops the run")
+        elif view.final and self._learners.training:
+            context.stop("the run is over")
+        if view.final:  # the scripts may go on for longer than the syncer stays
+            self._tend_fetch(view)
+        if view.confirmed.get(self._options.site, "") != (word := self._word(phase)):
+            context.do(Order("confirm", word))
+
+    def _word(self, phase: Phase) -> str:
+        """What the first site should know. It keeps waiting for a site whose learners have failed."""
+        if self._has_final:
+            return self._fetched_at.label
+        return LEFT if phase is Phase.SERVING and not (self._learners.failed or self._lost) else ""
+
+    def _follow_contact(self, phase: Phase) -> None:
+        context, answer, was_away = self._context, self._context.seen.answer, self._away_s >= 0
+        self._away_s = context.lasted("away", not context.whole)
+        if context.whole:
+            self._contact.answered()
+            if was_away and self._begun:
+                context.do(Say("The syncer answers again."))
+            return
+        self._fetch_errors = 0
+        if self._lost or self._has_final or phase in (Phase.SERVING, Phase.CLOSING):
+            return
+        silence = answer if isinstance(answer, Silence) else Silence("no-answer", "one of its shards is away")
+        if self._begun and not was_away:
+            context.do(Say(f"The syncer does not answer, and this site keeps trying: {reason(silence)}", silence.code))
+        if why := self._contact.verdict(silence, self._patience_s(phase), context.now):
+            self._lost = True
+            context.fail(silence.code, why)
+            if self._learners.running:
+                context.stop("this site has lost the run")
+
+    def _patience_s(self, phase: Phase) -> float:
+        if phase is Phase.STARTING or self._context.seen.signals:
+            return self._options.stop_s
+        return self._options.alone_s if phase is Phase.TRAINING else self._context.late_s
+
+    def send_home(self) -> None:
+        """This site cannot bring the syncer back, so its learners wait only for one that is there."""
+        seen, away = self._context.seen, self._lost or self._away_s > _BRIEF_S
+        if not self._learners.hold_weights() or away:
+            by_user = bool(seen.signals or seen.stop_asked or self._told_to_stop)
+            self._learners.send_home(by_user=by_user, reachable=not away)
+            if self._context.in_pod and seen.stop_asked:
+                self._learners.drain(self._options.names)
+
+    def start(self) -> Phase:
+        context, options, view = self._context, self._options, self._context.whole
+        if context.failures or context.seen.signals:
+            return Phase.CLOSING
+        over = bool(view and (view.spent or view.final or view.stopping))
+        obstacle = self._obstacle(view) if view and not (context.in_pod or over) else ""
+        if not view or obstacle:
+            text = f"Waiting up to {units.duration(options.stop_s)} for the syncer at {options.join}."
+            context.say_once("first answer", text)
+            if obstacle and context.lasted("obstacle") > options.stop_s:
+                context.fail("cannot-join", obstacle)
+            return Phase.STARTING
+        self._begun, self.trained = True, view.has_trained(options.site)
+        context.do(Begin(trains=not over))
+        if not over and not context.stopping:
+            self._learners.start()
+        return Phase.TRAINING
+
+    def _obstacle(self, view: View) -> str:
+        """It may pass, since the learners of an earlier launch take a moment to leave."""
+        room, wanted = view.max_learners - len(view.connected), self._options.learners
+        for twin in sorted(set(view.connected) & set(self._options.names)):
+            host = view.members[twin].host
+            return f"{twin} trains on {host} already; stop that launch, or ask for another invitation"
+        text = f"--learners: max_learners = {view.max_learners} leaves room for {room}, got {wanted}"
+        return text if wanted > room else ""
+
+    def trains(self) -> bool:
+        context, names = self._context, self._options.names
+        if context.spent and context.whole and context.whole.has_weights:
+            self._learners.drain_past_budget(names)
+        if not self._fetched_at.final:
+            self._fetched_at = View()
+        if not context.in_pod:
+            return self._learners.training
+        if context.seen.signals or self._lost or context.view.final:
+            return False
+        if context.lasted("pods leave", context.stopping) > self._options.stop_s:
+            return False
+        return not (context.spent or context.stopping) or any(map(self._learners.is_connected, names))
+
+    def finalise(self) -> Phase:
+        """If the whole run is ending, this waits until the first site has declared the weights final."""
+        context, view = self._context, self._context.view
+        if self._lost or view.final or context.seen.signals or (context.seen.stop_asked and not self._told_to_stop):
+            return Phase.SAVING
+        if ends := view.spent or view.stopping:
+            context.say_once("others", "Waiting for the other sites to finish. Ctrl-C fetches the model as it is now.")
+        may_end = context.spent or self._told_to_stop or not (view.budget or view.connected or context.failures)
+        waits = context.lasted("no end", bool(context.whole) and not ends) < (self._options.stop_s if may_end else 0)
+        return Phase.FINALISING if waits else Phase.SAVING
+
+    def save(self) -> Phase:
+        view = self._context.whole
+        if self._lost or (view and not self._can_fetch) or self.is_current:
+            return Phase.SERVING
+        if view:
+            self._tend_fetch(view)
+        return Phase.SAVING
+
+    def serve(self) -> Phase:
+        """The first site learns what this one has, so that it need not wait."""
+        context, word = self._context, self._word(Phase.SERVING)
+        if self._can_fetch and not self._lost:
+            return Phase.SAVING
+        known = word in (self._confirmed, context.view.confirmed.get(self._options.site, ""))
+        waits = not (known or self._lost) and context.lasted("confirming") < 2 * _BRIEF_S
+        return Phase.SERVING if waits or self._learners.running else Phase.CLOSING
+
+    def close(self, at_once: bool) -> Phase:
+        self._fetch.kill()
+        if self._fetch.running or self._learners.running:
+            return Phase.CLOSING
+        if self._wants_model:
+            text = f"the model was not fetched, so {self._options.model} is not up to date. The first site has it"
+            self._context.fail("model-not-fetched", text, FETCH if self._fetch.state is State.FAILED else "")
+        return Phase.ENDED
+
+    def _tend_fetch(self, view: View) -> None:
+        fetch = self._fetch
+        if fetch.running or not self._can_fetch:
+            if view.final and not self._is_outdated:
+                self._fetched_at = view  # the weights have not changed since
+            return
+        self._context.say_once(FETCH, "Fetching the model from the syncer.")
+        self._fetched_at = view
+        fetch.restart_if_due() if fetch.active else fetch.start()
+
+    def _fetch_ended(self, how: How) -> None:
+        self._fetch_errors += how is How.FAILED
+        if how is How.FINISHED:
+            self._fetch.state = State.DONE
+        elif self._fetch_errors >= _FETCHES:
+            self._fetch.state = State.FAILED
+        else:
+            self._fetch.restart_after(_FETCH_AGAIN_S)

@@ -1,0 +1,164 @@
+"""The learners of a site: which of them are restarted, and how they are sent home."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+
+from diloco._launcher.core.context import Context
+from diloco._launcher.core.events import How, Order, Say
+from diloco._launcher.core.process import IN_A_ROW, Process, State
+from diloco._launcher.core.view import Member
+
+AFTER_SIGTERM_S = 35.0  # torchrun gives its ranks 30 s
+_STEPS_PAST_BUDGET = 4  # a script that asks `optimizer.finished` has left its loop after at most two
+_DRAIN_AGAIN_S = 5.0
+
+
+class Learners:
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self.processes: dict[str, Process] = {}  # empty where the cluster starts them
+        self.finished: set[str] = set()
+        self.drained_at: dict[str, float] = {}  # by incarnation
+        self.cut_short = False  # whether a stop has ended a script that had finished training
+        self.nothing_to_do = False  # whether a script has found its loop at the end already
+        self._earlier: dict[str, str] = {}  # by learner, the incarnation from before its process was started
+        self._step_at_budget: dict[str, int] = {}  # by incarnation
+        self._given: set[str] = set()  # the learners whose process may have been sent trained weights
+        self._repeats: Counter[str] = Counter()
+        self._stopping_s = 0.0
+
+    def member(self, name: str) -> Member | None:
+        """What the syncer knows of the learner's present process."""
+        member = self._context.view.members.get(name)
+        return member if member and member.incarnation != self._earlier.get(name) else None
+
+    def is_connected(self, name: str) -> bool:
+        return bool((member := self.member(name)) and member.connected)
+
+    @property
+    def running(self) -> bool:
+        return any(one.active for one in self.processes.values())
+
+    @property
+    def training(self) -> bool:
+        """Until the budget is spent, a script that has closed its learner may still make another."""
+        left = [name for name in self.finished if (member := self.member(name)) and not member.connected]
+        return any(one.active and not (self._context.spent and name in left) for name, one in self.processes.items())
+
+    @property
+    def failed(self) -> list[str]:
+        return [name for name, one in self.processes.items() if one.state is State.FAILED]
+
+    def start(self) -> None:
+        context = self._context
+        for name in [] if context.in_pod else context.options.names:
+            process = self.processes[name] = Process(name, context)
+            if name in context.seen.finished:
+                process.state, self.nothing_to_do = State.DONE, True
+                text = f"{name} finished its training in an earlier launch, so its script is not started again."
+                context.do(Say(text, "finished-earlier"))
+            else:
+                self._disown(name)
+                process.start()
+
+    def observe(self, trained: bool) -> None:
+        """`trained` says whether the script has ever got a round merged in this run."""
+        context = self._context
+        self.finished = set(context.seen.finished)
+        for name, process in self.processes.items():
+            if process.running and context.answer and (member := self.member(name)):
+                process.note(member.step)
+            if process.running and (not context.whole or any(context.view.steps.values())):
+                self._given.add(name)
+            if ending := context.seen.ended.get(name):
+                self._given.discard(name)
+                self._ended(process, ending.how, trained)
+            if context.stopping or context.spent:
+                process.cancel_restart()
+            elif process.state is State.RESTARTING and context.whole:  # it would wait for the syncer in vain
+                self._disown(name)
+                process.restart_if_due()
+
+    def drain(self, names: Iterable[str]) -> None:
+        """The order is repeated, since it may be lost on the way to the syncer or to the learner."""
+        context = self._context
+        for name in names:
+            member = self.member(name)
+            if not (context.answer and member and member.connected) or member.delivered:
+                continue
+            if context.now >= self.drained_at.get(member.incarnation, -_DRAIN_AGAIN_S) + _DRAIN_AGAIN_S:
+                self.drained_at[member.incarnation] = context.now
+                context.do(Order("drain", name))
+
+    def drain_past_budget(self, names: Iterable[str]) -> None:
+        """Ends the loop of a script that does not ask whether the budget is spent."""
+        for name in names:
+            if one := self.member(name):
+                at_budget = self._step_at_budget.setdefault(one.incarnation, one.step)
+                self.drain([name] if one.step >= at_budget + _STEPS_PAST_BUDGET else [])
+
+    def hold_weights(self) -> bool:
+        """Whether they may have newer weights than the syncer, which can still take those from them."""
+        context = self._context
+        waited_s = context.lasted("no weights", bool(context.whole and not context.whole.has_weights))
+        if context.whole and context.whole.has_weights:
+            return False
+        holders = [
+            name for name, one in self.processes.items() if one.running and (name in self._given or not context.whole)
+        ]
+        return any(self.is_connected(name) or waited_s < context.options.stop_s for name in holders)
+
+    def send_home(self, *, by_user: bool, reachable: bool) -> None:
+        """Only a user ends a script that has finished training. A learner also delivers its work on SIGTERM."""
+        context = self._context
+        self._stopping_s += min(context.elapsed_s, context.lasted("sending home"))
+        overdue_s = self._stopping_s - context.options.stop_s
+        for name, process in self.processes.items():
+            finished = name in self.finished
+            if not process.running or (finished and not by_user):
+                continue
+            if context.lasted((name, "terminated"), process.terminated) > AFTER_SIGTERM_S:
+                process.kill()
+            elif overdue_s > 0 or not (finished or (reachable and process.progress)):
+                process.terminate()
+            else:
+                self.drain([name])
+
+    def kill(self) -> None:
+        for process in self.processes.values():
+            process.kill()
+
+    def _disown(self, name: str) -> None:
+        if member := self._context.view.members.get(name):
+            self._earlier[name] = member.incarnation
+
+    def _ended(self, process: Process, how: How, trained: bool) -> None:
+        context, name = self._context, process.name
+        finished, own_fault = name in self.finished, how in (How.FAILED, How.HUNG)
+        if how in (How.FINISHED, How.STOPPED):
+            process.state = State.STOPPED if context.stopping and how is How.STOPPED else State.DONE
+            self.nothing_to_do |= bool(trained and self.member(name) and not process.progress)
+        elif how is How.WENT_BACK:
+            context.do(Say(f"The run has gone back to earlier weights, so {name} is restarted on them."))
+            process.restart_after(0)
+        elif process.terminated or context.seen.signals or (context.stopping and not finished):
+            process.state = State.FAILED if process.killed or finished else State.STOPPED
+            self.cut_short |= finished
+        elif finished or context.spent:
+            why = f"{how} after " + ("the budget was spent" if context.spent else "it had finished training")
+            process.give_up(why)
+            if finished or how is How.FAILED:
+                context.fail("failed-after-training", f"{name} {why}", name)
+        elif how is How.FAILED and not trained and context.whole:
+            process.state = State.FAILED
+            context.fail("failed-before-training", f"{name} failed before the first round", name)
+            context.stop(f"{name} failed")
+        else:
+            # Without a budget, a script that fails behind its loop, with its learner open, would train for ever.
+            self._repeats[name] += bool(own_fault and process.progress and not context.view.budget)
+            if self._repeats[name] > IN_A_ROW and context.options.max_restarts is None:
+                process.give_up(f"{how}, and without a budget its script is repeated only {IN_A_ROW} times")
+            else:
+                process.failed(how, patient=trained or not context.whole)

@@ -1,0 +1,87 @@
+"""Decides what a launch does. Observations and the time go in, and actions come out."""
+
+from __future__ import annotations
+
+import signal
+
+from diloco._launcher.core.context import Context, Phase
+from diloco._launcher.core.events import Action, Exit, How, Observation
+from diloco._launcher.core.first_site import FirstSite
+from diloco._launcher.core.joined_site import JoinedSite
+from diloco._launcher.core.learners import Learners
+from diloco._launcher.options import LaunchOptions
+
+
+class Machine:
+    """Every phase waits for a state that it can observe, and repeats its orders until then. So a lost answer or order
+    costs only time. What a phase waits for depends on whether the site has the syncer."""
+
+    def __init__(self, options: LaunchOptions, in_pod: bool) -> None:
+        self.phase = Phase.STARTING
+        self._context = Context(options, in_pod)
+        self.learners = Learners(self._context)
+        self._site = (JoinedSite if options.join else FirstSite)(self._context, self.learners)
+        self._used_signals = 1  # the first one stops the launch, and the second may have killed its learners
+        self._interrupted = False
+
+    def handle(self, seen: Observation, now: float) -> list[Action]:
+        context, site = self._context, self._site
+        context.observe(seen, now)
+        if (seen.signals or seen.stop_asked) and not context.stopping:
+            self._interrupted = not seen.stop_asked and self.phase in (Phase.STARTING, Phase.TRAINING)
+            hint = ". Press Ctrl-C again to save the model without waiting" if signal.SIGINT in seen.signals else ""
+            context.stop(f"the learners deliver their work{hint}" if self.learners.running else "the launch ends")
+        site.observe(self.phase)
+        self.learners.observe(site.trained)
+        if len(seen.signals) > 1 and self.learners.running:
+            self._used_signals = 2
+            self.learners.kill()
+        elif context.stopping:
+            site.send_home()
+        self.phase = self._next_phase(insists=len(seen.signals) > self._used_signals)
+        if self.phase is Phase.ENDED:
+            context.do(self._conclude())
+        return context.take_actions()
+
+    def _next_phase(self, insists: bool) -> Phase:
+        """A user who `insists` gives up whatever is not saved."""
+        site = self._site
+        if insists:
+            return site.close(at_once=True)
+        if any(ending.how is How.WENT_BACK for ending in self._context.seen.ended.values()):
+            return Phase.TRAINING
+        match self.phase:
+            case Phase.STARTING:
+                return site.start()
+            case Phase.TRAINING | Phase.DRAINING:
+                if not site.trains():
+                    return Phase.FINALISING
+                return Phase.DRAINING if self._context.stopping else Phase.TRAINING
+            case Phase.FINALISING:
+                return site.finalise()
+            case Phase.SAVING:
+                return site.save()
+            case Phase.SERVING:
+                return site.serve()
+            case Phase.CLOSING | Phase.ENDED:
+                return site.close(at_once=False)
+
+    def _conclude(self) -> Exit:
+        context, learners, site = self._context, self.learners, self._site
+        if not (context.stopping or context.spent or context.failures):
+            if failed := learners.failed:
+                context.fail("learner-unfinished", f"{failed[0]} did not finish", failed[0])
+            elif learners.processes and not (site.merged or learners.nothing_to_do):
+                text = (
+                    "the script ended, and none of its updates were merged; expected steps of a "
+                    "diloco.DiLoCoOptimizer, and close(finish=True) where the script closes it"
+                )
+                context.fail("nothing-merged", text, next(iter(learners.processes)))
+        status, signals = 0, context.seen.signals
+        if context.failures:
+            status = site.failure_status
+        elif signals and (learners.cut_short or not site.is_current or (self._interrupted and not site.is_over)):
+            status = 128 + signals[0]
+        return Exit(
+            status, context.failures, not (status or context.stopping), site.is_current, site.is_over, site.sites
+        )

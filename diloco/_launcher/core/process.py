@@ -1,0 +1,107 @@
+"""One process of a launch over all its lives: whether it runs, and how often and how soon it is restarted."""
+
+from __future__ import annotations
+
+import enum
+
+from diloco._errors import counted
+from diloco._launcher.core.context import Context
+from diloco._launcher.core.events import Kill, Say, Start, Terminate
+from diloco._tools import units
+
+IN_A_ROW = 3
+HEALTHY_S = 60.0  # of work, which ends a row of failures
+HOPELESS_S = 6 * 3600.0  # without a merge in the whole run, after which an error no longer counts as a passing one
+_PAUSES_S = (0.5, 2.0, 8.0, 30.0, 60.0, 120.0, 300.0)
+
+
+class State(enum.StrEnum):
+    RUNNING = "running"
+    RESTARTING = "restarting"
+    DONE = "done"
+    STOPPED = "stopped"
+    FAILED = "failed"
+
+
+class Process:
+    def __init__(self, name: str, context: Context) -> None:
+        self.name, self._context = name, context
+        self.state = State.STOPPED
+        self.restarts = 0
+        self.progress = 0.0  # of this life
+        self.terminated = self.killed = False
+        self._failures = self._in_a_row = 0
+        self._due_at = self._first_work_at = 0.0
+
+    @property
+    def running(self) -> bool:
+        return self.state is State.RUNNING
+
+    @property
+    def active(self) -> bool:
+        return self.state in (State.RUNNING, State.RESTARTING)
+
+    def start(self) -> None:
+        self.state, self.progress, self.terminated, self.killed = State.RUNNING, 0.0, False, False
+        self._context.do(Start(self.name))
+
+    def note(self, progress: float) -> None:
+        """`progress` grows from 0 while the process works. The time in which it starts or hangs does not count."""
+        if progress > self.progress:
+            self._first_work_at = self._first_work_at if self.progress else self._context.now
+            self.progress = progress
+            if self._context.now - self._first_work_at >= HEALTHY_S:
+                self._in_a_row = 0
+
+    def failed(self, how: str, *, patient: bool) -> bool:
+        """Whether it will be restarted. Without --max-restarts, a `patient` one goes on after the quick restarts."""
+        context, most = self._context, self._context.options.max_restarts
+        self._failures, self._in_a_row = self._failures + 1, self._in_a_row + 1
+        used, limit = (self._in_a_row, IN_A_ROW) if most is None else (self._failures, most)
+        pause_s, log = self._pause_s(), context.options.log(self.name)
+        if used <= limit:
+            row = " in a row" if most is None else ""
+            context.do(Say(f"{self.name} {how}; restart {used} of {limit}{row}; see {log}", "restarted"))
+        elif most is None and patient and context.unmerged_s < HOPELESS_S:
+            text = f"{self.name} {how} again. The run has trained, so it is restarted in {units.duration(pause_s)}"
+            context.do(Say(text, "keeps-failing", self.name if used == limit + 1 else ""))
+        else:
+            self.give_up(f"{how}, and its {counted(used - 1, 'restart is', 'restarts are')} used up")
+            return False
+        self.restart_after(pause_s)
+        return True
+
+    def give_up(self, why: str) -> None:
+        self.state = State.FAILED
+        self._context.do(Say(f"{self.name} {why}; see {self._context.options.log(self.name)}", "given-up"))
+
+    def restart_after(self, pause_s: float | None = None) -> None:
+        self.state = State.RESTARTING
+        self._due_at = self._context.now + (self._pause_s() if pause_s is None else pause_s)
+
+    def forgive(self) -> None:
+        """Ends the row of failures, and any pause."""
+        self._in_a_row, self._due_at = 0, 0.0
+
+    def restart_if_due(self) -> None:
+        if self.state is State.RESTARTING and self._context.now >= self._due_at:
+            self.restarts += 1
+            self.start()
+
+    def cancel_restart(self) -> None:
+        if self.state is State.RESTARTING:
+            self.state = State.STOPPED
+
+    def terminate(self) -> None:
+        """Only once, since a second signal would cut the delivery short."""
+        if self.running and not self.terminated:
+            self.terminated = True
+            self._context.do(Terminate(self.name))
+
+    def kill(self) -> None:
+        if self.running and not self.killed:
+            self.terminated = self.killed = True
+            self._context.do(Kill(self.name))
+
+    def _pause_s(self) -> float:
+        return _PAUSES_S[min(max(self._in_a_row, 1), len(_PAUSES_S)) - 1]

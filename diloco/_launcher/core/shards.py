@@ -1,0 +1,93 @@
+"""The shards of the first site's syncer: which weights they hold, and when they are restarted."""
+
+from __future__ import annotations
+
+from diloco._errors import counted
+from diloco._launcher.core.context import Context
+from diloco._launcher.core.events import Say
+from diloco._launcher.core.process import Process, State
+from diloco._launcher.core.view import Steps, lacking
+
+_LAST_LOOK_S = 0.5  # in which shard 0 asks the others once more, for the report
+
+
+class Shards:
+    def __init__(self, context: Context) -> None:
+        self._context, options = context, context.options
+        names = options.shard_names[: 1 if context.in_pod and options.shard_nodes else None]  # the others are pods
+        self._processes = [Process(name, context) for name in names]
+        self.newest: dict[int, int] = {}  # as last seen in a shard
+        self.stored: Steps = {}
+        self.unsure = False  # whether a shard may have taken newer weights than those with it
+        self.settled = False  # whether merging has been seen to stand still at `newest`
+
+    @property
+    def running(self) -> bool:
+        return any(one.running for one in self._processes)
+
+    @property
+    def lost(self) -> bool:
+        return not all(one.active for one in self._processes)
+
+    def started(self) -> None:
+        for process in self._processes:
+            process.state = State.RUNNING
+
+    def forgive(self) -> None:
+        for process in self._processes:
+            process.forgive()
+
+    def observe(self, trains_on: bool) -> None:
+        """A restarted shard may have older weights. They become the newest only if the run `trains_on` from them."""
+        context = self._context
+        if context.seen.stored is not None:
+            self.stored = context.seen.stored
+        if answer := context.answer:
+            floor = {} if trains_on else self.newest
+            newest = self.newest | {index: max(steps, floor.get(index, 0)) for index, steps in answer.steps.items()}
+            if lost := lacking(newest, self.newest):
+                context.do(
+                    Say(f"Warning: the syncer continues without {counted(lost, 'merged round')}.", "progress-lost")
+                )
+            self.settled &= answer.paused and newest == self.newest
+            self.newest, self.unsure = newest, self.unsure and not answer.has_weights
+            for index, process in enumerate(self._processes):
+                if process.running and index not in answer.silent:
+                    process.note(process.progress + 1)
+
+    def tend(self, *, wanted: bool, patient: bool, needed: bool) -> None:
+        """A shard that is `needed` to take the weights from the learners is restarted beyond any limit."""
+        context = self._context
+        for process in self._processes:
+            if ending := context.seen.ended.get(process.name):
+                self.unsure |= not self.settled and not process.terminated
+                if process.terminated:
+                    process.state = State.STOPPED
+                elif not wanted:
+                    process.give_up(ending.text)
+                elif not process.failed(ending.text, patient=patient) and needed:
+                    context.fail("syncer-lost", f"{process.name} has no restart left", process.name)
+                    context.stop("the syncer is started again only to store the learners' weights")
+                    process.restart_after()
+            if not wanted:
+                process.cancel_restart()
+            process.restart_if_due()
+
+    def are_heard(self) -> bool:
+        """Whether every shard has answered that the launcher would end. One in another pod is awaited for a while."""
+        context = self._context
+        silent = context.answer.silent if context.answer else range(context.options.shards)
+        of_others = any(index >= len(self._processes) for index in silent)
+        if 0 <= context.lasted("silent pod", of_others) <= context.options.stop_s:
+            return False
+        heard = not any(one.active and index in silent for index, one in enumerate(self._processes))
+        self.unsure |= heard and of_others and not self.settled
+        return heard
+
+    def end(self, at_once: bool) -> None:
+        for index, process in enumerate(self._processes):
+            if at_once:
+                self.unsure |= process.running and not self.settled
+                process.kill()
+            elif self._context.lasted("closing") >= (_LAST_LOOK_S if index else 0):
+                process.terminate()

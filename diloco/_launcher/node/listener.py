@@ -1,0 +1,62 @@
+"""Listens to the reports of this host's ranks, and ends all of them as soon as one has failed."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+from diloco._launcher.core.ranks import Ranks
+from diloco._launcher.node.processes import kill_descendants
+from diloco._rank_reports import PIPE_VARIABLE
+
+_STOPS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+_END = b"\0"
+
+
+class Listener:
+    """Make it on the main thread. `changed` is called on another, when the ranks have finished or one has failed."""
+
+    def __init__(self, scratch: str, changed: Callable[[Ranks], None]) -> None:
+        self.ranks = Ranks()
+        self.pulses: dict[int, float] = {}  # by process, when it last ran Python
+        self.pipe = os.environ[PIPE_VARIABLE] = os.path.join(scratch, "reports")
+        os.mkfifo(self.pipe, 0o600)
+        self._source = os.open(self.pipe, os.O_RDWR)
+        self._sink = os.open(self.pipe, os.O_WRONLY | os.O_NONBLOCK)
+        # A signal's number is then in the pipe before torchrun passes it on, and so before whatever it causes.
+        signal.set_wakeup_fd(self._sink)
+        self._changed = changed
+        self._thread = threading.Thread(target=self._listen, name="diloco-reports", daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        signal.set_wakeup_fd(-1)
+        os.write(self._source, _END)
+        self._thread.join()
+        os.close(self._sink)
+
+    def _listen(self) -> None:
+        with open(self._source, "rb") as source:
+            while (first := source.read(1)) != _END:
+                if first[0] in _STOPS:
+                    self.ranks.take(0, "signalled", 0)
+                elif first.isdigit():
+                    with suppress(ValueError):
+                        who, word, detail = (first + source.readline()).decode().split()
+                        self._take(int(who), word, int(detail))
+
+    def _take(self, who: int, word: str, detail: int) -> None:
+        ranks = self.ranks
+        if word == "pulse":
+            self.pulses[who] = time.monotonic()
+            return
+        before = ranks.finished, ranks.first_failure
+        ranks.take(who, word, detail)
+        if before != (ranks.finished, ranks.first_failure):
+            self._changed(ranks)
+            if ranks.are_stranded:  # under NCCL they wait inside CUDA, where no handler of SIGTERM runs
+                kill_descendants()

@@ -1,0 +1,61 @@
+"""The processes of a site's learners, and the reports in which they tell how they have ended."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+from pathlib import Path
+
+from diloco._launcher.clusters.placement import Placement, island_command, variables_of_learner
+from diloco._launcher.core.events import Ending, Silence, ending_of
+from diloco._launcher.core.view import View
+from diloco._launcher.options import LaunchOptions
+from diloco._launcher.shell.child import Child
+from diloco._launcher.state.endings import NEVER_AGAIN, Reports, task_of
+
+
+class Islands:
+    def __init__(self, options: LaunchOptions, placement: Placement) -> None:
+        self._options, self._placement = options, placement
+        self._seats = dict(zip(options.names, placement.seats, strict=False))
+        self._reports = {name: Reports(options.directory, name, options.nodes) for name in self._seats}
+        self._returncodes: dict[str, int | None] = {}  # of those that this launch has started
+        self._task: str | None = None
+
+    def children(self, syncer: str) -> dict[str, Child]:
+        options, children = self._options, {}
+        # A learner whose variables disagree with the syncer's settings or keys would be refused.
+        replaced = {f"DILOCO_{name.upper()}" for name in [*options.settings, "key_file", "syncer_key_file", "site"]}
+        inherited = {name: value for name, value in os.environ.items() if name not in replaced}
+        for index, (name, seat) in enumerate(self._seats.items()):
+            own = variables_of_learner(options, index, syncer, self._placement.keys, Path(options.out).absolute())
+            command = [*seat.prefix, *island_command(sys.executable, options)]
+            children[name] = Child(name, command, inherited | seat.variables | own, options.log(name))
+        return children
+
+    def prepare(self, name: str) -> None:
+        """Before any process is started."""
+        if name in self._reports:
+            self._reports[name].reset()
+            self._returncodes[name] = None
+
+    def ending(self, name: str, returncode: int) -> Ending:
+        """Of any process."""
+        if name not in self._reports:
+            return ending_of(returncode)
+        self._returncodes[name] = returncode
+        return Ending(self._reports[name].how(returncode))
+
+    def finished(self, answer: View | Silence) -> set[str]:
+        """A report from an earlier launch counts only for the same task."""
+        if isinstance(answer, View) and not self._task:
+            self._task = task_of(self._options.program, answer)
+        found = {name for name, code in self._returncodes.items() if code == NEVER_AGAIN}
+        for name, reports in self._reports.items():
+            if any(one.finished if name in self._returncodes else one.task == self._task for one in reports.read()):
+                found.add(name)
+        return found
+
+    def forget(self) -> None:
+        shutil.rmtree(self._options.directory.endings, ignore_errors=True)

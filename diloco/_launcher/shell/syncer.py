@@ -1,0 +1,131 @@
+"""What the shell does only at the first site: for the syncer's shards, its state directory and its logs."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import diloco
+from diloco._errors import coded
+from diloco._launcher.clusters.placement import Placement
+from diloco._launcher.core.context import Phase
+from diloco._launcher.core.events import Ending, How, Observation, WriteModel
+from diloco._launcher.options import LaunchOptions
+from diloco._launcher.shell import texts
+from diloco._launcher.shell.display import Row
+from diloco._launcher.shell.shards import Shards, StartError, event_log
+from diloco._launcher.shell.snapshots import Snapshots
+from diloco._launcher.shell.strays import no_process_left
+from diloco._launcher.sites.admission import invited_sites, record_address
+from diloco._launcher.sites.keys import make_keys
+from diloco._launcher.state.changes import changes, settings_at_last
+from diloco._launcher.state.event_logs import EventLog, tended
+from diloco._launcher.state.going_back import forget_if_untrained, prepare_state
+from diloco._launcher.state.model import stored_weights, write_model
+from diloco._launcher.state.presence import read_record
+from diloco._launcher.state.rescue import SparePlaces
+from diloco._shards import Status
+from diloco._tools.command import CommandError
+
+
+class Syncer:
+    shards: Shards  # from open() on
+    snapshots: Snapshots  # from begin() on
+
+    def __init__(self, options: LaunchOptions, placement: Placement, say: Callable[[str], None]) -> None:
+        self._options, self._placement, self._say = options, placement, say
+        self._places = SparePlaces(options, lasting_host=not placement.in_pod)
+        self._logs = [EventLog(event_log(options, index)) for index in range(options.shards)]
+        self._settings_before = settings_at_last("merge", options)
+        self._served: list[str] = read_record(options.directory.result_file).get("sites_with_model", [])
+        self._invited: list[str] = []
+        self._undo, self._running = ExitStack(), ExitStack()
+        self._about_the_state: list[str] = []
+        self._about_the_model: str | None = None
+
+    def close(self) -> None:
+        """If the launch has not begun, all files return to their places."""
+        with self._undo:
+            self._running.close()
+
+    def add_to(self, seen: Observation, phase: Phase) -> Observation:
+        if self._options.listen:
+            with suppress(OSError):
+                self._invited = invited_sites((self._placement.allow_list or self._options.keys / "allowed").parent)
+        if phase is not Phase.TRAINING or seen.ended:
+            with suppress(OSError, ValueError):
+                seen = seen._replace(stored=stored_weights(self._options)[1])
+        return seen._replace(invited=self._invited, served=self._served, displaced=bool(self._places.moved))
+
+    def open(self, abandoned: Callable[[], bool]) -> Ending:
+        try:
+            with ExitStack() as undo, no_process_left(only_after_error=True):
+                if self._placement.keys:
+                    make_keys(self._placement.keys)
+                self._about_the_state = prepare_state(self._options, undo)
+                self.shards = Shards(self._options, self._placement, abandoned)
+                if self._options.listen and not self._placement.in_pod:
+                    record_address(self._options.keys, self.shards.public_address)
+                self._undo = undo.pop_all()
+        except StartError as error:
+            return error.ending
+        except (CommandError, OSError) as error:
+            return Ending(How.REFUSED, str(error), getattr(error, "status", 1))
+        self._running.callback(self.shards.stop)
+        if not self._options.model.exists():  # the run has gone back, or that model is of other weights
+            self._served = []
+        return Ending(How.FINISHED)
+
+    def begin(self, status: Status, trains: bool) -> list[str]:
+        """Returns the opening lines."""
+        options = self._options
+        self._undo.pop_all()
+        self._running.enter_context(tended(self._logs))
+        self.snapshots = Snapshots(options, self.shards.line.arguments, self._say)
+        changed = changes(options, self._settings_before if status["run_tokens"] else {}, status["trained"])
+        return [*self._about_the_state, *texts.opening(options, self._placement, self.shards, status, trains, changed)]
+
+    def prepare(self, name: str) -> None:
+        """Before any process is started."""
+        names = self._options.shard_names
+        if name in names and (place := self._places.move_shard(names.index(name))):
+            self.shards.move(names.index(name), place)
+            text = f"Error: {name} cannot write to {self._options.state}, and stores its weights in {place} until this"
+            self._say(coded("state-moved", f"{text} launch ends. Make room, stop the run, and launch it again."))
+
+    def rescue(self) -> Ending:
+        line = self.shards.line
+        if not (faults := self._places.rescue(lambda place: diloco.snapshot(line.address, place, **line.key_files))):
+            return Ending(How.FINISHED)
+        return Ending(
+            How.FAILED,
+            f"Error: the newest weights cannot be stored anywhere ({'; '.join(faults)}). The syncer keeps them and "
+            f"waits until you make room for {self._options.state}. `diloco export {shlex.join(line.arguments)} FILE` "
+            "copies them to another disk, and pressing Ctrl-C twice gives them up.",
+        )
+
+    def write_model(self, wanted: WriteModel, tell: bool) -> Ending:
+        self._about_the_model, faults = write_model(self._options, wanted, self._places)
+        if wanted.current and wanted.rescued and self._options.directory.rescued.is_symlink():
+            self._undo.callback(self._places.drop_moved)
+        if tell and not faults:
+            self._say("The model is saved, and the launcher waits until the scripts have ended.")
+        return Ending(How.FAILED if faults else How.FINISHED, "\n".join(faults))
+
+    def forget(self) -> None:
+        self.close()
+        forget_if_untrained(self._options)
+
+    def summary(self, first: Status, last: Status, rows: list[Row], seconds: float) -> tuple[str, str]:
+        """The lines about the run, and those about its files."""
+        self._running.close()
+        if self._about_the_model is None:
+            return "", ""
+        # Pods and the learners of other sites outlive the syncer of an earlier launch.
+        outlived = bool(self._placement.in_pod or self._options.listen) and first["run_tokens"]
+        restarted = outlived or any(child.starts > 1 for child in self.shards.children)
+        report = Path(self._options.out, "report.html")
+        files = f"{report} shows how the run went.\n" * report.exists() + self._about_the_model
+        return texts.summary(first, last, rows, seconds, self._logs if restarted else None), files.strip()

@@ -1,0 +1,125 @@
+"""What a launch says at its start and at its end."""
+
+from __future__ import annotations
+
+import shlex
+import socket
+from collections.abc import Iterable, Iterator
+
+from diloco._errors import coded, counted
+from diloco._launcher.clusters.cores import Cores
+from diloco._launcher.clusters.placement import Placement
+from diloco._launcher.core.events import Exit
+from diloco._launcher.core.process import State
+from diloco._launcher.options import LaunchOptions
+from diloco._launcher.shell.display import Row
+from diloco._launcher.shell.shards import Shards
+from diloco._launcher.state.event_logs import EventLog
+from diloco._shards import Status
+from diloco._tools import units
+
+_NO_PRESET = (
+    "This run has no preset. With the default settings, four to eight learners ended with a loss 8 to 11 % above that "
+    "of data-parallel training (docs/results/quality.md). Begin a run with --preset pretrain, or with --preset "
+    "finetune for trained weights."
+)
+
+
+def opening(
+    options: LaunchOptions, placement: Placement, shards: Shards, status: Status, trains: bool, changes: Iterable[str]
+) -> Iterator[str]:
+    if not trains:
+        yield (
+            f"The run in {options.out} has spent its budget already, so the script is not started. A larger "
+            "--max-tokens trains it further, and another --out begins a new run."
+        )
+        return
+    verb = f"Continuing the run after {status['run_tokens']:,} tokens" if status["run_tokens"] else "Starting a run"
+    ranks = f" of {options.ranks * options.nodes} ranks" if options.ranks * options.nodes > 1 else ""
+    yield (
+        f"{verb} with {counted(options.learners, 'learner')}{ranks}. The syncer is at {shards.public_address}, and the "
+        f"logs are in {options.log('').parent}."
+    )
+    if status["settings"]["preset"] == "none":
+        yield coded("no-preset", _NO_PRESET)
+    yield from changes
+    yield _where_it_merges(options, placement.cores)
+    yield _where_to_watch(shards.urls, options.http_public, placement)
+    if options.listen and not placement.in_pod:
+        yield f"`diloco invite {shlex.quote(options.out)} SITE` lets another site join."
+
+
+def joining(options: LaunchOptions, status: Status, trains: bool) -> str:
+    if not trains:
+        return "The run is over or stopping, so the script is not started."
+    return (
+        f"Joining the run at {options.join} after {status['run_tokens']:,} tokens, as the site {options.site} with "
+        f"{counted(options.learners, 'learner')}. The logs are in {options.log('').parent}."
+    )
+
+
+def _where_it_merges(options: LaunchOptions, cores: Cores) -> str:
+    who = "The syncer" if options.shards == 1 else f"Each of the {options.shards} shards"
+    device = f"torch's device {options.merge_device}" if options.merge_device else "the CPU"
+    where = f"on {device} with {counted(cores.of_shard, 'thread')}"
+    return f"{who} merges {where}. The sync interval to expect follows in the first sync. {cores.warning}".strip()
+
+
+def _where_to_watch(urls: list[str], public: bool, placement: Placement) -> str:
+    metrics = ", ".join(f"{url}metrics" for url in urls)
+    if public:
+        return f"Watch it at {urls[0]} in a browser. Prometheus can scrape {metrics}"
+    host = f"the launcher's machine (host name '{socket.gethostname()}')"
+    if placement.shard_hosts:
+        host = placement.shard_hosts[0].host if 0 in placement.shard_hosts else host
+        return f"Watch shard 0 at {urls[0]} in a browser on {host}. Other hosts need --http and --http-public."
+    return f"Watch it at {urls[0]} in a browser on {host}. Only there can Prometheus scrape {metrics} (see --http)."
+
+
+def summary(first: Status, last: Status, rows: list[Row], seconds: float, logs: list[EventLog] | None) -> str:
+    """`logs` are given if the syncer was restarted, since its ledger then lacks the earlier merges."""
+    tokens, ledger, budget = last["run_tokens"], last["ledger"], int(last["settings"]["max_tokens"])
+    lines = [f"The run has trained on {tokens:,} tokens" + (f" of a budget of {budget:,}." if budget else ".")]
+    if ledger["processed"]:
+        added = f" added {tokens - first['run_tokens']:,} tokens and" if first["run_tokens"] else ""
+        restarts = counted(sum(row.restarts for row in rows), "learner restart")
+        lines.append(f"This launch{added} took {units.duration(seconds)}, with {restarts}.")
+        rounds, merged, processed = last["rounds_merged"], ledger["merged"], ledger["processed"]
+        if logs is not None:
+            rounds, merged = sum(log.rounds for log in logs), sum(log.merged_tokens for log in logs)
+            processed = max(1, merged, (tokens - first["run_tokens"]) * len(last["fragments"]))
+        who, share = "The syncer" if logs is None else "The syncer was restarted, and", 1000 * merged // processed / 10
+        if logs is None or all(log.rounds for log in logs):
+            lines.append(
+                f"{who} merged {share:g}% of the new tokens into the global weights, in {counted(rounds, 'round')}."
+            )
+        else:  # a shard keeps its log elsewhere
+            lines.append(f"{who} has merged {counted(last['rounds_merged'], 'round')} since.")
+    elif last.get("learners"):
+        lines.append("The script made no step in this launch.")
+    if named := [
+        f"{row['id']} ({counted(row['outliers'], 'time')})" for row in last.get("learners", ()) if row["outliers"]
+    ]:
+        lines.append(f"Learners that were named as outliers: {', '.join(named)}. The syncer's log has the details.")
+    if device := last.get("merge_device"):
+        lines.append(f"Merges: {units.device_merges(device)}.")
+    if failed := [row.name for row in rows if row.state == State.FAILED]:
+        lines.append(f"Learners that did not finish: {', '.join(failed)}.")
+    return "\n".join(lines)
+
+
+def site_summary(options: LaunchOptions, status: Status, rows: list[Row], seconds: float, end: Exit) -> tuple[str, str]:
+    """The lines about the run, and the one about the model."""
+    own = sum(tokens for name, tokens in status["trained"].items() if name.startswith(f"{options.site}."))
+    restarts = counted(sum(row.restarts for row in rows), "learner restart")
+    run = f"The run has trained on {status['run_tokens']:,} tokens, {own:,} of them at this site.\n"
+    run += f"This launch took {units.duration(seconds)}, with {restarts}."
+    which = "The final model is" if end.is_over else "The run is not over. Its present weights are"
+    return run, f"{which} in {options.model} ({units.size(options.model.stat().st_size)})." if end.has_model else ""
+
+
+def without_model(options: LaunchOptions, sites: list[str], status: int) -> str:
+    advice = "" if status else f" Copy {options.model} there, or repeat this command and theirs."
+    return coded(
+        "site-without-model", f"These sites have not confirmed that they got this model: {', '.join(sites)}.{advice}"
+    )

@@ -1,0 +1,62 @@
+"""A launcher's requests to the syncer of its run."""
+
+from __future__ import annotations
+
+import uuid
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import diloco
+from diloco import _shards, config
+from diloco._launcher.core.events import Order, Silence
+from diloco._launcher.sites.socks import Tunnel
+from diloco._light import light
+from diloco._shards import Status
+
+NEAR_S, FAR_S = 2.0, 10.0  # for an answer from this site, and from another
+
+
+class Line:
+    """Without a `key_file` it uses no keys, and with None those of the environment."""
+
+    def __init__(self, address: str, key_file: Path | str | None, answer_s: float = FAR_S, proxy: str = "") -> None:
+        self._tunnel = Tunnel(address, proxy)
+        self.address = self._tunnel.address
+        self._usual_s = self._answer_s = answer_s
+        self._keys = config.key_files(key_file, key_file and Path(key_file).with_name("syncer.public"))
+        self.key_files: dict[str, Any] = dict(zip(("key_file", "syncer_key_file"), self._keys, strict=True))
+
+    @property
+    def arguments(self) -> list[str]:
+        """With these, a command of diloco reaches the syncer with the same key."""
+        return [*(f"--{name.replace('_', '-')}={file}" for name, file in self.key_files.items()), self.address]
+
+    def status(self) -> Status | Silence:
+        """It is `paused` only if all shards are. A syncer that has missed an answer gets more time for the next."""
+        timeout_s, self._answer_s = self._answer_s, FAR_S
+        try:
+            answers = _shards.ask(self.address, timeout_s, self._keys, need_all=False)
+        except (
+            ConnectionError,
+            ValueError,
+        ) as error:  # ValueError for a moment in which shards know different learners
+            return Silence(getattr(error, "code", "no-answer"), self._tunnel.error or str(error))
+        if all(answer.status for answer in answers):
+            self._answer_s = self._usual_s
+        return _shards.joined(answers) | {"paused": all(answer.status.get("paused", True) for answer in answers)}
+
+    def give(self, order: Order, within_s: float) -> bool:
+        """Whether it was carried out. A shard that is away does not keep it from the others."""
+        if order.verb == "drain":
+            with suppress(ConnectionError, ValueError):
+                diloco.ctl(self.address, "drain", order.subject, within_s=within_s, timeout_s=FAR_S, **self.key_files)
+                return True
+            return False
+        details, obeyed = {"weights": order.subject} if order.verb == "confirm" else {}, True
+        for shard in _shards.addresses(self.address):
+            try:
+                light.give_order(shard, order.verb, details, "", within_s, uuid.uuid4().hex[:16], FAR_S, self._keys)
+            except (ConnectionError, ValueError):
+                obeyed = False
+        return obeyed

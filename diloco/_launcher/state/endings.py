@@ -1,0 +1,76 @@
+"""The files in which each host of a learner reports whether it has finished training, and how it has ended.
+
+They have a fixed size and are written in place, so that a disk which has filled up meanwhile still takes them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from diloco._launcher.core.events import How
+from diloco._launcher.core.view import View
+from diloco._run_directory import RunDirectory
+
+# A Job of Kubernetes sees only the exit status, and stored manifests name these numbers.
+STATUS_OF = {How.FINISHED: 0, How.STOPPED: 0, How.FAILED: 70, How.HUNG: 71, How.WENT_BACK: 74, How.LOST_THE_RUN: 75}
+NEVER_AGAIN, ALWAYS_AGAIN = 72, 73
+_BYTES = 256
+
+
+class Report(NamedTuple):
+    finished: bool = False
+    task: str = ""  # that it has finished, unless the budget ended its training
+    how: str = ""  # empty while it runs
+    time: float = 0.0  # of its end, or of the first rank's
+
+
+def task_of(program: list[str], view: View) -> str:
+    """A learner that has finished trains again only with another script, other arguments or another budget."""
+    digest = hashlib.sha256(json.dumps([program, view.budget, view.timeline]).encode())
+    with suppress(OSError):
+        digest.update(Path(program[0]).read_bytes())
+    return digest.hexdigest()
+
+
+class Reports:
+    def __init__(self, run: RunDirectory, learner: str, nodes: int) -> None:
+        self._files = [run.endings / f"{learner}.{node}.json" for node in range(nodes)]
+
+    def write(self, node: int, report: Report) -> None:
+        with suppress(OSError):  # the exit status stands in for it
+            self._files[node].parent.mkdir(exist_ok=True)
+            with open(os.open(self._files[node], os.O_WRONLY | os.O_CREAT | os.O_SYNC, 0o666), "w") as file:
+                file.write(json.dumps(report._asdict()).ljust(_BYTES - 1) + "\n")
+
+    def reset(self) -> None:
+        for node, file in enumerate(self._files):
+            self.write(node, Report())
+            if _read(file) != Report():
+                with suppress(OSError):
+                    file.unlink()
+
+    def read(self) -> list[Report]:
+        return [report for report in map(_read, self._files) if report]
+
+    def how(self, returncode: int) -> How:
+        """The host that failed first decides. srun kills the others, and ends with status 0 if a host is lost."""
+        reports = sorted(self.read(), key=lambda report: report.time)
+        hows = [How(report.how) for report in reports if report.how]
+        if failures := [how for how in hows if STATUS_OF.get(how) != 0]:
+            return How.WENT_BACK if How.WENT_BACK in failures else failures[0]
+        if len(hows) == len(self._files):
+            return How.STOPPED if How.STOPPED in hows else How.FINISHED
+        if returncode == 0 and len(hows) < len(reports):
+            return How.KILLED
+        return next((how for how, status in STATUS_OF.items() if status == returncode), How.KILLED)
+
+
+def _read(file: Path) -> Report | None:
+    with suppress(OSError, ValueError, TypeError):
+        return Report(**json.loads(file.read_text()))
+    return None

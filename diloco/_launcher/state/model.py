@@ -1,0 +1,77 @@
+"""Writes the model at the end of a launch. Only the newest weights get the name model.safetensors."""
+
+from __future__ import annotations
+
+import shlex
+import socket
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+from diloco._launcher.core.events import WriteModel
+from diloco._launcher.core.view import Steps
+from diloco._launcher.options import LaunchOptions
+from diloco._launcher.state.rescue import SparePlaces
+from diloco._light import light
+from diloco._tools import units
+
+
+def stored_weights(options: LaunchOptions) -> tuple[Path, Steps]:
+    """A syncer stores the weights of a snapshot only once a learner has joined. OSError or ValueError if unreadable."""
+    steps = light.stored_state(str(options.state))[0]
+    if (origin := options.directory.origin()) and origin.folder.exists():
+        of_origin = light.stored_state(str(origin.folder))[0]
+        if len(steps) < len(of_origin):
+            return origin.folder, of_origin
+    return options.state, steps
+
+
+def write_model(options: LaunchOptions, wanted: WriteModel, places: SparePlaces) -> tuple[str, list[str]]:
+    """A sentence about the file, and what went wrong."""
+    from diloco._native import _C
+    from diloco._tools.weights_file import write_safetensors
+
+    if not wanted.rescued:  # room was made at the last moment
+        places.drop_rescued()
+    faults = [_point_to(places.rescued, options)] if places.rescued else []
+    again = f"`{shlex.join(['diloco', 'export', options.out, str(options.model)])}` tries again"
+    again = "That launch also writes the model" if places.rescued else again
+    with suppress(OSError):
+        options.model.replace(options.outdated_model)
+    try:
+        weights, _, damage = _C.read_stored_weights(str(places.rescued or stored_weights(options)[0]))
+        if damage or not wanted.current:
+            write_safetensors(options.outdated_model, weights)
+            return "", [*faults, *damage, f"The older weights are in {options.outdated_model}"]
+        file, why = _write_somewhere(lambda file: write_safetensors(file, weights), options, places.new())
+    except (OSError, ValueError) as error:
+        return "", [*faults, f"the model was not saved: {error}. {again}"]
+    if why:
+        faults.append(f"the model is in {file} on {socket.gethostname()}, and not in --out: {why}. {again}")
+    else:
+        options.outdated_model.unlink(missing_ok=True)
+    size = units.size(file.stat().st_size)
+    return f"The trained parameters are in {file} ({size}), with the buffers and without frozen parameters.", faults
+
+
+def _point_to(rescued: Path, options: LaunchOptions) -> str:
+    advice = "the same command takes them back"
+    if not options.directory.rescued.is_symlink():
+        advice = f"launch with --from-snapshot {shlex.quote(str(rescued))}, or the run continues from older weights"
+    return (
+        f"the newest weights could not be stored in {options.state}, and were rescued to {rescued} on "
+        f"{socket.gethostname()}. Make room, and then {advice}"
+    )
+
+
+def _write_somewhere(write: Callable[[Path], None], options: LaunchOptions, places: list[Path]) -> tuple[Path, str]:
+    """The file, and why it is not in --out. OSError if no place has room."""
+    try:
+        write(options.model)
+    except OSError as error:
+        for file in (place.with_suffix(".safetensors") for place in places):
+            with suppress(OSError):
+                write(file)
+                return file, error.strerror or str(error)
+        raise
+    return options.model, ""

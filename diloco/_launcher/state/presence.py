@@ -1,0 +1,110 @@
+"""How a launch shows in its directory that it is running, takes a request to stop, and leaves its result."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from diloco._errors import coded
+from diloco._light import light
+from diloco._run_directory import RunDirectory
+from diloco._tools.command import CommandError
+
+_BEAT_S, _DEAD_S = 1.0, 30.0
+_EARLIER_S = 45.0  # torchrun gives its ranks 30 s
+
+
+def write_record(file: Path, **record: object) -> None:
+    """On a full disk the run matters more."""
+    with suppress(OSError):
+        draft = file.with_name(f".{file.name}.new")
+        draft.write_text(json.dumps(record) + "\n")
+        draft.replace(file)
+
+
+def read_record(file: Path) -> dict[str, Any]:
+    with suppress(OSError, ValueError, TypeError):
+        return dict(json.loads(file.read_text()))
+    return {}
+
+
+def announce(run: RunDirectory, syncer: str = "", key_file: str = "", syncer_key_file: str = "") -> None:
+    keys = {"key_file": key_file, "syncer_key_file": syncer_key_file}
+    write_record(run.launch_file, host=socket.gethostname(), pid=os.getpid(), syncer=syncer, **keys)
+
+
+@contextmanager
+def alone_in(run: RunDirectory) -> Iterator[None]:
+    """Not every cluster's locks reach another host, so the launcher also touches its record every second."""
+    ended = threading.Event()
+
+    def beat() -> None:
+        while not ended.wait(_BEAT_S):
+            with suppress(OSError):
+                os.utime(run.launch_file)
+
+    with (run.path / ".lock").open("a") as lock:
+        if light.try_lock(lock.fileno()) == "held" or _beats(run, 3 * _BEAT_S):
+            text = f"another launch is running in {run.path}; stop it, or choose another --out"
+            raise CommandError(coded("launch-running", text), 1)
+        run.stop_file.unlink(missing_ok=True)
+        announce(run)
+        threading.Thread(target=beat, name="diloco-presence", daemon=True).start()
+        try:
+            _outwait_earlier_launch(list(run.path.glob("logs/*.log")))
+            yield
+        finally:
+            ended.set()
+            for file in (run.stop_file, run.launch_file):
+                file.unlink(missing_ok=True)
+
+
+def ask_to_stop(run: RunDirectory) -> bool:
+    """False if no launch is running."""
+    if running := _last_beat(run) is not None:
+        run.stop_file.touch()
+    return running
+
+
+def await_result(run: RunDirectory) -> dict[str, Any]:
+    """Empty if the launcher has left none."""
+    while _beats(run, _DEAD_S) and run.stop_file.exists():
+        pass
+    return read_record(run.result_file)
+
+
+def _last_beat(run: RunDirectory) -> int | None:
+    with suppress(OSError, ValueError, KeyError), run.launch_file.open() as file:  # opening refreshes the cache of NFS
+        record = json.load(file)
+        if record["host"] != socket.gethostname() or Path("/proc", str(record["pid"])).exists():
+            return os.fstat(file.fileno()).st_mtime_ns
+    return None
+
+
+def _beats(run: RunDirectory, within_s: float) -> bool:
+    first, deadline = _last_beat(run), time.monotonic() + within_s
+    while (last := _last_beat(run)) is not None and last == first and time.monotonic() < deadline:
+        time.sleep(0.1)
+    return last not in (None, first)
+
+
+def _outwait_earlier_launch(logs: list[Path]) -> None:
+    """After a launcher is killed, its processes hold the port, the state and the ids while they deliver their work."""
+    deadline = time.monotonic() + _EARLIER_S
+    if any(map(_is_in_use, logs)):
+        print("Waiting for the processes of an earlier launch to end.", flush=True)
+    while any(map(_is_in_use, logs)) and time.monotonic() < deadline:
+        time.sleep(0.1)
+
+
+def _is_in_use(log: Path) -> bool:
+    with suppress(OSError), log.open("rb") as file:
+        return light.try_lock(file.fileno(), exclusive=False) == "held"
+    return False

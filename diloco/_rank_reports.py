@@ -1,0 +1,45 @@
+"""Under `diloco launch`, a rank tells the launcher's process on its host how far it has come.
+
+Each report is a line "PID WORD DETAIL" in a named pipe, which keeps their order and works on a full disk.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import threading
+import time
+from contextlib import suppress
+from functools import cache
+from typing import Literal
+
+PIPE_VARIABLE = "LEARNER_REPORTS"
+_PULSE_S = 0.5
+_SEMAPHORE_WORDS = 16  # more than a sem_t takes
+
+
+def report(word: Literal["trains", "finished", "spent", "stopped", "pulse"], learner: object = None) -> None:
+    if pipe := os.environ.get(PIPE_VARIABLE):
+        with suppress(OSError), open(os.open(pipe, os.O_WRONLY | os.O_NONBLOCK), "wb", buffering=0) as file:
+            file.write(f"{os.getpid()} {word} {id(learner)}\n".encode())
+        if word == "trains":
+            _start_pulse()
+
+
+@cache
+def _start_pulse() -> None:
+    threading.Thread(target=_pulse, name="diloco-pulse", daemon=True).start()
+
+
+def _pulse() -> None:
+    """Reports whenever the main thread has run Python again. One that waits for a hung GPU spins, and so looks busy.
+
+    The interpreter makes a pending call between two instructions. That call is a C function, which no script notices.
+    """
+    libc, semaphore = ctypes.CDLL(None), (ctypes.c_long * _SEMAPHORE_WORDS)()
+    libc.sem_init(semaphore, 0, 0)
+    while True:
+        report("pulse")
+        time.sleep(_PULSE_S)
+        if ctypes.pythonapi.Py_AddPendingCall(libc.sem_post, semaphore) == 0:
+            libc.sem_wait(semaphore)

@@ -1,0 +1,44 @@
+"""`diloco stop`: ends a launch in order, so that its command can continue it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from diloco._launcher.state.presence import ask_to_stop, await_result
+from diloco._run_directory import RunDirectory
+from diloco._tools.command import CommandError, exits
+
+
+@exits("stop")
+def stop(out: Annotated[Path, typer.Argument(metavar="DIRECTORY", help="The --out of a running launch.")]) -> int:
+    """Stop a launched run, and wait until its model is saved. The same launch commands continue it.
+
+    At the first site this stops all sites, and each gets the model. At a joined site it stops only that one.
+    """
+    run = RunDirectory(out)
+    if not (out / "logs").is_dir():
+        raise CommandError(f"expected the --out of a launch, and '{out}' is none")
+    try:
+        asked = ask_to_stop(run)
+    except OSError as error:
+        raise CommandError(f"cannot write {run.stop_file}: {error.strerror}. Send the launcher SIGTERM", 1) from None
+    if not asked:
+        hints = {
+            "job.sh": ". scancel ends a job that is still queued",
+            "kubernetes.json": ". Try in the launcher's pod",
+        }
+        hint = next((text for name, text in hints.items() if (out / name).exists()), "")
+        raise CommandError(f"no launch is running in {out}{hint}", 1)
+    print(f"The launch in {out} is stopping. Ctrl-C ends only this wait.", flush=True)
+    if not (result := await_result(run)):
+        raise CommandError("the launcher has died, or gives no sign of life. Its command continues the run", 1)
+    if result["status"]:
+        raise CommandError(f"the launch has ended with status {result['status']}; its output has the reason", 1)
+    model = out / "model.safetensors"
+    print(f"It has stopped, and the model is in {model}." if model.exists() else "It has stopped before it trained.")
+    if sites := result["sites_without_model"]:
+        print(f"These sites have not confirmed that they got it: {', '.join(sites)}.")
+    return 0

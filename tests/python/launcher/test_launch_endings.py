@@ -1,0 +1,140 @@
+"""How the end of a learner is judged, and what follows from it."""
+
+import json
+import signal
+
+import pytest
+from launch import run_diloco
+from launched import events, logs, until
+from safetensors.torch import load_file
+
+from diloco._launcher.core.events import How
+from diloco._launcher.state.endings import Report, Reports
+from diloco._run_directory import RunDirectory
+
+pytestmark = [pytest.mark.timeout(300), pytest.mark.usefixtures("warm_starts")]
+
+# Every step adds 1 to every weight, so the weights count the steps that are in them.
+GRADES = """
+import os, sys, time, torch, diloco
+assert not os.path.exists("bad node"), "a bad node"
+model = torch.nn.ParameterDict({f"w{i}": torch.nn.Parameter(torch.zeros(32, 32)) for i in range(4)})
+learner = diloco.Learner(model)
+for _ in range(20):
+    for one in model.values():
+        one.data += 1
+    learner.step(tokens=1)
+    time.sleep(0.01)
+learner.close(finish=True)
+open("trained", "w").close()
+exec(sys.argv[1])
+open("graded", "w").close()
+"""
+WAITS = "while not os.path.exists('go'): time.sleep(0.1)"
+
+
+@pytest.fixture
+def launch(program, tmp_path):
+    (tmp_path / "train.py").write_text(GRADES)
+    command = ["launch", "--learners", 1, "--preset", "finetune", "--out", "run"]
+    return lambda then, *words: program(*command, *words, "train.py", then, module="diloco", cwd=tmp_path)
+
+
+def steps_in_model(home):
+    return round(float(load_file(home / "run/model.safetensors")["w0"].mean()))
+
+
+def codes(home):
+    return json.loads((home / "run/result.json").read_text())["codes"]
+
+
+@pytest.mark.parametrize("budget", [0, 20])
+def test_a_script_may_wait_after_its_training(budget, launch, tmp_path):
+    launcher = launch(WAITS, "--hang-s", 4, "--max-tokens", budget)
+    launcher.wait_line("[idle-after-training]", stream="stdout", timeout_s=100)
+    until(lambda: not budget or (tmp_path / "run/model.safetensors").exists(), launcher.tail)
+    (tmp_path / "go").touch()
+    assert launcher.wait() == 0 and (tmp_path / "graded").exists() and steps_in_model(tmp_path) == 20
+
+
+@pytest.mark.parametrize("then", ["1 / 0", "os.kill(os.getpid(), 9)"])
+def test_a_failure_after_the_training_is_reported_and_trains_nothing_again(then, launch, tmp_path):
+    assert launch(then).wait(100) == 1
+    assert (codes(tmp_path), steps_in_model(tmp_path)) == (["failed-after-training"], 20)
+    assert launch("'mended'").wait(100) == 0 and steps_in_model(tmp_path) == 40
+
+
+def test_a_finished_learner_stays_finished_when_its_launcher_dies(launch, tmp_path):
+    launcher = launch(WAITS)
+    launcher.wait_line("learner-0 finished", stream="stdout", timeout_s=100)
+    until((tmp_path / "trained").exists)
+    launcher.send_signal(signal.SIGKILL)
+    launcher.wait()
+    again = launch(WAITS)
+    assert again.wait(100) == 0 and "[finished-earlier]" in again.tail() and steps_in_model(tmp_path) == 20
+
+
+def test_an_error_before_the_first_round_of_a_later_launch_passes(launch, tmp_path):
+    assert launch("pass").wait(100) == 0
+    (tmp_path / "bad node").touch()
+    launcher = launch("pass")
+    launcher.wait_line("AssertionError: a bad node", stream="stdout", timeout_s=100)  # after the quick restarts
+    (tmp_path / "bad node").unlink()
+    assert launcher.wait(100) == 0 and steps_in_model(tmp_path) == 40
+
+
+def test_a_crash_before_the_first_round_leaves_no_run(launch, tmp_path):
+    other = "import time, torch, diloco; learner = diloco.Learner(torch.nn.Linear(2, 2)); time.sleep(600)"
+    (tmp_path / "train.py").write_text(other)
+    launcher = launch("pass")
+    until(lambda: events(tmp_path / "run", "init") and list(tmp_path.glob("run/state/fragment-*")), launcher.tail)
+    launcher.send_signal(signal.SIGKILL)
+    launcher.wait()
+    (tmp_path / "train.py").write_text(GRADES)
+    assert launch("pass").wait(100) == 0 and steps_in_model(tmp_path) == 20
+
+
+# Rank 0 stands in for one that waits inside CUDA, where no handler runs. It would be killed only after 30 s.
+STRANDED = """
+import os, signal, sys, time
+if os.environ["RANK"] == "0":
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    open("waits", "w").close()
+    while not os.path.exists("fails"):
+        time.sleep(0.01)
+    time.sleep(25)
+    open("outlived", "w").close()
+while not os.path.exists("waits"):
+    time.sleep(0.01)
+open("fails", "w").close()
+exec(sys.argv[1])
+"""
+
+
+@pytest.mark.parametrize(
+    ("end", "code"), [("1 / 0", "failed-before-training"), ("os.kill(os.getpid(), 9)", "too-few-learners")]
+)
+def test_the_rank_that_ends_first_decides_and_takes_the_others_along(end, code, tmp_path):
+    (tmp_path / "train.py").write_text(STRANDED)
+    words = ["--learners", 1, "--ranks", 2, "--max-restarts", 0, "--out", "run", "train.py", end]
+    done = run_diloco("launch", *words, cwd=tmp_path)
+    assert codes(tmp_path) == [code] and "rank 1 of this learner" in done.stderr, logs(tmp_path / "run")
+    assert not (tmp_path / "outlived").exists()
+
+
+@pytest.mark.parametrize(
+    ("hosts", "returncode", "how"),
+    [
+        ([(How.FAILED, 2), (How.KILLED, 1)], 70, How.KILLED),
+        ([("", 0), (How.FAILED, 1)], 137, How.FAILED),
+        ([(How.FAILED, 1), (How.WENT_BACK, 2)], 70, How.WENT_BACK),
+        ([(How.FINISHED, 1), ("", 0)], 0, How.KILLED),
+        ([(How.FINISHED, 1), (How.FINISHED, 2)], 0, How.FINISHED),
+        ([], 71, How.HUNG),
+    ],
+)
+def test_the_host_that_ends_first_decides(hosts, returncode, how, tmp_path):
+    reports = Reports(RunDirectory(tmp_path), "a", 2)
+    for node, (its_end, time) in enumerate(hosts):
+        reports.write(node, Report(how=its_end, time=time))
+    assert reports.how(returncode) is how
