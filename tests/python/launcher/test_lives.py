@@ -1,0 +1,127 @@
+"""Random lives of a run: the launcher's machine in the simulated world of support/simulated_run."""
+
+import pytest
+from hypothesis import HealthCheck, given, seed, settings
+from hypothesis import Phase as Stage
+from hypothesis import strategies as st
+from simulated_run.faults import FAULTS
+from simulated_run.rules import BrokenRuleError
+from simulated_run.world import Event, Plan, World
+
+from diloco._launcher.core.context import Phase
+from diloco._launcher.core.events import Order
+from diloco._launcher.core.first_site import FirstSite
+from diloco._launcher.core.hang import HangJudge
+from diloco._launcher.core.learners import Learners
+from diloco._launcher.core.process import Process
+
+PHASES = [phase for phase in Phase if phase is not Phase.ENDED]
+PLANS = st.builds(
+    Plan,
+    sites=st.integers(0, 2),
+    learners=st.sampled_from([1, 2, 0]),
+    shards=st.integers(1, 2),
+    script=st.sampled_from(["asks", "ignores", "counts"]),
+    afterwork_s=st.sampled_from([0, 5, 90]),
+    pods=st.sampled_from([False, False, False, True]),
+    max_restarts=st.sampled_from([None, None, None, 0, 1]),
+    continued=st.booleans(),
+).filter(lambda plan: (plan.learners or plan.sites) and not (plan.pods and plan.script == "counts"))
+EVENTS = st.builds(
+    Event,
+    site=st.sampled_from([0, 0, 1, 2]),
+    phase=st.sampled_from([Phase.TRAINING, Phase.TRAINING, *PHASES]),
+    ticks=st.sampled_from([0, 0, 0, 1, 1, 2, 3, 4, 5, 6, 8, 11, 15, 25]),
+    fault=st.sampled_from(list(FAULTS)),
+    size=st.integers(0, 3),
+)
+
+
+def live(lives, first_seed, only=""):
+    """What has happened in each life, as faults and the phases that they met. With `only`, no other rule counts."""
+    happened = []
+
+    @seed(first_seed)
+    @settings(
+        max_examples=lives,
+        phases=[Stage.generate] if only else [Stage.generate, Stage.shrink],
+        deadline=None,
+        database=None,
+        report_multiple_bugs=False,
+        suppress_health_check=[HealthCheck.too_slow],
+    )
+    @given(PLANS, st.lists(EVENTS, min_size=2, max_size=14))
+    def one(plan, events):
+        world = World(plan, events)
+        try:
+            world.live()
+        except AssertionError as error:
+            if only not in str(error):
+                return
+            error.add_note("\n".join(" ".join(map(str, line)) for line in world.story[:200]))
+            raise
+        happened.append(world.happened)
+
+    one()
+    return happened
+
+
+@pytest.mark.timeout(7200)
+def test_the_rules_hold_in_random_lives(sized):
+    wanted = sized("lives", 2000, 100_000)
+    lives = [life for batch in range(wanted // 2000) for life in live(2000, batch)]
+    met = {one for life in lives for one in life}
+    assert len(lives) >= wanted and {fault for fault, _ in met} == set(FAULTS)
+    assert all(sum(phase is met_in for _, met_in in met) > len(FAULTS) / 2 for phase in PHASES)
+
+
+def a_missed_answer_ends_the_rescue(save, site):
+    return Phase.CLOSING if site._context.view.storage_error and not site._context.answer else save(site)
+
+
+def a_missed_pause_ends_the_run(finalise, site):
+    seen, pause = site._context.seen, Order("pause")
+    missed = pause in seen.results and not seen.succeeded(pause)
+    stored = site._context.whole and not site._context.view.storing and not site._context.view.in_flight
+    return Phase.CLOSING if missed and stored and not site._context.view.connected else finalise(site)
+
+
+def only_this_launch_counts_as_trained(observe, learners, trained):
+    return observe(learners, learners._context.view.rounds_merged > 0)
+
+
+def three_restarts_are_the_last(failed, process, how, patient):
+    return failed(process, how, patient=patient and process.name.startswith("syncer"))
+
+
+def the_way_it_ended_is_all_that_counts(ended, learners, *more):
+    learners.finished = set()
+    return ended(learners, *more)
+
+
+def idle_means_hung(verdict, judge, view, now, busy, finished):
+    return verdict(judge, view, now, busy=busy, finished=False)
+
+
+def learners_leave_without_the_syncer(hold_weights, learners):
+    return False
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    ("owner", "method", "mistake", "rule"),
+    [
+        (FirstSite, "save", a_missed_answer_ends_the_rescue, "the last holder was ended"),
+        (FirstSite, "finalise", a_missed_pause_ends_the_run, "a waiting site did not get the model"),
+        (Learners, "observe", only_this_launch_counts_as_trained, "a passing error ended a trained run"),
+        (Process, "failed", three_restarts_are_the_last, "a passing error ended a trained run"),
+        (Learners, "_ended", the_way_it_ended_is_all_that_counts, "a learner trained after it had finished"),
+        (HangJudge, "verdict", idle_means_hung, "a script was cut short"),
+        (Learners, "hold_weights", learners_leave_without_the_syncer, "the last holder was ended"),
+    ],
+)
+def test_random_lives_find_a_mistake_in_the_machine(owner, method, mistake, rule, monkeypatch):
+    right = getattr(owner, method)
+    monkeypatch.setattr(owner, method, lambda *arguments, **options: mistake(right, *arguments, **options))
+    with pytest.raises(BrokenRuleError, match=f"^{rule}"):
+        live(20_000, 0, only=rule)

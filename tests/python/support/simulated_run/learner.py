@@ -1,0 +1,89 @@
+"""One life of a learner: its script, and the process around it. It makes one step of one token at each tick."""
+
+from diloco._launcher.core.events import How
+from diloco._launcher.core.hang import HangJudge
+from diloco._launcher.core.ranks import Ranks
+
+from . import rules
+
+STEPS = 8  # of a script that decides its own length
+DELIVER_S, WAIT_FOR_SYNCER_S, TORCHRUN_S = 15, 600, 30
+
+
+class Learner:
+    def __init__(self, site, name):
+        self.site, self.name, self.world = site, name, site.world
+        self.incarnation, self.ranks, self.judge = str(next(self.world.numbers)), Ranks(), None
+        self.stage, self.since = "starting", self.world.now  # then training, leaving and afterwards
+        self.step, self.held, self.sent, self.timeline = 0, {}, {}, None
+        self.hangs = self.drained = self.terminated = self.done = False
+
+    @property
+    def connected(self):
+        return self.stage in ("training", "leaving") and self.timeline == self.world.syncer.timeline
+
+    def terminate(self):
+        self.terminated = self.terminated or self.world.now
+        self.ranks.take(0, "signalled", 0)
+
+    def crash(self, returncode):
+        """The other rank fails in consequence."""
+        self.ranks.take(1, "ended", returncode)
+        self.ranks.take(0, "ended", 1)
+        return self.ranks.how(succeeded=False)
+
+    def tick(self, view):
+        """How it has ended, or None. `view` is None while the syncer is out of reach."""
+        if self.judge:
+            if view and view.timeline != self.timeline:
+                return How.WENT_BACK
+            if self.judge.verdict(view, self.world.now - self.began, busy=False, finished=self.ranks.finished):
+                rules.afterwork_is_spared(self)
+                return How.HUNG
+        if self.hangs:
+            return self.crash(-9) if self.terminated and self.world.now > self.terminated + TORCHRUN_S else None
+        if self.world.has(("error", self.site.name, self.stage)):
+            return self.crash(1)
+        if self.terminated and not self.connected:
+            return self.crash(-15)
+        return getattr(self, f"_{self.stage}")(view, self.world.now - self.since)
+
+    def _enter(self, stage, word=None):
+        self.stage, self.since = stage, self.world.now
+        if word:
+            self.ranks.take(1, word, 0)
+
+    def _starting(self, view, waited_s):
+        if not view or view.silent:
+            return How.KILLED if waited_s > WAIT_FOR_SYNCER_S else None
+        if self.site.in_pod and (view.spent or view.stopping or view.final):
+            return How.FINISHED
+        options, self.timeline, self.began = self.site.options, view.timeline, self.world.now
+        self.judge = HangJudge(self.name, options.hang_s, options.stop_s, view)
+        self.task = view.budget, view.timeline
+        self._enter("training", "trains")
+
+    def _training(self, view, _):
+        script = self.world.plan.script
+        if self.terminated:
+            self._enter("leaving", "finished")  # as a script's own handler of SIGTERM would
+        elif view and view.spent and (script == "asks" or self.drained):
+            self.done = True
+            self._enter("leaving", "spent")
+        elif self.drained:
+            self._enter("leaving", "stopped")
+        elif script == "counts" and self.step == STEPS:
+            self.done = True
+            self.site.has_finished[self.name] = self.task
+            self._enter("leaving", "finished")
+        elif len(self.held) == self.world.syncer.count:
+            rules.finished_learner_stays_finished(self)
+            self.step += 1
+
+    def _leaving(self, view, waited_s):
+        if (view and view.has_weights) or waited_s > DELIVER_S:
+            self._enter("afterwards")
+
+    def _afterwards(self, _, waited_s):
+        if not self.done or self.drained or waited_s >= self.world.plan.afterwork_s:
+            return self.ranks.how(succeeded=True)

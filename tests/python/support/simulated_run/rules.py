@@ -1,0 +1,107 @@
+"""What always holds. The rules judge by the world's own facts, and not by what the machine believes."""
+
+from diloco._launcher.core.view import lacking
+
+
+class BrokenRuleError(AssertionError):
+    pass
+
+
+def check(holds, rule):
+    if not holds:
+        raise BrokenRuleError(rule)
+
+
+def _insists(site):
+    return len(site.signals) > 1
+
+
+def _on_disk(syncer, index):
+    return max(syncer.stored.get(index, 0), syncer.rescued.get(index, 0))
+
+
+def shard_is_not_the_last_holder(site, shard):
+    check((shard.steps or 0) <= _on_disk(site.syncer, shard.index) or _insists(site), "the last holder was ended")
+
+
+def learner_is_not_the_last_holder(site, learner):
+    """Learners cannot write the weights, so this holds for those at the syncer's site that can still give them."""
+    if not (site.name or _insists(site) or learner.terminated) and learner.connected:
+        weights = site.syncer.weights
+        newer = any(steps > weights.get(index, 0) for index, steps in learner.held.items())
+        check(not newer, "the last holder was ended")
+
+
+def only_an_untrained_run_is_forgotten(world):
+    check(not any(world.syncer.stored.values()), "a trained run was removed")
+
+
+def finished_learner_stays_finished(learner):
+    check(learner.site.has_finished.get(learner.name) != learner.task, "a learner trained after it had finished")
+
+
+def afterwork_is_spared(learner):
+    site = learner.site
+    check(not learner.done or site.signals or site.stop_asked or site.world.was_stopped, "a script was cut short")
+
+
+def success_means_a_current_model(site):
+    syncer = site.syncer
+    if site.exit.status:
+        return
+    if site.name:
+        check(site.model or not any(site.answered.values()), "status 0 without a model")
+        check(not any((site.final or {}).values()) or site.model == site.final, "status 0 with an old model")
+    elif any(syncer.stored.values()) or any(site.answered.values()):
+        check(site.model == syncer.stored and not lacking(site.model, site.answered), "status 0 with an old model")
+
+
+def a_site_without_the_model_is_named(site):
+    for other in site.world.sites[1:] if not site.name and site.model and not site.exit.status else ():
+        check(
+            other.model == site.model or site.exit.sites[other.name] is False, "a site without the model is not named"
+        )
+
+
+def a_waiting_site_gets_the_model(site):
+    """Lost answers and orders, and a syncer that may be restarted, are no excuse."""
+    if site.options.max_restarts is not None:
+        return
+    if site.name or site.signals or site.exit.status or not site.model or site.world.was_disrupted:
+        return
+    for other in site.world.sites[1:]:
+        waits = (
+            other.machine and other.began <= site.began and other.answered and not (other.signals or other.stop_asked)
+        )
+        waits = waits and (site.syncer.budget or site.stop_asked)
+        check(not waits or other.model == site.model, "a waiting site did not get the model")
+
+
+def no_passing_error_ends_a_trained_run(site):
+    """Without a budget, errors in training always count."""
+    codes = {failure.code for failure in site.exit.failures}
+    if not site.name and site.had_trained and site.options.max_restarts is None:
+        fatal = {"failed-before-training", "syncer-lost", "no-answer"}
+        fatal |= {"too-few-learners", "learner-unfinished"} if site.syncer.budget else set()
+        check(not codes & fatal, "a passing error ended a trained run")
+
+
+def an_untrained_start_leaves_no_run(site):
+    stored = site.syncer.stored
+    untrained = not (site.name or any(stored.values()) or site.world.merged_at > site.began or site.syncer.rescued)
+    check(not (untrained and stored), "an untrained run was left behind")
+
+
+def no_process_is_left(site):
+    left = (site.learners and not site.in_pod) or (site.syncer.shards and not site.name) or site.fetch is not None
+    check(not left, "a process outlives its launcher")
+
+
+AT_EXIT = [
+    success_means_a_current_model,
+    a_site_without_the_model_is_named,
+    a_waiting_site_gets_the_model,
+    no_passing_error_ends_a_trained_run,
+    an_untrained_start_leaves_no_run,
+    no_process_is_left,
+]

@@ -1,0 +1,114 @@
+"""The shards of a syncer and their disk. Each shard has one fragment, whose weights are its number of outer steps."""
+
+from diloco._launcher.core.events import Silence
+from diloco._launcher.core.view import Member, View
+
+NO_ANSWER = Silence("no-answer", "nobody answers")
+
+
+class Shard:
+    def __init__(self, syncer, index):
+        self.syncer, self.index, self.world = syncer, index, syncer.world
+        self.epoch, self.started_at = next(self.world.numbers), self.world.now
+        self.steps = None  # until a learner has joined
+        self.tokens, self.rounds, self.gathered = syncer.stored_tokens, 0, 0
+        self.in_flight = self.paused = self.final = self.stopping = self.terminated = False
+        self.members, self.heard_at, self.asked_at, self.confirmed = {}, {}, {}, {}
+
+    @property
+    def unstored(self):
+        return self.steps is not None and self.steps != self.syncer.stored.get(self.index)
+
+    def store(self):
+        if self.unstored and not self.world.has("full disk"):
+            self.syncer.stored[self.index], self.syncer.stored_tokens = self.steps, self.tokens
+
+    def tick(self, learners):
+        if not self.world.has("slow disk"):
+            self.store()
+        here = {one.name for one in learners}
+        for name, member in self.members.items():
+            if member.connected and name not in here:
+                self.members[name] = member._replace(connected=False)
+        self.gathered = self.gathered + 1 if learners else 0
+        if self.steps is None and self.gathered > 1:
+            self.steps = max(held.get(self.index, 0) for held in [self.syncer.stored, *(one.held for one in learners)])
+        if self.in_flight and not self.paused:
+            self.in_flight, self.steps, self.rounds = False, self.steps + 1, self.rounds + 1
+            self.world.progress_at = self.world.merged_at = self.world.now
+        for one in learners:
+            before = self.members.get(one.name)
+            before = before if before and before.incarnation == one.incarnation else None
+            if self.steps is not None:
+                self.in_flight |= one.step > one.sent.get(self.index, 0)
+                self.tokens += one.step - one.sent.get(self.index, 0)
+                one.sent[self.index], one.held[self.index] = one.step, self.steps
+            merged = bool(before and before.step and self.rounds)
+            self.members[one.name] = Member(one.incarnation, one.step, True, one.stage == "leaving", merged)
+            self.heard_at[one.name] = self.world.now
+
+
+class Syncer:
+    def __init__(self, world, count):
+        self.world, self.count = world, count
+        self.shards = {}  # those that run
+        self.stored, self.stored_tokens, self.rescued = {}, 0, {}
+        self.budget, self.timeline, self.trained = 0, "", frozenset()
+        self.view = None  # what the shards that are awake would answer
+
+    @property
+    def awake(self):
+        return [one for index, one in sorted(self.shards.items()) if not self.world.has(("frozen", index))]
+
+    @property
+    def weights(self):
+        return self.stored | {index: one.steps for index, one in self.shards.items() if one.steps is not None}
+
+    def tick(self, learners):
+        shards = self.awake
+        for shard in shards:
+            shard.tick(learners)
+        self.trained |= {one.name for one in learners if one.sent and one.step}
+        self.view = self._view(shards) if shards else None
+
+    def ask(self, site):
+        for shard in self.awake if site else ():
+            shard.asked_at[site] = self.world.now
+        return self.view or NO_ANSWER
+
+    def obey(self, site, order, shards):
+        for shard in shards:
+            shard.paused |= order.verb in ("pause", "finalise")
+            shard.final |= order.verb == "finalise"
+            shard.stopping |= order.verb == "stop"
+            if order.verb == "confirm":
+                shard.confirmed[site] = order.subject
+
+    def _view(self, shards):
+        now, members, asked, confirmed = self.world.now, {}, {}, {}
+        for shard in shards:
+            for name, one in shard.members.items():
+                members[name] = one if one.connected else one._replace(silent_s=now - shard.heard_at[name])
+            asked |= {site: now - at for site, at in shard.asked_at.items()}
+            confirmed |= shard.confirmed
+        storing = any(one.unstored for one in shards)
+        return View(
+            members=members,
+            tokens=max(one.tokens for one in shards),
+            budget=self.budget,
+            max_learners=64,
+            versions={one.index: (0, 0) if one.steps is None else (one.epoch, one.steps) for one in shards},
+            silent=frozenset(range(self.count)) - {one.index for one in shards},
+            trained=self.trained,
+            rounds_merged=sum(one.rounds for one in shards),
+            in_flight=any(one.in_flight for one in shards),
+            paused=all(one.paused for one in shards),
+            storing=storing,
+            storage_error="no space left" if storing and self.world.has("full disk") else "",
+            uptime_s=now - max(one.started_at for one in shards),
+            timeline=self.timeline,
+            stopping=any(one.stopping for one in shards),
+            final=all(one.final for one in shards),
+            asked_s=asked,
+            confirmed=confirmed,
+        )

@@ -1,0 +1,153 @@
+"""One life of a run: it meets its faults, and then the same commands must bring it to one model."""
+
+from collections import Counter
+from itertools import count
+from typing import NamedTuple
+
+from diloco._launcher.core.context import Phase
+from diloco._launcher.core.events import Ending, How
+
+from .faults import FAULTS
+from .rules import check
+from .site import DONE, Site
+from .syncer import Shard, Syncer
+
+STANDSTILL_S = 1500  # longer than the longest pause between restarts, and the longest wait for others
+MOST_TICKS = 5000
+
+
+class Plan(NamedTuple):
+    sites: int  # that join
+    learners: int  # at the first site
+    shards: int
+    script: str  # it "asks" whether the budget is spent, "ignores" it, or "counts" its steps without one
+    afterwork_s: float
+    pods: bool
+    max_restarts: int | None
+    continued: bool
+
+
+class Event(NamedTuple):
+    """It happens `ticks` after the site's launcher has entered the phase."""
+
+    site: int
+    phase: Phase
+    ticks: int
+    fault: str
+    size: int
+
+
+class World:
+    def __init__(self, plan, events):
+        self.plan, self.numbers, self.story, self.happened = plan, count(1), [], []
+        self.now = self.progress_at = self.merged_at = 0.0
+        self.until, self.losses = {}, Counter()
+        self.budget, self.goes_back = 0 if plan.script == "counts" else 16, False
+        self.was_stopped = self.was_disrupted = False
+        self.syncer, self.invited = Syncer(self, plan.shards), ["lyon", "oslo"][: plan.sites]
+        self.sites = [Site(self, name) for name in ["", *self.invited]]
+        self.first = self.sites[0]
+        if plan.continued:
+            self.syncer.stored, self.syncer.stored_tokens = dict.fromkeys(range(plan.shards), 2), 2
+        self._waiting, self._armed, self._ticks = list(events), [], 0
+
+    def note(self, site, *what):
+        self.story.append((self.now, site.name or "first", site.machine and site.machine.phase, *what))
+
+    def begin(self, trouble, seconds):
+        self.until[trouble] = max(self.until.get(trouble, 0), self.now + seconds)
+        self.was_disrupted |= trouble == "bad syncer" or (trouble[0] in ("cut", "frozen") and seconds > 15)
+
+    def has(self, trouble):
+        return self.until.get(trouble, 0) > self.now
+
+    def loses(self, what):
+        lost = self.losses.get(what, 0) > 0
+        self.losses[what] -= lost
+        return lost
+
+    @property
+    def connected(self):
+        return [one for site in self.sites if not site.cut for one in site.learners.values() if one.connected]
+
+    def open_syncer(self):
+        syncer = self.syncer
+        if self.has("bad syncer") or self.has("full disk"):
+            return Ending(How.FAILED, "the syncer did not start")
+        if self.goes_back and any(syncer.stored.values()):
+            syncer.stored, syncer.stored_tokens, syncer.timeline = dict.fromkeys(range(syncer.count), 1), 1, ""
+            self.first.model = None
+        elif syncer.rescued:
+            syncer.stored = max(syncer.rescued, syncer.stored, key=lambda steps: sum(steps.values()))
+        self.first.served = self.first.served if self.first.model else ()
+        self.goes_back, syncer.rescued, syncer.budget = False, {}, self.budget
+        syncer.timeline = syncer.timeline or str(next(self.numbers))
+        syncer.shards = {index: Shard(syncer, index) for index in range(syncer.count)}
+        return DONE
+
+    def forget(self):
+        if not self.syncer.rescued:
+            self.syncer.stored, self.syncer.stored_tokens, self.syncer.timeline = {}, 0, ""
+            self.syncer.trained = frozenset()
+
+    def live(self):
+        self._launch_all()
+        if 0 < len(self.syncer.rescued or self.syncer.stored) < self.plan.shards:
+            return  # No command brings back a fragment that died before any disk had room for it.
+        if self.happened:
+            self._waiting, self._armed, self.until, self.losses = [], [], {}, Counter()
+            self.was_stopped = self.was_disrupted = False
+            self._launch_all()
+        check(all(site.exit.status == 0 for site in self.sites), "the same commands did not continue the run")
+        if self.budget:
+            check(self.first.model and not self.was_stopped, "the run did not reach its budget")
+            check(all(site.model == self.first.model for site in self.sites), "the sites have different models")
+
+    def _launch_all(self):
+        """Time passes faster while nothing happens."""
+        pause_s = 1.0
+        for site in self.sites:
+            site.wanted, site.learners = True, {}  # the Jobs of earlier pods are deleted
+        while not all(site.idle and not site.wanted for site in self.sites):
+            told, self.now, self._ticks = len(self.story), self.now + pause_s, self._ticks + 1
+            self._tick()
+            pause_s = 1.0 if len(self.story) > told or self.progress_at == self.now else min(8.0, 1.5 * pause_s)
+            quiet_s = self.now - max([self.progress_at, *self.until.values()])
+            check(quiet_s < STANDSTILL_S and self._ticks < MOST_TICKS, "the launch neither ends nor trains")
+            self._stop_what_waits_for_a_person(quiet_s)
+
+    def _tick(self):
+        for site in self.sites:
+            if site.wanted and site.idle:
+                site.launch()
+        self._let_faults_happen()
+        self.was_stopped |= self.first.stop_asked
+        for site in self.sites:
+            site.tick_processes()
+        self.syncer.tick(self.connected)
+        for site in reversed(self.sites):
+            if site.machine:
+                site.tick_launcher()
+
+    def _let_faults_happen(self):
+        for event in list(self._waiting):
+            site = self.sites[event.site % len(self.sites)]
+            if site.machine and site.machine.phase is event.phase:
+                self._waiting.remove(event)
+                self._armed.append((self._ticks + event.ticks, site, event))
+        for at, site, event in self._armed:
+            if at == self._ticks:
+                self.note(site, event.fault, event.size)
+                self.happened.append((event.fault, site.machine and site.machine.phase))
+                FAULTS[event.fault](site, event.size)
+
+    def _stop_what_waits_for_a_person(self, quiet_s):
+        """A run without learners stays open for other sites, and a site trains for hours without the first one."""
+        first = self.first
+        if quiet_s > 30 and first.idle and not first.wanted:
+            for site in self.sites[1:]:
+                site.stop_asked |= bool(site.machine and site.machine.phase is Phase.TRAINING)
+        elif quiet_s > 150 and first.machine and first.machine.phase is Phase.TRAINING:
+            has_learners = any(site.pods or (site.machine and site.machine.learners.running) for site in self.sites)
+            is_open = self.syncer.stored_tokens < self.syncer.budget or not (self.budget or self.plan.learners)
+            first.stop_asked |= bool((self.plan.sites or self.plan.pods) and is_open and not has_learners)
