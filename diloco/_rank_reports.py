@@ -15,7 +15,7 @@ from typing import Literal
 
 PIPE_VARIABLE = "LEARNER_REPORTS"
 _PULSE_S = 0.5
-_SEMAPHORE_WORDS = 16  # more than a sem_t takes
+_semaphore = (ctypes.c_long * 16)()  # It has room for a sem_t, and outlives the thread, which a forked child lacks.
 
 
 def report(word: Literal["trains", "finished", "spent", "stopped", "pulse"], learner: object = None) -> None:
@@ -36,10 +36,10 @@ def _pulse() -> None:
 
     The interpreter makes a pending call between two instructions. That call is a C function, which no script notices.
     """
-    libc, semaphore = ctypes.CDLL(None), (ctypes.c_long * _SEMAPHORE_WORDS)()
-    libc.sem_init(semaphore, 0, 0)
+    libc = ctypes.CDLL(None)
+    libc.sem_init(_semaphore, 0, 0)
     while True:
         report("pulse")
         time.sleep(_PULSE_S)
-        if ctypes.pythonapi.Py_AddPendingCall(libc.sem_post, semaphore) == 0:
-            libc.sem_wait(semaphore)
+        if ctypes.pythonapi.Py_AddPendingCall(libc.sem_post, _semaphore) == 0:
+            libc.sem_wait(_semaphore)

@@ -133,7 +133,7 @@ std::span<const CodeInfo> codes_table() {
       // The launcher
       {"launch-running", kOther, "Another launch uses the same `--out`."},
       {"start-refused", kOther, "The launch cannot prepare its state directory or start its syncer."},
-      {"learner-count", kOther, "`--learners` is not between `min_quorum` and `max_learners`."},
+      {"learner-count", kOther, "The number of learners is not between `min_quorum` and `max_learners`."},
       {"cannot-join", kOther, "The run has no room for the site's learners, or they are training already."},
       {"no-preset", kOther, "The run has no preset, and the default settings train worse."},
       {"settings-changed", kOther, "The launch has other settings than the one that it continues."},

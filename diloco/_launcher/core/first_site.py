@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from diloco._errors import counted
 from diloco._launcher.core.context import Context, Phase
-from diloco._launcher.core.events import Begin, Forget, How, Open, Order, Rescue, WriteModel
+from diloco._launcher.core.events import Begin, Ending, Forget, How, Open, Order
 from diloco._launcher.core.guests import Guests
 from diloco._launcher.core.hang import BUSY_FACTOR
 from diloco._launcher.core.learners import AFTER_SIGTERM_S, Learners
 from diloco._launcher.core.process import IN_A_ROW
+from diloco._launcher.core.safekeeping import Safekeeping
 from diloco._launcher.core.shards import Shards
 from diloco._launcher.core.view import Steps, View, lacking
 
 _OPEN_AGAIN_S = 3.0
 _FIRST_ANSWER_S, _SHARD_PODS_S = 60.0, 3600.0
 _LAST_ROUNDS_S = 3.0  # without a merge for this long, and some round times, the rest cannot be merged
-_RESCUE_AGAIN_S = 30.0
 _WORTH_A_WORD_S = 10.0
 
 
@@ -23,16 +23,12 @@ class FirstSite:
     def __init__(self, context: Context, learners: Learners) -> None:
         self._context, self._learners, self._options = context, learners, context.options
         self._shards, self._guests = Shards(context), Guests(context)
+        self._safe = Safekeeping(context, self._shards)
         self.trained = self.merged = False  # whether a round has been merged in the run, and in this launch
         self.failure_status = 1
         self._opened = self._begun = False
         self._open_at, self._open_errors = 0.0, 0
         self._rounds_at_end: int | None = None
-        self._rescue_at = 0.0
-        self._rescued: Steps = {}
-        self._rescuing: Steps = {}
-        self._written: tuple[WriteModel, Steps] | None = None
-        self._write_error = ""
 
     @property
     def is_over(self) -> bool:
@@ -40,11 +36,11 @@ class FirstSite:
 
     @property
     def is_current(self) -> bool:
-        return self._written is not None
+        return self._safe.written is not None
 
     @property
     def sites(self) -> dict[str, bool]:
-        return self._guests.having(self._written[1]) if self._written else {}
+        return self._guests.having(self._safe.written) if self.is_current else {}
 
     @property
     def _weights(self) -> Steps:
@@ -60,7 +56,9 @@ class FirstSite:
 
     def observe(self, phase: Phase) -> None:
         context, shards = self._context, self._shards
-        self._take_results()
+        if result := context.seen.results.get(Open()):
+            self._after_open(result)
+        self._safe.observe()
         shards.observe(trains_on=phase is Phase.TRAINING and not (context.spent or context.stopping))
         self._guests.observe({**shards.stored, **context.view.steps})
         self.trained = self.trained or any(shards.stored.values()) or any(shards.newest.values())
@@ -72,7 +70,7 @@ class FirstSite:
             needed=trains and self.trained and self._learners.hold_weights(),
         )
         if self._opened and trains and shards.lost:
-            context.fail("syncer-lost", "the syncer has no restart left", self._options.shard_names[0])
+            context.fail("syncer-lost", "the syncer has no restart left", shards.lost[0])
             context.stop("the syncer is lost")
 
     def send_home(self) -> None:
@@ -197,13 +195,7 @@ class FirstSite:
         is_whole = not (view.silent or lacking({**shards.stored, **view.steps}, shards.newest))
         if self._serves and is_whole and not view.final:
             context.do(Order("finalise"))
-        if not (lacking(shards.stored, view.steps) and lacking(self._rescued, view.steps)):
-            return Phase.SAVING if view.storing and not view.storage_error else Phase.SERVING
-        stuck = context.lasted("not stored", not view.storing) > _RESCUE_AGAIN_S
-        if (view.storage_error or context.seen.displaced or stuck) and context.now >= self._rescue_at:
-            self._rescuing = view.steps
-            context.do(Rescue())
-        return Phase.SAVING
+        return Phase.SERVING if self._safe.secure(view) else Phase.SAVING
 
     def serve(self) -> Phase:
         """A shard that is restarted now merges again, so this checks all that the earlier phases have reached."""
@@ -224,59 +216,22 @@ class FirstSite:
         self._shards.end(at_once)
         if self._shards.running or self._learners.running or self._write_model():
             return Phase.CLOSING
-        if self._written:
-            self._report_model(*self._written)
+        if self.is_current:
+            self._safe.report(may_have_merged=bool(self._learners.processes or self._shards.newest))
         elif not self.trained and context.seen.stored is not None:
             context.do(Forget())
         return Phase.ENDED
 
     def _write_model(self) -> bool:
-        """False if there is nothing new to write."""
-        shards = self._shards
-        rescued = lacking(self._rescued, shards.newest) < lacking(shards.stored, shards.newest)
-        steps = self._rescued if rescued else shards.stored
-        wanted = WriteModel(not self._why_outdated(steps), rescued), steps
-        if not (self.trained and (self._begun or self.merged)) or wanted == self._written:
-            return False
-        self._written = wanted
-        self._context.do(wanted[0])
-        return True
+        return self.trained and (self._begun or self.merged) and self._safe.write_model()
 
-    def _why_outdated(self, steps: Steps) -> str:
-        view = self._context.view
-        if behind := lacking(steps, self._shards.newest):
-            why = view.storage_error or "the syncer did not stop in order"
-            return f"the state lacks {counted(behind, 'merged round')} ({why})"
-        return f"no round could end since the storage failed ({view.storage_error})" if view.rounds_wait else ""
-
-    def _report_model(self, written: WriteModel, steps: Steps) -> None:
-        context, options = self._context, self._options
-        if not written.current:
-            text = f"the newest weights were not stored, so there is no {options.model}: {self._why_outdated(steps)}"
-            context.fail("weights-lost", text)
-        elif self._shards.unsure and (self._learners.processes or self._shards.newest):
-            text = f"the syncer was lost before its last rounds were seen, so {options.model} may lack them"
-            context.fail("weights-lost", f"{text}. The same command continues from that model")
-        if self._write_error:
-            context.fail("model-not-saved", self._write_error)
-
-    def _take_results(self) -> None:
-        context = self._context
-        for action, result in context.seen.results.items():
-            match action, result.how:
-                case Open(), How.FINISHED:
-                    self._opened = True
-                    self._shards.started()
-                case Open(), How.KILLED | How.FAILED | How.REFUSED:
-                    self._open_at, self._open_errors = context.now + _OPEN_AGAIN_S, self._open_errors + 1
-                    may_pass = result.how is How.KILLED or (result.how is How.FAILED and self.trained)
-                    if not may_pass or self._open_errors > IN_A_ROW:
-                        self.failure_status = result.status
-                        context.fail("start-refused", result.text)
-                case Rescue(), How.FINISHED:
-                    self._rescued = self._rescuing
-                case Rescue(), _:
-                    self._rescue_at = context.now + _RESCUE_AGAIN_S
-                    context.say_once("rescue", result.text, "no-room-for-weights")
-                case WriteModel(), _:
-                    self._write_error = result.text
+    def _after_open(self, result: Ending) -> None:
+        if result.how is How.FINISHED:
+            self._opened = True
+            self._shards.started()
+        elif result.how is not How.STOPPED:
+            self._open_at, self._open_errors = self._context.now + _OPEN_AGAIN_S, self._open_errors + 1
+            may_pass = result.how is How.KILLED or (result.how is How.FAILED and self.trained)
+            if not may_pass or self._open_errors > IN_A_ROW:
+                self.failure_status = result.status
+                self._context.fail("start-refused", result.text)

@@ -23,10 +23,10 @@ class Guests:
         self._came: set[str] = set()  # learners that have learnt of the end
 
     def begin(self, stored: Steps, over: bool) -> None:
-        """A run that is over is launched again for the sites that lack its model."""
+        """A run that is over is launched for the sites that lack its model. In another, some may still be training."""
         seen = self._context.seen
         self._has = dict.fromkeys(seen.served, stored)
-        self._expected |= set(seen.invited if over else ())
+        self._expected |= set(seen.invited if over else map(site_of, self._context.view.trained)) - set(seen.served)
 
     def observe(self, view_holds: Steps) -> None:
         context = self._context

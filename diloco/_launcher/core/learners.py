@@ -58,7 +58,8 @@ class Learners:
             if name in context.seen.finished:
                 process.state, self.nothing_to_do = State.DONE, True
                 text = f"{name} finished its training in an earlier launch, so its script is not started again."
-                context.do(Say(text, "finished-earlier"))
+                advice = f"To start it, remove {context.options.directory.endings} and launch again."
+                context.do(Say(f"{text} {advice}", "finished-earlier"))
             else:
                 self._disown(name)
                 process.start()

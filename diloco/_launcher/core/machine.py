@@ -68,6 +68,7 @@ class Machine:
 
     def _conclude(self) -> Exit:
         context, learners, site = self._context, self.learners, self._site
+        complete = not (context.stopping or context.failures or (learners.failed and not context.spent))
         if not (context.stopping or context.spent or context.failures):
             if failed := learners.failed:
                 context.fail("learner-unfinished", f"{failed[0]} did not finish", failed[0])
@@ -82,6 +83,4 @@ class Machine:
             status = site.failure_status
         elif signals and (learners.cut_short or not site.is_current or (self._interrupted and not site.is_over)):
             status = 128 + signals[0]
-        return Exit(
-            status, context.failures, not (status or context.stopping), site.is_current, site.is_over, site.sites
-        )
+        return Exit(status, context.failures, complete, site.is_current, site.is_over, site.sites)

@@ -26,8 +26,8 @@ class Shards:
         return any(one.running for one in self._processes)
 
     @property
-    def lost(self) -> bool:
-        return not all(one.active for one in self._processes)
+    def lost(self) -> list[str]:
+        return [one.name for one in self._processes if not one.active]
 
     def started(self) -> None:
         for process in self._processes:

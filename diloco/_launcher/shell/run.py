@@ -183,10 +183,10 @@ class _Shell:
             sites_with_model=[site for site, has_it in end.sites.items() if has_it],
             sites_without_model=without,
         )
-        if end.failures:
-            raise CommandError("\n".join(map(self._text, end.failures)), end.status)
         if end.complete:
             self._islands.forget()
-        elif end.status or not end.is_over:
+        if end.failures:
+            raise CommandError("\n".join(map(self._text, end.failures)), end.status)
+        if end.status or not (end.complete or end.is_over):
             say("The same command joins the run again." if options.join else "The same command continues the run.")
         return end.status

@@ -107,6 +107,7 @@ class Syncer:
         )
 
     def write_model(self, wanted: WriteModel, tell: bool) -> Ending:
+        self._undo.pop_all()
         self._about_the_model, faults = write_model(self._options, wanted, self._places)
         if wanted.current and wanted.rescued and self._options.directory.rescued.is_symlink():
             self._undo.callback(self._places.drop_moved)

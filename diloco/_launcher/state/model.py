@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from diloco._launcher.core.events import WriteModel
-from diloco._launcher.core.view import Steps
+from diloco._launcher.core.view import Steps, lacking
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state.rescue import SparePlaces
 from diloco._light import light
@@ -39,8 +39,9 @@ def write_model(options: LaunchOptions, wanted: WriteModel, places: SparePlaces)
     with suppress(OSError):
         options.model.replace(options.outdated_model)
     try:
-        weights, _, damage = _C.read_stored_weights(str(places.rescued or stored_weights(options)[0]))
-        if damage or not wanted.current:
+        source, stored = (places.rescued, {}) if places.rescued else stored_weights(options)
+        weights, versions, damage = _C.read_stored_weights(str(source))
+        if not wanted.current or lacking({index: steps for index, (_, steps) in enumerate(versions)}, stored):
             write_safetensors(options.outdated_model, weights)
             return "", [*faults, *damage, f"The older weights are in {options.outdated_model}"]
         file, why = _write_somewhere(lambda file: write_safetensors(file, weights), options, places.new())
@@ -51,7 +52,8 @@ def write_model(options: LaunchOptions, wanted: WriteModel, places: SparePlaces)
     else:
         options.outdated_model.unlink(missing_ok=True)
     size = units.size(file.stat().st_size)
-    return f"The trained parameters are in {file} ({size}), with the buffers and without frozen parameters.", faults
+    text = f"The trained parameters are in {file} ({size}), with the buffers and without frozen parameters."
+    return "\n".join([*damage, text]), faults
 
 
 def _point_to(rescued: Path, options: LaunchOptions) -> str:

@@ -62,7 +62,7 @@ def alone_in(run: RunDirectory) -> Iterator[None]:
             yield
         finally:
             ended.set()
-            for file in (run.stop_file, run.launch_file):
+            for file in (run.launch_file, run.stop_file):
                 file.unlink(missing_ok=True)
 
 
@@ -77,7 +77,7 @@ def await_result(run: RunDirectory) -> dict[str, Any]:
     """Empty if the launcher has left none."""
     while _beats(run, _DEAD_S) and run.stop_file.exists():
         pass
-    return read_record(run.result_file)
+    return {} if run.launch_file.exists() else read_record(run.result_file)
 
 
 def _last_beat(run: RunDirectory) -> int | None:

@@ -65,6 +65,11 @@ TEST(Keeper, StoresWhatIsWaitingBeforeItEnds) {
   for (std::uint64_t n = 1; n <= 50; ++n) {
     for (FragmentId p = 0; p < 2; ++p) t.put(p, n);
   }
+  for (int stored = 0; stored == 0;) {
+    const auto now = nlohmann::json::parse(t.keeper->status_json());
+    stored = now["stored"];
+    ASSERT_EQ(stored + now["replaced"].get<int>() + now["waiting"].get<int>(), 100);
+  }
   t.keeper->stop();
   const auto status = nlohmann::json::parse(t.keeper->status_json());
   EXPECT_EQ(status["stored"].get<int>() + status["replaced"].get<int>(), 100);

@@ -1,6 +1,7 @@
 """How the end of a learner is judged, and what follows from it."""
 
 import json
+import shutil
 import signal
 
 import pytest
@@ -61,7 +62,9 @@ def test_a_script_may_wait_after_its_training(budget, launch, tmp_path):
 def test_a_failure_after_the_training_is_reported_and_trains_nothing_again(then, launch, tmp_path):
     assert launch(then).wait(100) == 1
     assert (codes(tmp_path), steps_in_model(tmp_path)) == (["failed-after-training"], 20)
-    assert launch("'mended'").wait(100) == 0 and steps_in_model(tmp_path) == 40
+    shutil.rmtree(tmp_path / "run/endings")
+    assert launch(then).wait(100) == 1 and steps_in_model(tmp_path) == 40
+    assert launch("'mended'").wait(100) == 0 and steps_in_model(tmp_path) == 60
 
 
 def test_a_finished_learner_stays_finished_when_its_launcher_dies(launch, tmp_path):

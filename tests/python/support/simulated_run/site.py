@@ -142,7 +142,7 @@ class Site:
             case events.Rescue():
                 if world.has("no spare disk") or len(syncer.awake) < syncer.count or world.loses(("orders", "")):
                     return FAILED
-                syncer.rescued = syncer.weights
+                syncer.rescued, syncer.rescued_tokens = syncer.weights, max(one.tokens for one in syncer.awake)
                 return DONE
             case events.WriteModel(current, rescued):
                 syncer.rescued = syncer.rescued if rescued else {}

@@ -52,7 +52,7 @@ class Syncer:
     def __init__(self, world, count):
         self.world, self.count = world, count
         self.shards = {}  # those that run
-        self.stored, self.stored_tokens, self.rescued = {}, 0, {}
+        self.stored, self.stored_tokens, self.rescued, self.rescued_tokens = {}, 0, {}, 0
         self.budget, self.timeline, self.trained = 0, "", frozenset()
         self.view = None  # what the shards that are awake would answer
 

@@ -79,6 +79,7 @@ class World:
             self.first.model = None
         elif syncer.rescued:
             syncer.stored = max(syncer.rescued, syncer.stored, key=lambda steps: sum(steps.values()))
+            syncer.stored_tokens = max(syncer.stored_tokens, syncer.rescued_tokens)
         self.first.served = self.first.served if self.first.model else ()
         self.goes_back, syncer.rescued, syncer.budget = False, {}, self.budget
         syncer.timeline = syncer.timeline or str(next(self.numbers))
