@@ -26,6 +26,7 @@ MODULES = ["diloco"] + [
         "testing",
         "integrations.transformers",
         "integrations.lightning",
+        "integrations.deepspeed",
     )
 ]
 
@@ -71,6 +72,7 @@ def help_flags(path, argv):
 def flags():
     yield from command_flags("diloco", typer.main.get_command(app))
     yield from help_flags("diloco-syncer", [syncer_program()])
+    yield from help_flags("diloco syncer", [sys.executable, "-m", "diloco", "syncer"])
     yield from help_flags("diloco audit", [sys.executable, diloco.audit.__file__])  # it parses its own arguments
 
 
