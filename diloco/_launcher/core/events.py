@@ -97,6 +97,8 @@ class WriteModel:
 class Forget:
     """Remove a state that was never trained. The corrected script may have another model or other first weights."""
 
+    timeline: bool  # Without it other sites restart their learners, which may hold weights that were never stored.
+
 
 @dataclass(frozen=True)
 class Say:

@@ -219,7 +219,10 @@ class FirstSite:
         if self.is_current:
             self._safe.report(may_have_merged=bool(self._learners.processes or self._shards.newest))
         elif not self.trained and context.seen.stored is not None:
-            context.do(Forget())
+            context.do(Forget(timeline=self._begun))
+        if context.spent and not (self.is_current or context.failures or context.seen.signals):
+            text = "the budget is spent, and no update was merged; expected close(finish=True) at the end of the script"
+            context.fail("nothing-merged", text)
         return Phase.ENDED
 
     def _write_model(self) -> bool:

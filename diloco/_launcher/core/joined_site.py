@@ -170,7 +170,8 @@ class JoinedSite:
     def finalise(self) -> Phase:
         """If the whole run is ending, this waits until the first site has declared the weights final."""
         context, view = self._context, self._context.view
-        if self._lost or view.final or context.seen.signals or (context.seen.stop_asked and not self._told_to_stop):
+        leaves_alone = context.seen.signals or (context.seen.stop_asked and not self._told_to_stop)
+        if self._lost or view.final or self._has_final or leaves_alone:
             return Phase.SAVING
         if ends := view.spent or view.stopping:
             context.say_once("others", "Waiting for the other sites to finish. Ctrl-C fetches the model as it is now.")

@@ -41,11 +41,12 @@ class Watchdog:
         self._poll_s = min(_LONGEST_POLL_S, max(1.0, min(hang_s or stop_s, stop_s)) / 4)
         self._hang_s = hang_s
         self._ended = threading.Event()
-        self._thread = threading.Thread(target=self._watch, name="diloco-watchdog", daemon=True)
+        self._thread = threading.Thread(target=self._watch, name="diloco-watchdog")
         self._thread.start()
 
     def close(self) -> None:
         self._ended.set()
+        self._thread.join()
 
     def _watch(self) -> None:
         activity, now = Activity(time.monotonic()), 0.0

@@ -122,8 +122,8 @@ class _Shell:
                 return syncer.rescue()
             case events.WriteModel() if syncer:
                 return syncer.write_model(action, tell=self._machine.learners.running)
-            case events.Forget() if syncer:
-                syncer.forget()
+            case events.Forget(timeline) if syncer:
+                syncer.forget(timeline)
         return None
 
     def _begin(self, trains: bool) -> None:

@@ -115,9 +115,9 @@ class Syncer:
             self._say("The model is saved, and the launcher waits until the scripts have ended.")
         return Ending(How.FAILED if faults else How.FINISHED, "\n".join(faults))
 
-    def forget(self) -> None:
+    def forget(self, timeline: bool) -> None:
         self.close()
-        forget_if_untrained(self._options)
+        forget_if_untrained(self._options, [] if timeline else [self._options.directory.timeline_file])
 
     def summary(self, first: Status, last: Status, rows: list[Row], seconds: float) -> tuple[str, str]:
         """The lines about the run, and those about its files."""

@@ -66,7 +66,7 @@ def prepare_state(options: LaunchOptions, undo: ExitStack) -> list[str]:
     return texts
 
 
-def forget_if_untrained(options: LaunchOptions, but: Sequence[Path] = ()) -> bool:
+def forget_if_untrained(options: LaunchOptions, but: Sequence[Path]) -> bool:
     """Whether the state had no outer step. One that cannot be read, or has a part elsewhere, is left alone."""
     directory = options.directory
     with suppress(OSError):

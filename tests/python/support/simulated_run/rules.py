@@ -25,7 +25,11 @@ def shard_is_not_the_last_holder(site, shard):
 
 
 def learner_is_not_the_last_holder(site, learner):
-    """Learners cannot write the weights, so this holds for those at the syncer's site that can still give them."""
+    """Learners cannot write the weights, so this holds for those at the syncer's site that can still give them. A
+    new run whose syncer is given up before any merge has shown counts as untrained."""
+    shown = any(site.answered.values()) or any(site.syncer.stored.values())
+    if not shown and len(site.syncer.shards) < site.syncer.count:
+        return
     if not (site.name or _insists(site) or learner.terminated) and learner.connected:
         weights = site.syncer.weights
         newer = any(steps > weights.get(index, 0) for index, steps in learner.held.items())

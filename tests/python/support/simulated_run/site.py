@@ -63,7 +63,8 @@ class Site:
             self.fetch = None
         elif self.learners.pop(name).ranks.finished or how in (How.FINISHED, How.STOPPED):
             self.pods.discard(name)
-        self.ended[name] = Ending(how, "ended")
+        if not (self.in_pod and name in self.options.names):
+            self.ended[name] = Ending(how, "ended")
 
     def tick_processes(self):
         view = None if self.cut else self.syncer.view
@@ -151,9 +152,9 @@ class Site:
                     weights if current and len(weights) == syncer.count and not world.has("full disk") else None
                 )
                 return DONE if self.model and not rescued else FAILED
-            case events.Forget():
+            case events.Forget(timeline):
                 rules.only_an_untrained_run_is_forgotten(world)
-                world.forget()
+                world.forget(timeline)
             case events.Exit():
                 self.exit = action
                 for rule in rules.AT_EXIT:

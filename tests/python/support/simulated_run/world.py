@@ -72,6 +72,7 @@ class World:
 
     def open_syncer(self):
         syncer = self.syncer
+        self.forget(timeline=False)
         if self.has("bad syncer") or self.has("full disk"):
             return Ending(How.FAILED, "the syncer did not start")
         if self.goes_back and any(syncer.stored.values()):
@@ -86,10 +87,11 @@ class World:
         syncer.shards = {index: Shard(syncer, index) for index in range(syncer.count)}
         return DONE
 
-    def forget(self):
-        if not self.syncer.rescued:
-            self.syncer.stored, self.syncer.stored_tokens, self.syncer.timeline = {}, 0, ""
-            self.syncer.trained = frozenset()
+    def forget(self, timeline):
+        if not (self.syncer.rescued or any(self.syncer.stored.values())):
+            self.syncer.stored, self.syncer.stored_tokens, self.syncer.trained = {}, 0, frozenset()
+            self.syncer.timeline = "" if timeline else self.syncer.timeline
+            self.first.reports, self.first.has_finished = {}, {}
 
     def live(self):
         self._launch_all()
