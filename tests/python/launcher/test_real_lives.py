@@ -1,0 +1,78 @@
+"""Random lives of a run over two or three launched sites, with real processes. support/sites_events.py has the events,
+and support/sites_rules.py the rules. `LIFE_SEEDS="3 17" pytest -s` on this file shows those lives as they go."""
+
+from __future__ import annotations
+
+import os
+from copy import deepcopy
+from pathlib import Path
+
+import pytest
+import sites_rules as rules
+from sites_events import BLOWS, LAST_TURNS, TURNS, draw, live
+
+SOAK_SEEDS, CI_SEED = range(20), 11
+USUAL_SEEDS = SOAK_SEEDS if os.environ.get("DILOCO_SOAK") == "1" else [CI_SEED]
+SEEDS = [int(seed) for seed in os.environ.get("LIFE_SEEDS", "").split() or USUAL_SEEDS]
+
+
+def forge(site: str, **facts: object):
+    return lambda seen: vars(seen.joint_endings[-1][site]).update(facts)
+
+
+def add_notes(*events: str):
+    return lambda seen: seen.notes.extend({"event": event, "learner": "forged", "pid": 0} for event in events)
+
+
+def lose_a_round(seen: rules.Evidence) -> None:
+    seen.joint_endings[-1][rules.FIRST].stored[0] = seen.joint_endings[-1][rules.FIRST].published[0] - 1
+
+
+def begin_anew(seen: rules.Evidence) -> None:
+    seen.beginnings.append((0, 0, seen.joint_endings[-1][rules.FIRST].published[0]))
+
+
+SUCCESS = {"status": 0, "result": {"status": 0, "codes": [], "sites_without_model": []}}
+# Each of these changes the evidence of a sound life as a faulty launcher would.
+FORGERIES = {
+    rules.newest_weights_reach_a_disk: [lose_a_round],
+    rules.success_means_a_current_model: [
+        forge(rules.FIRST, stored_model="newer", **SUCCESS),
+        forge("lyon", model_is_new=False, **SUCCESS),
+        forge("lyon", model="older"),
+        forge("lyon", result=None),
+    ],
+    rules.finished_learners_are_left_alone: [add_notes("finished"), add_notes("finished", "fails", "trains")],
+    rules.launches_train_again_or_end_as_told: [
+        forge("lyon", expected=set()),
+        forge(rules.FIRST, strays=["diloco-syncer"]),
+        lambda seen: vars(seen).update(waited_in_vain="a merge"),
+    ],
+    rules.the_same_command_continues: [begin_anew, lambda seen: seen.after_false_start.append("manifest.json")],
+    rules.the_audit_is_exact: [
+        lose_a_round,
+        lambda seen: seen.audit["errors"].append("a gap"),
+        lambda seen: vars(seen).update(went_back=not seen.went_back),
+    ],
+    rules.all_sites_end_with_one_model: [forge("lyon", model="older"), forge(rules.FIRST, stored_model="newer")],
+}
+
+
+@pytest.mark.netns
+@pytest.mark.timeout(900)
+@pytest.mark.usefixtures("warm_starts")
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_random_life_keeps_the_rules(seed: int, tmp_path: Path, sized) -> None:
+    sized("of lives", 1, len(SOAK_SEEDS))
+    seen = live(seed, tmp_path)
+    if found := rules.violations(seen):
+        said = (f"==> {file}\n{file.read_text()[-3000:]}" for file in sorted(tmp_path.glob("*.txt")))
+        pytest.fail("\n".join([*found, *said]), pytrace=False)
+    for rule in rules.RULES:
+        for number, forgery in enumerate(FORGERIES[rule]):
+            forgery(forged := deepcopy(seen))
+            assert list(rule(forged)), f"{rule.__name__} accepts its forgery {number}"
+
+
+def test_the_soak_draws_every_event() -> None:
+    assert {event for seed in SOAK_SEEDS for act in draw(seed) for event in act} == {*BLOWS, *TURNS, *LAST_TURNS}
