@@ -37,7 +37,7 @@ class Safekeeping:
             return not view.storing or bool(view.storage_error)
         stuck = context.lasted("not stored", not view.storing) > _RESCUE_AGAIN_S
         if (view.storage_error or context.seen.displaced or stuck) and context.now >= self._rescue_at:
-            self._rescuing = view.steps
+            self._rescuing = {**self._shards.stored, **view.steps}
             context.do(Rescue())
         return False
 

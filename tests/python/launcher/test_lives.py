@@ -75,6 +75,45 @@ def test_the_rules_hold_in_random_lives(sized):
     assert all(sum(phase is met_in for _, met_in in met) > len(FAULTS) / 2 for phase in PHASES)
 
 
+# Each of these showed a fault only once in thousands of lives.
+@pytest.mark.parametrize(
+    ("plan", "events"),
+    [
+        (
+            (1, 2, 2, "asks", 5, True, None, True),
+            [
+                (0, "TRAINING", 1, "disk_fills", 3),
+                (0, "TRAINING", 1, "run_is_stopped", 2),
+                (1, "TRAINING", 6, "shard_dies", 0),
+            ],
+        ),
+        (
+            (2, 0, 2, "counts", 90, False, 0, True),
+            [(0, "CLOSING", 8, "ctrl_c", 2), (0, "TRAINING", 11, "budget_grows", 3)],
+        ),
+        (
+            (2, 1, 1, "ignores", 90, False, None, True),
+            [
+                (0, "SERVING", 0, "run_goes_back", 2),
+                (0, "SAVING", 11, "budget_grows", 3),
+                (0, "SERVING", 3, "link_is_cut", 1),
+                (1, "SAVING", 0, "run_goes_back", 1),
+            ],
+        ),
+        (
+            (1, 1, 1, "counts", 90, False, 1, False),
+            [(0, "TRAINING", 1, "learner_hangs", 0), (1, "STARTING", 8, "shards_cannot_start", 1)],
+        ),
+        (
+            (2, 0, 2, "asks", 90, False, 1, True),
+            [(1, "SERVING", 3, "shards_cannot_start", 2), (2, "SAVING", 1, "run_goes_back", 0)],
+        ),
+    ],
+)
+def test_the_rules_hold_in_rare_lives(plan, events):
+    World(Plan(*plan), [Event(site, Phase[phase], *rest) for site, phase, *rest in events]).live()
+
+
 def a_missed_answer_ends_the_rescue(save, site):
     return Phase.CLOSING if site._context.view.storage_error and not site._context.answer else save(site)
 

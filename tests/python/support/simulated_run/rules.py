@@ -77,7 +77,7 @@ def a_waiting_site_gets_the_model(site):
         waits = (
             other.machine and other.began <= site.began and other.answered and not (other.signals or other.stop_asked)
         )
-        waits = waits and (site.syncer.budget or site.stop_asked)
+        waits = waits and other.name in site.heard_of and (site.syncer.budget or site.stop_asked)
         check(not waits or other.model == site.model, "a waiting site did not get the model")
 
 

@@ -4,6 +4,7 @@ from diloco._launcher.core import events
 from diloco._launcher.core.context import Phase
 from diloco._launcher.core.events import FETCH, Ending, How, Observation
 from diloco._launcher.core.machine import Machine
+from diloco._launcher.core.view import site_of
 from diloco._launcher.options import LaunchOptions
 
 from . import rules
@@ -43,6 +44,7 @@ class Site:
         )
         self.ended, self.results, self.signals, self.stop_asked, self.started = {}, {}, [], False, set()
         self.had_trained, self.answered, self.final = any(self.syncer.stored.values()), {}, None
+        self.heard_of = set()
         self.pods = set(self.options.names if self.in_pod else ())
         self.world.progress_at = self.world.now
 
@@ -104,6 +106,7 @@ class Site:
         answer, task = NO_ANSWER if lost else self.syncer.ask(self.name), (self.syncer.budget, self.syncer.timeline)
         if answer is not NO_ANSWER:
             self.answered |= answer.steps
+            self.heard_of |= set() if answer.silent else {*answer.asked_s, *map(site_of, answer.trained)}
             self.final = self.final if answer.silent else self.syncer.weights if answer.final else None
         seen = Observation(
             ended=self.ended,
