@@ -20,7 +20,7 @@ from diloco._light import light
 from diloco._run_directory import Origin
 from diloco._tools.command import CommandError
 
-_OF_A_STATE = ("fragment-", "shard-", "learners", "lock", "timeline")
+_OF_A_STATE = ("manifest", "fragment-", "shard-", "learners", "lock", "timeline")
 
 
 def wanted_snapshot(options: LaunchOptions) -> Origin | None:
@@ -68,20 +68,21 @@ def prepare_state(options: LaunchOptions, undo: ExitStack) -> list[str]:
 
 def forget_if_untrained(options: LaunchOptions, but: Sequence[Path]) -> bool:
     """Whether the state had no outer step. One that cannot be read, or has a part elsewhere, is left alone."""
-    directory = options.directory
+    directory, begun = options.directory, options.state / "being-removed"
+    try:
+        trained = any(light.stored_state(options.state)[0].values())
+    except OSError:
+        trained = not begun.exists()
+    if trained or directory.origin_file.exists() or _links(options) or any(options.state.rglob("set-aside-*")):
+        return False
+    shutil.rmtree(directory.endings, ignore_errors=True)
     with suppress(OSError):
-        has_more = directory.origin_file.exists() or _links(options) or any(options.state.rglob("set-aside-*"))
-        if not (has_more or any(light.stored_state(str(options.state))[0].values())):
-            shutil.rmtree(directory.endings, ignore_errors=True)
-            with suppress(OSError):
-                for manifest in sorted(options.state.glob("shard-*/manifest*")) + sorted(
-                    options.state.glob("manifest*")
-                ):
-                    manifest.unlink()  # first, so that a crash leaves none that names missing files
-                _remove(one for one in _entries(options.state, but) if one.name.startswith(_OF_A_STATE))
-                options.state.rmdir()
-            return True
-    return False
+        begun.touch()
+        _remove(one for one in _entries(options.state, but) if one.name.startswith(_OF_A_STATE))
+    with suppress(OSError):
+        begun.unlink()
+        options.state.rmdir()
+    return True
 
 
 def timeline(options: LaunchOptions) -> str:

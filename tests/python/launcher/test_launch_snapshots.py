@@ -227,3 +227,15 @@ def test_going_back_is_completed_by_the_same_command_wherever_a_crash_has_left_i
 
     count, *undisturbed = prepare(-1)
     assert count > 10 and all(list(prepare(moves)[1:]) == undisturbed for moves in range(count))
+
+
+@pytest.mark.parametrize("sample", ["7e497f7/a", "d5b3c54/run"])
+@pytest.mark.parametrize("pattern", ["manifest.json", "manifest*", "fragment-*"])
+@pytest.mark.parametrize("harm", [Path.unlink, lambda file: file.write_text("{")], ids=["lost", "damaged"])
+def test_a_damaged_state_is_not_taken_for_an_untrained_one(sample, pattern, harm, tmp_path):
+    out = shutil.copytree(RELEASED / sample, tmp_path / "run")
+    for file in list((out / "state").rglob(pattern)):
+        harm(file)
+    before = contents(out)
+    prepare_state(LaunchOptions([], str(out), 1, 1, 1, None, 0, 1.0), ExitStack())
+    assert contents(out) == before

@@ -56,3 +56,15 @@ def test_a_syncer_takes_the_lock_there_is_or_warns(locks, env, syncer, process, 
     if locks != "none":
         with pytest.raises(ProcessError, match=f"in use by process {running.pid}"):
             syncer(state_dir=tmp_path / "state", env=env)
+
+
+@pytest.mark.parametrize("locks", ["none"])
+def test_without_locks_a_launch_starts_invites_and_keeps_a_second_one_out(env, program, tmp_path):
+    def diloco(*words):
+        return program(*words, module="diloco", env=env, forks=None, cwd=tmp_path)
+
+    command = ["launch", "--listen", "127.0.0.1:0", "--learners", 0, "--out", "run", "train.py"]
+    first = diloco(*command)
+    first.wait_line("[no-locks]", stream="stdout")
+    diloco(*command).wait_line("[launch-running]")
+    assert (diloco("stop", "run").wait(), first.wait(), diloco("invite", "run", "lyon").wait()) == (0, 0, 0)
