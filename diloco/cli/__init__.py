@@ -92,7 +92,7 @@ def _keygen(
         try:
             key = light.write_key_files(str(folder), name)
         except ValueError as error:
-            raise CommandError(str(error).removeprefix("keygen: ")) from None
+            raise CommandError(str(error)) from None
         print(f"{folder / name}.secret (keep it), {folder / name}.public: {key}")
     return 0
 

@@ -157,12 +157,12 @@ std::string write_key_files(const std::string& folder, const std::string& name) 
   const bool ordinary = !name.empty() && name.size() <= 64 && name.front() != '.' && name.front() != '-' &&
                         name.find_first_of("/\n\r\t\\") == std::string::npos && name.find('\0') == std::string::npos;
   if (!ordinary) {
-    throw ConfigError("keygen: expected the id of a learner, or 'syncer', as a name of files: 1 to 64 bytes without slashes, not "
+    throw ConfigError("expected the id of a learner, or 'syncer', as a name of files: 1 to 64 bytes without slashes, not "
                       "beginning with '.' or '-'; got '" + name + "'");
   }
   const KeyPair pair = make_key_pair();
   if (const std::string read = split_key_line(pair.open + " " + name).rest; read != trimmed(name)) {
-    throw ConfigError("keygen: an allow-list would read '" + name + "' as '" + read + "' and a comment; choose a name without ' #'");
+    throw ConfigError("an allow-list would read '" + name + "' as '" + read + "' and a comment; choose a name without ' #'");
   }
   const std::string stem = folder + "/" + name;
   if (::access((stem + ".public").c_str(), F_OK) == 0) {

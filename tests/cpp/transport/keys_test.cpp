@@ -65,7 +65,7 @@ TEST_F(KeyFileTest, KeysAreNeverReplaced) {
   expect_words(refused([&] { write_key_files(keys.folder.path(), "learner"); }), {"learner.secret", "exists already"});
   EXPECT_EQ(contents(keys.file("learner.secret")), before);
   for (const char* name : {"", "../up", ".hidden", "-x", "a\nb"}) {
-    expect_words(refused([&] { write_key_files(keys.folder.path(), name); }), {"keygen: expected the id of a learner"});
+    expect_words(refused([&] { write_key_files(keys.folder.path(), name); }), {"expected the id of a learner"});
   }
 }
 
