@@ -17,7 +17,7 @@ std::ptrdiff_t outliers_in(const Account& account) {
 
 }  // namespace
 
-std::size_t Guard::review(Round& round) {
+std::size_t Guard::review(Round& round, bool memory_is_scarce) {
   const FragmentId p = round.fragment;
   const bool refuses = settings().outliers == Outliers::kRefuse;
   // The next round shows whether the others have followed, as they do when all raise their learning rate.
@@ -26,7 +26,10 @@ std::size_t Guard::review(Round& round) {
   for (Contribution* held : candidates) held->excess = patient || lengths_.settled(p) ? lengths_.excess(p, held->incarnation) : 0.0;
   // A fault in one fragment spoils the gradients of all others, even where their norms do not show it.
   const auto in_doubt = [this](const Contribution* held) { return outliers_in(ledger_.account(held->incarnation)) > 0; };
-  const bool can_wait = patient && (!std::ranges::all_of(candidates, in_doubt) || rounds_.view_of(round).waited_for > 0);
+  // What is put off stays in memory. A round that then frees less than a quorum could leave no room for any other to open.
+  const std::size_t sound = candidates.size() - static_cast<std::size_t>(std::ranges::count_if(candidates, in_doubt));
+  const bool room = !memory_is_scarce || std::max<std::size_t>(sound, 1) >= settings().min_quorum;
+  const bool can_wait = patient && room && (sound > 0 || rounds_.view_of(round).waited_for > 0);
 
   round.left_out.clear();
   for (Contribution* held : candidates) {

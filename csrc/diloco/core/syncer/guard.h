@@ -18,7 +18,7 @@ class Guard : Component {
 
   // Judges what the mailboxes hold for the round, and fills its `left_out`. Returns how many contributions may be merged; the caller
   // must close the round if there are any. No session ends here.
-  std::size_t review(Round& round);
+  std::size_t review(Round& round, bool memory_is_scarce);
   std::uint64_t outliers_of(const std::string& learner) const;
   bool suspects(const std::string& learner) const;  // it was named within the last few syncs
 

@@ -60,7 +60,7 @@ void Merging::open_on_arrival() {
     Round alone;
     alone.fragment = p;
     alone.only = first->incarnation;
-    if (guard_.review(alone) == 0) return open_on_arrival();  // it was refused, and another may be next
+    if (guard_.review(alone, memory_.scarce()) == 0) return open_on_arrival();  // it was refused, and another may be next
     Round& round = rounds_.add(p, first->begin.clock, first->arrived);
     round.quorum_at = now();
     round.only = first->incarnation;
@@ -89,7 +89,7 @@ void Merging::check_rounds(Seconds step) {
     view.deadline = round.deadline;
     view.capped = round.capped;
     const Decision decision = decide(view, settings(), now());
-    const std::size_t members = decision.action == RoundAction::kClose ? guard_.review(round) : 0;
+    const std::size_t members = decision.action == RoundAction::kClose ? guard_.review(round, memory_.scarce()) : 0;
     if (members == 0) continue;
     rounds_.lower_quorum(round, members);  // or one faulty learner could stop the run
     close_round(round, decision.reason);
