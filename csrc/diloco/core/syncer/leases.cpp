@@ -109,7 +109,7 @@ nlohmann::json Leases::answer(const Request& request, const Account& account) {
       return lease_refusal(fmt::format("expected at most {} learners with leases, got one more; use fixed shares", most_holders()));
     }
     dataset.awaited = std::max(dataset.awaited, request.connected);
-    ++dataset.arrived;
+    if (dataset.arrived.size() < most_holders()) dataset.arrived.insert(account.learner);
   }
   dataset.read.add(request.read);
   dataset.read.keep_lowest(kMostReadSpans);
@@ -117,7 +117,7 @@ nlohmann::json Leases::answer(const Request& request, const Account& account) {
   release_absent(dataset);
 
   // After a restart, the lowest positions that seem free are those that the learners who have not reported yet were reading.
-  const bool waits = dataset.arrived < dataset.awaited && now() < dataset.opened_at + kHoldersAwaitedS;
+  const bool waits = dataset.arrived.size() < dataset.awaited && now() < dataset.opened_at + kHoldersAwaitedS;
   SampleSpans taken = dataset.taken(), granted = taken.lowest_missing(waits ? 0 : request.want);
   granted.keep_lowest(kMostHeldSpans);
   taken.keep_lowest(kMostReadSpans);

@@ -6,6 +6,7 @@
 #include <cstdint>
 #include <map>
 #include <optional>
+#include <set>
 #include <string>
 
 #include "diloco/core/syncer/component.h"
@@ -37,7 +38,7 @@ class Leases : Component {
     std::uint64_t samples = 0;
     TimePoint opened_at = 0.0;
     std::uint64_t awaited = 0;  // This many learners had leases from the syncer's earlier life.
-    std::uint64_t arrived = 0;
+    std::set<std::string> arrived;
     SampleSpans read;
     std::map<std::string, Holder> holders;  // The key is the learner id.
 
