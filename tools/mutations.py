@@ -33,6 +33,7 @@ BUILD = ROOT / os.environ.get("DILOCO_BUILD_DIR", f"build/{sys.implementation.ca
 PROGRAM = "csrc/diloco/sim/diloco-simulate"
 EVENTS = 100_000
 SEED = 1
+LATER_SEED = 100  # the first one whose scenario may have the fit, buffers or leases
 LIMIT_S = 300
 
 
@@ -44,6 +45,7 @@ class Mutation:
     new: str
     caught_by: tuple[str, ...]  # invariants, any of them; none: a control, which must survive
     quick: bool = False
+    seed: int = SEED
 
     @cached_property
     def source(self) -> str:
@@ -297,6 +299,39 @@ MUTATIONS = [
         ("merge_value",),
     ),
     Mutation(
+        "the fitted momentum is logged and not used",
+        "fit",
+        "job.outer.momentum = static_cast<float>(fit_.outer_momentum);",
+        "",
+        ("fit",),
+        seed=125,  # It has nine learners.
+    ),
+    Mutation(
+        "an integer buffer comes from the last member",
+        "buffers",
+        "if (member.weight <= heaviest) continue;",
+        "",
+        ("buffer_value",),
+        seed=LATER_SEED,
+    ),
+    Mutation(
+        "a lease is granted and not recorded",
+        "leases",
+        "dataset.holders.at(account.learner).held.add(granted);",
+        "",
+        ("lease_once",),
+        seed=LATER_SEED,
+    ),
+    Mutation(
+        "a lease outlasts the report that frees it",
+        "leases",
+        "dataset.holders[account.learner] = {account.incarnation, request.held};",
+        "dataset.holders[account.learner].incarnation = account.incarnation;"
+        "dataset.holders[account.learner].held.add(request.held);",
+        ("lease_complete",),
+        seed=LATER_SEED,
+    ),
+    Mutation(
         "control: an equivalent condition",
         "control",
         "if (!has_quorum(round)) return {};",
@@ -352,9 +387,9 @@ def build(mutation: Mutation, folder: Path) -> Path:
     return program
 
 
-def run(program: Path, folder: Path) -> tuple[int, list[dict[str, object]]]:
+def run(program: Path, folder: Path, seed: int) -> tuple[int, list[dict[str, object]]]:
     report = folder / "report.json"
-    command = [str(program), "--events", str(EVENTS), "--seed", str(SEED), "--mode", "small", "--json", str(report)]
+    command = [str(program), "--events", str(EVENTS), "--seed", str(seed), "--mode", "small", "--json", str(report)]
     status = subprocess.run(command, capture_output=True, timeout=LIMIT_S).returncode
     return status, json.loads(report.read_text())["violations"] if status in (0, 1) else []
 
@@ -363,7 +398,7 @@ def judge(mutation: Mutation) -> Result:
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         try:
-            status, violations = run(build(mutation, folder), folder)
+            status, violations = run(build(mutation, folder), folder, mutation.seed)
         except subprocess.TimeoutExpired:
             return Result(mutation, "", 0, f"ran for more than {LIMIT_S} s")
         except subprocess.CalledProcessError as error:

@@ -2,9 +2,13 @@ diloco_layer(sim
   SOURCES
     cluster.cpp
     cluster_learner.cpp
+    cluster_leases.cpp
     cluster_network.cpp
     cluster_syncer.cpp
     invariants.cpp
+    invariants_buffers.cpp
+    invariants_fit.cpp
+    invariants_leases.cpp
     invariants_ledger.cpp
     invariants_pacing.cpp
     invariants_progress.cpp

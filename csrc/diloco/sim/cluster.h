@@ -56,6 +56,7 @@ struct LearnerSpec {
   bool late_copies = false;        // what it stages is there at its next boundary only, as from a device (not in lockstep)
   std::vector<Pause> pauses = {};  // one after the other
   std::optional<Layout> layout = {};  // its own; else that of the cluster
+  bool orthogonal = false;            // it reports an optimizer like Muon, which the preset is fitted to
 };
 
 using Tensors = std::vector<std::vector<float>>;  // by tensor of the layout
@@ -90,6 +91,7 @@ struct ClusterOptions {
   bool keeps_state = false;         // every shard stores its versions, and is started again with them
   std::uint64_t seed = 1;
   std::uint64_t payload_memory_bytes = 1ull << 30;  // of each shard
+  std::uint64_t leased_samples = 0;  // the length of a dataset that the learners lease; 0 = none
   double learning_rate = 0.05;
   Training training;  // empty: arrays that walk towards LearnerSpec::target
   Hooks hooks;

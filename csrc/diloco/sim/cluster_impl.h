@@ -3,6 +3,7 @@
 //   cluster_network.cpp  connections, and what becomes of a frame
 //   cluster_syncer.cpp   the syncer's shards: their actions, their event logs
 //   cluster_learner.cpp  the learner nodes: steps, boundaries, their parameters
+//   cluster_leases.cpp   the data that they lease
 #pragma once
 
 #include <array>
@@ -81,6 +82,8 @@ struct LearnerNode {
   bool paused = false;
   std::uint64_t steps = 0;
   std::uint64_t tokens = 0;  // of all lives
+  LeaseRequest lease;        // what it would report now
+  bool leasing = false;      // a request is under way
   std::vector<Event> held;  // while frozen or partitioned
 };
 
@@ -163,6 +166,11 @@ struct Cluster::Impl {
   void apply(std::size_t i, const AdoptFragment& adopt);
   TimePoint learner_now(const LearnerNode& node) const { return now + node.clock_ahead; }
 
+  // cluster_leases.cpp
+  void read_sample(std::size_t i);
+  std::optional<LeaseReply> ask_for_lease(Incarnation incarnation, const LeaseRequest& request);
+  void take_lease(std::size_t i, const std::optional<LeaseReply>& reply);
+
   ClusterOptions options;
   Invariants invariants;
   TimePoint now = 0.0;
@@ -181,7 +189,7 @@ struct Cluster::Impl {
   std::uint64_t hash = 0;
   void hash_text(const std::string& text) { hash = mix(hash ^ checksum(std::as_bytes(std::span(text)))); }
   std::array<std::uint64_t, 96> counts{};  // by message type; from 64 by EventKind
-  std::vector<OutFrame> answers;           // to the operator's last frame
+  std::vector<OutFrame> answers;           // to the last frame of the operator, or of a lease
 };
 
 }  // namespace diloco::sim

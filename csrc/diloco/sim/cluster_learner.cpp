@@ -66,7 +66,8 @@ void Cluster::Impl::start_learner(std::size_t i) {
   ++node.life;
   node.incarnation = draw(options.seed, Purpose::kIncarnation, i, node.life) | 1;
   node.steps = 0;
-  node.holding = node.frozen = node.rejected = node.copying = node.finishing = false;
+  node.holding = node.frozen = node.rejected = node.copying = node.finishing = node.leasing = false;
+  node.lease = {};
   node.poison = LearnerNode::Poison::kNone;
   node.clock_ahead = 0.0;
   node.held.clear();
@@ -98,6 +99,7 @@ void Cluster::Impl::start_learner(std::size_t i) {
   invariants.learner_starts(i, node.incarnation);
   update_well(i);
   feed_learner(i, Tick{});
+  if (node.spec.orthogonal) feed_learner(i, Orthogonalises{});
   push_step(i);
 }
 
@@ -154,6 +156,7 @@ void Cluster::Impl::push_step(std::size_t i) {
 void Cluster::Impl::step(std::size_t i) {
   LearnerNode& node = nodes[i];
   if (node.finishing) return;
+  if (options.leased_samples > 0) read_sample(i);
   std::uint64_t tokens = train(i);
   ++node.steps;
   node.tokens += tokens;
@@ -282,7 +285,9 @@ void Cluster::Impl::stage(std::size_t i, const Stage& stage) {
   const PayloadLayout& layout = node.core->payload(stage.fragment, contribution_kind(stage.out->narrow));
   for (const auto& segment : layout.segments) {
     const std::uint64_t at = segment.element_offset;
-    const kernels::Values values{node.anchor[segment.tensor].data() + segment.first, node.local[segment.tensor].data() + segment.first,
+    const std::vector<float> zeros(segment.buffer ? segment.numel : 0);  // a buffer travels as its value (fragment/buffers.h)
+    const float* origin = segment.buffer ? zeros.data() : node.anchor[segment.tensor].data() + segment.first;
+    const kernels::Values values{origin, node.local[segment.tensor].data() + segment.first,
                                  stage.residual ? stage.residual->f32() + at : nullptr, stage.left ? stage.left->f32() + at : nullptr};
     encode(segment.codec, values, at, segment.numel, stage.seed, stage.out->bytes->data() + segment.byte_offset);
   }
@@ -308,6 +313,7 @@ void Cluster::Impl::apply(std::size_t i, const AdoptFragment& adopt) {
     float* anchor = node.anchor[in.tensor].data() + in.first;
     float* local = node.local[in.tensor].data() + in.first;
     adopt_values({adopt.formula, next.data(), adopt.blend_alpha, adopt.sent ? sent.data() : nullptr}, anchor, local, n);
+    if (in.buffer) std::copy_n(anchor, n, local);
   }
   if (options.settings.sends_changes() || !adopt.image) {
     invariants.holds(i, adopt, node.core->payload(adopt.fragment, PayloadKind::kImage), node.anchor);

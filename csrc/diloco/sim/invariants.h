@@ -15,6 +15,7 @@
 #include "diloco/core/learner_core.h"
 #include "diloco/core/syncer_core.h"
 #include "diloco/sim/cluster.h"
+#include "diloco/sim/lease_messages.h"
 
 namespace diloco::sim {
 
@@ -45,6 +46,11 @@ class ShardInvariants {
   void persists(const Persist& persist);
   void record(const nlohmann::json& line, const MergeRecord* merge);
   void after_syncer(const SyncerCore& syncer);
+
+  std::set<Incarnation> connected() const;
+  // `connected` is from before the request. A refusal is no reply.
+  void leased(Incarnation asker, const std::set<Incarnation>& connected, const LeaseRequest& request,
+              const std::optional<LeaseReply>& reply);
 
   void at_learner(std::size_t learner, const Header& header, Bytes payload);
   void from_learner(std::size_t learner, const OutFrame& frame);

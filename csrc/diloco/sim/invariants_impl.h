@@ -82,6 +82,7 @@ struct CreditBooks {
 };
 
 struct SessionBooks {
+  TimePoint caught_up_at = -1.0;  // when it first lacked no change, since it joined or was last disturbed
   SessionId id = 0;
   PeerId control = 0;
   LifeBooks* life = nullptr;
@@ -209,6 +210,19 @@ struct RunBooks {
   Seconds patience_s = -1.0;
 };
 
+// What one life of shard 0 has been told about leases, and has granted.
+struct LeaseBooks {
+  struct Holder {
+    Incarnation incarnation = 0;
+    Positions held;
+  };
+  Positions read;
+  std::map<std::string, Holder> holders;  // by learner id
+  std::set<std::string> reported;
+  std::uint64_t awaited = 0;
+  TimePoint opened_at = 0.0;
+};
+
 struct ShardInvariants::Impl {
   Impl(RunBooks& run, std::uint32_t shard);
   RunBooks& run;
@@ -305,6 +319,15 @@ struct ShardInvariants::Impl {
   std::map<FragmentId, TimePoint> undelivered;   // published, at no learner yet: when it was closed
   std::size_t turn = 0;
   bool stopped = false, paused = false;
+
+  // invariants_buffers.cpp
+  void check_buffer(const MergeJob& job, const MergeResult& result, std::size_t s, const std::vector<double>& weights);
+
+  // invariants_fit.cpp
+  void check_fit(const MergeJob& job);
+
+  // invariants_leases.cpp
+  LeaseBooks leases;
 
   // invariants_pacing.cpp
   void check_complete(FragmentId fragment, const MergeJob& job);

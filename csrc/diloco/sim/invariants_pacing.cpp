@@ -29,12 +29,16 @@ bool rounds_can_be_complete(const ClusterOptions& options) {
 
 }  // namespace
 
-// A learner that was in the last two rounds of a fragment is in this one, if the run has been undisturbed since.
+// A learner that was in the last two rounds of a fragment is in this one, if the run has been undisturbed since. A disturbance
+// lasts until the learner has caught up on the changes that it missed, since rounds do not wait for that.
 void ShardInvariants::Impl::check_complete(FragmentId p, const MergeJob& job) {
   FragmentBooks& books = fragments[p];
   const auto& members = books.closing->members;
   bool all_here = true;
-  for (const auto& [id, session] : sessions) {
+  const TimePoint well_since = std::max(std::ranges::max(run.well_since), run.shard_well_since[shard]);
+  for (auto& [id, session] : sessions) {
+    const auto missed_change = [this, &held = session.adopted](FragmentId q) { return held[q].n + 1 < fragments[q].newest.n; };
+    if (session.caught_up_at < well_since && std::ranges::none_of(this->own, missed_change)) session.caught_up_at = now;
     LifeBooks& life = *session.life;
     Share& own = share(life, p);
     if (std::ranges::any_of(members, [&](const auto& member) { return member.first == &life; })) {
@@ -44,7 +48,8 @@ void ShardInvariants::Impl::check_complete(FragmentId p, const MergeJob& job) {
     }
     all_here = false;
     const TimePoint since = std::exchange(own.in_rounds_since, {-1.0, -1.0})[0];
-    const bool undisturbed = since > std::max(std::ranges::max(run.well_since), run.shard_well_since[shard]) && !run.huge_values;
+    const bool caught_up = !settings.sends_changes() || (well_since <= session.caught_up_at && session.caught_up_at <= since);
+    const bool undisturbed = since > well_since && caught_up && !run.huge_values;
     if (!undisturbed || life.poisoned || life.outlier || !rounds_can_be_complete(options)) continue;
     fail("complete_rounds",
          fmt::format("fragment {} is merged without {}, which trains over the same link as the {} members", p, life.id, members.size()));

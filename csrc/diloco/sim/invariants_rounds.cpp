@@ -111,7 +111,10 @@ void ShardInvariants::Impl::take_members(FragmentBooks::Closing& closing, Fragme
   for (const auto& [incarnation, life] : lives) {
     if (p >= life->shares.size() || !life->shares[p].mailbox) continue;
     Share& own = life->shares[p];
-    const auto is_this = [&](const MergeMember& member) { return checksum(member.payload->bytes()) == own.mailbox->hash; };
+    const std::string& id = life->id;
+    const auto is_this = [&](const MergeMember& member) {
+      return member.learner == id && checksum(member.payload->bytes()) == own.mailbox->hash;
+    };
     if (own.put_off_in == fragments[p].round->id && std::ranges::none_of(job.members, is_this)) continue;
     closing.members.emplace_back(life.get(), *own.mailbox);
   }
@@ -139,6 +142,7 @@ void ShardInvariants::runs_merge(const RunMerge& merge, const MergeResult& resul
   at.note_quorum(p);
   at.take_members(closing, p, merge.merge);
   at.check_complete(p, merge.merge);
+  at.check_fit(merge.merge);
   const auto& members = merge.merge.members;
   if (members.size() < books.round->quorum) {
     at.fail("quorum", fmt::format("fragment {} is merged from {} contributions, K is {}", p, members.size(), books.round->quorum));

@@ -184,6 +184,10 @@ void ShardInvariants::Impl::check_merge(const MergeJob& job, const MergeResult& 
   for (std::size_t s = 0; s < job.in.segments.size(); ++s) {
     const Segment& segment = job.in.segments[s];
     const TensorSpec& tensor = options.layout.tensors.at(segment.tensor);
+    if (tensor.buffer) {
+      check_buffer(job, result, s, weights);
+      continue;
+    }
     const MergeKind kind = tensor.shape.size() >= 2 && !averaged_by_name(tensor.name) ? settings.merge : MergeKind::kMean;
     if (kind == MergeKind::kIso) continue;  // its iterations amplify roundings; tests/cpp/merge/iso_test.cpp has its reference
     const Merged merged = merge_tensor(job, s, kind == MergeKind::kRda, weights);
@@ -264,7 +268,8 @@ void Invariants::staged(std::size_t learner, const Stage& stage, const PayloadLa
     }
     for (std::uint64_t i = 0; i < segment.numel; ++i) {
       const double residual = stage.residual ? stage.residual->f32()[segment.element_offset + i] : 0.0;
-      const double from = anchor[segment.tensor][segment.first + i], to = local[segment.tensor][segment.first + i], u = from - to + residual;
+      const double from = segment.buffer ? 0.0 : anchor[segment.tensor][segment.first + i];
+      const double to = local[segment.tensor][segment.first + i], u = from - to + residual;
       const double staged = element(segment, stage.out->bytes->data(), i);
       const double allowed = (segment.codec == Codec::kBf16 ? kBf16 : kF32) * std::abs(u) + 1.01 * largest +
                              kF32 * (std::abs(from) + std::abs(to) + std::abs(residual));
@@ -329,11 +334,11 @@ void Invariants::check_adoption(const AdoptFragment& adopt, const PayloadLayout&
       if (adopt.rounds() && in.halved) next = kernels::bf16_value(kernels::bf16_bits(static_cast<float>(anchor_before) + given[i]));
       const double sent = adopt.sent ? element(contribution.segments[s], adopt.sent->data(), i) : 0.0;
       double expected = next, size = std::abs(next);
-      if (adopt.formula == AdoptFormula::kBlend) {
+      if (adopt.formula == AdoptFormula::kBlend && !in.buffer) {
         const double alpha = at.settings.blend_alpha;
         expected = alpha * local_before + (1.0 - alpha) * next;
         size += std::abs(local_before);
-      } else if (adopt.formula == AdoptFormula::kRebase) {
+      } else if (adopt.formula == AdoptFormula::kRebase && !in.buffer) {
         expected = next - ((anchor_before - local_before) - sent);
         size += std::abs(anchor_before) + std::abs(local_before) + std::abs(sent);
       }

@@ -2,6 +2,7 @@
 #include <algorithm>
 #include <array>
 #include <cmath>
+#include <utility>
 
 #include <fmt/format.h>
 
@@ -12,7 +13,10 @@ namespace diloco::sim {
 
 namespace {
 
-enum Part : std::uint64_t { kShape, kSettings, kLearners, kFaults, kShards, kMemory, kCopies, kPacing, kSilence };
+enum Part : std::uint64_t { kShape, kSettings, kLearners, kFaults, kShards, kMemory, kCopies, kPacing, kSilence, kFit, kData };
+
+// Tests and mutations rely on the scenarios of the seeds below this one, so those draw no fit, buffers or leases.
+constexpr std::uint64_t kPinnedSeeds = 100;
 
 Stream stream(std::uint64_t seed, Part part, std::uint64_t index = 0) {
   return Stream(draw(seed, Purpose::kScenario, part, index));
@@ -160,6 +164,43 @@ void choose_pacing(Scenario& s) {
   }
 }
 
+// The preset, with a few of the user's own values, in runs that move its choices: many learners, Muon, or a slow link.
+void choose_fit(Scenario& s) {
+  Stream random = stream(s.seed, kFit);
+  if (!random.chance(0.12)) return;
+  const auto drawn = std::exchange(s.settings, {{"preset", "pretrain"}});
+  for (const char* name : {"num_fragments", "fragmenter", "min_quorum", "weights", "chunk_bytes", "credit_window_bytes", "lanes",
+                           "max_bad_payloads", "heartbeat_interval_s", "heartbeat_timeout_s"}) {
+    if (drawn.contains(name)) s.settings[name] = drawn.at(name);
+  }
+  for (const char* name : {"outer_lr", "outer_momentum", "wire_dtype", "downlink_dtype"}) {
+    if (random.chance(0.15) && drawn.contains(name)) s.settings[name] = drawn.at(name);
+  }
+  const bool many = random.chance(0.15), orthogonal = random.chance(0.3), slow = !many && !s.values && random.chance(0.3);
+  while (many && s.learners.size() < 9) {
+    s.learners.push_back(s.learners[random.below(s.learners.size())]);
+    s.learners.back().id = fmt::format("learner-{}", s.learners.size() - 1);
+  }
+  for (LearnerSpec& learner : s.learners) learner.orthogonal = orthogonal && random.chance(0.8);
+  s.matrices = 4;
+  s.settings["num_fragments"] = "8";  // With few fragments, the preset's long interval would leave little but steps to check.
+  if (!slow) return;
+  // The model is large rather than the link narrow, since below 1000 bytes a second the reports of steps alone can fill it.
+  s.rows = s.cols = 48;
+  s.settings["sync_every"] = "4";
+  s.settings["chunk_bytes"] = "256";
+  s.settings.erase("credit_window_bytes");
+  const auto rate = [&] { return std::round(log_uniform(random, 1000.0, 2000.0)); };
+  const Link link{0.01, 0.0, rate(), rate()};
+  for (LearnerSpec& learner : s.learners) learner.link = link;
+}
+
+void choose_buffers_and_leases(Scenario& s) {
+  Stream random = stream(s.seed, kData);
+  s.buffers = random.chance(0.3);
+  if (random.chance(0.3)) s.leased_samples = static_cast<std::uint64_t>(log_uniform(random, 5.0, 200.0));
+}
+
 Fault choose_fault(const Scenario& s, Stream random) {
   Fault fault;
   // The usual ones are tried more often.
@@ -215,6 +256,10 @@ Scenario random_scenario(std::uint64_t seed, bool values) {
   choose_learners(s, shape);
   choose_settings(s);
   choose_pacing(s);
+  if (seed >= kPinnedSeeds) {
+    choose_fit(s);
+    choose_buffers_and_leases(s);
+  }
   choose_shards(s);
   choose_memory(s);
   s.merge_s = rounded(log_uniform(shape, 0.001, 0.3));
@@ -223,6 +268,7 @@ Scenario random_scenario(std::uint64_t seed, bool values) {
   for (const auto& learner : s.learners) rate += 1.0 / learner.step_s;
   const double steps = values ? 80.0 : 100.0;  // of all learners together, while the faults last
   s.script_s = std::round(std::max(20.0, steps / rate));
+  if (s.settings.contains("preset")) s.script_s *= 3;  // its syncs are further apart
   const bool quiet = shape.chance(0.15);
   const std::size_t faults = quiet ? 0 : 1 + shape.below(10);
   for (std::size_t i = 0; i < faults; ++i) s.faults.push_back(choose_fault(s, stream(seed, kFaults, i)));

@@ -116,6 +116,11 @@ ClusterOptions cluster_options(const Scenario& s) {
   for (const auto& [name, value] : s.settings) options.settings.set(name, value);
   options.layout = small_layout(static_cast<int>(s.matrices), s.rows, s.cols);
   options.layout.tensors.front().name = "embed.weight";  // averaged whatever `merge` says
+  if (s.buffers) {
+    options.layout.tensors.push_back({"norm.running_var", {s.rows, s.cols}, Dtype::kF32, {}, true, "float32"});
+    options.layout.tensors.push_back({"router.counts", {s.rows, 1}, Dtype::kF32, {}, true, "uint8"});
+  }
+  options.leased_samples = s.leased_samples;
   options.learners = s.learners;
   options.shards = s.shards;
   options.merge_s = s.merge_s;

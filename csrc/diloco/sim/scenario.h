@@ -50,6 +50,8 @@ struct Scenario {
   std::map<std::string, std::string> settings;  // those that differ from their defaults
   std::uint32_t matrices = 2;                   // of rows x cols, each with a bias
   std::int64_t rows = 2, cols = 2;
+  bool buffers = false;                         // the model also has a buffer that is averaged, and one of integers
+  std::uint64_t leased_samples = 0;             // the length of a dataset that the learners lease; 0 = none
   std::vector<LearnerSpec> learners;
   std::uint32_t shards = 1;                     // of the syncer
   Seconds merge_s = 0.01, persist_s = 0.0;

@@ -43,7 +43,7 @@ std::string plain(const json::exception& error) {
 json learner_json(const LearnerSpec& spec) {
   json out = {{"id", spec.id}, {"step_s", spec.step_s}, {"start_s", spec.start_s}, {"tokens_per_step", spec.tokens_per_step},
               {"target", spec.target}, {"jitter", spec.jitter}, {"token_jitter", spec.token_jitter},
-              {"late_copies", spec.late_copies}};
+              {"late_copies", spec.late_copies}, {"orthogonal", spec.orthogonal}};
   out["link"] = spec.link.value_or(Link{});
   return out;
 }
@@ -58,6 +58,7 @@ LearnerSpec learner_from(const json& value) {
   spec.jitter = value.at("jitter");
   spec.token_jitter = value.at("token_jitter");
   spec.late_copies = value.value("late_copies", false);  // scenarios that were written without it had none
+  spec.orthogonal = value.value("orthogonal", false);
   spec.link = value.at("link").get<Link>();
   return spec;
 }
@@ -70,6 +71,7 @@ std::string to_json(const Scenario& s) {
   json out = {{"schema", kSchema}, {"seed", s.seed}, {"values", s.values}, {"settings", s.settings},
               {"matrices", s.matrices}, {"rows", s.rows}, {"cols", s.cols}, {"shards", s.shards}, {"merge_s", s.merge_s},
               {"persist_s", s.persist_s}, {"keeps_state", s.keeps_state}, {"payload_memory_bytes", s.payload_memory_bytes}, {"script_s", s.script_s},
+              {"buffers", s.buffers}, {"leased_samples", s.leased_samples},
               {"heal_s", s.heal_s}, {"plant", kPlantNames.at(static_cast<std::size_t>(s.plant))}};
   out["learners"] = json::array();
   for (const auto& spec : s.learners) out["learners"].push_back(learner_json(spec));
@@ -93,6 +95,8 @@ Scenario scenario_from_json(const std::string& text) {
     s.rows = in.at("rows");
     s.cols = in.at("cols");
     s.shards = in.value("shards", 1u);  // older texts do not say
+    s.buffers = in.value("buffers", false);
+    s.leased_samples = in.value("leased_samples", std::uint64_t{0});
     s.merge_s = in.at("merge_s");
     s.persist_s = in.at("persist_s");
     s.keeps_state = in.value("keeps_state", false);

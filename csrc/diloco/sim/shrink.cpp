@@ -111,6 +111,8 @@ class Shrinker {
   }
 
   void simplify_shape() {
+    attempt([](Scenario& s) { s.buffers = false; });
+    attempt([](Scenario& s) { s.leased_samples = 0; });
     attempt([](Scenario& s) { s.matrices = 1; });
     attempt([](Scenario& s) { s.rows = s.cols = 1; });
     attempt([](Scenario& s) { s.merge_s = s.persist_s = 0.0; });

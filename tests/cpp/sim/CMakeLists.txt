@@ -5,6 +5,7 @@ target_sources(diloco_core_tests PRIVATE
   changes_test.cpp
   ctl_test.cpp
   downlink_changes_test.cpp
+  drawn_test.cpp
   end_test.cpp
   faults_test.cpp
   feedback_test.cpp
