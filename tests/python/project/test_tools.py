@@ -268,7 +268,7 @@ def test_a_mutation_is_judged_by_the_invariant_it_was_caught_by(
     tool = load("mutations")
     found = [{"invariant": name, "event": 7} for name in violations]
     monkeypatch.setattr(tool, "build", lambda mutation, folder: folder)
-    monkeypatch.setattr(tool, "run", lambda program, folder: (status, found))
+    monkeypatch.setattr(tool, "run", lambda program, folder, seed: (status, found))
     result = tool.judge(tool.Mutation("m", "kind", "old", "new", expected))
     assert result.problem.startswith(problem)
     assert bool(result.problem) == bool(problem)
