@@ -2,14 +2,27 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from diloco._launcher.core.view import view_of
 from diloco._launcher.state.presence import ask_to_stop, await_result
 from diloco._run_directory import RunDirectory
 from diloco._tools.command import CommandError, exits
+from diloco.cli import target
+from diloco.status import status
+
+
+def _is_paused(out: Path) -> bool:
+    """By a user, who may have wanted to keep bad updates out. The launcher pauses only when the run is ending."""
+    with suppress(ConnectionError, ValueError):
+        syncer = target.find(str(out), None, None)
+        view = view_of(status(syncer.address, key_file=syncer.key_file, syncer_key_file=syncer.syncer_key_file))
+        return view.paused and bool(view.connected) and not (view.final or view.stopping)
+    return False
 
 
 @exits("stop")
@@ -20,7 +33,13 @@ def stop(out: Annotated[Path, typer.Argument(metavar="DIRECTORY", help="The --ou
     """
     run = RunDirectory(out)
     if not (out / "logs").is_dir():
-        raise CommandError(f"expected the --out of a launch, and '{out}' is none")
+        raise CommandError(f"expected the --out of a launch, and no launch has begun in '{out}' yet")
+    if not run.stop_asked() and _is_paused(out):
+        raise CommandError(
+            "merging is paused, so a stop would lose the work since the pause. Give `diloco ctl DIRECTORY resume` at "
+            "the first site, and stop again. To drop that work instead, end the launcher with Ctrl-C or SIGTERM",
+            1,
+        )
     try:
         asked = ask_to_stop(run)
     except OSError as error:

@@ -113,7 +113,7 @@ class Say:
 class Exit:
     status: int
     failures: Sequence[Say]
-    complete: bool  # whether the launch has come to its end by itself, and leaves nothing to continue
+    complete: bool  # whether all scripts have run to their end in this launch, so that the next may start them
     has_model: bool
     is_over: bool  # whether that is the run's final model
     sites: Mapping[str, bool]  # whether each invited site has this site's model

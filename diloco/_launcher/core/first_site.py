@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from diloco._errors import counted
 from diloco._launcher.core.context import Context, Phase
-from diloco._launcher.core.events import Begin, Ending, Forget, How, Open, Order
+from diloco._launcher.core.events import Begin, Ending, Forget, How, Open, Order, Say
 from diloco._launcher.core.guests import Guests
 from diloco._launcher.core.hang import BUSY_FACTOR
 from diloco._launcher.core.learners import AFTER_SIGTERM_S, Learners
@@ -130,6 +130,8 @@ class FirstSite:
                 context.stop("too few learners are left")
         if learners.training or self._others_train():
             return True
+        if context.view.paused:
+            context.do(Say("Warning: merging is paused, so the model lacks the work since the pause.", "work-dropped"))
         self._shards.forgive()
         return False
 

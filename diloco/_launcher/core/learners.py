@@ -22,6 +22,7 @@ class Learners:
         self.finished: set[str] = set()
         self.drained_at: dict[str, float] = {}  # by incarnation
         self.cut_short = False  # whether a stop has ended a script that had finished training
+        self.skipped = False  # whether one had finished in an earlier launch
         self.nothing_to_do = False  # whether a script has found its loop at the end already
         self._earlier: dict[str, str] = {}  # by learner, the incarnation from before its process was started
         self._step_at_budget: dict[str, int] = {}  # by incarnation
@@ -56,7 +57,7 @@ class Learners:
         for name in [] if context.in_pod else context.options.names:
             process = self.processes[name] = Process(name, context)
             if name in context.seen.finished:
-                process.state, self.nothing_to_do = State.DONE, True
+                process.state, self.nothing_to_do, self.skipped = State.DONE, True, True
                 text = f"{name} finished its training in an earlier launch, so its script is not started again."
                 advice = f"To start it, remove {context.options.directory.endings} and launch again."
                 context.do(Say(f"{text} {advice}", "finished-earlier"))

@@ -83,4 +83,6 @@ class Machine:
             status = site.failure_status
         elif signals and (learners.cut_short or not site.is_current or (self._interrupted and not site.is_over)):
             status = 128 + signals[0]
-        return Exit(status, context.failures, complete, site.is_current, site.is_over, site.sites)
+        return Exit(
+            status, context.failures, complete and not learners.skipped, site.is_current, site.is_over, site.sites
+        )

@@ -40,6 +40,7 @@ def rows_of(options: LaunchOptions, status: Status, learners: Learners) -> list[
     for name in dict.fromkeys([*options.names, *(sorted(known) if options.listen else ())]):
         row, process = known[name] if learners.member(name) else None, learners.processes.get(name)
         state = process.state if process and not process.running else _state(name, row, learners)
+        state = "failed afterwards" if name in learners.finished and name in learners.failed else state
         rate = row["tokens_per_s"] if row and row["state"] == "live" else 0.0
         rows.append(Row(name, state, known.get(name, {}).get("step", 0), rate, process.restarts if process else 0))
     return rows

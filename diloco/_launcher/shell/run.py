@@ -54,6 +54,7 @@ class _Shell:
         self._line: Line | None = None
         self._first: Status = {}  # the status with which the launch began
         self._status: Status = {}
+        self._trains = False
         self._began = time.monotonic()
 
     def run(self) -> int:
@@ -127,7 +128,7 @@ class _Shell:
         return None
 
     def _begin(self, trains: bool) -> None:
-        options, syncer, self._first = self._options, self._syncer, self._status
+        options, syncer, self._first, self._trains = self._options, self._syncer, self._status, trains
         self._children |= self._islands.children(syncer.shards.address if syncer else options.join)
         lines = syncer.begin(self._status, trains) if syncer else [texts.joining(options, self._status, trains)]
         with suppress(OSError):
@@ -154,8 +155,10 @@ class _Shell:
             self._display.say(line)
         if self._syncer and not (trains and away):
             self._syncer.snapshots.tend(status) if trains else self._syncer.snapshots.cancel()
-        if before in (Phase.TRAINING, Phase.DRAINING) or self._machine.learners.running:
+        if (self._trains and before in (Phase.TRAINING, Phase.DRAINING)) or self._machine.learners.running:
             waiting = "the syncer does not answer" if away else status["waiting"] if view.connected and trains else ""
+            if waiting and view.paused and not away:
+                waiting = "merging is paused; `diloco ctl DIRECTORY resume` at the first site resumes it"
             self._display.show(
                 view.tokens, view.budget, waiting, rows_of(self._options, status, self._machine.learners)
             )
@@ -187,6 +190,6 @@ class _Shell:
             self._islands.forget()
         if end.failures:
             raise CommandError("\n".join(map(self._text, end.failures)), end.status)
-        if end.status or not (end.complete or end.is_over):
+        if end.status or not (end.is_over or end.complete or self._machine.learners.skipped):
             say("The same command joins the run again." if options.join else "The same command continues the run.")
         return end.status

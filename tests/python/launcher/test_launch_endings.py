@@ -3,14 +3,17 @@
 import json
 import shutil
 import signal
+from pathlib import Path
 
 import pytest
 from launch import run_diloco
-from launched import events, logs, until
+from launched import SCRIPT, SMALL, events, logs, training, until
 from safetensors.torch import load_file
 
 from diloco._launcher.core.events import How
-from diloco._launcher.state.endings import Report, Reports
+from diloco._launcher.core.view import View
+from diloco._launcher.state.endings import Report, Reports, task_of
+from diloco._launcher.state.presence import await_result
 from diloco._run_directory import RunDirectory
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.usefixtures("warm_starts")]
@@ -62,6 +65,7 @@ def test_a_script_may_wait_after_its_training(budget, launch, tmp_path):
 def test_a_failure_after_the_training_is_reported_and_trains_nothing_again(then, launch, tmp_path):
     assert launch(then).wait(100) == 1
     assert (codes(tmp_path), steps_in_model(tmp_path)) == (["failed-after-training"], 20)
+    assert launch(then).wait(100) == 0 and steps_in_model(tmp_path) == 20
     shutil.rmtree(tmp_path / "run/endings")
     assert launch(then).wait(100) == 1 and steps_in_model(tmp_path) == 40
     assert launch("'mended'").wait(100) == 0 and steps_in_model(tmp_path) == 60
@@ -74,7 +78,7 @@ def test_a_finished_learner_stays_finished_when_its_launcher_dies(launch, tmp_pa
     launcher.send_signal(signal.SIGKILL)
     launcher.wait()
     again = launch(WAITS)
-    assert again.wait(100) == 0 and "[finished-earlier]" in again.tail() and steps_in_model(tmp_path) == 20
+    assert again.wait(100) == 0 and "[finished-earlier]" in again.tail(200) and steps_in_model(tmp_path) == 20
 
 
 def test_an_error_before_the_first_round_of_a_later_launch_passes(launch, tmp_path):
@@ -141,3 +145,20 @@ def test_the_host_that_ends_first_decides(hosts, returncode, how, tmp_path):
     for node, (its_end, time) in enumerate(hosts):
         reports.write(node, Report(how=its_end, time=time))
     assert reports.how(returncode) is how
+
+
+def test_a_launch_that_ends_while_merging_is_paused_says_what_the_model_lacks(program, nobody, tmp_path):
+    launcher = program(
+        "launch", "--learners", 1, *SMALL, "--out", "run", SCRIPT, nobody, ".", module="diloco", cwd=tmp_path
+    )
+    training(tmp_path / "run", "learner-0")
+    assert run_diloco("ctl", tmp_path / "run", "pause").returncode == 0
+    launcher.send_signal(signal.SIGTERM)
+    assert launcher.wait() == 143 and "[work-dropped]" in launcher.tail(200)
+
+
+def test_stored_records_of_a_launch_are_still_read():
+    run = RunDirectory(Path(__file__).parents[2] / "released/records-1")
+    reports = Reports(run, "learner-0", 1)
+    assert reports.how(0) is How.FAILED and await_result(run)["codes"] == ["failed-after-training"]
+    assert [report.task for report in reports.read()] == [task_of(["-m", "train"], View())]

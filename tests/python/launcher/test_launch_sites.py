@@ -275,6 +275,9 @@ def test_stop_ends_all_sites_with_one_model_and_the_same_commands_continue(progr
         succeeds("invite", out, site, cwd=tmp_path)
     lyon = launch(*join)
     lives = [training(out, name) for name in ("learner-0", "lyon.learner-0")]
+    succeeds("ctl", out, "pause")
+    assert "would lose the work since the pause" in run_diloco("stop", out).stderr
+    succeeds("ctl", out, "resume")
     assert succeeds("stop", out).endswith("have not confirmed that they got it: oslo.\n")
     assert (first.wait(), lyon.wait()) == (0, 0), first.tail() + lyon.tail()
     for life in lives:
@@ -291,5 +294,5 @@ def test_stop_ends_all_sites_with_one_model_and_the_same_commands_continue(progr
 
     succeeds("invite", "--revoke", out, "oslo")
     first, lyon = launch(*listen), launch(*join)  # as that message advises
-    assert (first.wait(), lyon.wait()) == (0, 0) and "site-without-model" not in first.tail()
+    assert (first.wait(), lyon.wait()) == (0, 0) and "site-without-model" not in first.tail(200)
     assert_one_model(out, here)
