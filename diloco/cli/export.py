@@ -82,6 +82,8 @@ def _stored_weights(run: RunDirectory) -> Path | None:
         return model if model.exists() else None
     if run.rescued.is_symlink():
         return run.rescued.resolve()
+    for link in run.path.glob(run.moved("*").name):
+        raise CommandError(f"newer weights are in {link.resolve()}; launch the run, which takes them back", 1)
     if _has_weights(state):
         return state
     origin = run.origin()  # A syncer stores the weights of a snapshot only once a learner has joined.

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from launch import output_of
+from launch import output_of, run_diloco
 from launched import syncer_pids, training, until
 from safetensors.torch import load_file
 
@@ -143,6 +143,7 @@ def test_a_shard_that_has_left_the_disk_is_found_after_the_launcher_has_died(sma
     small.fill_until(lambda: min(light.stored_state(moved)[0].values()) > max(old.values()) + 2, launcher)
     launcher.send_signal(signal.SIGKILL)
     small.fill_until(lambda: not syncer_pids(small.out), launcher)
+    assert "newer weights are in" in run_diloco("export", small.out, small.home / "old.safetensors").stderr
     (small.disk / "ballast").unlink()
     (small.home / "hurry").touch()
     again = small.launch("--shards", shards)
