@@ -46,6 +46,7 @@ ENTRY = struct.Struct("<QQQQ")
 LONGEST_LINE_MIB, MOST_NESTING = 64, 64  # of an event
 MOST_SHARDS = 1024
 MOST_ERRORS = 1000  # Further ones are only counted.
+NO_LEDGER = "no ledger file"
 ENTRIES_PER_READ = 128
 NESTING = dict(zip(b"[{]}", (1, 1, -1, -1), strict=True))
 NO_STRUCTURE = bytes(set(range(256)) - set(b'[{]}"'))
@@ -551,7 +552,7 @@ def book_merges(
                 accounts[incarnation].take(fragment, member["from"], member["to"], fate, where)
             elif fate == "merged" and incarnation not in unknown:
                 unknown.add(incarnation)
-                errors.add(f"learner {learner}: no ledger file for its incarnation {incarnation}")
+                errors.add(f"learner {learner}: {NO_LEDGER} for its incarnation {incarnation}")
     return counts
 
 
@@ -673,7 +674,7 @@ def main(argv: list[str] | None = None) -> int:
             with open(args.json, "a", encoding="utf-8"):
                 pass
         report = audit_files(args.events, args.ledger_dir)
-        if args.ledger_dir is None and any("no ledger file" in error for error in report["errors"]):
+        if args.ledger_dir is None and any(NO_LEDGER in error for error in report["errors"]):
             report["notes"].append("add the --out of every site that has joined, or a copy of its `ledgers`")
     except (OSError, AuditError) as error:
         print(f"audit: {error}", file=sys.stderr)

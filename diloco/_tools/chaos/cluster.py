@@ -137,7 +137,7 @@ class Cluster:
         shard.log.open_rounds.clear()
         shard.log.compared.clear()
         lines = shard.process.stderr_lines
-        self.record.violations += [Violation("no_crash", line) for line in lines if "please report" in line]
+        self.record.violations += [Violation("no_crash", line) for line in lines if "[internal-error]" in line]
         with (self.record.folder / f"{self._name(shard)}.log").open("a") as file:
             file.writelines(line + "\n" for line in lines)
 

@@ -224,7 +224,8 @@ async def disk_full(cluster: Cluster, fault: Fault) -> AsyncIterator[None]:
 
 def cannot_store(shard: Shard) -> bool:
     """Whether that is the last thing that it has said about its storage."""
-    return "cannot be" in next((line for line in reversed(shard.process.stderr_lines) if "storage: " in line), "")
+    said = [line for line in shard.process.stderr_lines if line.endswith(("[storage-failed]", "[storage-recovered]"))]
+    return bool(said) and said[-1].endswith("[storage-failed]")
 
 
 async def fill_disk(cluster: Cluster, fault: Fault) -> None:
