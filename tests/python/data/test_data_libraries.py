@@ -1,7 +1,6 @@
 """ShareLoader with the streaming datasets of Hugging Face, and with torchdata's loader."""
 
 import json
-import os
 
 import pytest
 from launch import run_diloco
@@ -11,7 +10,6 @@ from stream_ranks import continued, island, job, samples
 from diloco.data import ShareLoader
 from diloco.integrations._share import share_of
 
-os.environ["HF_HUB_OFFLINE"] = "1"
 datasets = pytest.importorskip("datasets")
 LENGTHS = [80 + 7 * (file % 6) for file in range(41)]
 ALL = list(range(sum(LENGTHS)))
