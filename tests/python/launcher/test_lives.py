@@ -1,5 +1,7 @@
 """Random lives of a run: the launcher's machine in the simulated world of support/simulated_run."""
 
+import os
+
 import pytest
 from hypothesis import HealthCheck, given, seed, settings
 from hypothesis import Phase as Stage
@@ -15,6 +17,7 @@ from diloco._launcher.core.hang import HangJudge
 from diloco._launcher.core.learners import Learners
 from diloco._launcher.core.process import Process
 
+BATCH, SOAK_BATCHES = 2000, 50
 PHASES = [phase for phase in Phase if phase is not Phase.ENDED]
 PLANS = st.builds(
     Plan,
@@ -66,12 +69,12 @@ def live(lives, first_seed, only=""):
     return happened
 
 
-@pytest.mark.timeout(7200)
-def test_the_rules_hold_in_random_lives(sized):
-    wanted = sized("lives", 2000, 100_000)
-    lives = [life for batch in range(wanted // 2000) for life in live(2000, batch)]
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("batch", range(SOAK_BATCHES if os.environ.get("DILOCO_SOAK") == "1" else 1))
+def test_the_rules_hold_in_random_lives(batch, sized):
+    lives = live(sized("lives", BATCH, BATCH), batch)
     met = {one for life in lives for one in life}
-    assert len(lives) >= wanted and {fault for fault, _ in met} == set(FAULTS)
+    assert len(lives) >= BATCH and {fault for fault, _ in met} == set(FAULTS)
     assert all(sum(phase is met_in for _, met_in in met) > len(FAULTS) / 2 for phase in PHASES)
 
 
