@@ -105,6 +105,7 @@ py::dict save(PyCollectiveLearner& self) {
   out["clock"] = state.clock;
   out["plan"] = state.plan;
   out["outer_optimizer"] = state.outer_optimizer;
+  if (state.iso_floor > 0.0) out["iso_floor"] = state.iso_floor;
   out["fragments"] = fragments;
   out["rank"] = state.rank;
   out["ranks"] = state.ranks;
@@ -125,6 +126,7 @@ CollectiveState state_of(const py::dict& given) {
   state.clock = uint(given, "clock");
   state.plan = given["plan"].cast<std::vector<std::vector<std::string>>>();
   state.outer_optimizer = given["outer_optimizer"].cast<std::string>();
+  if (given.contains("iso_floor")) state.iso_floor = given["iso_floor"].cast<double>();
   state.rank = given["rank"].cast<int>();
   state.ranks = given["ranks"].cast<int>();
   state.tokens = uint(given, "tokens");

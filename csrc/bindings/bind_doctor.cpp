@@ -45,7 +45,7 @@ std::vector<std::tuple<std::size_t, std::size_t, std::size_t>> iso_stacks(const 
   std::vector<std::tuple<std::size_t, std::size_t, std::size_t>> stacks;
   for (FragmentId p = 0; p < plan.size(); ++p) {
     const IsoPlan iso = iso_plan(layout, payload_layout(layout, plan, p, PayloadKind::kContribution, settings), settings);
-    for (const auto& [segment, stack] : iso.tensors) stacks.emplace_back(stack.count, stack.rows, stack.columns);
+    for (const IsoPlan::Tensor& one : iso.tensors) stacks.emplace_back(one.stack.count, one.stack.rows, one.stack.columns);
   }
   return stacks;
 }

@@ -6,15 +6,15 @@ const std::vector<PresetInfo>& presets() {
   static const std::vector<PresetInfo> all = {
       {"pretrain",
        "ours",
-       "For training from scratch. The isotropic merge with Nesterov momentum on hidden matrices, and a plain average with a lower "
-       "rate on embeddings, heads and routers. The values suit up to eight learners with AdamW, and the syncer fits them to other runs. "
-       "They were tuned on one small task and confirmed on others; docs/results/quality.md has the results.",
+       "For training from scratch. The isotropic merge with Nesterov momentum on hidden matrices and on the embeddings and heads of a "
+       "vocabulary, and a plain average with a lower rate on small tables, classifiers and routers. The values suit up to eight learners "
+       "with AdamW, and the syncer fits them to other runs. docs/results/quality.md has the results.",
        {{"mode", "decoupled"},       {"sync_every", "16"},           {"num_fragments", "16"},
         {"merge", "iso"},            {"iso_gain", "3"},              {"outer_optimizer", "nesterov"},
         {"outer_lr", "0.7"},         {"outer_momentum", "0.6"},      {"adopt", "rebase"},
         {"wire_dtype", "int4"},      {"downlink_dtype", "int4"},     {"outliers", "refuse"},
-        {"fit", "true"},
-        {"merge_overrides", R"(embed|(^|[._])emb|wte|wpe|lm_head|(^|\.)(head|output|classifier|router|gate)\.weight$|^fc\.weight$=mean)"}}},
+        {"fit", "true"},             {"iso_floor", "0.35"},
+        {"merge_overrides", R"((^|\.)(classifier|router|gate)\.weight$|^fc\.weight$=mean)"}}},
       {"decoupled",
        "Decoupled DiLoCo (2026)",
        "Schedule, quorum, grace, weights, merge, anchor and overwriting are the paper's. It publishes no outer learning "

@@ -202,7 +202,10 @@ std::vector<Field> make_fields() {
            "matches anywhere in the name applies, also to 1-D tensors. The rule of preset = pretrain comes after yours."),
       number("iso_gain", &S::iso_gain, "", {.low = 0, .high = 1e3, .low_open = true},
              "Factor on the result of the isotropic merge, which is shorter than the mean. Tensors with that merge have the outer "
-             "learning rate outer_lr * iso_gain."),
+             "learning rate outer_lr * iso_gain. With iso_floor, the embeddings and heads of a vocabulary have 1.5 times that."),
+      number("iso_floor", &S::iso_floor, "", {.low = 0, .high = 1e3},
+             "The part of iso_gain that multiplies the plain mean instead, so that no direction of an update gets a smaller factor. With 0, "
+             "preset = pretrain averages all embeddings and heads. A stored run keeps its value unless you set another."),
       choice("outer_optimizer", &S::outer_optimizer, kOuters, "The optimizer that the syncer applies to the merged pseudo-gradient."),
       number("outer_lr", &S::outer_lr, "", {.low = 0, .high = 1e3, .low_open = true}, "Learning rate of the outer optimizer.")
           .live(),

@@ -77,7 +77,7 @@ void check_outer(const Settings& s) {
           "outer_delay_c must be at most 1 / outer_delay ({}), got {}", 1.0 / s.outer_delay, s.outer_delay_c);
 }
 
-// A setting that was given, is not its default, and that nothing would read.
+// A setting that was given, is neither its default nor the preset's value, and that nothing would read.
 void check_used(const Settings& s) {
   const struct {
     const char* name;
@@ -92,11 +92,13 @@ void check_used(const Settings& s) {
       {"max_carry_steps", s.adopt == Adopt::kRebase, "adopt = rebase"},
       {"grace_gamma", s.measures_grace(), "grace = adaptive or auto"},
       {"iso_gain", merges_isotropically(s), "merge = iso"},
+      {"iso_floor", merges_isotropically(s), "merge = iso"},
       {"max_inflight", s.mode == Mode::kDecoupled, "mode = decoupled"},  // lockstep waits for all due rounds in any case
   };
-  const Settings defaults;
+  const Settings defaults, of_preset = Settings::from_map({{"preset", s.get("preset")}});
   for (const auto& one : table) {
-    require(one.used || !s.given.contains(one.name) || s.get(one.name) == defaults.get(one.name),
+    const bool usual = s.get(one.name) == defaults.get(one.name) || s.get(one.name) == of_preset.get(one.name);
+    require(one.used || !s.given.contains(one.name) || usual,
             "{} is used only with {}, got {} = {} without it; leave it out", one.name, one.where, one.name, s.get(one.name));
   }
 }

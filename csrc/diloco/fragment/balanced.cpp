@@ -16,7 +16,7 @@ constexpr std::uint64_t kLeastSplitMatrix = std::uint64_t{1} << 22;  // of a mat
 constexpr std::uint64_t kFinest = 8;                                 // blocks are no smaller than needed for this many in a fragment
 
 // What splitting a tensor does to its merge, least first.
-enum class SplitCost : std::uint8_t { kAveraged, kIsoStack, kRdaStack, kRdaMatrix, kIsoMatrix };
+enum class SplitCost : std::uint8_t { kAveraged, kIsoStack, kIsoTable, kRdaStack, kRdaMatrix, kIsoMatrix };
 
 struct Splittable {
   std::uint32_t tensor = 0;
@@ -153,8 +153,9 @@ Plan fill_within(const Layout& layout, std::uint32_t count, std::span<const Spli
   return best;
 }
 
-SplitCost split_cost(const TensorSpec& tensor, MergeKind kind) {
+SplitCost split_cost(const TensorSpec& tensor, MergeKind kind, const Settings& settings) {
   if (kind == MergeKind::kMean) return SplitCost::kAveraged;
+  if (kind == MergeKind::kIso && is_floored_table(tensor, settings)) return SplitCost::kIsoTable;
   if (kind == MergeKind::kIso) return splits_exactly(tensor, kind) ? SplitCost::kIsoStack : SplitCost::kIsoMatrix;
   return tensor.shape.size() == 3 ? SplitCost::kRdaStack : SplitCost::kRdaMatrix;
 }
@@ -169,7 +170,7 @@ std::vector<Splittable> splittable_tensors(const Layout& layout, const Settings&
   std::vector<Splittable> found;
   for (std::size_t i = 0; i < large.size(); ++i) {
     const TensorSpec& tensor = layout.tensors[large[i]];
-    const SplitCost cost = split_cost(tensor, kinds[i]);
+    const SplitCost cost = split_cost(tensor, kinds[i], settings);
     if (cost < SplitCost::kRdaMatrix || tensor.numel() >= kLeastSplitMatrix) found.push_back({large[i], cost});
   }
   return found;

@@ -83,7 +83,8 @@ PlanExplained explain(const Layout& layout, const Settings& settings) {
   for (std::size_t i = 0; i < indices.size(); ++i) {
     const TensorSpec& tensor = layout.tensors[indices[i]];
     out.split.push_back(tensor.name);
-    if (!splits_exactly(tensor, kinds[i])) out.inexact.push_back(tensor.name);
+    const bool made_for_ranges = kinds[i] == MergeKind::kIso && is_floored_table(tensor, settings);
+    if (!splits_exactly(tensor, kinds[i]) && !made_for_ranges) out.inexact.push_back(tensor.name);
   }
   return out;
 }

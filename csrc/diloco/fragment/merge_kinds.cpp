@@ -11,6 +11,7 @@ namespace diloco {
 namespace {
 
 constexpr std::int64_t kLongestKernel = 15;
+constexpr std::int64_t kLeastVocabulary = 1024;
 
 bool matches(const TensorSpec& tensor, const std::regex& pattern) {
   if (std::regex_search(tensor.name, pattern)) return true;
@@ -27,7 +28,19 @@ bool is_thin(const TensorSpec& tensor, IsoVersion version) {
   return side < 16 && std::max(stack.rows, stack.columns) >= 8 * side;
 }
 
-// The user's rules come first and those of pretrain stay behind them, or naming one more layer would give the embeddings iso_gain.
+bool is_table(const TensorSpec& tensor) {
+  static const std::regex names(R"(embed|(^|[._])emb|wte|wpe|lm_head|(^|\.)(head|output)\.weight$)");
+  return matches(tensor, names);
+}
+
+MergeKind without_rule(const TensorSpec& tensor, const Settings& settings, IsoVersion version) {
+  const bool isotropic = settings.merge == MergeKind::kIso;
+  if (tensor.shape.size() < 2 || (isotropic && is_thin(tensor, version))) return MergeKind::kMean;
+  if (settings.preset != Preset::kPretrain || !is_table(tensor)) return settings.merge;
+  return isotropic && is_floored_table(tensor, settings) ? MergeKind::kIso : MergeKind::kMean;
+}
+
+// The user's rules come first and those of pretrain stay behind them, or naming one more layer would give the routers iso_gain.
 std::vector<MergeRule> rules_of(const Settings& settings) {
   std::vector<MergeRule> rules = merge_rules(settings.merge_overrides);
   if (settings.preset != Preset::kPretrain) return rules;
@@ -50,6 +63,10 @@ MatrixStack MatrixStack::of(std::span<const std::int64_t> shape, IsoVersion vers
   return {1, size(0, 1), size(1, shape.size())};
 }
 
+bool is_floored_table(const TensorSpec& tensor, const Settings& settings) {
+  return settings.iso_floor > 0.0 && tensor.shape.size() == 2 && tensor.shape[0] >= kLeastVocabulary && is_table(tensor);
+}
+
 std::vector<MergeKind> merge_kinds(const Layout& layout, std::span<const std::uint32_t> tensors, const Settings& settings,
                                    IsoVersion version) {
   std::vector<MergeKind> kinds;
@@ -57,9 +74,7 @@ std::vector<MergeKind> merge_kinds(const Layout& layout, std::span<const std::ui
   for (const std::uint32_t index : tensors) {
     const TensorSpec& tensor = layout.tensors.at(index);
     const auto rule = std::find_if(rules.begin(), rules.end(), [&](const MergeRule& r) { return matches(tensor, r.name); });
-    const bool hidden = tensor.shape.size() >= 2 && !(settings.merge == MergeKind::kIso && is_thin(tensor, version));
-    const MergeKind usual = hidden ? settings.merge : MergeKind::kMean;
-    const MergeKind chosen = rule != rules.end() ? rule->merge : usual;
+    const MergeKind chosen = rule != rules.end() ? rule->merge : without_rule(tensor, settings, version);
     kinds.push_back(tensor.buffer ? MergeKind::kMean : chosen);
   }
   return kinds;

@@ -26,6 +26,10 @@ struct MatrixStack {
   std::size_t numel() const { return count * rows * columns; }
 };
 
+// Whether it is an embedding or a head with a row for each token of a vocabulary, in a run whose isotropic merge has a floor. The rows of
+// rare tokens all drift one way, and the floor gives that drift nearly the same factor in every row range.
+bool is_floored_table(const TensorSpec& tensor, const Settings& settings);
+
 // One for each of `tensors`, which are indices into the layout.
 std::vector<MergeKind> merge_kinds(const Layout& layout, std::span<const std::uint32_t> tensors, const Settings& settings,
                                    IsoVersion version = IsoVersion::kCurrent);

@@ -32,17 +32,23 @@ void copy_zeros(const float* from, float* to, std::size_t count) {
 
 bool IsoPlan::has(std::size_t segment) const { return std::ranges::binary_search(tensors, segment, {}, &Tensor::segment); }
 
+IsoFactors IsoPlan::factors(const Tensor& tensor) const {
+  const float own = tensor.table ? table_gain : gain;
+  return {own, std::min(floor, own)};
+}
+
 double iso_operations(const MatrixStack& stack) {
   const auto side = static_cast<double>(std::min(stack.rows, stack.columns));
   return side * (3.0 * static_cast<double>(stack.numel()) + static_cast<double>(kPoles.size() * stack.count) * side * side);
 }
 
-void Isotropic::apply(float* values, const MatrixStack& stack, float gain) {
-  if (version_ == IsoVersion::kNewtonSchulz) return newton_schulz(values, stack, gain, parallel_);
-  for (std::size_t i = 0; i < stack.count; ++i) apply_to_one(values + i * stack.rows * stack.columns, stack.rows, stack.columns, gain);
+void Isotropic::apply(float* values, const MatrixStack& stack, IsoFactors factors) {
+  if (version_ == IsoVersion::kNewtonSchulz) return newton_schulz(values, stack, factors.gain, parallel_);
+  for (std::size_t i = 0; i < stack.count; ++i) apply_to_one(values + i * stack.rows * stack.columns, stack.rows, stack.columns, factors);
 }
 
-void Isotropic::apply_to_one(float* values, std::size_t rows, std::size_t columns, double gain) {
+void Isotropic::apply_to_one(float* values, std::size_t rows, std::size_t columns, IsoFactors factors) {
+  double gain = factors.gain;
   const std::size_t size = rows * columns, side = std::min(rows, columns);
   double squares = dots(values, values, size).squares;
   if (squares == 0.0 || !std::isfinite(squares)) return;
@@ -64,7 +70,13 @@ void Isotropic::apply_to_one(float* values, std::size_t rows, std::size_t column
     in_iso_pieces(parallel_, size, [&](std::size_t at, std::size_t count) { copy_zeros(values + at, flat + at, count); });
   }
   const Dots projection = dots(flat, values, size);
-  scale(flat, gain * projection.products / projection.squares, values, size);
+  if (factors.floor == 0.0F) return scale(flat, gain * projection.products / projection.squares, values, size);
+  const float plain = factors.floor / factors.gain;
+  in_iso_pieces(parallel_, size, [&](std::size_t at, std::size_t count) {
+    kernels::scale(flat + at, static_cast<float>((1.0 - plain) * projection.products / projection.squares), flat + at, count);
+    kernels::add_scaled(values + at, plain, flat + at, count);
+  });
+  scale(flat, gain, values, size);
 }
 
 // About the inverse square root of the Gram matrix over its trace, `squares`. It is null if rounding has made a negative eigenvalue of the

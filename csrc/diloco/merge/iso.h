@@ -24,15 +24,15 @@ class Isotropic {
  public:
   explicit Isotropic(Parallel parallel, IsoVersion version = IsoVersion::kCurrent) : parallel_(std::move(parallel)), version_(version) {}
 
-  // values <- gain * isotropic(values), matrix by matrix. The bits depend neither on the instruction set nor on the threads.
+  // Merges in place, matrix by matrix. The bits depend neither on the instruction set nor on the threads.
   // A matrix that is not finite stays so.
-  void apply(float* values, const MatrixStack& stack, float gain);
+  void apply(float* values, const MatrixStack& stack, IsoFactors factors);
 
  private:
   struct Dots {
     double squares = 0.0, products = 0.0;  // a . a and a . b
   };
-  void apply_to_one(float* values, std::size_t rows, std::size_t columns, double gain);
+  void apply_to_one(float* values, std::size_t rows, std::size_t columns, IsoFactors factors);
   const float* inverse_root(const kernels::MatrixView& wide, double squares, double damping);
   Dots dots(const float* a, const float* b, std::size_t size) const;
   void scale(const float* from, double factor, float* to, std::size_t size) const;

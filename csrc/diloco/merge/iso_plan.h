@@ -8,17 +8,27 @@
 
 namespace diloco {
 
+// The merge of a mean D is (gain - floor) * isotropic(D) + floor * D.
+struct IsoFactors {
+  float gain = 1.0F;
+  float floor = 0.0F;  // at most the gain
+};
+
 // The tensors of a fragment that get the isotropic merge.
 struct IsoPlan {
   struct Tensor {
     std::size_t segment = 0;  // index in the fragment's payload
     MatrixStack stack;
+    bool table = false;  // is_floored_table()
   };
   std::vector<Tensor> tensors;  // in the order of their segments
-  float gain = 1.0F;            // settings.iso_gain
+  float gain = 1.0F;            // settings.iso_gain, or its fitted value
+  float table_gain = 1.0F;      // never fitted, because Muon does not train tables
+  float floor = 0.0F;           // settings.iso_floor
   IsoVersion version = IsoVersion::kCurrent;
 
   bool has(std::size_t segment) const;
+  IsoFactors factors(const Tensor& tensor) const;
 };
 
 }  // namespace diloco

@@ -232,7 +232,7 @@ void merge_isotropically(NextState& next, const MergeJob& job, const IsoPlan::Te
   const Terms mean = mean_terms(members);
   float* const merged = next.workspace(tensor.segment);
   parallel(parts.size(), [&](std::size_t i) { mean.sum(parts[i].begin, parts[i].end - parts[i].begin, merged + parts[i].begin); });
-  isotropic.apply(merged, tensor.stack, job.iso.gain);
+  isotropic.apply(merged, tensor.stack, job.iso.factors(tensor));
   parallel(parts.size(), [&](std::size_t i) { next.finish(parts[i], mean, 1.0f); });
 }
 

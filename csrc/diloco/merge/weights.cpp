@@ -4,6 +4,9 @@
 namespace diloco {
 namespace {
 
+// An inner rate that suits the hidden matrices is too low for tables, most of whose rows are rarely used.
+constexpr float kTableFactor = 1.5F;
+
 double undiscounted(Weights kind, double tokens, double steps) {
   switch (kind) {
     case Weights::kTokensPerStep: return tokens * (tokens / steps);
@@ -36,12 +39,14 @@ std::vector<bool> rda_segments(const Layout& layout, const PayloadLayout& payloa
 }
 
 IsoPlan iso_plan(const Layout& layout, const PayloadLayout& payload, const Settings& settings, IsoVersion version) {
-  IsoPlan plan{{}, static_cast<float>(settings.iso_gain), version};
+  const auto gain = static_cast<float>(settings.iso_gain);
+  IsoPlan plan{{}, gain, kTableFactor * gain, static_cast<float>(settings.iso_floor), version};
   const std::vector<MergeKind> kinds = kinds_by_segment(layout, payload, settings, version);
   for (std::size_t i = 0; i < kinds.size(); ++i) {
     const Segment& segment = payload.segments[i];
     if (kinds[i] != MergeKind::kIso) continue;
-    plan.tensors.push_back({i, MatrixStack::of(block_of(layout.tensors[segment.tensor], segment.rows).shape, version)});
+    const TensorSpec& tensor = layout.tensors[segment.tensor];
+    plan.tensors.push_back({i, MatrixStack::of(block_of(tensor, segment.rows).shape, version), is_floored_table(tensor, settings)});
   }
   return plan;
 }

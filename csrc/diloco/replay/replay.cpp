@@ -98,6 +98,7 @@ void Replay::begin_life(const Line& line) {
     if (fragments_[p].state) of_other_lives_[p] = fragments_[p].state;
   }
   settings_ = Settings::from_map(line.get<std::map<std::string, std::string>>("settings"));
+  if (!settings_.given.contains("iso_floor")) settings_.iso_floor = 0.0;  // the log is older than this setting
   settings_.validate();
   iso_version_ = line.json.contains("iso_version") ? IsoVersion{line.get<int>("iso_version")} : IsoVersion::kNewtonSchulz;
   if (iso_version_ < IsoVersion::kNewtonSchulz || iso_version_ > IsoVersion::kCurrent) {

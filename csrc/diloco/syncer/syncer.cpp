@@ -74,13 +74,18 @@ CaptureOptions checked_capture(const SyncerOptions& options) {
   throw ConfigError("capture: payloads are of use only with the event log that names them; give --event-log FILE (event_log=) too");
 }
 
-// A run that was stored with the preset's fixed values keeps them, unless `fit` is given.
-SyncerOptions with_stored_fit(SyncerOptions options) {
-  if (!options.settings.fit || options.settings.given.contains("fit")) return options;
+// A stored run keeps its rule where the preset has a newer one, unless the setting is given.
+SyncerOptions with_stored_rule(SyncerOptions options) {
+  Settings& settings = options.settings;
+  if (settings.preset != Preset::kPretrain) return options;
   std::map<std::string, std::string> stored;
   if (!options.state_dir.empty()) stored = stored_settings(options.state_dir, options.shard);
   if (stored.empty() && !options.from_snapshot.empty()) stored = stored_settings(options.from_snapshot, {});
-  options.settings.fit = stored.empty() || stored["fit"] == "true";
+  if (stored.empty()) return options;
+  if (!settings.given.contains("fit")) settings.fit = settings.fit && stored["fit"] == "true";
+  if (!settings.given.contains("iso_floor")) {
+    settings.iso_floor = stored.contains("iso_floor") ? Settings::from_map({{"iso_floor", stored["iso_floor"]}}).iso_floor : 0.0;
+  }
   return options;
 }
 
@@ -88,7 +93,7 @@ SyncerOptions with_stored_fit(SyncerOptions options) {
 
 struct Syncer::Impl {
   Impl(SyncerOptions given, std::unique_ptr<ServerTransport> given_transport)
-      : options(with_stored_fit(std::move(given))),
+      : options(with_stored_rule(std::move(given))),
         event_log(options.event_log),
         capture(checked_capture(options), [this](const std::string& why) { post([this, why] { say_capture_ended(why); }); }),
         offload(options.merge_device,

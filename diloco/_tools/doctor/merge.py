@@ -24,7 +24,7 @@ def merge_seconds(specs: list[Spec], settings: dict[str, str], members: int, thr
     shrink = 1.0 if device else max(1.0, math.sqrt(math.prod(shape) / (threads * _SAMPLE)))
     sample: list[Spec] = [("sample", [math.ceil(size / shrink) for size in shape], "float32", [])]
     rule = "iso" if stacks else settings["merge"].replace("iso", "mean")
-    alone = settings | {"num_fragments": "1", "merge_overrides": f"sample={rule}", "iso_gain": "1"}
+    alone = settings | {"num_fragments": "1", "merge_overrides": f"sample={rule}", "iso_gain": "1", "iso_floor": "0"}
     native = _C.Workloads(threads)
     native.add_sync(sample, alone, min(members, 64), device)
     native.run("sync")  # to warm up

@@ -7,8 +7,8 @@
 namespace diloco {
 namespace {
 
-test::Floats isotropic(test::Floats values, const MatrixStack& stack, float gain = 1.0F) {
-  Isotropic(serially).apply(values.data(), stack, gain);
+test::Floats isotropic(test::Floats values, const MatrixStack& stack, float gain = 1.0F, float floor = 0.0F) {
+  Isotropic(serially).apply(values.data(), stack, {gain, floor});
   return values;
 }
 
@@ -26,6 +26,16 @@ TEST(Iso, SingularValuesComeCloseToTheirMeanAndTheVectorsStay) {
   const float mean = (8 + 1 + 0.3F) / 3;
   const test::Floats signs = {1, 0, 0, 0, 0, -1, 0, 0, 0, 0, 1, 0};
   for (std::size_t i = 0; i < flat.size(); ++i) EXPECT_NEAR(flat[i], signs[i] * mean, std::abs(signs[i]) * 0.4 * mean) << i;
+}
+
+TEST(Iso, TheFloorIsThePartOfTheGainThatGoesToThePlainMean) {
+  for (const float size : {1e-20F, 1.0F, 1e20F}) {
+    const test::Floats values = test::random_floats(35, 1, size), flat = isotropic(values, {1, 7, 5});
+    for (const float floor : {0.5F, 3.0F}) {
+      const test::Floats found = isotropic(values, {1, 7, 5}, 3.0F, floor);
+      for (std::size_t i = 0; i < found.size(); ++i) EXPECT_NEAR(found[i], (3 - floor) * flat[i] + floor * values[i], 1e-5 * size) << i;
+    }
+  }
 }
 
 TEST(Iso, ZeroStaysZeroAndRankOneStaysAsItIs) {

@@ -15,6 +15,7 @@ from torch import nn
 from toys import LOCKSTEP
 
 import diloco
+from diloco._native import _C
 from diloco.cli.export import run_export
 from diloco.cli.replay import run_replay as replay
 from diloco.sim import LearnerSpec, VirtualCluster
@@ -72,6 +73,12 @@ def test_known_models_get_even_fragments_and_keep_their_hidden_matrices_whole(na
         assert "layers" not in split or model[split].dim() == 3
         rows = [row for fragment in plan.fragments for row in fragment.rows.get(split, ())]
         assert rows == list(range(len(model[split])))
+
+
+def test_the_table_of_llama_adds_at_most_three_tenths_to_the_operations_of_a_sync():
+    specs = [(name, list(tensor.shape), "float32", []) for name, tensor in MODELS["llama-3.2-1b"]().items()]
+    work, averaged = (sum(_C.merge_work(specs, {"preset": "pretrain"} | more)) for more in ({}, {"iso_floor": "0"}))
+    assert averaged < work <= 1.3 * averaged
 
 
 def test_explain_says_what_is_split_and_where_the_merge_changes():

@@ -72,10 +72,10 @@ def merged(codec):
             learner.step(1)
             learner.close(finish=True)
         assert (syncer.status()["merge_device"]["merges"], syncer.status()["merge_device"]["fallbacks"]) == (1, 0)
-        return u.T @ syncer.weights()["w"] @ v / (3 * 0.7 * 1.6)
+        return u.T @ syncer.weights()["w"] @ v / (0.7 * 1.6)
 
 with profile(record_shapes=True, experimental_config=_ExperimentalConfig(profile_all_threads=True)) as seen:
-    found = merged("f32")
+    found = (merged("f32") - 0.35 * values.diag()) / (3 - 0.35)  # without the floor and the gain
 assert {e.input_dtypes[0] for e in seen.events() if e.name in ("aten::bmm", "aten::baddbmm")} == {"c10::Half"}
 assert (found - found.diag().diag()).norm() < 0.02 * found.norm()
 assert 0.65 < found.diag().min() / values.mean() < found.diag().max() / values.mean() < 1.35

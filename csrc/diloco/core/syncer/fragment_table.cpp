@@ -192,7 +192,7 @@ void FragmentTable::say_isotropic() const {
   const std::size_t count = others.size();
   if (count > kNamed) others.resize(kNamed), others.push_back("...");
   log(LogLevel::kInfo,
-      fmt::format("{} {} the isotropic merge and iso_gain = {} times the outer step. Embeddings and output "
+      fmt::format("{} {} the isotropic merge and iso_gain = {} times the outer step. Routers and small output "
                   "layers should not get it; name them in merge_overrides if this list lacks them. Matrices without it ({}): {}",
                   isotropic, isotropic == 1 ? "tensor gets" : "tensors get", settings().iso_gain, count, fmt::join(others, ", ")));
 }

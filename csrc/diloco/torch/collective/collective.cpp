@@ -304,7 +304,7 @@ std::string CollectiveLearner::Impl::weights_of(const CollectiveState& state) {
 bool CollectiveLearner::Impl::load(const CollectiveState& state) {
   // Each rank tells: "o" if the state is its own, the step, and the weights or, after a "!", what is wrong.
   const bool own = state.rank == group.rank() && state.ranks == group.size();
-  CollectivePlan of_state = plan_for_state(plan, state.plan);
+  CollectivePlan of_state = plan_for_state(plan, state.plan, state.iso_floor);
   const std::string problem = unfit(state, of_state);
   const auto texts = exchange_texts(control, std::string(own ? "o " : "x ") + std::to_string(state.clock) + " " +
                                                  (problem.empty() ? weights_of(state) : "!" + problem));
@@ -330,7 +330,7 @@ bool CollectiveLearner::Impl::load(const CollectiveState& state) {
     if (account.sent) wait(account.sent->pending, {});  // all ranks drop it together
     account = {};
   }
-  if (of_state.plan != plan.plan) take_plan(std::move(of_state));
+  if (of_state.plan != plan.plan || of_state.settings.iso_floor != plan.settings.iso_floor) take_plan(std::move(of_state));
   for (FragmentId p = 0; p < plan.size(); ++p) numbers->load(p, state.fragments[p]);
   clock = exact ? state.clock : std::stoull(first_step);
   totals = exact ? CollectiveTotals(state) : CollectiveTotals{};
@@ -439,6 +439,7 @@ CollectiveState CollectiveLearner::save() const {
   out.clock = self.clock;
   out.plan = names_by_fragment(self.plan.plan, self.plan.layout);
   out.outer_optimizer = self.plan.settings.get("outer_optimizer");
+  out.iso_floor = self.plan.settings.iso_floor;
   out.rank = self.plan.rank;
   out.ranks = self.plan.ranks;
   out.tokens = self.tokens;

@@ -57,6 +57,7 @@ struct CollectiveState : CollectiveTotals {
   Clock clock = 0;
   std::vector<std::vector<std::string>> plan;  // names of the tensors of each fragment
   std::string outer_optimizer;
+  double iso_floor = 0.0;
   std::vector<SavedNumbers> fragments;
 
   int rank = 0, ranks = 1;

@@ -109,8 +109,9 @@ std::vector<std::vector<std::string>> names_by_fragment(const Plan& plan, const 
   return names;
 }
 
-CollectivePlan plan_for_state(const CollectivePlan& current, const std::vector<std::vector<std::string>>& names) {
-  const Settings& settings = current.settings;
+CollectivePlan plan_for_state(const CollectivePlan& current, const std::vector<std::vector<std::string>>& names, double iso_floor) {
+  Settings settings = current.settings;
+  if (settings.preset == Preset::kPretrain && !settings.given.contains("iso_floor")) settings.iso_floor = iso_floor;
   Plan plan = resume_plan(current.layout, plan_named(names, current.layout), settings);
   return make_collective_plan(current.layout, std::move(plan), settings, current.rank, current.ranks);
 }

@@ -30,7 +30,7 @@ DeviceMerge merge_on_device(const DeviceMergePlan& plan, at::TensorList payloads
   operator_of<ops::rda_merge>("rda_merge")
       .call(payloads, weights, merged.gradient, plan.in.byte_offsets, plan.in.numels, plan.in.codecs, plan.rda, false);
   const std::vector<at::Tensor> tensors = merged.gradient.split_with_sizes(plan.in.numels);
-  for (const auto& [segment, stack] : plan.iso.tensors) ops::merge_isotropically(tensors[segment], stack, plan.iso.gain);
+  for (const IsoPlan::Tensor& one : plan.iso.tensors) ops::merge_isotropically(tensors[one.segment], one.stack, plan.iso.factors(one));
   const auto elements = [](const at::Tensor& dense, const Segment& segment) {
     return dense.narrow(0, static_cast<std::int64_t>(segment.element_offset), static_cast<std::int64_t>(segment.numel));
   };

@@ -40,7 +40,7 @@ class TensorsOnDevice {
     const auto numel = static_cast<std::int64_t>(job.in.segments[segment].numel);
     at::Tensor merged = job.use_rda[segment] ? rda(job, members, numel) : mean(members, numel);
     if (const auto iso = std::ranges::find(job.iso.tensors, segment, &IsoPlan::Tensor::segment); iso != job.iso.tensors.end()) {
-      ops::merge_isotropically(merged, iso->stack, job.iso.gain);
+      ops::merge_isotropically(merged, iso->stack, job.iso.factors(*iso));
     }
     at::from_blob(out, {numel}, at::kFloat).copy_(merged);
   }

@@ -60,9 +60,9 @@ at::Tensor iterated(const at::Tensor& matrices, const MatrixStack& stack, double
 }
 
 // f16 has three more bits than bf16 at the same speed, and its range suffices, since no singular value of an iterate exceeds 1.21.
-void even_out(const at::Tensor& values, const MatrixStack& stack, double gain, IsoVersion version) {
-  if (values.is_cpu()) return Isotropic(on_torch_threads, version).apply(values.data_ptr<float>(), stack, static_cast<float>(gain));
-  values.copy_(iterated(values, stack, gain, at::kHalf, version));
+void even_out(const at::Tensor& values, const MatrixStack& stack, IsoFactors factors, IsoVersion version) {
+  if (values.is_cpu()) return Isotropic(on_torch_threads, version).apply(values.data_ptr<float>(), stack, factors);
+  values.copy_(iterated(values, stack, factors.gain - factors.floor, at::kHalf, version).add_(values, factors.floor));
 }
 
 }  // namespace
@@ -70,7 +70,7 @@ void even_out(const at::Tensor& values, const MatrixStack& stack, double gain, I
 at::Tensor isotropic(const at::Tensor& matrices, double gain) {
   const MatrixStack stack = checked_stack(matrices, gain);
   at::Tensor out = matrices.clone(at::MemoryFormat::Contiguous);
-  even_out(out, stack, gain, kOfOperators);
+  even_out(out, stack, {.gain = static_cast<float>(gain)}, kOfOperators);
   return out;
 }
 
@@ -79,8 +79,8 @@ at::Tensor isotropic_by_torch(const at::Tensor& matrices, double gain) {
   return iterated(matrices, stack, gain, at::kFloat, kOfOperators);
 }
 
-void merge_isotropically(const at::Tensor& mean, const MatrixStack& stack, double gain) {
-  even_out(mean, stack, gain, IsoVersion::kCurrent);
+void merge_isotropically(const at::Tensor& mean, const MatrixStack& stack, IsoFactors factors) {
+  even_out(mean, stack, factors, IsoVersion::kCurrent);
 }
 
 }  // namespace diloco::ops

@@ -5,7 +5,7 @@
 
 #include <ATen/core/Tensor.h>
 
-#include "diloco/fragment/merge_kinds.h"
+#include "diloco/merge/iso_plan.h"
 
 namespace diloco::ops {
 
@@ -15,6 +15,6 @@ at::Tensor isotropic(const at::Tensor& matrices, double gain);
 // not wait for the device.
 at::Tensor isotropic_by_torch(const at::Tensor& matrices, double gain);
 // What a merge does with its contiguous mean, in place. On an accelerator the products are in f16, so they run on tensor cores.
-void merge_isotropically(const at::Tensor& mean, const MatrixStack& stack, double gain);
+void merge_isotropically(const at::Tensor& mean, const MatrixStack& stack, IsoFactors factors);
 
 }  // namespace diloco::ops

@@ -1,0 +1,129 @@
+"""The floor of the isotropic merge, the tables that it lets `pretrain` merge so, and runs that began without it."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+from ranks import RankOptimizer, gloo_groups, recording_groups
+from torch import nn
+
+import diloco
+from diloco._native import _C
+from diloco.sim import LearnerSpec, VirtualCluster
+
+RELEASED = Path(__file__).parents[2] / "released"
+FLOOR, FIRST_STEP = 0.35, 0.7 * 1.6
+
+
+@pytest.mark.parametrize(
+    ("name", "rows", "settings", "isotropic"),
+    [
+        ("transformer.wte.weight", 2048, {}, True),
+        ("lm_head.weight", 2048, {}, True),
+        ("output.weight", 2048, {}, True),
+        ("embed.weight", 256, {}, False),
+        ("head.weight", 1000, {}, False),
+        ("classifier.weight", 2048, {}, False),
+        ("lm_head.weight", 2048, {"iso_floor": "0"}, False),
+        ("lm_head.weight", 2048, {"iso_floor": "0", "merge_overrides": "other=mean"}, False),
+        ("lm_head.weight", 2048, {"merge_overrides": "head=mean"}, False),
+        ("lm_head.weight", 2048, {"merge_overrides": "other=mean"}, True),
+    ],
+    ids=str,
+)
+def test_only_the_tables_of_a_vocabulary_get_the_isotropic_merge(name, rows, settings, isotropic):
+    assert bool(_C.iso_stacks([(name, [rows, 64], "float32", [])], {"preset": "pretrain"} | settings)) == isotropic
+
+
+def drift_by_range(**settings):
+    """The factor on a drift that all rows share. The first rows stand for frequent tokens, which also learn."""
+    torch.manual_seed(0)
+    model = {"wte": torch.zeros(16384, 256, requires_grad=True)}
+    model |= {name: torch.zeros(1, requires_grad=True) for name in "abc"}
+    drift, own = torch.randn(256).sign(), torch.logspace(-0.5, -2, 16384)[:, None] * torch.randn(16384, 256)
+    settings |= {"preset": "pretrain", "num_fragments": 4, "downlink_dtype": "f32"}
+    with diloco.Syncer(shutdown_s=0.1, **settings) as syncer, diloco.Learner(model, syncer.endpoint) as learner:
+        model["wte"].data += drift + own
+        learner.step(1)
+        learner.close(finish=True)
+    ranges = [fragment.rows["wte"] for fragment in diloco.explain(model, **settings).fragments]
+    return [(model["wte"][rows] * drift).mean().item() / FIRST_STEP for rows in ranges]
+
+
+def test_a_common_drift_moves_the_ranges_of_a_table_alike():
+    with_floor, without = drift_by_range(), drift_by_range(iso_floor=0, merge_overrides="wte=iso")
+    assert FLOOR <= min(with_floor) <= max(with_floor) <= 1.25 * min(with_floor)
+    assert max(without) > 2 * min(without)
+
+
+def test_the_lower_gain_for_muon_leaves_the_tables_alone():
+    def trained(**settings):
+        optimizers, dice = {}, torch.Generator().manual_seed(0)
+
+        def model(_):
+            torch.manual_seed(0)
+            return nn.ParameterDict({"wte": torch.randn(1024, 16), "hidden": torch.randn(16, 16)})
+
+        def step(learner, own):
+            own.wte.data += torch.randn(1024, 16, generator=dice)
+            own.hidden.grad = torch.randn(16, 16, generator=dice)
+            optimizers[learner].step()
+
+        def begin(learner, own):
+            optimizers[learner] = torch.optim.Muon([own.hidden])
+
+        cluster = VirtualCluster([LearnerSpec("a")], model=model, begin=begin, step=step, preset="pretrain", **settings)
+        cluster.run_until(50)
+        return cluster.global_parameters()
+
+    fitted, fixed = trained(), trained(iso_gain=3)
+    assert fitted["wte"].equal(fixed["wte"]) and not fitted["hidden"].equal(fixed["hidden"])
+
+
+def floor_of(**options):
+    with diloco.Syncer(preset="pretrain", shutdown_s=0.1, **options) as syncer:
+        return float(syncer.status()["settings"]["iso_floor"])
+
+
+def test_a_released_run_has_no_floor_until_it_is_given_one(tmp_path):
+    run = shutil.copytree(RELEASED / "7e497f7" / "a", tmp_path / "a")
+    fragments = json.loads((run / "state/manifest.json").read_text())["manifest"]["settings"]["num_fragments"]
+    stored = {"state_dir": run / "state", "num_fragments": fragments}
+    assert floor_of(from_snapshot=run / "snapshots/kept", num_fragments=fragments) == 0
+    assert [floor_of(**stored | given) for given in ({}, {}, {"iso_floor": 0.25}, {})] == [0, 0, 0.25, 0.25]
+    assert floor_of(state_dir=tmp_path / "new") == FLOOR
+
+
+@pytest.mark.parametrize("on_device", [False, True], ids=["host", "device"])
+def test_without_a_syncer_a_checkpoint_keeps_its_floor(on_device):
+    def trained(state=None, **settings):
+        torch.manual_seed(0)
+        model = {"wte": nn.Parameter(torch.zeros(1024, 16))}
+        (groups,) = recording_groups(1) if on_device else gloo_groups(1)
+        settings |= {"preset": "pretrain", "sync_every": 4, "wire_dtype": "f32", "on_device": on_device}
+        optimizer = RankOptimizer(torch.optim.SGD(model.values(), lr=1), model, groups, **settings)
+        if state:
+            optimizer.load_state_dict(state)
+        for _ in range(6):
+            model["wte"].grad = torch.randn(1024, 16)
+            optimizer.add_tokens(1)
+            optimizer.step()
+        state = optimizer.state_dict()
+        optimizer.close()
+        return state, model["wte"]
+
+    for floor, other in ((0, FLOOR), (FLOOR, 0)):
+        state, _ = trained(iso_floor=floor)
+        assert ("iso_floor" in state["diloco"]["collective"]) == (floor > 0)  # released checkpoints lack it
+        kept, same, changed = (trained(state, **given)[1] for given in ({}, {"iso_floor": floor}, {"iso_floor": other}))
+        assert kept.equal(same) and not kept.equal(changed)
+
+
+def test_the_log_of_a_pretrain_run_with_another_merge_is_accepted_by_replay():
+    cluster = VirtualCluster([LearnerSpec("a")], layout={"w": (16, 16)}, preset="pretrain", merge="mean")
+    cluster.run_until(1)
+    start = cluster.records()[0]
+    assert json.loads(start)["settings"]["iso_gain"] == "3"
+    _C.Replay("", 1).take(start, False)
