@@ -2,7 +2,7 @@
 # `make setup`: system packages, .venv with torch, the package built in place. Seconds when nothing changed.
 # `tools/setup.sh test` also installs the extra `test` and torchtitan (170 MB to download), Prometheus and, as root,
 # headless Chromium, for `make test-all`. `tools/setup.sh system` stops after the system packages of the C++ build.
-# `tools/setup.sh quality` adds the images and libraries of the quality study.
+# `tools/setup.sh quality` adds the texts, images and libraries of the quality study.
 #   PYTHON      interpreter the environment is made from (default: python3)
 #   CMAKE_ARGS  further arguments to the configure step
 set -euo pipefail
@@ -22,7 +22,7 @@ system_packages() {
   if [ "${1:-}" = test ] && [ "$(id -u)" -eq 0 ]; then wanted+=(slurmctld slurmd slurm-client munge); fi
   # The tests that need a browser or perf are skipped without them, so only root installs them unasked.
   if [ "${1:-}" = test ] && [ "$(id -u)" -eq 0 ]; then wanted+=(chromium-headless-shell fonts-dejavu-core linux-perf); fi
-  if [ "${1:-}" = quality ]; then wanted+=(dataset-fashion-mnist); fi
+  if [ "${1:-}" = quality ]; then wanted+=(dataset-fashion-mnist python3-doc fortunes); fi
   if ! "$PYTHON" -c 'import ensurepip, venv' 2>/dev/null; then wanted+=(python3 python3-venv); fi
   if ! "$PYTHON" -c 'import os, sysconfig; os.stat(sysconfig.get_path("include") + "/Python.h")' 2>/dev/null; then
     wanted+=(python3-dev)

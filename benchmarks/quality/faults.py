@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks.quality.task import VOCABULARY
-from benchmarks.quality.trainer import Trainer
+from benchmarks.quality.trainer import Optimizers, Trainer
 
 BEGINS_AT = 0.7  # of the run
 FAULTS = {
@@ -22,10 +22,10 @@ FAULTS = {
 class FaultyTrainer(Trainer):
     """The faults of the weights happen once, and the others last."""
 
-    def __init__(self, model: nn.Module, lr: float, muon: bool, fault: str) -> None:
+    def __init__(self, model: nn.Module, chosen: Optimizers, fault: str) -> None:
         if fault not in FAULTS:
             raise ValueError(f"expected a fault among {', '.join(FAULTS)}, got {fault!r}")
-        super().__init__(model, lr, muon)
+        super().__init__(model, chosen)
         self._fault, self._begun = fault, False
         self._first_weights = deepcopy(model.state_dict())
         self._random = torch.Generator().manual_seed(0)

@@ -8,19 +8,20 @@ from itertools import islice
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 import diloco
 from benchmarks.peers.race.rules import Torchft
 from benchmarks.peers.race.simulation import torchft_weights
 from benchmarks.quality.faults import FaultyTrainer
 from benchmarks.quality.task import TOKENS
-from benchmarks.quality.trainer import Trainer
+from benchmarks.quality.trainer import Optimizers, Trainer
 from benchmarks.quality.workloads import WORKLOADS
 from diloco.sim import LearnerSpec, VirtualCluster
 
 DATA_PARALLEL, TORCHFT = "data-parallel", "torchft"
 STEP_JITTER = 0.05
+CHECKS = (0.5, 0.75, 1.0)  # shares of a run from scratch
 
 
 @dataclass(frozen=True)
@@ -38,6 +39,7 @@ class Run:
     step_times: tuple[float, ...] = ()  # of each learner; all are 1 if this is empty
     last_link_slower: float = 1.0  # the last learner's link is so many times slower
     fault: str = ""  # of the last learner, from faults.FAULTS
+    table_rate: float = 1.0  # the factor on the rate of embeddings and heads
 
     def settings(self) -> dict[str, Any]:
         return dict(word.split("=", 1) for word in self.method.split() if "=" in word)
@@ -46,9 +48,10 @@ class Run:
         return self.step_times[learner] if self.step_times else 1.0
 
     def trainer(self, learner: int, model: nn.Module) -> Trainer:
+        chosen = Optimizers(WORKLOADS[self.task].recipe, self.lr, self.table_rate, self.muon)
         if self.fault and learner == self.learners - 1:
-            return FaultyTrainer(model, self.lr, self.muon, self.fault)
-        return Trainer(model, self.lr, self.muon)
+            return FaultyTrainer(model, chosen, self.fault)
+        return Trainer(model, chosen)
 
 
 @dataclass(frozen=True)
@@ -58,6 +61,8 @@ class Outcome:
     merged: float = 1.0  # the share of the tokens that was merged, for the learner with the least
     steps_between_syncs: float = 1.0
     less_traffic: float = 0.0  # times, than the whole model in bf16 both ways at every step; 0: not recorded
+    trails: float = 0.0  # the largest share by which that loss exceeded a learner's, at CHECKS
+    original_loss: float = 0.0  # of a pretrained model, on the kind of data that it knew
     commit: str = ""
 
 
@@ -71,10 +76,10 @@ def data_parallel(run: Run) -> Outcome:
     workload = WORKLOADS[run.task]
     model = workload.model(run.seed)
     batch = workload.batches(run.seed, round(sum(workload.batch / run.step_time(i) for i in range(run.learners))))
-    trainer = Trainer(model, run.lr, run.muon)
+    trainer = run.trainer(0, model)
     for step in range(run.steps):
         trainer.step(batch(), step / run.steps)
-    return Outcome(workload.held_out_loss(model), less_traffic=1.0)
+    return Outcome(workload.held_out_loss(model), less_traffic=1.0, original_loss=workload.original_loss(model))
 
 
 def torchft(run: Run) -> Outcome:
@@ -89,7 +94,7 @@ def torchft(run: Run) -> Outcome:
 def decoupled(run: Run) -> Outcome:
     workload = WORKLOADS[run.task]
     model = workload.model(run.seed)
-    bf16_bytes = 2 * sum(p.numel() for p in model.parameters())
+    bf16_bytes = 2 * sum(p.numel() for p in model.parameters() if p.requires_grad)
     rate = bf16_bytes / run.model_steps if run.model_steps else 0.0
     slower = [1.0] * (run.learners - 1) + [run.last_link_slower]
     specs = [
@@ -107,15 +112,25 @@ def decoupled(run: Run) -> Outcome:
         seed=run.seed + 1,
         delay_s=0.1 if run.model_steps else 0.01,
     )
+
+    def loss_of(weights: dict[str, Tensor]) -> float:
+        for name, values in weights.items():
+            model.get_parameter(name).data = values
+        return workload.held_out_loss(model)
+
+    trails = []
+    for share in () if workload.original else CHECKS:
+        cluster.run_until(share * run.steps)
+        trails.append(loss_of(cluster.global_parameters()) / loss_of(cluster.parameters(0)) - 1)
     cluster.run_until(run.steps)
     if violations := cluster.check():
         raise RuntimeError(f"an invariant of the virtual cluster did not hold in {run}: {violations[0]}")
     trainers.clear()
-    for name, values in cluster.global_parameters().items():
-        model.get_parameter(name).data = values
     merges = [event for event in map(json.loads, cluster.records()) if event["event"] == "merge"]
     return Outcome(
-        loss=workload.held_out_loss(model),
+        loss=loss_of(cluster.global_parameters()),
+        original_loss=workload.original_loss(model),
+        trails=max(trails, default=0.0),
         complete_rounds=sum(len(merge["members"]) == run.learners for merge in merges) / len(merges),
         merged=min(cluster.merged_fraction(spec.id) for spec in specs),
         steps_between_syncs=run.steps * len(cluster.fragments()) / len(merges),

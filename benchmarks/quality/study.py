@@ -8,6 +8,7 @@ All runs take about five hours of one core. A study that was interrupted continu
 from __future__ import annotations
 
 import argparse
+import ctypes
 import multiprocessing
 import os
 import re
@@ -33,6 +34,13 @@ def with_tables(page: str, results: Results, names: Iterable[str] = TABLES) -> s
     return page
 
 
+def keep_freed_memory() -> None:
+    """Otherwise malloc maps every large tensor anew, and page faults take much of a step."""
+    mmap_max, trim_threshold = -4, -1
+    ctypes.CDLL(None).mallopt(mmap_max, 0)
+    ctypes.CDLL(None).mallopt(trim_threshold, 2**31 - 1)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("tables", nargs="*", metavar="TABLE", help=f"any of {', '.join(TABLES)}; default: all")
@@ -41,7 +49,7 @@ def main() -> None:
     given = parser.parse_args()
     if unknown := set(given.tables) - set(TABLES):
         parser.error(f"expected tables among {', '.join(TABLES)}, got {', '.join(sorted(unknown))}")
-    with ProcessPoolExecutor(given.workers, multiprocessing.get_context("spawn")) as executor:
+    with ProcessPoolExecutor(given.workers, multiprocessing.get_context("spawn"), keep_freed_memory) as executor:
         results = Results(executor=executor, fresh=given.fresh)
         names = given.tables or TABLES
         with ThreadPoolExecutor(given.workers) as askers:  # trains; the page may be edited meanwhile

@@ -12,7 +12,7 @@ from benchmarks.quality.run import DATA_PARALLEL, TORCHFT, Run
 from benchmarks.quality.task import TASKS
 from benchmarks.quality.workloads import WORKLOADS
 
-PRETRAIN, NO_PRESET = "preset=pretrain", "preset=none"
+PRETRAIN, NO_PRESET = "preset=pretrain iso_floor=0", "preset=none"
 LEARNERS, MANY_LEARNERS = (1, 2, 4, 8), (32, 64)
 MODEL_STEPS = (0.0, 10.8, 24.0, 48.0, 96.0)
 SLOW_LINK = MODEL_STEPS[1]
@@ -93,16 +93,6 @@ def other_data(results: Results) -> Table:
         best = results.at_best_lr(Run(DATA_PARALLEL, name))
         baseline, ours = results.losses(best, replace(best, method=PRETRAIN))
         yield [WORKLOADS[name].description, f"{best.lr:g}", f"{baseline:.3f}", beside(ours, baseline)]
-
-
-def by_size(results: Results) -> Table:
-    yield ["parameters", "vocabulary", "steps", "learning rate", "data-parallel", "`preset = pretrain`"]
-    for name, lr, steps in (("gpt", 0.006, 1200), ("gpt-128", 0.003, 800), ("gpt-384", 0.0015, 400)):
-        best = results.at_best_lr(Run(DATA_PARALLEL, name, lr=lr, steps=steps))
-        baseline, ours = results.losses(best, replace(best, method=PRETRAIN))
-        model = WORKLOADS[name].model(0)
-        sizes = sum(one.numel() for one in model.parameters()), len(model.get_parameter("embed.weight")), steps
-        yield [*(f"{size:,}" for size in sizes), f"{best.lr:g}", f"{baseline:.3f}", beside(ours, baseline)]
 
 
 def fine_tuning(results: Results) -> Table:
@@ -190,7 +180,6 @@ TABLES: dict[str, Callable[[Results], Table]] = {
         by_fit,
         other_data,
         fit_confirmed,
-        by_size,
         fine_tuning,
         short_run,
         by_fault,

@@ -19,7 +19,6 @@ from diloco._tools.workload.transformer import Block, Shape, Transformer, attent
 VOCABULARY, CONTEXT, HEADS = 128, 48, 2
 BATCH = 8  # sequences in one step of one learner
 TOKENS = BATCH * CONTEXT
-WARMUP_STEPS = 40
 HELD_OUT_SEQUENCES = 768
 
 
@@ -99,7 +98,6 @@ class Task:
     block: Callable[[Shape], nn.Module]
     width: int
     depth: int
-    vocabulary: int = VOCABULARY  # a larger one is made of subwords
 
 
 TASKS = {
@@ -115,7 +113,7 @@ class Model(Transformer):
     def __init__(self, task: Task, seed: int) -> None:
         torch.manual_seed(seed)
         self.rotary = task.block is LlamaBlock
-        shape = Shape(task.vocabulary, CONTEXT, task.width, task.depth, HEADS, expansion=3, bias=False)
+        shape = Shape(VOCABULARY, CONTEXT, task.width, task.depth, HEADS, expansion=3, bias=False)
         super().__init__(shape, task.block)
         if self.rotary:
             self.norm = nn.RMSNorm(task.width)
@@ -141,14 +139,6 @@ def part_of(files: list[bytes], held_out: bool) -> list[bytes]:
 @cache
 def text(task: Task, held_out: bool) -> Tensor:
     chosen = b"".join(part_of(task.files(), held_out))
-    if task.vocabulary > VOCABULARY:
-        from tokenizers import ByteLevelBPETokenizer
-
-        tokenizer = ByteLevelBPETokenizer()
-        tokenizer.train_from_iterator(
-            map(bytes.decode, part_of(task.files(), False)), task.vocabulary, show_progress=False
-        )
-        return torch.tensor(tokenizer.encode(chosen.decode()).ids)
     return torch.frombuffer(bytearray(chosen), dtype=torch.uint8).long() % VOCABULARY
 
 
@@ -162,6 +152,18 @@ def held_out_loss(task: Task, model: Model) -> float:
     return float(model(sample(text(task, True), HELD_OUT_SEQUENCES, torch.Generator().manual_seed(0))))
 
 
-def schedule(step: int, progress: float) -> float:
-    """The factor on the learning rate at a step (from 1): a linear warm-up, and a cosine that ends at 5 %."""
-    return min(1.0, step / WARMUP_STEPS) * (0.05 + 0.475 * (1 + math.cos(math.pi * min(1.0, progress))))
+@dataclass(frozen=True)
+class Recipe:
+    """AdamW's weight decay, a linear warm-up, and a cosine that ends at a share of the learning rate."""
+
+    weight_decay: float = 0.01
+    warmup_steps: int = 40
+    last_share: float = 0.05
+
+    def schedule(self, step: int, progress: float) -> float:
+        """The factor on the learning rate at a step, counted from 1."""
+        cosine = (1 + math.cos(math.pi * min(1.0, progress))) / 2
+        return min(1.0, step / self.warmup_steps) * (self.last_share + (1 - self.last_share) * cosine)
+
+
+RECIPE = Recipe()

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import re
+from dataclasses import dataclass
+
 import torch
 from torch import nn
 
-from benchmarks.quality.task import schedule
+from benchmarks.quality.task import Recipe
 
 ROWS_AT_ONCE = 64  # a larger batch is accumulated, so that it stays in the caches
+IN_A_BLOCK = re.compile(r"\.\d+\.")
 
 
 class Muon(torch.optim.Optimizer):
@@ -32,14 +36,28 @@ class Muon(torch.optim.Optimizer):
             matrix.mul_(1 - lr * self.WEIGHT_DECAY).sub_(x.T if tall else x, alpha=lr * 0.2 * max(matrix.shape) ** 0.5)
 
 
-class Trainer:
-    """One model with its inner optimizers. `muon` takes Muon for the hidden matrices."""
+@dataclass(frozen=True)
+class Optimizers:
+    recipe: Recipe
+    lr: float
+    table_rate: float  # the factor on the rate of embeddings and heads
+    muon: bool  # for the hidden matrices
 
-    def __init__(self, model: nn.Module, lr: float, muon: bool) -> None:
-        self._model, self._lr, self._steps = model, lr, 0
-        hidden = [p for p in model.get_submodule("blocks").parameters() if p.dim() == 2] if muon else []
-        rest = [p for p in model.parameters() if not any(p is other for other in hidden)]
-        self._optimizers: list[torch.optim.Optimizer] = [torch.optim.AdamW(rest, betas=(0.9, 0.95), fused=True)]
+
+class Trainer:
+    """One model with its inner optimizers."""
+
+    def __init__(self, model: nn.Module, chosen: Optimizers) -> None:
+        self._model, self._recipe, self._lr, self._steps = model, chosen.recipe, chosen.lr, 0
+        hidden, tables, rest = [], [], []
+        for name, parameter in model.named_parameters():
+            if parameter.dim() == 2 and not IN_A_BLOCK.search(name):
+                tables.append(parameter)
+            else:
+                (hidden if parameter.dim() == 2 and chosen.muon else rest).append(parameter)
+        groups = [{"params": rest}, {"params": tables, "factor": chosen.table_rate}]
+        adamw = torch.optim.AdamW(groups, betas=(0.9, 0.95), weight_decay=chosen.recipe.weight_decay, fused=True)
+        self._optimizers: list[torch.optim.Optimizer] = [adamw]
         if hidden:
             self._optimizers.append(Muon(hidden))
 
@@ -51,5 +69,6 @@ class Trainer:
             (self._model(part) * (len(part) / len(batch))).backward()
         nn.utils.clip_grad_norm_(self._model.parameters(), 1.0, foreach=True)
         for optimizer in self._optimizers:
-            optimizer.param_groups[0]["lr"] = self._lr * schedule(self._steps, progress)
+            for group in optimizer.param_groups:
+                group["lr"] = self._lr * group.get("factor", 1.0) * self._recipe.schedule(self._steps, progress)
             optimizer.step()

@@ -1,4 +1,4 @@
-"""What the study trains: the small language tasks, larger sizes, mixed text, images and a pretrained model."""
+"""What the study trains: language models with subwords or bytes, a pretrained model, mixed text and images."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from benchmarks.quality import task
-from benchmarks.quality.task import CONTEXT, TASKS, Task
+from benchmarks.quality import subwords, task
+from benchmarks.quality.subwords import GPT2_VOCABULARY, Files, LanguageModel, python_manual
+from benchmarks.quality.task import CONTEXT, TASKS, Recipe, Task
 
 FASHION = Path("/usr/share/datasets/fashion-mnist")  # by Zalando Research
-PRETRAINED = "distilbert/distilgpt2"
 
 
 @dataclass(frozen=True)
@@ -27,6 +27,8 @@ class Workload:
     batch: int = task.BATCH  # rows in one step of one learner
     held_out_rows: int = task.HELD_OUT_SEQUENCES
     kinds: int = 1  # of data, one after the other in the rows; a learner gets one of them
+    recipe: Recipe = task.RECIPE
+    original: Workload | None = None  # the kind of data that a pretrained model knows
 
     def batches(self, seed: int, size: int, learner: int | None = None) -> Callable[[], Tensor]:
         rows = self.rows(False)
@@ -37,13 +39,16 @@ class Workload:
     def held_out_loss(self, model: nn.Module) -> float:
         return float(model(_draw(self.rows(True), self.held_out_rows, torch.Generator().manual_seed(0))))
 
+    def original_loss(self, model: nn.Module) -> float:
+        return self.original.held_out_loss(model) if self.original else 0.0
+
 
 def _draw(rows: Tensor, count: int, generator: torch.Generator) -> Tensor:
     return rows[torch.randint(len(rows), (count,), generator=generator)]
 
 
-def _windows(tokens: Tensor) -> Tensor:
-    return tokens[:-1].unfold(0, CONTEXT + 1, 1)
+def _windows(tokens: Tensor, context: int = CONTEXT) -> Tensor:
+    return tokens[:-1].unfold(0, context + 1, 1)
 
 
 def _language(one: Task) -> Workload:
@@ -90,44 +95,43 @@ def _images(held_out: bool) -> Tensor:
     return torch.cat(columns, dim=1)
 
 
-class Gpt2(nn.Module):
-    """The pretrained model, or so many layers of it with random weights. All weights are trained, without dropout."""
-
-    def __init__(self, seed: int, new_layers: int = 0) -> None:
-        from transformers import AutoConfig, AutoModelForCausalLM
-
-        super().__init__()
-        torch.manual_seed(seed)
-        if new_layers:
-            config = AutoConfig.from_pretrained(PRETRAINED, n_layer=new_layers)
-            self.model = AutoModelForCausalLM.from_config(config).eval()
-        else:
-            self.model = AutoModelForCausalLM.from_pretrained(PRETRAINED)
-
-    def forward(self, rows: Tensor) -> Tensor:
-        return F.cross_entropy(self.model(rows[:, :-1]).logits.flatten(0, 1), rows[:, 1:].flatten())
+def _subword_rows(files: Files, vocabulary: int, context: int, held_out: bool) -> Tensor:
+    return _windows(subwords.tokens(files, vocabulary, held_out), context)
 
 
-@cache
-def _gpt2_tokens(files: Callable[[], list[bytes]], held_out: bool) -> Tensor:
-    from transformers import AutoTokenizer
+def from_scratch(
+    family: str, vocabulary: int, files: Files = python_manual, *, width: int = 256, tied: bool = True, batch: int = 4
+) -> Workload:
+    name = {"gpt2": "GPT-2", "llama": "Llama"}[family]
+    return Workload(
+        f"{name}, {vocabulary:,} subwords{'' if tied else ', untied'}",
+        partial(LanguageModel, partial(subwords.new_model, family, vocabulary, width, tied)),
+        partial(_subword_rows, files, vocabulary, subwords.CONTEXT),
+        batch,
+        held_out_rows=24 * batch,
+        recipe=Recipe(weight_decay=0.1, warmup_steps=30, last_share=0.1),
+    )
 
-    text = b"\n".join(task.part_of(files(), held_out)).decode()
-    return _windows(torch.tensor(AutoTokenizer.from_pretrained(PRETRAINED).encode(text, verbose=False)))
+
+def _of_gpt2(description: str, make: Callable[[], nn.Module], files: Files) -> Workload:
+    rows = partial(_subword_rows, files, GPT2_VOCABULARY, CONTEXT)
+    return Workload(description, partial(LanguageModel, make), rows, batch=1, held_out_rows=96)
 
 
-def _gpt2(description: str, files: Callable[[], list[bytes]], new_layers: int = 0) -> Workload:
-    model = partial(Gpt2, new_layers=new_layers)
-    return Workload(description, model, partial(_gpt2_tokens, files), batch=1, held_out_rows=96)
+def _fine_tuning(description: str, make: Callable[[], nn.Module]) -> Workload:
+    new, original = (_of_gpt2(description, make, files) for files in (task.torch_docstrings, subwords.quotations))
+    return replace(new, original=original)
 
 
 WORKLOADS = {name: _language(one) for name, one in TASKS.items()} | {
-    "gpt-128": _language(replace(TASKS["gpt"], width=128)),
-    "gpt-384": _language(replace(TASKS["gpt"], width=384, vocabulary=8192)),
+    "gpt2-2k": from_scratch("gpt2", 2048),
+    "llama-4k": from_scratch("llama", 4096, task.python_sources, tied=False),
+    "gpt2-50k": from_scratch("gpt2", GPT2_VOCABULARY, batch=2),
     "domains": Workload(
         "one learner each on Python, docstrings, C++ and YAML", partial(task.Model, TASKS["gpt"]), _four_texts, kinds=4
     ),
     "vision": Workload("residual network, on Fashion-MNIST", ResidualNetwork, _images, batch=16, held_out_rows=10_000),
-    "pretrained": _gpt2("distilgpt2, on torch's docstrings", task.torch_docstrings),
-    "gpt2": _gpt2("three layers of GPT-2, on Python's standard library", task.python_sources, new_layers=3),
+    "pretrained": _fine_tuning("all weights", subwords.pretrained),
+    "lora": _fine_tuning("LoRA of rank 16", partial(subwords.with_lora, 16)),
+    "gpt2": _of_gpt2("three layers of GPT-2", subwords.three_layers_of_gpt2, task.python_sources),
 }

@@ -27,7 +27,7 @@ class Inner:
     def prepare(self, loss: Tensor, progress: float = 0.0) -> None:
         """Does everything before optimizer.step(). With `progress` at 0 the rate is constant after the warm-up."""
         self.steps += 1
-        self.optimizer.param_groups[0]["lr"] = self._lr * task.schedule(self.steps, progress)
+        self.optimizer.param_groups[0]["lr"] = self._lr * task.RECIPE.schedule(self.steps, progress)
         self.model.zero_grad()
         loss.backward()
         nn.utils.clip_grad_norm_(self.model.parameters(), 1.0, foreach=True)
