@@ -37,7 +37,9 @@ class Workload:
 
     @torch.no_grad()
     def held_out_loss(self, model: nn.Module) -> float:
-        return float(model(_draw(self.rows(True), self.held_out_rows, torch.Generator().manual_seed(0))))
+        rows = _draw(self.rows(True), self.held_out_rows, torch.Generator().manual_seed(0))
+        parts = rows.split(8) if isinstance(model, LanguageModel) else [rows]  # its logits are large
+        return sum(float(model(part)) * len(part) for part in parts) / len(rows)
 
     def original_loss(self, model: nn.Module) -> float:
         return self.original.held_out_loss(model) if self.original else 0.0

@@ -63,7 +63,7 @@ struct Settings {
   MergeKind merge = MergeKind::kRda;  // of matrices; 1-D tensors are averaged
   std::string merge_overrides = "embed|wte|wpe|lm_head=mean";  // "regex=mean;regex=rda": first match of the name wins
   double iso_gain = 1.0;  // factor on what the isotropic merge gives
-  double iso_floor = 0.0;  // the part of that factor which applies to the plain mean instead
+  double iso_floor = 0.0;  // the least factor, with that gain, on the largest directions of the mean
   OuterKind outer_optimizer = OuterKind::kSgd;
   double outer_lr = 1.0;
   double outer_momentum = 0.0;  // nesterov, delayed_nesterov; adam: beta1

@@ -204,8 +204,8 @@ std::vector<Field> make_fields() {
              "Factor on the result of the isotropic merge, which is shorter than the mean. Tensors with that merge have the outer "
              "learning rate outer_lr * iso_gain. With iso_floor, the embeddings and heads of a vocabulary have 1.5 times that."),
       number("iso_floor", &S::iso_floor, "", {.low = 0, .high = 1e3},
-             "The part of iso_gain that multiplies the plain mean instead, so that no direction of an update gets a smaller factor. With 0, "
-             "preset = pretrain averages all embeddings and heads. A stored run keeps its value unless you set another."),
+             "The least factor that the isotropic merge, with its gain, may give the largest directions of an update. With 0, "
+             "preset = pretrain averages all embeddings and heads. Under that preset a stored run keeps its value unless you set another."),
       choice("outer_optimizer", &S::outer_optimizer, kOuters, "The optimizer that the syncer applies to the merged pseudo-gradient."),
       number("outer_lr", &S::outer_lr, "", {.low = 0, .high = 1e3, .low_open = true}, "Learning rate of the outer optimizer.")
           .live(),

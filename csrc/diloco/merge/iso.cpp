@@ -61,19 +61,21 @@ void Isotropic::apply_to_one(float* values, std::size_t rows, std::size_t column
   const bool wide = rows <= columns;
   const auto matrix = kernels::MatrixView::row_major(values, rows, columns);
   float* const flat = flat_.at_least(size);
-  const float* found = nullptr;
-  for (int attempt = 0; found == nullptr; ++attempt)
+  Root found;
+  for (int attempt = 0; found.values == nullptr; ++attempt)
     found = inverse_root(wide ? matrix : matrix.transposed(), squares, std::ldexp(1.0, 4 * attempt));
-  const auto root = kernels::MatrixView::row_major(found, side, side);
+  const auto root = kernels::MatrixView::row_major(found.values, side, side);
   matmul_.product(wide ? root.transposed() : matrix, wide ? matrix : root, flat, parallel_);
   if (version_ >= IsoVersion::kMasked) {
     in_iso_pieces(parallel_, size, [&](std::size_t at, std::size_t count) { copy_zeros(values + at, flat + at, count); });
   }
   const Dots projection = dots(flat, values, size);
-  if (factors.floor == 0.0F) return scale(flat, gain * projection.products / projection.squares, values, size);
-  const float plain = factors.floor / factors.gain;
+  const double level = projection.products / projection.squares;
+  const double least = level / found.largest, wanted = factors.floor / factors.gain;  // factors on the largest direction
+  if (wanted == 0.0 || least >= wanted) return scale(flat, gain * projection.products / projection.squares, values, size);
+  const auto plain = static_cast<float>((wanted - least) / (1.0 - least));
   in_iso_pieces(parallel_, size, [&](std::size_t at, std::size_t count) {
-    kernels::scale(flat + at, static_cast<float>((1.0 - plain) * projection.products / projection.squares), flat + at, count);
+    kernels::scale(flat + at, static_cast<float>((1.0 - plain) * level), flat + at, count);
     kernels::add_scaled(values + at, plain, flat + at, count);
   });
   scale(flat, gain, values, size);
@@ -81,7 +83,7 @@ void Isotropic::apply_to_one(float* values, std::size_t rows, std::size_t column
 
 // About the inverse square root of the Gram matrix over its trace, `squares`. It is null if rounding has made a negative eigenvalue of the
 // size of a shift, as it can in a long matrix of low rank. `damping` multiplies the shifts, and a large one always succeeds.
-const float* Isotropic::inverse_root(const kernels::MatrixView& wide, double squares, double damping) {
+Isotropic::Root Isotropic::inverse_root(const kernels::MatrixView& wide, double squares, double damping) {
   const std::size_t side = wide.rows, size = side * side;
   const std::array<float*, 2> terms = {root_.at_least(size), flat_.at_least(size)};
   matmul_.gram(wide, terms[0], parallel_);
@@ -89,17 +91,18 @@ const float* Isotropic::inverse_root(const kernels::MatrixView& wide, double squ
     kernels::scale(terms[0] + at, static_cast<float>(-1.0 / squares), terms[1] + at, count);
     std::copy_n(terms[1] + at, count, terms[0] + at);
   });
+  const double largest = std::sqrt(std::sqrt(dots(terms[0], terms[0], size).squares));
   for (kernels::Inverse& inverse : inverses_) inverse.reserve(side);
   std::array<bool, 2> inverted{};
   parallel_(2, [&](std::size_t i) { inverted[i] = inverses_[i].resolvent(terms[i], side, damping * kPoles[i].shift, parallel_); });
-  if (!inverted[0] || !inverted[1]) return nullptr;
+  if (!inverted[0] || !inverted[1]) return {};
   in_iso_pieces(parallel_, size, [&](std::size_t at, std::size_t count) {
     kernels::scale(terms[0] + at, static_cast<float>(std::sqrt(damping) * kPoles[0].weight), terms[0] + at, count);
     kernels::add_scaled(terms[1] + at, static_cast<float>(std::sqrt(damping) * kPoles[1].weight), terms[0] + at, count);
   });
   for (std::size_t i = 0; i < side; ++i) terms[0][i * side + i] += kConstant;
   kernels::mirror_lower(terms[0], side, parallel_);
-  return terms[0];
+  return {terms[0], largest};
 }
 
 Isotropic::Dots Isotropic::dots(const float* a, const float* b, std::size_t size) const {

@@ -32,8 +32,12 @@ class Isotropic {
   struct Dots {
     double squares = 0.0, products = 0.0;  // a . a and a . b
   };
+  struct Root {
+    const float* values = nullptr;
+    double largest = 1.0;  // the 4-norm of the singular values over their 2-norm, which bounds the largest one
+  };
   void apply_to_one(float* values, std::size_t rows, std::size_t columns, IsoFactors factors);
-  const float* inverse_root(const kernels::MatrixView& wide, double squares, double damping);
+  Root inverse_root(const kernels::MatrixView& wide, double squares, double damping);
   Dots dots(const float* a, const float* b, std::size_t size) const;
   void scale(const float* from, double factor, float* to, std::size_t size) const;
 

@@ -8,7 +8,7 @@
 
 namespace diloco {
 
-// The merge of a mean D is (gain - floor) * isotropic(D) + floor * D.
+// The merge of a mean D is gain * isotropic(D), blended with gain * D where its largest directions would get less than the floor.
 struct IsoFactors {
   float gain = 1.0F;
   float floor = 0.0F;  // at most the gain

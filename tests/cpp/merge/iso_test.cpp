@@ -28,14 +28,23 @@ TEST(Iso, SingularValuesComeCloseToTheirMeanAndTheVectorsStay) {
   for (std::size_t i = 0; i < flat.size(); ++i) EXPECT_NEAR(flat[i], signs[i] * mean, std::abs(signs[i]) * 0.4 * mean) << i;
 }
 
-TEST(Iso, TheFloorIsThePartOfTheGainThatGoesToThePlainMean) {
+TEST(Iso, TheLargestDirectionOfASteepMatrixGetsTheFloor) {
+  constexpr std::size_t kSide = 64;
   for (const float size : {1e-20F, 1.0F, 1e20F}) {
-    const test::Floats values = test::random_floats(35, 1, size), flat = isotropic(values, {1, 7, 5});
+    test::Floats steep(kSide * kSide, 0.0F);
+    for (std::size_t i = 0; i < kSide; ++i) steep[i * kSide + i] = i == 0 ? size : size / 100;
+    EXPECT_LT(isotropic(steep, {1, kSide, kSide}, 3.0F)[0], 0.15 * size);
     for (const float floor : {0.5F, 3.0F}) {
-      const test::Floats found = isotropic(values, {1, 7, 5}, 3.0F, floor);
-      for (std::size_t i = 0; i < found.size(); ++i) EXPECT_NEAR(found[i], (3 - floor) * flat[i] + floor * values[i], 1e-5 * size) << i;
+      const test::Floats found = isotropic(steep, {1, kSide, kSide}, 3.0F, floor);
+      EXPECT_NEAR(found[0] / size, floor, 0.02);
+      EXPECT_GT(found.back() / steep.back(), 2.99);
     }
   }
+}
+
+TEST(Iso, AMatrixThatStaysAboveTheFloorKeepsItsBits) {
+  const test::Floats values = test::random_floats(35, 1);
+  EXPECT_EQ(isotropic(values, {1, 7, 5}, 3.0F, 0.5F), isotropic(values, {1, 7, 5}, 3.0F));
 }
 
 TEST(Iso, ZeroStaysZeroAndRankOneStaysAsItIs) {

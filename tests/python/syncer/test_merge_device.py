@@ -63,22 +63,23 @@ if sys.argv[1] == "mock":
 values = torch.logspace(0, -2, 40)
 change, u, v = with_singular_values(values, 40, 130)
 
-def merged(codec):
+def merged(codec, **more):
     weight = torch.zeros(40, 130, requires_grad=True)
     settings = dict(preset="pretrain", num_fragments=1, wire_dtype=codec, downlink_dtype="f32", shutdown_s=0.1)
-    with diloco.Syncer(merge_device=sys.argv[1], **settings) as syncer:
+    with diloco.Syncer(merge_device=sys.argv[1], **settings, **more) as syncer:
         with diloco.Learner({"w": weight}, syncer.endpoint) as learner:
             weight.data += change
             learner.step(1)
             learner.close(finish=True)
         assert (syncer.status()["merge_device"]["merges"], syncer.status()["merge_device"]["fallbacks"]) == (1, 0)
-        return u.T @ syncer.weights()["w"] @ v / (0.7 * 1.6)
+        return u.T @ syncer.weights()["w"] @ v / (3 * 0.7 * 1.6)
 
 with profile(record_shapes=True, experimental_config=_ExperimentalConfig(profile_all_threads=True)) as seen:
-    found = (merged("f32") - 0.35 * values.diag()) / (3 - 0.35)  # without the floor and the gain
+    found = merged("f32")
 assert {e.input_dtypes[0] for e in seen.events() if e.name in ("aten::bmm", "aten::baddbmm")} == {"c10::Half"}
 assert (found - found.diag().diag()).norm() < 0.02 * found.norm()
 assert 0.65 < found.diag().min() / values.mean() < found.diag().max() / values.mean() < 1.35
+assert 3 * found[0, 0] < 1 and 1.45 < 3 * merged("f32", iso_floor=1.5)[0, 0] < 1.8
 for codec in ("bf16", "int8", "int4", "int2", "sign1", "e3m0", "topk"):
     assert merged(codec)[0, 0] > 0, codec
 """

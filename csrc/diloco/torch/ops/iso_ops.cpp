@@ -41,28 +41,35 @@ at::Tensor frobenius(const at::Tensor& stack) {
   return at::linalg_vector_norm(stack, 2, at::IntArrayRef{1, 2}, true, at::kDouble).clamp_min(std::numeric_limits<float>::min());
 }
 
-at::Tensor iterated(const at::Tensor& matrices, const MatrixStack& stack, double gain, at::ScalarType of_products, IsoVersion version) {
+at::Tensor iterated(const at::Tensor& matrices, const MatrixStack& stack, IsoFactors factors, at::ScalarType of_products,
+                    IsoVersion version) {
   const c10::impl::ExcludeDispatchKeyGuard no_autocast(c10::autocast_dispatch_keyset);
   const bool tall = stack.rows > stack.columns;
   const auto size = [](std::size_t n) { return static_cast<std::int64_t>(n); };
   at::Tensor wide = matrices.reshape({size(stack.count), size(stack.rows), size(stack.columns)});
   if (tall) wide = wide.mT();
-  at::Tensor flat = (wide * frobenius(wide).reciprocal().to(at::kFloat)).to(of_products);
+  const at::Tensor norm = frobenius(wide);
+  at::Tensor largest;  // a bound on the singular values
+  at::Tensor flat = (wide * norm.reciprocal().to(at::kFloat)).to(of_products);
   for (int i = 0; i < kIsoIterations; ++i) {
     const at::Tensor gram = at::bmm(flat, flat.mT());
+    if (i == 0) largest = frobenius(gram).sqrt() * norm;
     flat = at::baddbmm(flat, at::baddbmm(gram, gram, gram, kIsoB, kIsoC), flat, kIsoA);
   }
   flat = flat.to(at::kFloat);
   if (version >= IsoVersion::kMasked) flat.masked_fill_(wide == 0, 0);
   const at::Tensor mean_singular_value = (wide * flat).sum({1, 2}, true, at::kDouble) / frobenius(flat).square();
-  flat.mul_((gain * mean_singular_value).to(at::kFloat));
+  const at::Tensor least = mean_singular_value / largest;
+  const at::Tensor lacking = (factors.floor / factors.gain - least).clamp_min(0);
+  const at::Tensor plain = lacking / (1 - least).clamp_min(std::numeric_limits<float>::min());
+  flat.mul_((factors.gain * (1 - plain) * mean_singular_value).to(at::kFloat)).addcmul_(wide, (factors.gain * plain).to(at::kFloat));
   return (tall ? flat.mT() : flat).contiguous().view(matrices.sizes());
 }
 
 // f16 has three more bits than bf16 at the same speed, and its range suffices, since no singular value of an iterate exceeds 1.21.
 void even_out(const at::Tensor& values, const MatrixStack& stack, IsoFactors factors, IsoVersion version) {
   if (values.is_cpu()) return Isotropic(on_torch_threads, version).apply(values.data_ptr<float>(), stack, factors);
-  values.copy_(iterated(values, stack, factors.gain - factors.floor, at::kHalf, version).add_(values, factors.floor));
+  values.copy_(iterated(values, stack, factors, at::kHalf, version));
 }
 
 }  // namespace
@@ -76,7 +83,7 @@ at::Tensor isotropic(const at::Tensor& matrices, double gain) {
 
 at::Tensor isotropic_by_torch(const at::Tensor& matrices, double gain) {
   const MatrixStack stack = checked_stack(matrices, gain);
-  return iterated(matrices, stack, gain, at::kFloat, kOfOperators);
+  return iterated(matrices, stack, {.gain = static_cast<float>(gain)}, at::kFloat, kOfOperators);
 }
 
 void merge_isotropically(const at::Tensor& mean, const MatrixStack& stack, IsoFactors factors) {
