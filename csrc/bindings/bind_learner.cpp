@@ -309,7 +309,8 @@ void bind_learner(py::module_& m) {
            py::arg("keys"), py::arg("island"), py::arg("fixed"))
       .def("join", &join, py::arg("timeout_s"), py::arg("while_waiting"))
       .def("boundary", &boundary, py::arg("tokens"), py::arg("lr"), py::arg("while_waiting"))
-      .def("report_orthogonal", [](PyLearner& self) { self.get().report_orthogonal(); }, GilFree())
+      .def("report_optimizer", [](PyLearner& self, bool orthogonal, double stride) { self.get().report_optimizer(orthogonal, stride); },
+           py::arg("orthogonal"), py::arg("stride"), GilFree())
       .def("report_loss", [](PyLearner& self, double loss) { self.get().report_loss(loss); }, py::arg("loss"), GilFree())
       .def("report_batches", [](PyLearner& self, std::uint64_t digest) { self.get().report_batches(digest); }, py::arg("digest"), GilFree())
       .def("grow", &PyLearner::grow, py::arg("parameters"))

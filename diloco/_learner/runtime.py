@@ -19,7 +19,7 @@ from diloco._learner.closing import Closing
 from diloco._learner.context import LearnerContext
 from diloco._learner.late_load import LateLoads
 from diloco._learner.starting_over import warn_if_starting_over
-from diloco._optim.orthogonal import is_orthogonalised
+from diloco._optim.traits import Traits
 from diloco._rank_reports import report
 from diloco._values.masters import Masters
 from diloco.config import launched
@@ -87,6 +87,7 @@ class Runtime:
         self._adopted = self._fragments = 0  # adoptions since all places were looked at; how many make a round
         self._capturing = _capture_check(context.parameters)
         self._carried: list[Tensor] = []  # resets that resuming brought, for the next step to tell
+        self._traits: Traits | None = None  # from the first step on, if there is a syncer
 
     def attach(self, optimizer: Optimizer, masters: Masters = None) -> None:
         if not isinstance(optimizer, Optimizer):
@@ -118,8 +119,8 @@ class Runtime:
         tensors = [parameter.in_model for parameter in context.parameters]
         refuse_claimed(tensors)
         report("trains", context)
-        if context.syncer and not context.closed and is_orthogonalised(tensors, context.state.optimizer):
-            context.native.report_orthogonal()
+        if context.syncer and not context.closed:
+            self._traits = Traits(tensors, context.state.optimizer)
 
     def step(self, tokens: int, lr: float) -> StepResult:
         context = self.context
@@ -132,6 +133,9 @@ class Runtime:
             )
         if context.steps == 0:
             self._before_first_step()
+        # Once per sync, and at the powers of two, to follow the start of a warm-up.
+        if (self.came_round or context.steps.bit_count() <= 1) and self._traits is not None and not context.closed:
+            context.native.report_optimizer(self._traits.orthogonal, self._traits.stride())
         step_wait_s = 0.0  # for the training's own work on its device, which is no time of ours
         # All of this runs with a cold cache, after a step of training: it costs ten times what it seems to.
         context.watch.look()

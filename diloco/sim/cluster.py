@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from diloco._native import _C
-from diloco._optim.orthogonal import is_orthogonalised
+from diloco._optim.traits import Traits
 from diloco.config import SettingValue, setting_texts
 from diloco.parameters import collect
 from diloco.sim.types import LearnerSpec, Ledger, Member, Merge
@@ -61,6 +61,7 @@ class VirtualCluster:
         self._shapes = _layout_of(model(0)) if model is not None else [(n, list(s), []) for n, s in layout.items()]  # type: ignore[union-attr]
         self._names = [name for name, _, _ in self._shapes]
         self._held: list[Parameters] = [{} for _ in self.specs]
+        self._traits: dict[int, Traits] = {}
         self._past: list[Ledger] = [Ledger() for _ in self.specs]
         self._fragment_count = 0  # as last known while the syncer was alive
         self._merge_lines: list[dict[str, Any]] = []
@@ -280,6 +281,7 @@ class VirtualCluster:
         else:
             held = dict(zip(self._names, views, strict=True))
         self._held[learner] = held
+        self._traits.pop(learner, None)
         if self._begin is not None:
             with self._callback():
                 self._begin(learner, held)
@@ -289,8 +291,10 @@ class VirtualCluster:
         held = self._held[learner]
         with self._callback():
             tokens = self._step(learner, held)
-        if self.steps(learner) == 0 and isinstance(held, nn.Module) and is_orthogonalised(list(held.parameters())):
-            self.cluster.report_orthogonal(learner)
+        if isinstance(held, nn.Module):
+            if learner not in self._traits:
+                self._traits[learner] = Traits(list(held.parameters()))
+            self.cluster.report_optimizer(learner, self._traits[learner].orthogonal, self._traits[learner].stride())
         return tokens
 
     def _let_go(self, learner: int) -> None:

@@ -63,7 +63,10 @@ struct Boundary {  // one real optimizer step has been made with this many token
   std::uint64_t tokens = 1;
   double lr = 0.0;  // of the inner optimizer; 0 = not known
 };
-struct Orthogonalises {};  // the inner optimizer does; heartbeats say so from now on
+struct OptimizerReported {  // as in Heartbeat
+  bool orthogonal = false;
+  double stride = 0.0;
+};
 struct LossReported {  // heartbeats carry it from now on
   double loss = 0.0;
 };
@@ -96,7 +99,7 @@ struct CloseEvent {
 };
 using LearnerEvent = std::variant<ChannelUp, ChannelDown, ChannelFrame, ChannelBytes, Boundary, IslandPlanned, Grow, StagesDone, Recheck,
                                   CopiesDone, AdoptsDone, JoinAdopt, Tick, FinishEvent, CloseEvent, LossReported, BatchesReported,
-                                  Orthogonalises>;
+                                  OptimizerReported>;
 
 // ---- actions ----
 struct ConnectChannel {

@@ -9,7 +9,8 @@ namespace diloco {
 namespace {
 
 constexpr std::size_t kRemembered = 8;  // contributions of a learner to a fragment
-constexpr std::size_t kFresh = 2;       // contributions of a new optimizer that get twice the room
+constexpr std::size_t kFresh = 2;       // contributions that are too few to say what is usual
+constexpr double kOutlier = 3.0;        // times the expected norm
 constexpr double kClearlyLonger = 1.3;
 constexpr unsigned kLasting = 3, kSettled = 4;  // rounds
 
@@ -26,11 +27,14 @@ double quantile_of(const Range& range, double share, Value value = {}) {
 
 double norm_as(const Length& length, const Length& like) { return length.norm() * length.scale_to(like); }
 
-// An adaptive optimizer that remembers large gradients takes short steps. A fresh one takes up to its learning rate.
-bool fits_fresh_optimizer(const Length& length, double others_rate) {
+// On gradients that are pure noise, an optimizer still moves a weight by about its stride times the root of the steps.
+double resting_below(double stride, double steps) { return 0.2 * stride * std::sqrt(steps); }
+
+bool ends_rest(const Length& length, const Length& earlier) {
   double numel = 0.0;
-  for (const Length::Tensor& tensor : length.tensors) numel += tensor.numel;
-  return length.rate <= 2.0 * others_rate && length.norm() <= length.rate * length.steps * std::sqrt(numel);
+  for (const Length::Tensor& tensor : earlier.tensors) numel += tensor.numel;
+  const bool rested = earlier.norm() < resting_below(earlier.stride, earlier.steps) * std::sqrt(numel);
+  return rested && length.norm() > kOutlier * norm_as(earlier, length);
 }
 
 }  // namespace
@@ -40,6 +44,8 @@ double Length::norm() const {
   for (const Tensor& tensor : tensors) squares += tensor.norm * tensor.norm;
   return std::sqrt(squares);
 }
+
+double Length::moved(std::size_t tensor) const { return tensors[tensor].norm / std::sqrt(std::max(1.0, tensors[tensor].numel)); }
 
 // A norm grows with the steps, at least like their root and at most in proportion. Even one step carries what the codec left behind.
 // The noise of a smaller batch lengthens the steps of SGD.
@@ -77,16 +83,14 @@ void Lengths::note(FragmentId p, Incarnation learner, Length length) {
 double Lengths::excess(FragmentId p, Incarnation learner) const {
   const Track& own = fragments_.at(p).by_learner.at(learner);
   const Length& length = own.latest;
-  const bool fresh = own.accepted.size() < kFresh;
-  const double room = fresh ? kGrossOutlier : kOutlier, norm = length.norm(), usual = own.usual(length);
-  if (norm <= room * usual) return 0.0;
+  const double norm = length.norm(), usual = own.usual(length);
+  if (norm <= kOutlier * usual) return 0.0;
 
   const std::vector<const Track*> peers = peers_of(p, own);
   const auto of_peer = [&](const Track* peer) { return std::max(norm_as(peer->latest, length), peer->usual(length)); };
   const double expected = std::max(usual, quantile_of(peers, 0.5, of_peer));
-  if (peers.empty() || expected == 0.0 || norm <= room * expected) return 0.0;
-  if (fresh && fits_fresh_optimizer(length, quantile_of(peers, 0.5, [](const Track* peer) { return peer->latest.rate; }))) return 0.0;
-  return without_bursts(p, length) > room * expected ? norm / expected : 0.0;
+  if (peers.empty() || expected == 0.0 || norm <= kOutlier * expected) return 0.0;
+  return beyond_reach(p, learner) > kOutlier * expected ? norm / expected : 0.0;
 }
 
 void Lengths::accept(FragmentId p, Incarnation learner, bool burst) {
@@ -160,6 +164,7 @@ bool Lengths::stays_above(FragmentId p, Track& own) const {
   if (own.above == 0 && (own.accepted.size() < kRemembered || norm_as(own.accepted[1], length) >= bound)) return false;
   const std::vector<const Track*> peers = peers_of(p, own);
   if (own.above == 0) {
+    if (std::ranges::any_of(own.accepted, [&](const Length& one) { return ends_rest(length, one); })) return false;
     const auto before = [&](const Track* one) { return one->accepted.size() < kRemembered ? 0.0 : norm_as(one->accepted[1], length); };
     const double others_before = quantile_of(peers, 0.5, before);
     if (others_before == 0.0) return false;
@@ -169,35 +174,50 @@ bool Lengths::stays_above(FragmentId p, Track& own) const {
   return others > 0.0 && own.lead * others < bound;
 }
 
-// For each tensor, a quantile of how far an element moved in the accepted contributions. It is empty if there are none.
-std::vector<double> Lengths::movement(const Tracks& tracks, const Length& like, double share) {
-  std::vector<const Length*> all;
+// For each tensor, a quantile of how far it moved in the accepted contributions. Until there are any, the others' newest stand in.
+std::vector<double> Lengths::movement(const Tracks& tracks, Incarnation judged, const Length& like, double share) {
+  std::vector<const Length*> all, newest;
   for (const auto& [learner, track] : tracks.by_learner) {
     for (const Length& one : track.accepted) all.push_back(&one);
+    if (learner != judged) newest.push_back(&track.latest);
   }
+  if (all.empty()) all = newest;
   std::vector<double> moved(all.empty() ? 0 : all.front()->tensors.size());
   for (std::size_t i = 0; i < moved.size(); ++i) {
-    moved[i] = quantile_of(all, share, [&](const Length* one) {
-      return one->scale_to(like) * one->tensors[i].norm / std::sqrt(std::max(1.0, one->tensors[i].numel));
-    });
+    moved[i] = quantile_of(all, share, [&](const Length* one) { return one->scale_to(like) * one->moved(i); });
   }
   return moved;
 }
 
-// The norm without what erratic tensors may move at any time. The norm of a tiny tensor is mostly chance. And after a long rest, as of
-// a rarely used expert, one gradient makes Adam move a tensor about ten times as far as the busy ones.
-double Lengths::without_bursts(FragmentId p, const Length& length) const {
-  constexpr double kTiny = 32.0, kResting = 0.3, kBurst = 20.0;
+// Only a tensor that has moved steadily can be judged by its past. Any other may have moved as far as the optimizer reaches. This is
+// the norm without those that stayed within that reach.
+double Lengths::beyond_reach(FragmentId p, Incarnation learner) const {
+  constexpr double kFullSpeed = 6.0, kResting = 0.3;  // times the movement of the model's busy tensors
+  constexpr double kAfterRest = 3.2;                  // Adam's (1 - beta1) / sqrt(1 - beta2), times its full speed
+  constexpr double kTiny = 32.0;                      // the norm of fewer elements is mostly chance
+  const Tracks& tracks = fragments_.at(p);
+  const Track& own = tracks.by_learner.at(learner);
+  Length length = own.latest;
+
   std::vector<double> of_all;
-  for (const auto& [index, tracks] : fragments_) std::ranges::copy(movement(tracks, length, 0.5), std::back_inserter(of_all));
-  const double busy = quantile_of(of_all, 0.9);
-  const std::vector<double> often = movement(fragments_.at(p), length, 0.25);
-  Length rest = length;
-  for (std::size_t i = 0; i < often.size(); ++i) {
-    auto& [norm, numel] = rest.tensors[i];
-    if (numel < kTiny || often[i] < kResting * busy) norm = std::max(0.0, norm - kBurst * std::max(busy, often[i]) * std::sqrt(numel));
+  for (const Tracks& each : std::views::values(fragments_)) {
+    std::ranges::copy(movement(each, learner, length, 0.5), std::back_inserter(of_all));
   }
-  return rest.norm();
+  const double busy = quantile_of(of_all, 0.9);
+  // A wrong rate must not excuse itself.
+  const double others_stride = quantile_of(peers_of(p, own), 0.5, [](const Track* peer) { return peer->latest.stride; });
+  const double stride = length.stride <= 2.0 * others_stride ? length.stride : others_stride;
+
+  const std::vector<double> often = movement(tracks, learner, length, 0.25);
+  for (std::size_t i = 0; i < often.size(); ++i) {
+    const auto rested = [i](const Length& one) { return one.moved(i) < resting_below(one.stride, one.steps); };
+    const bool erratic = length.tensors[i].numel < kTiny || often[i] < std::max(kResting * busy, resting_below(stride, length.steps)) ||
+                         std::ranges::any_of(own.accepted, rested);
+    if (!erratic && own.accepted.size() >= kFresh) continue;
+    const double reach = std::max(stride * length.steps, kFullSpeed * std::max(busy, often[i])) * (erratic ? kAfterRest : 1.0);
+    if (length.moved(i) <= reach) length.tensors[i].norm = 0.0;
+  }
+  return length.norm();
 }
 
 }  // namespace diloco

@@ -14,9 +14,6 @@
 
 namespace diloco {
 
-// Times the expected norm. The second is the limit for a fresh optimizer, and for a burst in one fragment.
-inline constexpr double kOutlier = 3.0, kGrossOutlier = 6.0;
-
 // Of one contribution.
 struct Length {
   struct Tensor {
@@ -26,8 +23,10 @@ struct Length {
   double steps = 1.0;
   std::uint64_t from = 0, to = 0;  // its range of its learner's tokens
   double rate = 0.0;               // its learner's learning rate; 0 if that is not known
+  double stride = 0.0;             // how far its optimizer moves a weight in a step at full speed; 0 if that is not known
 
   double norm() const;
+  double moved(std::size_t tensor) const;  // the root mean square over the tensor's elements
   double tokens_per_step() const { return static_cast<double>(to - from) / steps; }
   // How many times as long as this one the other may be, for its steps and its batch.
   double scale_to(const Length& other) const;
@@ -78,8 +77,8 @@ class Lengths {
 
   std::vector<const Track*> peers_of(FragmentId p, const Track& own) const;
   bool stays_above(FragmentId p, Track& own) const;
-  static std::vector<double> movement(const Tracks& tracks, const Length& like, double share);
-  double without_bursts(FragmentId p, const Length& length) const;
+  static std::vector<double> movement(const Tracks& tracks, Incarnation judged, const Length& like, double share);
+  double beyond_reach(FragmentId p, Incarnation learner) const;
 
   std::function<bool(Incarnation)> connected_;
   std::map<FragmentId, Tracks> fragments_;

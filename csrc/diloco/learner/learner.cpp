@@ -247,7 +247,7 @@ void Learner::Impl::tell_core(const char* caller, const LearnerEvent& event) {
 
 void Learner::report_batches(std::uint64_t digest) { impl_->tell_core("report_batches()", BatchesReported{digest}); }
 void Learner::report_loss(double loss) { impl_->tell_core("report_loss()", LossReported{loss}); }
-void Learner::report_orthogonal() { impl_->tell_core("step()", Orthogonalises{}); }
+void Learner::report_optimizer(bool orthogonal, double stride) { impl_->tell_core("step()", OptimizerReported{orthogonal, stride}); }
 
 void Learner::ask_ranks_to_finish(Seconds within_s) {
   impl_->check_process("ask_ranks_to_finish()");

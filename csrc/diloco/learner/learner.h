@@ -106,8 +106,8 @@ class Learner {
   void report_loss(double loss);
   // The same for a digest of the first inputs, which the syncer compares with those of other learners.
   void report_batches(std::uint64_t digest);
-  // Tells the syncer that the inner optimizer orthogonalises its updates, as Muon does.
-  void report_orthogonal();
+  // Tells the syncer about the inner optimizer; Heartbeat explains the values.
+  void report_optimizer(bool orthogonal, double stride);
   // `append` puts tensors behind those the store has: they are part of the model from now on, and are synchronised once the
   // run has them (core/syncer/growth.h). Training thread, between boundaries. Throws ConfigError for an island or several shards, and what
   // `append` throws; then nothing has changed.

@@ -99,7 +99,7 @@ void Cluster::Impl::start_learner(std::size_t i) {
   invariants.learner_starts(i, node.incarnation);
   update_well(i);
   feed_learner(i, Tick{});
-  if (node.spec.orthogonal) feed_learner(i, Orthogonalises{});
+  if (node.spec.orthogonal) feed_learner(i, OptimizerReported{.orthogonal = true});
   push_step(i);
 }
 

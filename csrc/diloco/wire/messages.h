@@ -127,6 +127,7 @@ struct Heartbeat {
   std::optional<double> loss = {};           // the last one that its script reported; NaN stands for all that are not finite
   std::uint64_t batches = 0;                 // a digest of its model's first inputs; 0 = not known
   bool orthogonal = false;                   // its inner optimizer orthogonalises its updates, as Muon does
+  double stride = 0.0;                       // how far that optimizer moves a weight in a step at full speed; 0 = not known
 };
 
 struct Arm {

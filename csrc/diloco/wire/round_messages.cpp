@@ -134,6 +134,7 @@ namespace {
 std::string pack_heartbeat(const Heartbeat& m) {
   json body = map_of({{"probe", m.probe}, {"discarded", m.discarded}, {"lr", m.lr}});
   if (m.orthogonal) body["orthogonal"] = true;
+  if (m.stride != 0.0) body["stride"] = m.stride;
   if (!m.siblings.empty()) body["siblings"] = m.siblings;
   if (m.batches != 0) body["batches"] = m.batches;
   if (m.loss && std::isfinite(*m.loss)) body["loss"] = *m.loss;
@@ -150,7 +151,8 @@ const std::string& plain_heartbeat() {
 }  // namespace
 
 std::string encode(const Heartbeat& m) {
-  const bool says = m.probe || !m.discarded.empty() || m.lr != 0.0 || !m.siblings.empty() || m.loss || m.batches != 0 || m.orthogonal;
+  const bool says =
+      m.probe || !m.discarded.empty() || m.lr != 0.0 || !m.siblings.empty() || m.loss || m.batches != 0 || m.orthogonal || m.stride != 0.0;
   return says ? pack_heartbeat(m) : plain_heartbeat();
 }
 
@@ -165,6 +167,7 @@ std::optional<Heartbeat> decode_heartbeat(Bytes bytes, std::string* why) {
     }
     m.lr = map.number("lr");
     m.orthogonal = map.has("orthogonal") && map.boolean("orthogonal");
+    if (map.has("stride")) m.stride = map.number("stride");
     if (map.has("siblings")) m.siblings = read_uints(map, "siblings");
     if (map.has("batches")) m.batches = as_uint(map.at("batches"), "batches");
     if (map.has("loss")) {

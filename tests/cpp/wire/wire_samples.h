@@ -152,6 +152,7 @@ inline Heartbeat any_heartbeat(Random& random) {
   }
   m.lr = static_cast<double>(below(random, 1000)) / 1000.0;
   m.orthogonal = below(random, 2) == 1;
+  m.stride = m.lr / 2;
   m.batches = any_uint(random);
   return m;
 }

@@ -30,10 +30,15 @@ class Network(nn.Module):
         return nn.functional.cross_entropy(self.scale * self.lm_head(hidden), rows[:, -1])
 
 
+def adamw(model):
+    return torch.optim.AdamW(model.parameters(), lr=5e-3, fused=True)
+
+
 class Trainee:
-    def __init__(self, model, batch):
-        self.model, self.batch, self.data, self.rate, self.steps = model, batch, TRAIN, 5e-3, 0
-        self.optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+    def __init__(self, model, batch, optimizer=adamw):
+        self.model, self.batch, self.data, self.steps = model, batch, TRAIN, 0
+        self.optimizer = optimizer(model)
+        self.rate = self.optimizer.param_groups[0]["lr"]
 
     def step(self, factor):
         self.steps += 1
@@ -52,12 +57,14 @@ def decay(now, _steps):
 class Run(VirtualCluster):
     """`schedule` gives the factor on the rate, from the time and a learner's own steps."""
 
-    def __init__(self, step_s=(1, 1, 1, 1), batches=(32,) * 4, schedule=decay, model=Network, **settings):
+    def __init__(
+        self, step_s=(1, 1, 1, 1), batches=(32,) * 4, schedule=decay, model=Network, optimizer=adamw, **settings
+    ):
         self.trainees, self._make = {}, model
         super().__init__(
             [LearnerSpec(f"l{i}", seconds, jitter=0.05) for i, seconds in enumerate(step_s)],
             model=lambda _: model(),
-            begin=lambda i, module: self.trainees.update({i: Trainee(module, batches[i])}),
+            begin=lambda i, module: self.trainees.update({i: Trainee(module, batches[i], optimizer)}),
             step=lambda i, _: self.trainees[i].step(schedule(self.now, self.trainees[i].steps + 1)),
             **{"preset": "pretrain"} | settings,
         )

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from diloco._optim.orthogonal import is_orthogonalised
+from diloco._optim.traits import Traits
 from diloco.sim import LearnerSpec, VirtualCluster
 
 PRESET = {"sync_every": "16", "wire_dtype": "int4", "downlink_dtype": "int4"}
@@ -194,8 +194,8 @@ def test_muon_gets_its_settings_unasked(settings):
 def test_relatives_are_known_by_their_names_or_groups(name, group, expected):
     weights = [nn.Parameter(torch.zeros(2, 2))]
     optimizer = type(name, (torch.optim.SGD,), {})([{"params": weights} | group])
-    assert is_orthogonalised(weights, optimizer) == expected
-    assert not is_orthogonalised([nn.Parameter(torch.zeros(2, 2))])  # it trains another model
+    assert Traits(weights, optimizer).orthogonal == expected
+    assert not Traits([nn.Parameter(torch.zeros(2, 2))]).orthogonal  # it trains another model
 
 
 def test_fit_is_refused_without_the_preset():

@@ -1,10 +1,11 @@
 """One learner with finite but wrong updates is left out and named, and healthy learners never are."""
 
 import functools
+import itertools
 
 import pytest
 import torch
-from byte_task import STEPS, TRAIN, Network, Run
+from byte_task import STEPS, TRAIN, Network, Run, adamw
 
 FAULT_AT = 0.7 * STEPS
 
@@ -53,6 +54,33 @@ def test_rounds_of_every_kind_go_on_without_an_outlier(options):
     assert run.named() == {"l1"} and run.said("above all in 'mid.weight'")
     assert run.global_parameters()["mid.weight"].abs().max() < 3
     assert any(member.learner == "l1" for merge in run.merges()[-8:] for member in merge.members)
+
+
+class Signs(torch.optim.SGD):
+    def step(self):
+        for weights in self.param_groups[0]["params"]:
+            weights.grad.sign_()
+        super().step()
+
+
+OPTIMIZERS = {
+    "AdamW": adamw,
+    "SGD": lambda model: torch.optim.SGD(model.parameters(), lr=0.03, momentum=0.9),
+    "Muon": lambda model: torch.optim.Muon([one for one in model.parameters() if one.dim() == 2], lr=0.02),
+    "unknown": lambda model: Signs(model.parameters(), lr=2e-3),
+}
+
+
+# At a constant rate, the first weights are within AdamW's reach, and only its steady past gives a reload away.
+# SGD moves this network's scalar so far that only gross faults show.
+@pytest.mark.parametrize(
+    ("name", "fault"), [*itertools.product(["AdamW", "Muon", "unknown"], ["flip", "lr", "reload"]), ("SGD", "flip")]
+)
+def test_faults_are_refused_with_any_optimizer(name, fault):
+    run = spoilt(fault, at=120, step_s=(1, 1), schedule=lambda *_: 1, optimizer=OPTIMIZERS[name], preset="finetune")
+    assert not run.named()
+    run.run_until(160)
+    assert run.named() == {"l1"} and "refused" in run.fates()
 
 
 def test_a_rate_that_is_wrong_from_the_start_is_left_out():

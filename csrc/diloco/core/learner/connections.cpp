@@ -109,9 +109,13 @@ void Connections::on_grow(const Grow& grow) {
   }
 }
 
-// The syncer must know it before the first step, which may open a round.
-void Connections::say_orthogonal() {
-  counters().orthogonal = true;
+// The syncer must know of Muon or a clearly longer stride before the next step, which may open a round.
+void Connections::on_optimizer(const OptimizerReported& optimizer) {
+  constexpr double kClearlyLonger = 1.25;
+  const bool urgent = optimizer.orthogonal != counters().orthogonal || optimizer.stride > kClearlyLonger * counters().stride;
+  counters().orthogonal = optimizer.orthogonal;
+  counters().stride = optimizer.stride;
+  if (!urgent) return;
   for (auto& link : links_) {
     if (link.welcomed()) beat(link);
   }
@@ -314,6 +318,7 @@ void Connections::beat(ShardLink& link) {
   Heartbeat beat;
   beat.lr = counters().lr;
   beat.orthogonal = counters().orthogonal;
+  beat.stride = counters().stride;
   beat.loss = counters().loss;
   beat.batches = counters().batches;
   beat.siblings = siblings_of(links_);

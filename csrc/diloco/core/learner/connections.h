@@ -22,7 +22,7 @@ class Connections : Component {
   void broken(ShardLink& link, MessageType type, const std::string& text);
   void refuse(Reject reject);
   const std::string& welcome() const { return welcome_body_; }
-  void say_orthogonal();
+  void on_optimizer(const OptimizerReported& optimizer);
 
  private:
   void say_hello(ShardLink& link);

@@ -21,6 +21,7 @@ class Context {
     Clock clock = 0;
     double lr = 0.0;
     bool orthogonal = false;
+    double stride = 0.0;
     std::optional<double> loss;
     std::uint64_t batches = 0;
     RunProgress others;                        // as the syncer has told

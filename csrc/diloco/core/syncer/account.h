@@ -57,6 +57,7 @@ struct Account : Life {
   std::vector<Clock> due;                            // per fragment, trigger = arrival: its clock at the next pull
   std::optional<double> loss;                        // as in its last heartbeat
   bool orthogonal = false;                           // likewise
+  double stride = 0.0;                               // likewise
   std::vector<Version> adopted;                      // last known
   unsigned unheard = 0;                              // sessions that ended for silence without a word after the WELCOME
   bool finished = false;                             // has said FINISH: no more steps come

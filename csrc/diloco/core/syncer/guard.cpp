@@ -79,6 +79,7 @@ std::vector<Contribution*> Guard::note_candidates(const Round& round) {
     length.from = held->begin.from;
     length.to = held->begin.to;
     length.rate = rates_.contains(incarnation) ? rates_.at(incarnation) : 0.0;
+    length.stride = account.stride;
     lengths_.note(round.fragment, incarnation, std::move(length));
     candidates.push_back(&*held);
   }
@@ -87,6 +88,7 @@ std::vector<Contribution*> Guard::note_candidates(const Round& round) {
 
 // A batch with rare tokens can make Adam move one fragment a few times as far as usual. A wrong rate or other weights show in more.
 bool Guard::is_burst(const Contribution& contribution) const {
+  constexpr double kGrossOutlier = 6.0;  // times the expected norm
   return contribution.excess <= kGrossOutlier && outliers_in(ledger_.account(contribution.incarnation)) == 1 &&
          !lengths_.bursts_beside(contribution.begin.fragment, contribution.incarnation);
 }

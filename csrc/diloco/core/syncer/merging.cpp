@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <cmath>
 #include <functional>
 #include <numeric>
 #include <utility>
@@ -132,7 +133,9 @@ void Merging::on_merge_done(const MergeDone& done) {
     account.merged_in[p] = round.result.next->version;
     account.merged_tokens += member.begin.to - member.begin.from;
     ledger_.count_tokens(account, member.begin.to);
-    fragments_[p].usual.merged(member.norm, member.begin.c_steps);
+    // A learner at rest says nothing about how far it can move, so it counts with one stride.
+    const double one_stride = account.stride * std::sqrt(static_cast<double>(fragments_[p].contribution.numel));
+    fragments_[p].usual.merged(std::max(member.norm, one_stride), member.begin.c_steps);
     const auto& held = account.mailbox[p];
     if (held && held->begin.from < account.merged_to[p]) verdicts_.refuse_held(account, p, "part of it has just been merged");
     members.push_back({{"learner", member.learner},

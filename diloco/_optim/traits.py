@@ -1,0 +1,77 @@
+"""What the syncer is told about the inner optimizer: whether it is a relative of Muon, and how far it moves."""
+
+from __future__ import annotations
+
+import gc
+import math
+import re
+import weakref
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from diloco._optim.nested import all_ones, tensors_of
+
+_ORTHOGONAL = re.compile("muon|dion|scion|gluon|polargrad|shampoo|soap", re.IGNORECASE)
+_NORMALISED = re.compile("adam|ademamix|adabelief|adagrad|adan|adopt|lion|rmsprop|soap|yogi", re.IGNORECASE)
+_GROUP_KEYS = ("use_muon", "ns_steps")
+
+
+class Traits:
+    """Of the optimizers that train these tensors. Without `optimizer`, those of the process are searched."""
+
+    def __init__(self, tensors: Sequence[Tensor], optimizer: Optimizer | None = None) -> None:
+        ones = _search(tensors) if optimizer is None else [one for _, one in all_ones(optimizer)]
+        self.orthogonal = any(_orthogonalises(one, group) for one in ones for group in one.param_groups)
+        self._ones = [weakref.ref(one) for one in ones]
+
+    def stride(self) -> float:
+        """How far a step moves the median weight when all gradients agree; 0 if the rate does not say, as with SGD."""
+        strides: dict[Tensor, float] = {}
+        for one in filter(None, (reference() for reference in self._ones)):
+            for group in one.param_groups:
+                stride = _stride_of(one, group)
+                for tensor in group["params"]:  # a wrapper lists them too
+                    strides[tensor] = max(stride, strides.get(tensor, 0.0))
+        sizes = sorted((stride, tensor.numel()) for tensor, stride in strides.items() if tensor.requires_grad)
+        left = sum(size for _, size in sizes) / 2
+        for stride, size in sizes:
+            left -= size
+            if left <= 0:
+                return stride
+        return 0.0
+
+
+def _search(tensors: Sequence[Tensor]) -> list[Optimizer]:
+    own = set(tensors)
+    found = (one for one in gc.get_referrers(*_classes_from(Optimizer)) if issubclass(type(one), Optimizer))
+    return [one for one in found if "param_groups" in vars(one) and not own.isdisjoint(tensors_of(one))]
+
+
+def _classes_from(base: type[object]) -> list[type]:
+    return [base, *(found for kind in base.__subclasses__() for found in _classes_from(kind))]
+
+
+def _is_named(optimizer: Optimizer, names: re.Pattern[str]) -> bool:
+    return any(names.search(base.__name__) for base in type(optimizer).__mro__)
+
+
+def _orthogonalises(optimizer: Optimizer, group: Mapping[str, Any]) -> bool:
+    return _is_named(optimizer, _ORTHOGONAL) or any(group.get(key) for key in _GROUP_KEYS)
+
+
+def _stride_of(optimizer: Optimizer, group: Mapping[str, Any]) -> float:
+    rate = group.get("lr")
+    if isinstance(rate, Tensor) and rate.is_cpu:  # to read one on a device would wait for it
+        rate = float(rate)
+    if not isinstance(rate, float) or not 0 < rate < 1 or "d" in group:  # D-Adaptation's rate is only a factor
+        return 0.0
+    if group.get("adjust_lr_fn") == "match_rms_adamw" or (
+        _is_named(optimizer, _NORMALISED) and not group.get("use_muon")
+    ):
+        return rate
+    if _orthogonalises(optimizer, group):  # the elements of an orthogonal matrix shrink with its longer side
+        return rate / math.sqrt(max([1, *(side for tensor in group["params"] for side in tensor.shape)]))
+    return 0.0
