@@ -54,9 +54,12 @@ void ShardInvariants::Impl::check_complete(FragmentId p, const MergeJob& job) {
     fail("complete_rounds",
          fmt::format("fragment {} is merged without {}, which trains over the same link as the {} members", p, life.id, members.size()));
   }
-  const auto is_long = [&](const auto& member) { return long_round_factor(settings, {}, member.second.steps) < 1.0; };
+  const auto is_long = [&](const auto& member) {
+    const std::uint64_t steps = member.second.steps;
+    return steps > 2ULL * settings.sync_every && long_round_factor(settings, {}, steps * options.learners.size()) < 1.0;
+  };
   const bool whole_step =
-      (all_here && !std::ranges::all_of(members, is_long)) || settings.grace != Grace::kAuto || settings.mode != Mode::kDecoupled;
+      (all_here && std::ranges::none_of(members, is_long)) || settings.grace != Grace::kAuto || settings.mode != Mode::kDecoupled;
   if (whole_step ? job.share != 1.0 : !(job.share > 0.0 && job.share <= 1.0)) {
     fail("share",
          fmt::format("fragment {} takes {} of a step with {} members of {} learners", p, job.share, members.size(), sessions.size()));

@@ -131,6 +131,23 @@ def test_the_round_after_a_long_outage_takes_a_shorter_step(settings, share):
     assert cluster.check() == []
 
 
+@pytest.mark.parametrize(("back", "outage", "share"), [(4, 90, 1), (2, 90, 0.6), (1, 90, 0.42), (1, 0, 1)])
+def test_a_long_round_of_few_learners_takes_a_shorter_step(back, outage, share):
+    cluster = run(40, model_steps=(0,) * 4)
+    for learner in range(back, 4):
+        cluster.kill_learner(learner)
+    for learner in range(back):
+        cluster.partition_learner(learner)
+    cluster.run_until(40 + outage)
+    before = len(cluster.merges())
+    for learner in range(back):
+        cluster.partition_learner(learner, False)
+    cluster.run_until(100 + outage)
+    shares = [merge.share for merge in cluster.merges()[before:]]
+    assert min(shares) == pytest.approx(share, abs=0.03) and set(shares[-FRAGMENTS:]) == {1}
+    assert cluster.check() == []
+
+
 @pytest.mark.parametrize("killed", [False, True])
 def test_only_learners_with_the_same_first_weights_share_their_upload(killed):
     cluster = VirtualCluster(

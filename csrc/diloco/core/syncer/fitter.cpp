@@ -4,12 +4,34 @@
 #include <fmt/ranges.h>
 
 #include <algorithm>
+#include <limits>
 #include <utility>
 
 #include "diloco/base/amounts.h"
 #include "diloco/core/syncer/event_line.h"
 
 namespace diloco::syncer_core {
+namespace {
+
+// The steps of a round of all learners that is as noisy as this one. After an outage, the few who are back first bring long updates,
+// and nobody averages their noise away. A member with hardly any weight does not change that.
+std::uint64_t steps_as_if_complete(const Settings& settings, const RunTraits& run, const MergeJob& job, const Round& round) {
+  constexpr double kNegligible = 0.05;  // of the largest weight
+  const double least = kNegligible * std::ranges::max(round.weights);
+  std::uint64_t steps = std::numeric_limits<std::uint64_t>::max();
+  double members = 0.0;
+  for (std::size_t i = 0; i < round.members.size(); ++i) {
+    if (round.weights[i] < least) continue;
+    steps = std::min(steps, round.members[i].begin.c_steps);
+    ++members;
+  }
+  const double scheduled = std::max({static_cast<double>(settings.sync_every), run.up_steps, run.down_steps, run.merge_steps});
+  const double noisier = job.share * job.share * static_cast<double>(run.learners) / members;
+  if (static_cast<double>(steps) <= 2.0 * scheduled || noisier <= 1.0) return steps;
+  return static_cast<std::uint64_t>(std::min(noisier * static_cast<double>(steps), 0x1p63));
+}
+
+}  // namespace
 
 void Fitter::before_round(FragmentId p) {
   if (!settings().fit) return;
@@ -30,8 +52,7 @@ void Fitter::apply_to(MergeJob& job, const Round& round) {
   job.outer.lr = static_cast<float>(fit_.outer_lr);
   job.outer.momentum = static_cast<float>(fit_.outer_momentum);
   job.iso.gain = static_cast<float>(fit_.iso_gain);
-  const auto steps = [](const Contribution& member) { return member.begin.c_steps; };
-  job.share *= long_round_factor(settings(), run_, steps(*std::ranges::min_element(round.members, {}, steps)));
+  job.share *= long_round_factor(settings(), run_, steps_as_if_complete(settings(), run_, job, round));
   const FragmentSlot& slot = fragments_[round.fragment];
   if (job.shadow) job.change = slot.change_as(slot.narrow_down);
 }
