@@ -129,6 +129,7 @@ WORKLOADS = {name: _language(one) for name, one in TASKS.items()} | {
     "gpt2-2k": from_scratch("gpt2", 2048),
     "llama-4k": from_scratch("llama", 4096, task.python_sources, tied=False),
     "gpt2-50k": from_scratch("gpt2", GPT2_VOCABULARY, batch=2),
+    "gpt2-16k": from_scratch("gpt2", 16384, task.python_sources, width=64, batch=2),  # the least whose table is split
     "domains": Workload(
         "one learner each on Python, docstrings, C++ and YAML", partial(task.Model, TASKS["gpt"]), _four_texts, kinds=4
     ),

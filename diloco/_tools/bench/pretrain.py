@@ -95,6 +95,8 @@ def sync_rows(embedding: tuple[int, int], hidden: Shapes, step_s: float, syncs: 
     noise = {shape: 1e-3 * torch.randn(shape) for shape in set(shapes.values())}
     marks: list[tuple[int, float]] = []  # the step and the syncer's CPU time after each sync
     product_s = []
+    stacks = _C.iso_stacks([(name, list(one), "float32", []) for name, one in shapes.items()], {"preset": "pretrain"})
+    count = operations([(rows, columns) for _, rows, columns in stacks])
     with SyncerProcess(preset="pretrain") as syncer, diloco.Learner(tensors, syncer.endpoint) as learner:
         status, step = syncer.status(), 0
         asked, fragments = int(status["settings"]["sync_every"]), len(status["fragments"])
@@ -103,7 +105,7 @@ def sync_rows(embedding: tuple[int, int], hidden: Shapes, step_s: float, syncs: 
             for name in list(shapes)[step % 8 :: 8] if step else shapes:
                 tensors[name] += noise[shapes[name]]
             if step % 4 == 0:
-                product_s.append(_product_seconds(operations(hidden), 1))
+                product_s.append(_product_seconds(count, 1))
             time.sleep(max(0.0, due - time.monotonic()))
             if syncer.status()["rounds_merged"] >= (len(marks) + 1) * fragments:
                 marks.append((step, sum(thread_seconds(syncer.pid).values())))

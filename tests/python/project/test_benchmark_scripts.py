@@ -36,6 +36,10 @@ def test_a_collective_sync_is_timed_beside_its_baseline() -> None:
     assert "merge and adopt" in printed and "all_reduce alone" in printed
 
 
+def test_the_merge_of_a_table_is_timed_beside_its_average() -> None:
+    assert "times as long as with iso_floor = 0" in output("table_cost.py", "--shrink", 16, "--turns", 1)
+
+
 def test_the_start_of_each_command_is_timed() -> None:
     done = run_python(SCRIPTS / "command_start.py", "--runs", 1)
     shares = [float(share) for share in re.findall(r"^diloco .* s, (\S+) of it$", done.stdout, re.MULTILINE)]
