@@ -2,6 +2,7 @@
 
 import functools
 import itertools
+import json
 
 import pytest
 import torch
@@ -94,6 +95,20 @@ def test_the_history_guards_a_learner_whose_only_peer_has_just_died():
     run.kill_learner(0)
     run.final_loss()
     assert run.named() == {"l1"} and run.global_parameters()["mid.weight"].abs().max() < 3
+
+
+def test_a_suspect_that_is_left_alone_is_not_merged_into_other_fragments():
+    run = spoilt("flip", at=100, step_s=(1, 1))
+    while not run.fates() and run.now < 130:
+        run.run_until(run.now + 1)
+    assert run.fates() == {"put_off"}
+    run.kill_learner(0)
+    before = len(run.records())
+    run.run_until(160)
+    events = [json.loads(line) for line in run.records()[before:]]
+    until_refused = itertools.takewhile(lambda event: event["event"] != "refuse", events)
+    merged = [one["learner"] for event in until_refused if event["event"] == "merge" for one in event["members"]]
+    assert "l1" not in merged and run.merges()[-1].members[0].learner == "l1" and run.check() == []
 
 
 @pytest.mark.parametrize("can_wait", [True, False])

@@ -11,6 +11,15 @@
 namespace diloco::syncer_core {
 namespace {
 
+constexpr double kGrossOutlier = 6.0;  // times the expected norm
+
+const Contribution* gross_outlier_in(const Account& account) {
+  for (const auto& held : account.mailbox) {
+    if (held && held->excess > kGrossOutlier) return &*held;
+  }
+  return nullptr;
+}
+
 std::ptrdiff_t outliers_in(const Account& account) {
   return std::ranges::count_if(account.mailbox, [](const auto& held) { return held && held->excess > 0.0; });
 }
@@ -34,9 +43,13 @@ std::size_t Guard::review(Round& round, bool memory_is_scarce) {
   round.left_out.clear();
   for (Contribution* held : candidates) {
     const bool first_look = held->put_off_in == 0 || held->put_off_in == round.id;
-    if (can_wait && first_look && in_doubt(held)) {
+    // A suspect's work must not become a whole round. If that round cannot wait, the doubt is settled now.
+    const bool whole_round = patient && !can_wait && candidates.size() == 1 && held->excess == 0.0;
+    const Contribution* gross = whole_round ? gross_outlier_in(ledger_.account(held->incarnation)) : nullptr;
+    if ((can_wait || gross != nullptr) && first_look && in_doubt(held)) {
       round.left_out.insert(held->incarnation);
       if (std::exchange(held->put_off_in, round.id) == 0) record_outlier(*held, "put_off");
+      if (gross != nullptr) refuse(*gross);
     } else if (held->excess == 0.0 || is_burst(*held)) {
       accept(*held);
     } else if (refuses) {
@@ -88,7 +101,6 @@ std::vector<Contribution*> Guard::note_candidates(const Round& round) {
 
 // A batch with rare tokens can make Adam move one fragment a few times as far as usual. A wrong rate or other weights show in more.
 bool Guard::is_burst(const Contribution& contribution) const {
-  constexpr double kGrossOutlier = 6.0;  // times the expected norm
   return contribution.excess <= kGrossOutlier && outliers_in(ledger_.account(contribution.incarnation)) == 1 &&
          !lengths_.bursts_beside(contribution.begin.fragment, contribution.incarnation);
 }
