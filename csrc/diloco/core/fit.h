@@ -45,7 +45,7 @@ struct Fit {
   double outer_lr = 0.0, outer_momentum = 0.0, iso_gain = 0.0;
 };
 
-// The factor on a round whose members have all made at least so many steps, as after an outage. Their updates have grown with the root of
+// The factor on a round that is as noisy as one of all learners with so many steps, as after an outage. Updates grow with the root of
 // that number, and the gains that suit a usual round would overshoot. That holds for gains that the user has set, too.
 double long_round_factor(const Settings& settings, const RunTraits& run, std::uint64_t steps);
 

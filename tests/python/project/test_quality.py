@@ -8,6 +8,7 @@ from torch.nn.utils import parameters_to_vector
 
 sys.path.append(str(Path(__file__).parents[3]))
 
+import diloco
 from benchmarks.quality.faults import FAULTS
 from benchmarks.quality.results import Results
 from benchmarks.quality.run import DATA_PARALLEL, Run, train
@@ -23,6 +24,17 @@ def test_pretrain_on_a_slow_link_is_close_to_data_parallel_with_complete_rounds(
     assert ours.merged >= 0.95
     assert ours.loss <= 1.015 * baseline.loss
     assert ours.loss <= 2.05  # a fault that both share must not hide in the ratio
+
+
+@pytest.mark.timeout(600)
+def test_pretrain_beats_data_parallel_on_subwords_with_a_split_table():
+    """With an averaged table, the gain is 2 %, and the global weights trail a learner's by 5 %."""
+    plan = diloco.explain(WORKLOADS["gpt2-16k"].model(0), preset="pretrain")
+    assert sum(bool(fragment.rows) for fragment in plan.fragments) >= 8
+    methods = DATA_PARALLEL, "preset=pretrain"
+    baseline, ours = (train(Run(method, "gpt2-16k", learners=2, lr=0.003, steps=200)) for method in methods)
+    assert ours.loss <= 0.94 * baseline.loss <= 0.94 * 7.0
+    assert ours.trails <= 0.01
 
 
 def test_the_page_shows_the_recorded_results():
