@@ -57,7 +57,7 @@ def language_models(results: Results) -> Table:
     yield ["model", "learners", "steps", "data-parallel", "`preset = pretrain`", "global weights trail by"]
     for run in LANGUAGE_MODELS:
         baseline, ours = results.of(synchronous(run), run)
-        losses = [f"{baseline.loss:.3f}", beside(ours.loss, baseline.loss), f"{100 * ours.trails:.1f} %"]
+        losses = [f"{baseline.loss:.3f}", beside(ours.loss, baseline.loss), f"{100 * ours.trails:z.1f} %"]
         yield [WORKLOADS[run.task].description, str(run.learners), f"{run.steps:,}", *losses]
 
 

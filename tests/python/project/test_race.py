@@ -20,7 +20,7 @@ from benchmarks.peers.race import heat, inner, pace, page, plot, search, simulat
 from benchmarks.peers.race.curves import time_to_target  # noqa: E402
 from benchmarks.peers.race.rules import LEARNERS, SEED, Heat, Record, Torchft  # noqa: E402
 from benchmarks.quality import task  # noqa: E402
-from benchmarks.quality.trainer import Trainer  # noqa: E402
+from benchmarks.quality.run import DATA_PARALLEL, Run  # noqa: E402
 from benchmarks.quality.workloads import WORKLOADS  # noqa: E402
 from diloco._tools.report import common  # noqa: E402
 
@@ -141,7 +141,7 @@ def test_only_rounds_with_all_learners_are_complete() -> None:
 
 def test_the_inner_step_is_that_of_the_quality_task() -> None:
     model, ours = task.Model(inner.TASK, SEED), inner.Inner(0, 6e-3)
-    trainer, batch = Trainer(model, 6e-3, muon=False), WORKLOADS["gpt"].batches(1000 * SEED, task.BATCH)
+    trainer, batch = Run(DATA_PARALLEL).trainer(0, model), WORKLOADS["gpt"].batches(1000 * SEED, task.BATCH)
     for _ in range(3):
         trainer.step(batch(), 0.0)
         ours.prepare(ours.model(ours.batch()))

@@ -112,9 +112,13 @@ def test_a_suspect_that_is_left_alone_is_not_merged_into_other_fragments():
 
 
 @pytest.mark.parametrize("can_wait", [True, False])
-@pytest.mark.parametrize(("embed", "head", "refused"), [(1.0, 0, False), (2.5, 0, True), (1.0, 3.0, True)])
-def test_a_burst_is_merged_unless_it_is_gross_or_in_two_fragments(embed, head, refused, can_wait):
-    run = Run(step_s=(1, 1))
+@pytest.mark.parametrize(
+    ("embed", "head", "settings", "refused"),
+    [(1.0, 0, {}, False), (2.5, 0, {}, True), (1.0, 3.0, {"iso_floor": 0}, True), (1.0, 3.75, {}, True)],
+)
+def test_a_burst_is_merged_unless_it_is_gross_or_in_two_fragments(embed, head, settings, refused, can_wait):
+    """The head's burst is nearly four times its usual norm, which is a quarter larger in the run with the floor."""
+    run = Run(step_s=(1, 1), **settings)
     run.run_until(FAULT_AT)
     if not can_wait:
         run.kill_learner(0)
