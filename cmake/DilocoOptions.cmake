@@ -46,6 +46,9 @@ endif()
 if(DILOCO_SANITIZE)
   add_compile_options(-Og)
   set(DILOCO_RARELY_RUN -O0)
+else()
+  # For code that leaves the tensors' arithmetic to the kernels. With -O3 it takes about half as long again to compile.
+  set(DILOCO_NOT_NUMERIC $<$<CONFIG:Release>:-O2> -ftree-vectorize)
 endif()
 # torch itself is not instrumented: to ThreadSanitizer all its locks would be races.
 if(DILOCO_SANITIZE STREQUAL "thread" AND DILOCO_BUILD_PYTHON)

@@ -1,3 +1,5 @@
+add_compile_options(${DILOCO_NOT_NUMERIC})
+
 # The only targets that include Python. Not pybind11_add_module: torch bundles the pybind11 that must be used.
 Python3_add_library(_C MODULE WITH_SOABI bindings.cpp bind_learner.cpp bind_syncer.cpp bind_plan.cpp
   bind_doctor.cpp bind_cluster.cpp bind_simulate.cpp bind_lab.cpp bind_collective.cpp bind_bench.cpp bind_wire.cpp
