@@ -391,6 +391,7 @@ def test_a_session_belongs_to_its_connection(cluster: Cluster) -> None:
 @pytest.mark.parametrize("wrong", ["token", "session", "second"])
 def test_lane_that_is_not_the_sessions(cluster: Cluster, wrong: str) -> None:
     with cluster.join() as raw, cluster.peer() as lane:
+        raw.image()  # Two connections have no order, so only this shows that its own lane was the first.
         token = raw.welcome["lane_token"]
         session = raw.session + (wrong == "session")
         lane.send("lane", session=session, transfer=token ^ (wrong == "token"), incarnation=raw.incarnation)
