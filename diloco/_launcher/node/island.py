@@ -48,7 +48,7 @@ def _say(text: str) -> None:
 
 def _run_directory() -> RunDirectory:
     """A pod may have no lasting place."""
-    return of_this_learner() or RunDirectory(Path(tempfile.gettempdir(), "diloco"))
+    return of_this_learner() or RunDirectory(Path(tempfile.gettempdir(), "diloco-learner"))
 
 
 def _keep_a_ledger() -> None:
