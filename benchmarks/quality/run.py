@@ -21,7 +21,7 @@ from diloco.sim import LearnerSpec, VirtualCluster
 
 DATA_PARALLEL, TORCHFT = "data-parallel", "torchft"
 STEP_JITTER = 0.05
-CHECKS = (0.5, 0.75, 1.0)  # shares of a run from scratch
+CHECKS = (0.5, 0.75, 1.0)  # shares of a run; a pretrained model, which is slow to evaluate, has only the last
 
 
 @dataclass(frozen=True)
@@ -119,18 +119,18 @@ def decoupled(run: Run) -> Outcome:
         return workload.held_out_loss(model)
 
     trails = []
-    for share in () if workload.original else CHECKS:
+    for share in CHECKS[-1:] if workload.original else CHECKS:
         cluster.run_until(share * run.steps)
-        trails.append(loss_of(cluster.global_parameters()) / loss_of(cluster.parameters(0)) - 1)
-    cluster.run_until(run.steps)
+        own, loss = loss_of(cluster.parameters(0)), loss_of(cluster.global_parameters())
+        trails.append(loss / own - 1)
     if violations := cluster.check():
         raise RuntimeError(f"an invariant of the virtual cluster did not hold in {run}: {violations[0]}")
     trainers.clear()
     merges = [event for event in map(json.loads, cluster.records()) if event["event"] == "merge"]
     return Outcome(
-        loss=loss_of(cluster.global_parameters()),
+        loss=loss,
         original_loss=workload.original_loss(model),
-        trails=max(trails, default=0.0),
+        trails=max(trails),
         complete_rounds=sum(len(merge["members"]) == run.learners for merge in merges) / len(merges),
         merged=min(cluster.merged_fraction(spec.id) for spec in specs),
         steps_between_syncs=run.steps * len(cluster.fragments()) / len(merges),

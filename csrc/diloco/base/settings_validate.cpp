@@ -77,7 +77,7 @@ void check_outer(const Settings& s) {
           "outer_delay_c must be at most 1 / outer_delay ({}), got {}", 1.0 / s.outer_delay, s.outer_delay_c);
 }
 
-// A setting that was given, is neither its default nor the preset's value, and that nothing would read.
+// A setting that was given, is not its default, and that nothing would read.
 void check_used(const Settings& s) {
   const struct {
     const char* name;
@@ -95,10 +95,9 @@ void check_used(const Settings& s) {
       {"iso_floor", merges_isotropically(s), "merge = iso"},
       {"max_inflight", s.mode == Mode::kDecoupled, "mode = decoupled"},  // lockstep waits for all due rounds in any case
   };
-  const Settings defaults, of_preset = Settings::from_map({{"preset", s.get("preset")}});
+  const Settings defaults;
   for (const auto& one : table) {
-    const bool usual = s.get(one.name) == defaults.get(one.name) || s.get(one.name) == of_preset.get(one.name);
-    require(one.used || !s.given.contains(one.name) || usual,
+    require(one.used || !s.given.contains(one.name) || s.get(one.name) == defaults.get(one.name),
             "{} is used only with {}, got {} = {} without it; leave it out", one.name, one.where, one.name, s.get(one.name));
   }
 }

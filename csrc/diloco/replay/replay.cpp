@@ -99,6 +99,7 @@ void Replay::begin_life(const Line& line) {
   }
   settings_ = Settings::from_map(line.get<std::map<std::string, std::string>>("settings"));
   if (!settings_.given.contains("iso_floor")) settings_.iso_floor = 0.0;  // the log is older than this setting
+  settings_.given.clear();  // A log lists every setting, also those that the run did not use.
   settings_.validate();
   iso_version_ = line.json.contains("iso_version") ? IsoVersion{line.get<int>("iso_version")} : IsoVersion::kNewtonSchulz;
   if (iso_version_ < IsoVersion::kNewtonSchulz || iso_version_ > IsoVersion::kCurrent) {

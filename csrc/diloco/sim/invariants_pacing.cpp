@@ -27,6 +27,19 @@ bool rounds_can_be_complete(const ClusterOptions& options) {
   });
 }
 
+// Whether every member of some weight brings so many steps that a round of these few may take a shorter outer step.
+bool is_long(const std::vector<std::pair<LifeBooks*, Copy>>& members, const MergeJob& job, std::size_t learners, const Settings& settings) {
+  double heaviest = 0.0;
+  for (const auto& member : job.members) heaviest = std::max(heaviest, member.weight);
+  std::vector<std::uint64_t> steps;
+  for (std::size_t i = 0; i < std::min(members.size(), job.members.size()); ++i) {
+    if (job.members[i].weight >= 0.05 * heaviest) steps.push_back(members[i].second.steps);
+  }
+  return std::ranges::all_of(steps, [&](std::uint64_t own) {
+    return own > 2ULL * settings.sync_every && long_round_factor(settings, {}, std::max(own, own * learners / steps.size())) < 1.0;
+  });
+}
+
 }  // namespace
 
 // A learner that was in the last two rounds of a fragment is in this one, if the run has been undisturbed since. A disturbance
@@ -54,12 +67,8 @@ void ShardInvariants::Impl::check_complete(FragmentId p, const MergeJob& job) {
     fail("complete_rounds",
          fmt::format("fragment {} is merged without {}, which trains over the same link as the {} members", p, life.id, members.size()));
   }
-  const auto is_long = [&](const auto& member) {
-    const std::uint64_t steps = member.second.steps;
-    return steps > 2ULL * settings.sync_every && long_round_factor(settings, {}, steps * options.learners.size()) < 1.0;
-  };
-  const bool whole_step =
-      (all_here && std::ranges::none_of(members, is_long)) || settings.grace != Grace::kAuto || settings.mode != Mode::kDecoupled;
+  const bool whole_step = (all_here && !is_long(members, job, options.learners.size(), settings)) || settings.grace != Grace::kAuto ||
+                          settings.mode != Mode::kDecoupled;
   if (whole_step ? job.share != 1.0 : !(job.share > 0.0 && job.share <= 1.0)) {
     fail("share",
          fmt::format("fragment {} takes {} of a step with {} members of {} learners", p, job.share, members.size(), sessions.size()));

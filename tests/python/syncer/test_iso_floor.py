@@ -1,11 +1,14 @@
 """The floor of the isotropic merge, the tables that it lets `pretrain` merge so, and runs that began without it."""
 
 import json
+import runpy
 import shutil
 from pathlib import Path
 
 import pytest
 import torch
+from launch import run_diloco
+from launched import logs, saved_model
 from ranks import RankOptimizer, gloo_groups, recording_groups
 from torch import nn
 
@@ -56,6 +59,54 @@ def test_a_common_drift_moves_the_ranges_of_a_table_alike():
     with_floor, without = drift_by_range(), drift_by_range(iso_floor=0, merge_overrides="wte=iso")
     assert FLOOR <= min(with_floor) <= max(with_floor) <= 1.25 * min(with_floor)
     assert max(without) > 2 * min(without)
+
+
+ONE_STEP = """
+import torch, diloco
+from torch import distributed, nn
+from torch.distributed.fsdp import fully_shard
+
+class Model(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.embed, self.hidden, self.lm_head = nn.Embedding(16384, 64), nn.Linear(64, 64), nn.Linear(64, 16384)
+
+    def forward(self, tokens):
+        return nn.functional.cross_entropy(self.lm_head(self.hidden(self.embed(tokens))), tokens + 1)
+
+def train(sharded, **options):
+    torch.manual_seed(0)
+    model = Model()
+    first = {name: weights.clone() for name, weights in model.state_dict().items()}
+    if sharded:
+        fully_shard(model, mesh=distributed.init_device_mesh("cpu", (2,)))
+    optimizer = diloco.DiLoCoOptimizer(torch.optim.AdamW(model.parameters(), 0.01), model, **options)
+    model(torch.arange(0, 16000, 50)).backward()
+    optimizer.add_tokens(320)
+    optimizer.step()
+    optimizer.close(finish=True)
+    return first, model
+
+if __name__ == "__main__":
+    distributed.init_process_group("gloo")
+    train(sharded=True)
+    distributed.destroy_process_group()
+"""
+
+
+@pytest.mark.usefixtures("warm_starts")
+def test_an_fsdp2_island_and_two_shards_move_split_tables_as_one_process_does(tmp_path):
+    script, out = tmp_path / "train.py", tmp_path / "run"
+    script.write_text(ONE_STEP)
+    words = ["--learners", 1, "--ranks", 2, "--gpus", 0, "--shards", 2, "--preset", "pretrain", "--out", out]
+    done = run_diloco("launch", *words, script)
+    assert done.returncode == 0 and "(4.5 for embeddings and heads)" in logs(out), done.stderr + logs(out)
+    with diloco.Syncer(preset="pretrain", shutdown_s=0.1) as syncer:
+        first, model = runpy.run_path(str(script))["train"](sharded=False, syncer=syncer.endpoint)
+    for name in ("embed.weight", "lm_head.weight"):
+        assert name in diloco.explain(model, preset="pretrain").split
+        alone = model.state_dict()[name]
+        assert (saved_model(out)[name] - alone).norm() < 0.01 * (alone - first[name]).norm()
 
 
 def test_the_lower_gain_for_muon_leaves_the_tables_alone():
@@ -127,3 +178,9 @@ def test_the_log_of_a_pretrain_run_with_another_merge_is_accepted_by_replay():
     start = cluster.records()[0]
     assert json.loads(start)["settings"]["iso_gain"] == "3"
     _C.Replay("", 1).take(start, False)
+
+
+@pytest.mark.parametrize("unused", [{"iso_gain": 3}, {"iso_floor": FLOOR}], ids=str)
+def test_a_given_setting_that_nothing_reads_is_refused_also_at_the_presets_value(unused):
+    with pytest.raises(ValueError, match="is used only with merge = iso"):
+        diloco.Syncer(preset="pretrain", merge="mean", **unused)

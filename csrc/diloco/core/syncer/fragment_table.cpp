@@ -178,10 +178,13 @@ void FragmentTable::compare_fixed(const Hello& hello) {
 void FragmentTable::say_isotropic() const {
   constexpr std::size_t kNamed = 12;
   std::size_t isotropic = 0;
+  std::string of_tables;
   std::vector<std::string> others;
   for (FragmentId p = 0; p < plan_.size(); ++p) {
     const PayloadLayout payload = payload_layout(*layout_, plan_, p, PayloadKind::kContribution, settings());
     const IsoPlan iso = iso_plan(*layout_, payload, settings());
+    if (std::ranges::any_of(iso.tensors, &IsoPlan::Tensor::table))
+      of_tables = fmt::format(" ({} for embeddings and heads)", iso.table_gain);
     for (std::size_t i = 0; i < payload.segments.size(); ++i) {
       if (payload.segments[i].first > 0) continue;  // a split tensor counts once
       isotropic += iso.has(i) ? 1 : 0;
@@ -192,9 +195,10 @@ void FragmentTable::say_isotropic() const {
   const std::size_t count = others.size();
   if (count > kNamed) others.resize(kNamed), others.push_back("...");
   log(LogLevel::kInfo,
-      fmt::format("{} {} the isotropic merge and iso_gain = {} times the outer step. Routers and small output "
+      fmt::format("{} {} the isotropic merge and iso_gain = {} times the outer step{}. Routers and small output "
                   "layers should not get it; name them in merge_overrides if this list lacks them. Matrices without it ({}): {}",
-                  isotropic, isotropic == 1 ? "tensor gets" : "tensors get", settings().iso_gain, count, fmt::join(others, ", ")));
+                  isotropic, isotropic == 1 ? "tensor gets" : "tensors get", settings().iso_gain, of_tables, count,
+                  fmt::join(others, ", ")));
 }
 
 // Those of fragments that have none yet.

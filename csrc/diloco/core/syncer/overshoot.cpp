@@ -44,7 +44,8 @@ void Overshoot::watch(FragmentId p, const FragmentState& next) {
 void Overshoot::warn(FragmentId p, std::size_t segment) {
   constexpr Seconds kAgainS = 600.0;
   const FragmentSlot& slot = fragments_[p];
-  const bool amplified = slot.iso.has(segment) && slot.iso.gain > 1.0F;
+  const auto iso = std::ranges::find(slot.iso.tensors, segment, &IsoPlan::Tensor::segment);
+  const bool amplified = iso != slot.iso.tensors.end() && slot.iso.factors(*iso).gain > 1.0F;
   const bool averaged = !amplified && settings().outer_optimizer == OuterKind::kSgd && settings().outer_lr <= 1.0;
   if (averaged || now() < quiet_until_) return;  // an average cannot overshoot, so the learners themselves swing
   quiet_until_ = now() + kAgainS;

@@ -59,10 +59,14 @@ at::Tensor iterated(const at::Tensor& matrices, const MatrixStack& stack, IsoFac
   flat = flat.to(at::kFloat);
   if (version >= IsoVersion::kMasked) flat.masked_fill_(wide == 0, 0);
   const at::Tensor mean_singular_value = (wide * flat).sum({1, 2}, true, at::kDouble) / frobenius(flat).square();
-  const at::Tensor least = mean_singular_value / largest;
-  const at::Tensor lacking = (factors.floor / factors.gain - least).clamp_min(0);
-  const at::Tensor plain = lacking / (1 - least).clamp_min(std::numeric_limits<float>::min());
-  flat.mul_((factors.gain * (1 - plain) * mean_singular_value).to(at::kFloat)).addcmul_(wide, (factors.gain * plain).to(at::kFloat));
+  if (factors.floor > 0.0F) {
+    const at::Tensor least = mean_singular_value / largest;
+    const at::Tensor lacking = (factors.floor / factors.gain - least).clamp_min(0);
+    const at::Tensor plain = lacking / (1 - least).clamp_min(std::numeric_limits<float>::min());
+    flat.mul_((factors.gain * (1 - plain) * mean_singular_value).to(at::kFloat)).addcmul_(wide, (factors.gain * plain).to(at::kFloat));
+  } else {
+    flat.mul_((factors.gain * mean_singular_value).to(at::kFloat));
+  }
   return (tall ? flat.mT() : flat).contiguous().view(matrices.sizes());
 }
 
