@@ -104,7 +104,7 @@ def test_an_fsdp2_island_and_two_shards_move_split_tables_as_one_process_does(tm
     with diloco.Syncer(preset="pretrain", shutdown_s=0.1) as syncer:
         first, model = runpy.run_path(str(script))["train"](sharded=False, syncer=syncer.endpoint)
     for name in ("embed.weight", "lm_head.weight"):
-        assert name in diloco.explain(model, preset="pretrain").split
+        assert sum(name in fragment.rows for fragment in diloco.explain(model, preset="pretrain").fragments) > 1
         alone = model.state_dict()[name]
         assert (saved_model(out)[name] - alone).norm() < 0.01 * (alone - first[name]).norm()
 
