@@ -170,7 +170,8 @@ class PartCore::Impl {
     const auto copy = fragment.find_copy(fragment.pull->step, fragment.pull->base);
     if (copy == fragment.copies.end()) {
       // The leader was there first; in lockstep, or when finishing, this rank may still stage at the same step.
-      if (fragment.pull->step >= made || fragment.staging) return;
+      // It never stages from a version that it has left behind.
+      if ((fragment.pull->step >= made && fragment.pull->base >= fragment.adopted) || fragment.staging) return;
       fragment.pull.reset();
       return link_of(p).send({.type = MessageType::kMiss, .fragment = p});
     }

@@ -4,6 +4,7 @@ target_sources(diloco_core_tests PRIVATE
   lanes_test.cpp
   liveness_test.cpp
   memory_budget_test.cpp
+  part_core_test.cpp
   probe_test.cpp
   probe_turns_test.cpp reminder_test.cpp
   session_test.cpp syncer_ledger_test.cpp
