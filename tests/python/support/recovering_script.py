@@ -39,8 +39,9 @@ def note(when: str) -> None:
     seen |= {"own": own.state_dict()["position"], "counted": counted.state_dict()["position"]}
     file = Path("seen", f"{when}-{diloco.data.share()[0]}-{os.environ['RANK']}")
     file.parent.mkdir(exist_ok=True)
-    torch.save(seen, f"{file}.draft")
-    os.replace(f"{file}.draft", file)
+    draft = f"{file}.{os.getpid()}.draft"  # Learners of two sites have the same share, and may write at once.
+    torch.save(seen, draft)
+    os.replace(draft, file)
 
 
 note("start")

@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 import torch
 from launch import run_diloco
-from launched import logs, saved_model
+from launched import logs
 from ranks import RankOptimizer, gloo_groups, recording_groups
+from safetensors.torch import load_file
 from torch import nn
 
 import diloco
@@ -106,7 +107,7 @@ def test_an_fsdp2_island_and_two_shards_move_split_tables_as_one_process_does(tm
     for name in ("embed.weight", "lm_head.weight"):
         assert sum(name in fragment.rows for fragment in diloco.explain(model, preset="pretrain").fragments) > 1
         alone = model.state_dict()[name]
-        assert (saved_model(out)[name] - alone).norm() < 0.01 * (alone - first[name]).norm()
+        assert (load_file(out / "model.safetensors")[name] - alone).norm() < 0.01 * (alone - first[name]).norm()
 
 
 def test_the_lower_gain_for_muon_leaves_the_tables_alone():
