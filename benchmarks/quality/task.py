@@ -98,6 +98,7 @@ class Task:
     block: Callable[[Shape], nn.Module]
     width: int
     depth: int
+    vocabulary: int = VOCABULARY
 
 
 TASKS = {
@@ -108,12 +109,12 @@ TASKS = {
 
 
 class Model(Transformer):
-    """Called with sequences of CONTEXT + 1 bytes, it returns the mean loss of predicting each next byte."""
+    """Called with sequences of CONTEXT + 1 tokens, it returns the mean loss of predicting each next token."""
 
     def __init__(self, task: Task, seed: int) -> None:
         torch.manual_seed(seed)
         self.rotary = task.block is LlamaBlock
-        shape = Shape(VOCABULARY, CONTEXT, task.width, task.depth, HEADS, expansion=3, bias=False)
+        shape = Shape(task.vocabulary, CONTEXT, task.width, task.depth, HEADS, expansion=3, bias=False)
         super().__init__(shape, task.block)
         if self.rotary:
             self.norm = nn.RMSNorm(task.width)

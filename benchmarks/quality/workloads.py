@@ -115,6 +115,13 @@ def from_scratch(
     )
 
 
+def _small() -> Workload:
+    """It is cheap enough for 64 learners and for long runs, and its tables are still most of its weights."""
+    shape = replace(TASKS["gpt"], width=64, depth=2, vocabulary=1024)
+    rows = partial(_subword_rows, shape.files, shape.vocabulary, CONTEXT)
+    return Workload("GPT-style, 1,024 subwords", partial(task.Model, shape), rows, batch=4, held_out_rows=384)
+
+
 def _of_gpt2(description: str, make: Callable[[], nn.Module], files: Files) -> Workload:
     rows = partial(_subword_rows, files, GPT2_VOCABULARY, CONTEXT)
     return Workload(description, partial(LanguageModel, make), rows, batch=1, held_out_rows=96)
@@ -129,6 +136,8 @@ WORKLOADS = {name: _language(one) for name, one in TASKS.items()} | {
     "gpt2-2k": from_scratch("gpt2", 2048),
     "llama-4k": from_scratch("llama", 4096, task.python_sources, tied=False),
     "gpt2-50k": from_scratch("gpt2", GPT2_VOCABULARY, batch=2),
+    "llama-50k": from_scratch("llama", GPT2_VOCABULARY, tied=False, batch=2),
+    "small": _small(),
     "gpt2-16k": from_scratch("gpt2", 16384, task.python_sources, width=64, batch=2),  # the least whose table is split
     "domains": Workload(
         "one learner each on Python, docstrings, C++ and YAML", partial(task.Model, TASKS["gpt"]), _four_texts, kinds=4
