@@ -42,4 +42,4 @@ def settings(preset: str | None) -> dict[str, str]:
 
 
 def make_model(seed: int) -> ByteModel:
-    return ByteModel(seed, width=16, blocks=1, heads=2)
+    return ByteModel(seed, width=16, blocks=1, heads=2, alibi=False)

@@ -13,9 +13,8 @@ from diloco._tools.demo.plan import FREE_STEPS
 from diloco._tools.demo.record import Kill, Life, Record, Step
 
 # Share by which the held-out loss may exceed that of data-parallel training. The baseline learns from every token, also
-# from those that the kill destroyed and those that were not merged yet at the end. Both leave a plateau at a step
-# that depends on the order of the batches, which has put healthy runs up to 3.6 % apart. The limit is over twice that.
-MOST_ABOVE_DATA_PARALLEL = 0.08
+# from those that the kill destroyed and those that were not merged yet at the end.
+MOST_ABOVE_DATA_PARALLEL = 0.02
 LEAST_MERGED = 0.60  # of the slowest learner's tokens
 
 

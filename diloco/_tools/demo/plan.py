@@ -9,15 +9,15 @@ REFERENCE = "learner-0"  # full speed, never killed: its steps are the clock of 
 VICTIM = "learner-1"
 PRESET = "pretrain"  # the syncer's only setting
 
-# AdamW's constant rate in the learners and in both baselines. Of 3e-3, 6e-3 and 1.2e-2 it is the best one for the
+# AdamW's constant rate in the learners and in both baselines. Of 1.5e-3, 3e-3 and 6e-3 it is the best one for the
 # data-parallel baseline, so the choice does not favour DiLoCo.
-LEARNING_RATE = 6e-3
+LEARNING_RATE = 3e-3
 
-STEPS = 256
-QUICK_STEPS = 168
+STEPS = 640
+QUICK_STEPS = 384
 LEAST_STEPS = 144  # fewer leave no time to come back and be merged
 FREE_STEPS = 48  # that a learner must make while its syncer is stopped: three syncs of the preset
-WEIGHTS_EVERY = 24  # steps between two points of the loss curve
+WEIGHTS_EVERY = 48  # steps between two points of the loss curve
 
 
 @dataclass(frozen=True)

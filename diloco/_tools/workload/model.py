@@ -10,16 +10,20 @@ from diloco._tools.workload.transformer import Shape, Transformer
 
 VOCABULARY = 256
 CONTEXT = 128
-BATCH = 16
+BATCH = 4
 
 
 class ByteModel(Transformer):
-    """Next-byte prediction; the same seed gives the same weights."""
+    """Next-byte prediction; the same seed gives the same weights.
 
-    def __init__(self, seed: int = 0, width: int = 96, blocks: int = 2, heads: int = 3) -> None:
+    Without ALiBi, the loss rests on a plateau until attention has found the previous bytes in a long context. That
+    happens at a random step, which puts equally good short runs several percent apart.
+    """
+
+    def __init__(self, seed: int = 0, width: int = 96, blocks: int = 2, heads: int = 3, alibi: bool = True) -> None:
         with torch.random.fork_rng():
             torch.manual_seed(seed)
-            super().__init__(Shape(VOCABULARY, CONTEXT, width, blocks, heads, activation=functional.gelu))
+            super().__init__(Shape(VOCABULARY, CONTEXT, width, blocks, heads, activation=functional.gelu, alibi=alibi))
 
 
 def loss_of(model: nn.Module, inputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
@@ -28,7 +32,7 @@ def loss_of(model: nn.Module, inputs: torch.Tensor, targets: torch.Tensor) -> to
 
 
 @torch.no_grad()
-def held_out_loss(model: nn.Module, windows: torch.Tensor, batch: int = BATCH) -> float:
+def held_out_loss(model: nn.Module, windows: torch.Tensor, batch: int = 16) -> float:
     """Mean loss over all windows of `data.held_out_windows`."""
     total = 0.0
     for part in torch.split(windows, batch):

@@ -20,10 +20,19 @@ class Shape:
     expansion: int = 4
     bias: bool = True
     activation: Callable[[Tensor], Tensor] = functional.relu
+    alibi: bool = False
 
 
 def attention(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
     return functional.scaled_dot_product_attention(q, k, v, is_causal=True).transpose(1, 2).flatten(2)
+
+
+def alibi_attention(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
+    """A score falls with the distance, by a slope for each head (ALiBi, Press et al. 2022)."""
+    places, slopes = torch.arange(q.shape[2]), 0.25 ** torch.arange(q.shape[1])
+    distance = places[:, None] - places
+    bias = (-slopes.view(1, -1, 1, 1) * distance).masked_fill(distance < 0, -torch.inf)
+    return functional.scaled_dot_product_attention(q, k, v, bias).transpose(1, 2).flatten(2)
 
 
 class Block(nn.Module):
@@ -44,7 +53,8 @@ class Block(nn.Module):
 
     def forward(self, x: Tensor) -> Tensor:
         heads = self.qkv(self.norm1(x)).unflatten(-1, (3, self.shape.heads, -1)).permute(2, 0, 3, 1, 4)
-        mixed: Tensor = x + self.out(attention(*heads))
+        attend = alibi_attention if self.shape.alibi else attention
+        mixed: Tensor = x + self.out(attend(*heads))
         return mixed + self.feed_forward(self.norm2(mixed))
 
 

@@ -41,7 +41,7 @@ def unknown_loss(record: Record) -> None:
 
 
 def behind_data_parallel(record: Record) -> None:
-    record.losses.end = 1.081 * record.losses.data_parallel
+    record.losses.end = 1.021 * record.losses.data_parallel
 
 
 def data_parallel_diverged(record: Record) -> None:
@@ -118,7 +118,7 @@ def blocking(record: Record) -> None:
 @pytest.mark.parametrize(
     ("spoil", "name", "words"),
     [
-        (behind_data_parallel, "matches_data_parallel", "+8.1%"),
+        (behind_data_parallel, "matches_data_parallel", "+2.1%"),
         (unknown_loss, "matches_data_parallel", "loss nan"),
         (data_parallel_diverged, "matches_data_parallel", "data-parallel nan"),
         (data_parallel_saw_less, "matches_data_parallel", "no comparison"),
@@ -152,7 +152,7 @@ def test_each_check_can_fail(spoil: Callable[[Record], None], name: str, words: 
 
 def test_the_limit_above_data_parallel() -> None:
     record = good_record()
-    limit = 1.08 * record.losses.data_parallel
+    limit = 1.02 * record.losses.data_parallel
     record.losses.end = limit - 0.001
     check = checks.matches_data_parallel(record)
     assert check.ok and check.limit == pytest.approx(limit)
