@@ -48,7 +48,8 @@ An empty variable counts as unset. [Files have limits](files.md#limits-on-input)
 PRESETS_INTRO = """\
 ## Presets
 
-Use `pretrain` to train from scratch and `finetune` for trained weights. The others reproduce papers. A preset supplies
+Use `pretrain`, also [for fine-tuning](../guides/training.md#choose-a-preset).
+`finetune` is a plain average, and the others reproduce papers. A preset supplies
 the values in its column for every setting that you do not set yourself. An empty cell means the default.
 """
 

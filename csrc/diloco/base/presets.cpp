@@ -6,9 +6,9 @@ const std::vector<PresetInfo>& presets() {
   static const std::vector<PresetInfo> all = {
       {"pretrain",
        "ours",
-       "For training from scratch. The isotropic merge with Nesterov momentum on hidden matrices and on the embeddings and heads of a "
-       "vocabulary, and a plain average with a lower rate on small tables, classifiers and routers. The values suit up to eight learners "
-       "with AdamW, and the syncer fits them to other runs. docs/results/quality.md has the results.",
+       "For training from scratch and for fine-tuning. The isotropic merge with Nesterov momentum on hidden matrices and on the embeddings "
+       "and heads of a vocabulary, and a plain average with a lower rate on small tables, classifiers and routers. The values suit up to "
+       "eight learners with AdamW, and the syncer fits them to other runs. docs/results/quality.md has the results.",
        {{"mode", "decoupled"},       {"sync_every", "16"},           {"num_fragments", "16"},
         {"merge", "iso"},            {"iso_gain", "3"},              {"outer_optimizer", "nesterov"},
         {"outer_lr", "0.7"},         {"outer_momentum", "0.6"},      {"adopt", "rebase"},
@@ -55,8 +55,8 @@ const std::vector<PresetInfo>& presets() {
         {"adopt", "overwrite"}}},
       {"finetune",
        "ours",
-       "Fine-tuning is short and starts from good weights, so outer momentum would either not build up or overshoot. This preset averages "
-       "often, without momentum, and drops no updates.",
+       "A plain average without momentum, which drops no updates. It costs the syncer little, but fine-tunes less well than pretrain with "
+       "a short interval.",
        {{"mode", "decoupled"},       {"sync_every", "16"},           {"num_fragments", "8"},
         {"overlap_steps", "2"},      {"merge", "mean"},              {"outer_optimizer", "sgd"},
         {"outer_lr", "1"},           {"adopt", "rebase"},            {"outliers", "refuse"}}},

@@ -128,8 +128,7 @@ std::vector<Field> make_fields() {
   constexpr double kMiB = 1 << 20;
   std::vector<Field> all = {
       choice("preset", &S::preset, kPresets,
-             "Supplies the settings that you do not set: pretrain for training from scratch, finetune for trained weights, or those of a "
-             "paper. "
+             "Supplies the settings that you do not set: pretrain for most runs, finetune for a plain average, or those of a paper. "
              "docs/reference/settings.md has the table."),
       choice("fit", &S::fit, kSwitch,
              "With preset = pretrain, the syncer adapts sync_every, both codecs, outer_lr, outer_momentum and iso_gain to the learners and "
