@@ -36,6 +36,7 @@ soak: setup
 
 soak-peers: race
 
-race: setup
+race:
+	@tools/setup.sh quality
 	@benchmarks/peers/setup.sh
 	@nice -n -10 .venv/bin/python -m benchmarks.peers.race $(ARGS)

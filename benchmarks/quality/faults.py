@@ -7,7 +7,6 @@ from copy import deepcopy
 import torch
 from torch import Tensor, nn
 
-from benchmarks.quality.task import VOCABULARY
 from benchmarks.quality.trainer import Optimizers, Trainer
 
 BEGINS_AT = 0.7  # of the run
@@ -34,7 +33,8 @@ class FaultyTrainer(Trainer):
         if progress >= BEGINS_AT and not self._begun:
             self._begin()
         if self._begun and self._fault == "data":
-            batch = torch.randint(VOCABULARY, batch.shape, generator=self._random)
+            vocabulary = len(self._first_weights["embed.weight"])
+            batch = torch.randint(vocabulary, batch.shape, generator=self._random)
         super().step(batch, progress)
 
     def _begin(self) -> None:

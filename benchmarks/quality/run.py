@@ -83,11 +83,11 @@ def data_parallel(run: Run) -> Outcome:
 
 
 def torchft(run: Run) -> Outcome:
-    """The arithmetic of torchft's DiLoCo as the race has it: four learners on the main task, which exchange f32."""
+    """The arithmetic of torchft's DiLoCo as the race has it: four learners on the small task, which exchange f32."""
     settings = Torchft(lr=run.lr, **{name: json.loads(value) for name, value in run.settings().items()})
-    model = WORKLOADS["gpt"].model(0)
+    model = WORKLOADS[run.task].model(0)
     model.load_state_dict(next(islice(torchft_weights(settings, run.steps), run.steps - 1, None)))
-    loss = WORKLOADS["gpt"].held_out_loss(model)
+    loss = WORKLOADS[run.task].held_out_loss(model)
     return Outcome(loss, steps_between_syncs=settings.sync_every, less_traffic=settings.sync_every / 2)
 
 

@@ -143,16 +143,6 @@ def text(task: Task, held_out: bool) -> Tensor:
     return torch.frombuffer(bytearray(chosen), dtype=torch.uint8).long() % VOCABULARY
 
 
-def sample(data: Tensor, sequences: int, generator: torch.Generator) -> Tensor:
-    starts = torch.randint(len(data) - CONTEXT - 1, (sequences, 1), generator=generator)
-    return data[starts + torch.arange(CONTEXT + 1)]
-
-
-@torch.no_grad()
-def held_out_loss(task: Task, model: Model) -> float:
-    return float(model(sample(text(task, True), HELD_OUT_SEQUENCES, torch.Generator().manual_seed(0))))
-
-
 @dataclass(frozen=True)
 class Recipe:
     """AdamW's weight decay, a linear warm-up, and a cosine that ends at a share of the learning rate."""

@@ -33,11 +33,11 @@ class Workload:
     def batches(self, seed: int, size: int, learner: int | None = None) -> Callable[[], Tensor]:
         rows = self.rows(False)
         own = rows if learner is None else rows.chunk(self.kinds)[learner % self.kinds]
-        return partial(_draw, own, size, torch.Generator().manual_seed(seed))
+        return partial(draw, own, size, torch.Generator().manual_seed(seed))
 
     @torch.no_grad()
     def held_out_loss(self, model: nn.Module) -> float:
-        rows = _draw(self.rows(True), self.held_out_rows, torch.Generator().manual_seed(0))
+        rows = draw(self.rows(True), self.held_out_rows, torch.Generator().manual_seed(0))
         parts = rows.split(8) if isinstance(model, LanguageModel) else [rows]  # its logits are large
         return sum(float(model(part)) * len(part) for part in parts) / len(rows)
 
@@ -45,7 +45,7 @@ class Workload:
         return self.original.held_out_loss(model) if self.original else 0.0
 
 
-def _draw(rows: Tensor, count: int, generator: torch.Generator) -> Tensor:
+def draw(rows: Tensor, count: int, generator: torch.Generator) -> Tensor:
     return rows[torch.randint(len(rows), (count,), generator=generator)]
 
 

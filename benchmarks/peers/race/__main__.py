@@ -70,11 +70,12 @@ def new_race(found: Record) -> Record:
 
 def planned(results: Record, contestant: str, scenario: str, seed: int) -> Heat:
     kill_step = KILL_STEP if scenario == "kill" else None
-    one = Heat(contestant, scenario, results["rate_mbit"], MOST_STEPS, seed=seed, kill_step=kill_step)
+    lr = results["search"]["ddp"]["lr"]
+    one = Heat(contestant, scenario, results["rate_mbit"], MOST_STEPS, lr, seed=seed, kill_step=kill_step)
     if contestant == "ours":
         return one
     if contestant == "ddp":
-        return replace(one, lr=results["search"]["ddp"]["lr"], save_every=DDP_SAVE_EVERY)
+        return replace(one, save_every=DDP_SAVE_EVERY)
     trials = search.trials_for(contestant, results["search"]["torchft"])
     settings = Torchft(**search.best_trial(trials, SCENARIOS[scenario])["settings"])
     save_every = settings.sync_every if contestant == "by_hand" else one.save_every

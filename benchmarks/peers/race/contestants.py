@@ -13,10 +13,10 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compr
 
 import diloco
 from benchmarks.peers.by_hand import OuterLoop
-from benchmarks.peers.race.inner import Inner, Weights, fragment_names, outer_optimizer
+from benchmarks.peers.race.inner import WORKLOAD, Inner, Weights, fragment_names, outer_optimizer
 from benchmarks.peers.race.pace import Pace
 from benchmarks.peers.race.rules import LEARNERS, Heat, Record
-from benchmarks.quality.task import TOKENS
+from benchmarks.quality.task import CONTEXT
 
 
 @dataclass(frozen=True)
@@ -71,7 +71,7 @@ class Ours(Contestant):
             inner.model,
             seat.meeting,
             learner_id=f"learner-{seat.rank}",
-            tokens=lambda: TOKENS,
+            tokens=lambda: WORKLOAD.batch * CONTEXT,
             join_timeout_s=60,
         )
 

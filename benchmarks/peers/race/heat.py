@@ -17,7 +17,7 @@ from pathlib import Path
 import torch
 
 from benchmarks.peers.race.contestants import KINDS, Seat
-from benchmarks.peers.race.inner import held_out_loss
+from benchmarks.peers.race.inner import WORKLOAD, held_out_loss
 from benchmarks.peers.race.rules import (
     LEARNERS,
     PRESET,
@@ -135,6 +135,8 @@ def run(heat: Heat, target: float = -math.inf) -> Record:
     record: Record = {"heat": asdict(heat)}
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="diloco-race-")))
+        training, _ = EVALUATOR.map(WORKLOAD.rows, (False, True))  # Both texts are tokenized before the clock starts.
+        torch.save(training, directory / "rows.pt")
         star = Star(heat.rate_mbit, stack)
         server = start_server(heat, star, stack)
         learners = [stack.enter_context(start_learner(heat, rank, star, directory)) for rank in range(LEARNERS)]

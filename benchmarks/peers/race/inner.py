@@ -1,4 +1,4 @@
-"""The model, batches and inner optimizer of one learner, from the task of the quality results."""
+"""The model, batches and inner optimizer of one learner, from the small task of the quality results."""
 
 from __future__ import annotations
 
@@ -6,28 +6,28 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks.peers.race.rules import SEED, Record
-from benchmarks.quality import task
+from benchmarks.quality.workloads import WORKLOADS, Workload, draw
 
-TASK = task.TASKS["gpt"]
+WORKLOAD = WORKLOADS["small"]
 Weights = dict[str, Tensor]
 
 
 class Inner:
     """The step of the study in two halves, because each contestant wraps the model or the optimizer."""
 
-    def __init__(self, rank: int, lr: float, seed: int = SEED) -> None:
-        self.model = task.Model(TASK, seed)
+    def __init__(self, rank: int, lr: float, seed: int = SEED, workload: Workload = WORKLOAD) -> None:
+        self.model, self._workload = workload.model(seed), workload
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr, betas=(0.9, 0.95), fused=True)
         self._lr, self.steps = lr, 0
-        self._data, self._generator = task.text(TASK, False), torch.Generator().manual_seed(1000 * seed + rank)
+        self._rows, self._generator = workload.rows(False), torch.Generator().manual_seed(1000 * seed + rank)
 
     def batch(self) -> Tensor:
-        return task.sample(self._data, task.BATCH, self._generator)
+        return draw(self._rows, self._workload.batch, self._generator)
 
     def prepare(self, loss: Tensor, progress: float = 0.0) -> None:
         """Does everything before optimizer.step(). With `progress` at 0 the rate is constant after the warm-up."""
         self.steps += 1
-        self.optimizer.param_groups[0]["lr"] = self._lr * task.RECIPE.schedule(self.steps, progress)
+        self.optimizer.param_groups[0]["lr"] = self._lr * self._workload.recipe.schedule(self.steps, progress)
         self.model.zero_grad()
         loss.backward()
         nn.utils.clip_grad_norm_(self.model.parameters(), 1.0, foreach=True)
@@ -44,9 +44,9 @@ class Inner:
 
 
 def held_out_loss(weights: Weights) -> float:
-    model = task.Model(TASK, SEED)
+    model = WORKLOAD.model(SEED)
     model.load_state_dict(weights)
-    return task.held_out_loss(TASK, model)
+    return WORKLOAD.held_out_loss(model)
 
 
 def fragment_names(model: nn.Module, count: int) -> list[list[str]]:

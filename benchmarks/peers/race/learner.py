@@ -6,12 +6,13 @@ import importlib
 import json
 import sys
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import torch
 
 from benchmarks.peers.race.contestants import KINDS, Seat
-from benchmarks.peers.race.inner import Inner
+from benchmarks.peers.race.inner import WORKLOAD, Inner
 from benchmarks.peers.race.pace import Pace
 from benchmarks.peers.race.rules import VICTIM, Heat, Torchft
 
@@ -30,7 +31,8 @@ def train(heat: Heat, seat: Seat, directory: Path) -> None:
     torch.set_num_threads(1)
     kind, checkpoint = KINDS[heat.contestant], directory / f"checkpoint-{seat.rank}.pt"
     importlib.import_module(kind.LIBRARY)
-    inner, pace = Inner(seat.rank, heat.lr, heat.seed), Pace(heat.step_s * heat.slowdown(seat.rank))
+    tokenized = replace(WORKLOAD, rows=lambda _: torch.load(directory / "rows.pt"))
+    inner, pace = Inner(seat.rank, heat.lr, heat.seed, tokenized), Pace(heat.step_s * heat.slowdown(seat.rank))
     reach("loaded")
     if seat.restarted:
         inner_state, outer_state, pace = torch.load(checkpoint, weights_only=False)

@@ -92,14 +92,6 @@ def coverage(results: Record) -> str:
     return f"This page has {len(heats)} of the {len(rules.SEEDS) * len(SCENARIOS) * len(CONTESTANTS)} heats{where}."
 
 
-def codec(results: Record) -> str:
-    """Records of the first schema were made with bf16."""
-    schemas = [one["schema"] for _, name, heats in recorded(results) if name == "ours" for one in heats]
-    if count := schemas.count("diloco.race.1"):
-        return f"In {count} of its {len(schemas)} heats, both directions carry bf16 in place of the preset's codec."
-    return "The preset is unchanged, so it uses its own codec, whereas the rivals send 16 or 32 bits per value."
-
-
 def kill_method() -> str:
     rule = f"""After step {rules.KILL_STEP}, every learner writes a checkpoint at no cost, and the last learner gets
         SIGKILL. A new process, which has already imported its libraries, loads that checkpoint {rules.DOWN_S:g} s later
@@ -118,8 +110,8 @@ def kill_method() -> str:
 
 def method(results: Record) -> str:
     items = [
-        f"""**Task.** The model is the GPT-style byte-level transformer of `benchmarks/quality/task.py`, with
-        {results["parameters"]:,} parameters. It trains with AdamW on the sources of Python's standard library. All
+        f"""**Task.** This is [the small task](quality.md#method), a GPT-style transformer with
+        {results["parameters"]:,} parameters, which trains with AdamW on Python's standard library in subwords. All
         contestants start from the same weights, and each of the {rules.LEARNERS} learners draws the same batches for
         every contestant.""",
         f"""**Schedule and target.** The learning rate is constant after the warm-up for all contestants, so none has to
@@ -137,8 +129,8 @@ def method(results: Record) -> str:
         """**Clock.** The clock starts when all learners are connected and have the initial weights. Learner 0 copies
         the global weights that it holds every few steps, and another process evaluates the copies.
         The time to the target is the first crossing, interpolated linearly.""",
-        f"""**diloco** runs with `preset = {rules.PRESET}` and the task's default learning rate of {rules.DEFAULT_LR}.
-        {codec(results)} The preset was tuned on this task.""",
+        f"""**diloco** runs with `preset = {rules.PRESET}` and DDP's learning rate.
+        Nothing of it is tuned on this task. The preset sends 4 bits per value, and the rivals send 16 or 32.""",
         """**DDP** runs over Gloo with `bf16_compress_hook`. The model fills less than one bucket, so the all-reduce
         does not overlap with the backward pass. A perfect overlap would save less than the compute time.""",
         """**DiLoCo by hand** is [a short loop](../../benchmarks/peers/by_hand.py) over Gloo, with one blocking

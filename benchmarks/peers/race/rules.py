@@ -25,7 +25,7 @@ SLOWDOWNS = {"equal": 1, "straggler": 2}  # the victim's step time over that of 
 SCENARIOS = {"equal": "equal", "straggler": "straggler", "kill": "equal"}  # with their keys in SLOWDOWNS
 CONTESTANTS = ("ours", "torchft", "by_hand", "ddp")
 PRESET = "pretrain"
-DEFAULT_LR = 6e-3  # The task's default, which this package runs with.
+DEFAULT_LR = 6e-3  # The search for torchft's settings starts here.
 Record = dict[str, Any]  # a part of the JSON file of results
 
 

@@ -72,7 +72,7 @@ def nearby_outer_rules(best: Torchft) -> Iterator[Torchft]:
 
 
 def inner_rates(best: Torchft) -> Iterator[Torchft]:
-    for lr in (4.5e-3, 9e-3):
+    for lr in (3e-3, 4.5e-3, 9e-3):
         yield replace(best, lr=lr)
 
 
@@ -103,7 +103,15 @@ def for_equal_learners(best: Torchft) -> Iterator[Torchft]:
     yield hidden(replace(best, sync_every=24, fragments=4), "equal")
 
 
-AXES = (*(outer_rules, streams) * 2, intervals, nearby_outer_rules, inner_rates, mixes, for_equal_learners)
+def around_outer_rule(best: Torchft) -> Iterator[Torchft]:
+    """The best outer rule so far may lie at the edge of those that were tried."""
+    for on_rate, on_memory in ((0.7, 1.0), (1.4, 1.0), (1.0, 0.7), (0.7, 1.4)):
+        momentum = 1 - (1 - best.momentum) / on_memory
+        yield replace(best, outer_lr=round(on_rate * best.outer_lr, 2), momentum=round(momentum, 2))
+
+
+COARSE_AXES = (*(outer_rules, streams) * 2, intervals, nearby_outer_rules, inner_rates, mixes, for_equal_learners)
+AXES = (*COARSE_AXES, around_outer_rule, for_equal_learners)
 
 
 def search_torchft(target: float, trials: list[Record], added: Callable[[], None]) -> None:

@@ -19,9 +19,7 @@ from benchmarks.peers.race import __main__ as command  # noqa: E402
 from benchmarks.peers.race import heat, inner, pace, page, plot, search, simulation, standings  # noqa: E402
 from benchmarks.peers.race.curves import time_to_target  # noqa: E402
 from benchmarks.peers.race.rules import LEARNERS, SEED, Heat, Record, Torchft  # noqa: E402
-from benchmarks.quality import task  # noqa: E402
 from benchmarks.quality.run import DATA_PARALLEL, Run  # noqa: E402
-from benchmarks.quality.workloads import WORKLOADS  # noqa: E402
 from diloco._tools.report import common  # noqa: E402
 
 RESULTS = ROOT / "docs" / "results" / "race.json"
@@ -57,10 +55,10 @@ def test_ours_and_ddp_train_through_the_harness() -> None:
     assert [one["nominal_step_s"] for one in ours["pace"]] == [0.04, 0.04, 0.04, 0.08]
     assert [step for _, _, step in ours["curve"]] == [32, 64]
     assert ours["rounds"]["merged"] > 0
-    assert ours["curve"][-1][1] < inner.held_out_loss(task.Model(inner.TASK, SEED).state_dict()) - 0.1
+    assert ours["curve"][-1][1] < inner.held_out_loss(inner.WORKLOAD.model(SEED).state_dict()) - 0.1
     assert ddp["curve"][0][1] == pytest.approx(simulation.ddp_loss(heats[1].lr, 8, seed=1), abs=2e-3)
     # A ring of four sends 1.5 times the gradient, which is 3 bytes per parameter in bf16, and it crosses the link.
-    parameters = sum(parameter.numel() for parameter in task.Model(inner.TASK, SEED).parameters())
+    parameters = sum(parameter.numel() for parameter in inner.WORKLOAD.model(SEED).parameters())
     assert ddp["traffic"]["sent"] > 8 * 3 * parameters
 
 
@@ -140,8 +138,9 @@ def test_only_rounds_with_all_learners_are_complete() -> None:
 
 
 def test_the_inner_step_is_that_of_the_quality_task() -> None:
-    model, ours = task.Model(inner.TASK, SEED), inner.Inner(0, 6e-3)
-    trainer, batch = Run(DATA_PARALLEL).trainer(0, model), WORKLOADS["gpt"].batches(1000 * SEED, task.BATCH)
+    model, ours = inner.WORKLOAD.model(SEED), inner.Inner(0, 6e-3)
+    trainer = Run(DATA_PARALLEL, "small").trainer(0, model)
+    batch = inner.WORKLOAD.batches(1000 * SEED, inner.WORKLOAD.batch)
     for _ in range(3):
         trainer.step(batch(), 0.0)
         ours.prepare(ours.model(ours.batch()))
@@ -150,7 +149,7 @@ def test_the_inner_step_is_that_of_the_quality_task() -> None:
 
 
 def test_the_simulated_torchft_updates_one_fragment_at_a_time() -> None:
-    first = task.Model(inner.TASK, SEED)
+    first = inner.WORKLOAD.model(SEED)
     fragments, start = inner.fragment_names(first, 2), first.state_dict()
     changed = [
         {name for name in start if not torch.equal(weights[name], start[name])}
