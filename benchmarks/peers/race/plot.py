@@ -42,7 +42,7 @@ def draw(results: Record) -> Figure:
     for axes, scenario in zip(panels, scenarios, strict=True):
         panel(axes, results["heats"].get(scenario, {}), results["target"])
         axes.set_title(TITLES[scenario])
-    panels[0].set(ylabel="Held-out loss", xlim=(0, None), ylim=(results["target"] - 0.2, results["target"] + 0.7))
+    panels[0].set(ylabel="Held-out loss", xlim=(0, None), ylim=(results["target"] - 0.2, results["target"] + 1.4))
     heading = (
         f"{LEARNERS} learners, {results['parameters'] / 1e3:.0f} k parameters, {results['rate_mbit']} Mbit/s links"
     )
