@@ -44,6 +44,7 @@ def results() -> Record:
 
 
 @pytest.mark.netns
+@pytest.mark.timeout(300)
 @pytest.mark.usefixtures("warm_starts")
 def test_ours_and_ddp_train_through_the_harness() -> None:
     heats = [
