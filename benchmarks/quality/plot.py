@@ -7,17 +7,17 @@ from pathlib import Path
 from matplotlib.figure import Figure
 
 from benchmarks.quality.results import Results
-from benchmarks.quality.run import DATA_PARALLEL, TORCHFT, Run
-from benchmarks.quality.tables import BY_TRAFFIC, LONG, NO_FLOOR
+from benchmarks.quality.run import TORCHFT
+from benchmarks.quality.tables import BY_TRAFFIC, LONG, PRETRAIN, synchronous
 
 
 def draw(results: Results, file: Path) -> None:
     figure = Figure(figsize=(7, 3.8), layout="constrained")
     axes = figure.subplots()
-    (baseline,) = results.losses(Run(DATA_PARALLEL, steps=LONG))
+    (baseline,) = results.losses(synchronous(LONG))
     axes.plot(1, baseline, "o", color="black", label="data-parallel")
     axes.axhline(baseline, color="black", linestyle=":")
-    for method, label in ((NO_FLOOR, "preset = pretrain"), (TORCHFT, "torchft's DiLoCo")):
+    for method, label in ((PRETRAIN, "preset = pretrain"), (TORCHFT, "torchft's DiLoCo")):
         outcomes = results.of(*(run for run in BY_TRAFFIC.values() if run.method.startswith(method)))
         axes.plot([one.less_traffic for one in outcomes], [one.loss for one in outcomes], "o-", label=label)
     axes.set(

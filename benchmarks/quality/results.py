@@ -49,10 +49,10 @@ class Results:
     def losses(self, *runs: Run) -> list[float]:
         return [outcome.loss for outcome in self.of(*runs)]
 
-    def at_best_lr(self, run: Run) -> Run:
-        """Doubles or halves the learning rate until both neighbours are worse."""
+    def at_best(self, run: Run, rate: str = "lr") -> Run:
+        """Doubles or halves that field of the run until both neighbours are worse."""
         while True:
-            around = [run, replace(run, lr=run.lr / 2), replace(run, lr=run.lr * 2)]
+            around = [replace(run, **{rate: factor * getattr(run, rate)}) for factor in (1, 0.5, 2)]
             losses = self.losses(*around)
             best = around[losses.index(min(losses))]
             if best == run:

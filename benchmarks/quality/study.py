@@ -2,7 +2,8 @@
 
     .venv/bin/python -m benchmarks.quality.study [--fresh] [--workers N] [TABLE ...]
 
-All runs take about five hours of one core. A study that was interrupted continues where it was.
+All runs take about eight hours of one core, and a worker needs up to 10 GB.
+An interrupted study continues where it was.
 """
 
 from __future__ import annotations

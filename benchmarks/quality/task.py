@@ -1,4 +1,4 @@
-"""Three small language-modelling tasks on real text that every installation has."""
+"""Small language-modelling tasks on real text that every installation has."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from diloco._tools.workload.transformer import Block, Shape, Transformer, attention
+from diloco._tools.workload.transformer import Block, Shape, Transformer
 
 VOCABULARY, CONTEXT, HEADS = 128, 48, 2
 BATCH = 8  # sequences in one step of one learner
@@ -64,33 +64,6 @@ class ExpertsBlock(Block):
         return (outputs * gates.T.unsqueeze(-1)).sum(0).view_as(x)
 
 
-class LlamaBlock(nn.Module):
-    """RMSNorm, rotary positions, separate projections and SwiGLU."""
-
-    def __init__(self, shape: Shape) -> None:
-        super().__init__()
-        width = shape.width
-        self.norm1, self.norm2 = nn.RMSNorm(width), nn.RMSNorm(width)
-        self.q_proj, self.k_proj, self.v_proj, self.o_proj = (linear(width, width) for _ in range(4))
-        self.gate_proj, self.up_proj = linear(width, 2 * width), linear(width, 2 * width)
-        self.down_proj = linear(2 * width, width)
-        pairs = width // HEADS // 2
-        angles = torch.outer(torch.arange(CONTEXT), 10_000 ** (-torch.arange(pairs) / pairs))
-        self.rotation = torch.polar(torch.ones_like(angles), angles)
-
-    def rotated(self, x: Tensor) -> Tensor:
-        return torch.view_as_real(torch.view_as_complex(x.unflatten(-1, (-1, 2))) * self.rotation).flatten(-2)
-
-    def forward(self, x: Tensor) -> Tensor:
-        normed = self.norm1(x)
-        q, k, v = (
-            p(normed).unflatten(-1, (HEADS, -1)).transpose(1, 2) for p in (self.q_proj, self.k_proj, self.v_proj)
-        )
-        x = x + self.o_proj(attention(self.rotated(q), self.rotated(k), v))
-        normed = self.norm2(x)
-        return x + self.down_proj(F.silu(self.gate_proj(normed)) * self.up_proj(normed))
-
-
 @dataclass(frozen=True)
 class Task:
     description: str
@@ -103,7 +76,6 @@ class Task:
 
 TASKS = {
     "gpt": Task("GPT-style, on the sources of Python's standard library", python_sources, Block, 48, 3),
-    "llama": Task("Llama-style, on torch's docstrings", torch_docstrings, LlamaBlock, 64, 2),
     "experts": Task("mixture of experts, on torch's C++ headers", torch_headers, ExpertsBlock, 40, 2),
 }
 
@@ -113,19 +85,16 @@ class Model(Transformer):
 
     def __init__(self, task: Task, seed: int) -> None:
         torch.manual_seed(seed)
-        self.rotary = task.block is LlamaBlock
         shape = Shape(task.vocabulary, CONTEXT, task.width, task.depth, HEADS, expansion=3, bias=False)
         super().__init__(shape, task.block)
-        if self.rotary:
-            self.norm = nn.RMSNorm(task.width)
-        for table in filter(None, (self.embed, self.wpe)):
+        for table in (self.embed, self.wpe):
             nn.init.normal_(table.weight, std=0.1)
 
     def add_positions(self, shape: Shape) -> None:
-        self.wpe = None if self.rotary else nn.Embedding(shape.context, shape.width)
+        self.wpe = nn.Embedding(shape.context, shape.width)
 
     def with_positions(self, x: Tensor) -> Tensor:
-        return x if self.wpe is None else x + self.wpe.weight
+        return x + self.wpe.weight
 
     def forward(self, sequences: Tensor) -> Tensor:
         logits = super().forward(sequences[:, :-1])

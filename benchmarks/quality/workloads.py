@@ -62,7 +62,8 @@ def _operator_tables() -> list[bytes]:
 
 
 def _four_texts(held_out: bool) -> Tensor:
-    texts = [task.text(one, held_out) for one in (*TASKS.values(), replace(TASKS["gpt"], files=_operator_tables))]
+    kinds = task.python_sources, task.torch_docstrings, task.torch_headers, _operator_tables
+    texts = [task.text(replace(TASKS["gpt"], files=files), held_out) for files in kinds]
     return _windows(torch.cat([text[: min(map(len, texts))] for text in texts]))
 
 

@@ -19,7 +19,7 @@ from diloco._shards import Status
 from diloco._tools import units
 
 _NO_PRESET = (
-    "This run has no preset. With the default settings, four to eight learners ended with a loss 8 to 11 % above that "
+    "This run has no preset. With the default settings, four to eight learners ended with a loss 9 to 14 % above that "
     "of data-parallel training (docs/results/quality.md). Begin a run with --preset pretrain."
 )
 
