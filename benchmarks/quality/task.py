@@ -40,10 +40,6 @@ def torch_headers() -> list[bytes]:
     return torch_files("include/c10/**/*.h", "include/ATen/core/**/*.h", "include/torch/csrc/jit/**/*.h")
 
 
-def linear(inputs: int, outputs: int) -> nn.Linear:
-    return nn.Linear(inputs, outputs, bias=False)
-
-
 class ExpertsBlock(Block):
     """Each token goes to two of four experts, whose weights are stacked. At this size it is fastest to run all four."""
 
@@ -51,7 +47,7 @@ class ExpertsBlock(Block):
 
     def add_feed_forward(self, width: int) -> None:
         bound = width**-0.5
-        self.router = linear(width, self.EXPERTS)
+        self.router = nn.Linear(width, self.EXPERTS, bias=False)
         self.experts_up = nn.Parameter(torch.empty(self.EXPERTS, width, 2 * width).uniform_(-bound, bound))
         self.experts_down = nn.Parameter(torch.empty(self.EXPERTS, 2 * width, width).uniform_(-bound, bound))
 

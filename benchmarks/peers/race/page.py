@@ -185,7 +185,8 @@ def write(results: Record, picture: str) -> str:
         kill_method(),
         kills(results),
         "## Commands",
-        "The race needs root, for the network namespaces.",
+        "The race needs root, for the network namespaces. If DDP's heats are refused for late steps, repeat them with\n"
+        "`--resume --side-by-side 1`.",
         "```sh\n"
         "make race                       # Discards the recorded heats, and runs all of them.\n"
         'make race ARGS="--resume"       # Runs the heats that are missing or were refused.\n'
@@ -197,7 +198,7 @@ def write(results: Record, picture: str) -> str:
         method(results),
         "## Measured conditions",
         prose(
-            f"""Only DDP's heats run side by side. A heat is refused if a
+            f"""Only DDP's heats may run side by side. A heat is refused if a
             learner's mean compute time is off by more than {100 * pace.MOST_MEAN_ERROR:.0f} %, or if more than
             {100 * pace.MOST_LATE_SHARE:.0f} % of its steps are late, which means {pace.LATE} times their nominal time.
             The table gives the worst learner for both.
