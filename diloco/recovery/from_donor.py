@@ -8,12 +8,14 @@ import os
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from typing import Any
 
 from diloco._errors import counted
 from diloco._learner.context import LearnerContext
 from diloco._shards import addresses
+from diloco.config import variable
+from diloco.recovery.brief import BRIEF, chunk_budget, restored
 from diloco.recovery.line import Line, chunks
 from diloco.recovery.parcel import joined, unpack
 from diloco.recovery.state import RESETS, Moments
@@ -25,14 +27,34 @@ _LOOK_AGAIN_S = 0.05
 _PROGRESS_S = 10.0
 
 
+def all_are_far(learner: LearnerContext, patience_s: float) -> bool:
+    """Whether there are donors, and none of them is at this learner's site."""
+    if variable("DILOCO_SITE") and learner.has_global_weights():
+        with suppress(ConnectionError):
+            line, offers = _connect(learner, patience_s)
+            line.close()
+            return bool(offers) and all(_is_far(learner, one) for one in offers if not one["unfit"])
+    return False
+
+
+def _is_far(learner: LearnerContext, donor: dict[str, Any]) -> bool:
+    sites = {name.rpartition(".")[0] for name in (learner.learner_id, donor["learner"])}
+    return bool(variable("DILOCO_SITE")) and len(sites) > 1
+
+
+def _connect(learner: LearnerContext, patience_s: float) -> tuple[Line, list[dict[str, Any]]]:
+    line = Line(addresses(learner.syncer)[0], patience_s, learner.keys)
+    return line, json.loads(line.donors_for(learner.native.incarnation()))
+
+
 class Donations:
     """Gives {"learner", "moments"} whenever parameters are complete and verified, and last {"learner", "schedule"}; or,
     when no donor is left, {"trouble"}. All moments of one parameter come from one donor."""
 
-    def __init__(self, learner: LearnerContext, patience_s: float) -> None:
+    def __init__(self, learner: LearnerContext, patience_s: float, *, with_moments: bool = True) -> None:
         self._learner, self._state, self._patience_s = learner, learner.state, patience_s
         names = {parameter.name for parameter in self._state.parameters} | self._state.foreign
-        self._missing = names if self._state.optimizer else set()
+        self._missing = names if self._state.optimizer and with_moments else set()
         self._failed: dict[int, tuple[int, int]] = {}  # by incarnation: how things stood when it was asked
         self._trouble: dict[str, str] = {}  # by learner
         self._at_first = self._standing()
@@ -46,7 +68,10 @@ class Donations:
             self._failed[donor["incarnation"]] = self._standing()
             try:
                 with ExitStack() as stack:
-                    lines = [stack.enter_context(closing(self._connect()[0])) for _ in range(donor["parts"])]
+                    lines = [
+                        stack.enter_context(closing(_connect(self._learner, self._patience_s)[0]))
+                        for _ in range(donor["parts"])
+                    ]
                     yield from self._receive(donor, lines)
                 return
             except Exception as error:  # lost, silent, or whatever a peer's bytes make of the checks
@@ -61,16 +86,13 @@ class Donations:
         stats = self._learner.native.stats()
         return stats["epoch"], stats["reconnects"]
 
-    def _connect(self) -> tuple[Line, list[dict[str, Any]]]:
-        line = Line(addresses(self._learner.syncer)[0], self._patience_s, self._learner.keys)
-        return line, json.loads(line.donors_for(self._learner.native.incarnation()))
-
     def _next_donor(self) -> dict[str, Any] | None:
-        """The fit one that has trained longest. Waits for unfit ones, and for all to be back after a lost syncer."""
+        """The fit one that has trained longest, if possible at this site. Waits for unfit ones, and for all to be back
+        after a lost syncer."""
         deadline = time.monotonic() + self._patience_s
         while time.monotonic() < deadline:
             try:
-                line, offers = self._connect()
+                line, offers = _connect(self._learner, self._patience_s)
                 line.close()
             except ConnectionError as error:
                 self._trouble["the syncer"] = str(error)
@@ -79,7 +101,7 @@ class Donations:
                 self._trouble |= {one["learner"]: one["unfit"] for one in offers}
                 fit = [one for one in offers if not one["unfit"]]
                 if fit or (not offers and self._standing() == self._at_first):
-                    return max(fit, key=lambda one: one["steps"], default=None)
+                    return max(fit, key=lambda one: (not _is_far(self._learner, one), one["steps"]), default=None)
             time.sleep(_LOOK_AGAIN_S)
         return None
 
@@ -99,8 +121,10 @@ class Donations:
         left = Counter(name for name, _, _ in items)
         begun: Moments = {}
         resets: dict[str, int | None] = {}
-        for batch in self._with_progress(_batches(items, 4 * self._learner.native.largest_fragment())):
-            request = json.dumps([(name, keys) for name, keys, _ in batch])
+        far = _is_far(self._learner, donor)
+        budget = chunk_budget(self._learner.native.largest_fragment(), brief=far)
+        for batch in self._with_progress(_batches(items, budget)):
+            request = BRIEF * far + json.dumps([(name, keys) for name, keys, _ in batch])
             answers = self._read(donor, lines, request, sum(size for _, _, size in batch))
             for (name, keys, _), values in zip(batch, answers, strict=True):
                 # An old first moment over a fresh second one would make huge steps.
@@ -131,7 +155,8 @@ class Donations:
                 parcel += chunk
                 if len(parcel) > size + _BESIDE_BYTES:
                     raise ValueError(f"it sends more than the {size} bytes that it announced")
-            parts.append(unpack(bytes(parcel)))
+            part = unpack(bytes(parcel))
+            parts.append(restored(part, size) if name.startswith(BRIEF) else part)
         return parts
 
     def _with_progress(self, batches: list[list[Item]]) -> Iterator[list[Item]]:

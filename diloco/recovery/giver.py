@@ -19,6 +19,7 @@ from diloco._errors import log_warning
 from diloco._native import _C
 from diloco.island import Island
 from diloco.parameters import Parameter, travels
+from diloco.recovery.brief import BRIEF, chunk_budget, shortened
 from diloco.recovery.parcel import Shard, as_bytes, as_tensor, pack
 from diloco.recovery.pool import Pool, byte_count
 from diloco.recovery.room import Room
@@ -75,7 +76,7 @@ class Giver:
             if colour == 0 and self.pool.conflict:
                 self._give(ticket, self.pool.conflict)
             elif colour == 0 and not self.pool.divided and self._ready_for(name):
-                allocate = self._room.take if self._room and name not in _SMALL else _C.Buffer
+                allocate = self._room.take if self._room and name.startswith(b"[") else _C.Buffer
                 return self._give(ticket, _packed(partial(self._donation, name, step), allocate))
             if self.kept and self.kept.colour == colour and name in self.kept.parcels:
                 self._give(ticket, self.kept.parcels[name])
@@ -107,7 +108,8 @@ class Giver:
         if name == b"schedule":  # asked for last
             self._room = None
             return self._state.schedule() | {"step": step - 1}
-        moments, budget = self._state.moments() if pooled is None else pooled, 4 * self._c.largest_fragment()
+        moments, brief = self._state.moments() if pooled is None else pooled, name.startswith(BRIEF.encode())
+        budget = chunk_budget(self._c.largest_fragment(), brief=brief)
         if name == b"index":
             items = [
                 (parameter, keys, byte_count([values[key] for key in keys]))
@@ -117,10 +119,12 @@ class Giver:
             return {"outline": self._state.outline(), "items": items, "whole": self._split is not None}
         batch = [
             None if parameter in self._state.foreign else {key: moments[parameter][key] for key in keys}
-            for parameter, keys in json.loads(name)
+            for parameter, keys in json.loads(name.removeprefix(BRIEF.encode()))
         ]
         if len(batch) > 1 and byte_count(batch) > budget:
             raise ValueError(f"{byte_count(batch)} bytes are asked for at once, at most {budget} may be")
+        if brief:
+            batch = [values and {key: shortened(key, value) for key, value in values.items()} for values in batch]
         return [values and values | {RESETS: self._resets} for values in batch]
 
     def _ready_for(self, name: bytes) -> bool:
@@ -202,7 +206,7 @@ def _asked_for(name: bytes) -> set[str] | None:
     if name == b"index":
         return None
     try:
-        return {parameter for parameter, _ in json.loads(name)}
+        return {parameter for parameter, _ in json.loads(name.removeprefix(BRIEF.encode()))}
     except (ValueError, TypeError, RecursionError):
         return set()
 

@@ -14,7 +14,7 @@ from toys import LOCKSTEP, small_model
 
 import diloco
 from diloco._native import _C
-from diloco.recovery import giver
+from diloco.recovery import brief, giver
 from diloco.recovery.line import chunks
 from diloco.testing import Keys
 
@@ -90,6 +90,11 @@ def two_donors(live, trainer):
     pair[1].train_until_merged()
     for _ in range(pair[1].opt.stats()["steps"] + 20):
         pair[0].step()
+    return settle(live, pair)
+
+
+def settle(live, pair):
+    """Afterwards both have the newest weights, and so are fit donors."""
     diloco.ctl(live.endpoint, "pause")
     while (seen := live.status())["rounds"] or any(
         one.opt.stats()["versions"] != [tuple(fragment["version"]) for fragment in seen["fragments"]] for one in pair
@@ -247,3 +252,34 @@ def test_bad_calls(nobody, caplog):
         learner.step()
         with pytest.raises(RuntimeError, match="before its first step"):
             learner.recover()
+
+
+def test_a_donor_at_another_site_sends_a_tenth_and_one_at_this_site_is_preferred(live, donor, trainer, monkeypatch):
+    def wide():
+        return nn.Sequential(nn.Linear(6, 301), nn.Linear(301, 301), nn.Linear(301, 2))
+
+    monkeypatch.setenv("DILOCO_SITE", "lyon")
+    far, sent, pack = donor(live, "learner-0", model=wide()), [], giver.pack
+    monkeypatch.setattr(giver, "pack", lambda *what: sent.append(pack(*what)) or sent[-1])
+    near = trainer(live, "lyon.learner-0", model=wide())
+    assert meanwhile(near.recover, far.idle).learners == ("learner-0",)
+    assert len(sent) == 3 and sum(map(len, sent)) < 8 * 301 * 301 / 10
+    given, got = (one.opt.state[one.model[1].weight] for one in (far, near))
+    ratio = got["exp_avg_sq"] / given["exp_avg_sq"]
+    assert ratio.min() > 0.707 and ratio.quantile(0.99) < 1.415
+    assert got["step"] == given["step"] and not got["exp_avg"].any()
+
+    near.train_until_merged()
+    for _ in range(near.opt.stats()["steps"] + 20):
+        far.idle()
+    settle(live, (far, near))
+    second = trainer(live, "lyon.learner-1", model=wide())
+    assert meanwhile(second.recover, far.idle, near.idle).learners == ("lyon.learner-0",)
+    assert_equal(second.moments(), near.moments())
+
+
+def test_brief_moments_hide_no_fault_and_claim_no_memory():
+    values = torch.ones(2000).index_fill(0, torch.tensor(7), torch.nan)
+    assert not brief.restored(brief.shortened("exp_avg_sq", values), 2000).isfinite().all()
+    with pytest.raises(ValueError, match="expected at most 1999"):
+        brief.restored(brief.shortened("exp_avg", values), 1999)
