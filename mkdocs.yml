@@ -54,6 +54,7 @@ nav:
       - docs/guides/recovery.md
       - docs/guides/collective.md
       - docs/guides/launch.md
+      - docs/guides/take-over.md
       - docs/guides/hosts.md
       - docs/guides/shards.md
       - docs/guides/sizing.md

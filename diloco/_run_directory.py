@@ -43,6 +43,30 @@ class RunDirectory:
         return self.path / "state" / "timeline"
 
     @property
+    def remembered_timeline(self) -> Path:
+        return self.path / "keys" / "timeline"
+
+    @property
+    def inherited_file(self) -> Path:
+        """The settings of a run that this site has taken over."""
+        return self.path / "inherited.json"
+
+    @property
+    def is_of_a_joined_site(self) -> bool:
+        """Of the directory that a learner is given."""
+        return self == RunDirectory(self.path.parent).of_timeline(config.variable("DILOCO_RUN_ID"))
+
+    @property
+    def weights(self) -> Path:
+        """In a joined site's directory of a timeline, the shelf with its copies of the global weights."""
+        return self.path / "weights"
+
+    @property
+    def record_file(self) -> Path:
+        """In the same directory, the run's settings and counts as the syncer last told them."""
+        return self.path / "run.json"
+
+    @property
     def ledgers(self) -> Path:
         return self.path / "ledgers"
 
@@ -80,8 +104,12 @@ class RunDirectory:
         return os.path.exists(self.stop_file)
 
     def of_timeline(self, timeline: str) -> RunDirectory:
-        """Where the learners of a joined site keep their state, so that none of it survives when the run goes back."""
-        return RunDirectory(self.path / f"timeline-{re.sub('[^0-9a-z]', '', timeline)}")
+        """Where the learners of a joined site keep their state, so that none of it survives when the run goes back.
+        It stays when the run is taken over."""
+        return RunDirectory(self.path / f"timeline-{re.sub('[.].*|[^0-9a-z]', '', timeline)}")
+
+    def timelines(self) -> list[RunDirectory]:
+        return [RunDirectory(folder) for folder in self.path.glob("timeline-*")]
 
     def taken(self) -> list[Path]:
         """The snapshots that the launcher took, the oldest first."""

@@ -23,7 +23,7 @@ from torch.distributed import ProcessGroup
 from diloco._dist.dtensor import is_sharded
 from diloco._dist.groups import Group, group_of
 from diloco._dist.island_buffers import IslandBuffers
-from diloco._dist.island_model import Copy, Holding, IslandModel, Spec, collision
+from diloco._dist.island_model import Box, Copy, Holding, IslandModel, Spec, collision
 from diloco._dist.parallelism import box_of, real_box_of, refuse_fsdp1, stage_indices
 from diloco._dist.rendezvous import Meeting, gather
 from diloco._dist.replicas import REMEDY, ReplicaCheck, describe
@@ -52,6 +52,8 @@ class Island:
     split: Split | None  # if the replicas split the work
     buffers: list[Buffer]  # of this rank's, those that are synchronised
     foreign_buffers: list[Spec]
+    holders: list[int]  # the ranks that are no replicas of earlier ones
+    places: dict[str, tuple[Box, tuple[int, ...]]]  # what this rank has of each tensor, and its whole shape
 
     def placeholders(self) -> list[Given]:
         """Empty tensors for those of other stages: the native learner is given them behind this rank's own."""
@@ -200,9 +202,13 @@ def make_island(
         names = (
             [one.name for one in parameters] + [one.name for one in buffers] + [one.name for one in foreign + others]
         )
-        native = _native(meeting, whole, held, names, split)
+        specs, rank = whole.specs + held.specs, meeting.rank
+        boxes = [first + second for first, second in zip(whole.boxes, held.boxes, strict=True)]
+        native = _native(meeting, whole, specs, boxes, names, split)
+    holders = sorted(set(map(boxes.index, boxes)))
+    places = {spec.name: (box, spec.shape) for spec, box in zip(specs, boxes[rank], strict=True) if box}
     return Island(
-        meeting.rank, meeting.size, native, learner_id, talk, whole, foreign, replicas, split, buffers, others
+        rank, meeting.size, native, learner_id, talk, whole, foreign, replicas, split, buffers, others, holders, places
     )
 
 
@@ -271,11 +277,14 @@ def _split_or_warn(split: Split | str, learner_id: str) -> Split | None:
 
 
 def _native(
-    meeting: Meeting, whole: IslandModel, buffers: IslandBuffers, names: list[str], split: Split | None
+    meeting: Meeting,
+    whole: IslandModel,
+    specs: list[Spec],
+    held: list[tuple[Box | None, ...]],
+    names: list[str],
+    split: Split | None,
 ) -> _C.Island:
     """`names`: of the tensors that this rank's native learner is given."""
-    specs = whole.specs + buffers.specs
-    held = [first + second for first, second in zip(whole.boxes, buffers.boxes, strict=True)]
     kinds = list(dict.fromkeys(held))  # in rank order
     part_of = list(range(meeting.size)) if split else [kinds.index(boxes) for boxes in held]
     part, parts = part_of[meeting.rank], len(set(part_of))

@@ -12,6 +12,7 @@
 #include "bindings.h"
 #include "diloco/fragment/buffers.h"
 #include "diloco/learner/learner.h"
+#include "diloco/storage/inherited_run.h"
 #include "diloco/torch/parameter_store.h"
 #include "diloco/torch/rank_group.h"
 #include "diloco/torch/row_exchange.h"
@@ -336,6 +337,8 @@ void bind_learner(py::module_& m) {
       .def("learner_id", [](PyLearner& self) { return self.get().learner_id(); })
       .def("incarnation", [](PyLearner& self) { return self.get().incarnation(); })
       .def("anchor", &PyLearner::anchor, py::arg("index"), py::arg("like"), GilFree())
+      .def("anchor_changes", [](PyLearner& self) { return self.get().anchor_changes(); })
+      .def("outline", [](PyLearner& self) { return outline_of(self.get().welcome().value()); }, GilFree())
       .def("describe", [](PyLearner& self) { return self.get().describe(); }, GilFree())
       .def("take_log", [](PyLearner& self) { return self.log().take(); });
 }

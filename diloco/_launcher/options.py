@@ -46,9 +46,10 @@ class LaunchOptions:
     shard_nodes: bool = False  # whether each shard has a host of its own
     listen: str = ""  # the addresses by which other sites reach this site's shards
     join: str = ""  # those of another site's shards
-    site: str = ""  # the name of a site that joins
+    site: str = ""  # the name of a site that joins, or that has taken the run over
     proxy: str = ""
     alone_s: float = 21600.0  # that a joined site trains without its syncer
+    take_over: bool = False
 
     @property
     def syncer_gpus(self) -> int:

@@ -19,6 +19,8 @@ from diloco._learner.late_load import LateLoads
 from diloco._rank_reports import report
 from diloco.config import launched
 from diloco.island import Island
+from diloco.recovery.keeper import Keeper
+from diloco.recovery.parting import PartingState
 
 EXIT_FLUSH_S = 1.0
 _GOODBYE_S = 0.5  # kept for it, however long finishing took
@@ -31,6 +33,8 @@ class Closing:
         self._leave_within_s: float | None = None  # it is being sent away, or this rank has asked the others to finish
         self._waited_s = 0.0  # in the native learner, while finishing
         self.at_close = ExitStack()  # what recover() leaves to do
+        self.parting: PartingState | None = None  # of a launched learner that has called recover()
+        self.keeper: Keeper | None = None  # at a joined site
         exit.close_learner_at_exit(self)
 
     def close(self, flush_s: float, finish: bool) -> None:
@@ -90,11 +94,15 @@ class Closing:
             context.timing.closed(start, self._waited_s)
         context.write_log()
         if first and os.getpid() == context.pid:
+            if self.keeper:
+                self.keeper.close()
             context.weights.close()
             context.first_inputs.close()
             self._loads.close()
             context.untrained.look(context.warn, at_values=finish)
             self.at_close.close()
+            if self.parting and not (self.keeper and self.keeper.is_alone):
+                self.parting.write()
             stats = context.counts()
             tail = stats["tokens_outstanding"]
             if stats.get("epoch") == 0 and context.rank == 0:  # without a syncer there are no epochs

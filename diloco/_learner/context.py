@@ -161,6 +161,13 @@ class LearnerContext:
             if index not in own:
                 yield parameter, self.anchor(index)
 
+    def named_anchors(self) -> Iterator[tuple[str, Tensor]]:
+        """Of the parameters and of all buffers, in the form in which they travel."""
+        for parameter, values in self.anchors():
+            yield parameter.name, values
+        for index, buffer in enumerate(self.buffers.all, self._first_buffer):
+            yield buffer.name, self.native.anchor(index, buffer.mirror)
+
     def anchor_state_dict(
         self, *, aliases: bool = True, full: bool = False, buffers: bool = False
     ) -> dict[str, Tensor]:

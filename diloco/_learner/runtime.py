@@ -21,11 +21,13 @@ from diloco._learner.late_load import LateLoads
 from diloco._learner.starting_over import warn_if_starting_over
 from diloco._optim.traits import Traits
 from diloco._rank_reports import report
+from diloco._run_directory import of_this_learner
 from diloco._values.masters import Masters
 from diloco.config import launched
 from diloco.integrations._claimed import refuse_claimed
 from diloco.parameters import Parameter
 from diloco.recovery.giver import Giver
+from diloco.recovery.keeper import Keeper
 from diloco.recovery.load import Replay, load
 from diloco.recovery.recover import recover
 from diloco.recovery.save import account_of_rank, save, save_together
@@ -81,6 +83,8 @@ class Runtime:
     def __init__(self, context: LearnerContext, giver: Giver | None = None) -> None:
         self.loads = LateLoads(context)
         self.context, self.giver, self.closing = context, giver, Closing(context, self.loads)
+        if giver and (run := of_this_learner()) and run.is_of_a_joined_site:
+            self.closing.keeper = Keeper(context, giver, run)
         self.came_round = False  # at the last step
         self.tokens_to_repeat = 0  # of earlier lives, until the script shows that it knows where it was
         self._views = [parameter for parameter in context.parameters if parameter.real is not parameter.tensor]
@@ -174,6 +178,8 @@ class Runtime:
                 context.island.after_boundary()
             if self.giver is not None and (news or self.giver.kept or self.giver.pool.active):
                 self.giver.after_step(context.total_steps(), lambda settled: account_of_rank(context, settled))
+            if self.closing.keeper is not None:
+                self.closing.keeper.after_step(self.closing.parting)
         finally:
             if news:
                 context.write_log()
@@ -263,7 +269,7 @@ class Runtime:
         try:
             self.loads.settle()
             with context.adopting():
-                result, replay, self.closing.at_close = recover(context, snapshot, patience_s)
+                result, replay, self.closing.at_close, self.closing.parting = recover(context, snapshot, patience_s)
             self.loads.accept()
             if replay is not None:
                 self._replay(replay)

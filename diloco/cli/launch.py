@@ -15,7 +15,7 @@ from diloco._tools.command import CommandError, exits
 
 _OF_THE_SYNCER = (
     *("listen", "max_tokens", "preset", "setting", "config", "shards", "merge_device", "merge_threads", "syncer_node"),
-    *("shard_nodes", "snapshot_every_s", "keep_snapshots", "from_snapshot", "http", "http_public"),
+    *("shard_nodes", "snapshot_every_s", "keep_snapshots", "from_snapshot", "http", "http_public", "take_over"),
 )
 _OF_A_JOINING_SITE = ("key_file", "proxy", "alone_s")
 
@@ -190,6 +190,14 @@ def launch(
     alone_s: Annotated[
         float, typer.Option(min=1, metavar="S", help="With --join: how long the site trains while the syncer is away.")
     ] = 21600.0,
+    take_over: Annotated[
+        bool,
+        typer.Option(
+            "--take-over",
+            help="With --listen: make the joined site in --out the first one, with its copy of the weights and the "
+            "run's settings. It is refused while the old syncer answers. Repeating the command continues the run.",
+        ),
+    ] = False,
 ) -> int:
     """Run a training script as a whole run: start the syncer and the learners, restart what dies, save the model."""
     from diloco._launcher.clusters import kubernetes as manifests
@@ -269,11 +277,12 @@ def launch(
         nodes=nodes,
         shard_nodes=shard_nodes,
         alone_s=alone_s,
+        take_over=take_over,
     )
     if join:
         options = addresses.as_joined(options, join, key_file, proxy)
     else:
-        options = addresses.as_first(options, listen, on_cluster)
+        options = addresses.as_first(options, listen, on_cluster, in_pods=kubernetes is not None)
     if on_cluster and any(is_loopback(host) for host, _ in endpoints(options.proxy)):
         text = f"Warning: each node looks for the proxy on its own {options.proxy}. Name its host if it runs elsewhere."
         print(coded("loopback-proxy", text))

@@ -30,6 +30,9 @@ def run_snapshot(
     ] = 60.0,
     key_file: KeyFile = None,
     syncer_key_file: SyncerKeyFile = None,
+    learners: Annotated[
+        str, typer.Option(metavar="PATTERN", help="Collect only these learners. 'learner-*' spares other sites' links.")
+    ] = "*",
 ) -> int:
     """Write a consistent snapshot of the syncer and all learners while they train."""
     said = time.monotonic()
@@ -44,7 +47,9 @@ def run_snapshot(
         target = find(syncer, key_file, syncer_key_file)
         keys = {"key_file": target.key_file, "syncer_key_file": target.syncer_key_file}
         with handling(signal.default_int_handler, signal.SIGTERM):  # like Ctrl-C, it leaves no partial directory
-            index = diloco.snapshot(target.address, folder, patience_s=patience_s, progress=progress, **keys)
+            index = diloco.snapshot(
+                target.address, folder, patience_s=patience_s, progress=progress, learners=learners, **keys
+            )
     except (OSError, ValueError) as error:
         raise CommandError(f"nothing was written: {error}", 1 if isinstance(error, ConnectionError) else 2) from None
     except KeyboardInterrupt:

@@ -27,16 +27,20 @@ class Files:
         self.at_close = ExitStack()
         self._snapshot, self._snapshot_at = named, 0.0
         self._choice: dict[str, Any] | None = None
-        self._parting: PartingState | None = None
+        self.parting: PartingState | None = None  # which the learner writes
+        self._parting: PartingState | None = None  # the same, unless it has proved unusable
         if run := of_this_learner():
-            self._parting = PartingState(learner, run.parting_states)
-            self.at_close.callback(self._parting.write)
+            self.parting = self._parting = PartingState(learner, run.parting_states)
             if found := learner.of_leader(lambda: self._of_run(run)):
                 self._named, self._snapshot, self._snapshot_at = None, Path(found[0]), found[1]
 
     @property
     def has_snapshot(self) -> bool:
         return self._choice is not None
+
+    @property
+    def has_older(self) -> bool:
+        return self.has_snapshot or self._parting_is_newer()
 
     def restore_current(self) -> tuple[Recovery, Replay | None] | None:
         """This learner's own state, if it has not trained since. Call this first."""
@@ -61,10 +65,12 @@ class Files:
         """The newest state that there is, and where it was found."""
         if self._parting and self._parting_is_newer():
             with self._or_warning():
-                return self._parting.restore(), "the files of its last stop"
+                return self._parting.restore(), "the files that it last kept"
+            self._parting = None
         if self._choice:
             with self._or_warning(insist=self._named is not None):
                 return restore(self._learner, self._choice)[0], f"snapshot '{self._snapshot}'"
+            self._choice = None
         return None
 
     def restore_own(self) -> None:

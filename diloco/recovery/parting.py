@@ -1,6 +1,7 @@
 """The state that a launched learner leaves in the run's directory when it closes, and takes up at its next start.
 
-Each rank writes a file of its own, because the other ranks may be gone by then.
+Each rank writes a file of its own, because the other ranks may be gone by then. At a joined site the Keeper also
+writes it while the learner trains.
 """
 
 from __future__ import annotations
@@ -9,7 +10,9 @@ import os
 import shutil
 import sys
 import uuid
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,9 +20,9 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from diloco._dist.dtensor import local
 from diloco._learner.context import LearnerContext
+from diloco._shelf import Copy, PartWriter, whole_copies
 from diloco.parameters import has_plain_storage
 from diloco.recovery.parcel import as_bytes, as_tensor, pack, tensors_in, unpack
-from diloco.recovery.snapshot import write_synced
 from diloco.recovery.state import Recovery, states_of
 from diloco.recovery.stored import load_optimizer, load_own, moments_in, usable_on_all_ranks
 from diloco.recovery.trained import tokens_of_earlier_lives, tokens_of_this_life
@@ -31,13 +34,15 @@ class PartingState:
     """All ranks make it and restore from it together."""
 
     def __init__(self, learner: LearnerContext, folder: Path) -> None:
-        self._learner, self._folder = learner, folder
+        self._learner, self._folder = learner, folder / learner.learner_id
         found = learner.of_leader(self._look)
         self._life: str = found["life"]
         self._trained: int | None = found["trained"]
         self._learners: int = found["learners"]
         self.written_at: float = found["written_at"]  # 0 if there is none
         self.current: bool = found["current"]  # whether the learner's id has not trained since
+        self._copy = Copy(self._folder / found["copy"][0], found["copy"][1]) if found["copy"] else None
+        self._writer = PartWriter(self._folder, "state", self._life, part=learner.rank, parts=learner.ranks, keep=1)
 
     def restore(self) -> Recovery:
         """UnusableError if it is damaged or does not fit."""
@@ -51,7 +56,7 @@ class PartingState:
                 raise ValueError("its optimizer state contains NaN")
         load_optimizer(learner, parts, moments, parts[0]["schedule"])
         self._follow_last_step(parts[0]["steps"])
-        self.restore_own()
+        load_own(learner, [rank["own"] for rank in ranks], "the last stop", insist=False)
         return Recovery("snapshot", parts[0]["steps"], (learner.learner_id,))
 
     def restore_own(self) -> None:
@@ -60,38 +65,56 @@ class PartingState:
         load_own(self._learner, [rank["own"] for rank in ranks], "the last stop", insist=False)
 
     def write(self) -> None:
-        """It never raises. After an exception nothing is written, since the state may be that of half a step."""
-        learner = self._learner
-        if learner.steps == 0 or hasattr(sys, "last_value") or isinstance(sys.exc_info()[1], Exception):
-            return
-        file = self._file(learner.rank)
-        draft = file.with_suffix(".partial")
-        try:
-            parcel = pack(self._state())
-            self._folder.mkdir(exist_ok=True)
+        """After an exception nothing is written, since the state may be that of half a step."""
+        has_failed = hasattr(sys, "last_value") or isinstance(sys.exc_info()[1], Exception)
+        if self._learner.steps and not has_failed and (store := self.copied()):
+            store()
+
+    def copied(self) -> Callable[[], None] | None:
+        """Copies the state to host memory, and returns what writes that on any thread. Neither raises."""
+        with self._or_warning():
+            return partial(self._store, self._learner.steps, as_tensor(pack(self._state())).numpy().data)
+        return None
+
+    def _store(self, steps: int, parcel: memoryview) -> None:
+        with self._or_warning():
+            self._folder.mkdir(parents=True, exist_ok=True)
             self._check_room(len(parcel))
-            write_synced(draft, [as_tensor(parcel).numpy().data])
-            draft.replace(file)
+            self._writer.put(steps, [parcel], {})
+            if whole_copies(self._folder):
+                for file in self._folder.parent.glob(self._single_file("*").name):
+                    file.unlink(missing_ok=True)
+
+    @contextmanager
+    def _or_warning(self) -> Iterator[None]:
+        try:
+            yield
         except Exception as error:  # of the disk, or of the script's own state_dict()
-            learner.warn("state-not-kept", f"the optimizer state is not kept for the next launch: {error}")
-            with suppress(OSError):
-                draft.unlink()
+            self._learner.warn("state-not-kept", f"the optimizer state is not kept for the next launch: {error}")
+
+    def _single_file(self, rank: int | str) -> Path:
+        """Where release 0.2.0 has left it."""
+        return self._folder.with_name(f"{self._folder.name}-rank-{rank}.safetensors")
 
     def _file(self, rank: int) -> Path:
-        return self._folder / f"{self._learner.learner_id}-rank-{rank}.safetensors"
+        return self._copy.files[rank] if self._copy else self._single_file(rank)
 
     def _look(self) -> dict[str, Any]:
         trained, written_at, current = None, 0.0, False
         with suppress(ConnectionError, ValueError):
             trained = tokens_of_earlier_lives(self._learner)
+        copy = next(iter(whole_copies(self._folder)), None)
+        file = copy.files[0] if copy else self._single_file(0)
         with suppress(OSError, ValueError):
-            written_at = self._file(0).stat().st_mtime
-            current = trained is not None and trained <= unpack(self._file(0))["trained"]
+            written_at = file.stat().st_mtime
+            current = trained is not None and trained <= unpack(file)["trained"]
         learners = int(os.environ.get("DILOCO_SHARE", "0/1").rpartition("/")[2])
         found = {"trained": trained, "written_at": written_at, "current": current}
-        return found | {"life": uuid.uuid4().hex, "learners": learners}
+        return found | {"life": uuid.uuid4().hex, "learners": learners, "copy": copy and [copy.folder.name, copy.notes]}
 
     def _read(self) -> list[dict[str, Any]]:
+        if self._copy and (fault := self._copy.fault(slice(self._learner.rank, None, self._learner.ranks))):
+            raise ValueError(fault)
         first = unpack(self._file(0))
         ranks = [first, *(unpack(self._file(rank)) for rank in range(1, first["ranks"]))]
         if len({(rank["life"], rank["steps"]) for rank in ranks}) > 1:

@@ -1,5 +1,6 @@
 """Learner.recover(): the state that this learner left off with, at a stop or in the snapshot that the run has just
-begun from; else donors; else a framework's checkpoint; else older stored state; else fresh moments."""
+begun from; else donors; else a framework's checkpoint; else older stored state; else fresh moments. If all
+donors are at other sites, older stored moments come before theirs."""
 
 from __future__ import annotations
 
@@ -9,10 +10,11 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from diloco._learner.context import LearnerContext
-from diloco.recovery.from_donor import Donations
+from diloco.recovery.from_donor import Donations, all_are_far
 from diloco.recovery.from_files import Files
 from diloco.recovery.load import Replay, wait_for_weights
 from diloco.recovery.parcel import as_tensor, pack, unpack
+from diloco.recovery.parting import PartingState
 from diloco.recovery.state import Moments, Recovery
 
 
@@ -20,6 +22,7 @@ class Recovered(NamedTuple):
     result: Recovery
     replay: Replay | None
     at_close: ExitStack
+    parting: PartingState | None
 
 
 def recover(learner: LearnerContext, snapshot: Path | None, patience_s: float) -> Recovered:
@@ -29,7 +32,7 @@ def recover(learner: LearnerContext, snapshot: Path | None, patience_s: float) -
     wait_for_weights(learner, patience_s)
     files = Files(learner, snapshot, patience_s)
     result, replay = files.restore_current() or (_from_others(learner, files, patience_s), None)
-    return Recovered(result, replay, files.at_close)
+    return Recovered(result, replay, files.at_close, files.parting)
 
 
 def _from_others(learner: LearnerContext, files: Files, patience_s: float) -> Recovery:
@@ -39,7 +42,9 @@ def _from_others(learner: LearnerContext, files: Files, patience_s: float) -> Re
         return resumed or Recovery("fresh", 0, ())
     moments: Moments = {}
     donors: list[str] = []
-    for news in _on_all_ranks(learner, patience_s):
+    spares_the_link = files.has_older and not resumed and learner.of_leader(lambda: all_are_far(learner, patience_s))
+    older = files.restore_older() if spares_the_link else None
+    for news in _on_all_ranks(learner, patience_s, with_moments=not older):
         learner.weights.copies.expect(news.get("masters", ()))
         moments |= learner.state.fitted(news.get("moments", {}))
         if (news.get("moments") or "schedule" in news) and news["learner"] not in donors:
@@ -47,14 +52,15 @@ def _from_others(learner: LearnerContext, files: Files, patience_s: float) -> Re
     learner.state.load_moments(moments)
     learner.native.join(0.0, learner.write_log)  # the versions that have come meanwhile
     if "schedule" in news:
-        if news["schedule"]["step"] > 0 and (shortfall := learner.state.shortfall(moments)):
+        if news["schedule"]["step"] > 0 and not older and (shortfall := learner.state.shortfall(moments)):
             learner.warn("state-not-restored", shortfall)
         learner.state.load_schedule(news["schedule"])
-        files.restore_own()
-        return Recovery("donor", news["schedule"]["step"], tuple(donors))
+        if not older:
+            files.restore_own()
+        return Recovery("donor", news["schedule"]["step"], (*(older[0].learners if older else ()), *donors))
     if resumed:
         return resumed
-    if older := files.restore_older():
+    if older := older or files.restore_older():
         restored, where = older
         learner.warn(
             "no-donor",
@@ -98,11 +104,11 @@ def _run_is_new(learner: LearnerContext) -> bool:
     return learner.has_global_weights() and not any(n for _, n in learner.native.stats()["versions"])
 
 
-def _on_all_ranks(learner: LearnerContext, patience_s: float) -> Iterator[dict[str, Any]]:
+def _on_all_ranks(learner: LearnerContext, patience_s: float, *, with_moments: bool) -> Iterator[dict[str, Any]]:
     """What Donations gives to rank 0: replicas must have the same moments to the bit."""
     island = learner.island
     if island is None or island.rank == 0:
-        for news in Donations(learner, patience_s):
+        for news in Donations(learner, patience_s, with_moments=with_moments):
             if island is not None:
                 island.broadcast(as_tensor(pack(news)))
             yield news

@@ -13,13 +13,15 @@ import json
 import os
 import shutil
 import uuid
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import ExitStack, closing
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
 from diloco import _shards, config
-from diloco._arguments import address, path, seconds
+from diloco._arguments import address, path, seconds, text
+from diloco._synced import fault_of, sync, write_synced
 from diloco.config import document
 from diloco.recovery.line import Line, chunks
 
@@ -35,11 +37,13 @@ def snapshot(
     key_file: str | os.PathLike[str] | None = None,
     syncer_key_file: str | os.PathLike[str] | None = None,
     progress: Callable[[str], None] = lambda _: None,
+    learners: str = "*",
 ) -> dict[str, Any]:
     """Writes a consistent snapshot of the syncer and all learners while they train, as `diloco snapshot` does.
 
     Call it on the syncer's machine or with the operator's key, and not on a training thread, because learners answer at
-    their steps. `folder` must not exist, and appears whole or not at all.
+    their steps. `folder` must not exist, and appears whole or not at all. `learners` is a shell pattern for the ids
+    of those whose state it collects.
 
     Returns:
         The content of `snapshot.json`. It has the fragments' `versions` and the `learners` by id. `missing` has the
@@ -66,13 +70,13 @@ def snapshot(
         shards = _shards.ask(syncer, patience_s, keys, need_all=True)
         with ExitStack() as stack:
             lines = [stack.enter_context(closing(Line(shard.address, patience_s, keys))) for shard in shards]
-            index = _collect(lines, draft, patience_s, progress)
+            index = _collect(lines, draft, patience_s, progress, text("learners", learners))
         for name in ("lock", "manifest.before.json"):
             (draft / name).unlink(missing_ok=True)
         write_synced(draft / _INDEX, [json.dumps(index | {"sha256": _digest(index)}, indent=1).encode()])
-        _sync(draft)
+        sync(draft)
         draft.rename(target)
-        _sync(target.parent)
+        sync(target.parent)
     finally:
         shutil.rmtree(draft, ignore_errors=True)
     return index
@@ -94,18 +98,16 @@ def read_index(folder: Path) -> dict[str, Any]:
 def verify(folder: Path, files: dict[str, str]) -> None:
     """ValueError naming the first file that is missing or not as it was written."""
     for name, written in files.items():
-        try:
-            with (folder / name).open("rb") as file:
-                fault = "" if hashlib.file_digest(file, "sha256").hexdigest() == written else "is damaged"
-        except OSError as error:
-            fault = f"cannot be read ({error.strerror})"
-        if fault:
-            raise ValueError(f"'{folder / name}' {fault}; restore it from a copy, or take an older snapshot")
+        if fault := fault_of(folder / name, written):
+            raise ValueError(f"{fault}; restore it from a copy, or take an older snapshot")
 
 
-def _collect(lines: list[Line], draft: Path, patience_s: float, progress: Callable[[str], None]) -> dict[str, Any]:
+def _collect(
+    lines: list[Line], draft: Path, patience_s: float, progress: Callable[[str], None], pattern: str
+) -> dict[str, Any]:
     line, *others = lines  # the learners' state comes through the first shard
     cut = json.loads(line.begin_snapshot())
+    cut["learners"] = [one for one in cut["learners"] if fnmatchcase(one["learner"], pattern)]
     for other in [json.loads(other.begin_snapshot(cut["colour"])) for other in others]:
         for key in ("versions", "outer_steps"):  # each shard has zeros for the fragments of the others
             cut[key] = list(map(max, cut[key], other[key]))
@@ -138,22 +140,3 @@ def _collect(lines: list[Line], draft: Path, patience_s: float, progress: Callab
 
 def _digest(index: dict[str, Any]) -> str:
     return hashlib.sha256(json.dumps(index).encode()).hexdigest()
-
-
-def write_synced(target: Path, pieces: Iterable[bytes | memoryview]) -> str:
-    """On the disk when it returns their SHA-256."""
-    digest = hashlib.sha256()
-    with target.open("wb") as file:
-        for piece in pieces:
-            file.write(piece)
-            digest.update(piece)
-    _sync(target)
-    return digest.hexdigest()
-
-
-def _sync(target: Path) -> None:
-    descriptor = os.open(target, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

@@ -323,6 +323,19 @@ std::vector<std::uint32_t> Learner::beyond_run() const {
   return beyond;
 }
 
+std::uint64_t Learner::anchor_changes() const {
+  impl_->check_process("anchor_changes()");
+  const std::lock_guard lock(impl_->mutex);
+  return impl_->options.island ? impl_->adopted_count : impl_->core->stats().adoptions;
+}
+
+std::optional<Welcome> Learner::welcome() const {
+  impl_->check_process("welcome()");
+  const std::lock_guard lock(impl_->mutex);
+  std::string why;
+  return impl_->core ? decode_welcome(std::as_bytes(std::span(impl_->core->welcome())), &why) : std::nullopt;
+}
+
 std::string Learner::describe() const {
   impl_->check_process("describe()");
   const std::lock_guard lock(impl_->mutex);

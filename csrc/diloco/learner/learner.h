@@ -145,6 +145,10 @@ class Learner {
   void read_anchor(std::uint32_t tensor, float* out) const;
   // Tensors (index in the store's layout) that were added and the run does not have: this learner trains them alone.
   std::vector<std::uint32_t> beyond_run() const;
+  // It grows when the anchors change, and is the same on all ranks of an island. Any thread.
+  std::uint64_t anchor_changes() const;
+  // The last one. There is none before the first, or on a rank behind a leader. Any thread.
+  std::optional<Welcome> welcome() const;
   std::string describe() const;  // one paragraph: memory budget, plan, settings
   TransportCounters counters() const;
 

@@ -42,7 +42,7 @@ def write(options: LaunchOptions, image: str) -> int:
         options = replace(options, settings=config.environment_settings() | options.settings)
     except ValueError as error:
         raise CommandError(str(error)) from None
-    if options.settings.get("max_tokens", "0") == "0" and not options.join:
+    if options.settings.get("max_tokens", "0") == "0" and not options.site:
         raise CommandError("--kubernetes: expected --max-tokens, by which the syncer's Job knows when the run is over")
     if options.merge_device not in ("", "cpu", "cuda", "cuda:0"):
         raise CommandError(f"--merge-device: a pod has its own GPUs, so expected cuda; got {options.merge_device}")
@@ -51,7 +51,7 @@ def write(options: LaunchOptions, image: str) -> int:
     options.make_directory()
     run = _name_and_keys(options)
     if options.from_snapshot is not None:
-        keys.shut_out_earlier_learners(options.keys, Path(options.from_snapshot).name)
+        keys.shut_out_earlier_learners(options.keys, Path(options.from_snapshot).name, options.site)
     if options.listen:
         record_address(options.keys, options.listen)
     launcher = _of_joined_site if options.join else _syncer

@@ -7,12 +7,14 @@ import math
 from diloco._launcher.core.events import Silence
 from diloco._tools import units
 
+TAKE_OVER = "stop the first site, and launch here with --take-over and --listen in place of --join"
 _REFUSED_S = 3.0  # a new key takes a second to be admitted, and a syncer that restarts can look like another one
 _REFUSALS = {
     "key-not-admitted": (
         "the syncer refuses this site: its invitation was revoked, or is not in force yet. Ask its sender"
     ),
     "other-run": "the syncer at the invitation's address serves another run. Ask for an invitation to that run",
+    "other-history": "",
     "other-protocol": "",  # the syncer's own words name both versions
 }
 
@@ -36,6 +38,6 @@ class Contact:
             return reason(silence) if now - self._refused_at >= _REFUSED_S else ""
         return (
             f"the syncer has not answered for {units.duration(patience_s)}, so the run is over, stopped or out of "
-            f"reach ({silence.text}). Ask the first site, which has the model. If the run goes on, the same command "
-            "joins it"
+            f"reach ({silence.text}). If the run goes on, the same command joins it. If the first site is lost, "
+            "launch here with --take-over and --listen in place of --join"
         )

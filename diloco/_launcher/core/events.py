@@ -94,6 +94,11 @@ class WriteModel:
 
 
 @dataclass(frozen=True)
+class ModelFromCopy:
+    """A joined site could not fetch the model, and writes it from its own copy of the weights if it has one."""
+
+
+@dataclass(frozen=True)
 class Forget:
     """Remove a state that was never trained. The corrected script may have another model or other first weights."""
 
@@ -119,7 +124,7 @@ class Exit:
     sites: Mapping[str, bool]  # whether each invited site has this site's model
 
 
-Action = Open | Begin | Start | Terminate | Kill | Order | Rescue | WriteModel | Forget | Say | Exit
+Action = Open | Begin | Start | Terminate | Kill | Order | Rescue | WriteModel | ModelFromCopy | Forget | Say | Exit
 
 
 class Observation(NamedTuple):
@@ -135,6 +140,8 @@ class Observation(NamedTuple):
     invited: Sequence[str] = ()
     served: Collection[str] = ()  # the sites that got the stored weights from an earlier launch
     displaced: bool = False  # whether a shard stores its weights outside --out
+    awaits_weights: bool = False  # whether the syncer has lost its state, and takes only trained weights
+    kept: Mapping[str, Steps] = {}  # of a joined site's copy from before this launch, by its timeline
 
     def succeeded(self, action: Action) -> bool:
         return action in self.results and self.results[action].how is How.FINISHED

@@ -26,7 +26,7 @@ class FirstSite:
         self._safe = Safekeeping(context, self._shards)
         self.trained = self.merged = False  # whether a round has been merged in the run, and in this launch
         self.failure_status = 1
-        self._opened = self._begun = False
+        self._opened = self._begun = self._started = False
         self._open_at, self._open_errors = 0.0, 0
         self._rounds_at_end: int | None = None
 
@@ -110,13 +110,29 @@ class FirstSite:
             self._begun = True
             self._guests.begin(self._shards.stored if not view.steps else {}, context.spent)
             context.do(Begin(trains=not context.spent))
-            if not context.spent and not context.stopping:
-                self._learners.start()
+            self._start_learners()
             return Phase.TRAINING
         return Phase.STARTING
 
+    def _start_learners(self) -> None:
+        """Without the run's weights they would train from their own."""
+        context = self._context
+        if context.seen.awaits_weights and not context.view.has_weights:
+            text = (
+                "This run has lost its state, so its learners wait until one at another site brings the weights back. "
+                "If none is still running, stop this launch, and give --take-over at one of those sites. To begin anew "
+                f"instead, remove {self._options.directory.remembered_timeline} and launch again."
+            )
+            context.say_once("awaits", text, "awaiting-weights")
+            return
+        self._started = True
+        if not context.spent and not context.stopping:
+            self._learners.start()
+
     def trains(self) -> bool:
         context, learners = self._context, self._learners
+        if not self._started:
+            self._start_learners()
         if context.spent and context.whole and context.whole.has_weights:
             learners.drain_past_budget(context.view.connected if self._options.listen else self._options.names)
         left, quorum = len(learners.processes) - len(learners.failed), context.view.quorum
@@ -149,7 +165,7 @@ class FirstSite:
             return context.lasted("others end") < limit_s and present
         if self._learners.processes and not context.view.budget and context.whole and not self._guests.may_train():
             return False
-        if not context.in_pod and context.whole:
+        if not context.in_pod and context.whole and self._started:
             context.say_once("open", "No learner trains at this site. The run stays open for others until you stop it.")
         return True
 

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from diloco._launcher.core.contact import Contact, reason
+from diloco._launcher.core.contact import TAKE_OVER, Contact, reason
 from diloco._launcher.core.context import Context, Phase
-from diloco._launcher.core.events import FETCH, LEFT, Begin, How, Order, Say, Silence
+from diloco._launcher.core.events import FETCH, LEFT, Begin, How, ModelFromCopy, Order, Say, Silence
 from diloco._launcher.core.learners import Learners
 from diloco._launcher.core.process import Process, State
-from diloco._launcher.core.view import View
+from diloco._launcher.core.view import View, lacking
 from diloco._tools import units
 
 _FETCHES = 6  # that may fail while the syncer answers
 _FETCH_AGAIN_S = 2.0
 _BRIEF_S = 15.0  # a silence that is shorter than this may be one lost answer
+_SYNCS_OF_A_CRASH = 2
 
 
 class JoinedSite:
@@ -57,6 +58,11 @@ class JoinedSite:
     def _can_fetch(self) -> bool:
         return self._wants_model and self._has_model and self._fetch.state is not State.FAILED
 
+    @property
+    def _leaves_alone(self) -> bool:
+        seen = self._context.seen
+        return bool(seen.signals or (seen.stop_asked and not self._told_to_stop))
+
     def observe(self, phase: Phase) -> None:
         context, view = self._context, self._context.whole
         self._follow_contact(phase)
@@ -76,6 +82,7 @@ class JoinedSite:
         self._final_label = view.label if view.final else ""
         if not self._begun:
             return
+        self._compare_with_copy(view)
         if view.stopping:
             self._told_to_stop = True
             context.stop("the first site stops the run")
@@ -85,6 +92,16 @@ class JoinedSite:
             self._tend_fetch(view)
         if view.confirmed.get(self._options.site, "") != (word := self._word(phase)):
             context.do(Order("confirm", word))
+
+    def _compare_with_copy(self, view: View) -> None:
+        """A syncer that crashes may lose its last versions, but one that lacks more was restored from a backup."""
+        kept = self._context.seen.kept.get(view.timeline, {})
+        if view.has_weights and (syncs := lacking(view.steps, kept) // max(1, len(kept))) > _SYNCS_OF_A_CRASH:
+            text = (
+                f"Warning: the syncer's weights are {syncs} syncs behind this site's copy, which stays until the run "
+                f"has caught up. To go on from it, {TAKE_OVER}."
+            )
+            self._context.say_once("copy ahead", text, "copy-ahead")
 
     def _word(self, phase: Phase) -> str:
         """What the first site should know. It keeps waiting for a site whose learners have failed."""
@@ -113,7 +130,7 @@ class JoinedSite:
                 context.stop("this site has lost the run")
 
     def _patience_s(self, phase: Phase) -> float:
-        if phase is Phase.STARTING or self._context.seen.signals:
+        if phase is Phase.STARTING or self._leaves_alone:
             return self._options.stop_s
         return self._options.alone_s if phase is Phase.TRAINING else self._context.late_s
 
@@ -146,6 +163,8 @@ class JoinedSite:
 
     def _obstacle(self, view: View) -> str:
         """It may pass, since the learners of an earlier launch take a moment to leave."""
+        if view.timeline in self._context.seen.kept and not view.has_model:
+            return f"the syncer has lost the trained weights, of which this site has a copy. To go on, {TAKE_OVER}"
         room, wanted = view.max_learners - len(view.connected), self._options.learners
         for twin in sorted(set(view.connected) & set(self._options.names)):
             host = view.members[twin].host
@@ -170,8 +189,7 @@ class JoinedSite:
     def finalise(self) -> Phase:
         """If the whole run is ending, this waits until the first site has declared the weights final."""
         context, view = self._context, self._context.view
-        leaves_alone = context.seen.signals or (context.seen.stop_asked and not self._told_to_stop)
-        if self._lost or view.final or self._has_final or leaves_alone:
+        if self._lost or view.final or self._has_final or self._leaves_alone:
             return Phase.SAVING
         if ends := view.spent or view.stopping:
             context.say_once("others", "Waiting for the other sites to finish. Ctrl-C fetches the model as it is now.")
@@ -201,8 +219,10 @@ class JoinedSite:
         if self._fetch.running or self._learners.running:
             return Phase.CLOSING
         if self._wants_model:
-            text = f"the model was not fetched, so {self._options.model} is not up to date. The first site has it"
+            text = f"the model was not fetched, so {self._options.model} may lack the last rounds"
             self._context.fail("model-not-fetched", text, FETCH if self._fetch.state is State.FAILED else "")
+        if (self._wants_model or self._lost) and not (self.is_current or at_once):
+            self._context.do(ModelFromCopy())
         return Phase.ENDED
 
     def _tend_fetch(self, view: View) -> None:

@@ -31,6 +31,7 @@ from diloco._launcher.node.listener import Listener
 from diloco._launcher.node.output import lossy_output
 from diloco._launcher.node.tied import tied
 from diloco._launcher.node.watchdog import Watchdog
+from diloco._launcher.sites.follower import FollowingLine
 from diloco._launcher.sites.line import Line
 from diloco._launcher.state.endings import ALWAYS_AGAIN, NEVER_AGAIN, STATUS_OF, Report, Reports, task_of
 from diloco._run_directory import RunDirectory, of_this_learner
@@ -152,9 +153,9 @@ def main() -> int:
     size, *program = sys.argv[1 + len(own) :]
     name, in_pod, joined = os.environ["DILOCO_LEARNER_ID"], "--in-pod" in own, "--joined" in own
     hosts = nodes.of_this_process() if "--nodes" in own else nodes.Nodes([], 0, 0)
-    status = _wait_for_syncer(
-        Line(os.environ["DILOCO_SYNCER"], None, proxy=own.get("--proxy", "")), in_pod and not joined
-    )
+    address = os.environ["DILOCO_SYNCER"]
+    line = FollowingLine(address, None, own.get("--proxy", ""), of_this_learner()) if joined else Line(address, None)
+    status = _wait_for_syncer(line, in_pod and not joined)
     if status is None:
         return STATUS_OF[How.LOST_THE_RUN] if joined else 1
     view, reports = view_of(status), Reports(_run_directory(), name, len(hosts.hosts) or 1)
@@ -175,7 +176,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="diloco-torchrun-") as scratch, lossy_output():
         listener = Listener(scratch, report)
         hang_s, stop_s, alone_s = (float(own.get(f"--{one}-s", usual)) for one, usual in _LIMITS.items())
-        watchdog = Watchdog(hang_s, stop_s, alone_s, view, listener, hosts.rank == 0)
+        watchdog = Watchdog(line, hang_s, stop_s, alone_s, view, listener, hosts.rank == 0)
         with closing(listener), closing(watchdog):
             _keep_a_ledger()
             _enter_timeline(view.timeline, joined)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import os
+import signal
 import sys
 import threading
 import time
@@ -16,6 +17,7 @@ from diloco._errors import log_warning
 from diloco._launcher.core.contact import Contact
 from diloco._launcher.core.events import How, Silence
 from diloco._launcher.core.hang import HangJudge
+from diloco._launcher.core.learners import AFTER_SIGTERM_S
 from diloco._launcher.core.view import View, view_of
 from diloco._launcher.node.listener import Listener
 from diloco._launcher.node.processes import Activity, catches, descendants, kill_descendants
@@ -33,7 +35,7 @@ class Watchdog:
     others may be idle while it writes a checkpoint."""
 
     def __init__(
-        self, hang_s: float, stop_s: float, alone_s: float, view: View, listener: Listener, leads: bool
+        self, line: Line, hang_s: float, stop_s: float, alone_s: float, view: View, listener: Listener, leads: bool
     ) -> None:
         self.view, self._alone_s, self._listener, self._leads = view, alone_s, listener, leads
         self.verdict: How | None = None  # set when it ends the learner
@@ -41,22 +43,22 @@ class Watchdog:
         self._poll_s = min(_LONGEST_POLL_S, max(1.0, min(hang_s or stop_s, stop_s)) / 4)
         self._hang_s = hang_s
         self._ended = threading.Event()
-        self._thread = threading.Thread(target=self._watch, name="diloco-watchdog")
+        self._thread = threading.Thread(target=self._watch, args=[line], name="diloco-watchdog")
         self._thread.start()
 
     def close(self) -> None:
         self._ended.set()
         self._thread.join()
 
-    def _watch(self) -> None:
+    def _watch(self, line: Line) -> None:
         activity, now = Activity(time.monotonic()), 0.0
-        line, contact, idle_s = Line(os.environ["DILOCO_SYNCER"], None), Contact(), 0.0
+        contact, idle_s = Contact(), 0.0
         while not self._ended.wait(self._poll_s):
             answer, finished = line.status(), self._listener.ranks.finished
             if isinstance(answer, Silence):
                 why = contact.verdict(answer, self._alone_s, time.monotonic())
                 if why and self._alone_s and not (finished or self.judge.spent):
-                    return self._kill(How.LOST_THE_RUN, why)
+                    return self._send_home(why)
             elif (view := view_of(answer)).timeline != self.view.timeline:
                 return self._kill(
                     How.WENT_BACK, "the run has gone back to earlier weights, so this learner must restart"
@@ -85,6 +87,14 @@ class Watchdog:
                     os.kill(pid, STACKS_SIGNAL)
                     time.sleep(_STACKS_S)
         self._kill(How.HUNG, "the learner is ended")
+
+    def _send_home(self, why: str) -> None:
+        """torchrun passes the signal on, and the ranks keep what they hold."""
+        self.verdict = How.LOST_THE_RUN
+        if callable(signal.getsignal(signal.SIGTERM)):
+            os.kill(os.getpid(), signal.SIGTERM)
+            self._ended.wait(AFTER_SIGTERM_S)
+        self._kill(How.LOST_THE_RUN, why)
 
     def _kill(self, verdict: How, why: str) -> None:
         self.verdict = verdict

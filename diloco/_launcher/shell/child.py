@@ -99,6 +99,6 @@ class Child:
         return "\n".join(tail.decode(errors="replace").splitlines()[-_TAIL_LINES:])
 
 
-def command_child(name: str, words: list[str], options: LaunchOptions) -> Child:
-    """A command of diloco, in a process of its own so that no failure of it reaches the run."""
-    return Child(name, [sys.executable, "-P", "-m", "diloco", *words], os.environ, options.log(name))
+def module_child(name: str, words: list[str], options: LaunchOptions) -> Child:
+    """A module of diloco and its arguments, in a process of its own so that no failure of it reaches the run."""
+    return Child(name, [sys.executable, "-P", "-m", *words], os.environ, options.log(name))

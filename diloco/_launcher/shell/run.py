@@ -16,7 +16,7 @@ from diloco._launcher.core.machine import Machine
 from diloco._launcher.core.view import view_of
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell import texts
-from diloco._launcher.shell.child import Child, command_child
+from diloco._launcher.shell.child import Child, module_child
 from diloco._launcher.shell.display import Display, rows_of
 from diloco._launcher.shell.islands import Islands
 from diloco._launcher.shell.notices import Notices
@@ -24,13 +24,14 @@ from diloco._launcher.shell.rotation import rotate
 from diloco._launcher.shell.signals import counted_signals
 from diloco._launcher.shell.strays import no_process_left
 from diloco._launcher.shell.syncer import Syncer
+from diloco._launcher.sites.follower import FollowingLine
 from diloco._launcher.sites.line import Line
-from diloco._launcher.state import presence
+from diloco._launcher.state import presence, site_copy
+from diloco._launcher.state.roles import take_up_role
 from diloco._shards import Status
 from diloco._tools.command import CommandError
 
 _POLL_S, _FAR_POLL_S, _ENDING_POLL_S = 0.25, 0.5, 0.05
-_FETCH_S = 7 * 86400  # the machine ends it when the syncer is lost
 
 
 def run(options: LaunchOptions, placement: Placement) -> int:
@@ -38,6 +39,7 @@ def run(options: LaunchOptions, placement: Placement) -> int:
     options.make_directory()
     with presence.alone_in(options.directory), counted_signals() as signals, no_process_left(), ExitStack() as stack:
         display = stack.enter_context(closing(Display()))
+        options = take_up_role(options, display.say)
         syncer = None if options.join else stack.enter_context(closing(Syncer(options, placement, display.say)))
         options.directory.result_file.unlink(missing_ok=True)
         return _Shell(options, placement, syncer, display, signals).run()
@@ -55,14 +57,16 @@ class _Shell:
         self._first: Status = {}  # the status with which the launch began
         self._status: Status = {}
         self._trains = False
+        self._kept, self._about_the_copy = site_copy.kept_steps(options.directory), ""
         self._began = time.monotonic()
 
     def run(self) -> int:
         options = self._options
         if options.join and self._placement.keys:
-            line = self._connect(Line(options.join, self._placement.keys / "learner.secret", proxy=options.proxy))
-            words = ["export", f"--timeout-s={_FETCH_S}", *line.arguments, str(options.model.absolute())]
-            self._children[events.FETCH] = command_child(events.FETCH, words, options)
+            key_file = self._placement.keys / "learner.secret"
+            line = self._connect(FollowingLine(options.join, key_file, options.proxy, options.directory))
+            words = ["diloco._launcher.state.fetch", options.out, line.address, str(key_file)]
+            self._children[events.FETCH] = module_child(events.FETCH, words, options)
         results: dict[Action, Ending] = {}
         while True:
             before, seen, results = self._machine.phase, self._observe(results), {}
@@ -93,7 +97,7 @@ class _Shell:
             else:
                 self._status, seen = status, seen._replace(answer=view_of(status))
         finished, asked = self._islands.finished(seen.answer), self._options.directory.stop_asked()
-        seen = seen._replace(finished=finished, signals=tuple(self._signals), stop_asked=asked)
+        seen = seen._replace(finished=finished, signals=tuple(self._signals), stop_asked=asked, kept=self._kept)
         return self._syncer.add_to(seen, self._machine.phase) if self._syncer else seen
 
     def _carry_out(self, action: Action) -> Ending | None:
@@ -123,6 +127,8 @@ class _Shell:
                 return syncer.rescue()
             case events.WriteModel() if syncer:
                 return syncer.write_model(action, tell=self._machine.learners.running)
+            case events.ModelFromCopy():
+                self._about_the_copy = site_copy.write_model(self._options, self._display.say)
             case events.Forget(timeline) if syncer:
                 syncer.forget(timeline)
         return None
@@ -177,6 +183,8 @@ class _Shell:
                 summary, model = texts.site_summary(options, self._status, rows, seconds, end)
             for line in filter(None, [summary, *self._notices.summary(), model]):
                 say(line)
+        if self._about_the_copy:
+            say(self._about_the_copy)
         if without := [site for site, has_it in end.sites.items() if not has_it]:
             say(texts.without_model(options, without, end.status))
         presence.write_record(

@@ -14,6 +14,8 @@ from diloco._launcher.shell.shards import start_shard
 from diloco._launcher.shell.signals import counted_signals
 from diloco._launcher.sites.line import FAR_S
 from diloco._launcher.state.presence import read_record
+from diloco._launcher.state.roles import with_inherited_settings
+from diloco._launcher.state.timeline_files import Timeline
 from diloco._light import light
 from diloco._shards import Status
 
@@ -23,8 +25,9 @@ _POLL_S = 0.25
 def run_shard(options: LaunchOptions, placement: Placement, index: int) -> int:
     while (status := _of_first_shard(placement)) is None:
         time.sleep(_POLL_S)
+    options = with_inherited_settings(options)
     with counted_signals() as signals:
-        child, ends = start_shard(options, placement, index, (), view_of(status).timeline), False
+        child, ends = start_shard(options, placement, index, (), Timeline(view_of(status).timeline)), False
         while child.returncode is None:
             time.sleep(_POLL_S)
             if not ends and (ends := bool(signals) or read_record(options.directory.result_file).get("status") == 0):

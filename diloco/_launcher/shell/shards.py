@@ -21,7 +21,7 @@ from diloco._launcher.node.tied import ended_by_sigint
 from diloco._launcher.options import LaunchOptions, endpoints
 from diloco._launcher.shell.child import Child
 from diloco._launcher.sites.line import NEAR_S, Line
-from diloco._launcher.state.going_back import timeline
+from diloco._launcher.state.timeline_files import Timeline, enter_timeline
 
 _PROGRAM = Path(diloco.__file__).parent / "bin" / "diloco-syncer"
 _LOOPBACK_OF = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}
@@ -89,12 +89,13 @@ class Shards:
 
     def __init__(self, options: LaunchOptions, placement: Placement, abandoned: Callable[[], bool]) -> None:
         # Shard 0 serves the page of the whole run, so it starts when the ports of the others are known.
-        name, later = timeline(options), range(1, options.shards)
+        timeline, later = enter_timeline(options), range(1, options.shards)
+        self.timeline = timeline
         in_pods = {index for index, one in placement.shard_hosts.items() if one.prefix is None}
-        rest = {index: start_shard(options, placement, index, (), name) for index in later if index not in in_pods}
+        rest = {index: start_shard(options, placement, index, (), timeline) for index in later if index not in in_pods}
         bound = {index: _ports(child, _endpoint_file(options, index), abandoned) for index, child in rest.items()}
         others = [bound.get(index) or _wanted_ports(options, placement, index) for index in later]
-        self.children = [start_shard(options, placement, 0, others, name), *rest.values()]
+        self.children = [start_shard(options, placement, 0, others, timeline), *rest.values()]
         ports = [_ports(self.children[0], _endpoint_file(options, 0), abandoned), *others]
         self._options, self._placement, self._ports = options, placement, ports
         for index, child in enumerate(self.children):
@@ -128,15 +129,17 @@ class Shards:
 
 
 def start_shard(
-    options: LaunchOptions, placement: Placement, index: int, others: Sequence[Ports], timeline: str
+    options: LaunchOptions, placement: Placement, index: int, others: Sequence[Ports], timeline: Timeline
 ) -> Child:
     _endpoint_file(options, index).unlink(missing_ok=True)
     name, ports = options.shard_names[index], _wanted_ports(options, placement, index)
     ended_by = signal.SIGINT if placement.signals_all else signal.SIGTERM  # it must outlast the learners' delivery
     command = syncer_command(options, placement, index, ports, others)
     variables = os.environ | {"OMP_NUM_THREADS": str(placement.cores.of_shard), "DILOCO_LAUNCHED": "1"}
-    if timeline:
-        variables["DILOCO_TIMELINE"] = timeline
+    if timeline.name:
+        variables["DILOCO_TIMELINE"] = timeline.name
+    if timeline.awaits_weights:
+        variables["DILOCO_AWAIT_WEIGHTS"] = "1"
     if placement.shard_gpus:
         variables["CUDA_VISIBLE_DEVICES"] = placement.shard_gpus[index]
     child = Child(name, command, variables, options.log(name), ended_by)

@@ -11,8 +11,8 @@ from pathlib import Path
 from diloco._errors import coded, counted
 from diloco._launcher.core import retention
 from diloco._launcher.core.events import ending_of
-from diloco._launcher.options import LaunchOptions
-from diloco._launcher.shell.child import Child, command_child
+from diloco._launcher.options import LaunchOptions, learner_name
+from diloco._launcher.shell.child import Child, module_child
 from diloco._launcher.state.presence import read_record
 from diloco._light import light
 from diloco._shards import Status
@@ -32,6 +32,7 @@ class Snapshots:
     def __init__(self, options: LaunchOptions, syncer: list[str], say: Callable[[str], None]) -> None:
         self._options, self._syncer, self._say = options, syncer, say
         self._directory = options.directory
+        self._own = learner_name("*", options.site) if options.listen else "*"  # other sites keep their own state
         origin = self._directory.origin()
         self._pinned = origin.folder if origin else None
         self._child: Child | None = None
@@ -94,8 +95,9 @@ class Snapshots:
     def _begin(self, status: Status) -> None:
         self._make_room(self._expected(status), self._reserve(status))
         self._tokens = status["run_tokens"]
-        words = ["snapshot", f"--patience-s={_PATIENCE_S}", *self._syncer, str(self._target.absolute())]
-        self._child = command_child("snapshot", words, self._options)
+        own = f"--learners={self._own}"
+        words = ["snapshot", f"--patience-s={_PATIENCE_S}", own, *self._syncer, str(self._target.absolute())]
+        self._child = module_child("snapshot", ["diloco", *words], self._options)
         self._child.start()
 
     def _make_room(self, size: int, reserve: int) -> None:
@@ -149,7 +151,7 @@ class Snapshots:
         return shutil.disk_usage(self._directory.snapshots).free
 
     def _expected(self, status: Status) -> int:
-        connected = sum(row["state"] != "gone" for row in status["learners"])
+        connected = 0 if self._options.listen else sum(row["state"] != "gone" for row in status["learners"])
         return self._size or _bytes(status, _OF_LEARNER * max(self._options.learners, connected))
 
     def _reserve(self, status: Status) -> int:

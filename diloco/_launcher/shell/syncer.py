@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 
 import diloco
@@ -12,7 +13,7 @@ from diloco._errors import coded
 from diloco._launcher.clusters.placement import Placement
 from diloco._launcher.core.context import Phase
 from diloco._launcher.core.events import Ending, How, Observation, WriteModel
-from diloco._launcher.options import LaunchOptions
+from diloco._launcher.options import LaunchOptions, learner_name
 from diloco._launcher.shell import texts
 from diloco._launcher.shell.display import Row
 from diloco._launcher.shell.shards import Shards, StartError, event_log
@@ -41,6 +42,7 @@ class Syncer:
         self._settings_before = settings_at_last("merge", options)
         self._served: list[str] = read_record(options.directory.result_file).get("sites_with_model", [])
         self._invited: list[str] = []
+        self._awaits_weights = False
         self._undo, self._running = ExitStack(), ExitStack()
         self._about_the_state: list[str] = []
         self._about_the_model: str | None = None
@@ -53,10 +55,12 @@ class Syncer:
     def add_to(self, seen: Observation, phase: Phase) -> Observation:
         if self._options.listen:
             with suppress(OSError):
-                self._invited = invited_sites((self._placement.allow_list or self._options.keys / "allowed").parent)
+                sites = invited_sites((self._placement.allow_list or self._options.keys / "allowed").parent)
+                self._invited = [site for site in sites if site != self._options.site]  # a pod has only the list
         if phase is not Phase.TRAINING or seen.ended:
             with suppress(OSError, ValueError):
                 seen = seen._replace(stored=stored_weights(self._options)[1])
+        seen = seen._replace(awaits_weights=self._awaits_weights)
         return seen._replace(invited=self._invited, served=self._served, displaced=bool(self._places.moved))
 
     def open(self, abandoned: Callable[[], bool]) -> Ending:
@@ -74,6 +78,7 @@ class Syncer:
         except (CommandError, OSError) as error:
             return Ending(How.REFUSED, str(error), getattr(error, "status", 1))
         self._running.callback(self.shards.stop)
+        self._awaits_weights = self.shards.timeline.awaits_weights
         if not self._options.model.exists():  # the run has gone back, or that model is of other weights
             self._served = []
         return Ending(How.FINISHED)
@@ -96,8 +101,8 @@ class Syncer:
             self._say(coded("state-moved", f"{text} launch ends. Make room, stop the run, and launch it again."))
 
     def rescue(self) -> Ending:
-        line = self.shards.line
-        if not (faults := self._places.rescue(lambda place: diloco.snapshot(line.address, place, **line.key_files))):
+        line, own = self.shards.line, learner_name("*", self._options.site)
+        if not (faults := self._places.rescue(partial(diloco.snapshot, line.address, learners=own, **line.key_files))):
             return Ending(How.FINISHED)
         return Ending(
             How.FAILED,
@@ -117,7 +122,10 @@ class Syncer:
 
     def forget(self, timeline: bool) -> None:
         self.close()
-        forget_if_untrained(self._options, [] if timeline else [self._options.directory.timeline_file])
+        directory = self._options.directory
+        forgotten = forget_if_untrained(self._options, [] if timeline else [directory.timeline_file])
+        if forgotten and timeline and not self._awaits_weights:
+            directory.remembered_timeline.unlink(missing_ok=True)
 
     def summary(self, first: Status, last: Status, rows: list[Row], seconds: float) -> tuple[str, str]:
         """The lines about the run, and those about its files."""

@@ -6,8 +6,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from diloco._launcher.options import LaunchOptions, checked_address, endpoints
-from diloco._launcher.sites import admission
+from diloco._launcher.sites import admission, membership
 from diloco._launcher.sites.invitation import read_invitation
+from diloco._launcher.sites.take_over import take_over
 from diloco._tools.command import CommandError
 
 
@@ -18,13 +19,24 @@ def as_joined(options: LaunchOptions, file: Path, key_file: Path | None, proxy: 
     if proxy is not None:
         host, port = checked_address("--proxy", proxy.strip().removeprefix("socks5://").removeprefix("socks5h://"))
         options = replace(options, proxy=f"{host}:{port}")
+    membership.finish_new_keys(options)
     admission.accept(options, invitation, key_file)
     return replace(options, site=invitation.site, join=invitation.address)
 
 
-def as_first(options: LaunchOptions, listen: str | None, on_cluster: bool) -> LaunchOptions:
-    if admission.has_joined(options):
-        raise CommandError(f"--out {options.out} belongs to a site that joined a run; add --join, or choose another")
+def as_first(options: LaunchOptions, listen: str | None, on_cluster: bool, *, in_pods: bool = False) -> LaunchOptions:
+    membership.finish_new_keys(options)
+    site = membership.of(options.keys).site
+    if admission.has_joined(options) and not options.take_over:
+        raise CommandError(
+            f"--out {options.out} belongs to a site that joined a run; add --join or --take-over, or choose another"
+        )
+    if options.take_over and not site:
+        raise CommandError(f"--take-over: expected the --out of a site that has joined a run, got {options.out}")
+    if site and listen is None:
+        raise CommandError(
+            "a run that is taken over expected --listen HOST:PORT. Without other sites, give 127.0.0.1:0"
+        )
     before = admission.listens_at(options.keys)
     address = "" if listen is None else _of_all_shards(options, listen, before)
     if on_cluster and address.endswith(":0"):
@@ -34,7 +46,9 @@ def as_first(options: LaunchOptions, listen: str | None, on_cluster: bool) -> La
             f"the invitations of {', '.join(sites)} name {before}, so expected --listen {before} --shards "
             f"{len(endpoints(before))}. To change that, first run `diloco invite --revoke {options.out} SITE` for each"
         )
-    return replace(options, listen=address)
+    if admission.has_joined(options):
+        take_over(options, sees_the_files=not in_pods)
+    return replace(options, listen=address, site=site)
 
 
 def _of_all_shards(options: LaunchOptions, listen: str, before: str) -> str:

@@ -10,8 +10,10 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from diloco._launcher.options import LaunchOptions, learner_name
+from diloco._launcher.sites import membership
 from diloco._launcher.sites.invitation import Invitation
 from diloco._launcher.sites.keys import read_pair, read_public, write_private
+from diloco._launcher.sites.membership import Membership
 from diloco._light import light
 from diloco._tools.command import CommandError
 
@@ -19,7 +21,8 @@ _OF_SITE = re.compile(r"\s*\S{40}\s+([\w-]+)\.learner-\*(\s+#.*)?\s*")
 
 
 def invited_sites(keys: Path) -> list[str]:
-    return [site for line in (keys / "allowed").read_text().splitlines() if (site := _site_of(line))]
+    sites, own = map(_site_of, (keys / "allowed").read_text().splitlines()), membership.of(keys).site
+    return [site for site in sites if site not in ("", own)]
 
 
 def listens_at(keys: Path) -> str:
@@ -34,6 +37,8 @@ def record_address(keys: Path, address: str) -> None:
 
 def invite(keys: Path, site: str, public_file: Path | None, file: Path) -> None:
     with _editing(keys) as lines:
+        if site == (own := membership.of(keys)).site:
+            raise CommandError(f"expected the name of another site, and {site} is this one")
         if site in map(_site_of, lines):
             raise CommandError(f"the site {site} is invited already; choose another name, or --revoke it first")
         if file.exists():
@@ -41,15 +46,14 @@ def invite(keys: Path, site: str, public_file: Path | None, file: Path) -> None:
         public, secret = (read_public(public_file), "") if public_file else _new_pair(keys)
         if any(line.split()[:1] == [public] for line in lines):
             raise CommandError(f"the run knows the key in {public_file} already; each site needs a key of its own")
-        write_private(
-            file, Invitation(site, listens_at(keys), read_public(keys / "syncer.public"), public, secret).text()
-        )
+        syncer = read_public(keys / "syncer.public")
+        write_private(file, Invitation(site, listens_at(keys), syncer, public, secret, " ".join(own.earlier)).text())
         lines.append(f"{public} {learner_name('*', site)}")
 
 
 def revoke(keys: Path, site: str) -> None:
     with _editing(keys) as lines:
-        if site not in map(_site_of, lines):
+        if site not in invited_sites(keys):
             raise CommandError(f"expected an invited site ({', '.join(invited_sites(keys)) or 'none'}), got '{site}'")
         lines[:] = [line for line in lines if _site_of(line) != site]
 
@@ -62,6 +66,22 @@ def accept(options: LaunchOptions, invitation: Invitation, key_file: Path | None
     if public != invitation.public_key:
         raise CommandError(f"--key-file: the invitation is for the key {invitation.public_key}, got {public}")
     keys, identity = options.keys, f"{invitation.site} {invitation.syncer_key}\n"
+
+    def write_to(folder: Path) -> None:
+        folder.mkdir(mode=0o700, exist_ok=True)
+        write_private(folder / "site", identity)
+        write_private(folder / "syncer.public", f"{invitation.syncer_key} syncer\n")
+        write_private(folder / "learner.secret", f"public {public}\nsecret {secret}\n")
+        membership.record(folder, Membership(invitation.site, earlier, invitation.address, options.proxy))
+
+    if (earlier := invitation.earlier.split()) and membership.syncer_key(options) in earlier:
+        if (site := membership.of(keys).site) not in ("", invitation.site):
+            raise CommandError(
+                f"--out {options.out} has the state of the site {site}, and this invitation is for {invitation.site}; "
+                f"ask for one with the name {site}, or choose another --out"
+            )
+        with membership.new_keys(options) as draft:
+            write_to(draft)
     if has_joined(options):
         was_used = any(Path(options.out, name).exists() for name in ("address", "job.sh", "kubernetes.json"))
         is_foreign = was_used and (keys / "site").read_text() != identity
@@ -70,10 +90,7 @@ def accept(options: LaunchOptions, invitation: Invitation, key_file: Path | None
     if is_foreign:
         raise CommandError(f"--out {options.out} belongs to another run or site than this invitation; choose another")
     options.make_directory()
-    keys.mkdir(mode=0o700, exist_ok=True)
-    write_private(keys / "site", identity)
-    write_private(keys / "syncer.public", f"{invitation.syncer_key} syncer\n")
-    write_private(keys / "learner.secret", f"public {public}\nsecret {secret}\n")
+    write_to(keys)
 
 
 def has_joined(options: LaunchOptions) -> bool:

@@ -14,7 +14,7 @@ from diloco import config
 from diloco._tools.command import CommandError
 
 FIRST_SITE = "first"
-_FORMAT = 1
+_FORMATS = (1, 2)  # 2 has `earlier`
 _BEGIN, _END = "-----BEGIN DILOCO INVITATION-----", "-----END DILOCO INVITATION-----"
 
 
@@ -33,9 +33,11 @@ class Invitation:
     syncer_key: str
     public_key: str
     secret_key: str = field(repr=False)  # empty if the site has a key pair of its own
+    earlier: str = ""  # the keys of the syncers that the run was taken over from, with spaces between them
 
     def text(self) -> str:
-        body = json.dumps({"format": _FORMAT} | asdict(self)).encode()
+        fields = {name: value for name, value in asdict(self).items() if value or name != "earlier"}
+        body = json.dumps({"format": _FORMATS[bool(self.earlier)]} | fields).encode()
         letters = base64.b32encode(body + zlib.crc32(body).to_bytes(4)).decode().rstrip("=")
         head = f"This invites the site {self.site} to the run at {self.address}, with `diloco launch --join FILE`."
         care = "Keep it private: it contains a secret key." if self.secret_key else "It needs the site's --key-file."
@@ -58,8 +60,8 @@ def read_invitation(file: Path) -> Invitation:
         if zlib.crc32(raw[:-4]).to_bytes(4) != raw[-4:]:
             raise ValueError
         fields = dict(json.loads(raw[:-4]))
-        if (found := fields.pop("format")) != _FORMAT:
-            raise CommandError(f"--join: expected format {_FORMAT}, and {file} has {found}; install a newer diloco")
+        if (found := fields.pop("format")) not in _FORMATS:
+            raise CommandError(f"--join: expected format 1 or 2, and {file} has {found}; install a newer diloco")
         invitation = Invitation(**{name: str(value) for name, value in fields.items()})
     except (ValueError, KeyError, TypeError):
         raise CommandError(

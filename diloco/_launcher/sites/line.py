@@ -24,8 +24,8 @@ class Line:
         self._tunnel = Tunnel(address, proxy)
         self.address = self._tunnel.address
         self._usual_s = self._answer_s = answer_s
-        self._keys = config.key_files(key_file, key_file and Path(key_file).with_name("syncer.public"))
-        self.key_files: dict[str, Any] = dict(zip(("key_file", "syncer_key_file"), self._keys, strict=True))
+        self.keys = config.key_files(key_file, key_file and Path(key_file).with_name("syncer.public"))
+        self.key_files: dict[str, Any] = dict(zip(("key_file", "syncer_key_file"), self.keys, strict=True))
 
     @property
     def arguments(self) -> list[str]:
@@ -36,7 +36,7 @@ class Line:
         """It is `paused` only if all shards are. A syncer that has missed an answer gets more time for the next."""
         timeout_s, self._answer_s = self._answer_s, FAR_S
         try:
-            answers = _shards.ask(self.address, timeout_s, self._keys, need_all=False)
+            answers = _shards.ask(self.address, timeout_s, self.keys, need_all=False)
         except (
             ConnectionError,
             ValueError,
@@ -56,7 +56,7 @@ class Line:
         details, obeyed = {"weights": order.subject} if order.verb == "confirm" else {}, True
         for shard in _shards.addresses(self.address):
             try:
-                light.give_order(shard, order.verb, details, "", within_s, uuid.uuid4().hex[:16], FAR_S, self._keys)
+                light.give_order(shard, order.verb, details, "", within_s, uuid.uuid4().hex[:16], FAR_S, self.keys)
             except (ConnectionError, ValueError):
                 obeyed = False
         return obeyed

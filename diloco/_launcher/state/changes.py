@@ -37,7 +37,7 @@ def changes(options: LaunchOptions, before: dict[str, str], trained: Collection[
         listed = ", ".join(f"{name} from '{before[name]}' to '{now[name]}'" for name in names)
         text = f"This launch changes the settings of the run: {listed}. If you forgot an option, launch again with it."
         yield coded("settings-changed", text)
-    had = sum(name.startswith(learner_name("")) for name in trained)
+    had = sum(name.startswith(learner_name("", options.site)) for name in trained)
     if had not in (0, options.learners):
         yield coded(
             "shares-overlap",

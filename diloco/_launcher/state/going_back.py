@@ -7,15 +7,14 @@ crash has interrupted.
 from __future__ import annotations
 
 import os
-import secrets
 import shutil
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, suppress
-from itertools import count
 from pathlib import Path
 
 from diloco._launcher.core.view import lacking
 from diloco._launcher.options import LaunchOptions
+from diloco._launcher.state.aside import Aside, entries_of
 from diloco._light import light
 from diloco._run_directory import Origin
 from diloco._tools.command import CommandError
@@ -50,14 +49,14 @@ def wanted_snapshot(options: LaunchOptions) -> Origin | None:
 
 def prepare_state(options: LaunchOptions, undo: ExitStack) -> list[str]:
     """Returns sentences for the user. `undo` returns all files to their places."""
-    directory, wanted, aside = options.directory, wanted_snapshot(options), _Aside(options, undo)
+    directory, wanted, aside = options.directory, wanted_snapshot(options), Aside(options, undo)
     if wanted:
         return list(_go_back(options, wanted, aside, undo))
     texts = list(_take_rescued(options, aside, undo))
     # Other sites may hold trained weights of this timeline that were never stored here.
     if forget_if_untrained(options, but=[directory.timeline_file]) and directory.taken():
         aside.move(directory.snapshots, directory.taken())
-        texts.append(f"The run has no state and begins anew. Its earlier snapshots are now in {aside.folder}.")
+        texts.append(f"The run has no state. Its earlier snapshots are now in {aside.folder}.")
     if options.from_snapshot is not None:
         texts.append(
             f"The run has gone back to {options.from_snapshot} already, so it continues. To go back to it once "
@@ -78,25 +77,14 @@ def forget_if_untrained(options: LaunchOptions, but: Sequence[Path]) -> bool:
     shutil.rmtree(directory.endings, ignore_errors=True)
     with suppress(OSError):
         begun.touch()
-        _remove(one for one in _entries(options.state, but) if one.name.startswith(_OF_A_STATE))
+        _remove(one for one in entries_of(options.state, but) if one.name.startswith(_OF_A_STATE))
     with suppress(OSError):
         begun.unlink()
         options.state.rmdir()
     return True
 
 
-def timeline(options: LaunchOptions) -> str:
-    """With --listen the address stays when the run goes back, so the syncer admits only learners that know this."""
-    if not options.listen:
-        return ""
-    file = options.directory.timeline_file
-    if not (file.exists() and file.read_text().strip()):
-        options.state.mkdir(exist_ok=True)
-        file.write_text(f"{secrets.token_hex(8)}\n")
-    return file.read_text().strip()
-
-
-def _go_back(options: LaunchOptions, wanted: Origin, aside: _Aside, undo: ExitStack) -> Iterator[str]:
+def _go_back(options: LaunchOptions, wanted: Origin, aside: Aside, undo: ExitStack) -> Iterator[str]:
     from diloco.recovery.snapshot import read_index, verify
 
     directory = options.directory
@@ -128,7 +116,7 @@ def _links(options: LaunchOptions) -> list[Path]:
     return [one for one in [*directory.path.glob(directory.moved("*").name), directory.rescued] if one.is_symlink()]
 
 
-def _take_rescued(options: LaunchOptions, aside: _Aside, undo: ExitStack) -> Iterator[str]:
+def _take_rescued(options: LaunchOptions, aside: Aside, undo: ExitStack) -> Iterator[str]:
     directory = options.directory
     for link in _links(options):
         source, orders = link.resolve(), _lost_orders(options)
@@ -149,7 +137,7 @@ def _take_rescued(options: LaunchOptions, aside: _Aside, undo: ExitStack) -> Ite
             ) from None
         yield f"The rescued weights are back in {options.state}. You can remove {source} and {aside.folder}."
         yield from orders if link == directory.rescued else ()
-        aside = _Aside(options, undo)
+        aside = Aside(options, undo)
 
 
 def _is_ahead(state: Path, source: Path) -> bool:
@@ -160,19 +148,14 @@ def _is_ahead(state: Path, source: Path) -> bool:
     return False
 
 
-def _clear(folder: Path, aside: _Aside, undo: ExitStack, but: Sequence[Path]) -> None:
+def _clear(folder: Path, aside: Aside, undo: ExitStack, but: Sequence[Path]) -> None:
     """The directory itself stays, since it may be a link to another disk or a mount point."""
     if folder.name.startswith("shard-"):
         aside.move(folder.parent, [folder])
         undo.callback(shutil.rmtree, folder, ignore_errors=True)
     folder.mkdir(exist_ok=True)
-    aside.move(folder, _entries(folder, but))
-    undo.callback(lambda: _remove(_entries(folder, but)))
-
-
-def _entries(folder: Path, but: Sequence[Path]) -> list[Path]:
-    found = (one for one in folder.iterdir() if not one.name.startswith(("abandoned-", "lost+found")))
-    return [one for one in found if not any(kept.resolve().is_relative_to(one.resolve()) for kept in but)]
+    aside.move(folder, entries_of(folder, but))
+    undo.callback(lambda: _remove(entries_of(folder, but)))
 
 
 def _remove(entries: Iterable[Path]) -> None:
@@ -186,33 +169,3 @@ def _lost_orders(options: LaunchOptions) -> list[str]:
         ordered = light.stored_state(str(options.state))[2]
     flags = " ".join(f"--setting {name}={value}" for name, value in ordered.items())
     return [f"Earlier orders of `diloco ctl set` no longer hold. To keep them, launch with {flags}."] if flags else []
-
-
-class _Aside:
-    """The next `abandoned-N` in --out. It is made when something is moved there."""
-
-    def __init__(self, options: LaunchOptions, undo: ExitStack) -> None:
-        self._out, self._undo = Path(options.out), undo
-        homes = (self._out, options.state, options.directory.snapshots, options.directory.learners)
-        names = (f"abandoned-{number}" for number in count(1))
-        self.folder = self._out / next(name for name in names if not any((home / name).exists() for home in homes))
-
-    def move(self, home: Path, entries: Iterable[Path]) -> None:
-        for entry in entries:
-            if entry.exists() or entry.is_symlink():
-                moved = entry.rename(self._place_for(home) / entry.name)
-                self._undo.callback(moved.rename, entry)
-
-    def _place_for(self, home: Path) -> Path:
-        """Files on another disk stay there, behind a link."""
-        place = self._made(self.folder) / home.relative_to(self._out)
-        if not place.exists() and (home.is_symlink() or home.is_mount()):
-            place.symlink_to(self._made(home / self.folder.name).resolve())
-            self._undo.callback(place.unlink)
-        return self._made(place)
-
-    def _made(self, folder: Path) -> Path:
-        if not folder.exists():
-            folder.mkdir()
-            self._undo.callback(folder.rmdir)
-        return folder

@@ -23,10 +23,13 @@ _EARLIER_S = 45.0  # torchrun gives its ranks 30 s
 
 def write_record(file: Path, **record: object) -> None:
     """On a full disk the run matters more."""
+    draft = file.with_name(f".{file.name}.{socket.gethostname()}.{os.getpid()}")
     with suppress(OSError):
-        draft = file.with_name(f".{file.name}.new")
-        draft.write_text(json.dumps(record) + "\n")
-        draft.replace(file)
+        try:
+            draft.write_text(json.dumps(record) + "\n")
+            draft.replace(file)
+        finally:
+            draft.unlink(missing_ok=True)
 
 
 def read_record(file: Path) -> dict[str, Any]:
@@ -51,6 +54,8 @@ def alone_in(run: RunDirectory) -> Iterator[None]:
                 os.utime(run.launch_file)
 
     with (run.path / ".lock").open("a") as lock:
+        if light.try_lock(lock.fileno()) == "held" and not run.launch_file.exists():
+            time.sleep(_BEAT_S)  # a launch that has just ended removes its record first
         if light.try_lock(lock.fileno()) == "held" or _beats(run, 3 * _BEAT_S):
             text = f"another launch is running in {run.path}; stop it, or choose another --out"
             raise CommandError(coded("launch-running", text), 1)

@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+import json
 import signal
+import zlib
 
 import pytest
+import torch
+from launched import until
 
 import diloco
+from diloco._launcher.state.site_copy import record_of
+from diloco._shelf import whole_copies
+from diloco.recovery.weights_copy import weights_of
 
 SETTINGS = {"sync_every": 4, "num_fragments": 3, "outer_optimizer": "sgd", "outer_lr": 1, "max_carry_steps": 10**6}
 
@@ -73,3 +80,38 @@ def test_an_island_begins_from_a_snapshot_in_another_shape(syncer, island, tmp_p
         assert found["at"] == 100 * rank + (8 if before[1] == after[1] else 0)
     job.every("trained")
     new.wait_merges("a", 3, start=0)
+
+
+@pytest.fixture
+def joined(ranks, cleanup, tmp_path):
+    def start(live, how, size, **options):
+        (tmp_path / "timeline-a").mkdir(exist_ok=True)
+        (tmp_path / "timeline-a/run.json").write_text(json.dumps(record_of(live.status())))
+        job = ranks("at_a_joined_site", size, how=how, syncer=live.endpoint, out=str(tmp_path), **options)
+        cleanup.callback(job.end)
+        return job
+
+    return start
+
+
+@pytest.mark.parametrize(("how", "size", "parts"), [("hsdp", 4, 2), ("tp", 2, 2), ("split", 2, 1), ("pipeline", 2, 2)])
+def test_an_island_of_any_shape_keeps_the_global_weights_and_its_state(syncer, joined, tmp_path, how, size, parts):
+    live = syncer(**SETTINGS, heartbeat_interval_s=0.5, heartbeat_timeout_s=3)
+    job = joined(live, how, size)
+    live.wait_merges("lyon.learner-0", 6, start=0)
+    diloco.snapshot(live.endpoint, tmp_path / "s", learners="learner-*")
+    (state,) = until(lambda: whole_copies(tmp_path / "timeline-a/state/learners/lyon.learner-0"))
+    assert len(state.files) == size and whole_copies(tmp_path / "timeline-a/weights")
+    diloco.ctl(live.endpoint, "drain", "lyon.learner-0")
+    held, copy = job.finish()[0]["sums"], whole_copies(tmp_path / "timeline-a/weights")[0]
+    assert {name: zlib.crc32(values.numpy().tobytes()) for name, values, *_ in weights_of(copy)} == held
+    assert len(copy.files) == parts
+
+
+def test_brief_moments_pass_between_sharded_islands(syncer, joined):
+    live = syncer(**SETTINGS)
+    given = joined(live, "fsdp", 2).wait("trained")["moments"]
+    live.wait_merges("lyon.learner-0", 3, start=0)
+    got = joined(live, "fsdp", 3, name="oslo.learner-0").wait("recovered")["moments"]
+    ratio = torch.cat([torch.tensor(ours) / torch.tensor(theirs) for ours, theirs in zip(got, given, strict=True)])
+    assert 0.707 < ratio.min() < 0.8 and 1.3 < ratio.max() < 1.415

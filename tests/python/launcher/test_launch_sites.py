@@ -13,7 +13,7 @@ import pytest
 import torch
 from launch import SUPPORT, run_diloco
 from launched import SCRIPT, assert_delivered, events, logs, saved_model, seen_by, syncer_pids, training, until
-from pods import mount_secret, start_pod, write_manifests
+from pods import mount_secret, read_manifests, start_pod, write_manifests
 from slurm_cluster import Cluster
 
 from diloco._run_directory import RunDirectory
@@ -260,6 +260,16 @@ def test_pods_of_two_clusters_give_a_learner_two_nodes_and_each_shard_one(host, 
         assert pod.wait(100) == 0, pod.tail(80)
     assert (b / "seen/end-0-1").exists()
     assert_one_model(a / "volume", b / "volume")
+
+    take_over = ["--take-over", "--listen", "127.0.0.2:29410", "--learners", 1, "--claim", "x", "--max-tokens", 400]
+    succeeds("launch", "--kubernetes", "image:1", "--out", b / "My run", *take_over, RECOVERS, place=node)
+    stopped_at, lyon = torch.load(b / "seen/end-0-0")["loop"], read_manifests(b / "My run")
+    assert lyon["Job", "-learners"]["metadata"]["name"] == job["metadata"]["name"].replace("learner-0", "learners")
+    with (tmp_path / "hosts").open("a") as file:
+        file.write(f"127.0.0.1 {lyon['Service', '-syncer']['metadata']['name']}\n")
+    for pod in [start_pod(process, node, b, lyon, name) for name in ("-syncer", "-learners")]:
+        assert pod.wait(100) == 0, pod.tail(80)
+    assert torch.load(b / "seen/start-0-0")["loop"] == stopped_at < torch.load(b / "seen/end-0-0")["loop"]
 
 
 def test_stop_ends_all_sites_with_one_model_and_the_same_commands_continue(program, tmp_path: Path) -> None:

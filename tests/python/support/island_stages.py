@@ -1,9 +1,12 @@
 """What the ranks of islands run in the tests of pipeline stages, of replicas that differ, and of the end of a run."""
 
 import hashlib
+import os
 import time
 import zlib
 from collections import OrderedDict
+from contextlib import suppress
+from itertools import count
 
 import torch
 from island_task import BATCH, Here, backward, batch, full, make_model, program, say, shard, wrap
@@ -16,6 +19,7 @@ from torch.distributed.tensor import DTensor, distribute_tensor
 from torch.nn.parallel import DistributedDataParallel
 
 import diloco
+from diloco.recovery import brief
 
 
 class Pipeline:
@@ -249,3 +253,33 @@ def warms_up(how, syncer, state_by):
         opt.param_groups[0]["lr"] = 0.1
     opt.close()
     say("done", stats=opt.stats())
+
+
+@program
+def at_a_joined_site(how, syncer, out, name="lyon.learner-0"):
+    """Trains until it is drained. It says what it has recovered, and the global weights with which it has left."""
+    os.environ.update(DILOCO_SITE="lyon", DILOCO_RUN_ID="a", DILOCO_RUN_DIR=f"{out}/timeline-a")
+    brief._FEWEST = 1
+    pipeline = Pipeline() if how == "pipeline" else None
+    model = pipeline.module if pipeline else shard(make_model(how), how)
+    inner = torch.optim.AdamW(model.parameters())
+    opt = diloco.DiLoCoOptimizer(inner, model, syncer, learner_id=name, split_replicas=how == "split")
+
+    def second_moments():
+        return [full(state["exp_avg_sq"]).flatten().tolist() for state in opt.state.values()][-4:]
+
+    say("recovered", source=opt.recover().source, moments=second_moments())
+    with suppress(diloco.Drained):
+        for step in count():
+            if step < 8 and pipeline:
+                pipeline.step(opt, step)
+                continue
+            if step < 8:
+                backward(model, step, how)
+            if step == 8:
+                say("trained", moments=second_moments())
+            opt.step()
+            opt.zero_grad()
+            time.sleep(0.01)
+    weights = opt.learner._runtime.context.anchor_state_dict(full=True)
+    say("done", sums={name: zlib.crc32(values.numpy().tobytes()) for name, values in weights.items()})

@@ -82,10 +82,7 @@ void Connections::on_welcome(ShardLink& link, const Header& header, Bytes payloa
   context().hear_progress({header.others_tokens, header.run_clock});
   context().set_settings(from_syncer);
   fragments_.take_plan(*welcome);
-  if (island()) {
-    const auto* bytes = reinterpret_cast<const char*>(payload.data());
-    welcome_body_.assign(bytes, payload.size());
-  }
+  welcome_body_.assign(reinterpret_cast<const char*>(payload.data()), payload.size());
   say_versions(link, *welcome);
   link.lanes = static_cast<std::uint16_t>(settings().lanes);
   link.lanes_up = 0;

@@ -32,7 +32,7 @@ class Connections : Component {
   void drop(ShardLink& link);
   void leave();
 
-  std::string welcome_body_;  // of the last one, for the other ranks of an island
+  std::string welcome_body_;  // of the last one
   bool said_untrained_ = false;
 };
 

@@ -1,0 +1,38 @@
+// Makes a state directory from the weights that a site has kept, so that the site can take its run over.
+#pragma once
+
+#include <cstdint>
+#include <functional>
+#include <map>
+#include <set>
+#include <span>
+#include <string>
+#include <vector>
+
+#include "diloco/core/saved_run.h"
+
+namespace diloco {
+
+// An outline is the run's model in a form that can be stored, which is a manifest without files.
+std::string outline_of(const Welcome& run);
+// Throws StorageError if it is damaged, and ConfigError if it is of a newer format.
+RunModel model_in(const std::string& outline);
+
+struct InheritedRun {
+  RunModel model;
+  std::map<std::string, std::string> settings;
+  std::vector<Version> versions;  // by fragment
+  Clock clock = 0;
+  std::map<std::string, std::uint64_t> trained;  // tokens by learner id, or under "" where that is not known
+};
+
+// Gives all values of a tensor. They must stay valid until the next call.
+using ValuesOf = std::function<std::span<const float>(const TensorSpec&)>;
+
+// The outer optimizer starts afresh. Throws StorageError.
+void store_inherited(const std::string& directory, const InheritedRun& run, const ValuesOf& values_of);
+
+// The fewest settings with which a syncer has `all` of these values, and whose preset chooses those that are `fitted` and no others.
+std::map<std::string, std::string> chosen_settings(const std::map<std::string, std::string>& all, const std::set<std::string>& fitted);
+
+}  // namespace diloco

@@ -1,0 +1,49 @@
+"""Follows the run at a joined site: records its settings and counts, and keeps away from a syncer that began anew."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+from diloco._launcher.core.contact import TAKE_OVER
+from diloco._launcher.core.events import Silence
+from diloco._launcher.core.timeline import follows
+from diloco._launcher.core.view import view_of
+from diloco._launcher.sites.line import Line
+from diloco._launcher.state.presence import write_record
+from diloco._launcher.state.site_copy import kept_steps, record_of
+from diloco._run_directory import RunDirectory
+from diloco._shards import Status
+
+_OTHER_HISTORY = (
+    "the syncer has begun anew or from an old backup, and its weights must not replace the trained ones of this site. "
+    f"To go on from those, {TAKE_OVER}. To join the new beginning, choose another --out"
+)
+
+
+class FollowingLine(Line):
+    """`site` is its --out, which a pod may lack."""
+
+    def __init__(self, address: str, key_file: Path | None, proxy: str, site: RunDirectory | None) -> None:
+        super().__init__(address, key_file, proxy=proxy)
+        self._site = site
+        self._timeline = self._trained_in = ""
+
+    def status(self) -> Status | Silence:
+        """A syncer whose weights would replace trained ones counts as silent, unless a user has decided that."""
+        if isinstance(status := super().status(), Silence):
+            return status
+        view = view_of(status)
+        if view.timeline != self._timeline:
+            kept = kept_steps(self._site) if self._site else {}
+            if not all(follows(view.timeline, old) for old in [self._trained_in, *kept] if old):
+                return Silence("other-history", _OTHER_HISTORY)
+            self._timeline, self._trained_in = view.timeline, ""
+        if any(view.steps.values()):
+            self._trained_in = view.timeline
+        if self._site and not view.silent:
+            folder = self._site.of_timeline(view.timeline)
+            with suppress(OSError):  # the learners report what they cannot keep
+                folder.path.mkdir(exist_ok=True)
+            write_record(folder.record_file, **record_of(status))
+        return status

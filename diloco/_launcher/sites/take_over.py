@@ -1,0 +1,42 @@
+"""Makes a joined site the first one, by giving it a syncer's keys. No earlier invitation reaches that syncer."""
+
+from __future__ import annotations
+
+import time
+
+from diloco._errors import coded
+from diloco._launcher.core.events import Silence
+from diloco._launcher.options import LaunchOptions
+from diloco._launcher.sites import membership
+from diloco._launcher.sites.keys import make_keys
+from diloco._launcher.sites.line import Line
+from diloco._launcher.state.roles import copy_to_take_over
+from diloco._tools.command import CommandError
+
+_RESTART_S = 4.0  # in which a launcher has restarted a syncer that died
+
+
+def take_over(options: LaunchOptions, *, sees_the_files: bool) -> None:
+    """On Kubernetes only the pods see the site's copy of the weights."""
+    before = membership.of(options.keys)
+    if before.dials and _answers(Line(before.dials, options.keys / "learner.secret", proxy=before.proxy)):
+        text = (
+            f"--take-over: expected that the old syncer is gone, and it answers at {before.dials}. To move it on "
+            "purpose, first give `diloco stop` at the first site"
+        )
+        raise CommandError(coded("take-over-refused", text), 1)
+    with membership.new_keys(options) as draft:
+        if sees_the_files:
+            copy_to_take_over(options, lambda _: None)
+        make_keys(draft, before.site)
+        membership.record(draft, membership.Membership(before.site, [*before.earlier, membership.syncer_key(options)]))
+
+
+def _answers(line: Line) -> bool:
+    """A refusal is an answer too, unless it comes from the syncer of another run."""
+    deadline = time.monotonic() + _RESTART_S
+    while isinstance(answer := line.status(), Silence) and answer.code not in ("key-not-admitted", "other-protocol"):
+        if time.monotonic() > deadline:
+            return False
+        time.sleep(0.5)
+    return True

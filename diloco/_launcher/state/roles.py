@@ -1,0 +1,109 @@
+"""Brings a site's files in line with its keys, after it has taken a run over or has given up being the first site.
+
+Each change is recorded by its last step, so the same command repeats one that a crash has interrupted.
+"""
+
+from __future__ import annotations
+
+import json
+import secrets
+import shlex
+import shutil
+import tomllib
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+
+from diloco import config
+from diloco._errors import coded
+from diloco._launcher.core.timeline import taken_over
+from diloco._launcher.options import LaunchOptions, learner_name
+from diloco._launcher.state.aside import Aside, entries_of
+from diloco._launcher.state.site_copy import best_copy, described, present_timeline
+from diloco._run_directory import RunDirectory
+from diloco._shelf import Copy
+from diloco._synced import replace_synced
+from diloco._tools.command import CommandError
+
+_OF_A_FIRST_SITE = ("events*", "history.json", "report.html", "*.safetensors", "rescued", "moved-*", "inherited.json")
+
+
+def take_up_role(options: LaunchOptions, say: Callable[[str], None]) -> LaunchOptions:
+    directory = options.directory
+    if options.join:
+        if directory.timeline_file.exists():
+            say(_step_down(options))
+        return options
+    if options.site and (joined := present_timeline(directory)):
+        if not directory.timeline_file.exists():
+            say(_make_state(options, copy_to_take_over(options, say)))
+        aside = Aside(options, ExitStack())
+        aside.move(directory.path, [one.path for one in directory.timelines() if one != joined])
+        _move_learners(joined, directory, options.site)
+        aside.move(directory.path, [joined.path])
+        say(f"What this site kept as a joined one is now in {aside.folder}, which you can remove.")
+    if options.take_over and not directory.inherited_file.exists():
+        raise _no_copy(options)
+    return with_inherited_settings(options)
+
+
+def copy_to_take_over(options: LaunchOptions, say: Callable[[str], None]) -> Copy:
+    if copy := best_copy(options.directory, say):
+        return copy
+    raise _no_copy(options)
+
+
+def with_inherited_settings(options: LaunchOptions) -> LaunchOptions:
+    """What the user gives in any way comes before them."""
+    if not (file := options.directory.inherited_file).exists():
+        return options
+    try:
+        inherited = config.setting_texts(json.loads(config.document(file, "file")), str(file), ())
+    except (ValueError, TypeError, AttributeError) as error:
+        raise CommandError(f"expected the run's settings as JSON in {file}; correct that file ({error})") from None
+    given: set[str] = set()
+    with suppress(ValueError):  # the syncer explains what is wrong with these
+        given |= config.environment_settings().keys()
+        given |= tomllib.loads(config.document(options.config, "file") if options.config else "").keys()
+    return replace(options, settings={name: inherited[name] for name in inherited.keys() - given} | options.settings)
+
+
+def _no_copy(options: LaunchOptions) -> CommandError:
+    text = f"--take-over: expected a copy of the run's weights in {options.out}, and it has none that is intact"
+    return CommandError(coded("take-over-refused", f"{text}. Take the run over at a site that has trained in it"), 1)
+
+
+def _make_state(options: LaunchOptions, copy: Copy) -> str:
+    from diloco._native import _C
+    from diloco.recovery.weights_copy import reader_of
+
+    note, directory = copy.note, options.directory
+    trained = note["trained"] | {"": max(0, note["tokens"] - sum(note["trained"].values()))}
+    settings = _C.chosen_settings(note["settings"], set(note["fitted"]))
+    _C.store_kept(
+        str(options.state), note["outline"], reader_of(copy), note["versions"], settings, note["clock"], trained
+    )
+    replace_synced(directory.inherited_file, json.dumps(settings, indent=1) + "\n")
+    replace_synced(directory.timeline_file, taken_over(secrets.token_hex(4), note["timeline"]) + "\n")
+    return (
+        f"This site takes the run over with {described(copy)}. The outer momentum, all work that those weights lack, "
+        "and the old first site's snapshots and logs are not carried over. The keys are new, so every other site needs "
+        f"`diloco invite {shlex.quote(options.out)} SITE`, and then joins with its old --out."
+    )
+
+
+def _step_down(options: LaunchOptions) -> str:
+    directory, aside = options.directory, Aside(options, ExitStack())
+    _move_learners(directory, directory.of_timeline(directory.timeline_file.read_text().strip()), options.site)
+    aside.move(directory.path, [one for pattern in _OF_A_FIRST_SITE for one in directory.path.glob(pattern)])
+    aside.move(directory.snapshots, entries_of(directory.snapshots, []) if directory.snapshots.exists() else [])
+    aside.move(options.state, [*entries_of(options.state, [directory.timeline_file]), directory.timeline_file])
+    return f"Another site has taken this run over. The weights and snapshots of this one are now in {aside.folder}."
+
+
+def _move_learners(source: RunDirectory, target: RunDirectory, site: str) -> None:
+    """Their state and their own files. Those of a run's original first site get the site's name."""
+    for old, new in ((source.parting_states, target.parting_states), (source.learners, target.learners)):
+        for entry in list(old.glob("*learner-*")):
+            new.mkdir(parents=True, exist_ok=True)
+            shutil.move(entry, new / learner_name(entry.name.rpartition("learner-")[2], site))

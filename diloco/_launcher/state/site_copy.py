@@ -1,0 +1,76 @@
+"""The launcher's use of a joined site's copies of the global weights."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+
+from diloco._errors import coded
+from diloco._launcher.core.view import Steps
+from diloco._launcher.options import LaunchOptions
+from diloco._launcher.state.presence import read_record
+from diloco._run_directory import RunDirectory
+from diloco._shards import Status
+from diloco._shelf import Copy, Note, whole_copies
+from diloco._tools import units
+
+
+def record_of(status: Status) -> Note:
+    """What a take-over needs beside the weights."""
+    return {
+        "timeline": status.get("sites", {}).get("timeline", ""),
+        "settings": status["settings"],
+        "fitted": sorted(status["fitted"]),
+        "tokens": status["run_tokens"],
+        "trained": status["trained"],
+        "clock": max((row["clock"] for row in status["learners"]), default=0),
+        "as_of": time.time(),
+    }
+
+
+def present_timeline(site: RunDirectory) -> RunDirectory | None:
+    return max(site.timelines(), key=lambda one: read_record(one.record_file).get("as_of", 0), default=None)
+
+
+def copies_in(site: RunDirectory) -> list[Copy]:
+    """The best comes first. Those that the run has abandoned do not count."""
+    return whole_copies(folder.weights) if (folder := present_timeline(site)) else []
+
+
+def kept_steps(site: RunDirectory) -> dict[str, Steps]:
+    """Those of the best copy, by its timeline."""
+    notes = (copy.note for copy in copies_in(site)[:1])
+    return {note["timeline"]: {index: steps for index, (_, steps) in enumerate(note["versions"])} for note in notes}
+
+
+def best_copy(site: RunDirectory, say: Callable[[str], None]) -> Copy | None:
+    for copy in copies_in(site):
+        if not (fault := copy.fault()):
+            return copy
+        say(coded("copy-damaged", f"Warning: {fault}, so that copy of the weights is not used."))
+    return None
+
+
+def described(copy: Copy) -> str:
+    age = units.duration(max(0.0, time.time() - copy.note["as_of"]))
+    return f"the global weights after {copy.note['tokens']:,} tokens, which are {age} old"
+
+
+def write_model(options: LaunchOptions, say: Callable[[str], None]) -> str:
+    """For a site that could not fetch the model. Returns a sentence about the file, or "" if it has no copy."""
+    if not (copy := best_copy(options.directory, say)):
+        return ""
+    from diloco._tools.weights_file import write_safetensors
+    from diloco.recovery.weights_copy import weights_of
+
+    # The disk may have had room for a fetched model, and none for its copy.
+    written_at = copy.files[0].stat().st_mtime_ns
+    is_newer = options.model.exists() and options.model.stat().st_mtime_ns > written_at
+    file = options.outdated_model if is_newer else options.model
+    try:
+        write_safetensors(file, weights_of(copy))
+        os.utime(file, ns=(written_at, written_at))
+    except (OSError, ValueError) as error:
+        return f"This site has {described(copy)}, but cannot write the model: {error}. The same command tries again."
+    return f"{file} is this site's copy of {described(copy)}."

@@ -1,0 +1,192 @@
+"""Keeps the global weights and a learner's state on the disk of a joined site, so that the run outlives its syncer."""
+
+from __future__ import annotations
+
+import json
+import threading
+import time
+import uuid
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from queue import Empty, SimpleQueue
+from typing import Any
+
+import torch
+
+from diloco._learner.context import LearnerContext
+from diloco._run_directory import RunDirectory
+from diloco._shelf import Note, PartWriter
+from diloco.island import all_come
+from diloco.recovery.giver import Giver
+from diloco.recovery.parting import PartingState
+from diloco.recovery.weights_copy import COPIES_KEPT, pieces_of
+
+AWAY_S = 8.0  # A syncer that only restarts is back sooner.
+_EVERY_S = 4000.0  # if the run takes no snapshots, or rare ones
+_LOOK_S = 0.5
+_AGREE_EVERY = 4  # steps
+
+Job = Callable[[], None]
+
+
+class Keeper:
+    """All ranks make it and call it together. A step only copies to host memory, and a thread writes.
+
+    While the syncer is away the weights do not change, so that thread keeps them even if no step comes.
+    """
+
+    def __init__(self, learner: LearnerContext, giver: Giver, run: RunDirectory) -> None:
+        self._learner, self._giver, self._weights = learner, giver, _Weights(learner, run)
+        self._jobs: SimpleQueue[Job | None] = SimpleQueue()
+        self._writes = self._away = self._kept_away = False
+        self._seen_at = time.monotonic()
+        self._due_at = self._seen_at + _EVERY_S
+        self._snapshot = 0
+        self._alone_with: int | None = None  # the weights at which the state was kept in the present outage
+        self._word: tuple[Any, torch.Tensor] | None = None  # rank 0's decision, on its way to the others
+        arguments = weakref.WeakMethod(self._tend), self._jobs  # a learner that is dropped must close at once
+        self._thread = threading.Thread(target=_serve, args=arguments, name="diloco-keeper", daemon=True)
+        self._thread.start()
+
+    @property
+    def is_alone(self) -> bool:
+        """Steps without the syncer are lost with the process, so the state from before them is the one to keep."""
+        return self._alone_with == self._learner.native.anchor_changes()
+
+    def after_step(self, parting: PartingState | None) -> None:
+        colour = self._giver.kept.colour if self._giver.kept else 0
+        if self._snapshot not in (0, colour):  # The snapshot has freed its memory.
+            self._due_at = 0.0
+        self._snapshot = colour
+        if self._learner.steps % _AGREE_EVERY or self._learner.weights.replays:
+            return
+        due, away = self._agree()
+        if not away:
+            self._alone_with = None
+        if due and not self.is_alone:
+            self._keep_weights()
+            if parting and (job := parting.copied()):
+                self._jobs.put(job)
+            self._alone_with = self._learner.native.anchor_changes() if away else None
+
+    def close(self) -> None:
+        self._keep_weights()
+        self._jobs.put(None)
+        self._thread.join()
+
+    def _keep_weights(self) -> None:
+        if job := self._weights.copied(again=True):
+            self._jobs.put(job)
+
+    def _decide(self) -> list[bool]:
+        """Whether a copy is due, and whether the syncer is away."""
+        away, now = self._away, time.monotonic()
+        due = (now >= self._due_at or (away and not self._kept_away)) and not self._writes and self._jobs.empty()
+        if due:
+            self._due_at = now + _EVERY_S
+        self._kept_away = away and (due or self._kept_away)
+        return [due, away]
+
+    def _agree(self) -> list[bool]:
+        """An island acts on the decision of the call before, so that no rank waits for it."""
+        if (island := self._learner.island) is None:
+            return self._decide()
+        with all_come("step"):
+            if earlier := self._word:
+                earlier[0].wait()
+            word = torch.tensor(self._decide(), dtype=torch.uint8, device="cpu")
+            self._word = island.talk.broadcast([word]), word
+        return earlier[1].bool().tolist() if earlier else [False, False]
+
+    def _tend(self, job: Job | None) -> None:
+        if self._learner.native.stats()["state"] == "training":
+            self._seen_at = time.monotonic()
+        unchanged_s = self._weights.follow()
+        self._away = time.monotonic() >= self._seen_at + AWAY_S
+        if job := job or (self._weights.copied(again=False) if self._away and unchanged_s >= AWAY_S else None):
+            self._writes = True
+            job()
+            self._writes = False
+
+
+def _serve(tend: weakref.WeakMethod[Callable[[Job | None], None]], jobs: SimpleQueue[Job | None]) -> None:
+    while True:
+        job = None
+        with suppress(Empty):
+            if (job := jobs.get(timeout=_LOOK_S)) is None:
+                return
+        if (method := tend()) is None:
+            return
+        method(job)
+        del method
+
+
+class _Weights:
+    """This rank's part of the global weights. Both threads call it."""
+
+    def __init__(self, learner: LearnerContext, run: RunDirectory) -> None:
+        self._learner, self._record_file = learner, run.record_file
+        life, holders = learner.of_leader(lambda: uuid.uuid4().hex), learner.island.holders if learner.island else [0]
+        self._writer: PartWriter | None = None
+        if learner.rank in holders:
+            part, name = holders.index(learner.rank), learner.learner_id
+            self._writer = PartWriter(run.weights, name, life, part=part, parts=len(holders), keep=COPIES_KEPT)
+        self._changes = self._taken = 0
+        self._changed_at = time.monotonic()
+        self._record: Note = {}
+
+    def follow(self) -> float:
+        """Notes the run's counts whenever the weights have changed. Returns the time since then."""
+        if (changes := self._learner.native.anchor_changes()) != self._changes:
+            if self._learner.rank == 0:
+                with suppress(OSError, ValueError):
+                    self._record = json.loads(self._record_file.read_text())
+            self._changes, self._changed_at = changes, time.monotonic()
+        return time.monotonic() - self._changed_at
+
+    def copied(self, *, again: bool) -> Job | None:
+        """What writes them, or None if there is nothing new to keep. `again` repeats an attempt that has failed."""
+        self.follow()
+        changes, writer = self._changes, self._writer
+        if writer is None or changes == (writer.last if again else self._taken):
+            return None
+        self._taken, tensors = changes, None
+        with self._or_warning():
+            note = self._note()
+            tensors = None if note is None else self._tensors()
+        if tensors is None or note is None:
+            return None
+
+        def write() -> None:
+            with self._or_warning():
+                writer.put(changes, pieces_of(tensors), note)
+
+        return write
+
+    def _tensors(self) -> dict[str, torch.Tensor]:
+        anchors, island = self._learner.named_anchors(), self._learner.island
+        if island is None:
+            return dict(anchors)
+        return {name: values.view(island.places[name][0][1]) for name, values in anchors if name in island.places}
+
+    def _note(self) -> Note | None:
+        """None if the weights are untrained."""
+        learner = self._learner
+        places = learner.island.places.items() if learner.island else ()
+        note = {"places": {name: [offset, whole] for name, ((offset, shape), whole) in places if shape != whole}}
+        if learner.rank > 0:
+            return note
+        versions = learner.native.stats()["versions"]
+        if not (learner.ever_adopted() and any(steps for _, steps in versions)):
+            return None
+        if not self._record:
+            raise OSError(f"{self._record_file} cannot be read")
+        return self._record | note | {"versions": versions, "outline": learner.native.outline()}
+
+    @contextmanager
+    def _or_warning(self) -> Iterator[None]:
+        try:
+            yield
+        except (OSError, RuntimeError, MemoryError) as error:
+            self._learner.warn("weights-not-kept", f"this site's copy of the global weights is not renewed: {error}")

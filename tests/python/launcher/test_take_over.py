@@ -1,0 +1,197 @@
+"""A run outlives its first site: the other sites keep its weights, and any of them can take it over."""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import shutil
+import signal
+from pathlib import Path
+
+import pytest
+import torch
+from launch import SUPPORT, run_diloco
+from launched import events, logs, syncer_pids, until
+from safetensors.torch import load_file
+
+from diloco._launcher.state.site_copy import copies_in
+from diloco._run_directory import RunDirectory
+from diloco.recovery.snapshot import read_index
+
+pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("warm_starts")]
+LISTEN = ("--listen", "127.0.0.1:0")
+RUN = ("--preset", "pretrain", "--max-tokens", "2e7")
+TRAINED = math.log(50257) / 2  # a loss
+
+
+class Sites:
+    """Each site's --out has its name."""
+
+    def __init__(self, program, home: Path) -> None:
+        self._program, self.home = program, home
+
+    def launch(self, site, *words):
+        words = ["launch", "--learners", 1, "--out", site, *words, SUPPORT / "surviving_script.py"]
+        return self._program(*words, module="diloco", cwd=self.home)
+
+    def first(self, site, *words):
+        says(launcher := self.launch(site, *words), "lets another site join")
+        return launcher
+
+    def join(self, host, site, *words):
+        if not (self.home / f"{host}-{site}").exists():
+            self.do("invite", host, site, "--file", f"{host}-{site}")
+        return self.launch(site, "--join", f"{host}-{site}", *words)
+
+    def do(self, *words) -> str:
+        done = run_diloco(*words, cwd=self.home)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    def status(self, site):
+        return json.loads(self.do("status", site, "--json", "-"))
+
+    def seen(self, name):
+        """Waits for that note, and uses it up."""
+        until((file := self.home / "seen" / name).exists, self.logs, 200)
+        return torch.load(file.rename(file.with_suffix(".used")))
+
+    def train(self, host, syncs):
+        merges = len(events(self.home / host, "merge"))
+        fragments = len(self.status(host)["fragments"])
+        until(lambda: len(events(self.home / host, "merge")) >= merges + syncs * fragments, self.logs)
+
+    def copies(self, site):
+        return copies_in(RunDirectory(self.home / site))
+
+    def lose(self, site, launcher):
+        launcher.send_signal(signal.SIGSTOP)
+        for pid in syncer_pids(self.home / site):
+            os.kill(pid, signal.SIGKILL)
+        launcher.send_signal(signal.SIGKILL)
+        launcher.wait()
+
+    def logs(self):
+        return "\n".join(logs(out.parent) for out in self.home.glob("*/logs"))
+
+
+@pytest.fixture
+def sites(program, tmp_path):
+    return Sites(program, tmp_path)
+
+
+def says(launcher, text):
+    return launcher.wait_line(text, stream="stdout", timeout_s=200)
+
+
+def fails(launcher, text):
+    assert launcher.wait(200) in (1, 2) and text in launcher.tail(80), launcher.tail(80)
+
+
+def test_a_sharded_site_takes_a_lost_run_over_and_the_others_follow_with_their_state(sites, tmp_path):
+    paris = sites.first("paris", *LISTEN, *RUN, "--setting", "outer_momentum=0.6", "--snapshot-every-s", 4)
+    lyon = sites.join("paris", "lyon", "--ranks", 2, "--stop-s", 5)
+    oslo = sites.join("paris", "oslo", "--alone-s", 1, "--stop-s", 5)
+    for name in ("lyon.learner-0", "oslo.learner-0"):
+        sites.seen(f"{name}.start")
+    sites.do("ctl", "paris", "set", "max_norm_ratio=500")
+    sites.train("paris", 3)
+    until(lambda: sites.copies("lyon"), sites.logs)  # at the snapshot interval
+    assert list(read_index(RunDirectory(tmp_path / "paris").taken()[-1])["learners"]) == ["learner-0"]
+    assert any("rows" in fragment for fragment in events(tmp_path / "paris", "plan")[0]["fragments"])
+    fails(sites.launch("lyon", "--take-over", *LISTEN), "[take-over-refused]")
+    assert lyon.running
+
+    before = sites.status("paris")
+    sites.train("paris", 2)
+    sites.lose("paris", paris)
+    fails(oslo, "--take-over")
+    assert "old" in says(oslo, "oslo/model.safetensors is this site's copy")
+    assert load_file(tmp_path / "oslo/model.safetensors")["count"] > 0
+
+    take_over = ["--take-over", *LISTEN, "--shards", 2]
+    new = sites.first("lyon", *take_over)
+    assert lyon.wait() == 1 and "outer momentum" in says(new, "takes the run over")
+    after = sites.status("lyon")
+    assert after["settings"] == before["settings"] and after["run_tokens"] > before["run_tokens"]
+    assert after["fitted"].keys() == before["fitted"].keys() and "outer_lr" in after["fitted"]
+    assert "outer_momentum" not in after["fitted"]
+    others = [sites.join("lyon", site) for site in ("oslo", "paris")]
+    for site in ("lyon", "oslo", "paris"):
+        start = sites.seen(f"{site}.learner-0.start")
+        assert (start["source"], start["donors"]) == ("snapshot", (f"{site}.learner-0",)), sites.logs()
+        assert start["adam"] > 0 and start["loss"] < TRAINED and start["read"] > before["run_tokens"]
+    assert list(tmp_path.glob("paris/abandoned-*/state/manifest.json"))
+    fails(sites.launch("paris", *LISTEN, *RUN), "belongs to a site that joined")
+    for site in ("lyon", "oslo"):
+        fails(sites.join("paris", site), "belongs to another run")
+
+    (tmp_path / "hurry").touch()
+    assert [one.wait(200) for one in (new, *others)] == [0, 0, 0], sites.logs()
+    assert len({(tmp_path / site / "model.safetensors").read_bytes() for site in ("lyon", "oslo", "paris")}) == 1
+    assert "exact" in sites.do("audit", "lyon", "oslo", "paris")
+    again = sites.launch("lyon", *take_over)
+    assert again.wait(200) == 0 and says(again, "has spent its budget already")
+
+
+def test_a_killed_learner_prefers_its_own_disk_and_a_stopped_run_moves_without_loss(sites, tmp_path):
+    paris = sites.first("paris", *LISTEN, *RUN)
+    sites.seen("learner-0.start")
+    sites.train("paris", 1)
+    lyon = sites.join("paris", "lyon")
+    assert sites.seen("lyon.learner-0.start")["donors"] == ("learner-0",)
+    sites.do("snapshot", "paris", "snapshot", "--learners", "learner-*")
+    until(lambda: list(tmp_path.glob("lyon/timeline-*/state/learners/*/*/part-0.json")), sites.logs)
+    sites.train("paris", 2)
+    os.kill(events(tmp_path / "paris", "join")[-1]["pid"], signal.SIGKILL)
+    assert sites.seen("lyon.learner-0.start")["donors"] == ("lyon.learner-0", "learner-0")
+
+    sites.train("paris", 1)
+    sites.do("stop", "paris")
+    assert (paris.wait(), lyon.wait()) == (0, 0)
+    moved = sites.first("lyon", "--take-over", *LISTEN, "--learners", 0, "--max-tokens", "3e7")
+    sites.do("export", "lyon/state", "moved")
+    assert (tmp_path / "moved").read_bytes() == (tmp_path / "paris/model.safetensors").read_bytes()
+    status = sites.status("lyon")
+    assert says(paris, f"has trained on {status['run_tokens']:,} tokens")
+    assert (status["settings"]["preset"], status["settings"]["max_tokens"]) == ("pretrain", "30000000")
+    moved.send_signal(signal.SIGTERM)
+    moved.wait()
+    sites.first("lyon", "--take-over", *LISTEN)
+    assert sites.seen("lyon.learner-0.start")["adam"] == sites.seen("lyon.learner-0.end")["adam"]
+
+
+def test_a_first_site_that_is_rebuilt_from_its_keys_never_replaces_trained_weights(sites, tmp_path):
+    def rebuild(launcher, lost):
+        sites.lose("paris", launcher)
+        shutil.copytree((tmp_path / "paris").rename(tmp_path / lost) / "keys", tmp_path / "paris/keys")
+
+    paris = sites.first("paris", *LISTEN, *RUN, "--learners", 0)
+    lyon = sites.join("paris", "lyon")
+    sites.seen("lyon.learner-0.start")
+    sites.train("paris", 3)
+    (tmp_path / "hold-lyon").touch()
+    rebuild(paris, "lost")
+    until(lambda: sites.copies("lyon"), sites.logs)  # although it makes no step
+    (tmp_path / "hold-lyon").unlink()
+    late = events(tmp_path / "lost", "join")[-1]["pid"]
+    os.kill(late, signal.SIGSTOP)
+    try:
+        says(paris := sites.first("paris", *LISTEN, *RUN), "remove paris/keys/timeline")
+    finally:
+        os.kill(late, signal.SIGCONT)
+    assert sites.seen("learner-0.start")["loss"] < TRAINED
+
+    rebuild(paris, "lost again")
+    (tmp_path / "paris/keys/timeline").unlink()
+    sites.first("paris", *LISTEN, *RUN)
+    assert sites.seen("learner-0.start")["loss"] > TRAINED
+    fails(lyon, "[other-history]")
+    kept = (tmp_path / "lyon/model.safetensors").read_bytes()
+    fails(sites.join("paris", "lyon"), "[other-history]")
+    assert (tmp_path / "lyon/model.safetensors").read_bytes() == kept
+    assert not any(event["learner"] != "learner-0" for event in events(tmp_path / "paris", "join"))
+    sites.do("stop", "paris")  # as that message advises
+    sites.first("lyon", "--take-over", *LISTEN)
+    assert sites.seen("lyon.learner-0.start")["loss"] < TRAINED
