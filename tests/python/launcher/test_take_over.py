@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import math
 import os
 import shutil
 import signal
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -15,13 +17,21 @@ from launch import SUPPORT, run_diloco
 from launched import events, logs, syncer_pids, until
 from safetensors.torch import load_file
 
+from diloco._launcher.core.timeline import follows, gone_back, taken_over
+from diloco._launcher.options import LaunchOptions
+from diloco._launcher.sites import addresses, membership
+from diloco._launcher.sites.invitation import read_invitation
+from diloco._launcher.sites.keys import read_public
+from diloco._launcher.state.roles import take_up_role
 from diloco._launcher.state.site_copy import copies_in
+from diloco._light import light
 from diloco._run_directory import RunDirectory
 from diloco.recovery.snapshot import read_index
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("warm_starts")]
 LISTEN = ("--listen", "127.0.0.1:0")
 RUN = ("--preset", "pretrain", "--max-tokens", "2e7")
+RELEASED = Path(__file__).parents[2] / "released"
 TRAINED = math.log(50257) / 2  # a loss
 
 
@@ -195,3 +205,60 @@ def test_a_first_site_that_is_rebuilt_from_its_keys_never_replaces_trained_weigh
     sites.do("stop", "paris")  # as that message advises
     sites.first("lyon", "--take-over", *LISTEN)
     assert sites.seen("lyon.learner-0.start")["loss"] < TRAINED
+
+
+def stored_site(out):
+    """It dials nothing, since any program may have its syncer's port by now."""
+    shutil.copytree(RELEASED / "site-copy-1", out)
+    membership.record(out / "keys", membership.of(out / "keys")._replace(dials=""))
+    return out
+
+
+def test_a_stored_site_is_taken_over_from_its_intact_copy_and_refused_without_one(tmp_path):
+    def take_over(out, damaged):
+        for copy in copies_in(RunDirectory(stored_site(out)))[:damaged]:
+            copy.files[-1].write_bytes(copy.files[-1].read_bytes()[:-1] + b"x")
+        words = ["--learners", 1, "--max-tokens", 230, "--out", out, SUPPORT / "recovering_script.py"]
+        return run_diloco("launch", "--take-over", *LISTEN, *words, cwd=tmp_path)
+
+    refused = take_over(tmp_path / "a", 2)
+    assert refused.returncode == 1 and "none that is intact" in refused.stderr and (tmp_path / "a/keys/site").exists()
+    done = take_over(tmp_path / "b", 1)
+    assert done.returncode == 0 and "[copy-damaged]" in done.stdout, done.stdout + done.stderr
+    start = torch.load(tmp_path / "seen/start-0-0")
+    assert (start["step"], start["loop"], start["schedule"], start["counted"]) == (101, 101, 101, 202)
+    invitation = read_invitation(RELEASED / "invitation-2/paris.invite")
+    assert invitation.earlier == read_public(tmp_path / "a/keys/syncer.public")
+
+
+def test_the_same_command_finishes_a_take_over_that_a_crash_has_interrupted(tmp_path, monkeypatch):
+    def crashing(function):
+        def call(*arguments):
+            if next(calls) == at:
+                raise KeyboardInterrupt
+            return function(*arguments)
+
+        return call
+
+    def take_over():
+        options = LaunchOptions([], str(tmp_path / str(at)), 1, 1, 1, 0, None, 1, take_over=True)
+        return take_up_role(addresses.as_first(options, "127.0.0.1:0", on_cluster=False), print)
+
+    for at in range(14):
+        out, calls = stored_site(tmp_path / str(at)), itertools.count()
+        with monkeypatch.context() as patch, suppress(KeyboardInterrupt):
+            for name in ("rename", "replace"):
+                patch.setattr(os, name, crashing(getattr(os, name)))
+            take_over()
+        options = take_over()
+        assert (options.site, options.settings) == ("lyon", {"preset": "pretrain", "max_tokens": "200"})
+        assert light.stored_state(options.state)[:2] == ({0: 8, 1: 7, 2: 7, 3: 7}, 202)
+        assert (out / "state/learners/lyon.learner-0").is_dir() and (out / "keys/syncer.secret").exists()
+    assert next(calls) < at
+
+
+def test_only_a_users_decision_leads_from_one_timeline_to_another():
+    back = gone_back("b", 1000, "a")
+    again = gone_back("c", 900, taken_over("x", back))  # on a machine whose clock is behind
+    assert follows(back, "a") and follows(again, taken_over("x", back)) and follows(taken_over("x", "a"), back)
+    assert not any(follows(new, old) for new, old in [("d", "a"), ("a", back), (back, again), ("a", "a.x")])
