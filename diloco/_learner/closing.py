@@ -86,16 +86,18 @@ class Closing:
         context = self._context
         first, context.closed = not context.closed, True
         start = time.perf_counter()
-        if finish and first:
-            self._finish(flush_s)
-            flush_s = max(_GOODBYE_S, flush_s - (time.perf_counter() - start))
-        context.native.close(flush_s)
+        try:
+            if finish and first:
+                self._finish(flush_s)
+                flush_s = max(_GOODBYE_S, flush_s - (time.perf_counter() - start))
+            context.native.close(flush_s)
+        finally:
+            if first and self.keeper:
+                self.keeper.close()
         if first:
             context.timing.closed(start, self._waited_s)
         context.write_log()
         if first and os.getpid() == context.pid:
-            if self.keeper:
-                self.keeper.close()
             context.weights.close()
             context.first_inputs.close()
             self._loads.close()

@@ -13,6 +13,7 @@ from diloco._errors import coded
 from diloco._launcher.clusters.placement import Placement
 from diloco._launcher.core.context import Phase
 from diloco._launcher.core.events import Ending, How, Observation, WriteModel
+from diloco._launcher.core.view import View
 from diloco._launcher.options import LaunchOptions, learner_name
 from diloco._launcher.shell import texts
 from diloco._launcher.shell.display import Row
@@ -27,6 +28,7 @@ from diloco._launcher.state.going_back import forget_if_untrained, prepare_state
 from diloco._launcher.state.model import stored_weights, write_model
 from diloco._launcher.state.presence import read_record
 from diloco._launcher.state.rescue import SparePlaces
+from diloco._launcher.state.timeline_files import enter_timeline
 from diloco._shards import Status
 from diloco._tools.command import CommandError
 
@@ -60,6 +62,9 @@ class Syncer:
         if phase is not Phase.TRAINING or seen.ended:
             with suppress(OSError, ValueError):
                 seen = seen._replace(stored=stored_weights(self._options)[1])
+        if self._awaits_weights and isinstance(seen.answer, View) and seen.answer.has_weights:
+            with suppress(OSError):
+                self._awaits_weights = enter_timeline(self._options).awaits_weights
         seen = seen._replace(awaits_weights=self._awaits_weights)
         return seen._replace(invited=self._invited, served=self._served, displaced=bool(self._places.moved))
 

@@ -18,6 +18,7 @@ from diloco import config
 from diloco._errors import coded
 from diloco._launcher.core.timeline import taken_over
 from diloco._launcher.options import LaunchOptions, learner_name
+from diloco._launcher.sites.admission import has_joined
 from diloco._launcher.state.aside import Aside, entries_of
 from diloco._launcher.state.site_copy import best_copy, described, present_timeline
 from diloco._run_directory import RunDirectory
@@ -30,6 +31,8 @@ _OF_A_FIRST_SITE = ("events*", "history.json", "report.html", "*.safetensors", "
 
 def take_up_role(options: LaunchOptions, say: Callable[[str], None]) -> LaunchOptions:
     directory = options.directory
+    if options.keys.exists() and has_joined(options) != bool(options.join):
+        raise CommandError(f"this job is from before a take-over, and no longer fits {options.out}; launch it again")
     if options.join:
         if directory.timeline_file.exists():
             say(_step_down(options))

@@ -9,6 +9,7 @@ import os
 import shutil
 import signal
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -26,6 +27,7 @@ from diloco._launcher.state.roles import take_up_role
 from diloco._launcher.state.site_copy import copies_in
 from diloco._light import light
 from diloco._run_directory import RunDirectory
+from diloco._tools.command import CommandError
 from diloco.recovery.snapshot import read_index
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("warm_starts")]
@@ -255,6 +257,8 @@ def test_the_same_command_finishes_a_take_over_that_a_crash_has_interrupted(tmp_
         assert light.stored_state(options.state)[:2] == ({0: 8, 1: 7, 2: 7, 3: 7}, 202)
         assert (out / "state/learners/lyon.learner-0").is_dir() and (out / "keys/syncer.secret").exists()
     assert next(calls) < at
+    with pytest.raises(CommandError, match="from before a take-over"):  # as if Slurm had requeued the old job
+        take_up_role(replace(options, join="a:1"), print)
 
 
 def test_only_a_users_decision_leads_from_one_timeline_to_another():
