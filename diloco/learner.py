@@ -78,7 +78,8 @@ class Learner:
     def __init__(self, named_parameters: Named | Selection, syncer: str | None = None, **options: Any) -> None:
         given = LearnerOptions.of(syncer, options)
         selection = select(named_parameters, given.masters)
-        self._begin(join(selection, given), selection, named_parameters, given.masters)
+        runtime = join(selection, given, has_optimizer=named_parameters is selection)
+        self._begin(runtime, selection, named_parameters, given.masters)
 
     def _begin(self, runtime: Runtime, selection: Selection, given: Named | Selection, masters: Masters) -> None:
         self._runtime = runtime

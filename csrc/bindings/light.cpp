@@ -42,6 +42,7 @@ std::string order(const std::string& endpoint, const std::string& name, std::map
     if (ctl.order == kLastOrder) throw ConfigError("unknown order '" + name + "'");
     ctl.order = static_cast<Order>(static_cast<int>(ctl.order) + 1);
   }
+  if (ctl.order == Order::kConfirm && ctl.settings.contains("weights")) ctl.weights = ctl.settings.extract("weights").mapped();
   return give_order(endpoint, std::move(ctl), timeout_s, key_files(keys));
 }
 

@@ -10,6 +10,7 @@ from diloco._data.lease_line import LeaseLine
 from diloco._data.spans import Spans
 from diloco._data.spare import spare
 from diloco._learner.context import LearnerContext
+from diloco._native import _C
 
 _PORTIONS = 4  # A lease lasts for at least this many renewals.
 _MOST_STEPS = 256
@@ -27,12 +28,13 @@ class Lease:
         self.read = read  # The whole run has read these, as far as this learner knows.
         self.refusal = ""
         self._line, self._dataset, self._step, self._ahead = LeaseLine(learner), dataset, step, ahead
+        self._own = Spans()  # This process has read these, and no reply has named them yet.
         self._stock = Spans()
         self._drawn = Spans()  # The loader has these, and the training loop does not yet.
         self._taken = Spans()  # These were read or leased at the last reply.
         self._others: frozenset[str] = frozenset()
         self._connected = 0
-        self._reply: Future[dict[str, Any]] | None = None
+        self._reply: Future[_C.LeaseGrant] | None = None
         self._due_at = 0.0
         self._trouble, self._warned = "", False
 
@@ -61,6 +63,7 @@ class Lease:
 
     def mark_read(self, positions: Spans) -> None:
         self.read |= positions
+        self._own |= positions - (positions - self._drawn)  # A loaded checkpoint has positions that were not drawn.
         self._drawn -= positions
         self._stock -= positions
 
@@ -92,6 +95,7 @@ class Lease:
 
     def _request(self, held: Spans, want: int) -> dict[str, Any]:
         spans = {"read": self.read.edges[: 2 * _MOST_READ_SPANS], "held": held.edges[: 2 * _MOST_HELD_SPANS]}
+        spans["own"] = self._own.edges[: 2 * _MOST_READ_SPANS]
         return self._dataset | spans | {"want": want, "connected": self._connected}
 
     def _take_reply(self, learner: LearnerContext) -> None:
@@ -103,17 +107,25 @@ class Lease:
         except ConnectionError as error:
             self._trouble = str(error)
             return
-        if "refused" in reply:
-            self.refusal = reply["refused"]
+        if reply.refusal:
+            self.refusal = reply.refusal
             return
         self._trouble, self._warned = "", False
-        self.read |= Spans(reply["read"])
-        self._stock = (self._stock | Spans(reply["granted"])) - self.read - self._drawn
-        if not reply["waits"]:  # Otherwise the syncer has restarted, and has not heard from all learners yet.
+        if reply.overrules:
+            self.read = self._own
+            learner.warn(
+                "data-position",
+                "its position in the data is far ahead of the run's, as in a checkpoint from before the run went back. "
+                "It continues from the run's position",
+            )
+        self.read |= Spans(reply.read)
+        self._own -= Spans(reply.read)
+        self._stock = (self._stock | Spans(reply.granted)) - self.read - self._drawn
+        if not reply.waits:  # Otherwise the syncer has restarted, and has not heard from all learners yet.
             self._taken, self._others, self._connected = Spans(), frozenset(), 0
-        self._taken |= Spans(reply["taken"])
-        self._others |= set(reply["learners"]) - {learner.learner_id}
-        self._connected = max(self._connected, reply["connected"])
+        self._taken |= Spans(reply.taken)
+        self._others |= set(reply.learners) - {learner.learner_id}
+        self._connected = max(self._connected, reply.connected)
 
     def _warn_of_trouble(self, learner: LearnerContext) -> None:
         if self._trouble and not self._warned:

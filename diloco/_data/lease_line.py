@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import threading
 import time
 from concurrent.futures import Future
@@ -25,13 +24,13 @@ class LeaseLine:
     def __init__(self, learner: LearnerContext) -> None:
         self._address, self._keys = addresses(learner.syncer)[0], learner.keys
         self._incarnation = learner.native.incarnation()
-        self._line: _C.ParcelLine | None = None
+        self._line: _C.LeaseLine | None = None
         self._thread: threading.Thread | None = None
         self._closed = False
 
-    def ask(self, request: dict[str, Any]) -> Future[dict[str, Any]]:
+    def ask(self, request: dict[str, Any]) -> Future[_C.LeaseGrant]:
         """Returns at once. The result is the reply, or a ConnectionError."""
-        reply: Future[dict[str, Any]] = Future()
+        reply: Future[_C.LeaseGrant] = Future()
 
         def run() -> None:
             try:
@@ -51,32 +50,27 @@ class LeaseLine:
             self._thread.join(_LAST_REPORT_S)
             if self._line is not None and not self._thread.is_alive():
                 with suppress(ConnectionError):
-                    self._send(self._line, last_report)
-                    self._line.next(_LAST_REPORT_S)
+                    self._line.ask(**last_report)
+                    self._line.reply(_LAST_REPORT_S)
         self._closed, self._line = True, None
 
-    def _reply_to(self, request: dict[str, Any]) -> dict[str, Any]:
+    def _reply_to(self, request: dict[str, Any]) -> _C.LeaseGrant:
         if (line := self._line) is not None:
             try:
                 return self._exchange(line, request)
             except ConnectionError:  # The connection may be to an earlier life of the syncer.
                 if self._is_ending():
                     raise
-        self._line = line = _C.ParcelLine(self._address, _CONNECT_S, self._keys)
+        self._line = line = _C.LeaseLine(self._address, _CONNECT_S, self._keys, self._incarnation)
         return self._exchange(line, request)
 
-    def _exchange(self, line: _C.ParcelLine, request: dict[str, Any]) -> dict[str, Any]:
-        self._send(line, request)
-        text, deadline = b"", time.monotonic() + _ANSWER_S
-        while not line.whole():
-            if (chunk := line.next(_SLICE_S)) is not None:
-                text += chunk
-            elif self._is_ending() or time.monotonic() > deadline:
+    def _exchange(self, line: _C.LeaseLine, request: dict[str, Any]) -> _C.LeaseGrant:
+        line.ask(**request)
+        deadline = time.monotonic() + _ANSWER_S
+        while (reply := line.reply(_SLICE_S)) is None:
+            if self._is_ending() or time.monotonic() > deadline:
                 raise ConnectionError(f"the syncer at {self._address} does not answer")
-        return dict(json.loads(text))
-
-    def _send(self, line: _C.ParcelLine, request: dict[str, Any]) -> None:
-        line.ask(self._incarnation, 0, "lease " + json.dumps(request, separators=(",", ":")))
+        return reply
 
     def _is_ending(self) -> bool:
         return self._closed or not threading.main_thread().is_alive()

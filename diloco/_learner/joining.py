@@ -24,16 +24,16 @@ from diloco.island import make_island
 from diloco.recovery.giver import Giver
 
 
-def join(selection: Selection, options: LearnerOptions) -> Runtime:
+def join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool) -> Runtime:
     try:
-        return _join(selection, options, lacks_buffers=False)
+        return _join(selection, options, has_optimizer=has_optimizer, lacks_buffers=False)
     except ValueError as refusal:
         if options.local_buffers or code_of(refusal) != "refused-buffers":
             raise
-    return _join(selection, options, lacks_buffers=True)
+    return _join(selection, options, has_optimizer=has_optimizer, lacks_buffers=True)
 
 
-def _join(selection: Selection, options: LearnerOptions, *, lacks_buffers: bool) -> Runtime:
+def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool, lacks_buffers: bool) -> Runtime:
     timing = Timing()
     keys = config.key_files(options.key_file, options.syncer_key_file)
     give_up_after_s = seconds("give_up_after_s", options.give_up_after_s)
@@ -94,6 +94,9 @@ def _join(selection: Selection, options: LearnerOptions, *, lacks_buffers: bool)
             keys=keys,
             island=island.native if island else None,
             fixed=fixed,
+            timeline=config.variable("DILOCO_TIMELINE"),
+            launched=config.launched(),
+            has_optimizer=has_optimizer,
             **own,
         )
 
@@ -101,7 +104,7 @@ def _join(selection: Selection, options: LearnerOptions, *, lacks_buffers: bool)
     runtime = Runtime(context, Giver(context.native, context.state, island))
     try:
         with context.adopting():
-            _wait_for_weights(context, join_timeout_s)
+            _wait_for_weights(context, join_timeout_s, may_evaluate=not has_optimizer and not config.launched())
         if island:
             island.joined()
         runtime.loads.accept()
@@ -113,7 +116,7 @@ def _join(selection: Selection, options: LearnerOptions, *, lacks_buffers: bool)
     return runtime
 
 
-def _wait_for_weights(context: LearnerContext, timeout_s: float) -> None:
+def _wait_for_weights(context: LearnerContext, timeout_s: float, *, may_evaluate: bool) -> None:
     start = time.perf_counter()
     try:
         joined = context.native.join(timeout_s, context.write_log)
@@ -135,4 +138,10 @@ def _wait_for_weights(context: LearnerContext, timeout_s: float) -> None:
             "no-global-weights",
             f"the global weights of the syncer at {context.syncer} did not arrive within {timeout_s:g} s. Training "
             "starts from the local weights, and the learner joins when they arrive",
+        )
+    elif stats["state"] == "training" and may_evaluate and timeout_s > 0:
+        context.warn(
+            "no-global-weights",
+            f"the global weights of the syncer at {context.syncer} did not arrive within {timeout_s:g} s, so the model "
+            "keeps its own until a step adopts them. To evaluate the run's weights, raise join_timeout_s",
         )

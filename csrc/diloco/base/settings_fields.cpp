@@ -281,14 +281,15 @@ std::vector<Field> make_fields() {
              "Number of invalid contributions (NaN, infinity, too large) after which a learner is ejected."),
       number("max_norm_ratio", &S::max_norm_ratio, "", at_least(0),
              "A contribution is refused if its norm is more than this times the median of the last ones merged into its "
-             "fragment. 0: any finite norm will do.")
+             "fragment. Outsized values in buffers are refused too. 0: any finite value will do.")
           .live().needs_syncer(kEverybody),
       choice("outliers", &S::outliers, kOutliers,
              "What happens to a contribution that is several times as long as those of the other learners. warn: it is merged. "
              "refuse: it is left out, and its learner is put back on the global weights. Either way the learner is named.")
           .live().needs_syncer(kEverybody),
       number("max_tokens_per_step", &S::max_tokens_per_step, "tokens", at_least(1),
-             "A contribution that claims more is refused: tokens are its weight in a merge. The default is far above any batch.")
+             "A learner that counts more for a step is refused, since tokens spend the budget and are its weight in a merge. With the "
+             "default, steps are also compared with those of the run so far. Any other value replaces that comparison.")
           .live().needs_syncer(kEverybody),
       number("readmit_after_s", &S::readmit_after_s, "s", at_least(0),
              "How long an ejected learner's id is refused. 0: it may rejoin as soon as it is restarted.")

@@ -57,5 +57,11 @@ diloco_layer(core
     syncer/sync_rate.cpp
     syncer/uploads.cpp
     syncer/verdicts.cpp
+    syncer/buffer_check.cpp
+    syncer/lineage.cpp
+    syncer/permissions.cpp
+    syncer/read_record.cpp
+    syncer/sites.cpp
+    syncer/step_sizes.cpp
   DEPENDS base fragment merge outer quorum wire
   LIBS fmt::fmt nlohmann_json::nlohmann_json)

@@ -230,6 +230,8 @@ struct LearnerCoreOptions {
   std::uint64_t staging_bytes = 0;   // 0 = no bound but the schedule
   bool prepares = false;             // its copies are late, and it wants a PrepareAdoption first
   Digest own_weights = 0;            // as in HELLO
+  Source source = Source::kBare;     // likewise
+  std::string timeline;              // likewise
   bool gives_state = false;          // the shell answers ParcelAsked
   std::optional<IslandOptions> island;
   std::function<std::uint64_t()> random;  // jitter of the back-off

@@ -31,7 +31,6 @@ const Layout& SyncerCore::layout() const {
 std::uint64_t SyncerCore::epoch() const { return impl_->tables.context.epoch(); }
 std::map<std::string, std::string> SyncerCore::ordered_settings() const { return impl_->machine.ordered_settings(); }
 std::uint64_t SyncerCore::payload_bytes_held() const { return impl_->machine.payload_bytes_held(); }
-const RunEnding& SyncerCore::ending() const { return impl_->machine.ending(); }
 std::vector<std::size_t> SyncerCore::parts_of_learners() const {
   std::vector<std::size_t> parts;
   for (const auto& session : impl_->tables.sessions.live()) parts.push_back(session.lanes.size());

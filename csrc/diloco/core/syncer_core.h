@@ -33,7 +33,7 @@ struct FrameEvent {  // a frame from a peer; payload valid during handle() only
   Header header;
   std::span<const std::byte> payload;
   std::string_view admitted_as = {};  // learner ids that the peer's key may use (core/admission.h); "" = no keys
-  bool may_order = false;  // the shell's word that this peer may give orders (CTL, MARKER)
+  bool loopback = false;  // the peer is on this machine; the shell finds that out only for CTL and MARKER
 };
 struct BytesEvent {  // a part of a frame has come from a peer
   PeerId peer = 0;
@@ -113,14 +113,11 @@ struct SyncerCoreOptions {
   std::shared_ptr<const SavedRun> saved;      // what an earlier life has stored; its plan is kept
   std::map<std::string, std::string> ordered;  // ordered_settings() of an earlier life: ordered again at the start
   std::string from_snapshot;                  // id of the snapshot that `saved` is, for the status; "" = it is none
+  std::string timeline;                       // of a run with sites (core/syncer/sites.h); "" = none
+  std::string site;                           // the name in the ids of this site's learners, if it has taken the run over
+  bool launched = false;                      // a bare Learner that no launcher has started gives first weights only once it trains
+  bool awaits_weights = false;                // first weights come only from `saved`, or from a learner that holds a version
   std::function<std::uint64_t()> random;      // session ids and lane tokens
-};
-
-// What the launchers of a run tell each other about its end, through the orders stop, finalise and confirm. It is not stored.
-struct RunEnding {
-  bool stopping = false, final = false;
-  std::map<std::string, std::string> confirmed;  // by the ids of a key: the weights that its holder has saved
-  bool operator==(const RunEnding&) const = default;
 };
 
 class SyncerCore {
@@ -144,7 +141,6 @@ class SyncerCore {
   std::uint64_t epoch() const;
   std::map<std::string, std::string> ordered_settings() const;  // those that orders have changed, as they are now
   std::uint64_t payload_bytes_held() const;
-  const RunEnding& ending() const;
   std::vector<std::size_t> parts_of_learners() const;  // of those that are connected
 
  private:

@@ -72,6 +72,8 @@ LearnerCoreOptions Learner::Impl::core_options() {
   LearnerCoreOptions result;
   result.learner_id = id;
   result.run_id = options.run_id;
+  result.timeline = options.timeline;
+  result.source = options.source;
   result.host = host;
   result.software = std::string("diloco ") + kVersion;
   result.pid = static_cast<std::uint64_t>(pid);

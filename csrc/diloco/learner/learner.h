@@ -40,6 +40,8 @@ struct LearnerOptions {
   std::string syncer;                // "host:port", or that of every shard in order, separated by commas
   std::string learner_id;            // "" = random, with a notice
   std::string run_id;
+  std::string timeline;              // as in HELLO
+  Source source = Source::kBare;     // likewise
   KeyFiles keys;                     // none: the connection is neither encrypted nor authenticated
   std::map<std::string, std::string> settings;  // insisted on
   FixedTensors fixed;                // of the whole model, also in an island

@@ -13,6 +13,21 @@ namespace diloco {
 
 using kernels::kBlock;
 
+namespace {
+
+float peak_of(const Segment& segment, const std::byte* payload) {
+  alignas(64) std::array<float, kBlock> decoded;
+  float peak = 0.0F;
+  for (std::uint64_t begin = 0; begin < segment.numel; begin += kBlock) {
+    const std::uint64_t count = std::min(kBlock, segment.numel - begin);
+    decode(segment.codec, payload + segment.byte_offset + codec_bytes(segment.codec, begin), count, decoded.data());
+    for (const float value : std::span(decoded).first(count)) peak = std::max(peak, std::abs(value));
+  }
+  return peak;
+}
+
+}  // namespace
+
 void block_squares(Codec codec, const std::byte* payload, std::uint64_t n, double* squares) {
   if (by_element(codec)) return kernels::block_squares(payload, codec == Codec::kBf16, n, squares);
   alignas(64) std::array<float, kBlock> decoded;
@@ -73,13 +88,17 @@ ScreenResult ArrivalScreen::finish(const std::byte* payload) {
   ScreenResult result;
   result.finite = true;
   result.norms.resize(norms_);
+  result.peaks.resize(norms_);
   for (std::size_t i = 0; i < parts_.size(); ++i) {
     const Part& part = parts_[i];
     const Segment& segment = part.segment;
     square(i, segment.byte_offset, {payload + segment.byte_offset, part.bytes});
     const auto first = squares_.begin() + static_cast<std::ptrdiff_t>(part.first);
     const auto blocks = static_cast<std::ptrdiff_t>((segment.numel + kBlock - 1) / kBlock);
-    if (segment.buffer && all_finite(segment.codec, payload + segment.byte_offset, segment.numel)) continue;
+    if (segment.buffer && all_finite(segment.codec, payload + segment.byte_offset, segment.numel)) {
+      result.peaks[part.norm] = std::max(result.peaks[part.norm], peak_of(segment, payload));
+      continue;
+    }
     result.norms[part.norm] += std::accumulate(first, first + blocks, 0.0);
   }
   for (double& squared : result.norms) {

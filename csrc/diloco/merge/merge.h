@@ -50,6 +50,7 @@ std::shared_ptr<const FragmentState> rounded_to_image(const FragmentState& state
 struct ScreenResult {
   bool finite = false;
   std::vector<double> norms;  // l2 per segment, in f64 (fixed-order block sums); 0 for a finite buffer, whose values are no step
+  std::vector<float> peaks = {};  // the largest magnitude per segment of a finite buffer; 0 for all others
 };
 ScreenResult screen(const PayloadLayout& layout, const std::byte* payload);
 // Of all segments; infinite if one is no number.

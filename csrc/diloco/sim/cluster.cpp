@@ -200,6 +200,12 @@ void Cluster::Impl::handle(Event& event) {
     case EventKind::kFrameDown: {
       const auto payload = event.frame.payload();
       invariants.shard(event.shard).at_learner(event.node, event.frame.header, payload);
+      // A shard that has lost its state may have begun anew. It then keeps out whoever holds trained weights.
+      if (event.frame.header.type == MessageType::kReject && !options.keeps_state && syncers[event.shard].life > 1 &&
+          decode_reject(payload, nullptr).value_or(Reject{}).code == kStaleSyncer) {
+        nodes[event.node].rejected = true;
+        update_well(event.node);
+      }
       tamper(event);
       feed_learner(event.node, ChannelFrame{event.channel, event.frame.header, event.frame.payload(), event.shard});
       break;

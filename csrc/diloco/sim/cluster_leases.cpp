@@ -1,25 +1,24 @@
 // Learners that lease their data from shard 0. Each step reads one sample, and none if the lease has run out. As in diloco/_data/lease.py,
 // one request is under way at a time, on a connection of its own.
 #include <algorithm>
-#include <nlohmann/json.hpp>
 
-#include "diloco/core/parcel_desk.h"
 #include "diloco/sim/cluster_impl.h"
+#include "diloco/wire/lease_messages.h"
 
 namespace diloco::sim {
 namespace {
 
 constexpr std::size_t kLeaseSize = 6;
 
-std::vector<std::size_t> edges_of(const Positions& positions) {
-  std::vector<std::size_t> edges;
+SpanEdges edges_of(const Positions& positions) {
+  SpanEdges edges;
   for (std::size_t at = 0; at <= kPositions; ++at) {
     if ((at < kPositions && positions[at]) != (edges.size() % 2 == 1)) edges.push_back(at);
   }
   return edges;
 }
 
-Positions positions_of(const std::vector<std::size_t>& edges) {
+Positions positions_of(const SpanEdges& edges) {
   Positions positions;
   for (const std::size_t edge : edges) positions ^= ~Positions() << edge;
   return positions;
@@ -53,31 +52,24 @@ void Cluster::Impl::read_sample(std::size_t i) {
 
 std::optional<LeaseReply> Cluster::Impl::ask_for_lease(Incarnation incarnation, const LeaseRequest& request) {
   if (!syncers[0].core || syncers[0].frozen || syncers[0].stopped) return std::nullopt;
-  const nlohmann::json body{{"name", "data"},
-                            {"order", "seed 0"},
-                            {"samples", options.leased_samples},
-                            {"tokens", 0},
-                            {"want", request.want},
-                            {"connected", request.connected},
-                            {"read", edges_of(request.read)},
-                            {"held", edges_of(request.held)}};
+  const Lease body{
+      "data", {options.leased_samples, "seed 0"}, 0.0, request.want, request.connected, edges_of(request.read), {}, edges_of(request.held)};
   Event event;
   event.kind = EventKind::kFrameUp;
-  event.frame.body = "lease " + body.dump();
+  event.frame.body = encode(body);
   Header& header = event.frame.header;
-  header.type = MessageType::kDonorRequest;
+  header.type = MessageType::kLease;
   header.incarnation = incarnation;
-  header.offset = kParcelWindowBytes;
   count(event);
   answers.clear();
   const std::set<Incarnation> connected = invariants.shard(0).connected();
   feed_syncer(0, FrameEvent{0, header, event.frame.payload()});
 
   const Bytes bytes = answers.empty() ? Bytes() : answers.front().payload();
-  const auto answer = nlohmann::json::parse(std::string(reinterpret_cast<const char*>(bytes.data()), bytes.size()), nullptr, false);
+  const auto answer = decode_lease_grant(bytes, nullptr);
   std::optional<LeaseReply> reply;
-  if (answer.contains("granted")) {
-    reply = LeaseReply{positions_of(answer["read"]), positions_of(answer["granted"]), answer["connected"], answer["waits"]};
+  if (answer && answer->outcome == LeaseGrant::Outcome::kGranted) {
+    reply = LeaseReply{positions_of(answer->read), positions_of(answer->granted), answer->connected, answer->waits};
   }
   invariants.shard(0).leased(incarnation, connected, request, reply);
   return reply;

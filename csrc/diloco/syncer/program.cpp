@@ -42,7 +42,8 @@ constexpr int kNoSignal = 0;
 const std::vector<std::string> kOtherVariables = {
     "DILOCO_BUILD_DIR", "DILOCO_KEY_FILE", "DILOCO_LEARNER_ID", "DILOCO_LEDGER_DIR", "DILOCO_LOG_LEVEL",
     "DILOCO_SANITIZE",  "DILOCO_SOAK",     "DILOCO_SYNCER",     "DILOCO_SYNCER_KEY_FILE", "DILOCO_LEARNER_DIR",
-    "DILOCO_LAUNCHED",  "DILOCO_SHARE",    "DILOCO_RUN_DIR",    "DILOCO_SITE",       "DILOCO_TIMELINE"};
+    "DILOCO_LAUNCHED",  "DILOCO_SHARE",    "DILOCO_RUN_DIR",    "DILOCO_SITE",       "DILOCO_TIMELINE",
+    "DILOCO_AWAIT_WEIGHTS"};
 const std::vector<std::string> kLevels = {"debug", "info", "warning", "error"};
 
 struct Arguments {
@@ -235,6 +236,14 @@ void resolve(Arguments& arguments) {
   for (const auto& [name, value] : arguments.settings) settings.set(name, value);
   settings.validate();
   if (variables.contains("DILOCO_TIMELINE")) arguments.syncer.timeline = variables.at("DILOCO_TIMELINE");
+  if (variables.contains("DILOCO_SITE")) arguments.syncer.site = variables.at("DILOCO_SITE");
+  arguments.syncer.launched = variables.contains("DILOCO_LAUNCHED") && variables.at("DILOCO_LAUNCHED") == "1";
+  if (const auto given = variables.find("DILOCO_AWAIT_WEIGHTS"); given != variables.end() && !given->second.empty()) {
+    if (given->second != "0" && given->second != "1") {
+      throw ConfigError(fmt::format("DILOCO_AWAIT_WEIGHTS is '{}'; expected 1, or 0 to let a new run begin", given->second));
+    }
+    arguments.syncer.awaits_weights = given->second == "1";
+  }
   if (arguments.log_level.empty()) {
     const auto given = variables.find("DILOCO_LOG_LEVEL");
     arguments.log_level = given == variables.end() ? "info" : lower_case(given->second);
@@ -263,7 +272,7 @@ int serve(Arguments arguments) {
   const Seconds shutdown_s = arguments.syncer.shutdown_s;
   const auto log = logger(arguments.log_level);
   arguments.syncer.log = log;
-  if (environment()["DILOCO_LAUNCHED"] == "1") arguments.syncer.restart = [&signals] { signals.raise_now(kNoSignal); };
+  if (arguments.syncer.launched) arguments.syncer.restart = [&signals] { signals.raise_now(kNoSignal); };
   watch::DashboardPort http = watch::open_dashboard_port(arguments.http, arguments.syncer.shard.count);
   const std::string endpoint_file = arguments.syncer.endpoint_file;
   if (http.server && !endpoint_file.empty()) write_endpoint_file(endpoint_file + ".http", http.server->url());

@@ -27,13 +27,11 @@
 #include "diloco/base/errors.h"
 #include "diloco/base/merge_rules.h"
 #include "diloco/base/log_line.h"
-#include "diloco/core/admission.h"
 #include "diloco/syncer/descriptors.h"
 #include "diloco/syncer/event_log.h"
 #include "diloco/syncer/line_sum.h"
 #include "diloco/syncer/link_target.h"
 #include "diloco/syncer/report.h"
-#include "diloco/syncer/sites.h"
 #include "diloco/syncer/workers.h"
 #include "diloco/storage/keeper.h"
 #include "diloco/storage/shard_folders.h"
@@ -122,6 +120,10 @@ struct Syncer::Impl {
     core_options.settings = settings;
     core_options.shard = options.shard.index;
     core_options.shards = options.shard.count;
+    core_options.timeline = options.timeline;
+    core_options.site = options.site;
+    core_options.launched = options.launched;
+    core_options.awaits_weights = options.awaits_weights;
     core_options.payload_memory_bytes =
         settings.payload_memory_bytes ? settings.payload_memory_bytes : machine_memory_bytes() / 2;
     expect_log_of_run(options.event_log, settings.run_id);
@@ -264,19 +266,10 @@ struct Syncer::Impl {
     options.restart();
   }
 
-  // Whether its sender may give orders (`diloco ctl`): whoever is on this machine, or has the operator's key.
-  bool may_order(const InFrame& frame) const { return transport->is_local(frame.peer) || frame.admitted_as == kOperator; }
-
   void take(TransportEvent& event) {
     if (auto* frame = std::get_if<InFrame>(&event)) {
       const bool order = frame->header.type == MessageType::kCtl || frame->header.type == MessageType::kMarker;
-      FrameEvent screened{frame->peer, frame->header, frame->payload, frame->admitted_as, order && may_order(*frame)};
-      if (const std::string why = sites.screen(screened, clock.now()); !why.empty()) {
-        log(LogLevel::kWarning, "other-timeline", why);
-        transport->cut(frame->peer, why);
-        return handle(PeerGoneEvent{frame->peer, why});
-      }
-      handle(screened);
+      handle(FrameEvent{frame->peer, frame->header, frame->payload, frame->admitted_as, order && transport->is_local(frame->peer)});
       if (frame->header.type == MessageType::kCtl) store_orders();
     } else if (auto* bytes = std::get_if<Arriving>(&event)) {
       handle(BytesEvent{bytes->peer});
@@ -318,9 +311,7 @@ struct Syncer::Impl {
   }
 
   void execute(SendTo& action) {
-    if (action.frame.header.type == MessageType::kStatusReply) {
-      action.frame.body = sites.added_to(status_of(std::move(action.frame.body)), core->ending(), clock.now());
-    }
+    if (action.frame.header.type == MessageType::kStatusReply) action.frame.body = status_of(action.frame.body);
     if (action.frame.header.type == MessageType::kWelcome) transport->set_max_peers(most_connections(core->parts_of_learners()));
     // If the peer is gone, the transport's own event tells, and why.
     static_cast<void>(transport->send(action.peer, std::move(action.frame)));
@@ -474,7 +465,6 @@ struct Syncer::Impl {
   Capture capture;
   Offload offload;
   std::unique_ptr<ServerTransport> transport;  // I/O thread, but for wake(), until `ended`
-  Sites sites{options.settings.run_id, options.timeline};
   std::unique_ptr<SyncerCore> core;            // I/O thread until `ended`, then whoever holds `mutex`
   std::string endpoint;
   std::mt19937_64 random;

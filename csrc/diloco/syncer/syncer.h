@@ -33,7 +33,8 @@ struct SyncerOptions {
   std::string from_snapshot;         // folder of `diloco snapshot` to begin from, unless state_dir has a run; "" = none
   CaptureOptions capture;            // payloads of what the event log tells of, for `diloco replay`
   std::string endpoint_file;         // written with the real endpoint once bound; "" = none
-  std::string timeline;              // of a run with sites (sites.h); "" = none
+  std::string timeline, site;        // these and the next two are as in SyncerCoreOptions
+  bool launched = false, awaits_weights = false;
   Seconds shutdown_s = 10.0;         // how long stop() lets open rounds finish
   // Given every log line (level, text), on the I/O thread; null = stderr in one line format.
   std::function<void(LogLevel, const std::string&)> log;

@@ -12,11 +12,13 @@ const char* order_name(Order order) {
 }
 
 std::string encode(const Ctl& m) {
-  return pack({{"id", m.id},
-               {"order", static_cast<std::uint64_t>(m.order)},
-               {"settings", m.settings},
-               {"learner", m.learner},
-               {"within_s", m.within_s}});
+  json body({{"id", m.id},
+             {"order", static_cast<std::uint64_t>(m.order)},
+             {"settings", m.settings},
+             {"learner", m.learner},
+             {"within_s", m.within_s}});
+  if (m.order == Order::kConfirm) body["weights"] = m.weights;
+  return pack(body);
 }
 
 std::optional<Ctl> decode_ctl(Bytes bytes, std::string* why) {
@@ -27,6 +29,9 @@ std::optional<Ctl> decode_ctl(Bytes bytes, std::string* why) {
     m.settings = read_settings(map, "settings");
     m.learner = map.text("learner", kMaxLearnerId);
     m.within_s = map.number("within_s");
+    if (m.order != Order::kConfirm) return;
+    m.weights = map.text("weights", kMaxName, true);
+    if (m.weights.empty() || !m.settings.empty()) throw Refused("expected weights and no setting in a confirmation; give weights=TEXT");
   });
 }
 

@@ -228,6 +228,10 @@ std::string encode(const Hello& m) {
   if (m.can_finish) body["can_finish"] = true;
   if (m.own_weights != 0) body["own_weights"] = m.own_weights;
   if (m.gives_state) body["gives_state"] = true;
+  if (m.source != Source::kBare) body["source"] = static_cast<std::uint64_t>(m.source);
+  if (!m.timeline.empty()) body["timeline"] = m.timeline;
+  if (!m.contributors.empty()) body["contributors"] = m.contributors;
+  if (m.largest_step != 0) body["largest_step"] = m.largest_step;
   if (m.ranks > 1) {
     body["ranks"] = m.ranks;
     body["parts"] = m.parts;
@@ -272,6 +276,10 @@ std::optional<Hello> decode_hello(Bytes bytes, std::string* why) {
     if (map.has("can_finish")) m.can_finish = map.boolean("can_finish");
     if (map.has("own_weights")) m.own_weights = map.uint("own_weights");
     if (map.has("gives_state")) m.gives_state = map.boolean("gives_state");
+    if (map.has("source")) m.source = map.choice("source", Source::kLaunchedOptimizer);
+    if (map.has("timeline")) m.timeline = map.text("timeline", kMaxShort);
+    if (map.has("contributors")) m.contributors = read_uints(map, "contributors");
+    if (map.has("largest_step")) m.largest_step = map.uint("largest_step", m.tokens);
     if (!map.has("ranks")) return;
     m.ranks = map.u32("ranks");
     m.parts = map.u32("parts");

@@ -100,6 +100,8 @@ constexpr MessageInfo kMessages[] = {
     {MessageType::kFinish, "FINISH", 0},
     {MessageType::kFinishAck, "FINISH_ACK", 4 * kKiB},
     {MessageType::kCtl, "CTL", 64 * kKiB},
+    {MessageType::kLease, "LEASE", kMiB},
+    {MessageType::kLeaseReply, "LEASE_REPLY", 4 * kMiB},  // a line per learner
 };
 
 MessageInfo info_of(MessageType type) {

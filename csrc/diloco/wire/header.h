@@ -14,7 +14,7 @@
 namespace diloco {
 
 constexpr std::uint32_t kMagic = 0x6f434c44;  // "DLCo"
-constexpr std::uint16_t kProtocolVersion = 7;
+constexpr std::uint16_t kProtocolVersion = 8;
 constexpr std::size_t kHeaderBytes = 144;
 
 enum class MessageType : std::uint8_t {
@@ -48,6 +48,8 @@ enum class MessageType : std::uint8_t {
                      // syncer -> learner: do so after the present step, and take at most `offset` ms
   kFinishAck = 37,   // syncer -> learner, control: nothing more will be asked for; with kFinishSettled a text may follow
   kCtl = 38,         // operator -> syncer, control, msgpack Ctl: an order; needs no HELLO
+  kLease = 39,       // learner -> shard 0, on a connection of its own, msgpack Lease: samples for `incarnation` to read
+  kLeaseReply = 40,  // the way back, msgpack LeaseGrant
 };
 // Header::flags of kProbe and kProbeReply.
 constexpr std::uint8_t kProbeRun = 1;      // the body asked for, or sent, is that of a WELCOME: layout, plan, settings

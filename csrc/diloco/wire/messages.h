@@ -33,6 +33,10 @@ constexpr std::uint32_t kMaxParts = 1 << 12;  // of one island
 
 using Digest = std::uint64_t;  // of a version's image (core/digest.h); 0: not known
 
+// How surely a learner's own weights are those that a new run should begin with, in rising order. An evaluation process is a bare
+// Learner that no launcher has started.
+enum class Source : std::uint8_t { kBare = 0, kOptimizer, kLaunchedBare, kLaunchedOptimizer };
+
 struct Hello {
   std::string learner_id;  // 1..64 bytes of text
   std::string run_id;      // may be empty
@@ -59,6 +63,11 @@ struct Hello {
   bool can_finish = false;                       // may be sent FINISH; without the key it does not know it
   bool gives_state = false;                      // may be sent DONOR_REQUEST; the same
   Digest own_weights = 0;                        // of the weights that this process started with; not on the wire if 0
+  // These four are on the wire only where they differ from their defaults.
+  Source source = Source::kBare;
+  std::string timeline;                          // of a run with sites, when this process started
+  std::vector<Incarnation> contributors;         // whose work is in the versions of `adopted`
+  std::uint64_t largest_step = 0;                // the most tokens of one step so far
   // An island: processes that train one copy of the model together. Its leader says HELLO for all; part 0 is the leader's.
   // Not on the wire for a learner of one process.
   std::uint32_t ranks = 1;                       // processes
@@ -97,12 +106,14 @@ struct Welcome {
   ShardCard card = {};
 };
 
-// The one refusal that is not final: the learner trains on and tries again.
+// The refusals that are not final: the learner trains on and tries again.
 constexpr const char* kStaleSyncer = "stale_syncer";
+constexpr const char* kOtherTimeline = "timeline";
 
 struct Reject {
   std::string code;  // "layout", "buffers", "run_id", "protocol", "settings", "duplicate_id", "superseded", "role", "full",
-                     // "learner_id", "ejected", "malformed", "shard", "memory", "codec", "key", "lanes", "parts", kStaleSyncer
+                     // "learner_id", "ejected", "malformed", "shard", "memory", "codec", "key", "lanes", "parts", "tokens",
+                     // kStaleSyncer, kOtherTimeline
   std::string text;  // one or two sentences: expected, got, what to do
 };
 
@@ -185,9 +196,10 @@ const char* order_name(Order order);
 struct Ctl {
   std::string id;  // of this order, 1..64 bytes of text; random from `diloco ctl`
   Order order = Order::kSet;
-  std::map<std::string, std::string> settings;  // set: all of them or none; confirm: `weights`
+  std::map<std::string, std::string> settings;  // set: all of them or none
   std::string learner;                          // drain, readmit
   Seconds within_s = 0.0;                       // drain: how long it may take to bring the rest of its work
+  std::string weights = {};                     // confirm: names the weights that the site has saved
   bool operator==(const Ctl&) const = default;
 };
 struct CtlReply {

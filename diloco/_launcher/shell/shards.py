@@ -142,6 +142,7 @@ def start_shard(
         variables["DILOCO_AWAIT_WEIGHTS"] = "1"
     if placement.shard_gpus:
         variables["CUDA_VISIBLE_DEVICES"] = placement.shard_gpus[index]
+    variables["DILOCO_SITE"] = options.site  # The keys of all other sites are invited ones.
     child = Child(name, command, variables, options.log(name), ended_by)
     child.start()
     return child

@@ -2,7 +2,11 @@ target_sources(diloco_core_tests PRIVATE
   fit_test.cpp
   island_test.cpp
   lanes_test.cpp
+  leases_test.cpp
   liveness_test.cpp
+  permissions_test.cpp
+  sites_test.cpp
+  token_reports_test.cpp
   memory_budget_test.cpp
   part_core_test.cpp
   probe_test.cpp

@@ -9,6 +9,8 @@ target_sources(diloco_core_tests PRIVATE
   end_test.cpp
   faults_test.cpp
   feedback_test.cpp
+  first_weights_test.cpp
+  mistakes_test.cpp
   growth_random_test.cpp
   hostile_test.cpp growth_hostile_test.cpp
   joins_test.cpp

@@ -109,7 +109,7 @@ TEST(WireHeader, BadMagicIsNamed) {
 TEST(WireHeader, EveryUnknownTypeIsRefusedByNumber) {
   const Encoded encoded = encode_header({});
   const std::set<int> known = {1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20,
-                               32, 33, 34, 35, 36, 37, 38};
+                               32, 33, 34, 35, 36, 37, 38, 39, 40};
   for (int type = 0; type < 256; ++type) {
     const Encoded bytes = with_byte(encoded, at::kType, static_cast<std::uint8_t>(type));
     if (known.contains(type)) {
@@ -163,10 +163,10 @@ TEST(WireHeader, OtherVersionsHelloAndRejectDecodeSoThatBothVersionsCanBeNamed) 
 TEST(WireHeader, OtherVersionsOtherMessagesAreRefusedNamingBoth) {
   Header h;
   h.type = MessageType::kStep;
-  h.protocol = 8;
+  h.protocol = 9;
   const std::string why = refusal(encode_header(h));
-  EXPECT_NE(why.find("version 8"), std::string::npos) << why;
-  EXPECT_NE(why.find("expected 7"), std::string::npos) << why;
+  EXPECT_NE(why.find("version 9"), std::string::npos) << why;
+  EXPECT_NE(why.find("expected 8"), std::string::npos) << why;
 }
 
 TEST(WireHeader, LimitsExistForEveryTypeAndOnlyChunksFollowChunkBytes) {

@@ -1,12 +1,14 @@
 // Random but valid messages, and every decoder behind one function type, for the wire tests.
 #pragma once
 
+#include <algorithm>
 #include <functional>
 #include <random>
 #include <string>
 #include <vector>
 
 #include "diloco/wire/header.h"
+#include "diloco/wire/lease_messages.h"
 #include "diloco/wire/messages.h"
 
 namespace diloco::wire_test {
@@ -104,6 +106,10 @@ inline Hello any_hello(Random& random) {
   m.downlink_credit = any_uint(random);
   m.can_finish = below(random, 2) == 1;
   m.gives_state = m.can_finish;
+  m.source = static_cast<Source>(m.pid % 4);
+  m.timeline = m.run_id;
+  m.contributors = m.merged_to;
+  m.largest_step = m.tokens / 2;
   m.codecs = below(random, 2) ? "f32 bf16" : "f32 bf16 int4 topk";
   for (std::uint32_t size = 1; size < m.layout.tensors.size(); ++size) {
     if (below(random, 4) == 0) m.grown_from.push_back(size);
@@ -201,8 +207,26 @@ inline Verdict any_verdict(Random& random) {
 }
 
 inline Ctl any_ctl(Random& random) {
-  return {"o" + any_text(random, 40), static_cast<Order>(below(random, 5)), any_settings(random), any_text(random, 40),
-          static_cast<double>(below(random, 1000)) / 8.0};
+  const auto order = static_cast<Order>(below(random, static_cast<std::uint64_t>(kLastOrder) + 1));
+  if (order == Order::kConfirm) return {"o", order, {}, {}, 0.0, "w" + any_text(random, 40)};
+  return {"o" + any_text(random, 40), order, any_settings(random), any_text(random, 40), static_cast<double>(below(random, 1000)) / 8.0};
+}
+
+inline SpanEdges any_spans(Random& random) {
+  SpanEdges edges(2 * below(random, 4));
+  for (auto& edge : edges) edge = any_uint(random) % kLastPosition;
+  std::ranges::sort(edges);
+  return edges;
+}
+
+inline Lease any_lease(Random& random) {
+  return {any_text(random, 20), {1 + any_uint(random) % kLastPosition, any_text(random, 20)}, static_cast<double>(below(random, 1000)) / 8.0,
+          any_uint(random) >> 32, any_uint(random) >> 32, any_spans(random), any_spans(random), any_spans(random)};
+}
+
+inline LeaseGrant any_lease_grant(Random& random) {
+  return {static_cast<LeaseGrant::Outcome>(below(random, 3)), any_text(random, 90), any_spans(random), any_spans(random), any_spans(random),
+          {any_text(random, 12), any_text(random, 12)}, any_uint(random) >> 32, below(random, 2) == 1, below(random, 2) == 1};
 }
 
 inline Header any_header(Random& random) {
@@ -257,6 +281,8 @@ inline const std::vector<Kind>& kinds() {
       kind("VERDICT", any_verdict, decode_verdict),
       kind("CTL", any_ctl, decode_ctl),
       kind("CTL_REPLY", [](Random& r) { return CtlReply{below(r, 2) == 1, any_text(r, 90)}; }, decode_ctl_reply),
+      kind("LEASE", any_lease, decode_lease),
+      kind("LEASE_REPLY", any_lease_grant, decode_lease_grant),
   };
   return all;
 }

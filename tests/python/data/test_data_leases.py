@@ -222,13 +222,15 @@ def test_the_syncer_bounds_requests_and_serves_only_its_learners(syncer, reader)
     one = reader(syncer(), "a")
     line = LeaseLine(runtime_of(one.learner).context)
     good = {"name": "x", "order": "", "samples": 9, "tokens": 0, "want": 2, "connected": 0, "read": [], "held": []}
-    bad = [{key: value} for key in good for value in (None, -1, [1], [2, 1], [0, 2**61], "x" * 129)]
-    for change in [*bad, {"samples": 0}, {"want": 2**33}, {"read": list(range(2 * 8193))}]:
-        assert "protocol's limits" in line.ask(good | change).result()["refused"], change
-    assert line.ask(good).result()["granted"] == [0, 2]
+    good["own"] = []
+    bad = [{key: value} for key in ("read", "own", "held") for value in ([1], [2, 1], [0, 2**61], [*range(2 * 8193)])]
+    bad += [{"name": "x" * 129}, {"order": "x" * 129}, {"samples": 0}, {"want": 2**33}, {"connected": 2**33}]
+    for change in [*bad, {"tokens": -1}, {"tokens": float("nan")}]:
+        assert "protocol's limits" in line.ask(good | change).result().refusal, change
+    assert line.ask(good).result().granted == [0, 2]
     largest = list(range(2**59, 2**59 + 2 * 8192))
-    assert line.ask(good | {"read": largest}).result()["read"] == largest
-    assert ["refused" in line.ask(good | {"name": str(n)}).result() for n in range(15)] == [False] * 14 + [True]
+    assert line.ask(good | {"read": largest}).result().read == largest
+    assert [bool(line.ask(good | {"name": str(n)}).result().refusal) for n in range(15)] == [False] * 14 + [True]
     one.learner.close()
     assert "only a learner that is connected" in str(until(lambda: line.ask(good).exception()))
 

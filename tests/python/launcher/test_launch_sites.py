@@ -83,7 +83,7 @@ def test_three_sites_end_with_one_model_after_a_cut_and_a_killed_launcher(host, 
     as_lyon = ["--syncer", (out / "address").read_text().strip(), "--key-file", keys / "learner.secret"]
     for order in (["drain", "learner-0"], ["pause", "--id", "final"]):
         done = run_diloco("ctl", *as_lyon, "--syncer-key-file", keys / "syncer.public", *order, place=hosts["lyon"])
-        assert "takes orders from its own machine only" in done.stderr
+        assert "got that of an invited site" in done.stderr
 
     cables["lyon"].unplug()
     oslo = joins("oslo", "--proxy", proxy)

@@ -67,15 +67,23 @@ def test_a_contribution_beyond_max_staleness_is_refused_with_the_reason(joined):
 def test_a_claim_of_absurdly_many_tokens_is_refused(joined):
     """F148."""
     server, raw = joined(min_quorum=2)
-    raw.step(tokens=10**12, steps=8)
-    raw.contribute(raw.control.expect("pull"))
+    raw.step(steps=8)
+    raw.contribute(raw.control.expect("pull"), to=10**12)
     assert "claims 1000000000000 tokens in 8 steps" in raw.control.expect("verdict").body()["text"]
     assert (server.status()["refused"], server.status()["rounds_merged"]) == ({"tokens": 1}, 0)
 
 
+def test_a_contribution_cannot_count_tokens_that_no_step_has_reported(joined):
+    server, raw = joined(min_quorum=2, max_tokens=10**8)
+    raw.step(steps=8)
+    raw.contribute(raw.control.expect("pull"), **{"from": 10**8, "to": 10**8 + 8})
+    assert "has counted 100000000 tokens" in raw.control.expect("verdict").body()["text"]
+    assert server.status()["run_tokens"] < 10**8
+
+
 def test_with_equal_weights_claiming_tokens_buys_nothing(joined):
     """F148."""
-    server, raw = joined(weights="equal", min_quorum=2)
+    server, raw = joined(weights="equal", min_quorum=2, max_tokens_per_step=10**9)
     raw.step(tokens=10**9, steps=8)
     raw.contribute(raw.control.expect("pull"))
     assert [member["weight"] for member in server.wait_for("merge")["members"]] == [0.5, 0.5]
@@ -85,10 +93,10 @@ def test_a_syncer_that_hears_of_a_later_epoch_gives_up_its_own(joined):
     """Wire case 61: a learner comes from another syncer of the same run to one without a state directory."""
     server, raw = joined()
     pull = raw.pulled()
-    ahead = {"highest_epoch": 7, "adopted": [[7, 10**6]], "merged_to": [0]}
+    ahead = {"highest_epoch": 7, "adopted": [[7, 0]], "merged_to": [0]}
     with RawLearner(server.endpoint, raw.welcome["layout"], "ahead", **ahead) as other:
         assert other.epoch == 8
-    server.wait_line("holds the later version 7.1000000")
+    server.wait_line("holds the later version 7.0")
     raw.contribute(pull)
     assert "is of another epoch than 8" in raw.control.expect("verdict").body()["text"]
     server.wait_for("merge", lambda event: event["version"][0] == 8)

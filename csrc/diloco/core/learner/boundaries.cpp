@@ -11,6 +11,7 @@ void Boundaries::on_boundary(const Boundary& boundary) {
   ++counters().steps;
   ++counters().clock;
   counters().tokens += boundary.tokens;
+  counters().largest_step = std::max(counters().largest_step, boundary.tokens);
   counters().lr = boundary.lr;
   emit(Progress{tokens()});
   if (!island()) adoptions_.cut_at(counters().colour_met);

@@ -4,6 +4,7 @@
 #include <fmt/ranges.h>
 
 #include <algorithm>
+#include <set>
 #include <utility>
 
 #include "diloco/base/amounts.h"
@@ -214,18 +215,25 @@ void Connections::say_hello(ShardLink& link) {
   hello.can_finish = true;
   hello.own_weights = options().own_weights;
   hello.gives_state = options().gives_state;
+  hello.source = options().source;
+  hello.timeline = options().timeline;
+  hello.largest_step = counters().largest_step;
   if (island()) {
     hello.ranks = options().island->ranks;
     hello.parts = options().island->parts;
     hello.part = options().island->part;
   }
+  std::set<Incarnation> contributors;
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
     const bool mine = links_.owns(link, p);
     hello.adopted.push_back(mine ? fragments_[p].adopted : Version{});
     hello.merged_to.push_back(mine ? fragments_[p].ledger.merged_to() : 0);
     hello.digests.push_back(mine ? fragments_[p].digest : 0);
     link.epoch = std::max(link.epoch, hello.adopted.back().epoch);
+    if (!mine) continue;
+    for (const auto& [incarnation, to] : fragments_[p].merged_table) contributors.insert(incarnation);
   }
+  hello.contributors.assign(contributors.begin(), contributors.end());
   if (std::ranges::count(hello.digests, Digest{0}) == std::ssize(hello.digests)) hello.digests.clear();
   link.bulk.reset(settings().transfer_window_bytes());
   link.session = 0;

@@ -17,7 +17,7 @@ namespace diloco::learner_core {
 class Context {
  public:
   struct Counters {
-    std::uint64_t steps = 0, tokens = 0;
+    std::uint64_t steps = 0, tokens = 0, largest_step = 0;
     Clock clock = 0;
     double lr = 0.0;
     bool orthogonal = false;

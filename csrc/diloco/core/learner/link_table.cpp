@@ -58,7 +58,7 @@ void LinkTable::say_finish(ShardLink& link) {
   const double left_ms = std::clamp(1000.0 * (context().finish_by().value_or(now()) - now()), 0.0, kLongestMs);
   Header finish{.type = MessageType::kFinish, .offset = static_cast<std::uint64_t>(left_ms)};
   if (context().stays()) finish.flags = kFinishStays;
-  if (links_.size() > 1) finish.others_tokens = counters().others.tokens;
+  finish.others_tokens = counters().others.tokens;
   send(link, Channel::kControl, finish);
 }
 

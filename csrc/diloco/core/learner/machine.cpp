@@ -111,7 +111,7 @@ void Machine::on_frame(const ChannelFrame& frame) {
   if (header.type == MessageType::kReject) {
     std::string why;
     const auto reject = decode_reject(frame.payload, &why);
-    if (reject && reject->code == kStaleSyncer) {
+    if (reject && (reject->code == kStaleSyncer || reject->code == kOtherTimeline)) {
       if (!std::exchange(link.told_stale, true)) link.told_away = false;  // worth another line
       return connections_.lose(link, reject->text, false);
     }

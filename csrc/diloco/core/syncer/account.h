@@ -41,6 +41,7 @@ struct Life {
   std::map<std::string, std::uint64_t> discarded;  // as reported
   std::uint32_t bad_payloads = 0;
   bool in_table = false;  // merged_to came with a merged table: never forgotten
+  bool survivor = false;  // it came with versions from an earlier life of the syncer
   bool tombstoned = false;
   Clock bad_until = 0;    // learner's clock when the last bad one was refused
   std::string tombstone;  // why

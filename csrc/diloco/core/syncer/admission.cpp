@@ -58,11 +58,7 @@ void Admission::on_hello(const FrameEvent& frame) {
                               hello->learner_id, frame.admitted_as));
   }
   if (header.incarnation == 0) return reject(peer, "malformed", "HELLO: the incarnation is 0");
-  if (!settings().run_id.empty() && hello->run_id != settings().run_id) {
-    return reject(peer, "run_id",
-                  fmt::format("the run here is '{}', learner '{}' belongs to run '{}'; check run_id and the address", settings().run_id,
-                              hello->learner_id, hello->run_id));
-  }
+  if (sites_.keeps_out(peer, *hello)) return;
   if (const auto text = orders_.settings_difference(hello->settings); !text.empty()) return reject(peer, "settings", text);
 
   for (const std::string& codec : {settings().get("wire_dtype"), settings().get("downlink_dtype")}) {
@@ -206,6 +202,7 @@ void Admission::admit(PeerId peer, const Header& header, const Hello& hello) {
                               "try again in ten minutes, when those that are gone have been retired",
                               ledger_.incarnations(), kMaxIncarnations));
   }
+  if (const auto text = budget_.check_tokens(header.incarnation, hello); !text.empty()) return reject(peer, "tokens", text);
   bool first = !fragments_.layout();
   try {
     check_layout(hello.layout);
@@ -228,13 +225,14 @@ void Admission::admit(PeerId peer, const Header& header, const Hello& hello) {
     return reject(peer, "memory", text);
   }
   if (first) fragments_.announce_layout();
-  if (bootstrap_.fenced_by(peer, header.incarnation, hello, growth_.known_fragments(hello, fits))) return;
+  if (lineage_.fenced_by(peer, header.incarnation, hello, growth_.known_fragments(hello, fits))) return;
   // Another life of the syncer may have used our epoch: a learner we do not know that has seen one is the sign.
   const bool known = ledger_.life_of(header.incarnation) != nullptr;
   if (epoch() == 0 || hello.highest_epoch > epoch() || (hello.highest_epoch == epoch() && !known)) {
     bump_epoch(hello.highest_epoch + 1);
   }
 
+  bootstrap_.meet_source(hello);
   if (!known) fragments_.compare_fixed(hello);
   orders_.keep_fixed(hello.settings);
   Session& session = open_session(peer, header, hello, fits);
@@ -263,6 +261,8 @@ Session& Admission::open_session(PeerId peer, const Header& header, const Hello&
   account.adopted = session.adopted;
   session.digests = hello.digests;
   session.ranks = hello.ranks;
+  session.source = hello.source;
+  session.contributors = hello.contributors;
   session.can_finish = hello.can_finish;
   session.gives_state = hello.gives_state;
   session.lanes.resize(hello.parts);

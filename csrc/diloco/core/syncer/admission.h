@@ -1,5 +1,5 @@
 // From HELLO to a session with all its connections: who may join, under which name, and with which model. It owns the HELLOs that wait for
-// a taken learner id, and calls Bootstrap, Growth, Orders, the Publisher, Verdicts and PayloadMemory.
+// a taken learner id, and calls Sites, Lineage, Bootstrap, Growth, Orders, the Publisher, Verdicts and PayloadMemory.
 #pragma once
 
 #include <cstdint>
@@ -13,9 +13,11 @@ namespace diloco::syncer_core {
 
 class Admission : Component {
  public:
-  Admission(const Component& base, Bootstrap& bootstrap, Growth& growth, Orders& orders, Publisher& publisher, Verdicts& verdicts,
-            PayloadMemory& memory)
+  Admission(const Component& base, const Sites& sites, Lineage& lineage, Bootstrap& bootstrap, Growth& growth, Orders& orders,
+            Publisher& publisher, Verdicts& verdicts, PayloadMemory& memory)
       : Component(base),
+        sites_(sites),
+        lineage_(lineage),
         bootstrap_(bootstrap),
         growth_(growth),
         orders_(orders),
@@ -50,6 +52,8 @@ class Admission : Component {
   void lay_out_blocks(Session& session, const std::vector<Part>& parts, const std::vector<std::vector<bool>>& owned);
   void complete_lanes(Session& session);
 
+  const Sites& sites_;
+  Lineage& lineage_;
   Bootstrap& bootstrap_;
   Growth& growth_;
   Orders& orders_;

@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <map>
 #include <utility>
 
 #include "diloco/base/amounts.h"
@@ -15,8 +16,13 @@ namespace {
 
 // Longer than a learner's longest back-off: those that trained on while the syncer was away are all here by then.
 constexpr Seconds kGatherS = 3.0;
-constexpr Seconds kSayFencedEveryS = 30.0;
-constexpr std::size_t kFencedKept = 4096;
+
+// Trained weights come before untrained ones of any epoch.
+bool outranks(const Version& one, const Version& other) { return std::pair(one.n > 0, one) > std::pair(other.n > 0, other); }
+
+bool any_trained(const std::vector<Version>& versions) {
+  return std::ranges::any_of(versions, [](const Version& version) { return version.n > 0; });
+}
 
 }  // namespace
 
@@ -28,39 +34,86 @@ void Bootstrap::take_up(const SavedRun& run) {
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
     fragments_[p].saved = run.fragments.at(p);
     if (!fragments_[p].saved) continue;
+    resumed_ = true;
     rounds_.number_after(fragments_[p].saved->round);
     trained.push_back(&fragments_[p].saved->trained);
   }
   ledger_.take_up(trained);
 }
 
-// A learner with more outer steps, of an epoch no earlier than this syncer's weights, comes from a syncer that this one does not
-// descend from. Joining would roll it back. It keeps its weights and tries again, until it finds that syncer or this one has been
-// started anew; what is merged here meanwhile changes nothing about that.
-bool Bootstrap::fenced_by(PeerId peer, Incarnation incarnation, const Hello& hello, std::uint32_t fragments) {
-  if (!options().keeps_state) return false;  // its epoch is a guess then, which a healthy learner that is late may exceed
-  std::string further = fenced_.contains(incarnation) ? fenced_[incarnation] : "";
-  for (FragmentId p = 0; p < fragments && further.empty(); ++p) {
-    const FragmentSlot& slot = fragments_[p];
-    const Version held = hello.adopted[p];
-    if (!slot.gone_on() || held.epoch < slot.first_epoch || held.n <= slot.state->version.n) continue;
-    further = fmt::format("learner '{}' came with version {} of fragment {} when it had {}", hello.learner_id, to_string(held), p,
-                          to_string(slot.state->version));
+// All shards hear of every step, so they decide alike. The new weights get a new epoch, since a higher n would make them look trained.
+void Bootstrap::meet_source(const Hello& hello) {
+  resumed_ = resumed_ || any_trained(hello.adopted);
+  if (resumed_ || context().progress().tokens > 0 || hello.source <= best_source_ || !rounds_.all_are_collecting()) return;
+  best_source_ = hello.source;
+  if (options().awaits_weights || !std::ranges::all_of(hello.adopted, &Version::none)) return;
+  fragments_.take_fixed(hello);
+  first_giver_ = 0;
+  bare_giver_.reset();
+  for (FragmentSlot& slot : fragments_) slot.init.outranked_ = true;
+  if (fragments_.without_weights() == fragments_.owned()) return;
+  log(LogLevel::kInfo,
+      fmt::format("nobody has trained yet, so the first weights give way to those of learner '{}', which {}", hello.learner_id,
+                  hello.source == Source::kLaunchedBare ? "the launcher has started" : "has an optimizer"));
+  for (FragmentId p = 0; p < fragments_.size(); ++p) {
+    if (const Round* round = rounds_.find(fragments_[p].open_round)) rounds_.erase(*round);  // Steps without tokens have opened it.
+    if (fragments_[p].state) drop_weights(p);
+    fragments_[p].origin = {};
   }
-  if (further.empty()) return false;
-  if (fenced_.size() < kFencedKept) fenced_[incarnation] = further;
-  const std::string text = fmt::format(
-      "the syncer is stale: {}. If the run has another syncer, stop this one. Else start it again while that learner can reach it: "
-      "the newest version that it hears of within 3 s is kept, and all others are lost. To give up the learner's weights, start the "
-      "learner again",
-      further);
-  if (now() < say_fenced_at_) {
-    turn_away(peer, kStaleSyncer, text);
-  } else {
-    say_fenced_at_ = now() + kSayFencedEveryS;
-    reject(peer, kStaleSyncer, text);
+  outranked_epoch_ = epoch();
+  context().next_epoch(0);
+}
+
+Source Bootstrap::least_source() const { return std::max(best_source_, options().launched ? Source::kOptimizer : Source::kBare); }
+
+// A lesser source qualifies by training, so a run begins even if the better one never returns.
+bool Bootstrap::may_give(const Session& session, FragmentId p) const {
+  if (any_trained(session.adopted) && !session.adopted[p].none()) return true;
+  if (fragments_.added(p)) return !options().awaits_weights || fragments_[0].state;
+  if (options().awaits_weights && session.adopted[p].none()) return false;
+  return session.source >= least_source() || session.account->tokens > 0;
+}
+
+std::string Bootstrap::why_no_source() const {
+  if (!lacks_source_) return {};
+  if (options().awaits_weights) return ", and only a learner that holds the run's weights may bring them";
+  return least_source() > Source::kBare ? ", and only a learner that trains may bring them" : "";
+}
+
+void Bootstrap::drop_weights(FragmentId p) {
+  FragmentSlot& slot = fragments_[p];
+  slot.gave_way = slot.state->version;
+  slot.due_since = 0.0;
+  slot.state = nullptr;
+  for (Session& other : sessions_.live()) Publisher::withdraw(other, p);
+  for (auto& [incarnation, account] : ledger_.accounts()) {
+    verdicts_.refuse_held(account, p, "its base version was replaced by newer weights recovered from another learner");
   }
-  return true;
+}
+
+void Bootstrap::forget_election() {
+  elect_at_.reset();
+  resumed_ = false;
+  best_source_ = Source::kBare;
+}
+
+void Bootstrap::watch() {
+  if (now() >= elects_at() || lacks_source_) elect_anchors();
+  say_idle_giver();
+}
+
+// Among bare learners only time tells an evaluation process from one that trains, and by then the others' weights are overwritten.
+void Bootstrap::say_idle_giver() {
+  if (!bare_giver_ || context().progress().clock < settings().sync_every || context().progress().tokens == 0) return;
+  const Life* giver = ledger_.life_of(bare_giver_->first);
+  const std::vector<Digest> weights = std::move(bare_giver_->second);
+  bare_giver_.reset();
+  const auto had_them = [&](const Session& session) { return session.account->tokens > 0 && session.own_weights() == weights; };
+  if (!giver || giver->tokens > 0 || options().shard != 0 || std::ranges::any_of(sessions_.live(), had_them)) return;
+  log(LogLevel::kWarning, "first-weights-idle",
+      fmt::format("the run began with the weights of learner '{}', which has not trained, and they have replaced those of the others. "
+                  "If it only evaluates, begin a new run and start it after a learner that trains",
+                  giver->learner));
 }
 
 // A learner that reports versions of an earlier epoch: the state was lost, so give the others a moment to report
@@ -73,23 +126,15 @@ void Bootstrap::maybe_recover(Session& session) {
     if (reported.none() || reported.epoch == epoch()) continue;
     has_versions = true;
     FragmentSlot& slot = fragments_[p];
-    if (!slot.state || reported <= slot.origin) continue;
-    if (slot.gone_on()) {
+    if (!slot.state || !outranks(before_this_life(p, reported), slot.origin) || !may_give(session, p)) continue;
+    if (!slot.gives_way_to(reported)) {
       log(LogLevel::kWarning, "progress-lost",
           fmt::format("fragment {}: learner '{}' holds the later version {}, but this syncer has already "
                       "continued from {}; that progress is lost",
                       p, session.account->learner, to_string(reported), to_string(slot.origin)));
       continue;
     }
-    if (slot.init.from_ == 0) {
-      slot.gave_way = slot.state->version;
-      slot.due_since = 0.0;
-      slot.state = nullptr;  // elect again; this learner now has the newest
-      for (Session& other : sessions_.live()) Publisher::withdraw(other, p);
-      for (auto& [incarnation, account] : ledger_.accounts()) {
-        verdicts_.refuse_held(account, p, "its base version was replaced by newer weights recovered from another learner");
-      }
-    }
+    if (slot.init.from_ == 0) drop_weights(p);  // elect again; this learner now has the newest
   }
   bool missing = false;
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
@@ -117,12 +162,15 @@ bool Bootstrap::never_began() const {
 void Bootstrap::elect_anchors() {
   if (elect_at_ && now() < *elect_at_) return;
   elect_at_.reset();
+  lacks_source_ = false;
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
     FragmentSlot& slot = fragments_[p];
     if (!fragments_.owns(p) || slot.state || slot.init.from_ != 0 || slot.init.job_ != 0) continue;
+    slot.init.outranked_ = false;
     Session* best = best_holder(p);
+    lacks_source_ = lacks_source_ || !best;
     if (!best) continue;
-    if (slot.saved && slot.saved->state->version >= held_by(*best, p)) {
+    if (slot.saved && !outranks(held_by(*best, p), slot.saved->state->version)) {
       Begin begin;
       begin.kind = PayloadKind::kAnchor;
       begin.fragment = p;
@@ -206,7 +254,7 @@ void Bootstrap::decode_first(const Begin& begin, std::string learner, BufferPtr 
   job.payload = std::move(bytes);
   if (slot.saved) job.saved = slot.saved->state;
   // Other weights never go by a version that somebody has adopted already.
-  job.version = {epoch(), std::max(begin.base.n, slot.gave_way.none() ? 0 : slot.gave_way.n + 1)};
+  job.version = {epoch(), std::max(begin.base.n, slot.gave_way.epoch <= outranked_epoch_ ? 0 : slot.gave_way.n + 1)};
   job.chunk_bytes = settings().chunk_bytes;
   emit(RunInit{slot.init.job_, std::move(job)});
 }
@@ -232,9 +280,10 @@ void Bootstrap::begin_with(FragmentId p, const InitResult& first) {
     if (const Session* session = sessions_.find_live(from)) verdicts_.expel(*session, {"ejected", why}, why);
     return elect_anchors();
   }
+  if (slot.init.outranked_) return elect_anchors();
   const Version base = before_this_life(p, begin.base);
   for (const auto& [id, session] : sessions_.all()) {
-    if (held_by(session, p) <= base) continue;
+    if (!outranks(held_by(session, p), base)) continue;
     return elect_anchors();  // somebody newer came while these weights were on their way; nobody has seen them
   }
   slot.state = in_epoch(*first.state, epoch());
@@ -249,6 +298,10 @@ void Bootstrap::begin_with(FragmentId p, const InitResult& first) {
   slot.due = std::max(slot.due, begin.clock > 0 ? fragments_.next_due_clock(p, begin.clock) : Clock{0});
   // The bytes contain these intervals; nothing before their ends may be merged again, and nothing after them has been.
   ledger_.settle(p, begin.merged);
+  lineage_.descends_from(begin.merged);
+  if (const Session* bare = sessions_.find(from); bare && bare->source == Source::kBare && base.none() && !fragments_.added(p)) {
+    bare_giver_.emplace(bare->account->incarnation, bare->own_weights());
+  }
   if (!stored && slot.saved) from_snapshot_.clear();  // a learner has brought newer weights
   const bool recovered = !base.none();
   const Version kept = slot.saved ? slot.saved->state->version : Version{};
@@ -281,13 +334,16 @@ void Bootstrap::begin_with(FragmentId p, const InitResult& first) {
 }
 
 // What this syncer gave out in its own epoch is its origin again, not something newer.
-Version Bootstrap::before_this_life(FragmentId p, Version held) const { return held.epoch == epoch() ? fragments_[p].origin : held; }
+Version Bootstrap::before_this_life(FragmentId p, Version held) const {
+  if (held.n == 0 && held.epoch <= outranked_epoch_) return {};
+  return held.epoch == epoch() ? fragments_[p].origin : held;
+}
 
 // A life without state may have begun from a fresh learner and ended before that gave way. Such weights have the later epoch
 // and no outer step; beside trained ones they count as none.
 Version Bootstrap::held_by(const Session& session, FragmentId p) const {
   const auto reported = [&](const Session& one) {
-    return one.control == 0 || one.bootstrap.damaged_.contains(p) ? Version{} : before_this_life(p, one.adopted[p]);
+    return one.control == 0 || one.bootstrap.damaged_.contains(p) || !may_give(one, p) ? Version{} : before_this_life(p, one.adopted[p]);
   };
   const auto trained = [&](const auto& entry) { return entry.second.whole && reported(entry.second).n > 0; };
   const Version held = reported(session);
@@ -299,7 +355,7 @@ Session* Bootstrap::best_holder(FragmentId p) {
   Version newest_held;
   std::map<Digest, std::vector<Session*>> parties;
   for (Session& session : sessions_.live()) {
-    if (!session.whole || !session.has(p)) continue;
+    if (!session.whole || !session.has(p) || (!fragments_[p].saved && !may_give(session, p))) continue;
     const Version held = held_by(session, p);
     if (held < newest_held) continue;
     if (std::exchange(newest_held, held) < held) parties.clear();
@@ -320,7 +376,7 @@ Session* Bootstrap::best_holder(FragmentId p) {
                     p, count_text(most.size(), "learner"), most.front()->account->learner, party.size(), party.front()->account->learner,
                     to_string(newest_held)));
   }
-  return most.front();
+  return newest_held.none() ? std::ranges::max(most, {}, &Session::source) : most.front();
 }
 
 // An anchor that is no longer what its learner was sent gives way to any other copy of trained weights, however old.

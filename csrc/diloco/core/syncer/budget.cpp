@@ -1,8 +1,16 @@
 #include "diloco/core/syncer/budget.h"
 
+#include <fmt/format.h>
+
 #include <algorithm>
 
 namespace diloco::syncer_core {
+
+namespace {
+
+std::uint64_t increase(std::uint64_t from, std::uint64_t to) { return to - std::min(from, to); }
+
+}  // namespace
 
 bool Budget::spent() const { return context().progress().reached(settings().max_tokens); }
 
@@ -42,5 +50,57 @@ TimePoint Budget::awaited_until() const {
 
 // The budget is spent, somebody waits for the final weights, and nobody is waited for any more. No scheduled round opens.
 bool Budget::run_is_ending() const { return ended_ || (spent() && sessions_.somebody_stays() && now() >= awaited_until()); }
+
+// One outsized step would vanish in the mean of a long absence, so HELLO names the largest.
+std::string Budget::check_tokens(Incarnation incarnation, const Hello& hello) {
+  std::uint64_t tokens = hello.tokens;
+  for (const std::uint64_t to : hello.merged_to) tokens = std::max(tokens, to);
+  const std::uint64_t counted = ledger_.counted_tokens(incarnation);
+  const std::uint64_t other_steps = std::max<std::uint64_t>(1, increase(hello.largest_step > 0 ? 1 : 0, hello.steps));
+  StepSizes sizes = sizes_;
+  for (const std::uint64_t step : {increase(hello.largest_step, tokens) / other_steps, hello.largest_step}) {
+    const bool may_be_new = step <= increase(counted, tokens);
+    if (std::string text = may_be_new ? doubt(sizes, hello.learner_id, step) : ""; !text.empty()) return text;
+    sizes.believe(step);
+  }
+  sizes_ = sizes;
+  return {};
+}
+
+std::string Budget::check_tokens(Session& session, const Step& step) {
+  const std::uint64_t steps = std::max<std::uint64_t>(1, increase(session.pace.steps(), step.steps));
+  const std::uint64_t tokens = increase(session.pace.tokens(), step.tokens) / steps;
+  if (tokens == 0) return {};
+  RisingSteps& own = session.budget.steps_;
+  own.add(tokens);
+  if (std::string text = doubt(sizes_, session.account->learner, tokens, own); !text.empty()) return text;
+  sizes_.believe(tokens, own);
+  if (own.rises() == RisingSteps::kTelling && options().shard == 0) {
+    log(LogLevel::kWarning, "tokens-rising",
+        fmt::format("learner '{}' has counted more tokens at each of {} steps, and now {}. Unless its batches grow, count only the tokens "
+                    "of the step itself and not a running total",
+                    session.account->learner, own.rises(), tokens));
+  }
+  return {};
+}
+
+// It may have overtaken the STEP that reports its last tokens.
+std::string Budget::check_tokens(const Contribution& contribution) const {
+  const Account& account = ledger_.account(contribution.incarnation);
+  const Begin& begin = contribution.begin;
+  const std::uint64_t unreported_steps = std::clamp<std::uint64_t>(increase(account.clock, begin.clock), 1, begin.c_steps);
+  return doubt(sizes_, account.learner, increase(account.tokens, begin.to) / unreported_steps);
+}
+
+std::string Budget::doubt(const StepSizes& sizes, const std::string& learner, std::uint64_t tokens, const RisingSteps& own) const {
+  const bool alone = options().timeline.empty() &&
+                     std::ranges::all_of(ledger_.accounts(), [&](const auto& entry) { return entry.second.learner == learner; });
+  const std::string why = sizes.doubt(tokens, settings(), alone, own);
+  if (why.empty()) return {};
+  return fmt::format(
+      "learner '{}' has counted {} tokens for one step; {}. They do not count. Count only the tokens of the step itself, or "
+      "set the syncer's max_tokens_per_step to the largest real step, and start the learner again",
+      learner, tokens, why);
+}
 
 }  // namespace diloco::syncer_core

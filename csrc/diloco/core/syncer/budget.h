@@ -1,7 +1,8 @@
-// The run's token budget: whether it is spent, who is still waited for, and whether the weights are final. It owns only the fact that the
-// run has ended, and reads the Ledger and the SessionTable.
+// The run's token budget: whether it is spent, who is still waited for, and whether the weights are final. It owns the fact that the run
+// has ended and the StepSizes, and reads the Ledger and the SessionTable.
 #pragma once
 
+#include <string>
 #include <vector>
 
 #include "diloco/core/syncer/ledger.h"
@@ -21,9 +22,18 @@ class Budget : InContext {
   TimePoint awaited_until() const;
   bool run_is_ending() const;
 
+  // Counts only grow and reach all learners, so each report is checked before it is counted. These return why it is not believed, or "".
+  std::string check_tokens(Incarnation incarnation, const Hello& hello);
+  std::string check_tokens(Session& session, const Step& step);
+  std::string check_tokens(const Contribution& contribution) const;
+  bool is_leap(std::uint64_t tokens) const { return sizes_.is_leap(tokens, settings()); }
+
  private:
+  std::string doubt(const StepSizes& sizes, const std::string& learner, std::uint64_t tokens, const RisingSteps& own = {}) const;
+
   Ledger& ledger_;
   SessionTable& sessions_;
+  StepSizes sizes_;
   bool ended_ = false;
 };
 

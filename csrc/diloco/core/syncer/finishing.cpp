@@ -13,14 +13,34 @@ void Finishing::on_finish(Session& session, const Header& header) {
   session.account->finished = true;
   session.finish.announced_ = true;
   session.finish.owed_.clear();
-  // Another shard may have heard more of a learner that was killed. All shards must find the budget spent if the learners do.
-  if (const std::uint64_t known = context().tokens_of_others(session); options().shards > 1 && header.others_tokens > known) {
-    context().progress().add(header.others_tokens - known);
-  }
+  RunProgress claim{header.others_tokens};
+  claim.add(session.account->tokens);
+  if (options().shards > 1 || claim.reached(settings().max_tokens)) session.finish.claim_ = claim.tokens;
   if ((header.flags & kFinishStays) != 0) session.finish.stay_ = {now(), static_cast<double>(header.offset) / 1000.0};
   for (FragmentId p = 0; p < session.fragments() && !budget_.ended(); ++p) {
     if (fragments_.owns(p)) session.finish.owed_.insert(p);
   }
+}
+
+// Another shard, or an earlier life of this one, may have heard more of a learner that was killed. The budget must be spent here if
+// the learners find it so. One learner's word is enough for a small difference, and a leap needs that of all who have trained.
+void Finishing::count_claims() {
+  RunProgress& progress = context().progress();
+  std::optional<std::uint64_t> agreed;
+  for (const Session& session : sessions_.live()) {
+    const std::uint64_t claim = session.finish.claim_;
+    if (claim > progress.tokens && !budget_.is_leap(claim - progress.tokens)) progress.raise_to({claim});
+    if (session.account->tokens > 0) agreed = std::min(agreed.value_or(claim), claim);
+  }
+  progress.raise_to({agreed.value_or(0)});
+}
+
+// If its claim is right, the others finish within a step, and it should get the final weights with them.
+bool Finishing::awaits_witnesses(const Session& session) const {
+  constexpr Seconds kWitnessesS = 30.0;
+  const auto& stay = session.finish.stay();
+  return stay && !budget_.spent() && RunProgress{session.finish.claim_}.reached(settings().max_tokens) &&
+         now() < stay->since + std::min(kWitnessesS, stay->limit_s / 2) && schedule_runs();
 }
 
 void Finishing::collect_rest() {
@@ -63,7 +83,7 @@ void Finishing::answer_stays() {
   }
   const bool scheduled = !budget_.ended() && schedule_runs();
   for (Session& session : sessions_.live()) {
-    if (!session.finish.stay() || !session.finish.acknowledged() || (moving && !scheduled)) continue;
+    if (!session.finish.stay() || !session.finish.acknowledged() || (moving && !scheduled) || awaits_witnesses(session)) continue;
     const Account& account = *session.account;
     bool held = false;
     rounds_.for_each_held([&](const Contribution& one) { held = held || one.incarnation == account.incarnation; });

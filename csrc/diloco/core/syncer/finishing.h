@@ -17,12 +17,14 @@ class Finishing : Component {
       : Component(base), merging_(merging), collector_(collector), publisher_(publisher), memory_(memory) {}
 
   void on_finish(Session& session, const Header& header);
+  void count_claims();
   void collect_rest();
   void open_last_rounds();
   void answer_stays();
   bool on_persisted(const Persisted& stored);  // false unless these are weights that it has rounded
 
  private:
+  bool awaits_witnesses(const Session& session) const;
   bool owes(const Session& session, FragmentId p) const;
   bool schedule_runs() const;
   bool lockstep_goes_on() const;

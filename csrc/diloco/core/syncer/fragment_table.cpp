@@ -4,6 +4,7 @@
 #include <fmt/ranges.h>
 
 #include <algorithm>
+#include <utility>
 
 #include "diloco/base/amounts.h"
 #include "diloco/core/syncer/event_line.h"
@@ -166,13 +167,14 @@ void FragmentTable::announce_layout() {
 
 // A run that knows no fixed tensors takes those of the first learner that has some.
 void FragmentTable::compare_fixed(const Hello& hello) {
-  if (layout_->fixed.empty() && !hello.layout.fixed.empty()) {
-    layout_->fixed = hello.layout.fixed;
-    model_.reset();
-  }
+  if (layout_->fixed.empty()) take_fixed(hello);
   if (const std::string text = fixed_difference(hello.layout, *layout_); !text.empty() && options().shard == 0) {
     log(LogLevel::kWarning, "frozen-tensors-differ", fmt::format("learner '{}': {}", hello.learner_id, text));
   }
+}
+
+void FragmentTable::take_fixed(const Hello& hello) {
+  if (std::exchange(layout_->fixed, hello.layout.fixed) != hello.layout.fixed) model_.reset();
 }
 
 void FragmentTable::say_isotropic() const {

@@ -29,6 +29,7 @@ class FirstWeights {
   friend class Bootstrap;
   SessionId from_ = 0;  // asked for its anchor
   JobId job_ = 0;
+  bool outranked_ = false;  // a better source has come since they were asked for
   std::optional<Begin> begin_;
   std::string learner_;               // empty: what was stored
   std::optional<InitResult> result_;  // until it is persisted
@@ -70,8 +71,11 @@ struct FragmentSlot : FragmentFormat {
   PayloadKind change_kind() const { return diloco::change_kind(change->narrow, half.bytes != nullptr); }
   PayloadKind image_kind() const { return half.bytes ? PayloadKind::kHalfImage : PayloadKind::kImage; }
   Version version() const { return state ? state->version : Version{}; }
-  // Learners have settled their accounts by these weights, or are about to: they give way to no others.
-  bool gone_on() const { return state && (merged_here || open_round != 0 || !origin.none()); }
+  // Whether a learner's version may still replace these weights. It may not once learners have settled their accounts by them, or
+  // are about to.
+  bool gives_way_to(const Version& held) const {
+    return !merged_here && open_round == 0 && (origin.none() || (origin.n == 0 && held.n > 0));
+  }
 };
 
 class FragmentTable : InContext {
@@ -109,6 +113,7 @@ class FragmentTable : InContext {
   void clear();
   void announce_layout();
   void compare_fixed(const Hello& hello);
+  void take_fixed(const Hello& hello);
 
  private:
   void say_isotropic() const;

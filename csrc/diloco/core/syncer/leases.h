@@ -5,12 +5,11 @@
 
 #include <cstdint>
 #include <map>
-#include <optional>
 #include <set>
 #include <string>
 
 #include "diloco/core/syncer/component.h"
-#include "diloco/core/syncer/sample_spans.h"
+#include "diloco/core/syncer/read_record.h"
 
 namespace diloco::syncer_core {
 
@@ -18,40 +17,39 @@ class Leases : Component {
  public:
   explicit Leases(const Component& base) : Component(base) {}
 
-  static bool is_request(const FrameEvent& frame);
   void on_request(const FrameEvent& frame);
 
  private:
-  struct Request {
-    std::string name, order;
-    std::uint64_t samples = 0, want = 0;
-    std::uint64_t connected = 0;  // It repeats the learner's last reply, and is 0 before the first.
-    double tokens = 0.0;          // One sample counts this many, or 0 if that is unknown.
-    SampleSpans read, held;
+  // Whose word on a dataset counts for more. A survivor had leases from an earlier life of the syncer.
+  struct Standing {
+    bool local = false, survivor = false;
+    bool is_witness() const { return local || survivor; }
+    auto operator<=>(const Standing&) const = default;
   };
   struct Holder {
     Incarnation incarnation = 0;
     SampleSpans held;
   };
   struct Dataset {
-    std::string order;
-    std::uint64_t samples = 0;
+    DatasetKey key;
+    Standing vouched;  // It is the best of the learners that have named this key.
     TimePoint opened_at = 0.0;
     std::uint64_t awaited = 0;  // This many learners had leases from the syncer's earlier life.
     std::set<std::string> arrived;
-    SampleSpans read;
+    ReadRecord read;
     std::map<std::string, Holder> holders;  // The key is the learner id.
 
     SampleSpans taken() const;
   };
 
   std::size_t most_holders() const;
-  std::optional<Request> parse(const FrameEvent& frame) const;
-  nlohmann::json answer(const Request& request, const Account& account);
-  Dataset open(const Request& request) const;
+  LeaseGrant answer(const FrameEvent& frame);
+  Standing standing_of(const Lease& request, const FrameEvent& frame) const;
+  std::string agree_on_dataset(const Lease& request, Standing standing);
+  LeaseGrant grant(const Lease& request, const Account& account, Standing standing);
+  bool is_early(const Dataset& dataset) const;
   void release_absent(Dataset& dataset) const;
-  void take_last_report(const Request& request, const FrameEvent& frame);
-  void reply(const FrameEvent& frame, const nlohmann::json& body) const;
+  void take_last_report(const Lease& request, const FrameEvent& frame);
 
   std::map<std::string, Dataset> datasets_;
 };

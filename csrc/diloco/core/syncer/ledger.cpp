@@ -24,7 +24,9 @@ Account& Ledger::account_for(Incarnation incarnation, const Hello& hello) {
     if (account.learner == hello.learner_id) superseded_.insert(other);
   }
   superseded_.erase(incarnation);
+  const bool known = life_of(incarnation) != nullptr;
   Account& account = accounts_[incarnation];
+  account.survivor |= !known && !std::ranges::all_of(hello.adopted, &Version::none);
   if (const auto row = settled_.find(incarnation); row != settled_.end()) {
     account.merged_to = std::move(row->second);
     settled_.erase(row);

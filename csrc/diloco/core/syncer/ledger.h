@@ -42,6 +42,7 @@ class Ledger : InContext {
   void retire_oldest(const std::set<Incarnation>& used);
   void take_up(const std::vector<const TrainedTable*>& stored);
   TrainedTable trained() const;
+  std::uint64_t counted_tokens(Incarnation incarnation) const;
   MergedTable merged_table(FragmentId p) const;
   std::size_t incarnations() const;
   std::size_t incarnations_with(const MergedTable& table) const;
@@ -51,7 +52,6 @@ class Ledger : InContext {
 
  private:
   std::uint64_t stored_tokens(Incarnation incarnation) const;
-  std::uint64_t counted_tokens(Incarnation incarnation) const;
   std::set<Incarnation> remembered() const;
   std::string learner_of(Incarnation incarnation) const;
   void retire(Incarnation incarnation);

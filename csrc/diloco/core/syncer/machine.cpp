@@ -8,6 +8,7 @@
 #include "diloco/base/amounts.h"
 #include "diloco/base/merge_rules.h"
 #include "diloco/core/syncer/event_line.h"
+#include "diloco/core/syncer/permissions.h"
 
 namespace diloco::syncer_core {
 
@@ -22,6 +23,7 @@ bool changes_nothing(MessageType type) {
     case MessageType::kHeartbeat:
     case MessageType::kStatus:
     case MessageType::kDonorRequest:
+    case MessageType::kLease:
     case MessageType::kProbe:
       return true;
     default:
@@ -103,7 +105,11 @@ bool Machine::dispatch(const SyncerEvent& event) {
 
 void Machine::on_frame(const FrameEvent& frame) {
   const Header& header = frame.header;
+  if (const Party party = party_of(frame, options()); !may(party, right_for(header.type))) {
+    return emit(SendTo{frame.peer, no_parcel(header, refusal_of(party, right_for(header.type)))});
+  }
   if (header.type == MessageType::kStatus) {
+    sites_.asked_by(frame.admitted_as);
     send(frame.peer, MessageType::kStatusReply, nullptr, status_.json_text());
     return;
   }
@@ -111,7 +117,7 @@ void Machine::on_frame(const FrameEvent& frame) {
   if (header.type == MessageType::kCtl) return orders_.on_ctl(frame);
   if (header.type == MessageType::kMarker) return relay_.on_marker(frame);
   if (header.type == MessageType::kDonorOffer) return relay_.on_donor_offer(frame);
-  if (Leases::is_request(frame)) return leases_.on_request(frame);
+  if (header.type == MessageType::kLease) return leases_.on_request(frame);
   if (header.type == MessageType::kDonorRequest) return relay_.on_donor_request(frame);
   if (header.type == MessageType::kHello) return admission_.on_hello(frame);
   if (header.shard != options().shard) {
@@ -217,7 +223,8 @@ void Machine::on_tick() {
   publisher_.give_turns();
   relay_.serve();
   growth_.grow_if_agreed(0);
-  if (now() >= bootstrap_.elects_at()) bootstrap_.elect_anchors();
+  finishing_.count_claims();
+  bootstrap_.watch();
 
   const auto clock = sessions_.clock_now();
   const Seconds step = sessions_.xi_step();

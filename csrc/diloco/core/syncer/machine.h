@@ -27,7 +27,6 @@ class Machine final : Evictions, public Component {
   TimePoint next_deadline() const;
   std::string status_json() const { return status_.json_text(); }
   std::map<std::string, std::string> ordered_settings() const { return orders_.ordered_settings(); }
-  const RunEnding& ending() const { return orders_.ending(); }
   std::uint64_t payload_bytes_held() const { return memory_.bytes_held(); }
 
  private:
@@ -49,20 +48,24 @@ class Machine final : Evictions, public Component {
   Verdicts verdicts_{*this};
   StateRelay relay_{*this};
   Leases leases_{*this};
+  Sites sites_{*this};
+  Lineage lineage_{*this};
+  BufferCheck buffers_{*this};
   Probes probes_{*this};
   Overshoot overshoot_{*this};
   Guard guard_{*this, verdicts_};
   Publisher publisher_{*this, pacer_};
   Collector collector_{*this, pacer_, memory_};
   Growth growth_{*this, memory_};
-  Orders orders_{*this, verdicts_, memory_};
-  Presence presence_{*this, publisher_};
-  Bootstrap bootstrap_{*this, publisher_, verdicts_};
-  Uploads uploads_{*this, bootstrap_, verdicts_};
+  Orders orders_{*this, sites_, verdicts_, memory_};
+  Presence presence_{*this, publisher_, verdicts_};
+  Bootstrap bootstrap_{*this, lineage_, publisher_, verdicts_};
+  Uploads uploads_{*this, bootstrap_, buffers_, verdicts_};
   Merging merging_{*this, collector_, publisher_, guard_, overshoot_, verdicts_, pacer_, fitter_, rate_, memory_};
   Finishing finishing_{*this, merging_, collector_, publisher_, memory_};
-  Admission admission_{*this, bootstrap_, growth_, orders_, publisher_, verdicts_, memory_};
-  Status status_{*this, merging_, bootstrap_, relay_, publisher_, verdicts_, pacer_, rate_, memory_, uploads_, guard_, fitter_};
+  Admission admission_{*this, sites_, lineage_, bootstrap_, growth_, orders_, publisher_, verdicts_, memory_};
+  Status status_{*this,     sites_, lineage_, merging_, bootstrap_, relay_, publisher_,
+                 verdicts_, pacer_, rate_,    memory_,  uploads_,   guard_, fitter_};
 
   bool mid_transfer_ = false;  // the present frame is a chunk that ends nothing
   TimePoint next_tick_ = 0.0;  // when time alone changes something

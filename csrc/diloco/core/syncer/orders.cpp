@@ -4,11 +4,11 @@
 #include <fmt/ranges.h>
 
 #include <algorithm>
-#include <ranges>
 
 #include "diloco/base/errors.h"
 #include "diloco/core/fit.h"
 #include "diloco/core/syncer/event_line.h"
+#include "diloco/core/syncer/permissions.h"
 
 namespace diloco::syncer_core {
 
@@ -33,23 +33,7 @@ void check_live(const std::string& name) {
 void Orders::on_ctl(const FrameEvent& frame) {
   std::string why;
   const auto order = decode_ctl(frame.payload, &why);
-  CtlReply reply{false, why};
-  if (order && order->order == Order::kConfirm) {
-    reply = confirm(*order, frame.admitted_as);
-  } else if (!frame.may_order) {
-    reply.text = "this syncer takes orders from its own machine only: run `diloco ctl` there, on a loopback address";
-  } else if (order && (order->order == Order::kStop || order->order == Order::kFinalise)) {
-    reply = announce(*order);
-  } else if (order) {
-    const auto before = std::find_if(orders_.begin(), orders_.end(), [&](const auto& known) { return known.first.id == order->id; });
-    if (before == orders_.end()) {
-      reply = obey(*order);
-    } else if (before->first == *order) {
-      reply = before->second;
-    } else {
-      reply.text = fmt::format("order '{}' was given before and said something else; give this one an id of its own", order->id);
-    }
-  }
+  const CtlReply reply = order ? answer(*order, frame) : CtlReply{false, why};
   if (!reply.done) log(LogLevel::kWarning, "order-refused", "refused a control command: " + reply.text);
   send(frame.peer, MessageType::kCtlReply, nullptr, encode(reply));
 }
@@ -104,21 +88,17 @@ void Orders::keep_fixed(const std::map<std::string, std::string>& wanted) {
   context().exchange_settings(std::move(next));
 }
 
-// A key has one entry, so the allow-list bounds their number.
-CtlReply Orders::confirm(const Ctl& order, std::string_view ids) {
-  constexpr std::size_t kLongestText = 4096;
-  if (ids.empty()) return {false, "confirm: expected a key that names the site, and this syncer uses none; launch the run with --listen"};
-  const auto weights = order.settings.find("weights");
-  if (weights == order.settings.end() || order.settings.size() > 1) {
-    return {false, fmt::format("confirm: expected only the setting weights, got [{}]; give weights=TEXT",
-                               fmt::join(std::views::keys(order.settings), ", "))};
-  }
-  if (weights->second.size() > kLongestText) {
-    return {false,
-            fmt::format("confirm: expected at most {} bytes as weights, got {}; give a digest", kLongestText, weights->second.size())};
-  }
-  ending_.confirmed[std::string(ids)] = weights->second;
-  return {true, fmt::format("'{}' has confirmed its weights", ids)};
+CtlReply Orders::answer(const Ctl& order, const FrameEvent& frame) {
+  const Party party = party_of(frame, options());
+  const Right right = right_for(order, frame.admitted_as);
+  if (!may(party, right)) return {false, refusal_of(party, right)};
+  if (right == Right::kConfirm) return sites_.confirm(frame.admitted_as, order.weights);
+  if (right == Right::kEndRun) return announce(order);
+  const std::string_view sender = party == Party::kOperator ? std::string_view() : frame.admitted_as;
+  const auto before = std::ranges::find_if(orders_, [&](const Obeyed& one) { return one.sender == sender && one.order.id == order.id; });
+  if (before == orders_.end()) return obey(order, sender);
+  if (before->order == order) return before->reply;
+  return {false, fmt::format("order '{}' was given before and said something else; give this one an id of its own", order.id)};
 }
 
 // A launcher repeats these until it sees them in the status, so only a change is recorded.
@@ -126,11 +106,11 @@ CtlReply Orders::announce(const Ctl& order) {
   const bool final = order.order == Order::kFinalise;
   const std::string text = final ? "merging is paused, and the weights are final once no round is open" : "all sites are asked to stop";
   if (final) context().set_paused(true);
-  if (!std::exchange(final ? ending_.final : ending_.stopping, true)) record_order(order, text);
+  if (sites_.announce(order.order)) record_order(order, text);
   return {true, text};
 }
 
-CtlReply Orders::obey(const Ctl& order) {
+CtlReply Orders::obey(const Ctl& order, std::string_view sender) {
   CtlReply reply;
   try {
     reply.text = carry_out(order);
@@ -139,7 +119,7 @@ CtlReply Orders::obey(const Ctl& order) {
     return {false, error.what()};
   }
   if (orders_.size() == kOrdersKept) orders_.pop_front();
-  orders_.emplace_back(order, reply);
+  orders_.push_back({std::string(sender), order, reply});
   log(LogLevel::kInfo, fmt::format("order '{}': {}", order.id, reply.text));
   record_order(order, reply.text);
   return reply;
@@ -165,7 +145,7 @@ std::string Orders::carry_out(const Ctl& order) {
                          settings().mode == Mode::kLockstep ? " to the next step at which they wait" : "");
     case Order::kResume:
       context().set_paused(false);
-      ending_.stopping = ending_.final = false;
+      sites_.resume();
       for (auto& slot : fragments_) slot.opened_at = 0;  // how long it was says nothing about the network
       return "merging has resumed";
     case Order::kDrain:
@@ -179,7 +159,7 @@ std::string Orders::carry_out(const Ctl& order) {
     case Order::kStop:
     case Order::kFinalise:
     case Order::kConfirm:
-      break;  // on_ctl() answers these without looking at their ids
+      break;  // answer() takes these without looking at their ids
   }
   throw ConfigError("unknown order");
 }

@@ -7,6 +7,11 @@
 namespace diloco::syncer_core {
 
 void Presence::on_step(Session& session, const Step& step) {
+  // The learner's own count stays wrong, and with it its schedule, so this incarnation cannot go on.
+  if (const std::string text = budget_.check_tokens(session, step); !text.empty()) {
+    log(LogLevel::kWarning, "refused-tokens", text);
+    return verdicts_.expel(session, {"tokens", text}, "ejected: it counts too many tokens");
+  }
   session.pace.on_step(step, now());
   Account& account = *session.account;
   account.steps = session.pace.steps();

@@ -1,17 +1,18 @@
 // What learners report of themselves, and signs of life in both directions. A session that is silent for too long ends. It owns the
-// PresenceNotes, and calls the Publisher.
+// PresenceNotes, and calls the Publisher and Verdicts.
 #pragma once
 
 #include <string>
 
 #include "diloco/core/syncer/publisher.h"
 #include "diloco/core/syncer/same_batches.h"
+#include "diloco/core/syncer/verdicts.h"
 
 namespace diloco::syncer_core {
 
 class Presence : Component {
  public:
-  Presence(const Component& base, Publisher& publisher) : Component(base), publisher_(publisher) {}
+  Presence(const Component& base, Publisher& publisher, Verdicts& verdicts) : Component(base), publisher_(publisher), verdicts_(verdicts) {}
 
   void on_step(Session& session, const Step& step);
   void on_heartbeat(Session& session, const Heartbeat& heartbeat);
@@ -25,6 +26,7 @@ class Presence : Component {
   void beat(Session& session);
 
   Publisher& publisher_;
+  Verdicts& verdicts_;
   SameBatches same_batches_;
 };
 

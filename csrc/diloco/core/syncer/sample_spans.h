@@ -11,6 +11,11 @@ namespace diloco::syncer_core {
 
 class SampleSpans {
  public:
+  SampleSpans() = default;
+  explicit SampleSpans(const std::vector<std::uint64_t>& edges) {
+    for (std::size_t at = 0; at + 1 < edges.size(); at += 2) add(edges[at], edges[at + 1]);
+  }
+
   bool empty() const { return ends_.empty(); }
   std::uint64_t first() const { return ends_.begin()->first; }  // The set must not be empty.
 

@@ -59,6 +59,8 @@ struct Session {
   std::uint64_t lane_token = 0;
   std::uint32_t ranks = 1;                       // processes of the learner
   bool can_finish = false, gives_state = false;  // as in HELLO
+  Source source = Source::kBare;                 // likewise
+  std::vector<Incarnation> contributors;         // likewise
   bool whole = false;                            // every lane is there: the learner can contribute and be sent to
   std::vector<std::uint32_t> tensors;            // by tensor of HELLO's layout: its index in the run's
   std::vector<TensorSpec> beyond;                // what it has added next, and the run does not have; by name
@@ -79,6 +81,8 @@ struct Session {
   OpenPulls pulls;
 
   PresenceNotes presence;
+  BudgetNotes budget;
+  BufferNotes buffers;
   BootstrapNotes bootstrap;
   PacerNotes pacer;
   CollectorNotes collector;

@@ -10,6 +10,7 @@
 #include <utility>
 #include <vector>
 
+#include "diloco/core/syncer/step_sizes.h"
 #include "diloco/merge/arrival_screen.h"
 #include "diloco/wire/messages.h"
 
@@ -30,6 +31,16 @@ class PresenceNotes {
   double lr_ = 0.0;                // 0 = not known
   unsigned lr_apart_ = 0;          // heartbeats in a row with a learning rate far from everybody else's
   std::uint64_t told_tokens_ = 0;  // of the other learners, in the last heartbeat that it was sent
+};
+
+class BudgetNotes {
+  friend class Budget;
+  RisingSteps steps_;
+};
+
+class BufferNotes {
+  friend class BufferCheck;
+  std::map<std::uint32_t, float> peaks_;  // by tensor: the largest magnitude in its last contribution, also if that was refused
 };
 
 class BootstrapNotes {
@@ -110,6 +121,7 @@ class FinishNotes {
   bool announced_ = false, acknowledged_ = false;
   std::set<FragmentId> owed_;
   std::optional<Stay> stay_;
+  std::uint64_t claim_ = 0;  // the run's tokens by its FINISH
 };
 
 }  // namespace diloco::syncer_core

@@ -156,7 +156,6 @@ void StateRelay::meet_colour(std::uint32_t met) {
 // Colour 0 asks for a new snapshot. Who collects from several shards names to the others the colour that the first one gave.
 void StateRelay::on_marker(const FrameEvent& frame) {
   const auto refuse = [&](const std::string& why) { decline(frame.peer, frame.header, why); };
-  if (!frame.may_order) return refuse("a snapshot is taken from the syncer's own machine, or with the operator's key");
   if (cut_ && cut_->reader) return refuse(fmt::format("snapshot {} is still being collected; try again after it", cut_->colour));
   if (colour_ == std::numeric_limits<std::uint32_t>::max()) return refuse("a learner claims that all colours have been used");
   const std::uint32_t wanted = frame.header.colour != 0 ? frame.header.colour : colour_ + 1;

@@ -51,7 +51,7 @@ std::string Status::json_text() const {
     if (until > now()) away[learner] = until - now();
   }
   out["sent_away"] = away;
-  out["stale"] = bootstrap_.why_stale();
+  out["stale"] = lineage_.why_stale();
   out["downlink"] = {{"images", publisher_.images_sent()}, {"changes", publisher_.changes_sent()}};
   out["memory"] = {{"payload_bytes", memory_.bytes_held()},
                    {"payload_limit_bytes", options().payload_memory_bytes},
@@ -67,7 +67,8 @@ std::string Status::json_text() const {
   out["effective"] = {{"sync_every", rate_.effective_sync_every()}, {"overlap_steps", step > 0.0 ? merging_.round_s() / step : 0.0}};
   out["fitted"] = fitter_.values();
   out["settings"] = settings().to_map();
-  return out.dump();
+  sites_.add_to(out);
+  return out.dump(-1, ' ', false, json::error_handler_t::replace);  // The ids of an allow-list may be any bytes.
 }
 
 // What keeps outer steps from happening, once it has lasted, and then every so often: with too few learners the others
@@ -84,7 +85,7 @@ std::string Status::waiting_text() const {
   if (context().paused()) return "merging is paused; `diloco ctl resume` resumes it";
   if (!fragments_.layout()) return "no learner has joined yet";
   if (const auto missing = fragments_.without_weights(); missing > 0) {
-    return fmt::format("{} of {} fragments have no weights yet", missing, fragments_.owned());
+    return fmt::format("{} of {} fragments have no weights yet{}", missing, fragments_.owned(), bootstrap_.why_no_source());
   }
   if (live < settings().min_quorum) {
     return fmt::format("{} of {} learners are connected (min_quorum); no outer step until then, {}", live, settings().min_quorum,

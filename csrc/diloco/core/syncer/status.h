@@ -7,6 +7,7 @@
 #include "diloco/core/reminder.h"
 #include "diloco/core/syncer/bootstrap.h"
 #include "diloco/core/syncer/merging.h"
+#include "diloco/core/syncer/sites.h"
 #include "diloco/core/syncer/state_relay.h"
 #include "diloco/core/syncer/uploads.h"
 
@@ -14,9 +15,12 @@ namespace diloco::syncer_core {
 
 class Status : Component {
  public:
-  Status(const Component& base, Merging& merging, Bootstrap& bootstrap, StateRelay& relay, Publisher& publisher, Verdicts& verdicts,
-         Pacer& pacer, SyncRate& rate, PayloadMemory& memory, const Uploads& uploads, const Guard& guard, const Fitter& fitter)
+  Status(const Component& base, const Sites& sites, const Lineage& lineage, Merging& merging, Bootstrap& bootstrap, StateRelay& relay,
+         Publisher& publisher, Verdicts& verdicts, Pacer& pacer, SyncRate& rate, PayloadMemory& memory, const Uploads& uploads,
+         const Guard& guard, const Fitter& fitter)
       : Component(base),
+        sites_(sites),
+        lineage_(lineage),
         merging_(merging),
         bootstrap_(bootstrap),
         relay_(relay),
@@ -39,6 +43,8 @@ class Status : Component {
   nlohmann::json fragments_json() const;
   nlohmann::json rounds_json() const;
 
+  const Sites& sites_;
+  const Lineage& lineage_;
   Merging& merging_;
   Bootstrap& bootstrap_;
   StateRelay& relay_;

@@ -138,6 +138,9 @@ void Uploads::on_screen_done(const ScreenDone& done) {
   if (const Implausible what = implausible(contribution); !what.text.empty()) {
     return verdicts_.refuse(contribution, DiscardReason::kRefused, what.text, what.cause);
   }
+  if (const std::string text = buffers_.review(contribution, done.result.peaks); !text.empty()) {
+    return verdicts_.refuse(contribution, DiscardReason::kRefused, text, "buffer");
+  }
   auto& held = account.mailbox[p];
   if (held && (contribution.begin.from > held->begin.from || contribution.begin.to <= held->begin.to)) {
     return verdicts_.refuse_stale(contribution, "it does not contain the contribution that is held already");
@@ -280,6 +283,7 @@ Uploads::Implausible Uploads::implausible(const Contribution& contribution) cons
                                   "or raise that setting",
                                   tokens, begin.c_steps, settings().max_tokens_per_step)};
   }
+  if (std::string text = budget_.check_tokens(contribution); !text.empty()) return {"tokens", std::move(text)};
   const double norm = contribution.norm, most = fragments_[begin.fragment].usual.most(settings().max_norm_ratio, begin.c_steps);
   if (norm <= most) return {};
   return {"norm", fmt::format("its norm is {:.3g}{}; after {} steps at most {:.3g} is plausible here, {:g} times what is usual "

@@ -1,6 +1,6 @@
 // The way up, from BEGIN to the mailbox: what arrives, and whether it may count. What the ranks of an island send is put together in the
 // unsharded layout as it arrives; from there on an island is a learner like any other. It owns the UploadNotes and the receive buffers, and
-// calls Bootstrap and Verdicts.
+// calls Bootstrap, the BufferCheck and Verdicts.
 #pragma once
 
 #include <cstdint>
@@ -9,12 +9,14 @@
 #include <utility>
 
 #include "diloco/core/syncer/bootstrap.h"
+#include "diloco/core/syncer/buffer_check.h"
 
 namespace diloco::syncer_core {
 
 class Uploads : Component {
  public:
-  Uploads(const Component& base, Bootstrap& bootstrap, Verdicts& verdicts) : Component(base), bootstrap_(bootstrap), verdicts_(verdicts) {}
+  Uploads(const Component& base, Bootstrap& bootstrap, BufferCheck& buffers, Verdicts& verdicts)
+      : Component(base), bootstrap_(bootstrap), buffers_(buffers), verdicts_(verdicts) {}
 
   void on_begin(Session& session, BulkLane& lane, const Header& header, const Begin& begin);
   bool on_chunk(Session& session, BulkLane& lane, const Header& header, Bytes payload);
@@ -34,6 +36,7 @@ class Uploads : Component {
   std::string largest_tensor(const Contribution& contribution) const;
 
   Bootstrap& bootstrap_;
+  BufferCheck& buffers_;
   Verdicts& verdicts_;
   BufferPool arrivals_;
 };

@@ -1,0 +1,24 @@
+// Who may do what at a syncer. SECURITY.md has the same table. Which learner ids a key may use is a separate question, which
+// core/admission.h answers.
+#pragma once
+
+#include <cstdint>
+#include <string>
+
+#include "diloco/core/syncer_core.h"
+
+namespace diloco::syncer_core {
+
+enum class Party : std::uint8_t { kOperator, kLocalLearner, kInvitedSite };
+
+enum class Right : std::uint8_t { kRead, kTrain, kDrainOwn, kConfirm, kDefineData, kSteer, kEndRun, kSnapshot };
+
+Party party_of(const FrameEvent& frame, const SyncerCoreOptions& syncer);
+// Of a CTL this is only the right to be answered, since its order needs a right of its own.
+Right right_for(MessageType type);
+// `ids` are those of the sender's key.
+Right right_for(const Ctl& order, std::string_view ids);
+bool may(Party party, Right right);
+std::string refusal_of(Party party, Right right);
+
+}  // namespace diloco::syncer_core

@@ -1,0 +1,47 @@
+#include "diloco/core/syncer/sites.h"
+
+#include <fmt/format.h>
+
+#include <nlohmann/json.hpp>
+
+namespace diloco::syncer_core {
+
+// A timeline belongs to one run, so it may stand in place of the run_id.
+bool Sites::keeps_out(PeerId peer, const Hello& hello) const {
+  const std::string &timeline = options().timeline, &named = hello.timeline.empty() ? hello.run_id : hello.timeline;
+  if (!timeline.empty() && named != timeline) {
+    const std::string text = fmt::format(
+        "learner '{}' is kept out, since it may hold weights that the run has abandoned: expected the timeline '{}', got '{}'. Its "
+        "launcher restarts it. One that you start by hand needs {}={}",
+        hello.learner_id, timeline, named, hello.timeline.empty() ? "DILOCO_RUN_ID" : "DILOCO_TIMELINE", timeline);
+    turn_away(peer, kOtherTimeline, text);
+    log(LogLevel::kWarning, "other-timeline", text);
+    return true;
+  }
+  if (!timeline.empty() || settings().run_id.empty() || hello.run_id == settings().run_id) return false;
+  reject(peer, "run_id",
+         fmt::format("the run here is '{}', learner '{}' belongs to run '{}'; check run_id and the address", settings().run_id,
+                     hello.learner_id, hello.run_id));
+  return true;
+}
+
+CtlReply Sites::confirm(std::string_view ids, const std::string& weights) {
+  if (ids.empty()) return {false, "confirm: expected a key that names the site, and this syncer uses none; launch the run with --listen"};
+  confirmed_[std::string(ids)] = weights;
+  return {true, fmt::format("'{}' has confirmed its weights", ids)};
+}
+
+void Sites::asked_by(std::string_view ids) {
+  if (!options().timeline.empty() && !ids.empty()) asked_at_[std::string(ids)] = now();
+}
+
+// A run without a timeline has the key only once it is ending.
+void Sites::add_to(nlohmann::json& status) const {
+  if (options().timeline.empty() && !stopping_ && !final_ && confirmed_.empty()) return;
+  auto asked = nlohmann::json::object();
+  for (const auto& [ids, at] : asked_at_) asked[ids] = now() - at;
+  status["sites"] = {
+      {"timeline", options().timeline}, {"stopping", stopping_}, {"final", is_final()}, {"confirmed", confirmed_}, {"asked_s", asked}};
+}
+
+}  // namespace diloco::syncer_core

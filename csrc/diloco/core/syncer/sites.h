@@ -1,0 +1,37 @@
+// What the sites of a run agree on through the syncer: the timeline, and the end of the run. It owns what they have announced and
+// confirmed, and calls no component. Nothing is stored, since launchers repeat their orders until they see them in the status.
+//
+// The timeline names the history of the weights, and changes when the run goes back to a snapshot. A learner names the timeline in which
+// it started, so none can bring abandoned weights back.
+#pragma once
+
+#include <map>
+#include <string>
+#include <utility>
+
+#include "diloco/core/syncer/component.h"
+
+namespace diloco::syncer_core {
+
+class Sites : Component {
+ public:
+  explicit Sites(const Component& base) : Component(base) {}
+
+  // It turns away a learner of another run or timeline.
+  bool keeps_out(PeerId peer, const Hello& hello) const;
+  // It takes kStop or kFinalise, and says whether that was news.
+  bool announce(Order order) { return !std::exchange(order == Order::kFinalise ? final_ : stopping_, true); }
+  bool is_final() const { return final_; }
+  void resume() { stopping_ = final_ = false; }
+  CtlReply confirm(std::string_view ids, const std::string& weights);
+  void asked_by(std::string_view ids);
+  void add_to(nlohmann::json& status) const;
+
+ private:
+  bool stopping_ = false, final_ = false;
+  // The keys of these two are the ids of the allow-list, which bounds their number.
+  std::map<std::string, std::string> confirmed_;
+  std::map<std::string, TimePoint> asked_at_;
+};
+
+}  // namespace diloco::syncer_core

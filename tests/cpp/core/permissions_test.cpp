@@ -1,0 +1,58 @@
+// Every kind of caller tries everything, and the core's answers must be the table of SECURITY.md.
+#include "core/keyed_shard.h"
+
+namespace diloco {
+namespace {
+
+std::string deeds_of(const std::string& timeline, const Caller& caller, const std::string& own, const std::string& site = "") {
+  KeyedShard shard(timeline, {}, site);
+  std::string deeds;
+  const auto note = [&](const std::string& deed, bool done) { deeds += done ? " " + deed : ""; };
+  const auto answers = [&](MessageType asked, MessageType answer) {
+    return shard.say(caller, {.type = asked, .incarnation = 2}).header.type == answer;
+  };
+  shard.join({"far.learner-*"}, 1, shard.hello_of("far.learner-0"));
+  shard.lease({"far.learner-*"}, 1, KeyedShard::lease_of(10));
+
+  note("status", answers(MessageType::kStatus, MessageType::kStatusReply));
+  note("probe", answers(MessageType::kProbe, MessageType::kProbeReply));
+  note("join", shard.join(caller, 2, shard.hello_of(own)).empty());
+  note("donors", answers(MessageType::kDonorOffer, MessageType::kDonorOffer));
+  Lease second = KeyedShard::lease_of(10);
+  second.name = "second";
+  note("lease", !shard.lease(caller, 2, second).granted.empty());
+  note("define", !shard.lease(caller, 2, KeyedShard::lease_of(20)).granted.empty());
+  note("drain-own", shard.give(caller, {"own", Order::kDrain, {}, own, 1.0}).done);
+  for (int number = 0; number <= static_cast<int>(kLastOrder); ++number) {
+    Ctl order{std::to_string(number), static_cast<Order>(number), {}, "far.learner-0", 1.0, "weights"};
+    if (order.order == Order::kSet) order.settings = {{"outer_lr", "0.5"}};
+    const CtlReply reply = shard.give(caller, order);
+    note(order_name(order.order), reply.done || reply.text.find("is locked out") != std::string::npos);
+  }
+  note("snapshot", shard.say(caller, {.type = MessageType::kMarker}).body.find("no weights yet") != std::string::npos);
+  return deeds;
+}
+
+TEST(Permissions, EveryCallerMayDoExactlyWhatTheTableSays) {
+  const std::string trains = " status probe join donors lease", orders = " set pause resume drain readmit stop finalise";
+  const std::string of_operator = " status probe" + orders + " confirm snapshot", of_site = trains + " drain-own confirm";
+  const std::string of_learner = trains + " define drain-own confirm",
+                    of_both = trains + " define drain-own" + orders + " confirm snapshot";
+  for (const bool loopback : {false, true}) {
+    SCOPED_TRACE(loopback);
+    for (const std::string timeline : {"", "t"}) {
+      EXPECT_EQ(deeds_of(timeline, {"@operator", loopback}, "a"), of_operator);
+      EXPECT_EQ(deeds_of(timeline, {"learner-*", loopback}, "learner-0"), loopback ? of_both : of_learner);
+      EXPECT_EQ(deeds_of(timeline, {"oslo.learner-*", loopback}, "oslo.learner-0"), of_site);
+    }
+    EXPECT_EQ(deeds_of("t", {"oslo.learner-*", loopback}, "oslo.learner-0", "oslo"), loopback ? of_both : of_learner);
+    EXPECT_EQ(deeds_of("t", {"learner-*", loopback}, "learner-0", "oslo"), of_site);
+    EXPECT_EQ(deeds_of("t", {"alice", loopback}, "alice"), of_site);
+    EXPECT_EQ(deeds_of("", {"alice", loopback}, "alice"), loopback ? of_both : of_learner);
+  }
+  EXPECT_EQ(deeds_of("", {"", false}, "a"), trains + " define");
+  EXPECT_EQ(deeds_of("", {"", true}, "a"), trains + " define drain-own" + orders + " snapshot");
+}
+
+}  // namespace
+}  // namespace diloco
