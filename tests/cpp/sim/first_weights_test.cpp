@@ -119,6 +119,33 @@ TEST_P(WhoseWeights, ASyncerThatAwaitsThemTakesNoneFromAFreshLearner) {
   EXPECT_EQ(all_are(1000.0F, learner_anchors(*cluster, 1)), options.keeps_state);
 }
 
+// Such is the state of a site that has taken a run over. The syncer dies before it has stored its first merge.
+TEST(NamelessWeights, ALearnerThatHasGoneOnFromThemIsAdmitted) {
+  ClusterOptions options = cluster_of({1.0}, 12, 2);
+  options.keeps_state = true;
+  std::shared_ptr<SavedRun> inherited;
+  options.hooks.change_shard = [&](std::uint32_t, SyncerCoreOptions& core) {
+    if (!core.saved) return;
+    if (!inherited) inherited = std::make_shared<SavedRun>(*core.saved);
+    for (auto& fragment : inherited->fragments) {
+      if (fragment) fragment->merged.clear();
+    }
+    core.saved = inherited;
+  };
+  Cluster cluster(options);
+  cluster.run_until(30.0);
+  cluster.kill_learner(0);
+  cluster.kill_syncer();
+  cluster.start_syncer();
+  cluster.start_learner(0);
+  while (cluster.learner(0)->stats().contributions_merged == 0 && cluster.now() < 60.0) cluster.run_until(cluster.now() + 0.5);
+  ASSERT_EQ(cluster.learner(0)->stats().contributions_merged, 1U);
+  cluster.kill_syncer();
+  cluster.start_syncer();
+  cluster.run_until(90.0);
+  EXPECT_GT(merges_with(cluster, "learner-0", 0, 70.0), 0U);
+}
+
 INSTANTIATE_TEST_SUITE_P(ShardsAndState, WhoseWeights, ::testing::Combine(::testing::Values(1U, 2U), ::testing::Bool()));
 
 }  // namespace

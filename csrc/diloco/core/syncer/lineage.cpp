@@ -86,7 +86,9 @@ bool Lineage::is_unrelated(const Hello& hello) const {
 bool Lineage::has_rival(FragmentId p, const Version& held) const {
   const FragmentSlot& slot = fragments_[p];
   if (const Version stored = slot.saved ? slot.saved->state->version : Version{}; stored.n > 0) {
-    if (held < stored || held.n <= stored.n) return true;
+    // The weights that a site has taken over name no contributor, so the learner's may descend from them.
+    const bool nameless = std::ranges::all_of(slot.saved->merged, is_retired_row, &MergedTable::value_type::first);
+    if (held < stored || held.n < stored.n || (held.n == stored.n && !nameless)) return true;
   } else if (const MergedTable* arrived = slot.init.merged(); arrived && !arrived->empty()) {
     return true;
   }
