@@ -38,7 +38,7 @@ TEST(RandomDraws, MergeBuffersAndLeaseData) {
     Outcome outcome = run_scenario(scenario, 2000);
     EXPECT_EQ(run_scenario(scenario_from_json(to_json(scenario)), 2000).hash, outcome.hash) << seed;
     if (cluster_options(scenario).layout.tensors.back().buffer) merges_with_buffers += outcome.merges;
-    lease_requests += outcome.events_by_kind[std::string("message_") + message_name(MessageType::kDonorRequest)];
+    lease_requests += outcome.events_by_kind[std::string("message_") + message_name(MessageType::kLease)];
   }
   EXPECT_GT(merges_with_buffers, 50U);
   EXPECT_GT(lease_requests, 50U);
