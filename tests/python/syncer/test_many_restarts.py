@@ -26,7 +26,7 @@ def test_retired_incarnations_count_once_through_restarts_and_snapshots(syncer, 
         status = of.status()
         return status["run_tokens"] // TOKENS, status["trained"]["restless"] / TOKENS
 
-    running = syncer(state_dir=tmp_path / "state")
+    running = syncer(state_dir=tmp_path / "state", max_tokens_per_step=TOKENS)
     (fleet,) = start_light(process, running.endpoint)
     layout = layout_at(running)
     assert all(visit(life, TOKENS).name == "welcome" for life in range(1, LIVES + 1))
