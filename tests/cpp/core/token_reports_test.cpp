@@ -40,14 +40,21 @@ TEST(TokenReports, LearnersOfVeryDifferentSizesAndCommonRampsAreBelieved) {
   }
 }
 
+TEST(TokenReports, ACommonBatchIsBelievedInAShortTrialAndALargerOneIsNot) {
+  CountingShard shard(50'000'000);
+  shard.step(1, 1);
+  EXPECT_EQ(shard.step(2, 5'000'000), "tokens");
+  EXPECT_EQ(shard.step(3, 2'000'000), "");
+}
+
 TEST(TokenReports, AGivenLimitReplacesTheComparison) {
-  CountingShard usual, limited(1'000'000, 50'000);
+  CountingShard usual, limited(1'000'000, 500'000);
   usual.step(1, 10);
   limited.step(1, 10);
-  EXPECT_EQ(usual.step(2, 50'000), "tokens");
-  EXPECT_EQ(limited.step(2, 50'000), "");
-  EXPECT_EQ(limited.step(2, 50'001), "tokens");
-  EXPECT_EQ(limited.tokens(), 50'010U);
+  EXPECT_EQ(usual.step(2, 500'000), "tokens");
+  EXPECT_EQ(limited.step(2, 500'000), "");
+  EXPECT_EQ(limited.step(2, 500'001), "tokens");
+  EXPECT_EQ(limited.tokens(), 500'010U);
 }
 
 TEST(TokenReports, HelloCannotHideAStepInALongAbsenceOrInItsMergedTokens) {

@@ -95,6 +95,7 @@ def test_a_learner_gets_the_rest_in_f32_when_the_others_leave():
 def test_islands_end_with_the_same_bits_after_half_versions(ranks, tmp_path, dimensions):
     log, capture, hurry = tmp_path / "log", tmp_path / "capture", tmp_path / "hurry"
     settings = {"preset": "pretrain", "sync_every": 4, "num_fragments": 4, "max_tokens": 10**6}
+    settings["max_tokens_per_step"] = 2 * 10**6  # In a hurry, one step spends the budget.
     with (
         diloco.Syncer(event_log=log, capture=capture, **settings) as syncer,
         slow_downlink(syncer.endpoint, 70_000) as address,

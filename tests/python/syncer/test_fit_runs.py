@@ -38,6 +38,7 @@ def assert_replays(log, capture):
 def test_islands_change_to_int2_and_end_with_the_same_bits(ranks, tmp_path, dimensions):
     log, capture, hurry = tmp_path / "log", tmp_path / "capture", tmp_path / "hurry"
     settings = {"preset": "pretrain", "sync_every": 3, "num_fragments": 4, "max_tokens": 10**6, "min_quorum": 2}
+    settings["max_tokens_per_step"] = 2 * 10**6  # In a hurry, one step spends the budget.
     with (
         diloco.Syncer(event_log=log, capture=capture, chunk_bytes=16384, **settings) as syncer,
         slow_downlink(syncer.endpoint, 35_000, up_bytes_per_s=35_000) as address,

@@ -8,9 +8,9 @@ namespace diloco::syncer_core {
 
 namespace {
 
-constexpr std::uint64_t kLargeBatch = 1 << 20, kBeyondAnyBatch = 1 << 26;
+constexpr std::uint64_t kLargeBatch = 1 << 22, kBeyondAnyBatch = 1 << 26;
 constexpr std::uint64_t kLeapFactor = 100, kRunningTotalFactor = 4;
-constexpr std::uint64_t kShortRunSteps = 100, kLongRunSteps = 10'000;
+constexpr std::uint64_t kTrialSteps = 4, kShortRunSteps = 100, kLongRunSteps = 10'000;
 
 }  // namespace
 
@@ -39,7 +39,9 @@ void StepSizes::believe(std::uint64_t tokens, const RisingSteps& own) {
 }
 
 bool StepSizes::is_leap(std::uint64_t tokens, const Settings& settings) const {
-  const bool matters = tokens > kBeyondAnyBatch || (settings.max_tokens > 0 && tokens > settings.max_tokens / kShortRunSteps);
+  // A batch of a common size may follow steps that counted no real tokens, and a short trial has few such batches.
+  const std::uint64_t fewest_steps = tokens > kLargeBatch ? kShortRunSteps : kTrialSteps;
+  const bool matters = tokens > kBeyondAnyBatch || (settings.max_tokens > 0 && tokens > settings.max_tokens / fewest_steps);
   return matters && tokens / kLeapFactor > largest_;
 }
 
