@@ -4,6 +4,9 @@ from os import PathLike
 from typing import Final, Literal
 
 __version__: Final[str]
+BUFFER_INFINITY: Final[float]
+FETCH_OPEN_PIECES: Final[int]
+FETCH_PIECE_ELEMENTS: Final[int]
 PROTOCOL_VERSION: Final[int]
 PYBIND11_INTERNALS_VERSION: Final[int]
 ZMQ_VERSION: Final[str]
@@ -43,6 +46,18 @@ class CodeInfo:
     def kind(self) -> Literal["quality", "routine", "other"]: ...
     @property
     def meaning(self) -> str: ...
+
+class FetchLine:
+    def __init__(self, endpoint: str, shards: int, timeout_s: float, keys: tuple[str, str]) -> None: ...
+    def model(
+        self,
+    ) -> tuple[
+        list[tuple[str, list[int], str, list[str], bool]],  # name, shape, dtype, aliases, whether it is a buffer
+        dict[str, str],  # the fixed tensors
+        list[tuple[int, list[tuple[str, int, int]]]],  # by fragment: its shard, and (tensor, first element, elements)
+    ]: ...
+    def ask(self, fragment: int, first: int, count: int, dtype: str, held: bytes) -> None: ...
+    def take(self) -> tuple[tuple[int, int], bytes]: ...
 
 class RunView:
     def __init__(self) -> None: ...

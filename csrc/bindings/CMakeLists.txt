@@ -11,7 +11,7 @@ target_link_libraries(_C PRIVATE torch_python diloco_flags diloco::torch diloco:
 set_target_properties(_C PROPERTIES INSTALL_RPATH "$ORIGIN/../torch/lib")
 
 # What the command line needs. It takes headers from torch and none of its libraries, so it loads in milliseconds.
-Python3_add_library(_C_light MODULE WITH_SOABI light.cpp bind_settings.cpp)
+Python3_add_library(_C_light MODULE WITH_SOABI light.cpp bind_fetch.cpp bind_settings.cpp)
 set_target_properties(_C_light PROPERTIES UNITY_BUILD ON)
 target_include_directories(_C_light PRIVATE ${PROJECT_SOURCE_DIR}/csrc)
 target_link_libraries(_C_light PRIVATE torch_headers diloco_flags diloco::client diloco::syncer nlohmann_json::nlohmann_json)

@@ -7,7 +7,6 @@
 #include "bindings.h"
 #include "diloco/base/errors.h"
 #include "diloco/storage/shard_folders.h"
-#include "diloco/client/link_probe.h"
 #include "named_weights.h"
 #include "diloco/syncer/syncer.h"
 #include "diloco/torch/device/tensor_merger.h"
@@ -60,13 +59,6 @@ NamedWeights weights(PySyncer& self) { return named_weights(self.get().layout(),
 
 using Versions = std::vector<std::pair<std::uint64_t, std::uint64_t>>;  // by fragment
 
-std::pair<NamedWeights, Versions> ask_run_weights(const std::string& endpoint, double timeout_s, const PyKeys& keys) {
-  const RunWeights run = ask_weights(endpoint, timeout_s, key_files(keys));
-  Versions versions;
-  for (const Version& version : run.versions) versions.emplace_back(version.epoch, version.n);
-  return {named_weights(run.layout, run.tensors), versions};
-}
-
 // And what had to be left out as damaged.
 std::tuple<NamedWeights, Versions, std::vector<std::string>> read_stored_weights(const std::string& directory) {
   const GatheredRun state = read_whole_run(directory);
@@ -96,7 +88,6 @@ void bind_syncer(py::module_& m) {
       .def("running", [](PySyncer& self) { return self.get().running(); })
       .def("weights", &weights, GilFree());
   bind_syncer_program(m, &open_merge_device);
-  m.def("ask_weights", &ask_run_weights, py::arg("endpoint"), py::arg("timeout_s"), py::arg("keys"), GilFree());
   m.def("read_stored_weights", &read_stored_weights, py::arg("directory"), GilFree());
 }
 

@@ -1,5 +1,5 @@
-// diloco._C_light: what the command line needs without torch. That is settings, keys, codes, status, orders, stored state and the syncer's
-// program.
+// diloco._C_light: what the command line needs without torch. That is settings, keys, codes, status, orders, stored state, downloads and
+// the syncer's program.
 #include <pybind11/stl.h>
 #include <pybind11/stl/filesystem.h>
 
@@ -11,6 +11,7 @@
 #include <utility>
 #include <vector>
 
+#include "bind_fetch.h"
 #include "bindings.h"
 #include "diloco/base/codes.h"
 #include "diloco/base/version.h"
@@ -127,6 +128,7 @@ void bind_light(py::module_& m) {
   m.attr("ZMQ_VERSION") = zmq_version_text();
   bind_settings(m);
   bind_codes(m);
+  bind_fetch(m);
   m.def("parse_endpoints", &parse_endpoints, py::arg("list"));
   m.def("write_key_files", &write_key_files, py::arg("folder"), py::arg("name"));
   m.def("public_keys_in", &public_keys_in, py::arg("text"));

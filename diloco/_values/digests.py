@@ -13,7 +13,8 @@ from torch import Tensor
 
 from diloco._dist.dtensor import local
 from diloco._dist.parallelism import real_box_of
-from diloco._values.forms import LONGEST_MASK_TEXT, pack_mask
+from diloco._values.forms import pack_mask
+from diloco._values.masks import LONGEST_MASK_TEXT
 from diloco.parameters import Parameter, describe_tensor
 
 _BITS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}

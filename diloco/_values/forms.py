@@ -2,23 +2,18 @@
 
 from __future__ import annotations
 
-import base64
-import json
 import math
-import zlib
 from collections.abc import Iterable, Iterator
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from diloco._native import _C
+from diloco._values import masks
 from diloco.parameters import dtype_name
 
 Stored = tuple[str, Tensor, list[str], str]  # name, values, other names of the same tensor, dtype in the model
 
-LARGEST_MASK_BYTES = 1 << 30
-LONGEST_MASK_TEXT = 16000  # the handshake's limit
 _FLOATS = (torch.float32, torch.bfloat16, torch.float16, torch.float64, torch.complex64)
 INTEGERS = (torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8, torch.bool)
 DTYPES = {dtype_name(dtype): dtype for dtype in (*_FLOATS, *INTEGERS)}
@@ -49,24 +44,13 @@ def from_numbers(numbers: Tensor, dtype: torch.dtype) -> Tensor:
 
 
 def pack_mask(mask: Tensor, aliases: list[str]) -> str:
-    """Stores how each element differs from the one before it on its diagonal. One pass of zlib shrinks that at most a
-    thousandfold, and leaves a pattern for the second."""
     data = mask.cpu().contiguous().view(-1).view(torch.uint8).numpy()
-    period = (mask.shape[-1] + 1) * mask.element_size()
-    rows = np.pad(data, (0, -len(data) % period)).reshape(-1, period)
-    rows[1:] = rows[1:] ^ rows[:-1]
-    packed = base64.b64encode(zlib.compress(zlib.compress(rows.data))).decode()
-    return json.dumps([dtype_name(mask.dtype), mask.shape, aliases, packed])
+    return masks.pack(masks.Mask(dtype_name(mask.dtype), list(mask.shape), aliases, data))
 
 
 def _unpack_mask(text: str) -> tuple[Tensor, list[str]]:
-    name, shape, aliases, packed = json.loads(text)
-    data, dtype = base64.b64decode(packed), DTYPES[name]
-    for _ in range(2):
-        data = zlib.decompressobj().decompress(data, 2 * LARGEST_MASK_BYTES)
-    rows = np.frombuffer(data, np.uint8).reshape(-1, (shape[-1] + 1) * dtype.itemsize)
-    flat = torch.from_numpy(np.bitwise_xor.accumulate(rows)).view(-1).view(dtype)
-    return flat[: math.prod(shape)].view(shape), [str(alias) for alias in aliases]
+    mask = masks.unpack(text)
+    return torch.from_numpy(mask.data).view(DTYPES[mask.dtype]).view(mask.shape), mask.aliases
 
 
 def restored(weights: Iterable[Stored]) -> Iterator[Stored]:
@@ -78,7 +62,7 @@ def restored(weights: Iterable[Stored]) -> Iterator[Stored]:
             continue
         try:
             own, names = _unpack_mask(rest) if kind == "mask" else (from_numbers(values, DTYPES[rest]), aliases)
-        except (LookupError, TypeError, ValueError, RuntimeError, zlib.error) as error:
+        except (LookupError, TypeError, ValueError, RuntimeError) as error:
             raise ValueError(
                 f"buffer '{name}' is not stored in a form that this version knows ({error!r}); use the version of "
                 "diloco that the learners have"

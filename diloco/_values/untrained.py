@@ -15,7 +15,8 @@ from diloco._dist.dtensor import is_sharded, local
 from diloco._errors import Warn, log_warning, name_list
 from diloco._values.buffers import Buffer, Place
 from diloco._values.digests import digests
-from diloco._values.forms import DTYPES, INTEGERS, LARGEST_MASK_BYTES, LONGEST_MASK_TEXT, pack_mask
+from diloco._values.forms import DTYPES, INTEGERS, pack_mask
+from diloco._values.masks import LARGEST_MASK_BYTES, LONGEST_MASK_TEXT
 from diloco.parameters import Named, Parameter, clean_names, cleanly_named, has_plain_storage, named_tensors
 
 LocalBuffers: TypeAlias = bool | str | Iterable[str]

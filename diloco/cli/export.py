@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import shutil
+import signal
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from diloco import _shards
 from diloco._run_directory import RunDirectory
-from diloco._tools.command import CommandError, exits, say
+from diloco._tools.command import CommandError, exits, handling, say
+from diloco._tools.export.download import Download
+from diloco._tools.export.held import Held
+from diloco._tools.export.model_file import ModelFile
+from diloco._tools.export.to_file import to_file
 from diloco.cli.options import KeyFile, SyncerKeyFile
-from diloco.cli.target import find, has_joined, is_run
+from diloco.cli.target import Target, find, has_joined, is_run
 
 
 @exits("export", {ValueError: 2, OSError: 1})
@@ -27,19 +32,22 @@ def run_export(
         ),
     ],
     file: Annotated[Path, typer.Argument(metavar="FILE.safetensors", help="The output file, replaced atomically.")],
-    timeout_s: Annotated[
-        float, typer.Option("--timeout-s", min=1.0, help="Time limit for a running syncer, which sends 8 MiB/s.")
-    ] = 3600.0,
+    timeout_s: Annotated[float, typer.Option("--timeout-s", min=1.0, help="Time limit for a running syncer.")] = 3600.0,
     key_file: KeyFile = None,
     syncer_key_file: SyncerKeyFile = None,
+    reuse: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            readable=False,
+            help="An earlier export, such as the output file. What it shares with a running syncer is not downloaded.",
+        ),
+    ] = None,
 ) -> int:
     """Write the global weights and buffers as safetensors, with your model's names and dtypes.
 
     The names have no prefixes of DDP or torch.compile. Frozen tensors and local buffers are not included.
     """
-    from diloco._native import _C
-    from diloco._tools.weights_file import write_safetensors
-
     folder, target = Path(source), None
     if not folder.is_dir() and ("/" in source.removeprefix("tcp://") or ":" not in source):
         raise CommandError(f"'{source}' is neither a directory nor the HOST:PORT of a syncer")
@@ -53,19 +61,37 @@ def run_export(
             if stored.is_file():
                 return _copy(stored, file)
             folder = stored
-    if target:
-        _shards.ask(target.address, timeout_s, target.keys, need_all=True)
-        weights, versions = _C.ask_weights(target.address, timeout_s, target.keys)
-    else:
-        weights, versions, damage = _C.read_stored_weights(str(folder))
-        for text in damage:
-            say("export", text)
+    return _download(target, file, reuse, timeout_s) if target else _convert(folder, file)
+
+
+def _download(target: Target, file: Path, reuse: Path | None, timeout_s: float) -> int:
+    download = Download(target.address, target.keys, timeout_s)
+    model = ModelFile(download.specs, download.fixed)
+    held = Held(reuse, model, partial(say, "export"))
+    with _writing(file), handling(signal.default_int_handler, signal.SIGTERM):  # It must remove its draft.
+        got = to_file(download, model, held, file)
+    if reuse:
+        print(f"reused {got.reused_bytes} bytes of {reuse}, and downloaded {got.fetched_bytes}")
+    return _report(file, len(model.starts), model.parameters, got.versions)
+
+
+def _convert(folder: Path, file: Path) -> int:
+    from diloco._native import _C
+    from diloco._tools.weights_file import write_safetensors
+
+    weights, versions, damage = _C.read_stored_weights(str(folder))
+    for text in damage:
+        say("export", text)
     with _writing(file):
         write_safetensors(file, weights)
     numel = sum(tensor.numel() for _, tensor, _, form in weights if " " not in form)
+    return _report(file, len(weights), numel, versions)
+
+
+def _report(file: Path, tensors: int, parameters: int, versions: list[tuple[int, int]]) -> int:
     oldest, newest = min(versions), max(versions)
     print(
-        f"{file}: {len(weights)} tensors, {numel} parameters, {file.stat().st_size} bytes; "
+        f"{file}: {tensors} tensors, {parameters} parameters, {file.stat().st_size} bytes; "
         f"fragments of versions {oldest[0]}.{oldest[1]} to {newest[0]}.{newest[1]}"
     )
     return 0
@@ -101,5 +127,7 @@ def _copy(model: Path, file: Path) -> int:
 def _writing(file: Path) -> Iterator[None]:
     try:
         yield
+    except ConnectionError:
+        raise
     except OSError as error:
         raise CommandError(f"cannot write {file}: {error.strerror}; choose a writable directory") from None

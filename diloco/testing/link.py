@@ -123,6 +123,8 @@ class Link:
         argv = [sys.executable, "-I", "-S", script, self.a.path, device, self.b.path, device, str(MTU)]
         self._forwarder = Process(argv, name=f"forwarder {device}")
         self._forwarder.wait_for("ready", timeout_s=30)
+        for host in (self.a, self.b):  # The default of 500 packets would lose some whenever the forwarder has no core.
+            host.run("ip", "link", "set", device, "txqueuelen", "5000")
 
     def _apply(self) -> None:
         for sender, receiver, shape in ((self._a, self._b, self._shapes["a"]), (self._b, self._a, self._shapes["b"])):

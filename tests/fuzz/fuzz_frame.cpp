@@ -4,7 +4,9 @@
 #include <cstring>
 #include <vector>
 
+#include "diloco/codec/exponents.h"
 #include "diloco/transport/frame_check.h"
+#include "diloco/wire/fetch.h"
 #include "fuzz.h"
 
 using namespace diloco;
@@ -21,6 +23,13 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
     if (data[0] & 2) put(header_at::kChecksum, payload_checksum(payload));
     if (data[0] & 4) put(header_at::kHeaderChecksum, payload_checksum({head.data(), header_at::kHeaderChecksum}));
   }
+  for (const std::size_t width : {2, 4}) {  // The same bytes as a piece of a download, packed and plain.
+    static_cast<void>(unpack_exponents(bytes, width, data[0]));
+    const auto plain = bytes.first(bytes.size() / width * width);
+    if (const BufferPtr packed = pack_exponents(plain, width)) {
+      require(std::ranges::equal(unpack_exponents(packed->bytes(), width, plain.size() / width)->bytes(), plain), "packing loses nothing");
+    }
+  }
   TransportLimits limits;
   limits.chunk_bytes = 64;
   std::string why;
@@ -31,5 +40,8 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   if (header->protocol != kProtocolVersion) return 0;
   require(header->payload_bytes == payload.size() && header->checksum == payload_checksum(payload), "the payload is whole");
   require(std::ranges::equal(encode_header(*header), head), "the header encodes to the same bytes");
+  if (const auto fetch = decode_fetch(*header, &why)) {
+    require(fetch->count <= kFetchPieceElements && decode_fetch(fetch_header(*fetch), &why) == fetch, "a FETCH survives encoding");
+  }
   return 0;
 }

@@ -4,8 +4,6 @@
 
 #include <algorithm>
 #include <array>
-#include <cstring>
-#include <deque>
 #include <functional>
 #include <string>
 #include <vector>
@@ -14,7 +12,6 @@
 #include "diloco/base/errors.h"
 #include "diloco/base/version.h"
 #include "diloco/core/probe_turns.h"
-#include "diloco/core/saved_run.h"
 #include "diloco/client/monitor_line.h"
 #include "diloco/wire/header.h"
 
@@ -41,13 +38,6 @@ class Prober {
       if (!answers(ask(), 1, 0, &came, &reply)) came.clear();
     }
     return reply;
-  }
-
-  // Sends a PROBE for a piece of a fragment's weights; its number.
-  std::uint64_t ask_weights(FragmentId fragment, std::uint64_t offset, std::uint64_t bytes) {
-    line_.send(Header{.type = MessageType::kProbe, .flags = kProbeWeights, .fragment = fragment, .transfer = ++number_, .offset = offset,
-                      .total = bytes});
-    return number_;
   }
 
   // Sends a PROBE; its number.
@@ -171,40 +161,6 @@ LinkProbe probe_link(const std::string& endpoint, Seconds timeout, const KeyFile
 std::optional<Welcome> ask_run(const std::string& endpoint, Seconds timeout, const KeyFiles& keys) {
   Prober prober(endpoint, monotonic_now() + timeout, keys);
   return run_of(prober, endpoint);
-}
-
-RunWeights ask_weights(const std::string& endpoint, Seconds timeout, const KeyFiles& keys) {
-  const TimePoint deadline = monotonic_now() + timeout;
-  std::deque<Prober> shards;
-  for (const std::string& address : parse_endpoints(endpoint)) shards.emplace_back(address, deadline, keys);
-  const auto run = run_of(shards.front(), endpoint);
-  if (!run) throw TransportError(fmt::format("{} has no weights yet: no learner has joined", endpoint));
-  check_plan(run->plan, run->layout, static_cast<std::uint32_t>(shards.size()));
-  std::vector<std::shared_ptr<const FragmentState>> fragments;
-  RunWeights out{run->layout, {}, {}};
-  for (FragmentId p = 0; p < run->plan.size(); ++p) {
-    Prober& prober = shards[run->plan.fragments[p].shard];
-    auto state = std::make_shared<FragmentState>();
-    state->theta = Buffer::make(run->plan.fragments[p].numel * sizeof(float));
-    for (std::uint64_t at = 0; at < state->theta->size();) {
-      const std::uint64_t bytes = std::min(kProbeFrameBytes, state->theta->size() - at);
-      const InFrame piece = prober.insist([&] { return prober.ask_weights(p, at, bytes); });
-      if (piece.payload.size() != bytes) {
-        throw TransportError(fmt::format("{} sent {} bytes of fragment {} instead of {}", endpoint, piece.payload.size(), p, bytes));
-      }
-      if (at > 0 && piece.header.version != state->version) {  // it held them for somebody else meanwhile
-        at = 0;
-        continue;
-      }
-      state->version = piece.header.version;
-      std::memcpy(state->theta->data() + at, piece.payload.data(), bytes);
-      at += bytes;
-    }
-    out.versions.push_back(state->version);
-    fragments.push_back(std::move(state));
-  }
-  out.tensors = weights_by_tensor(run->layout, run->plan, fragments);
-  return out;
 }
 
 ProtocolAnswer ask_protocol(const std::string& endpoint, Seconds timeout, const KeyFiles& keys) {

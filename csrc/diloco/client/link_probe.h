@@ -1,4 +1,4 @@
-// What `diloco doctor` asks a running syncer before a learner joins, and `diloco export` of its weights. Blocking; any thread.
+// What `diloco doctor` asks a running syncer before a learner joins. Blocking; any thread.
 //
 // All throw ConfigError for a malformed endpoint or key file, TransportError if the name does not resolve, nobody listens, the
 // connection ends, or no answer comes within `timeout`.
@@ -27,15 +27,6 @@ LinkProbe probe_link(const std::string& endpoint, Seconds timeout, const KeyFile
 
 // Layout, plan, settings and versions of the run; nullopt if no learner has joined yet. Nothing is joined.
 std::optional<Welcome> ask_run(const std::string& endpoint, Seconds timeout, const KeyFiles& keys = {});
-
-// The global weights as they are now: each fragment of one version, whole or not at all. As slow as a measurement may be
-// (core/probe_turns.h). TransportError also if there are none yet. `endpoint` may list the shards.
-struct RunWeights {
-  Layout layout;
-  std::vector<std::vector<float>> tensors;  // f32, by tensor of the layout
-  std::vector<Version> versions;            // by fragment
-};
-RunWeights ask_weights(const std::string& endpoint, Seconds timeout, const KeyFiles& keys = {});
 
 struct ProtocolAnswer {
   std::uint16_t protocol = 0;  // of the syncer

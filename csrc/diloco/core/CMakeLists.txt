@@ -33,6 +33,7 @@ diloco_layer(core
     syncer/budget.cpp
     syncer/collector.cpp
     syncer/context.cpp
+    syncer/fetches.cpp
     syncer/finishing.cpp
     syncer/fragment_table.cpp
     syncer/growth.cpp
@@ -63,5 +64,5 @@ diloco_layer(core
     syncer/read_record.cpp
     syncer/sites.cpp
     syncer/step_sizes.cpp
-  DEPENDS base fragment merge outer quorum wire
+  DEPENDS base codec fragment merge outer quorum wire
   LIBS fmt::fmt nlohmann_json::nlohmann_json)

@@ -43,11 +43,11 @@ class ReceiverCredit {
   }
   void set_window(std::uint64_t window) { window_ = window; }
   void receive(std::uint64_t bytes) { received_ += bytes; }
-  // The new total to announce, when half a window has been consumed since the last announcement, also of what was
+  // The new total to announce, when a quarter of a window has been consumed since the last announcement, also of what was
   // granted under a larger window: the sender may go by the smaller one. And when the window has grown.
   std::optional<std::uint64_t> announce() {
-    const std::uint64_t half = (window_ + 1) / 2;
-    if (received_ < announced_ + half && received_ + window_ < granted_ + half) return std::nullopt;
+    const std::uint64_t quarter = (window_ + 3) / 4;
+    if (received_ < announced_ + quarter && received_ + window_ < granted_ + quarter) return std::nullopt;
     return grant_now();
   }
   // The current total, for a message that carries credit anyway.

@@ -20,7 +20,10 @@ std::optional<std::uint64_t> Outbox::push(Transfer transfer) {
       return replaced;
     }
   }
-  waiting_.push_back(std::move(transfer));
+  // One without bytes delays nobody. Behind long ones, a newer version that has bytes would replace it.
+  const auto has_bytes = [](const Transfer& one) { return one.total > 0; };
+  const auto place = has_bytes(transfer) ? waiting_.end() : std::ranges::find_if(waiting_, has_bytes);
+  waiting_.insert(place, std::move(transfer));
   return std::nullopt;
 }
 

@@ -94,6 +94,7 @@ struct MergeJob {
   bool as_sent = false;  // the next theta is rounded to its image, so that the syncer holds exactly what learners hold
   std::optional<PayloadLayout> half;  // with a shadow: the next version is a half one, whose image has this layout
   PayloadLayout narrow_in;            // of the members that are narrow
+  bool stored = false;                // the next version goes to a state directory
 
   const PayloadLayout& layout_of(const MergeMember& member) const { return member.narrow ? narrow_in : in; }
 };
@@ -114,6 +115,8 @@ struct MergeResult {
   Version previous;                           // of that shadow
   double delta_norm = 0.0;                    // l2 of the merged outer gradient
   std::optional<ContentSums> sums;            // taken by who keeps an event log
+  // What to store: `next`, but with the shadow as its weights if there is one. So a restarted syncer has what its learners hold.
+  std::shared_ptr<const FragmentState> to_store;
 };
 // Writes the merged pseudo-gradient of one segment, from its members with weight (segment_merge.h), in place of the host. It may throw.
 using TensorMerger = std::function<void(const MergeJob&, std::size_t segment, std::span<const SegmentMember>, float* merged)>;

@@ -192,6 +192,8 @@ MergeResult NextState::result() {
     result.half = {half_, job_.chunk_bytes, {}};
   }
   result.next = state_;
+  if (job_.shadow && job_.stored) result.to_store = rounded_to_image(*state_, job_.out, image_);
+  if (!result.to_store) result.to_store = state_;
   result.delta_norm = std::sqrt(std::accumulate(delta_squares_.begin(), delta_squares_.end(), 0.0));
   return result;
 }

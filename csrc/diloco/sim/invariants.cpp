@@ -261,7 +261,7 @@ void Invariants::adopted(std::size_t learner, const AdoptFragment& adopt, const 
   RunBooks& at = *run_;
   LifeBooks& life = *at.current[learner];
   Share& share = at.share(life, adopt.fragment);
-  if (adopt.image || (share.adopted.none() && !adopt.version.none())) {
+  if (adopt.image || adopt.version.epoch > share.adopted.epoch) {
     const auto& images = at.fragments.at(adopt.fragment).images;
     const auto published = images.find(adopt.version);
     const bool checked_by_holds = adopt.change || adopt.half || !adopt.image;

@@ -187,7 +187,9 @@ void ShardInvariants::runs_merge(const RunMerge& merge, const MergeResult& resul
   closing.worst = result.largest_member;
   if (result.ok) {
     closing.image_hash = checksum(result.image.bytes->bytes());
-    closing.theta_hash = checksum(result.next->theta->bytes());
+    const bool as_shadow = merge.merge.shadow && merge.merge.stored;
+    const auto shadow = as_shadow ? rounded_to_image(*result.next, merge.merge.out, result.image.bytes) : nullptr;
+    closing.theta_hash = checksum((shadow ? shadow : result.next)->theta->bytes());
   }
   at.check_merge(merge.merge, result, p);
 }

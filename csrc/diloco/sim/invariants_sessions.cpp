@@ -281,7 +281,8 @@ void ShardInvariants::Impl::on_image(SessionBooks& books, const OutFrame& frame)
   const FragmentId p = frame.header.fragment;
   if (frame.header.lane > 0 || !check_own(p, "publishes")) return;
   const FragmentBooks& of = fragments[p];
-  const bool late = on_arrival() && of.images.contains(frame.header.version);  // there each is answered alone
+  // On arrival each is answered alone. A version without bytes names what the learner holds, so that a change can follow.
+  const bool late = (on_arrival() || frame.header.total == 0) && of.images.contains(frame.header.version);
   if (frame.header.version != of.newest && frame.header.version != of.newest_before && !late) {
     fail("newest_image", fmt::format("{} is sent fragment {} version {}; the newest is {}", books.life->id, p,
                                      to_string(frame.header.version), to_string(of.newest)));

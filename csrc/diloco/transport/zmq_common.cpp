@@ -13,6 +13,7 @@
 #include "diloco/base/cores.h"
 #include "diloco/base/errors.h"
 #include "diloco/transport/frame_check.h"
+#include "diloco/transport/send_buffer.h"
 
 namespace diloco::zmq_detail {
 namespace {
@@ -146,6 +147,7 @@ void set_common_options(Socket& socket, std::uint64_t max_frame_bytes, Seconds h
   // connections that are lost: with the default, for ever, the frames queued for one would hold up close() for ever.
   socket.set(ZMQ_LINGER, 0);
   socket.set(ZMQ_HANDSHAKE_IVL, std::max(1, static_cast<int>(std::min(handshake_limit, 3600.0) * 1000)));
+  if (const auto bytes = larger_send_buffer()) socket.set(ZMQ_SNDBUF, *bytes);
   socket.set(ZMQ_TCP_KEEPALIVE, 1);
   socket.set(ZMQ_TCP_KEEPALIVE_IDLE, 10);
   socket.set(ZMQ_TCP_KEEPALIVE_INTVL, 5);

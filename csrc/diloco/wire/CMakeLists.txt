@@ -1,4 +1,4 @@
 diloco_layer(wire
-  SOURCES header.cpp fields.cpp handshake.cpp round_messages.cpp ctl_messages.cpp lease_messages.cpp msgpack.cpp
+  SOURCES header.cpp fetch.cpp fields.cpp handshake.cpp round_messages.cpp ctl_messages.cpp lease_messages.cpp msgpack.cpp
   DEPENDS base fragment
   LIBS nlohmann_json::nlohmann_json)

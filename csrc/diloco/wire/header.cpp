@@ -93,6 +93,8 @@ constexpr MessageInfo kMessages[] = {
     {MessageType::kProbe, "PROBE", kProbeFrameBytes},
     {MessageType::kProbeReply, "PROBE_REPLY", 32 * kMiB},  // may be a WELCOME's body
     {MessageType::kCtlReply, "CTL_REPLY", 64 * kKiB},
+    {MessageType::kFetch, "FETCH", 0},
+    {MessageType::kFetchReply, "FETCH_REPLY", 32 * kMiB},  // may be a WELCOME's body
     {MessageType::kMarker, "MARKER", kMiB},  // a line per learner
     {MessageType::kDonorOffer, "DONOR_OFFER", kMiB},  // a line per learner
     {MessageType::kDonorRequest, "DONOR_REQUEST", kMiB},  // a line per tensor of a fragment

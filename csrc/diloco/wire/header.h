@@ -40,6 +40,8 @@ enum class MessageType : std::uint8_t {
   kProbe = 18,     // monitor -> syncer, control, any bytes: asks for `total` bytes back; needs no HELLO
   kProbeReply = 19,  // syncer -> monitor, control: the bytes; or by its flags something else
   kCtlReply = 20,    // syncer -> operator, control, msgpack CtlReply
+  kFetch = 21,       // monitor -> syncer, control, header only: asks for a piece of the weights (fetch.h); needs no HELLO
+  kFetchReply = 22,  // syncer -> monitor, control: the piece; or by its flags something else
   kMarker = 32,      // operator -> syncer: take a snapshot; back: JSON, what is in it. Needs no HELLO
   kDonorOffer = 33,  // learner -> syncer, on a connection of its own: who has state to give to `incarnation`? Back: JSON
   kDonorRequest = 34,  // reader -> syncer -> `part` of `incarnation`: the name of a parcel, or none; `offset` = credit in bytes
@@ -54,7 +56,6 @@ enum class MessageType : std::uint8_t {
 // Header::flags of kProbe and kProbeReply.
 constexpr std::uint8_t kProbeRun = 1;      // the body asked for, or sent, is that of a WELCOME: layout, plan, settings
 constexpr std::uint8_t kProbeRefused = 2;  // reply: the body is a text, why; `offset` = ms until asking again makes sense
-constexpr std::uint8_t kProbeWeights = 4;  // `total` bytes from `offset` on of the f32 weights of `fragment`; `version` if begun
 constexpr std::uint64_t kProbeFrameBytes = 256 << 10;  // payload of a kProbe, and what it may ask for
 // Header::flags of kFinish, kFinishAck and kMiss.
 constexpr std::uint8_t kFinishStays = 1;    // from a learner: it waits for its work to come back, for at most `offset` ms

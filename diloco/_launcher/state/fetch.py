@@ -18,6 +18,8 @@ from diloco._native import _C
 from diloco._run_directory import RunDirectory
 from diloco._shelf import Note, PartWriter
 from diloco._tools.command import CommandError, exits
+from diloco._tools.export.download import Download
+from diloco._tools.export.to_tensors import to_tensors
 from diloco._tools.weights_file import write_safetensors
 from diloco.recovery.weights_copy import COPIES_KEPT, pieces_of
 
@@ -31,7 +33,7 @@ def main(out: str, address: str, key_file: str) -> int:
     if isinstance(status := line.status(), Silence):
         raise CommandError(status.text, 1)
     outline = _C.ask_outline(_shards.addresses(address)[0], _FETCH_S, line.keys)
-    weights, versions = _C.ask_weights(address, _FETCH_S, line.keys)
+    weights, (versions, *_) = to_tensors(Download(address, line.keys, _FETCH_S))
     write_safetensors(site.path / "model.safetensors", weights)
     note: Note = record_of(status) | {"versions": versions, "outline": outline}
     try:

@@ -7,10 +7,13 @@ target_sources(diloco_core_tests PRIVATE
   downlink_changes_test.cpp
   drawn_test.cpp
   end_test.cpp
+  far_site_test.cpp
   faults_test.cpp
   feedback_test.cpp
   first_weights_test.cpp
   mistakes_test.cpp
+  fetch_test.cpp
+  held_weights_test.cpp
   growth_random_test.cpp
   hostile_test.cpp growth_hostile_test.cpp
   joins_test.cpp

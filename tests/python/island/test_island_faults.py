@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -108,6 +109,28 @@ def test_a_syncer_without_state_takes_the_weights_from_the_parts(ranks: Start, h
         island.tell("stop")
         for done in island.finish():
             assert done["finite"]
+
+
+@pytest.mark.parametrize("how", ["fsdp", "ddp"])
+def test_an_island_downloads_nothing_whole_from_a_restarted_syncer(ranks: Start, how: str, tmp_path: Path) -> None:
+    settings = {**QUICK, "preset": "pretrain", "state_dir": tmp_path, "shutdown_s": 0.5}
+
+    def holds_all(syncer: diloco.Syncer) -> bool:
+        status = syncer.status()
+        newest = [fragment["version"] for fragment in status["fragments"]]
+        return not status["rounds"] and [row["versions"] for row in status["learners"]] == [newest]
+
+    with diloco.Syncer(**settings) as first:
+        address = first.endpoint
+        island = ranks("train", 2, how=how, learner_id="island", syncer=address, step_s=STEP_S)
+        until(lambda: first.status()["rounds_merged"] >= 6, timeout_s=60)
+        diloco.ctl(address, "pause")
+        until(lambda: holds_all(first), timeout_s=60)
+    with diloco.Syncer(address, **settings) as second:
+        until(lambda: second.status()["rounds_merged"] >= 6, timeout_s=60)
+        assert second.status()["downlink"]["images"] == 0
+        island.tell("stop")
+        assert all(done["finite"] for done in island.finish())
 
 
 def test_all_ranks_give_up_together(ranks: Start, nobody: str) -> None:

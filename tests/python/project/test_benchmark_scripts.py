@@ -22,6 +22,15 @@ def test_the_first_join_uploads_the_model() -> None:
     assert report["bytes_up_and_down"][0] > report["parameters"] > 0
 
 
+@pytest.mark.netns
+def test_a_long_link_carries_nothing_that_the_far_site_holds(tmp_path: Path) -> None:
+    small = "--millions", 1, "--round-trip-ms", 4, "--step-s", 0.02, "--seconds", 0.1, "--turns", 1
+    done = run_python(SCRIPTS / "long_link", "download", *small, "--json", tmp_path / "rows", cold=True)
+    assert "Traceback" not in done.stderr, done.stderr
+    ratios = {row["name"]: row["ratio"] for row in json.loads((tmp_path / "rows").read_text())["results"]}
+    assert ratios["reuse"] < 0.02
+
+
 def test_a_generated_log_passes_the_audit() -> None:
     assert "MiB" in output("audit_scale.py", 96, 3, 1)
 

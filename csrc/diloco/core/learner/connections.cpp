@@ -228,7 +228,7 @@ void Connections::say_hello(ShardLink& link) {
     const bool mine = links_.owns(link, p);
     hello.adopted.push_back(mine ? fragments_[p].adopted : Version{});
     hello.merged_to.push_back(mine ? fragments_[p].ledger.merged_to() : 0);
-    hello.digests.push_back(mine ? fragments_[p].digest : 0);
+    hello.digests.push_back(mine ? fragments_[p].lasting_digest() : 0);
     link.epoch = std::max(link.epoch, hello.adopted.back().epoch);
     if (!mine) continue;
     for (const auto& [incarnation, to] : fragments_[p].merged_table) contributors.insert(incarnation);

@@ -44,7 +44,12 @@ void Downloads::on_transfer(ShardLink& link, Reassembly::Outcome outcome) {
 // right again: the session ends, and HELLO tells what is held.
 std::string Downloads::unfit(const Begin& begin) const {
   const Version held = fragments_[begin.fragment].adopted;
-  if ((!is_change(begin.kind) && begin.kind != PayloadKind::kOwn) || begin.previous == held) return {};
+  if (begin.kind == PayloadKind::kOwn && !held.none()) {
+    if (begin.digest != 0 && begin.digest == fragments_[begin.fragment].lasting_digest()) return {};
+    return fmt::format("version {} of fragment {} without bytes, this learner holds other weights as {}", to_string(begin.base),
+                       begin.fragment, to_string(held));
+  }
+  if (!is_change(begin.kind) || begin.previous == held) return {};
   return fmt::format("a change to version {} of fragment {}, this learner holds {}", to_string(begin.previous), begin.fragment,
                      to_string(held));
 }

@@ -23,6 +23,8 @@ struct AdoptPlan {
 // One fragment as this learner sees it.
 struct LearnerFragment : HeldVersions {
   explicit LearnerFragment(FragmentId p) : ledger(p) {}
+  // Of the weights that it will hold until it is sent others. It is 0 while others are still waiting to be adopted.
+  Digest lasting_digest() const { return (ready && ready->digest != digest) || (pending && pending->digest != digest) ? 0 : digest; }
 
   TokenLedger ledger;
   Digest digest = 0;         // of the adopted version, as the syncer said

@@ -110,11 +110,17 @@ bool Finishing::round_weights() {
     auto rounded = rounded_to_image(*slot.state, slot.image_layout, slot.image.bytes);
     if (!rounded) continue;
     slot.state = std::move(rounded);
-    storing_[p] = slot.version();
     record(nlohmann::json{{"event", "rounded"}, {"fragment", p}, {"version", to_json(slot.version())}});
+    if (settings().sends_changes()) continue;  // Every version is stored as its shadow.
+    storing_[p] = slot.version();
     publisher_.persist(p, {slot.state, {}, slot.clock, slot.round});
   }
   return storing_.empty();
+}
+
+// The state directory has the shadows. So a download and a replay give the same weights, however the learners have left.
+void Finishing::rest_on_shadows() {
+  if (options().keeps_state && settings().sends_changes() && rounds_.all_are_collecting()) round_weights();
 }
 
 bool Finishing::on_persisted(const Persisted& stored) {

@@ -21,6 +21,7 @@ class Finishing : Component {
   void collect_rest();
   void open_last_rounds();
   void answer_stays();
+  void rest_on_shadows();                      // once merging has ended
   bool on_persisted(const Persisted& stored);  // false unless these are weights that it has rounded
 
  private:

@@ -25,6 +25,7 @@ bool changes_nothing(MessageType type) {
     case MessageType::kDonorRequest:
     case MessageType::kLease:
     case MessageType::kProbe:
+    case MessageType::kFetch:
       return true;
     default:
       return false;
@@ -65,7 +66,7 @@ TimePoint Machine::next_deadline() const {
     // One that has passed was looked at: the round waits for something else (lockstep, a member that went).
     if (round.phase == RoundPhase::kCollecting && round.deadline && *round.deadline > now()) at = std::min(at, *round.deadline);
   }
-  at = std::min(at, pacer_.busy_until().value_or(kNever));
+  at = std::min({at, pacer_.busy_until().value_or(kNever), fetches_.next_look()});
   if (const TimePoint until = budget_.awaited_until(); until > now()) at = std::min(at, until);
   for (const TokenBucket* cap : {&context().up_cap(), &context().down_cap()}) {
     if (!cap->open(now())) at = std::min(at, cap->opens_at());
@@ -114,6 +115,7 @@ void Machine::on_frame(const FrameEvent& frame) {
     return;
   }
   if (header.type == MessageType::kProbe) return probes_.on_probe(frame);
+  if (header.type == MessageType::kFetch) return fetches_.on_fetch(frame);
   if (header.type == MessageType::kCtl) return orders_.on_ctl(frame);
   if (header.type == MessageType::kMarker) return relay_.on_marker(frame);
   if (header.type == MessageType::kDonorOffer) return relay_.on_donor_offer(frame);
@@ -190,6 +192,7 @@ void Machine::on_session_frame(Session& session, const FrameEvent& frame) {
 
 void Machine::on_peer_gone(PeerId peer, const std::string& why) {
   probes_.on_peer_gone(peer);
+  fetches_.on_peer_gone(peer);
   relay_.on_reader_gone(peer);
   admission_.newcomer_gone(peer);
   if (Session* session = sessions_.of_peer(peer)) end_session(session->id, std::string(kConnectionLost) + why, true);
@@ -222,6 +225,7 @@ void Machine::on_tick() {
   if (settings().bandwidth_cap_bytes_per_s > 0) serve_cap();
   publisher_.give_turns();
   relay_.serve();
+  fetches_.serve();
   growth_.grow_if_agreed(0);
   finishing_.count_claims();
   bootstrap_.watch();
@@ -240,6 +244,7 @@ void Machine::on_tick() {
   merging_.check_rounds(step);
   publisher_.catch_up();
   finishing_.answer_stays();
+  if (sites_.is_final()) finishing_.rest_on_shadows();
   collector_.update_armed(clock, step);
   status_.say_waiting();
   if (context().shutdown_at()) stop_if_done();
@@ -258,6 +263,7 @@ void Machine::serve_cap() {
 void Machine::stop_if_done() {
   if (rounds_.all().empty() || now() >= *context().shutdown_at() || (sessions_.live_count() == 0 && rounds_.all_are_collecting())) {
     stopped_ = true;
+    finishing_.rest_on_shadows();
     std::string text = rounds_.all().empty() ? std::string("stopped: no round was left open")
                                              : fmt::format("stopped: gave up {} open round(s)", rounds_.size());
     for (const Session& session : sessions_.live()) send(session.control, MessageType::kGoodbye, &session, {});

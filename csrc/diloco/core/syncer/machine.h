@@ -8,6 +8,7 @@
 #include <vector>
 
 #include "diloco/core/syncer/admission.h"
+#include "diloco/core/syncer/fetches.h"
 #include "diloco/core/syncer/finishing.h"
 #include "diloco/core/syncer/leases.h"
 #include "diloco/core/syncer/presence.h"
@@ -52,6 +53,7 @@ class Machine final : Evictions, public Component {
   Lineage lineage_{*this};
   BufferCheck buffers_{*this};
   Probes probes_{*this};
+  Fetches fetches_{*this};
   Overshoot overshoot_{*this};
   Guard guard_{*this, verdicts_};
   Publisher publisher_{*this, pacer_};

@@ -175,7 +175,7 @@ void Merging::on_merge_done(const MergeDone& done) {
   if (round.result.half.bytes) line["half"] = true;
   add_sums(line, done.result.sums);
   record(line);
-  publisher_.persist(p, {round.result.next, {}, round.clock, round.id});
+  publisher_.persist(p, {round.result.to_store, {}, round.clock, round.id});
 }
 
 void Merging::on_persisted(FragmentId p) {
@@ -227,6 +227,7 @@ void Merging::close_round(Round& round, const std::string& reason) {
 
   MergeJob job = merge_job(settings(), slot, slot.state, slot.image.bytes);
   job.next_version = {epoch(), slot.state->version.n + 1};
+  job.stored = options().keeps_state;
   round.weights.clear();
   for (auto& member : round.members) {
     member.discount = pacer_.discount_of(member);

@@ -9,6 +9,11 @@ namespace {
 // What was queued before its link had been measured may take many intervals.
 bool has_first_download_left(const Session& session) { return session.link.joining() || session.link.first_weights_left() > 0; }
 
+// Another version would replace the change that waits for the learner, which would then need the fragment whole.
+bool change_waits(const Session& session, FragmentId p) {
+  return session.publisher.holds_back(p) || (!session.island() && session.lanes.front().downlink.waits(p));
+}
+
 }  // namespace
 
 bool Pacer::active() const { return settings().grace == Grace::kAuto && settings().mode == Mode::kDecoupled; }
@@ -18,7 +23,7 @@ void Pacer::look_again() {
 }
 
 bool Pacer::links_delay(FragmentId p) {
-  const TimePoint ready = active() ? std::max(links_ready_at(p), merger_ready_at()) : now();
+  const TimePoint ready = active() ? std::max(links_ready_at(p), merger_ready_at(p)) : now();
   if (ready > now()) links_busy_until_ = ready;
   return ready > now();
 }
@@ -50,7 +55,9 @@ bool Pacer::catches_up_by_halves(const Session& session) {
     return &other != &session && trains(other) && !other.finish.announced() && !other.catches_up() &&
            other.fragments() >= session.fragments();
   });
-  return std::cmp_greater_equal(others, settings().min_quorum) && pacing().keeps_up(session.link.cost(), 0, session.pacer.kept_up_);
+  if (std::cmp_less(others, settings().min_quorum)) return false;
+  // A joiner is judged by the pace that the run will have with it. Otherwise it would first download the model in f32, in vain.
+  return (trains(session) ? pacing() : pacing_with(&session)).keeps_up(session.link.cost(), 0, session.pacer.kept_up_);
 }
 
 // The first measurements of a new session can be far too low, as when the ranks of an island acknowledge at the same moment.
@@ -173,14 +180,16 @@ bool Pacer::trains(const Session& session) const {
 }
 
 // It is made at most once in an event, and only if a round has a use for it.
-const Pacing& Pacer::pacing() {
-  if (pacing_now_) return *pacing_now_;
+const Pacing& Pacer::pacing() { return pacing_now_ ? *pacing_now_ : pacing_now_.emplace(pacing_with(nullptr)); }
+
+Pacing Pacer::pacing_with(const Session* joiner) const {
   std::vector<LearnerSpeed> learners;
   learners.reserve(sessions_.size());
   for (const auto& [id, session] : sessions_.all()) {
     if (trains(session)) learners.push_back({session.link.cost(), session.pace.step_s(), session.link.first_weights_left()});
   }
-  return pacing_now_.emplace(learners, traffic_per_sync(), settings());
+  if (joiner) learners.push_back({joiner->link.cost()});
+  return {learners, traffic_per_sync(), settings()};
 }
 
 Traffic Pacer::traffic_per_sync() const {
@@ -207,13 +216,22 @@ bool Pacer::sets_pace(const Session& session) {
   return trains(session) && pacing().steps_in_time(session.pace.step_s()) && keeps_up(session);
 }
 
-// Contributions would only grow older in a queue of merges.
-TimePoint Pacer::merger_ready_at() {
+// Contributions would only grow older in a queue of merges. A round needs no merger while they are still on their way.
+TimePoint Pacer::merger_ready_at(FragmentId p) {
+  Seconds round_trip = 0.0;
+  LinkCost slowest;
+  for (const Session& session : sessions_.live()) {
+    if (!sets_pace(session)) continue;
+    round_trip = std::max(round_trip, session.link.round_trip_s());
+    slowest.up = std::max(slowest.up, session.link.cost().up);
+  }
+  const Seconds collects_s = round_trip + traffic_of(p).up_s(slowest);
   TimePoint free_at = rate_.merged_at();
   for (const auto& [number, round] : rounds_.all()) {
-    if (round.phase != RoundPhase::kPersisting) free_at = std::max(free_at, round.opened) + fragments_[round.fragment].merge_s;
+    if (round.phase == RoundPhase::kPersisting) continue;
+    free_at = std::max(free_at, round.opened + collects_s) + fragments_[round.fragment].merge_s;
   }
-  return free_at - pacing().step_s();
+  return free_at - collects_s - pacing().step_s();
 }
 
 TimePoint Pacer::links_ready_at(FragmentId p) {
@@ -228,18 +246,19 @@ TimePoint Pacer::links_ready_at(FragmentId p) {
       const LinkCost cost = cost_of_catching_up(session);
       const Seconds slack = pacing().step_s() + Traffic{0, fragments_[p].half_layout.bytes}.down_s(cost);
       if (!sessions_.stalled(session)) at = std::max(at, room_at(session.link, cost, {}, traffic_of(p), slack));
-      if (session.publisher.holds_back(p)) at = std::max(at, session.pacer.adopts_by_[p]);
+      if (change_waits(session, p)) at = std::max(at, session.pacer.adopts_by_[p]);
       continue;
     }
     if (!sets_pace(session)) continue;
-    at = std::max(at, room_at(session.link, pacing().expected(session.link.cost()), open, traffic_of(p), pacing().step_s()));
+    // Each stall of TCP makes the link seem slower for a while. Without two round trips in reserve, it would then fall idle.
+    const Seconds slack = pacing().step_s() + 2.0 * session.link.round_trip_s();
+    at = std::max(at, room_at(session.link, pacing().expected(session.link.cost()), open, traffic_of(p), slack));
     // Its uplink is busy with the run's first weights.
     const auto from_it = [&](const FragmentSlot& slot) { return slot.init.is_from(session.id); };
     if (std::ranges::any_of(fragments_, from_it)) at = std::max(at, now() + settings().heartbeat_interval_s);
     // It can only be asked once it has adopted the version that holds its last contribution.
     const bool cannot_be_asked = session.adopted[p] < session.account->merged_in[p];
-    // Another version would replace the change that waits for it, and it would need the fragment whole.
-    const bool would_miss = settings().sends_changes() && session.publisher.holds_back(p);
+    const bool would_miss = settings().sends_changes() && change_waits(session, p);
     if (cannot_be_asked || would_miss) at = std::max(at, session.pacer.adopts_by_[p]);
   }
   return at;

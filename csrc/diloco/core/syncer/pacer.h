@@ -50,11 +50,12 @@ class Pacer : Component {
   Traffic traffic_of(FragmentId p) const;
   bool trains(const Session& session) const;
   const Pacing& pacing();
+  Pacing pacing_with(const Session* joiner) const;
   LinkCost cost_of_catching_up(const Session& session);
   bool keeps_up(const Session& session);
   bool missed_change(Version held, FragmentId p) const;
   Seconds step_of(const Session& session);
-  TimePoint merger_ready_at();
+  TimePoint merger_ready_at(FragmentId p);
   TimePoint links_ready_at(FragmentId p);
 
   const SyncRate& rate_;

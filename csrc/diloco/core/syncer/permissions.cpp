@@ -48,7 +48,8 @@ Party party_of(const FrameEvent& frame, const SyncerCoreOptions& syncer) {
 
 Right right_for(MessageType type) {
   if (type == MessageType::kMarker) return Right::kSnapshot;
-  return type == MessageType::kStatus || type == MessageType::kProbe || type == MessageType::kCtl ? Right::kRead : Right::kTrain;
+  const bool reads = type == MessageType::kStatus || type == MessageType::kProbe || type == MessageType::kFetch;
+  return reads || type == MessageType::kCtl ? Right::kRead : Right::kTrain;
 }
 
 Right right_for(const Ctl& order, std::string_view ids) {

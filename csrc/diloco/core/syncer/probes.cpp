@@ -43,10 +43,7 @@ void Probes::on_probe(const FrameEvent& frame) {
     reply.body = text;
     emit(SendTo{frame.peer, std::move(reply)});
   };
-  const bool weights = asked.flags == kProbeWeights;
-  if (asked.flags != 0 && !run && !weights) {
-    return refuse(fmt::format("PROBE: flags 0, 1 or 4 are known, got {}", asked.flags), 0);
-  }
+  if (asked.flags != 0 && !run) return refuse(fmt::format("PROBE: flags 0 or 1 are known, got {}", asked.flags), 0);
   if (asked.total > kProbeFrameBytes) {
     return refuse(fmt::format("PROBE may ask for at most {} bytes, got {}", kProbeFrameBytes, asked.total), 0);
   }
@@ -67,34 +64,10 @@ void Probes::on_probe(const FrameEvent& frame) {
     reply.header.flags = kProbeRun;
     if (fragments_.layout()) reply.body = encode(fragments_.outline(fragments_.extents().back()));
     turns_.owe(reply.body.size() - std::min<std::uint64_t>(reply.body.size(), kRunBytes));
-  } else if (weights) {
-    if (const auto text = show_weights(frame, &reply); !text.empty()) return refuse(text, 0.1);
   } else if (asked.total > 0) {
     reply.slice = {probe_bytes(), 0, asked.total};
   }
   emit(SendTo{frame.peer, std::move(reply)});
-}
-
-void Probes::on_peer_gone(PeerId peer) {
-  turns_.gone(peer);
-  if (shown_.peer == peer) shown_ = {};
-}
-
-// "" or why there are none now. All pieces of a fragment are of one version, that of the first.
-std::string Probes::show_weights(const FrameEvent& frame, OutFrame* reply) {
-  const Header& asked = frame.header;
-  const auto state =
-      shown_.peer == frame.peer && shown_.fragment == asked.fragment && asked.offset > 0 ? shown_.state : fragments_.newest(asked.fragment);
-  if (!state) return fmt::format("fragment {} has no weights yet", asked.fragment);
-  const std::uint64_t size = state->theta->size();
-  reply->header.flags = kProbeWeights;
-  reply->header.fragment = asked.fragment;
-  reply->header.version = state->version;
-  if (asked.offset >= size) return {};
-  const std::uint64_t bytes = std::min(asked.total, size - asked.offset);
-  reply->slice = {state->theta, asked.offset, bytes};
-  shown_ = asked.offset + bytes < size ? Shown{frame.peer, asked.fragment, state} : Shown{};
-  return {};
 }
 
 // "" or why the run would suffer.

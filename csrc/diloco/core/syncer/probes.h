@@ -3,7 +3,6 @@
 // the turns of those who measure, and calls no component.
 #pragma once
 
-#include <memory>
 #include <string>
 
 #include "diloco/core/probe_turns.h"
@@ -16,19 +15,12 @@ class Probes : Component {
   explicit Probes(const Component& base) : Component(base) {}
 
   void on_probe(const FrameEvent& frame);
-  void on_peer_gone(PeerId peer);
+  void on_peer_gone(PeerId peer) { turns_.gone(peer); }
 
  private:
-  struct Shown {  // to who reads the weights; held until the last byte has been asked for
-    PeerId peer = 0;
-    FragmentId fragment = 0;
-    std::shared_ptr<const FragmentState> state;
-  };
-  std::string show_weights(const FrameEvent& frame, OutFrame* reply);
   std::string probe_disturbs() const;
 
   ProbeTurns turns_;
-  Shown shown_;
 };
 
 }  // namespace diloco::syncer_core

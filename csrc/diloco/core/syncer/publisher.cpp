@@ -44,7 +44,10 @@ void Publisher::publish(FragmentId p, std::uint64_t round, Clock clock, Incarnat
     slot.begins[kind] = std::make_shared<const std::string>(encode(begin));
   };
   offer(slot.image_kind());
-  if (!slot.own_weights.empty()) offer(PayloadKind::kOwn);
+  if (round == 0 || renamings_[p].version.epoch != epoch()) {
+    offer(PayloadKind::kOwn);
+    renamings_[p] = {begin.base, begin.digest};
+  }
   if (slot.change) {
     begin.previous = slot.change->previous;
     offer(slot.change_kind());
@@ -108,21 +111,45 @@ bool Publisher::has_already(const Session& session, FragmentId p) const {
   return untouched && !first.empty() && first == session.own_weights() && fragments_.layout()->numel() >= kTinyModel;
 }
 
+// Null unless the learner has brought these weights from an earlier epoch, and they are the newest or one change short of them.
+const Publisher::Renaming* Publisher::renaming_for(const Session& session, FragmentId p) const {
+  const auto found = renamings_.find(p);
+  if (found == renamings_.end() || p >= session.digests.size() || session.adopted[p].epoch >= epoch()) return nullptr;
+  if (session.bootstrap.damaged(p) || session.publisher.replaced_.contains(p)) return nullptr;
+  const Renaming& first = found->second;
+  const FragmentSlot& slot = fragments_[p];
+  const bool of_use = first.version == slot.version() || (slot.change && slot.change->previous == first.version);
+  return of_use && first.digest != 0 && first.digest == session.digests[p] ? &first : nullptr;
+}
+
+void Publisher::say_other_weights(const Session& session, FragmentId p) {
+  const FragmentSlot& slot = fragments_[p];
+  if (slot.merged_here || session.adopted[p] != slot.origin || p >= session.digests.size() || session.digests[p] == 0) return;
+  if (session.digests[p] == renamings_[p].digest || std::exchange(said_other_weights_, true)) return;
+  log(LogLevel::kInfo,
+      fmt::format("learner '{}' downloads version {} of fragment {} again, because its checksum is not the one here. That is normal after "
+                  "an upgrade, from a snapshot, or with another downlink_dtype or chunk_bytes",
+                  session.account->learner, to_string(slot.origin), p));
+}
+
 // Whether the learner needs the fragment whole, and catch_up() decides when.
 bool Publisher::waits_its_turn(const Session& session, FragmentId p) {
-  if (follows(session, p) || !fragments_[p].merged_here) return false;
+  if (follows(session, p) || renaming_for(session, p) || !fragments_[p].merged_here) return false;
   return session.adopted[p].epoch == epoch() ? pacer_.catches_up_in_turns(session) : pacer_.catches_up_by_halves(session);
 }
 
 void Publisher::enqueue(Session& session, FragmentId p) {
   const FragmentSlot& slot = fragments_[p];
-  if (session.island() || settings().sends_changes()) session.publisher.sent_[p] = slot.state->version;
-  session.publisher.held_back_.erase(p);
+  const Renaming* renaming = renaming_for(session, p);
   Transfer transfer;
   transfer.fragment = p;
   transfer.kind = PayloadKind::kImage;
-  transfer.version = slot.state->version;
-  const bool change = follows(session, p), own = has_already(session, p);
+  transfer.version = renaming ? renaming->version : slot.version();
+  if (session.island() || settings().sends_changes()) session.publisher.sent_[p] = transfer.version;
+  session.publisher.held_back_.erase(p);
+  if (transfer.version < slot.version()) session.publisher.held_back_.insert(p);
+  if (!renaming && session.publisher.replaced_.insert(p).second) say_other_weights(session, p);
+  const bool change = follows(session, p), own = renaming || has_already(session, p);
   const Image& whole = change ? slot.change->bytes : slot.half.bytes ? slot.half : slot.image;
   const PayloadLayout& layout = change ? slot.change_as(slot.change->narrow) : slot.half.bytes ? slot.half_layout : slot.image_layout;
   transfer.tag = p | (change ? kChangeTag : 0) | (own ? kOwnTag : 0);

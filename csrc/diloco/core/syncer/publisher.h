@@ -43,6 +43,12 @@ class Publisher : Component {
     std::uint64_t lacks = 0, sent = 0;  // bytes: when it came; when `until` was set
     TimePoint until = 0.0;
   };
+  struct Renaming {  // a fragment's first version in this epoch, which learners may hold under an earlier name
+    Version version;
+    Digest digest = 0;
+  };
+  const Renaming* renaming_for(const Session& session, FragmentId p) const;
+  void say_other_weights(const Session& session, FragmentId p);
   bool follows(const Session& session, FragmentId p) const;
   bool has_already(const Session& session, FragmentId p) const;
   bool waits_its_turn(const Session& session, FragmentId p);
@@ -53,6 +59,8 @@ class Publisher : Component {
   bool turn_goes_on(Turn& turn);
 
   Pacer& pacer_;
+  std::map<FragmentId, Renaming> renamings_;
+  bool said_other_weights_ = false;
   std::vector<Turn> turns_;
   std::deque<Turn> waiting_;
   std::optional<TimePoint> crowded_since_;

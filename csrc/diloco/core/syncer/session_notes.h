@@ -44,6 +44,10 @@ class BufferNotes {
 };
 
 class BootstrapNotes {
+ public:
+  bool damaged(FragmentId p) const { return damaged_.contains(p); }
+
+ private:
   friend class Bootstrap;
   std::set<FragmentId> damaged_;  // its anchor is not what it was sent
 };
@@ -98,6 +102,7 @@ class PublisherNotes {
   friend class Publisher;
   std::map<FragmentId, Version> sent_;
   std::set<FragmentId> held_back_;
+  std::set<FragmentId> replaced_;                          // other weights than those of its HELLO have been queued
   bool waits_for_turn_ = false;                            // it is sent no weights yet
   std::map<FragmentId, std::uint64_t> delivered_at_byte_;  // first lane: downlink byte at which the fragment's last image ends
 };

@@ -1,0 +1,69 @@
+#include "bind_fetch.h"
+
+#include <pybind11/stl.h>
+
+#include <memory>
+#include <string_view>
+
+#include "bindings.h"
+#include "diloco/base/checksum.h"
+#include "diloco/client/fetch_line.h"
+#include "diloco/fragment/buffers.h"
+
+namespace diloco::bindings {
+namespace {
+
+std::unique_ptr<FetchLine> open_fetch(const std::string& endpoint, std::uint32_t shards, double timeout_s, const PyKeys& keys) {
+  const py::gil_scoped_release release;
+  auto line = std::make_unique<FetchLine>(endpoint, timeout_s, key_files(keys));
+  check_layout(line->run().layout);
+  check_plan(line->run().plan, line->run().layout, shards);
+  return line;
+}
+
+py::tuple fetched_model(const FetchLine& line) {
+  const Layout& layout = line.run().layout;
+  py::list tensors, fragments;
+  for (const TensorSpec& one : layout.tensors) {
+    tensors.append(py::make_tuple(one.name, one.shape, one.buffer ? one.buffer_dtype : dtype_name(one.dtype), one.aliases, one.buffer));
+  }
+  for (const Fragment& fragment : line.run().plan.fragments) {
+    py::list blocks;
+    for (const std::uint32_t index : fragment.tensors) {
+      const TensorSpec& tensor = layout.tensors[index];
+      blocks.append(py::make_tuple(tensor.name, first_element(tensor, fragment.rows_of(index)), numel_of(tensor, fragment.rows_of(index))));
+    }
+    fragments.append(py::make_tuple(fragment.shard, blocks));
+  }
+  return py::make_tuple(tensors, layout.fixed, fragments);
+}
+
+void ask_piece(FetchLine& line, FragmentId fragment, std::uint64_t first, std::uint64_t count, const std::string& dtype,
+               std::string_view held) {
+  line.ask({held.empty() ? FetchKind::kPiece : FetchKind::kHeld, fragment, first, count, dtype_of(dtype),
+            held.empty() ? 0 : checksum(std::as_bytes(std::span(held)))});
+}
+
+py::tuple take_piece(FetchLine& line) {
+  const InFrame reply = [&] {
+    const py::gil_scoped_release release;
+    return line.take();
+  }();
+  return py::make_tuple(std::pair(reply.header.version.epoch, reply.header.version.n),
+                        py::bytes(reinterpret_cast<const char*>(reply.payload.data()), reply.payload.size()));
+}
+
+}  // namespace
+
+void bind_fetch(py::module_& m) {
+  m.attr("FETCH_PIECE_ELEMENTS") = kFetchPieceElements;
+  m.attr("FETCH_OPEN_PIECES") = kFetchOpenPieces;
+  m.attr("BUFFER_INFINITY") = kBufferInfinity;
+  py::class_<FetchLine>(m, "FetchLine")
+      .def(py::init(&open_fetch), py::arg("endpoint"), py::arg("shards"), py::arg("timeout_s"), py::arg("keys"))
+      .def("model", &fetched_model)
+      .def("ask", &ask_piece, py::arg("fragment"), py::arg("first"), py::arg("count"), py::arg("dtype"), py::arg("held"))
+      .def("take", &take_piece);
+}
+
+}  // namespace diloco::bindings

@@ -1,0 +1,12 @@
+// A TCP connection has at most its send buffer under way. Linux grows that to 4 MiB by default, which carries only about 50 Mbit/s over a
+// round trip of 300 ms. A program may ask for more, but then the kernel no longer grows it, and grants only twice net.core.wmem_max.
+#pragma once
+
+#include <optional>
+
+namespace diloco {
+
+// The value for SO_SNDBUF, if that gives a larger buffer on this host than the kernel would grow by itself.
+std::optional<int> larger_send_buffer();
+
+}  // namespace diloco

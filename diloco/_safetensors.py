@@ -1,0 +1,45 @@
+"""The head of a safetensors file, without torch. Dtypes go by torch's names."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+
+class Dtype(NamedTuple):
+    code: str
+    itemsize: int
+
+
+DTYPES = {
+    "float64": Dtype("F64", 8),
+    "float32": Dtype("F32", 4),
+    "float16": Dtype("F16", 2),
+    "bfloat16": Dtype("BF16", 2),
+    "float8_e4m3fn": Dtype("F8_E4M3", 1),
+    "float8_e5m2": Dtype("F8_E5M2", 1),
+    "complex64": Dtype("C64", 8),
+    "int64": Dtype("I64", 8),
+    "int32": Dtype("I32", 4),
+    "int16": Dtype("I16", 2),
+    "int8": Dtype("I8", 1),
+    "uint8": Dtype("U8", 1),
+    "bool": Dtype("BOOL", 1),
+}
+
+
+def lay_out(
+    tensors: Mapping[str, tuple[str, Sequence[int]]], metadata: Mapping[str, str]
+) -> tuple[bytes, dict[str, slice]]:
+    """The head, and which bytes behind it each tensor takes, in their order: widest first, so all are aligned."""
+    header: dict[str, object] = {"__metadata__": {"format": "pt", **metadata}}
+    places, end = {}, 0
+    for name, (dtype, shape) in sorted(tensors.items(), key=lambda item: -DTYPES[item[1][0]].itemsize):
+        start, end = end, end + math.prod(shape) * DTYPES[dtype].itemsize
+        header[name] = {"dtype": DTYPES[dtype].code, "shape": list(shape), "data_offsets": [start, end]}
+        places[name] = slice(start, end)
+    text = json.dumps(header, separators=(",", ":")).encode()
+    text += b" " * (-len(text) % 8)
+    return len(text).to_bytes(8, "little") + text, places

@@ -1,0 +1,71 @@
+// The preset pretrain with one learner beside the syncer, and one behind 96 Mbit/s with a round trip of 300 ms. Bytes are scaled down.
+#include "sim/clusters.h"
+
+namespace diloco::sim {
+namespace {
+
+struct FarRun {
+  double complete = 0.0, of_link = 0.0;  // the shares of the last rounds that have both learners, and of the link that they use
+  Seconds longest_gap_s = 0.0;           // between two rounds, from the start
+};
+
+FarRun far_run(double parameters, Seconds step_s, TimePoint settled, Seconds measured_s, Seconds merge_s = 0.01) {
+  ClusterOptions options = cluster_of({step_s, step_s});
+  options.settings.set("preset", "pretrain");
+  options.merge_s = merge_s;
+  options.layout = {};
+  for (int i = 0; i < 16; ++i) options.layout.tensors.push_back({"w" + std::to_string(i), {1024, 8}, Dtype::kF32, {}});
+  const double scale = static_cast<double>(options.layout.numel()) / parameters, rate = 12e6 * scale;
+  options.settings.chunk_bytes = static_cast<std::uint64_t>(scale * (1 << 20)) / 64 * 64;
+  options.settings.credit_window_bytes = 8 * options.settings.chunk_bytes;
+  options.learners[0].link = Link{0.15, 0.0, rate, rate};
+  options.learners[1].link = Link{1e-4};
+  options.training.begin = [](std::size_t, Tensors& tensors) {
+    for (auto& tensor : tensors) std::ranges::fill(tensor, 1.0F);
+  };
+  options.training.step = [](std::size_t, Tensors& tensors) {
+    for (auto& tensor : tensors) tensor[0] += 1e-3F;
+    return 100;
+  };
+  Incarnation far = 0;
+  std::uint64_t uploaded = 0;
+  options.hooks.change_learner = [&](std::size_t i, LearnerCoreOptions& learner) { far = i == 0 ? learner.incarnation : far; };
+  options.hooks.tamper = [&](bool up, std::uint32_t, Header& header, std::string& body) {
+    if (!up || header.incarnation != far) return;
+    if (header.type == MessageType::kBegin) uploaded += kHeaderBytes + body.size() + header.total;
+    if (header.type == MessageType::kChunk) uploaded += kHeaderBytes;
+  };
+  Cluster cluster(options);
+  cluster.run_until(settled);
+  uploaded = 0;
+  const auto& merges = cluster.merges();
+  const std::size_t before = merges.size();
+  cluster.run_until(settled + measured_s);
+  expect_sound(cluster);
+  FarRun run{.of_link = static_cast<double>(uploaded) / rate / measured_s};
+  for (std::size_t i = 1; i < merges.size(); ++i) {
+    run.longest_gap_s = std::max(run.longest_gap_s, merges[i].at - merges[i - 1].at);
+    if (i >= before && merges[i].members.size() == 2) run.complete += 1.0 / static_cast<double>(merges.size() - before);
+  }
+  return run;
+}
+
+// The far learner starts with the first weights, of which one fragment has had a round when it joins.
+TEST(FarSite, JoinsWithoutStoppingTheRoundsAndThenFillsItsLink) {
+  const FarRun run = far_run(200e6, 0.4, 150.0, 40.0);
+  EXPECT_LT(run.longest_gap_s, 10.0);  // One fragment takes 5 s in f32.
+  EXPECT_GT(run.complete, 0.99);
+  EXPECT_GT(run.of_link, 0.95);
+}
+
+// A merge takes two thirds as long as a transfer.
+TEST(FarSite, MergesOverlapWithTheUploadsOfLaterRounds) { EXPECT_GT(far_run(48e6, 0.1, 50.0, 10.0, 0.09).of_link, 0.95); }
+
+TEST(FarSite, CatchesUpAlthoughItsLinkCannotCarryTheSchedule) {
+  const FarRun run = far_run(48e6, 0.05, 50.0, 10.0);
+  EXPECT_LT(run.longest_gap_s, 5.0);  // The model takes 16 s in f32.
+  EXPECT_GT(run.complete, 0.99);
+}
+
+}  // namespace
+}  // namespace diloco::sim
