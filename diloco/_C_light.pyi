@@ -1,7 +1,11 @@
 """Checked against the built module by mypy.stubtest (tests/python/project/test_stub.py)."""
 
+from collections.abc import Callable, Sequence
 from os import PathLike
-from typing import Final, Literal
+from typing import Final, Literal, TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
 
 __version__: Final[str]
 BUFFER_INFINITY: Final[float]
@@ -47,15 +51,16 @@ class CodeInfo:
     @property
     def meaning(self) -> str: ...
 
+_Model: TypeAlias = tuple[
+    list[tuple[str, list[int], str, list[str], bool]],  # name, shape, dtype, aliases, whether it is a buffer
+    dict[str, str],  # the fixed tensors
+    list[tuple[int, list[tuple[str, int, int]]]],  # by fragment: its shard, and (tensor, first element, elements)
+]
+
 class FetchLine:
     def __init__(self, endpoint: str, shards: int, timeout_s: float, keys: tuple[str, str]) -> None: ...
-    def model(
-        self,
-    ) -> tuple[
-        list[tuple[str, list[int], str, list[str], bool]],  # name, shape, dtype, aliases, whether it is a buffer
-        dict[str, str],  # the fixed tensors
-        list[tuple[int, list[tuple[str, int, int]]]],  # by fragment: its shard, and (tensor, first element, elements)
-    ]: ...
+    def model(self) -> _Model: ...
+    def outline(self) -> str: ...
     def ask(self, fragment: int, first: int, count: int, dtype: str, held: bytes) -> None: ...
     def take(self) -> tuple[tuple[int, int], bytes]: ...
 
@@ -97,3 +102,14 @@ def key_pair_in(text: str, path: str | PathLike[str]) -> tuple[str, str]: ...
 def links_keep_up(
     links: list[tuple[float, float]], step_s: float, sync_every: int, min_quorum: int, fitted: bool
 ) -> list[bool]: ...
+def model_in(outline: str) -> _Model: ...
+def store_kept(
+    directory: str,
+    outline: str,
+    tensor_of: Callable[[str], NDArray[np.float32]],
+    versions: Sequence[Sequence[int]],
+    settings: dict[str, str],
+    clock: int,
+    trained: dict[str, int],
+) -> None: ...
+def chosen_settings(settings: dict[str, str], fitted: set[str]) -> dict[str, str]: ...

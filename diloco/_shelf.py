@@ -18,9 +18,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from diloco._synced import fault_of, replace_synced, sync, write_synced
+from diloco._synced import fault_of, move_synced, replace_synced, sync, write_synced
 
 FORMAT = 1
+WEIGHTS_KEPT = 2  # copies
+_QUIET_S = 3.0
 Note = dict[str, Any]
 
 
@@ -53,6 +55,14 @@ def whole_copies(shelf: Path) -> list[Copy]:
     return sorted(found, key=rank)
 
 
+def is_being_written(shelf: Path) -> bool:
+    """Whether a copy that is not whole has just grown."""
+    files = (file for folder in shelf.glob("*@*@*") if not _whole(folder) for file in folder.iterdir())
+    with suppress(OSError):
+        return any(abs(time.time() - file.stat().st_mtime) < _QUIET_S for file in files)
+    return False
+
+
 class PartWriter:
     """The processes of one `life` of a writer agree on a rising `count`, which names each of their copies."""
 
@@ -61,8 +71,8 @@ class PartWriter:
         self._part, self._parts, self._keep = part, parts, keep
         self.last = 0  # the count of the last part that was written
 
-    def put(self, count: int, pieces: Iterable[bytes | memoryview], note: Mapping[str, Any]) -> None:
-        """OSError if it cannot be written. The earlier copies then stay."""
+    def put(self, count: int, content: Path | Iterable[bytes | memoryview], note: Mapping[str, Any]) -> None:
+        """A file is moved into the copy. OSError if it cannot be written. The earlier copies then stay."""
         if count <= self.last:
             return
         earlier, folder = whole_copies(self._shelf), self._shelf / f"{self._writer}@{self._life}@{count}"
@@ -71,7 +81,8 @@ class PartWriter:
         file = folder / f"part-{self._part}.safetensors"
         try:
             folder.mkdir(parents=True, exist_ok=True)
-            own = {**note, "format": FORMAT, "parts": self._parts, "time": now, "sha256": write_synced(file, pieces)}
+            sha256 = move_synced(content, file) if isinstance(content, Path) else write_synced(file, content)
+            own = {**note, "format": FORMAT, "parts": self._parts, "time": now, "sha256": sha256}
             sync(self._shelf)
             replace_synced(file.with_suffix(".json"), json.dumps(own | {"crc": _crc(own)}) + "\n")
         except OSError as error:

@@ -35,10 +35,20 @@ def sync(target: Path) -> None:
         os.close(descriptor)
 
 
+def move_synced(source: Path, target: Path) -> str:
+    """On the disk when it returns the file's SHA-256."""
+    sync(source.rename(target))
+    return _digest_of(target)
+
+
 def fault_of(file: Path, sha256: str) -> str:
     """Empty if the file is as it was written."""
     try:
-        with file.open("rb") as opened:
-            return "" if hashlib.file_digest(opened, "sha256").hexdigest() == sha256 else f"'{file}' is damaged"
+        return "" if _digest_of(file) == sha256 else f"'{file}' is damaged"
     except OSError as error:
         return f"'{file}' cannot be read ({error.strerror})"
+
+
+def _digest_of(file: Path) -> str:
+    with file.open("rb") as opened:
+        return hashlib.file_digest(opened, "sha256").hexdigest()

@@ -9,6 +9,7 @@
 #include "diloco/base/checksum.h"
 #include "diloco/client/fetch_line.h"
 #include "diloco/fragment/buffers.h"
+#include "diloco/storage/inherited_run.h"
 
 namespace diloco::bindings {
 namespace {
@@ -21,13 +22,12 @@ std::unique_ptr<FetchLine> open_fetch(const std::string& endpoint, std::uint32_t
   return line;
 }
 
-py::tuple fetched_model(const FetchLine& line) {
-  const Layout& layout = line.run().layout;
+py::tuple described_model(const Layout& layout, const Plan& plan) {
   py::list tensors, fragments;
   for (const TensorSpec& one : layout.tensors) {
     tensors.append(py::make_tuple(one.name, one.shape, one.buffer ? one.buffer_dtype : dtype_name(one.dtype), one.aliases, one.buffer));
   }
-  for (const Fragment& fragment : line.run().plan.fragments) {
+  for (const Fragment& fragment : plan.fragments) {
     py::list blocks;
     for (const std::uint32_t index : fragment.tensors) {
       const TensorSpec& tensor = layout.tensors[index];
@@ -36,6 +36,11 @@ py::tuple fetched_model(const FetchLine& line) {
     fragments.append(py::make_tuple(fragment.shard, blocks));
   }
   return py::make_tuple(tensors, layout.fixed, fragments);
+}
+
+py::tuple outlined_model(const std::string& outline) {
+  const RunModel model = model_in(outline);
+  return described_model(model.layout, model.plan);
 }
 
 void ask_piece(FetchLine& line, FragmentId fragment, std::uint64_t first, std::uint64_t count, const std::string& dtype,
@@ -59,9 +64,11 @@ void bind_fetch(py::module_& m) {
   m.attr("FETCH_PIECE_ELEMENTS") = kFetchPieceElements;
   m.attr("FETCH_OPEN_PIECES") = kFetchOpenPieces;
   m.attr("BUFFER_INFINITY") = kBufferInfinity;
+  m.def("model_in", &outlined_model, py::arg("outline"));
   py::class_<FetchLine>(m, "FetchLine")
       .def(py::init(&open_fetch), py::arg("endpoint"), py::arg("shards"), py::arg("timeout_s"), py::arg("keys"))
-      .def("model", &fetched_model)
+      .def("model", [](const FetchLine& line) { return described_model(line.run().layout, line.run().plan); })
+      .def("outline", [](const FetchLine& line) { return outline_of(line.run()); })
       .def("ask", &ask_piece, py::arg("fragment"), py::arg("first"), py::arg("count"), py::arg("dtype"), py::arg("held"))
       .def("take", &take_piece);
 }

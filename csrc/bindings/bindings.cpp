@@ -22,7 +22,6 @@ PYBIND11_MODULE(_C, m) {
   bindings::bind_plan(m);
   bindings::bind_doctor(m);
   bindings::bind_parcels(m);
-  bindings::bind_copies(m);
   bindings::bind_learner(m);
   bindings::bind_collective(m);
   bindings::bind_syncer(m);

@@ -11,6 +11,7 @@
 #include <utility>
 #include <vector>
 
+#include "bind_copies.h"
 #include "bind_fetch.h"
 #include "bindings.h"
 #include "diloco/base/codes.h"
@@ -128,6 +129,7 @@ void bind_light(py::module_& m) {
   m.attr("ZMQ_VERSION") = zmq_version_text();
   bind_settings(m);
   bind_codes(m);
+  bind_copies(m);
   bind_fetch(m);
   m.def("parse_endpoints", &parse_endpoints, py::arg("list"));
   m.def("write_key_files", &write_key_files, py::arg("folder"), py::arg("name"));

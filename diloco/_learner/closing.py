@@ -90,6 +90,8 @@ class Closing:
             if finish and first:
                 self._finish(flush_s)
                 flush_s = max(_GOODBYE_S, flush_s - (time.perf_counter() - start))
+                if self.keeper:  # After the goodbye the run may end, and the site would download what it has not kept.
+                    self.keeper.close()
             context.native.close(flush_s)
         finally:
             if first and self.keeper:

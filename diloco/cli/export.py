@@ -15,10 +15,10 @@ import typer
 
 from diloco._run_directory import RunDirectory
 from diloco._tools.command import CommandError, exits, handling, say
-from diloco._tools.export.download import Download
+from diloco._tools.export.download import Download, Sink
 from diloco._tools.export.held import Held
 from diloco._tools.export.model_file import ModelFile
-from diloco._tools.export.to_file import to_file
+from diloco._tools.export.to_file import drafted
 from diloco.cli.options import KeyFile, SyncerKeyFile
 from diloco.cli.target import Target, find, has_joined, is_run
 
@@ -55,6 +55,8 @@ def run_export(
         try:
             target = find(source, key_file, syncer_key_file)
         except ConnectionError as error:
+            if has_joined(folder) and _export_copy(RunDirectory(folder), file):
+                return 0
             if not (stored := _stored_weights(RunDirectory(folder))):
                 raise CommandError(f"{source} has no weights yet, and {error}", 1) from None
             say("export", f"no syncer of this run answers, so the weights are those in {stored}")
@@ -68,8 +70,9 @@ def _download(target: Target, file: Path, reuse: Path | None, timeout_s: float) 
     download = Download(target.address, target.keys, timeout_s)
     model = ModelFile(download.specs, download.fixed)
     held = Held(reuse, model, partial(say, "export"))
-    with _writing(file), handling(signal.default_int_handler, signal.SIGTERM):  # It must remove its draft.
-        got = to_file(download, model, held, file)
+    # SIGTERM must remove the draft too.
+    with _writing(file), handling(signal.default_int_handler, signal.SIGTERM), drafted(model, file) as draft:
+        got = download.into(Sink(model.specs, held.read, draft.write, draft.flush))
     if reuse:
         print(f"reused {got.reused_bytes} bytes of {reuse}, and downloaded {got.fetched_bytes}")
     return _report(file, len(model.starts), model.parameters, got.versions)
@@ -88,6 +91,19 @@ def _convert(folder: Path, file: Path) -> int:
     return _report(file, len(weights), numel, versions)
 
 
+def _export_copy(site: RunDirectory, file: Path) -> bool:
+    """False unless the joined site's copy has its newest weights."""
+    from diloco._launcher.state import kept_weights, site_copy
+
+    copy = site_copy.best_copy(site, partial(say, "export"))
+    if not copy or site_copy.is_newer(site.path / "model.safetensors", copy):
+        return False
+    with _writing(file):
+        kept_weights.export(copy, file)
+    print(f"{file}: no syncer of this run answers, so this is the site's copy of {site_copy.described(copy)}")
+    return True
+
+
 def _report(file: Path, tensors: int, parameters: int, versions: list[tuple[int, int]]) -> int:
     oldest, newest = min(versions), max(versions)
     print(
@@ -102,7 +118,7 @@ def _has_weights(folder: Path) -> bool:
 
 
 def _stored_weights(run: RunDirectory) -> Path | None:
-    """Where a stopped run has its newest weights. A joined site has only the model that it last fetched."""
+    """Where a stopped run has its newest weights. At a joined site that is the model that it last fetched."""
     model, state = run.path / "model.safetensors", run.path / "state"
     if has_joined(run.path):
         return model if model.exists() else None

@@ -16,11 +16,11 @@ import torch
 
 from diloco._learner.context import LearnerContext
 from diloco._run_directory import RunDirectory
-from diloco._shelf import Note, PartWriter
+from diloco._shelf import WEIGHTS_KEPT, Note, PartWriter
 from diloco.island import all_come
 from diloco.recovery.giver import Giver
 from diloco.recovery.parting import PartingState
-from diloco.recovery.weights_copy import COPIES_KEPT, pieces_of
+from diloco.recovery.safetensors_header import lay_out
 
 AWAY_S = 8.0  # A syncer that only restarts is back sooner.
 _EVERY_S = 4000.0  # if the run takes no snapshots, or rare ones
@@ -71,9 +71,10 @@ class Keeper:
             self._alone_with = self._learner.native.anchor_changes() if away else None
 
     def close(self) -> None:
-        self._keep_weights()
-        self._jobs.put(None)
-        self._thread.join()
+        if self._thread.is_alive():
+            self._keep_weights()
+            self._jobs.put(None)
+            self._thread.join()
 
     def _keep_weights(self) -> None:
         if job := self._weights.copied(again=True):
@@ -131,7 +132,7 @@ class _Weights:
         self._writer: PartWriter | None = None
         if learner.rank in holders:
             part, name = holders.index(learner.rank), learner.learner_id
-            self._writer = PartWriter(run.weights, name, life, part=part, parts=len(holders), keep=COPIES_KEPT)
+            self._writer = PartWriter(run.weights, name, life, part=part, parts=len(holders), keep=WEIGHTS_KEPT)
         self._changes = self._taken = 0
         self._changed_at = time.monotonic()
         self._record: Note = {}
@@ -160,7 +161,7 @@ class _Weights:
 
         def write() -> None:
             with self._or_warning():
-                writer.put(changes, pieces_of(tensors), note)
+                writer.put(changes, _pieces_of(tensors), note)
 
         return write
 
@@ -190,3 +191,11 @@ class _Weights:
             yield
         except (OSError, RuntimeError, MemoryError) as error:
             self._learner.warn("weights-not-kept", f"this site's copy of the global weights is not renewed: {error}")
+
+
+def _pieces_of(tensors: dict[str, torch.Tensor]) -> Iterator[bytes | memoryview]:
+    """Those of a safetensors file."""
+    head, places = lay_out({name: (tensor.dtype, tensor.shape) for name, tensor in tensors.items()}, {})
+    yield head
+    for name in places:
+        yield tensors[name].reshape(-1).numpy().data

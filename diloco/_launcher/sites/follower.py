@@ -24,7 +24,7 @@ _OTHER_HISTORY = (
 class FollowingLine(Line):
     """`site` is its --out, which a pod may lack."""
 
-    def __init__(self, address: str, key_file: Path | None, proxy: str, site: RunDirectory | None) -> None:
+    def __init__(self, address: str, key_file: Path | str | None, proxy: str, site: RunDirectory | None) -> None:
         super().__init__(address, key_file, proxy=proxy)
         self._site = site
         self._timeline = self._trained_in = ""

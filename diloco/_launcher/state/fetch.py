@@ -1,27 +1,33 @@
 """Fetches the model at a joined site: python -m diloco._launcher.state.fetch OUT ADDRESS KEY_FILE
 
-The weights also become the site's newest copy, so a stopped run is taken over exactly where it stopped.
+Only what the site's copy lacks is downloaded. The unrounded weights become its newest copy, so a stopped run is taken
+over exactly where it stopped.
 """
 
 from __future__ import annotations
 
+import shutil
 import sys
+import time
 import uuid
+from collections.abc import Callable
+from contextlib import suppress
+from functools import lru_cache, partial
 from pathlib import Path
 
-from diloco import _shards
 from diloco._errors import log_warning
+from diloco._interruptible import result_of, started
 from diloco._launcher.core.events import Silence
 from diloco._launcher.sites.follower import FollowingLine
+from diloco._launcher.state.kept_weights import KeptWeights
 from diloco._launcher.state.site_copy import record_of
-from diloco._native import _C
 from diloco._run_directory import RunDirectory
-from diloco._shelf import Note, PartWriter
+from diloco._shards import addresses
+from diloco._shelf import WEIGHTS_KEPT, Note, PartWriter, is_being_written, whole_copies
 from diloco._tools.command import CommandError, exits
-from diloco._tools.export.download import Download
-from diloco._tools.export.to_tensors import to_tensors
-from diloco._tools.weights_file import write_safetensors
-from diloco.recovery.weights_copy import COPIES_KEPT, pieces_of
+from diloco._tools.export.download import Download, Sink
+from diloco._tools.export.model_file import ModelFile
+from diloco._tools.export.to_file import drafted, write_at
 
 _FETCH_S = 7 * 86400  # The launcher ends this process when the syncer is lost.
 
@@ -29,19 +35,73 @@ _FETCH_S = 7 * 86400  # The launcher ends this process when the syncer is lost.
 @exits("launch", {OSError: 1, ValueError: 1})
 def main(out: str, address: str, key_file: str) -> int:
     site = RunDirectory(Path(out))
-    line = FollowingLine(address, Path(key_file), "", site)
-    if isinstance(status := line.status(), Silence):
+    line = FollowingLine(address, key_file, "", site)
+    asking, download = started(line.status), Download(address, line.keys, _FETCH_S)
+    if isinstance(status := result_of(asking), Silence):
         raise CommandError(status.text, 1)
-    outline = _C.ask_outline(_shards.addresses(address)[0], _FETCH_S, line.keys)
-    weights, (versions, *_) = to_tensors(Download(address, line.keys, _FETCH_S))
-    write_safetensors(site.path / "model.safetensors", weights)
-    note: Note = record_of(status) | {"versions": versions, "outline": outline}
-    try:
-        writer = PartWriter(site.of_timeline(note["timeline"]).weights, "fetched", uuid.uuid4().hex, keep=COPIES_KEPT)
-        writer.put(1, pieces_of({name: values for name, values, *_ in weights}), note)
-    except OSError as error:
-        log_warning("weights-not-kept", "a take-over would start from older weights than the model's: %s", error)
+    note: Note = record_of(status) | {"outline": download.outline}
+    folder = site.of_timeline(note["timeline"])
+    for draft in site.path.glob("model.safetensors.tmp.*"):  # of a fetch that was killed
+        draft.unlink()
+    held, copy = _held_in(folder.weights, len(addresses(address))), _NewCopy(folder, download)
+    with drafted(ModelFile(download.specs, download.fixed), site.path / "model.safetensors") as model:
+
+        def write(name: str, start: int, data: bytes) -> None:
+            model.write_f32(name, start, data)
+            copy.write(name, start, data)
+
+        got = download.into(Sink(copy.layout.specs, held, write, model.flush))
+    print(f"reused {got.reused_bytes} bytes of this site's copy, and downloaded {got.fetched_bytes}")
+    copy.keep(note | {"versions": got.versions})
     return 0
+
+
+def _held_in(shelf: Path, shards: int) -> Callable[[str, int, int], bytes]:
+    """The syncer compares the checksum of each piece, so damage only costs a download."""
+    while is_being_written(shelf):
+        time.sleep(0.1)
+    try:
+        tensor = lru_cache(shards)(KeptWeights(whole_copies(shelf)[0]).tensor)
+    except (OSError, ValueError, LookupError, TypeError):
+        return lambda *_: b""
+
+    def held(name: str, start: int, size: int) -> bytes:
+        with suppress(ValueError, LookupError):
+            data = tensor(name).view("uint8")[start : start + size].tobytes()
+            return data if len(data) == size else b""
+        return b""
+
+    return held
+
+
+class _NewCopy:
+    """On a full disk it gives its room to the model."""
+
+    def __init__(self, folder: RunDirectory, download: Download) -> None:
+        self.layout = ModelFile((spec._replace(dtype="float32", buffer=False) for spec in download.specs), {})
+        self._shelf, self._file, self._failed = folder.weights, folder.path / "fetched.partial", False
+        self._try(self._begin)
+
+    def write(self, name: str, start: int, data: bytes) -> None:
+        self._try(partial(write_at, self._file, self.layout.starts[name] + start, data))
+
+    def keep(self, note: Note) -> None:
+        writer = PartWriter(self._shelf, "fetched", uuid.uuid4().hex, keep=WEIGHTS_KEPT)
+        self._try(partial(writer.put, 1, self._file, note))
+
+    def _begin(self) -> None:
+        self._file.write_bytes(self.layout.known[0][1])
+        if (free := shutil.disk_usage(self._file).free) < (needed := 2 * 4 * self.layout.parameters):
+            raise OSError(f"expected {needed:,} free bytes for the model and its copy, got {free:,}")
+
+    def _try(self, step: Callable[[], None]) -> None:
+        try:
+            if not self._failed:
+                step()
+        except OSError as error:
+            self._failed = True
+            self._file.unlink(missing_ok=True)
+            log_warning("weights-not-kept", "a take-over may start from older weights than the model's: %s", error)
 
 
 if __name__ == "__main__":

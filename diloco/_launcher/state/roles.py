@@ -21,6 +21,7 @@ from diloco._launcher.options import LaunchOptions, learner_name
 from diloco._launcher.sites.admission import has_joined
 from diloco._launcher.state.aside import Aside, entries_of
 from diloco._launcher.state.site_copy import best_copy, described, present_timeline
+from diloco._light import light
 from diloco._run_directory import RunDirectory
 from diloco._shelf import Copy
 from diloco._synced import replace_synced
@@ -77,14 +78,19 @@ def _no_copy(options: LaunchOptions) -> CommandError:
 
 
 def _make_state(options: LaunchOptions, copy: Copy) -> str:
-    from diloco._native import _C
-    from diloco.recovery.weights_copy import reader_of
+    from diloco._launcher.state.kept_weights import KeptWeights
 
     note, directory = copy.note, options.directory
     trained = note["trained"] | {"": max(0, note["tokens"] - sum(note["trained"].values()))}
-    settings = _C.chosen_settings(note["settings"], set(note["fitted"]))
-    _C.store_kept(
-        str(options.state), note["outline"], reader_of(copy), note["versions"], settings, note["clock"], trained
+    settings = light.chosen_settings(note["settings"], set(note["fitted"]))
+    light.store_kept(
+        str(options.state),
+        note["outline"],
+        KeptWeights(copy).tensor,
+        note["versions"],
+        settings,
+        note["clock"],
+        trained,
     )
     replace_synced(directory.inherited_file, json.dumps(settings, indent=1) + "\n")
     replace_synced(directory.timeline_file, taken_over(secrets.token_hex(4), note["timeline"]) + "\n")

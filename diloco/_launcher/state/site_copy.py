@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
+from pathlib import Path
 
 from diloco._errors import coded
 from diloco._launcher.core.view import Steps
@@ -57,19 +58,24 @@ def described(copy: Copy) -> str:
     return f"the global weights after {copy.note['tokens']:,} tokens, which are {age} old"
 
 
+def is_newer(model: Path, copy: Copy) -> bool:
+    """The disk may have had room for a fetched model, and none for its copy."""
+    return model.exists() and model.stat().st_mtime_ns > _written_at(copy)
+
+
+def _written_at(copy: Copy) -> int:
+    return copy.files[0].with_suffix(".json").stat().st_mtime_ns
+
+
 def write_model(options: LaunchOptions, say: Callable[[str], None]) -> str:
     """For a site that could not fetch the model. Returns a sentence about the file, or "" if it has no copy."""
     if not (copy := best_copy(options.directory, say)):
         return ""
-    from diloco._tools.weights_file import write_safetensors
-    from diloco.recovery.weights_copy import weights_of
+    from diloco._launcher.state.kept_weights import export
 
-    # The disk may have had room for a fetched model, and none for its copy.
-    written_at = copy.files[0].stat().st_mtime_ns
-    is_newer = options.model.exists() and options.model.stat().st_mtime_ns > written_at
-    file = options.outdated_model if is_newer else options.model
+    file, written_at = options.outdated_model if is_newer(options.model, copy) else options.model, _written_at(copy)
     try:
-        write_safetensors(file, weights_of(copy))
+        export(copy, file)
         os.utime(file, ns=(written_at, written_at))
     except (OSError, ValueError) as error:
         return f"This site has {described(copy)}, but cannot write the model: {error}. The same command tries again."

@@ -39,6 +39,7 @@ class Download:
     def __init__(self, syncer: str, keys: tuple[str, str], timeout_s: float) -> None:
         self._lines = _connect(syncer, keys, timeout_s)
         tensors, self.fixed, _ = self._lines[0].model()
+        self.outline = self._lines[0].outline()
         self.specs = [Spec(*tensor) for tensor in tensors]
 
     def into(self, sink: Sink) -> Downloaded:

@@ -1,35 +1,51 @@
-"""A download straight into a safetensors file, with only a few pieces in memory."""
+"""Writes a safetensors file piece by piece, with only a few pieces in memory."""
 
 from __future__ import annotations
 
 import os
-from functools import partial
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from typing import NamedTuple
 
-from diloco._tools.export.download import Download, Downloaded, Sink
-from diloco._tools.export.held import Held
+from diloco._synced import sync
 from diloco._tools.export.model_file import ModelFile
 
 
-def to_file(download: Download, model: ModelFile, held: Held, file: Path) -> Downloaded:
-    """Replaces `file` atomically."""
-    draft = file.with_name(f"{file.name}.tmp.{os.getpid()}")
+class Draft(NamedTuple):
+    model: ModelFile
+    file: Path
 
-    def write(name: str, start: int, data: bytes) -> None:
-        _write_at(draft, model.starts[name] + start, data)
+    def write(self, name: str, start: int, data: bytes) -> None:
+        write_at(self.file, self.model.starts[name] + start, data)
 
+    def write_f32(self, name: str, start: int, data: bytes) -> None:
+        """Both the bytes and their place are those of the unrounded tensor."""
+        from diloco._tools.export import numbers
+
+        spec = self.model.specs[name]
+        self.write(name, start // 4 * spec.number_bytes, numbers.to_file(data, spec.number_dtype, buffer=spec.buffer))
+
+    def flush(self) -> None:
+        sync(self.file)
+
+
+@contextmanager
+def drafted(model: ModelFile, file: Path) -> Iterator[Draft]:
+    """Replaces `file` atomically if the block succeeds."""
+    draft = Draft(model, file.with_name(f"{file.name}.tmp.{os.getpid()}"))
     try:
-        with draft.open("wb") as out:
-            for start, data in model.known:
-                _write_at(draft, start, data)
-            done = download.into(Sink(model.specs, held.read, write, partial(os.fsync, out.fileno())))
-        draft.replace(file)
+        draft.file.write_bytes(b"")
+        for start, data in model.known:
+            write_at(draft.file, start, data)
+        yield draft
+        draft.flush()
+        draft.file.replace(file)
     finally:
-        draft.unlink(missing_ok=True)
-    return done
+        draft.file.unlink(missing_ok=True)
 
 
-def _write_at(file: Path, start: int, data: bytes) -> None:
+def write_at(file: Path, start: int, data: bytes) -> None:
     """No descriptor is shared, because a shard's thread may outlive a download that has failed."""
     with file.open("r+b") as out:
         out.seek(start)

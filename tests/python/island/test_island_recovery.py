@@ -11,9 +11,9 @@ import torch
 from launched import until
 
 import diloco
+from diloco._launcher.state.kept_weights import KeptWeights
 from diloco._launcher.state.site_copy import record_of
 from diloco._shelf import whole_copies
-from diloco.recovery.weights_copy import weights_of
 
 SETTINGS = {"sync_every": 4, "num_fragments": 3, "outer_optimizer": "sgd", "outer_lr": 1, "max_carry_steps": 10**6}
 
@@ -104,7 +104,7 @@ def test_an_island_of_any_shape_keeps_the_global_weights_and_its_state(syncer, j
     assert len(state.files) == size and whole_copies(tmp_path / "timeline-a/weights")
     diloco.ctl(live.endpoint, "drain", "lyon.learner-0")
     held, copy = job.finish()[0]["sums"], whole_copies(tmp_path / "timeline-a/weights")[0]
-    assert {name: zlib.crc32(values.numpy().tobytes()) for name, values, *_ in weights_of(copy)} == held
+    assert {name: zlib.crc32(KeptWeights(copy).tensor(name)) for name in held} == held and len(held) == 6
     assert len(copy.files) == parts
 
 

@@ -121,6 +121,8 @@ def test_a_sharded_site_takes_a_lost_run_over_and_the_others_follow_with_their_s
     fails(oslo, "--take-over")
     assert "old" in says(oslo, "oslo/model.safetensors is this site's copy")
     assert load_file(tmp_path / "oslo/model.safetensors")["count"] > 0
+    assert "the site's copy" in sites.do("export", "oslo", "exported")
+    assert (tmp_path / "exported").read_bytes() == (tmp_path / "oslo/model.safetensors").read_bytes()
 
     take_over = ["--take-over", *LISTEN, "--shards", 2]
     new = sites.first("lyon", *take_over)
@@ -142,6 +144,7 @@ def test_a_sharded_site_takes_a_lost_run_over_and_the_others_follow_with_their_s
     (tmp_path / "hurry").touch()
     assert [one.wait(200) for one in (new, *others)] == [0, 0, 0], sites.logs()
     assert len({(tmp_path / site / "model.safetensors").read_bytes() for site in ("lyon", "oslo", "paris")}) == 1
+    assert (tmp_path / "oslo/logs/fetch.log").read_text().endswith("and downloaded 0\n")
     assert "exact" in sites.do("audit", "lyon", "oslo", "paris")
     again = sites.launch("lyon", *take_over)
     assert again.wait(200) == 0 and says(again, "has spent its budget already")

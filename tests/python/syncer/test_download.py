@@ -15,12 +15,11 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 
 import diloco
+from diloco._launcher.state import fetch, kept_weights, site_copy
 from diloco._light import light
-from diloco._tools.export.download import Download
+from diloco._run_directory import RunDirectory
 from diloco._tools.export.held import Held
 from diloco._tools.export.model_file import ModelFile, Spec
-from diloco._tools.export.to_tensors import to_tensors
-from diloco._tools.weights_file import write_safetensors
 from diloco.cli.export import run_export
 
 PIECE = light.FETCH_PIECE_ELEMENTS
@@ -89,14 +88,21 @@ def test_only_what_differs_from_the_reused_file_is_downloaded(served, tmp_path, 
     assert list(tmp_path.iterdir()) == [file]
 
 
-def test_a_download_into_tensors_gives_the_same_model_and_spares_what_is_held(served, tmp_path):
+def test_a_site_downloads_what_its_copy_lacks_and_both_give_the_same_model(served, tmp_path, capsys):
+    def fetched():
+        assert fetch.main(str(tmp_path), address, "") == 0 and (tmp_path / "model.safetensors").read_bytes() == expected
+        return [int(number) for number in re.findall(r"\d+", capsys.readouterr().out)]
+
     address, expected = served
-    first, whole = to_tensors(Download(address, ("", ""), 60.0))
-    held = {name: values for name, values, *_ in first} | {"weight0": torch.zeros(5000), "weight2": torch.zeros(3)}
-    second, rest = to_tensors(Download(address, ("", ""), 60.0), held)
-    assert (whole.reused_bytes, rest.fetched_bytes, len(rest.versions)) == (0, 2 * 4 * 5000, 4)
-    write_safetensors(tmp_path / "model", second)
-    assert (tmp_path / "model").read_bytes() == expected
+    reused, whole = fetched()
+    assert reused == 0 and fetched() == [whole, 0]
+    copy = site_copy.copies_in(RunDirectory(tmp_path))[0]
+    kept_weights.export(copy, tmp_path / "kept")
+    assert (tmp_path / "kept").read_bytes() == expected
+    with copy.files[0].open("r+b") as file:
+        file.seek(whole // 3)
+        file.write(b"damage")
+    assert 0 < fetched()[1] <= 4 * PIECE
 
 
 def test_a_forged_head_of_the_reused_file_gives_whole_pieces_or_none(tmp_path):

@@ -1,0 +1,60 @@
+"""Reads a joined site's copy of the global weights, without torch and one tensor at a time."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Iterator
+from pathlib import Path
+
+import numpy as np
+from numpy.typing import NDArray
+
+from diloco._light import light
+from diloco._shelf import Copy
+from diloco._tools.export.model_file import ModelFile, Spec
+from diloco._tools.export.to_file import drafted
+
+Values = NDArray[np.float32]
+
+
+class KeptWeights:
+    """The files are mapped, so it outlasts their removal. ValueError or LookupError if they are damaged."""
+
+    def __init__(self, copy: Copy) -> None:
+        self._parts: dict[str, list[tuple[Values, list[list[int]] | None]]] = {}
+        for file, note in zip(copy.files, copy.notes, strict=True):
+            for name, values in _mapped(file):
+                self._parts.setdefault(name, []).append((values, note.get("places", {}).get(name)))
+
+    def tensor(self, name: str) -> Values:
+        """It is flat, and in the form in which it travels."""
+        whole = None
+        for values, place in self._parts[name]:
+            if place is None:
+                return values.ravel()
+            offset, shape = place
+            whole = np.zeros(shape, np.float32) if whole is None else whole
+            if values.size:
+                whole[tuple(slice(at, at + size) for at, size in zip(offset, values.shape, strict=True))] = values
+        assert whole is not None
+        return whole.ravel()
+
+
+def export(copy: Copy, file: Path) -> None:
+    """Writes the file that `diloco export` would have got from the syncer."""
+    tensors, fixed, _ = light.model_in(copy.note["outline"])
+    model, kept = ModelFile(map(Spec._make, tensors), fixed), KeptWeights(copy)
+    with drafted(model, file) as draft:
+        for name in model.specs:
+            draft.write_f32(name, 0, kept.tensor(name).tobytes())
+
+
+def _mapped(file: Path) -> Iterator[tuple[str, Values]]:
+    """The safetensors library would copy each tensor for numpy."""
+    data = np.memmap(file, mode="r")
+    begin = 8 + int.from_bytes(data[:8].tobytes(), "little")
+    for name, entry in json.loads(data[8:begin].tobytes()).items():
+        if name != "__metadata__":
+            shape, start = entry["shape"], begin + entry["data_offsets"][0]
+            yield name, np.frombuffer(data, np.float32, math.prod(shape), start).reshape(shape)
