@@ -14,6 +14,7 @@ _FETCHES = 6  # that may fail while the syncer answers
 _FETCH_AGAIN_S = 2.0
 _BRIEF_S = 15.0  # a silence that is shorter than this may be one lost answer
 _SYNCS_OF_A_CRASH = 2
+_WEIGHTS_LOST = f"the syncer has lost the trained weights, of which this site has a copy. To go on, {TAKE_OVER}"
 
 
 class JoinedSite:
@@ -126,6 +127,8 @@ class JoinedSite:
         if why := self._contact.verdict(silence, self._patience_s(phase), context.now):
             self._lost = True
             context.fail(silence.code, why)
+            if silence.code == "other-history":  # That syncer would wait for this site when it is stopped.
+                context.do(Order("confirm", LEFT))
             if self._learners.running:
                 context.stop("this site has lost the run")
 
@@ -154,6 +157,8 @@ class JoinedSite:
             context.say_once("first answer", text)
             if obstacle and context.lasted("obstacle") > options.stop_s:
                 context.fail("cannot-join", obstacle)
+                if obstacle == _WEIGHTS_LOST:
+                    context.do(Order("confirm", LEFT))
             return Phase.STARTING
         self._begun, self.trained = True, view.has_trained(options.site)
         context.do(Begin(trains=not over))
@@ -164,7 +169,7 @@ class JoinedSite:
     def _obstacle(self, view: View) -> str:
         """It may pass, since the learners of an earlier launch take a moment to leave."""
         if view.timeline in self._context.seen.kept and not view.has_model:
-            return f"the syncer has lost the trained weights, of which this site has a copy. To go on, {TAKE_OVER}"
+            return _WEIGHTS_LOST
         room, wanted = view.max_learners - len(view.connected), self._options.learners
         for twin in sorted(set(view.connected) & set(self._options.names)):
             host = view.members[twin].host

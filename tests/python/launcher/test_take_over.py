@@ -18,7 +18,10 @@ from launch import SUPPORT, run_diloco
 from launched import events, logs, syncer_pids, until
 from safetensors.torch import load_file
 
+from diloco._launcher.core.events import LEFT, Observation, Order, Say, Start
+from diloco._launcher.core.machine import Machine
 from diloco._launcher.core.timeline import follows, gone_back, taken_over
+from diloco._launcher.core.view import View
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.sites import addresses, membership
 from diloco._launcher.sites.invitation import read_invitation
@@ -269,3 +272,18 @@ def test_only_a_users_decision_leads_from_one_timeline_to_another():
     again = gone_back("c", 900, taken_over("x", back))  # on a machine whose clock is behind
     assert follows(back, "a") and follows(again, taken_over("x", back)) and follows(taken_over("x", "a"), back)
     assert not any(follows(new, old) for new, old in [("d", "a"), ("a", back), (back, again), ("a", "a.x")])
+
+
+def joining(versions):
+    """What a site does whose copy has nine outer steps."""
+    machine = Machine(LaunchOptions([], "", 1, 1, 1, 0, None, 1, join="a:1", site="lyon"), in_pod=False)
+    seen = Observation(answer=View(timeline="a", versions=versions, max_learners=9), kept={"a": {0: 9}})
+    return [action for now in (0, 2, 4, 6) for action in machine.handle(seen, now)]
+
+
+def test_a_site_stays_out_of_a_syncer_without_the_weights_and_names_one_that_is_far_behind():
+    *actions, end = joining({})
+    assert Start("lyon.learner-0") not in actions and Order("confirm", LEFT) in actions
+    assert "--take-over" in end.failures[0].text
+    for steps, codes in ((7, []), (6, ["copy-ahead"])):
+        assert [one.code for one in joining({0: (2, steps)}) if isinstance(one, Say) and one.code] == codes
