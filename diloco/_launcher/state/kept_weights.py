@@ -44,7 +44,7 @@ class KeptWeights:
 def export(copy: Copy, file: Path) -> None:
     """Writes the file that `diloco export` would have got from the syncer."""
     tensors, fixed, _ = light.model_in(copy.note["outline"])
-    model, kept = ModelFile(map(Spec._make, tensors), fixed), KeptWeights(copy)
+    model, kept = ModelFile([Spec(*one) for one in tensors], fixed), KeptWeights(copy)
     with drafted(model, file) as draft:
         for name in model.specs:
             draft.write_f32(name, 0, kept.tensor(name).tobytes())
