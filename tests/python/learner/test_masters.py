@@ -41,9 +41,10 @@ def assert_masters_round_to(model, inner):
         assert torch.equal(master.bfloat16(), parameter)
 
 
-def start_run(live):
-    """Gives the run the weights of seed 0."""
-    diloco.Learner(model_of(0), live.endpoint, learner_id="first").close()
+def start_run(live, make=model_of):
+    """Gives the run the weights of seed 0. A bare Learner that makes no step would count as an evaluation process."""
+    model = make(0)
+    diloco.DiLoCoOptimizer(torch.optim.SGD(model.parameters()), model, live.endpoint, learner_id="first").close()
 
 
 @every_kind
@@ -130,7 +131,7 @@ def train_copies(model, copies, opt, steps, first=0):
 
 
 def test_an_optimizer_over_float32_copies_is_paired_with_the_model(halving):
-    diloco.Learner(small_model(0), halving.endpoint, learner_id="first").close()
+    start_run(halving, small_model)
     model = model_of(1)
     inner, copies = over_copies(model)
     with wrap(inner, model, halving.endpoint) as opt:
