@@ -60,10 +60,13 @@ struct Arguments {
 
 std::atomic<int> signal_pipe{-1};
 std::atomic<int> signals_seen{0};
+// Linux may signal a parent's death once for each of its threads, and that must not cut the shutdown short. A launcher ties the syncer to
+// itself by SIGTERM or SIGINT, and sends SIGKILL when it will not wait.
+constexpr int kParentDied = SIGPWR;
+std::atomic<bool> second_signal_ends{true};
 
 void on_signal(int number) {
-  const int before = signals_seen.fetch_add(1);
-  if (before > 0) ::_exit(128 + number);
+  if (number != kParentDied && second_signal_ends && signals_seen.fetch_add(1) > 0) ::_exit(128 + number);
   const int saved = errno;
   const char byte = static_cast<char>(number);
   [[maybe_unused]] const auto written = ::write(signal_pipe.load(), &byte, 1);
@@ -81,6 +84,7 @@ class SignalGuard {
     action.sa_handler = on_signal;
     ::sigaction(SIGTERM, &action, &old_term_);
     ::sigaction(SIGINT, &action, &old_int_);
+    ::sigaction(kParentDied, &action, &old_parent_);
     action.sa_handler = SIG_IGN;
     ::sigaction(SIGPIPE, &action, &old_pipe_);
     ::sigaction(SIGUSR1, &action, &old_user_);  // batch systems and profilers send it to every process of a job
@@ -88,6 +92,7 @@ class SignalGuard {
   ~SignalGuard() {
     ::sigaction(SIGTERM, &old_term_, nullptr);
     ::sigaction(SIGINT, &old_int_, nullptr);
+    ::sigaction(kParentDied, &old_parent_, nullptr);
     ::sigaction(SIGPIPE, &old_pipe_, nullptr);
     ::sigaction(SIGUSR1, &old_user_, nullptr);
     ::close(fds_[0]);
@@ -106,7 +111,7 @@ class SignalGuard {
 
  private:
   int fds_[2] = {-1, -1};
-  struct sigaction old_term_ {}, old_int_ {}, old_pipe_ {}, old_user_ {};
+  struct sigaction old_term_ {}, old_int_ {}, old_parent_ {}, old_pipe_ {}, old_user_ {};
 };
 
 // ---- arguments ----
@@ -262,11 +267,12 @@ std::function<void(LogLevel, const std::string&)> logger(const std::string& leve
 }
 
 int serve(Arguments arguments) {
+  second_signal_ends = !arguments.syncer.launched;
   const SignalGuard signals;
   raise_open_files_limit();
   if (arguments.die_with_parent) {
     const pid_t parent = ::getppid();
-    ::prctl(PR_SET_PDEATHSIG, SIGTERM);
+    ::prctl(PR_SET_PDEATHSIG, kParentDied);
     if (::getppid() != parent) signals.raise_now(SIGTERM);  // it ended before the line above
   }
   const Seconds shutdown_s = arguments.syncer.shutdown_s;
@@ -287,7 +293,8 @@ int serve(Arguments arguments) {
   std::fflush(stdout);
   const int number = signals.wait();
   if (number != kNoSignal) {
-    log(LogLevel::kInfo, fmt::format("received {}; a second signal ends the syncer at once", number == SIGINT ? "SIGINT" : "SIGTERM"));
+    log(LogLevel::kInfo, fmt::format("received {}{}", number == SIGINT ? "SIGINT" : number == SIGTERM ? "SIGTERM" : "its parent's death signal",
+                                     second_signal_ends ? "; a second signal ends the syncer at once" : ""));
   }
   if (dashboard) dashboard->finish();
   syncer.stop(shutdown_s);

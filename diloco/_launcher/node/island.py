@@ -112,9 +112,16 @@ def _torchrun(ranks: int, program: list[str], scratch: str, hosts: nodes.Nodes, 
     hosts.choose_interface()
     gc.disable()  # Searching torch's objects for garbage, now and at the exit, would delay every restart.
     from torch.distributed import run
-    from torch.distributed.elastic.multiprocessing.api import SignalException
+    from torch.distributed.elastic.multiprocessing import api
     from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
 
+    def stop_once(signum: int, frame: object) -> None:
+        """Linux may signal a launcher's death once for each of its threads. At the third signal torchrun would no
+        longer wait for the ranks, which are saving their state."""
+        signal.signal(signum, lambda *_: None)
+        raise api.SignalException("the learner is being stopped", signal.Signals(signum))
+
+    api._terminate_process_handler = stop_once
     gc.freeze()
     gc.enable()
     python, *arguments = tied([sys.executable, "-u", *program], signal.SIGKILL, pipe)
@@ -126,7 +133,7 @@ def _torchrun(ranks: int, program: list[str], scratch: str, hosts: nodes.Nodes, 
         logging.getLogger(name).disabled = True
     try:
         run.run(parsed)  # type: ignore[no-untyped-call]
-    except SignalException as error:
+    except api.SignalException as error:
         return 128 + error.sigval
     except ChildFailedError:
         return 1

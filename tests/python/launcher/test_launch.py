@@ -145,6 +145,30 @@ def test_no_process_outlives_a_killed_launcher(program, tmp_path: Path) -> None:
     assert len(pids) == 3 and all(map(gone, pids))
 
 
+SLOW_TO_LEAVE = """
+import os, signal, time
+from pathlib import Path
+
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+torchrun = int(Path(f"/proc/{os.getppid()}/stat").read_text().rpartition(")")[2].split()[1])
+Path("ready").touch()
+signal.sigwait([signal.SIGTERM])
+for _ in range(5):
+    os.kill(torchrun, signal.SIGTERM)
+    time.sleep(0.3)
+Path("state").touch()
+"""
+
+
+def test_the_ranks_of_a_killed_launcher_have_time_to_save_however_often_its_death_is_signalled(program, tmp_path):
+    """Linux may signal it once for each of the launcher's threads."""
+    (tmp_path / "train.py").write_text(SLOW_TO_LEAVE)
+    launcher = program("launch", "--learners", 1, "train.py", module="diloco", cwd=tmp_path)
+    until((tmp_path / "ready").exists, launcher.tail)
+    launcher.kill()
+    until((tmp_path / "state").exists, lambda: logs(tmp_path / "diloco-run"), 30)
+
+
 @pytest.mark.parametrize(
     ("words", "said"),
     [

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+import signal
 import socket
 import threading
 from collections.abc import Callable, Iterator
@@ -149,3 +150,15 @@ def test_an_answer_that_cannot_be_read_is_an_error_that_says_so(other_syncer: An
     address = other_syncer(lambda peer: peer.send(answer, pack({"no": "sense"}), session=1, epoch=1))
     with pytest.raises(ValueError, match=r"\(malformed\)"):
         diloco.Learner(small_model(), address, learner_id="a")
+
+
+@pytest.mark.parametrize(
+    ("launched", "second", "in_order"),
+    [(False, signal.SIGINT, False), (True, signal.SIGINT, True), (False, signal.SIGPWR, True)],
+    ids=["by a user", "under a launcher", "by --die-with-parent"],
+)
+def test_only_a_users_second_signal_cuts_the_shutdown_short(syncer, launched, second, in_order):
+    running = syncer(env={"DILOCO_LAUNCHED": "1"} if launched else {})
+    for number in (signal.SIGSTOP, signal.SIGTERM, second, signal.SIGCONT):
+        running.send_signal(number)
+    assert (running.wait() == 0) == in_order
