@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
+from launched import until
 from light import FIRST, end_light, events_of, layout_at, start_light, wait_all_merged
 from raw_learner import RawLearner, hello_body
 from zmtp import RawPeer, pack
@@ -150,15 +151,19 @@ def test_max_learners_have_room_for_their_ranks_leases_and_donors(learners, rank
 
 
 def test_reconnecting_leaks_no_descriptor(run, process, tap, sized):
-    """F072. The least of several counts, as libzmq closes in the background."""
+    """F072. A closed socket with an unsent frame lingers for seconds, which may outlast all reconnections."""
+
+    def descriptors():
+        return sum(len(os.listdir(f"/proc/{one.pid}/fd")) for one in (syncer, fleet))
+
     syncer = run.syncer(**PATIENT)
     relay = tap(syncer)
     (fleet,) = start_light(process, relay.endpoint)
-    counts = []
+    syncer.wait_merges(FIRST, 2)
+    before = descriptors()
     for _ in range(sized("reconnects", 12, 1000)):
         start = syncer.mark()
         relay.cut_all()
         syncer.wait_for("join", start=start)
         syncer.wait_merges(FIRST, 2)
-        counts.append(sum(len(os.listdir(f"/proc/{one.pid}/fd")) for one in (syncer, fleet)))
-    assert min(counts[-4:]) <= max(counts[:4])
+    until(lambda: descriptors() <= before, lambda: f"{descriptors()} are open, and {before} were")
