@@ -32,6 +32,7 @@ std::span<const CodeInfo> codes_table() {
       {"shard-untrained", kQuality, "One shard has no trained weights, while another has."},
       {"first-weights-unusable", kOther, "The weights that the syncer was to begin with are not finite, so it takes others."},
       {"first-weights-idle", kQuality, "The run began with the weights of a bare learner that has not trained."},
+      {"first-weights-replaced", kQuality, "The weights of a learner that has not trained have given way to those of one that will."},
       {"run-begins-anew", kOther, "The first learner left before its weights had arrived, and the next one has another model."},
       {"new-epoch", kOther, "The syncer has raised its epoch, which is normal after a restart."},
       {"no-global-weights", kQuality, "A learner uses its own weights, because the global ones have not arrived."},

@@ -20,7 +20,8 @@ def values(model: torch.nn.Module) -> set[float]:
 
 @pytest.mark.parametrize("shards", [1, 2])
 def test_an_evaluators_weights_give_way_to_a_learner_with_an_optimizer(syncer, shards):
-    address = ",".join(syncer(options=["--shard", f"{index}/{shards}"]).endpoint for index in range(shards))
+    servers = [syncer(options=["--shard", f"{index}/{shards}"]) for index in range(shards)]
+    address = ",".join(server.endpoint for server in servers)
     bare, loaded = filled(0.0), filled(1000.0)
     with (
         diloco.Learner(bare, address, learner_id="evaluator", join_timeout_s=100) as evaluator,
@@ -28,6 +29,7 @@ def test_an_evaluators_weights_give_way_to_a_learner_with_an_optimizer(syncer, s
     ):
         assert values(loaded) == {1000}
         until(lambda: (evaluator.step(0), values(bare))[1] == {1000})
+    servers[0].wait_line("first-weights-replaced")
 
 
 def test_a_launched_syncer_takes_no_weights_from_an_evaluator(syncer, monkeypatch, caplog):

@@ -52,9 +52,13 @@ void Bootstrap::meet_source(const Hello& hello) {
   bare_giver_.reset();
   for (FragmentSlot& slot : fragments_) slot.init.outranked_ = true;
   if (fragments_.without_weights() == fragments_.owned()) return;
-  log(LogLevel::kInfo,
-      fmt::format("nobody has trained yet, so the first weights give way to those of learner '{}', which {}", hello.learner_id,
-                  hello.source == Source::kLaunchedBare ? "the launcher has started" : "has an optimizer"));
+  const auto differs = [&](const FragmentSlot& slot) { return slot.state && slot.own_weights != std::vector{hello.own_weights}; };
+  if (options().shard == 0 && std::ranges::any_of(fragments_, differs)) {
+    log(LogLevel::kWarning, "first-weights-replaced",
+        fmt::format("the first weights came from a learner that has not trained, and give way to those of learner '{}', which {}. If they "
+                    "were meant to seed the run, load them in that learner's script and begin a new run",
+                    hello.learner_id, hello.source == Source::kOptimizer ? "has an optimizer" : "the launcher has started"));
+  }
   for (FragmentId p = 0; p < fragments_.size(); ++p) {
     if (const Round* round = rounds_.find(fragments_[p].open_round)) rounds_.erase(*round);  // Steps without tokens have opened it.
     if (fragments_[p].state) drop_weights(p);
