@@ -54,10 +54,13 @@ def calibrated_rate_mbit(parameters: int) -> float:
     return math.floor(100 * guess * share / (1 - share) / wanted) / 100
 
 
+def model_size() -> int:
+    return sum(parameter.numel() for parameter in Inner(0, 0.0).model.parameters())
+
+
 def new_race(found: Record) -> Record:
     """The targets are computed again, because the text is that of this machine's Python."""
-    lr = found["ddp"]["lr"]
-    parameters = sum(parameter.numel() for parameter in Inner(0, lr).model.parameters())
+    lr, parameters = found["ddp"]["lr"], model_size()
     first, *others = ({"target": simulation.ddp_loss(lr, REFERENCE_STEPS, seed=seed), "heats": {}} for seed in SEEDS)
     other_seeds = dict(zip(map(str, SEEDS[1:]), others, strict=True))
     return {
@@ -170,6 +173,10 @@ def main() -> int:
     given = arguments()
     torch.set_num_threads(1)
     results = {"search": search.everything()} if given.search else json.loads(given.json.read_text())
+    if not given.report and (size := results.get("parameters")) not in (None, model_size()):
+        sys.exit(
+            f"Expected a race of {model_size()} parameters, and {given.json} has {size}. Start anew with --search."
+        )
     if not (given.report or given.only or given.resume):
         results |= new_race(results["search"])
     if unknown := set(given.seeds or ()) - set(by_seed(results)):

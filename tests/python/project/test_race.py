@@ -131,6 +131,9 @@ def test_a_heat_that_missed_its_pace_is_refused_and_only_that_one_is_resumed(
     compute_s["straggler"] = 0.5
     assert command.main() == 0
     assert ran == ["equal", "straggler", "kill", "straggler"]
+    file.write_text(json.dumps(results | {"parameters": 7}))
+    with pytest.raises(SystemExit, match="has 7"):
+        command.main()
 
 
 def test_only_rounds_with_all_learners_are_complete() -> None:
