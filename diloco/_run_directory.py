@@ -67,6 +67,11 @@ class RunDirectory:
         return self.path / "run.json"
 
     @property
+    def fetched_file(self) -> Path:
+        """In the same directory, when the site last fetched the model."""
+        return self.path / "fetched.json"
+
+    @property
     def ledgers(self) -> Path:
         return self.path / "ledgers"
 

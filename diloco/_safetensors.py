@@ -5,7 +5,10 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from pathlib import Path
+from typing import Any, NamedTuple
+
+_LONGEST_HEAD = 100_000_000  # the format's own limit
 
 
 class Dtype(NamedTuple):
@@ -43,3 +46,17 @@ def lay_out(
     text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
     return len(text).to_bytes(8, "little") + text, places
+
+
+def read_head(path: Path) -> tuple[dict[str, Any], int]:
+    """The tensors' entries, which are unchecked, and the byte from which their offsets count."""
+    size = path.stat().st_size
+    if not path.is_file():
+        raise ValueError("it is not a regular file")
+    with path.open("rb") as file:
+        length = int.from_bytes(file.read(8), "little")
+        head = json.loads(file.read(length)) if 0 < length <= min(size, _LONGEST_HEAD) else None
+    if not isinstance(head, dict):
+        raise ValueError("it does not begin like a safetensors file")
+    head.pop("__metadata__", None)
+    return head, 8 + length

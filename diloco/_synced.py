@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 
@@ -17,6 +18,18 @@ def write_synced(target: Path, pieces: Iterable[bytes | memoryview]) -> str:
             digest.update(piece)
     sync(target)
     return digest.hexdigest()
+
+
+@contextmanager
+def replacing(target: Path) -> Iterator[Path]:
+    """Gives the name of a draft, which replaces the target atomically if the block succeeds."""
+    draft = target.with_name(f"{target.name}.tmp.{os.getpid()}")
+    try:
+        yield draft
+        sync(draft)
+        draft.replace(target)
+    finally:
+        draft.unlink(missing_ok=True)
 
 
 def replace_synced(target: Path, text: str) -> None:

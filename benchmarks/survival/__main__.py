@@ -23,6 +23,7 @@ from diloco.testing import Process
 
 PATIENCE_S = 7200
 LISTEN = ("--listen", "127.0.0.1:0")
+KEEP_FREED_MEMORY = {"MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(2**31 - 1)}  # It spares page faults.
 
 
 def two_sites(task: str, steps: int, seed: int, *, loses_the_first: bool) -> float:
@@ -34,7 +35,7 @@ def two_sites(task: str, steps: int, seed: int, *, loses_the_first: bool) -> flo
 
         def start(*words: object) -> Process:
             command = [sys.executable, "-m", "diloco", *map(str, words)]
-            return stack.enter_context(Process(command, name=str(words[0]), cwd=home))
+            return stack.enter_context(Process(command, name=str(words[0]), cwd=home, env=KEEP_FREED_MEMORY))
 
         def launch(out: str, learners: int, *words: object) -> Process:
             script = "-m", "benchmarks.survival.train", "rows", task, seed

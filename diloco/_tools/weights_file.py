@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable
 from pathlib import Path
 
 import torch
 
+from diloco._synced import replacing
 from diloco._values.forms import Stored, restored
 from diloco.recovery.safetensors_header import lay_out
 
@@ -20,14 +20,7 @@ def write_safetensors(path: Path, weights: Iterable[Stored]) -> None:
         {name: (dtype, tensor.shape) for name, (tensor, dtype, _) in by_name.items()},
         {alias: name for name, (_, _, aliases) in by_name.items() for alias in aliases},
     )
-    draft = path.with_name(f"{path.name}.tmp.{os.getpid()}")
-    try:
-        with draft.open("wb") as out:
-            out.write(head)
-            for tensor, dtype, _ in (by_name[name] for name in places):
-                out.write(tensor.to(dtype).reshape(-1).view(torch.uint8).numpy().data)
-            out.flush()
-            os.fsync(out.fileno())
-        draft.replace(path)
-    finally:
-        draft.unlink(missing_ok=True)
+    with replacing(path) as draft, draft.open("wb") as out:
+        out.write(head)
+        for tensor, dtype, _ in (by_name[name] for name in places):
+            out.write(tensor.to(dtype).reshape(-1).view(torch.uint8).numpy().data)

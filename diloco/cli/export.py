@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 import signal
-import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -14,6 +13,7 @@ from typing import Annotated
 import typer
 
 from diloco._run_directory import RunDirectory
+from diloco._synced import replacing
 from diloco._tools.command import CommandError, exits, handling, say
 from diloco._tools.export.download import Download, Sink
 from diloco._tools.export.held import Held
@@ -96,7 +96,7 @@ def _export_copy(site: RunDirectory, file: Path) -> bool:
     from diloco._launcher.state import kept_weights, site_copy
 
     copy = site_copy.best_copy(site, partial(say, "export"))
-    if not copy or site_copy.is_newer(site.path / "model.safetensors", copy):
+    if not copy or site_copy.has_newer_model(site, copy):
         return False
     with _writing(file):
         kept_weights.export(copy, file)
@@ -133,8 +133,8 @@ def _stored_weights(run: RunDirectory) -> Path | None:
 
 
 def _copy(model: Path, file: Path) -> int:
-    with _writing(file), tempfile.TemporaryDirectory(dir=file.parent) as scratch:
-        shutil.copyfile(model, Path(scratch, file.name)).replace(file)
+    with _writing(file), replacing(file) as draft:
+        shutil.copyfile(model, draft)
     print(f"{file}: the model that this site last fetched, {file.stat().st_size} bytes")
     return 0
 

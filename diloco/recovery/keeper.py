@@ -65,20 +65,17 @@ class Keeper:
         if not away:
             self._alone_with = None
         if due and not self.is_alone:
-            self._keep_weights()
+            if job := self._weights.copied(again=True):
+                self._jobs.put(job)
             if parting and (job := parting.copied()):
                 self._jobs.put(job)
             self._alone_with = self._learner.native.anchor_changes() if away else None
 
     def close(self) -> None:
-        if self._thread.is_alive():
-            self._keep_weights()
-            self._jobs.put(None)
-            self._thread.join()
-
-    def _keep_weights(self) -> None:
+        self._jobs.put(None)
+        self._thread.join()
         if job := self._weights.copied(again=True):
-            self._jobs.put(job)
+            job()
 
     def _decide(self) -> list[bool]:
         """Whether a copy is due, and whether the syncer is away."""

@@ -126,7 +126,7 @@ json joined_learner(const std::vector<Sighting>& sightings) {
   out["merged_fraction"] = merged / std::max(1.0, fragments);
   combine(out, all_lives, total, {"ledger", "outliers", "suspect"});
   combine(out, all_lives, highest, {"lives"});
-  combine(out, this_life, total, {"bad_payloads", "upload_s_per_sync", "download_s_per_sync", "finished"});
+  combine(out, this_life, total, {"pending_tokens", "bad_payloads", "upload_s_per_sync", "download_s_per_sync", "finished"});
   combine(out, this_life, highest, {"step", "clock", "tokens"});
   combine(out, this_life, lowest, {"last_contact_s"});
   combine(out, this_life, newest_versions, {"versions"});

@@ -6,12 +6,13 @@ over exactly where it stopped.
 
 from __future__ import annotations
 
+import logging
 import shutil
 import sys
 import time
 import uuid
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import lru_cache, partial
 from pathlib import Path
 
@@ -20,7 +21,9 @@ from diloco._interruptible import result_of, started
 from diloco._launcher.core.events import Silence
 from diloco._launcher.sites.follower import FollowingLine
 from diloco._launcher.state.kept_weights import KeptWeights
+from diloco._launcher.state.presence import write_record
 from diloco._launcher.state.site_copy import record_of
+from diloco._log_lines import print_lines
 from diloco._run_directory import RunDirectory
 from diloco._shards import addresses
 from diloco._shelf import WEIGHTS_KEPT, Note, PartWriter, is_being_written, whole_copies
@@ -43,16 +46,18 @@ def main(out: str, address: str, key_file: str) -> int:
     folder = site.of_timeline(note["timeline"])
     for draft in site.path.glob("model.safetensors.tmp.*"):  # of a fetch that was killed
         draft.unlink()
-    held, copy = _held_in(folder.weights, len(addresses(address))), _NewCopy(folder, download)
-    with drafted(ModelFile(download.specs, download.fixed), site.path / "model.safetensors") as model:
+    held = _held_in(folder.weights, len(addresses(address)))
+    with closing(_NewCopy(folder, download)) as copy:
+        with drafted(ModelFile(download.specs, download.fixed), site.path / "model.safetensors") as model:
 
-        def write(name: str, start: int, data: bytes) -> None:
-            model.write_f32(name, start, data)
-            copy.write(name, start, data)
+            def write(name: str, start: int, data: bytes) -> None:
+                model.write_f32(name, start, data)
+                copy.write(name, start, data)
 
-        got = download.into(Sink(copy.layout.specs, held, write, model.flush))
-    print(f"reused {got.reused_bytes} bytes of this site's copy, and downloaded {got.fetched_bytes}")
-    copy.keep(note | {"versions": got.versions})
+            got = download.into(Sink(copy.layout.specs, held, write, model.flush))
+        write_record(folder.fetched_file, as_of=note["as_of"])
+        print(f"reused {got.reused_bytes} bytes of this site's copy, and downloaded {got.fetched_bytes}")
+        copy.keep(note | {"versions": got.versions})
     return 0
 
 
@@ -89,6 +94,10 @@ class _NewCopy:
         writer = PartWriter(self._shelf, "fetched", uuid.uuid4().hex, keep=WEIGHTS_KEPT)
         self._try(partial(writer.put, 1, self._file, note))
 
+    def close(self) -> None:
+        with suppress(OSError):
+            self._file.unlink()
+
     def _begin(self) -> None:
         self._file.write_bytes(self.layout.known[0][1])
         if (free := shutil.disk_usage(self._file).free) < (needed := 2 * 4 * self.layout.parameters):
@@ -100,9 +109,10 @@ class _NewCopy:
                 step()
         except OSError as error:
             self._failed = True
-            self._file.unlink(missing_ok=True)
+            self.close()
             log_warning("weights-not-kept", "a take-over may start from older weights than the model's: %s", error)
 
 
 if __name__ == "__main__":
+    print_lines(logging.WARNING)  # in the form that the launcher passes on
     sys.exit(main(*sys.argv[1:]))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from diloco._light import light
+from diloco._safetensors import read_head
 from diloco._shelf import Copy
 from diloco._tools.export.model_file import ModelFile, Spec
 from diloco._tools.export.to_file import drafted
@@ -34,10 +34,11 @@ class KeptWeights:
             if place is None:
                 return values.ravel()
             offset, shape = place
-            whole = np.zeros(shape, np.float32) if whole is None else whole
+            whole = np.full(shape, np.nan, np.float32) if whole is None else whole
             if values.size:
                 whole[tuple(slice(at, at + size) for at, size in zip(offset, values.shape, strict=True))] = values
-        assert whole is not None
+        if whole is None or np.isnan(whole).any():  # Global weights are finite.
+            raise ValueError(f"the parts of this site's copy do not cover the tensor '{name}'")
         return whole.ravel()
 
 
@@ -52,9 +53,7 @@ def export(copy: Copy, file: Path) -> None:
 
 def _mapped(file: Path) -> Iterator[tuple[str, Values]]:
     """The safetensors library would copy each tensor for numpy."""
-    data = np.memmap(file, mode="r")
-    begin = 8 + int.from_bytes(data[:8].tobytes(), "little")
-    for name, entry in json.loads(data[8:begin].tobytes()).items():
-        if name != "__metadata__":
-            shape, start = entry["shape"], begin + entry["data_offsets"][0]
-            yield name, np.frombuffer(data, np.float32, math.prod(shape), start).reshape(shape)
+    data, (head, begin) = np.memmap(file, mode="r"), read_head(file)
+    for name, entry in head.items():
+        shape, start = entry["shape"], begin + entry["data_offsets"][0]
+        yield name, np.frombuffer(data, np.float32, math.prod(shape), start).reshape(shape)

@@ -83,15 +83,8 @@ def _make_state(options: LaunchOptions, copy: Copy) -> str:
     note, directory = copy.note, options.directory
     trained = note["trained"] | {"": max(0, note["tokens"] - sum(note["trained"].values()))}
     settings = light.chosen_settings(note["settings"], set(note["fitted"]))
-    light.store_kept(
-        str(options.state),
-        note["outline"],
-        KeptWeights(copy).tensor,
-        note["versions"],
-        settings,
-        note["clock"],
-        trained,
-    )
+    values = KeptWeights(copy).tensor
+    light.store_kept(str(options.state), note["outline"], values, note["versions"], settings, note["clock"], trained)
     replace_synced(directory.inherited_file, json.dumps(settings, indent=1) + "\n")
     replace_synced(directory.timeline_file, taken_over(secrets.token_hex(4), note["timeline"]) + "\n")
     return (

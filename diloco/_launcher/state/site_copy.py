@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Callable
-from pathlib import Path
 
 from diloco._errors import coded
 from diloco._launcher.core.view import Steps
@@ -18,13 +16,14 @@ from diloco._tools import units
 
 
 def record_of(status: Status) -> Note:
-    """What a take-over needs beside the weights."""
+    """What a take-over needs beside the weights. Tokens that are not in them yet are left to be trained again."""
+    pending = {row["id"]: row["pending_tokens"] for row in status["learners"]}
     return {
         "timeline": status.get("sites", {}).get("timeline", ""),
         "settings": status["settings"],
         "fitted": sorted(status["fitted"]),
-        "tokens": status["run_tokens"],
-        "trained": status["trained"],
+        "tokens": max(0, status["run_tokens"] - sum(pending.values())),
+        "trained": {name: max(0, tokens - pending.get(name, 0)) for name, tokens in status["trained"].items()},
         "clock": max((row["clock"] for row in status["learners"]), default=0),
         "as_of": time.time(),
     }
@@ -58,13 +57,10 @@ def described(copy: Copy) -> str:
     return f"the global weights after {copy.note['tokens']:,} tokens, which are {age} old"
 
 
-def is_newer(model: Path, copy: Copy) -> bool:
+def has_newer_model(site: RunDirectory, copy: Copy) -> bool:
     """The disk may have had room for a fetched model, and none for its copy."""
-    return model.exists() and model.stat().st_mtime_ns > _written_at(copy)
-
-
-def _written_at(copy: Copy) -> int:
-    return copy.files[0].with_suffix(".json").stat().st_mtime_ns
+    fetched_at: float = read_record(site.of_timeline(copy.note["timeline"]).fetched_file).get("as_of", 0)
+    return (site.path / "model.safetensors").exists() and fetched_at > float(copy.note["as_of"])
 
 
 def write_model(options: LaunchOptions, say: Callable[[str], None]) -> str:
@@ -73,10 +69,9 @@ def write_model(options: LaunchOptions, say: Callable[[str], None]) -> str:
         return ""
     from diloco._launcher.state.kept_weights import export
 
-    file, written_at = options.outdated_model if is_newer(options.model, copy) else options.model, _written_at(copy)
+    file = options.outdated_model if has_newer_model(options.directory, copy) else options.model
     try:
         export(copy, file)
-        os.utime(file, ns=(written_at, written_at))
     except (OSError, ValueError) as error:
         return f"This site has {described(copy)}, but cannot write the model: {error}. The same command tries again."
     return f"{file} is this site's copy of {described(copy)}."

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import os
 from collections.abc import Callable
 from pathlib import Path
 
-from diloco._safetensors import DTYPES
+from diloco._safetensors import DTYPES, read_head
 from diloco._tools.export.model_file import ModelFile
-
-_LONGEST_HEAD = 100_000_000  # the format's own limit
 
 
 class Held:
@@ -40,21 +37,14 @@ class Held:
 
 def _starts_in(path: Path, model: ModelFile) -> dict[str, int]:
     """Where the tensors begin that have the model's dtype and shape, under any of their names."""
-    size = path.stat().st_size
-    if not path.is_file():
-        raise ValueError("it is not a regular file")
-    with path.open("rb") as file:
-        length = int.from_bytes(file.read(8), "little")
-        head = json.loads(file.read(length)) if 0 < length <= min(size, _LONGEST_HEAD) else None
-    if not isinstance(head, dict):
-        raise ValueError("it does not begin like a safetensors file")
+    (head, begin), size = read_head(path), path.stat().st_size
     starts = {}
     for spec in model.specs.values():
         for name in (*spec.aliases, spec.name):
             match head.get(name):
                 case {"dtype": code, "shape": spec.file_shape, "data_offsets": [int(start), _]}:
                     if code == DTYPES[spec.dtype].code and 0 <= start <= size:
-                        starts[spec.name] = 8 + length + start
+                        starts[spec.name] = begin + start
     if not starts:
         raise ValueError("it has no tensor with the name, dtype and shape of one of the run's")
     return starts

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from diloco._synced import sync
+from diloco._synced import replacing, sync
 from diloco._tools.export.model_file import ModelFile
 
 
@@ -33,16 +32,11 @@ class Draft(NamedTuple):
 @contextmanager
 def drafted(model: ModelFile, file: Path) -> Iterator[Draft]:
     """Replaces `file` atomically if the block succeeds."""
-    draft = Draft(model, file.with_name(f"{file.name}.tmp.{os.getpid()}"))
-    try:
-        draft.file.write_bytes(b"")
+    with replacing(file) as draft:
+        draft.write_bytes(b"")
         for start, data in model.known:
-            write_at(draft.file, start, data)
-        yield draft
-        draft.flush()
-        draft.file.replace(file)
-    finally:
-        draft.file.unlink(missing_ok=True)
+            write_at(draft, start, data)
+        yield Draft(model, draft)
 
 
 def write_at(file: Path, start: int, data: bytes) -> None:

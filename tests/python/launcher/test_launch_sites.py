@@ -232,6 +232,13 @@ def test_slurm_gives_a_learner_two_nodes_and_each_shard_one(host, process, progr
     assert len(events(out, "stop")) == 2 and (home / "seen/end-0-1").exists()
     assert_one_model(out, here)
 
+    stopped_at = torch.load(home / "seen/end-0-0")["loop"]
+    take_over = ["--take-over", "--listen", "n1:7002", "--learners", 1, "--max-tokens", 800, "--out", here]
+    succeeds(*slurm, *take_over, RECOVERS, **there)
+    until(lambda: not cluster.ask("squeue", "-h"), lambda: logs(here))
+    assert json.loads((here / "result.json").read_text())["status"] == 0, logs(here)
+    assert torch.load(home / "seen/start-0-0")["loop"] == stopped_at < torch.load(home / "seen/end-0-0")["loop"]
+
 
 @pytest.mark.netns
 def test_pods_of_two_clusters_give_a_learner_two_nodes_and_each_shard_one(host, process, tmp_path: Path) -> None:

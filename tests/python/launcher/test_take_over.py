@@ -18,6 +18,7 @@ from launch import SUPPORT, run_diloco
 from launched import events, logs, syncer_pids, until
 from safetensors.torch import load_file
 
+import diloco
 from diloco._launcher.core.events import LEFT, Observation, Order, Say, Start
 from diloco._launcher.core.machine import Machine
 from diloco._launcher.core.timeline import follows, gone_back, taken_over
@@ -26,8 +27,9 @@ from diloco._launcher.options import LaunchOptions
 from diloco._launcher.sites import addresses, membership
 from diloco._launcher.sites.invitation import read_invitation
 from diloco._launcher.sites.keys import read_public
+from diloco._launcher.state import kept_weights
 from diloco._launcher.state.roles import take_up_role
-from diloco._launcher.state.site_copy import copies_in
+from diloco._launcher.state.site_copy import copies_in, record_of
 from diloco._light import light
 from diloco._run_directory import RunDirectory
 from diloco._tools.command import CommandError
@@ -119,7 +121,7 @@ def test_a_sharded_site_takes_a_lost_run_over_and_the_others_follow_with_their_s
     assert lyon.running
 
     before = sites.status("paris")
-    sites.train("paris", 2)
+    sites.train("paris", 4)  # A copy does not count the last sync or two.
     sites.lose("paris", paris)
     fails(oslo, "--take-over")
     assert "old" in says(oslo, "oslo/model.safetensors is this site's copy")
@@ -127,7 +129,7 @@ def test_a_sharded_site_takes_a_lost_run_over_and_the_others_follow_with_their_s
     assert "the site's copy" in sites.do("export", "oslo", "exported")
     assert (tmp_path / "exported").read_bytes() == (tmp_path / "oslo/model.safetensors").read_bytes()
 
-    take_over = ["--take-over", *LISTEN, "--shards", 2]
+    take_over = ["--take-over", *LISTEN, "--shards", 2, "--ranks", 2]
     new = sites.first("lyon", *take_over)
     assert lyon.wait() == 1 and "outer momentum" in says(new, "takes the run over")
     after = sites.status("lyon")
@@ -137,7 +139,7 @@ def test_a_sharded_site_takes_a_lost_run_over_and_the_others_follow_with_their_s
     others = [sites.join("lyon", site) for site in ("oslo", "paris")]
     for site in ("lyon", "oslo", "paris"):
         start = sites.seen(f"{site}.learner-0.start")
-        assert (start["source"], start["donors"]) == ("snapshot", (f"{site}.learner-0",)), sites.logs()
+        assert (start["source"], start["donors"]) == ("snapshot", (f"{site}.learner-0",)), logs(tmp_path / site)
         assert start["adam"] > 0 and start["loss"] < TRAINED and start["read"] > before["run_tokens"]
     assert list(tmp_path.glob("paris/abandoned-*/state/manifest.json"))
     fails(sites.launch("paris", *LISTEN, *RUN), "belongs to a site that joined")
@@ -215,6 +217,22 @@ def test_a_first_site_that_is_rebuilt_from_its_keys_never_replaces_trained_weigh
     assert sites.seen("lyon.learner-0.start")["loss"] < TRAINED
 
 
+@pytest.mark.parametrize("shards", [1, 2])
+def test_a_copy_counts_only_the_tokens_that_are_in_its_weights(syncer, shards):
+    address = ",".join(syncer(options=["--shard", f"{at}/{shards}"], sync_every=200).endpoint for at in range(shards))
+
+    def counts():
+        status = diloco.status(address)
+        return status["run_tokens"], record_of(status)["tokens"], record_of(status)["trained"]
+
+    with diloco.Learner(torch.nn.Linear(4, 4), address, learner_id="a", join_timeout_s=100) as learner:
+        learner.step(10)
+        learner.close(finish=True)
+    with diloco.Learner(torch.nn.Linear(4, 4), address, learner_id="a", join_timeout_s=100) as learner:
+        learner.step(6)
+        until(lambda: counts() == (16, 10, {"a": 10}), counts, 30)
+
+
 def stored_site(out):
     """It dials nothing, since any program may have its syncer's port by now."""
     shutil.copytree(RELEASED / "site-copy-1", out)
@@ -237,6 +255,13 @@ def test_a_stored_site_is_taken_over_from_its_intact_copy_and_refused_without_on
     assert (start["step"], start["loop"], start["schedule"], start["counted"]) == (101, 101, 101, 202)
     invitation = read_invitation(RELEASED / "invitation-2/paris.invite")
     assert invitation.earlier == read_public(tmp_path / "a/keys/syncer.public")
+
+
+def test_a_copy_whose_parts_leave_a_gap_gives_no_model(tmp_path):
+    (sharded,) = (copy for copy in copies_in(RunDirectory(RELEASED / "site-copy-1")) if len(copy.notes) == 2)
+    with pytest.raises(ValueError, match="do not cover"):
+        kept_weights.export(sharded._replace(notes=sharded.notes[:1]), tmp_path / "model")
+    assert not list(tmp_path.iterdir())
 
 
 def test_the_same_command_finishes_a_take_over_that_a_crash_has_interrupted(tmp_path, monkeypatch):

@@ -32,7 +32,7 @@ class Model(nn.Module):
 
 def note(when, **more):
     if LEADS:
-        state = optimizer.state.get(model.hidden.weight, {})
+        state = next(iter(optimizer.state.values()), {})
         torch.save({"adam": int(state.get("step", 0)), **more}, f"seen/{NAME}.draft")
         os.replace(f"seen/{NAME}.draft", f"seen/{NAME}.{when}")
 

@@ -15,6 +15,7 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 
 import diloco
+from diloco._launcher.shell.notices import Notices
 from diloco._launcher.state import fetch, kept_weights, site_copy
 from diloco._light import light
 from diloco._run_directory import RunDirectory
@@ -103,6 +104,20 @@ def test_a_site_downloads_what_its_copy_lacks_and_both_give_the_same_model(serve
         file.seek(whole // 3)
         file.write(b"damage")
     assert 0 < fetched()[1] <= 4 * PIECE
+
+
+def test_a_model_whose_copy_cannot_be_written_is_announced_and_outranks_the_older_copy(served, tmp_path):
+    (site := RunDirectory(tmp_path / "site")).path.mkdir()
+    assert fetch.main(str(site.path), served[0], "") == 0
+    (copy,) = site_copy.copies_in(site)
+    (site.path / "model.safetensors").touch()  # as `cp -r` may
+    assert not site_copy.has_newer_model(site, copy)
+
+    (draft := site.of_timeline("").path / "fetched.partial").symlink_to("/dev/full")
+    done = run_python("-m", fetch.__name__, site.path, served[0], "")
+    (said,) = Notices().warnings("fetch", done.stderr.splitlines(), 0.0)
+    assert done.returncode == 0 and "[weights-not-kept]" in said and not draft.exists()
+    assert site_copy.copies_in(site) == [copy] and site_copy.has_newer_model(site, copy)
 
 
 def test_a_forged_head_of_the_reused_file_gives_whole_pieces_or_none(tmp_path):

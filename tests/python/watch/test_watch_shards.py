@@ -71,6 +71,7 @@ OF_A_LEARNER: dict[str, tuple[Any, Any, Any]] = {
     "download_s_per_sync": (2.0, 0.5, 2.5),
     "versions": ([[0, 0], [1, 7]], [[2, 3], [0, 0], [2, 1]], [[2, 3], [1, 7], [2, 1]]),
     "merged_fraction": (0.5, 1.0, 0.875),
+    "pending_tokens": (2, 5, 7),
     "finished": (True, False, True),
     "bad_payloads": (1, 1, 2),
     "outliers": (2, 1, 3),

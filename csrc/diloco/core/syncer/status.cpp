@@ -136,6 +136,10 @@ void Status::add_learners(nlohmann::json& out) const {
     const LifeSums& sums = by_learner.at(account.learner);
     const LinkCost cost = session ? session->link.cost() : LinkCost{};
     const bool finite = !account.loss || std::isfinite(*account.loss);
+    std::uint64_t pending = 0;
+    for (FragmentId p = 0; session && p < account.fragments; ++p) {
+      if (fragments_.owns(p)) pending += account.tokens - std::min(account.tokens, account.merged_to[p]);
+    }
     learners.push_back({{"id", account.learner},
                         {"incarnation", hex(incarnation)},
                         {"host", account.host},
@@ -155,6 +159,7 @@ void Status::add_learners(nlohmann::json& out) const {
                         {"last_contact_s", now() - account.last_contact},
                         {"versions", versions_json(account.adopted)},
                         {"merged_fraction", tokens > 0 ? static_cast<double>(account.merged_tokens) / static_cast<double>(tokens) : 0.0},
+                        {"pending_tokens", pending / std::max(1U, account.fragments)},
                         {"bad_payloads", account.bad_payloads},
                         {"outliers", guard_.outliers_of(account.learner)},
                         {"suspect", guard_.suspects(account.learner)},
