@@ -48,8 +48,8 @@ class RunDirectory:
 
     @property
     def inherited_file(self) -> Path:
-        """The settings of a run that this site has taken over."""
-        return self.path / "inherited.json"
+        """The settings of a run that this site has taken over. A backup of the keys has them, except in a pod."""
+        return (keys if (keys := self.path / "keys").is_dir() else self.path) / "inherited.json"
 
     @property
     def is_of_a_joined_site(self) -> bool:

@@ -41,7 +41,7 @@ def make_base() -> LlamaForCausalLM:
     return LlamaForCausalLM(config)
 
 
-model = get_peft_model(make_base(), LoraConfig(r=8, lora_alpha=32, target_modules="all-linear", task_type="CAUSAL_LM"))
+model = get_peft_model(make_base(), LoraConfig(r=16, lora_alpha=32, target_modules="all-linear", task_type="CAUSAL_LM"))
 trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
 inner = torch.optim.AdamW(trained, lr=1e-2)
 optimizer = diloco.DiLoCoOptimizer(inner, model, options.syncer, learner_id=options.learner_id)

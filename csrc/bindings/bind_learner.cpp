@@ -342,6 +342,7 @@ void bind_learner(py::module_& m) {
       .def("incarnation", [](PyLearner& self) { return self.get().incarnation(); })
       .def("anchor", &PyLearner::anchor, py::arg("index"), py::arg("like"), GilFree())
       .def("anchor_changes", [](PyLearner& self) { return self.get().anchor_changes(); })
+      .def("refusal", [](PyLearner& self) { return self.get().refusal(); })
       .def("outline", [](PyLearner& self) { return outline_of(self.get().welcome().value()); }, GilFree())
       .def("describe", [](PyLearner& self) { return self.get().describe(); }, GilFree())
       .def("take_log", [](PyLearner& self) { return self.log().take(); });

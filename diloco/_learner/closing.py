@@ -11,7 +11,7 @@ from datetime import timedelta
 import torch
 from torch._C._distributed_c10d import AllgatherOptions
 
-from diloco._errors import logger
+from diloco._errors import logger, with_code
 from diloco._learner import exit
 from diloco._learner.context import LearnerContext
 from diloco._learner.goodput import describe
@@ -47,10 +47,14 @@ class Closing:
         """By the script. It has finished training, unless an error or a signal makes it leave. Before the end of a
         budget only `finish` shows that, since a script may also close its learner in order to be restarted."""
         context = self._context
-        freely = launched() and not (context.closed or sys.exc_info()[1] or self._leave_within_s is not None)
-        if freely and not self.sees_the_end() and (finish or (context.steps and not context.budget()[1])):
+        freely = not (context.closed or sys.exc_info()[1] or self._leave_within_s is not None)
+        tells = freely and launched()
+        if tells and not self.sees_the_end() and (finish or (context.steps and not context.budget()[1])):
             report("finished", context)
         self.close(flush_s, finish)
+        # A wrong count may end the script's loop before a step can raise.
+        if freely and finish and context.syncer and "[refused-tokens]" in (refusal := context.native.refusal()):
+            raise with_code("refused-tokens", ValueError(refusal))
 
     def sees_the_end(self) -> bool:
         """Whether the budget is spent. What a script does once it knows that is no hang."""

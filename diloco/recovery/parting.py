@@ -72,6 +72,8 @@ class PartingState:
 
     def copied(self) -> Callable[[], None] | None:
         """Copies the state to host memory, and returns what writes that on any thread. Neither raises."""
+        if self.written_at and not self._learner.native.anchor_changes():
+            return None  # It has never had the run's weights, to which the stored state belongs.
         with self._or_warning():
             return partial(self._store, self._learner.steps, as_tensor(pack(self._state())).numpy().data)
         return None

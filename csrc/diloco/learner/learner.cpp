@@ -331,6 +331,12 @@ std::uint64_t Learner::anchor_changes() const {
   return impl_->options.island ? impl_->adopted_count : impl_->core->stats().adoptions;
 }
 
+std::string Learner::refusal() const {
+  impl_->check_process("refusal()");
+  const std::lock_guard lock(impl_->mutex);
+  return impl_->refused ? impl_->failure : "";
+}
+
 std::optional<Welcome> Learner::welcome() const {
   impl_->check_process("welcome()");
   const std::lock_guard lock(impl_->mutex);

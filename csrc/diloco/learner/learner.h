@@ -149,6 +149,8 @@ class Learner {
   std::vector<std::uint32_t> beyond_run() const;
   // It grows when the anchors change, and is the same on all ranks of an island. Any thread.
   std::uint64_t anchor_changes() const;
+  // Why the syncer has sent this learner away, or "". Any thread.
+  std::string refusal() const;
   // The last one. There is none before the first, or on a rank behind a leader. Any thread.
   std::optional<Welcome> welcome() const;
   std::string describe() const;  // one paragraph: memory budget, plan, settings

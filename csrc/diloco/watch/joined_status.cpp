@@ -192,7 +192,7 @@ json joined_status(const json& answers) {
   combine(out["snapshot"], snapshots, highest, {"held"});
   if (const Values sites = members(each, "sites"); !sites.empty()) {
     out["sites"] = *sites.front();
-    combine(out["sites"], sites, highest, {"stopping", "confirmed"});
+    combine(out["sites"], sites, highest, {"stopping", "confirmed", "awaits_weights"});
     combine(out["sites"], sites, lowest, {"final", "asked_s"});
     if (sites.size() < each.size()) out["sites"]["final"] = false;
   }

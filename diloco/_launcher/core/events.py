@@ -140,7 +140,6 @@ class Observation(NamedTuple):
     invited: Sequence[str] = ()
     served: Collection[str] = ()  # the sites that got the stored weights from an earlier launch
     displaced: bool = False  # whether a shard stores its weights outside --out
-    awaits_weights: bool = False  # whether the syncer has lost its state, and takes only trained weights
     kept: Mapping[str, Steps] = {}  # of a joined site's copy from before this launch, by its timeline
 
     def succeeded(self, action: Action) -> bool:

@@ -115,9 +115,8 @@ class FirstSite:
         return Phase.STARTING
 
     def _start_learners(self) -> None:
-        """Without the run's weights they would train from their own."""
         context = self._context
-        if context.seen.awaits_weights and not context.view.has_weights:
+        if not context.view.can_seed:
             text = (
                 "This run has lost its state, so its learners wait until one at another site brings the weights back. "
                 "If none is still running, stop this launch, and give --take-over at one of those sites. To begin anew "

@@ -14,7 +14,7 @@ _FETCHES = 6  # that may fail while the syncer answers
 _FETCH_AGAIN_S = 2.0
 _BRIEF_S = 15.0  # a silence that is shorter than this may be one lost answer
 _SYNCS_OF_A_CRASH = 2
-_WEIGHTS_LOST = f"the syncer has lost the trained weights, of which this site has a copy. To go on, {TAKE_OVER}"
+_WEIGHTS_LOST = f"the syncer has lost the trained weights. To go on from this site's copy, {TAKE_OVER}"
 
 
 class JoinedSite:
@@ -84,6 +84,7 @@ class JoinedSite:
         if not self._begun:
             return
         self._compare_with_copy(view)
+        self._await_a_holder(view)
         if view.stopping:
             self._told_to_stop = True
             context.stop("the first site stops the run")
@@ -103,6 +104,16 @@ class JoinedSite:
                 f"has caught up. To go on from it, {TAKE_OVER}."
             )
             self._context.say_once("copy ahead", text, "copy-ahead")
+
+    def _await_a_holder(self, view: View) -> None:
+        """Only a learner that has kept running can bring the weights back, and another site may still have one."""
+        context = self._context
+        waited_s = context.lasted("no holder", view.awaits_weights and not view.connected) - _BRIEF_S
+        if waited_s > 0:
+            context.say_once("no holder", f"No learner starts, because {_WEIGHTS_LOST}.", "awaiting-weights")
+        if waited_s > self._options.alone_s:
+            context.fail("awaiting-weights", _WEIGHTS_LOST)
+            context.stop("this site has lost the run")
 
     def _word(self, phase: Phase) -> str:
         """What the first site should know. It keeps waiting for a site whose learners have failed."""

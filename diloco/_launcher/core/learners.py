@@ -79,7 +79,7 @@ class Learners:
                 self._ended(process, ending.how, trained)
             if context.stopping or context.spent:
                 process.cancel_restart()
-            elif process.state is State.RESTARTING and context.whole:  # it would wait for the syncer in vain
+            elif process.state is State.RESTARTING and context.answer and context.answer.can_seed:
                 self._disown(name)
                 process.restart_if_due()
 

@@ -57,6 +57,7 @@ class View(NamedTuple):
     uptime_s: float = 0.0
     # Only a run with --listen has the rest.
     timeline: str = ""  # it changes when the run goes back to a snapshot or begins anew
+    awaits_weights: bool = False  # whether the syncer has lost its state, and takes only trained weights
     stopping: bool = False
     final: bool = False
     asked_s: Mapping[str, float] = {}  # by site, the time since its last request
@@ -82,7 +83,12 @@ class View(NamedTuple):
     @property
     def has_model(self) -> bool:
         """Whether the weights are trained. Of those that a shard has only stored, nothing but the tokens tell."""
-        return any(self.steps.values()) or (self.tokens > 0 and not self.has_weights)
+        return not self.awaits_weights and (any(self.steps.values()) or (self.tokens > 0 and not self.has_weights))
+
+    @property
+    def can_seed(self) -> bool:
+        """Otherwise a learner that started now would train alone, from weights of its own."""
+        return not (self.silent or self.awaits_weights)
 
     def has_trained(self, site: str) -> bool:
         return self.has_model and site in map(site_of, self.trained)
@@ -116,6 +122,7 @@ def view_of(status: Status) -> View:
         rounds_wait=storage["rounds_wait"],
         uptime_s=status["uptime_s"],
         timeline=sites.get("timeline", ""),
+        awaits_weights=sites.get("awaits_weights", False),
         stopping=sites.get("stopping", False),
         final=sites.get("final", False),
         asked_s={site_of(ids): seconds for ids, seconds in sites.get("asked_s", {}).items()},

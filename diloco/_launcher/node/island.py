@@ -93,7 +93,7 @@ def _wait_for_syncer(line: Line, by_service: bool) -> Status | None:
             if by_service:  # it may have only an IPv6 address
                 line.address = ",".join(f"{dialled_as(host)}:{port}" for host, _, port in shards)
         os.environ["DILOCO_SYNCER"], answer = line.address, line.status()
-        if not isinstance(answer, Silence) and not view_of(answer).silent:
+        if not isinstance(answer, Silence) and view_of(answer).can_seed:
             return answer
         why = answer.text if isinstance(answer, Silence) else answer["waiting"]
         if time.monotonic() > deadline:

@@ -25,9 +25,9 @@ _POLL_S = 0.25
 def run_shard(options: LaunchOptions, placement: Placement, index: int) -> int:
     while (status := _of_first_shard(placement)) is None:
         time.sleep(_POLL_S)
-    options = with_inherited_settings(options)
+    options, view = with_inherited_settings(options), view_of(status)
     with counted_signals() as signals:
-        child, ends = start_shard(options, placement, index, (), Timeline(view_of(status).timeline)), False
+        child, ends = start_shard(options, placement, index, (), Timeline(view.timeline, view.awaits_weights)), False
         while child.returncode is None:
             time.sleep(_POLL_S)
             if not ends and (ends := bool(signals) or read_record(options.directory.result_file).get("status") == 0):

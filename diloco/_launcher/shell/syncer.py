@@ -65,7 +65,6 @@ class Syncer:
         if self._awaits_weights and isinstance(seen.answer, View) and seen.answer.has_weights:
             with suppress(OSError):
                 self._awaits_weights = enter_timeline(self._options).awaits_weights
-        seen = seen._replace(awaits_weights=self._awaits_weights)
         return seen._replace(invited=self._invited, served=self._served, displaced=bool(self._places.moved))
 
     def open(self, abandoned: Callable[[], bool]) -> Ending:

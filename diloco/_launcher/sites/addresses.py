@@ -47,7 +47,7 @@ def as_first(options: LaunchOptions, listen: str | None, on_cluster: bool, *, in
             f"{len(endpoints(before))}. To change that, first run `diloco invite --revoke {options.out} SITE` for each"
         )
     if admission.has_joined(options):
-        take_over(options, sees_the_files=not in_pods)
+        take_over(replace(options, listen=address), sees_the_files=not in_pods)
     return replace(options, listen=address, site=site)
 
 

@@ -82,6 +82,11 @@ def accept(options: LaunchOptions, invitation: Invitation, key_file: Path | None
             )
         with membership.new_keys(options) as draft:
             write_to(draft)
+    if invitation.syncer_key in membership.of(keys).earlier:
+        raise CommandError(
+            f"--join: this invitation is from before the run in {options.out} was taken over. Join with one from the "
+            "new first site, or repeat --take-over if this is that site"
+        )
     if has_joined(options):
         was_used = any(Path(options.out, name).exists() for name in ("address", "job.sh", "kubernetes.json"))
         is_foreign = was_used and (keys / "site").read_text() != identity

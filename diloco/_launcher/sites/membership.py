@@ -43,7 +43,8 @@ def new_keys(options: LaunchOptions) -> Iterator[Path]:
     """Stops the launch that has the old keys, and gives the name of a directory for the new ones."""
     directory, draft = options.directory, _draft(options)
     if presence.ask_to_stop(directory):
-        print(f"Stopping the launch in {options.out}, which still belongs to the old syncer.", flush=True)
+        text = f"Stopping the launch in {options.out}, which first waits up to its --stop-s for the old syncer."
+        print(text, flush=True)
         presence.await_result(directory)
     with presence.alone_in(directory):
         shutil.rmtree(draft, ignore_errors=True)

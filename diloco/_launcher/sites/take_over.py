@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import errno
+import socket
 import time
 
 from diloco._errors import coded
 from diloco._launcher.core.events import Silence
-from diloco._launcher.options import LaunchOptions
+from diloco._launcher.options import LaunchOptions, endpoints
 from diloco._launcher.sites import membership
 from diloco._launcher.sites.keys import make_keys
 from diloco._launcher.sites.line import Line
@@ -25,11 +27,24 @@ def take_over(options: LaunchOptions, *, sees_the_files: bool) -> None:
             "purpose, first give `diloco stop` at the first site"
         )
         raise CommandError(coded("take-over-refused", text), 1)
+    for host, port in endpoints(options.listen):
+        _refuse_if_busy(host, port)
     with membership.new_keys(options) as draft:
         if sees_the_files:
             copy_to_take_over(options, lambda _: None)
         make_keys(draft, before.site)
         membership.record(draft, membership.Membership(before.site, [*before.earlier, membership.syncer_key(options)]))
+
+
+def _refuse_if_busy(host: str, port: int) -> None:
+    """Other errors mean nothing yet, since the address may be that of a gateway or a cluster."""
+    try:
+        socket.create_server(
+            (host.strip("[]"), port), family=socket.AF_INET6 if ":" in host else socket.AF_INET
+        ).close()
+    except OSError as error:
+        if error.errno == errno.EADDRINUSE:
+            raise CommandError(f"--listen: expected a free port, and {host}:{port} is in use; choose another") from None
 
 
 def _answers(line: Line) -> bool:

@@ -38,7 +38,7 @@ def changes(options: LaunchOptions, before: dict[str, str], trained: Collection[
         text = f"This launch changes the settings of the run: {listed}. If you forgot an option, launch again with it."
         yield coded("settings-changed", text)
     had = sum(name.startswith(learner_name("", options.site)) for name in trained)
-    if had not in (0, options.learners):
+    if options.learners and had not in (0, options.learners):
         yield coded(
             "shares-overlap",
             f"Warning: {counted(had, 'learner')} trained in this run so far, and --learners is {options.learners}. The "

@@ -8,6 +8,7 @@ import math
 import os
 import shutil
 import signal
+import socket
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -89,6 +90,10 @@ class Sites:
         launcher.send_signal(signal.SIGKILL)
         launcher.wait()
 
+    def rebuild(self, site, launcher, lost):
+        self.lose(site, launcher)
+        shutil.copytree((self.home / site).rename(self.home / lost) / "keys", self.home / site / "keys")
+
     def logs(self):
         return "\n".join(logs(out.parent) for out in self.home.glob("*/logs"))
 
@@ -144,7 +149,7 @@ def test_a_sharded_site_takes_a_lost_run_over_and_the_others_follow_with_their_s
     assert list(tmp_path.glob("paris/abandoned-*/state/manifest.json"))
     fails(sites.launch("paris", *LISTEN, *RUN), "belongs to a site that joined")
     for site in ("lyon", "oslo"):
-        fails(sites.join("paris", site), "belongs to another run")
+        fails(sites.join("paris", site), "is from before the run")
 
     (tmp_path / "hurry").touch()
     assert [one.wait(200) for one in (new, *others)] == [0, 0, 0], sites.logs()
@@ -183,16 +188,12 @@ def test_a_killed_learner_prefers_its_own_disk_and_a_stopped_run_moves_without_l
 
 
 def test_a_first_site_that_is_rebuilt_from_its_keys_never_replaces_trained_weights(sites, tmp_path):
-    def rebuild(launcher, lost):
-        sites.lose("paris", launcher)
-        shutil.copytree((tmp_path / "paris").rename(tmp_path / lost) / "keys", tmp_path / "paris/keys")
-
     paris = sites.first("paris", *LISTEN, *RUN, "--learners", 0)
     lyon = sites.join("paris", "lyon")
     sites.seen("lyon.learner-0.start")
     sites.train("paris", 3)
     (tmp_path / "hold-lyon").touch()
-    rebuild(paris, "lost")
+    sites.rebuild("paris", paris, "lost")
     until(lambda: sites.copies("lyon"), sites.logs)  # although it makes no step
     (tmp_path / "hold-lyon").unlink()
     late = events(tmp_path / "lost", "join")[-1]["pid"]
@@ -203,7 +204,7 @@ def test_a_first_site_that_is_rebuilt_from_its_keys_never_replaces_trained_weigh
         os.kill(late, signal.SIGCONT)
     assert sites.seen("learner-0.start")["loss"] < TRAINED
 
-    rebuild(paris, "lost again")
+    sites.rebuild("paris", paris, "lost again")
     (tmp_path / "paris/keys/timeline").unlink()
     sites.first("paris", *LISTEN, *RUN)
     assert sites.seen("learner-0.start")["loss"] > TRAINED
@@ -215,6 +216,28 @@ def test_a_first_site_that_is_rebuilt_from_its_keys_never_replaces_trained_weigh
     sites.do("stop", "paris")  # as that message advises
     sites.first("lyon", "--take-over", *LISTEN)
     assert sites.seen("lyon.learner-0.start")["loss"] < TRAINED
+
+
+def test_no_learner_starts_while_a_rebuilt_site_lacks_the_weights(sites, tmp_path):
+    paris = sites.first("paris", *LISTEN, *RUN, "--learners", 0)
+    lyon = sites.join("paris", "lyon")
+    sites.seen("lyon.learner-0.start")
+    sites.train("paris", 2)
+    sites.rebuild("paris", paris, "lost")
+    until(lambda: list(tmp_path.glob("lyon/timeline-*/state/learners/*/*/part-0.json")), sites.logs)
+    os.kill(events(tmp_path / "lost", "join")[-1]["pid"], signal.SIGKILL)
+    paris = sites.first("paris", *LISTEN, *RUN)
+    says(lyon, "No learner starts")
+    sites.do("stop", "paris")
+    assert (paris.wait(), lyon.wait()) == (0, 1) and says(lyon, "lyon/model.safetensors is this site's copy")
+    assert not events(tmp_path / "paris", "join")
+
+    lyon = sites.first("lyon", "--take-over", *LISTEN)
+    assert sites.seen("lyon.learner-0.start")["adam"] > 0
+    sites.do("invite", "lyon", "oslo")
+    sites.rebuild("lyon", lyon, "lost too")
+    says(sites.first("lyon", "--take-over", *LISTEN), "[awaiting-weights]")
+    assert sites.status("lyon")["settings"]["max_tokens"] == "20000000"
 
 
 @pytest.mark.parametrize("shards", [1, 2])
@@ -255,6 +278,13 @@ def test_a_stored_site_is_taken_over_from_its_intact_copy_and_refused_without_on
     assert (start["step"], start["loop"], start["schedule"], start["counted"]) == (101, 101, 101, 202)
     invitation = read_invitation(RELEASED / "invitation-2/paris.invite")
     assert invitation.earlier == read_public(tmp_path / "a/keys/syncer.public")
+
+
+def test_a_busy_port_is_refused_before_the_keys_change(tmp_path):
+    options = LaunchOptions([], str(stored_site(tmp_path / "lyon")), 1, 1, 1, 0, None, 1, take_over=True)
+    with socket.create_server(("127.0.0.1", 0)) as busy, pytest.raises(CommandError, match="is in use"):
+        addresses.as_first(options, f"127.0.0.1:{busy.getsockname()[1]}", on_cluster=False)
+    assert (options.keys / "site").exists()
 
 
 def test_a_copy_whose_parts_leave_a_gap_gives_no_model(tmp_path):

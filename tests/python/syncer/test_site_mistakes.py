@@ -42,6 +42,14 @@ def test_its_token_count_ends_only_its_own_learner(server, join):
     assert server.status()["run_tokens"] <= 100
 
 
+def test_its_token_count_is_an_error_even_if_it_ends_its_loop(server, join):
+    join("home").step(100)
+    (oslo := join("oslo")).step(10**9)
+    assert oslo.finished
+    with pytest.raises(ValueError, match="has counted 1000000000 tokens for one step"):
+        oslo.close(finish=True)
+
+
 def test_its_variance_reaches_nobody_and_is_repaired(server, join):
     sound, broken = torch.nn.BatchNorm1d(4), torch.nn.BatchNorm1d(4)
     home, oslo = join("home", sound), join("oslo", broken)

@@ -53,6 +53,7 @@ OF_THE_RUN: dict[str, tuple[Any, Any, Any]] = {
     "merge_device.name": ("cuda:0", "cuda:1", "cuda:0, cuda:1"),
     "sites.timeline": ("t", "t", "t"),
     "sites.final": (True, False, False),
+    "sites.awaits_weights": (None, True, True),
     "sites.stopping": (False, True, True),
     "sites.confirmed": ({"lyon.*": "w"}, {"oslo.*": "w"}, {"lyon.*": "w", "oslo.*": "w"}),
     "sites.asked_s": ({"lyon.*": 9.0}, {"lyon.*": 1.0, "oslo.*": 2.0}, {"lyon.*": 1.0, "oslo.*": 2.0}),

@@ -42,6 +42,9 @@ void Sites::add_to(nlohmann::json& status) const {
   for (const auto& [ids, at] : asked_at_) asked[ids] = now() - at;
   status["sites"] = {
       {"timeline", options().timeline}, {"stopping", stopping_}, {"final", is_final()}, {"confirmed", confirmed_}, {"asked_s", asked}};
+  bool lacks = fragments_.size() == 0;
+  for (FragmentId p = 0; p < fragments_.size(); ++p) lacks = lacks || (fragments_.owns(p) && !fragments_[p].state && !fragments_[p].saved);
+  if (options().awaits_weights && lacks) status["sites"]["awaits_weights"] = true;
 }
 
 }  // namespace diloco::syncer_core
