@@ -191,7 +191,7 @@ def test_a_first_site_that_is_rebuilt_from_its_keys_never_replaces_trained_weigh
     paris = sites.first("paris", *LISTEN, *RUN, "--learners", 0)
     lyon = sites.join("paris", "lyon")
     sites.seen("lyon.learner-0.start")
-    sites.train("paris", 3)
+    sites.train("paris", 4)
     (tmp_path / "hold-lyon").touch()
     sites.rebuild("paris", paris, "lost")
     until(lambda: sites.copies("lyon"), sites.logs)  # although it makes no step
@@ -203,6 +203,7 @@ def test_a_first_site_that_is_rebuilt_from_its_keys_never_replaces_trained_weigh
     finally:
         os.kill(late, signal.SIGCONT)
     assert sites.seen("learner-0.start")["loss"] < TRAINED
+    assert {event["from"] for event in events(tmp_path / "paris", "init")} == {"recovered"}
 
     sites.rebuild("paris", paris, "lost again")
     (tmp_path / "paris/keys/timeline").unlink()
