@@ -68,10 +68,10 @@ def stronger_baselines(results: Results) -> Table:
         results.at_best(replace(adamw, method=method, table_rate=start), "table_rate")
         for method, start in ((DATA_PARALLEL, 32.0), (PRETRAIN, 8.0))
     )
-    factors = f"{tables.table_rate:g} and {our_tables.table_rate:g}"
+    factors = f"{tables.table_rate:g} times the rate for the tables, or {our_tables.table_rate:g} under `pretrain`"
     for name, runs in {
         "AdamW": (adamw, replace(adamw, method=PRETRAIN)),
-        f"AdamW, with {factors} times the rate for the tables": (tables, our_tables),
+        f"AdamW, with {factors}": (tables, our_tables),
         f"Muon, at a rate of {muon.lr:g}": (muon, replace(muon, method=PRETRAIN)),
     }.items():
         baseline, ours = results.losses(*runs)
@@ -111,6 +111,7 @@ def by_link(results: Results) -> Table:
 def by_traffic(results: Results) -> Table:
     yield ["method", "times less traffic", "loss"]
     baseline, *outcomes = results.of(synchronous(LONG), *BY_TRAFFIC.values())
+    yield ["data-parallel", f"{baseline.less_traffic:.0f}", f"{baseline.loss:.3f}"]
     for name, outcome in zip(BY_TRAFFIC, outcomes, strict=True):
         yield [name, f"{outcome.less_traffic:.0f}", beside(outcome.loss, baseline.loss)]
 
