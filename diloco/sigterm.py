@@ -8,6 +8,7 @@ import signal
 import sys
 import threading
 import time
+from functools import partial
 from types import FrameType
 
 from diloco import config
@@ -104,6 +105,21 @@ class _Leave:
         deadline = self._deadline or time.monotonic() + self._flush_s
         exit.close_learners(lambda: max(0.0, deadline - time.monotonic()))
         _end_by_sigterm()
+
+
+def _after_fork() -> None:
+    """Python's handlers wait for a native call to return, so a child such as a pool's worker might never end."""
+    if isinstance(handler := signal.getsignal(signal.SIGTERM), _Leave):
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        exit.after_open = partial(_handle_again, handler)
+
+
+os.register_at_fork(after_in_child=_after_fork)
+
+
+def _handle_again(handler: _Leave) -> None:
+    if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+        signal.signal(signal.SIGTERM, handler)
 
 
 def _end_by_sigterm() -> None:

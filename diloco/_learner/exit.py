@@ -27,6 +27,7 @@ class ClosesInChild(Protocol):
 
 after_step: Callable[[], None] | None = None  # called by learners at the end of a step
 after_close: Callable[[], None] | None = None  # and when they have closed
+after_open: Callable[[], None] | None = None  # and when they are made
 
 _learners: WeakSet[ClosesInChild] = WeakSet()
 _syncers: WeakSet[Stoppable] = WeakSet()
@@ -35,6 +36,8 @@ _closing: list[None] = []  # one for each close() that is under way
 
 def close_learner_at_exit(learner: ClosesInChild) -> None:
     _learners.add(learner)
+    if after_open is not None:
+        after_open()
 
 
 def close_syncer_at_exit(syncer: Stoppable) -> None:

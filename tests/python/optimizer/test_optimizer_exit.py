@@ -325,6 +325,24 @@ train(model, opt, 100)
     assert_left_politely(run(program, s.endpoint), s, tmp_path)
 
 
+def test_a_forked_child_handles_sigterm_only_once_it_has_a_learner(run: Run) -> None:
+    program = """
+import ctypes, operator
+diloco.leave_on_sigterm()
+handler = signal.getsignal(signal.SIGTERM)
+if (child := os.fork()) == 0:
+    libc = ctypes.CDLL(None)  # No Python handler can run between these two calls.
+    list(map(operator.call, [libc["raise"], libc["_exit"]], [signal.SIGTERM, 1]))
+assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == -signal.SIGTERM
+if (child := os.fork()) == 0:
+    model, opt = make()
+    sys.exit(9 if signal.getsignal(signal.SIGTERM) is handler else 1)
+sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+"""
+    with diloco.Syncer(**QUICK, shutdown_s=0.5) as syncer:
+        assert_clean(run(program, syncer.endpoint), 9)
+
+
 def test_leave_on_sigterm_steals_no_handler(run: Run) -> None:
     """Children are no learners and end as they always do; another's handler stays, and so does the rule of threads."""
     program = """
