@@ -38,10 +38,9 @@ def take_over(options: LaunchOptions, *, sees_the_files: bool) -> None:
 
 def _refuse_if_busy(host: str, port: int) -> None:
     """Other errors mean nothing yet, since the address may be that of a gateway or a cluster."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
-        socket.create_server(
-            (host.strip("[]"), port), family=socket.AF_INET6 if ":" in host else socket.AF_INET
-        ).close()
+        socket.create_server((host.strip("[]"), port), family=family).close()
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
             raise CommandError(f"--listen: expected a free port, and {host}:{port} is in use; choose another") from None

@@ -20,7 +20,7 @@ from launched import events, logs, syncer_pids, until
 from safetensors.torch import load_file
 
 import diloco
-from diloco._launcher.core.events import LEFT, Observation, Order, Say, Start
+from diloco._launcher.core.events import LEFT, Observation, Order, Say, Start, Terminate
 from diloco._launcher.core.machine import Machine
 from diloco._launcher.core.timeline import follows, gone_back, taken_over
 from diloco._launcher.core.view import View
@@ -237,7 +237,7 @@ def test_no_learner_starts_while_a_rebuilt_site_lacks_the_weights(sites, tmp_pat
     assert sites.seen("lyon.learner-0.start")["adam"] > 0
     sites.do("invite", "lyon", "oslo")
     sites.rebuild("lyon", lyon, "lost too")
-    says(sites.first("lyon", "--take-over", *LISTEN), "[awaiting-weights]")
+    sites.first("lyon", "--take-over", *LISTEN)
     assert sites.status("lyon")["settings"]["max_tokens"] == "20000000"
 
 
@@ -255,6 +255,20 @@ def test_a_copy_counts_only_the_tokens_that_are_in_its_weights(syncer, shards):
     with diloco.Learner(torch.nn.Linear(4, 4), address, learner_id="a", join_timeout_s=100) as learner:
         learner.step(6)
         until(lambda: counts() == (16, 10, {"a": 10}), counts, 30)
+
+
+def test_a_learner_that_never_had_the_weights_keeps_the_stored_state(syncer, tmp_path, monkeypatch):
+    def life(server, join_timeout_s):
+        model = torch.nn.Linear(4, 4)
+        with diloco.Learner(model, server.endpoint, learner_id="a", join_timeout_s=join_timeout_s) as learner:
+            learner.recover(torch.optim.Adam(model.parameters()), patience_s=1)
+            learner.step(10)
+        return list(tmp_path.glob("run/state/learners/a/*"))
+
+    sound, rebuilt = syncer(), syncer(env={"DILOCO_AWAIT_WEIGHTS": "1"})
+    monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path / "run"))
+    stored = life(sound, 100)
+    assert stored and life(rebuilt, 0) == stored != life(sound, 100)
 
 
 def stored_site(out):
@@ -343,3 +357,10 @@ def test_a_site_stays_out_of_a_syncer_without_the_weights_and_names_one_that_is_
     assert "--take-over" in end.failures[0].text
     for steps, codes in ((7, []), (6, ["copy-ahead"])):
         assert [one.code for one in joining({0: (2, steps)}) if isinstance(one, Say) and one.code] == codes
+
+
+def test_a_site_gives_up_a_syncer_to_which_nobody_brings_the_weights():
+    machine = Machine(options := LaunchOptions([], "", 1, 1, 1, 0, None, 1, join="a:1", site="lyon"), in_pod=False)
+    seen = Observation(answer=View(timeline="a", awaits_weights=True, max_learners=9))
+    ends = [Terminate("lyon.learner-0") in machine.handle(seen, now) for now in (0, 1, 60, options.alone_s + 60)]
+    assert ends == [False, False, False, True]

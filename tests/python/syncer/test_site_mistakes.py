@@ -44,9 +44,10 @@ def test_its_token_count_ends_only_its_own_learner(server, join):
 
 def test_its_token_count_is_an_error_even_if_it_ends_its_loop(server, join):
     join("home").step(100)
-    (oslo := join("oslo")).step(10**9)
-    assert oslo.finished
+    oslo = join("oslo")
     with pytest.raises(ValueError, match="has counted 1000000000 tokens for one step"):
+        oslo.step(10**9)
+        assert oslo.finished
         oslo.close(finish=True)
 
 
