@@ -78,6 +78,28 @@ def stronger_baselines(results: Results) -> Table:
         yield [name, f"{baseline:.3f}", beside(ours, baseline)]
 
 
+def long_run(results: Results) -> Table:
+    yield ["method", "learning rate", "of the tables", "loss"]
+    ours = Run(PRETRAIN, "gpt2-50k", learners=2, lr=0.001, steps=2000)
+    adamw = [replace(synchronous(ours), lr=lr) for lr in (0.0005, 0.001)]
+    tables = [replace(run, table_rate=0.004 / run.lr) for run in adamw[1:]]
+    baseline = min(results.losses(*adamw))
+    for name, runs in {
+        "data-parallel AdamW": adamw + tables,
+        "data-parallel Muon": [replace(synchronous(ours), lr=0.004, muon=True)],
+        "`pretrain` with AdamW": [ours],
+    }.items():
+        for run, loss in zip(runs, results.losses(*runs), strict=True):
+            yield [name, f"{run.lr:g}", f"{run.lr * run.table_rate:g}", beside(loss, baseline)]
+
+
+def untied_tables(results: Results) -> Table:
+    yield ["learning rate", "data-parallel", "`preset = pretrain`", "global weights trail by"]
+    best = results.at_best(Run(DATA_PARALLEL, "llama-50k", learners=2, lr=0.002, steps=200))
+    baseline, ours = results.of(best, replace(best, method=PRETRAIN))
+    yield [f"{best.lr:g}", f"{baseline.loss:.3f}", beside(ours.loss, baseline.loss), f"{100 * ours.trails:.1f} %"]
+
+
 def other_tasks(results: Results) -> Table:
     yield ["task", "learners", "seeds", "data-parallel", "`preset = pretrain`", "with `iso_floor = 0`"]
     for name, learners, seeds in (("gpt", 4, 1), ("experts", 3, 3), ("domains", 4, 1), ("vision", 4, 1)):
@@ -92,7 +114,7 @@ def other_tasks(results: Results) -> Table:
 
 def by_learners(results: Results) -> Table:
     yield ["learners", "data-parallel", "`preset = pretrain`", "no preset"]
-    for run in (replace(SMALL, learners=learners) for learners in (2, 4, 8, 16)):
+    for run in (replace(SMALL, learners=learners) for learners in (2, 4, 8, 16, 64)):
         baseline, ours = results.losses(synchronous(run), run)
         plain = beside(*results.losses(replace(run, method=NO_PRESET)), baseline) if run.learners <= 8 else ""
         yield [str(run.learners), f"{baseline:.3f}", beside(ours, baseline), plain]
@@ -201,6 +223,8 @@ TABLES: dict[str, Callable[[Results], Table]] = {
     for table in (
         language_models,
         stronger_baselines,
+        long_run,
+        untied_tables,
         other_tasks,
         by_learners,
         by_link,
