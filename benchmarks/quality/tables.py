@@ -81,7 +81,7 @@ def stronger_baselines(results: Results) -> Table:
 def long_run(results: Results) -> Table:
     yield ["method", "learning rate", "of the tables", "loss"]
     ours = Run(PRETRAIN, "gpt2-50k", learners=2, lr=0.001, steps=2000)
-    adamw = [replace(synchronous(ours), lr=lr) for lr in (0.0005, 0.001)]
+    adamw = [replace(synchronous(ours), lr=lr) for lr in (0.00025, 0.0005, 0.001)]
     tables = [replace(run, table_rate=0.004 / run.lr) for run in adamw[1:]]
     baseline = min(results.losses(*adamw))
     for name, runs in {
