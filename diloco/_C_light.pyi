@@ -111,5 +111,6 @@ def store_kept(
     settings: dict[str, str],
     clock: int,
     trained: dict[str, int],
+    data: str,
 ) -> None: ...
 def chosen_settings(settings: dict[str, str], fitted: set[str]) -> dict[str, str]: ...

@@ -5,14 +5,12 @@ from __future__ import annotations
 import atexit
 import faulthandler
 import logging
-import signal
 import sys
-import threading
 
 from diloco import config
 from diloco._learner import exit
 from diloco._log_lines import print_lines
-from diloco.sigterm import leave_on_sigterm
+from diloco.sigterm import leave_on_sigterm, sigterm_is_free
 
 _DELIVER_S = 15.0  # with the ranks' time to meet, this stays below the 30 s that torchrun and Slurm give before SIGKILL
 
@@ -21,7 +19,7 @@ def prepare_process() -> None:
     if not config.launched():
         return
     print_lines(logging.WARNING)  # in the form that the launcher reads, however the script formats its own log
-    if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+    if sigterm_is_free():
         leave_on_sigterm(_DELIVER_S)
     faulthandler.register(config.STACKS_SIGNAL, 2)
     atexit.register(_deliver)

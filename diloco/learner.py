@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
@@ -21,6 +21,7 @@ from diloco._learner.saving import copy_of_state
 from diloco._values.masters import Masters
 from diloco._values.overlap import refuse_overlap
 from diloco.parameters import Named, collect, repeatable
+from diloco.recovery.positions import Loader, with_positions
 from diloco.recovery.state import Recovery, Stateful
 
 __all__ = ["Drained", "Learner", "StepResult"]
@@ -136,12 +137,13 @@ class Learner:
         self,
         optimizer: Optimizer | None = None,
         *,
+        data: Loader | Sequence[Loader] = (),
         shared: Mapping[str, Stateful] | None = None,
         own: Mapping[str, Stateful] | None = None,
         snapshot: str | os.PathLike[str] | None = None,
         patience_s: float = 30.0,
     ) -> Recovery:
-        """Restores the optimizer state from a snapshot, or else from a running learner, the donor.
+        """Continues the data, and restores the optimizer state from a snapshot or from a running learner, the donor.
 
         Call it on every learner before the first step, and on all ranks of an island. It also lets this learner serve
         as a donor and appear in snapshots. In a new run it returns at once. Otherwise it waits while the donor copies
@@ -153,10 +155,12 @@ class Learner:
 
         Args:
             optimizer: The optimizer whose state is restored, and later given to others.
+            data: The `ShareLoader` of the training data, or a list of them. Each continues where the run has come to.
             shared: Named objects with `state_dict()` and `load_state_dict()` that are alike on all learners, such as
-                schedulers or a GradScaler. If there are any, the groups' `lr`, `momentum`, `betas` and `weight_decay`
-                are restored too.
-            own: Such objects that belong to this process, such as a data loader. No donor supplies them.
+                schedulers or a GradScaler. What training has changed in them and in the optimizer's groups is
+                restored, and the script's settings stay. A `ProgressLR` need not be among them.
+            own: Such objects that belong to this process, such as another kind of loader. No donor supplies them.
+                Under `diloco launch`, those of up to 1 MiB are also kept once in every sync.
             snapshot: A directory from `diloco snapshot`. It is used at this learner's first start under a syncer that
                 began from it, and later if there is no donor. A warning names its learners that have not joined after
                 `patience_s`.
@@ -177,7 +181,7 @@ class Learner:
         folder = None if snapshot is None else Path(path("snapshot", snapshot))
         if optimizer is not None:
             runtime.attach(optimizer)
-        return runtime.recover(shared or {}, own or {}, folder, patience_s)
+        return runtime.recover(shared or {}, with_positions(own or {}, data), folder, patience_s)
 
     def step(self, tokens: int = 1, *, lr: float = 0.0) -> StepResult:
         """Call this after each optimizer step, with the number of tokens or samples that the step trained on.

@@ -28,6 +28,7 @@ from diloco._values.masters import Masters, paired
 from diloco.integrations._claimed import refuse_claimed
 from diloco.learner import Learner, disconnected_stats, runtime_of
 from diloco.parameters import Named, added, named_tensors, of_optimizer, repeatable
+from diloco.recovery.positions import Loader
 from diloco.recovery.save import check, check_format, counters_only
 from diloco.recovery.state import Recovery, Stateful
 
@@ -341,17 +342,18 @@ class DiLoCoOptimizer(Optimizer):
     def recover(
         self,
         *,
+        data: Loader | Sequence[Loader] = (),
         shared: Mapping[str, Stateful] | None = None,
         own: Mapping[str, Stateful] | None = None,
         snapshot: str | os.PathLike[str] | None = None,
         patience_s: float = 30.0,
     ) -> Recovery:
-        """Restores the optimizer state, schedulers and step count from a running learner or a snapshot.
+        """Continues after any restart, with the optimizer state, the step count, the data and the schedulers.
 
-        Call it before the first step, as in `first = optimizer.recover(shared={"scheduler": scheduler}).step`.
+        Call it before the first step, as in `first = optimizer.recover(data=loader).step`.
         `Learner.recover` describes the arguments.
         """
-        return self.learner.recover(shared=shared, own=own, snapshot=snapshot, patience_s=patience_s)
+        return self.learner.recover(data=data, shared=shared, own=own, snapshot=snapshot, patience_s=patience_s)
 
     def global_weights(self) -> AbstractContextManager[None]:
         """A context manager that swaps the global weights into the model. See `Learner.global_weights`."""

@@ -13,7 +13,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from diloco._errors import log_warning
 from diloco._optim.combined import Several
 from diloco._optim.nested import rated
-from diloco.learner import Learner
+from diloco.learner import Learner, runtime_of
 
 _DECAYS: dict[str, Callable[[float], float]] = {
     "cosine": lambda done: (1 + math.cos(math.pi * done)) / 2,
@@ -40,6 +40,8 @@ class ProgressLR(LRScheduler):
         ValueError: The run has no budget.
     """
 
+    _follows_the_run = True
+
     def __init__(
         self,
         optimizer: Optimizer,
@@ -64,6 +66,8 @@ class ProgressLR(LRScheduler):
         self._decay = decay if callable(decay) else _DECAYS[decay]
         self._warmup, self._decay_from, self._final = float(warmup), float(decay_from), float(final)
         self._warned = False
+        shape = f"{'custom' if callable(decay) else decay} decay from {decay_from:g} to a share of {final:g}"
+        runtime_of(self._learner).context.described["schedule"] = f"(warm-up {warmup:g}, {shape})"
         ones = rated(optimizer)
         target = Several(ones) if len(ones) > 1 else ones[0]
         if not all("lr" in group for group in target.param_groups):

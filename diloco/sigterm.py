@@ -117,8 +117,13 @@ def _after_fork() -> None:
 os.register_at_fork(after_in_child=_after_fork)
 
 
+def sigterm_is_free() -> bool:
+    """Whether this thread can set a handler without replacing one."""
+    return threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+
+
 def _handle_again(handler: _Leave) -> None:
-    if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+    if sigterm_is_free():
         signal.signal(signal.SIGTERM, handler)
 
 

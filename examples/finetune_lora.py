@@ -48,7 +48,7 @@ optimizer = diloco.DiLoCoOptimizer(inner, model, options.syncer, learner_id=opti
 
 rows = torch.tensor(list(options.text.read_bytes())).unfold(0, LENGTH, 16)
 loader = diloco.data.ShareLoader(rows, diloco.data.share(), BATCH, drop_last=True)
-loader.resume(optimizer, tokens=LENGTH)  # after a restart it continues its share
+optimizer.recover(data=loader)  # after a restart, the data and the optimizer continue
 for step, batch in enumerate(islice(chain.from_iterable(repeat(loader)), options.steps), 1):  # epoch after epoch
     loss = model(input_ids=batch, labels=batch).loss
     optimizer.zero_grad()

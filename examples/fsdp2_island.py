@@ -54,7 +54,7 @@ def train(options: argparse.Namespace) -> None:
     inner = torch.optim.AdamW(net.parameters(), lr=3e-3, fused=True)
     # After fully_shard, on all ranks.
     with diloco.DiLoCoOptimizer(inner, net, options.syncer, learner_id=options.learner_id) as optimizer:
-        loader.resume(optimizer, tokens=LENGTH)  # after a restart it continues its share
+        optimizer.recover(data=loader)  # after a restart, the data and the optimizer continue
         for step, batch in enumerate(islice(chain.from_iterable(repeat(loader)), options.steps), 1):
             loss = net(batch)
             optimizer.zero_grad()

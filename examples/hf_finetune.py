@@ -75,7 +75,7 @@ def learner(index: int, syncer: str, directory: Path, whole: bool, accident: Acc
         disable_tqdm=True,
     )
     trainer = Trainer(model=model, args=arguments, train_dataset=dataset(), callbacks=[accident])
-    join(trainer, syncer, learner_id=name, share=(index, 2), schedule=diloco.ProgressLR)
+    join(trainer, syncer, learner_id=name, share=(index, 2), schedule=diloco.ProgressLR, recover=True)
     trainer.train()
     trainer.save_model()
 

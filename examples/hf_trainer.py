@@ -59,6 +59,6 @@ with tempfile.TemporaryDirectory() as folder:
     )
     trainer = Trainer(model=model, args=arguments, train_dataset=data, callbacks=[Report()])
     trainer.remove_callback(PrinterCallback)
-    join(trainer, options.syncer, learner_id=options.learner_id, share=diloco.data.share())
+    join(trainer, options.syncer, learner_id=options.learner_id, share=diloco.data.share(), recover=True)
     trainer.train()
     trainer.save_model()  # train() has left the global weights in the model

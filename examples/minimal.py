@@ -1,4 +1,4 @@
-"""A small training script with diloco in it: the three marked lines. Without them it is an ordinary one.
+"""A small training script with diloco in it: the four marked lines. Without them it is an ordinary one.
 
 diloco launch --learners 2 --preset pretrain --out run examples/minimal.py
 """
@@ -19,6 +19,7 @@ model = torch.nn.Sequential(torch.nn.Linear(16, 512), torch.nn.Tanh(), torch.nn.
 model.add_module("head", torch.nn.Linear(512, 1))  # the preset recognises the output layer by its name
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 optimizer = diloco.DiLoCoOptimizer(optimizer, model, options.syncer, learner_id=options.learner_id)  # <- diloco
+optimizer.recover()  # <- diloco
 
 for step in range(1, options.steps + 1):
     x = torch.randn(256, 16)

@@ -68,8 +68,7 @@ def train(options: argparse.Namespace, device: torch.device) -> None:
     leads = distributed.get_rank() == 0
     if leads:
         print(f"held-out loss at the start, on {device}: {held_out_loss(gpt2, held_out, device):.4f}", flush=True)
-    first = optimizer.recover(shared={"scheduler": scheduler}).step
-    loader.resume(optimizer, tokens=options.length)
+    first = optimizer.recover(data=loader).step
 
     for step, batch in enumerate(chain.from_iterable(repeat(loader)), first + 1):
         loss = loss_of(model, batch, device)

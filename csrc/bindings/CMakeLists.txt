@@ -3,7 +3,7 @@ add_compile_options(${DILOCO_NOT_NUMERIC})
 # The only targets that include Python. Not pybind11_add_module: torch bundles the pybind11 that must be used.
 Python3_add_library(_C MODULE WITH_SOABI bindings.cpp bind_learner.cpp bind_syncer.cpp bind_plan.cpp
   bind_doctor.cpp bind_cluster.cpp bind_simulate.cpp bind_lab.cpp bind_collective.cpp bind_bench.cpp bind_wire.cpp
-  bind_replay.cpp bind_parcels.cpp named_weights.cpp)
+  bind_replay.cpp bind_parcels.cpp bind_leases.cpp named_weights.cpp)
 set_target_properties(_C PROPERTIES UNITY_BUILD ON)  # as the layers are
 target_include_directories(_C PRIVATE ${PROJECT_SOURCE_DIR}/csrc)
 target_link_libraries(_C PRIVATE torch_python diloco_flags diloco::torch diloco::client diloco::syncer diloco::replay diloco::learner diloco::sim diloco::lab diloco::bench)

@@ -19,8 +19,8 @@ namespace {
 // `tensor_of` takes a name.
 void store_kept(const std::string& directory, const std::string& outline, const py::function& tensor_of,
                 const std::vector<std::pair<std::uint64_t, std::uint64_t>>& versions, std::map<std::string, std::string> settings,
-                Clock clock, std::map<std::string, std::uint64_t> trained) {
-  InheritedRun run{model_in(outline), std::move(settings), {}, clock, std::move(trained)};
+                Clock clock, std::map<std::string, std::uint64_t> trained, std::string data) {
+  InheritedRun run{model_in(outline), std::move(settings), {}, clock, std::move(trained), std::move(data)};
   for (const auto& [epoch, steps] : versions) run.versions.push_back({epoch, steps});
   py::array_t<float, py::array::c_style> held;
   store_inherited(directory, run, [&](const TensorSpec& spec) {
@@ -34,7 +34,7 @@ void store_kept(const std::string& directory, const std::string& outline, const 
 
 void bind_copies(py::module_& m) {
   m.def("store_kept", &store_kept, py::arg("directory"), py::arg("outline"), py::arg("tensor_of"), py::arg("versions"), py::arg("settings"),
-        py::arg("clock"), py::arg("trained"));
+        py::arg("clock"), py::arg("trained"), py::arg("data"));
   m.def("chosen_settings", &chosen_settings, py::arg("settings"), py::arg("fitted"));
 }
 

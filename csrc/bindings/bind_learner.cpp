@@ -317,6 +317,8 @@ void bind_learner(py::module_& m) {
       .def("report_optimizer", [](PyLearner& self, bool orthogonal, double stride) { self.get().report_optimizer(orthogonal, stride); },
            py::arg("orthogonal"), py::arg("stride"), GilFree())
       .def("report_loss", [](PyLearner& self, double loss) { self.get().report_loss(loss); }, py::arg("loss"), GilFree())
+      .def("report_script", [](PyLearner& self, std::map<std::string, std::string> script) { self.get().report_script(std::move(script)); },
+           py::arg("script"), GilFree())
       .def("report_batches", [](PyLearner& self, std::uint64_t digest) { self.get().report_batches(digest); }, py::arg("digest"), GilFree())
       .def("grow", &PyLearner::grow, py::arg("parameters"))
       .def("reroute_rows", &PyLearner::reroute_rows, py::arg("group"), py::arg("buffer"))

@@ -1,10 +1,10 @@
-// diloco._C.Buffer and ParcelLine: the bytes of a parcel, and the connection that reads one. LeaseLine is the one for leases.
+// diloco._C.Buffer and ParcelLine: the bytes of a parcel, and the connection that reads one.
 #include <pybind11/stl.h>
 
+#include "bind_leases.h"
 #include "bindings.h"
 #include "diloco/base/buffer_pool.h"
 #include "diloco/client/collect_weights.h"
-#include "diloco/client/lease_line.h"
 
 namespace diloco::bindings {
 namespace {
@@ -36,31 +36,6 @@ void collect(const std::vector<PyLine*>& shards, const std::string& contents, co
     const py::gil_scoped_acquire gil;
     stored(merged);
   }, check_signals);
-}
-
-void ask_for_lease(LeaseLine& self, std::string name, std::uint64_t samples, std::string order, double tokens, std::uint64_t want,
-                   std::uint64_t connected, SpanEdges read, SpanEdges own, SpanEdges held) {
-  self.ask({std::move(name), {samples, std::move(order)}, tokens, want, connected, std::move(read), std::move(own), std::move(held)});
-}
-
-void bind_leases(py::module_& m) {
-  py::class_<LeaseGrant>(m, "LeaseGrant")
-      .def_readonly("refusal", &LeaseGrant::why)
-      .def_readonly("granted", &LeaseGrant::granted)
-      .def_readonly("read", &LeaseGrant::read)
-      .def_readonly("taken", &LeaseGrant::taken)
-      .def_readonly("learners", &LeaseGrant::learners)
-      .def_readonly("connected", &LeaseGrant::connected)
-      .def_readonly("waits", &LeaseGrant::waits)
-      .def_readonly("overrules", &LeaseGrant::overrules);
-  py::class_<LeaseLine>(m, "LeaseLine")
-      .def(py::init([](const std::string& endpoint, double patience_s, const PyKeys& keys, Incarnation incarnation) {
-        const py::gil_scoped_release release;
-        return std::make_unique<LeaseLine>(endpoint, patience_s, key_files(keys), incarnation);
-      }), py::arg("endpoint"), py::arg("patience_s"), py::arg("keys"), py::arg("incarnation"))
-      .def("ask", &ask_for_lease, py::arg("name"), py::arg("samples"), py::arg("order"), py::arg("tokens"), py::arg("want"),
-           py::arg("connected"), py::arg("read"), py::arg("own"), py::arg("held"), GilFree())
-      .def("reply", &LeaseLine::reply, py::arg("wait_s"), GilFree());
 }
 
 }  // namespace

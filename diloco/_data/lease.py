@@ -1,65 +1,41 @@
-"""The samples that one learner holds. Its rank 0 renews them in the background, and never waits for a renewal."""
+"""The positions that one learner holds. Its rank 0 reports and renews them in the background."""
 
 from __future__ import annotations
 
 import time
-from concurrent.futures import Future, wait
 from typing import Any
 
-from diloco._data.lease_line import LeaseLine
+from diloco._data.lease_line import LeaseLine, Mark, is_connected
 from diloco._data.spans import Spans
-from diloco._data.spare import spare
+from diloco._data.spare import spare, spare_ahead
 from diloco._learner.context import LearnerContext
 from diloco._native import _C
 
 _PORTIONS = 4  # A lease lasts for at least this many renewals.
 _MOST_STEPS = 256
-_MOST_STEPS_PER_PORTION = 16  # A killed learner has not reported its last portion.
+_MOST_STEPS_PER_PORTION = 16
 _LEASED_FRACTION = 0.01  # All leases together hold about this much of an epoch.
+_REPORTS_PER_SYNC = 4
 _REPORT_EVERY_S = 5.0
-_FIRST_LEASE_S = 10.0
-_MOST_READ_SPANS, _MOST_HELD_SPANS = 8192, 256  # These are the protocol's limits.
+_FIRST_LEASE_S, _NEXT_FILE_S = 10.0, 3.0
+_MOST_READ_SPANS, _MOST_HELD_SPANS = 8192, 1024  # These are the protocol's limits.
 
 
 class Lease:
-    """`dataset` has the fields that all requests share. A step takes `step` samples, and workers prefetch `ahead`."""
-
-    def __init__(self, learner: LearnerContext, dataset: dict[str, Any], step: int, ahead: int, read: Spans) -> None:
+    def __init__(self, line: LeaseLine, read: Spans) -> None:
         self.read = read  # The whole run has read these, as far as this learner knows.
         self.refusal = ""
-        self._line, self._dataset, self._step, self._ahead = LeaseLine(learner), dataset, step, ahead
+        self.connected = 0  # learners with leases
+        self._line = line
         self._own = Spans()  # This process has read these, and no reply has named them yet.
         self._stock = Spans()
-        self._drawn = Spans()  # The loader has these, and the training loop does not yet.
+        self._drawn = Spans()  # The loader has these, and no step has trained on them yet.
         self._taken = Spans()  # These were read or leased at the last reply.
         self._others: frozenset[str] = frozenset()
-        self._connected = 0
-        self._reply: Future[_C.LeaseGrant] | None = None
-        self._due_at = 0.0
-        self._trouble, self._warned = "", False
-
-    def begin(self, learner: LearnerContext) -> None:
-        """Waits for the first lease, but only while the learner is connected."""
-        self.renew(learner)
-        deadline = time.monotonic() + _FIRST_LEASE_S
-        while self._reply and not self._reply.done() and _is_connected(learner) and time.monotonic() < deadline:
-            wait([self._reply], 0.1)
-        self._take_reply(learner)
-
-    def draw(self, learner: LearnerContext) -> Spans:
-        """Returns the samples of the next few whole steps."""
-        self._take_reply(learner)
-        steps = min(self._steps() // _PORTIONS, _MOST_STEPS_PER_PORTION, len(self._stock) // self._step)
-        count = max(1, steps) * self._step
-        if (lacking := count - len(self._stock)) > 0:
-            taken = self._taken | self.read | self._drawn | self._stock
-            self._stock |= spare(lacking, taken, self._dataset["samples"], learner.learner_id, self._others)
-            self._warn_of_trouble(learner)
-        portion = self._stock.lowest(count)
-        self._stock -= portion
-        self._drawn |= portion
-        self._due_at = 0.0
-        return portion
+        self._marks: tuple[Mark, ...] = ()
+        self._sent_states: set[tuple[int, str]] = set()
+        self._due_at, self._batches, self._sync_every = 0.0, 0, 0
+        self._warned = False
 
     def mark_read(self, positions: Spans) -> None:
         self.read |= positions
@@ -67,50 +43,53 @@ class Lease:
         self._drawn -= positions
         self._stock -= positions
 
+    def claim(self, positions: Spans) -> None:
+        """They count as read, although nobody has leased them."""
+        self.read |= positions
+        self._own |= positions
+
+    def note(self, *marks: Mark) -> None:
+        """The next reports carry them."""
+        self._marks = marks
+
     def put_back(self) -> None:
         """The loader has dropped what it had drawn."""
         self._stock, self._drawn = self._stock | self._drawn, Spans()
 
     def renew(self, learner: LearnerContext) -> None:
-        """Takes a reply that has come, and sends the next request if one is due."""
+        """Call it after each batch. It takes a reply that has come, and sends the next request if one is due."""
         self._take_reply(learner)
-        if self._reply is not None or self.refusal or time.monotonic() < self._due_at:
-            return
-        if not _is_connected(learner):
-            self._trouble = "the syncer is away"
-            return
-        want = max(0, (self._steps() + self._ahead) * self._step - len(self._stock))
-        self._reply = self._line.ask(self._request(self._stock | self._drawn, want))
-        self._due_at = time.monotonic() + _REPORT_EVERY_S
+        self._batches += 1
+        if self._batches >= self._sync_every // _REPORTS_PER_SYNC or time.monotonic() >= self._due_at:
+            self._ask(learner, self._wanted())
 
     def close(self) -> None:
         """Returns what has not been read to the run."""
-        self._line.close(self._request(Spans(), 0))
+        self._line.close(self._request(Spans(), 0) | {"marks": self._marks})
 
-    def _steps(self) -> int:
-        if not self._connected:
-            return _PORTIONS
-        steps = int(self._dataset["samples"] * _LEASED_FRACTION / (self._connected * self._step))
-        return max(_PORTIONS, min(_MOST_STEPS, steps))
+    def _wanted(self) -> int:
+        return 0
+
+    def _ask(self, learner: LearnerContext, want: int) -> None:
+        if self._line.is_free and not self.refusal and is_connected(learner):
+            known = set() if self._line.trouble else self._sent_states
+            marks = [mark._replace(state="") if (mark.at, mark.state) in known else mark for mark in self._marks]
+            self._sent_states = {(mark.at, mark.state) for mark in self._marks}
+            self._line.ask(self._request(self._stock | self._drawn, want) | {"marks": marks})
+            self._due_at, self._batches = time.monotonic() + _REPORT_EVERY_S, 0
 
     def _request(self, held: Spans, want: int) -> dict[str, Any]:
         spans = {"read": self.read.edges[: 2 * _MOST_READ_SPANS], "held": held.edges[: 2 * _MOST_HELD_SPANS]}
-        spans["own"] = self._own.edges[: 2 * _MOST_READ_SPANS]
-        return self._dataset | spans | {"want": want, "connected": self._connected}
+        return spans | {"own": self._own.edges[: 2 * _MOST_READ_SPANS], "want": want, "connected": self.connected}
 
     def _take_reply(self, learner: LearnerContext) -> None:
-        if self._reply is None or not self._reply.done():
-            return
-        arrived, self._reply = self._reply, None
-        try:
-            reply = arrived.result()
-        except ConnectionError as error:
-            self._trouble = str(error)
-            return
-        if reply.refusal:
+        if (reply := self._line.reply()) and reply.refusal:
             self.refusal = reply.refusal
-            return
-        self._trouble, self._warned = "", False
+        elif reply:
+            self._take_grant(learner, reply)
+
+    def _take_grant(self, learner: LearnerContext, reply: _C.LeaseGrant) -> None:
+        self._warned, self._sync_every = False, reply.sync_every
         if reply.overrules:
             self.read = self._own
             learner.warn(
@@ -122,20 +101,111 @@ class Lease:
         self._own -= Spans(reply.read)
         self._stock = (self._stock | Spans(reply.granted)) - self.read - self._drawn
         if not reply.waits:  # Otherwise the syncer has restarted, and has not heard from all learners yet.
-            self._taken, self._others, self._connected = Spans(), frozenset(), 0
+            self._taken, self._others, self.connected = Spans(), frozenset(), 0
         self._taken |= Spans(reply.taken)
         self._others |= set(reply.learners) - {learner.learner_id}
-        self._connected = max(self._connected, reply.connected)
+        self.connected = max(self.connected, reply.connected)
+
+    def _draw(self, learner: LearnerContext, count: int) -> Spans:
+        if (lacking := count - len(self._stock)) > 0:
+            self._stock |= self._spare(lacking, self._taken | self.read | self._drawn | self._stock, learner.learner_id)
+            self._warn_of_trouble(learner)
+        portion = self._stock.lowest(count)
+        self._stock -= portion
+        self._drawn |= portion
+        return portion
+
+    def _spare(self, count: int, taken: Spans, learner: str) -> Spans:
+        return spare(count, taken, self._line.dataset["samples"], learner, self._others)
 
     def _warn_of_trouble(self, learner: LearnerContext) -> None:
-        if self._trouble and not self._warned:
+        trouble = self._line.trouble if is_connected(learner) else "the syncer is away"
+        if trouble and not self._warned:
             self._warned = True
             learner.warn(
                 "no-lease",
-                f"it has no lease on data ({self._trouble}). It chooses unread samples itself until it gets one, and "
-                "other learners may choose some of the same",
+                f"it has no lease on data ({trouble}). It chooses unread samples itself until it gets one, and other "
+                "learners may choose some of the same",
             )
 
 
-def _is_connected(learner: LearnerContext) -> bool:
-    return bool(learner.native.stats()["state"] == "training")
+class SampleLease(Lease):
+    """It never waits for a renewal. A step has `step` samples of `tokens` each, and workers prefetch `ahead` steps."""
+
+    def __init__(self, line: LeaseLine, read: Spans, step: int, ahead: int = 0, tokens: float = 0.0) -> None:
+        super().__init__(line, read)
+        self._step, self._ahead, self._tokens = step, ahead, tokens
+
+    def begin(self, learner: LearnerContext) -> None:
+        self._ask(learner, self._wanted())
+        self._line.wait(learner, _FIRST_LEASE_S)
+
+    def draw(self, learner: LearnerContext) -> Spans:
+        """Returns the samples of the next few whole steps."""
+        self._take_reply(learner)
+        self._due_at = 0.0
+        steps = min(self._steps() // _PORTIONS, _MOST_STEPS_PER_PORTION, len(self._stock) // self._step)
+        return self._draw(learner, max(1, steps) * self._step)
+
+    def _steps(self) -> int:
+        if not self.connected:
+            return _PORTIONS
+        steps = int(self._line.dataset["samples"] * _LEASED_FRACTION / (self.connected * self._step))
+        return max(_PORTIONS, min(_MOST_STEPS, steps))
+
+    def _wanted(self) -> int:
+        return max(0, (self._steps() + self._ahead) * self._step - len(self._stock))
+
+    def _request(self, held: Spans, want: int) -> dict[str, Any]:
+        return super()._request(held, want) | {"tokens": self._tokens}
+
+
+class SequenceLease(SampleLease):
+    """Its positions only rise. It is short, because the others have passed what a lost learner leaves unread."""
+
+    _floor = 0
+
+    def _steps(self) -> int:
+        return max(_PORTIONS, min(_MOST_STEPS_PER_PORTION, self._sync_every))
+
+    def _request(self, held: Spans, want: int) -> dict[str, Any]:
+        return super()._request(held, want) | {"from": self._floor}
+
+    def _draw(self, learner: LearnerContext, count: int) -> Spans:
+        self._stock -= Spans.below(self._floor)
+        portion = super()._draw(learner, count)
+        self._floor = portion.edges[-1]
+        return portion
+
+    def _spare(self, count: int, taken: Spans, learner: str) -> Spans:
+        return spare_ahead(count, taken, self._floor, learner, self._others)
+
+
+class FileLease(Lease):
+    """It asks for a file only when one has ended, because a file in stock could outlast its epoch at a slow learner.
+    That takes a round trip. It does not wait for a syncer that is away or has left a request unanswered."""
+
+    def __init__(self, line: LeaseLine, read: Spans) -> None:
+        super().__init__(line, read)
+        self._begun: dict[int, Mark] = {}
+
+    def holds(self, file: int) -> bool:
+        return file in self._drawn and not self.refusal
+
+    def draw(self, learner: LearnerContext, count: int) -> list[Mark]:
+        """Returns that many files, each with the place that its last reader has reported."""
+        patience_s = _NEXT_FILE_S if self.connected else _FIRST_LEASE_S
+        self._line.wait(learner, patience_s)
+        self._take_reply(learner)
+        self._ask(learner, max(0, count - len(self._stock)))
+        self._line.wait(learner, patience_s)
+        self._take_reply(learner)
+        self._begun = {file: mark for file, mark in self._begun.items() if file not in self.read}
+        files, self._stock = self._draw(learner, count), Spans()
+        return [self._begun.get(file, Mark(file)) for file in files]
+
+    def _take_grant(self, learner: LearnerContext, reply: _C.LeaseGrant) -> None:
+        super()._take_grant(learner, reply)
+        self._begun |= {mark[0]: Mark(*mark) for mark in reply.marks}
+        self._drawn -= Spans(reply.lost) | self.read
+        self._stock -= Spans(reply.lost)

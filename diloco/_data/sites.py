@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import cache
 from typing import Any, Literal
 
 from diloco._arguments import index_and_count
-from diloco._errors import log_warning
+from diloco._data.unattached import note_numbers
 
 
 class SiteCount(int):
@@ -15,24 +14,15 @@ class SiteCount(int):
 
 
 class SiteShare(tuple[int, int]):
-    """An `(index, count)` that warns a script which reads the numbers, since other sites have the same ones."""
+    """An `(index, count)` that notices when a script reads the numbers, since other sites have the same ones."""
 
     def __iter__(self) -> Iterator[int]:
-        warn_of_equal_numbers()
+        note_numbers()
         return super().__iter__()
 
     def __getitem__(self, at: Any) -> Any:
-        warn_of_equal_numbers()
+        note_numbers()
         return super().__getitem__(at)
-
-
-@cache
-def warn_of_equal_numbers() -> None:
-    log_warning(
-        "shares-overlap",
-        "share() numbers only the learners of this site, so other sites get the same data if the script selects it by "
-        "these numbers. A ShareLoader that is given them avoids that, and so does shard_seed() for generated data",
-    )
 
 
 def fixed_or_leased(share: object) -> tuple[int, int] | Literal["lease"]:

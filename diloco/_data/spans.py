@@ -12,6 +12,13 @@ class Spans:
     def __init__(self, edges: Iterable[int] = ()) -> None:
         self.edges = list(edges)
 
+    @staticmethod
+    def below(end: int) -> Spans:
+        return Spans([0, end] if end > 0 else [])
+
+    def __contains__(self, position: int) -> bool:
+        return bisect_right(self.edges, position) % 2 == 1
+
     def __len__(self) -> int:
         return sum(self.edges[1::2]) - sum(self.edges[::2])
 

@@ -13,6 +13,7 @@ from hashlib import blake2b
 from diloco._data.spans import Spans
 
 _BLOCKS = 1024
+_SEQUENCE_BLOCK = 256  # samples
 
 
 def spare(count: int, taken: Spans, samples: int, learner: str, others: frozenset[str]) -> Spans:
@@ -26,6 +27,19 @@ def spare(count: int, taken: Spans, samples: int, learner: str, others: frozense
                 found |= free.lowest(count - len(found))
                 if len(found) == count:
                     return found
+
+
+def spare_ahead(count: int, taken: Spans, floor: int, learner: str, others: frozenset[str]) -> Spans:
+    """The same for a sequence, which is read forwards from `floor`. The learners take turns with its blocks."""
+    turns, found = sorted(others | {learner}), Spans()
+    start = (taken | Spans.below(floor)).first_missing()
+    block = start // _SEQUENCE_BLOCK
+    while len(found) < count:
+        if turns[block % len(turns)] == learner:
+            free = taken.missing(max(start, block * _SEQUENCE_BLOCK), (block + 1) * _SEQUENCE_BLOCK)
+            found |= free.lowest(count - len(found))
+        block += 1
+    return found
 
 
 @lru_cache(maxsize=16)

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from itertools import chain, islice
 from typing import Any, NamedTuple
 
+import torch
 from torch.utils.data import DataLoader, IterableDataset, default_collate, get_worker_info
 from torch.utils.data._utils import worker as torch_worker
+from torch.utils.data._utils.pin_memory import pin_memory
 
 from diloco._data.cutter import Cutter
 from diloco._data.stream_position import Place
@@ -49,7 +51,7 @@ class Strand(IterableDataset[Piece]):
         return iter(DataLoader(self, batch_size=None, **options))
 
     def __iter__(self) -> Iterator[Piece]:
-        self._become_worker()
+        become_worker(self.dataset, self.worker, self.options["worker_init_fn"])
         (index, shares), taken = self.share, self.start.taken
         self._yielded, self._states = self.start.state_at, deque[tuple[str, int]]()
         own = islice(self._samples(), index + taken * shares - self.start.state_at, None, shares)
@@ -64,13 +66,6 @@ class Strand(IterableDataset[Piece]):
             digest = ""
         if cut is None:
             yield Piece(None, 0, Place(len(range(index, self._yielded, shares)), ended=True), digest)
-
-    def _become_worker(self) -> None:
-        if info := get_worker_info():
-            index, workers = self.worker
-            torch_worker._worker_info = replace(info, id=index, num_workers=workers, dataset=self.dataset)
-            if prepare := self.options["worker_init_fn"]:
-                prepare(index)
 
     def _samples(self) -> Iterator[Any]:
         yield from self._one_pass()
@@ -93,6 +88,21 @@ class Strand(IterableDataset[Piece]):
             if self._yielded % (_STATE_EVERY * step) == step and (state := packed_states(self.dataset, iterator)):
                 self._states.append((state, self._yielded))
             yield sample
+
+
+def become_worker(dataset: Any, worker: tuple[int, int], prepare: Callable[[int], None] | None) -> None:
+    """In a worker process, it lets the dataset see itself in get_worker_info(), as that one of so many workers."""
+    if info := get_worker_info():
+        torch_worker._worker_info = replace(info, id=worker[0], num_workers=worker[1], dataset=dataset)
+        if prepare:
+            prepare(worker[0])
+
+
+def collated(samples: list[Any], options: dict[str, Any]) -> Any:
+    """The batch that a DataLoader with these options would make."""
+    batch = (options.get("collate_fn") or default_collate)(samples)
+    pins = options.get("pin_memory") and torch.accelerator.is_available()
+    return pin_memory(batch) if pins else batch  # type: ignore[no-untyped-call]
 
 
 def _unchanged(piece: Piece) -> Piece:

@@ -7,6 +7,7 @@ from the others, so that the ranks end an epoch together.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from itertools import cycle
@@ -30,6 +31,7 @@ class Stream:
         self._open_for: Cutter | None = None
         self._others: StreamRanks | None = None
         self._apart = False
+        self._earlier = 0  # samples of the epochs before the position, as far as they are known
         self._together_in: int | None = None  # the epoch in which a batch could not be sent
         self._placed = False  # whether the script has set the position since the last loop began
         self._read_ahead = False  # whether the dataset may be somewhere else than the position
@@ -47,14 +49,40 @@ class Stream:
         self._go_to(position)
         self._placed = True
 
-    def start_after(self, samples: int) -> None:
-        self._go_to(StreamPosition(files=self.position.files, skip=samples))
-        self._placed = True
+    @property
+    def samples_read(self) -> int:
+        return self._earlier + self.position.taken + self.position.skip
+
+    def as_text(self, *, with_states: bool = True) -> str:
+        places = self.position.places if with_states else tuple(Place(*place[:2]) for place in self.position.places)
+        return json.dumps(self.position._replace(places=places).saved() | {"earlier": self._earlier})
+
+    def load_text(self, text: str) -> None:
+        self.load(saved := json.loads(text))
+        self._earlier = saved["earlier"]
+
+    def skip_to(self, epoch: int, taken: int) -> None:
+        """It will read on from the present position if that is on the way, and otherwise from the epoch's start."""
+        on_the_way = self.position.epoch == epoch and self.position.taken <= taken
+        start = self.position if on_the_way else StreamPosition(epoch, self._files)
+        self._go_to(start._replace(skip=taken - start.taken))
+        self._placed, self._earlier = True, self._earlier if epoch else 0
+
+    def start_after(self, samples: int, cutter: Cutter) -> None:
+        """Only reading tells in which epoch that is."""
+        self.skip_to(0, samples)
+        next(self.rest_of_epoch(cutter))
+        self._go_to(self.previous)
+        self._earlier = samples - self.position.taken
+
+    def rewind(self) -> None:
+        """Lets others read the dataset from its start. The position stays."""
+        self._readers, self._open_for, self._read_ahead = {}, None, True
+        self._source.rewind()
 
     def preview(self, cutter: Cutter) -> Iterator[tuple[int, Any]]:
         """The first batches and their sizes. They do not count as read, and no other rank takes part."""
-        self._go_to(self.position)
-        self._source.rewind()
+        self.rewind()
         start = StreamPosition(files=self.position.files, places=(Place(),))
         for piece in self._source.strand(start, 0, cutter).pieces():
             if not piece.samples:
@@ -111,7 +139,8 @@ class Stream:
         self._divide(cutter.ranks)
         position = self.position
         if position.skip and len(position.places) == 1 and not self._apart:  # exact, and without making batches
-            position = self.position = position._replace(places=(Place(position.skip),), skip=0)
+            place = position.places[0]._replace(taken=position.taken + position.skip)
+            position = self.position = position._replace(places=(place,), skip=0)
         own = replace(cutter, rank=0, ranks=1) if self._apart else cutter
         source.warn_of_limits(position, 1 if position.epoch == self._together_in else own.ranks)
         self._readers = {
@@ -158,6 +187,7 @@ class Stream:
                 raise cutter.no_batch(after.taken)
             after = after._replace(skip=max(0, before.taken - cutter.used(after.taken)))
         if all(place.ended for place in places):
+            self._earlier += before.taken - after.skip if piece is None and not before.skip else after.taken
             after = after._replace(epoch=after.epoch + 1, places=())
             self._readers, self._open_for, self._read_ahead = {}, None, False
         self.position = after

@@ -140,11 +140,12 @@ class StreamSource:
                 "the dataset divides itself by rank, so shares overlap unless all learners have as many ranks",
             )
         unfinished = [place for place in position.places if not place.ended]
-        if again := position.skip + sum(place.taken for place in unfinished if not place.state):
+        again = sum(place.taken for place in unfinished if not place.state)
+        if again := again + (0 if any(place.state for place in unfinished) else position.skip):
             self.warn(
                 "slow-reading",
-                f"the iterable dataset is read again for {counted(again, 'sample')}, up to its position. A saved "
-                "state_dict() of the loader avoids that, if the dataset has a state_dict() of plain values",
+                f"the iterable dataset is read again for {counted(again, 'sample')}, up to its position. A dataset "
+                "with a state_dict() of plain values avoids that",
             )
         if any(place.state for place in unfinished) and traits.has_unsaved_buffer(self.dataset):
             self.warn(

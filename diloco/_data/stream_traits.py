@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import sys
 from collections.abc import Mapping
 from typing import Any
 
@@ -11,11 +12,32 @@ from torch import Tensor
 
 from diloco.recovery.parcel import as_bytes, pack, unpack
 
+_FIELDS = ("_ex_iterable", "_distributed", "_starting_state_dict")
+_CUTS, _BUFFER = ("SkipExamplesIterable", "TakeExamplesIterable"), "BufferShuffledExamplesIterable"
+
 
 def files_of(dataset: Any) -> int:
     """Into how many parts its shard() can divide it, or 0."""
     files = getattr(dataset, "num_shards", 0)
     return files if isinstance(files, int) and callable(getattr(dataset, "shard", None)) else 0
+
+
+def divides_by_file(dataset: Any) -> bool:
+    return files_of(dataset) > 0 and node_of(dataset) is None and not is_cut(dataset)
+
+
+def check_readable(dataset: Any) -> None:
+    """Hugging Face has no public way to ask what the functions below do. A rename must not make them answer no."""
+    module = sys.modules.get("datasets.iterable_dataset")
+    if module is None or not isinstance(dataset, module.IterableDataset):
+        return
+    missing = [name for name in _FIELDS if not hasattr(dataset, name)]
+    missing += [name for name in (*_CUTS, _BUFFER) if not hasattr(module, name)]
+    if missing or not is_cut(dataset.take(1).shuffle(0)):
+        raise RuntimeError(
+            f"datasets {sys.modules['datasets'].__version__} does not show whether this stream holds samples out "
+            f"({', '.join(missing) or 'ex_iterable'} is missing). Install datasets 5.2, or a newer diloco"
+        )
 
 
 def has_own_files(dataset: Any) -> bool:
@@ -30,7 +52,7 @@ def node_of(dataset: Any) -> int | None:
 
 def is_cut(dataset: Any) -> bool:
     """Whether it uses skip() or take(). These select other samples after shard(), such as held-out ones."""
-    return not _stages(dataset).isdisjoint({"SkipExamplesIterable", "TakeExamplesIterable"})
+    return not _stages(dataset).isdisjoint(_CUTS)
 
 
 def loaded_state(dataset: Any) -> dict[str, Any] | None:
@@ -44,7 +66,7 @@ def live_state(dataset: Any) -> dict[str, Any] | None:
 
 
 def has_unsaved_buffer(dataset: Any) -> bool:
-    return "BufferShuffledExamplesIterable" in _stages(dataset)
+    return _BUFFER in _stages(dataset)
 
 
 def _stages(dataset: Any) -> set[str]:

@@ -91,6 +91,8 @@ class Closing:
         first, context.closed = not context.closed, True
         start = time.perf_counter()
         try:
+            while first and context.readers:  # The last merges then store the last positions.
+                context.readers.popitem()[1].close()
             if finish and first:
                 self._finish(flush_s)
                 flush_s = max(_GOODBYE_S, flush_s - (time.perf_counter() - start))

@@ -6,9 +6,9 @@ import logging
 import os
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import torch
 from torch import Tensor
@@ -30,6 +30,13 @@ from diloco.recovery.state import State
 
 _T = TypeVar("_T")
 _STEPS_KEPT = 1 << 12  # whose token counts a saved state can name
+
+
+class Reader(Protocol):
+    """A source of samples that the run follows."""
+
+    def after_step(self) -> None: ...
+    def close(self) -> None: ...
 
 
 class Counters:
@@ -76,6 +83,9 @@ class LearnerContext:
         self.watch = Watch(model, parameters)
         self.first_inputs = FirstInputs(model if syncer and self.rank == 0 else ())
         self.before = Counters()
+        self.trained_before = 0  # tokens of this id's earlier lives, if they are known
+        self.readers: dict[Hashable, Reader] = {}
+        self.described: dict[str, str] = {}  # what loaders and schedulers add to the script's description
         self._loss = LossMean()
         self.recent: deque[int] = deque(maxlen=_STEPS_KEPT)  # token counts of the last steps
         self.steps = 0  # begun in this life

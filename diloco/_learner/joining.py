@@ -7,14 +7,15 @@ import time
 from diloco import config
 from diloco._arguments import address, path, seconds, text
 from diloco._default_id import default_learner_id
-from diloco._errors import code_of, log_warning, logger, name_list
+from diloco._errors import code_of, logger
 from diloco._learner.closing import EXIT_FLUSH_S
+from diloco._learner.constants import Constants
 from diloco._learner.context import LearnerContext
 from diloco._learner.device_defaults import device_defaults
 from diloco._learner.options import OPTIONS, LearnerOptions, Selection
 from diloco._learner.runtime import Runtime
 from diloco._learner.saving import warn_of_other_names
-from diloco._learner.stand_ins import stand_ins
+from diloco._learner.stand_ins import stand_in
 from diloco._learner.starting_over import tokens_before_restart
 from diloco._learner.timing import Timing
 from diloco._native import _C
@@ -26,14 +27,16 @@ from diloco.recovery.giver import Giver
 
 def join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool) -> Runtime:
     try:
-        return _join(selection, options, has_optimizer=has_optimizer, lacks_buffers=False)
-    except ValueError as refusal:
-        if options.local_buffers or code_of(refusal) != "refused-buffers":
+        return _join(selection, options, has_optimizer=has_optimizer, refusal=None)
+    except ValueError as error:
+        if code_of(error) != "refused-layout" and (options.local_buffers or code_of(error) != "refused-buffers"):
             raise
-    return _join(selection, options, has_optimizer=has_optimizer, lacks_buffers=True)
+        refusal = error.with_traceback(None)
+    return _join(selection, options, has_optimizer=has_optimizer, refusal=refusal)
 
 
-def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool, lacks_buffers: bool) -> Runtime:
+def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool, refusal: ValueError | None) -> Runtime:
+    """After a `refusal` of its model, it tries with stand-ins for the run's buffers."""
     timing = Timing()
     keys = config.key_files(options.key_file, options.syncer_key_file)
     give_up_after_s = seconds("give_up_after_s", options.give_up_after_s)
@@ -54,15 +57,7 @@ def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool,
         if not isinstance(value, bool):
             raise TypeError(f"{switch}: expected True or False, got {value!r}")
     untrained = Untrained(model, parameters, options.local_buffers)
-    if lacks_buffers:
-        absent = stand_ins(syncer, keys, {buffer.name for buffer in untrained.buffers}, parameters[0].real.device)
-        untrained.buffers += absent
-        log_warning(
-            "buffers-local",
-            "[%s] joins again, without the run's buffers %s: its own stay local. Pass the same whole model everywhere",
-            name,
-            name_list([buffer.name for buffer in absent]),
-        )
+    reshaped = stand_in(untrained, refusal, syncer, keys, name, parameters[0].real.device) if refusal else []
     island = make_island(
         options.island,
         model,
@@ -77,7 +72,10 @@ def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool,
         own["device_buffer_bytes"] = island.split.ring_bytes
     if island:
         untrained.buffers = island.buffers
-    fixed = digests(untrained.frozen, untrained.masks, island.gather if island else lambda own: [own])
+    constants = Constants(untrained, reshaped)
+    fixed = digests(
+        untrained.frozen + constants.computed(), untrained.masks, island.gather if island else lambda own: [own]
+    )
     tensors = [p.given() for p in parameters] + [buffer.given() for buffer in untrained.buffers]
 
     def connect() -> _C.Learner:
@@ -101,22 +99,25 @@ def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool,
         )
 
     context = LearnerContext(model, parameters, untrained, timing, connect, island=island, syncer=syncer, keys=keys)
-    runtime = Runtime(context, Giver(context.native, context.state, island))
+    runtime = Runtime(context, Giver(context.native, context.state, island), constants)
     try:
         with context.adopting():
-            _wait_for_weights(context, join_timeout_s, may_evaluate=not has_optimizer and not config.launched())
+            has_weights = _wait_for_weights(
+                context, join_timeout_s, may_evaluate=not has_optimizer and not config.launched()
+            )
         if island:
             island.joined()
+        runtime.tokens_to_repeat = context.trained_before = tokens_before_restart(context)
+        constants.joined(context, fixed, has_weights=has_weights)
         runtime.loads.accept()
         warn_of_other_names(context, fixed)
-        runtime.tokens_to_repeat = tokens_before_restart(context)
     except BaseException:
         context.native.close(0.0)
         raise
     return runtime
 
 
-def _wait_for_weights(context: LearnerContext, timeout_s: float, *, may_evaluate: bool) -> None:
+def _wait_for_weights(context: LearnerContext, timeout_s: float, *, may_evaluate: bool) -> bool:
     start = time.perf_counter()
     try:
         joined = context.native.join(timeout_s, context.write_log)
@@ -145,3 +146,4 @@ def _wait_for_weights(context: LearnerContext, timeout_s: float, *, may_evaluate
             f"the global weights of the syncer at {context.syncer} did not arrive within {timeout_s:g} s, so the model "
             "keeps its own until a step adopts them. To evaluate the run's weights, raise join_timeout_s",
         )
+    return joined

@@ -6,18 +6,20 @@ import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
-from weakref import WeakSet
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from diloco._data import unattached
 from diloco._dist.dtensor import is_sharded
 from diloco._errors import logger, name_list
 from diloco._learner import exit
 from diloco._learner.closing import Closing
+from diloco._learner.constants import Constants
 from diloco._learner.context import LearnerContext
 from diloco._learner.late_load import LateLoads
+from diloco._learner.script import Script
 from diloco._learner.starting_over import warn_if_starting_over
 from diloco._optim.traits import Traits
 from diloco._rank_reports import report
@@ -29,7 +31,8 @@ from diloco.parameters import Parameter
 from diloco.recovery.giver import Giver
 from diloco.recovery.keeper import Keeper
 from diloco.recovery.load import Replay, load
-from diloco.recovery.recover import recover
+from diloco.recovery.positions import KeptPosition
+from diloco.recovery.recover import check_travels, recover
 from diloco.recovery.save import account_of_rank, save, save_together
 from diloco.recovery.state import Recovery, Stateful
 
@@ -66,29 +69,20 @@ def _capture_check(parameters: list[Parameter]) -> Callable[[], bool] | None:
     return getattr(getattr(torch, kind, None), "is_current_stream_capturing", None)
 
 
-_recovered: WeakSet[Runtime] = WeakSet()
-
-
-def owner_of(holder: object) -> Runtime | None:
-    """Returns the open learner whose recover() was given `holder` in own=."""
-    for runtime in _recovered:
-        if not runtime.context.closed and any(holder is own for own in runtime.context.state.own.values()):
-            return runtime
-    return None
-
-
 class Runtime:
     """Learner is its public face, and DiLoCoOptimizer drives it directly. It has no giver without a syncer."""
 
-    def __init__(self, context: LearnerContext, giver: Giver | None = None) -> None:
+    def __init__(self, context: LearnerContext, giver: Giver | None = None, constants: Constants | None = None) -> None:
         self.loads = LateLoads(context)
         self.context, self.giver, self.closing = context, giver, Closing(context, self.loads)
         if giver and (run := of_this_learner()) and run.is_of_a_joined_site:
             self.closing.keeper = Keeper(context, giver, run)
+        self._script, self._constants = Script(context), constants
         self.came_round = False  # at the last step
         self.tokens_to_repeat = 0  # of earlier lives, until the script shows that it knows where it was
         self._views = [parameter for parameter in context.parameters if parameter.real is not parameter.tensor]
         self._adopted = self._fragments = 0  # adoptions since all places were looked at; how many make a round
+        self._has_trained = False
         self._capturing = _capture_check(context.parameters)
         self._carried: list[Tensor] = []  # resets that resuming brought, for the next step to tell
         self._traits: Traits | None = None  # from the first step on, if there is a syncer
@@ -98,6 +92,7 @@ class Runtime:
             raise TypeError(f"optimizer: expected a torch.optim.Optimizer, got {type(optimizer).__name__}")
         self.context.state.optimizer = optimizer
         self.context.weights.attach(optimizer, masters)
+        self._script.attach(optimizer)
 
     def resumed(self, step: int) -> None:
         """A framework has loaded the optimizer's state from its own checkpoint of that step."""
@@ -126,6 +121,14 @@ class Runtime:
         if context.syncer and not context.closed:
             self._traits = Traits(tensors, context.state.optimizer)
 
+    def _before_first_own_step(self) -> None:
+        """The steps of a checkpoint or a snapshot may have been replayed by now."""
+        context, self._has_trained = self.context, True
+        has_loader = bool(context.readers)
+        unattached.at_first_step(context.learner_id, has_loader=has_loader, restarted=context.trained_before > 0)
+        if self.tokens_to_repeat:
+            warn_if_starting_over(context, self.tokens_to_repeat)
+
     def step(self, tokens: int, lr: float) -> StepResult:
         context = self.context
         start = time.perf_counter()
@@ -149,9 +152,11 @@ class Runtime:
             and (digest := context.first_inputs.after_step())
         ):
             context.native.report_batches(digest)
-        if self.tokens_to_repeat:
-            warn_if_starting_over(context, self.tokens_to_repeat)
-            self.tokens_to_repeat = 0
+        if not context.weights.replays:
+            if not self._has_trained:
+                self._before_first_own_step()
+            for reader in context.readers.values():
+                reader.after_step()
         for parameter in self._views:
             parameter.follow()
         if self.loads.due:
@@ -180,11 +185,17 @@ class Runtime:
                 self.giver.after_step(context.total_steps(), lambda settled: account_of_rank(context, settled))
             if self.closing.keeper is not None:
                 self.closing.keeper.after_step(self.closing.parting)
+            if self.closing.parting is not None:
+                self.closing.parting.recent.after_step()
+            if self._script.is_due and not context.weights.replays:
+                self._script.after_step()
         finally:
             if news:
                 context.write_log()
             context.timing.called(time.perf_counter() - start - step_wait_s)
         self.came_round = adopted > 0 and self._comes_round(adopted)
+        if adopted and self._constants is not None and self._constants.is_open:
+            self._constants.look(context, for_the_last_time=self.came_round)
         if self.came_round:
             context.watch.look_at_all()
             context.untrained.came_round(context.warn)
@@ -263,19 +274,25 @@ class Runtime:
         self, shared: Mapping[str, Stateful], own: Mapping[str, Stateful], snapshot: Path | None, patience_s: float
     ) -> Recovery:
         context, timing = self.context, self.context.timing
-        context.state.shared, context.state.own = dict(shared), dict(own)
-        _recovered.add(self)
+        for name, holder in [*shared.items(), *own.items()]:
+            check_travels(name, holder)
+        context.state.hold(shared, own)
         start = time.perf_counter() - timing.blocked_s
         try:
             self.loads.settle()
             with context.adopting():
                 result, replay, self.closing.at_close, self.closing.parting = recover(context, snapshot, patience_s)
+            if self._constants is not None:
+                self._constants.look(context, for_the_last_time=False)
             self.loads.accept()
             if replay is not None:
                 self._replay(replay)
         finally:
             context.weights.rewritten()
         self.loads.due = True
+        for holder in own.values():
+            if isinstance(holder, KeptPosition):
+                holder.attach(context)
         timing.recovered(time.perf_counter() - timing.blocked_s - start)
         if result.source != "fresh":
             self.tokens_to_repeat = 0

@@ -46,6 +46,7 @@ def warn_of_other_names(context: LearnerContext, fixed: dict[str, str]) -> None:
     registered = (*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False))
     other = keys - {without_wrappers(name) for name, _ in registered}
     other |= {*(one.name for one in context.parameters), *(one.name for one in context.buffers.all)} - keys
+    other -= context.untrained.transient() - keys
     other |= {mask.name for mask in context.untrained.masks if " " not in fixed[mask.name]}
     if other and context.rank == 0:
         context.warn(

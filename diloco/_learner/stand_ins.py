@@ -2,27 +2,51 @@
 
 from __future__ import annotations
 
-from collections.abc import Container
-
 import torch
 
+from diloco._errors import code_of, log_warning, name_list
 from diloco._interruptible import interruptible
 from diloco._native import _C
 from diloco._shards import addresses
 from diloco._values.buffers import Buffer
+from diloco._values.computed import is_computed
 from diloco._values.forms import DTYPES, INTEGERS, from_numbers
+from diloco._values.untrained import Untrained
 
 _TIMEOUT_S = 30.0
 
 
-def stand_ins(syncer: str, keys: tuple[str, str], own: Container[str], device: torch.device) -> list[Buffer]:
-    """They adopt the global values and send them back. That slows a running mean, and does not bias it."""
-    of_run = interruptible(lambda: _C.run_buffers(addresses(syncer)[0], _TIMEOUT_S, keys))
-    return [
+def stand_in(
+    untrained: Untrained, refusal: ValueError, syncer: str, keys: tuple[str, str], learner: str, device: torch.device
+) -> list[Buffer]:
+    """They adopt the global values and send them back. That slows a running mean, and does not bias it.
+
+    It returns the computed buffers that have another shape than the run's, and raises `refusal` if it is of no help.
+    """
+    computed = [buffer for buffer in untrained.buffers if is_computed(buffer.tensor)]
+    only_lacks = code_of(refusal) == "refused-buffers"
+    of_run = (
+        interruptible(lambda: _C.run_buffers(addresses(syncer)[0], _TIMEOUT_S, keys)) if computed or only_lacks else []
+    )
+    shapes = {name: shape for name, shape, *_ in of_run}
+    reshaped = [one for one in computed if one.name in shapes and shapes[one.name] != list(one.numbers.shape)]
+    if not (reshaped or only_lacks):
+        raise refusal
+    known = {one.name for one in untrained.buffers} | {mask.name for mask in untrained.masks} | untrained.transient()
+    if absent := [name for name in shapes if name not in known]:
+        log_warning(
+            "buffers-local",
+            "[%s] joins again, without the run's buffers %s: its own stay local. Pass the same whole model everywhere",
+            learner,
+            name_list(absent),
+        )
+    own = {buffer.name: buffer for buffer in untrained.buffers if buffer not in reshaped}
+    untrained.buffers = list(own.values()) + [
         Buffer([name, *aliases], [({name: _blank(shape, DTYPES[dtype]).to(device)}, name)])
         for name, shape, dtype, aliases in of_run
         if name not in own
     ]
+    return reshaped
 
 
 def _blank(shape: list[int], dtype: torch.dtype) -> torch.Tensor:

@@ -13,14 +13,23 @@ from diloco.recovery.trained import tokens_of_earlier_lives
 
 def tokens_before_restart(context: LearnerContext) -> int:
     """It asks the syncer, so it belongs to joining and not to a step."""
-    if launched() and context.rank == 0 and any(merges for _, merges in context.native.stats()["versions"]):
+    if launched() and context.rank == 0 and not _is_new_or_away(context):
         with suppress(ConnectionError, ValueError):
             return tokens_of_earlier_lives(context)
     return 0
 
 
+def _is_new_or_away(context: LearnerContext) -> bool:
+    stats = context.native.stats()
+    is_new = context.has_global_weights() and not any(merges for _, merges in stats["versions"])
+    return is_new or stats["state"] not in ("training", "joining")
+
+
 def warn_if_starting_over(context: LearnerContext, earlier_tokens: int) -> None:
     """In the first step. The script may have loaded its optimizer's state before it wrapped it."""
+    groups = context.state.optimizer.param_groups if context.state.optimizer else []
+    if context.readers and not any("initial_lr" in group for group in groups):
+        return  # Its data continue, and it has no scheduler.
     states = context.state.optimizer.state.values() if context.state.optimizer else ()
     steps = (state.get("step") for state in states if isinstance(state, dict))
     if not any(isinstance(step, int | float | torch.Tensor) and (torch.as_tensor(step) > 1).any() for step in steps):

@@ -57,6 +57,10 @@ class Untrained:
             if tensor is not None and not stays:
                 yield _Found(name, module, key, tensor)
 
+    def transient(self) -> set[str]:
+        """The names of the buffers that the model leaves out of its state_dict()."""
+        return {name for name, module, key in _registered(self._model) if key in module._non_persistent_buffers_set}
+
     def _sort(self, tied: Iterable[list[_Found]], parameters: list[Parameter]) -> None:
         ours = {id(parameter.in_model) for parameter in parameters}
         memory = {parameter.real.untyped_storage().data_ptr() for parameter in parameters} - {0}

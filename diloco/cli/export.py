@@ -15,6 +15,7 @@ import typer
 from diloco._run_directory import RunDirectory
 from diloco._synced import replacing
 from diloco._tools.command import CommandError, exits, handling, say
+from diloco._tools.export.constants import correct
 from diloco._tools.export.download import Download, Sink
 from diloco._tools.export.held import Held
 from diloco._tools.export.model_file import ModelFile
@@ -63,16 +64,20 @@ def run_export(
             if stored.is_file():
                 return _copy(stored, file)
             folder = stored
-    return _download(target, file, reuse, timeout_s) if target else _convert(folder, file)
+    return _download(target, folder, file, reuse, timeout_s) if target else _convert(folder, file)
 
 
-def _download(target: Target, file: Path, reuse: Path | None, timeout_s: float) -> int:
+def _download(target: Target, folder: Path, file: Path, reuse: Path | None, timeout_s: float) -> int:
     download = Download(target.address, target.keys, timeout_s)
     model = ModelFile(download.specs, download.fixed)
     held = Held(reuse, model, partial(say, "export"))
     # SIGTERM must remove the draft too.
     with _writing(file), handling(signal.default_int_handler, signal.SIGTERM), drafted(model, file) as draft:
         got = download.into(Sink(model.specs, held.read, draft.write, draft.flush))
+    if folder.is_dir():
+        from diloco._launcher.state.site_copy import present_timeline
+
+        correct(file, (present_timeline(RunDirectory(folder)) or RunDirectory(folder)).path)
     if reuse:
         print(f"reused {got.reused_bytes} bytes of {reuse}, and downloaded {got.fetched_bytes}")
     return _report(file, len(model.starts), model.parameters, got.versions)
@@ -87,6 +92,7 @@ def _convert(folder: Path, file: Path) -> int:
         say("export", text)
     with _writing(file):
         write_safetensors(file, weights)
+        correct(file, folder)
     numel = sum(tensor.numel() for _, tensor, _, form in weights if " " not in form)
     return _report(file, len(weights), numel, versions)
 

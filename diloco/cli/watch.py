@@ -74,6 +74,8 @@ def _print_lines(views: Iterator[View], console: Console) -> None:
 
 def picture(view: View, *, ascii_only: bool = False) -> RenderableType:
     limit = Text(view["limit"]["sentence"], style="bold")
+    for note in (*view["data"], *view["differences"]):
+        limit.append(f"\n{note}", style="not bold")
     if not view["shards"]:
         return limit
     progress = Table.grid(padding=(0, 2))

@@ -97,7 +97,8 @@ class JoinedTrainer:
         """Everything that must happen before the first step."""
         trainer, optimizer = self.trainer, self._joined()
         if self._patience_s is not None:
-            state.global_step = first_step(optimizer, [trainer.lr_scheduler], state.global_step, self._patience_s)
+            data = [] if self._loader is None else [self._loader]
+            state.global_step = first_step(optimizer, [trainer.lr_scheduler], data, state.global_step, self._patience_s)
             # The Trainer divides the losses that it reports by the steps since these.
             trainer._globalstep_last_logged = trainer._initial_global_step = state.global_step
         if self._share is None:

@@ -18,7 +18,6 @@ import torch
 from torch.optim.lr_scheduler import LRScheduler
 
 from diloco._dist.dtensor import reshard
-from diloco._errors import log_warning
 from diloco._learner.loss import is_loss
 from diloco.data import ShareLoader
 from diloco.integrations._finish import checked_limit, finish
@@ -158,15 +157,20 @@ class DiLoCoCallback(Callback):
         if trainer.strategy.restore_checkpoint_after_setup:
             self._join(trainer, pl_module)
             self._load_late(trainer)
+        loaders = self._shares(trainer)
+        placed = self._has_position or any(loader.moved for loader in loaders)  # by a checkpoint, or by the user
+        _take_back_read_ahead(trainer, loaders)
         if self._recover:
-            self._take_donors_step(trainer, pl_module)
-        self._continue_share(trainer)
+            self._take_donors_step(trainer, pl_module, loaders)
+        self._continue_shares(trainer, loaders, placed=placed)
         for directory in {getattr(saver, "dirpath", None) for saver in trainer.checkpoint_callbacks}:
             warn_if_shared(self.optimizer.learner, directory, "ModelCheckpoint's dirpath")
 
-    def _take_donors_step(self, trainer: Trainer, pl_module: LightningModule) -> None:
+    def _take_donors_step(self, trainer: Trainer, pl_module: LightningModule, data: list[ShareLoader]) -> None:
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
-        skipped = first_step(self.optimizer, schedulers, trainer.global_step, self._patience_s) - trainer.global_step
+        skipped = (
+            first_step(self.optimizer, schedulers, data, trainer.global_step, self._patience_s) - trainer.global_step
+        )
         loop = trainer.fit_loop.epoch_loop  # global_step is read from these, and has no setter
         loop._batches_that_stepped += skipped
         if pl_module.automatic_optimization:
@@ -176,7 +180,7 @@ class DiLoCoCallback(Callback):
         steps.ready += skipped
         steps.completed += skipped
 
-    def _continue_share(self, trainer: Trainer) -> None:
+    def _shares(self, trainer: Trainer) -> list[ShareLoader]:
         loaders = trainer.fit_loop._combined_loader.flattened
         shared = [loader for loader in loaders if isinstance(loader, ShareLoader)]
         for loader in shared:
@@ -185,25 +189,17 @@ class DiLoCoCallback(Callback):
                     f"the ShareLoader has ranks={loader.ranks}; expected {_data_ranks(trainer)}, this rank among the "
                     "data-parallel ones. Pass that, or give share= and a plain DataLoader"
                 )
-        if not shared:
-            if self._share is None:
-                warn_of_equal_batches(self.optimizer, "DiLoCoCallback()")
-            return
-        placed = self._has_position or any(loader.moved for loader in shared)  # by a checkpoint, or by the user
-        if not placed and len(loaders) > 1:
-            log_warning(
-                "data-position",
-                "[%s] with several training loaders only a checkpoint has their positions; after a restart without "
-                "one this learner repeats its share of the data",
-                self.optimizer.learner.learner_id,
-            )
-        skipped = 0
-        for loader in shared:
-            if placed or len(loaders) > 1:
+        if not shared and self._share is None:
+            warn_of_equal_batches(self.optimizer, "DiLoCoCallback()")
+        return shared
+
+    def _continue_shares(self, trainer: Trainer, loaders: list[ShareLoader], *, placed: bool) -> None:
+        for loader in loaders:
+            if placed or len(trainer.fit_loop._combined_loader.flattened) > 1:
                 loader.attach(self.optimizer)
             else:
-                skipped = loader.resume(self.optimizer, self._tokens)
-        if skipped or any(loader.leases for loader in shared):
+                loader.resume(self.optimizer, self._tokens)
+        if loaders:
             iter(trainer.fit_loop._data_fetcher)  # Lightning has begun to read at the former position
 
     # ---- checkpoints ----
@@ -340,6 +336,11 @@ class _IntoShare:
 
 def _loader_states(checkpoint: dict[str, Any]) -> list[dict[str, Any]]:
     return checkpoint.get("loops", {}).get("fit_loop", {}).get("state_dict", {}).get("combined_loader", [])  # type: ignore[no-any-return]
+
+
+def _take_back_read_ahead(trainer: Trainer, loaders: list[ShareLoader]) -> None:
+    for loader in loaders if getattr(trainer.fit_loop._data_fetcher, "batches", None) else ():
+        loader.load_state_dict(loader.state_before_last_batch())
 
 
 def _take_back_prefetched(trainer: Trainer, checkpoint: dict[str, Any]) -> None:

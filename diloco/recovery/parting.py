@@ -16,13 +16,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
-
 from diloco._dist.dtensor import local
 from diloco._learner.context import LearnerContext
 from diloco._shelf import Copy, PartWriter, whole_copies
 from diloco.parameters import has_plain_storage
 from diloco.recovery.parcel import as_bytes, as_tensor, pack, tensors_in, unpack
+from diloco.recovery.recent import RecentState
+from diloco.recovery.schedules import step_counter
 from diloco.recovery.state import Recovery, states_of
 from diloco.recovery.stored import load_optimizer, load_own, moments_in, usable_on_all_ranks
 from diloco.recovery.trained import tokens_of_earlier_lives, tokens_of_this_life
@@ -35,6 +35,7 @@ class PartingState:
 
     def __init__(self, learner: LearnerContext, folder: Path) -> None:
         self._learner, self._folder = learner, folder / learner.learner_id
+        self.recent = RecentState(learner, folder)
         found = learner.of_leader(self._look)
         self._life: str = found["life"]
         self._trained: int | None = found["trained"]
@@ -69,6 +70,8 @@ class PartingState:
         has_failed = hasattr(sys, "last_value") or isinstance(sys.exc_info()[1], Exception)
         if self._learner.steps and not has_failed and (store := self.copied()):
             store()
+            if self._learner.rank == 0 and self._writer.last == self._learner.steps:
+                self.recent.drop()
 
     def copied(self) -> Callable[[], None] | None:
         """Copies the state to host memory, and returns what writes that on any thread. Neither raises."""
@@ -151,7 +154,5 @@ class PartingState:
     def _follow_last_step(self, steps: int) -> None:
         """A learner that is sent away leaves inside a step, before the script has called its schedulers."""
         for holder in self._learner.state.shared.values():
-            scheduler: Any = getattr(holder, "scheduler", holder)  # accelerate wraps it
-            counts_steps = isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau)
-            if counts_steps and 0 < scheduler.last_epoch == steps - 1:
+            if (scheduler := step_counter(holder)) and 0 < scheduler.last_epoch == steps - 1:
                 scheduler.step()

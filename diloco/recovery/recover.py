@@ -26,8 +26,6 @@ class Recovered(NamedTuple):
 
 
 def recover(learner: LearnerContext, snapshot: Path | None, patience_s: float) -> Recovered:
-    for name, holder in [*learner.state.shared.items(), *learner.state.own.items()]:
-        _check_travels(name, holder)
     _check_stages(learner)
     wait_for_weights(learner, patience_s)
     files = Files(learner, snapshot, patience_s)
@@ -40,6 +38,7 @@ def _from_others(learner: LearnerContext, files: Files, patience_s: float) -> Re
     resumed = Recovery("snapshot", resumed_at, (learner.learner_id,)) if resumed_at else None
     if not files.has_snapshot and learner.of_leader(lambda: _run_is_new(learner)):
         return resumed or Recovery("fresh", 0, ())
+    learner.state.restored = files.parting.recent.restore() if files.parting else set()
     moments: Moments = {}
     donors: list[str] = []
     spares_the_link = files.has_older and not resumed and learner.of_leader(lambda: all_are_far(learner, patience_s))
@@ -77,7 +76,7 @@ def _from_others(learner: LearnerContext, files: Files, patience_s: float) -> Re
     return Recovery("fresh", 0, tuple(donors))
 
 
-def _check_travels(name: str, holder: Any) -> None:
+def check_travels(name: str, holder: Any) -> None:
     """Now, and not when somebody needs it."""
     if not (hasattr(holder, "state_dict") and hasattr(holder, "load_state_dict")):
         raise TypeError(f"recover: expected state_dict() and load_state_dict() of '{name}', a {type(holder).__name__}")

@@ -20,12 +20,12 @@ from diloco._optim.nested import all_ones, is_torchs, local_ones, tensors_of
 from diloco._values.copies import Copies
 from diloco.parameters import Parameter
 from diloco.recovery.parcel import Wrapped, tensors_in
+from diloco.recovery.schedules import SCHEDULED, plain, restore
 
 Moments = dict[str, dict[str, Any]]  # optimizer.state by parameter name; keys like "base/step" are of a nested one
 RESETS = "#resets"  # the key, beside donated moments, of how often the donor's state had been reset
 
 _DECIDE_MOMENTS = ("amsgrad", "centered", "momentum")  # options with which an optimizer keeps other ones
-_SCHEDULED = ("lr", "initial_lr", "momentum", "betas", "weight_decay")  # what schedulers write into param_groups
 _ELEMENTWISE = ("exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer", "square_avg", "sum")  # in torch.optim
 
 
@@ -55,9 +55,16 @@ class State:
     optimizer: Optimizer | None = None
     shared: Mapping[str, Stateful] = field(default_factory=dict)  # alike on all learners: schedulers
     own: Mapping[str, Stateful] = field(default_factory=dict)  # this process's alone: the position in its data
+    restored: set[str] = field(default_factory=set)  # names in `own` that have a later state than any snapshot
     waiting: Moments = field(default_factory=dict)  # for nested optimizers that are made at the first step
     foreign: frozenset[str] = frozenset()  # names of the parameters of other pipeline stages
     resumed_at: int = 0  # the step of a framework's checkpoint that the optimizer has loaded
+    given: dict[str, Any] = field(default_factory=dict)  # schedule() as the script made it, unless it loaded another
+
+    def hold(self, shared: Mapping[str, Stateful], own: Mapping[str, Stateful]) -> None:
+        self.shared, self.own, self.given = dict(shared), dict(own), {}
+        if not (self.resumed_at or (self.optimizer and self.optimizer.state)):
+            self.given = plain(self.schedule())
 
     @property
     def _groups(self) -> list[dict[str, Any]]:
@@ -167,13 +174,10 @@ class State:
         """Read inside a step, before the schedulers have followed it: the state with which to make that step."""
         return {
             "shared": states_of(self.shared),
-            "groups": [{key: group[key] for key in _SCHEDULED if key in group} for group in self._groups],
+            "groups": [{key: group[key] for key in SCHEDULED if key in group} for group in self._groups],
             "counters": self._counters(),
+            "given": self.given,
         }
-
-    def base_rates(self) -> list[float]:
-        """The learning rates that the groups' schedules start from."""
-        return [float(group["initial_lr"]) for group in self._groups if "initial_lr" in group]
 
     def _counters(self) -> dict[str, dict[str, Any]]:
         """State that an optimizer outside torch.optim keeps in its groups, like a step count, by the group's label."""
@@ -183,7 +187,7 @@ class State:
                 found[_label(group, names)] = {
                     key: value
                     for key, value in group.items()
-                    if type(value) in (int, float) and key not in _SCHEDULED and value != one.defaults.get(key)
+                    if type(value) in (int, float) and key not in SCHEDULED and value != one.defaults.get(key)
                 }
         return found
 
@@ -222,25 +226,18 @@ class State:
     def alike_in_all_stages(self) -> list[Any]:
         """What recovery takes from the first stage of a pipeline for all of them."""
         groups = self._groups if self.shared else []
-        options = [{key: str(group[key]) for key in _SCHEDULED if key in group} for group in groups]
+        options = [{key: str(group[key]) for key in SCHEDULED if key in group} for group in groups]
         return [self.outline()["optimizer"], options]
 
     def load_schedule(self, schedule: dict[str, Any]) -> None:
         """Who shares nothing keeps its own learning rates."""
-        for name, holder in self.shared.items():
-            holder.load_state_dict(schedule["shared"][name])
         counters, names = schedule.get("counters", {}), self._names()
         for group in self._groups:
-            theirs = counters.get(_label(group, names), {})
-            group.update({key: value for key, value in theirs.items() if type(value) in (int, float)})
-        if not self.shared or self.optimizer is None:
-            return
-        for group, theirs in zip(self._groups, schedule["groups"], strict=True):
-            for key in theirs.keys() & _SCHEDULED:
-                if isinstance(group.get(key), Tensor):
-                    group[key].fill_(float(theirs[key]))
-                else:
-                    group[key] = theirs[key]
+            theirs = counters.get(label := _label(group, names), {})
+            first = schedule.get("given", {}).get("counters", {}).get(label, {})
+            group.update({k: v for k, v in theirs.items() if type(v) in (int, float) and v != first.get(k)})
+        if self.shared:
+            restore(self.shared, self._groups, schedule, is_fresh=bool(self.given))
 
 
 def states_of(holders: Mapping[str, Stateful]) -> dict[str, Any]:

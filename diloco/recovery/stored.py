@@ -9,6 +9,7 @@ from typing import Any
 from diloco._errors import counted
 from diloco._learner.context import LearnerContext
 from diloco.recovery.parcel import joined, unpack
+from diloco.recovery.positions import KeptPosition
 from diloco.recovery.state import Moments
 
 
@@ -47,27 +48,29 @@ def load_optimizer(
     state.load_moments(moments)
     if shortfall := state.shortfall(moments):
         learner.warn("state-not-restored", shortfall)
-    wanted = state.base_rates()
     state.load_schedule(schedule)
-    if wanted and state.base_rates() != wanted:
-        learner.warn(
-            "schedule-replaced",
-            f"the restored schedule replaces the script's learning rates {wanted} by {state.base_rates()}. To change "
-            "them, leave the scheduler out of shared=, and step it up to the recovered step",
-        )
 
 
 def load_own(learner: LearnerContext, ranks: list[bytes], source: str, *, insist: bool) -> None:
     """With `insist`, it is an error if an object rejects its state."""
-    saved = unpack(ranks[learner.rank]) if len(ranks) == learner.ranks else {}
+    saved = unpack(ranks[learner.rank % len(ranks)]) if ranks else {}
     for name, holder in learner.state.own.items():
-        why = "it is not in it" if len(ranks) == learner.ranks else f"it had {counted(len(ranks), 'rank')} then"
-        if name in saved:
-            try:
-                holder.load_state_dict(saved[name])
-                continue
-            except Exception as error:  # of the script's own class
-                if insist:
-                    raise
-                why = str(error)
-        learner.warn("state-not-restored", f"'{name}' is not restored from {source}: {why}")
+        if isinstance(holder, KeptPosition):
+            holder.load_state_dict(saved.get(name))
+        elif name in learner.state.restored:
+            continue
+        elif name in saved and len(ranks) == learner.ranks:
+            load_states(learner, {name: saved[name]}, source, insist=insist)
+        else:
+            why = "it is not in it" if len(ranks) == learner.ranks else f"it had {counted(len(ranks), 'rank')} then"
+            learner.warn("state-not-restored", f"'{name}' is not restored from {source}: {why}")
+
+
+def load_states(learner: LearnerContext, states: dict[str, Any], source: str, *, insist: bool) -> None:
+    for name, state in states.items():
+        try:
+            learner.state.own[name].load_state_dict(state)
+        except Exception as error:  # of the script's own class
+            if insist:
+                raise
+            learner.warn("state-not-restored", f"'{name}' is not restored from {source}: {error}")

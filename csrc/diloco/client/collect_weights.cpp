@@ -73,6 +73,8 @@ void collect_weights(const std::vector<ParcelLine*>& shards, const std::string& 
 
   Disk disk;
   StateDirectory directory(folder, settings, disk);
+  const auto records = shards.front()->read("data", while_waiting);
+  directory.set_data({reinterpret_cast<const char*>(records->data()), records->size()});
   for (FragmentId p = 0; p < run.plan.size(); ++p) {
     ParcelLine& line = *shards[run.plan.fragments[p].shard];
     const Begin& begin = begins[p];

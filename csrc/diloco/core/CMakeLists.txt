@@ -53,6 +53,7 @@ diloco_layer(core
     syncer/round_table.cpp
     syncer/session_table.cpp
     syncer/state_relay.cpp
+    syncer/data_record.cpp
     syncer/leases.cpp
     syncer/status.cpp
     syncer/sync_rate.cpp

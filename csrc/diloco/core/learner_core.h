@@ -73,6 +73,9 @@ struct LossReported {  // heartbeats carry it from now on
 struct BatchesReported {  // heartbeats carry it from now on
   std::uint64_t digest = 0;
 };
+struct ScriptReported {  // one heartbeat of each session carries it
+  std::map<std::string, std::string> script;
+};
 struct IslandPlanned {  // leader of an island: what all ranks do now
   std::shared_ptr<const IslandPlan> plan;
 };
@@ -99,7 +102,7 @@ struct CloseEvent {
 };
 using LearnerEvent = std::variant<ChannelUp, ChannelDown, ChannelFrame, ChannelBytes, Boundary, IslandPlanned, Grow, StagesDone, Recheck,
                                   CopiesDone, AdoptsDone, JoinAdopt, Tick, FinishEvent, CloseEvent, LossReported, BatchesReported,
-                                  OptimizerReported>;
+                                  ScriptReported, OptimizerReported>;
 
 // ---- actions ----
 struct ConnectChannel {

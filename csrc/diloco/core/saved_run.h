@@ -59,6 +59,7 @@ struct SavedRun {
   std::uint64_t epoch = 0;  // the highest that any version may have been given
   RunModel model;
   std::vector<std::optional<SavedFragment>> fragments;  // by number in the plan
+  std::string data = {};                                // the records of core/syncer/data_record.h
 
   // It has every fragment of this shard that the run began with.
   bool whole(std::uint32_t shard = 0) const {

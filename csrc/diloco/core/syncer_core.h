@@ -140,6 +140,7 @@ class SyncerCore {
   const Layout& layout() const;
   std::uint64_t epoch() const;
   std::map<std::string, std::string> ordered_settings() const;  // those that orders have changed, as they are now
+  std::string data_records() const;                             // for SavedRun::data
   std::uint64_t payload_bytes_held() const;
   std::vector<std::size_t> parts_of_learners() const;  // of those that are connected
 

@@ -46,11 +46,12 @@ Plan plan_with_buffers(const Layout& layout, const std::function<Plan(const Layo
 }
 
 std::string fixed_difference(const Layout& of_learner, const Layout& of_run) {
-  const auto digest = [](std::string_view text) { return text.substr(0, text.find(' ')); };
+  const auto is_mask = [](std::string_view text) { return text.find(' ') != std::string_view::npos; };
   std::vector<std::string> names;
   for (const auto& [name, text] : of_learner.fixed) {
     const auto theirs = of_run.fixed.find(name);
-    if (theirs != of_run.fixed.end() && digest(theirs->second) != digest(text)) names.push_back(name);
+    if (theirs == of_run.fixed.end() || theirs->second == text || is_mask(text) || is_mask(theirs->second)) continue;
+    if (std::ranges::find(of_run.tensors, name, &TensorSpec::name) == of_run.tensors.end()) names.push_back(name);
   }
   if (names.empty()) return {};
   return fmt::format(

@@ -248,6 +248,9 @@ void Learner::Impl::tell_core(const char* caller, const LearnerEvent& event) {
 }
 
 void Learner::report_batches(std::uint64_t digest) { impl_->tell_core("report_batches()", BatchesReported{digest}); }
+void Learner::report_script(std::map<std::string, std::string> script) {
+  impl_->tell_core("report_script()", ScriptReported{std::move(script)});
+}
 void Learner::report_loss(double loss) { impl_->tell_core("report_loss()", LossReported{loss}); }
 void Learner::report_optimizer(bool orthogonal, double stride) { impl_->tell_core("step()", OptimizerReported{orthogonal, stride}); }
 

@@ -108,6 +108,7 @@ class Learner {
   void report_loss(double loss);
   // The same for a digest of the first inputs, which the syncer compares with those of other learners.
   void report_batches(std::uint64_t digest);
+  void report_script(std::map<std::string, std::string> script);
   // Tells the syncer about the inner optimizer; Heartbeat explains the values.
   void report_optimizer(bool orthogonal, double stride);
   // `append` puts tensors behind those the store has: they are part of the model from now on, and are synchronised once the

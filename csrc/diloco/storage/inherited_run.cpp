@@ -37,6 +37,7 @@ void store_inherited(const std::string& directory, const InheritedRun& run, cons
 
   Disk disk;
   StateDirectory state(directory, settings, disk);
+  state.set_data(run.data);
   for (FragmentId p = 0; p < model->plan.size(); ++p) {
     const Fragment& fragment = model->plan.fragments[p];
     auto weights = std::make_shared<FragmentState>();

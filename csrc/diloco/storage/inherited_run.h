@@ -24,6 +24,7 @@ struct InheritedRun {
   std::vector<Version> versions;  // by fragment
   Clock clock = 0;
   std::map<std::string, std::uint64_t> trained;  // tokens by learner id, or under "" where that is not known
+  std::string data = {};                         // as in SavedRun
 };
 
 // Gives all values of a tensor. They must stay valid until the next call.

@@ -50,6 +50,11 @@ void Keeper::put_ordered(std::map<std::string, std::string> settings) {
   changed_.notify_all();
 }
 
+void Keeper::put_data(std::string records) {
+  const std::lock_guard lock(mutex_);
+  data_ = std::move(records);
+}
+
 void Keeper::stop() {
   {
     const std::lock_guard lock(mutex_);
@@ -71,7 +76,13 @@ void Keeper::run() {
     changed_.wait(lock, [this] { return stopping_ || ordered_ || !waiting_.empty(); });
     if (pause > 0.0) changed_.wait_for(lock, std::chrono::duration<double>(pause), [this] { return stopping_; });
     while (ordered_) store_ordered(lock);
-    if (waiting_.empty() && stopping_) return;
+    if (data_) directory_->set_data(*std::exchange(data_, std::nullopt));
+    if (waiting_.empty() && stopping_) {
+      const bool has_newest = error_.empty();
+      lock.unlock();
+      if (has_newest) store_last_data();
+      return;
+    }
     if (waiting_.empty()) continue;
     auto at = waiting_.lower_bound(next);
     if (at == waiting_.end()) at = waiting_.begin();
@@ -125,6 +136,14 @@ void Keeper::store_ordered(std::unique_lock<std::mutex>& lock) {
                     fmt::format("storage: {}; until a version is stored, a restart undoes the last order", failed.what())));
   }
   lock.lock();
+}
+
+void Keeper::store_last_data() {
+  try {
+    directory_->save_data();
+  } catch (const std::exception& failed) {
+    told_.log(LogLevel::kWarning, coded("data-position", fmt::format("storage: {}; the last few batches will be repeated", failed.what())));
+  }
 }
 
 void Keeper::say_budget(const RunModel& model, std::uint32_t shard) {

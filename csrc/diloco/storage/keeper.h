@@ -30,6 +30,7 @@ class Keeper {
   // Never waits.
   void put(Persist version);
   void put_ordered(std::map<std::string, std::string> settings);  // SyncerCore::ordered_settings()
+  void put_data(std::string records);                             // SyncerCore::data_records(), for the next version or the stop
   // Writes what is waiting, once; what fails now is lost, and said. Idempotent.
   void stop();
   // `storage` of `diloco status`, as JSON text.
@@ -39,6 +40,7 @@ class Keeper {
  private:
   void run();
   void store_ordered(std::unique_lock<std::mutex>& lock);
+  void store_last_data();
   void say_budget(const RunModel& model, std::uint32_t shard);
 
   const std::unique_ptr<StateDirectory> directory_;
@@ -49,6 +51,7 @@ class Keeper {
   std::condition_variable changed_;
   std::map<FragmentId, Persist> waiting_;
   std::optional<std::map<std::string, std::string>> ordered_;  // waiting, too
+  std::optional<std::string> data_;
   bool stopping_ = false, writing_ = false;
   std::uint64_t stored_ = 0, replaced_ = 0, failures_ = 0;  // versions; the second never written, as a newer one came
   std::string error_;                                      // "" = the last write succeeded

@@ -125,6 +125,7 @@ std::string encode_manifest(const Manifest& manifest) {
   }
   json out = {{"number", manifest.number}, {"epoch", manifest.epoch}, {"settings", manifest.settings}, {"fragments", fragments}};
   if (!manifest.ordered.empty()) out["ordered"] = manifest.ordered;
+  if (!manifest.data.empty()) out["data"] = manifest.data;
   if (manifest.model) out["model"] = to_json(*manifest.model);
   const std::string text = out.dump();
   return envelope(format_of(manifest), sum_of(text)) + text + kEnd;
@@ -148,6 +149,7 @@ Manifest decode_manifest(const std::string& text) {
     manifest.epoch = count_of(from.at("epoch"));
     manifest.settings = from.at("settings");
     if (from.contains("ordered")) manifest.ordered = from.at("ordered");
+    manifest.data = from.value("data", "");
     if (from.contains("model")) manifest.model = model_of(from.at("model"));
     if (format_of(manifest) != format) throw ConfigError("its format is not that of its plan");
     for (const auto& versions : from.at("fragments")) {

@@ -19,6 +19,7 @@ struct Manifest {
   std::map<std::string, std::string> ordered;      // those that `diloco ctl set` has changed since
   std::optional<RunModel> model;                   // none until there are weights
   std::vector<std::vector<StoredFile>> fragments;  // by number in the plan; newest first
+  std::string data = {};                           // as in SavedRun
 };
 
 std::string encode_manifest(const Manifest& manifest);

@@ -74,6 +74,14 @@ RunModel common_model(const std::vector<Folder>& folders, const SavedRun* own, c
   return *model;
 }
 
+// The first shard keeps the records of the data. `folders` has the newest first.
+std::string newest_data(const std::vector<Folder>& folders, const SavedRun& own) {
+  Version held;
+  for (const auto& fragment : own.fragments) held = std::max(held, fragment ? fragment->state->version : Version{});
+  const auto first = std::ranges::find_if(folders, [](const Folder& folder) { return folder.shard.index == 0; });
+  return first != folders.end() && is_newer(first->newest(), held) ? first->manifest.data : own.data;
+}
+
 std::vector<Folder> all_folders(const std::string& directory) {
   std::error_code error;
   const std::filesystem::directory_iterator listing(directory, error);
@@ -124,6 +132,7 @@ GatheredRun gather_run(const std::string& directory, Shard shard, std::shared_pt
     folder.gives.resize(run->fragments.size());
     run->epoch = std::max(run->epoch, folder.manifest.epoch);
   }
+  run->data = newest_data(folders, *run);
   const Folder& last = folders.front();
   for (FragmentId p = 0; p < run->fragments.size(); ++p) {
     if (run->model.plan.fragments[p].shard != shard.index) continue;

@@ -46,6 +46,7 @@ std::shared_ptr<const SavedRun> read_run(const std::string& directory, Manifest&
   auto run = std::make_shared<SavedRun>();
   run->epoch = manifest.epoch;
   run->model = *manifest.model;
+  run->data = manifest.data;
   run->fragments.resize(manifest.fragments.size());
   for (FragmentId p = 0; p < run->fragments.size(); ++p) {
     if (wanted && !wanted(run->model, p)) continue;
@@ -209,6 +210,7 @@ StateDirectory::StateDirectory(std::string path, const Settings& settings, Disk&
     damage_ = std::move(state->damage);
     current_ = std::move(state->manifest);
     number_ = current_.number;
+    data_ = current_.data;
     if (current_.model) model_ = std::make_shared<RunModel>(*current_.model);
     if (!damage_.empty()) set_aside(state->before);
   }
@@ -265,9 +267,16 @@ void StateDirectory::save_ordered(std::map<std::string, std::string> ordered) {
   commit(current_);
 }
 
+void StateDirectory::save_data() {
+  if (data_ == current_.data) return;
+  lock_->check();
+  commit(current_);
+}
+
 void StateDirectory::commit(Manifest next) {
   next.number = ++number_;
   next.ordered = ordered_;
+  next.data = data_;
   const std::string text = encode_manifest(next);
   const std::string fresh = path_ + "/" + kNext, current = path_ + "/" + kManifest, before = path_ + "/" + kBefore;
   write_file(disk_, fresh, {std::as_bytes(std::span(text))});

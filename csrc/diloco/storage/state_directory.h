@@ -64,6 +64,9 @@ class StateDirectory {
   // Settings that orders have changed. save_ordered() is as save(); if it fails, they go with the next version.
   const std::map<std::string, std::string>& ordered() const { return ordered_; }
   void save_ordered(std::map<std::string, std::string> ordered);
+  // The records of the data go with the next version that is saved. save_data() stores them without one.
+  void set_data(std::string records) { data_ = std::move(records); }
+  void save_data();
   // Stored orders that have ended, because this life was started with another value than the last.
   const std::map<std::string, std::string>& overruled() const { return overruled_; }
   // Others may have the directory from now on; nothing is saved any more.
@@ -84,6 +87,7 @@ class StateDirectory {
   std::shared_ptr<const SavedRun> run_;
   std::vector<std::string> damage_;
   std::map<std::string, std::string> ordered_, overruled_;
+  std::string data_;
   std::uint64_t number_ = 0;           // of the last write that was tried
   Manifest current_, before_;          // as manifest.json and the one before it have them
   std::shared_ptr<const RunModel> model_;  // of current_

@@ -233,6 +233,7 @@ struct Syncer::Impl {
     }
     guarded("close", [&] { transport->close(); });
     workers.stop();
+    if (keeper) keeper->put_data(core->data_records());
     if (keeper) keeper->stop();
     const std::lock_guard lock(mutex);
     ended = true;
@@ -372,6 +373,7 @@ struct Syncer::Impl {
     if (!keeper || options.settings.durability == Durability::kAsync) {
       queue.push_back(Persisted{action.fragment, action.state->version});
     }
+    if (keeper) keeper->put_data(core->data_records());
     if (keeper) keeper->put(std::move(action));
   }
   void execute(Record& action) {

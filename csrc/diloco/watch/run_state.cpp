@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "diloco/watch/joined_status.h"
+#include "diloco/watch/notes.h"
 
 namespace diloco::watch {
 namespace {
@@ -37,6 +38,7 @@ LearnerRow learner_of(const json& row) {
   learner.download_s = row.value("download_s_per_sync", 0.0);
   if (row.value("loss", json()).is_number()) learner.loss = row.at("loss").get<double>();
   if (!row.value("loss_finite", true)) learner.loss = std::numeric_limits<double>::quiet_NaN();
+  learner.script = row.value("script", std::map<std::string, std::string>());
   return learner;
 }
 
@@ -87,6 +89,7 @@ RunState run_of(const json& status) {
     run.oldest_round = {round.at("age_s"), round.at("waiting_for")};
   }
   for (const json& row : status.at("learners")) run.learners[row.at("id")] = learner_of(row);
+  run.data_notes = data_notes(status.value("data", json::array()));
   return run;
 }
 

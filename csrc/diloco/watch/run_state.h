@@ -30,6 +30,7 @@ struct LearnerRow {
   Seconds step_s = 0.0, last_contact_s = 0.0;
   Seconds upload_s = 0.0, download_s = 0.0;  // what one sync of the whole model takes on its link
   std::optional<double> loss;                // NaN if it is not finite
+  std::map<std::string, std::string> script;
 
   bool trains() const { return state <= LearnerState::kOutlier; }
   Seconds link_s() const { return upload_s > download_s ? upload_s : download_s; }
@@ -60,6 +61,7 @@ struct RunState {
   Seconds step_s = 0.0, round_s = 0.0, merge_s_per_sync = 0.0;
   WaitingRound oldest_round;                   // of those that wait for a learner
   std::map<std::string, LearnerRow> learners;  // by id
+  std::vector<std::string> data_notes;
 
   Seconds sync_interval_s() const { return effective_sync_every * step_s; }
 };

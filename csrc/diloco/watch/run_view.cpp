@@ -50,6 +50,7 @@ std::string RunView::update(const std::vector<ShardAnswer>& answers, TimePoint n
   const RunState run = join_shards(answers);
   remember(measure(run, now - *began_));
   follow_learners(run, now - *began_);
+  differences_.update(run);
   return json_text(run);
 }
 
@@ -189,6 +190,8 @@ std::string RunView::json_text(const RunState& run) const {
                   {"rounds_merged", run.rounds_merged},
                   {"sync_every", run.sync_every},
                   {"fitted", run.fitted},
+                  {"data", run.data_notes},
+                  {"differences", differences_.notes(run)},
                   {"sync_interval_s", run.sync_interval_s()},
                   {"learners_training", std::ranges::count_if(run.learners, [](const auto& entry) { return entry.second.trains(); })},
                   {"learners_omitted", tracks_.size() - learners.size()},

@@ -11,6 +11,7 @@
 #include <utility>
 #include <vector>
 
+#include "diloco/watch/notes.h"
 #include "diloco/watch/rates.h"
 #include "diloco/watch/run_state.h"
 
@@ -52,6 +53,7 @@ class RunView {
   std::optional<TimePoint> began_;
   Point resumed_;  // the last one of an earlier view, which times and counts are added to
   Rates rates_;
+  Differences differences_;
   std::vector<Point> history_;  // the last point is the present one
   Seconds spacing_ = 0.0;       // between the other points, at least
   std::map<std::string, Track> tracks_;

@@ -21,6 +21,23 @@ SpanEdges read_spans(const Map& map, const char* key, std::size_t most) {
   return edges;
 }
 
+json marks_to_json(const std::vector<Mark>& marks) {
+  json rows = json::array();
+  for (const Mark& mark : marks) rows.push_back({mark.at, mark.epoch, mark.taken, mark.state, mark.learner});
+  return rows;
+}
+
+std::vector<Mark> read_marks(const Map& map) {
+  if (map.list("marks").size() > kMostMarks) throw Refused("marks has more than " + std::to_string(kMostMarks) + " entries");
+  std::vector<Mark> marks;
+  map.each("marks", [&](const Value& value, const std::string& what) {
+    const auto row = as_tuple(value, what, 5, "[at, epoch, taken, state, learner]");
+    marks.push_back({as_uint(row[0], what), as_uint(row[1], what, kLastPosition), as_uint(row[2], what, kLastPosition),
+                     as_text(row[3], what, kLongestState), as_text(row[4], what, kMaxLearnerId)});
+  });
+  return marks;
+}
+
 }  // namespace
 
 std::string encode(const Lease& m) {
@@ -32,13 +49,19 @@ std::string encode(const Lease& m) {
                {"connected", m.connected},
                {"read", m.read},
                {"own", m.own},
-               {"held", m.held}});
+               {"held", m.held},
+               {"kind", static_cast<std::uint64_t>(m.dataset.kind)},
+               {"digests", m.digests},
+               {"from", m.from},
+               {"share", m.share},
+               {"marks", marks_to_json(m.marks)},
+               {"recalls", m.recalls}});
 }
 
 std::optional<Lease> decode_lease(Bytes bytes, std::string* why) {
   return decode_map<Lease>(bytes, why, "LEASE", [](const Map& map, Lease& m) {
     m.name = map.text("name", kLongestLeaseText);
-    m.dataset = {map.uint("samples", kLastPosition), map.text("order", kLongestLeaseText)};
+    m.dataset = {map.uint("samples", kLastPosition), map.text("order", kLongestLeaseText), map.choice("kind", DatasetKind::kSequence)};
     if (m.dataset.samples == 0) throw Refused("samples is 0");
     m.tokens = map.number("tokens");
     m.want = map.uint("want", kLargestLease);
@@ -46,6 +69,13 @@ std::optional<Lease> decode_lease(Bytes bytes, std::string* why) {
     m.read = read_spans(map, "read", kMostReadSpans);
     m.own = read_spans(map, "own", kMostReadSpans);
     m.held = read_spans(map, "held", kMostHeldSpans);
+    m.digests = read_uints(map, "digests");
+    if (m.digests.size() > kDigestedSamples * kMostDigestedFields) throw Refused("digests has too many fields");
+    m.from = map.uint("from", kLastPosition / 2);
+    m.share = map.uint("share");
+    if (m.share != 0 && index_of_share(m.share) >= shares_of(m.share)) throw Refused("share must have an index below its count");
+    m.marks = read_marks(map);
+    m.recalls = map.boolean("recalls");
   });
 }
 
@@ -58,7 +88,11 @@ std::string encode(const LeaseGrant& m) {
                {"learners", m.learners},
                {"connected", m.connected},
                {"waits", m.waits},
-               {"overrules", m.overrules}});
+               {"overrules", m.overrules},
+               {"lost", m.lost},
+               {"marks", marks_to_json(m.marks)},
+               {"sync_every", m.sync_every},
+               {"other_data", m.other_data}});
 }
 
 std::optional<LeaseGrant> decode_lease_grant(Bytes bytes, std::string* why) {
@@ -72,6 +106,10 @@ std::optional<LeaseGrant> decode_lease_grant(Bytes bytes, std::string* why) {
     m.connected = map.u32("connected");
     m.waits = map.boolean("waits");
     m.overrules = map.boolean("overrules");
+    m.lost = read_spans(map, "lost", kMostHeldSpans);
+    m.marks = read_marks(map);
+    m.sync_every = map.uint("sync_every");
+    m.other_data = map.boolean("other_data");
   });
 }
 

@@ -13,13 +13,33 @@ namespace diloco {
 // The begin and the end of each span of sample positions, in rising order. Positions count through all epochs.
 using SpanEdges = std::vector<std::uint64_t>;
 
-constexpr std::size_t kMostReadSpans = 8192, kMostHeldSpans = 256;
+constexpr std::size_t kMostReadSpans = 8192, kMostHeldSpans = 1024, kMostMarks = 4096, kLongestState = std::size_t{512} << 10;
 constexpr std::uint64_t kLastPosition = std::uint64_t{1} << 60;
+
+// A position is a sample of a map-style dataset, a file of a stream, or a sample of a stream that is repeated without end.
+enum class DatasetKind : std::uint8_t { kIndexed = 0, kFiles, kSequence };
+
+// It has a digest of each of kDigestedSamples samples, field after field. A digest of 0 is unknown.
+using SampleDigests = std::vector<std::uint64_t>;
+constexpr std::size_t kDigestedSamples = 8, kMostDigestedFields = 8;
+
+// A fixed share has its count in the upper half of a number, and its index in the lower.
+constexpr std::uint64_t shares_of(std::uint64_t share) { return share >> 32; }
+constexpr std::uint64_t index_of_share(std::uint64_t share) { return share & 0xffffffff; }
+
+// How far a leased file, a fixed share or a learner's pass through a sequence has come.
+struct Mark {
+  std::uint64_t at = 0;  // It is the position of the file, the share, or 0.
+  std::uint64_t epoch = 0, taken = 0;
+  std::string state;  // Only learners read it. It may lag behind, and an empty one leaves the last in place.
+  std::string learner;
+};
 
 // All learners that lease under one name must agree on this.
 struct DatasetKey {
   std::uint64_t samples = 0;
   std::string order;
+  DatasetKind kind = DatasetKind::kIndexed;
   bool operator==(const DatasetKey&) const = default;
 };
 
@@ -32,6 +52,11 @@ struct Lease {
   SpanEdges read;               // The run has read these, by the learner's checkpoint and its earlier replies.
   SpanEdges own;                // This process has read these itself, and no reply has named them yet.
   SpanEdges held;
+  SampleDigests digests = {};
+  std::uint64_t from = 0;   // Lower positions are not wanted.
+  std::uint64_t share = 0;  // A learner with a fixed share leases nothing, and only reports its mark.
+  std::vector<Mark> marks = {};
+  bool recalls = false;  // It only asks for the run's record.
 };
 
 struct LeaseGrant {
@@ -45,6 +70,10 @@ struct LeaseGrant {
   std::uint64_t connected = 0;             // and this many of them are connected.
   bool waits = false;                      // The syncer has restarted, and grants nothing until the other holders have reported.
   bool overrules = false;                  // The request's `read` was not believed, so this one replaces it.
+  SpanEdges lost = {};                     // Others read these files of the request's `held`.
+  std::vector<Mark> marks = {};
+  std::uint64_t sync_every = 0;
+  bool other_data = false;  // The learner has trained on another dataset, so its tokens say nothing about this one.
 };
 
 std::string encode(const Lease&);

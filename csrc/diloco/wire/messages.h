@@ -139,6 +139,7 @@ struct Heartbeat {
   std::uint64_t batches = 0;                 // a digest of its model's first inputs; 0 = not known
   bool orthogonal = false;                   // its inner optimizer orthogonalises its updates, as Muon does
   double stride = 0.0;                       // how far that optimizer moves a weight in a step at full speed; 0 = not known
+  std::map<std::string, std::string> script = {};  // its optimizer, batch and libraries, once in a session
 };
 
 struct Arm {

@@ -136,6 +136,7 @@ std::string pack_heartbeat(const Heartbeat& m) {
   if (m.orthogonal) body["orthogonal"] = true;
   if (m.stride != 0.0) body["stride"] = m.stride;
   if (!m.siblings.empty()) body["siblings"] = m.siblings;
+  if (!m.script.empty()) body["script"] = m.script;
   if (m.batches != 0) body["batches"] = m.batches;
   if (m.loss && std::isfinite(*m.loss)) body["loss"] = *m.loss;
   if (m.loss && !std::isfinite(*m.loss)) body["loss_not_finite"] = true;  // a body may hold only finite numbers
@@ -153,7 +154,7 @@ const std::string& plain_heartbeat() {
 std::string encode(const Heartbeat& m) {
   const bool says =
       m.probe || !m.discarded.empty() || m.lr != 0.0 || !m.siblings.empty() || m.loss || m.batches != 0 || m.orthogonal || m.stride != 0.0;
-  return says ? pack_heartbeat(m) : plain_heartbeat();
+  return says || !m.script.empty() ? pack_heartbeat(m) : plain_heartbeat();
 }
 
 std::optional<Heartbeat> decode_heartbeat(Bytes bytes, std::string* why) {
@@ -169,6 +170,9 @@ std::optional<Heartbeat> decode_heartbeat(Bytes bytes, std::string* why) {
     m.orthogonal = map.has("orthogonal") && map.boolean("orthogonal");
     if (map.has("stride")) m.stride = map.number("stride");
     if (map.has("siblings")) m.siblings = read_uints(map, "siblings");
+    if (map.has("script")) m.script = read_settings(map, "script");
+    const auto is_unfit = [](const auto& entry) { return entry.second.size() > kMaxShort || !is_clean_text(entry.second, false); };
+    if (m.script.size() > 16 || std::ranges::any_of(m.script, is_unfit)) throw Refused("script must have at most 16 short lines");
     if (map.has("batches")) m.batches = as_uint(map.at("batches"), "batches");
     if (map.has("loss")) {
       m.loss = as_number(map.at("loss"));

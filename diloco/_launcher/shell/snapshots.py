@@ -17,6 +17,7 @@ from diloco._launcher.state.presence import read_record
 from diloco._light import light
 from diloco._shards import Status
 from diloco._tools import units
+from diloco._tools.export.constants import constants_of
 
 _PATIENCE_S = 600.0  # for a learner that evaluates or writes a checkpoint
 _UNFINISHED = "unfinished-snapshot"
@@ -131,6 +132,8 @@ class Snapshots:
 
     def _keep(self) -> None:
         self._due_at = time.monotonic() + self._options.snapshot_every_s
+        for file in constants_of(self._directory.path):
+            shutil.copy(file, self._target)
         self._size = _size_of(self._target)
         taken = self._target.rename(self._directory.next_snapshot(light.stored_state(str(self._target))[1]))
         learners, rotating = _learners_in(taken), self._rotating()

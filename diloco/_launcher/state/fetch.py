@@ -28,6 +28,7 @@ from diloco._run_directory import RunDirectory
 from diloco._shards import addresses
 from diloco._shelf import WEIGHTS_KEPT, Note, PartWriter, is_being_written, whole_copies
 from diloco._tools.command import CommandError, exits
+from diloco._tools.export.constants import correct
 from diloco._tools.export.download import Download, Sink
 from diloco._tools.export.model_file import ModelFile
 from diloco._tools.export.to_file import drafted, write_at
@@ -55,6 +56,7 @@ def main(out: str, address: str, key_file: str) -> int:
                 copy.write(name, start, data)
 
             got = download.into(Sink(copy.layout.specs, held, write, model.flush))
+        correct(site.path / "model.safetensors", folder.path)
         write_record(folder.fetched_file, as_of=note["as_of"])
         print(f"reused {got.reused_bytes} bytes of this site's copy, and downloaded {got.fetched_bytes}")
         copy.keep(note | {"versions": got.versions})

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from diloco._light import light
 from diloco._safetensors import read_head
 from diloco._shelf import Copy
+from diloco._tools.export.constants import correct
 from diloco._tools.export.model_file import ModelFile, Spec
 from diloco._tools.export.to_file import drafted
 
@@ -49,6 +50,7 @@ def export(copy: Copy, file: Path) -> None:
     with drafted(model, file) as draft:
         for name in model.specs:
             draft.write_f32(name, 0, kept.tensor(name).tobytes())
+    correct(file, copy.folder.parents[1])
 
 
 def _mapped(file: Path) -> Iterator[tuple[str, Values]]:

@@ -14,6 +14,7 @@ from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state.rescue import SparePlaces
 from diloco._light import light
 from diloco._tools import units
+from diloco._tools.export.constants import correct
 
 
 def stored_weights(options: LaunchOptions) -> tuple[Path, Steps]:
@@ -31,6 +32,10 @@ def write_model(options: LaunchOptions, wanted: WriteModel, places: SparePlaces)
     from diloco._native import _C
     from diloco._tools.weights_file import write_safetensors
 
+    def write(file: Path) -> None:
+        write_safetensors(file, weights)
+        correct(file, options.state if places.rescued else source)
+
     if not wanted.rescued:  # room was made at the last moment
         places.drop_rescued()
     faults = [_point_to(places.rescued, options)] if places.rescued else []
@@ -42,9 +47,9 @@ def write_model(options: LaunchOptions, wanted: WriteModel, places: SparePlaces)
         source, stored = (places.rescued, {}) if places.rescued else stored_weights(options)
         weights, versions, damage = _C.read_stored_weights(str(source))
         if not wanted.current or lacking({index: steps for index, (_, steps) in enumerate(versions)}, stored):
-            write_safetensors(options.outdated_model, weights)
+            write(options.outdated_model)
             return "", [*faults, *damage, f"The older weights are in {options.outdated_model}"]
-        file, why = _write_somewhere(lambda file: write_safetensors(file, weights), options, places.new())
+        file, why = _write_somewhere(write, options, places.new())
     except (OSError, ValueError) as error:
         return "", [*faults, f"the model was not saved: {error}. {again}"]
     if why:

@@ -18,9 +18,10 @@ from diloco import config
 from diloco._errors import coded
 from diloco._launcher.core.timeline import taken_over
 from diloco._launcher.options import LaunchOptions, learner_name
-from diloco._launcher.sites.admission import has_joined
+from diloco._launcher.sites.admission import has_joined, invited_sites
 from diloco._launcher.state.aside import Aside, entries_of
 from diloco._launcher.state.site_copy import best_copy, described, present_timeline
+from diloco._launcher.state.timeline_files import has_state
 from diloco._light import light
 from diloco._run_directory import RunDirectory
 from diloco._shelf import Copy
@@ -46,9 +47,16 @@ def take_up_role(options: LaunchOptions, say: Callable[[str], None]) -> LaunchOp
         _move_learners(joined, directory, options.site)
         aside.move(directory.path, [joined.path])
         say(f"What this site kept as a joined one is now in {aside.folder}, which you can remove.")
-    if options.take_over and not directory.inherited_file.exists():
+    if options.take_over and not (directory.inherited_file.exists() and _can_go_on(options)):
         raise _no_copy(options)
     return with_inherited_settings(options)
+
+
+def _can_go_on(options: LaunchOptions) -> bool:
+    """A backup of the keys alone would begin anew, unless an invited site may bring the weights."""
+    directory = options.directory
+    has_weights = directory.timeline_file.exists() or directory.origin_file.exists() or options.from_snapshot
+    return bool(has_weights or has_state(options) or invited_sites(options.keys))
 
 
 def copy_to_take_over(options: LaunchOptions, say: Callable[[str], None]) -> Copy:
@@ -83,8 +91,10 @@ def _make_state(options: LaunchOptions, copy: Copy) -> str:
     note, directory = copy.note, options.directory
     trained = note["trained"] | {"": max(0, note["tokens"] - sum(note["trained"].values()))}
     settings = light.chosen_settings(note["settings"], set(note["fitted"]))
-    values = KeptWeights(copy).tensor
-    light.store_kept(str(options.state), note["outline"], values, note["versions"], settings, note["clock"], trained)
+    values, data = KeptWeights(copy).tensor, json.dumps(note["data"]) if "data" in note else ""
+    light.store_kept(
+        str(options.state), note["outline"], values, note["versions"], settings, note["clock"], trained, data
+    )
     replace_synced(directory.inherited_file, json.dumps(settings, indent=1) + "\n")
     replace_synced(directory.timeline_file, taken_over(secrets.token_hex(4), note["timeline"]) + "\n")
     return (

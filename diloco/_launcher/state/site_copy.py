@@ -25,6 +25,7 @@ def record_of(status: Status) -> Note:
         "tokens": max(0, status["run_tokens"] - sum(pending.values())),
         "trained": {name: max(0, tokens - pending.get(name, 0)) for name, tokens in status["trained"].items()},
         "clock": max((row["clock"] for row in status["learners"]), default=0),
+        "data": {"format": 1, "datasets": status.get("data", [])},
         "as_of": time.time(),
     }
 

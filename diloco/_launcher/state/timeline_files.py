@@ -29,10 +29,10 @@ def enter_timeline(options: LaunchOptions) -> Timeline:
     if not name:
         if directory.origin_file.exists():
             name = gone_back(secrets.token_hex(8), time.time(), before)
-        elif before and invited_sites(options.keys) and not _has_state(options):
+        elif before and invited_sites(options.keys) and not has_state(options):
             return Timeline(before, awaits_weights=True)
         else:
-            name = before if before and _has_state(options) else secrets.token_hex(8)
+            name = before if before and has_state(options) else secrets.token_hex(8)
         options.state.mkdir(exist_ok=True)
         replace_synced(directory.timeline_file, f"{name}\n")
     if name != before:
@@ -41,7 +41,7 @@ def enter_timeline(options: LaunchOptions) -> Timeline:
     return Timeline(name)
 
 
-def _has_state(options: LaunchOptions) -> bool:
+def has_state(options: LaunchOptions) -> bool:
     return any(options.state.glob("fragment-*")) or any(options.state.glob("shard-*/fragment-*"))
 
 

@@ -13,12 +13,6 @@ def data_ranks(given: str | None, ranks: int) -> tuple[int, int]:
     """The number of the first of this learner's `ranks`, and how many the run has. `given` is --data-ranks."""
     index, count = tuple.__iter__(share())  # without the warning that other sites have the same numbers
     if given is None:
-        if variable("DILOCO_SITE"):
-            raise ValueError(
-                "in a run with several sites torchtitan would give each site the same data. Expected --data-ranks "
-                "FIRST/TOTAL among its arguments: TOTAL counts the data-parallel ranks of all sites, also of those "
-                f"that join later, and this site takes {count * ranks} of them from FIRST on"
-            )
         if not variable("DILOCO_SHARE"):
             log_warning(
                 "no-share", "this learner reads all the data; beside other learners, set DILOCO_SHARE=INDEX/COUNT"

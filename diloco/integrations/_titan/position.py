@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import copy
 from contextlib import suppress
+from pathlib import PurePath
 from typing import Any
 
 from torchdata.stateful_dataloader import StatefulDataLoader
@@ -15,15 +17,19 @@ class Position:
     """A snapshot crosses the network, and torchtitan's loader would unpickle its state. So this takes the plain state
     of the loader's base class. Without one it restores nothing, and the trainer reads the data up to its place."""
 
-    def __init__(self, trainer: Any) -> None:
-        self._trainer, self._loader = trainer, trainer.dataloader
+    def __init__(self, trainer: Any, dataset: str = "") -> None:
+        """Make it before a checkpoint is loaded."""
+        self._trainer, self._loader, self._dataset = trainer, trainer.dataloader, dataset
+        self._earlier: dict[str, Any] = {}  # the places in other datasets
+        self._start = copy.deepcopy(self.state_dict().get("data"))
 
     def state_dict(self) -> dict[str, Any]:
         if type(self._loader).state_dict is ParallelAwareDataloader.state_dict:
             data = StatefulDataLoader.state_dict(self._loader)
             with suppress(TypeError):
                 pack(data)
-                return {"trainer": self._trainer.state_dict(), "data": data, "rank": self._rank()}
+                state = {"trainer": self._trainer.state_dict(), "data": data, "rank": self._rank()}
+                return state | {"dataset": self._dataset, "earlier": self._earlier}
         return {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -34,9 +40,19 @@ class Position:
                 f"it belongs to data-parallel rank {state['rank']}, and this is rank {self._rank()}, so data may be "
                 "repeated or skipped. Keep --learners and --data-ranks unchanged"
             )
-        if state["trainer"]["step"] > self._trainer.step:  # A later checkpoint wins.
-            StatefulDataLoader.load_state_dict(self._loader, state["data"])
+        then = state.get("dataset", self._dataset)
+        self._earlier = state.get("earlier", {}) | {then: state["data"]}
+        place, is_later = self._earlier.pop(self._dataset, self._start), state["trainer"]["step"] > self._trainer.step
+        if is_later or then != self._dataset:  # A later checkpoint wins, unless it is of other data.
+            StatefulDataLoader.load_state_dict(self._loader, place or {})
+        if is_later:
             self._trainer.load_state_dict(state["trainer"])
 
     def _rank(self) -> str:
         return f"{self._loader.dp_rank} of {self._loader.dp_world_size}"
+
+
+def dataset_of(config: Any) -> str:
+    """Names the data of a loader's configuration. Their folder may be moved."""
+    sources = getattr(config, "sources", [config])
+    return " and ".join(f"{one.dataset} {PurePath(one.dataset_path or '').name}".strip() for one in sources)

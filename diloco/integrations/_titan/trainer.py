@@ -11,11 +11,13 @@ from torchtitan.trainer import Trainer
 
 from diloco._errors import logger
 from diloco._learner.saving import saved_by_integration
+from diloco.config import variable
 from diloco.integrations._around import around
 from diloco.integrations._finish import finish
 from diloco.integrations._titan.checkpoints import load_newest
 from diloco.integrations._titan.data import data_ranks
-from diloco.integrations._titan.position import Position
+from diloco.integrations._titan.leased import LeasedData
+from diloco.integrations._titan.position import Position, dataset_of
 from diloco.learner import runtime_of
 from diloco.metrics import flatten
 from diloco.optimizer import DiLoCoOptimizer
@@ -41,14 +43,18 @@ class LearnerTrainer(Trainer):
         self._rank_tokens = training.local_batch_size * training.seq_len * self.gradient_accumulation_steps
         self._step_tokens = self._rank_tokens * ranks
         self._configured_tokens = self._rank_tokens * total * training.steps
-        self.dataloader = self.checkpointer.states[DATALOADER] = config.dataloader.build(
-            dp_rank=first + rank,
-            dp_world_size=total,
+        self._leases = given_ranks is None and bool(variable("DILOCO_SITE"))
+        loader = config.dataloader.build(
+            dp_rank=0 if self._leases else first + rank,
+            dp_world_size=1 if self._leases else total,
             tokenizer=self.tokenizer,
             seq_len=training.seq_len,
             local_batch_size=training.local_batch_size,
             snapshot_every_n_steps=self.gradient_accumulation_steps,  # a run's snapshot may come at any step
         )
+        self.dataloader: Any = LeasedData(loader, (rank, ranks)) if self._leases else loader
+        self.checkpointer.states[DATALOADER] = self.dataloader
+        self._own = {} if self._leases else {"position": Position(self, dataset_of(config.dataloader))}
         around(self.checkpointer, "load", self._load_and_join)
         around(self.checkpointer, "save", self._save)
         around(self.metrics_processor, "log", self._log)
@@ -63,7 +69,10 @@ class LearnerTrainer(Trainer):
         runtime = runtime_of(self.optimizers.learner)
         self._context = context = runtime.context
         runtime.resumed(self.step)
-        self.optimizers.recover(own={"position": Position(self)}, patience_s=patience_s)
+        context.described["dataset"] = dataset_of(self.config.dataloader)
+        self.optimizers.recover(
+            data=self.dataloader.loaders if self._leases else (), own=self._own, patience_s=patience_s
+        )
         self._catch_up(context.of_leader(lambda: tokens_of_earlier_lives(context)))
         runtime.resumed(self.step)
         if context.rank == 0 and not self.optimizers.learner.max_tokens:
@@ -83,8 +92,11 @@ class LearnerTrainer(Trainer):
     def _catch_up(self, trained: int) -> None:
         """The run has the steps that this learner made after its stored position, so their data are skipped."""
         seen_per_step = self._rank_tokens // self.parallel_dims.cp
-        self._steps_to_skip = steps = max(0, trained // self._step_tokens - self.ntokens_seen // seen_per_step)
-        if steps:
+        steps = max(0, trained // self._step_tokens - self.ntokens_seen // seen_per_step)
+        if self._leases:
+            self.dataloader.seed = f"{self._context.learner_id} {trained}"
+        elif steps:
+            self._steps_to_skip = steps
             logger.info("[%s] skips the data of %d steps after step %d", self._context.learner_id, steps, self.step)
         self.step += steps
         self.ntokens_seen += steps * seen_per_step

@@ -1,4 +1,6 @@
 #include "core/keyed_shard.h"
+#include "diloco/base/errors.h"
+#include "diloco/core/syncer/data_record.h"
 #include "wire/wire_samples.h"
 
 namespace diloco {
@@ -69,6 +71,61 @@ TEST_F(SiteLeases, ASitesCheckpointCountsOnlyUntilAWitnessKnowsBetter) {
   EXPECT_TRUE(ask(kOslo, lease_of(1000, {0, 900}, 1)).overrules);
   EXPECT_EQ(ask(kOslo, lease_of(1000, {0, 110}, 1)).read, (SpanEdges{0, 110}));
   EXPECT_EQ(ask(kLyon, lease_of(1000, {0, 500}, 1)).read, (SpanEdges{0, 500}));
+}
+
+TEST_F(SiteLeases, OtherSamplesAreRefusedUnlessTheyAreRandomOrFew) {
+  begin(false);
+  const auto with = [](const SampleDigests& digests) {
+    Lease request = lease_of(1000);
+    request.digests = digests;
+    return request;
+  };
+  ask(kHome, with({1, 2, 3, 4, 5, 6, 7, 8}));
+  EXPECT_FALSE(refuses(kOslo, with(SampleDigests(8))));
+  EXPECT_FALSE(refuses(kOslo, with({9, 9, 9, 4, 5, 6, 7, 8})));
+  EXPECT_NE(ask(kLyon, with({9, 9, 9, 9, 5, 6, 7, 8})).why.find("tokenizer"), std::string::npos);
+}
+
+TEST_F(SiteLeases, OtherDataBeginAtTheirStartAndEarlierDataContinue) {
+  begin(true);
+  ask(kHome, lease_of(1000, {0, 100}));
+  Lease other = lease_of(500);
+  other.tokens = 1.0;
+  EXPECT_EQ(ask(kHome, other).granted, (SpanEdges{0, 4}));
+  EXPECT_TRUE(refuses(kOslo, lease_of(1000)));
+  EXPECT_EQ(ask(kHome, lease_of(1000)).granted, (SpanEdges{100, 104}));
+}
+
+TEST_F(SiteLeases, AFileHasOneReaderAndIsHandedOnWithItsMark) {
+  begin(false);
+  const auto report = [&](Incarnation who, const SpanEdges& held, std::uint64_t want, const std::vector<Mark>& marks) {
+    Lease request{"data", {40, "40 files", DatasetKind::kFiles}, 0.0, want, 0, {}, {}, held};
+    request.marks = marks;
+    return ask(who, request);
+  };
+  report(kHome, {0, 1}, 0, {{0, 0, 7, "state", ""}});
+  EXPECT_EQ(report(kOslo, {0, 2}, 0, {}).lost, (SpanEdges{0, 1}));
+  EXPECT_EQ(report(kHome, {0, 1}, 0, {{0, 0, 9, "", ""}}).lost, SpanEdges{});
+  report(kHome, {}, 0, {{0, 0, 8, "older", ""}});
+  const Mark mark = report(kLyon, {}, 1, {}).marks.at(0);
+  EXPECT_EQ(std::pair(mark.taken, mark.state), std::pair(std::uint64_t{9}, std::string("state")));
+
+  const auto stored = syncer_core::decode_data_records(core.data_records());
+  EXPECT_EQ(syncer_core::encode_data_records({&stored.at(0)}), core.data_records());
+  EXPECT_EQ(status().at("data").at(0).at("files").dump(), R"([[0,0,9,"",""]])");
+  EXPECT_THROW(syncer_core::decode_data_records(R"({"format":2,"datasets":[]})"), ConfigError);
+}
+
+TEST(SampleSpans, SubtractLikeSets) {
+  const auto spans_of = [](unsigned bits) {
+    syncer_core::SampleSpans spans;
+    for (unsigned at = 0; at < 7; ++at) spans.add(at, at + ((bits >> at) & 1));
+    return spans;
+  };
+  for (unsigned a = 0; a < 128; ++a) {
+    EXPECT_EQ(spans_of(a).contains(3), (a & 8) != 0);
+    for (unsigned b = 0; b < 128; ++b) ASSERT_EQ(spans_of(a).without(spans_of(b)).edges(), spans_of(a & ~b).edges());
+  }
 }
 
 // Every reply must decode, too.

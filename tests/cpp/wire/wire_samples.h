@@ -160,6 +160,7 @@ inline Heartbeat any_heartbeat(Random& random) {
   m.orthogonal = below(random, 2) == 1;
   m.stride = m.lr / 2;
   m.batches = any_uint(random);
+  m.script = {{"optimizer", any_text(random, 20)}};
   return m;
 }
 
@@ -219,14 +220,24 @@ inline SpanEdges any_spans(Random& random) {
   return edges;
 }
 
+inline std::vector<Mark> any_marks(Random& random) {
+  std::vector<Mark> marks(below(random, 3));
+  for (Mark& mark : marks) mark = {any_uint(random), below(random, 9), any_uint(random) >> 8, any_text(random, 40), any_text(random, 12)};
+  return marks;
+}
+
 inline Lease any_lease(Random& random) {
-  return {any_text(random, 20), {1 + any_uint(random) % kLastPosition, any_text(random, 20)}, static_cast<double>(below(random, 1000)) / 8.0,
-          any_uint(random) >> 32, any_uint(random) >> 32, any_spans(random), any_spans(random), any_spans(random)};
+  return {any_text(random, 20), {1 + any_uint(random) % kLastPosition, any_text(random, 20), static_cast<DatasetKind>(below(random, 3))},
+          static_cast<double>(below(random, 1000)) / 8.0,
+          any_uint(random) >> 32, any_uint(random) >> 32, any_spans(random), any_spans(random), any_spans(random),
+          SampleDigests(below(random, 20), any_uint(random)), any_uint(random) >> 8, std::uint64_t{below(random, 3)} << 32, any_marks(random),
+          below(random, 8) == 0};
 }
 
 inline LeaseGrant any_lease_grant(Random& random) {
   return {static_cast<LeaseGrant::Outcome>(below(random, 3)), any_text(random, 90), any_spans(random), any_spans(random), any_spans(random),
-          {any_text(random, 12), any_text(random, 12)}, any_uint(random) >> 32, below(random, 2) == 1, below(random, 2) == 1};
+          {any_text(random, 12), any_text(random, 12)}, any_uint(random) >> 32, below(random, 2) == 1, below(random, 2) == 1,
+          any_spans(random), any_marks(random), any_uint(random), below(random, 2) == 1};
 }
 
 inline Header any_header(Random& random) {

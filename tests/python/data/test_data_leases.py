@@ -20,8 +20,8 @@ from test_data import Stream
 from toys import small_model
 
 import diloco
+from diloco._data import unattached
 from diloco._data.lease_line import LeaseLine
-from diloco._data.sites import warn_of_equal_numbers
 from diloco._data.spans import Spans
 from diloco.data import ShareLoader
 from diloco.learner import runtime_of
@@ -220,34 +220,51 @@ def test_a_wrong_dataset_that_comes_first_after_a_restart_does_not_take_over(syn
 
 def test_the_syncer_bounds_requests_and_serves_only_its_learners(syncer, reader) -> None:
     one = reader(syncer(), "a")
-    line = LeaseLine(runtime_of(one.learner).context)
+    line = LeaseLine(runtime_of(one.learner).context, {})
+
+    def ask(request):
+        line.ask(request)
+        let_replies_arrive()
+        return line.reply()
+
     good = {"name": "x", "order": "", "samples": 9, "tokens": 0, "want": 2, "connected": 0, "read": [], "held": []}
     good["own"] = []
     bad = [{key: value} for key in ("read", "own", "held") for value in ([1], [2, 1], [0, 2**61], [*range(2 * 8193)])]
     bad += [{"name": "x" * 129}, {"order": "x" * 129}, {"samples": 0}, {"want": 2**33}, {"connected": 2**33}]
-    for change in [*bad, {"tokens": -1}, {"tokens": float("nan")}]:
-        assert "protocol's limits" in line.ask(good | change).result().refusal, change
-    assert line.ask(good).result().granted == [0, 2]
+    for change in [
+        *bad,
+        {"kind": 3},
+        {"share": 1},
+        {"digests": [1] * 65},
+        {"from": 2**60},
+        {"tokens": -1},
+        {"tokens": float("nan")},
+    ]:
+        assert "protocol's limits" in ask(good | change).refusal, change
+    assert ask(good).granted == [0, 2]
     largest = list(range(2**59, 2**59 + 2 * 8192))
-    assert line.ask(good | {"read": largest}).result().read == largest
-    assert [bool(line.ask(good | {"name": str(n)}).result().refusal) for n in range(15)] == [False] * 14 + [True]
+    assert ask(good | {"read": largest}).read == largest
+    assert [bool(ask(good | {"name": str(n)}).refusal) for n in range(15)] == [False] * 14 + [True]
     one.learner.close()
-    assert "only a learner that is connected" in str(until(lambda: line.ask(good).exception()))
+    assert "only a learner that is connected" in until(lambda: not ask(good) and line.trouble)
 
 
-def test_the_numbers_of_one_site_never_divide_data_silently(monkeypatch, caplog) -> None:
+@pytest.mark.parametrize("with_loader", [False, True])
+def test_the_numbers_of_one_site_never_divide_data_silently(syncer, monkeypatch, caplog, with_loader) -> None:
     assert not ShareLoader(range(9), diloco.data.share()).leases
     monkeypatch.setenv("DILOCO_SITE", "lyon")
-    warn_of_equal_numbers.cache_clear()
-    loader = ShareLoader(range(9), diloco.data.share())
-    assert loader.leases and not caplog.text
-    with pytest.raises(RuntimeError, match=r"expected loader\.resume"):
-        list(loader)
-    with pytest.raises(ValueError, match="expected a map-style dataset"):
-        ShareLoader(Stream(9), diloco.data.share())
+    monkeypatch.setattr(unattached, "_seen", unattached._Seen())
     index, count = diloco.data.share()
-    assert "numbers only the learners of this site" in caplog.text
-    assert ShareLoader(range(9), (index, count)).leases and not ShareLoader(range(9), (0, 1)).leases
+    loader = ShareLoader(range(9), (index, count))
+    assert loader.leases and ShareLoader(Stream(9), diloco.data.share()).leases
+    assert not ShareLoader(range(9), (0, 1)).leases
+    with pytest.raises(RuntimeError, match=r"expected optimizer\.recover"):
+        list(loader)
+    with diloco.Learner(small_model(), syncer().endpoint) as learner:
+        learner.recover(data=[loader] * with_loader)
+        learner.step()
+    assert diloco.data.share()[0] == 0
+    assert caplog.text.count("numbers only the learners of this site") == (not with_loader)
 
 
 @pytest.mark.timeout(300)

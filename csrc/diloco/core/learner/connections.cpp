@@ -326,6 +326,7 @@ void Connections::beat(ShardLink& link) {
   beat.stride = counters().stride;
   beat.loss = counters().loss;
   beat.batches = counters().batches;
+  if (!counters().script.empty() && std::exchange(link.script_told_in, link.session) != link.session) beat.script = counters().script;
   beat.siblings = siblings_of(links_);
   beat.discarded = link.discarded;
   links_.send(link, Channel::kControl, {.type = MessageType::kHeartbeat}, encode(beat));

@@ -24,6 +24,7 @@ class Context {
     double stride = 0.0;
     std::optional<double> loss;
     std::uint64_t batches = 0;
+    std::map<std::string, std::string> script;
     RunProgress others;                        // as the syncer has told
     std::uint32_t colour = 0, colour_met = 0;  // of snapshots: the last one recorded, the newest heard of
   };

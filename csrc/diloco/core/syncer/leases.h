@@ -1,15 +1,18 @@
-// Leases the samples of a dataset to learners, lowest positions first (docs/reference/protocol.md). It owns the record of what has been
-// read and of who holds what, and calls no component. Nothing is stored: every reply carries the record and every request brings it
-// back, so any learner restores it after a restart.
+// Leases the samples or files of a dataset to learners, lowest positions first, and follows those who read fixed shares
+// (docs/reference/protocol.md). It owns the records of the datasets and knows who holds what, and it calls no component.
+// Every reply carries what has been read and every request brings it back, so the learners complete an outdated record after a restart.
 #pragma once
 
 #include <cstdint>
+#include <list>
 #include <map>
+#include <optional>
 #include <set>
 #include <string>
+#include <vector>
 
 #include "diloco/core/syncer/component.h"
-#include "diloco/core/syncer/read_record.h"
+#include "diloco/core/syncer/data_record.h"
 
 namespace diloco::syncer_core {
 
@@ -18,6 +21,9 @@ class Leases : Component {
   explicit Leases(const Component& base) : Component(base) {}
 
   void on_request(const FrameEvent& frame);
+  std::string stored() const { return encode_data_records(begun()); }
+  void take_up(const std::string& stored);
+  void add_to(nlohmann::json& status) const;
 
  private:
   // Whose word on a dataset counts for more. A survivor had leases from an earlier life of the syncer.
@@ -30,28 +36,39 @@ class Leases : Component {
     Incarnation incarnation = 0;
     SampleSpans held;
   };
-  struct Dataset {
-    DatasetKey key;
-    Standing vouched;  // It is the best of the learners that have named this key.
-    TimePoint opened_at = 0.0;
+  struct ShareReader {
+    Incarnation incarnation = 0;
+    std::uint64_t share = 0;
+    SessionId session = 0;
+  };
+  struct Dataset : DataRecord {
+    Standing vouched;  // It is the best of the learners that have leased it.
+    std::optional<TimePoint> opened_at;
     std::uint64_t awaited = 0;  // This many learners had leases from the syncer's earlier life.
     std::set<std::string> arrived;
-    ReadRecord read;
-    std::map<std::string, Holder> holders;  // The key is the learner id.
+    std::map<std::string, Holder> holders;  // The keys of these two are learner ids.
+    std::map<std::string, ShareReader> share_readers;
 
     SampleSpans taken() const;
   };
 
   std::size_t most_holders() const;
+  std::vector<const DataRecord*> begun() const;
   LeaseGrant answer(const FrameEvent& frame);
   Standing standing_of(const Lease& request, const FrameEvent& frame) const;
-  std::string agree_on_dataset(const Lease& request, Standing standing);
+  Dataset* find(const Lease& request);
+  Dataset& find_or_add(const Lease& request);
+  bool has_room_for_states(const Lease& request) const;
+  LeaseGrant recall(const Lease& request, const std::string& learner);
+  LeaseGrant follow_share(const Lease& request, const Session& session);
+  std::string make_way(const Lease& request, const std::string& learner, Standing standing);
   LeaseGrant grant(const Lease& request, const Account& account, Standing standing);
+  SampleSpans held_by_others(const Dataset& dataset, const std::string& learner) const;
   bool is_early(const Dataset& dataset) const;
   void release_absent(Dataset& dataset) const;
   void take_last_report(const Lease& request, const FrameEvent& frame);
 
-  std::map<std::string, Dataset> datasets_;
+  std::list<Dataset> datasets_;  // The oldest comes first.
 };
 
 }  // namespace diloco::syncer_core

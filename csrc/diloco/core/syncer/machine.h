@@ -21,13 +21,17 @@ namespace diloco::syncer_core {
 class Machine final : Evictions, public Component {
  public:
   explicit Machine(Tables& tables) : Component(tables, *this) {
-    if (const auto saved = context().take_saved()) bootstrap_.take_up(*saved);
+    if (const auto saved = context().take_saved()) {
+      bootstrap_.take_up(*saved);
+      if (options().shard == 0) leases_.take_up(saved->data);
+    }
   }
 
   std::vector<SyncerAction> handle(const SyncerEvent& event, TimePoint time);
   TimePoint next_deadline() const;
   std::string status_json() const { return status_.json_text(); }
   std::map<std::string, std::string> ordered_settings() const { return orders_.ordered_settings(); }
+  std::string data_records() const { return leases_.stored(); }
   std::uint64_t payload_bytes_held() const { return memory_.bytes_held(); }
 
  private:
@@ -47,8 +51,8 @@ class Machine final : Evictions, public Component {
   Pacer pacer_{*this, rate_};
   Fitter fitter_{*this, pacer_, rate_};
   Verdicts verdicts_{*this};
-  StateRelay relay_{*this};
   Leases leases_{*this};
+  StateRelay relay_{*this, leases_};
   Sites sites_{*this};
   Lineage lineage_{*this};
   BufferCheck buffers_{*this};
@@ -66,8 +70,8 @@ class Machine final : Evictions, public Component {
   Merging merging_{*this, collector_, publisher_, guard_, overshoot_, verdicts_, pacer_, fitter_, rate_, memory_};
   Finishing finishing_{*this, merging_, collector_, publisher_, memory_};
   Admission admission_{*this, sites_, lineage_, bootstrap_, growth_, orders_, publisher_, verdicts_, memory_};
-  Status status_{*this,     sites_, lineage_, merging_, bootstrap_, relay_, publisher_,
-                 verdicts_, pacer_, rate_,    memory_,  uploads_,   guard_, fitter_};
+  Status status_{*this,  sites_, lineage_, merging_, bootstrap_, relay_,  publisher_, verdicts_,
+                 pacer_, rate_,  memory_,  uploads_, guard_,     fitter_, leases_};
 
   bool mid_transfer_ = false;  // the present frame is a chunk that ends nothing
   TimePoint next_tick_ = 0.0;  // when time alone changes something

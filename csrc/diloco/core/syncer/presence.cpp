@@ -37,6 +37,7 @@ void Presence::on_heartbeat(Session& session, const Heartbeat& heartbeat) {
   session.account->loss = heartbeat.loss;
   session.account->orthogonal = heartbeat.orthogonal;
   session.account->stride = heartbeat.stride;
+  if (!heartbeat.script.empty()) session.account->script = heartbeat.script;
   check_lr(session);
   const std::string same = same_batches_.note(session.account->learner, heartbeat.batches);
   if (!same.empty() && options().shard == 0) log(LogLevel::kWarning, "same-data", same);

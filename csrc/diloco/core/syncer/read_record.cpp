@@ -14,13 +14,14 @@ bool ReadRecord::take(const Lease& report, bool witness, bool early) {
   read.add(SampleSpans(report.read));
   const bool believed = witness || (provisional && early) || read.samples() - before <= harmless;
   if (believed) {
-    if (!witnessed_) fill_up(read, report);
+    if (witness || provisional) fill_up(read, report);
     read.keep_lowest(kMostReadSpans);
     (provisional ? provisional_ : certain_) = read;
   }
   certain_.keep_lowest(kMostReadSpans);
   if (witness && (!report.read.empty() || report.tokens > 0)) {  // Otherwise it knows nothing about the past.
     witnessed_ = true;
+    if (report.connected > 0 || report.tokens > 0) tokens_before_ = 0;
     provisional_ = {};
   }
   return believed;

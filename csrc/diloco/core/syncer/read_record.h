@@ -5,6 +5,7 @@
 #pragma once
 
 #include <cstdint>
+#include <utility>
 
 #include "diloco/core/syncer/sample_spans.h"
 #include "diloco/wire/lease_messages.h"
@@ -15,6 +16,7 @@ class ReadRecord {
  public:
   // The run had trained on `tokens` before this record began.
   explicit ReadRecord(std::uint64_t tokens = 0) : tokens_before_(tokens), witnessed_(tokens == 0) {}
+  explicit ReadRecord(SampleSpans stored) : certain_(std::move(stored)), tokens_before_(0), witnessed_(true) {}
 
   // Returns whether all of the report was believed. `early` says that the learners are still gathering after a start of the syncer.
   bool take(const Lease& report, bool witness, bool early);

@@ -47,6 +47,26 @@ class SampleSpans {
     for (const auto& [begin, end] : other.ends_) add(begin, end);
   }
 
+  bool contains(std::uint64_t position) const {
+    const auto after = ends_.upper_bound(position);
+    return after != ends_.begin() && position < std::prev(after)->second;
+  }
+
+  SampleSpans without(const SampleSpans& other) const {
+    SampleSpans rest;
+    auto cut = other.ends_.begin();
+    for (const auto& [first, end] : ends_) {
+      std::uint64_t begin = first;
+      for (; cut != other.ends_.end() && cut->first < end; ++cut) {
+        rest.add(begin, cut->first);
+        begin = std::max(begin, cut->second);
+        if (cut->second > end) break;
+      }
+      rest.add(begin, end);
+    }
+    return rest;
+  }
+
   // The lowest `count` positions that are not in the set.
   SampleSpans lowest_missing(std::uint64_t count) const {
     SampleSpans missing;

@@ -19,7 +19,7 @@ constexpr Seconds kCutKeptS = 60.0;  // without a word from who collects it
 
 ConstBufferPtr buffer_with(const std::string& text) {
   const BufferPtr buffer = Buffer::make(text.size());
-  std::memcpy(buffer->data(), text.data(), text.size());
+  if (!text.empty()) std::memcpy(buffer->data(), text.data(), text.size());
   return buffer;
 }
 
@@ -199,6 +199,7 @@ void StateRelay::take_cut() {
   nlohmann::json trained = nlohmann::json::array();
   for (const auto& [incarnation, row] : ledger_.trained()) trained.push_back({incarnation, row.learner, row.tokens});
   cut_->parcels["trained"] = buffer_with(trained.dump());
+  cut_->parcels["data"] = buffer_with(leases_.stored());
   cut_->contents = nlohmann::json{{"colour", colour_}, {"versions", versions}, {"outer_steps", outer_steps},
                                   {"extents", sizes},  {"learners", learners}, {"trained", true}}
                        .dump();

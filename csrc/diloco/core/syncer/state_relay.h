@@ -1,6 +1,6 @@
 // Parcels from learners (core/parcel_desk.h) to a learner that returns, or to the operator who collects a snapshot. The syncer names the
 // donors and passes requests and chunks on; it keeps none of the bytes, and rounds go first. Decoupled DiLoCo, App. E.3;
-// docs/design/failures.md. It owns the transfers under way and this shard's cut for a snapshot, and calls no component.
+// docs/design/failures.md. It owns the transfers under way and this shard's cut for a snapshot, and only reads the Leases.
 #pragma once
 
 #include <cstdint>
@@ -10,12 +10,13 @@
 
 #include "diloco/core/parcel_desk.h"
 #include "diloco/core/syncer/component.h"
+#include "diloco/core/syncer/leases.h"
 
 namespace diloco::syncer_core {
 
 class StateRelay : Component {
  public:
-  explicit StateRelay(const Component& base) : Component(base) {}
+  StateRelay(const Component& base, const Leases& leases) : Component(base), leases_(leases) {}
 
   void on_donor_offer(const FrameEvent& frame);
   void on_donor_request(const FrameEvent& frame);
@@ -53,6 +54,7 @@ class StateRelay : Component {
   void give_own_parcel(const FrameEvent& frame);
   void drop_idle_cut();
 
+  const Leases& leases_;
   std::map<PeerId, Relay> relays_;  // of all who may ask for parcels
   std::uint64_t next_ticket_ = 1;
   std::uint32_t colour_ = 0;  // the highest that is known to have been used

@@ -68,6 +68,7 @@ std::string Status::json_text() const {
   out["fitted"] = fitter_.values();
   out["settings"] = settings().to_map();
   sites_.add_to(out);
+  leases_.add_to(out);
   return out.dump(-1, ' ', false, json::error_handler_t::replace);  // The ids of an allow-list may be any bytes.
 }
 
@@ -152,6 +153,7 @@ void Status::add_learners(nlohmann::json& out) const {
                         {"step_s", session ? session->pace.step_s() : 0.0},
                         {"loss", account.loss && finite ? json(*account.loss) : json()},
                         {"loss_finite", finite},
+                        {"script", account.script},
                         {"in_rounds", session ? session->merging.in_rounds() : 0.0},
                         {"upload_s_per_sync", traffic.up_s(cost)},
                         {"download_s_per_sync", traffic.down_s(cost)},

@@ -17,7 +17,7 @@ class Status : Component {
  public:
   Status(const Component& base, const Sites& sites, const Lineage& lineage, Merging& merging, Bootstrap& bootstrap, StateRelay& relay,
          Publisher& publisher, Verdicts& verdicts, Pacer& pacer, SyncRate& rate, PayloadMemory& memory, const Uploads& uploads,
-         const Guard& guard, const Fitter& fitter)
+         const Guard& guard, const Fitter& fitter, const Leases& leases)
       : Component(base),
         sites_(sites),
         lineage_(lineage),
@@ -31,7 +31,8 @@ class Status : Component {
         memory_(memory),
         uploads_(uploads),
         guard_(guard),
-        fitter_(fitter) {}
+        fitter_(fitter),
+        leases_(leases) {}
 
   std::string json_text() const;
   void say_waiting();
@@ -56,6 +57,7 @@ class Status : Component {
   const Uploads& uploads_;
   const Guard& guard_;
   const Fitter& fitter_;
+  const Leases& leases_;
   Reminder stuck_;  // that nothing can be merged
 };
 

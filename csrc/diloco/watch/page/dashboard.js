@@ -179,6 +179,10 @@ function draw(view) {
   byId("limit").className = view.limit.cause;
   const fitted = Object.entries(view.fitted ?? {}).map(([name, values]) => `${name} = ${values.join(" or ")}`).join(", ");
   Object.assign(byId("fitted"), { hidden: !fitted, textContent: `The preset has chosen ${fitted}.` });
+  for (const id of ["data", "differences"]) {
+    byId(id).replaceChildren(...(view[id] ?? []).map((sentence) => html("div", {}, sentence)));
+    byId(id).hidden = !byId(id).hasChildNodes();
+  }
   byId("tokens").textContent = progressText(view);
   Object.assign(byId("bar"), { hidden: !view.budget, max: view.budget || 1, value: view.tokens });
   byId("charts").replaceChildren(...charts(view, (byId("record") && view.history.findLast((point) => point.loss !== null)) || now));

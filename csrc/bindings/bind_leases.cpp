@@ -1,0 +1,81 @@
+#include "bind_leases.h"
+
+#include <pybind11/stl.h>
+
+#include <memory>
+#include <string>
+#include <tuple>
+#include <vector>
+
+#include "bindings.h"
+#include "diloco/client/lease_line.h"
+
+namespace diloco::bindings {
+namespace {
+
+using PyMark = std::tuple<std::uint64_t, std::uint64_t, std::uint64_t, std::string, std::string>;
+
+// The keys are those of the message, and any may be left out.
+void ask_for_lease(LeaseLine& self, const py::dict& given) {
+  const auto take = [&]<typename T>(const char* key, T& into) {
+    if (given.contains(key)) into = given[key].cast<T>();
+  };
+  Lease request;
+  std::uint8_t kind = 0;
+  std::vector<PyMark> marks;
+  take("name", request.name);
+  take("samples", request.dataset.samples);
+  take("order", request.dataset.order);
+  take("kind", kind);
+  take("tokens", request.tokens);
+  take("want", request.want);
+  take("connected", request.connected);
+  take("read", request.read);
+  take("own", request.own);
+  take("held", request.held);
+  take("digests", request.digests);
+  take("from", request.from);
+  take("share", request.share);
+  take("marks", marks);
+  take("recalls", request.recalls);
+  request.dataset.kind = static_cast<DatasetKind>(kind);
+  for (const auto& [at, epoch, taken, state, learner] : marks) request.marks.push_back({at, epoch, taken, state, learner});
+  const py::gil_scoped_release release;
+  self.ask(request);
+}
+
+std::vector<PyMark> marks_of(const LeaseGrant& grant) {
+  std::vector<PyMark> marks;
+  marks.reserve(grant.marks.size());
+  for (const Mark& mark : grant.marks) marks.emplace_back(mark.at, mark.epoch, mark.taken, mark.state, mark.learner);
+  return marks;
+}
+
+std::unique_ptr<LeaseLine> open_lease_line(const std::string& endpoint, double patience_s, const PyKeys& keys, Incarnation incarnation) {
+  const py::gil_scoped_release release;
+  return std::make_unique<LeaseLine>(endpoint, patience_s, key_files(keys), incarnation);
+}
+
+}  // namespace
+
+void bind_leases(py::module_& m) {
+  py::class_<LeaseGrant>(m, "LeaseGrant")
+      .def_readonly("refusal", &LeaseGrant::why)
+      .def_readonly("granted", &LeaseGrant::granted)
+      .def_readonly("read", &LeaseGrant::read)
+      .def_readonly("taken", &LeaseGrant::taken)
+      .def_readonly("learners", &LeaseGrant::learners)
+      .def_readonly("connected", &LeaseGrant::connected)
+      .def_readonly("waits", &LeaseGrant::waits)
+      .def_readonly("overrules", &LeaseGrant::overrules)
+      .def_readonly("lost", &LeaseGrant::lost)
+      .def_property_readonly("marks", &marks_of)
+      .def_readonly("sync_every", &LeaseGrant::sync_every)
+      .def_readonly("other_data", &LeaseGrant::other_data);
+  py::class_<LeaseLine>(m, "LeaseLine")
+      .def(py::init(&open_lease_line), py::arg("endpoint"), py::arg("patience_s"), py::arg("keys"), py::arg("incarnation"))
+      .def("ask", &ask_for_lease, py::arg("request"))
+      .def("reply", &LeaseLine::reply, py::arg("wait_s"), GilFree());
+}
+
+}  // namespace diloco::bindings

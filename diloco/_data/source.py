@@ -1,0 +1,240 @@
+"""What a ShareLoader needs from its source of samples, and how any source finds its place in a run."""
+
+from __future__ import annotations
+
+import weakref
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from dataclasses import dataclass
+from enum import IntEnum
+from itertools import islice
+from typing import Any, NamedTuple, TypeAlias
+
+from torch.utils.data import IterableDataset
+
+from diloco._data import stream_traits as traits
+from diloco._data.cutter import Cutter
+from diloco._data.identity import digests_of
+from diloco._data.lease_line import LeaseLine, Mark
+from diloco._data.spans import Spans
+from diloco._learner.context import LearnerContext
+
+Tokens: TypeAlias = float | Callable[[Any], int]  # of a sample, or a function of a batch; 0 if they are unknown
+
+LAG_BATCHES = 16  # A stored position may be this far ahead of the run's record, and is then the more exact one.
+FEWEST_LEASED_FILES = 16
+_ENDLESS = 1 << 56
+_MEASURED_BATCHES = 32
+
+
+class Kind(IntEnum):
+    """It is `DatasetKind` of the protocol."""
+
+    INDEXED = 0
+    FILES = 1
+    SEQUENCE = 2
+
+
+@dataclass(frozen=True)
+class Data:
+    """The arguments of a ShareLoader that all sources need. `options` are those of the DataLoader."""
+
+    dataset: Any
+    name: str
+    identity: str | None
+    shuffle: bool
+    seed: int
+    options: dict[str, Any]
+
+    @property
+    def kind(self) -> Kind:
+        if not isinstance(self.dataset, IterableDataset):
+            return Kind.INDEXED
+        by_file = traits.divides_by_file(self.dataset) and traits.files_of(self.dataset) >= FEWEST_LEASED_FILES
+        return Kind.FILES if by_file else Kind.SEQUENCE
+
+    def described(self) -> dict[str, Any]:
+        """The fields that all requests about this dataset share."""
+        if self.kind is Kind.INDEXED:
+            size, order = len(self.dataset), f"seed {self.seed}" if self.shuffle else "shuffle=False"
+        else:
+            files = traits.files_of(self.dataset)
+            size, order = files if self.kind is Kind.FILES else _ENDLESS, f"{files} files"
+        digests = digests_of(self.dataset, self.identity, self.options)
+        return {"name": self.name, "kind": int(self.kind), "samples": size, "order": order, "digests": digests}
+
+
+class Record(NamedTuple):
+    """What the run knows of a dataset. `other_data` says that the learner has trained on another one."""
+
+    read: Spans
+    marks: list[Mark]
+    other_data: bool
+    answered: bool
+
+    @property
+    def is_empty(self) -> bool:
+        return not (self.read or self.marks)
+
+    @property
+    def is_of_new_data(self) -> bool:
+        return self.is_empty and self.other_data
+
+    def read_in_shares(self, samples: int) -> int:
+        """How many samples of a map-style dataset fixed shares have read, under the count that came furthest."""
+        sums: dict[int, int] = {}
+        for mark in self.marks:
+            count, index = divmod(mark.at, 1 << 32)
+            sums[count] = sums.get(count, 0) + mark.epoch * len(range(index, samples, count or 1)) + mark.taken
+        return max(sums.values(), default=0)
+
+
+class Source(ABC):
+    """All ranks of an island attach it together, and only rank 0 talks to the syncer."""
+
+    leases = False
+
+    def __init__(self, data: Data) -> None:
+        self._data = data
+        self._described: dict[str, Any] = {}
+        self._member: weakref.ref[LearnerContext] | None = None  # A learner that is dropped must close at once.
+        self._tokens: Tokens = 0
+        self._untrained = False  # whether no step has followed the last batch
+        self._news: tuple[str, str] | None = None  # a warning that is due once a step has trained on these data
+
+    def __getstate__(self) -> dict[str, Any]:
+        """A copy keeps the position, and belongs to no learner."""
+        return vars(self) | {"_member": None, "_tokens": 0}
+
+    @property
+    @abstractmethod
+    def epoch(self) -> int: ...
+
+    @property
+    @abstractmethod
+    def moved(self) -> bool:
+        """Whether anything but the first batch has been read, or a position has been set."""
+
+    @abstractmethod
+    def length(self, cutter: Cutter) -> int:
+        """The batches of an epoch. TypeError if that is unknown."""
+
+    @abstractmethod
+    def samples_read(self, cutter: Cutter) -> int: ...
+
+    @abstractmethod
+    def order(self) -> dict[str, Any]:
+        """What decides which sample is at a position."""
+
+    @abstractmethod
+    def _position(self, *, before_last: bool) -> dict[str, Any]: ...
+
+    @abstractmethod
+    def _load(self, saved: Mapping[str, Any]) -> None: ...
+
+    @abstractmethod
+    def _rest_of_epoch(self, cutter: Cutter) -> Iterator[Any]: ...
+
+    @abstractmethod
+    def _preview(self, cutter: Cutter) -> Iterator[tuple[int, Any]]:
+        """The first batches and their sizes. They do not count as read, and no other rank takes part."""
+
+    @abstractmethod
+    def _slot(self) -> Hashable:
+        """A source takes the place of an earlier one of its learner with the same slot."""
+
+    @abstractmethod
+    def _continue(self, line: LeaseLine | None, record: Record, cutter: Cutter, kept: Mapping[str, Any]) -> None:
+        """Goes to the run's place. Only rank 0 has a `line`."""
+
+    @abstractmethod
+    def _trained(self) -> None:
+        """A step has trained on all batches so far."""
+
+    def _describe(self) -> dict[str, Any]:
+        return self._data.described()
+
+    @property
+    def attached(self) -> bool:
+        return self._member is not None and (learner := self._member()) is not None and not learner.closed
+
+    @property
+    def _learner(self) -> LearnerContext:
+        if self._member is None or (learner := self._member()) is None:
+            raise RuntimeError(
+                "this loader's learner is gone, or another loader has taken over its lease; expected one loader for "
+                "each name= of a learner"
+            )
+        return learner
+
+    def batches(self, cutter: Cutter) -> Iterator[Any]:
+        for batch in self._rest_of_epoch(cutter):
+            self._untrained = True
+            yield batch
+
+    def state(self, *, before_last: bool = False) -> dict[str, Any]:
+        return self.order() | self._position(before_last=before_last)
+
+    def trained_state(self) -> dict[str, Any]:
+        return self.state(before_last=self._untrained)
+
+    def load(self, saved: Mapping[str, Any]) -> None:
+        for name, ours in self.order().items():
+            if saved.get(name) != ours:
+                raise ValueError(
+                    f"this position was saved with {name} = {saved.get(name)}, and the loader has {ours}; make "
+                    "the loader as it was then, or do not load the position"
+                )
+        self._load(saved)
+
+    def attach(self, learner: LearnerContext, cutter: Cutter, tokens: Tokens, kept: Mapping[str, Any]) -> None:
+        """`kept` is a position that was stored for this learner, which may be outdated or of another dataset."""
+        self._tokens, self._described = tokens or self._tokens, self._described or learner.of_leader(self._describe)
+        for former in dict.fromkeys([self, learner.readers.get(self._slot(), self)]):
+            former.close()
+        learner.readers[self._slot()], self._member = self, weakref.ref(learner)
+        line = LeaseLine(learner, self._described) if learner.rank == 0 else None
+        read, marks, other_data, answered = learner.of_leader(lambda: _recall(line, learner))
+        record, self._news = Record(Spans(read), [Mark(*mark) for mark in marks], other_data, answered), None
+        if record.is_of_new_data and learner.trained_before and not learner.steps:
+            self._news = "script-changed", "its dataset is new to the run, and is read from its beginning"
+        self._untrained = False
+        self._continue(line, record, cutter, {} if record.is_of_new_data else kept)
+
+    def after_step(self) -> None:
+        if self._untrained and self.attached:
+            self._untrained = False
+            if self._news and self._learner.rank == 0:
+                self._learner.warn(*self._news)
+            self._news = None
+            self._trained()
+
+    def close(self) -> None:
+        self._member = None
+
+    def _tokens_of_a_sample(self, cutter: Cutter) -> float:
+        if not callable(tokens := self._tokens):
+            return float(tokens)
+        seen = [(tokens(batch), samples) for samples, batch in islice(self._preview(cutter), _MEASURED_BATCHES)]
+        mean = sum(n for n, _ in seen) / sum(samples for _, samples in seen)
+        if not mean > 0:
+            raise ValueError(f"tokens: expected a function that counts more than 0 tokens in {len(seen)} batches")
+        if self._learner.trained_before and any(n / samples != mean for n, samples in seen):
+            self._learner.warn(
+                "data-position",
+                f"the position in the data is estimated from {mean:.1f} tokens per sample, so some samples may be "
+                "repeated or skipped",
+            )
+        return mean
+
+    def _begins_again(self, why: str) -> None:
+        self._news = "data-position", f"it reads its data from their beginning, because {why}"
+
+    def _lacks_record(self) -> None:
+        if self._learner.trained_before and not self.moved:
+            self._begins_again("the run has no record of them. loader.resume(optimizer, tokens=...) derives one")
+
+
+def _recall(line: LeaseLine | None, learner: LearnerContext) -> tuple[list[int], list[Any], bool, bool]:
+    reply = line.recall(learner) if line else None
+    return (reply.read, reply.marks, reply.other_data, True) if reply else ([], [], False, False)

@@ -1,0 +1,111 @@
+"""Buffers that training never changes, and that the script now makes otherwise than when the run began.
+
+The model keeps the script's values. The run's layout is fixed, so a launched learner also leaves them in a file, from
+which its site corrects the export.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Collection
+
+import safetensors.torch
+import torch
+from torch import Tensor
+
+from diloco._errors import name_list
+from diloco._learner.context import LearnerContext
+from diloco._light import light
+from diloco._run_directory import of_this_learner
+from diloco._synced import replacing
+from diloco._values.buffers import Buffer
+from diloco._values.computed import is_computed
+from diloco._values.digests import digests
+from diloco._values.untrained import Untrained
+from diloco.parameters import Parameter
+
+_ROTARY = re.compile(r"rotary|inv_freq|freqs_cis")  # A run of version 0.2 has no digests of its first buffers.
+
+
+class Constants:
+    """Make it before the learner joins."""
+
+    def __init__(self, untrained: Untrained, reshaped: Collection[Buffer]) -> None:
+        self._untrained = untrained
+        self._own = {one: one.numbers.to("cpu", copy=True) for one in untrained.buffers if is_computed(one.tensor)}
+        self._changed = {one.name: one.tensor for one in reshaped}
+        self._first: dict[str, str] = {}  # digests of the values with which the run began
+        self._dropped: list[str] = []
+
+    def computed(self) -> list[Parameter]:
+        return [Parameter(buffer.name, buffer.tensor) for buffer in self._own]
+
+    @property
+    def is_open(self) -> bool:
+        return bool(self._own)
+
+    def joined(self, context: LearnerContext, fixed: dict[str, str], *, has_weights: bool) -> None:
+        """All ranks call it together. `fixed` has this learner's digests."""
+        names, self._first, trained = context.of_leader(lambda: _of_run(context, has_weights))
+        masks = [mask for mask in self._untrained.masks if names and self._first.get(mask.name) != fixed[mask.name]]
+        self._changed |= {mask.name: mask.tensor for mask in masks if " " in fixed[mask.name]}
+        self._dropped = sorted(self._untrained.transient().intersection(names))
+        may_differ = {name for name in fixed if self._first.get(name) != fixed[name] or _ROTARY.search(name)}
+        self._own = {one: values for one, values in self._own.items() if trained and one.name in may_differ}
+        if not self.look(context, for_the_last_time=has_weights) and names:
+            self._tell(context)
+
+    def look(self, context: LearnerContext, *, for_the_last_time: bool) -> bool:
+        """Call it when global weights have been adopted. Returns whether they had replaced a constant."""
+        found = {one: own for one, own in self._own.items() if self._is_replaced(one, own)}
+        self._own = {} if for_the_last_time else {one: own for one, own in self._own.items() if one not in found}
+        if found:
+            context.buffers.keep_local(found)
+            self._changed |= {buffer.name: buffer.tensor for buffer in found}
+            self._tell(context)
+        return bool(found)
+
+    def _is_replaced(self, buffer: Buffer, own: Tensor) -> bool:
+        """Other devices and dtypes compute slightly different values, most of all near a change of sign."""
+        own, now = own.double(), buffer.numbers.cpu().double()
+        if torch.allclose(own, now, rtol=0.01, atol=0.01 * float(own.max()) if own.min() < 0 < own.max() else 0.0):
+            return False
+        is_first = digests([Parameter(buffer.name, buffer.tensor)], [])[buffer.name] == self._first.get(buffer.name)
+        return is_first or (bool(_ROTARY.search(buffer.name)) and is_computed(buffer.tensor))
+
+    def _tell(self, context: LearnerContext) -> None:
+        stages = context.island.model.stage_of if context.island else [0]
+        if stages.index(stages[context.rank]) != context.rank:
+            return
+        why_not = self._store(context.rank)
+        if self._changed:
+            text = f"the script's constant buffers {name_list(self._changed)} replace those that the run began with"
+            remedy = f". The export keeps the old ones, because {why_not}; save learner.global_state_dict()"
+            context.warn("script-changed", text + remedy * bool(why_not))
+
+    def _store(self, rank: int) -> str:
+        """Returns why it could not, or ""."""
+        if not (run := of_this_learner()):
+            return "this learner has no directory of a launch"
+        file = run.parting_states / f"constants-{rank}.safetensors"
+        tensors = {name: one.detach().cpu().contiguous().clone() for name, one in self._changed.items()}
+        try:
+            if not (tensors or self._dropped):
+                file.unlink(missing_ok=True)
+                return ""
+            file.parent.mkdir(parents=True, exist_ok=True)
+            with replacing(file) as draft:
+                draft.write_bytes(safetensors.torch.save(tensors, {"dropped": json.dumps(self._dropped)}))
+        except OSError as error:
+            return f"{file} cannot be written ({error.strerror})"
+        return ""
+
+
+def _of_run(context: LearnerContext, has_weights: bool) -> tuple[list[str], dict[str, str], bool]:
+    """The names of its tensors, its digests, and whether training has had the chance to change its buffers."""
+    if not (versions := context.native.stats()["versions"]):
+        return [], {}, False
+    tensors, fixed, _ = light.model_in(context.native.outline())
+    trained = all(steps for _, steps in versions) if has_weights else context.trained_before > 0
+    return [*(tensor[0] for tensor in tensors), *fixed], fixed, trained

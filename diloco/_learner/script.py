@@ -1,0 +1,85 @@
+"""Describes how a script trains. The page compares that among learners, and a launched one with its last start."""
+
+from __future__ import annotations
+
+import json
+import sys
+from contextlib import suppress
+from typing import Any
+
+from torch.optim import Optimizer
+
+from diloco._learner.context import LearnerContext
+from diloco._run_directory import of_this_learner
+from diloco.recovery.schedules import plain
+
+_LIBRARIES = ("diloco", "torch", "transformers", "tokenizers", "datasets", "torchtitan")
+_OPTIONS = {"weight_decay": "weight decay", "betas": "betas", "momentum": "momentum", "eps": "eps"}
+_STEPS = 4  # show whether all have the same number of tokens
+_LONGEST = 200
+
+
+class Script:
+    """Only rank 0 of a learner with a syncer tells."""
+
+    def __init__(self, context: LearnerContext) -> None:
+        self._context = context
+        self.is_due = bool(context.syncer) and context.rank == 0
+        self._first: dict[str, str] = {}
+        self._steps = 0
+
+    def attach(self, optimizer: Optimizer) -> None:
+        """The rate of an optimizer that has made steps may be any point of a schedule."""
+        self._first = {key: _of_groups(optimizer, key) for key in (*_OPTIONS, *(() if optimizer.state else ("lr",)))}
+
+    def after_step(self) -> None:
+        self._steps += 1
+        if self._steps == _STEPS:
+            self.is_due = False
+            now = {name: ascii(text)[1:-1][:_LONGEST] for name, text in self._described().items() if text}
+            self._context.native.report_script(now)
+            self._say_changes(now | self._shared_settings())
+
+    def _described(self) -> dict[str, str]:
+        context = self._context
+        found = {
+            f"the version of {name}": str(getattr(sys.modules.get(name), "__version__", "")) for name in _LIBRARIES
+        }
+        if len(tokens := set(list(context.recent)[1 - _STEPS :])) == 1:
+            found["tokens per step"] = f"{tokens.pop():,}"
+        if optimizer := context.state.optimizer:
+            found["optimizer"] = context.state.outline()["optimizer"]
+            found["learning rate"] = _of_groups(optimizer, "initial_lr") or self._first.get("lr", "")
+            found |= {
+                name: text for key, name in _OPTIONS.items() if (text := self._first[key]) == _of_groups(optimizer, key)
+            }
+        return found | context.described
+
+    def _shared_settings(self) -> dict[str, str]:
+        states = self._context.state.given.get("shared", {})
+        values = ((name, *item) for name, state in states.items() if isinstance(state, dict) for item in state.items())
+        return {f"{key} of '{name}'": str(value) for name, key, value in values if isinstance(value, int | float)}
+
+    def _say_changes(self, now: dict[str, str]) -> None:
+        if not (run := of_this_learner()):
+            return
+        file, before = run.parting_states / f"{self._context.learner_id}.script.json", {}
+        with suppress(OSError, ValueError, TypeError):
+            before = dict(json.loads(file.read_text()))
+        if changed := [
+            f"{name} from {before[name]} to {now[name]}" for name in now if before.get(name, now[name]) != now[name]
+        ]:
+            self._context.warn("script-changed", f"the script has changed since its last start: {'; '.join(changed)}")
+        with suppress(OSError):
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.write_text(json.dumps(now, indent=1) + "\n")
+
+
+def _of_groups(optimizer: Optimizer, key: str) -> str:
+    """A value on a device is left out, because reading it would wait for that."""
+    values: list[Any] = [group[key] for group in optimizer.param_groups if key in group]
+    texts = (
+        f"{one:.6g}" if isinstance(one, float) else str(one)
+        for one in plain([v for v in values if getattr(v, "is_cpu", True)])
+    )
+    return " and ".join(dict.fromkeys(texts))
