@@ -16,6 +16,7 @@ import pytest
 import torch
 from launch import SUPPORT, run_diloco
 from launched import logs, until
+from readers import covered, let_replies_arrive
 from test_data import Stream
 from toys import small_model
 
@@ -27,13 +28,6 @@ from diloco.data import ShareLoader
 from diloco.learner import runtime_of
 
 TOKENS = 10
-
-
-def let_replies_arrive() -> None:
-    """A real step takes longer than a request. Waiting here keeps the tests independent of the machine's load."""
-    for thread in threading.enumerate():
-        if thread.name == "diloco-lease":
-            thread.join()
 
 
 class Reader:
@@ -108,13 +102,8 @@ def test_an_epoch_is_covered_with_three_speeds_a_joiner_a_kill_and_a_syncer_rest
         one.becomes("training")
     train_up_to(1.02)
 
-    distinct = set()
-    for count, sample in enumerate(seen, 1):
-        distinct.add(sample)
-        if count - len(distinct) > 0.01 * samples:
-            break
-    record_property("covered", len(distinct) / samples)
-    assert len(distinct) >= 0.95 * samples
+    record_property("covered", covered(seen, samples))
+    assert covered(seen, samples) >= 0.95
 
 
 def test_the_lease_of_a_lost_learner_is_read_before_the_next_epoch(syncer, reader, tap) -> None:
@@ -160,9 +149,9 @@ def test_a_loop_continues_the_last_one_and_ends_with_the_epoch(syncer, reader, w
     assert epochs[0] != epochs[1] and sorted(epochs[0]) == sorted(epochs[1]) == list(range(200))
 
 
-@pytest.mark.parametrize("source", ["record", "state", "tokens"])
+@pytest.mark.parametrize("source", ["record", "state", "stored"])
 def test_a_stopped_learner_continues(syncer, reader, source: str, tmp_path: Path) -> None:
-    options = ["--state-dir", str(tmp_path)] if source == "tokens" else []
+    options = ["--state-dir", str(tmp_path)] if source == "stored" else []
     run = syncer(options=options)
     before = reader(run, "a", 10_000, shuffle=False)
     seen = before.train(33)
@@ -172,6 +161,17 @@ def test_a_stopped_learner_continues(syncer, reader, source: str, tmp_path: Path
         run.stop()
         run = syncer(options=options)
     assert seen + reader(run, "b", 10_000, shuffle=False, state=state).train(17) == list(range(200))
+
+
+def test_a_run_without_a_record_continues_from_its_tokens(syncer, cleanup) -> None:
+    run = syncer()
+    with diloco.Learner(small_model(), run.endpoint) as earlier:
+        earlier.step(100 * TOKENS)
+        earlier.close(finish=True)
+    assert (
+        Reader(cleanup.enter_context(diloco.Learner(small_model(), run.endpoint)), 999, shuffle=False).train(1)[0]
+        == 100
+    )
 
 
 def test_a_loader_that_recover_was_given_needs_no_other_call(syncer) -> None:

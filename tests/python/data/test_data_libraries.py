@@ -5,6 +5,7 @@ import json
 import pytest
 from launch import run_diloco
 from launched import logs
+from readers import Life, covered
 from stream_ranks import continued, island, job, samples
 
 from diloco.data import ShareLoader
@@ -121,6 +122,58 @@ def test_a_trainers_stateful_loader_becomes_a_share(shuffle):
     )
 
 
+def test_a_renamed_field_of_the_library_is_noticed(stream, monkeypatch):
+    monkeypatch.delattr(datasets.iterable_dataset, "SkipExamplesIterable")
+    with pytest.raises(RuntimeError, match="SkipExamplesIterable is missing"):
+        ShareLoader(stream, (0, 2))
+
+
+@pytest.mark.parametrize("shuffled", [False, True])
+def test_leased_files_are_covered_with_three_speeds_a_late_site_kills_and_a_stop(
+    stream, syncer, cleanup, tmp_path, record_property, shuffled
+):
+    stream = stream.shuffle(1, buffer_size=20) if shuffled else stream
+    read, trained, seen, lives = {1: [], 2: [], 3: []}, {1: 0, 2: 0, 3: 0}, [], {}
+
+    def start(*speeds):
+        for speed in speeds:
+            lives[speed] = Life(cleanup, run, f"l{speed}", ShareLoader(counting(stream, read[speed]), "lease", 2))
+
+    def train_up_to(share):
+        while len(seen) < share * len(ALL):
+            for speed, one in lives.items():
+                seen.extend(own := one.train(speed))
+                trained[speed] += len(own)
+
+    run = syncer(options=["--state-dir", str(tmp_path)], preset="pretrain")
+    start(1, 3)
+    train_up_to(0.15)
+    start(2)
+    for share, killed in ((0.3, 3), (0.45, 2)):
+        train_up_to(share)
+        lives[killed].kill()
+        start(killed)
+    train_up_to(0.6)
+    for one in lives.values():
+        one.learner.close()
+    run.stop()
+    run = syncer(options=["--state-dir", str(tmp_path)], preset="pretrain")
+    start(2, 3, 1)
+    train_up_to(1.02)
+    record_property("covered", covered(seen, len(ALL)))
+    record_property("read over trained", most := max(len(read[speed]) / trained[speed] for speed in read))
+    assert covered(seen, len(ALL)) >= 0.95 and 1 < most <= 1.2
+
+
+def test_leases_keep_held_out_samples_out_and_lose_no_shuffled_ones(stream, syncer, cleanup):
+    rest, run, seen = stream.shuffle(1, buffer_size=50).skip(300), syncer(), []
+    for _ in range(2):
+        one = Life(cleanup, run, "a", ShareLoader(rest, "lease", 8))
+        seen += one.train(50)
+        one.stop()
+    assert seen == [row["id"] for row in rest.take(800)]
+
+
 SCRIPT = """
 import itertools, json, sys, datasets, torch, diloco
 folder, own, steps = sys.argv[1:]
@@ -143,13 +196,14 @@ optimizer.close(finish=True)
 
 @pytest.mark.timeout(300)
 @pytest.mark.usefixtures("warm_starts")
-def test_a_launched_island_with_workers_reads_an_epoch_over_two_launches(folder, tmp_path):
+@pytest.mark.parametrize("sites", [[], ["--listen", "127.0.0.1:0"]], ids=["fixed", "leased"])
+def test_a_launched_island_with_workers_reads_an_epoch_over_two_launches(folder, tmp_path, sites):
     (tmp_path / "train.py").write_text(SCRIPT)
     out = tmp_path / "run"
     for steps in (100, 9999):
         words = ["--learners", 1, "--ranks", 2, "--preset", "pretrain", "--out", out, tmp_path / "train.py"]
-        done = run_diloco("launch", *words, folder, "{learner_dir}", steps)
+        done = run_diloco("launch", *sites, *words, folder, "{learner_dir}", steps)
         assert done.returncode == 0 and "read again" not in done.stdout, done.stdout + done.stderr + logs(out)
     lines = [line for file in out.glob("learners/learner-0/seen-*") for line in file.read_text().splitlines()]
     assert sorted(sample for line in set(lines) for sample in json.loads(line)) == ALL
-    assert len(lines) <= len(set(lines)) + 1
+    assert len(lines) <= len(set(lines)) + (max(LENGTHS) / 8 + 1 if sites else 1)  # One rank ends the last file.

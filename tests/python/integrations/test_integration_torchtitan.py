@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import sys
 from importlib import import_module, metadata
@@ -148,6 +149,31 @@ def test_a_lone_learner_continues_from_its_checkpoint_and_from_a_stop(run):
     assert found == [(step, step - 1, step - 3) for step in range(6, 6 + len(rows))]
 
 
+def killed_at(run, step, options, config):
+    hold = run.hold(0, step)
+    run.launch(options, config)
+    run.until(lambda: len(run.steps(0)) == step)
+    os.kill(run.steps(0)[-1]["pid"], signal.SIGKILL)
+    hold.unlink()
+    run.end()
+
+
+def test_a_restart_without_checkpoints_reads_only_its_last_sync_again(run):
+    killed_at(run, 31, f"--learners 1 --max-tokens {36 * LENGTH}", "llama3")
+    assert all(row["document"][1] == row["step"] - 1 for row in run.steps(0)) and run.steps(0)[31]["step"] >= 29
+    assert int(re.search(r"skips the data of (\d+) steps", (run.out / "logs/learner-0.log").read_text())[1]) <= 8
+
+
+@pytest.mark.parametrize("config", ["leased", "mixture"])
+def test_a_run_with_sites_leases_its_data(run, config):
+    options = f"--listen 127.0.0.1:0 --learners 1 --ranks 2 --max-tokens {60 * LENGTH}"
+    killed_at(run, 14, options, f"{config} --checkpoint.enable --checkpoint.interval 5")
+    documents = [tuple(row["document"]) for rank in range(2) for row in run.steps(0, rank)]
+    assert len(set(documents)) >= max(56, len(documents) - 6) and "[data-position]" not in logs(run.out)
+    assert all(line == 0 or (file, line - 1) in documents for file, line in documents)
+    assert any(file >= 100 for file, _ in documents) == (config == "mixture")
+
+
 CONFIGURATIONS = """
 import os, pytest, torchtitan_on_cpu
 from unittest import mock
@@ -204,6 +230,11 @@ with mock.patch("pickle.loads", side_effect=AssertionError("the position is unpi
     assert next(iter(second.dataloader)).tolist() == [2, 3]
 with pytest.raises(ValueError, match="rank 0 of 2, and this is rank 1 of 2"):
     Position(trainer(0, rank=1)).load_state_dict(saved)
+other = Position(third := trainer(0), "other")
+other.load_state_dict(saved)
+assert next(iter(third.dataloader)).tolist() == [0, 1]
+Position(fourth := trainer(0)).load_state_dict(other.state_dict())
+assert next(iter(fourth.dataloader)).tolist() == [2, 3]
 first.dataloader.dataset.at = object()
 with pytest.raises(ValueError, match="reads the data again"):
     Position(second).load_state_dict(Position(first).state_dict())
@@ -215,12 +246,12 @@ def test_a_stored_position_is_not_unpickled(run):
     assert checks.wait() == 0, checks.tail()
 
 
-def test_sites_must_say_which_data_are_theirs(monkeypatch):
+def test_sites_may_say_which_data_are_theirs(monkeypatch):
     monkeypatch.setenv("DILOCO_SHARE", "1/2")
     assert data_ranks(None, 4) == (4, 8)
     monkeypatch.setenv("DILOCO_SITE", "lyon")
     assert data_ranks("6/14", 4) == (10, 14)
-    for wrong in (None, "7/14", "6"):
+    for wrong in ("7/14", "6"):
         with pytest.raises(ValueError, match="--data-ranks"):
             data_ranks(wrong, 4)
 

@@ -36,18 +36,21 @@ from torchtitan.trainer import Trainer
 LENGTH = 16
 
 
-def documents(files):
+def documents(files, lines=2000):
     """Each fills one sequence, and its first two words say which it is."""
     for file in files:
-        for line in range(2000):
+        for line in range(lines):
             yield {"text": " ".join(map(str, [file, line, *range(LENGTH - 3)]))}
 
 
-text_datasets.DATASETS["numbered"] = DatasetConfig(
-    path="",
-    loader=lambda _: datasets.IterableDataset.from_generator(documents, gen_kwargs={"files": list(range(8))}),
-    sample_processor=lambda sample: sample["text"],
-)
+for name, loader in {
+    "numbered": lambda _: datasets.IterableDataset.from_generator(documents, gen_kwargs={"files": list(range(8))}),
+    "many": lambda _: datasets.IterableDataset.from_generator(
+        documents, gen_kwargs={"files": list(range(40)), "lines": 9}
+    ),
+    "table": lambda _: datasets.Dataset.from_list(list(documents(range(100, 116), 256))),
+}.items():
+    text_datasets.DATASETS[name] = DatasetConfig(path="", loader=loader, sample_processor=lambda sample: sample["text"])
 
 
 def tiny(config):
@@ -63,6 +66,18 @@ def tiny(config):
 
 def llama3():
     return tiny(llama3_debugmodel())
+
+
+def leased():
+    config = llama3()
+    config.dataloader.dataset = "many"
+    return config
+
+
+def mixture():
+    config, sources = llama3(), [text_datasets.HFDataSource(dataset=name) for name in ("many", "table")]
+    config.dataloader = text_datasets.InterleavedHuggingFaceTextDataLoader.Config(sources=sources)
+    return config
 
 
 def experts():

@@ -1,0 +1,271 @@
+"""The run keeps the place in each dataset, for every kind of source and of restart."""
+
+import json
+import random
+import shutil
+from functools import partial
+from itertools import permutations
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from launched import until
+from readers import Life, covered, one_call
+from streams import Files, Remembering
+
+import diloco
+from diloco._data.identity import digests_of
+from diloco.data import ByFile, ShareLoader
+
+SYNC, BATCH, SAMPLES = 8, 2, 400
+RELEASED = Path(__file__).parents[2] / "released/data-1"
+
+
+def numbers(kind, first=0):
+    if kind == "indexed":
+        return range(first, first + SAMPLES)
+    if kind == "by file":
+        return ByFile(range(first, first + SAMPLES), 20)
+    stream = Files([20] * 20) if kind == "files" else Remembering(SAMPLES)
+    for samples in (stream.samples, *getattr(stream, "files", ())):
+        samples[:] = [first + sample for sample in samples]
+    return stream
+
+
+KINDS = [(kind, share) for kind in ("indexed", "files", "sequence", "by file") for share in ((1, 2), "lease")]
+
+
+@pytest.fixture(params=KINDS, ids=lambda one: f"{one[0]}, {one[1]}")
+def loader(request):
+    kind, share = request.param
+    return lambda first=0: ShareLoader(numbers(kind, first), share, BATCH)
+
+
+@pytest.fixture
+def life(cleanup):
+    return partial(Life, cleanup)
+
+
+@pytest.fixture
+def stored(syncer, tmp_path):
+    return lambda *more: syncer(options=["--state-dir", str(tmp_path / "state"), *more], sync_every=SYNC)
+
+
+def test_a_kill_in_the_second_epoch_repeats_little_and_reads_little(syncer, life, loader, caplog):
+    run = syncer(sync_every=SYNC)
+    first = life(run, "a", loader(), one_call)
+    epoch = first.train(200 if first.loader.leases else 100)
+    seen = first.train(75)
+    first.kill()
+    second = life(run, "a", loader(), one_call)
+    assert second.loader.epoch == 1
+    second.batches = iter(second.loader)
+    seen += second.train(1)
+    assert len(getattr(second.loader.dataset, "read", ())) < 200
+    seen += second.train(1000)
+    assert len(set(seen)) == len(set(epoch)) == len(epoch) >= len(seen) - BATCH * SYNC / 4
+    assert "[data-position]" not in caplog.text and "read again" not in caplog.text
+
+
+def test_stages_with_other_data_begin_at_their_start_and_earlier_data_continue(syncer, stored, life, loader):
+    seen = {0: [], 1000: []}
+    for first in (0, 1000, 0, 1000):
+        run = stored()
+        one = life(run, "a", loader(first), lambda learner, loader: loader.resume(learner))
+        seen[first] += one.train(23)
+        next(one.batches)  # A loop may take a batch before it sees that the budget is spent.
+        one.stop()
+        run.stop()
+    assert seen[0] == [sample - 1000 for sample in seen[1000]] == life(syncer(), "a", loader()).train(46)
+
+
+def test_going_back_repeats_what_came_after_the_snapshot(syncer, life, loader, tmp_path):
+    run = syncer(sync_every=4)
+    first = life(run, "a", loader())
+    first.train(33)
+    diloco.snapshot(run.endpoint, tmp_path / "snapshot", learners="nobody")
+    back = syncer(options=["--from-snapshot", str(tmp_path / "snapshot")], sync_every=4)
+    assert first.train(30) == life(back, "a", loader()).train(30)
+
+
+@pytest.mark.parametrize("kind", KINDS[:4], ids=str)
+def test_the_released_calls_agree_in_any_order_and_with_an_old_checkpoint(syncer, life, kind):
+    run, loader = syncer(), lambda: ShareLoader(numbers(kind[0]), kind[1], 1)
+    one = life(run, "a", loader())
+    seen, checkpoint = one.train(3), one.loader.state_dict()
+    calls = [
+        lambda learner, loader: learner.recover(own={"data": loader}),
+        lambda learner, loader: loader.resume(learner),
+        lambda learner, loader: loader.load_state_dict(checkpoint),
+    ]
+    for order in permutations(calls):
+        one.stop()
+        one = life(run, "a", loader(), lambda *both, order=order: [call(*both) for call in order])
+        seen += one.train(7)
+    assert seen == life(syncer(), "a", loader()).train(45)
+
+
+def test_the_place_outlives_other_numbers_of_shards_and_of_shares(stored, life):
+    seen = []
+    for shards, shares in [(1, [(0, 2), (1, 2)]), (2, [(0, 1)]), (1, ["lease"]), (2, [(0, 2), (1, 2)])]:
+        runs = [stored("--shard", f"{at}/{shards}") for at in range(shards)]
+        for index, share in enumerate(shares):
+            one = life(
+                ",".join(run.endpoint for run in runs), f"l{index}", ShareLoader(range(999), share, shuffle=False)
+            )
+            seen += one.train(10)
+            one.stop()
+        for run in runs:
+            run.stop()
+    assert sorted(seen) == list(range(60))
+
+
+def test_a_stream_without_a_record_knows_its_epoch_from_the_tokens(syncer, life):
+    def begin(learner, loader):
+        learner.step(SAMPLES + 10)
+        assert loader.resume(learner) == SAMPLES + 10 and loader.epoch == 1
+
+    assert life(syncer(), "a", ShareLoader(numbers("sequence"), (0, 1)), begin).train(1) == [11]
+
+
+def test_stored_records_and_positions_open(syncer, stored, life, tmp_path):
+    shutil.copytree(RELEASED / "state", tmp_path / "state")
+    run, positions = stored(), json.loads((RELEASED / "positions.json").read_text())
+    for (kind, share), (position, following) in zip(KINDS, positions, strict=True):
+        of_run, loaded = (ShareLoader(numbers(kind), share, BATCH, name=f"{kind} {share}") for _ in range(2))
+        loaded.load_state_dict(position)
+        for one in life(run, "a", of_run), life(syncer(), "a", loaded):
+            assert one.train(3) == following
+            one.stop()
+
+
+@pytest.mark.parametrize(
+    ("shares", "other", "overlap"),
+    [
+        ([(0, 2), (0, 2)], 0, True),
+        ([(1, 2), (0, 3)], 0, True),
+        ([(0, 1), (0, 1)], 0, True),
+        ([(0, 2), (1, 4)], 0, False),
+        ([(0, 1), (0, 1)], 500, False),
+    ],
+)
+def test_a_late_learner_with_a_taken_share_is_named(syncer, life, caplog, shares, other, overlap):
+    run = syncer()
+    life(run, "early", ShareLoader(numbers("indexed"), shares[0])).train(50)
+    life(run, "late", ShareLoader(numbers("indexed", other), shares[1])).train(3)
+    assert caplog.text.count("overlaps that of 'early'") == overlap
+
+
+class Augmented:
+    def __init__(self, draw, site, shift=0):
+        self.draw, self.site, self.shift = draw, site, shift
+
+    def __len__(self):
+        return 100
+
+    def __getitem__(self, at):
+        image = torch.linspace(0, 1 + at, 30) * (1 + 1e-6 * len(self.site))
+        path = f"/{self.site}/{at}.png"
+        return {"id": at, "text": [at + self.shift, 2], "image": image.flip(0) if self.draw() else image, "path": path}
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_another_tokenizer_is_refused_and_random_augmentation_is_not(syncer, life, workers):
+    def join(name, /, *arguments, **options):
+        return life(run, name, ShareLoader(Augmented(*arguments), "lease", num_workers=workers, **options))
+
+    run, private = syncer(), random.Random(0)
+    join("first", lambda: False, "a")
+    for at, draw in enumerate(
+        [
+            lambda: torch.rand(()) < 0.5,
+            lambda: np.random.rand() < 0.5,
+            lambda: private.random() < 0.5,
+            lambda: private.random() < 0.05,
+        ]
+    ):
+        assert join(f"right-{at}", draw, "mnt/b").train(1)
+    with pytest.raises(ValueError, match=r"the same files, tokenizer.*\[refused-data\]"):
+        join("wrong", lambda: private.random() < 0.5, "a", 7)
+    for shift in (7, 8):
+        assert join(f"by-design-{shift}", lambda: False, "a", shift, name="other", identity="v1").train(1)
+
+
+def test_a_digest_uses_up_neither_random_numbers_nor_a_queue():
+    class Once(torch.utils.data.IterableDataset):
+        samples = iter(range(99))
+
+        def __iter__(self):
+            return self.samples
+
+    before = torch.get_rng_state().tolist(), random.getstate()
+    assert any(digests_of(Augmented(random.random, "a"), None, {}))
+    assert before == (torch.get_rng_state().tolist(), random.getstate())
+    assert digests_of(Once(), None, {}) == [] and next(Once.samples) == 0
+
+
+def test_a_site_touches_only_its_own_files_of_a_map_style_dataset(syncer, life):
+    class Remote:
+        def __init__(self):
+            self.fetched = set()
+
+        def __len__(self):
+            return 1000
+
+        def __getitem__(self, at):
+            self.fetched.add(at // 25)
+            return at
+
+    run, sites = syncer(), [Remote(), Remote()]
+    lives = [
+        life(run, f"l{at}", ShareLoader(ByFile(site, 25), "lease", 4, drop_last=True)) for at, site in enumerate(sites)
+    ]
+    seen = [sample for _ in range(125) for one in lives for sample in one.train(1)]
+    assert seen != sorted(seen) == list(range(1000)) and [len(site.fetched) for site in sites] == [20, 21]
+    with pytest.raises(ValueError, match="add up to 1000"):
+        ByFile(sites[0], [500, 400])
+
+
+@pytest.mark.parametrize("stream", [lambda: Files([100] * 60), lambda: Remembering(6000)], ids=["files", "sequence"])
+def test_a_stream_is_covered_through_a_kill_and_an_outage(stored, syncer, life, stream, tmp_path):
+    run, seen = stored(), []
+    lives = {speed: life(run, f"l{speed}", ShareLoader(stream(), "lease", 4)) for speed in (1, 2, 3)}
+
+    def train_up_to(share, state="training"):
+        until(lambda: all(one.learner.stats()["state"] == state for one in lives.values()))
+        while len(seen) < share * 6000:
+            seen.extend(sample for speed, one in lives.items() for sample in one.train(speed))
+
+    train_up_to(0.2)
+    lives[2].kill()
+    lives[2] = life(run, "l2", ShareLoader(stream(), "lease", 4))
+    train_up_to(0.4)
+    run.kill()
+    train_up_to(0.55, "away")
+    syncer(bind=run.endpoint, options=["--state-dir", str(tmp_path / "state")], sync_every=SYNC)
+    train_up_to(1.02)
+    assert covered(seen, 6000) >= 0.95
+
+
+def test_workers_read_several_files_and_a_loop_ends_with_the_epoch(syncer, life):
+    one = life(syncer(), "a", ShareLoader(Files([9, 0, 5, 12] * 10), "lease", 4, num_workers=2))
+    one.batches = iter(one.loader)
+    seen = one.train(1000)
+    assert seen != sorted(seen) == list(range(260)) and one.loader.epoch == 1
+    with pytest.raises(ValueError, match="has 0 samples"):
+        life(syncer(), "a", ShareLoader(Files([0] * 16), "lease")).train(1)
+
+
+def test_what_cannot_continue_is_said(syncer, life, caplog, monkeypatch):
+    run = syncer()
+    first = life(run, "a", ShareLoader(numbers("files"), (0, 1)))
+    first.train(5)
+    first.stop()
+    monkeypatch.setattr("diloco._learner.starting_over.launched", lambda: True)
+    forgetful = life(run, "a", ShareLoader(numbers("files"), (0, 1)), lambda *_: None)
+    assert forgetful.train(1) == [0] and "Call optimizer.recover(data=loader)" in caplog.text
+    forgetful.stop()
+    caplog.clear()
+    life(run, "a", ShareLoader(numbers("files"), "lease")).train(1)
+    assert "in fixed shares so far" in caplog.text and "at step 0" not in caplog.text

@@ -1,0 +1,161 @@
+"""What a script has changed since its last start takes effect, and what training has changed is restored."""
+
+import pytest
+import torch
+from launch import run_diloco
+from launched import until
+from safetensors.torch import load_file
+from torch import nn
+from torch.optim import lr_scheduler as schedulers
+
+import diloco
+from diloco._values.computed import is_computed
+from diloco.learner import runtime_of
+from diloco.recovery.state import State
+
+
+@pytest.fixture
+def start(syncer, tmp_path, monkeypatch, cleanup):
+    """Starts the one learner of a run, with a directory as under the launcher."""
+    run = syncer(options=["--state-dir", str(tmp_path / "state")], mode="lockstep", sync_every=4, max_tokens=1000)
+    monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path))
+
+    def start(model=None, **options):
+        model = model or nn.Linear(4, 4)
+        inner = torch.optim.AdamW(model.parameters(), **options)
+        wrapped = diloco.DiLoCoOptimizer(
+            inner, model, run.endpoint, learner_id="a", tokens=lambda: 1, join_timeout_s=100
+        )
+        return cleanup.enter_context(wrapped)
+
+    start.run = run
+    return start
+
+
+def train(optimizer, steps, after=lambda: None):
+    found = []
+    for _ in range(steps):
+        (group,) = optimizer.param_groups
+        found += [group["lr"], group["weight_decay"], group["betas"][0]]
+        for parameter in group["params"]:
+            parameter.grad = torch.ones_like(parameter)
+        optimizer.step()
+        after()
+    return found
+
+
+class Halving:
+    def __init__(self, optimizer, length):
+        self.opt, self.values = optimizer, {"base": optimizer.param_groups[0]["lr"], "steps": 0}
+        self.state_dict, self.load_state_dict = self.values.copy, self.values.update
+
+    def step(self):
+        self.values["steps"] += 1
+        self.opt.param_groups[0]["lr"] = self.values["base"] / 2 ** self.values["steps"]
+
+
+class Plateau(schedulers.ReduceLROnPlateau):
+    def step(self):
+        super().step(1.0)
+
+
+SCHEDULERS = {
+    "cosine": schedulers.CosineAnnealingLR,
+    "cycle": lambda one, length: schedulers.OneCycleLR(one, one.defaults["lr"], length + 1),
+    "sequence": lambda one, length: schedulers.SequentialLR(
+        one, [schedulers.LinearLR(one), schedulers.CosineAnnealingLR(one, length)], [5]
+    ),
+    "plateau": lambda one, length: Plateau(one, patience=3, factor=0.5),
+    "own class": Halving,
+}
+
+
+@pytest.mark.parametrize("kind", SCHEDULERS)
+def test_a_new_rate_decay_and_length_give_the_rest_of_the_new_schedule(start, kind, caplog):
+    def life(length, **options):
+        scheduler = SCHEDULERS[kind](optimizer := start(**options), length)
+        optimizer.recover(shared={"scheduler": scheduler})
+        found = train(optimizer, 10, scheduler.step)
+        optimizer.close(finish=True)
+        return found
+
+    new = {"lr": 3e-4, "weight_decay": 0.1}
+    life(10, lr=1e-3)
+    plain = torch.optim.AdamW(nn.Linear(4, 4).parameters(), **new)
+    assert life(30, **new) + life(30, **new) == pytest.approx(train(plain, 30, SCHEDULERS[kind](plain, 30).step)[30:])
+    (said,) = caplog.messages
+    assert "learning rate from" in said and "weight decay from 0.01 to 0.1" in said
+
+
+@pytest.mark.parametrize("released", [False, True])
+def test_a_shared_progress_schedule_keeps_the_scripts_rate(start, monkeypatch, released):
+    if released:
+        schedule = State.schedule
+        monkeypatch.setattr(State, "schedule", lambda self: {k: v for k, v in schedule(self).items() if k != "given"})
+    for lr, decay in ((1e-3, 0.01), (3e-4, 0.1)):
+        scheduler = diloco.ProgressLR(optimizer := start(lr=lr, weight_decay=decay), warmup=0, decay_from=0.9)
+        optimizer.recover(shared={"scheduler": scheduler})
+        assert train(optimizer, 5, scheduler.step) == [lr, decay, 0.9] * 5
+        optimizer.close(finish=True)
+
+
+def test_own_objects_outlive_a_kill_and_a_damaged_file_is_named(start, tmp_path, caplog):
+    def life():
+        counter = Halving(optimizer := start(), 0)
+        optimizer.recover(own={"counter": counter})
+        return optimizer, counter
+
+    optimizer, counter = life()
+    closing = runtime_of(optimizer.learner).closing
+    for _ in range(10):
+        train(optimizer, 4, counter.step)
+        closing.parting.recent._writer.join()
+    train(optimizer, 2, counter.step)
+    closing.parting = None
+    optimizer.close(finish=True)
+    optimizer, restored = life()
+    assert restored.values["steps"] == 39
+    optimizer.close()
+    file = tmp_path / "state/learners/a.recent.safetensors"
+    file.write_bytes(file.read_bytes()[:-30] + b"AAAA" + file.read_bytes()[-26:])
+    assert life()[1].values["steps"] == 0 and "is damaged" in caplog.text
+
+
+def long_model(length, base, kind):
+    model, frequencies = nn.Linear(4, 4), base ** -torch.linspace(0, 1, 16)
+    values = torch.outer(torch.arange(length), frequencies).cos() if kind == "table" else frequencies
+    for name, constant in {"angles": values, "causal": torch.ones(length, length).tril()}.items():
+        model.register_buffer(name, constant, persistent=kind != "transient" or length == 64)
+    model.register_buffer("temperature", torch.tensor(length / 100))
+    model.register_buffer("projection", torch.randn(16, 16))
+    model.register_buffer("edges", torch.linspace(0, length, 16))
+    return model
+
+
+@pytest.mark.parametrize("kind", ["frequencies", "table", "transient"])
+def test_new_constants_are_trained_with_and_exported(start, kind, tmp_path, caplog):
+    earlier = None
+    for length, base in ((64, 1e4), (128, 5e5), (256, 1e6), (64, 1e4)):
+        optimizer = start(model := long_model(length, base, kind))
+        optimizer.recover()
+        if earlier:
+            torch.testing.assert_close((model.projection, model.edges), (earlier.projection, earlier.edges))
+        model.edges += 1
+        train(optimizer, 10)
+        optimizer.close(finish=True)
+        for name in ("angles", "causal", "temperature"):
+            assert model.get_buffer(name).equal(long_model(length, base, kind).get_buffer(name))
+        until(lambda: start.run.status()["storage"]["waiting"] == 0)
+        assert run_diloco("export", tmp_path / "state", tmp_path / "model").returncode == 0
+        torch.testing.assert_close(load_file(tmp_path / "model"), dict(model.state_dict()), atol=0.01, rtol=0)
+        earlier = model
+    assert len(caplog.messages) == 2 and all(
+        "'temperature'" in said and "[script-changed]" in said for said in caplog.messages
+    )
+
+
+def test_random_buffers_never_count_as_computed():
+    torch.manual_seed(0)
+    shapes = [(), (3,), (8,), (16,), (2, 8), (64, 8), (100, 100)]
+    drawn = [draw(shape) for shape in shapes for draw in (torch.rand, torch.randn) for _ in range(50)]
+    assert not any(map(is_computed, [*drawn, torch.randperm(50), torch.tensor(1234), torch.ones(64)]))
