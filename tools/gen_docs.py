@@ -93,7 +93,7 @@ PYTHON_INTRO = """\
 
 PYTHON_API = {
     "Training": ["DiLoCoOptimizer", "Learner", "StepResult", "Recovery", "Drained", "ProgressLR", "leave_on_sigterm"],
-    "Data": ["data.share", "data.ShareLoader", "shard_seed"],
+    "Data": ["data.share", "data.ShareLoader", "data.ByFile", "shard_seed"],
     "Frameworks": [
         "integrations.transformers.join",
         "integrations.transformers.DiLoCoCallback",

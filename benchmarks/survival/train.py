@@ -28,8 +28,7 @@ def main(rows_file: str, task: str, seed: str) -> None:
     loader = diloco.data.ShareLoader(torch.load(rows_file), diloco.data.share(), WORKLOADS[task].batch, seed=int(seed))
     optimizer = diloco.DiLoCoOptimizer(adamw(model), model)
     schedule = diloco.ProgressLR(optimizer, warmup=0.1)
-    optimizer.recover()
-    loader.resume(optimizer)
+    optimizer.recover(data=loader)
     for rows in loader:
         if optimizer.finished:
             break

@@ -79,8 +79,8 @@ class Constants:
         if stages.index(stages[context.rank]) != context.rank:
             return
         why_not = self._store(context.rank)
-        if self._changed:
-            text = f"the script's constant buffers {name_list(self._changed)} replace those that the run began with"
+        if names := [*self._changed, *self._dropped]:
+            text = f"the script's constant buffers {name_list(names)} replace those that the run began with"
             remedy = f". The export keeps the old ones, because {why_not}; save learner.global_state_dict()"
             context.warn("script-changed", text + remedy * bool(why_not))
 

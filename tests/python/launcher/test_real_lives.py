@@ -49,6 +49,10 @@ FORGERIES = {
         lambda seen: vars(seen).update(waited_in_vain="a merge"),
     ],
     rules.the_same_command_continues: [begin_anew, lambda seen: seen.after_false_start.append("manifest.json")],
+    rules.every_sample_once: [
+        lambda seen: seen.batches.extend([row | {"life": row["life"][::-1]} for row in seen.batches]),
+        lambda seen: seen.batches.clear(),
+    ],
     rules.the_audit_is_exact: [
         lose_a_round,
         lambda seen: seen.audit["errors"].append("a gap"),

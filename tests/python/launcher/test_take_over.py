@@ -35,6 +35,7 @@ from diloco._light import light
 from diloco._run_directory import RunDirectory
 from diloco._tools.command import CommandError
 from diloco.recovery.snapshot import read_index
+from diloco.testing import Host, connect
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("warm_starts")]
 LISTEN = ("--listen", "127.0.0.1:0")
@@ -48,10 +49,11 @@ class Sites:
 
     def __init__(self, program, home: Path) -> None:
         self._program, self.home = program, home
+        self.hosts = {}  # of the sites that have a network namespace
 
     def launch(self, site, *words):
         words = ["launch", "--learners", 1, "--out", site, *words, SUPPORT / "surviving_script.py"]
-        return self._program(*words, module="diloco", cwd=self.home)
+        return self._program(*words, module="diloco", cwd=self.home, place=self.hosts.get(site))
 
     def first(self, site, *words):
         says(launcher := self.launch(site, *words), "lets another site join")
@@ -63,9 +65,9 @@ class Sites:
         return self.launch(site, "--join", f"{host}-{site}", *words)
 
     def do(self, *words) -> str:
-        done = run_diloco(*words, cwd=self.home)
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout
+        command = self._program(*words, module="diloco", cwd=self.home, place=self.hosts.get(words[1]))
+        assert command.wait(200) == 0, command.tail()
+        return "\n".join(command.stdout_lines)
 
     def status(self, site):
         return json.loads(self.do("status", site, "--json", "-"))
@@ -77,7 +79,7 @@ class Sites:
 
     def train(self, host, syncs):
         merges = len(events(self.home / host, "merge"))
-        fragments = len(self.status(host)["fragments"])
+        fragments = len(events(self.home / host, "plan")[0]["fragments"])
         until(lambda: len(events(self.home / host, "merge")) >= merges + syncs * fragments, self.logs)
 
     def copies(self, site):
@@ -179,6 +181,8 @@ def test_a_killed_learner_prefers_its_own_disk_and_a_stopped_run_moves_without_l
     sites.do("export", "lyon/state", "moved")
     assert (tmp_path / "moved").read_bytes() == (tmp_path / "paris/model.safetensors").read_bytes()
     status = sites.status("lyon")
+    edges = status["data"][0]["read"]
+    assert abs(sum(edges[1::2]) - sum(edges[::2]) - status["run_tokens"]) <= 2 * 16 * 4
     assert says(paris, f"has trained on {status['run_tokens']:,} tokens")
     assert (status["settings"]["preset"], status["settings"]["max_tokens"]) == ("pretrain", "30000000")
     moved.send_signal(signal.SIGTERM)
@@ -239,6 +243,39 @@ def test_no_learner_starts_while_a_rebuilt_site_lacks_the_weights(sites, tmp_pat
     sites.rebuild("lyon", lyon, "lost too")
     sites.first("lyon", "--take-over", *LISTEN)
     assert sites.status("lyon")["settings"]["max_tokens"] == "20000000"
+
+
+def test_shards_that_are_rebuilt_from_their_keys_get_weights_and_data_back_from_a_sharded_island(sites, tmp_path):
+    paris = sites.first("paris", *LISTEN, *RUN, "--shards", 2, "--learners", 0)
+    sites.join("paris", "lyon", "--ranks", 2)
+    sites.seen("lyon.learner-0.start")
+    sites.train("paris", 4)
+    read = sites.status("paris")["data"][0]["read"][1]
+    sites.rebuild("paris", paris, "lost")
+    sites.first("paris", *LISTEN, *RUN, "--shards", 2)
+    start = sites.seen("learner-0.start")
+    assert start["loss"] < TRAINED and start["read"] >= read > 0
+    assert {event["from"] for event in events(tmp_path / "paris", "init")} == {"recovered"}
+
+
+@pytest.mark.netns
+def test_a_site_behind_a_slow_link_takes_over_and_the_lost_one_returns(sites, cleanup, tmp_path):
+    sites.hosts = hosts = {name: cleanup.enter_context(Host(name)) for name in ("paris", "lyon")}
+    link = cleanup.enter_context(connect(*hosts.values(), rate_mbit=10, delay_ms=50))
+    paris = sites.first("paris", "--listen", f"{link.address(hosts['paris'])}:0", *RUN)
+    sites.join("paris", "lyon", "--stop-s", 5)
+    for name in ("learner-0", "lyon.learner-0"):
+        sites.seen(f"{name}.start")
+    sites.train("paris", 6)
+    sites.lose("paris", paris)
+    lyon = sites.first("lyon", "--take-over", "--listen", f"{link.address(hosts['lyon'])}:0")
+    paris = sites.join("lyon", "paris")
+    for site in hosts:
+        start = sites.seen(f"{site}.learner-0.start")
+        assert start["loss"] < TRAINED and start["adam"] > 0 and start["read"] > 0
+    sites.do("stop", "lyon")
+    assert (lyon.wait(200), paris.wait(200)) == (0, 0), sites.logs()
+    assert len({(tmp_path / site / "model.safetensors").read_bytes() for site in hosts}) == 1
 
 
 @pytest.mark.parametrize("shards", [1, 2])
@@ -335,6 +372,9 @@ def test_the_same_command_finishes_a_take_over_that_a_crash_has_interrupted(tmp_
     assert next(calls) < at
     with pytest.raises(CommandError, match="from before a take-over"):  # as if Slurm had requeued the old job
         take_up_role(replace(options, join="a:1"), print)
+    shutil.rmtree(options.state)
+    with pytest.raises(CommandError, match="none that is intact"):  # No invited site could bring the weights back.
+        take_over()
 
 
 def test_only_a_users_decision_leads_from_one_timeline_to_another():

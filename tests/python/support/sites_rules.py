@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 FIRST = "first"
+TWO_SYNCS = 32  # steps
 Steps = dict[int, int]  # the outer steps of each fragment
 
 
@@ -38,6 +39,8 @@ class Evidence:
     notes: list[dict[str, Any]] = field(default_factory=list)  # of the scripts, and "renewed" if they may start anew
     beginnings: list[tuple[int, int, int]] = field(default_factory=list)  # fragment, its steps, and the least expected
     after_false_start: list[str] = field(default_factory=list)  # files of a run
+    batches: list[dict[str, Any]] = field(default_factory=list)  # of all ranks, noted before their steps
+    read: list[int] = field(default_factory=list)  # the spans of samples that the stored run counts as read
     waited_in_vain: str = ""
     audit: dict[str, Any] | None = None
     went_back: bool = False
@@ -95,6 +98,25 @@ def the_same_command_continues(seen: Evidence) -> Iterator[str]:
         yield f"a start that never trained left {seen.after_false_start}"
 
 
+def every_sample_once(seen: Evidence) -> Iterator[str]:
+    """Steps that no merge has followed are lost with their process, and so are those of an abandoned timeline."""
+    merges, merged_to, first, repeated = {}, {}, {}, {}
+    for row in (row for row in seen.batches if row["merges"] is not None):
+        if row["merges"] > merges.get((row["life"], row["step"] - 1), row["merges"]):
+            merged_to[row["life"]] = row["step"]
+        merges[row["life"], row["step"]] = row["merges"]
+    for row in (row for row in seen.batches if row["step"] < merged_to.get(row["life"], 0)):
+        for sample in row["samples"]:
+            if (earlier := first.setdefault((row["timeline"], sample), row)) is not row:
+                repeated.setdefault(earlier["life"], set()).add(earlier["step"])
+    yield from (
+        f"{len(steps)} steps of {life} were repeated" for life, steps in repeated.items() if len(steps) > TWO_SYNCS
+    )
+    read = {sample for span in zip(seen.read[::2], seen.read[1::2], strict=True) for sample in range(*span)}
+    if skipped := read.difference(*(row["samples"] for row in seen.batches)):
+        yield f"the run counts {len(skipped)} samples as read that nobody has trained on"
+
+
 def the_audit_is_exact(seen: Evidence) -> Iterator[str]:
     if not seen.audit:
         return
@@ -118,6 +140,7 @@ RULES = (
     finished_learners_are_left_alone,
     launches_train_again_or_end_as_told,
     the_same_command_continues,
+    every_sample_once,
     the_audit_is_exact,
     all_sites_end_with_one_model,
 )

@@ -25,6 +25,14 @@ def note(event: str) -> None:
         notes.write(json.dumps({"event": event, "learner": NAME, "rank": RANK, "pid": os.getpid()}) + "\n")
 
 
+def note_batch(samples: list[int]) -> None:
+    stats = optimizer.stats()
+    row = {"life": stats["incarnation"], "step": stats["steps"], "timeline": os.environ["DILOCO_TIMELINE"]}
+    merges = stats["contributions_merged"] if RANK == 0 and stats["state"] == "training" else None
+    with open("batches.jsonl", "a") as batches:
+        batches.write(json.dumps(row | {"merges": merges, "samples": samples}) + "\n")
+
+
 def order(name: str) -> int:
     try:
         return int(Path("orders", name).read_text())
@@ -45,17 +53,19 @@ if ISLAND:
     distributed.init_process_group("gloo")
     fully_shard(model)
 text = torch.frombuffer(bytearray(Path(os.__file__).read_bytes()), dtype=torch.uint8).long()
-loader = diloco.data.ShareLoader(text.unfold(0, job.CONTEXT + 1, 1), diloco.data.share(), batch_size=8)
+rows = text.unfold(0, job.CONTEXT + 1, 1)
+loader = diloco.data.ShareLoader(range(10**8), diloco.data.share(), batch_size=8, shuffle=False)
 optimizer = diloco.DiLoCoOptimizer(torch.optim.AdamW(model.parameters(), lr=job.LEARNING_RATE), model)
-optimizer.recover(own={"data": loader})
-loader.resume(optimizer, tokens=job.CONTEXT)
+optimizer.recover(data=loader)
 
-for step, batch in enumerate(chain.from_iterable(repeat(loader))):
+for step, samples in enumerate(chain.from_iterable(repeat(loader))):
     fail_if_ordered()
     if optimizer.finished or order(f"finish-{os.getpid()}"):
         break
     if step == 0:
         note("trains")
+    note_batch(samples.tolist())
+    batch = rows[samples * 7919 % len(rows)]
     optimizer.zero_grad()
     loss_of(model, batch[:, :-1], batch[:, 1:]).backward()
     optimizer.add_tokens(order("tokens") or len(batch) * job.CONTEXT)

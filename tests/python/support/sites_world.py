@@ -96,6 +96,7 @@ class World:
         self._merges: Counter[tuple[int, int]] = Counter()  # by the pid of a learner's rank 0, and by shard
         self._pids: dict[str, int] = {}  # by incarnation
         self._notes = Tail(folder / "notes.jsonl")
+        self._batches = Tail(folder / "batches.jsonl")
         (folder / "orders").mkdir()
         for name, (learners, ranks) in zip((FIRST, "lyon", "oslo"), shapes, strict=False):
             ids = [f"{name}.learner-{index}".removeprefix(f"{FIRST}.") for index in range(learners)]
@@ -218,6 +219,7 @@ class World:
     def look(self) -> None:
         ended = [site for site in self.sites if site.launcher and not site.launcher.running]
         self.seen.notes += self._notes.read()
+        self.seen.batches += self._batches.read()
         for shard, log in enumerate(self._logs):
             for event in log.read():
                 self._take(shard, event)
@@ -254,6 +256,9 @@ class World:
         if site is self.first and end.status >= 0:
             end.published = dict(self.published)
             end.stored, end.stored_model = self.stored()
+            for file in site.out.glob("state/shard-0-*/manifest.json"):
+                if data := json.loads(file.read_text())["manifest"].get("data"):
+                    self.seen.read = json.loads(data)["datasets"][0]["read"]
         self.tell(f"{site.name} has ended with status {end.status}")
         self.seen.endings.append(end)
         self._keep_output(site)

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import re
 
+import torch
 from browser import Browser
 from launched import until
 from watching import ODD_IDS, installed, two_shards, url_of
+
+import diloco
 
 
 def test_an_open_page_follows_a_sharded_run_while_a_learner_is_killed(syncer, learner, cleanup, tmp_path) -> None:
@@ -53,3 +56,38 @@ def test_an_open_page_follows_a_sharded_run_while_a_learner_is_killed(syncer, le
     assert browser.texts("#offline[hidden]")
     shards[0].kill()
     shows(lambda: "out of date" in "".join(browser.texts("#offline:not([hidden])")))
+
+
+def test_the_page_shows_the_data_and_where_learners_differ(syncer, cleanup, tmp_path, monkeypatch) -> None:
+    browser = Browser(installed("chromium-headless-shell"), tmp_path / "profile")
+    cleanup.callback(browser.close)
+    shards, learners = two_shards(syncer), []
+
+    def step(optimizer, batches, loss):
+        optimizer.add_tokens(len(next(batches)))
+        optimizer.report_loss(loss + torch.rand(()) / 10)
+        optimizer.step()
+
+    for name, kind, size in [("a", torch.optim.AdamW, 2), ("<b>", torch.optim.SGD, 6)]:
+        monkeypatch.setattr(diloco, "__version__", f"0.{size}")
+        model, address = torch.nn.Linear(4, 4), ",".join(shard.endpoint for shard in shards)
+        optimizer = diloco.DiLoCoOptimizer(kind(model.parameters(), lr=size / 100), model, address, learner_id=name)
+        (loader := diloco.data.ShareLoader(range(10**6), "lease", size, name="<img>")).attach(optimizer)
+        learners.append((cleanup.enter_context(optimizer), iter(loader), size))
+        for _ in range(4):
+            step(*learners[-1])
+    browser.open(url_of(shards[0]))
+    wanted = ["The loss of '<b>' is 6", "optimizer: AdamW for 'a'; SGD for '<b>'.", "learning rate: 0.02 for 'a'; 0.06"]
+    wanted += ["batch: 2 samples for 'a'; 6 samples", "the version of diloco: 0.2 for 'a'; 0.6"]
+
+    def shows_all():
+        for one in learners:
+            step(*one)
+        return all(text in "".join(browser.texts("#differences")) for text in wanted)
+
+    until(shows_all, lambda: str(browser.texts("body")))
+    assert re.fullmatch(
+        r"The run has read [\d.]+% of the 1,?000,?000 samples of its dataset '<img>'.", *browser.texts("#data")
+    )
+    assert "torch" not in browser.texts("#differences")[0] and browser.texts("img, b") == browser.complaints() == []
+    (tmp_path / "notes.png").write_bytes(browser.screenshot())

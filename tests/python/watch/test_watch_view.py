@@ -163,3 +163,27 @@ def test_the_status_of_the_released_syncer_is_read(status) -> None:
     seen = update(light.RunView(), 0.0, old)
     assert seen["limit"]["cause"] == "compute"
     assert seen["learners"][0].items() >= {"loss": None, "in_rounds": None, "link_use": None}.items()
+
+
+@pytest.mark.parametrize(("theirs", "noise", "named"), [(5.8, 0.1, True), (2.7, 0.01, False), (3.6, 1.0, False)])
+def test_a_loss_is_named_only_if_it_stands_far_from_the_others(status, theirs, noise, named):
+    view = light.RunView()
+    for second in range(12):
+        shift = noise * (-1) ** second
+        shown = update(view, second, status(a={"loss": 2.5 + shift}, b={"loss": theirs - shift}))
+    assert [note.startswith("The loss of 'b' is 5.8") for note in shown["differences"]] == [True] * named
+
+
+@pytest.mark.parametrize(
+    ("record", "text"),
+    [
+        ({"kind": "indexed", "read": [0, 10, 20, 25]}, "37.5% of the 40 samples"),
+        ({"kind": "indexed", "places": [[2 << 32, 1, 0], [2 << 32 | 1, 1, 10]]}, "1.25 epochs of the 40 samples"),
+        ({"kind": "files", "read": [0, 4]}, "10.0% of the 40 files"),
+        ({"kind": "files", "places": [[1 << 32, 0, 70]]}, "70 samples"),
+        ({"kind": "sequence", "read": [0, 900]}, "900 samples"),
+    ],
+)
+def test_it_says_how_much_of_the_data_is_read(status, record, text):
+    data = [{"name": "", "size": 40, "read": [], "files": [], "places": []} | record]
+    assert update(light.RunView(), 0, status({"data": data}))["data"] == [f"The run has read {text} of its dataset."]
