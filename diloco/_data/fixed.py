@@ -67,6 +67,9 @@ class FixedShare(Source):
     def _describe(self) -> dict[str, Any]:
         return super()._describe() | {"share": self._number}
 
+    def _go_to_start(self) -> None:
+        self._go_to(Mark())
+
     def _slot(self) -> Hashable:
         return repr(self._described)
 
@@ -79,15 +82,12 @@ class FixedShare(Source):
         with suppress(ValueError, LookupError):
             saved = self.state()
             super().load(kept)
-            if self._point() < before or (
-                mark and self._point() > (mark.epoch, mark.taken + LAG_BATCHES * cutter.step)
-            ):
+            is_far = mark and self._point() > (mark.epoch, mark.taken + LAG_BATCHES * cutter.step)
+            if is_far or self._point() < before:
                 self._load(saved)
         self._catch_up()
         if (part := self._part_of(record)) > self.samples_read(cutter) and (record.read or not mark):
             self._start_after(part, cutter)
-        elif record.is_of_new_data and self.moved:
-            self._go_to(Mark())
         elif not (mark or part or record.other_data):
             self._continue_by_tokens(cutter, answered=record.answered)
 

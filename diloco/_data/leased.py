@@ -29,7 +29,7 @@ class Leased(Source, Generic[_L]):
         super().__init__(data)
         self._lease: _L | None = None  # on rank 0
         self._read = Spans()
-        self._epoch = self._previews = self._thread_id = 0
+        self._epoch = self._previews = self._thread_id = self._loop_thread_id = 0
 
     def __getstate__(self) -> dict[str, Any]:
         return super().__getstate__() | {"_lease": None}
@@ -76,13 +76,24 @@ class Leased(Source, Generic[_L]):
                 "optimizer.recover(data=loader) or loader.attach(optimizer) with an open learner before the loop. Give "
                 "a second leased dataset its own name=, and data for evaluation share=(0, 1)"
             )
-        yield from super().batches(cutter)
+        self._loop_thread_id = threading.get_ident()
+        for batch in super().batches(cutter):
+            yield batch
+            self._loop_thread_id = threading.get_ident()
+
+    def after_step(self) -> None:
+        """A thread that prefetches has the lease to itself, and reports each batch when it takes the next."""
+        if threading.get_ident() == self._loop_thread_id:
+            super().after_step()
 
     def close(self) -> None:
         if self._lease is not None:
             self._lease.close()
         self._lease = None
         super().close()
+
+    def _go_to_start(self) -> None:
+        self._load({"epoch": 0, "read": []})
 
     def _slot(self) -> Hashable:
         return self._data.name
@@ -109,8 +120,6 @@ class Leased(Source, Generic[_L]):
             self.load(kept)
             if in_shares or not (record.is_empty or self._is_near(record, cutter)):
                 self._load(before)
-        if record.is_of_new_data:
-            self._load({"epoch": 0, "read": []})
         if line is not None:
             self._lease = self._new_lease(line, record, cutter)
             self._lease.claim(self._read_in_shares(record) if in_shares else Spans())

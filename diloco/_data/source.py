@@ -76,10 +76,6 @@ class Record(NamedTuple):
     def is_empty(self) -> bool:
         return not (self.read or self.marks)
 
-    @property
-    def is_of_new_data(self) -> bool:
-        return self.is_empty and self.other_data
-
     def read_in_shares(self, samples: int) -> int:
         """How many samples of a map-style dataset fixed shares have read, under the count that came furthest."""
         sums: dict[int, int] = {}
@@ -99,12 +95,14 @@ class Source(ABC):
         self._described: dict[str, Any] = {}
         self._member: weakref.ref[LearnerContext] | None = None  # A learner that is dropped must close at once.
         self._tokens: Tokens = 0
+        self._is_loaded = False  # whether the script has loaded the position since the last step
+        self._takes_positions = True
         self._untrained = False  # whether no step has followed the last batch
         self._news: tuple[str, str] | None = None  # a warning that is due once a step has trained on these data
 
     def __getstate__(self) -> dict[str, Any]:
         """A copy keeps the position, and belongs to no learner."""
-        return vars(self) | {"_member": None, "_tokens": 0}
+        return vars(self) | {"_member": None, "_tokens": 0, "_takes_positions": True}
 
     @property
     @abstractmethod
@@ -131,6 +129,9 @@ class Source(ABC):
 
     @abstractmethod
     def _load(self, saved: Mapping[str, Any]) -> None: ...
+
+    @abstractmethod
+    def _go_to_start(self) -> None: ...
 
     @abstractmethod
     def _rest_of_epoch(self, cutter: Cutter) -> Iterator[Any]: ...
@@ -185,7 +186,9 @@ class Source(ABC):
                     f"this position was saved with {name} = {saved.get(name)}, and the loader has {ours}; make "
                     "the loader as it was then, or do not load the position"
                 )
-        self._load(saved)
+        if self._takes_positions:
+            self._load(saved)
+            self._is_loaded = True
 
     def attach(self, learner: LearnerContext, cutter: Cutter, tokens: Tokens, kept: Mapping[str, Any]) -> None:
         """`kept` is a position that was stored for this learner, which may be outdated or of another dataset."""
@@ -196,21 +199,26 @@ class Source(ABC):
         line = LeaseLine(learner, self._described) if learner.rank == 0 else None
         read, marks, other_data, answered = learner.of_leader(lambda: _recall(line, learner))
         record, self._news = Record(Spans(read), [Mark(*mark) for mark in marks], other_data, answered), None
-        if record.is_of_new_data and learner.trained_before and not learner.steps:
+        if record.is_empty and other_data and learner.trained_before and not learner.steps:
             self._news = "script-changed", "its dataset is new to the run, and is read from its beginning"
         self._untrained = False
-        self._continue(line, record, cutter, {} if record.is_of_new_data else kept)
+        # A position does not name its dataset. Where there have been several, only the run's record can be trusted.
+        learner.began_without_record |= record.is_empty and not other_data
+        self._takes_positions = learner.began_without_record or not other_data
+        if self._is_loaded and not self._takes_positions:
+            self._go_to_start()
+        self._continue(line, record, cutter, kept)
 
     def after_step(self) -> None:
         if self._untrained and self.attached:
-            self._untrained = False
+            self._untrained, self._is_loaded, self._takes_positions = False, False, True
             if self._news and self._learner.rank == 0:
                 self._learner.warn(*self._news)
             self._news = None
             self._trained()
 
     def close(self) -> None:
-        self._member = None
+        self._member, self._takes_positions = None, True
 
     def _tokens_of_a_sample(self, cutter: Cutter) -> float:
         if not callable(tokens := self._tokens):

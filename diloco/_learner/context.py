@@ -85,6 +85,7 @@ class LearnerContext:
         self.before = Counters()
         self.trained_before = 0  # tokens of this id's earlier lives, if they are known
         self.readers: dict[Hashable, Reader] = {}
+        self.began_without_record = False  # whether the run knew no dataset when the first reader came
         self.described: dict[str, str] = {}  # what loaders and schedulers add to the script's description
         self._loss = LossMean()
         self.recent: deque[int] = deque(maxlen=_STEPS_KEPT)  # token counts of the last steps

@@ -155,7 +155,7 @@ class Runtime:
         if not context.weights.replays:
             if not self._has_trained:
                 self._before_first_own_step()
-            for reader in context.readers.values():
+            for reader in list(context.readers.values()):
                 reader.after_step()
         for parameter in self._views:
             parameter.follow()

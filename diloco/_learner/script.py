@@ -11,12 +11,12 @@ from torch.optim import Optimizer
 
 from diloco._learner.context import LearnerContext
 from diloco._run_directory import of_this_learner
-from diloco.recovery.schedules import plain
+from diloco.recovery.schedules import has_stepped, plain
 
 _LIBRARIES = ("diloco", "torch", "transformers", "tokenizers", "datasets", "torchtitan")
 _OPTIONS = {"weight_decay": "weight decay", "betas": "betas", "momentum": "momentum", "eps": "eps"}
 _STEPS = 4  # show whether all have the same number of tokens
-_LONGEST = 200
+_MOST, _LONGEST = 16, 200  # The protocol limits the number of texts and their length.
 
 
 class Script:
@@ -30,14 +30,16 @@ class Script:
 
     def attach(self, optimizer: Optimizer) -> None:
         """The rate of an optimizer that has made steps may be any point of a schedule."""
-        self._first = {key: _of_groups(optimizer, key) for key in (*_OPTIONS, *(() if optimizer.state else ("lr",)))}
+        self._first = {
+            key: _of_groups(optimizer, key) for key in (*_OPTIONS, *(() if has_stepped(optimizer) else ("lr",)))
+        }
 
     def after_step(self) -> None:
         self._steps += 1
         if self._steps == _STEPS:
             self.is_due = False
             now = {name: ascii(text)[1:-1][:_LONGEST] for name, text in self._described().items() if text}
-            self._context.native.report_script(now)
+            self._context.native.report_script(dict(list(now.items())[:_MOST]))
             self._say_changes(now | self._shared_settings())
 
     def _described(self) -> dict[str, str]:

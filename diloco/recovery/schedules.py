@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from torch import Tensor
+from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 Group = dict[str, Any]
@@ -27,6 +28,12 @@ def plain(value: Any) -> Any:
     if type(value) is Tensor and value.dim() == 0 and value.is_floating_point():
         return value.item()
     return value if isinstance(value, int | float | str | None) else _UNKNOWN
+
+
+def has_stepped(optimizer: Optimizer) -> bool:
+    """Some optimizers make their state before the first step."""
+    steps = (state.get("step") if isinstance(state, dict) else None for state in optimizer.state.values())
+    return any(plain(step) != 0 for step in steps)
 
 
 def step_counter(holder: Any) -> LRScheduler | None:

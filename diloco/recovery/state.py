@@ -20,7 +20,7 @@ from diloco._optim.nested import all_ones, is_torchs, local_ones, tensors_of
 from diloco._values.copies import Copies
 from diloco.parameters import Parameter
 from diloco.recovery.parcel import Wrapped, tensors_in
-from diloco.recovery.schedules import SCHEDULED, plain, restore
+from diloco.recovery.schedules import SCHEDULED, has_stepped, plain, restore
 
 Moments = dict[str, dict[str, Any]]  # optimizer.state by parameter name; keys like "base/step" are of a nested one
 RESETS = "#resets"  # the key, beside donated moments, of how often the donor's state had been reset
@@ -63,7 +63,7 @@ class State:
 
     def hold(self, shared: Mapping[str, Stateful], own: Mapping[str, Stateful]) -> None:
         self.shared, self.own, self.given = dict(shared), dict(own), {}
-        if not (self.resumed_at or (self.optimizer and self.optimizer.state)):
+        if not (self.resumed_at or (self.optimizer and has_stepped(self.optimizer))):
             self.given = plain(self.schedule())
 
     @property

@@ -80,6 +80,28 @@ def test_stages_with_other_data_begin_at_their_start_and_earlier_data_continue(s
     assert seen[0] == [sample - 1000 for sample in seen[1000]] == life(syncer(), "a", loader()).train(46)
 
 
+@pytest.mark.parametrize("loads_first", [False, True])
+def test_a_checkpoint_of_other_data_moves_no_position(syncer, life, loader, loads_first):
+    run, seen, checkpoint = syncer(), [], loader().state_dict()
+    for first, steps in ((0, 5), (1000, 12), (0, 5)):
+        own = loader(first)
+        own.load_state_dict(checkpoint if loads_first else own.state_dict())
+        one = life(run, "a", own)
+        own.load_state_dict(own.state_dict() if loads_first else checkpoint)
+        seen.append([sample - first for sample in one.train(steps)])
+        checkpoint = own.state_dict()
+        one.stop()
+    assert seen[0] + seen[2] == seen[1][:20]
+
+
+def test_two_saved_positions_hold_in_a_run_without_a_record(syncer, life):
+    loaders = [ShareLoader(range(99), "lease", shuffle=False, name=name) for name in "ab"]
+    for loader in loaders:
+        loader.load_state_dict(loader.state_dict() | {"read": [0, 40]})
+    life(syncer(), "a", loaders, one_call)
+    assert [int(next(iter(loader))) for loader in loaders] == [40, 40]
+
+
 def test_going_back_repeats_what_came_after_the_snapshot(syncer, life, loader, tmp_path):
     run = syncer(sync_every=4)
     first = life(run, "a", loader())

@@ -27,7 +27,7 @@ def note(event: str) -> None:
 
 def note_batch(samples: list[int]) -> None:
     stats = optimizer.stats()
-    row = {"life": stats["incarnation"], "step": stats["steps"], "timeline": os.environ["DILOCO_TIMELINE"]}
+    row = {"life": stats["incarnation"], "step": stats["steps"], "timeline": os.environ["DILOCO_RUN_ID"]}
     merges = stats["contributions_merged"] if RANK == 0 and stats["state"] == "training" else None
     with open("batches.jsonl", "a") as batches:
         batches.write(json.dumps(row | {"merges": merges, "samples": samples}) + "\n")

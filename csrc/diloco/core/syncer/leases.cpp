@@ -204,7 +204,8 @@ std::string Leases::make_way(const Lease& request, const std::string& learner, S
   const auto is_idle = [&](const auto& one) {
     return one.first == learner || (one.second.held.empty() && !sessions_.of_incarnation(one.second.incarnation));
   };
-  if (!outranks && ((known->local && !standing.local) || !std::ranges::all_of(known->holders, is_idle))) {
+  const bool is_decided = known->local && known->opened_at && !standing.local;  // At a new stage, another site may start sooner.
+  if (!outranks && (is_decided || !std::ranges::all_of(known->holders, is_idle))) {
     return dataset_difference(*known, request);
   }
   known->leased = false;
