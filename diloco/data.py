@@ -217,3 +217,8 @@ def _source_of(data: Data, share: tuple[int, int] | Literal["lease"], per_rank: 
 
 def _context_of(learner: DiLoCoOptimizer | Learner) -> LearnerContext:
     return runtime_of(learner.learner if isinstance(learner, DiLoCoOptimizer) else learner).context
+
+
+def expect_read_ahead(loader: ShareLoader) -> None:
+    """For the integrations, if their loop holds one batch that it has not trained on."""
+    loader._source.reads_ahead = True

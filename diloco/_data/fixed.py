@@ -10,7 +10,7 @@ from typing import Any
 from diloco._data import unattached
 from diloco._data.cutter import Cutter, Position
 from diloco._data.lease_line import LeaseLine, Mark, is_connected
-from diloco._data.source import LAG_BATCHES, Data, Record, Source
+from diloco._data.source import LAG_BATCHES, Data, Kind, Record, Source
 from diloco.recovery.trained import tokens_of_earlier_lives, tokens_of_this_life
 
 _STATE_EVERY = 8  # steps
@@ -71,7 +71,7 @@ class FixedShare(Source):
         self._go_to(Mark())
 
     def _slot(self) -> Hashable:
-        return repr(self._described)
+        return id(self)
 
     def _continue(self, line: LeaseLine | None, record: Record, cutter: Cutter, kept: Mapping[str, Any]) -> None:
         learner, before, self._line = self._learner, self._point(), line
@@ -90,6 +90,11 @@ class FixedShare(Source):
             self._start_after(part, cutter)
         elif not (mark or part or record.other_data):
             self._continue_by_tokens(cutter, answered=record.answered)
+        elif mark and self._data.kind is Kind.INDEXED and self._tokens and not callable(self._tokens):
+            # A mark may lag by a step, so tokens that nearly agree with it are more exact.
+            samples = 0 if record.other_data else learner.of_leader(lambda: self._samples_trained(cutter))
+            if samples and not part and abs(samples - self.samples_read(cutter)) <= 2 * LAG_BATCHES * cutter.step:
+                self._start_after(samples, cutter)
 
     def _catch_up(self) -> None:
         """The run has trained on what lies between a checkpoint and its own mark."""
@@ -119,7 +124,10 @@ class FixedShare(Source):
         return round(trained / self._tokens_of_a_sample(cutter)) if trained else 0
 
     def _trained(self) -> None:
-        self._of_run = None
+        self._of_run, readers = None, self._learner.readers
+        for slot, other in list(readers.items()):  # A script may make a new loader for each epoch.
+            if other is not self and isinstance(other, FixedShare) and other._described == self._described:
+                readers.pop(slot).close()
         if (line := self._line) is None:
             return
         (epoch, taken), last = self._point(), self._mark

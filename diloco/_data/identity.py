@@ -60,7 +60,7 @@ class _Probe(IterableDataset[int]):
         torch.default_generator.manual_seed(seed)
         random.seed(seed)
         np.random.seed(seed)
-        samples = list(islice(cycle([_fields(sample) for sample in self._samples()]), _SAMPLES))
+        samples = list(islice(cycle([_by_field(sample) for sample in self._samples()]), _SAMPLES))
         return {name: [sample.get(name, 0) for sample in samples] for name in (samples[0] if samples else ())}
 
     def _samples(self) -> Iterator[Any]:
@@ -84,10 +84,10 @@ def _listed(samples: Any) -> list[Any]:
     return samples if isinstance(samples, list) else [samples]
 
 
-def _fields(sample: Any, path: str = "") -> dict[str, int]:
+def _by_field(sample: Any, path: str = "") -> dict[str, int]:
     if isinstance(sample, Mapping) or (isinstance(sample, tuple) and len(sample) <= _FIELDS):
         items = sample.items() if isinstance(sample, Mapping) else enumerate(sample)
-        return {name: digest for key, value in items for name, digest in _fields(value, f"{path}/{key}").items()}
+        return {name: digest for key, value in items for name, digest in _by_field(value, f"{path}/{key}").items()}
     with suppress(TypeError, ValueError, RuntimeError):
         return {path: _digest(_content(sample))}
     return {path: 0}

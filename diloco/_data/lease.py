@@ -165,6 +165,10 @@ class SequenceLease(SampleLease):
 
     _floor = 0
 
+    def put_back(self) -> None:
+        self._floor = min([self._floor, *self._drawn.edges])
+        super().put_back()
+
     def _steps(self) -> int:
         return max(_PORTIONS, min(_MOST_STEPS_PER_PORTION, self._sync_every))
 

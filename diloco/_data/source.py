@@ -92,6 +92,7 @@ class Source(ABC):
 
     def __init__(self, data: Data) -> None:
         self._data = data
+        self.reads_ahead = False  # whether the loop takes a batch before it trains on the one before
         self._described: dict[str, Any] = {}
         self._member: weakref.ref[LearnerContext] | None = None  # A learner that is dropped must close at once.
         self._tokens: Tokens = 0
@@ -172,6 +173,8 @@ class Source(ABC):
         for batch in self._rest_of_epoch(cutter):
             self._untrained = True
             yield batch
+            if self.reads_ahead:
+                self._confirm()
 
     def state(self, *, before_last: bool = False) -> dict[str, Any]:
         return self.order() | self._position(before_last=before_last)
@@ -210,10 +213,15 @@ class Source(ABC):
         self._continue(line, record, cutter, kept)
 
     def after_step(self) -> None:
+        if not self.reads_ahead:
+            self._confirm()
+
+    def _confirm(self) -> None:
         if self._untrained and self.attached:
             self._untrained, self._is_loaded, self._takes_positions = False, False, True
             if self._news and self._learner.rank == 0:
-                self._learner.warn(*self._news)
+                code, text = self._news
+                self._learner.warn(code, text)
             self._news = None
             self._trained()
 

@@ -13,7 +13,7 @@ from diloco._learner.context import LearnerContext
 from diloco._run_directory import of_this_learner
 from diloco.recovery.schedules import has_stepped, plain
 
-_LIBRARIES = ("diloco", "torch", "transformers", "tokenizers", "datasets", "torchtitan")
+_LIBRARIES = ("diloco", "torch", "transformers", "tokenizers", "datasets")
 _OPTIONS = {"weight_decay": "weight decay", "betas": "betas", "momentum": "momentum", "eps": "eps"}
 _STEPS = 4  # show whether all have the same number of tokens
 _MOST, _LONGEST = 16, 200  # The protocol limits the number of texts and their length.

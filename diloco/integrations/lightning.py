@@ -19,7 +19,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from diloco._dist.dtensor import reshard
 from diloco._learner.loss import is_loss
-from diloco.data import ShareLoader
+from diloco.data import ShareLoader, expect_read_ahead
 from diloco.integrations._finish import checked_limit, finish
 from diloco.integrations._missing import missing
 from diloco.integrations._output import warn_if_shared
@@ -341,6 +341,7 @@ def _loader_states(checkpoint: dict[str, Any]) -> list[dict[str, Any]]:
 def _take_back_read_ahead(trainer: Trainer, loaders: list[ShareLoader]) -> None:
     for loader in loaders if getattr(trainer.fit_loop._data_fetcher, "batches", None) else ():
         loader.load_state_dict(loader.state_before_last_batch())
+        expect_read_ahead(loader)
 
 
 def _take_back_prefetched(trainer: Trainer, checkpoint: dict[str, Any]) -> None:

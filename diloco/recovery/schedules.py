@@ -97,7 +97,7 @@ def _restore_group(group: Group, saved: Group, first: Group, *, is_fresh: bool) 
     constant = first or {"weight_decay": plain(saved.get("weight_decay"))}
     values = {key: saved[key] for key in saved.keys() & SCHEDULED if plain(saved[key]) != constant.get(key)}
     ours: Any = group.get("initial_lr", group.get("lr") if is_fresh else None)
-    theirs = saved.get("initial_lr", first.get("lr"))
+    theirs: Any = saved.get("initial_lr", first.get("lr"))
     for key in saved.keys() & {"lr", "initial_lr"}:
         is_scaled = ours is not None and theirs and float(ours) != float(theirs)
         values[key] = float(saved[key]) / float(theirs) * float(ours) if is_scaled else saved[key]

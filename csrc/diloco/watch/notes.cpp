@@ -46,7 +46,8 @@ std::string progress_in(const nlohmann::json& dataset) {
 
 }  // namespace
 
-std::vector<std::string> data_notes(const nlohmann::json& datasets) {
+std::vector<std::string> data_notes(const std::string& records) {
+  const auto datasets = nlohmann::json::parse(records);
   std::vector<std::string> notes;
   for (std::size_t at = datasets.size() - std::min(datasets.size(), kMostNotes); at < datasets.size(); ++at) {
     const std::string name = datasets.at(at).at("name");

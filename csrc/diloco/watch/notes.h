@@ -2,7 +2,6 @@
 #pragma once
 
 #include <map>
-#include <nlohmann/json_fwd.hpp>
 #include <string>
 #include <vector>
 
@@ -10,8 +9,8 @@
 
 namespace diloco::watch {
 
-// It takes the `data` of a status, and says how much of the newest datasets has been read.
-std::vector<std::string> data_notes(const nlohmann::json& datasets);
+// It takes the `data` of a status as JSON text, and says how much of the newest datasets has been read.
+std::vector<std::string> data_notes(const std::string& records);
 
 class Differences {
  public:

@@ -89,7 +89,7 @@ RunState run_of(const json& status) {
     run.oldest_round = {round.at("age_s"), round.at("waiting_for")};
   }
   for (const json& row : status.at("learners")) run.learners[row.at("id")] = learner_of(row);
-  run.data_notes = data_notes(status.value("data", json::array()));
+  run.data_notes = data_notes(status.value("data", json::array()).dump());
   return run;
 }
 

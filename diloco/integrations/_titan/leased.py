@@ -33,7 +33,7 @@ class _Packed(IterableDataset[Any]):
         return _Packed(self._unread, self._documents.shard(num_shards, index))
 
     def __iter__(self) -> Iterator[Any]:
-        return iter(self._packer)
+        yield from self._packer
 
     def state_dict(self) -> Any:
         return self._packer.state_dict()
@@ -80,7 +80,8 @@ class LeasedData:
         loops = [iter(loader) for loader in self.loaders]
         while (all if mixture._stopping_strategy == "on_first_exhausted" else any)(map(self._goes_on, numbers)):
             (at,) = draw.choices(numbers, mixture._probs)
-            if not (one := next(loops[at], [])):
+            one: list[Any] = next(loops[at], [])
+            if not one:
                 loops[at] = iter(self.loaders[at])
             yield from one
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from importlib.metadata import version
 from itertools import islice
 from typing import Any
 
@@ -69,6 +70,7 @@ class LearnerTrainer(Trainer):
         runtime = runtime_of(self.optimizers.learner)
         self._context = context = runtime.context
         runtime.resumed(self.step)
+        context.described["the version of torchtitan"] = version("torchtitan")
         context.described["dataset"] = dataset_of(self.config.dataloader)
         self.optimizers.recover(
             data=self.dataloader.loaders if self._leases else (), own=self._own, patience_s=patience_s

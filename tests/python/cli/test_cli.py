@@ -203,9 +203,9 @@ def without_diloco() -> tuple[str, int]:
     return "".join(kept), len(lines) - len(kept)
 
 
-def test_example_differs_by_at_most_three_lines() -> None:
+def test_example_differs_by_four_lines() -> None:
     plain, marked = without_diloco()
-    assert marked == 3
+    assert marked == 4
     assert "diloco." not in plain.split('"""')[2]
 
 

@@ -181,14 +181,14 @@ def test_lightning_takes_a_share_loader_and_refuses_what_it_cannot_share(
         fit(ShareLoader(ROWS, (1, 2), ranks=(1, 2)))
 
 
-def test_lightning_leaves_a_position_that_the_user_has_set() -> None:
+def test_lightning_begins_at_the_users_position_and_does_not_return_to_it() -> None:
     models, loader = [Model(), Model()], ShareLoader(ROWS, (0, 1), BATCH, shuffle=False)
     with alone(sync_every=2) as syncer:
         for model in models:
             loader.load_state_dict(loader.state_dict() | {"position": 20})
             learner = diloco.integrations.lightning.DiLoCoCallback(syncer.endpoint, learner_id="a")
             lightning_trainer(learner, max_steps=2).fit(model, loader)
-    assert models[0].seen == models[1].seen == list(range(20, 28))
+    assert models[0].seen + models[1].seen == list(range(20, 36))
 
 
 def test_the_trainer_refuses_a_sampler_that_it_cannot_share(nobody: str, tmp_path: Path) -> None:

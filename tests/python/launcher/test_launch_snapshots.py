@@ -119,8 +119,8 @@ def test_a_larger_budget_continues_with_the_state_that_fits(tmp_path: Path) -> N
     said, (whole,), _ = launch(80, 1, "slow")
     assert_equal(whole["exp_avg"], torch.cat([half["exp_avg"] for half in halves]))
     assert whole["loop"] == whole["schedule"] == whole["step"] == halves[0]["loop"]
-    assert "'data' is not restored from the last stop: it had 2 ranks then" in said
-    assert "replaces the script's learning rates [0.001] by [0.01]" in said
+    assert whole["own"] == 2 * whole["loop"] and "is not restored" not in said
+    assert "learning rate from 0.01 to 0.001" in said
 
     said, (fresh,), _ = launch(120, 1, "sgd")
     assert fresh["loop"] == 0 and re.search("learner-0 warning: .* it trains with AdamW, this learner with SGD", said)
@@ -137,7 +137,7 @@ def test_a_learner_without_a_donor_takes_the_newest_snapshot_and_a_plain_script_
     newest, in_summary = map(Path, re.findall(r"in snapshot '(.*)', and may be outdated", interrupt(launcher)))
     assert newest == in_summary
     assert not newest.name.startswith("0001")
-    assert seen["loop"] == seen["own"] == unpack(newest / "learner-0-part-0.safetensors")["account"]["steps"]
+    assert seen["own"] >= seen["loop"] == unpack(newest / "learner-0-part-0.safetensors")["account"]["steps"]
 
     launcher = program(*command, "--from-snapshot", newest.name, SCRIPT, "plain", module="diloco", cwd=tmp_path)
     (seen,) = noted(tmp_path, "start", 1)

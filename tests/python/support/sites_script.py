@@ -30,7 +30,7 @@ def note_batch(samples: list[int]) -> None:
     row = {"life": stats["incarnation"], "step": stats["steps"], "timeline": os.environ["DILOCO_RUN_ID"]}
     merges = stats["contributions_merged"] if RANK == 0 and stats["state"] == "training" else None
     with open("batches.jsonl", "a") as batches:
-        batches.write(json.dumps(row | {"merges": merges, "samples": samples}) + "\n")
+        batches.write(json.dumps(row | {"event": "batch", "merges": merges, "samples": samples}) + "\n")
 
 
 def order(name: str) -> int:

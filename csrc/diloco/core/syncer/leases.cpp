@@ -286,7 +286,7 @@ void Leases::release_absent(Dataset& dataset) const {
 void Leases::take_last_report(const Lease& request, const FrameEvent& frame) {
   Dataset* dataset = find(request);
   const Life* life = ledger_.life_of(frame.header.incarnation);
-  if (!dataset || !life || !request.held.empty() || request.want > 0 || request.recalls) return;
+  if (!dataset || !life || !request.held.empty() || request.recalls) return;
   const auto is_sender = [&](const auto& one) {
     return one.second.incarnation == frame.header.incarnation && may_be(frame.admitted_as, one.first);
   };
