@@ -14,7 +14,8 @@ namespace diloco {
 
 // The isotropic merge on a CPU, as the event log numbers it. A change of any result needs a new version, and replay keeps the old ones.
 // From kMasked on, elements that no learner moved stay where they are, and a Conv1d weight is one matrix.
-enum class IsoVersion { kNewtonSchulz = 1, kRational = 2, kMasked = 3, kCurrent = kMasked };
+// From kLimitedRows on, no row of a table is lengthened by more than the gain.
+enum class IsoVersion { kNewtonSchulz = 1, kRational = 2, kMasked = 3, kLimitedRows = 4, kCurrent = kLimitedRows };
 
 // A tensor as `count` row-major matrices, one after the other.
 struct MatrixStack {

@@ -34,7 +34,7 @@ bool IsoPlan::has(std::size_t segment) const { return std::ranges::binary_search
 
 IsoFactors IsoPlan::factors(const Tensor& tensor) const {
   const float own = tensor.table ? table_gain : gain;
-  return {own, std::min(floor, own)};
+  return {own, std::min(floor, own), tensor.table && version >= IsoVersion::kLimitedRows};
 }
 
 double iso_operations(const MatrixStack& stack) {
@@ -44,7 +44,27 @@ double iso_operations(const MatrixStack& stack) {
 
 void Isotropic::apply(float* values, const MatrixStack& stack, IsoFactors factors) {
   if (version_ == IsoVersion::kNewtonSchulz) return newton_schulz(values, stack, factors.gain, parallel_);
+  const std::size_t limited = factors.limits_rows ? stack.count * stack.rows : 0;
+  const std::vector<double> before = row_squares(values, limited, stack.columns);
   for (std::size_t i = 0; i < stack.count; ++i) apply_to_one(values + i * stack.rows * stack.columns, stack.rows, stack.columns, factors);
+  const std::vector<double> after = row_squares(values, limited, stack.columns);
+  for (std::size_t row = 0; row < limited; ++row) {
+    float* const own = values + row * stack.columns;
+    const double most = factors.gain * std::sqrt(before[row]), length = std::sqrt(after[row]);
+    if (length > most) kernels::scale(own, static_cast<float>(most / length), own, stack.columns);
+  }
+}
+
+std::vector<double> Isotropic::row_squares(const float* values, std::size_t rows, std::size_t columns) const {
+  constexpr std::size_t kRowsOfATask = 256;
+  std::vector<double> squares(rows);
+  if (rows == 0) return squares;
+  parallel_((rows + kRowsOfATask - 1) / kRowsOfATask, [&](std::size_t task) {
+    for (std::size_t row = task * kRowsOfATask; row < std::min(rows, (task + 1) * kRowsOfATask); ++row) {
+      squares[row] = kernels::norm_squared_f32(values + row * columns, columns);
+    }
+  });
+  return squares;
 }
 
 void Isotropic::apply_to_one(float* values, std::size_t rows, std::size_t columns, IsoFactors factors) {

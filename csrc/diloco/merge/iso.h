@@ -8,6 +8,7 @@
 #include <array>
 #include <cstddef>
 #include <utility>
+#include <vector>
 
 #include "diloco/base/parallel.h"
 #include "diloco/kernels/inverse.h"
@@ -37,6 +38,7 @@ class Isotropic {
     double largest = 1.0;  // the 4-norm of the singular values over their 2-norm, which bounds the largest one
   };
   void apply_to_one(float* values, std::size_t rows, std::size_t columns, IsoFactors factors);
+  std::vector<double> row_squares(const float* values, std::size_t rows, std::size_t columns) const;
   Root inverse_root(const kernels::MatrixView& wide, double squares, double damping);
   Dots dots(const float* a, const float* b, std::size_t size) const;
   void scale(const float* from, double factor, float* to, std::size_t size) const;

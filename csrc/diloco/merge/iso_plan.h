@@ -11,7 +11,8 @@ namespace diloco {
 // The merge of a mean D is gain * isotropic(D), blended with gain * D where its largest directions would get less than the floor.
 struct IsoFactors {
   float gain = 1.0F;
-  float floor = 0.0F;  // at most the gain
+  float floor = 0.0F;        // at most the gain
+  bool limits_rows = false;  // to the gain times their length in D
 };
 
 // The tensors of a fragment that get the isotropic merge.

@@ -62,14 +62,14 @@ def test_a_released_run_over_two_sites_continues_and_goes_back():
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.mark.parametrize("version", [2, 3])
+@pytest.mark.parametrize("version", [2, 3, 4])
 def test_isotropic_merges_replay_and_a_later_version_is_refused(version):
     sample = RELEASED / f"iso-{version}"
     done = run_diloco("replay", sample / "iso.jsonl", "--capture", sample / "iso")
     assert done.returncode == 0, done.stdout + done.stderr
     start = json.loads((sample / "iso.jsonl").read_text().splitlines()[0])
-    with pytest.raises(ValueError, match="expected an iso_version from 1 to 3, got 4"):
-        _C.Replay("", 1).take(json.dumps(start | {"iso_version": 4}), False)
+    with pytest.raises(ValueError, match="expected an iso_version from 1 to 4, got 5"):
+        _C.Replay("", 1).take(json.dumps(start | {"iso_version": 5}), False)
 
 
 @pytest.mark.parametrize("sample", ["fitted", "iso-floor"])

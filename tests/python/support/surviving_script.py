@@ -43,8 +43,7 @@ if os.environ["WORLD_SIZE"] != "1":
 
     distributed.init_process_group("gloo")
     fully_shard(model)
-# Only eight tokens occur. With the usual eps the other rows would drift, and the first merges would overshoot.
-optimizer = diloco.DiLoCoOptimizer(torch.optim.AdamW(model.parameters(), lr=0.02, eps=1e-3, fused=True), model)
+optimizer = diloco.DiLoCoOptimizer(torch.optim.AdamW(model.parameters(), lr=0.02, fused=True), model)
 schedule = diloco.ProgressLR(optimizer, warmup=0)
 loader = diloco.data.ShareLoader(range(10**6), diloco.data.share(), BATCH, shuffle=False)
 recovery = optimizer.recover(own={"data": loader})

@@ -62,6 +62,29 @@ def test_a_common_drift_moves_the_ranges_of_a_table_alike():
     assert max(without) > 2 * min(without)
 
 
+def test_a_table_with_few_used_rows_makes_no_spike_without_a_warm_up():
+    def make(_):
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Embedding(50257, 24), nn.Linear(24, 24))
+        model.lm_head = nn.Linear(24, 50257, bias=False)
+        model[0].weight = model.lm_head.weight
+        return model
+
+    def step(_, model):
+        (optimizer,) = optimizers
+        optimizer.zero_grad()
+        losses.append(loss := nn.functional.cross_entropy(model(tokens), tokens.roll(1)))
+        loss.backward()
+        optimizer.step()
+
+    def begin(_, model):
+        optimizers.append(torch.optim.AdamW(model.parameters(), lr=0.02, fused=True))
+
+    optimizers, losses, tokens = [], [], 6000 * torch.arange(8)
+    VirtualCluster([LearnerSpec("a")], model=make, begin=begin, step=step, preset="pretrain").run_until(64)
+    assert max(losses) == losses[0] and losses[-1] < 0.1
+
+
 ONE_STEP = """
 import torch, diloco
 from torch import distributed, nn

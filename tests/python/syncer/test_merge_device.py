@@ -82,6 +82,22 @@ assert 0.65 < found.diag().min() / values.mean() < found.diag().max() / values.m
 assert 3 * found[0, 0] < 1 and 1.45 < 3 * merged("f32", iso_floor=1.5)[0, 0] < 1.8
 for codec in ("bf16", "int8", "int4", "int2", "sign1", "e3m0", "topk"):
     assert merged(codec)[0, 0] > 0, codec
+
+def row_factors(name, device):
+    torch.manual_seed(0)
+    table, change = torch.zeros(4096, 24, requires_grad=True), torch.ones(4096, 24)
+    change[:8] = torch.randn(8, 24)  # Only these rows are used, and the others drift.
+    settings = dict(preset="pretrain", wire_dtype="f32", downlink_dtype="f32", merge_device=device, shutdown_s=0.1)
+    with diloco.Syncer(**settings) as syncer, diloco.Learner({name: table}, syncer.endpoint) as learner:
+        table.data += change
+        learner.step(1)
+        learner.close(finish=True)
+        assert not device or syncer.status()["merge_device"]["fallbacks"] == 0
+    return table.norm(dim=1) / change.norm(dim=1) / (0.7 * 1.6)
+
+for device in (None, sys.argv[1]):
+    factors = row_factors("wte", device)
+    assert (factors[:8] - 4.5).abs().max() < 0.01 and factors[8:].max() < 1 and row_factors("w", device)[0] > 10
 """
 
 

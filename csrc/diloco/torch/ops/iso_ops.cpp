@@ -67,6 +67,12 @@ at::Tensor iterated(const at::Tensor& matrices, const MatrixStack& stack, IsoFac
   } else {
     flat.mul_((factors.gain * mean_singular_value).to(at::kFloat));
   }
+  if (factors.limits_rows) {
+    const auto lengths = [&](const at::Tensor& all) {
+      return at::linalg_vector_norm(all, 2, at::IntArrayRef{tall ? 1 : 2}, true, at::kDouble);
+    };
+    flat.mul_((factors.gain * lengths(wide) / lengths(flat).clamp_min(std::numeric_limits<float>::min())).clamp_max(1).to(at::kFloat));
+  }
   return (tall ? flat.mT() : flat).contiguous().view(matrices.sizes());
 }
 
