@@ -186,7 +186,9 @@ class ShareLoader(Loader):
         return self._attach(_context_of(learner), tokens, {})
 
     def _kept_position(self) -> KeptPosition:
-        return KeptPosition(self._source.trained_state, lambda learner, kept: self._attach(learner, 0, kept))
+        return KeptPosition(
+            self._source.trained_state, lambda learner, kept: self._attach(learner, 0, kept), self.load_state_dict
+        )
 
     def _attach(self, learner: LearnerContext, tokens: Tokens, kept: Mapping[str, Any]) -> int:
         self._source.attach(learner, self._cutter(), tokens, kept)

@@ -126,7 +126,7 @@ class FixedShare(Source):
     def _trained(self) -> None:
         self._of_run, readers = None, self._learner.readers
         for slot, other in list(readers.items()):  # A script may make a new loader for each epoch.
-            if other is not self and isinstance(other, FixedShare) and other._described == self._described:
+            if other is not self and isinstance(other, FixedShare) and other.described == self.described:
                 readers.pop(slot).close()
         if (line := self._line) is None:
             return

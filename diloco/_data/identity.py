@@ -51,7 +51,8 @@ class _Probe(IterableDataset[int]):
 
     def __iter__(self) -> Iterator[int]:
         become_worker(self.dataset, (0, 1), self.prepare)
-        first, second = (self._trial(seed) for seed in (1, 2))
+        with traits.without_pause():
+            first, second = (self._trial(seed) for seed in (1, 2))
         if first.keys() == second.keys():
             for name in sorted(first)[:_FIELDS]:
                 yield from first[name] if first[name] == second[name] else [0] * _SAMPLES

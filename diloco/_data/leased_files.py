@@ -147,6 +147,8 @@ class LeasedFiles(Leased[FileLease]):
             index = int(
                 torch.randperm(self._files, generator=torch.Generator().manual_seed(epoch), device="cpu")[index]
             )
+        if not self._exact:  # The epoch seeds the shuffle buffer, which would put all files into one order.
+            epoch = file
         if cutter.drop_last:
             collate = options.get("collate_fn") or default_collate
             options = options | {"collate_fn": partial(_whole_batch, collate, cutter.batch_size)}

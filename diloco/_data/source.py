@@ -93,7 +93,7 @@ class Source(ABC):
     def __init__(self, data: Data) -> None:
         self._data = data
         self.reads_ahead = False  # whether the loop takes a batch before it trains on the one before
-        self._described: dict[str, Any] = {}
+        self.described: dict[str, Any] = {}
         self._member: weakref.ref[LearnerContext] | None = None  # A learner that is dropped must close at once.
         self._tokens: Tokens = 0
         self._is_loaded = False  # whether the script has loaded the position since the last step
@@ -180,7 +180,7 @@ class Source(ABC):
         return self.order() | self._position(before_last=before_last)
 
     def trained_state(self) -> dict[str, Any]:
-        return self.state(before_last=self._untrained)
+        return self.state(before_last=self._untrained and bool(self.described))
 
     def load(self, saved: Mapping[str, Any]) -> None:
         for name, ours in self.order().items():
@@ -195,11 +195,11 @@ class Source(ABC):
 
     def attach(self, learner: LearnerContext, cutter: Cutter, tokens: Tokens, kept: Mapping[str, Any]) -> None:
         """`kept` is a position that was stored for this learner, which may be outdated or of another dataset."""
-        self._tokens, self._described = tokens or self._tokens, self._described or learner.of_leader(self._describe)
+        self._tokens, self.described = tokens or self._tokens, self.described or learner.of_leader(self._describe)
         for former in dict.fromkeys([self, learner.readers.get(self._slot(), self)]):
             former.close()
         learner.readers[self._slot()], self._member = self, weakref.ref(learner)
-        line = LeaseLine(learner, self._described) if learner.rank == 0 else None
+        line = LeaseLine(learner, self.described) if learner.rank == 0 else None
         read, marks, other_data, answered = learner.of_leader(lambda: _recall(line, learner))
         record, self._news = Record(Spans(read), [Mark(*mark) for mark in marks], other_data, answered), None
         if record.is_empty and other_data and learner.trained_before and not learner.steps:

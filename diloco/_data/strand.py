@@ -15,7 +15,7 @@ from torch.utils.data._utils.pin_memory import pin_memory
 
 from diloco._data.cutter import Cutter
 from diloco._data.stream_position import Place
-from diloco._data.stream_traits import digest_of, packed_states, unpacked_states
+from diloco._data.stream_traits import digest_of, packed_states, unpacked_states, without_pause
 
 _STATE_EVERY = 16  # steps; a dataset's state may be large, and reading these again is cheap
 _COMPARED_SAMPLES = 4
@@ -51,6 +51,15 @@ class Strand(IterableDataset[Piece]):
         return iter(DataLoader(self, batch_size=None, **options))
 
     def __iter__(self) -> Iterator[Piece]:
+        pieces = self._pieces()
+        while True:
+            with without_pause():
+                piece = next(pieces, None)
+            if piece is None:
+                return
+            yield piece
+
+    def _pieces(self) -> Iterator[Piece]:
         become_worker(self.dataset, self.worker, self.options["worker_init_fn"])
         (index, shares), taken = self.share, self.start.taken
         self._yielded, self._states = self.start.state_at, deque[tuple[str, int]]()

@@ -5,7 +5,8 @@ from __future__ import annotations
 import base64
 import hashlib
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 from torch import Tensor
@@ -38,6 +39,19 @@ def check_readable(dataset: Any) -> None:
             f"datasets {sys.modules['datasets'].__version__} does not show whether this stream holds samples out "
             f"({', '.join(missing) or 'ex_iterable'} is missing). Install datasets 5.2, or a newer diloco"
         )
+
+
+@contextmanager
+def without_pause() -> Iterator[None]:
+    """Hugging Face sleeps for 5 s when a shuffled stream ends, in case the process does too. Each file is one."""
+    config: Any = sys.modules.get("datasets.config")
+    if pause := getattr(config, "SLEEP_TIME_ON_THREADS_SHUTDOWN", 0):
+        config.SLEEP_TIME_ON_THREADS_SHUTDOWN = 0
+    try:
+        yield
+    finally:
+        if pause:
+            config.SLEEP_TIME_ON_THREADS_SHUTDOWN = pause
 
 
 def has_own_files(dataset: Any) -> bool:

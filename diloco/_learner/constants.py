@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import re
+import zlib
 from collections.abc import Collection
 
 import safetensors.torch
@@ -78,6 +79,13 @@ class Constants:
         stages = context.island.model.stage_of if context.island else [0]
         if stages.index(stages[context.rank]) != context.rank:
             return
+        sizes = [
+            f"{name} {[*one.shape]} {one.real.float().abs().nan_to_num(posinf=1).mean():.2g}"
+            for name, one in self._changed.items()
+        ]
+        context.described["constants"] = (
+            f"changed ({zlib.crc32(str(sorted(sizes)).encode()):08x})" if sizes else "original"
+        )
         why_not = self._store(context.rank)
         if names := [*self._changed, *self._dropped]:
             text = f"the script's constant buffers {name_list(names)} replace those that the run began with"

@@ -31,7 +31,7 @@ from diloco.parameters import Parameter
 from diloco.recovery.giver import Giver
 from diloco.recovery.keeper import Keeper
 from diloco.recovery.load import Replay, load
-from diloco.recovery.positions import KeptPosition
+from diloco.recovery.positions import continue_loaders
 from diloco.recovery.recover import check_travels, recover
 from diloco.recovery.save import account_of_rank, save, save_together
 from diloco.recovery.state import Recovery, Stateful
@@ -290,9 +290,7 @@ class Runtime:
         finally:
             context.weights.rewritten()
         self.loads.due = True
-        for holder in own.values():
-            if isinstance(holder, KeptPosition):
-                holder.attach(context)
+        continue_loaders(context)
         timing.recovered(time.perf_counter() - timing.blocked_s - start)
         if result.source != "fresh":
             self.tokens_to_repeat = 0

@@ -55,7 +55,7 @@ class Script:
             found |= {
                 name: text for key, name in _OPTIONS.items() if (text := self._first[key]) == _of_groups(optimizer, key)
             }
-        return found | context.described
+        return context.described | found
 
     def _shared_settings(self) -> dict[str, str]:
         states = self._context.state.given.get("shared", {})
@@ -63,6 +63,7 @@ class Script:
         return {f"{key} of '{name}'": str(value) for name, key, value in values if isinstance(value, int | float)}
 
     def _say_changes(self, now: dict[str, str]) -> None:
+        now.pop("constants", "")  # They have a message of their own.
         if not (run := of_this_learner()):
             return
         file, before = run.parting_states / f"{self._context.learner_id}.script.json", {}

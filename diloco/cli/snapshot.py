@@ -5,6 +5,7 @@ Exit status: 0 written; 3 written without some learners; 1 no syncer, or it refu
 
 from __future__ import annotations
 
+import shutil
 import signal
 import time
 from pathlib import Path
@@ -15,6 +16,7 @@ import typer
 import diloco
 from diloco._errors import counted
 from diloco._tools.command import CommandError, exits, handling, say
+from diloco._tools.export.constants import constants_of
 from diloco.cli.options import KeyFile, Run, SyncerKeyFile
 from diloco.cli.target import find
 
@@ -54,6 +56,8 @@ def run_snapshot(
         raise CommandError(f"nothing was written: {error}", 1 if isinstance(error, ConnectionError) else 2) from None
     except KeyboardInterrupt:
         raise CommandError("nothing was written: interrupted", 130) from None
+    for file in constants_of(Path(syncer)):
+        shutil.copy(file, folder)
     for name, why in index["missing"].items():
         say(
             "snapshot",

@@ -4,29 +4,25 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
 from typing import Any
 
 from diloco._learner.context import LearnerContext
 from diloco.recovery.state import Stateful
 
 
+@dataclass
 class KeptPosition:
     """It stands for a loader among the `own` objects."""
 
-    def __init__(
-        self, state: Callable[[], dict[str, Any]], attach: Callable[[LearnerContext, Mapping[str, Any]], object]
-    ) -> None:
-        self._state, self._attach = state, attach
-        self._kept: Mapping[str, Any] = {}
-
-    def state_dict(self) -> dict[str, Any]:
-        return self._state()
+    state_dict: Callable[[], dict[str, Any]]
+    attach: Callable[[LearnerContext, Mapping[str, Any]], object]
+    load_alone: Callable[[Mapping[str, Any]], None]
+    kept: Mapping[str, Any] = field(default_factory=dict)
 
     def load_state_dict(self, state: Any) -> None:
-        self._kept = state if isinstance(state, Mapping) else {}
-
-    def attach(self, learner: LearnerContext) -> None:
-        self._attach(learner, self._kept)
+        self.kept = state if isinstance(state, Mapping) else {}
 
 
 class Loader(ABC):
@@ -48,3 +44,16 @@ def with_positions(own: Mapping[str, Stateful], data: Loader | Sequence[Loader])
         if not any(loader is holder for holder in holders.values()):
             holders[f"data #{len(holders)}" if "data" in holders else "data"] = loader
     return {name: one._kept_position() if isinstance(one, Loader) else one for name, one in holders.items()}
+
+
+def continue_loaders(learner: LearnerContext) -> None:
+    """The ranks attach them together. Where only some have one, as stages of a pipeline may, it uses what is kept."""
+    positions = [one for one in learner.state.own.values() if isinstance(one, KeptPosition)]
+    on_all_ranks = learner.island is None or len(set(learner.island.gather(len(positions)))) == 1
+    for position in positions:
+        if on_all_ranks:
+            position.attach(learner, position.kept)
+            continue
+        learner.warn("data-position", "a kill repeats data, because not all ranks have given recover() the loader")
+        with suppress(ValueError):
+            position.load_alone(position.kept)

@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from launch import run_diloco
 from launched import until
 from readers import Life, covered, one_call
 from streams import Files, Remembering
@@ -291,3 +292,27 @@ def test_what_cannot_continue_is_said(syncer, life, caplog, monkeypatch):
     caplog.clear()
     life(run, "a", ShareLoader(numbers("files"), "lease")).train(1)
     assert "in fixed shares so far" in caplog.text and "at step 0" not in caplog.text
+
+
+ONE_RANK_READS = """
+import torch, diloco
+torch.distributed.init_process_group("gloo")
+model, leads = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4)), torch.distributed.get_rank() == 0
+optimizer = diloco.DiLoCoOptimizer(torch.optim.AdamW(model.parameters()), model, tokens=lambda: 1)
+loader = diloco.data.ShareLoader(range(99), (0, 1), shuffle=False, ranks=(0, 1))
+optimizer.recover(own={"data": loader} if leads else {})
+for _, batch in zip(range(3), loader):
+    model(torch.ones(4)).sum().backward()
+    optimizer.step()
+    print(*batch.tolist() * leads, file=open("seen", "a"))
+optimizer.close(finish=True)
+"""
+
+
+@pytest.mark.usefixtures("warm_starts")
+def test_a_loader_of_one_rank_alone_continues_from_its_stop(tmp_path):
+    (tmp_path / "train.py").write_text(ONE_RANK_READS)
+    for _ in range(2):
+        done = run_diloco("launch", "--learners", 1, "--ranks", 2, "--out", "run", "train.py", cwd=tmp_path)
+        assert done.returncode == 0 and "not all ranks have given" in done.stdout, done.stdout + done.stderr
+    assert (tmp_path / "seen").read_text().split() == list("012345")

@@ -1,6 +1,7 @@
 """ShareLoader with the streaming datasets of Hugging Face, and with torchdata's loader."""
 
 import json
+from unittest.mock import Mock
 
 import pytest
 from launch import run_diloco
@@ -163,6 +164,15 @@ def test_leased_files_are_covered_with_three_speeds_a_late_site_kills_and_a_stop
     record_property("covered", covered(seen, len(ALL)))
     record_property("read over trained", most := max(len(read[speed]) / trained[speed] for speed in read))
     assert covered(seen, len(ALL)) >= 0.95 and 1 < most <= 1.2
+
+
+def test_shuffled_files_have_orders_of_their_own_and_no_pause_between_them(stream, syncer, cleanup, monkeypatch):
+    monkeypatch.setattr(datasets.config, "SLEEP_TIME_ON_THREADS_SHUTDOWN", 5)
+    monkeypatch.setattr(datasets.iterable_dataset, "time", clock := Mock())
+    one = Life(cleanup, syncer(), "a", ShareLoader(stream.shuffle(1), "lease", max(LENGTHS)))
+    files = [one.train(1) for _ in range(8)]
+    assert len({tuple(sample - min(file) for sample in file) for file in files}) == 8
+    assert {call.args for call in clock.sleep.call_args_list} == {(0,)}
 
 
 def test_leases_keep_held_out_samples_out_and_lose_no_shuffled_ones(stream, syncer, cleanup):

@@ -154,6 +154,15 @@ def test_new_constants_are_trained_with_and_exported(start, kind, tmp_path, capl
     )
 
 
+def test_a_learner_that_still_has_the_old_constants_is_named(syncer, cleanup):
+    run = syncer()
+    for name, length in (("old", 64), ("new", 128)):
+        learner = cleanup.enter_context(diloco.Learner(long_model(length, 1e4, ""), run.endpoint, learner_id=name))
+        for _ in range(4):
+            learner.step()
+    assert "'old'" in run.wait_line("have different masks or constant buffers")
+
+
 def test_random_buffers_never_count_as_computed():
     torch.manual_seed(0)
     shapes = [(), (3,), (8,), (16,), (2, 8), (64, 8), (100, 100)]

@@ -30,8 +30,8 @@ std::string dataset_difference(const DataRecord& known, const Lease& request) {
       "Give data that differ by design their own name=. To change the run's data, stop it and start the first site with the new data";
   if (known.key == request.dataset) {
     return fmt::format(
-        "expected the samples of the run's dataset, got others in the same places. Give all learners the same files, tokenizer "
-        "and preprocessing. {}",
+        "expected the samples of the run's dataset, got samples with other contents. Give all learners the same files, tokenizer "
+        "and preprocessing, or one identity= if the difference does not matter. {}",
         remedy);
   }
   return fmt::format("expected the run's dataset of {}, got {}. Give all learners the same dataset, seed and shuffle. {}",

@@ -37,7 +37,10 @@ void Presence::on_heartbeat(Session& session, const Heartbeat& heartbeat) {
   session.account->loss = heartbeat.loss;
   session.account->orthogonal = heartbeat.orthogonal;
   session.account->stride = heartbeat.stride;
-  if (!heartbeat.script.empty()) session.account->script = heartbeat.script;
+  if (!heartbeat.script.empty()) {
+    session.account->script = heartbeat.script;
+    check_constants(*session.account);
+  }
   check_lr(session);
   const std::string same = same_batches_.note(session.account->learner, heartbeat.batches);
   if (!same.empty() && options().shard == 0) log(LogLevel::kWarning, "same-data", same);
@@ -91,6 +94,20 @@ void Presence::check_lr(Session& session) {
                   "another schedule? The run is at clock {}; with the setting max_tokens, diloco.ProgressLR gives all "
                   "learners one schedule",
                   session.account->learner, session.presence.lr_, nearest, session.pace.clock()));
+}
+
+// A script may change its masks and constant buffers, but then all of them must.
+void Presence::check_constants(const Account& account) {
+  const auto own = account.script.find("constants");
+  if (own == account.script.end() || options().shard != 0) return;
+  for (const Session& other : sessions_.live()) {
+    const auto theirs = other.account->script.find("constants");
+    if (theirs == other.account->script.end() || theirs->second == own->second) continue;
+    return log(LogLevel::kWarning, "frozen-tensors-differ",
+               fmt::format("learners '{}' and '{}' have different masks or constant buffers, so they train different models. Give all of "
+                           "them the same script",
+                           other.account->learner, account.learner));
+  }
 }
 
 // Which of the learner, its ranks and their connections has been silent for too long; "" if none.

@@ -21,6 +21,7 @@ class Presence : Component {
   TimePoint next_look() const;
 
  private:
+  void check_constants(const Account& account);
   void check_lr(Session& session);
   std::string silence_of(const Session& session) const;
   void beat(Session& session);
