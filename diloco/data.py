@@ -6,8 +6,10 @@ loader = diloco.data.ShareLoader(dataset, share=(0, 2), batch_size=32)
 from __future__ import annotations
 
 import operator
+import os
 import re
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import Any, Literal
 
 import torch.distributed as dist
@@ -113,6 +115,7 @@ class ShareLoader(Loader):
             raise TypeError(f"identity: expected a text, got {identity!r}")
         self.dataset, self.batch_size, self._drop_last = dataset, batch_size, drop_last
         self._ranks = None if ranks is None else index_and_count("ranks", ranks)
+        options["worker_init_fn"] = partial(_start_worker, options.get("worker_init_fn"))
         data = Data(dataset, name, identity, bool(shuffle), operator.index(seed), options)
         self._source = _source_of(data, fixed_or_leased(share), per_rank)
 
@@ -199,6 +202,14 @@ class ShareLoader(Loader):
 
     def _cutter(self) -> Cutter:
         return Cutter(self.batch_size, *self.ranks, self._drop_last)
+
+
+def _start_worker(prepare: Callable[[int], None] | None, worker: int) -> None:
+    """torchrun stops a rank's whole process group, and an island needs its workers for two more steps after that."""
+    if os.environ.get("WORLD_SIZE", "1") != "1":
+        os.setpgid(0, 0)
+    if prepare:
+        prepare(worker)
 
 
 def _source_of(data: Data, share: tuple[int, int] | Literal["lease"], per_rank: bool) -> Source:

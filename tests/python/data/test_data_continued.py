@@ -1,8 +1,10 @@
 """The run keeps the place in each dataset, for every kind of source and of restart."""
 
 import json
+import os
 import random
 import shutil
+import signal
 from functools import partial
 from itertools import permutations
 from pathlib import Path
@@ -11,7 +13,7 @@ import numpy as np
 import pytest
 import torch
 from launch import run_diloco
-from launched import until
+from launched import events, logs, until
 from readers import Life, covered, one_call
 from streams import Files, Remembering
 
@@ -316,3 +318,30 @@ def test_a_loader_of_one_rank_alone_continues_from_its_stop(tmp_path):
         done = run_diloco("launch", "--learners", 1, "--ranks", 2, "--out", "run", "train.py", cwd=tmp_path)
         assert done.returncode == 0 and "not all ranks have given" in done.stdout, done.stdout + done.stderr
     assert (tmp_path / "seen").read_text().split() == list("012345")
+
+
+WITH_WORKERS = """
+import time, torch, diloco
+torch.distributed.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+optimizer = diloco.DiLoCoOptimizer(torch.optim.AdamW(model.parameters()), model, tokens=lambda: 1)
+loader = diloco.data.ShareLoader(diloco.data.ByFile(range(10**5), 5000), "lease", num_workers=1)
+optimizer.recover(data=loader)
+for batch in loader:
+    model(torch.ones(4)).sum().backward()
+    optimizer.step()
+    time.sleep(0.05)
+"""
+
+
+@pytest.mark.timeout(300)
+def test_an_island_with_workers_keeps_its_state_when_its_process_groups_are_signalled(program, tmp_path):
+    (tmp_path / "train.py").write_text(WITH_WORKERS)
+    words, out = ["--learners", 1, "--ranks", 2, "--max-restarts", 0, "--out", "run", "train.py"], tmp_path / "run"
+    launcher = program("launch", *words, module="diloco", cwd=tmp_path)
+    until(lambda: events(out, "merge"), lambda: logs(out))
+    os.killpg(os.getpgid(events(out, "join")[0]["pid"]), signal.SIGTERM)
+    until(lambda: len(list(out.glob("state/learners/learner-0/*/part-*.json"))) == 2, lambda: logs(out), 40)
+    assert "DataLoader worker" not in logs(out)
+    launcher.send_signal(signal.SIGTERM)
+    launcher.wait()
