@@ -9,7 +9,7 @@ from typing import Any
 
 from diloco._data import unattached
 from diloco._data.cutter import Cutter, Position
-from diloco._data.lease_line import LeaseLine, Mark, is_connected
+from diloco._data.lease_line import LeaseLine, Mark
 from diloco._data.source import LAG_BATCHES, Data, Kind, Record, Source
 from diloco.recovery.trained import tokens_of_earlier_lives, tokens_of_this_life
 
@@ -139,6 +139,6 @@ class FixedShare(Source):
                 f"its share {self._share} overlaps that of '{reply.learners[0]}'. Give all learners one count and each "
                 'its own index, or share="lease"',
             )
-        if line.is_free and is_connected(self._learner):
+        if line.is_ready(self._learner):
             line.ask({"marks": [self._mark if self._state_due_in <= 0 else self._mark._replace(state="")]})
             self._state_due_in = _STATE_EVERY if self._state_due_in <= 0 else self._state_due_in

@@ -71,7 +71,7 @@ class Lease:
         return 0
 
     def _ask(self, learner: LearnerContext, want: int) -> None:
-        if self._line.is_free and not self.refusal and is_connected(learner):
+        if not self.refusal and self._line.is_ready(learner):
             known = set() if self._line.trouble else self._sent_states
             marks = [mark._replace(state="") if (mark.at, mark.state) in known else mark for mark in self._marks]
             self._sent_states = {(mark.at, mark.state) for mark in self._marks}

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import Future, wait
 from contextlib import suppress
-from typing import Any, NamedTuple
+from functools import partial
+from typing import Any, NamedTuple, TypeAlias
 
 from diloco._learner.context import LearnerContext
 from diloco._native import _C
 from diloco._shards import addresses
+
+_Answer: TypeAlias = tuple[_C.LeaseGrant, _C.LeaseLine]
 
 _CONNECT_S = 10.0
 _ANSWER_S = 30.0  # The weights may fill a slow link.
@@ -43,24 +47,31 @@ class LeaseLine:
         self._address, self._keys = addresses(learner.syncer)[0], learner.keys
         self._incarnation = learner.native.incarnation()
         self._line: _C.LeaseLine | None = None
-        self._reply: Future[_C.LeaseGrant] | None = None
+        self._reply: Future[_Answer] | None = None
         self._asked_at = 0.0
-        self._closed = self._is_overdue = False
+        self._reconnects = learner.native.stats()["reconnects"]
+        self._unsent = learner.unsent_reports
+        self._unsent.pop(repr(dataset), None)
 
-    @property
-    def is_free(self) -> bool:
-        return self._reply is None
+    def is_ready(self, learner: LearnerContext) -> bool:
+        """Whether it can ask. After an outage it connects anew, because TCP may take long to retry the old request."""
+        stats = learner.native.stats()
+        if stats["reconnects"] != self._reconnects:
+            self._reconnects, self._reply, self._line = stats["reconnects"], None, None
+        return self._reply is None and stats["state"] == "training"
 
     def ask(self, request: dict[str, Any]) -> None:
-        """Returns at once."""
-        reply: Future[_C.LeaseGrant] = Future()
-        self._reply, self._asked_at = reply, time.monotonic()
+        """Returns at once. The request has the connection to itself until its reply is taken."""
+        reply: Future[_Answer] = Future()
+        line, self._line, self._reply, self._asked_at = self._line, None, reply, time.monotonic()
+
+        def is_wanted() -> bool:
+            return self._reply is reply and threading.main_thread().is_alive()
 
         def run() -> None:
             try:
-                reply.set_result(self._reply_to(self._whole(request)))
+                reply.set_result(self._reply_to(self._whole(request), line, is_wanted))
             except Exception as error:
-                self._line = None
                 reply.set_exception(error)
 
         # A daemon thread that returns from native code while the interpreter ends would abort the process.
@@ -77,31 +88,36 @@ class LeaseLine:
         """Returns a reply once, if it has come."""
         if self._reply is None or not self._reply.done():
             return None
-        arrived, is_overdue = self._reply, self._is_overdue
-        self._reply, self._is_overdue, self.trouble = None, False, ""
+        arrived, self._reply, self.trouble = self._reply, None, ""
         try:
-            return None if is_overdue else arrived.result()
+            grant, self._line = arrived.result()
         except ConnectionError as error:
             self.trouble = str(error)
             return None
+        return grant
 
     def recall(self, learner: LearnerContext) -> _C.LeaseGrant | None:
         """Waits for the run's record of the dataset. A learner that is still receiving the weights gets it too."""
         if learner.native.stats()["state"] in ("training", "joining"):
             self.ask({"recalls": True})
             wait(filter(None, [self._reply]), _RECALL_S)
-        reply = self.reply()
-        self._is_overdue = not self.is_free
+        reply, self._reply = self.reply(), None
         return reply
 
     def close(self, last_report: dict[str, Any] | None) -> None:
-        """Sends the report if the syncer is within quick reach."""
-        is_busy = wait(filter(None, [self._reply]), _LAST_REPORT_S).not_done
-        if last_report is not None and self._line is not None and not is_busy:
-            with suppress(ConnectionError):
-                self._line.ask(self._whole(last_report))
-                self._line.reply(_LAST_REPORT_S)
-        self._closed, self._line = True, None
+        """If the report does not arrive soon, the learner tries once more when it has delivered its work."""
+        wait(filter(None, [self._reply]), _LAST_REPORT_S)
+        self.reply()
+        line, self._line, self._reply = self._line, None, None
+        if last_report is not None and not (line and self._report(last_report, line)):
+            self._unsent[repr(self.dataset)] = partial(self._report, last_report, None)
+
+    def _report(self, report: dict[str, Any], line: _C.LeaseLine | None) -> bool:
+        with suppress(ConnectionError):
+            line = line or _C.LeaseLine(self._address, 2 * _LAST_REPORT_S, self._keys, self._incarnation)
+            line.ask(self._whole(report))
+            return line.reply(_LAST_REPORT_S) is not None
+        return False
 
     def _whole(self, request: dict[str, Any]) -> dict[str, Any]:
         """A mark whose state does not fit is only slower to reach."""
@@ -111,23 +127,21 @@ class LeaseLine:
             room -= len(marks[-1].state)
         return self.dataset | request | {"marks": marks}
 
-    def _reply_to(self, request: dict[str, Any]) -> _C.LeaseGrant:
-        if (line := self._line) is not None:
+    def _reply_to(self, request: dict[str, Any], line: _C.LeaseLine | None, is_wanted: Callable[[], bool]) -> _Answer:
+        if line is not None:
             try:
-                return self._exchange(line, request)
+                return self._exchange(line, request, is_wanted)
             except ConnectionError:  # The connection may be to an earlier life of the syncer.
-                if self._is_ending():
+                if not is_wanted():
                     raise
-        self._line = line = _C.LeaseLine(self._address, _CONNECT_S, self._keys, self._incarnation)
-        return self._exchange(line, request)
+        line = _C.LeaseLine(self._address, _CONNECT_S, self._keys, self._incarnation)
+        return self._exchange(line, request, is_wanted)
 
-    def _exchange(self, line: _C.LeaseLine, request: dict[str, Any]) -> _C.LeaseGrant:
-        line.ask(request)
+    def _exchange(self, line: _C.LeaseLine, request: dict[str, Any], is_wanted: Callable[[], bool]) -> _Answer:
         deadline = time.monotonic() + _ANSWER_S
-        while (reply := line.reply(_SLICE_S)) is None:
-            if self._is_ending() or time.monotonic() > deadline:
-                raise ConnectionError(f"the syncer at {self._address} does not answer")
-        return reply
-
-    def _is_ending(self) -> bool:
-        return self._closed or not threading.main_thread().is_alive()
+        if is_wanted():
+            line.ask(request)
+        while is_wanted() and time.monotonic() < deadline:
+            if (reply := line.reply(_SLICE_S)) is not None:
+                return reply, line
+        raise ConnectionError(f"the syncer at {self._address} does not answer")

@@ -95,6 +95,8 @@ class Closing:
                 context.readers.popitem()[1].close()
             if finish and first:
                 self._finish(flush_s)
+                while context.unsent_reports and context.native.stats()["state"] not in ("away", "connecting"):
+                    context.unsent_reports.popitem()[1]()
                 flush_s = max(_GOODBYE_S, flush_s - (time.perf_counter() - start))
                 if self.keeper:  # After the goodbye the run may end, and the site would download what it has not kept.
                     self.keeper.close()

@@ -85,6 +85,7 @@ class LearnerContext:
         self.before = Counters()
         self.trained_before = 0  # tokens of this id's earlier lives, if they are known
         self.readers: dict[Hashable, Reader] = {}
+        self.unsent_reports: dict[str, Callable[[], object]] = {}  # of closed readers, by dataset
         self.began_without_record = False  # whether the run knew no dataset when the first reader came
         self.described: dict[str, str] = {}  # what loaders and schedulers add to the script's description
         self._loss = LossMean()

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from diloco._shards import Status
 
 Steps = Mapping[int, int]  # the number of outer steps, by fragment
+NO_LABEL = "none"  # A site that returns confirms this, since the syncer takes no empty label.
 
 
 def lacking(held: Steps, wanted: Steps) -> int:
@@ -126,7 +127,7 @@ def view_of(status: Status) -> View:
         stopping=sites.get("stopping", False),
         final=sites.get("final", False),
         asked_s={site_of(ids): seconds for ids, seconds in sites.get("asked_s", {}).items()},
-        confirmed={site_of(ids): label for ids, label in sites.get("confirmed", {}).items()},
+        confirmed={site_of(ids): label for ids, label in sites.get("confirmed", {}).items() if label != NO_LABEL},
     )
 
 

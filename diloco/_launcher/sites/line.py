@@ -10,6 +10,7 @@ from typing import Any
 import diloco
 from diloco import _shards, config
 from diloco._launcher.core.events import Order, Silence
+from diloco._launcher.core.view import NO_LABEL
 from diloco._launcher.sites.socks import Tunnel
 from diloco._light import light
 from diloco._shards import Status
@@ -53,7 +54,7 @@ class Line:
                 diloco.ctl(self.address, "drain", order.subject, within_s=within_s, timeout_s=FAR_S, **self.key_files)
                 return True
             return False
-        details, obeyed = {"weights": order.subject} if order.verb == "confirm" else {}, True
+        details, obeyed = {"weights": order.subject or NO_LABEL} if order.verb == "confirm" else {}, True
         for shard in _shards.addresses(self.address):
             try:
                 light.give_order(shard, order.verb, details, "", within_s, uuid.uuid4().hex[:16], FAR_S, self.keys)

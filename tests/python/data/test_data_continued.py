@@ -105,6 +105,19 @@ def test_two_saved_positions_hold_in_a_run_without_a_record(syncer, life):
     assert [int(next(iter(loader))) for loader in loaders] == [40, 40]
 
 
+@pytest.mark.parametrize("share", [(0, 1), "lease"])
+def test_the_last_report_arrives_although_its_connection_is_stuck(syncer, tap, life, share):
+    run = syncer()
+    cable = tap(run)
+    first = life(cable, "a", ShareLoader(range(10**5), share, shuffle=False))
+    first.train(20)
+    cable.connections[-1].silence("up")
+    for _ in range(100):
+        first.learner.step(len(next(first.batches)))
+    first.stop()
+    assert life(run, "a", ShareLoader(range(10**5), share, shuffle=False)).train(1) == [120]
+
+
 def test_going_back_repeats_what_came_after_the_snapshot(syncer, life, loader, tmp_path):
     run = syncer(sync_every=4)
     first = life(run, "a", loader())

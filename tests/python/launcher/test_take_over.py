@@ -223,6 +223,20 @@ def test_a_first_site_that_is_rebuilt_from_its_keys_never_replaces_trained_weigh
     assert sites.seen("lyon.learner-0.start")["loss"] < TRAINED
 
 
+def test_a_site_that_has_left_and_returned_is_awaited_again(sites, tmp_path):
+    paris = sites.first("paris", *LISTEN, *RUN, "--learners", 0)
+    for stopped in ("lyon", "paris"):
+        lyon = sites.join("paris", "lyon")
+        sites.seen("lyon.learner-0.start")
+        sites.train("paris", 1)
+        until(lambda: LEFT not in sites.status("paris")["sites"]["confirmed"].values(), sites.logs, 30)
+        sites.do("stop", stopped)
+        assert lyon.wait() == 0
+    assert paris.wait() == 0 and json.loads((tmp_path / "paris/result.json").read_text())["sites_with_model"] == [
+        "lyon"
+    ]
+
+
 def test_no_learner_starts_while_a_rebuilt_site_lacks_the_weights(sites, tmp_path):
     paris = sites.first("paris", *LISTEN, *RUN, "--learners", 0)
     lyon = sites.join("paris", "lyon")
