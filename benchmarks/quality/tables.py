@@ -81,16 +81,16 @@ def stronger_baselines(results: Results) -> Table:
 def long_run(results: Results) -> Table:
     yield ["method", "learning rate", "of the tables", "loss"]
     ours = Run(PRETRAIN, "gpt2-50k", learners=2, lr=0.001, steps=2000)
-    adamw = [replace(synchronous(ours), lr=lr) for lr in (0.00025, 0.0005, 0.001)]
-    tables = [replace(run, table_rate=0.004 / run.lr) for run in adamw[1:]]
-    baseline = min(results.losses(*adamw))
-    for name, runs in {
-        "data-parallel AdamW": adamw + tables,
-        "data-parallel Muon": [replace(synchronous(ours), lr=0.004, muon=True)],
-        "`pretrain` with AdamW": [ours],
-    }.items():
-        for run, loss in zip(runs, results.losses(*runs), strict=True):
-            yield [name, f"{run.lr:g}", f"{run.lr * run.table_rate:g}", beside(loss, baseline)]
+    adamw = results.at_best(replace(synchronous(ours), lr=0.0005))
+    runs = {
+        "data-parallel AdamW": adamw,
+        "the same with a rate for the tables": results.at_best(replace(adamw, table_rate=8.0), "table_rate"),
+        "data-parallel Muon": results.at_best(replace(adamw, lr=0.002, muon=True)),
+        "`pretrain` with AdamW": ours,
+    }
+    losses = results.losses(*runs.values())
+    for (name, run), loss in zip(runs.items(), losses, strict=True):
+        yield [name, f"{run.lr:g}", f"{run.lr * run.table_rate:g}", beside(loss, losses[0])]
 
 
 def untied_tables(results: Results) -> Table:
