@@ -8,8 +8,9 @@ from collections.abc import Iterable, Iterator
 from itertools import accumulate, pairwise
 from typing import Any
 
-import torch
 from torch.utils.data import IterableDataset
+
+from diloco._data.order import permutation
 
 
 class ByFile(IterableDataset[Any]):
@@ -69,4 +70,4 @@ class ByFile(IterableDataset[Any]):
             skip = max(0, skip - len(file))
 
     def _order(self, count: int, salt: int) -> list[int]:
-        return torch.randperm(count, generator=torch.Generator().manual_seed(self._seed + salt), device="cpu").tolist()
+        return permutation(count, self._seed + salt).tolist()

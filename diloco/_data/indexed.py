@@ -13,6 +13,7 @@ from diloco._data.cutter import Cutter, Position
 from diloco._data.fixed import FixedShare
 from diloco._data.lease_line import Mark
 from diloco._data.leased_steps import LeasedSteps
+from diloco._data.order import permutation
 from diloco._data.source import Data, Record
 from diloco._data.spans import Spans
 
@@ -60,8 +61,7 @@ class _Samples:
             return at
         if (epoch, size) not in self._orders:
             self._orders = dict(list(self._orders.items())[-1:])
-            generator = torch.Generator().manual_seed(self._data.seed + epoch)
-            self._orders[epoch, size] = torch.randperm(size, generator=generator, device="cpu")
+            self._orders[epoch, size] = permutation(size, self._data.seed + epoch)
         return int(self._orders[epoch, size][at])
 
 

@@ -12,7 +12,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-import torch
 from torch.utils.data import default_collate
 
 from diloco._data import stream_traits as traits
@@ -20,6 +19,7 @@ from diloco._data.cutter import Cutter
 from diloco._data.lease import FileLease
 from diloco._data.lease_line import LeaseLine, Mark
 from diloco._data.leased import Leased
+from diloco._data.order import permutation
 from diloco._data.source import LAG_BATCHES, Data, Record
 from diloco._data.spans import Spans
 from diloco._data.strand import Piece, Strand, collated
@@ -144,9 +144,7 @@ class LeasedFiles(Leased[FileLease]):
     def _strand(self, file: int, cutter: Cutter) -> Strand:
         (epoch, index), mark, options = divmod(file, self._files), self._marks[file], self._data.options
         if epoch:
-            index = int(
-                torch.randperm(self._files, generator=torch.Generator().manual_seed(epoch), device="cpu")[index]
-            )
+            index = int(permutation(self._files, epoch)[index])
         if not self._exact:  # The epoch seeds the shuffle buffer, which would put all files into one order.
             epoch = file
         if cutter.drop_last:
