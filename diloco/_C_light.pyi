@@ -11,8 +11,11 @@ __version__: Final[str]
 BUFFER_INFINITY: Final[float]
 FETCH_OPEN_PIECES: Final[int]
 FETCH_PIECE_ELEMENTS: Final[int]
+LONGEST_FIGURE_NAME: Final[int]
+MOST_FIGURE_NAMES: Final[int]
 PROTOCOL_VERSION: Final[int]
 PYBIND11_INTERNALS_VERSION: Final[int]
+RECENT_FIGURES: Final[int]
 ZMQ_VERSION: Final[str]
 
 class SettingInfo:
@@ -90,6 +93,9 @@ def give_order(
     timeout_s: float,
     keys: tuple[str, str],
 ) -> str: ...
+def send_figures(
+    endpoint: str, incarnation: int, figures: list[tuple[str, int, float]], timeout_s: float, keys: tuple[str, str]
+) -> str: ...
 def run_syncer_program(arguments: list[str]) -> int: ...
 def parse_count(text: str) -> int | None: ...
 def read_document(path: str | bytes, kind: str, most_mebibytes: int) -> bytes: ...
@@ -103,6 +109,8 @@ def links_keep_up(
     links: list[tuple[float, float]], step_s: float, sync_every: int, min_quorum: int, fitted: bool
 ) -> list[bool]: ...
 def model_in(outline: str) -> _Model: ...
+def stored_model(directory: str) -> _Model: ...
+def stored_fragment(directory: str, fragment: int) -> tuple[tuple[int, int], bytes, list[str]]: ...
 def store_kept(
     directory: str,
     outline: str,

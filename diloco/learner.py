@@ -205,6 +205,22 @@ class Learner:
         """
         eager()(self._runtime.context.report_loss, loss)
 
+    def report(self, name: str, value: float | Tensor) -> None:
+        """Reports a named figure, such as `eval_loss`, for the page, the status, the metrics and the launcher's line.
+
+        It is plotted at the tokens that the run had at this learner's last step, or when it joined or finished. The
+        call reads a tensor at once, but does not wait for the network. It also works after `close()`, and then waits
+        up to 10 s for the syncer. An island reports what its rank 0 is given, and on other ranks the call does nothing.
+
+        A run shows at most 32 printable names of up to 64 bytes. Others are left out with a warning. NaN and Inf cause
+        a warning too, and are shown as not finite.
+
+        Raises:
+            TypeError: `name` is no text, or `value` is not one real number.
+        """
+        if (figures := self._runtime.context.figures) is not None:
+            eager()(figures.report, name, value)
+
     def add_parameters(self, named_parameters: Named) -> None:
         """Synchronises tensors that were added or unfrozen since the start. Known tensors are skipped.
 

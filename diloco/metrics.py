@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from typing import Any, Protocol
 
@@ -24,10 +25,11 @@ def flatten(stats: Mapping[str, Any], status: Mapping[str, Any] | None = None, *
 
     Args:
         stats: of DiLoCoOptimizer or Learner.
-        status: `diloco.status()`; adds what only the syncer knows, under `outer/` and `sync/`.
+        status: `diloco.status()`; adds what only the syncer knows, under `outer/` and `sync/`, and the run's reported
+            figures under `figures/`.
         train: values of your own, such as loss=2.3, under `train/`.
 
-    The keys are the same for every learner, setting and state; what a learner has none of is 0.
+    The other keys are the same for every learner, setting and state; what a learner has none of is 0.
     docs/reference/status.md lists them.
     """
     versions = [n for _, n in stats["versions"]]
@@ -53,6 +55,7 @@ def flatten(stats: Mapping[str, Any], status: Mapping[str, Any] | None = None, *
 
 def _of_syncer(status: Mapping[str, Any]) -> Metrics:
     ledger, learners = status["ledger"], status["learners"]
+    figures = {name: figure["value"] for name, figure in status.get("figures", {}).items()}
     return {
         "outer/rounds_merged": float(status["rounds_merged"]),
         "outer/rounds_open": float(len(status["rounds"])),
@@ -63,6 +66,7 @@ def _of_syncer(status: Mapping[str, Any]) -> Metrics:
         "sync/syncer_bytes_in": float(status["bytes"]["in"]),
         "sync/syncer_bytes_out": float(status["bytes"]["out"]),
         "sync/syncer_rss_bytes": float(status["memory"]["rss_bytes"]),
+        **{f"figures/{name}": math.nan if value is None else float(value) for name, value in figures.items()},
     }
 
 

@@ -319,6 +319,11 @@ class DiLoCoOptimizer(Optimizer):
         if self._learner is not None:
             self._learner.report_loss(loss)
 
+    def report(self, name: str, value: float | torch.Tensor) -> None:
+        """Reports a named figure, such as the held-out loss of the global weights; see Learner.report()."""
+        if self._learner is not None:
+            self._learner.report(name, value)
+
     # ---- the learner ----
 
     @property

@@ -3,6 +3,7 @@
 #include <pybind11/stl.h>
 #include <pybind11/stl/filesystem.h>
 
+#include <cmath>
 #include <filesystem>
 #include <map>
 #include <sstream>
@@ -16,6 +17,7 @@
 #include "bindings.h"
 #include "diloco/base/codes.h"
 #include "diloco/base/version.h"
+#include "diloco/client/send_figures.h"
 #include "diloco/client/status_query.h"
 #include "diloco/core/fit.h"
 #include "diloco/quorum/pacing.h"
@@ -46,6 +48,16 @@ std::string order(const std::string& endpoint, const std::string& name, std::map
   }
   if (ctl.order == Order::kConfirm && ctl.settings.contains("weights")) ctl.weights = ctl.settings.extract("weights").mapped();
   return give_order(endpoint, std::move(ctl), timeout_s, key_files(keys));
+}
+
+std::string deliver_figures(const std::string& endpoint, Incarnation incarnation,
+                            const std::vector<std::tuple<std::string, std::uint64_t, double>>& figures, double timeout_s,
+                            const PyKeys& keys) {
+  FigureReport report;
+  for (const auto& [name, tokens, value] : figures) {
+    report.figures.push_back({name, tokens, std::isfinite(value) ? std::optional(value) : std::nullopt});
+  }
+  return send_figures(endpoint, incarnation, report, timeout_s, key_files(keys));
 }
 
 std::string update_view(watch::RunView& view, const std::vector<std::pair<std::string, std::string>>& statuses_and_errors, double now) {
@@ -127,6 +139,9 @@ void bind_light(py::module_& m) {
   m.attr("PROTOCOL_VERSION") = static_cast<int>(kProtocolVersion);
   m.attr("PYBIND11_INTERNALS_VERSION") = PYBIND11_INTERNALS_VERSION;
   m.attr("ZMQ_VERSION") = zmq_version_text();
+  m.attr("MOST_FIGURE_NAMES") = kMostFigureNames;
+  m.attr("LONGEST_FIGURE_NAME") = kLongestFigureName;
+  m.attr("RECENT_FIGURES") = kRecentFigures;
   bind_settings(m);
   bind_codes(m);
   bind_copies(m);
@@ -142,6 +157,8 @@ void bind_light(py::module_& m) {
   m.def("query_status", &status, py::arg("endpoint"), py::arg("timeout_s"), py::arg("keys"), GilFree());
   m.def("give_order", &order, py::arg("endpoint"), py::arg("order"), py::arg("settings"), py::arg("learner"), py::arg("within_s"),
         py::arg("id"), py::arg("timeout_s"), py::arg("keys"), GilFree());
+  m.def("send_figures", &deliver_figures, py::arg("endpoint"), py::arg("incarnation"), py::arg("figures"), py::arg("timeout_s"),
+        py::arg("keys"), GilFree());
   m.def("is_narrowed", &is_narrowed, py::arg("sync_every"), py::arg("steps"));
   m.def("links_keep_up", &links_keep_up, py::arg("links"), py::arg("step_s"), py::arg("sync_every"), py::arg("min_quorum"),
         py::arg("fitted"));

@@ -100,6 +100,8 @@ class Closing:
                 flush_s = max(_GOODBYE_S, flush_s - (time.perf_counter() - start))
                 if self.keeper:  # After the goodbye the run may end, and the site would download what it has not kept.
                     self.keeper.close()
+            if first and context.figures:
+                flush_s = max(min(_GOODBYE_S, flush_s), flush_s - context.figures.close(flush_s))
             context.native.close(flush_s)
         finally:
             if first and self.keeper:

@@ -8,6 +8,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, Protocol, TypeVar
 
 import torch
@@ -16,6 +17,7 @@ from torch import Tensor
 from diloco import _shards
 from diloco._dist.dtensor import whole
 from diloco._errors import log_warning, logger
+from diloco._learner.figures import Figures, send_figures
 from diloco._learner.first_inputs import FirstInputs
 from diloco._learner.loss import LossMean
 from diloco._learner.timing import Timing
@@ -95,6 +97,9 @@ class LearnerContext:
         self.pid = os.getpid()
         self.native = connect()
         self.learner_id = self.native.learner_id() if syncer else ""  # in collective mode the rank names it
+        self.figures: Figures | None = None
+        if syncer and self.rank == 0:
+            self.figures = Figures(self.learner_id, partial(send_figures, syncer, self.native.incarnation(), keys))
 
     # ---- what differs in collective mode ----
 
@@ -104,6 +109,11 @@ class LearnerContext:
     def report_loss(self, loss: float | Tensor) -> None:
         if self.syncer and self.rank == 0 and not self.closed and (mean := self._loss.add(loss)) is not None:
             self.native.report_loss(mean)
+
+    def date_figures(self) -> None:
+        """The weights may have changed, so later figures belong to the run's present tokens."""
+        if self.figures is not None:
+            self.figures.tokens = self.budget()[0]
 
     def ever_adopted(self) -> bool:
         """Whether the anchors are global weights, which they remain while the syncer is away."""
@@ -160,6 +170,7 @@ class LearnerContext:
             yield
         finally:
             self.buffers.write()
+        self.date_figures()
 
     def anchor(self, index: int) -> Tensor:
         """Of the parameter with this index, in float32 on the CPU."""

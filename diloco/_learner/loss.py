@@ -22,9 +22,18 @@ def is_loss(value: object) -> bool:
     return isinstance(value, numbers.Real)
 
 
-def _scalar(loss: Tensor) -> Tensor:
+def check_number(argument: str, value: object, wanted: str) -> None:
+    if not is_loss(value):
+        got = f"a {value.dtype} tensor of shape {list(value.shape)}" if isinstance(value, Tensor) else repr(value)
+        raise TypeError(
+            f"{argument}: expected a real number or a tensor with one, got {got}; pass {wanted}, and of a DTensor its "
+            "full_tensor()"
+        )
+
+
+def scalar(loss: Tensor) -> Tensor:
     local: Tensor = loss.to_local() if hasattr(loss, "to_local") else loss
-    return local.detach().reshape(()).float()
+    return local.detach().reshape(())
 
 
 class LossMean:
@@ -40,13 +49,8 @@ class LossMean:
 
     def add(self, loss: float | Tensor) -> float | None:
         """The next mean, or None if it is not due or has not arrived yet."""
-        if not is_loss(loss):
-            got = f"a {loss.dtype} tensor of shape {list(loss.shape)}" if isinstance(loss, Tensor) else repr(loss)
-            raise TypeError(
-                f"loss: expected a real number or a tensor with one, got {got}; pass the mean loss of the batch, and "
-                "of a DTensor its full_tensor()"
-            )
-        self._sum = self._sum + (_scalar(loss) if isinstance(loss, Tensor) else float(loss))
+        check_number("loss", loss, "the mean loss of the batch")
+        self._sum = self._sum + (scalar(loss).float() if isinstance(loss, Tensor) else float(loss))
         self._count += 1
         arrived = self._take() if self._reading is not None and self._reading.arrived else None
         if self._reading is not None or (now := self._clock()) - self._read_at < _EVERY_S:

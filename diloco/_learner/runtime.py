@@ -178,6 +178,7 @@ class Runtime:
             finally:
                 context.weights.after_boundary(adopted=adopted > 0)
             self.loads.after_boundary(adopted=adopted > 0)
+            context.date_figures()
             if context.island is not None:
                 context.recent.append(counted)
                 context.island.after_boundary()

@@ -8,6 +8,7 @@ from __future__ import annotations
 import shutil
 import signal
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -15,8 +16,10 @@ import typer
 
 import diloco
 from diloco._errors import counted
+from diloco._light import light
 from diloco._tools.command import CommandError, exits, handling, say
 from diloco._tools.export.constants import constants_of
+from diloco._tools.figures import nearest_text
 from diloco.cli.options import KeyFile, Run, SyncerKeyFile
 from diloco.cli.target import find
 
@@ -67,4 +70,8 @@ def run_snapshot(
     print(
         f"{folder}: {len(index['versions'])} fragments and {counted(len(index['learners']), 'learner')}, {size} bytes"
     )
+    with suppress(OSError):  # The run may have ended since.
+        status = diloco.status(target.address, key_file=target.key_file, syncer_key_file=target.syncer_key_file)
+        if nearest := nearest_text(status, light.stored_state(folder)[1]):
+            print(f"nearest figures: {nearest}")
     return 3 if index["missing"] else 0

@@ -12,6 +12,7 @@ import diloco
 from diloco._errors import counted
 from diloco._tools import units
 from diloco._tools.command import exits
+from diloco._tools.figures import figures_text
 from diloco._tools.report import check_outputs, write_json
 from diloco._tools.terminal import LiteralConsole
 from diloco.cli.options import AnswerTimeout, KeyFile, Run, SyncerKeyFile
@@ -85,6 +86,8 @@ def headlines(syncer: str, status: dict[str, Any]) -> list[str]:
         lines.append("chosen by the preset: " + ", ".join(map(" = ".join, status["fitted"].items())))
     if budget := int(status["settings"].get("max_tokens", 0)):
         lines.append(f"budget: {units.tokens_of_budget(status['run_tokens'], budget)}")
+    if figures := status.get("figures"):
+        lines.append(f"figures: {figures_text(figures, most=len(figures))}")
     if device := status.get("merge_device"):
         lines.append(f"merges: {units.device_merges(device)}")
     if kept := status.get("capture"):

@@ -18,6 +18,7 @@ from rich.text import Text
 from diloco import _shards
 from diloco._light import light
 from diloco._tools import units
+from diloco._tools.figures import figures_text
 from diloco._tools.terminal import LiteralConsole
 
 View = dict[str, Any]
@@ -46,7 +47,8 @@ def _views(syncer: str, timeout_s: float, keys: tuple[str, str]) -> Iterator[Vie
     answers = _shards.ask(syncer, timeout_s, keys, need_all=False)
     while True:
         texts = [(json.dumps(answer.status) if answer.status else "", answer.error) for answer in answers]
-        yield json.loads(view.update(texts, time.monotonic()))
+        reported = figures_text(answers[0].status.get("figures", {}))
+        yield json.loads(view.update(texts, time.monotonic())) | {"reported": reported}
         time.sleep(light.pause_between_statuses(max(len(status) for status, _ in texts)))
         try:
             answers = _shards.ask(syncer, timeout_s, keys, need_all=False)
@@ -67,14 +69,15 @@ def _print_lines(views: Iterator[View], console: Console) -> None:
         states = ", ".join(f"{learner['id']} {learner['state']}" for learner in view["learners"])
         if (states, view["limit"]["cause"]) != before or time.monotonic() >= due:
             before, due = (states, view["limit"]["cause"]), time.monotonic() + _LINE_EVERY_S
-            figures = [_progress(view), *(f"{name} {text}" for name, text, _ in _figures(view)), states]
+            rates = (f"{name} {text}" for name, text, _ in _figures(view))
+            figures = [_progress(view), view.get("reported"), *rates, states]
             known = "; ".join(filter(None, figures)) + ". " if view["shards"] else ""
             console.print(f"{time.strftime('%T')} {known}{view['limit']['sentence']}", soft_wrap=True)
 
 
 def picture(view: View, *, ascii_only: bool = False) -> RenderableType:
     limit = Text(view["limit"]["sentence"], style="bold")
-    for note in (*view["data"], *view["differences"]):
+    for note in filter(None, (*view["data"], *view["differences"], view.get("reported"))):
         limit.append(f"\n{note}", style="not bold")
     if not view["shards"]:
         return limit

@@ -34,6 +34,7 @@ diloco_layer(core
     syncer/collector.cpp
     syncer/context.cpp
     syncer/fetches.cpp
+    syncer/figures.cpp
     syncer/finishing.cpp
     syncer/fragment_table.cpp
     syncer/growth.cpp

@@ -31,6 +31,7 @@ const Layout& SyncerCore::layout() const {
 std::uint64_t SyncerCore::epoch() const { return impl_->tables.context.epoch(); }
 std::map<std::string, std::string> SyncerCore::ordered_settings() const { return impl_->machine.ordered_settings(); }
 std::string SyncerCore::data_records() const { return impl_->machine.data_records(); }
+void SyncerCore::recall_figures(const FigureReport& earlier) { impl_->machine.recall_figures(earlier); }
 std::uint64_t SyncerCore::payload_bytes_held() const { return impl_->machine.payload_bytes_held(); }
 std::vector<std::size_t> SyncerCore::parts_of_learners() const {
   std::vector<std::size_t> parts;

@@ -120,6 +120,8 @@ struct SyncerCoreOptions {
   std::function<std::uint64_t()> random;      // session ids and lane tokens
 };
 
+struct FigureReport;
+
 class SyncerCore {
  public:
   explicit SyncerCore(SyncerCoreOptions options);
@@ -130,6 +132,7 @@ class SyncerCore {
   TimePoint next_deadline() const;
   // Everything `diloco status` shows, as JSON text.
   std::string status_json(TimePoint now) const;
+  void recall_figures(const FigureReport& earlier);  // The status shows them until newer ones come.
 
   // For tests, the virtual cluster and the embedding program.
   // Null until initialised, and if it is another shard's.

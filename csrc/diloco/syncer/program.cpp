@@ -287,7 +287,8 @@ int serve(Arguments arguments) {
   std::optional<watch::Dashboard> dashboard;
   if (http.server) {
     dashboard.emplace(std::move(http), [&syncer] { return syncer.status_json(); },
-                      [&](const std::string& text) { log(LogLevel::kWarning, coded("history-failed", text)); });
+                      [&](const std::string& text) { log(LogLevel::kWarning, coded("history-failed", text)); },
+                      [&syncer](const FigureReport& earlier) { syncer.recall_figures(earlier); });
     std::printf("dashboard at %s\n", dashboard->url().c_str());
   }
   std::fflush(stdout);

@@ -35,6 +35,7 @@
 #include "diloco/syncer/workers.h"
 #include "diloco/storage/keeper.h"
 #include "diloco/storage/shard_folders.h"
+#include "diloco/wire/figure_messages.h"
 
 namespace diloco {
 namespace {
@@ -515,6 +516,10 @@ std::string Syncer::status_json() {
                       impl.capture.status_json());
   });
   return complete_status(core, counters, storage, capture, impl_->buffers.idle_bytes(), impl_->offload.status_json());
+}
+
+void Syncer::recall_figures(const FigureReport& earlier) {
+  impl_->post([&impl = *impl_, earlier] { impl.core->recall_figures(earlier); });
 }
 
 void Syncer::stop(Seconds shutdown_s) {

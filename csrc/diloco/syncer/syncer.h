@@ -20,6 +20,8 @@
 
 namespace diloco {
 
+struct FigureReport;
+
 struct SyncerOptions {
   Settings settings;
   Shard shard;
@@ -52,6 +54,7 @@ class Syncer {
 
   std::string endpoint() const;
   std::string status_json();          // asks the I/O thread; always answers
+  void recall_figures(const FigureReport& earlier);  // The status shows them until newer ones come.
   void stop(Seconds shutdown_s);      // finish open rounds or give up; idempotent; joins all threads
   bool running() const;
   // Dense f32 copy of the global weights, per tensor of layout(), or empty while not initialised.

@@ -20,6 +20,7 @@ namespace {
 
 constexpr Seconds kStaleAfter = 15.0;  // without the sample that was due
 constexpr Seconds kStoreEvery = 30.0;
+constexpr Seconds kStoreCurvesEvery = 3.0;  // A figure may be the only one in hours, so a killed syncer should not take it along.
 
 HttpReply prepared(const char* type, std::string_view body) { return {200, type, std::make_shared<const std::string>(body)}; }
 
@@ -51,10 +52,12 @@ DashboardPort open_dashboard_port(const HttpOptions& options, std::size_t shard_
   return {std::make_unique<HttpServer>(options.address, options.is_public), std::move(shards), options.record};
 }
 
-Dashboard::Dashboard(DashboardPort port, std::function<std::string()> status, std::function<void(const std::string&)> warn)
+Dashboard::Dashboard(DashboardPort port, std::function<std::string()> status, std::function<void(const std::string&)> warn,
+                     const std::function<void(const FigureReport&)>& recall)
     : status_(std::move(status)), warn_(std::move(warn)), port_(std::move(port)) {
   if (const std::string fault = port_.record.empty() ? "" : restore_record(port_.record, view_); !fault.empty()) warn_(fault);
   const Seconds pause = sample();
+  recall(view_.curves().newest());
   port_.server->serve([this](const std::string& path) { return reply_to(path); });
   sampler_ = std::thread(&Dashboard::keep_sampling, this, pause, stop_.get_future());
 }
@@ -76,7 +79,8 @@ void Dashboard::finish() {
 
 void Dashboard::store() {
   if (port_.record.empty()) return;
-  store_at_ = monotonic_now() + kStoreEvery;
+  stored_at_ = monotonic_now();
+  stored_curves_ = view_.curves().json_text();
   try {
     store_record(port_.record, view_text_);
     store_failed_ = false;
@@ -85,12 +89,17 @@ void Dashboard::store() {
   }
 }
 
+bool Dashboard::store_is_due() const {
+  const Seconds age = monotonic_now() - stored_at_;
+  return age >= kStoreEvery || (age >= kStoreCurvesEvery && view_.curves().json_text() != stored_curves_);
+}
+
 void Dashboard::keep_sampling(Seconds pause, const std::future<void>& stop) {
   ::pthread_setname_np(::pthread_self(), "diloco-watch");
   while (stop.wait_for(std::chrono::duration<double>(pause)) == std::future_status::timeout) {
     try {
       pause = sample();
-      if (monotonic_now() >= store_at_) store();
+      if (store_is_due()) store();
     } catch (const std::exception& error) {  // the run matters more than its page
       const std::lock_guard lock(mutex_);
       trouble_ = error.what();
@@ -99,11 +108,12 @@ void Dashboard::keep_sampling(Seconds pause, const std::future<void>& stop) {
 }
 
 Seconds Dashboard::sample() {
+  const auto snapshots = port_.record.empty() ? std::vector<SnapshotFolder>() : snapshots_.look(port_.record);
   std::vector<ShardAnswer> answers = fetch_statuses(port_.other_shards);
   const std::string status = status_();
   const Seconds pause = pause_between_statuses(status.size());
   answers.insert(answers.begin(), {status, ""});
-  view_text_ = view_.update(answers, monotonic_now());
+  view_text_ = view_.update(answers, monotonic_now(), snapshots);
   std::map<std::string, HttpReply> replies{{kStatusPath, prepared("application/json", status)},
                                            {"/metrics", prepared("text/plain; version=0.0.4", prometheus_text(status))},
                                            {"/view.json", prepared("application/json", view_text_)}};

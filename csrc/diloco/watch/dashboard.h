@@ -16,6 +16,7 @@
 #include "diloco/transport/endpoint.h"
 #include "diloco/watch/http_server.h"
 #include "diloco/watch/run_view.h"
+#include "diloco/watch/snapshot_finder.h"
 
 namespace diloco::watch {
 
@@ -38,8 +39,10 @@ DashboardPort open_dashboard_port(const HttpOptions& options, std::size_t shard_
 class Dashboard {
  public:
   // `status` returns the syncer's status as JSON text. It is called here, and then on the sampler's thread until finish() returns.
+  // `recall` is called here, with the last figures of the record.
   Dashboard(
-      DashboardPort port, std::function<std::string()> status, std::function<void(const std::string&)> warn = [](const std::string&) {});
+      DashboardPort port, std::function<std::string()> status, std::function<void(const std::string&)> warn = [](const std::string&) {},
+      const std::function<void(const FigureReport&)>& recall = [](const FigureReport&) {});
   ~Dashboard();
   Dashboard(const Dashboard&) = delete;
 
@@ -50,13 +53,15 @@ class Dashboard {
   void keep_sampling(Seconds pause, const std::future<void>& stop);
   Seconds sample();  // returns the pause before the next one
   void store();
+  bool store_is_due() const;
   HttpReply reply_to(const std::string& path);
 
   std::function<std::string()> status_;
   std::function<void(const std::string&)> warn_;
-  RunView view_;  // the sampler's, like the next three
-  std::string view_text_;
-  TimePoint store_at_ = 0.0;
+  RunView view_;  // the sampler's, like the next four lines
+  SnapshotFinder snapshots_;
+  std::string view_text_, stored_curves_;
+  TimePoint stored_at_ = 0.0;
   bool store_failed_ = false;
 
   std::mutex mutex_;  // guards the next three

@@ -107,6 +107,13 @@ void add_learner_metrics(Exposition& out, const json& learners) {
   for (const Metric& metric : kOfLearner) each(metric.name, metric.help, [&](const json& row) { return value_at(row, metric.where); });
 }
 
+void add_figures(Exposition& out, const json& figures) {
+  out.family("figure", "The newest value that a script has reported under this name, or NaN if that was not finite.");
+  for (const auto& [name, one] : figures.items()) out.sample(one.at("value").is_null() ? "NaN" : one.at("value"), label("name", name));
+  out.family("figure_tokens", "Tokens that the run had trained on at that value.");
+  for (const auto& [name, one] : figures.items()) out.sample(one.at("tokens"), label("name", name));
+}
+
 }  // namespace
 
 std::string prometheus_text(const std::string& status_json) {
@@ -128,6 +135,7 @@ std::string prometheus_text(const std::string& status_json) {
   out.family("discarded_fragment_tokens_total", "Tokens that will never be merged, counted once for each fragment.");
   for (const auto& [reason, tokens] : status.at("ledger").at("discarded").items()) out.sample(tokens, label("reason", reason));
   add_learner_metrics(out, status.at("learners"));
+  add_figures(out, status.at("figures"));
   return out.text();
 }
 

@@ -67,6 +67,16 @@ std::set<std::string> choices_in(std::string_view text) {
   return values;
 }
 
+std::vector<Figure> recent_figures(const json& by_name) {
+  std::vector<Figure> figures;
+  for (const auto& [name, figure] : by_name.items()) {
+    for (const json& point : figure.at("recent")) {
+      figures.push_back({name, point.at(0), point.at(1).is_null() ? std::nullopt : std::optional(point.at(1).get<double>())});
+    }
+  }
+  return figures;
+}
+
 // From the status of one shard or of a whole run. What concerns single shards is left empty.
 RunState run_of(const json& status) {
   const json &settings = status.at("settings"), &timings = status.at("timings");
@@ -90,6 +100,9 @@ RunState run_of(const json& status) {
   }
   for (const json& row : status.at("learners")) run.learners[row.at("id")] = learner_of(row);
   run.data_notes = data_notes(status.value("data", json::array()).dump());
+  run.began_from = status.value(json::json_pointer("/snapshot/began_from"), "");
+  run.figures = recent_figures(status.value("figures", json::object()));
+  run.last_refused = status.value("last_refused", run.last_refused);
   return run;
 }
 

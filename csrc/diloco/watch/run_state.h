@@ -9,6 +9,7 @@
 #include <vector>
 
 #include "diloco/base/types.h"
+#include "diloco/wire/figure_messages.h"
 
 namespace diloco::watch {
 
@@ -62,6 +63,10 @@ struct RunState {
   WaitingRound oldest_round;                   // of those that wait for a learner
   std::map<std::string, LearnerRow> learners;  // by id
   std::vector<std::string> data_notes;
+  std::string began_from;       // the id of a snapshot, or ""
+  std::vector<Figure> figures;  // the recent ones
+  // By learner, the run's tokens at its last refusal and the cause.
+  std::map<std::string, std::pair<std::uint64_t, std::string>> last_refused;
 
   Seconds sync_interval_s() const { return effective_sync_every * step_s; }
 };

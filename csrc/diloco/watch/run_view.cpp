@@ -45,12 +45,13 @@ Seconds pause_between_statuses(std::size_t status_bytes) {
   return std::clamp(static_cast<double>(status_bytes) / kBytesPerSecond, 1.0, 15.0);
 }
 
-std::string RunView::update(const std::vector<ShardAnswer>& answers, TimePoint now) {
+std::string RunView::update(const std::vector<ShardAnswer>& answers, TimePoint now, const std::vector<SnapshotFolder>& snapshots) {
   if (!began_) began_ = now - resumed_.at;
   const RunState run = join_shards(answers);
   remember(measure(run, now - *began_));
   follow_learners(run, now - *began_);
   differences_.update(run);
+  curves_.update(run, snapshots);
   return json_text(run);
 }
 
@@ -83,6 +84,7 @@ void RunView::resume(const std::string& view) {
     track.row.step = row.at("step");
     for (const auto& change : row.at("timeline")) track.changes.emplace_back(change.at(0), state_named(change.at(1)));
   }
+  next.curves_.resume(earlier.value("curves", nlohmann::json::object()).dump(), next.resumed_.tokens);
   *this = std::move(next);
 }
 
@@ -196,6 +198,7 @@ std::string RunView::json_text(const RunState& run) const {
                   {"learners_training", std::ranges::count_if(run.learners, [](const auto& entry) { return entry.second.trains(); })},
                   {"learners_omitted", tracks_.size() - learners.size()},
                   {"learners", learners},
+                  {"curves", json::parse(curves_.json_text())},
                   {"history", history}};
   return view.dump(-1, ' ', false, json::error_handler_t::replace);
 }

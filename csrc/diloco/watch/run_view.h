@@ -11,6 +11,7 @@
 #include <utility>
 #include <vector>
 
+#include "diloco/watch/curves.h"
 #include "diloco/watch/notes.h"
 #include "diloco/watch/rates.h"
 #include "diloco/watch/run_state.h"
@@ -25,9 +26,10 @@ class RunView {
   static constexpr std::size_t kMostPoints = 600, kMostLearners = 64, kMostChanges = 100;
 
   // Takes the answers of all shards at `now`, in seconds of a monotonic clock, and returns the view as JSON text.
-  std::string update(const std::vector<ShardAnswer>& answers, TimePoint now);
+  std::string update(const std::vector<ShardAnswer>& answers, TimePoint now, const std::vector<SnapshotFolder>& snapshots = {});
   // Before the first update: goes on from the history in an earlier view. If the text is none, it throws and changes nothing.
   void resume(const std::string& view);
+  const Curves& curves() const { return curves_; }
 
  private:
   struct Point {
@@ -54,6 +56,7 @@ class RunView {
   Point resumed_;  // the last one of an earlier view, which times and counts are added to
   Rates rates_;
   Differences differences_;
+  Curves curves_;
   std::vector<Point> history_;  // the last point is the present one
   Seconds spacing_ = 0.0;       // between the other points, at least
   std::map<std::string, Track> tracks_;

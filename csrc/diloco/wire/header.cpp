@@ -104,6 +104,7 @@ constexpr MessageInfo kMessages[] = {
     {MessageType::kCtl, "CTL", 64 * kKiB},
     {MessageType::kLease, "LEASE", kMiB},
     {MessageType::kLeaseReply, "LEASE_REPLY", 4 * kMiB},  // a line per learner
+    {MessageType::kFigures, "FIGURES", 64 * kKiB},
 };
 
 MessageInfo info_of(MessageType type) {

@@ -52,6 +52,7 @@ enum class MessageType : std::uint8_t {
   kCtl = 38,         // operator -> syncer, control, msgpack Ctl: an order; needs no HELLO
   kLease = 39,       // learner -> shard 0, on a connection of its own, msgpack Lease: samples for `incarnation` to read
   kLeaseReply = 40,  // the way back, msgpack LeaseGrant
+  kFigures = 41,     // learner -> shard 0, on a connection of its own, msgpack FigureReport of `incarnation`; back: kCtlReply
 };
 // Header::flags of kProbe and kProbeReply.
 constexpr std::uint8_t kProbeRun = 1;      // the body asked for, or sent, is that of a WELCOME: layout, plan, settings

@@ -18,6 +18,7 @@ from diloco._launcher.core.learners import Learners
 from diloco._launcher.options import LaunchOptions
 from diloco._shards import Status
 from diloco._tools import units
+from diloco._tools.figures import Figures, figures_text
 from diloco._tools.terminal import LiteralConsole
 
 _RATE_WINDOW_S = 60.0
@@ -79,8 +80,8 @@ class Display:
         with suppress(OSError):
             self._console.print(Text(_CONTROL.sub("", text)), soft_wrap=True)
 
-    def show(self, tokens: int, budget: int, waiting: str, rows: list[Row]) -> None:
-        headline = self._headline(tokens, budget)
+    def show(self, tokens: int, budget: int, waiting: str, rows: list[Row], figures: Figures | None = None) -> None:
+        headline = "; ".join(filter(None, [self._headline(tokens, budget), figures_text(figures or {})]))
         states = [row.state for row in rows]
         if self._console.is_interactive:
             with suppress(OSError):

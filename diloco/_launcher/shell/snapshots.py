@@ -18,6 +18,7 @@ from diloco._light import light
 from diloco._shards import Status
 from diloco._tools import units
 from diloco._tools.export.constants import constants_of
+from diloco._tools.figures import nearest_text
 
 _PATIENCE_S = 600.0  # for a learner that evaluates or writes a checkpoint
 _UNFINISHED = "unfinished-snapshot"
@@ -71,7 +72,7 @@ class Snapshots:
             child.kill()
             if self._target.exists():
                 with suppress(OSError):
-                    self._keep()
+                    self._keep({})
         for draft in self._directory.snapshots.glob(f"{self._target.name}*"):
             shutil.rmtree(draft, ignore_errors=True)
 
@@ -125,24 +126,26 @@ class Snapshots:
                 raise OSError("it would have taken the disk space that the run needs")
         elif self._target.exists():
             self._child = None
-            self._keep()
+            self._keep(status)
         else:
             said = child.last_output().rpartition("\n")[2]
             raise OSError(f"its process {ending_of(code).text} ({said}); see {child.log}")
 
-    def _keep(self) -> None:
+    def _keep(self, status: Status) -> None:
         self._due_at = time.monotonic() + self._options.snapshot_every_s
         for file in constants_of(self._directory.path):
             shutil.copy(file, self._target)
         self._size = _size_of(self._target)
-        taken = self._target.rename(self._directory.next_snapshot(light.stored_state(str(self._target))[1]))
+        tokens = light.stored_state(str(self._target))[1]
+        taken = self._target.rename(self._directory.next_snapshot(tokens))
         learners, rotating = _learners_in(taken), self._rotating()
         last_with_learners = list(filter(_learners_in, rotating))[-1:]
         kept = retention.kept([folder.stat().st_mtime for folder in rotating], self._options.keep_snapshots)
         for index, folder in enumerate(rotating):
             if index not in kept and folder not in last_with_learners:
                 _remove(folder)
-        self._say(f"Took the snapshot {taken} ({units.size(self._size)}, {counted(learners, 'learner')}).")
+        about = [units.size(self._size), counted(learners, "learner"), nearest_text(status, tokens)]
+        self._say(f"Took the snapshot {taken} ({', '.join(filter(None, about))}).")
         for name, why in read_record(taken / "snapshot.json").get("missing", {}).items():
             self._say(coded("state-not-kept", f"Warning: learner '{name}' is not in that snapshot ({why})."))
 

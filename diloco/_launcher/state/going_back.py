@@ -18,6 +18,7 @@ from diloco._launcher.state.aside import Aside, entries_of
 from diloco._light import light
 from diloco._run_directory import Origin
 from diloco._tools.command import CommandError
+from diloco._tools.figures import snapshot_texts
 
 _OF_A_STATE = ("manifest", "fragment-", "shard-", "learners", "lock", "timeline")
 
@@ -42,7 +43,7 @@ def wanted_snapshot(options: LaunchOptions) -> Origin | None:
     try:
         wanted = Origin(read_index(folder)["id"], folder)
     except ValueError as error:
-        choices = ", ".join(map(str, known)) or "none"
+        choices = ", ".join(snapshot_texts(directory.path, known)) or "none"
         raise CommandError(f"--from-snapshot: {error}. Snapshots of this run: {choices}") from None
     return None if origin and origin.id == wanted.id else wanted
 

@@ -7,6 +7,7 @@
 #include <string>
 #include <vector>
 
+#include "diloco/wire/figure_messages.h"
 #include "diloco/wire/header.h"
 #include "diloco/wire/lease_messages.h"
 #include "diloco/wire/messages.h"
@@ -240,6 +241,11 @@ inline LeaseGrant any_lease_grant(Random& random) {
           any_spans(random), any_marks(random), any_uint(random), below(random, 2) == 1};
 }
 
+inline FigureReport any_figures(Random& random) {
+  return {{{"a" + any_text(random, 40), any_uint(random), static_cast<double>(below(random, 1000)) / 7.0 - 50.0},
+           {"b" + any_text(random, 40), any_uint(random), std::nullopt}}};
+}
+
 inline Header any_header(Random& random) {
   Header h;
   h.type = static_cast<MessageType>(1 + below(random, 20));
@@ -294,6 +300,7 @@ inline const std::vector<Kind>& kinds() {
       kind("CTL_REPLY", [](Random& r) { return CtlReply{below(r, 2) == 1, any_text(r, 90)}; }, decode_ctl_reply),
       kind("LEASE", any_lease, decode_lease),
       kind("LEASE_REPLY", any_lease_grant, decode_lease_grant),
+      kind("FIGURES", any_figures, decode_figure_report),
   };
   return all;
 }

@@ -24,6 +24,7 @@ bool changes_nothing(MessageType type) {
     case MessageType::kStatus:
     case MessageType::kDonorRequest:
     case MessageType::kLease:
+    case MessageType::kFigures:
     case MessageType::kProbe:
     case MessageType::kFetch:
       return true;
@@ -128,6 +129,7 @@ void Machine::on_frame(const FrameEvent& frame) {
     if (Session* session = sessions_.of_peer(frame.peer)) return violation(*session, text);
     return reject(frame.peer, "shard", text);
   }
+  if (header.type == MessageType::kFigures) return figures_.on_report(frame);
   if (header.type == MessageType::kLane) return admission_.on_lane(frame);
   Session* session = sessions_.of_peer(frame.peer);
   if (!session || header.session != session->id) {

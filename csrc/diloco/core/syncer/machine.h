@@ -30,6 +30,7 @@ class Machine final : Evictions, public Component {
   std::vector<SyncerAction> handle(const SyncerEvent& event, TimePoint time);
   TimePoint next_deadline() const;
   std::string status_json() const { return status_.json_text(); }
+  void recall_figures(const FigureReport& earlier) { figures_.recall(earlier); }
   std::map<std::string, std::string> ordered_settings() const { return orders_.ordered_settings(); }
   std::string data_records() const { return leases_.stored(); }
   std::uint64_t payload_bytes_held() const { return memory_.bytes_held(); }
@@ -58,6 +59,7 @@ class Machine final : Evictions, public Component {
   BufferCheck buffers_{*this};
   Probes probes_{*this};
   Fetches fetches_{*this};
+  Figures figures_{*this};
   Overshoot overshoot_{*this};
   Guard guard_{*this, verdicts_};
   Publisher publisher_{*this, pacer_};
@@ -71,7 +73,7 @@ class Machine final : Evictions, public Component {
   Finishing finishing_{*this, merging_, collector_, publisher_, memory_};
   Admission admission_{*this, sites_, lineage_, bootstrap_, growth_, orders_, publisher_, verdicts_, memory_};
   Status status_{*this,  sites_, lineage_, merging_, bootstrap_, relay_,  publisher_, verdicts_,
-                 pacer_, rate_,  memory_,  uploads_, guard_,     fitter_, leases_};
+                 pacer_, rate_,  memory_,  uploads_, guard_,     fitter_, leases_,    figures_};
 
   bool mid_transfer_ = false;  // the present frame is a chunk that ends nothing
   TimePoint next_tick_ = 0.0;  // when time alone changes something

@@ -46,6 +46,7 @@ std::string Status::json_text() const {
   out["paused"] = context().paused();
   out["snapshot"] = {{"began_from", bootstrap_.from_snapshot()}, {"held", relay_.held_colour()}};
   out["refused"] = verdicts_.refusals();
+  out["last_refused"] = verdicts_.last_refused();
   json away = json::object();
   for (const auto& [learner, until] : verdicts_.sent_away()) {
     if (until > now()) away[learner] = until - now();
@@ -69,6 +70,7 @@ std::string Status::json_text() const {
   out["settings"] = settings().to_map();
   sites_.add_to(out);
   leases_.add_to(out);
+  figures_.add_to(out);
   return out.dump(-1, ' ', false, json::error_handler_t::replace);  // The ids of an allow-list may be any bytes.
 }
 

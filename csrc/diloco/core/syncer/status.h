@@ -6,6 +6,7 @@
 
 #include "diloco/core/reminder.h"
 #include "diloco/core/syncer/bootstrap.h"
+#include "diloco/core/syncer/figures.h"
 #include "diloco/core/syncer/merging.h"
 #include "diloco/core/syncer/sites.h"
 #include "diloco/core/syncer/state_relay.h"
@@ -17,7 +18,7 @@ class Status : Component {
  public:
   Status(const Component& base, const Sites& sites, const Lineage& lineage, Merging& merging, Bootstrap& bootstrap, StateRelay& relay,
          Publisher& publisher, Verdicts& verdicts, Pacer& pacer, SyncRate& rate, PayloadMemory& memory, const Uploads& uploads,
-         const Guard& guard, const Fitter& fitter, const Leases& leases)
+         const Guard& guard, const Fitter& fitter, const Leases& leases, const Figures& figures)
       : Component(base),
         sites_(sites),
         lineage_(lineage),
@@ -32,7 +33,8 @@ class Status : Component {
         uploads_(uploads),
         guard_(guard),
         fitter_(fitter),
-        leases_(leases) {}
+        leases_(leases),
+        figures_(figures) {}
 
   std::string json_text() const;
   void say_waiting();
@@ -58,6 +60,7 @@ class Status : Component {
   const Guard& guard_;
   const Fitter& fitter_;
   const Leases& leases_;
+  const Figures& figures_;
   Reminder stuck_;  // that nothing can be merged
 };
 

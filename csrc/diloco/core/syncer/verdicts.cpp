@@ -35,6 +35,10 @@ Session* Verdicts::tell(const Contribution& contribution, DiscardReason reason, 
   const Begin& begin = contribution.begin;
   const bool readopt = reason != DiscardReason::kStale;
   ++refusals_[cause];
+  if (readopt) last_refused_[learner] = {context().progress().tokens, cause};
+  if (constexpr std::size_t kMostNamed = 64; last_refused_.size() > kMostNamed) {
+    last_refused_.erase(std::ranges::min_element(last_refused_, {}, [](const auto& one) { return one.second.first; }));
+  }
   record(nlohmann::json{{"event", "refuse"},
                         {"learner", learner},
                         {"incarnation", hex(contribution.incarnation)},

@@ -26,12 +26,15 @@ class Verdicts : Component {
   bool readmit(const std::string& learner) { return sent_away_.erase(learner) > 0; }
   const std::map<std::string, TimePoint>& sent_away() const { return sent_away_; }
   const std::map<std::string, std::uint64_t>& refusals() const { return refusals_; }
+  const auto& last_refused() const { return last_refused_; }
 
  private:
   Session* tell(const Contribution& contribution, DiscardReason reason, const std::string& text, const std::string& cause);
 
   std::map<std::string, TimePoint> sent_away_;     // learner ids that nobody may join under yet, and until when
   std::map<std::string, std::uint64_t> refusals_;  // of contributions, by cause
+  // By learner, the run's tokens at its last refusal and the cause. Work that is only stale does not count.
+  std::map<std::string, std::pair<std::uint64_t, std::string>> last_refused_;
 };
 
 }  // namespace diloco::syncer_core

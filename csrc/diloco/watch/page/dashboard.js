@@ -1,4 +1,4 @@
-// Draws view.json (see run_view.h). All text becomes text nodes, so a learner id is never read as HTML.
+// Draws view.json (see run_view.h). All text becomes text nodes, so a learner id or a figure's name is never read as HTML.
 "use strict";
 
 const REFRESH_MS = 1000;
@@ -24,6 +24,10 @@ const known = (format) => (value) => (value === null ? "–" : format(value));
 const count = known((value) => value.toLocaleString("en-US", value < 100 ? { maximumSignificantDigits: 3 } : { maximumFractionDigits: 0 }));
 const precise = known((value) => value.toPrecision(4));
 const percent = known((value) => `${Math.round(100 * value)}%`);
+function short(value) {
+  const extreme = value !== 0 && (Math.abs(value) < 1e-3 || Math.abs(value) >= 1e15);
+  return value.toLocaleString("en-US", { notation: extreme ? "scientific" : "compact", maximumSignificantDigits: 5 });
+}
 const bitRate = known((bytes) => {
   const power = Math.max(0, Math.min(3, Math.floor(Math.log10(8 * bytes) / 3)));
   return `${count((8 * bytes) / 1000 ** power)} ${["", "k", "M", "G"][power]}bit/s`;
@@ -99,26 +103,74 @@ function lossPoints(history) {
   return points;
 }
 
+// `points` are pairs of tokens and a value, which is null if it is not finite. The scale includes the values of `scale`.
+function plot(view, points, { scale, width = WIDTH, height = 190, dots = false }) {
+  const end = Math.max(1, view.tokens, points.at(-1)[0]);
+  const [least, most] = scale.length ? [Math.min(...scale), Math.max(...scale)] : [0, 0];
+  const margin = Math.max(0.08 * (most - least), 1e-3 * Math.abs(most)) || 1;
+  const [low, high] = [least - margin, most + margin];
+  const [left, right, top, bottom] = [52, width - 20, 6, height];
+  const x = (tokens) => left + (right - left) * Math.min(1, tokens / end);
+  const y = (value) => top + (bottom - top) * ((high - value) / (high - low) || 0);
+  const rule = (d, at, text) => [svg("path", { class: "rule", d }), svg("text", at, text)];
+  const mark = (kind, d, text) => svg("path", { class: `mark ${kind}`, d }, svg("title", {}, text));
+  const band = (one) => `M${x(one.tokens)} ${top}V${bottom}${one.kind === "refused" ? `H${x(one.until)}V${top}z` : ""}`;
+  const line = (joins) => points.map(([tokens, value], index) => (value === null ? "" : `${joins(index) ? "L" : "M"}${x(tokens)} ${y(value)}h0`));
+  return svg("svg", { class: "plot", viewBox: `0 0 ${width} ${bottom + 16}` },
+    ...ticks(low, high).flatMap((at) => rule(`M${left} ${y(at)}H${right}`, { x: left - 5, y: y(at) + 3, "text-anchor": "end" }, short(at))),
+    ...ticks(0, end).flatMap((at) => rule(`M${x(at)} ${top}V${bottom}`, { x: x(at), y: bottom + 13, "text-anchor": "middle" }, short(at))),
+    ...view.curves.marks.map((one) => mark(one.kind, band(one), markText(one))),
+    ...view.curves.snapshots.filter((one) => one.forked_at === null).map((one) => mark("snapshot", `M${x(one.tokens)} ${bottom - 8}l4 8h-8z`, one.path)),
+    ...points.filter(([, value]) => value === null).map(([tokens]) => mark("not-finite", `M${x(tokens) - 3} ${top}l6 6m0 -6l-6 6`, "not finite")),
+    svg("path", { d: line((index) => index > 0 && points[index - 1][1] !== null).join("") }),
+    ...(dots ? [svg("path", { class: "dots", d: line(() => false).join("") })] : []));
+}
+
 // The scale leaves out the steep start, which would flatten the rest.
-function lossCurve(history) {
-  const points = lossPoints(history);
+function lossCurve(view) {
+  const points = lossPoints(view.history);
   if (points.length < 2) return [];
-  const end = points.at(-1).tokens;
-  const losses = points.slice(Math.floor(points.length / 25)).map((point) => point.loss);
-  const margin = 0.08 * (Math.max(...losses) - Math.min(...losses)) || 1;
-  const [low, high] = [Math.min(...losses) - margin, Math.max(...losses) + margin];
-  const [left, right, top, bottom] = [45, WIDTH - 20, 6, 190];
-  const x = (tokens) => left + ((right - left) * tokens) / end;
-  const y = (loss) => top + ((bottom - top) * (high - loss)) / (high - low);
-  const mark = (d, at, text) => [svg("path", { class: "rule", d }), svg("text", at, text)];
-  const short = (value) => value.toLocaleString("en-US", { notation: "compact", maximumSignificantDigits: 5 });
-  const shapes = [
-    ...ticks(low, high).flatMap((at) => mark(`M${left} ${y(at)}H${right}`, { x: left - 5, y: y(at) + 3, "text-anchor": "end" }, short(at))),
-    ...ticks(0, end).flatMap((at) => mark(`M${x(at)} ${top}V${bottom}`, { x: x(at), y: bottom + 13, "text-anchor": "middle" }, short(at))),
-    svg("path", { d: `M${points.map((point) => `${x(point.tokens)} ${y(point.loss)}`).join("L")}` }),
-  ];
+  const scale = points.slice(Math.floor(points.length / 25)).map((point) => point.loss);
   const title = `Training loss against tokens: from ${precise(points[0].loss)} to ${precise(points.at(-1).loss)}`;
-  return [html("h2", {}, title), svg("svg", { viewBox: `0 0 ${WIDTH} ${bottom + 16}` }, ...shapes)];
+  return [html("h2", {}, title), plot(view, points.map((point) => [point.tokens, point.loss]), { scale })];
+}
+
+// ---- reported figures, marks and snapshots (see curves.h) ----
+
+const figureText = (value) => (value === null ? "not finite" : precise(value));
+const lossesFirst = (names) => [...new Set(names)].sort().sort((a, b) => b.endsWith("loss") - a.endsWith("loss"));
+
+function figurePlots(view) {
+  return lossesFirst(Object.keys(view.curves.figures)).map((name, index) => {
+    const points = view.curves.figures[name];
+    const [tokens, value] = points.at(-1);
+    const scale = points.map((point) => point[1]).filter((one) => one !== null);
+    const title = html("h2", {}, html("strong", {}, `${name} ${figureText(value)}`), ` at ${count(tokens)} tokens`);
+    return html("section", {}, title, plot(view, points, { scale, dots: points.length <= 60, ...(index > 0 && { width: 330, height: 110 }) }));
+  });
+}
+
+function markText({ kind, tokens, until, learner, cause }) {
+  if (kind === "restart") return `The run restarted at ${count(tokens)} tokens.`;
+  if (kind === "back") return `The run went back to ${count(tokens)} tokens, from ${count(until)}.`;
+  return `Work of '${learner}' was refused (${cause}) ${until > tokens ? `from ${count(tokens)} to` : "at"} ${count(until)} tokens.`;
+}
+
+const markLines = (marks) =>
+  [...marks].sort((a, b) => b.tokens - a.tokens).map((one) => html("div", {}, html("strong", { class: one.kind }, "| "), markText(one)));
+
+function snapshotTable(snapshots) {
+  if (!snapshots.length) return [];
+  const names = lossesFirst(snapshots.flatMap((one) => Object.keys(one.figures)));
+  const cell = (figure) => html("td", {}, figure ? `${figureText(figure.value)} at ${count(figure.tokens)}` : "–");
+  const rows = snapshots.map(({ path, tokens, forked_at, figures }) =>
+    html("tr", { class: forked_at === null ? "" : "abandoned" },
+      html("td", {}, forked_at === null ? path : `${path} (abandoned)`),
+      html("td", {}, count(tokens)),
+      ...names.map((name) => cell(Object.hasOwn(figures, name) && figures[name]))));
+  const head = html("tr", {}, ...["snapshot", "tokens", ...names].map((text) => html("th", {}, text)));
+  const title = names.length ? "Snapshots, with the nearest figures and the tokens at which those were measured" : "Snapshots";
+  return [html("h2", {}, html("span", { class: "snapshot" }, "△ "), title), html("table", {}, head, ...rows)];
 }
 
 // ---- the timeline ----
@@ -168,6 +220,11 @@ function progressText(view) {
   return `${count(view.tokens)} of ${count(view.budget)} tokens (${share}%)${view.left_s === null ? "" : `, ${duration(view.left_s)} left`}`;
 }
 
+function show(id, children) {
+  byId(id).replaceChildren(...children);
+  byId(id).hidden = !children.length;
+}
+
 function draw(view) {
   const now = view.history.at(-1);
   document.title = `diloco ${view.run_id}`;
@@ -179,16 +236,15 @@ function draw(view) {
   byId("limit").className = view.limit.cause;
   const fitted = Object.entries(view.fitted ?? {}).map(([name, values]) => `${name} = ${values.join(" or ")}`).join(", ");
   Object.assign(byId("fitted"), { hidden: !fitted, textContent: `The preset has chosen ${fitted}.` });
-  for (const id of ["data", "differences"]) {
-    byId(id).replaceChildren(...(view[id] ?? []).map((sentence) => html("div", {}, sentence)));
-    byId(id).hidden = !byId(id).hasChildNodes();
-  }
+  for (const id of ["data", "differences"]) show(id, (view[id] ?? []).map((sentence) => html("div", {}, sentence)));
   byId("tokens").textContent = progressText(view);
   Object.assign(byId("bar"), { hidden: !view.budget, max: view.budget || 1, value: view.tokens });
   byId("charts").replaceChildren(...charts(view, (byId("record") && view.history.findLast((point) => point.loss !== null)) || now));
   byId("learners").replaceChildren(...learnerRows(view.learners, now));
-  byId("curve").replaceChildren(...lossCurve(view.history));
-  byId("curve").hidden = !byId("curve").hasChildNodes();
+  show("figures", figurePlots(view));
+  show("curve", lossCurve(view));
+  show("marks", markLines(view.curves.marks));
+  show("snapshots", snapshotTable(view.curves.snapshots));
   byId("rounds").replaceChildren(...roundRows(view, now));
 }
 

@@ -1,0 +1,64 @@
+#include "diloco/core/syncer/figures.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <nlohmann/json.hpp>
+#include <set>
+
+#include "diloco/core/admission.h"
+
+namespace diloco::syncer_core {
+
+void Figures::on_report(const FrameEvent& frame) { send(frame.peer, MessageType::kCtlReply, nullptr, encode(answer(frame))); }
+
+// A process that this syncer has not admitted may have measured the weights of another run, or abandoned ones.
+CtlReply Figures::answer(const FrameEvent& frame) {
+  std::string why;
+  const auto report = decode_figure_report(frame.payload, &why);
+  if (!report) return {false, why};
+  const Life* life = ledger_.life_of(frame.header.incarnation);
+  if (!life || !may_be(frame.admitted_as, life->learner)) {
+    return {false, "only a learner that has joined this syncer may report figures, with its own key"};
+  }
+  std::set<std::string> left_out;
+  for (const Figure& figure : report->figures) {
+    if (!take(figure)) left_out.insert(figure.name);
+  }
+  if (left_out.empty()) return {true, ""};
+  return {true, fmt::format("expected at most {} names in a run, got also {}; report fewer", kMostFigureNames,
+                            name_list(std::vector(left_out.begin(), left_out.end())))};
+}
+
+bool Figures::take(const Figure& figure) {
+  if (!by_name_.contains(figure.name) && by_name_.size() == kMostFigureNames) {
+    const auto unused = std::ranges::find_if(by_name_, [](const auto& one) { return one.second.recent.empty(); });
+    if (unused == by_name_.end()) return false;
+    by_name_.erase(unused);
+  }
+  auto& [newest, recent] = by_name_[figure.name];
+  if (recent.empty() || figure.tokens >= newest.tokens) newest = figure;
+  std::erase_if(recent, [&](const Figure& one) { return one.tokens == figure.tokens; });
+  if (recent.size() == kRecentFigures) recent.erase(recent.begin());
+  recent.push_back(figure);
+  return true;
+}
+
+void Figures::recall(const FigureReport& earlier) {
+  for (const Figure& figure : earlier.figures) {
+    if (by_name_.size() < kMostFigureNames) by_name_.try_emplace(figure.name, Series{figure, {}});
+  }
+}
+
+void Figures::add_to(nlohmann::json& status) const {
+  using nlohmann::json;
+  const auto value_of = [](const Figure& figure) { return figure.value ? json(*figure.value) : json(); };
+  status["figures"] = json::object();
+  for (const auto& [name, series] : by_name_) {
+    json recent = json::array();
+    for (const Figure& figure : series.recent) recent.push_back({figure.tokens, value_of(figure)});
+    status["figures"][name] = {{"tokens", series.newest.tokens}, {"value", value_of(series.newest)}, {"recent", recent}};
+  }
+}
+
+}  // namespace diloco::syncer_core

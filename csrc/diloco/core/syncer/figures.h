@@ -1,0 +1,34 @@
+// Takes the named figures that scripts report, such as a held-out loss. It owns the newest values of each name, from which the page
+// collects its curves, and calls no component.
+#pragma once
+
+#include <map>
+#include <string>
+
+#include "diloco/core/syncer/component.h"
+#include "diloco/wire/figure_messages.h"
+
+namespace diloco::syncer_core {
+
+class Figures : Component {
+ public:
+  explicit Figures(const Component& base) : Component(base) {}
+
+  void on_report(const FrameEvent& frame);
+  // The last values of an earlier syncer are shown until their names are reported again, or new names need the room.
+  void recall(const FigureReport& earlier);
+  void add_to(nlohmann::json& status) const;
+
+ private:
+  struct Series {
+    Figure newest;
+    std::vector<Figure> recent;  // It is in the order of arrival, and empty if `newest` is only recalled.
+  };
+
+  CtlReply answer(const FrameEvent& frame);
+  bool take(const Figure& figure);
+
+  std::map<std::string, Series> by_name_;
+};
+
+}  // namespace diloco::syncer_core

@@ -1,0 +1,39 @@
+"""The figures that scripts report, as text for a terminal."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+Figures = Mapping[str, Mapping[str, Any]]  # by name, the `tokens` and the `value`, as a status has them
+
+
+def figures_text(figures: Figures, most: int = 3) -> str:
+    """Losses come first, as on the page."""
+    names, parts = sorted(figures, key=lambda name: (not name.endswith("loss"), name)), []
+    for name in names[:most]:
+        value, tokens = figures[name]["value"], figures[name]["tokens"]
+        parts.append(f"{name} {'not finite' if value is None else format(value, '.4g')} at {tokens:,} tokens")
+    return ", ".join(parts) + (f" and {len(names) - most} more" if len(names) > most else "")
+
+
+def nearest_text(status: Mapping[str, Any], tokens: int) -> str:
+    """For a snapshot that was just taken at these tokens."""
+    nearest = {}
+    for name, figure in status.get("figures", {}).items():
+        points = [*figure["recent"], (figure["tokens"], figure["value"])]
+        at, value = min(points, key=lambda point: abs(point[0] - tokens))
+        nearest[name] = {"tokens": at, "value": value}
+    return figures_text(nearest)
+
+
+def snapshot_texts(run: Path, folders: list[Path]) -> list[str]:
+    """Each path, with the nearest figures that the run's history has for it."""
+    known: dict[Path, str] = {}
+    with suppress(OSError, ValueError, KeyError, TypeError):  # The syncer warns of a damaged history.
+        rows = json.loads((run / "history.json").read_bytes())["curves"]["snapshots"]
+        known = {run / row["path"]: figures_text(row["figures"]) for row in rows}
+    return [f"{folder} ({known[folder]})" if known.get(folder) else str(folder) for folder in folders]
