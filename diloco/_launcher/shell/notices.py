@@ -14,6 +14,7 @@ from diloco._tools.forecast import Forecast, forecast_of
 # A progress bar may stand before a line.
 _LINE = re.compile(r"\d\d:\d\d:\d\d diloco (?P<level>[A-Z]+) \[[^\]]*\] (?P<text>.*?(?: \[(?P<code>[a-z-]+)\])?)$")
 _KINDS = {info.name: info.kind for info in light.codes_table()}
+_OF_AN_ENDING = ("[work-not-delivered]", "[error-at-exit]")
 _IN_SUMMARY = 20
 _AGAIN_S = 600.0
 _CHANGE = 1.25  # of the interval, from which on it is stated again
@@ -26,6 +27,7 @@ class Notices:
         self._held_at = 0.0  # when the stated forecast last held
         self._warned_at: dict[str, float] = {}
         self._kept: dict[str, tuple[str, list[str]]] = {}  # by gist, the first text and all who gave one
+        self._held: dict[str, list[str]] = {}  # lines of a learner that is ending
         self._storage_fails, self._storage_said_at = False, -math.inf
 
     def interval(self, status: Status, now: float) -> Iterator[str]:
@@ -50,8 +52,17 @@ class Notices:
             yield "The weights are being stored again."
 
     def of_learner(self, learner: str, lines: Iterable[str], now: float) -> Iterator[str]:
-        """The warnings among lines of a learner's log."""
-        return self._pass_on(learner, lines, now, scope=learner)
+        """The warnings among lines of a learner's log. Those about its own end wait for `of_ending`."""
+        for line in lines:
+            if line.endswith(_OF_AN_ENDING):
+                self._held.setdefault(learner, []).append(line)
+            else:
+                yield from self._pass_on(learner, [line], now, scope=learner)
+
+    def of_ending(self, learner: str, now: float, *, has_died: bool) -> Iterator[str]:
+        """The launcher reports a death itself. What the other ranks say in their last moments only follows from it."""
+        held = self._held.pop(learner, [])
+        return self._pass_on(learner, [] if has_died else held, now, scope=learner)
 
     def warnings(self, shard: str, lines: Iterable[str], now: float) -> Iterator[str]:
         """Those among lines of a shard's log, and the preset's choices. What all shards say is passed on once."""

@@ -63,3 +63,24 @@ def test_of_all_information_only_the_presets_choices_are_passed_on(syncer, proce
         text for text in Notices().warnings("syncer", running.stderr_lines, 0.0) if text.startswith("syncer info: ")
     ]
     assert passed and codes(passed) == ["preset-choice"] * len(passed)
+
+
+FAILS_WHILE_LEAVING = """
+import os, signal, sys, torch, diloco
+from diloco.learner import runtime_of
+from diloco.logs import log_to_stderr
+log_to_stderr()
+diloco.leave_on_sigterm(60)
+with diloco.Learner(torch.nn.Linear(2, 2), sys.argv[1], learner_id="a") as learner:
+    runtime_of(learner).closing.at_close.callback(os.kill, os.getpid(), signal.SIGTERM)
+    raise RuntimeError("a peer is gone")
+"""
+
+
+def test_last_words_are_passed_on_unless_the_learner_is_reported_as_dead(program, syncer):
+    script = program(syncer().endpoint, code=FAILS_WHILE_LEAVING)
+    lines = [script.wait_line("error-at-exit")]
+    for has_died, passed in ((True, []), (False, ["error-at-exit"])):
+        notices = Notices()
+        assert not list(notices.of_learner("a", lines, 0.0))
+        assert codes(notices.of_ending("a", 0.0, has_died=has_died)) == passed
