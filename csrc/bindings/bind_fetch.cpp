@@ -10,6 +10,7 @@
 #include "diloco/client/fetch_line.h"
 #include "diloco/fragment/buffers.h"
 #include "diloco/storage/inherited_run.h"
+#include "diloco/storage/shard_folders.h"
 
 namespace diloco::bindings {
 namespace {
@@ -43,6 +44,28 @@ py::tuple outlined_model(const std::string& outline) {
   return described_model(model.layout, model.plan);
 }
 
+GatheredRun read_only(const std::string& directory, std::optional<FragmentId> fragment) {
+  const py::gil_scoped_release release;
+  GatheredRun state = read_whole_run(directory, [fragment](const RunModel&, FragmentId p) { return p == fragment; });
+  if (!state.run) throw StorageError("'" + directory + "' holds no weights");
+  return state;
+}
+
+py::tuple stored_model(const std::string& directory) {
+  const auto run = read_only(directory, std::nullopt).run;
+  return described_model(run->model.layout, run->model.plan);
+}
+
+// Its version, its weights in f32, and what had to be left out as damaged.
+py::tuple stored_fragment(const std::string& directory, FragmentId fragment) {
+  const GatheredRun state = read_only(directory, fragment);
+  const auto saved = fragment < state.run->fragments.size() ? state.run->fragments[fragment] : std::nullopt;
+  if (!saved) throw StorageError("'" + directory + "' does not hold all fragments yet");
+  const FragmentState& held = *saved->state;
+  return py::make_tuple(std::pair(held.version.epoch, held.version.n),
+                        py::bytes(reinterpret_cast<const char*>(held.theta->data()), held.theta->size()), state.damage);
+}
+
 void ask_piece(FetchLine& line, FragmentId fragment, std::uint64_t first, std::uint64_t count, const std::string& dtype,
                std::string_view held) {
   line.ask({held.empty() ? FetchKind::kPiece : FetchKind::kHeld, fragment, first, count, dtype_of(dtype),
@@ -65,6 +88,8 @@ void bind_fetch(py::module_& m) {
   m.attr("FETCH_OPEN_PIECES") = kFetchOpenPieces;
   m.attr("BUFFER_INFINITY") = kBufferInfinity;
   m.def("model_in", &outlined_model, py::arg("outline"));
+  m.def("stored_model", &stored_model, py::arg("directory"));
+  m.def("stored_fragment", &stored_fragment, py::arg("directory"), py::arg("fragment"));
   py::class_<FetchLine>(m, "FetchLine")
       .def(py::init(&open_fetch), py::arg("endpoint"), py::arg("shards"), py::arg("timeout_s"), py::arg("keys"))
       .def("model", [](const FetchLine& line) { return described_model(line.run().layout, line.run().plan); })

@@ -224,11 +224,13 @@ class LearnerContext:
         found: _T = self.island.from_leader(value() if self.rank == 0 else None)
         return found
 
+    def gather(self, value: _T) -> list[_T]:
+        """The values of all ranks, which call this together."""
+        return self.island.gather(value) if self.island else [value]
+
     def on_all_ranks(self, holds: list[bool]) -> list[bool]:
         """One by one whether it holds on every rank of an island; they call this together."""
-        if self.island is None:
-            return holds
-        return [all(each) for each in zip(*self.island.gather(holds), strict=True)]
+        return [all(each) for each in zip(*self.gather(holds), strict=True)]
 
     def status(self, timeout_s: float = 5.0) -> dict[str, Any]:
         return _shards.joined(_shards.ask(self.syncer, timeout_s, self.keys, need_all=True))

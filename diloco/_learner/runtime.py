@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 from diloco._data import unattached
 from diloco._dist.dtensor import is_sharded
 from diloco._errors import logger, name_list
+from diloco._forms.learner import leave_form
 from diloco._learner import exit
 from diloco._learner.closing import Closing
 from diloco._learner.constants import Constants
@@ -120,6 +121,7 @@ class Runtime:
         report("trains", context)
         if context.syncer and not context.closed:
             self._traits = Traits(tensors, context.state.optimizer)
+            leave_form(context)
 
     def _before_first_own_step(self) -> None:
         """The steps of a checkpoint or a snapshot may have been replayed by now."""

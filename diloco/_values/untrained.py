@@ -40,7 +40,7 @@ class Untrained:
         self.buffers: list[Buffer] = []
         self.masks: list[Parameter] = []
         pairs = cleanly_named(named_tensors(model))
-        self.frozen = [Parameter(name, one) for name, one in pairs if not one.requires_grad and _is_readable(one)]
+        self.frozen = [Parameter(name, one) for name, one in pairs if not one.requires_grad and is_readable(one)]
         tied: dict[int, list[_Found]] = {}
         for found in self._persistent():
             tied.setdefault(id(found.tensor), []).append(found)
@@ -70,7 +70,7 @@ class Untrained:
             trained = {id(one) for one in module.parameters() if one.requires_grad}
             if trained and not trained & ours:
                 continue  # the module belongs to another optimizer
-            if not _is_readable(tensor) or local(tensor).untyped_storage().data_ptr() in memory:
+            if not is_readable(tensor) or local(tensor).untyped_storage().data_ptr() in memory:
                 unfit.append(name)
             elif not trained and _is_quantised(module):
                 self.frozen.append(Parameter(name, tensor))
@@ -147,7 +147,7 @@ def _patterns(given: LocalBuffers, names: list[str]) -> list[str]:
     return patterns
 
 
-def _is_readable(tensor: Tensor) -> bool:
+def is_readable(tensor: Tensor) -> bool:
     if nn.parameter.is_lazy(tensor) or tensor.is_meta or tensor.is_quantized or tensor.is_conj():
         return False
     return has_plain_storage(local(tensor)) and not any(one.is_partial() for one in getattr(tensor, "placements", ()))

@@ -1,10 +1,10 @@
-"""`diloco export`: the global model as a safetensors file."""
+"""`diloco export`: the global model as a safetensors file, or as the folder that its framework loads."""
 
 from __future__ import annotations
 
 import shutil
 import signal
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -12,13 +12,15 @@ from typing import Annotated
 
 import typer
 
+from diloco._forms.folder import draft_in, fill, is_free
 from diloco._run_directory import RunDirectory
 from diloco._synced import replacing
 from diloco._tools.command import CommandError, exits, handling, say
-from diloco._tools.export.constants import correct
 from diloco._tools.export.download import Download, Sink
+from diloco._tools.export.from_state import StoredWeights, UnreadableError
 from diloco._tools.export.held import Held
 from diloco._tools.export.model_file import ModelFile
+from diloco._tools.export.supplements import form_of
 from diloco._tools.export.to_file import drafted
 from diloco.cli.options import KeyFile, SyncerKeyFile
 from diloco.cli.target import Target, find, has_joined, is_run
@@ -32,7 +34,12 @@ def run_export(
             metavar="DIRECTORY|HOST:PORT", help="The --out of a launch, a --state-dir, a snapshot or a running syncer."
         ),
     ],
-    file: Annotated[Path, typer.Argument(metavar="FILE.safetensors", help="The output file, replaced atomically.")],
+    file: Annotated[
+        str,
+        typer.Argument(
+            metavar="FILE.safetensors|FOLDER/", help="A file, replaced atomically, or a folder, with its slash."
+        ),
+    ],
     timeout_s: Annotated[float, typer.Option("--timeout-s", min=1.0, help="Time limit for a running syncer.")] = 3600.0,
     key_file: KeyFile = None,
     syncer_key_file: SyncerKeyFile = None,
@@ -45,78 +52,103 @@ def run_export(
         ),
     ] = None,
 ) -> int:
-    """Write the global weights and buffers as safetensors, with your model's names and dtypes.
+    """Write the global weights as a safetensors file, or as the folder that their framework loads.
 
-    The names have no prefixes of DDP or torch.compile. Frozen tensors and local buffers are not included.
+    A file has your model's names and dtypes, without the prefixes of DDP or torch.compile. It lacks frozen tensors and
+    local buffers. A folder is the same as the model/ that a launch writes at its end.
     """
-    folder, target = Path(source), None
-    if not folder.is_dir() and ("/" in source.removeprefix("tcp://") or ":" not in source):
+    if not Path(source).is_dir() and ("/" in source.removeprefix("tcp://") or ":" not in source):
         raise CommandError(f"'{source}' is neither a directory nor the HOST:PORT of a syncer")
-    if not folder.is_dir() or (is_run(folder) and not _has_weights(folder)):
-        try:
-            target = find(source, key_file, syncer_key_file)
-        except ConnectionError as error:
-            if has_joined(folder) and _export_copy(RunDirectory(folder), file):
-                return 0
-            if not (stored := _stored_weights(RunDirectory(folder))):
-                raise CommandError(f"{source} has no weights yet, and {error}", 1) from None
-            say("export", f"no syncer of this run answers, so the weights are those in {stored}")
-            if stored.is_file():
-                return _copy(stored, file)
-            folder = stored
-    return _download(target, folder, file, reuse, timeout_s) if target else _convert(folder, file)
+    output, export = (
+        Path(file),
+        partial(_to_file, source, partial(find, source, key_file, syncer_key_file), reuse, timeout_s),
+    )
+    with handling(signal.default_int_handler, signal.SIGTERM):  # SIGTERM must remove the drafts too.
+        if str(file).endswith("/") or output.is_dir():
+            _to_folder(source, output, export)
+        else:
+            print(f"{output}: {export(output)}")
+            if not output.suffix and _form_in(source):
+                say("export", f"{output} is one file. A name that ends with a slash gives the framework's folder")
+    return 0
 
 
-def _download(target: Target, folder: Path, file: Path, reuse: Path | None, timeout_s: float) -> int:
+def _to_folder(source: str, folder: Path, export: Callable[[Path], str]) -> None:
+    if not (form := _form_in(source)):
+        raise CommandError(
+            f"cannot write {folder}: a folder needs the --out or a snapshot of a launch whose learners have trained a "
+            f"model of Hugging Face, Lightning or torchtitan, and {source} is none. Name a FILE.safetensors instead"
+        )
+    if not is_free(folder):
+        raise CommandError(f"expected a new or empty folder, or an earlier export, and {folder} has other contents")
+    with _writing(folder), draft_in(folder) as draft:
+        what = export(exported := draft / "exported.safetensors")
+        print(f"{folder}: {what}\n{fill(form, exported, folder, draft)}")
+
+
+def _form_in(source: str) -> Path | None:
+    return form_of(folder) if (folder := _supplements_in(source)) else None
+
+
+def _supplements_in(source: str) -> Path | None:
+    if not Path(source).is_dir():
+        return None
+    from diloco._launcher.state.site_copy import learners_directory
+
+    return learners_directory(RunDirectory(Path(source)))
+
+
+def _to_file(source: str, reach: Callable[[], Target], reuse: Path | None, timeout_s: float, file: Path) -> str:
+    """Returns what the file holds."""
+    folder = Path(source)
+    if folder.is_dir() and (_has_weights(folder) or not is_run(folder)):
+        return _convert(folder, folder, file)
+    try:
+        target = reach()
+    except ConnectionError as error:
+        if has_joined(folder) and (what := _export_copy(RunDirectory(folder), file)):
+            return what
+        if not (stored := _stored_weights(RunDirectory(folder))):
+            raise CommandError(f"{source} has no weights yet, and {error}", 1) from None
+        say("export", f"no syncer of this run answers, so the weights are those in {stored}")
+        return _copy(stored, file) if stored.is_file() else _convert(stored, folder, file)
     download = Download(target.address, target.keys, timeout_s)
     model = ModelFile(download.specs, download.fixed)
     held = Held(reuse, model, partial(say, "export"))
-    # SIGTERM must remove the draft too.
-    with _writing(file), handling(signal.default_int_handler, signal.SIGTERM), drafted(model, file) as draft:
+    with _writing(file), drafted(model, file, _supplements_in(source)) as draft:
         got = download.into(Sink(model.specs, held.read, draft.write, draft.flush))
-    if folder.is_dir():
-        from diloco._launcher.state.site_copy import present_timeline
-
-        correct(file, (present_timeline(RunDirectory(folder)) or RunDirectory(folder)).path)
     if reuse:
         print(f"reused {got.reused_bytes} bytes of {reuse}, and downloaded {got.fetched_bytes}")
-    return _report(file, len(model.starts), model.parameters, got.versions)
+    return _described(file, model, got.versions)
 
 
-def _convert(folder: Path, file: Path) -> int:
-    from diloco._native import _C
-    from diloco._tools.weights_file import write_safetensors
-
-    weights, versions, damage = _C.read_stored_weights(str(folder))
-    for text in damage:
-        say("export", text)
+def _convert(folder: Path, supplements: Path, file: Path) -> str:
+    weights = StoredWeights(folder)
     with _writing(file):
-        write_safetensors(file, weights)
-        correct(file, folder)
-    numel = sum(tensor.numel() for _, tensor, _, form in weights if " " not in form)
-    return _report(file, len(weights), numel, versions)
+        weights.export(file, supplements)
+    for text in weights.damage:
+        say("export", text)
+    return _described(file, weights.model, weights.versions)
 
 
-def _export_copy(site: RunDirectory, file: Path) -> bool:
-    """False unless the joined site's copy has its newest weights."""
+def _export_copy(site: RunDirectory, file: Path) -> str:
+    """Returns "" unless the joined site's copy has its newest weights."""
     from diloco._launcher.state import kept_weights, site_copy
 
     copy = site_copy.best_copy(site, partial(say, "export"))
     if not copy or site_copy.has_newer_model(site, copy):
-        return False
+        return ""
     with _writing(file):
         kept_weights.export(copy, file)
-    print(f"{file}: no syncer of this run answers, so this is the site's copy of {site_copy.described(copy)}")
-    return True
+    return f"no syncer of this run answers, so this is the site's copy of {site_copy.described(copy)}"
 
 
-def _report(file: Path, tensors: int, parameters: int, versions: list[tuple[int, int]]) -> int:
+def _described(file: Path, model: ModelFile, versions: list[tuple[int, int]]) -> str:
     oldest, newest = min(versions), max(versions)
-    print(
-        f"{file}: {tensors} tensors, {parameters} parameters, {file.stat().st_size} bytes; "
+    return (
+        f"{len(model.starts)} tensors, {model.parameters} parameters, {file.stat().st_size} bytes; "
         f"fragments of versions {oldest[0]}.{oldest[1]} to {newest[0]}.{newest[1]}"
     )
-    return 0
 
 
 def _has_weights(folder: Path) -> bool:
@@ -138,18 +170,17 @@ def _stored_weights(run: RunDirectory) -> Path | None:
     return origin.folder if origin else None
 
 
-def _copy(model: Path, file: Path) -> int:
+def _copy(model: Path, file: Path) -> str:
     with _writing(file), replacing(file) as draft:
         shutil.copyfile(model, draft)
-    print(f"{file}: the model that this site last fetched, {file.stat().st_size} bytes")
-    return 0
+    return f"the model that this site last fetched, {file.stat().st_size} bytes"
 
 
 @contextmanager
 def _writing(file: Path) -> Iterator[None]:
     try:
         yield
-    except ConnectionError:
+    except (ConnectionError, UnreadableError):
         raise
     except OSError as error:
         raise CommandError(f"cannot write {file}: {error.strerror}; choose a writable directory") from None

@@ -5,7 +5,6 @@ Exit status: 0 written; 3 written without some learners; 1 no syncer, or it refu
 
 from __future__ import annotations
 
-import shutil
 import signal
 import time
 from contextlib import suppress
@@ -18,7 +17,7 @@ import diloco
 from diloco._errors import counted
 from diloco._light import light
 from diloco._tools.command import CommandError, exits, handling, say
-from diloco._tools.export.constants import constants_of
+from diloco._tools.export.supplements import copy_supplements
 from diloco._tools.figures import nearest_text
 from diloco.cli.options import KeyFile, Run, SyncerKeyFile
 from diloco.cli.target import find
@@ -59,8 +58,7 @@ def run_snapshot(
         raise CommandError(f"nothing was written: {error}", 1 if isinstance(error, ConnectionError) else 2) from None
     except KeyboardInterrupt:
         raise CommandError("nothing was written: interrupted", 130) from None
-    for file in constants_of(Path(syncer)):
-        shutil.copy(file, folder)
+    copy_supplements(Path(syncer), folder)
     for name, why in index["missing"].items():
         say(
             "snapshot",

@@ -121,7 +121,8 @@ std::string shard_folder(const std::string& directory, Shard shard) {
   return shard.count == 1 ? directory : fmt::format("{}/shard-{}-of-{}", directory, shard.index, shard.count);
 }
 
-GatheredRun gather_run(const std::string& directory, Shard shard, std::shared_ptr<const SavedRun> own, const Settings* settings) {
+GatheredRun gather_run(const std::string& directory, Shard shard, std::shared_ptr<const SavedRun> own, const Settings* settings,
+                       const Wanted& wanted) {
   std::vector<Folder> folders = other_folders(directory, shard.count);
   if (folders.empty() || folders.front().newest().none()) return {std::move(own), {}, {}, {}};
   auto run = std::make_shared<SavedRun>(own ? *own : SavedRun{});
@@ -135,7 +136,7 @@ GatheredRun gather_run(const std::string& directory, Shard shard, std::shared_pt
   run->data = newest_data(folders, *run);
   const Folder& last = folders.front();
   for (FragmentId p = 0; p < run->fragments.size(); ++p) {
-    if (run->model.plan.fragments[p].shard != shard.index) continue;
+    if (run->model.plan.fragments[p].shard != shard.index || (wanted && !wanted(run->model, p))) continue;
     const Version held = run->fragments[p] ? run->fragments[p]->state->version : Version{};
     if (p < last.manifest.fragments.size() && is_newer(last.newest(), held)) {
       const Shard keeper{last.manifest.model->plan.fragments[p].shard, last.shard.count};
@@ -185,9 +186,9 @@ StoredState stored_state(const std::string& directory) {
   }
 }
 
-GatheredRun read_whole_run(const std::string& directory) {
-  const auto own = read_state(directory);
-  GatheredRun gathered = gather_run(directory, {}, own ? own->run : nullptr, nullptr);
+GatheredRun read_whole_run(const std::string& directory, const Wanted& wanted) {
+  const auto own = read_state(directory, wanted);
+  GatheredRun gathered = gather_run(directory, {}, own ? own->run : nullptr, nullptr, wanted);
   if (own) gathered.damage.insert(gathered.damage.begin(), own->damage.begin(), own->damage.end());
   return gathered;
 }

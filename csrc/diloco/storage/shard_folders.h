@@ -23,7 +23,8 @@ struct GatheredRun {
 
 // `own` is what the shard's own folder holds, or null. Without `settings` nothing is checked against them. Throws StorageError if a
 // folder that is needed is missing or damaged, and ConfigError if the folders are of different runs.
-GatheredRun gather_run(const std::string& directory, Shard shard, std::shared_ptr<const SavedRun> own, const Settings* settings);
+GatheredRun gather_run(const std::string& directory, Shard shard, std::shared_ptr<const SavedRun> own, const Settings* settings,
+                       const Wanted& wanted = {});
 
 // The settings that the run in a state directory or a snapshot last had; empty if there is no run.
 std::map<std::string, std::string> stored_settings(const std::string& directory, Shard shard);
@@ -37,7 +38,7 @@ struct StoredState {
 // there and cannot be read.
 StoredState stored_state(const std::string& directory);
 
-// All fragments, for a reader that is no syncer.
-GatheredRun read_whole_run(const std::string& directory);
+// All fragments or the wanted ones, for a reader that is no syncer.
+GatheredRun read_whole_run(const std::string& directory, const Wanted& wanted = {});
 
 }  // namespace diloco

@@ -27,6 +27,7 @@ from diloco._launcher.shell.syncer import Syncer
 from diloco._launcher.sites.follower import FollowingLine
 from diloco._launcher.sites.line import Line
 from diloco._launcher.state import presence, site_copy
+from diloco._launcher.state.model_folder import ModelFolder
 from diloco._launcher.state.roles import take_up_role
 from diloco._shards import Status
 from diloco._tools.command import CommandError
@@ -58,6 +59,7 @@ class _Shell:
         self._status: Status = {}
         self._trains = False
         self._kept, self._about_the_copy = site_copy.kept_steps(options.directory), ""
+        self._folder = ModelFolder(options)
         self._began = time.monotonic()
 
     def run(self) -> int:
@@ -126,7 +128,10 @@ class _Shell:
             case events.Rescue() if syncer:
                 return syncer.rescue()
             case events.WriteModel() if syncer:
-                return syncer.write_model(action, tell=self._machine.learners.running)
+                result = syncer.write_model(action, tell=self._machine.learners.running)
+                if not self._machine.learners.running:  # A time limit may come while other sites fetch the model.
+                    self._folder.update()
+                return result
             case events.ModelFromCopy():
                 self._about_the_copy = site_copy.write_model(self._options, self._display.say)
             case events.Forget(timeline) if syncer:
@@ -157,6 +162,8 @@ class _Shell:
         for name, child in self._children.items():
             read = notices.of_learner if name in self._options.names else notices.warnings
             lines += read(name, child.new_lines(), now)
+            if ending := seen.ended.get(name):
+                lines += notices.of_ending(name, now, has_died=trains and ending.how in (How.KILLED, How.FAILED))
         for line in lines:
             self._display.say(line)
         if self._syncer and not (trains and away):
@@ -187,6 +194,7 @@ class _Shell:
             say(self._about_the_copy)
         if without := [site for site, has_it in end.sites.items() if not has_it]:
             say(texts.without_model(options, without, end.status))
+        how_to_load = self._folder.update()
         presence.write_record(
             options.directory.result_file,
             status=end.status,
@@ -196,8 +204,10 @@ class _Shell:
         )
         if end.complete:
             self._islands.forget()
+        if not end.failures and (end.status or not (end.is_over or end.complete or self._machine.learners.skipped)):
+            say("The same command joins the run again." if options.join else "The same command continues the run.")
+        if how_to_load:
+            say(how_to_load)
         if end.failures:
             raise CommandError("\n".join(map(self._text, end.failures)), end.status)
-        if end.status or not (end.is_over or end.complete or self._machine.learners.skipped):
-            say("The same command joins the run again." if options.join else "The same command continues the run.")
         return end.status

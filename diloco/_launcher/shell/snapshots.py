@@ -17,7 +17,7 @@ from diloco._launcher.state.presence import read_record
 from diloco._light import light
 from diloco._shards import Status
 from diloco._tools import units
-from diloco._tools.export.constants import constants_of
+from diloco._tools.export.supplements import copy_supplements, form_of, supplements_of
 from diloco._tools.figures import nearest_text
 
 _PATIENCE_S = 600.0  # for a learner that evaluates or writes a checkpoint
@@ -133,8 +133,7 @@ class Snapshots:
 
     def _keep(self, status: Status) -> None:
         self._due_at = time.monotonic() + self._options.snapshot_every_s
-        for file in constants_of(self._directory.path):
-            shutil.copy(file, self._target)
+        copy_supplements(self._directory.path, self._target)
         self._size = _size_of(self._target)
         tokens = light.stored_state(str(self._target))[1]
         taken = self._target.rename(self._directory.next_snapshot(tokens))
@@ -161,8 +160,10 @@ class Snapshots:
         return self._size or _bytes(status, _OF_LEARNER * max(self._options.learners, connected))
 
     def _reserve(self, status: Status) -> int:
-        """For new versions in the state directory, the model and the learners' parting states."""
-        return _bytes(status, _OF_MODEL + _OF_PARTING * self._options.learners)
+        """For new versions in the state directory, the model, its folder and the learners' parting states."""
+        models = 2 if form_of(self._directory.path) else 1
+        frozen = sum(file.stat().st_size for file in supplements_of(self._directory.path))
+        return frozen + _bytes(status, _OF_MODEL * models + _OF_PARTING * self._options.learners)
 
 
 def _bytes(status: Status, more_per_parameter: int) -> int:
@@ -175,7 +176,8 @@ def _learners_in(folder: Path) -> int:
 
 
 def _size_of(folder: Path) -> int:
-    return sum(file.stat().st_size for file in folder.iterdir())
+    """Without the files that it shares with the state directory."""
+    return sum(one.st_size for one in map(Path.stat, folder.iterdir()) if one.st_nlink == 1)
 
 
 def _remove(folder: Path) -> None:

@@ -28,7 +28,6 @@ from diloco._run_directory import RunDirectory
 from diloco._shards import addresses
 from diloco._shelf import WEIGHTS_KEPT, Note, PartWriter, is_being_written, whole_copies
 from diloco._tools.command import CommandError, exits
-from diloco._tools.export.constants import correct
 from diloco._tools.export.download import Download, Sink
 from diloco._tools.export.model_file import ModelFile
 from diloco._tools.export.to_file import drafted, write_at
@@ -49,14 +48,13 @@ def main(out: str, address: str, key_file: str) -> int:
         draft.unlink()
     held = _held_in(folder.weights, len(addresses(address)))
     with closing(_NewCopy(folder, download)) as copy:
-        with drafted(ModelFile(download.specs, download.fixed), site.path / "model.safetensors") as model:
+        with drafted(ModelFile(download.specs, download.fixed), site.path / "model.safetensors", folder.path) as model:
 
             def write(name: str, start: int, data: bytes) -> None:
                 model.write_f32(name, start, data)
                 copy.write(name, start, data)
 
             got = download.into(Sink(copy.layout.specs, held, write, model.flush))
-        correct(site.path / "model.safetensors", folder.path)
         write_record(folder.fetched_file, as_of=note["as_of"])
         print(f"reused {got.reused_bytes} bytes of this site's copy, and downloaded {got.fetched_bytes}")
         copy.keep(note | {"versions": got.versions})

@@ -15,9 +15,11 @@ from pathlib import Path
 from diloco._launcher.core.view import lacking
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state.aside import Aside, entries_of
+from diloco._launcher.state.model_folder import folders_in
 from diloco._light import light
 from diloco._run_directory import Origin
 from diloco._tools.command import CommandError
+from diloco._tools.export.supplements import copy_supplements
 from diloco._tools.figures import snapshot_texts
 
 _OF_A_STATE = ("manifest", "fragment-", "shard-", "learners", "lock", "timeline")
@@ -101,6 +103,8 @@ def _go_back(options: LaunchOptions, wanted: Origin, aside: Aside, undo: ExitSta
     aside.move(directory.snapshots, taken[earlier:])
     aside.move(directory.learners, {file.parent for file in directory.learners.glob("*learner-*/*")})
     aside.move(directory.path, [options.model, options.outdated_model, directory.endings, *_links(options)])
+    aside.move(directory.path, folders_in(directory.path))
+    copy_supplements(wanted.folder, directory.parting_states)
     directory.record_origin(wanted)
     kept = f" What it abandons is kept in {aside.folder} until you remove it." if aside.folder.exists() else ""
     yield f"The run goes back to the snapshot {options.from_snapshot}.{kept}"

@@ -12,7 +12,6 @@ from numpy.typing import NDArray
 from diloco._light import light
 from diloco._safetensors import read_head
 from diloco._shelf import Copy
-from diloco._tools.export.constants import correct
 from diloco._tools.export.model_file import ModelFile, Spec
 from diloco._tools.export.to_file import drafted
 
@@ -47,10 +46,9 @@ def export(copy: Copy, file: Path) -> None:
     """Writes the file that `diloco export` would have got from the syncer."""
     tensors, fixed, _ = light.model_in(copy.note["outline"])
     model, kept = ModelFile([Spec(*one) for one in tensors], fixed), KeptWeights(copy)
-    with drafted(model, file) as draft:
+    with drafted(model, file, copy.folder.parents[1]) as draft:
         for name in model.specs:
             draft.write_f32(name, 0, kept.tensor(name).tobytes())
-    correct(file, copy.folder.parents[1])
 
 
 def _mapped(file: Path) -> Iterator[tuple[str, Values]]:

@@ -6,6 +6,7 @@ import shlex
 import socket
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from diloco._launcher.core.events import WriteModel
@@ -14,7 +15,7 @@ from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state.rescue import SparePlaces
 from diloco._light import light
 from diloco._tools import units
-from diloco._tools.export.constants import correct
+from diloco._tools.export.from_state import StoredWeights, UnreadableError
 
 
 def stored_weights(options: LaunchOptions) -> tuple[Path, Steps]:
@@ -29,13 +30,6 @@ def stored_weights(options: LaunchOptions) -> tuple[Path, Steps]:
 
 def write_model(options: LaunchOptions, wanted: WriteModel, places: SparePlaces) -> tuple[str, list[str]]:
     """A sentence about the file, and what went wrong."""
-    from diloco._native import _C
-    from diloco._tools.weights_file import write_safetensors
-
-    def write(file: Path) -> None:
-        write_safetensors(file, weights)
-        correct(file, options.state if places.rescued else source)
-
     if not wanted.rescued:  # room was made at the last moment
         places.drop_rescued()
     faults = [_point_to(places.rescued, options)] if places.rescued else []
@@ -45,20 +39,20 @@ def write_model(options: LaunchOptions, wanted: WriteModel, places: SparePlaces)
         options.model.replace(options.outdated_model)
     try:
         source, stored = (places.rescued, {}) if places.rescued else stored_weights(options)
-        weights, versions, damage = _C.read_stored_weights(str(source))
-        if not wanted.current or lacking({index: steps for index, (_, steps) in enumerate(versions)}, stored):
-            write(options.outdated_model)
-            return "", [*faults, *damage, f"The older weights are in {options.outdated_model}"]
-        file, why = _write_somewhere(write, options, places.new())
+        weights = StoredWeights(source)
+        write = partial(weights.export, supplements=options.state)
+        # Only reading them shows whether the newest versions are intact.
+        file, why = _write_somewhere(write, options.outdated_model, places.new())
+        if not wanted.current or lacking({index: steps for index, (_, steps) in enumerate(weights.versions)}, stored):
+            return "", [*faults, *weights.damage, f"The older weights are in {file}"]
+        file = file if why else file.replace(options.model)
     except (OSError, ValueError) as error:
         return "", [*faults, f"the model was not saved: {error}. {again}"]
     if why:
         faults.append(f"the model is in {file} on {socket.gethostname()}, and not in --out: {why}. {again}")
-    else:
-        options.outdated_model.unlink(missing_ok=True)
     size = units.size(file.stat().st_size)
     text = f"The trained parameters are in {file} ({size}), with the buffers and without frozen parameters."
-    return "\n".join([*damage, text]), faults
+    return "\n".join([*weights.damage, text]), faults
 
 
 def _point_to(rescued: Path, options: LaunchOptions) -> str:
@@ -71,14 +65,16 @@ def _point_to(rescued: Path, options: LaunchOptions) -> str:
     )
 
 
-def _write_somewhere(write: Callable[[Path], None], options: LaunchOptions, places: list[Path]) -> tuple[Path, str]:
+def _write_somewhere(write: Callable[[Path], None], wanted: Path, places: list[Path]) -> tuple[Path, str]:
     """The file, and why it is not in --out. OSError if no place has room."""
     try:
-        write(options.model)
+        write(wanted)
+    except UnreadableError:
+        raise
     except OSError as error:
         for file in (place.with_suffix(".safetensors") for place in places):
             with suppress(OSError):
                 write(file)
                 return file, error.strerror or str(error)
         raise
-    return options.model, ""
+    return wanted, ""

@@ -20,6 +20,7 @@ from diloco._launcher.core.timeline import taken_over
 from diloco._launcher.options import LaunchOptions, learner_name
 from diloco._launcher.sites.admission import has_joined, invited_sites
 from diloco._launcher.state.aside import Aside, entries_of
+from diloco._launcher.state.model_folder import folders_in
 from diloco._launcher.state.site_copy import best_copy, described, present_timeline
 from diloco._launcher.state.timeline_files import has_state
 from diloco._light import light
@@ -27,6 +28,7 @@ from diloco._run_directory import RunDirectory
 from diloco._shelf import Copy
 from diloco._synced import replace_synced
 from diloco._tools.command import CommandError
+from diloco._tools.export.supplements import copy_supplements
 
 _OF_A_FIRST_SITE = ("events*", "history.json", "report.html", "*.safetensors", "rescued", "moved-*", "inherited.json")
 
@@ -108,6 +110,7 @@ def _step_down(options: LaunchOptions) -> str:
     directory, aside = options.directory, Aside(options, ExitStack())
     _move_learners(directory, directory.of_timeline(directory.timeline_file.read_text().strip()), options.site)
     aside.move(directory.path, [one for pattern in _OF_A_FIRST_SITE for one in directory.path.glob(pattern)])
+    aside.move(directory.path, folders_in(directory.path))
     aside.move(directory.snapshots, entries_of(directory.snapshots, []) if directory.snapshots.exists() else [])
     aside.move(options.state, [*entries_of(options.state, [directory.timeline_file]), directory.timeline_file])
     return f"Another site has taken this run over. The weights and snapshots of this one are now in {aside.folder}."
@@ -115,6 +118,7 @@ def _step_down(options: LaunchOptions) -> str:
 
 def _move_learners(source: RunDirectory, target: RunDirectory, site: str) -> None:
     """Their state and their own files. Those of a run's original first site get the site's name."""
+    copy_supplements(source.path, target.parting_states)
     for old, new in ((source.parting_states, target.parting_states), (source.learners, target.learners)):
         for entry in list(old.glob("*learner-*")):
             new.mkdir(parents=True, exist_ok=True)

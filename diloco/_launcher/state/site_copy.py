@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from pathlib import Path
 
 from diloco._errors import coded
 from diloco._launcher.core.view import Steps
@@ -32,6 +33,11 @@ def record_of(status: Status) -> Note:
 
 def present_timeline(site: RunDirectory) -> RunDirectory | None:
     return max(site.timelines(), key=lambda one: read_record(one.record_file).get("as_of", 0), default=None)
+
+
+def learners_directory(site: RunDirectory) -> Path:
+    """The directory that the learners of any site are given."""
+    return (present_timeline(site) or site).path
 
 
 def copies_in(site: RunDirectory) -> list[Copy]:

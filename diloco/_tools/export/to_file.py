@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from diloco._synced import replacing, sync
 from diloco._tools.export.model_file import ModelFile
+from diloco._tools.export.supplements import correct
 
 
 class Draft(NamedTuple):
@@ -30,13 +31,15 @@ class Draft(NamedTuple):
 
 
 @contextmanager
-def drafted(model: ModelFile, file: Path) -> Iterator[Draft]:
-    """Replaces `file` atomically if the block succeeds."""
+def drafted(model: ModelFile, file: Path, supplements: Path | None) -> Iterator[Draft]:
+    """Replaces `file` atomically if the block succeeds. It gets the changed constants of that directory."""
     with replacing(file) as draft:
         draft.write_bytes(b"")
         for start, data in model.known:
             write_at(draft, start, data)
         yield Draft(model, draft)
+        if supplements:
+            correct(draft, supplements)
 
 
 def write_at(file: Path, start: int, data: bytes) -> None:

@@ -1,0 +1,49 @@
+"""The file `form.zip`, as docs/reference/files.md describes it."""
+
+from __future__ import annotations
+
+import json
+import zipfile
+from pathlib import Path
+from typing import NamedTuple
+
+from diloco._synced import replacing
+
+FORM = "form.zip"
+_INDEX, _FORMAT = "form.json", 1
+
+
+class Entry(NamedTuple):
+    """A tensor of the framework's file. It is the run's tensor `source`, or the same range of each block of that."""
+
+    source: str
+    shape: list[int]
+    part: list[int] | None = None  # the range's first element, its length, and the length of a block
+
+
+class Form(NamedTuple):
+    kind: str  # "transformers", "peft", "lightning" or "torchtitan"
+    entries: dict[str, Entry]
+    load: str  # how to load it, with PATH in place of the path
+    untrained: str = ""  # the file beside this one that has the tensors which the syncer lacks
+
+
+def write_form(file: Path, form: Form, others: Path) -> None:
+    """The folder `others` has the framework's small files."""
+    with replacing(file) as draft, zipfile.ZipFile(draft, "w", strict_timestamps=False) as archive:
+        archive.writestr(_INDEX, json.dumps({"format": _FORMAT} | form._asdict()))
+        for one in sorted(others.rglob("*")):
+            archive.write(one, one.relative_to(others))
+
+
+def read_form(file: Path, others: Path) -> Form:
+    """Puts the small files into the folder `others`. Raises ValueError if it is damaged or of a later version."""
+    try:
+        with zipfile.ZipFile(file) as archive:
+            index = json.loads(archive.read(_INDEX))
+            if (version := index.pop("format")) != _FORMAT:
+                raise ValueError(f"expected format {_FORMAT} in {file}, got {version!r}; use a newer version of diloco")
+            archive.extractall(others, [name for name in archive.namelist() if name != _INDEX])
+        return Form(**index | {"entries": {key: Entry(*entry) for key, entry in index["entries"].items()}})
+    except (zipfile.BadZipFile, KeyError, TypeError) as error:
+        raise ValueError(f"{file} is damaged ({error}); a learner writes it again at its first step") from None

@@ -1,0 +1,120 @@
+"""A launched learner leaves the form of its model in the run's directory."""
+
+from __future__ import annotations
+
+import hashlib
+import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import torch
+from torch import Tensor, nn
+
+from diloco._dist.dtensor import is_sharded, whole
+from diloco._errors import name_list
+from diloco._forms.form import FORM, Entry, Form, write_form
+from diloco._forms.frameworks import Describe, framework_of
+from diloco._forms.hints import given_tokenizer, hints_of
+from diloco._forms.subject import Subject, saved_tensors
+from diloco._learner.context import LearnerContext
+from diloco._light import light
+from diloco._run_directory import of_this_learner
+from diloco._synced import replacing
+from diloco._values.digests import digests
+from diloco._values.untrained import is_readable
+from diloco.parameters import Parameter, cleanly_named, without_wrappers
+from diloco.recovery.safetensors_header import lay_out
+
+
+def leave_form(context: LearnerContext) -> None:
+    """All ranks call it together. A failure is a warning, because the training matters more."""
+    model, run = context.model, of_this_learner()
+    if not (run and isinstance(model, nn.Module)) or (context.island and context.island.model.stages > 1):
+        return
+    original = hints_of(model).original or model
+    if found := framework_of(original):
+        with ExitStack() as held:
+            _Writer(context, model, run.parting_states, held).write(original, *found)
+
+
+class _Writer:
+    """Rank 0 writes, and the other ranks help it to gather sharded tensors."""
+
+    def __init__(self, context: LearnerContext, model: nn.Module, folder: Path, held: ExitStack) -> None:
+        self._context, self._folder, self._held = context, folder, held
+        self._tensors = dict(cleanly_named(list(saved_tensors(model))))
+        self._failed = self._is_alone = False
+
+    def write(self, original: nn.Module, module: nn.Module, describe: Describe) -> None:
+        context, form, lacking = self._context, None, []
+        with self._or_warning():
+            if context.rank == 0 and self._lock():
+                others = Path(self._held.enter_context(tempfile.TemporaryDirectory()))
+                form = describe(self._subject(original, module), others)
+                lacking = self._lacking(form)
+        untrained = self._store(context.of_leader(lambda: lacking))
+        if form and not self._failed:
+            with self._or_warning():
+                write_form(self._folder / FORM, form._replace(untrained=untrained), others)
+                for file in [*self._folder.glob("form-*"), *self._folder.glob(f"{FORM}.*")]:
+                    if file.name != untrained and self._is_alone:
+                        file.unlink()
+
+    def _lock(self) -> bool:
+        """False if another learner is writing the same."""
+        self._folder.mkdir(parents=True, exist_ok=True)
+        answer = light.try_lock(self._held.enter_context((self._folder / "form.lock").open("a")).fileno())
+        self._is_alone = answer == "locked"
+        return answer != "held"
+
+    def _subject(self, original: nn.Module, module: nn.Module) -> Subject:
+        first = {alias: one.name for one in self._context.parameters for alias in one.aliases}
+        pairs = reversed(cleanly_named(list(saved_tensors(original))))
+        of = {tensor: Entry(first.get(name, name), list(self._tensors[name].shape)) for name, tensor in pairs}
+        entries = {without_wrappers(name): of[tensor] for name, tensor in saved_tensors(module)}
+        return Subject(module, entries, {one.name for one in self._context.parameters}, given_tokenizer(original))
+
+    def _lacking(self, form: Form) -> list[str]:
+        """The sources that the syncer does not have."""
+        sources = {entry.source for entry in form.entries.values()}
+        trained = {one.name for one in self._context.parameters}
+        if absent := sorted(trained - sources):
+            raise ValueError(f"its framework does not save the trained parameters {name_list(absent)}")
+        lacking = sorted(sources - trained - {buffer.name for buffer in self._context.buffers.all})
+        if unfit := [name for name in lacking if not is_readable(self._tensors[name])]:
+            raise ValueError(f"expected dense tensors, and {name_list(unfit)} are none")
+        return lacking
+
+    def _store(self, names: list[str]) -> str:
+        """Returns the name of their file. That depends on their values, so a restart does not write them again."""
+        if not names:
+            return ""
+        context = self._context
+        tensors = {name: self._tensors[name].detach() for name in names}
+        tensors = dict(sorted(tensors.items(), key=lambda item: -item[1].element_size()))  # as in the file
+        found = digests([Parameter(*pair) for pair in tensors.items()], [], context.gather)
+        file = self._folder / f"form-{hashlib.sha256(str(sorted(found.items())).encode()).hexdigest()[:16]}.safetensors"
+        if not context.of_leader(file.exists):
+            gathered = (whole(one) if is_sharded(one) else one for one in tensors.values())
+            if context.rank == 0:
+                with self._or_warning():
+                    _write_tensors(file, tensors, gathered)
+            for _ in gathered:  # The ranks stay in step, also when the disk is full.
+                pass
+        return file.name
+
+    @contextmanager
+    def _or_warning(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:  # of the disk, or of the framework
+            self._failed = True
+            advice = "Let the script save its model after close(finish=True), or use model.safetensors"
+            self._context.warn("no-model-folder", f"the launcher cannot make a folder of this model: {error}. {advice}")
+
+
+def _write_tensors(file: Path, tensors: dict[str, Tensor], values: Iterator[Tensor]) -> None:
+    with replacing(file) as draft, draft.open("wb") as out:
+        out.write(lay_out({name: (one.dtype, one.shape) for name, one in tensors.items()}, {})[0])
+        out.writelines(one.cpu().contiguous().view(-1).view(torch.uint8).numpy().data for one in values)

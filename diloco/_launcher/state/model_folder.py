@@ -1,0 +1,53 @@
+"""Makes the framework's folder from the model that a launch has written, and says how to load it."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from contextlib import suppress
+from itertools import chain, count
+from pathlib import Path
+
+from diloco._errors import coded
+from diloco._forms.folder import draft_in, fill, is_free, is_ours
+from diloco._launcher.options import LaunchOptions
+from diloco._launcher.state.site_copy import learners_directory
+from diloco._tools.export.supplements import form_of
+
+
+def folders_in(out: Path) -> list[Path]:
+    return [folder for folder in (out / "model", *out.glob("model-[0-9]*")) if is_ours(folder)]
+
+
+class ModelFolder:
+    def __init__(self, options: LaunchOptions) -> None:
+        self._options = options
+        self._seen, self._text = self._identity(), ""
+
+    def update(self) -> str:
+        """Returns the launcher's last line, or "" if this launch has written no model."""
+        if (now := self._identity()) != self._seen:
+            self._seen, self._text = now, self._write() if now else ""
+        return self._text
+
+    def _identity(self) -> tuple[int, int] | None:
+        with suppress(OSError):
+            found = self._options.model.stat()
+            return found.st_ino, found.st_mtime_ns
+        return None
+
+    def _write(self) -> str:
+        options = self._options
+        if not (form := form_of(learners_directory(options.directory))):
+            call = f"safetensors.torch.load_model(model, {json.dumps(str(options.model), ensure_ascii=False)})"
+            return f"Load the weights with {call}, and add strict=False if the model has frozen parameters."
+        # The script may have saved something under the usual name.
+        names = chain(["model"], (f"model-{number}" for number in count(2)))
+        folder = next(filter(is_free, (Path(options.out, name) for name in names)))
+        try:
+            with draft_in(folder) as draft:
+                return fill(form, options.model, folder, draft)
+        except (OSError, ValueError) as error:
+            state = "keeps older weights" if is_ours(folder) else "was not written"
+            again = shlex.join(["diloco", "export", options.out, f"{folder}/"])
+            return coded("no-model-folder", f"Error: {folder} {state}: {error}. `{again}` tries again.")

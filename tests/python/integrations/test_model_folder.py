@@ -1,0 +1,229 @@
+"""The global weights in the form that their framework loads, from a loop of one's own."""
+
+import os
+import shutil
+import signal
+import zipfile
+from pathlib import Path
+
+import lightning
+import peft
+import pytest
+import torch
+import transformers
+from launch import run_diloco
+from launched import logs, training, until
+from safetensors.torch import load_file
+from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
+
+import diloco
+
+SIZE = {"vocab_size": 64, "hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 8}
+SIZE |= {"num_key_value_heads": 2, "bos_token_id": 0, "eos_token_id": 0}
+TOKENS = torch.arange(16).view(2, 8)
+RELEASED = Path(__file__).parents[2] / "released/form-1"
+
+
+def language_model(kind="llama", **more):
+    torch.manual_seed(0)
+    return AutoModelForCausalLM.from_config(AutoConfig.for_model(kind, **SIZE | more))
+
+
+def loaded(said, **names):
+    """Does what the last line says."""
+    call = said.splitlines()[-1].removeprefix("Load the model with ")
+    return eval(call, {"transformers": transformers, "peft": peft, **names})
+
+
+def assert_alike(one, other):
+    torch.testing.assert_close(one.eval()(TOKENS).logits, other.eval()(TOKENS).logits)
+
+
+@pytest.fixture
+def train(syncer, tmp_path, monkeypatch):
+    """Trains a model as under the launcher, and leaves the global weights in it."""
+    run = syncer(options=["--state-dir", str(tmp_path / "state")], sync_every=4, mode="lockstep", downlink_dtype="f32")
+    monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path))
+
+    def train(model):
+        with diloco.Learner(model, run.endpoint, learner_id="a", join_timeout_s=100) as learner:
+            for _ in range(5):
+                for one in model.parameters():
+                    one.data += 0.05 * one.requires_grad * torch.randn_like(one)
+                learner.step()
+            learner.close(60, finish=True)
+        until(lambda: run.status()["storage"]["waiting"] == 0)
+        return run_diloco("export", tmp_path / "state", f"{tmp_path / 'model'}/")
+
+    return train
+
+
+@pytest.mark.parametrize("kind", ["gpt2", "llama", "gpt_neox", "mixtral"])
+def test_a_whole_model_has_its_frozen_and_tied_weights(train, kind, tmp_path):
+    model = language_model(kind)
+    next(one for one in model.parameters() if one.dim() == 1).requires_grad_(False).mul_(3)
+    done = train(torch.nn.ModuleDict({"inner": torch.compile(model)}) if kind == "llama" else model)
+    assert_alike(loaded(done.stdout), model)
+    again, trouble = AutoModelForCausalLM.from_pretrained(tmp_path / "model", output_loading_info=True)
+    assert not any(trouble.values()) and again.num_parameters() == model.num_parameters()
+
+
+@pytest.mark.filterwarnings("ignore:Setting `save_embedding_layers`")
+@pytest.mark.parametrize("how", ["plain", "dora", "head", "table", "norm", "named", "added", "unnamed base"])
+def test_an_adapter_loads_onto_its_base(train, how, tmp_path):
+    language_model().save_pretrained(tmp_path / "base")
+    model = language_model() if how == "unnamed base" else AutoModelForCausalLM.from_pretrained(tmp_path / "base")
+    options = {
+        "dora": {"use_dora": True},
+        "head": {"modules_to_save": ["lm_head"]},
+        "table": {"target_modules": ["embed_tokens"]},
+    }
+    config, norm = peft.LoraConfig(task_type="CAUSAL_LM", **options.get(how, {})), model.model.norm
+    if how == "added":
+        model.add_adapter(config)
+    else:
+        model = peft.get_peft_model(model, config, "mine" if how == "named" else "default")
+    norm.requires_grad_(how == "norm")
+    assert_alike(loaded(train(model).stdout, base_model=language_model()), model)
+    assert not any("mlp" in name for name in load_file(tmp_path / "model/adapter_model.safetensors"))
+
+
+class Module(lightning.LightningModule):
+    def __init__(self, width, activation):
+        super().__init__()
+        self.save_hyperparameters()
+        self.layer, self.norm = torch.compile(torch.nn.Linear(width, 2)), torch.nn.BatchNorm1d(2).requires_grad_(False)
+
+
+def test_lightning_loads_its_checkpoint_and_is_told_which_arguments_it_lacks(train):
+    done = train(model := Module(3, torch.relu))
+    assert "activation=..." in done.stdout
+    torch.testing.assert_close(loaded(done.stdout, Module=Module).state_dict(), model.state_dict())
+
+
+def test_a_model_that_has_no_form_trains_with_a_warning(train, caplog, tmp_path):
+    prompt = peft.PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=2)
+    done = train(peft.get_peft_model(language_model(), prompt))
+    assert "[no-model-folder]" in caplog.text
+    assert done.returncode == 2 and "Name a FILE.safetensors" in done.stderr and not (tmp_path / "model").exists()
+
+
+def test_a_restart_keeps_the_frozen_file_and_an_export_keeps_the_users_files(train, tmp_path):
+    model, folder = language_model(), tmp_path / "model"
+    model.lm_head.requires_grad_(False)
+    folder.mkdir()
+    (folder / "config.json").write_text("mine")
+    assert "has other contents" in train(model).stderr and (folder / "config.json").read_text() == "mine"
+    (frozen,) = tmp_path.glob("state/learners/form-*")
+    written = frozen.stat().st_mtime_ns
+    (folder / "config.json").unlink()
+    train(model)
+    (folder / "README.md").write_text("mine")
+    model.config.max_position_embeddings = 77
+    assert_alike(again := loaded(said := train(model).stdout), model)
+    assert again.config.max_position_embeddings == 77 and (folder / "README.md").exists()
+    assert frozen.stat().st_mtime_ns == written
+    for damaged in (frozen, frozen.with_name("form.zip")):
+        os.truncate(damaged, 200)
+        done = run_diloco("export", tmp_path / "state", folder)
+        assert done.returncode == 2 and f"{damaged} is damaged" in done.stderr
+        assert_alike(loaded(said), model)
+
+
+def test_a_stored_form_opens_and_a_later_one_is_named(tmp_path):
+    state = shutil.copytree(RELEASED / "state", tmp_path / "state")
+    model = loaded(run_diloco("export", state, f"{tmp_path}/model/").stdout)
+    torch.testing.assert_close(dict(model.state_dict()), load_file(RELEASED / "whole.safetensors"))
+    with zipfile.ZipFile(state / "learners/form.zip", "w") as later:
+        later.writestr("form.json", '{"format": 2}')
+    assert "use a newer version" in run_diloco("export", state, tmp_path / "model").stderr
+
+
+PEAK = """
+import re, sys, numpy
+from diloco.cli.export import run_export
+peak = lambda: int(re.search(r"VmHWM:\\s*(\\d+)", open("/proc/self/status").read())[1]) << 10
+open("/proc/self/clear_refs", "w").write("5")
+before = peak()
+print("grew", run_export(*sys.argv[1:]), peak() - before, file=sys.stderr)
+"""
+
+
+def test_an_export_holds_a_fraction_of_the_model(syncer, program, tmp_path, monkeypatch):
+    run = syncer(options=["--state-dir", str(tmp_path / "state")], sync_every=32, num_fragments=32)
+    monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path))
+    model = language_model(hidden_size=512, num_hidden_layers=24)
+    with diloco.Learner(model, run.endpoint, join_timeout_s=100) as learner:
+        learner.step()
+        learner.close(100, finish=True)
+    run.stop()
+    _, status, grown = program(tmp_path / "state", f"{tmp_path}/model/", code=PEAK).wait_line("grew").split()
+    assert status == "0" and int(grown) < (tmp_path / "model/model.safetensors").stat().st_size / 2
+
+
+ISLAND = """
+import os, sys, time, torch, transformers, diloco
+from torch.distributed.fsdp import fully_shard
+torch.distributed.init_process_group("gloo")
+tokenizer = transformers.AutoTokenizer.from_pretrained("base")
+model = transformers.AutoModelForCausalLM.from_pretrained("base")
+model.model.layers[0].mlp.requires_grad_(False)
+model.register_buffer("angles", float(sys.argv[1]) ** -torch.linspace(0, 1, 16))
+fully_shard(model)
+optimizer = diloco.DiLoCoOptimizer(torch.optim.AdamW(model.parameters()), model, tokens=lambda: 4)
+loader = diloco.data.ShareLoader(diloco.data.ByFile(range(10**5), 20), diloco.data.share(), 4)
+optimizer.recover(data=loader)
+for batch in loader:
+    model(rows := batch[None] % 50257, labels=rows).loss.backward()
+    print(*batch.tolist(), file=open("seen", "a"))
+    optimizer.step()
+    optimizer.zero_grad()
+    time.sleep(0.05)
+"""
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.frameworks
+@pytest.mark.usefixtures("warm_starts")
+def test_every_site_has_the_folder_after_each_stage_of_a_sharded_run(program, tmp_path, monkeypatch):
+    def launch(*words):
+        return program("launch", "--learners", 1, *words, module="diloco", cwd=tmp_path)
+
+    def weights_in(folder):
+        assert AutoTokenizer.from_pretrained(folder).get_vocab()["b"] == 1
+        weights = load_file(f"{folder}/model.safetensors")
+        assert weights["angles"].equal(rotary_base ** -torch.linspace(0, 1, 16))
+        assert all(weights[name].equal(first) == ("mlp" in name) for name, first in base.named_parameters())
+        return weights
+
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text(ISLAND)
+    (base := language_model(vocab_size=50257, tie_word_embeddings=True)).save_pretrained("base")
+    transformers.GPT2Tokenizer(vocab={"a": 0, "b": 1}, merges=[]).save_pretrained("base")
+    run = ["--preset", "pretrain", "--setting", "num_fragments=4", "--shards", 2, "--listen", "127.0.0.1:0"]
+    for life, rotary_base in enumerate((1e4, 5e5), 1):
+        first = launch(*run, "--ranks", 2, "--out", "run", "train.py", rotary_base)
+        first.wait_line("lets another site join", stream="stdout")
+        if life == 1:
+            assert run_diloco("invite", "run", "lyon", cwd=tmp_path).returncode == 0
+        else:
+            Path("lyon/model/.diloco-files").unlink()  # Now it looks like a folder of the script's own.
+        second = launch("--join", "lyon.invite", "--out", "lyon", "train.py", rotary_base)
+        for learner in ("learner-0", "lyon.learner-0"):
+            training(tmp_path / "run", learner, life)
+        if life == 1:
+            for launcher in (second, first):
+                launcher.send_signal(signal.SIGINT)
+                assert launcher.wait(200) == 130, launcher.tail()
+            assert weights_in("run/model").keys() == weights_in("lyon/model").keys()
+    assert run_diloco("snapshot", "run", "snapshot", cwd=tmp_path).returncode == 0
+    for source in ("run", "lyon", "snapshot"):
+        assert run_diloco("export", source, f"of-{source}/", cwd=tmp_path).returncode == 0
+        weights_in(f"of-{source}")
+    run_diloco("stop", "run", cwd=tmp_path)
+    assert [first.wait(200), second.wait(200)] == [0, 0], logs(tmp_path / "run")
+    expected = weights_in("run/model") | load_file("run/model.safetensors")
+    torch.testing.assert_close(weights_in("lyon/model-2"), expected, rtol=0, atol=0)
+    assert_alike(loaded(first.stdout_lines[-1]), loaded(second.stdout_lines[-1]))
+    seen = Path("seen").read_text().split()
+    assert len(set(seen)) == len(seen) > 100
