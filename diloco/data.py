@@ -157,7 +157,8 @@ class ShareLoader(Loader):
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """The next loop starts at the saved position. ValueError if that is a position in another share or order.
 
-        A loader that recover() continues still skips what the run has trained on since then.
+        A loader that recover() continues still skips what the run has trained on since then. A position does not
+        name its dataset, so a restarted learner that has also read other data continues at the run's place alone.
         """
         self._source.load(state_dict)
 

@@ -74,26 +74,37 @@ class FixedShare(Source):
         return id(self)
 
     def _continue(self, line: LeaseLine | None, record: Record, cutter: Cutter, kept: Mapping[str, Any]) -> None:
-        learner, before, self._line = self._learner, self._point(), line
+        learner, self._line = self._learner, line
         if self._share[1] == 1:  # Other learners may have their own pass through a dataset that looks the same.
             own = [mark for mark in record.marks if mark.at != self._number or mark.learner == learner.learner_id]
             record = record._replace(marks=own)
         self._of_run = mark = next((mark for mark in record.marks if mark.at == self._number), None)
+        self._take_if_near(kept, cutter)
+        self._catch_up()
+        if part := self._part_of(record):
+            if part > self.samples_read(cutter) and (record.read or not mark):
+                self._start_after(part, cutter)
+        elif record.other_data:
+            return  # The learner's tokens say nothing about this dataset.
+        elif mark:
+            self._refine_by_tokens(cutter)
+        else:
+            self._continue_by_tokens(cutter, answered=record.answered)
+
+    def _take_if_near(self, kept: Mapping[str, Any], cutter: Cutter) -> None:
+        """A kept position may add the last few batches, of which the run has not heard."""
+        mark, before, saved = self._of_run, self._point(), self.state()
         with suppress(ValueError, LookupError):
-            saved = self.state()
             super().load(kept)
             is_far = mark and self._point() > (mark.epoch, mark.taken + LAG_BATCHES * cutter.step)
             if is_far or self._point() < before:
                 self._load(saved)
-        self._catch_up()
-        if (part := self._part_of(record)) > self.samples_read(cutter) and (record.read or not mark):
-            self._start_after(part, cutter)
-        elif not (mark or part or record.other_data):
-            self._continue_by_tokens(cutter, answered=record.answered)
-        elif mark and self._data.kind is Kind.INDEXED and self._tokens and not callable(self._tokens):
-            # A mark may lag by a step, so tokens that nearly agree with it are more exact.
-            samples = 0 if record.other_data else learner.of_leader(lambda: self._samples_trained(cutter))
-            if samples and not part and abs(samples - self.samples_read(cutter)) <= 2 * LAG_BATCHES * cutter.step:
+
+    def _refine_by_tokens(self, cutter: Cutter) -> None:
+        """A mark may lag by a step, so tokens that nearly agree with it are more exact."""
+        if self._data.kind is Kind.INDEXED and self._tokens and not callable(self._tokens):
+            samples = self._learner.of_leader(lambda: self._samples_trained(cutter))
+            if samples and abs(samples - self.samples_read(cutter)) <= 2 * LAG_BATCHES * cutter.step:
                 self._start_after(samples, cutter)
 
     def _catch_up(self) -> None:

@@ -49,6 +49,11 @@ class Leased(Source, Generic[_L]):
         self._begins_again("the run has read this stream in fixed shares so far, which leases cannot continue")
         return Spans()
 
+    def _expect_record(self, record: Record) -> None:
+        """For a stream, whose leased position cannot be derived from tokens."""
+        if record.is_empty and not record.other_data and self._learner.trained_before and not self.moved:
+            self._begins_again("the run has no record of them")
+
     @property
     def epoch(self) -> int:
         return self._epoch

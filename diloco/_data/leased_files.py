@@ -77,8 +77,7 @@ class LeasedFiles(Leased[FileLease]):
         return not self._read - record.read and max(ahead, default=0) <= LAG_BATCHES * cutter.batch_size
 
     def _new_lease(self, line: LeaseLine, record: Record, cutter: Cutter) -> FileLease:
-        if record.is_empty and not record.other_data and self._learner.trained_before and not self.moved:
-            self._begins_again("the run has no record of them")
+        self._expect_record(record)
         return FileLease(line, self._read)
 
     def _begin(self, record: Record, cutter: Cutter) -> None:
@@ -157,10 +156,10 @@ class LeasedFiles(Leased[FileLease]):
     def _exchange(self, rank: int, place: Place | None, has_batch: bool) -> set[int]:
         """Returns the ranks that have a batch."""
         self._check_thread()
-        island, lease = self._learner.island, self._lease
+        lease = self._lease
         held = [file for turn in self._turns for file in turn]
         own = rank, place, has_batch, [file for file in held if lease and not lease.holds(file)]
-        told = island.gather(own) if island else [own]
+        told = self._learner.gather(own)
         for reader, after in {one[0]: Place(*one[1]) for one in told if one[1]}.items():
             self._advance(reader, after)
         for turn in self._turns:

@@ -73,6 +73,7 @@ class LeasedSequence(LeasedSteps):
         return Spans.below(record.read_in_shares(0))
 
     def _new_lease(self, line: LeaseLine, record: Record, cutter: Cutter) -> SampleLease:
+        self._expect_record(record)
         return SequenceLease(line, self._read, cutter.step)
 
     def _begin(self, record: Record, cutter: Cutter) -> None:

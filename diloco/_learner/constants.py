@@ -38,6 +38,7 @@ class Constants:
         self._changed = {one.name: one.tensor for one in reshaped}
         self._first: dict[str, str] = {}  # digests of the values with which the run began
         self._dropped: list[str] = []
+        self._untold = False
 
     def computed(self) -> list[Parameter]:
         return [Parameter(buffer.name, buffer.tensor) for buffer in self._own]
@@ -54,18 +55,20 @@ class Constants:
         self._dropped = sorted(self._untrained.transient().intersection(names))
         may_differ = {name for name in fixed if self._first.get(name) != fixed[name] or _ROTARY.search(name)}
         self._own = {one: values for one, values in self._own.items() if trained and one.name in may_differ}
-        if not self.look(context, for_the_last_time=has_weights) and names:
-            self._tell(context)
+        self._untold = bool(names)
+        self.look(context, for_the_last_time=has_weights)
 
-    def look(self, context: LearnerContext, *, for_the_last_time: bool) -> bool:
-        """Call it when global weights have been adopted. Returns whether they had replaced a constant."""
+    def look(self, context: LearnerContext, *, for_the_last_time: bool) -> None:
+        """Call it when global weights have been adopted. The file of the last start stays until all are known."""
         found = {one: own for one, own in self._own.items() if self._is_replaced(one, own)}
         self._own = {} if for_the_last_time else {one: own for one, own in self._own.items() if one not in found}
         if found:
             context.buffers.keep_local(found)
             self._changed |= {buffer.name: buffer.tensor for buffer in found}
+            self._untold = True
+        if self._untold and not self._own:
+            self._untold = False
             self._tell(context)
-        return bool(found)
 
     def _is_replaced(self, buffer: Buffer, own: Tensor) -> bool:
         """Other devices and dtypes compute slightly different values, most of all near a change of sign."""
@@ -115,5 +118,13 @@ def _of_run(context: LearnerContext, has_weights: bool) -> tuple[list[str], dict
     if not (versions := context.native.stats()["versions"]):
         return [], {}, False
     tensors, fixed, _ = light.model_in(context.native.outline())
-    trained = all(steps for _, steps in versions) if has_weights else context.trained_before > 0
+    trained = all(steps for _, steps in versions) if has_weights else _has_merged(context)
     return [*(tensor[0] for tensor in tensors), *fixed], fixed, trained
+
+
+def _has_merged(context: LearnerContext) -> bool:
+    """For a learner whose first weights are still on their way."""
+    try:
+        return all(fragment["version"][1] for fragment in context.status()["fragments"])
+    except (ConnectionError, ValueError):
+        return True

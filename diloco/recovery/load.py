@@ -258,4 +258,4 @@ def _put_back(learner: LearnerContext, state: dict[str, Any], *, certain: bool, 
 
 def _on_any_rank(learner: LearnerContext, names: list[str]) -> dict[str, None]:
     """The names that any rank gives, in order. Collective."""
-    return dict.fromkeys(name for own in (learner.island.gather(names) if learner.island else [names]) for name in own)
+    return dict.fromkeys(name for own in learner.gather(names) for name in own)

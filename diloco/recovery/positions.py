@@ -49,7 +49,7 @@ def with_positions(own: Mapping[str, Stateful], data: Loader | Sequence[Loader])
 def continue_loaders(learner: LearnerContext) -> None:
     """The ranks attach them together. Where only some have one, as stages of a pipeline may, it uses what is kept."""
     positions = [one for one in learner.state.own.values() if isinstance(one, KeptPosition)]
-    on_all_ranks = learner.island is None or len(set(learner.island.gather(len(positions)))) == 1
+    on_all_ranks = len(set(learner.gather(len(positions)))) == 1
     for position in positions:
         if on_all_ranks:
             position.attach(learner, position.kept)

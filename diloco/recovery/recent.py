@@ -45,7 +45,7 @@ class RecentState:
         if not self._every or learner.steps % self._every or learner.weights.replays:
             return
         own = {name: text for name in self._names if (text := self._text_of(name))}
-        ranks = learner.island.gather(own) if learner.island else [own]
+        ranks = learner.gather(own)
         self._names, self._every = list(own), self._every if any(ranks) else 0
         is_busy, adopted = self._writer and self._writer.is_alive(), learner.native.anchor_changes()
         if learner.rank == 0 and not is_busy and adopted != self._adopted:

@@ -25,7 +25,7 @@ def usable_on_all_ranks(learner: LearnerContext, otherwise: str) -> Iterator[Non
         yield
     except ValueError as error:
         fault = f"{otherwise}: {error}"
-    for found in filter(None, learner.island.gather(fault) if learner.island else [fault]):
+    for found in filter(None, learner.gather(fault)):
         raise UnusableError(found)
 
 

@@ -309,6 +309,15 @@ def test_what_cannot_continue_is_said(syncer, life, caplog, monkeypatch):
     assert "in fixed shares so far" in caplog.text and "at step 0" not in caplog.text
 
 
+def test_a_run_that_has_trained_without_a_record_says_that_the_data_begin(syncer, life, loader, caplog, monkeypatch):
+    first = life(run := syncer(), "a", ShareLoader(range(99), (0, 1)), lambda *_: None)
+    first.train(5)
+    first.stop()
+    monkeypatch.setattr("diloco._learner.starting_over.launched", lambda: True)
+    life(run, "a", loader()).train(1)
+    assert "the run has no record of them" in caplog.text
+
+
 ONE_RANK_READS = """
 import torch, diloco
 torch.distributed.init_process_group("gloo")

@@ -154,6 +154,25 @@ def test_new_constants_are_trained_with_and_exported(start, kind, tmp_path, capl
     )
 
 
+def test_a_new_learner_keeps_its_constants_when_the_weights_come_late(syncer, tap, tmp_path, monkeypatch):
+    def model_of(base):
+        return long_model(64, base, "frequencies")
+
+    run, file = syncer(sync_every=4), tmp_path / "state/learners/constants-0.safetensors"
+    monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path))
+    for base in (1e4, 5e5):
+        learner = diloco.Learner(model_of(base), run.endpoint, learner_id="first")
+        for _ in range(8):
+            learner.step()
+        learner.close(finish=True)
+    held = (cable := tap(run)).hold("down", "begin")
+    with diloco.Learner(model := model_of(1e6), cable.endpoint, learner_id="new", join_timeout_s=3) as learner:
+        assert learner.stats()["state"] == "joining" and file.exists()
+        held.wait().release()
+        until(lambda: learner.step() and load_file(file)["angles"].equal(model_of(1e6).angles))
+        assert model.angles.equal(model_of(1e6).angles)
+
+
 def test_a_learner_that_still_has_the_old_constants_is_named(syncer, cleanup):
     run = syncer()
     for name, length in (("old", 64), ("new", 128)):
