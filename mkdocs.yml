@@ -48,6 +48,7 @@ nav:
       - docs/guides/install.md
       - docs/guides/training.md
       - docs/guides/data.md
+      - docs/guides/model.md
       - docs/guides/stages.md
       - docs/guides/frameworks.md
       - docs/guides/islands.md

@@ -166,8 +166,8 @@ def test_a_new_learner_keeps_its_constants_when_the_weights_come_late(syncer, ta
             learner.step()
         learner.close(finish=True)
     held = (cable := tap(run)).hold("down", "begin")
-    with diloco.Learner(model := model_of(1e6), cable.endpoint, learner_id="new", join_timeout_s=3) as learner:
-        assert learner.stats()["state"] == "joining" and file.exists()
+    with diloco.Learner(model := model_of(1e6), cable.endpoint, learner_id="new", join_timeout_s=5) as learner:
+        assert not runtime_of(learner).context.ever_adopted() and file.exists()
         held.wait().release()
         until(lambda: learner.step() and load_file(file)["angles"].equal(model_of(1e6).angles))
         assert model.angles.equal(model_of(1e6).angles)
