@@ -29,7 +29,7 @@ def flatten(stats: Mapping[str, Any], status: Mapping[str, Any] | None = None, *
             figures under `figures/`.
         train: values of your own, such as loss=2.3, under `train/`.
 
-    The other keys are the same for every learner, setting and state; what a learner has none of is 0.
+    Apart from the figures, the keys are the same for every learner, setting and state; what a learner has none of is 0.
     docs/reference/status.md lists them.
     """
     versions = [n for _, n in stats["versions"]]

@@ -80,8 +80,8 @@ void Dashboard::finish() {
 void Dashboard::store() {
   if (port_.record.empty()) return;
   stored_at_ = monotonic_now();
-  stored_curves_ = view_.curves().json_text();
   try {
+    stored_curves_ = view_.curves().json_text();
     store_record(port_.record, view_text_);
     store_failed_ = false;
   } catch (const std::exception& error) {

@@ -1,5 +1,6 @@
 // Every kind of caller tries everything, and the core's answers must be the table of SECURITY.md.
 #include "core/keyed_shard.h"
+#include "diloco/wire/figure_messages.h"
 
 namespace diloco {
 namespace {
@@ -21,6 +22,11 @@ std::string deeds_of(const std::string& timeline, const Caller& caller, const st
   Lease second = KeyedShard::lease_of(10);
   second.name = "second";
   note("lease", !shard.lease(caller, 2, second).granted.empty());
+  for (const Incarnation learner : {1, 2}) {
+    const OutFrame answer = shard.say(caller, {.type = MessageType::kFigures, .incarnation = learner}, encode(FigureReport{}));
+    const bool done = decode_ctl_reply(answer.payload(), nullptr).value_or(CtlReply{}).done;
+    learner == 2 ? note("report", done) : note("report-for-another", done && !caller.key.empty());
+  }
   note("define", !shard.lease(caller, 2, KeyedShard::lease_of(20)).granted.empty());
   note("drain-own", shard.give(caller, {"own", Order::kDrain, {}, own, 1.0}).done);
   for (int number = 0; number <= static_cast<int>(kLastOrder); ++number) {
@@ -34,7 +40,7 @@ std::string deeds_of(const std::string& timeline, const Caller& caller, const st
 }
 
 TEST(Permissions, EveryCallerMayDoExactlyWhatTheTableSays) {
-  const std::string trains = " status probe join donors lease", orders = " set pause resume drain readmit stop finalise";
+  const std::string trains = " status probe join donors lease report", orders = " set pause resume drain readmit stop finalise";
   const std::string of_operator = " status probe" + orders + " confirm snapshot", of_site = trains + " drain-own confirm";
   const std::string of_learner = trains + " define drain-own confirm",
                     of_both = trains + " define drain-own" + orders + " confirm snapshot";

@@ -63,6 +63,11 @@ class StreamBackend final : public c10d::Backend {
   WorkPtr _allgather_base(at::Tensor& all, at::Tensor& own, const c10d::AllgatherOptions&) override {
     return queue({all}, [this, out = on_host(all), in = on_host(own)] { gather(out.view({getSize(), -1}).unbind(), in.view({-1})); });
   }
+  WorkPtr allgather_into_tensor_coalesced(std::vector<at::Tensor>& all, std::vector<at::Tensor>& own,
+                                          const c10d::AllgatherOptions& options) override {
+    TORCH_CHECK(all.size() == 1, "the mock device gathers one tensor at a time");
+    return _allgather_base(all[0], own[0], options);
+  }
   WorkPtr _reduce_scatter_base(at::Tensor& own, at::Tensor& all, const c10d::ReduceScatterOptions& options) override {
     return queue({own}, [this, op = options.reduceOp, out = on_host(own), in = on_host(all)] {
       const at::Tensor sum = in.clone();

@@ -46,6 +46,7 @@ def test_prometheus_scrapes_all_shards(syncer, process, cleanup, tmp_path) -> No
         model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 4))
         learners.append(cleanup.enter_context(diloco.Learner(model, address, learner_id=name)))
         learners[-1].report_loss(loss)
+        learners[-1].report(name, loss)
 
     def merged_everywhere():
         for one in learners:
@@ -63,6 +64,7 @@ def test_prometheus_scrapes_all_shards(syncer, process, cleanup, tmp_path) -> No
     texts = dict(zip(ODD_IDS, ("2.5", "-0.25", "0", "NaN"), strict=True))
     expected = {(shard, name): text for shard in "01" for name, text in texts.items()}
     until(lambda: query("diloco_learner_loss", "shard", "learner") == expected, server.tail)
+    until(lambda: query("diloco_figure", "name") == {(name,): text for name, text in texts.items()})
     tokens = str(sum(one.stats()["tokens"] for one in learners))
     until(lambda: query("diloco_run_tokens and diloco_rounds_total > 0", "shard") == {("0",): tokens, ("1",): tokens})
     until(lambda: query('ALERTS{alertname="DilocoLossNotFinite",shard="0"}', "learner") == {(ODD_IDS[3],): "1"})
