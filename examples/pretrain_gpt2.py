@@ -1,11 +1,11 @@
 """Pretrains GPT-2 from transformers, with all 124 M parameters, on GPUs if there are any.
 
-diloco launch --learners 2 --ranks 4 --preset pretrain --max-tokens 2e9 --out run examples/pretrain_gpt2.py --text FILE
+diloco launch --learners 2 --ranks 4 --preset pretrain --max-tokens 2e9 --out run examples/pretrain_gpt2.py --text PATH
 
 On a CPU, use --ranks 1 and --max-tokens 3e4, and give the script --batch 1 --length 128. The default text is the source
 of Python's standard library, which is enough for a trial. A killed learner is restarted, takes the optimizer state of
-another one and continues its share of the text. The losses are in run/logs. Add --save DIRECTORY to get a model for
-from_pretrained(). The first run downloads the tokenizer.
+another one and continues its share of the text. The launcher and its page show the held-out loss of the global weights
+as eval_loss. Add --save DIRECTORY to get a model for from_pretrained(). The first run downloads the tokenizer.
 
 Needs: pip install transformers
 """
@@ -25,11 +25,23 @@ import diloco
 HELD_OUT_ROWS = 16
 
 
+def files_in(path: Path) -> list[Path]:
+    """Every learner must find the same order. Hidden files and Python's caches are left out."""
+    inside = sorted(one.relative_to(path) for one in path.rglob("*") if one.is_file())
+    files = [path / one for one in inside if not any(part.startswith((".", "__pycache__")) for part in one.parts)]
+    if not (files or path.is_file()):
+        raise SystemExit(f"--text: expected a file or a folder with files, found none at {path}")
+    return files or [path]
+
+
 def read_rows(files: list[Path], tokenizer: PreTrainedTokenizerBase, length: int) -> Tensor:
     def tokens_of(file: Path) -> Tensor:
         if file.suffix == ".bin":  # mapped, so it may be larger than memory
             return torch.from_file(str(file), size=file.stat().st_size // 2, dtype=torch.uint16)
-        tokens = tokenizer.encode(file.read_text(encoding="utf-8-sig"), verbose=False)
+        try:
+            tokens = tokenizer.encode(file.read_text(encoding="utf-8-sig"), verbose=False)
+        except UnicodeDecodeError:
+            raise SystemExit(f"--text: expected UTF-8 text in {file}; convert it, or leave it out") from None
         return torch.tensor([*tokens, tokenizer.eos_token_id], dtype=torch.uint16)
 
     tokens = tokens_of(files[0]) if len(files) == 1 else torch.cat([tokens_of(file) for file in files])
@@ -51,7 +63,7 @@ def held_out_loss(model: nn.Module, rows: Tensor, device: torch.device) -> float
 
 def train(options: argparse.Namespace, device: torch.device) -> None:
     tokenizer = AutoTokenizer.from_pretrained("openai-community/gpt2")
-    rows = read_rows(options.text, tokenizer, options.length)
+    rows = read_rows([file for path in options.text for file in files_in(path)], tokenizer, options.length)
     held_out, rows = rows[-HELD_OUT_ROWS:], rows[:-HELD_OUT_ROWS]
     loader = diloco.data.ShareLoader(rows, diloco.data.share(), options.batch, drop_last=True)
 
@@ -66,8 +78,15 @@ def train(options: argparse.Namespace, device: torch.device) -> None:
     optimizer = diloco.DiLoCoOptimizer(torch.optim.AdamW(groups, options.lr, betas=(0.9, 0.95), fused=True), model)
     scheduler = diloco.ProgressLR(optimizer, warmup=0.05, decay="cosine", final=0.1)  # it follows the token budget
     leads = distributed.get_rank() == 0
-    if leads:
-        print(f"held-out loss at the start, on {device}: {held_out_loss(gpt2, held_out, device):.4f}", flush=True)
+
+    def evaluate(when: str) -> None:
+        if leads:
+            with optimizer.global_weights():
+                loss = held_out_loss(gpt2, held_out, device)
+            optimizer.report("eval_loss", loss)
+            print(f"held-out loss {when}: {loss:.4f}", flush=True)
+
+    evaluate(f"at the start, on {device}")
     first = optimizer.recover(data=loader).step
 
     for step, batch in enumerate(chain.from_iterable(repeat(loader)), first + 1):
@@ -83,10 +102,11 @@ def train(options: argparse.Namespace, device: torch.device) -> None:
             print(f"step {step}: loss {loss.item():.4f}", flush=True)
         if optimizer.finished:
             break
+        if step % options.eval_every == 0:
+            evaluate(f"after step {step}")
 
     optimizer.close(finish=True)  # the model has the global weights now
-    if leads:
-        print(f"held-out loss at the end: {held_out_loss(gpt2, held_out, device):.4f}", flush=True)
+    evaluate("at the end")
     if leads and options.save and diloco.data.share()[0] == 0:
         gpt2.save_pretrained(options.save)
         tokenizer.save_pretrained(options.save)
@@ -95,7 +115,10 @@ def train(options: argparse.Namespace, device: torch.device) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     library = sorted(Path(argparse.__file__).parent.glob("*.py"))
-    parser.add_argument("--text", type=Path, nargs="+", default=library, help="UTF-8 files, or a .bin of uint16 tokens")
+    parser.add_argument(
+        "--text", type=Path, nargs="+", default=library, help="UTF-8 files, .bin files of uint16 tokens, or folders"
+    )
+    parser.add_argument("--eval-every", type=int, default=50, help="steps between two held-out losses")
     parser.add_argument("--save", type=Path, help="a directory for the model and its tokenizer")
     parser.add_argument("--batch", type=int, default=16, help="sequences of one rank in a step")
     parser.add_argument("--length", type=int, default=1024, help="tokens of a sequence")
@@ -103,16 +126,16 @@ def main() -> None:
     parser.add_argument("--layers", type=int, default=12)
     parser.add_argument("--width", type=int, default=768)
     options = parser.parse_args()
+    if options.eval_every < 1:
+        parser.error(f"--eval-every: expected at least 1, got {options.eval_every}")
     if "LOCAL_RANK" not in os.environ:
         parser.error("expected to be started by diloco launch; --help shows the command")
     device = torch.device(f"cuda:{os.environ['LOCAL_RANK']}" if torch.cuda.is_available() else "cpu")
     if device.type == "cuda":
         torch.cuda.set_device(device)
     distributed.init_process_group("nccl" if device.type == "cuda" else "gloo", timeout=datetime.timedelta(minutes=10))
-    try:
-        train(options, device)
-    finally:
-        distributed.destroy_process_group()
+    train(options, device)
+    distributed.destroy_process_group()  # After an error it could wait for the other ranks, and hide that error.
 
 
 if __name__ == "__main__":

@@ -1,8 +1,10 @@
 """The pretraining example at a small size."""
 
 import argparse
+import json
 import os
 import re
+import shutil
 import signal
 from pathlib import Path
 
@@ -20,18 +22,27 @@ SCRIPT = Path(__file__).parents[3] / "examples" / "pretrain_gpt2.py"
 @pytest.mark.usefixtures("warm_starts")
 def test_gpt2_lowers_its_held_out_loss_through_a_kill(program, tmp_path):
     out, saved = tmp_path / "run", tmp_path / "gpt2"
+    folder = tmp_path / "text"
+    (folder / "inner").mkdir(parents=True)
+    shutil.copy(argparse.__file__, folder / "inner")
+    (folder / ".index").write_bytes(b"\xff")
     words = ["launch", "--learners", 2, "--preset", "pretrain", "--max-tokens", 8000, "--setting", "num_fragments=4"]
     # In lockstep no learner can spend this small budget while the other one starts.
     words += ["--setting", "min_quorum=2", "--setting", "mode=lockstep", "--out", out, SCRIPT, "--save", saved]
-    words += ["--layers", 2, "--width", 32, "--batch", 1, "--length", 32, "--lr", 1e-2, "--text", argparse.__file__]
+    words += ["--layers", 2, "--width", 32, "--batch", 1, "--length", 32, "--lr", 1e-2, "--text", folder]
     launcher = program(*words, module="diloco")
     os.kill(training(out, "learner-1")["pid"], signal.SIGKILL)
     assert launcher.wait(400) == 0, launcher.tail() + logs(out)
     said = "\n".join(launcher.stdout_lines)
     assert "Expect a sync every 16 steps" in said and "with 1 learner restart." in said
     assert len({member["incarnation"] for merge in events(out, "merge") for member in merge["members"]}) == 3
-    before, after = map(float, re.findall(r"held-out loss .*: (\S+)", (out / "logs/learner-0.log").read_text()))
+    before, *between, after = map(
+        float, re.findall(r"held-out loss .*: (\S+)", (out / "logs/learner-0.log").read_text())
+    )
     assert after < 0.6 * before
+    curve = [value for _, value in json.loads((out / "history.json").read_text())["curves"]["figures"]["eval_loss"]]
+    assert between and len(curve) >= len(between) + 2
+    assert [curve[0], curve[-1]] == pytest.approx([before, after], abs=1e-3)
     merged = load_file(out / "model.safetensors")
     assert all(torch.equal(values, merged[name]) for name, values in load_file(saved / "model.safetensors").items())
 
@@ -65,7 +76,7 @@ def test_gpt2_trains_at_two_sites_through_a_kill_a_stop_and_a_continuation(progr
     assert run_diloco("stop", out).returncode == 0
     assert one_model(first, lyon) != one_model(launch(listen), launch(join))
     before, stopped, after = map(
-        float, re.findall(r"held-out loss .*: (\S+)", (out / "logs/learner-0.log").read_text())
+        float, re.findall(r"held-out loss at .*: (\S+)", (out / "logs/learner-0.log").read_text())
     )
     assert after < stopped < before and after < 0.6 * before
     assert run_diloco("audit", out, here).returncode == 0
