@@ -18,7 +18,7 @@ from diloco._learner.context import LearnerContext
 from diloco._learner.eager import eager
 from diloco._learner.options import Selection, takes_options
 from diloco._learner.runtime import Runtime
-from diloco._optim.combined import Several, inner_ones
+from diloco._optim.combined import Several, clear_gradients, inner_ones
 from diloco._optim.inner_checkpoint import in_our_order, load_keeping_precision, names_in_order, without_numpy
 from diloco._optim.inner_state import InnerReset, is_initialising_call
 from diloco._optim.nested import all_ones, groups_with_modes, in_eval_mode, rated, tensors_of, to_train_mode
@@ -161,7 +161,7 @@ class DiLoCoOptimizer(Optimizer):
         return method
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        self._inner.zero_grad(set_to_none=set_to_none)
+        clear_gradients(self._inner, set_to_none)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Adds a group to the inner optimizer.

@@ -22,6 +22,8 @@ def local(tensor: Tensor) -> Tensor:
 
 def whole(tensor: Tensor) -> Tensor:
     """A copy of all of it, on the CPU. The ranks that hold parts of a DTensor call this together."""
+    if mesh := getattr(tensor, "device_mesh", None):  # NCCL cannot gather shards that are offloaded to the CPU.
+        tensor = tensor.to(mesh.device_type)
     full: Tensor = tensor.full_tensor() if is_sharded(tensor) else tensor  # type: ignore[attr-defined]
     return full.cpu().clone()
 
@@ -35,15 +37,11 @@ def like(values: Tensor, tensor: Tensor) -> Tensor:
     from torch.distributed.tensor import DTensor
 
     sharded: Any = tensor
-    mesh = sharded.device_mesh
-    return DTensor.from_local(
-        values.to(mesh.device_type),
-        mesh,
-        sharded.placements,
-        run_check=False,
-        shape=sharded.shape,
-        stride=sharded.stride(),
+    # from_local() would move the values to the mesh's device, which FSDP2's CPU offload keeps free.
+    outline = DTensor.from_local(
+        values.to("meta"), sharded.device_mesh, sharded.placements, shape=sharded.shape, stride=sharded.stride()
     )
+    return DTensor(values.to(local(tensor).device), outline._spec, requires_grad=False)
 
 
 def reshard(model: nn.Module) -> None:

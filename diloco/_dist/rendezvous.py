@@ -67,7 +67,6 @@ class Meeting:
 def gloo_group(store: PrefixStore, rank: int, size: int, timeout: timedelta) -> ProcessGroup:
     made = ProcessGroup(store, rank, size)
     backend = dist.ProcessGroupGloo(store, rank, size, timeout)
-    backend._set_sequence_number_for_group()
     made._set_default_backend(ProcessGroup.BackendType.GLOO)
     made._register_backend(torch.device("cpu"), ProcessGroup.BackendType.GLOO, backend)
     return made

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Iterator, MutableMapping, Sequence
 from typing import Any, NoReturn
 
@@ -76,7 +77,7 @@ class Several(Optimizer):
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         for optimizer in self._optimizers:
-            optimizer.zero_grad(set_to_none=set_to_none)
+            clear_gradients(optimizer, set_to_none)
 
     def add_param_group(self, param_group: dict[str, Any]) -> NoReturn:
         names = ", ".join(type(optimizer).__name__ for optimizer in self._optimizers)
@@ -148,3 +149,13 @@ def _check(optimizers: Sequence[Optimizer]) -> None:
                     f"{type(optimizer).__name__}; expected optimizers over different parameters"
                 )
             holder[id(tensor)] = optimizer
+
+
+def clear_gradients(optimizer: Optimizer, set_to_none: bool) -> None:
+    """The fused optimizers of DeepSpeed and Apex take no argument, and decide by an option of their own."""
+    try:
+        optimizer.zero_grad(set_to_none=set_to_none)
+    except TypeError:
+        if "set_to_none" in inspect.signature(optimizer.zero_grad).parameters:
+            raise
+        optimizer.zero_grad()

@@ -10,9 +10,10 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from diloco._dist.dtensor import local
 from diloco._errors import Warn, name_list
-from diloco._optim.nested import local_ones, tensors_of
-from diloco.parameters import Parameter
+from diloco._optim.nested import is_torchs, local_ones, tensors_of
+from diloco.parameters import Parameter, has_plain_storage
 
 
 def without_numpy(state_dict: dict[str, Any]) -> dict[str, Any]:
@@ -96,6 +97,7 @@ def load_keeping_precision(
     before = {
         t: dict(state) for one in local_ones(optimizer) for t, state in one.state.items() if isinstance(state, dict)
     }
+    has_own_dtypes = same_model and not all(map(is_torchs, local_ones(optimizer)))
     saved = dict(state_dict.get("state", {}))
     # ZeroRedundancyOptimizer deletes the other ranks' state from the dictionary that it is given.
     optimizer.load_state_dict(state_dict | {"state": dict(saved)} if "state" in state_dict else state_dict)
@@ -114,3 +116,5 @@ def load_keeping_precision(
                     state[key] = old.copy_(value)
                 elif same_model and new.dtype != value.dtype:
                     state[key] = value.to(new.device, copy=True)
+            elif has_own_dtypes and value.dtype != new.dtype == tensor.dtype and has_plain_storage(local(value)):
+                state[key] = value.to(new.device, copy=True)  # such as 16-bit moments, or counts

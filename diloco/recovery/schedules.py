@@ -13,6 +13,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
+from diloco.recovery.placing import placed_like
+
 Group = dict[str, Any]
 
 SCHEDULED = ("lr", "initial_lr", "momentum", "betas", "weight_decay")  # what schedulers write into param_groups
@@ -57,7 +59,7 @@ def restore(shared: Mapping[str, Any], groups: list[Group], schedule: dict[str, 
         for group, saved, first in zip(groups, schedule["groups"], firsts, strict=True):
             _restore_group(group, saved, first, is_fresh=is_fresh)
     for name, state in states.items():
-        shared[name].load_state_dict(state)
+        shared[name].load_state_dict(placed_like(state, shared[name].state_dict()))
 
 
 def _rates(holder: Any) -> bool:

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from diloco._dist.dtensor import is_sharded, like
+from diloco._dist.dtensor import is_sharded, like, local
 from diloco._dist.parallelism import part_of
 from diloco._dist.span import Span
 from diloco._errors import Warn, name_list
@@ -20,6 +20,7 @@ from diloco._optim.nested import all_ones, is_torchs, local_ones, tensors_of
 from diloco._values.copies import Copies
 from diloco.parameters import Parameter
 from diloco.recovery.parcel import Wrapped, tensors_in
+from diloco.recovery.placing import strided_like
 from diloco.recovery.schedules import SCHEDULED, has_stepped, plain, restore
 
 Moments = dict[str, dict[str, Any]]  # optimizer.state by parameter name; keys like "base/step" are of a nested one
@@ -265,5 +266,5 @@ def _held(value: Any, parameter: Parameter) -> Any:
         is_moment = value.dim() > 0 and value.shape == parameter.tensor.shape
         return parameter.tensor.state_from(value) if is_moment else value.clone()
     if is_sharded(parameter.tensor) and value.shape == parameter.tensor.shape:
-        return like(part_of(value, parameter).clone(), parameter.tensor)
-    return value.clone()  # of a parcel, or of a mapped file
+        return like(strided_like(part_of(value, parameter), local(parameter.tensor)), parameter.tensor)
+    return strided_like(value, parameter.tensor)

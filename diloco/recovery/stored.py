@@ -9,6 +9,7 @@ from typing import Any
 from diloco._errors import counted
 from diloco._learner.context import LearnerContext
 from diloco.recovery.parcel import joined, unpack
+from diloco.recovery.placing import placed_like
 from diloco.recovery.positions import KeptPosition
 from diloco.recovery.state import Moments
 
@@ -69,7 +70,8 @@ def load_own(learner: LearnerContext, ranks: list[bytes], source: str, *, insist
 def load_states(learner: LearnerContext, states: dict[str, Any], source: str, *, insist: bool) -> None:
     for name, state in states.items():
         try:
-            learner.state.own[name].load_state_dict(state)
+            holder = learner.state.own[name]
+            holder.load_state_dict(placed_like(state, holder.state_dict()))
         except Exception as error:  # of the script's own class
             if insist:
                 raise

@@ -268,3 +268,11 @@ def test_buffers_that_are_spread_over_ranks_are_saved_whole(kind, job):
     settings = {"preset": "diloco", "sync_every": 4}
     for report in job("spread_buffers", "cpu", 2, settings, kind=kind):
         assert report["counts"] == [[4, 4, 8, 8]] * 2
+
+
+@pytest.mark.parametrize("device", MOCK_OR_GPU)
+@pytest.mark.parametrize("offload", [False, True])
+def test_saved_and_recovered_shards_lie_where_the_models_do(device, offload, job, tmp_path):
+    for report in job("restored", device, 2, SCHEDULE, folder=str(tmp_path), offload=offload):
+        assert (report["places"], report["plain"]) == (["cpu" if offload else device], device)
+        assert (report["values"], report["whole"]) == ([3.0, 1.75, 1.75], [40, 50])

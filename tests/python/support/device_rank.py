@@ -14,6 +14,7 @@ import time
 import zlib
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import mock_device
 import torch
@@ -22,6 +23,7 @@ from torch import distributed, nn
 
 import diloco
 from diloco._learner.device_defaults import device_defaults
+from diloco.recovery.parcel import tensors_in
 
 PATIENCE_S = 120
 
@@ -221,6 +223,32 @@ def spread_buffers(device, syncer, kind):
         "done",
         counts=[[n for name in sorted(state) if "counts" in name for n in state[name].tolist()] for state in states],
     )
+
+
+def restored(device, syncer, folder, offload):
+    """Where the tensors lie that an FSDP2 island saves, and those that its next life recovers."""
+    from torch.distributed.device_mesh import DeviceMesh
+    from torch.distributed.fsdp import CPUOffloadPolicy, OffloadPolicy, fully_shard
+
+    os.environ["DILOCO_RUN_DIR"] = folder
+    for life in range(2):
+        model = Counter([(40, 50), (7,)]).to(device)
+        policy = CPUOffloadPolicy(pin_memory=False) if offload else OffloadPolicy()
+        fully_shard(model, mesh=DeviceMesh.from_group(distributed.group.WORLD, device), offload_policy=policy)
+        inner = torch.optim.SGD(model.parameters(), lr=1.0, momentum=0.5)
+        optimizer = diloco.DiLoCoOptimizer(inner, model, syncer, learner_id="a", tokens=lambda: 1)
+        own = {"shard": torch.full_like(model.weights[0], 3.0 + life), "plain": torch.ones(2).to(device)}
+        optimizer.recover(own={"own": SimpleNamespace(state_dict=own.copy, load_state_dict=own.update)})
+        for _ in range(0 if life else 3):
+            for weight in model.parameters():
+                weight.grad = torch.ones_like(weight)
+            optimizer.step()
+        saved = [optimizer.state_dict(), optimizer.outer_state().state_dict(), own["shard"]]
+        whole = optimizer.learner.anchor_state_dict(full=True)["weights.0"]
+        optimizer.close(60, finish=True)
+    places = sorted({one.to_local().device.type for one in tensors_in(saved)})
+    values = [one.to_local().cpu().max().item() for one in (own["shard"], *tensors_in(inner.state))]
+    say("done", places=places, plain=own["plain"].device.type, values=values, whole=list(whole.shape))
 
 
 def local_values(model):
