@@ -73,10 +73,8 @@ def main() -> None:
     options = parser.parse_args()
     # The timeout is how long an island stands still when one of its ranks is lost, before it ends.
     distributed.init_process_group("gloo", timeout=datetime.timedelta(minutes=2))
-    try:
-        train(options)
-    finally:
-        distributed.destroy_process_group()
+    train(options)
+    distributed.destroy_process_group()  # After an error NCCL would wait here for the other ranks, and hide it.
 
 
 if __name__ == "__main__":

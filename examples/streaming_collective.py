@@ -105,10 +105,8 @@ def main() -> None:
     if "RANK" not in os.environ:
         start_torchrun(given.ranks)
     distributed.init_process_group("gloo")
-    try:
-        train(given.steps)
-    finally:
-        distributed.destroy_process_group()
+    train(given.steps)
+    distributed.destroy_process_group()  # After an error NCCL would wait here for the other ranks, and hide it.
 
 
 if __name__ == "__main__":
