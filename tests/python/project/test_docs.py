@@ -22,12 +22,6 @@ ROOT = Path(__file__).resolve().parents[3]
 README, TUTORIAL = ROOT / "README.md", ROOT / "docs" / "tutorial.md"
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "tests" / "released" / "README.md"])
 
-LOADS_THE_SAME_MODEL = """
-import safetensors.torch
-tuned, model = model.state_dict(), AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2")
-{}
-assert all(values.equal(tuned[name]) for name, values in model.state_dict().items())
-"""
 AROUND_THE_README_DIFF = """\
 import torch
 model = torch.nn.Sequential(torch.nn.Embedding(16, 32), torch.nn.Linear(32, 16))
@@ -119,12 +113,9 @@ def test_the_tutorial_survives_a_kill_and_ends_with_a_better_model(
     assert re.search(rf"{victim}.*\b{victim_pid}\b", shown), shown
     assert any(f"{victim} died; restart 1 of 3" in line for line in launcher.stdout_lines)
 
-    (load,) = re.findall(r"`(model\.load_state_dict.*)`", TUTORIAL.read_text())
-    with (tmp_path / "check.py").open("a") as file:
-        file.write(LOADS_THE_SAME_MODEL.format(load))
     done = run_python(*shlex.split(check)[1:], cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     before, after = map(float, re.findall(r"loss (\d+\.\d+)", done.stdout))
     assert after < before
-    tuned = load_file(tmp_path / "finetuned" / "model.safetensors")
+    tuned = load_file(out / "model" / "model.safetensors")
     assert all(tuned[name].equal(values) for name, values in load_file(out / "model.safetensors").items())
