@@ -50,6 +50,7 @@ nav:
       - docs/guides/data.md
       - docs/guides/model.md
       - docs/guides/stages.md
+      - docs/guides/trainer.md
       - docs/guides/frameworks.md
       - docs/guides/islands.md
       - docs/guides/gpus.md

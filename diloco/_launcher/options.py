@@ -50,6 +50,7 @@ class LaunchOptions:
     proxy: str = ""
     alone_s: float = 21600.0  # that a joined site trains without its syncer
     take_over: bool = False
+    trainer: bool = False  # whether the launcher joins the script's Hugging Face Trainer
 
     @property
     def syncer_gpus(self) -> int:

@@ -86,6 +86,14 @@ def launch(
         float, typer.Option(min=1, max=86400, metavar="S", help="How long learners may take to deliver and leave.")
     ] = 60.0,
     module: Annotated[bool, typer.Option("--module", "-m", help="SCRIPT is a module, as for python -m.")] = False,
+    trainer: Annotated[
+        bool,
+        typer.Option(
+            "--trainer",
+            help="Join the Hugging Face or TRL Trainer of an unchanged script. Without --max-tokens, its epochs or "
+            "steps are those of the whole run.",
+        ),
+    ] = False,
     slurm: Annotated[
         bool, typer.Option("--slurm", help="Submit the run as a job with a node for each learner.")
     ] = False,
@@ -236,6 +244,11 @@ def launch(
     for flag, seconds in times.items():
         if not math.isfinite(seconds):
             raise CommandError(f"{flag}: expected a finite number of seconds, got {seconds}")
+    if os.path.basename(script) in ("trl", "trl.cli"):
+        raise CommandError(
+            "expected a training script, got trl, which starts a launcher of its own; in place of `trl sft`, write "
+            "--trainer -m trl.scripts.sft"
+        )
     if learners and not module and kubernetes is None and not os.path.exists(script):
         is_starter = script.rstrip("0123456789.") in ("python", "torchrun")
         advice = f"leave out '{script}', which the launcher runs itself" if is_starter else "for a module add --module"
@@ -278,6 +291,7 @@ def launch(
         shard_nodes=shard_nodes,
         alone_s=alone_s,
         take_over=take_over,
+        trainer=trainer,
     )
     if join:
         options = addresses.as_joined(options, join, key_file, proxy)

@@ -11,3 +11,9 @@ def around(owner: Any, method: str, function: Callable[..., Any]) -> None:
     """From now on `owner.method(...)` is `function(the former method, ...)`. Other objects of its class stay as is."""
     former = getattr(owner, method)
     setattr(owner, method, functools.update_wrapper(functools.partial(function, former), former))
+
+
+def around_all(kind: type, method: str, function: Callable[..., Any]) -> None:
+    """The same for every object of a class, which becomes the second argument of `function`."""
+    former = getattr(kind, method)
+    setattr(kind, method, functools.wraps(former)(lambda *given, **named: function(former, *given, **named)))

@@ -1,13 +1,38 @@
-"""`recover=True` of the Trainers."""
+"""`recover=` of the Trainers."""
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Sequence
+from typing import Any
 
 from diloco.data import ShareLoader
 from diloco.learner import runtime_of
 from diloco.optimizer import DiLoCoOptimizer
+from diloco.recovery.schedules import SCHEDULED
 from diloco.recovery.state import Stateful
+
+
+def scheduled_values(groups: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    return [{key: copy.deepcopy(group[key]) for key in group.keys() & SCHEDULED} for group in groups]
+
+
+def recover_unasked(
+    optimizer: DiLoCoOptimizer, schedulers: Sequence[Stateful], data: Sequence[ShareLoader], patience_s: float
+) -> None:
+    """The default under the launcher. The script keeps its steps and rates, since it may be a new stage of the run."""
+    context, values = runtime_of(optimizer.learner).context, scheduled_values(optimizer.param_groups)
+    if context.steps:
+        return
+    step = optimizer.recover(data=data, patience_s=patience_s).step
+    for group, own in zip(optimizer.param_groups, values, strict=True):
+        group.update(own)
+    if step and context.trained_before and not all(hasattr(one, "_follows_the_run") for one in schedulers):
+        context.warn(
+            "schedule-restarts",
+            "it has recovered its optimizer state and starts again at step 0, so it repeats its whole schedule on the "
+            "trained model. Pass recover=True to continue the steps and the schedule too",
+        )
 
 
 def first_step(

@@ -40,11 +40,15 @@ def share_of(loader: Any, share: LoaderShare, seed: int, ranks: tuple[int, int])
     if why := _not_plain(loader):
         raise ValueError(
             f"share= expected a DataLoader that batches its dataset in random or sequential order, got {why}. Give "
-            "each learner a dataset of its own and pass share=False"
+            "each learner a dataset of its own and pass share=False to the integration (docs/guides/frameworks.md)"
         )
     shuffle = _plain_type(loader.sampler) is RandomSampler or getattr(loader.sampler, "shuffle", False)
-    options = {name: getattr(loader, name) for name in _OPTIONS}
+    options = options_of(loader)
     return ShareLoader(loader.dataset, share, loader.batch_size, shuffle=shuffle, seed=seed, ranks=ranks, **options)
+
+
+def options_of(loader: Any) -> dict[str, Any]:
+    return {name: getattr(loader, name) for name in _OPTIONS}
 
 
 def _plain_type(one: object) -> type:

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import functools
 import json
-from collections.abc import Callable, Iterator
-from itertools import chain, islice, repeat
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import torch
+from torch.utils.data import IterableDataset
 
 from diloco._dist.dtensor import reshard
+from diloco._forms.hints import hints_of
+from diloco.config import launched
 from diloco.data import ShareLoader
 from diloco.integrations._around import around
-from diloco.integrations._recover import first_step
-from diloco.integrations._share import LoaderShare, Share, share_of, warn_of_equal_batches
+from diloco.integrations._batches import Batches
+from diloco.integrations._recover import first_step, recover_unasked
+from diloco.integrations._share import LoaderShare, Share, warn_of_equal_batches
 from diloco.optimizer import DiLoCoOptimizer
 
 _OUTER_STATE = "diloco_outer_state"  # a directory of torch.distributed.checkpoint
@@ -75,16 +78,21 @@ class JoinedTrainer:
         wrap: Callable[[Any, Any], DiLoCoOptimizer],
         schedule: Callable[[DiLoCoOptimizer], Any] | None,
         share: Share,
-        patience_s: float | None,
+        recover: bool | None,
+        patience_s: float,
     ) -> None:
-        """`wrap(optimizer, model)` makes the learner, and `wrap(None, engine)` does under DeepSpeed. `patience_s`
-        is None without recover=True."""
+        """`wrap(optimizer, model)` makes the learner, and `wrap(None, engine)` does under DeepSpeed."""
         self.trainer, self._wrap, self._schedule = trainer, wrap, schedule
-        self._share, self._patience_s = share, patience_s
+        self._share, self._recover, self._patience_s = share, recover, patience_s
+        # A script that has made the learner itself may also have recovered it.
+        is_ours = not isinstance(unwrapped(trainer.optimizer), DiLoCoOptimizer)
+        self._recovers_unasked = recover is None and launched() and is_ours
         self._optimizer: DiLoCoOptimizer | None = None
         self._loader: ShareLoader | None = None
-        self._has_position = False
-        around(trainer, "train", self._train)
+        self.has_position = False
+        self.tokens = 0  # that all ranks have trained on in this process
+        self.generates_every = 0  # batches, if the Trainer generates its text and counts the tokens then
+        around(trainer, "train", self.train)
         around(trainer, "_load_optimizer_and_scheduler", self._load)
         around(trainer, "_save_optimizer_and_scheduler", self._save)
         if trainer.is_deepspeed_enabled:
@@ -95,21 +103,23 @@ class JoinedTrainer:
 
     def begin(self, state: Any) -> DiLoCoOptimizer:
         """Everything that must happen before the first step."""
-        trainer, optimizer = self.trainer, self._joined()
-        if self._patience_s is not None:
-            data = [] if self._loader is None else [self._loader]
+        trainer, optimizer = self.trainer, self.wrapper()
+        data = [] if self._loader is None else [self._loader]
+        if self._recovers_unasked and not state.global_step:
+            recover_unasked(optimizer, [trainer.lr_scheduler], data, self._patience_s)
+        elif self._recover:
             state.global_step = first_step(optimizer, [trainer.lr_scheduler], data, state.global_step, self._patience_s)
             # The Trainer divides the losses that it reports by the steps since these.
             trainer._globalstep_last_logged = trainer._initial_global_step = state.global_step
         if self._share is None:
             warn_of_equal_batches(optimizer, "join()")
-        elif self._loader is not None and not self._has_position:
-            self._loader.resume(optimizer, self._tokens)
+        elif self._loader is not None and not self.has_position:
+            self._loader.resume(optimizer, self.tokens_of)
         elif self._loader is not None:
             self._loader.attach(optimizer)
         return optimizer
 
-    def _joined(self) -> DiLoCoOptimizer:
+    def wrapper(self) -> DiLoCoOptimizer:
         if self._optimizer is None or self._optimizer.learner.closed:
             self._optimizer = self._wrapped()
             if self._schedule is not None:
@@ -117,6 +127,7 @@ class JoinedTrainer:
         return self._optimizer
 
     def _wrapped(self) -> DiLoCoOptimizer:
+        hints_of(self.trainer.model).tokenizer = self.trainer.processing_class
         if self.trainer.is_deepspeed_enabled:
             return self._wrap(None, self.trainer.model_wrapped)
         prepared = _innermost(self.trainer.optimizer)
@@ -132,7 +143,7 @@ class JoinedTrainer:
         prepared.__init__(wrapper, device_placement=False, scaler=prepared.scaler)
         return wrapper
 
-    def _train(self, train: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+    def train(self, train: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         try:
             return train(*arguments, **options)
         except BaseException:
@@ -144,7 +155,7 @@ class JoinedTrainer:
     def _count_and_step(self, step: Callable[..., Any], /, model: Any, inputs: Any, *more: Any, **options: Any) -> Any:
         """DeepSpeed steps at the end of the backward pass, before the Trainer has counted the batch."""
         assert self._optimizer is not None
-        self._optimizer.add_tokens(self._tokens(inputs))
+        self._optimizer.add_tokens(0 if self.generates_every else self.tokens_of(inputs))
         return step(model, inputs, *more, **options)
 
     # ---- checkpoints ----
@@ -166,11 +177,11 @@ class JoinedTrainer:
             return
         if self._loader is not None and (position := Path(checkpoint, _POSITION)).exists():
             self._loader.load_state_dict(json.loads(position.read_text()))
-            self._has_position = True
+            self.has_position = True
         # DeepSpeed has loaded its groups already, and a new scheduler would leave its first rate in them.
         groups = self.trainer.optimizer.param_groups if self.trainer.is_deepspeed_enabled else []
         loaded = [dict(group) for group in groups]
-        optimizer = self._joined()
+        optimizer = self.wrapper()
         for group, options in zip(groups, loaded, strict=True):
             group.update(options)
         load(checkpoint)
@@ -183,10 +194,16 @@ class JoinedTrainer:
 
     # ---- data ----
 
-    def _make_loader(self, share: LoaderShare, make: Callable[[], Any]) -> _Epochs:
+    def _make_loader(self, share: LoaderShare, make: Callable[[], Any]) -> Batches:
         trainer, args = self.trainer, self.trainer.args
         if trainer.accelerator.split_batches:
             raise ValueError("share= expected split_batches to be off; give the batch size of one device instead")
+        # Those of TRL's Trainers that generate their text keep it there.
+        if hasattr(trainer, "_buffered_inputs") and isinstance(trainer.train_dataset, IterableDataset):
+            raise ValueError(
+                "expected a map-style dataset of prompts, got a stream, in which the copies of one prompt would go to "
+                "different learners. Load the dataset without streaming"
+            )
         # The ShareLoader divides the batches among the ranks, so it needs the DataLoader before accelerate does that.
         trainer.accelerator.prepare_data_loader = lambda loader, **_: loader
         try:
@@ -195,16 +212,17 @@ class JoinedTrainer:
             del trainer.accelerator.prepare_data_loader
         together = ranks_per_batch(trainer)
         ranks = (args.process_index // together, args.world_size // together)
-        self._loader = share_of(plain, share, args.seed if args.data_seed is None else args.data_seed, ranks)
+        batches = Batches(plain, share, args.seed if args.data_seed is None else args.data_seed, ranks)
+        self._loader, self.generates_every = batches.loader, batches.repeats if batches.are_prompts else 0
         if self._loader.leases and args.max_steps <= 0:
             raise ValueError(
                 "a learner's part of an epoch is unknown with leased data, which share() stands for in a run with "
                 "several sites; expected max_steps in the TrainingArguments, got only num_train_epochs"
             )
-        self._has_position = False
-        return _Epochs(self._loader)
+        self.has_position = False
+        return batches
 
-    def _tokens(self, batch: Any) -> int:
+    def tokens_of(self, batch: Any) -> int:
         """As DiLoCoCallback counts them."""
         trainer = self.trainer
         name = getattr(trainer.model, "main_input_name", "input_ids")
@@ -216,20 +234,3 @@ class JoinedTrainer:
             if (padding := getattr(trainer.processing_class, "pad_token_id", None)) is not None:
                 return int((batch[name] != padding).sum())
         return int(batch[name].numel())
-
-
-class _Epochs:
-    """The Trainer expects len() batches in every epoch, so one that starts in mid-share continues into the next."""
-
-    def __init__(self, loader: ShareLoader) -> None:
-        self._loader, self.dataset = loader, loader.dataset
-
-    def __len__(self) -> int:
-        return len(self._loader)
-
-    def __iter__(self) -> Iterator[Any]:
-        if self._loader.leases:
-            return chain.from_iterable(repeat(self._loader))
-        if not hasattr(self.dataset, "__len__"):
-            return iter(self._loader)
-        return islice(chain.from_iterable(repeat(self._loader)), len(self))

@@ -19,11 +19,12 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from diloco._dist.dtensor import reshard
 from diloco._learner.loss import is_loss
+from diloco.config import launched
 from diloco.data import ShareLoader, expect_read_ahead
 from diloco.integrations._finish import checked_limit, finish
 from diloco.integrations._missing import missing
 from diloco.integrations._output import warn_if_shared
-from diloco.integrations._recover import first_step
+from diloco.integrations._recover import first_step, recover_unasked
 from diloco.integrations._share import LoaderShare, Share, checked, share_of, warn_of_equal_batches
 from diloco.metrics import flatten
 from diloco.optimizer import DiLoCoOptimizer
@@ -74,7 +75,8 @@ class DiLoCoCallback(Callback):
         schedule: A function that creates a per-step scheduler from the wrapper, such as `diloco.ProgressLR`.
         finish_s: How long the end of training waits for the last merge. The default is 600 s.
         recover: Whether a learner that joins without a checkpoint copies the optimizer state, the schedulers and
-            `global_step` from a donor. Set it on all learners.
+            `global_step` from a donor. Set it on all learners. By default a learner of `diloco launch` recovers its
+            optimizer state and its data, and counts its steps from 0.
         patience_s: How long `recover` waits for the syncer or a silent donor.
         **options: The keyword arguments of `Learner`. Give none if `configure_optimizers()` itself returns a
             `DiLoCoOptimizer`.
@@ -88,7 +90,7 @@ class DiLoCoCallback(Callback):
         share: Share = None,
         schedule: Callable[[DiLoCoOptimizer], LRScheduler] | None = None,
         finish_s: float | None = None,
-        recover: bool = False,
+        recover: bool | None = None,
         patience_s: float = 30.0,
         **options: Any,
     ) -> None:
@@ -98,7 +100,7 @@ class DiLoCoCallback(Callback):
         self._optimizer: DiLoCoOptimizer | None = None
         self._logged = 0
         self._loaded: dict[str, Any] = {}  # what a checkpoint has for a wrapper that is made after it was loaded
-        self._has_position = False
+        self._has_position = self._recovers_unasked = False
 
     @property
     def optimizer(self) -> DiLoCoOptimizer:
@@ -128,6 +130,8 @@ class DiLoCoCallback(Callback):
                 "parameters to one, as parameter groups, or return a DiLoCoOptimizer over a list of them"
             )
         made = trainer.optimizers[0]
+        # A module that has made the learner itself may also have recovered it.
+        self._recovers_unasked = self._recover is None and launched() and not isinstance(made, DiLoCoOptimizer)
         if isinstance(made, DiLoCoOptimizer):
             self._optimizer = made
             if self._options:
@@ -160,7 +164,10 @@ class DiLoCoCallback(Callback):
         loaders = self._shares(trainer)
         placed = self._has_position or any(loader.moved for loader in loaders)  # by a checkpoint, or by the user
         _take_back_read_ahead(trainer, loaders)
-        if self._recover:
+        if self._recovers_unasked and not trainer.global_step:
+            schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
+            recover_unasked(self.optimizer, schedulers, loaders, self._patience_s)
+        elif self._recover:
             self._take_donors_step(trainer, pl_module, loaders)
         self._continue_shares(trainer, loaders, placed=placed)
         for directory in {getattr(saver, "dirpath", None) for saver in trainer.checkpoint_callbacks}:

@@ -8,7 +8,9 @@ trainer.save_model()
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
+from numbers import Real
 from typing import Any
 
 from torch.optim import Optimizer
@@ -16,6 +18,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from diloco._errors import log_warning
 from diloco.integrations._around import around
+from diloco.integrations._evaluation import on_global_weights
 from diloco.integrations._finish import checked_limit, finish
 from diloco.integrations._missing import missing
 from diloco.integrations._output import warn_if_shared
@@ -38,6 +41,7 @@ except ModuleNotFoundError as error:
     raise missing("transformers", error) from None
 
 _PRINTED = ("sync/connected", "sync/contributions_merged", "goodput/fraction")
+_NO_FIGURE = re.compile(r"^epoch$|_(runtime|time|per_second|num_tokens|tokens_seen)$|_mem_[cg]pu")
 
 
 def join(
@@ -47,8 +51,9 @@ def join(
     share: Share = None,
     schedule: Callable[[DiLoCoOptimizer], LRScheduler] | None = None,
     finish_s: float | None = None,
-    recover: bool = False,
+    recover: bool | None = None,
     patience_s: float = 30.0,
+    evaluate_global: bool = False,
     **options: Any,
 ) -> DiLoCoCallback:
     """Makes `trainer` a learner from its next `train()` on, and returns the callback that it adds.
@@ -67,8 +72,11 @@ def join(
             replaces the Trainer's.
         finish_s: How long the end of training waits for the last merge. The default is 600 s.
         recover: Whether a learner that joins without a checkpoint copies the optimizer state, the scheduler and
-            `global_step` from a donor. Set it on all learners.
+            `global_step` from a donor. Set it on all learners. By default a learner of `diloco launch` recovers its
+            optimizer state and its data, and counts its steps from 0.
         patience_s: How long `recover` waits for the syncer or a silent donor.
+        evaluate_global: Whether `evaluate()` uses the global weights, and reports its figures to the run, such as
+            `eval_loss`. Checkpoints before the last step still have the local weights.
         **options: The keyword arguments of `Learner`.
 
     Raises:
@@ -80,7 +88,7 @@ def join(
     if plugin and schedule and "scheduler" in plugin.deepspeed_config:
         raise ValueError("expected one schedule, got schedule= and a 'scheduler' in DeepSpeed's config; remove one")
     callback, share = DiLoCoCallback(finish_s=finish_s), checked(share)
-    if any(isinstance(other, DiLoCoCallback) and other._joined for other in trainer.callback_handler.callbacks):
+    if any(isinstance(other, DiLoCoCallback) and other.joined for other in trainer.callback_handler.callbacks):
         raise ValueError("this Trainer has joined a run already; expected one join(), which holds for every train()")
     trainer.pop_callback(DiLoCoCallback)  # one that was added by hand would count every token a second time
 
@@ -93,10 +101,13 @@ def join(
 
     def load_best_model(load: Callable[[], None]) -> None:
         callback._finish()  # or the way back to the best checkpoint would be merged as this learner's work
+        callback._has_run_weights = False
         load()
 
-    callback._joined = JoinedTrainer(trainer, wrap, schedule, share, patience_s if recover else None)
+    callback.joined = JoinedTrainer(trainer, wrap, schedule, share, recover, patience_s)
     around(trainer, "_load_best_model", load_best_model)
+    if evaluate_global:
+        around(trainer, "evaluate", callback._evaluate_global)
     trainer.callback_handler.callbacks.insert(0, callback)  # before those that report what is logged
     return callback
 
@@ -114,10 +125,11 @@ class DiLoCoCallback(TrainerCallback):
 
     def __init__(self, *, finish_s: float | None = None) -> None:
         self._finish_s = checked_limit(finish_s)
-        self._joined: JoinedTrainer | None = None
+        self.joined: JoinedTrainer | None = None
         self._optimizer: DiLoCoOptimizer | None = None
         self._model: Any = None
-        self._counted = 0
+        self._counted = self._batches = self._generates_every = 0
+        self._has_run_weights = False  # whether an evaluation now tells something about the run
         self._ranks_per_batch = 1
         self._counts_samples = False
         self._hidden: set[str] = set()  # metrics that the console does not show
@@ -138,28 +150,34 @@ class DiLoCoCallback(TrainerCallback):
         model: Any = None,
         **_: Any,
     ) -> None:
-        if args.include_num_input_tokens_seen == "no":
+        self._batches, self._generates_every = 0, self.joined.generates_every if self.joined else 0
+        if args.include_num_input_tokens_seen == "no" and not self._generates_every:
             args.include_num_input_tokens_seen = "all"
         self._counted, self._model = state.num_input_tokens_seen, model
-        if self._joined is None:
+        if self.joined is None:
             self._optimizer = _given_by_hand(args, optimizer)
             self._ranks_per_batch = getattr(model, "tp_size", None) or 1
             return
-        self._optimizer = self._joined.begin(state)
+        self._optimizer, self._has_run_weights = self.joined.begin(state), True
         warn_if_shared(self._optimizer.learner, None if args.save_strategy == "no" else args.output_dir, "output_dir")
-        self._ranks_per_batch = ranks_per_batch(self._joined.trainer)
-        for other in self._joined.trainer.callback_handler.callbacks:
+        self._ranks_per_batch = ranks_per_batch(self.joined.trainer)
+        for other in self.joined.trainer.callback_handler.callbacks:
             if isinstance(other, PrinterCallback | ProgressCallback) and "on_log" not in vars(other):
                 around(other, "on_log", self._print)
 
     def _count(self, args: TrainingArguments, state: TrainerState) -> None:
         """The Trainer has the sum over all ranks, and an island adds up what its ranks count."""
-        new, self._counted = state.num_input_tokens_seen - self._counted, state.num_input_tokens_seen
-        if state.num_input_tokens_seen == 0 and args.include_num_input_tokens_seen == "all":
+        new = state.num_input_tokens_seen - self._counted
+        if self._generates_every:  # The tokens of one generation are spread over the batches that train on them.
+            new //= self._generates_every - self._batches % self._generates_every
+        self._counted, self._batches = self._counted + new, self._batches + 1
+        if state.num_input_tokens_seen == 0 and args.include_num_input_tokens_seen != "non_padding":
             new = args.train_batch_size * args.world_size
             self._warn_of_samples()
-        if self._joined and self._joined.trainer.is_deepspeed_enabled:
-            return  # the batch was counted before its step
+        if self.joined:
+            self.joined.tokens += new // self._ranks_per_batch
+            if self.joined.trainer.is_deepspeed_enabled and not self._generates_every:
+                return  # the batch was counted before its step
         self.optimizer.add_tokens(len(range(args.process_index, new // self._ranks_per_batch, args.world_size)))
 
     def _warn_of_samples(self) -> None:
@@ -206,7 +224,23 @@ class DiLoCoCallback(TrainerCallback):
         metrics = flatten(self._optimizer.stats())
         self._hidden = metrics.keys() - _PRINTED
         state.log_history[-1].update(metrics)
-        logs.update(metrics if self._joined else {name: metrics[name] for name in _PRINTED})
+        logs.update(metrics if self.joined else {name: metrics[name] for name in _PRINTED})
+
+    def _evaluate_global(self, evaluate: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+        if not self._has_run_weights:
+            return evaluate(*arguments, **options)
+        if hasattr(self.optimizer, "eval"):  # A schedule-free optimizer must switch modes on its own weights.
+            self.optimizer.eval()
+        self._has_run_weights = False  # With several datasets, evaluate() calls itself.
+        try:
+            with on_global_weights(self.optimizer, self._model):
+                figures = evaluate(*arguments, **options)
+        finally:
+            self._has_run_weights = True
+        for name in sorted(figures or (), key=lambda name: not name.endswith("loss")):  # The run keeps only a few.
+            if isinstance(figures[name], Real) and not _NO_FIGURE.search(name):
+                self.optimizer.report(name, float(figures[name]))
+        return figures
 
     def _print(self, on_log: Callable[..., Any], /, *arguments: Any, logs: dict[str, Any], **more: Any) -> Any:
         return on_log(*arguments, logs={name: logs[name] for name in logs if name not in self._hidden}, **more)

@@ -83,4 +83,6 @@ def island_command(python: str, options: LaunchOptions, *, in_pod: bool = False)
         own += ["--joined", f"--proxy={options.proxy}", f"--alone-s={options.alone_s if in_pod else 0}"]
     if options.nodes > 1:
         own.append("--nodes")
+    if options.trainer:
+        own.append("--trainer")
     return [python, "-P", "-m", "diloco._launcher.node.island", *own, str(options.ranks), *options.program]

@@ -85,6 +85,11 @@ def _with_own_directory(program: list[str]) -> list[str]:
     return [word.replace("{learner_dir}", own) for word in program]
 
 
+def _joining_its_trainer(program: list[str], joined: bool) -> list[str]:
+    is_first = not joined and os.environ["DILOCO_SHARE"].startswith("0/")
+    return ["-P", "-m", "diloco.integrations._unchanged", "first" if is_first else "other", *program]
+
+
 def _wait_for_syncer(line: Line, by_service: bool) -> Status | None:
     """A learner that started without its syncer would train alone, from weights of its own."""
     deadline, shards = time.monotonic() + _WAIT_FOR_SYNCER_S, [one.rpartition(":") for one in line.address.split(",")]
@@ -187,6 +192,7 @@ def main() -> int:
         with closing(listener), closing(watchdog):
             _keep_a_ledger()
             _enter_timeline(view.timeline, joined)
+            program = _joining_its_trainer(program, joined) if "--trainer" in own else program
             code = _torchrun(int(size), _with_own_directory(program), scratch, hosts, listener.pipe)
         ranks = listener.ranks
         how = watchdog.verdict or ranks.how(succeeded=code == 0)

@@ -14,6 +14,7 @@ from diloco._errors import logger
 from diloco._learner.saving import saved_by_integration
 from diloco.config import variable
 from diloco.integrations._around import around
+from diloco.integrations._evaluation import on_global_weights
 from diloco.integrations._finish import finish
 from diloco.integrations._titan.checkpoints import load_newest
 from diloco.integrations._titan.data import data_ranks
@@ -33,7 +34,7 @@ class LearnerTrainer(Trainer):
     ntokens_seen: int
 
     def __init__(self, config: Any, given_ranks: str | None) -> None:
-        # The last checkpoint is always written, because torchtitan cannot load the launcher's export.
+        # The last checkpoint is always written, since a learner may run without the launcher or its directory.
         self._checkpoints, config.checkpoint.enable = config.checkpoint.enable, True
         super().__init__(config)
         self._saved_last, self._steps_to_skip = False, 0
@@ -59,6 +60,10 @@ class LearnerTrainer(Trainer):
         around(self.checkpointer, "load", self._load_and_join)
         around(self.checkpointer, "save", self._save)
         around(self.metrics_processor, "log", self._log)
+        if config.validator.enable:
+            around(self.validator, "should_validate", lambda is_due, step: is_due(step) or self._context.closed)
+            around(self.validator, "validate", self._validate)
+            around(self.metrics_processor, "log_validation", self._log_validation)
 
     def _load_and_join(self, load: Callable[[int], bool], step: int = -1) -> bool:
         loaded = self._checkpoints and (load_newest(self.checkpointer, load) if step == -1 else load(step))
@@ -136,6 +141,8 @@ class LearnerTrainer(Trainer):
             self.checkpointer.maybe_wait_for_staging()
             finish(self.optimizers, self.model_parts[0], None)
             self.checkpointer.save(self.step)
+            if self.config.validator.enable:
+                self.validator.validate(self.model_parts, self.step)
 
     def _save(self, save: Callable[..., bool], curr_step: int, last_step: bool = False) -> bool:
         self._saved_last = last_step = self._context.closed
@@ -144,6 +151,14 @@ class LearnerTrainer(Trainer):
     def _log(self, log: Callable[..., None], step: int, loss: float, *more: Any, extra_metrics: dict[str, Any]) -> None:
         self.optimizers.report_loss(loss)
         log(step, loss, *more, extra_metrics=extra_metrics | flatten(self.optimizers.stats()))
+
+    def _validate(self, validate: Callable[..., None], *arguments: Any) -> None:
+        with on_global_weights(self.optimizers, self.model_parts[0]):
+            validate(*arguments)
+
+    def _log_validation(self, log: Callable[..., None], loss: float, *more: Any, **options: Any) -> None:
+        self.optimizers.report("eval_loss", loss)
+        log(loss, *more, **options)
 
     def close(self) -> None:
         if isinstance(self.optimizers, DiLoCoOptimizer):

@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 
 from diloco._dist.dtensor import local
 from diloco._dist.span import Span
+from diloco._forms.hints import hints_of
 from diloco._optim.nested import tensors_of
 from diloco.integrations._zero.partitions import Partitions, untrained_piece
 from diloco.integrations._zero.rows import Rows
@@ -36,7 +37,9 @@ def model_view(model: nn.Module, masters: Mapping[Tensor, Tensor]) -> nn.Module:
         )
         return view
 
-    return view_of(model)
+    whole = view_of(model)
+    hints_of(whole).original = model
+    return whole
 
 
 def optimizer_view(partitions: Partitions, masters: Mapping[Tensor, Tensor]) -> Optimizer:

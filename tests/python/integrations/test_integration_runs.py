@@ -13,9 +13,11 @@ import transformers
 from lightning.pytorch import LightningModule, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.strategies import DeepSpeedStrategy
+from odd_optimizers import Averaging
 from safetensors.torch import load_file
 from streams import Files
 from torch import nn
+from torch.optim.lr_scheduler import ExponentialLR
 from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler
 from toys import alone
 
@@ -347,3 +349,41 @@ def test_lightning_refuses_deepspeed_by_name(nobody: str) -> None:
     trainer._accelerator_connector.strategy = DeepSpeedStrategy.__new__(DeepSpeedStrategy)
     with pytest.raises(ValueError, match=r"cannot be a learner with DeepSpeedStrategy.*Use ModelParallelStrategy"):
         learner.setup(trainer, Model(), "fit")
+
+
+# ---- evaluation and restarts ----
+
+
+@pytest.mark.parametrize("schedule_free", [False, True])
+def test_evaluation_sees_the_global_weights_and_leaves_the_training_alone(tmp_path: Path, schedule_free: bool) -> None:
+    """No round is merged before the end, so until then the global weights are the initial ones."""
+    losses, models, figures = {}, {}, {}
+    for on_global in (False, True):
+        models[on_global] = model = Model()
+        trainer = hf_trainer(model, tmp_path, eval_strategy="steps", eval_steps=3, eval_on_start=True)
+        trainer.eval_dataset = {"rows": ROWS}
+        trainer.optimizer = Averaging(model.parameters()) if schedule_free else None
+        with alone(sync_every=1000) as syncer:
+            diloco.integrations.transformers.join(trainer, syncer.endpoint, learner_id="a", evaluate_global=on_global)
+            trainer.train()
+            figures[on_global] = {name: one["value"] for name, one in syncer.status()["figures"].items()}
+        losses[on_global] = [row["eval_rows_loss"] for row in trainer.state.log_history if "eval_rows_loss" in row]
+    first, _, _, last = losses[False]
+    assert len(set(losses[False])) == 4 and losses[True] == [first, first, first, last]
+    assert figures == {False: {}, True: {"eval_rows_loss": pytest.approx(last)}}
+    assert_equal(models[True].state_dict(), models[False].state_dict())
+
+
+@pytest.mark.parametrize(("options", "adam_steps"), [({}, 10), ({"recover": False}, 5)])
+def test_a_launched_trainer_recovers_unasked_and_keeps_its_steps_and_rates(
+    train: Train, options: dict[str, bool], adam_steps: int, tmp_path: Path, monkeypatch: Any, caplog: Any
+) -> None:
+    monkeypatch.setenv("DILOCO_LAUNCHED", "1")
+    monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path))
+    models, options = [Model(), Model()], options | {"schedule": lambda one: ExponentialLR(one, 0.5), "share": (0, 1)}
+    with alone(sync_every=5) as syncer:
+        _, again = (train(model, syncer.endpoint, 5, **options).optimizer for model in models)
+    assert sorted(models[0].seen + models[1].seen) == list(range(SAMPLES))
+    assert {int(state["step"]) for state in again.state.values()} == {adam_steps}
+    assert again.param_groups[0]["lr"] == pytest.approx(0.01 * 0.5**5)
+    assert "starts again at step 0" in caplog.text

@@ -5,11 +5,12 @@ import os
 import re
 import signal
 import sys
+from functools import partial
 from importlib import import_module, metadata
 
 import pytest
 import torch
-from launch import forks
+from launch import forks, run_diloco
 from launched import events, logs, until
 from safetensors.torch import load_file
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
@@ -66,6 +67,9 @@ class Run:
 
     def assert_last_checkpoint_is_global(self, learner, config):
         last = self.own(learner) / "checkpoint" / f"step-{self.steps(learner)[-1]['step']}"
+        return self.assert_global(last, config)
+
+    def assert_global(self, last, config):
         config += f" --checkpoint.enable --checkpoint.initial_load_path {last} --dump_folder {self.folder}"
         plain = self.fork(*self.arguments(config), code=f"import sys, {ON_CPU}; {ON_CPU}.load(*sys.argv[1:])")
         assert plain.wait() == 0, plain.tail()
@@ -128,11 +132,31 @@ def test_tensor_parallel_ranks_count_their_batch_once(run, model, experts):
     assert [run.steps(0, rank)[0]["document"] for rank in range(4)] == [[0, 0], [0, 0], [1, 0], [1, 0]]
     assert f"pass --max-tokens {4 * 4 * LENGTH}" in (run.out / "logs" / "learner-0.log").read_text()
     run.assert_last_checkpoint_is_global(0, model)
+    run.assert_global(run.out / "model", model)
+
+
+def test_validation_sees_the_global_weights_and_a_stop_leaves_them_at_every_site(run):
+    """No round is merged before the stop, so until then the global weights are the initial ones."""
+    script = ["--ranks", 2, "--module", MODULE, *run.arguments("llama3 --validator.enable --validator.freq 2")]
+    first = ["--listen", "127.0.0.1:0", "--setting", "sync_every=10000", "--setting", "num_fragments=1", "--out", "run"]
+    start = partial(run.program, "launch", "--learners", 1, module="diloco", cwd=run.folder)
+    run.launcher = start(*first, "--max-tokens", "1e9", *script)
+    run.until(lambda: "lets another site join" in run.launcher.tail())
+    assert run_diloco("invite", "run", "lyon", cwd=run.folder).returncode == 0
+    lyon = start("--join", "lyon.invite", "--out", "lyon", *script)
+    joined = run.folder / "lyon/logs/lyon.learner-0.log"
+    run.until(lambda: len(run.steps(0)) > 4 and joined.exists() and "validate step:  2" in joined.read_text())
+    assert run_diloco("stop", run.out).returncode == 0 and lyon.wait(300) == 0
+    run.end()
+    losses = [loss for _, loss in json.loads((run.out / "history.json").read_text())["curves"]["figures"]["eval_loss"]]
+    assert len(losses) > 1 and losses[0] == losses[1]
+    for site in ("run", "lyon"):
+        run.assert_global(run.folder / site / "model", "llama3")
 
 
 def test_a_lone_learner_continues_from_its_checkpoint_and_from_a_stop(run):
     hold, config = run.hold(0, 6), "llama3 --checkpoint.enable --checkpoint.interval 3 --dataloader.num_workers 1"
-    config += " --checkpoint.last_save_model_only"
+    config += " --checkpoint.last_save_model_only --validator.enable --validator.freq 100"
     run.launch(f"--learners 1 --max-tokens {8 * LENGTH}", config)
     run.until(lambda: len(run.steps(0)) == 6)
     run.until(lambda: run.status()["trained"]["learner-0"] == 5 * LENGTH and run.status()["rounds_merged"])
@@ -143,6 +167,8 @@ def test_a_lone_learner_continues_from_its_checkpoint_and_from_a_stop(run):
     run.end()
     log = (run.out / "logs" / "learner-0.log").read_text()
     assert "is not restored" not in log and "the export will not match" not in log
+    first, *_, last = json.loads((run.out / "history.json").read_text())["curves"]["figures"]["eval_loss"]
+    assert last[0] >= 12 * LENGTH and last[1] < first[1], "the final weights are validated"
     rows = run.steps(0)[6:]
     assert len({row["pid"] for row in rows}) == 2
     found = [(row["step"], row["document"][1], row["adam_step"]) for row in rows]

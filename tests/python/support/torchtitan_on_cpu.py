@@ -61,6 +61,7 @@ def tiny(config):
     config.training.disable_cuda_graphs, config.training.mixed_precision_param = True, "float32"
     config.training.seq_len, config.training.local_batch_size = LENGTH, 1
     config.dataloader.dataset, config.activation_checkpoint, config.loss.num_chunks = "numbered", None, 1
+    config.validator.dataloader.dataset, config.validator.steps = "many", 1
     return config
 
 

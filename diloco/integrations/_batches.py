@@ -1,0 +1,63 @@
+"""A ShareLoader in the form that Hugging Face's Trainer reads."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterator
+from itertools import chain, islice, repeat
+from typing import Any
+
+from diloco.data import ShareLoader
+from diloco.integrations._share import LoaderShare, options_of, share_of
+
+
+class Batches:
+    """It replaces `plain`, the Trainer's own DataLoader.
+
+    The RepeatSampler of TRL's GRPO and RLOO takes a few prompts, lays the copies of each side by side across the ranks,
+    and gives that batch several times. There all ranks load the same prompts, and each cuts out its part of the copies.
+    """
+
+    def __init__(self, plain: Any, share: LoaderShare, seed: int, ranks: tuple[int, int]) -> None:
+        self.plain, self._rank = plain, ranks[0]
+        sampler: Any = getattr(plain, "sampler", None)
+        self.are_prompts = (type(sampler).__module__.partition(".")[0], type(sampler).__name__) == (
+            "trl",
+            "RepeatSampler",
+        ) and sampler.batch_size * sampler.mini_repeat_count == plain.batch_size * ranks[1]
+        if self.are_prompts:
+            options = options_of(plain)
+            options.update(collate_fn=list, drop_last=True, shuffle=sampler.shuffle)
+            self.loader = ShareLoader(plain.dataset, share, sampler.batch_size, seed=seed, ranks=(0, 1), **options)
+        else:
+            self.loader = share_of(plain, share, seed, ranks)
+        self.dataset = self.loader.dataset
+        self.repeats: int = sampler.repeat_count if self.are_prompts else 1
+        self.owed = 0  # repeats of the last batch
+        self._last: Any = None
+
+    def __len__(self) -> int:
+        return len(self.loader) * self.repeats
+
+    def __iter__(self) -> Iterator[Any]:
+        """The Trainer expects len() batches in every epoch, so one that starts in mid-share continues into the next."""
+        endless = chain.from_iterable(map(Batches.rest_of_epoch, repeat(self)))
+        if self.loader.leases:
+            return endless
+        return islice(endless, len(self)) if hasattr(self.dataset, "__len__") else self.rest_of_epoch()
+
+    def rest_of_epoch(self) -> Iterator[Any]:
+        yield from self._repeated()
+        for batch in self.loader:
+            self._last, self.owed = batch, self.repeats
+            yield from self._repeated()
+
+    def _repeated(self) -> Iterator[Any]:
+        while self.owed:
+            self.owed -= 1
+            yield self._own_copies() if self.are_prompts else self._last
+
+    def _own_copies(self) -> Any:
+        size, copies = self.plain.batch_size, self.plain.sampler.mini_repeat_count
+        places = range(self._rank * size, (self._rank + 1) * size)
+        return self.plain.collate_fn([copy.deepcopy(self._last[place // copies]) for place in places])

@@ -1,0 +1,25 @@
+"""A framework's evaluation, on the global weights."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from torch import nn
+
+from diloco._dist.dtensor import reshard
+from diloco.optimizer import DiLoCoOptimizer
+
+
+@contextmanager
+def on_global_weights(optimizer: DiLoCoOptimizer, model: nn.Module) -> Iterator[None]:
+    """A learner that has finished has them in its model already."""
+    if optimizer.learner.closed:
+        yield
+        return
+    reshard(model)
+    with optimizer.global_weights():
+        try:
+            yield
+        finally:
+            reshard(model)
