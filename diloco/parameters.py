@@ -256,8 +256,8 @@ def _check_tensor(name: str, tensor: Tensor) -> None:
         raise ValueError(
             f"parameter '{name}' is a {type(tensor).__name__} without plain storage; expected a tensor whose elements "
             "are in its own memory. If it wraps such a tensor, pass that one as its master weight (masters=); "
-            "otherwise freeze it with requires_grad_(False). Under accelerate or torchtitan, train without the float8 "
-            "all-gather and without float8 experts"
+            "otherwise freeze it with requires_grad_(False). If a framework has wrapped it, train without the "
+            "float8 all-gather and without float8 experts"
         )
     if tensor.dtype not in _SUPPORTED:
         raise ValueError(_cannot_travel(name, tensor, "float32, bfloat16, float16, float64, complex64 or complex128"))

@@ -5,7 +5,7 @@ diloco launch --learners 2 --ranks 4 --preset pretrain --max-tokens 2e9 --out ru
 On a CPU, use --ranks 1 and --max-tokens 3e4, and give the script --batch 1 --length 128. The default text is the source
 of Python's standard library, which is enough for a trial. A killed learner is restarted, takes the optimizer state of
 another one and continues its share of the text. The launcher and its page show the held-out loss of the global weights
-as eval_loss. Add --save DIRECTORY to get a model for from_pretrained(). The first run downloads the tokenizer.
+as eval_loss. The model for from_pretrained() is in run/model. The first run downloads the tokenizer.
 
 Needs: pip install transformers
 """

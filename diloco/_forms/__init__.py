@@ -2,7 +2,7 @@
 
 The syncer has only the trained tensors. At its first step, a launched learner leaves the rest in the run's directory
 (`learner.py`), as a form (`form.py`) that depends on its framework (`frameworks.py`). The launcher and `diloco export`
-fill that form with global weights (`folder.py`), so no script has to be alive when a run ends.
+fill that form with global weights (`_tools/export/folder.py`), so no script has to be alive when a run ends.
 
 The frameworks are recognised by the model's class. An integration adds what it knows with `hints.hints_of(model)`.
 """

@@ -152,7 +152,7 @@ def _check(optimizers: Sequence[Optimizer]) -> None:
 
 
 def clear_gradients(optimizer: Optimizer, set_to_none: bool) -> None:
-    """The fused optimizers of DeepSpeed and Apex take no argument, and decide by an option of their own."""
+    """Some fused optimizers, such as Apex's, take no argument, and decide by an option of their own."""
     try:
         optimizer.zero_grad(set_to_none=set_to_none)
     except TypeError:

@@ -12,11 +12,11 @@ from typing import Annotated
 
 import typer
 
-from diloco._forms.folder import draft_in, fill, is_free
 from diloco._run_directory import RunDirectory
 from diloco._synced import replacing
 from diloco._tools.command import CommandError, exits, handling, say
 from diloco._tools.export.download import Download, Sink
+from diloco._tools.export.folder import draft_in, fill, is_free
 from diloco._tools.export.from_state import StoredWeights, UnreadableError
 from diloco._tools.export.held import Held
 from diloco._tools.export.model_file import ModelFile
@@ -77,7 +77,7 @@ def _to_folder(source: str, folder: Path, export: Callable[[Path], str]) -> None
     if not (form := _form_in(source)):
         raise CommandError(
             f"cannot write {folder}: a folder needs the --out or a snapshot of a launch whose learners have trained a "
-            f"model of Hugging Face, Lightning or torchtitan, and {source} is none. Name a FILE.safetensors instead"
+            f"framework's model (docs/guides/model.md), and {source} is none. Name a FILE.safetensors instead"
         )
     if not is_free(folder):
         raise CommandError(f"expected a new or empty folder, or an earlier export, and {folder} has other contents")

@@ -172,9 +172,8 @@ class _Shell:
             waiting = "the syncer does not answer" if away else status["waiting"] if view.connected and trains else ""
             if waiting and view.paused and not away:
                 waiting = "merging is paused; `diloco ctl DIRECTORY resume` at the first site resumes it"
-            self._display.show(
-                view.tokens, view.budget, waiting, rows_of(self._options, status, self._machine.learners)
-            )
+            rows = rows_of(self._options, status, self._machine.learners)
+            self._display.show(view.tokens, view.budget, waiting, rows, status.get("figures"))
         else:
             self._display.close()
         rotate(self._options.log("launch"))
@@ -188,7 +187,7 @@ class _Shell:
                 summary, model = self._syncer.summary(self._first, self._status, rows, seconds)
             else:
                 summary, model = texts.site_summary(options, self._status, rows, seconds, end)
-            for line in filter(None, [summary, *self._notices.summary(), model]):
+            for line in filter(None, [summary, texts.last_figures(self._status), *self._notices.summary(), model]):
                 say(line)
         if self._about_the_copy:
             say(self._about_the_copy)

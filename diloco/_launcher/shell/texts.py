@@ -17,6 +17,7 @@ from diloco._launcher.shell.shards import Shards
 from diloco._launcher.state.event_logs import EventLog
 from diloco._shards import Status
 from diloco._tools import units
+from diloco._tools.figures import figures_text
 
 _NO_PRESET = (
     "This run has no preset. With the default settings, four to eight learners ended with a loss 9 to 14 % above that "
@@ -115,6 +116,10 @@ def site_summary(options: LaunchOptions, status: Status, rows: list[Row], second
     run += f"This launch took {units.duration(seconds)}, with {restarts}."
     which = "The final model is" if end.is_over else "The run is not over. Its present weights are"
     return run, f"{which} in {options.model} ({units.size(options.model.stat().st_size)})." if end.has_model else ""
+
+
+def last_figures(status: Status) -> str:
+    return f"The scripts last reported {figures_text(status['figures'])}." if status.get("figures") else ""
 
 
 def without_model(options: LaunchOptions, sites: list[str], status: int) -> str:

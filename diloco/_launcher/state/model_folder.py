@@ -9,9 +9,9 @@ from itertools import chain, count
 from pathlib import Path
 
 from diloco._errors import coded
-from diloco._forms.folder import draft_in, fill, is_free, is_ours
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state.site_copy import learners_directory
+from diloco._tools.export.folder import draft_in, fill, is_free, is_ours
 from diloco._tools.export.supplements import form_of
 
 
