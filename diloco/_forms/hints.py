@@ -8,11 +8,14 @@ from weakref import WeakKeyDictionary
 
 from torch import nn
 
+from diloco._forms.subject import Describe
+
 
 @dataclass
 class Hints:
     tokenizer: Any = None  # or a processor, of this module or of one inside it
     original: nn.Module | None = None  # the model of which this one is only a view with the same names
+    describe: Describe | None = None  # for a framework that only its integration knows
 
 
 _hints: WeakKeyDictionary[nn.Module, Hints] = WeakKeyDictionary()

@@ -14,9 +14,9 @@ from torch import Tensor, nn
 from diloco._dist.dtensor import is_sharded, whole
 from diloco._errors import name_list
 from diloco._forms.form import FORM, Entry, Form, write_form
-from diloco._forms.frameworks import Describe, framework_of
+from diloco._forms.frameworks import framework_of
 from diloco._forms.hints import given_tokenizer, hints_of
-from diloco._forms.subject import Subject, saved_tensors
+from diloco._forms.subject import Describe, Subject, saved_tensors
 from diloco._learner.context import LearnerContext
 from diloco._light import light
 from diloco._run_directory import of_this_learner

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 
-from diloco._forms.form import Entry
+from diloco._forms.form import Entry, Form
 
 
 class Subject(NamedTuple):
@@ -24,6 +25,9 @@ class Subject(NamedTuple):
     @property
     def class_name(self) -> str:
         return self.own_class.__name__
+
+
+Describe = Callable[[Subject, Path], Form]  # It writes the framework's small files into the folder.
 
 
 def saved_tensors(model: nn.Module) -> Iterator[tuple[str, Tensor]]:

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import sys
 from typing import Any
-from weakref import WeakSet
 
 from torch import Tensor, nn
 
 from diloco._dist.dtensor import whole
 from diloco._errors import name_list
+from diloco._forms.hints import hints_of
 from diloco._learner.context import LearnerContext
 from diloco.parameters import named_tensors, storage_key, without_wrappers
-
-saved_by_integration: WeakSet[nn.Module] = WeakSet()  # Their global weights are also saved under their own names.
 
 
 def copy_of_state(context: LearnerContext) -> dict[str, Any]:
@@ -34,8 +32,8 @@ def warn_of_other_names(context: LearnerContext, fixed: dict[str, str]) -> None:
     fsdp1 = getattr(sys.modules.get("torch.distributed.fsdp"), "FullyShardedDataParallel", ())
     if not isinstance(model, nn.Module) or any(isinstance(module, fsdp1) for module in model.modules()):
         return  # FSDP1 would copy the model
-    if model in saved_by_integration:
-        return
+    if hints_of(model).describe:
+        return  # Its integration saves the global weights under their own names.
     model = getattr(model, "_orig_mod", model)
     if isinstance(model, nn.parallel.DistributedDataParallel | nn.DataParallel):
         model = model.module

@@ -56,11 +56,11 @@ def fill(form_file: Path, exported: Path, folder: Path, draft: Path) -> str:
     held = (tensors_in(form_file.with_name(form.untrained)) if form.untrained else {}) | held
     weights = made / ("adapter_model.safetensors" if form.kind == "peft" else "model.safetensors")
     splice(weights, {key: _part_of(held.get(entry.source), entry) for key, entry in form.entries.items()}, {})
-    if form.kind in ("lightning", "torchtitan"):
+    if form.kind in ("lightning", "dcp"):
         _to_checkpoint(form.kind, weights.rename(draft / "mapped.safetensors"), made)
     _move(made, folder)
     path = json.dumps(str(folder / "model.ckpt" if form.kind == "lightning" else folder), ensure_ascii=False)
-    path = shlex.quote(str(folder.absolute())) if form.kind == "torchtitan" else path
+    path = shlex.quote(str(folder.absolute())) if form.kind == "dcp" else path
     return f"Load the model with {form.load.replace('PATH', path)}"
 
 

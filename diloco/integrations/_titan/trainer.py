@@ -11,13 +11,14 @@ from torchtitan.components.checkpointer.base import DATALOADER
 from torchtitan.trainer import Trainer
 
 from diloco._errors import logger
-from diloco._learner.saving import saved_by_integration
+from diloco._forms.hints import hints_of
 from diloco.config import variable
 from diloco.integrations._around import around
 from diloco.integrations._evaluation import on_global_weights
 from diloco.integrations._finish import finish
 from diloco.integrations._titan.checkpoints import load_newest
 from diloco.integrations._titan.data import data_ranks
+from diloco.integrations._titan.form import describe
 from diloco.integrations._titan.leased import LeasedData
 from diloco.integrations._titan.position import Position, dataset_of
 from diloco.learner import runtime_of
@@ -68,7 +69,7 @@ class LearnerTrainer(Trainer):
     def _load_and_join(self, load: Callable[[int], bool], step: int = -1) -> bool:
         loaded = self._checkpoints and (load_newest(self.checkpointer, load) if step == -1 else load(step))
         patience_s = self.config.comm.init_timeout_seconds / 3  # the ranks that wait for rank 0 fail at that timeout
-        saved_by_integration.add(self.model_parts[0])
+        hints_of(self.model_parts[0]).describe = describe
         self.optimizers = DiLoCoOptimizer(
             self.optimizers, self.model_parts[0], tokens=self._tokens, join_timeout_s=patience_s
         )
