@@ -159,7 +159,8 @@ def launch(
         list[str] | None,
         typer.Option(
             metavar="NAME=QUANTITY",
-            help="With --kubernetes: learner_cpu, learner_memory, syncer_cpu, syncer_memory or storage; repeatable.",
+            help="With --kubernetes: learner_cpu, learner_memory, syncer_cpu, syncer_memory, storage, or a resource "
+            "of each learner pod such as rdma/ib; repeatable.",
         ),
     ] = None,
     run_as: Annotated[

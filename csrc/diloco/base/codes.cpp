@@ -85,10 +85,10 @@ std::span<const CodeInfo> codes_table() {
       {"left-on-request", kRoutine, "A learner has left the run because it was asked to."},
       {"over-budget", kRoutine, "A learner keeps training although the budget is spent."},
       {"run-ended-first", kRoutine, "The run ended before a learner had delivered its last steps."},
-      {"finished-late", kOther, "The syncer ended the run without the last work of a learner."},
+      {"finished-late", kOther, "The run or a script ended without the last work of a learner."},
       {"work-not-delivered", kQuality, "A learner leaves without having delivered all of its work."},
       {"weights-not-final", kQuality, "A learner ends without the last global weights."},
-      {"never-joined", kQuality, "A learner closed without ever having reached its syncer."},
+      {"never-joined", kQuality, "A script has trained without ever having reached the syncer."},
       {"error-at-exit", kOther, "An error occurred while a learner was ending."},
       // Connections
       {"syncer-away", kRoutine, "A learner has no connection to a shard, and keeps retrying."},

@@ -16,14 +16,20 @@ _REQUESTS = ("learner_cpu", "learner_memory", "syncer_cpu", "syncer_memory", "st
 
 
 def checked_requests(pairs: list[str]) -> dict[str, str]:
-    requests = settings_from("--request", [pair if "=" in pair else f"{pair}=" for pair in pairs])
+    requests = settings_from("--request", [pair if "=" in pair else f"{pair}=" for pair in pairs if "/" not in pair])
     for name, quantity in requests.items():
         if name not in _REQUESTS:
-            raise CommandError(f"--request: expected one of {', '.join(_REQUESTS)}; got '{name}'")
+            raise CommandError(f"--request: expected one of {', '.join(_REQUESTS)} or a DOMAIN/NAME; got '{name}'")
         unit, example = ("m?", "16") if name.endswith("cpu") else ("[MGTP]i?", "64Gi")
         if not re.fullmatch(rf"(?=.*[1-9])[0-9]+(\.[0-9]+)?{unit}", quantity):
             raise CommandError(f"--request: expected a quantity as in {name}={example}; got '{quantity}'")
-    return requests
+    return requests | dict(_extended_resource(pair) for pair in pairs if "/" in pair)
+
+
+def _extended_resource(pair: str) -> tuple[str, str]:
+    if not (found := re.fullmatch(r"([a-z0-9.-]+/[\w.-]+)=([0-9]+)", pair.strip(), re.ASCII)):
+        raise CommandError(f"--request: expected a resource and a whole number, as in rdma/ib=1; got '{pair}'")
+    return found[1], found[2]
 
 
 def requests_of(options: LaunchOptions) -> dict[str, str]:
@@ -39,7 +45,9 @@ def requests_of(options: LaunchOptions) -> dict[str, str]:
 
 def resources(options: LaunchOptions, role: str, gpus: int) -> Manifest:
     requests = {kind: requests_of(options)[f"{role}_{kind}"] for kind in ("cpu", "memory")}
-    return {"requests": requests} | ({"limits": {"nvidia.com/gpu": str(gpus)}} if gpus else {})
+    limits = {"nvidia.com/gpu": str(gpus)} if gpus else {}
+    limits |= {name: count for name, count in options.requests.items() if "/" in name and role == "learner"}
+    return {"requests": requests} | ({"limits": limits} if limits else {})
 
 
 def pod(options: LaunchOptions, name: str, image: str, command: list[str], variables: dict[str, str]) -> Manifest:

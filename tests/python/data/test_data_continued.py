@@ -318,6 +318,18 @@ def test_a_run_that_has_trained_without_a_record_says_that_the_data_begin(syncer
     assert "the run has no record of them" in caplog.text
 
 
+def test_new_data_of_uneven_length_need_no_estimate(syncer, life, loader, caplog, monkeypatch):
+    monkeypatch.setattr("diloco._learner.starting_over.launched", lambda: True)
+    run = syncer()
+    for first in (1, 1000):
+        one = life(
+            run, "a", loader(first), lambda learner, loader: loader.resume(learner, lambda batch: int(batch.sum()))
+        )
+        one.train(5)
+        one.stop()
+    assert "is new to the run" in caplog.text and "[data-position]" not in caplog.text
+
+
 ONE_RANK_READS = """
 import torch, diloco
 torch.distributed.init_process_group("gloo")

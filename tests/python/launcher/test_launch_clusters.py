@@ -126,6 +126,7 @@ def test_manifests_fit_the_schemas_and_restart_one_learner_alone(tmp_path: Path)
 
     merging = ["--shards", 2, "--merge-device", "cuda", "--merge-threads", 6, "--run-as", 1000]
     merging += ["--request", "storage=1Ti", "--request", "syncer-memory=200Gi", "--save-s", 900]
+    merging += ["--request", "rdma/shared-ib=2"]
     manifests = write_manifests(tmp_path, "--learners", 4, "--ranks", 8, *merging, "train.py")
     (syncer,) = manifests["Job", "-syncer"]["spec"]["template"]["spec"]["containers"]
     assert syncer["resources"] == {"requests": {"cpu": "12", "memory": "200Gi"}, "limits": {"nvidia.com/gpu": "2"}}
@@ -138,7 +139,8 @@ def test_manifests_fit_the_schemas_and_restart_one_learner_alone(tmp_path: Path)
     learners = manifests["Job", "-learners"]["spec"]
     assert (learners["completionMode"], learners["parallelism"], learners["backoffLimitPerIndex"]) == ("Indexed", 4, 3)
     (learner,) = learners["template"]["spec"]["containers"]
-    assert learner["resources"] == {"requests": {"cpu": "16", "memory": "64Gi"}, "limits": {"nvidia.com/gpu": "8"}}
+    limits = {"nvidia.com/gpu": "8", "rdma/shared-ib": "2"}
+    assert learner["resources"] == {"requests": {"cpu": "16", "memory": "64Gi"}, "limits": limits}
     assert set(manifests["Secret", "-learners"]["stringData"]) == {"learner.secret", "syncer.public"}
     learners["backoffLimitPerPod"] = 1
     with pytest.raises(kubernetes_validate.ValidationError):
