@@ -40,7 +40,7 @@ class ModelFolder:
         options = self._options
         if not (form := form_of(learners_directory(options.directory))):
             call = f"safetensors.torch.load_model(model, {json.dumps(str(options.model), ensure_ascii=False)})"
-            return f"Load the weights with {call}, and add strict=False if the model has frozen parameters."
+            return f"Build the model as the script does, and load it with {call}. docs/guides/model.md has the details."
         # The script may have saved something under the usual name.
         names = chain(["model"], (f"model-{number}" for number in count(2)))
         folder = next(filter(is_free, (Path(options.out, name) for name in names)))
