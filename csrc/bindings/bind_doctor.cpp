@@ -3,6 +3,7 @@
 
 #include "bindings.h"
 #include "diloco/syncer/link_target.h"
+#include "diloco/syncer/memory_limit.h"
 #include "diloco/core/fit.h"
 #include "diloco/core/memory_budget.h"
 #include "diloco/merge/merge_job.h"
@@ -118,6 +119,7 @@ void bind_doctor(py::module_& m) {
       .def_readonly("comfortable", &SyncerBudget::comfortable)
       .def_readonly("retained", &SyncerBudget::retained);
   m.def("memory_budget", &memory_budget, py::arg("tensors"), py::arg("settings"), py::arg("staging_bytes"), py::arg("learners"));
+  m.def("memory_limit_bytes", &memory_limit_bytes, py::arg("root") = "/");
   m.def("allowed_keys", [](const std::string& key_file, const std::string& allow_list) {
     const auto keys = read_server_keys(link_target(key_file), link_target(allow_list));
     return keys ? AllowList(keys->allow_list).size() : 0;

@@ -252,7 +252,7 @@ std::vector<Field> make_fields() {
              "an island, every shard of the model has this many.")
           .needs_syncer(kNoWire),
       number("payload_memory_bytes", &S::payload_memory_bytes, "bytes", at_least(0),
-             "Syncer: bound on the contributions held in memory. 0: half of the machine's memory.")
+             "Syncer: bound on the contributions held in memory. 0: half of the machine's memory, or of a lower cgroup limit.")
           .needs_syncer(kNoWire),
       number("bandwidth_cap_bytes_per_s", &S::bandwidth_cap_bytes_per_s, "bytes/s", at_least(0),
              "Limit on the syncer's total bulk traffic, in each direction. 0: no limit.")

@@ -31,6 +31,7 @@
 #include "diloco/syncer/event_log.h"
 #include "diloco/syncer/line_sum.h"
 #include "diloco/syncer/link_target.h"
+#include "diloco/syncer/memory_limit.h"
 #include "diloco/syncer/report.h"
 #include "diloco/syncer/workers.h"
 #include "diloco/storage/keeper.h"
@@ -126,7 +127,7 @@ struct Syncer::Impl {
     core_options.launched = options.launched;
     core_options.awaits_weights = options.awaits_weights;
     core_options.payload_memory_bytes =
-        settings.payload_memory_bytes ? settings.payload_memory_bytes : machine_memory_bytes() / 2;
+        settings.payload_memory_bytes ? settings.payload_memory_bytes : memory_limit_bytes() / 2;
     expect_log_of_run(options.event_log, settings.run_id);
     core_options.epoch_floor = options.event_log.empty() ? 0 : highest_epoch(options.event_log);
     core_options.random = [this] { return random(); };
