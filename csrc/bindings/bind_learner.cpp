@@ -131,6 +131,11 @@ class PyLearner : public HeldLearner<Learner> {
     native_->grow([&] { store_->append(std::move(named)); });
   }
 
+  void make_ring(std::uint64_t ring_bytes, std::uint32_t staging_threads, bool with_kernels) {
+    store_->make_ring(ring_bytes, with_kernels);
+    native_->use_ring(staging_threads);
+  }
+
   const Layout& layout() const { return store_->layout(); }
 
   void reroute_rows(const c10::intrusive_ptr<c10d::ProcessGroup>& group, at::Tensor buffer) {
@@ -321,6 +326,7 @@ void bind_learner(py::module_& m) {
            py::arg("script"), GilFree())
       .def("report_batches", [](PyLearner& self, std::uint64_t digest) { self.get().report_batches(digest); }, py::arg("digest"), GilFree())
       .def("grow", &PyLearner::grow, py::arg("parameters"))
+      .def("make_ring", &PyLearner::make_ring, py::arg("ring_bytes"), py::arg("staging_threads"), py::arg("with_kernels"), GilFree())
       .def("reroute_rows", &PyLearner::reroute_rows, py::arg("group"), py::arg("buffer"))
       .def("beyond_run", [](PyLearner& self) { return self.get().beyond_run(); })
       .def("tokens_under_way", &tokens_under_way, py::arg("while_waiting"))

@@ -23,9 +23,21 @@ class Split:
 
     native: _C.Split
     boxes: list[Box | None]  # by parameter, then by buffer; None for another rank's scalar
-    ring_bytes: int
+    largest_bytes: int  # of a rank's rows of one tensor, in f32
     group: ProcessGroup
     exchange_bytes: int
+
+    def ring_bytes(self, buffer_bytes: int) -> int:
+        """A fragment that is a row range of one tensor may lie on one rank alone."""
+        return min(buffer_bytes - self.exchange_bytes, max(buffer_bytes // self.group.size(), 2 * self.largest_bytes))
+
+    def move(self, learner: _C.Learner, device: torch.device) -> bool:
+        """Exchanges the rows on that device from now on, if the group can. All ranks call this at the same step."""
+        if device.type not in {one.type for one in self.group._device_types}:
+            return False
+        with torch.inference_mode(False):
+            learner.reroute_rows(self.group, torch.empty(self.exchange_bytes, dtype=torch.uint8, device=device))
+        return True
 
     def outlive_group(self, learner: _C.Learner, talk: ProcessGroup) -> None:
         """A learner may finish after destroy_process_group(), as it does at exit. NCCL's communicator is gone by then,
@@ -65,12 +77,10 @@ def split_work(
     exchange_bytes = min(min(sizes) // _EXCHANGE_SHARE, sum(tensor.nbytes for tensor in tensors) // ranks)
     with torch.inference_mode(False):
         buffer = torch.empty(max(exchange_bytes // _ALIGNMENT, 1) * _ALIGNMENT, dtype=torch.uint8, device=device)
-    # A fragment that is a row range of one tensor may lie on one rank alone.
     largest_bytes = 4 * max(each[1] for each in elements)
-    ring_bytes = min(buffer_bytes - len(buffer), max(buffer_bytes // ranks, 2 * largest_bytes))
     boxes = [_box(tuple(tensor.shape), *rows[rank : rank + 2]) for tensor, rows in zip(tensors, cuts, strict=True)]
     return Split(
-        _C.Split(group=group, cuts=cuts, anchors=anchors, buffer=buffer), boxes, ring_bytes, group, len(buffer)
+        _C.Split(group=group, cuts=cuts, anchors=anchors, buffer=buffer), boxes, largest_bytes, group, len(buffer)
     )
 
 

@@ -13,6 +13,7 @@ from diloco._learner.constants import Constants
 from diloco._learner.context import LearnerContext
 from diloco._learner.device_defaults import device_defaults
 from diloco._learner.options import OPTIONS, LearnerOptions, Selection
+from diloco._learner.placement import RingOptions
 from diloco._learner.runtime import Runtime
 from diloco._learner.saving import warn_of_other_names
 from diloco._learner.stand_ins import stand_in
@@ -47,6 +48,7 @@ def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool,
     named = None if options.run_id is None else text("run_id", options.run_id)
     run_id = config.argument(named, "DILOCO_RUN_ID", from_environment)
     model, parameters = selection
+    ring = RingOptions(texts, options.device_kernels)
     texts = device_defaults(parameter.real for parameter in parameters) | texts
     own = config.take_own_settings(texts)
     syncer = address("syncer", config.argument(options.syncer, "DILOCO_SYNCER", config.DEFAULT_SYNCER))
@@ -69,7 +71,7 @@ def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool,
         device_buffer_bytes=own["device_buffer_bytes"],
     )
     if island and island.split:
-        own["device_buffer_bytes"] = island.split.ring_bytes
+        own["device_buffer_bytes"] = island.split.ring_bytes(own["device_buffer_bytes"])
     if island:
         untrained.buffers = island.buffers
     constants = Constants(untrained, reshaped)
@@ -99,7 +101,7 @@ def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool,
         )
 
     context = LearnerContext(model, parameters, untrained, timing, connect, island=island, syncer=syncer, keys=keys)
-    runtime = Runtime(context, Giver(context.native, context.state, island), constants)
+    runtime = Runtime(context, Giver(context.native, context.state, island), constants, ring)
     try:
         with context.adopting():
             has_weights = _wait_for_weights(

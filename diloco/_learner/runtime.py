@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
@@ -20,6 +19,7 @@ from diloco._learner.closing import Closing
 from diloco._learner.constants import Constants
 from diloco._learner.context import LearnerContext
 from diloco._learner.late_load import LateLoads
+from diloco._learner.placement import Placement, RingOptions
 from diloco._learner.script import Script
 from diloco._learner.starting_over import warn_if_starting_over
 from diloco._optim.traits import Traits
@@ -65,15 +65,16 @@ class Drained(SystemExit):
         return f"learner '{self.learner_id}' was asked to leave the run"
 
 
-def _capture_check(parameters: list[Parameter]) -> Callable[[], bool] | None:
-    kind = next((parameter.real.device.type for parameter in parameters if not parameter.real.is_cpu), "")
-    return getattr(getattr(torch, kind, None), "is_current_stream_capturing", None)
-
-
 class Runtime:
     """Learner is its public face, and DiLoCoOptimizer drives it directly. It has no giver without a syncer."""
 
-    def __init__(self, context: LearnerContext, giver: Giver | None = None, constants: Constants | None = None) -> None:
+    def __init__(
+        self,
+        context: LearnerContext,
+        giver: Giver | None = None,
+        constants: Constants | None = None,
+        ring: RingOptions | None = None,
+    ) -> None:
         self.loads = LateLoads(context)
         self.context, self.giver, self.closing = context, giver, Closing(context, self.loads)
         if giver and (run := of_this_learner()) and run.is_of_a_joined_site:
@@ -84,7 +85,7 @@ class Runtime:
         self._views = [parameter for parameter in context.parameters if parameter.real is not parameter.tensor]
         self._adopted = self._fragments = 0  # adoptions since all places were looked at; how many make a round
         self._has_trained = False
-        self._capturing = _capture_check(context.parameters)
+        self._placement = Placement(context, ring)
         self._carried: list[Tensor] = []  # resets that resuming brought, for the next step to tell
         self._traits: Traits | None = None  # from the first step on, if there is a syncer
 
@@ -135,7 +136,7 @@ class Runtime:
         context = self.context
         start = time.perf_counter()
         news, adopted = True, 1  # log lines, or somebody wants state; a boundary that raises may have adopted, too
-        if self._capturing is not None and self._capturing():
+        if self._placement.capturing is not None and self._placement.capturing():
             raise RuntimeError(
                 "step() is being captured into a graph, whose replays would never synchronise. Capture the inner "
                 "optimizer's step, and call diloco.Learner.step() after each replay"
@@ -165,6 +166,7 @@ class Runtime:
             context.weights.check_open("step()")
             self.loads.before_boundary()
         context.weights.before_boundary()
+        self._placement.follow()
         self.loads.stepped()
         context.steps += 1
         if context.state.waiting and not context.weights.replays:

@@ -42,7 +42,7 @@ def stand_in(
         )
     own = {buffer.name: buffer for buffer in untrained.buffers if buffer not in reshaped}
     untrained.buffers = list(own.values()) + [
-        Buffer([name, *aliases], [({name: _blank(shape, DTYPES[dtype]).to(device)}, name)])
+        Buffer([name, *aliases], [({name: _blank(shape, DTYPES[dtype]).to(device)}, name)], stands_in=True)
         for name, shape, dtype, aliases in of_run
         if name not in own
     ]

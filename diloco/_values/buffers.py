@@ -18,7 +18,8 @@ Place = tuple[MutableMapping[str, Any], str]  # a module's buffers, and a key
 
 
 class Buffer:
-    def __init__(self, names: list[str], places: list[Place]) -> None:
+    def __init__(self, names: list[str], places: list[Place], *, stands_in: bool = False) -> None:
+        self.stands_in = stands_in  # no module has it, so only the learner can move it
         self.name, self.aliases, self._places = names[0], names[1:], places
         self._holder, self._key = places[0]
         self._hold(self._holder[self._key])
@@ -109,6 +110,17 @@ class Buffers:
     def _make_writable(self) -> None:
         if sum(buffer.make_writable() for buffer in self.active):
             self._group()
+
+    def move_mirrors(self, device: torch.device) -> None:
+        """The model has moved there. Each mirror stays the same object, because the native learner holds it."""
+        active = set(self.active)
+        with torch.inference_mode(False):
+            for buffer in self.all:
+                if buffer.stands_in:
+                    buffer.tensor.data = buffer.tensor.to(device)
+                    buffer.follow()
+                buffer.mirror.data = buffer.mirror.to(buffer.numbers.device if buffer in active else device)
+        self._group()
 
     def clear(self) -> None:
         self.all.clear()

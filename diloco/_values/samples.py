@@ -49,6 +49,7 @@ class Sampler:
         self._parameters = parameters
         self._windows = _C.Windows([], [])
         self._layout: list[tuple[int, int]] = []
+        self.devices: list[torch.device] = []  # at the last sample, in the order of the parameters
 
     def take(self) -> Sample:
         while len(self._layout) != len(self._parameters) or (parts := self._windows.take()) is None:
@@ -57,6 +58,7 @@ class Sampler:
 
     def _locate(self) -> None:
         tensors = [parameter.real for parameter in self._parameters]
+        self.devices = list(dict.fromkeys(tensor.device for tensor in tensors))
         groups: dict[object, dict[int, Tensor]] = {}
         for index, tensor in enumerate(tensors):
             groups.setdefault((tensor.device, tensor.dtype), {})[index] = window(tensor, tensor)

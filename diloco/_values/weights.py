@@ -115,6 +115,11 @@ class Weights:
         """Whether the last boundary was one of the few at which samples are read on the host."""
         return self._undo is not None and self._undo.evaluated
 
+    @property
+    def devices(self) -> list[torch.device]:
+        """Where the parameters were when they were last looked at."""
+        return self._sampler.devices
+
     def newest(self) -> Sample:
         """The values that before_boundary() or after_boundary() saw last."""
         return self._guard.trained or self._latest

@@ -67,6 +67,7 @@ struct OptimizerReported {  // as in Heartbeat
   bool orthogonal = false;
   double stride = 0.0;
 };
+struct MovedToDevice {};  // between two boundaries: the learner `prepares` from now on
 struct LossReported {  // heartbeats carry it from now on
   double loss = 0.0;
 };
@@ -102,7 +103,7 @@ struct CloseEvent {
 };
 using LearnerEvent = std::variant<ChannelUp, ChannelDown, ChannelFrame, ChannelBytes, Boundary, IslandPlanned, Grow, StagesDone, Recheck,
                                   CopiesDone, AdoptsDone, JoinAdopt, Tick, FinishEvent, CloseEvent, LossReported, BatchesReported,
-                                  ScriptReported, OptimizerReported>;
+                                  ScriptReported, OptimizerReported, MovedToDevice>;
 
 // ---- actions ----
 struct ConnectChannel {

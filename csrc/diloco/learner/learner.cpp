@@ -232,6 +232,14 @@ void Learner::grow(const std::function<void()>& append) {
   impl_->deliver_logs();
 }
 
+void Learner::use_ring(std::uint32_t staging_threads) {
+  impl_->check_process("step()");
+  if (!impl_->mover.use_ring()) return;  // without the mutex, because pinning may take longer than a heartbeat can wait
+  impl_->tell_core("step()", MovedToDevice{});
+  const std::lock_guard lock(impl_->mutex);
+  impl_->threads.grow_to(staging_threads);
+}
+
 bool Learner::finish(Seconds within_s, const std::function<void()>& interrupted, bool stays) {
   impl_->check_process("finish()");
   const bool finished = impl_->finish(within_s, interrupted, stays);
@@ -358,7 +366,7 @@ std::string Learner::describe() const {
                                  static_cast<double>(impl_->mover.anchor_bytes()) * mib);
   if (const DeviceMover* device = impl_->mover.device()) {
     text += fmt::format(", asynchronous copies through {0:.1f} MiB on {1} and {0:.1f} MiB of pinned memory, with {2} host thread(s)",
-                        static_cast<double>(device->ring_bytes()) * mib, device->device_name(), impl_->options.staging_threads);
+                        static_cast<double>(device->ring_bytes()) * mib, device->device_name(), impl_->threads.count());
   }
   if (impl_->plan() == nullptr) return text + "; the plan comes with the syncer's welcome";
   const LearnerStats stats = impl_->core ? impl_->core->stats() : LearnerStats{};

@@ -115,6 +115,8 @@ class Learner {
   // run has them (core/syncer/growth.h). Training thread, between boundaries. Throws ConfigError for an island or several shards, and what
   // `append` throws; then nothing has changed.
   void grow(const std::function<void()>& append);
+  // The store may have got a ring, because the model has moved to a device. Training thread, between boundaries.
+  void use_ring(std::uint32_t staging_threads);
   // After the last step: has the syncer take what is not merged yet, and adopts what that needs, at most `within_s`. close()
   // follows. Does nothing on another thread than the training thread, or without a syncer. The ranks of an island call it
   // after the same step; if they do not, the log says so. `interrupted` as for boundary(). `stays`: as in FinishEvent.

@@ -20,18 +20,28 @@ constexpr std::uint64_t kAlignFloats = 16;  // 64 bytes
 
 Mover::Mover(std::shared_ptr<ParameterStore> store, Parallel parallel, std::shared_ptr<SharedAnchors> shared)
     : store_(std::move(store)), parallel_(std::move(parallel)), shared_(std::move(shared)) {
-  if (DeviceSlabs* slabs = store_->slabs()) device_ = std::make_unique<DeviceMover>(*slabs, anchor_mutex_, parallel_);
-  if (device_ && shared_) device_->pin(shared_->memory());
+  if (shared_) pages_.push_back(shared_->memory());
+  use_ring();
   grow();
 }
 
-// Those that a device reads get pages of their own.
+bool Mover::use_ring() {
+  if (device_ || store_->slabs() == nullptr) return false;
+  auto made = std::make_unique<DeviceMover>(*store_->slabs(), anchor_mutex_, parallel_);
+  for (const std::span<std::byte> pages : pages_) made->pin(pages);
+  const std::lock_guard lock(anchor_mutex_);
+  device_ = std::move(made);
+  published_device_ = device_.get();
+  return true;
+}
+
+// They get pages of their own, which a device can pin now or when the model moves there.
 float* Mover::allocate_anchors(std::uint64_t numel) {
-  if (!device_) return anchors_.emplace_back(Buffer::make(numel * sizeof(float)))->f32();
   const auto page = static_cast<std::size_t>(::sysconf(_SC_PAGESIZE));
   std::size_t bytes = (numel * sizeof(float) / page + 1) * page, room = bytes + page;
   void* first = anchors_.emplace_back(Buffer::make(room))->data();
-  device_->pin({static_cast<std::byte*>(std::align(page, bytes, first, room)), bytes});
+  pages_.emplace_back(static_cast<std::byte*>(std::align(page, bytes, first, room)), bytes);
+  if (device_) device_->pin(pages_.back());
   return static_cast<float*>(first);
 }
 

@@ -40,6 +40,8 @@ class Mover {
   // The store has further tensors: copies them into anchors of their own. Throws ConfigError if the layout is not usable.
   // Returns how many there were before. Training thread, while no other one uses the mover.
   std::size_t grow();
+  // Begins to use the store's ring. False if it has none, or that is in use already. Training thread, between boundaries.
+  bool use_ring();
 
   // Appends the payload's segments. Throws std::logic_error for a tensor the store does not have.
   void append_pieces(const Layout& run, const PayloadLayout& payload, std::vector<Piece>* out) const;
@@ -67,7 +69,7 @@ class Mover {
   void begin_adopting(bool late, const std::function<void()>& interrupted);
   void end_adopting(bool late);
 
-  DeviceMover* device() const { return device_.get(); }  // null if the store has no ring
+  DeviceMover* device() const { return published_device_; }  // null if the store has no ring
   // The pieces that are on its device. `sent` is empty, or has the same tensors in the same order.
   std::vector<DeviceMover::Item> device_items(Pieces pieces, Pieces sent = {});
 
@@ -114,6 +116,7 @@ class Mover {
   std::unordered_map<std::string, std::uint32_t> index_;  // by name and by alias
   std::vector<Anchor> anchor_of_;                         // per store tensor, in anchors_
   std::vector<BufferPtr> anchors_;                        // one, and one for each growth
+  std::vector<std::span<std::byte>> pages_;               // of all anchors, for a device to pin
   std::shared_ptr<SharedAnchors> shared_;                 // in place of anchors_
   std::atomic<HostWorker::Job> begun_ = 0, last_meeting_ = 0;  // late ones: the last begin_adopting(), and the last of both kinds
   std::mutex anchor_mutex_;
@@ -132,6 +135,7 @@ class Mover {
   std::vector<Window> windows_;
   std::vector<AdoptRun> runs_;
 
+  std::atomic<DeviceMover*> published_device_ = nullptr;  // device_, for other threads that do not hold the anchor mutex
   std::unique_ptr<DeviceMover> device_;  // last: its worker uses the anchors
 };
 

@@ -2,8 +2,10 @@
 
 namespace diloco {
 
-StagingThreads::StagingThreads(unsigned threads) {
-  for (unsigned i = 1; i < threads; ++i) threads_.emplace_back([this] { serve(); });
+StagingThreads::StagingThreads(unsigned threads) { grow_to(threads); }
+
+void StagingThreads::grow_to(unsigned threads) {
+  while (count() < threads) threads_.emplace_back([this] { serve(); });
 }
 
 StagingThreads::~StagingThreads() {

@@ -19,6 +19,9 @@ class StagingThreads {
   ~StagingThreads();
   StagingThreads(const StagingThreads&) = delete;
 
+  void grow_to(unsigned threads);  // while nobody is in run()
+  std::size_t count() const { return threads_.size() + 1; }
+
   // base/parallel.h; the caller works along and never waits for a thread that has not woken up. A second caller at the same
   // time works alone. Allocates nothing.
   void run(std::size_t count, const std::function<void(std::size_t)>& body);

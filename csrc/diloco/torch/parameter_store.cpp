@@ -23,9 +23,13 @@ at::Tensor rows_of_tensor(const at::Tensor& tensor, const std::optional<Rows>& r
 
 TorchParameterStore::TorchParameterStore(std::vector<NamedParameter> parameters, std::uint64_t ring_bytes, bool with_kernels) {
   append(std::move(parameters));
+  make_ring(ring_bytes, with_kernels);
+}
+
+void TorchParameterStore::make_ring(std::uint64_t ring_bytes, bool with_kernels) {
   const auto first =
       std::ranges::find_if(tensors_, [](const Given& one) { return at::accelerator::isAccelerator(one.tensor.device().type()); });
-  if (ring_bytes == 0 || first == tensors_.end()) return;
+  if (slabs_ || ring_bytes == 0 || first == tensors_.end()) return;
   device_ = first->tensor.device();
   slabs_ = make_slabs(*device_, ring_bytes, layout_.numel(), with_kernels, [this](std::uint32_t tensor) { return checked(tensor); });
 }

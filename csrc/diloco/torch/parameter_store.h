@@ -31,6 +31,9 @@ class TorchParameterStore final : public ParameterStore {
   // devices are copied to the host one by one. `with_kernels`: the ring may use ours.
   explicit TorchParameterStore(std::vector<NamedParameter> parameters, std::uint64_t ring_bytes = 0, bool with_kernels = false);
 
+  // Makes the ring as the constructor does, for tensors that have moved to an accelerator since. A ring that exists stays.
+  void make_ring(std::uint64_t ring_bytes, bool with_kernels);
+
   // Further ones, behind those there are. Throws as the constructor, and then nothing has changed.
   void append(std::vector<NamedParameter> parameters);
 

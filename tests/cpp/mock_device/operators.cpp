@@ -1,14 +1,18 @@
 // The operators of torch on the mock device. Those that write into tensors they are given are queued on the current stream, and run
 // there by their CPU bodies. Most others come down to these. The rest go through the host, and wait.
 #include <ATen/EmptyTensor.h>
+#include <ATen/ExpandUtils.h>
 #include <ATen/core/LegacyTypeDispatch.h>
 #include <ATen/core/grad_mode.h>
 #include <ATen/native/CPUFallback.h>
 #include <ATen/ops/_reshape_alias_native.h>
+#include <ATen/ops/abs.h>
 #include <ATen/ops/as_strided_native.h>
+#include <ATen/ops/result_type.h>
 #include <ATen/ops/set_native.h>
 #include <ATen/ops/unfold_native.h>
 #include <ATen/ops/view_native.h>
+#include <ATen/ops/where.h>
 #include <torch/library.h>
 
 #include <algorithm>
@@ -68,6 +72,24 @@ at::Tensor copy_from_and_resize(const at::Tensor& from, const at::Tensor& to) {
   return copy_from(from, resize_in_place(to, from.sizes(), {}), false);
 }
 
+// torch's own bodies of these two begin with a result that has no size, so they would wait here. In CUDA they do not.
+at::Tensor queued_abs(const at::Tensor& values) {
+  at::Tensor out = values.new_empty(values.sizes(), c10::toRealValueType(values.scalar_type()));
+  return at::abs_out(out, values);
+}
+
+at::Tensor queued_where(const at::Tensor& condition, const at::Tensor& chosen, const at::Tensor& other) {
+  const auto sizes = at::infer_size(condition.sizes(), at::infer_size(chosen.sizes(), other.sizes()));
+  at::Tensor out = empty(sizes, at::result_type(chosen, other), {}, {}, {}, {});
+  return at::where_out(out, condition, chosen, other);
+}
+
+// torch has a fixed list of the devices between which Module.to() keeps the parameter objects. CUDA is on it.
+bool moves_in_place(const at::Tensor& tensor, const at::Tensor& from) {
+  const auto dense = [](const at::Tensor& one) { return one.layout() == at::kStrided && (one.is_cpu() || one.is_privateuseone()); };
+  return dense(tensor) && dense(from);
+}
+
 bool is_written(const c10::Argument& argument) { return argument.alias_info() != nullptr && argument.alias_info()->isWrite(); }
 
 void queue_or_wait(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
@@ -121,8 +143,13 @@ TORCH_LIBRARY_IMPL(aten, PrivateUse1, m) {
   m.impl("set_.source_Tensor", at::native::set_tensor_);
   m.impl("set_.source_Storage", at::native::set_);
   m.impl("set_.source_Storage_storage_offset", at::native::set_storage_cpu_);
+  m.impl("abs", queued_abs);
+  m.impl("where.self", queued_where);
   m.impl("record_stream", [](at::Tensor&, at::Stream) {});
+  m.impl("_has_compatible_shallow_copy_type", moves_in_place);
 }
+
+TORCH_LIBRARY_IMPL(aten, AutogradPrivateUse1, m) { m.impl("_has_compatible_shallow_copy_type", moves_in_place); }
 
 TORCH_LIBRARY_FRAGMENT(mock, m) {
   m.def("bytes_up", [] { return static_cast<std::int64_t>(bytes_up); });

@@ -7,6 +7,7 @@
 
 #include <algorithm>
 #include <atomic>
+#include <bit>
 #include <cstdlib>
 #include <cstring>
 #include <limits>
@@ -36,6 +37,7 @@ class CountingAllocator final : public c10::Allocator {
 
   c10::DataPtr allocate(std::size_t bytes) override {
     if (bytes == 0) return {nullptr, nullptr, deleter_, device_};
+    if (device_.is_cpu()) bytes = std::bit_ceil(bytes);  // as torch does for pinned memory
     const std::lock_guard lock(mutex_);
     TORCH_CHECK_WITH(OutOfMemoryError, live_ + bytes <= capacity_, "the mock device is out of memory");
     void* data = std::memset(std::aligned_alloc(64, (bytes + 63) / 64 * 64), 0xff, bytes);

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from launch import SUPPORT, forks, run_python
+from launch import SUPPORT, forks, run_diloco, run_python
+from launched import logs
 
 from diloco._learner.device_defaults import device_defaults
 from diloco.testing import LearnerProcess, SyncerProcess
@@ -22,7 +23,7 @@ SAMPLES = 1 << 20  # bytes, at most, of the few elements that a learner watches 
 FIRST_STEPS = 8  # in which it looks for master weights and for swapped values
 MOCK_OR_GPU = ["mock", "cuda"]
 RANKS = {"single": 1, "ddp": 2, "split": 2, "fsdp2": 2}
-SCALE = 190  # at which the slabs of a 1 B model are whole blocks, so that rounding does not shrink its ring
+SCALE = 256  # a power of two, so that the ring has as many slabs as at full size
 INT4_BYTES = 66 / 128
 
 
@@ -66,7 +67,7 @@ def test_a_learner_is_exact_never_waits_and_takes_only_the_ring(device, job):
     assert report["adoptions"] >= 12
     assert not any(report["waits"][FIRST_STEPS:])
     assert report["ring"] <= report["extra"] <= report["ring"] + SAMPLES
-    assert report["pinned"] <= 2 * report["ring"] + SAMPLES  # torch rounds pinned sizes up to a power of two
+    assert report["pinned"] <= report["ring"] + SAMPLES
     assert f"MiB on {device}:0 and" in report["log"]
     assert report["kernel"] > report["adoptions"] and report["host"] == 0 and "CPU" not in report["log"]
 
@@ -107,6 +108,47 @@ def test_without_kernels_the_host_does_the_work_and_says_why_once(order, reason,
     assert report["wrong"] == 0 and not any(report["waits"][FIRST_STEPS:])
     assert report["host"] > report["adoptions"] and report["kernel"] == 0
     assert report["log"].count(reason) == 1 and "with 3 host thread(s)" in report["log"]
+
+
+@pytest.mark.parametrize("device", MOCK_OR_GPU)
+@pytest.mark.parametrize("kind", ["single", "late", "bare", "ddp", "split"])
+def test_a_model_that_moves_after_joining_is_followed_to_its_device(kind, device, job):
+    if (kind, device) == ("split", "cuda"):
+        pytest.skip("a group with only NCCL cannot split a model that joins on the CPU")
+    for report in job("moved", device, RANKS.get(kind, 1), EXACT | SCHEDULE, steps=32, kind=kind):
+        assert (report["wrong"], report["count"], report["mirrors"]) == (0, 32, [device])
+        assert report["kernel"] >= 12 and report["host"] == 0 and not any(report["waits"][FIRST_STEPS:])
+        assert "with 3 host thread(s)" in report["log"]
+        assert "slow-device-path" not in report["log"] and "no effect" not in report["log"]
+
+
+def test_what_was_given_for_the_device_holds_after_the_move(job):
+    given = {"device_buffer_bytes": 1 << 20, "staging_threads": 2, "device_kernels": False}
+    (report,) = job("moved", run_settings=EXACT | SCHEDULE, steps=8, kind="single", **given)
+    assert (report["wrong"], report["ring"], report["kernel"]) == (0, 1 << 20, 0)
+    assert "with 2 host thread(s)" in report["log"]
+
+
+def test_collective_mode_says_once_that_it_cannot_follow_the_model(job):
+    for report in job("moved_collective", ranks=2):
+        assert report["log"].count("parameters have moved to mock:0, but collective mode") == 1
+
+
+def test_the_launched_accelerate_recipe_runs_the_kernels_and_never_waits(tmp_path):
+    out, file = tmp_path / "run", tmp_path / "report.json"
+    done = run_diloco("launch", "--learners", 1, "--gpus", 0, "--out", out, SUPPORT / "accelerate_on_device.py", file)
+    assert done.returncode == 0, done.stdout + done.stderr + logs(out)
+    report = json.loads(file.read_text())
+    assert report["launches"] >= report["kernel"] >= 12 and report["host"] == 0
+    assert not any(report["waits"][FIRST_STEPS:]) and not any(report["unpinned"][FIRST_STEPS:])
+    assert "slow-device-path" not in (out / "logs" / "learner-0.log").read_text()
+
+
+def test_a_ring_just_above_a_power_of_two_pins_no_more_than_was_allowed(job):
+    allowed = 2_300_000
+    (report,) = job("single", run_settings=EXACT | SCHEDULE, steps=8, device_buffer_bytes=allowed)
+    assert report["wrong"] == 0 and 0.96 * allowed <= report["ring"] <= allowed
+    assert report["ring"] <= report["pinned"] <= report["ring"] + SAMPLES
 
 
 def test_the_kernels_also_run_if_the_anchors_cannot_be_pinned(job):

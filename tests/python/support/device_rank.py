@@ -204,6 +204,40 @@ def with_buffers(device, syncer, steps, kind, run_has_them):
     say("done", own=found[0], read=found[1], waits=waits.of_steps, adoptions=learner.stats()["adoptions"])
 
 
+def moved(device, syncer, steps, kind, **options):
+    """The model joins on the CPU. A "late" one trains there first, and a "bare" one has stand-ins for its buffers."""
+    model = counter_of("single", "cpu")
+    model.count = nn.Buffer(torch.zeros(4096))
+    if kind == "bare":
+        diloco.Learner(model, syncer, learner_id="first").close()
+    given = model.named_parameters() if kind == "bare" else model
+    os.sched_getaffinity = lambda pid: range(6)  # stands in for the cores of a GPU machine
+    os.environ["LOCAL_WORLD_SIZE"] = "1"
+    learner = diloco.Learner(given, syncer, learner_id="a", split_replicas=kind == "split", **options)
+    waits, first = Waits(learner, device), 11 if kind == "late" else 0
+    for step in range(first + steps):
+        if step == first:
+            model.to(device)
+        for values, increment in zip(local_values(model), model.increments, strict=True):
+            values.add_(increment.to(values.device))
+        model.count += 1
+        waits.during(learner.step)
+    stats, mirrors = learner.stats(), [one.mirror.device.type for one in learner._runtime.context.buffers.all]
+    model.cpu()  # as frameworks do before they save
+    learner.close(60, finish=True)
+    say("done", wrong=wrong_elements(model.parameters(), first + steps), waits=waits.of_steps[first:], mirrors=mirrors,
+        count=model.count.mean().item() - first, ring=stats["device_buffer_bytes"], **passes(learner))  # fmt: skip
+
+
+def moved_collective(device):
+    model = counter_of("single", "cpu")
+    with diloco.CollectiveLearner(model, group=distributed.new_group(backend="gloo")) as learner:
+        model.to(device)
+        for _ in range(3):
+            learner.step()
+    say("done")
+
+
 def spread_buffers(device, syncer, kind):
     """The ranks hold different buffers, as stages or as shards."""
     from torch.distributed.tensor import DTensor, Shard, init_device_mesh

@@ -32,6 +32,7 @@ class Context {
   explicit Context(LearnerCoreOptions options) : options_(std::move(options)) {}
 
   const LearnerCoreOptions& options() const { return options_; }
+  void begin_preparing() { options_.prepares = true; }
   void add_tensors(const std::vector<TensorSpec>& more) {
     options_.layout.tensors.insert(options_.layout.tensors.end(), more.begin(), more.end());
   }

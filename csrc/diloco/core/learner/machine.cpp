@@ -30,6 +30,7 @@ std::vector<LearnerAction> Machine::handle(const LearnerEvent& event, TimePoint 
         if constexpr (std::is_same_v<E, JoinAdopt>) adoptions_.adopt_ready(/*at_once=*/true);
         if constexpr (std::is_same_v<E, FinishEvent>) leaving_.on_finish(e);
         if constexpr (std::is_same_v<E, CloseEvent>) leaving_.on_close(e);
+        if constexpr (std::is_same_v<E, MovedToDevice>) context().begin_preparing();
         if constexpr (std::is_same_v<E, LossReported>) context().counters().loss = e.loss;
         if constexpr (std::is_same_v<E, BatchesReported>) context().counters().batches = e.digest;
         if constexpr (std::is_same_v<E, ScriptReported>) context().counters().script = e.script;

@@ -30,7 +30,7 @@
 namespace diloco {
 namespace {
 
-constexpr std::uint64_t kSlabs = 32;
+constexpr std::uint64_t kFewestSlabs = 32;
 
 using std::chrono::microseconds;
 constexpr microseconds kShortestPause(100), kLongestPause(4000);
@@ -47,21 +47,24 @@ const DeviceBackend* backend_of(const at::Tensor& tensor) {
   return std::bit_cast<const DeviceBackend*>(handle.typed<std::int64_t(const at::Tensor&)>().call(tensor));
 }
 
-at::Tensor pinned_floats(std::int64_t count, const at::Device& device) {
+// One allocation for each slab.
+std::vector<at::Tensor> pinned_floats(std::int64_t slabs, std::int64_t each, const at::Device& device) {
   const auto options = at::TensorOptions().dtype(at::kFloat);
   try {
-    return at::empty({count}, options.pinned_memory(true));
+    std::vector<at::Tensor> pinned;
+    while (std::ssize(pinned) < slabs) pinned.push_back(at::empty({each}, options.pinned_memory(true)));
+    return pinned;
   } catch (const c10::Error& error) {
-    TORCH_WARN("diloco: ", 4 * count, " bytes of pinned host memory are not available, so copies to and from ", device,
+    TORCH_WARN("diloco: ", 4 * slabs * each, " bytes of pinned host memory are not available, so copies to and from ", device,
                " use ordinary memory and are slower. Give the job more memory, or lower device_buffer_bytes. ",
                error.what_without_backtrace(), coded("slow-device-path", ""));
-    return at::empty({count}, options);
+    return at::empty({slabs, each}, options).unbind();
   }
 }
 
 class TorchSlabs final : public DeviceSlabs {
  public:
-  TorchSlabs(const at::Device& device, std::uint64_t elements, bool with_kernels, TensorOf tensor_of)
+  TorchSlabs(const at::Device& device, std::int64_t slabs, std::uint64_t elements, bool with_kernels, TensorOf tensor_of)
       : device_(device),
         streams_(device.type()),
         side_(streams_.getStreamFromGlobalPool(device, /*isHighPriority=*/true)),
@@ -70,12 +73,12 @@ class TorchSlabs final : public DeviceSlabs {
         tensor_of_(std::move(tensor_of)) {
     const c10::InferenceMode off(false);
     const c10::DeviceGuard on(device);
-    const auto each = static_cast<std::int64_t>(elements), all = static_cast<std::int64_t>(kSlabs) * each;
+    const auto each = static_cast<std::int64_t>(elements), all = slabs * each;
     const at::Tensor there = at::empty({all}, at::TensorOptions().dtype(at::kFloat).device(device));
-    const at::Tensor here = pinned_floats(all, device);
+    const std::vector<at::Tensor> here = pinned_floats(slabs, each, device);
     backend_ = backend_of(there);
     for (std::int64_t at = 0; at < all; at += each) {
-      slabs_.push_back({there.narrow(0, at, each), here.narrow(0, at, each), c10::Event(device.type()), c10::Event(device.type())});
+      slabs_.push_back({there.narrow(0, at, each), here[slabs_.size()], c10::Event(device.type()), c10::Event(device.type())});
       slabs_.back().used.record(streams_.getStream(device));  // queued work may still use the memory under its former owner
     }
   }
@@ -197,9 +200,13 @@ class TorchSlabs final : public DeviceSlabs {
 std::unique_ptr<DeviceSlabs> make_slabs(const at::Device& device, std::uint64_t bytes, std::uint64_t numel, bool with_kernels,
                                         TensorOf tensor_of) {
   // Twice the model leaves room for slabs that a fragment fills only in part.
-  const std::uint64_t blocks = std::min(bytes / sizeof(float) / kSlabs / kernels::kBlock, 2 * numel / kSlabs / kernels::kBlock + 1);
+  constexpr std::uint64_t kSmallest = kFewestSlabs * kernels::kBlock;
+  const std::uint64_t all = std::max(std::min(bytes / sizeof(float), (2 * numel / kSmallest + 1) * kSmallest), kSmallest);
+  // torch rounds every pinned allocation up to a power of two, so a slab has such a size and their number makes up the rest.
+  static_assert(std::has_single_bit(kSmallest));
+  const std::uint64_t each = std::bit_floor(all / kFewestSlabs);
   try {
-    return std::make_unique<TorchSlabs>(device, std::max<std::uint64_t>(blocks, 1) * kernels::kBlock, with_kernels, std::move(tensor_of));
+    return std::make_unique<TorchSlabs>(device, static_cast<std::int64_t>(all / each), each, with_kernels, std::move(tensor_of));
   } catch (const c10::OutOfMemoryError&) {
     throw ConfigError("device_buffer_bytes = " + std::to_string(bytes) + ": " + device.str() +
                       " has not that much memory free. Lower the setting, or wrap the optimizer before the memory is taken");
