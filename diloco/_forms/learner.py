@@ -81,7 +81,7 @@ class _Writer:
         trained = {one.name for one in self._context.parameters}
         if absent := sorted(trained - sources):
             raise ValueError(f"its framework does not save the trained parameters {name_list(absent)}")
-        lacking = sorted(sources - trained - {buffer.name for buffer in self._context.buffers.all})
+        lacking = sorted(sources - trained - {buffer.name for buffer, _ in self._context.buffer_anchors()})
         if unfit := [name for name in lacking if not is_readable(self._tensors[name])]:
             raise ValueError(f"expected dense tensors, and {name_list(unfit)} are none")
         return lacking

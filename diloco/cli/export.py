@@ -80,7 +80,7 @@ def _to_folder(source: str, folder: Path, export: Callable[[Path], str]) -> None
             f"framework's model (docs/guides/model.md), and {source} is none. Name a FILE.safetensors instead"
         )
     if not is_free(folder):
-        raise CommandError(f"expected a new or empty folder, or an earlier export, and {folder} has other contents")
+        raise CommandError(f"expected a new or empty folder, or an unchanged export, and {folder} has other contents")
     with _writing(folder), draft_in(folder) as draft:
         what = export(exported := draft / "exported.safetensors")
         print(f"{folder}: {what}\n{fill(form, exported, folder, draft)}")

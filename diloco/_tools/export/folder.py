@@ -25,10 +25,17 @@ def is_ours(folder: Path) -> bool:
 
 
 def is_free(folder: Path) -> bool:
-    """Whether writing there replaces nothing of the user's."""
+    """Whether writing there replaces nothing that the user has put there or changed."""
     if not folder.is_dir():
         return not folder.exists()
-    return is_ours(folder) or all(one.name.startswith(_DRAFT) for one in folder.iterdir())
+    if not is_ours(folder):
+        return all(one.name.startswith(_DRAFT) for one in folder.iterdir())
+    return all(one.stat().st_mtime <= (folder / _LIST).stat().st_mtime for one in _listed(folder))
+
+
+def _listed(folder: Path) -> list[Path]:
+    names = (folder / _LIST).read_text().splitlines() if is_ours(folder) else []
+    return [one for one in folder.iterdir() if one.name in names]
 
 
 @contextmanager
@@ -95,11 +102,10 @@ def _to_checkpoint(kind: str, weights: Path, made: Path) -> None:
 def _move(made: Path, folder: Path) -> None:
     """Files that the user has added stay."""
     new = {one.name for one in made.iterdir()}
-    old = set((folder / _LIST).read_text().splitlines()) if is_ours(folder) else set()
     for one in made.rglob("*"):
         sync(one)
-    for one in list(folder.iterdir()):
-        if one.name in old and (one.is_dir() or one.name not in new):
+    for one in _listed(folder):
+        if one.is_dir() or one.name not in new:
             shutil.rmtree(one) if one.is_dir() else one.unlink()
     replace_synced(folder / _LIST, "".join(f"{name}\n" for name in sorted(new)))
     for name in new:

@@ -130,6 +130,19 @@ def test_a_restart_keeps_the_frozen_file_and_an_export_keeps_the_users_files(tra
         assert_alike(loaded(said), model)
 
 
+def test_a_buffer_that_the_run_lacks_is_in_the_folder(syncer, tmp_path, monkeypatch):
+    run = syncer(options=["--state-dir", str(tmp_path / "state")], sync_every=4)
+    monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path))
+    (model := language_model()).register_buffer("level", torch.rand(3))
+    for local in (True, False):
+        learner = diloco.Learner(model, run.endpoint, learner_id="a", local_buffers=local, join_timeout_s=100)
+        learner.step()
+        learner.close(finish=True)
+    run.stop()
+    assert run_diloco("export", tmp_path / "state", f"{tmp_path}/model/").returncode == 0
+    assert load_file(tmp_path / "model/model.safetensors")["level"].equal(model.level)
+
+
 def test_a_stored_form_opens_and_a_later_one_is_named(tmp_path):
     state = shutil.copytree(RELEASED / "state", tmp_path / "state")
     model = loaded(run_diloco("export", state, f"{tmp_path}/model/").stdout)
@@ -207,7 +220,7 @@ def test_every_site_has_the_folder_after_each_stage_of_a_sharded_run(program, tm
         if life == 1:
             assert run_diloco("invite", "run", "lyon", cwd=tmp_path).returncode == 0
         else:
-            Path("lyon/model/.diloco-files").unlink()  # Now it looks like a folder of the script's own.
+            Path("lyon/model/config.json").write_text("mine")
         second = launch("--join", "lyon.invite", "--out", "lyon", "train.py", rotary_base)
         for learner in ("learner-0", "lyon.learner-0"):
             training(tmp_path / "run", learner, life)
