@@ -114,6 +114,8 @@ class Runtime:
         context.parameters += parameters
         self._views += [parameter for parameter in parameters if parameter.real is not parameter.tensor]
         context.watch.add(parameters)
+        if context.steps:
+            leave_form(context)
 
     def _before_first_step(self) -> None:
         context = self.context

@@ -47,7 +47,8 @@ class Script:
         found = {
             f"the version of {name}": str(getattr(sys.modules.get(name), "__version__", "")) for name in _LIBRARIES
         }
-        if len(tokens := set(list(context.recent)[1 - _STEPS :])) == 1:
+        # A loader knows its batch, whereas samples of uneven length may have equal tokens by chance.
+        if "batch" not in context.described and len(tokens := set(list(context.recent)[1 - _STEPS :])) == 1:
             found["tokens per step"] = f"{tokens.pop():,}"
         if optimizer := context.state.optimizer:
             found["optimizer"] = context.state.outline()["optimizer"]

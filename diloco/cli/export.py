@@ -79,6 +79,8 @@ def _to_folder(source: str, folder: Path, export: Callable[[Path], str]) -> None
             f"cannot write {folder}: a folder needs the --out or a snapshot of a launch whose learners have trained a "
             f"framework's model (docs/guides/model.md), and {source} is none. Name a FILE.safetensors instead"
         )
+    if folder.is_file():
+        raise CommandError(f"expected a folder, and {folder} is a file; remove it, or choose another name")
     if not is_free(folder):
         raise CommandError(f"expected a new or empty folder, or an unchanged export, and {folder} has other contents")
     with _writing(folder), draft_in(folder) as draft:

@@ -76,7 +76,7 @@ def join(
             optimizer state and its data, and counts its steps from 0.
         patience_s: How long `recover` waits for the syncer or a silent donor.
         evaluate_global: Whether `evaluate()` uses the global weights, and reports its figures to the run, such as
-            `eval_loss`. Checkpoints before the last step still have the local weights.
+            `eval_loss`. The model in a checkpoint is then the global one too.
         **options: The keyword arguments of `Learner`.
 
     Raises:
@@ -108,6 +108,7 @@ def join(
     around(trainer, "_load_best_model", load_best_model)
     if evaluate_global:
         around(trainer, "evaluate", callback._evaluate_global)
+        around(trainer, "_save_checkpoint", callback._save_global)
     trainer.callback_handler.callbacks.insert(0, callback)  # before those that report what is logged
     return callback
 
@@ -241,6 +242,11 @@ class DiLoCoCallback(TrainerCallback):
             if isinstance(figures[name], Real) and not _NO_FIGURE.search(name):
                 self.optimizer.report(name, float(figures[name]))
         return figures
+
+    def _save_global(self, save: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
+        """The best checkpoint must have the weights that were evaluated. The optimizer's state keeps the local ones."""
+        with on_global_weights(self.optimizer, self._model):
+            save(*arguments, **options)
 
     def _print(self, on_log: Callable[..., Any], /, *arguments: Any, logs: dict[str, Any], **more: Any) -> Any:
         return on_log(*arguments, logs={name: logs[name] for name in logs if name not in self._hidden}, **more)

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from diloco._learner.context import LearnerContext
+from diloco.config import launched
 from diloco.recovery.from_donor import Donations, all_are_far
 from diloco.recovery.from_files import Files
 from diloco.recovery.load import Replay, wait_for_weights
@@ -70,8 +71,8 @@ def _from_others(learner: LearnerContext, files: Files, patience_s: float) -> Re
     learner.warn(
         "no-donor",
         f"no donor ({news['trouble']}): the optimizer state of {len(learner.parameters) - len(moments)} of "
-        f"{len(learner.parameters)} parameters starts fresh, as does a schedule that counts steps. If this run has "
-        "a snapshot, pass it as snapshot=",
+        f"{len(learner.parameters)} parameters starts fresh, as does a schedule that counts steps"
+        + ("" if launched() else ". If this run has a snapshot, pass it as snapshot="),
     )
     return Recovery("fresh", 0, tuple(donors))
 

@@ -208,12 +208,13 @@ class JoinedSite:
         if self._lost or view.final or self._has_final or self._leaves_alone:
             return Phase.SAVING
         # Under --trainer all scripts follow one plan, so the others are about to end too.
-        ends_soon = self._options.trainer and not (view.budget or context.failures or self._learners.failed)
+        has_failed = context.failures or self._learners.failed
+        ends_soon = self._options.trainer and bool(view.connected) and not (view.budget or has_failed)
         if (ends := view.spent or view.stopping) or ends_soon:
             context.say_once("others", "Waiting for the other sites to finish. Ctrl-C fetches the model as it is now.")
         may_end = context.spent or self._told_to_stop or not (view.budget or view.connected or context.failures)
         limit_s = context.late_s if ends_soon else self._options.stop_s if may_end else 0
-        waits = context.lasted("no end", bool(context.whole) and not ends) < limit_s
+        waits = context.lasted(("no end", ends_soon), bool(context.whole) and not ends) < limit_s
         return Phase.FINALISING if waits else Phase.SAVING
 
     def save(self) -> Phase:

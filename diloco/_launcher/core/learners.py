@@ -142,6 +142,9 @@ class Learners:
         if how in (How.FINISHED, How.STOPPED):
             process.state = State.STOPPED if context.stopping and how is How.STOPPED else State.DONE
             self.nothing_to_do |= bool(trained and self.member(name) and not process.progress)
+            if context.whole and not (self.member(name) or process.progress or context.stopping):
+                advice = "It needs a diloco.DiLoCoOptimizer, or for a Hugging Face Trainer a launch with --trainer."
+                context.do(Say(f"Warning: the script of {name} has ended without joining. {advice}", "never-joined"))
         elif how is How.WENT_BACK:
             context.do(Say(f"The run has gone back to earlier weights, so {name} is restarted on them."))
             process.restart_after(0)

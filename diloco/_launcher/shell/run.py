@@ -200,6 +200,7 @@ class _Shell:
             codes=[failure.code for failure in end.failures],
             sites_with_model=[site for site, has_it in end.sites.items() if has_it],
             sites_without_model=without,
+            how_to_load=how_to_load,
         )
         if end.complete:
             self._islands.forget()

@@ -138,7 +138,8 @@ class Syncer:
             return "", ""
         # Pods and the learners of other sites outlive the syncer of an earlier launch.
         outlived = bool(self._placement.in_pod or self._options.listen) and first["run_tokens"]
-        restarted = outlived or any(child.starts > 1 for child in self.shards.children)
+        restarted = any(child.starts > 1 for child in self.shards.children)
         report = Path(self._options.out, "report.html")
         files = f"{report} shows how the run went.\n" * report.exists() + self._about_the_model
-        return texts.summary(first, last, rows, seconds, self._logs if restarted else None), files.strip()
+        logs = self._logs if outlived or restarted else None
+        return texts.summary(first, last, rows, seconds, logs, restarted), files.strip()

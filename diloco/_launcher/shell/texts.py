@@ -76,8 +76,10 @@ def _where_to_watch(urls: list[str], public: bool, placement: Placement) -> str:
     return f"Watch it at {urls[0]} in a browser on {host}. Only there can Prometheus scrape {metrics} (see --http)."
 
 
-def summary(first: Status, last: Status, rows: list[Row], seconds: float, logs: list[EventLog] | None) -> str:
-    """`logs` are given if the syncer was restarted, since its ledger then lacks the earlier merges."""
+def summary(
+    first: Status, last: Status, rows: list[Row], seconds: float, logs: list[EventLog] | None, restarted: bool = True
+) -> str:
+    """`logs` are given if learners may have outlived a syncer, since its ledger then lacks the earlier merges."""
     tokens, ledger, budget = last["run_tokens"], last["ledger"], int(last["settings"]["max_tokens"])
     lines = [f"The run has trained on {tokens:,} tokens" + (f" of a budget of {budget:,}." if budget else ".")]
     if ledger["processed"]:
@@ -88,7 +90,8 @@ def summary(first: Status, last: Status, rows: list[Row], seconds: float, logs: 
         if logs is not None:
             rounds, merged = sum(log.rounds for log in logs), sum(log.merged_tokens for log in logs)
             processed = max(1, merged, (tokens - first["run_tokens"]) * len(last["fragments"]))
-        who, share = "The syncer" if logs is None else "The syncer was restarted, and", 1000 * merged // processed / 10
+        who = "The syncer was restarted, and" if logs is not None and restarted else "The syncer"
+        share = 1000 * merged // processed / 10
         if logs is None or all(log.rounds for log in logs):
             lines.append(
                 f"{who} merged {share:g}% of the new tokens into the global weights, in {counted(rounds, 'round')}."

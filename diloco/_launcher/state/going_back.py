@@ -109,8 +109,8 @@ def _go_back(options: LaunchOptions, wanted: Origin, aside: Aside, undo: ExitSta
     kept = f" What it abandons is kept in {aside.folder} until you remove it." if aside.folder.exists() else ""
     yield f"The run goes back to the snapshot {options.from_snapshot}.{kept}"
     yield (
-        "The optimizer state returns only where the script calls recover(), or gives its Trainer recover=True, and "
-        "loads no later checkpoint of its own."
+        "The optimizer state returns in a Trainer and where the script calls recover(), unless the script "
+        "loads a later checkpoint of its own."
     )
     yield from orders
 

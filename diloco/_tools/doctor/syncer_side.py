@@ -23,7 +23,7 @@ from diloco._tools.doctor.merge import merge_seconds, report_merge
 from diloco._tools.doctor.model import fingerprint, load_specs
 from diloco._tools.doctor.report import Report, Wrong
 from diloco._tools.forecast import Forecast
-from diloco._tools.report import cores, total_memory
+from diloco._tools.report import cores
 from diloco._tools.units import size
 from diloco.parameters import Spec
 
@@ -274,8 +274,8 @@ class _Syncer:
     def check_memory(self) -> None:
         have = self.asked.memory()
         asked = int(self.settings["payload_memory_bytes"])
-        payload = asked or total_memory() // 2  # the syncer's default
-        whose = "as given" if asked else "half of the machine's memory"
+        payload = asked or _C.memory_limit_bytes() // 2  # the syncer's default
+        whose = "as given" if asked else "half of the usable memory"
         text = (
             f"contributions may take {size(payload)} (payload_memory_bytes, {whose}), {size(have.available)} are "
             f"available, bound by {have.bound}"

@@ -374,6 +374,18 @@ def test_evaluation_sees_the_global_weights_and_leaves_the_training_alone(tmp_pa
     assert_equal(models[True].state_dict(), models[False].state_dict())
 
 
+def test_a_checkpoint_has_the_weights_that_were_evaluated_and_keeps_the_local_ones(tmp_path: Path) -> None:
+    trainer = hf_trainer(model := Model(), tmp_path, save_strategy="steps", save_steps=3)
+    initial = {name: one.clone() for name, one in model.state_dict().items()}
+    with alone(sync_every=1000) as syncer:
+        diloco.integrations.transformers.join(trainer, syncer.endpoint, learner_id="a", evaluate_global=True)
+        trainer.train()
+    (checkpoint,) = tmp_path.rglob("checkpoint-3")
+    torch.testing.assert_close(load_file(checkpoint / "model.safetensors"), initial, rtol=0, atol=0)
+    local = torch.load(checkpoint / "optimizer.pt")["diloco"]["weights"]
+    assert local and not any(one.equal(initial[name]) for name, one in local.items())
+
+
 @pytest.mark.parametrize(("options", "adam_steps"), [({}, 10), ({"recover": False}, 5)])
 def test_a_launched_trainer_recovers_unasked_and_keeps_its_steps_and_rates(
     train: Train, options: dict[str, bool], adam_steps: int, tmp_path: Path, monkeypatch: Any, caplog: Any

@@ -263,6 +263,7 @@ from framework_ranks import select_fsdp
 how, another_tokenizer = sys.argv[1], transformers.AutoTokenizer.from_pretrained("base")
 zero = zero_config(3, bf16={"enabled": False}, train_micro_batch_size_per_gpu="auto") if how == "zero" else None
 trainer = unchanged_script.make(how == "lora", deepspeed=zero, max_steps=10**12, eval_strategy="steps", eval_steps=20)
+trainer.args.save_steps = 20
 trainer.model.get_input_embeddings().requires_grad_(False)
 if how == "fsdp2":
     select_fsdp(trainer, "FULL_STATE_DICT")
@@ -307,6 +308,12 @@ def test_a_script_that_joins_is_not_joined_again(run):
 def test_a_script_without_a_trainer_fails(run):
     said = run_text(run, "torch.optim.SGD([torch.zeros(1)]).step(); raise SystemExit", 1)
     assert "expected the script to call train() of a Hugging Face Trainer" in said and "[never-joined]" in said
+
+
+def test_a_launch_without_the_option_names_it(run):
+    (run.folder / "train.py").write_text("import unchanged_script\nunchanged_script.make()")
+    done = run_diloco("launch", "--learners", 1, "--out", "run", "train.py", cwd=run.folder)
+    assert done.returncode == 1 and "a launch with --trainer. [never-joined]" in done.stdout
 
 
 def test_a_second_training_is_refused(run):

@@ -143,6 +143,19 @@ def test_a_buffer_that_the_run_lacks_is_in_the_folder(syncer, tmp_path, monkeypa
     assert load_file(tmp_path / "model/model.safetensors")["level"].equal(model.level)
 
 
+def test_a_parameter_that_is_added_later_is_in_the_folder(syncer, tmp_path, monkeypatch):
+    run = syncer(options=["--state-dir", str(tmp_path / "state")], sync_every=4, num_fragments=1)
+    monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path))
+    with diloco.Learner(model := language_model(), run.endpoint, join_timeout_s=100) as learner:
+        learner.step()
+        model.gate = torch.nn.Parameter(torch.ones(3))
+        learner.add_parameters(model)
+        until(lambda: learner.step() and any(steps for _, steps in learner.stats()["versions"][1:]))
+    run.stop()
+    assert run_diloco("export", tmp_path / "state", f"{tmp_path}/model/").returncode == 0
+    assert load_file(tmp_path / "model/model.safetensors")["gate"].equal(model.gate)
+
+
 def test_a_stored_form_opens_and_a_later_one_is_named(tmp_path):
     state = shutil.copytree(RELEASED / "state", tmp_path / "state")
     model = loaded(run_diloco("export", state, f"{tmp_path}/model/").stdout)
@@ -233,10 +246,11 @@ def test_every_site_has_the_folder_after_each_stage_of_a_sharded_run(program, tm
     for source in ("run", "lyon", "snapshot"):
         assert run_diloco("export", source, f"of-{source}/", cwd=tmp_path).returncode == 0
         weights_in(f"of-{source}")
-    run_diloco("stop", "run", cwd=tmp_path)
+    assert 'from_pretrained("run/model")' in run_diloco("stop", "run", cwd=tmp_path).stdout
     assert [first.wait(200), second.wait(200)] == [0, 0], logs(tmp_path / "run")
     expected = weights_in("run/model") | load_file("run/model.safetensors")
     torch.testing.assert_close(weights_in("lyon/model-2"), expected, rtol=0, atol=0)
     assert_alike(loaded(first.stdout_lines[-1]), loaded(second.stdout_lines[-1]))
+    assert "was restarted" not in "".join(first.stdout_lines)
     seen = Path("seen").read_text().split()
     assert len(set(seen)) == len(seen) > 100
