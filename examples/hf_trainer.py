@@ -56,6 +56,7 @@ with tempfile.TemporaryDirectory() as folder:
         use_cpu=not torch.cuda.is_available(),
         disable_tqdm=True,
         log_level="error",
+        ddp_find_unused_parameters=False,
     )
     trainer = Trainer(model=model, args=arguments, train_dataset=data, callbacks=[Report()])
     trainer.remove_callback(PrinterCallback)
