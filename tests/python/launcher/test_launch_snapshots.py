@@ -144,7 +144,7 @@ def test_a_learner_without_a_donor_takes_the_newest_snapshot_and_a_plain_script_
     merged = max(read_index(newest)["learners"]["learner-0"]["merged_to"])
     assert seen["counted"] == diloco.status((run.path / "address").read_text().strip())["run_tokens"] == merged > 0
     assert newest.name.endswith(f"-at-{merged}-tokens")
-    assert "only where the script calls recover()" in interrupt(launcher)
+    assert "and where the script calls recover()" in interrupt(launcher)
 
 
 @pytest.mark.parametrize("linked", [False, True])
