@@ -22,7 +22,7 @@ fuzzed_sources(merge merge arrival_screen weights mean_merge rda_merge next_stat
 fuzzed_sources(frame wire fetch header)
 fuzzed_sources(frame transport frame_check)
 fuzzed_sources(frame core reassembly)
-fuzzed_sources(message wire fields handshake round_messages ctl_messages lease_messages msgpack)
+fuzzed_sources(message wire fields handshake round_messages ctl_messages lease_messages figure_messages msgpack)
 fuzzed_sources(storage storage disk regular_file fragment_file manifest)
 fuzzed_sources(replay replay replay)
 fuzzed_sources(replay core saved_run)
