@@ -23,8 +23,8 @@ def strided_like(values: Tensor, tensor: Tensor, device: torch.device | None = N
 
 def placed_like(saved: Any, present: Any) -> Any:
     """A saved state, with each tensor placed like the one that its object has there now."""
-    if isinstance(saved, dict) and isinstance(present, dict):
-        return type(saved)({key: placed_like(value, present.get(key)) for key, value in saved.items()})
+    if type(saved) is dict and isinstance(present, dict):
+        return {key: placed_like(value, present.get(key)) for key, value in saved.items()}
     if type(saved) in (list, tuple) and isinstance(present, list | tuple) and len(saved) == len(present):
         return type(saved)(map(placed_like, saved, present))
     if not isinstance(present, Tensor) or present.is_meta:

@@ -1,5 +1,7 @@
 """What a script has changed since its last start takes effect, and what training has changed is restored."""
 
+from collections import defaultdict
+
 import pytest
 import torch
 from launch import run_diloco
@@ -59,7 +61,14 @@ class Plateau(schedulers.ReduceLROnPlateau):
         super().step(1.0)
 
 
+class WithDefaults(schedulers.CosineAnnealingLR):
+    def __init__(self, *arguments):
+        self.scales = defaultdict(float, head=0.5)
+        super().__init__(*arguments)
+
+
 SCHEDULERS = {
+    "with a defaultdict": WithDefaults,
     "cosine": schedulers.CosineAnnealingLR,
     "cycle": lambda one, length: schedulers.OneCycleLR(one, one.defaults["lr"], length + 1),
     "sequence": lambda one, length: schedulers.SequentialLR(
