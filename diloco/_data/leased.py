@@ -51,7 +51,7 @@ class Leased(Source, Generic[_L]):
 
     def _expect_record(self, record: Record) -> None:
         """For a stream, whose leased position cannot be derived from tokens."""
-        if record.is_empty and not record.other_data and self._learner.trained_before and not self.moved:
+        if record.knows_no_data and self._learner.trained_before and not self.moved:
             self._begins_again("the run has no record of them")
 
     @property

@@ -47,9 +47,8 @@ class LeasedSteps(Leased[SampleLease]):
         return len(self._read - record.read) <= LAG_BATCHES * cutter.step
 
     def _new_lease(self, line: LeaseLine, record: Record, cutter: Cutter) -> SampleLease:
-        by_tokens = record.is_empty and not record.other_data
-        tokens = self._tokens_of_a_sample(cutter) if by_tokens or not callable(self._tokens) else 0.0
-        if by_tokens and not tokens:
+        tokens = self._tokens_of_a_sample(cutter) if record.knows_no_data or not callable(self._tokens) else 0.0
+        if record.knows_no_data and not tokens:
             self._lacks_record()
         return SampleLease(line, self._read, cutter.step, self._prefetched_steps(), tokens)
 

@@ -76,6 +76,11 @@ class Record(NamedTuple):
     def is_empty(self) -> bool:
         return not (self.read or self.marks)
 
+    @property
+    def knows_no_data(self) -> bool:
+        """Whether the run has nothing of this dataset, nor of another that the learner has read."""
+        return self.is_empty and not self.other_data
+
     def read_in_shares(self, samples: int) -> int:
         """How many samples of a map-style dataset fixed shares have read, under the count that came furthest."""
         sums: dict[int, int] = {}
@@ -206,7 +211,7 @@ class Source(ABC):
             self._news = "script-changed", "its dataset is new to the run, and is read from its beginning"
         self._untrained = False
         # A position does not name its dataset. Where there have been several, only the run's record can be trusted.
-        learner.began_without_record |= record.is_empty and not other_data
+        learner.began_without_record |= record.knows_no_data
         self._takes_positions = learner.began_without_record or not other_data
         if self._is_loaded and not self._takes_positions:
             self._go_to_start()

@@ -76,7 +76,7 @@ class _Writer:
         return Subject(module, entries, {one.name for one in self._context.parameters}, given_tokenizer(original))
 
     def _lacking(self, form: Form) -> list[str]:
-        """The sources that the syncer does not have."""
+        """The sources that the syncer does not have, in the order of their file."""
         sources = {entry.source for entry in form.entries.values()}
         trained = {one.name for one in self._context.parameters}
         if absent := sorted(trained - sources):
@@ -84,7 +84,7 @@ class _Writer:
         lacking = sorted(sources - trained - {buffer.name for buffer, _ in self._context.buffer_anchors()})
         if unfit := [name for name in lacking if not is_readable(self._tensors[name])]:
             raise ValueError(f"expected dense tensors, and {name_list(unfit)} are none")
-        return lacking
+        return list(_laid_out({name: self._tensors[name] for name in lacking})[1])
 
     def _store(self, names: list[str]) -> str:
         """Returns the name of their file. That depends on their values, so a restart does not write them again."""
@@ -92,7 +92,6 @@ class _Writer:
             return ""
         context = self._context
         tensors = {name: self._tensors[name].detach() for name in names}
-        tensors = dict(sorted(tensors.items(), key=lambda item: -item[1].element_size()))  # as in the file
         found = digests([Parameter(*pair) for pair in tensors.items()], [], context.gather)
         file = self._folder / f"form-{hashlib.sha256(str(sorted(found.items())).encode()).hexdigest()[:16]}.safetensors"
         if not context.of_leader(file.exists):
@@ -114,7 +113,11 @@ class _Writer:
             self._context.warn("no-model-folder", f"the launcher cannot make a folder of this model: {error}. {advice}")
 
 
+def _laid_out(tensors: dict[str, Tensor]) -> tuple[bytes, dict[str, slice]]:
+    return lay_out({name: (one.dtype, one.shape) for name, one in tensors.items()}, {})
+
+
 def _write_tensors(file: Path, tensors: dict[str, Tensor], values: Iterator[Tensor]) -> None:
     with replacing(file) as draft, draft.open("wb") as out:
-        out.write(lay_out({name: (one.dtype, one.shape) for name, one in tensors.items()}, {})[0])
+        out.write(_laid_out(tensors)[0])
         out.writelines(one.cpu().contiguous().view(-1).view(torch.uint8).numpy().data for one in values)

@@ -59,10 +59,8 @@ def run_export(
     """
     if not Path(source).is_dir() and ("/" in source.removeprefix("tcp://") or ":" not in source):
         raise CommandError(f"'{source}' is neither a directory nor the HOST:PORT of a syncer")
-    output, export = (
-        Path(file),
-        partial(_to_file, source, partial(find, source, key_file, syncer_key_file), reuse, timeout_s),
-    )
+    output, reach = Path(file), partial(find, source, key_file, syncer_key_file)
+    export = partial(_to_file, source, reach, reuse, timeout_s)
     with handling(signal.default_int_handler, signal.SIGTERM):  # SIGTERM must remove the drafts too.
         if str(file).endswith("/") or output.is_dir():
             _to_folder(source, output, export)
