@@ -39,6 +39,7 @@ class Constants:
         self._first: dict[str, str] = {}  # digests of the values with which the run began
         self._dropped: list[str] = []
         self._untold = False
+        self._fragments = 0
 
     def computed(self) -> list[Parameter]:
         return [Parameter(buffer.name, buffer.tensor) for buffer in self._own]
@@ -49,7 +50,7 @@ class Constants:
 
     def joined(self, context: LearnerContext, fixed: dict[str, str], *, has_weights: bool) -> None:
         """All ranks call it together. `fixed` has this learner's digests."""
-        names, self._first, trained = context.of_leader(lambda: _of_run(context, has_weights))
+        names, self._first, trained, self._fragments = context.of_leader(lambda: _of_run(context, has_weights))
         masks = [mask for mask in self._untrained.masks if names and self._first.get(mask.name) != fixed[mask.name]]
         self._changed |= {mask.name: mask.tensor for mask in masks if " " in fixed[mask.name]}
         self._dropped = sorted(self._untrained.transient().intersection(names))
@@ -57,6 +58,11 @@ class Constants:
         self._own = {one: values for one, values in self._own.items() if trained and one.name in may_differ}
         self._untold = bool(names)
         self.look(context, for_the_last_time=has_weights)
+
+    def after_adoption(self, context: LearnerContext) -> None:
+        """The first weights come one fragment at a time. Only rank 0 knows which, so the others look for two syncs."""
+        is_due = context.rank == 0 or context.native.stats()["adoptions"] >= 2 * self._fragments
+        self.look(context, for_the_last_time=is_due and context.ever_adopted())
 
     def look(self, context: LearnerContext, *, for_the_last_time: bool) -> None:
         """Call it when global weights have been adopted. The file of the last start stays until all are known."""
@@ -113,13 +119,13 @@ class Constants:
         return ""
 
 
-def _of_run(context: LearnerContext, has_weights: bool) -> tuple[list[str], dict[str, str], bool]:
-    """The names of its tensors, its digests, and whether training has had the chance to change its buffers."""
+def _of_run(context: LearnerContext, has_weights: bool) -> tuple[list[str], dict[str, str], bool, int]:
+    """The names of its tensors, its digests, whether training may have changed its buffers, and its fragments."""
     if not (versions := context.native.stats()["versions"]):
-        return [], {}, False
+        return [], {}, False, 0
     tensors, fixed, _ = light.model_in(context.native.outline())
     trained = all(steps for _, steps in versions) if has_weights else _has_merged(context)
-    return [*(tensor[0] for tensor in tensors), *fixed], fixed, trained
+    return [*(tensor[0] for tensor in tensors), *fixed], fixed, trained, len(versions)
 
 
 def _has_merged(context: LearnerContext) -> bool:

@@ -202,7 +202,7 @@ class Runtime:
             context.timing.called(time.perf_counter() - start - step_wait_s)
         self.came_round = adopted > 0 and self._comes_round(adopted)
         if adopted and self._constants is not None and self._constants.is_open:
-            self._constants.look(context, for_the_last_time=self.came_round)
+            self._constants.after_adoption(context)
         if self.came_round:
             context.watch.look_at_all()
             context.untrained.came_round(context.warn)

@@ -1,5 +1,6 @@
 """What a script has changed since its last start takes effect, and what training has changed is restored."""
 
+import time
 from collections import defaultdict
 
 import pytest
@@ -177,7 +178,11 @@ def test_a_new_learner_keeps_its_constants_when_the_weights_come_late(syncer, ta
     held = (cable := tap(run)).hold("down", "begin")
     with diloco.Learner(model := model_of(1e6), cable.endpoint, learner_id="new", join_timeout_s=5) as learner:
         assert not runtime_of(learner).context.ever_adopted() and file.exists()
-        held.wait().release()
+        line = held.wait()
+        while not learner.step().adopted and line.down.waiting:  # The first fragment arrives alone.
+            line.let_pass("down", 16)
+            time.sleep(0.01)
+        line.release()
         until(lambda: learner.step() and load_file(file)["angles"].equal(model_of(1e6).angles))
         assert model.angles.equal(model_of(1e6).angles)
 
