@@ -11,6 +11,7 @@
 #include "diloco/fragment/buffers.h"
 #include "diloco/storage/inherited_run.h"
 #include "diloco/storage/shard_folders.h"
+#include "diloco/syncer/supplement_folder.h"
 
 namespace diloco::bindings {
 namespace {
@@ -81,6 +82,33 @@ py::tuple take_piece(FetchLine& line) {
                         py::bytes(reinterpret_cast<const char*>(reply.payload.data()), reply.payload.size()));
 }
 
+std::unique_ptr<MonitorLine> open_supplements(const std::string& endpoint, double timeout_s, const PyKeys& keys) {
+  const py::gil_scoped_release release;
+  return std::make_unique<MonitorLine>(endpoint, monotonic_now() + timeout_s, key_files(keys));
+}
+
+void ask_supplement(MonitorLine& line, std::uint8_t verb, Incarnation learner, std::uint64_t stamp, std::uint64_t offset,
+                    std::uint64_t total, std::string body) {
+  line.send({.type = MessageType::kSupplement, .flags = verb, .incarnation = learner, .transfer = stamp, .offset = offset, .total = total},
+            std::move(body));
+}
+
+// The outcome, the offset and the body, or None if the reply is not here yet.
+py::object take_supplement(MonitorLine& line, double wait_s) {
+  const auto reply = [&] {
+    const py::gil_scoped_release release;
+    return line.next({MessageType::kSupplement}, monotonic_now() + wait_s);
+  }();
+  if (!reply) return py::none();
+  return py::make_tuple(reply->header.flags, reply->header.offset,
+                        py::bytes(reinterpret_cast<const char*>(reply->payload.data()), reply->payload.size()));
+}
+
+std::uint64_t stamp_of_file(const std::string& file) {
+  const py::gil_scoped_release release;
+  return supplement_stamp(file);
+}
+
 }  // namespace
 
 void bind_fetch(py::module_& m) {
@@ -96,6 +124,13 @@ void bind_fetch(py::module_& m) {
       .def("outline", [](const FetchLine& line) { return outline_of(line.run()); })
       .def("ask", &ask_piece, py::arg("fragment"), py::arg("first"), py::arg("count"), py::arg("dtype"), py::arg("held"))
       .def("take", &take_piece);
+  m.attr("SUPPLEMENT_PIECE_BYTES") = kSupplementPieceBytes;
+  m.def("supplement_stamp", &stamp_of_file, py::arg("file"));
+  py::class_<MonitorLine>(m, "SupplementLine")
+      .def(py::init(&open_supplements), py::arg("endpoint"), py::arg("timeout_s"), py::arg("keys"))
+      .def("ask", &ask_supplement, py::arg("verb"), py::arg("learner"), py::arg("stamp"), py::arg("offset"), py::arg("total"),
+           py::arg("body"))
+      .def("take", &take_supplement, py::arg("wait_s"));
 }
 
 }  // namespace diloco::bindings

@@ -35,6 +35,7 @@ diloco_layer(core
     syncer/context.cpp
     syncer/fetches.cpp
     syncer/figures.cpp
+    syncer/supplements.cpp
     syncer/finishing.cpp
     syncer/fragment_table.cpp
     syncer/growth.cpp

@@ -102,7 +102,12 @@ struct Record {  // one line of the event log, JSON
 struct Stopped {  // shutdown is complete; text says how
   std::string text;
 };
-using SyncerAction = std::variant<SendTo, CutPeer, RunScreen, RunInit, RunMerge, Persist, Log, Record, Stopped>;
+struct ServeSupplement {  // The shell answers the peer.
+  PeerId peer = 0;
+  Header request;
+  std::string body;
+};
+using SyncerAction = std::variant<SendTo, CutPeer, RunScreen, RunInit, RunMerge, Persist, Log, Record, Stopped, ServeSupplement>;
 
 struct SyncerCoreOptions {
   Settings settings;

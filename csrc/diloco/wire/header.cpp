@@ -105,6 +105,7 @@ constexpr MessageInfo kMessages[] = {
     {MessageType::kLease, "LEASE", kMiB},
     {MessageType::kLeaseReply, "LEASE_REPLY", 4 * kMiB},  // a line per learner
     {MessageType::kFigures, "FIGURES", 64 * kKiB},
+    {MessageType::kSupplement, "SUPPLEMENT", kMiB + kKiB},
 };
 
 MessageInfo info_of(MessageType type) {

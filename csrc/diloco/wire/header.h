@@ -53,6 +53,7 @@ enum class MessageType : std::uint8_t {
   kLease = 39,       // learner -> shard 0, on a connection of its own, msgpack Lease: samples for `incarnation` to read
   kLeaseReply = 40,  // the way back, msgpack LeaseGrant
   kFigures = 41,     // learner -> shard 0, on a connection of its own, msgpack FigureReport of `incarnation`; back: kCtlReply
+  kSupplement = 42,  // anybody <-> shard 0, on a connection of its own: wire/supplement.h
 };
 // Header::flags of kProbe and kProbeReply.
 constexpr std::uint8_t kProbeRun = 1;      // the body asked for, or sent, is that of a WELCOME: layout, plan, settings

@@ -1,6 +1,7 @@
 // Every kind of caller tries everything, and the core's answers must be the table of SECURITY.md.
 #include "core/keyed_shard.h"
 #include "diloco/wire/figure_messages.h"
+#include "diloco/wire/supplement.h"
 
 namespace diloco {
 namespace {
@@ -26,6 +27,11 @@ std::string deeds_of(const std::string& timeline, const Caller& caller, const st
     const OutFrame answer = shard.say(caller, {.type = MessageType::kFigures, .incarnation = learner}, encode(FigureReport{}));
     const bool done = decode_ctl_reply(answer.payload(), nullptr).value_or(CtlReply{}).done;
     learner == 2 ? note("report", done) : note("report-for-another", done && !caller.key.empty());
+    for (const auto verb : {SupplementVerb::kList, SupplementVerb::kGet, SupplementVerb::kPut, SupplementVerb::kRemove}) {
+      const Header request{.type = MessageType::kSupplement, .flags = static_cast<std::uint8_t>(verb), .incarnation = learner};
+      const bool left_to_the_shell = shard.say(caller, request).header.type != MessageType::kSupplement;
+      EXPECT_EQ(left_to_the_shell, done || verb <= SupplementVerb::kGet);
+    }
   }
   note("define", !shard.lease(caller, 2, KeyedShard::lease_of(20)).granted.empty());
   note("drain-own", shard.give(caller, {"own", Order::kDrain, {}, own, 1.0}).done);

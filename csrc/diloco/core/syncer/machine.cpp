@@ -25,6 +25,7 @@ bool changes_nothing(MessageType type) {
     case MessageType::kDonorRequest:
     case MessageType::kLease:
     case MessageType::kFigures:
+    case MessageType::kSupplement:
     case MessageType::kProbe:
     case MessageType::kFetch:
       return true;
@@ -130,6 +131,7 @@ void Machine::on_frame(const FrameEvent& frame) {
     return reject(frame.peer, "shard", text);
   }
   if (header.type == MessageType::kFigures) return figures_.on_report(frame);
+  if (header.type == MessageType::kSupplement) return supplements_.on_request(frame);
   if (header.type == MessageType::kLane) return admission_.on_lane(frame);
   Session* session = sessions_.of_peer(frame.peer);
   if (!session || header.session != session->id) {

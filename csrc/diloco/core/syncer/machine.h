@@ -14,6 +14,7 @@
 #include "diloco/core/syncer/presence.h"
 #include "diloco/core/syncer/probes.h"
 #include "diloco/core/syncer/status.h"
+#include "diloco/core/syncer/supplements.h"
 #include "diloco/core/syncer/uploads.h"
 
 namespace diloco::syncer_core {
@@ -60,6 +61,7 @@ class Machine final : Evictions, public Component {
   Probes probes_{*this};
   Fetches fetches_{*this};
   Figures figures_{*this};
+  Supplements supplements_{*this};
   Overshoot overshoot_{*this};
   Guard guard_{*this, verdicts_};
   Publisher publisher_{*this, pacer_};
