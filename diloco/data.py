@@ -71,7 +71,7 @@ class ShareLoader(Loader):
     Args:
         dataset: a map-style or an iterable dataset, the same on all learners. An iterable one must yield the same order
             everywhere, and `shuffle` does not apply to it. Its `set_epoch()`, `state_dict()` and `shard()` are used if
-            it has them, and all ranks loop over it together. docs/guides/data.md gives the limits.
+            it has them, and all ranks loop over it together. docs/reference/datasets.md gives the limits.
         share: `(index, count)`, this learner's number, from 0, and the number of learners, or `"lease"`.
         batch_size: samples in a batch of one rank.
         shuffle: whether each epoch has a new random order. Give all learners the same value.

@@ -22,6 +22,7 @@ from diloco.cli import app
 
 ROOT = Path(__file__).resolve().parent.parent
 MARK = "<!-- Written by tools/gen_docs.py. Change its source, not this page. -->"
+CODES_MARK = "<!-- tools/gen_docs.py writes the rest of this page from csrc/diloco/base/codes.cpp. -->"
 HEADING_OF_SETTINGS = "Settings of the run"
 
 SETTINGS_INTRO = """\
@@ -76,9 +77,8 @@ gbit_per_s = 10
 """
 
 CODES_INTRO = """\
-Every warning and error in the log of a syncer or a learner ends with its code in brackets. Match the code in your own
-programs, because the wording may change. The `ValueError` of a refused learner has its code in the attribute `code`,
-and so does the `ConnectionError` of `diloco.status()` and `diloco.ctl()`.
+Match these codes in your own programs, because the wording may change. The `ValueError` of a refused learner has its
+code in the attribute `code`, and so does the `ConnectionError` of `diloco.status()` and `diloco.ctl()`.
 """
 
 CODE_KINDS = {
@@ -219,11 +219,14 @@ def cluster_page() -> str:
     return "\n".join([MARK, "", "# Cluster file", "", CLUSTER_INTRO, fields_table(), ""])
 
 
-def codes_page() -> str:
-    lines = [MARK, "", "# Codes of warnings and refusals", "", CODES_INTRO]
+def troubleshooting_page() -> str:
+    """Only what follows the mark is generated."""
+    written = (ROOT / "docs/guides/troubleshooting.md").read_text().partition(CODES_MARK)[0]
+    lines = [written.rstrip(), "", CODES_MARK, "", "## Codes", "", CODES_INTRO]
     for kind, (heading, intro) in CODE_KINDS.items():
-        rows = sorted(f"| `{info.name}` | {info.meaning} |" for info in light.codes_table() if info.kind == kind)
-        lines += [f"## {heading}", "", intro, "", "| Code | Meaning |", "|---|---|", *rows, ""]
+        codes = [info for info in light.codes_table() if info.kind == kind]
+        rows = sorted(f"| `{info.name}` | {info.meaning} | {info.remedy} |" for info in codes)
+        lines += [f"### {heading}", "", intro, "", "| Code | Meaning | What to do |", "|---|---|---|", *rows, ""]
     return "\n".join(lines)
 
 
@@ -258,7 +261,7 @@ PAGES = {
     "docs/reference/settings.md": settings_page,
     "docs/reference/cli.md": cli_page,
     "docs/reference/cluster.md": cluster_page,
-    "docs/reference/codes.md": codes_page,
+    "docs/guides/troubleshooting.md": troubleshooting_page,
 }
 
 

@@ -127,7 +127,8 @@ void bind_codes(py::module_& m) {
   py::class_<CodeInfo>(m, "CodeInfo")
       .def_readonly("name", &CodeInfo::name)
       .def_property_readonly("kind", kind)
-      .def_readonly("meaning", &CodeInfo::meaning);
+      .def_readonly("meaning", &CodeInfo::meaning)
+      .def_readonly("remedy", &CodeInfo::remedy);
   m.def("codes_table", [] { return std::vector(codes_table().begin(), codes_table().end()); });
 }
 

@@ -218,8 +218,8 @@ class Stream:
             self._source.warn(
                 "uneven-ranks",
                 "the iterable dataset yields other samples on each rank, and the loader divides them among the ranks, "
-                "so it drops some. If the dataset divides itself by rank, give ShareLoader per_rank=True, or remove "
-                "that division. If it shuffles, give it one seed on all ranks. Random augmentation does no harm",
+                "so it drops some. If the dataset divides itself by rank, give ShareLoader per_rank=True, and if it "
+                "shuffles, give it one seed on all ranks",
             )
 
     def _step_apart(self, cutter: Cutter, places: list[Place]) -> tuple[Piece | None, int]:

@@ -121,7 +121,7 @@ class CollectiveRuntime(Runtime):
         if names := [name for name, digest in own.items() if first.get(name, digest) != digest]:
             self.context.warn(
                 "frozen-tensors-differ",
-                f"frozen tensors differ from those of rank 0: {name_list(names)}. They are not synchronised, so the "
+                f"frozen tensors differ from those of rank 0: {name_list(names)}, so the "
                 "ranks train different models. Load the same values everywhere, or build the model with the same seed",
             )
 

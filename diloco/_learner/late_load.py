@@ -12,7 +12,7 @@ from torch import nn
 from diloco._learner.context import LearnerContext
 from diloco._values.jumps import JumpWatch
 
-_ORDER = "Load the model first, then wrap the optimizer. To take a whole run back, start it from a snapshot"
+_ORDER = "Load the model first, then wrap the optimizer"
 _ROUNDING = 1e-2  # of a parameter's norm: what an optimizer's modes or a constraint may change before the first step
 
 
@@ -125,8 +125,8 @@ class LateLoads:
             self._said_jump = True
             self._context.warn(
                 "weights-loaded-late",
-                "the weights have jumped in one of the last steps, as if older ones had been copied into the model. "
-                f"That counts as this learner's update, and sets the run back unless the syncer refuses it. {_ORDER}",
+                "the weights have jumped in one of the last steps, as if older ones had been copied into the model, "
+                f"which sets the run back unless the syncer refuses it. {_ORDER}",
             )
 
 

@@ -37,7 +37,5 @@ def warn_if_starting_over(context: LearnerContext, earlier_tokens: int) -> None:
             "schedule-restarts",
             f"it had trained on {earlier_tokens:,} tokens and starts again at step 0, so a script that counts steps "
             "repeats its whole schedule on the trained model. Resume from a checkpoint in $DILOCO_LEARNER_DIR, or use "
-            "--max-tokens with diloco.ProgressLR. While another learner still trains, the loop can also start at "
-            "optimizer.recover(shared={'scheduler': scheduler}).step, or a Trainer's with recover=True. Add the first "
-            "step to the seed of random batches, or they repeat",
+            "--max-tokens with diloco.ProgressLR",
         )

@@ -26,7 +26,7 @@ Anchors = Callable[[], Iterator[tuple[Parameter, Tensor]]]  # the global weights
 BufferAnchors = Callable[[], Iterator[tuple[Buffer, Tensor]]]
 
 _PASS_MASTERS = (
-    "The optimizer or the training loop seems to write its own copy of the weights into the model. Pass that copy as "
+    "If the optimizer or the training loop writes its own copy of the weights into the model, pass that copy as "
     "masters= (docs/reference/optimizers.md)"
 )
 
@@ -249,8 +249,7 @@ class Weights:
             self._warn(
                 "weights-swapped",
                 f"{counted(len(names), 'parameter does', 'parameters do')} not have the values of the last step "
-                f"({name_list(names)}), so {consequence}. Put the trained weights back first. To change weights as "
-                "part of training, do so in a step post hook of the inner optimizer",
+                f"({name_list(names)}), so {consequence}. Put the trained weights back first",
             )
         return not names
 

@@ -173,7 +173,7 @@ def _evidence(
     ] = None,
     workers: Annotated[int, typer.Option(metavar="N", help="Processes; 0 = one per core.")] = 0,
 ) -> int:
-    """Test the papers' claims with small learners in simulated time. Making all tables can take an hour."""
+    """Test the papers' claims with small learners in simulated time. Making all tables takes hours of CPU time."""
     from diloco._tools.evidence.command import EvidenceOptions, run_evidence
 
     options = EvidenceOptions(

@@ -239,8 +239,8 @@ std::vector<Field> make_fields() {
              "topk need. It costs 4 bytes per parameter, and as much for every staged copy."),
       choice("downlink_dtype", &S::downlink_dtype, kDownlink,
              "Codec of the new weights. param uses bf16 for bf16 parameters and f32 for all others. With int8, int4, int2, sign1, e3m0 or "
-             "topk, up-to-date learners get a delta with error feedback, and others get full f32 weights. That costs the syncer 4 bytes "
-             "per parameter."),
+             "topk, up-to-date learners get a delta with error feedback, and others get whole weights, in f32 or over a slow link in 16 "
+             "bits. That costs the syncer 4 bytes per parameter."),
       number("chunk_bytes", &S::chunk_bytes, "bytes", between(64, 64 * kMiB), "Size of the pieces fragments are sent in.")
           .needs_syncer(kNoWire),
       number("credit_window_bytes", &S::credit_window_bytes, "bytes", at_least(64),
@@ -300,7 +300,9 @@ std::vector<Field> make_fields() {
       number("heartbeat_timeout_s", &S::heartbeat_timeout_s, "s", {.low = 0, .high = 86400, .low_open = true},
              "Silence after which a peer counts as gone. At least twice heartbeat_interval_s.")
           .needs_syncer(kTimeout),
-      text("run_id", &S::run_id, "Name of the run, which learners must match. If it is empty, any learner is accepted.")
+      text("run_id", &S::run_id,
+           "Name of the run, which learners must match. If it is empty, any name is accepted. "
+           "In a launch with --listen, learners must match the timeline instead.")
           .needs_syncer("the launcher names the run"),
   };
   const Settings defaults;

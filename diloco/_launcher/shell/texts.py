@@ -20,8 +20,8 @@ from diloco._tools import units
 from diloco._tools.figures import figures_text
 
 _NO_PRESET = (
-    "This run has no preset. With the default settings, four to eight learners ended with a loss 9 to 14 % above that "
-    "of data-parallel training (docs/results/quality.md). Begin a run with --preset pretrain."
+    "This run has no preset, and the default settings give a worse model (docs/results/quality.md). Begin a run with "
+    "--preset pretrain."
 )
 
 

@@ -17,7 +17,7 @@ from diloco._shards import Status
 
 _OTHER_HISTORY = (
     "the syncer has begun anew or from an old backup, and its weights must not replace the trained ones of this site. "
-    f"To go on from those, {TAKE_OVER}. To join the new beginning, choose another --out"
+    f"To go on from those, {TAKE_OVER}"
 )
 
 

@@ -98,4 +98,4 @@ def test_a_script_that_knows_where_it_was_is_not_warned(knows, monkeypatch, capl
 def test_a_launch_without_a_preset_says_what_that_costs(tmp_path):
     (tmp_path / "train.py").touch()
     done = run_diloco("launch", "--learners", 1, "train.py", cwd=tmp_path)
-    assert "9 to 14 % above" in done.stdout.splitlines()[1]
+    assert "[no-preset]" in done.stdout.splitlines()[1]

@@ -26,10 +26,11 @@ def python_calls(pattern):
                 yield file, node
 
 
-def test_codes_are_distinct_and_each_is_explained_in_a_sentence():
+def test_codes_are_distinct_and_each_is_explained_with_its_remedy():
     assert len(set(CODES)) == len(CODES)
     for info in light.codes_table():
         assert re.fullmatch(r"[a-z]+(-[a-z]+)*", info.name) and re.fullmatch(r"[A-Z][^.]+\.", info.meaning), info.name
+        assert info.remedy.endswith("."), info.name
 
 
 def test_every_native_warning_has_a_code():

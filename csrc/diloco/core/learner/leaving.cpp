@@ -93,8 +93,7 @@ void Leaving::say_unfinished() {
   }
   log(LogLevel::kWarning, "weights-not-final",
       fmt::format("the updates of the last {} tokens are delivered, but have not returned merged: {}. The model keeps "
-                  "its local weights, and its copy of the global ones lacks these updates. `diloco export` has them once "
-                  "the syncer has merged them",
+                  "its local weights, so take the global ones from `diloco export`",
                   unmerged, why));
 }
 

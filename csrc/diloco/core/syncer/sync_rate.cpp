@@ -39,9 +39,8 @@ void SyncRate::time_merge(const Round& round) {
   log(pace_level(), "slow-merge",
       fmt::format("the merge cannot keep up: one sync of the model takes {:.3g} s of merging, and sync_every = {} steps take {:.3g} s, "
                   "so syncs are delayed. Raise sync_every to {:.0f} or more, or give the syncer more cores (see --merge-threads) or a "
-                  "GPU (--merge-device cuda){}",
-                  needed, settings().sync_every, period, std::ceil(kHeadroom * needed / period * settings().sync_every),
-                  merges_isotropically(settings()) ? "; merge = rda costs far less than iso, and gives a worse model" : ""));
+                  "GPU (--merge-device cuda)",
+                  needed, settings().sync_every, period, std::ceil(kHeadroom * needed / period * settings().sync_every)));
 }
 
 // With steps as short as this no link keeps up with a round every few of them; nobody needs to be warned of toys.
