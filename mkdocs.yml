@@ -44,26 +44,33 @@ not_in_nav: /tests/released/README.md
 nav:
   - Overview: README.md
   - docs/tutorial.md
-  - Guides:
+  - Prepare a script:
       - docs/guides/install.md
+      - docs/guides/trainer.md
       - docs/guides/training.md
       - docs/guides/data.md
-      - docs/guides/model.md
-      - docs/guides/stages.md
-      - docs/guides/trainer.md
       - docs/guides/frameworks.md
       - docs/guides/islands.md
       - docs/guides/gpus.md
       - docs/guides/recovery.md
       - docs/guides/collective.md
+  - Run it:
       - docs/guides/launch.md
-      - docs/guides/take-over.md
-      - docs/guides/hosts.md
-      - docs/guides/shards.md
-      - docs/guides/sizing.md
+      - docs/guides/sites.md
+      - docs/guides/slurm.md
+      - docs/guides/kubernetes.md
       - docs/guides/watch.md
       - docs/guides/operate.md
+      - docs/guides/model.md
+      - docs/guides/stages.md
+  - When something goes wrong:
       - docs/guides/troubleshooting.md
+      - docs/guides/go-back.md
+      - docs/guides/take-over.md
+  - Large or unusual runs:
+      - docs/guides/sizing.md
+      - docs/guides/shards.md
+      - docs/guides/hosts.md
   - Reference:
       - Python API: docs/reference/python.md
       - Command line: docs/reference/cli.md
@@ -72,7 +79,8 @@ nav:
       - docs/reference/optimizers.md
       - docs/reference/status.md
       - docs/reference/files.md
-      - Codes: docs/reference/codes.md
+      - docs/reference/launcher.md
+      - docs/reference/datasets.md
       - Cluster file: docs/reference/cluster.md
       - docs/reference/timeouts.md
       - docs/reference/protocol.md

@@ -13,15 +13,13 @@ HEAD = """<!-- Written by benchmarks/results.py. -->
 # Benchmark table
 
 ```sh
-diloco bench all --json FILE --picture docs/results/benchmarks.png
+diloco bench all --json FILE
 python benchmarks/results.py FILE
 ```
 
 Each row is measured in turns with a baseline, and its ratio is the median over the turns, with the range. Only the
 ratios are meaningful, because the memory speed of a shared machine varies by half. [Performance](performance.md)
-explains the goals and the misses.
-
-![How far each row is from its goal](benchmarks.png)
+says what limits them.
 """
 FLEET = """
 ## One syncer as the fleet and the model grow
@@ -37,12 +35,7 @@ Fleets that do not fit this machine's memory are left out.
 def line(row: dict[str, Any]) -> str:
     measured, yardstick = (f"{row[key]:.4g} {row['unit']}" for key in ("value", "yardstick"))
     ratio = f"{row['ratio']:.2f} ({row['ratio_least']:.2f} … {row['ratio_largest']:.2f})"
-    goal = f"{row['op'].replace('>=', '≥').replace('<=', '≤')} {row['goal']:g}"
-    reached = "yes" if row["reached"] else "**no**"
-    return (
-        f"| `{row['name']}` | {row['text']} | {measured} | {row['yardstick_text']}: {yardstick} | {ratio} | {goal} | "
-        f"{reached} |"
-    )
+    return f"| `{row['name']}` | {row['text']} | {measured} | {row['yardstick_text']}: {yardstick} | {ratio} |"
 
 
 def fleet(report: dict[str, Any]) -> str:
@@ -63,10 +56,9 @@ def page(report: dict[str, Any]) -> str:
     rows = report["results"]
     where = (
         f"Machine: {machine['cpu']}, {machine['cores']} cores, {machine['memory_bytes'] / 2**30:.0f} GiB, "
-        f"{machine['os']}. {software}. "
-        f"{sum(row['reached'] for row in rows)} of {len(rows)} goals reached."
+        f"{machine['os']}. {software}."
     )
-    table = ["| row | what | measured | baseline | ratio | goal | reached |", "|---|---|---|---|---|---|---|"]
+    table = ["| row | what | measured | baseline | ratio |", "|---|---|---|---|---|"]
     problems = [f"- {problem}" for problem in report["problems"]]
     return "\n".join([HEAD, where, "", *table, *map(line, rows), *(["", *problems] if problems else []), fleet(report)])
 
