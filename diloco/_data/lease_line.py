@@ -55,7 +55,7 @@ class LeaseLine:
 
     def is_ready(self, learner: LearnerContext) -> bool:
         """Whether it can ask. After an outage it connects anew, because TCP may take long to retry the old request."""
-        stats = learner.native.stats()
+        stats, self._incarnation = learner.native.stats(), learner.native.incarnation()  # new if it has joined again
         if stats["reconnects"] != self._reconnects:
             self._reconnects, self._reply, self._line = stats["reconnects"], None, None
         return self._reply is None and stats["state"] == "training"

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import logging
 import os
+import threading
 import weakref
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
@@ -16,8 +18,8 @@ from torch import Tensor
 
 from diloco import _shards
 from diloco._dist.dtensor import whole
-from diloco._errors import log_warning, logger
-from diloco._learner.figures import Figures, send_figures
+from diloco._errors import code_of, log_warning, logger
+from diloco._learner.figures import Figure, Figures, send_figures
 from diloco._learner.first_inputs import FirstInputs
 from diloco._learner.loss import LossMean
 from diloco._learner.timing import Timing
@@ -31,6 +33,7 @@ from diloco.parameters import Named, Parameter
 from diloco.recovery.state import State
 
 _T = TypeVar("_T")
+_LACKS_BUFFERS = "refused-buffers"
 _STEPS_KEPT = 1 << 12  # whose token counts a saved state can name
 
 
@@ -48,6 +51,15 @@ class Counters:
         self.steps = self.tokens = 0
         # What the syncer says of this learner's id: tokens summed over fragments, as a status has them.
         self.merged = self.processed = 0
+
+
+@dataclass
+class Crossed:
+    """The step boundaries that this rank has passed in this life, its own tokens, and the thread of the last one."""
+
+    steps: int = 0
+    tokens: int = 0
+    thread: int = 0
 
 
 class LearnerContext:
@@ -95,11 +107,56 @@ class LearnerContext:
         self.steps = 0  # begun in this life
         self.closed = False  # also in a forked child, where it cannot be used
         self.pid = os.getpid()
+        self.crossed = Crossed()
+        self.rejoin: Callable[[LearnerContext, ValueError], None] | None = None  # with stand-ins for the run's buffers
         self.native = connect()
         self.learner_id = self.native.learner_id() if syncer else ""  # in collective mode the rank names it
         self.figures: Figures | None = None
         if syncer and self.rank == 0:
-            self.figures = Figures(self.learner_id, partial(send_figures, syncer, self.native.incarnation(), keys))
+            self.figures = Figures(self.learner_id, self._figure_sender())
+
+    def _figure_sender(self) -> Callable[[list[Figure]], str]:
+        return partial(send_figures, self.syncer, self.native.incarnation(), self.keys)
+
+    # ---- calls in which a syncer that has come up late may refuse the learner ----
+
+    def join(self, timeout_s: float) -> bool:
+        """Adopts what has arrived, and returns whether that is all of the global weights."""
+        try:
+            return self.native.join(timeout_s, self.write_log)
+        except ValueError as refusal:
+            self._rejoin_or_raise(refusal)
+            return self.join(timeout_s)
+
+    def boundary(
+        self, tokens: int, lr: float, while_held: Callable[[], None]
+    ) -> tuple[int, list[int], bool, int, float, float]:
+        try:
+            done = self.native.boundary(tokens, lr, while_held)
+        except ValueError as refusal:
+            self._rejoin_or_raise(refusal)
+            done = self.boundary(tokens, lr, while_held)
+            return self.native.stats()["adoptions"], *done[1:]
+        self.crossed.steps += 1
+        self.crossed.tokens += tokens
+        self.crossed.thread = threading.get_ident()
+        return done
+
+    def _may_rejoin(self) -> bool:
+        """It would lose the trained weights that it holds from an earlier syncer."""
+        return self.rejoin is not None and not self.native.stats()["adoptions"]
+
+    def _rejoin_or_raise(self, refusal: ValueError) -> None:
+        if not (self.rejoin and code_of(refusal) == _LACKS_BUFFERS and self._may_rejoin()):
+            raise refusal
+        self.rejoin(self, refusal)
+
+    def use(self, native: _C.Learner, island: Island | None) -> None:
+        """They replace the refused ones, and have the buffers that `untrained` has now."""
+        self.native, self.island = native, island
+        self.buffers.replace(self.untrained.buffers)
+        if self.figures is not None:
+            self.figures.send = self._figure_sender()
 
     # ---- what differs in collective mode ----
 
@@ -138,6 +195,11 @@ class LearnerContext:
         """Sends the rest of the work. False if it could not: on another thread, or without the other ranks."""
         if self.island is not None and self.island.split is not None:
             self.island.split.outlive_group(self.native, self.island.talk)
+        # The other ranks of an island hear of a refusal only in a step.
+        is_stepper = self.island is None and self.crossed.thread == threading.get_ident()
+        if is_stepper and self._may_rejoin() and f"[{_LACKS_BUFFERS}]" in self.native.refusal():
+            within_s /= 2
+            self.join(within_s)
         return self.native.finish(within_s, self.write_log, stays)
 
     # ---- the global weights ----

@@ -30,7 +30,7 @@ class Figures:
 
     def __init__(self, learner_id: str, send: Callable[[list[Figure]], str]) -> None:
         self.tokens = 0  # of the run, when the weights last changed. Other learners train on during an evaluation.
-        self._learner_id, self._send, self._pid = learner_id, send, os.getpid()
+        self._learner_id, self.send, self._pid = learner_id, send, os.getpid()
         self._said: set[str] = set()
         self._closed = threading.Event()
         self._lock = threading.RLock()  # It guards the next three, and a signal handler may enter it again.
@@ -101,7 +101,7 @@ class Figures:
     def _deliver(self, batch: list[Figure], *, last_try: bool) -> None:
         trouble = ""
         try:
-            if why := self._send(batch):
+            if why := self.send(batch):
                 self._drop(f"some figures are not shown: {why}", once_for="refused")
         except (OSError, ValueError) as error:  # A key file may have gone.
             trouble = str(error)

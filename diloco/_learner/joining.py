@@ -3,26 +3,23 @@
 from __future__ import annotations
 
 import time
+from functools import partial
 
 from diloco import config
-from diloco._arguments import address, path, seconds, text
-from diloco._default_id import default_learner_id
+from diloco._arguments import seconds
 from diloco._errors import code_of, logger
-from diloco._learner.closing import EXIT_FLUSH_S
+from diloco._learner.connector import Connector
 from diloco._learner.constants import Constants
 from diloco._learner.context import LearnerContext
-from diloco._learner.device_defaults import device_defaults
-from diloco._learner.options import OPTIONS, LearnerOptions, Selection
-from diloco._learner.placement import RingOptions
+from diloco._learner.options import LearnerOptions, Selection
+from diloco._learner.rejoining import rejoin
 from diloco._learner.runtime import Runtime
 from diloco._learner.saving import warn_of_other_names
 from diloco._learner.stand_ins import stand_in
 from diloco._learner.starting_over import tokens_before_restart
 from diloco._learner.timing import Timing
-from diloco._native import _C
 from diloco._values.digests import digests
 from diloco._values.untrained import Untrained
-from diloco.island import make_island
 from diloco.recovery.giver import Giver
 
 
@@ -39,69 +36,23 @@ def join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool) 
 def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool, refusal: ValueError | None) -> Runtime:
     """After a `refusal` of its model, it tries with stand-ins for the run's buffers."""
     timing = Timing()
-    keys = config.key_files(options.key_file, options.syncer_key_file)
-    give_up_after_s = seconds("give_up_after_s", options.give_up_after_s)
     join_timeout_s = seconds("join_timeout_s", options.join_timeout_s)
-    ledger_dir = path("ledger_dir", options.ledger_dir, config.variable("DILOCO_LEDGER_DIR"))
-    texts = config.environment_settings() | config.setting_texts(options.settings, "a learner", OPTIONS)
-    from_environment = texts.pop("run_id", "")
-    named = None if options.run_id is None else text("run_id", options.run_id)
-    run_id = config.argument(named, "DILOCO_RUN_ID", from_environment)
+    connector = Connector(selection, options, has_optimizer=has_optimizer)
     model, parameters = selection
-    ring = RingOptions(texts, options.device_kernels)
-    texts = device_defaults(parameter.real for parameter in parameters) | texts
-    own = config.take_own_settings(texts)
-    syncer = address("syncer", config.argument(options.syncer, "DILOCO_SYNCER", config.DEFAULT_SYNCER))
-    unnamed = options.learner_id is None and not config.variable("DILOCO_LEARNER_ID")
-    default_id = default_learner_id(syncer) if unnamed else ""
-    name = text("learner_id", config.argument(options.learner_id, "DILOCO_LEARNER_ID", default_id))
-    for switch, value in {"split_replicas": options.split_replicas, "device_kernels": options.device_kernels}.items():
-        if not isinstance(value, bool):
-            raise TypeError(f"{switch}: expected True or False, got {value!r}")
+    syncer, keys = connector.syncer, connector.keys
     untrained = Untrained(model, parameters, options.local_buffers)
-    reshaped = stand_in(untrained, refusal, syncer, keys, name, parameters[0].real.device) if refusal else []
-    island = make_island(
-        options.island,
-        model,
-        parameters,
-        untrained.buffers,
-        name,
-        texts | {"shards": str(1 + syncer.count(","))},
-        split_replicas=options.split_replicas,
-        device_buffer_bytes=own["device_buffer_bytes"],
-    )
-    if island and island.split:
-        own["device_buffer_bytes"] = island.split.ring_bytes(own["device_buffer_bytes"])
+    reshaped = stand_in(untrained, refusal, syncer, keys, connector.name, parameters[0].real.device) if refusal else []
+    island = connector.island(untrained.buffers)
     if island:
         untrained.buffers = island.buffers
     constants = Constants(untrained, reshaped)
     fixed = digests(
         untrained.frozen + constants.computed(), untrained.masks, island.gather if island else lambda own: [own]
     )
-    tensors = [p.given() for p in parameters] + [buffer.given() for buffer in untrained.buffers]
-
-    def connect() -> _C.Learner:
-        return _C.Learner(
-            parameters=tensors + (island.placeholders() if island else []),
-            syncer=syncer,
-            learner_id=island.learner_id if island else name,
-            run_id=run_id,
-            settings=texts,
-            give_up_after_s=give_up_after_s,
-            device_kernels=options.device_kernels,
-            ledger_dir=ledger_dir,
-            linger_s=EXIT_FLUSH_S,
-            keys=keys,
-            island=island.native if island else None,
-            fixed=fixed,
-            timeline=config.variable("DILOCO_TIMELINE"),
-            launched=config.launched(),
-            has_optimizer=has_optimizer,
-            **own,
-        )
-
+    connect = partial(connector.native, island, untrained.buffers, fixed)
     context = LearnerContext(model, parameters, untrained, timing, connect, island=island, syncer=syncer, keys=keys)
-    runtime = Runtime(context, Giver(context.native, context.state, island), constants, ring)
+    giver = Giver(context.native, context.state, island)
+    runtime = Runtime(context, giver, constants, connector.ring)
     try:
         with context.adopting():
             has_weights = _wait_for_weights(
@@ -116,6 +67,8 @@ def _join(selection: Selection, options: LearnerOptions, *, has_optimizer: bool,
     except BaseException:
         context.native.close(0.0)
         raise
+    if not options.local_buffers:
+        context.rejoin = partial(rejoin, connector, fixed, giver)
     return runtime
 
 

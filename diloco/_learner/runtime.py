@@ -179,7 +179,7 @@ class Runtime:
             context.island.before_boundary()
         try:
             try:
-                done = context.native.boundary(tokens, lr, self._while_held)
+                done = context.boundary(tokens, lr, self._while_held)
                 adopted, reset, news, counted, leave_within_s, step_wait_s = done
             finally:
                 context.weights.after_boundary(adopted=adopted > 0)

@@ -122,6 +122,12 @@ class Buffers:
                 buffer.mirror.data = buffer.mirror.to(buffer.numbers.device if buffer in active else device)
         self._group()
 
+    def replace(self, buffers: list[Buffer]) -> None:
+        """Those that have become local stay so."""
+        inactive = set(self.all) - set(self.active)
+        self.all[:], self.active[:] = buffers, [buffer for buffer in buffers if buffer not in inactive]
+        self._group()
+
     def clear(self) -> None:
         self.all.clear()
         self.active.clear()

@@ -39,12 +39,15 @@ class _Kept:
 
 class Giver:
     def __init__(self, native: _C.Learner, state: State, island: Island | None) -> None:
-        self._c, self._state, self._island = native, state, island
-        self._split = island.split if island else None
+        self._state = state
+        self.use(native, island)
         self.pool = Pool(state, island)  # while it is active, after_step() is due at every step
         self._room: Room | None = None  # as long as a donation lasts
         self.kept: _Kept | None = None  # while there is one, after_step() is due at every step
         self._resets = 0
+
+    def use(self, native: _C.Learner, island: Island | None) -> None:
+        self._c, self._island, self._split = native, island, island.split if island else None
 
     def note_reset(self) -> None:
         """The optimizer's state is about to start afresh."""

@@ -72,7 +72,7 @@ def wait_for_weights(learner: LearnerContext, patience_s: float) -> None:
     deadline = time.monotonic() + patience_s
     while not learner.of_leader(lambda: learner.has_global_weights() or time.monotonic() >= deadline):
         time.sleep(_POLL_S)
-        if learner.native.join(0.0, learner.write_log):
+        if learner.join(0.0):
             learner.fill()
 
 
@@ -156,7 +156,7 @@ def _settle(learner: LearnerContext, state: dict[str, Any]) -> tuple[dict[str, A
         return (seen, False) if time.monotonic() >= deadline else None
 
     while (found := learner.of_leader(look)) is None:
-        learner.native.join(_POLL_S, learner.write_log)
+        learner.join(_POLL_S)
         time.sleep(_POLL_S)
     return found
 

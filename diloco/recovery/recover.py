@@ -50,7 +50,7 @@ def _from_others(learner: LearnerContext, files: Files, patience_s: float) -> Re
         if (news.get("moments") or "schedule" in news) and news["learner"] not in donors:
             donors.append(news["learner"])
     learner.state.load_moments(moments)
-    learner.native.join(0.0, learner.write_log)  # the versions that have come meanwhile
+    learner.join(0.0)  # the versions that have come meanwhile
     if "schedule" in news:
         if news["schedule"]["step"] > 0 and not older and (shortfall := learner.state.shortfall(moments)):
             learner.warn("state-not-restored", shortfall)

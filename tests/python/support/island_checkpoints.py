@@ -276,3 +276,18 @@ def parameters_only(syncer: str) -> None:
     train(model, opt, torch.eye(8, 32))
     opt.close(finish=True)
     say("done")
+
+
+@program
+def before_its_syncer(**options: Any) -> None:
+    model, steps = Whole(), 3
+    learner = diloco.Learner(model.named_parameters(remove_duplicate=False), learner_id="late", **options)
+    for _ in range(steps):
+        model.first.bias.data += 0.25
+        learner.step(7)
+    say("alone")
+    while not learner.stats()["adoptions"]:
+        learner.step(7)
+        steps += 1
+    learner.close(finish=True)
+    say("done", tokens=7 * steps)

@@ -1,0 +1,83 @@
+"""Makes the native learner of a run with a syncer, and its island."""
+
+from __future__ import annotations
+
+from diloco import config
+from diloco._arguments import address, path, seconds, text
+from diloco._default_id import default_learner_id
+from diloco._learner.closing import EXIT_FLUSH_S
+from diloco._learner.device_defaults import device_defaults
+from diloco._learner.options import OPTIONS, LearnerOptions, Selection
+from diloco._learner.placement import RingOptions
+from diloco._native import _C
+from diloco._values.buffers import Buffer
+from diloco.island import Island, make_island
+
+
+class Connector:
+    """It checks the options and reads the environment once, so that it can connect again later."""
+
+    def __init__(self, selection: Selection, options: LearnerOptions, *, has_optimizer: bool) -> None:
+        self._model, parameters = selection
+        self.parameters = list(parameters)  # without those that are added later
+        self._options, self._has_optimizer = options, has_optimizer
+        self.keys = config.key_files(options.key_file, options.syncer_key_file)
+        self._give_up_after_s = seconds("give_up_after_s", options.give_up_after_s)
+        self._ledger_dir = path("ledger_dir", options.ledger_dir, config.variable("DILOCO_LEDGER_DIR"))
+        texts = config.environment_settings() | config.setting_texts(options.settings, "a learner", OPTIONS)
+        from_environment = texts.pop("run_id", "")
+        named = None if options.run_id is None else text("run_id", options.run_id)
+        self._run_id = config.argument(named, "DILOCO_RUN_ID", from_environment)
+        self._timeline, self._launched = config.variable("DILOCO_TIMELINE"), config.launched()
+        self.ring = RingOptions(texts, options.device_kernels)
+        self.syncer = address("syncer", config.argument(options.syncer, "DILOCO_SYNCER", config.DEFAULT_SYNCER))
+        unnamed = options.learner_id is None and not config.variable("DILOCO_LEARNER_ID")
+        default_id = default_learner_id(self.syncer) if unnamed else ""
+        self.name = text("learner_id", config.argument(options.learner_id, "DILOCO_LEARNER_ID", default_id))
+        for switch in ("split_replicas", "device_kernels"):
+            if not isinstance(value := getattr(options, switch), bool):
+                raise TypeError(f"{switch}: expected True or False, got {value!r}")
+
+    def _settings(self) -> tuple[dict[str, str], dict[str, int]]:
+        """Those of the run and the learner's own, for the device that the model is on now."""
+        texts = device_defaults(parameter.real for parameter in self.parameters) | self.ring.settings
+        return texts, config.take_own_settings(texts)
+
+    def island(self, buffers: list[Buffer]) -> Island | None:
+        """All ranks call it together."""
+        texts, own = self._settings()
+        return make_island(
+            self._options.island,
+            self._model,
+            self.parameters,
+            buffers,
+            self.name,
+            texts | {"shards": str(1 + self.syncer.count(","))},
+            split_replicas=self._options.split_replicas,
+            device_buffer_bytes=own["device_buffer_bytes"],
+        )
+
+    def native(self, island: Island | None, buffers: list[Buffer], fixed: dict[str, str]) -> _C.Learner:
+        """Its first anchors are the present values."""
+        texts, own = self._settings()
+        if island and island.split:
+            own["device_buffer_bytes"] = island.split.ring_bytes(own["device_buffer_bytes"])
+        tensors = [p.given() for p in self.parameters] + [buffer.given() for buffer in buffers]
+        return _C.Learner(
+            parameters=tensors + (island.placeholders() if island else []),
+            syncer=self.syncer,
+            learner_id=island.learner_id if island else self.name,
+            run_id=self._run_id,
+            settings=texts,
+            give_up_after_s=self._give_up_after_s,
+            device_kernels=self._options.device_kernels,
+            ledger_dir=self._ledger_dir,
+            linger_s=EXIT_FLUSH_S,
+            keys=self.keys,
+            island=island.native if island else None,
+            fixed=fixed,
+            timeline=self._timeline,
+            launched=self._launched,
+            has_optimizer=self._has_optimizer,
+            **own,
+        )
