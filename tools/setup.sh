@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # `make setup`: system packages, .venv with torch, the package built in place. Seconds when nothing changed.
-# `tools/setup.sh test` also installs the extra `test` and torchtitan (170 MB to download), Prometheus and, as root,
+# `tools/setup.sh test` also installs the extra `test` (170 MB to download), Prometheus and, as root,
 # headless Chromium, for `make test-all`. `tools/setup.sh system` stops after the system packages of the C++ build.
 # `tools/setup.sh quality` adds the texts, images and libraries of the quality study.
 #   PYTHON      interpreter the environment is made from (default: python3)
@@ -9,7 +9,6 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 PYTHON=${PYTHON:-python3}
 TORCH=2.13.0
-TORCHTITAN=0.3.0
 VENV_PYTHON=$PWD/.venv/bin/python
 
 say() { printf 'setup: %s\n' "$*"; }
@@ -97,14 +96,13 @@ test_packages() {
   local mark=.venv/diloco-test.stamp wanted
   wanted=$("$VENV_PYTHON" -c 'import tomllib
 for name in tomllib.load(open("pyproject.toml", "rb"))["project"]["optional-dependencies"]["test"]: print(name)')
-  if [ -f "$mark" ] && [ "$wanted $TORCHTITAN" = "$(cat "$mark")" ]; then return; fi
+  if [ -f "$mark" ] && [ "$wanted" = "$(cat "$mark")" ]; then return; fi
   say "installing what the integrations are tested with: about 170 MB"
   "$VENV_PYTHON" -c 'import numpy, torch
 print(f"torch=={torch.__version__}\nnumpy=={numpy.__version__}")' > .venv/diloco-constraints.txt
   # shellcheck disable=SC2086
   DS_ACCELERATOR=cpu DS_BUILD_OPS=0 pip install -q --no-warn-conflicts -c .venv/diloco-constraints.txt $wanted
-  pip install -q --no-deps "torchtitan==$TORCHTITAN"
-  echo "$wanted $TORCHTITAN" > "$mark"
+  echo "$wanted" > "$mark"
 }
 
 # Debian's prometheus and promtool, unpacked into .venv/bin: installing the package would start a service.

@@ -1,7 +1,7 @@
 """`make soak`: tests that are larger with DILOCO_SOAK=1, the demo's margin, long links, mutations, evidence,
-fuzzing. The report goes to build/soak/<date>-<commit>.md, outside version control.
+fuzzing, other versions of torch. The report goes to build/soak/<date>-<commit>.md, outside version control.
 
-    tools/soak.py [cpp] [python] [margin] [links] [mutations] [evidence] [fleet] [donor] [fuzz] [chaos]
+    tools/soak.py [cpp] [python] [margin] [links] [mutations] [evidence] [fleet] [donor] [fuzz] [chaos] [torch]
 
 Without a name: all.
 
@@ -244,6 +244,21 @@ def chaos(folder: Path) -> Part:
     return Part("chaos", [Row(row.name, row.seconds, ", ".join(missed) or "passed", measured)], status)
 
 
+def other_torch(folder: Path) -> Part:
+    """`tools/check_torch.sh`: the oldest torch that the package admits, and the newest that pip can install."""
+    rows, worst = [], 0
+    for which in ("oldest", "newest"):
+        began, command = time.monotonic(), ("tools/check_torch.sh", which)
+        status = call(*command, "install", soak=False)
+        found = ROOT.glob(f"build/torch-{which}/venv/lib/*/site-packages/torch-*.dist-info")
+        measured = dict(one.stem.split("-", 1) for one in found)
+        status = status or call(*command, "test", soak=False)
+        result = f"exit status {status}" if status else "passed"
+        rows.append(Row(" ".join(command), time.monotonic() - began, result, measured))
+        worst = worst or status
+    return Part("torch", rows, worst)
+
+
 def nan_for_null(values: dict[str, object]) -> dict[str, object]:
     return {key: float("nan") if value is None else value for key, value in values.items()}
 
@@ -259,6 +274,7 @@ PARTS: dict[str, Callable[..., Part]] = {
     "donor": donor,
     "fuzz": fuzz,
     "chaos": chaos,
+    "torch": other_torch,
 }
 
 

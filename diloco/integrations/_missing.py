@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from importlib import metadata
 
 
@@ -13,6 +14,14 @@ def missing(library: str, error: ModuleNotFoundError) -> ModuleNotFoundError:
         f"diloco.integrations.{library} needs {library}, which is not installed; run: pip install {library}",
         name=library,
     )
+
+
+def release_of(library: str) -> tuple[int, ...]:
+    """Its major and minor version, or () if it is not installed."""
+    try:
+        return tuple(map(int, re.findall(r"\d+", metadata.version(library))[:2]))
+    except metadata.PackageNotFoundError:
+        return ()
 
 
 def require_series(library: str, series: str) -> None:

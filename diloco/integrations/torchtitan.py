@@ -8,12 +8,24 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 from contextlib import closing
+from importlib import metadata
 
 import torch.distributed as dist
 
-from diloco.integrations._missing import require_series
+from diloco.integrations._missing import release_of, require_series
 
 require_series("torchtitan", "0.3")
+# torchtitan's own requirements admit these versions, with which it fails in ways that do not name the cause.
+if release_of("torch") < (2, 14):
+    raise ImportError(
+        f"torchtitan 0.3 needs torch 2.14, got torch {metadata.version('torch')}; run: pip install 'torch==2.14.*', "
+        "and then install diloco again, because it is compiled against torch"
+    )
+if release_of("tokenizers") >= (1,):
+    raise ImportError(
+        f"torchtitan 0.3 needs tokenizers below 1.0, got tokenizers {metadata.version('tokenizers')}; run: "
+        "pip install 'tokenizers<1'"
+    )
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

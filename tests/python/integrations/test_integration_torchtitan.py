@@ -18,6 +18,7 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 from warm_starts import relayed_to
 
 import diloco
+from diloco.integrations._missing import release_of
 from diloco.integrations._titan.data import data_ranks
 
 MODULE, ON_CPU, LENGTH = "diloco.integrations.torchtitan", "torchtitan_on_cpu", 16
@@ -80,6 +81,8 @@ class Run:
 
 @pytest.fixture
 def run(program, tmp_path, monkeypatch):
+    if release_of("torch") < (2, 14) or not release_of("torchtitan"):
+        pytest.skip("needs torchtitan on torch 2.14, as in tools/check_torch.sh 2.14.1")
     with relayed_to(forks(ON_CPU)) as variables:
         for name, value in variables.items():
             monkeypatch.setenv(name, value)
@@ -288,3 +291,12 @@ def test_other_versions_are_refused(library, monkeypatch):
     monkeypatch.setattr(metadata, "version", lambda _: "0.30.0")
     with pytest.raises(ImportError, match=f"got {library} 0.30.0; run: pip install"):
         import_module(f"diloco.integrations.{library}")
+
+
+@pytest.mark.parametrize(("library", "version"), [("torch", "2.13.0+cpu"), ("torch", "2.9.1"), ("tokenizers", "1.0.1")])
+def test_versions_with_which_torchtitan_cannot_train_are_refused(library, version, monkeypatch):
+    versions = {"torchtitan": "0.3.0", "torch": "2.14.1", "tokenizers": "0.23.3", library: version}
+    monkeypatch.delitem(sys.modules, MODULE, raising=False)
+    monkeypatch.setattr(metadata, "version", versions.get)
+    with pytest.raises(ImportError, match=re.escape(f"got {library} {version}; run: pip install '{library}")):
+        import_module(MODULE)

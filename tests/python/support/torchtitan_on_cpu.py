@@ -2,14 +2,11 @@
 
 import json
 import os
-import sys
 import time
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import MagicMock
 
 os.environ.update(HF_HUB_OFFLINE="1", HF_DATASETS_OFFLINE="1")
-sys.modules["torchtitan.distributed.minimal_async_ep.kernels"] = MagicMock()  # it imports triton
 
 import torch
 from torch.distributed.fsdp import FSDPModule
@@ -24,7 +21,17 @@ utils.device_module = SimpleNamespace(
     get_device_properties=lambda _: SimpleNamespace(total_memory=1 << 30),
     memory_stats=lambda _: {},
 )
-torch.distributed.set_timeout = lambda *_: None
+
+
+def all_to_all(outputs, inputs, group):
+    """NCCL exchanges lists of unequal tensors, and Gloo only the unequal parts of one tensor."""
+    received, sizes = torch.cat(outputs), [len(one) for one in outputs]
+    torch.distributed.all_to_all_single(received, torch.cat(inputs), sizes, [len(one) for one in inputs], group)
+    for output, part in zip(outputs, received.split(sizes), strict=True):
+        output.copy_(part)
+
+
+torch.distributed.all_to_all = all_to_all
 
 import datasets
 from torchtitan.hf_datasets import DatasetConfig, text_datasets
@@ -56,9 +63,9 @@ for name, loader in {
 def tiny(config):
     model = config.model_spec.model
     model.layers = model.layers[1:2]
+    # FlexAttention has no backward pass on a CPU.
     model.layers[0].attention.inner_attention = ScaledDotProductAttention.Config()
-    config.parallelism.spmd_backend = "partial_dtensor"
-    config.training.disable_cuda_graphs, config.training.mixed_precision_param = True, "float32"
+    config.training.disable_cuda_graphs = True
     config.training.seq_len, config.training.local_batch_size = LENGTH, 1
     config.dataloader.dataset, config.activation_checkpoint, config.loss.num_chunks = "numbered", None, 1
     config.validator.dataloader.dataset, config.validator.steps = "many", 1

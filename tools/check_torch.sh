@@ -1,0 +1,61 @@
+#!/usr/bin/env bash
+# `tools/check_torch.sh VERSION|oldest|newest [install|test]` tries the last commit with another torch than that of .venv.
+#   install  puts that torch into a new environment in build/, and installs diloco there from a git URL, as a user does.
+#   test     runs the quick tests that depend on torch, and launches islands. On torch 2.14 it also tests torchtitan.
+# Without a second argument it does both. The environment takes about 7 GB, and is removed when the tests have passed.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+root=$PWD
+version=${1:?expected a version of torch such as 2.14.1, or oldest, or newest}
+work=$root/build/torch-$version
+python=$work/venv/bin/python
+unset DILOCO_BUILD_DIR PYTHONPATH PYTHONDONTWRITEBYTECODE
+
+pip_install() { "$python" -m pip install -qq --disable-pip-version-check --no-compile "$@"; }
+installed() { "$python" -c 'from importlib.metadata import version; print(version("torch"))'; }
+suits_torchtitan() { [[ $(installed) == 2.14.* ]]; }
+# Every clone builds in the same place below its root, so that ccache has the objects of earlier clones.
+build_dir() { "$python" -c 'import sys; print(f"build/{sys.implementation.cache_tag}")'; }
+
+install() {
+  rm -rf "$work"
+  "${PYTHON:-python3}" -m venv "$work/venv"
+  case $version in
+    oldest) pip_install "torch==$(grep -oP '"torch>=\K[0-9.]+' pyproject.toml)" ;;
+    newest) pip_install torch ;;
+    *) pip_install "torch==$version" ;;
+  esac
+  if suits_torchtitan; then pip_install "torch==$(installed)" torchtitan==0.3.0 'tokenizers<1'; fi
+  git clone -q "$root" "$work/clone"
+  cd "$work/clone"
+  pip_install "git+file://$PWD" pytest pytest-timeout pytest-xdist hypothesis mypy
+  # The tests expect the package beside them, so the installed files take the place of the clone's.
+  rm -r diloco
+  cp -a "$work"/venv/lib/python*/site-packages/diloco .
+  # shellcheck disable=SC2086
+  cmake -S . -B "$(build_dir)" -G Ninja -DPython3_EXECUTABLE="$python" -DDILOCO_BUILD_TESTS=ON ${CMAKE_ARGS:-} >/dev/null
+  cmake --build "$(build_dir)" --target diloco_mock_device diloco_torch_tests --parallel "$(nproc)" -- --quiet
+}
+
+run_tests() {
+  cd "$work/clone"
+  local also=(test_examples_islands) selection
+  if suits_torchtitan; then also+=(test_integration_torchtitan); fi
+  selection=$("$python" tools/suites.py quick pytest "${also[@]}")
+  "$work/venv/bin/diloco" --version
+  "$(build_dir)/tests/cpp/diloco_torch_tests" --gtest_brief=1
+  # shellcheck disable=SC2086
+  timeout --signal=ABRT --kill-after=30 3200 "$python" -m pytest -q -n $((2 * $(nproc))) --dist loadfile --no-loadscope-reorder \
+    --basetemp "$scratch" $selection
+  echo "torch $(installed): passed"
+  rm -rf "$work"
+}
+
+scratch=$(mktemp -d)
+trap 'rm -rf "$scratch"' EXIT
+case ${2:-both} in
+  install) install ;;
+  test) run_tests ;;
+  both) install; run_tests ;;
+  *) echo "check_torch: expected install or test, got '$2'" >&2; exit 2 ;;
+esac
