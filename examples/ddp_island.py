@@ -8,6 +8,7 @@ sends and receives for all of its island.
 
 import argparse
 import datetime
+import os
 from itertools import chain, islice, repeat
 from pathlib import Path
 
@@ -36,10 +37,10 @@ class Net(nn.Module):
         return nn.functional.cross_entropy(logits.flatten(0, 1), rows[:, 1:].flatten())
 
 
-def train(options: argparse.Namespace) -> None:
+def train(options: argparse.Namespace, device: torch.device) -> None:
     rank = distributed.get_rank()
     torch.manual_seed(0)
-    net = Net()
+    net = Net().to(device)
     model = DistributedDataParallel(net)
     rows = torch.tensor(list(options.text.read_bytes())).unfold(0, LENGTH + 1, 1)
     # The ranks divide the island's share among them.
@@ -49,7 +50,7 @@ def train(options: argparse.Namespace) -> None:
     with diloco.DiLoCoOptimizer(inner, net, options.syncer, learner_id=options.learner_id) as optimizer:
         optimizer.recover(data=loader)  # after a restart, the data and the optimizer continue
         for step, batch in enumerate(islice(chain.from_iterable(repeat(loader)), options.steps), 1):
-            loss = model(batch)
+            loss = model(batch.to(device))
             optimizer.zero_grad()
             loss.backward()
             optimizer.add_tokens(BATCH * LENGTH)  # of this rank; those of all ranks are added up
@@ -71,9 +72,13 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=200)
     parser.add_argument("--text", type=Path, default=argparse.__file__, help="a file to learn; default: Python source")
     options = parser.parse_args()
+    device = torch.accelerator.current_accelerator(check_available=True) or torch.device("cpu")
+    if device.type != "cpu":
+        torch.accelerator.set_device_index(int(os.environ["LOCAL_RANK"]))
+    backend = distributed.get_default_backend_for_device(device)  # NCCL on GPUs, and Gloo on a CPU
     # The timeout is how long an island stands still when one of its ranks is lost, before it ends.
-    distributed.init_process_group("gloo", timeout=datetime.timedelta(minutes=2))
-    train(options)
+    distributed.init_process_group(backend, timeout=datetime.timedelta(minutes=2))
+    train(options, device)
     distributed.destroy_process_group()  # After an error NCCL would wait here for the other ranks, and hide it.
 
 

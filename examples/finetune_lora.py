@@ -42,6 +42,8 @@ def make_base() -> LlamaForCausalLM:
 
 
 model = get_peft_model(make_base(), LoraConfig(r=16, lora_alpha=32, target_modules="all-linear", task_type="CAUSAL_LM"))
+device = torch.accelerator.current_accelerator(check_available=True) or torch.device("cpu")
+model.to(device)
 trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
 inner = torch.optim.AdamW(trained, lr=1e-2)
 optimizer = diloco.DiLoCoOptimizer(inner, model, options.syncer, learner_id=options.learner_id)
@@ -50,6 +52,7 @@ rows = torch.tensor(list(options.text.read_bytes())).unfold(0, LENGTH, 16)
 loader = diloco.data.ShareLoader(rows, diloco.data.share(), BATCH, drop_last=True)
 optimizer.recover(data=loader)  # after a restart, the data and the optimizer continue
 for step, batch in enumerate(islice(chain.from_iterable(repeat(loader)), options.steps), 1):  # epoch after epoch
+    batch = batch.to(device)
     loss = model(input_ids=batch, labels=batch).loss
     optimizer.zero_grad()
     loss.backward()
@@ -68,5 +71,5 @@ every = sum(parameter.numel() for parameter in model.parameters())
 print(f"{sum(map(torch.numel, travelled.values())):,} of {every:,} parameters travelled")
 with tempfile.TemporaryDirectory() as folder:
     model.save_pretrained(folder)
-    again = PeftModel.from_pretrained(make_base(), folder).state_dict()
-    assert all(torch.equal(values, again[name]) for name, values in travelled.items())
+    again = PeftModel.from_pretrained(make_base(), folder, torch_device="cpu").state_dict()
+    assert all(torch.equal(values.cpu(), again[name]) for name, values in travelled.items())

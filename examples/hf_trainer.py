@@ -53,7 +53,7 @@ with tempfile.TemporaryDirectory() as folder:
         logging_steps=1,
         save_strategy="no",
         report_to="none",
-        use_cpu=not torch.cuda.is_available(),
+        use_cpu=not torch.accelerator.is_available(),
         disable_tqdm=True,
         log_level="error",
         ddp_find_unused_parameters=False,

@@ -130,10 +130,11 @@ def main() -> None:
         parser.error(f"--eval-every: expected at least 1, got {options.eval_every}")
     if "LOCAL_RANK" not in os.environ:
         parser.error("expected to be started by diloco launch; --help shows the command")
-    device = torch.device(f"cuda:{os.environ['LOCAL_RANK']}" if torch.cuda.is_available() else "cpu")
-    if device.type == "cuda":
-        torch.cuda.set_device(device)
-    distributed.init_process_group("nccl" if device.type == "cuda" else "gloo", timeout=datetime.timedelta(minutes=10))
+    device = torch.accelerator.current_accelerator(check_available=True) or torch.device("cpu")
+    if device.type != "cpu":
+        torch.accelerator.set_device_index(int(os.environ["LOCAL_RANK"]))
+    backend = distributed.get_default_backend_for_device(device)  # NCCL on GPUs, and Gloo on a CPU
+    distributed.init_process_group(backend, timeout=datetime.timedelta(minutes=10))
     train(options, device)
     distributed.destroy_process_group()  # After an error it could wait for the other ranks, and hide that error.
 
