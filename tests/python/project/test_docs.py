@@ -1,20 +1,17 @@
-"""The manual stays current, and the code of the README and the tutorial runs."""
+"""The manual stays current, and the code of the README runs."""
 
 from __future__ import annotations
 
-import os
 import re
 import shlex
-import signal
-import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import pytest
-from launch import forks, run_diloco, run_python
-from launched import events, logs, merged_to, until
+from launch import run_diloco, run_python
+from launched import logs
 from safetensors.torch import load_file
+from walkthrough import blocks
 
 from diloco.testing import Process
 
@@ -27,10 +24,6 @@ import torch
 model = torch.nn.Sequential(torch.nn.Embedding(16, 32), torch.nn.Linear(32, 16))
 batches = [(torch.arange(16), torch.arange(16).roll(1))] * 60
 """
-
-
-def blocks(page: Path, language: str) -> list[str]:
-    return re.findall(rf"^```{language}\n(.*?)^```$", page.read_text(), re.MULTILINE | re.DOTALL)
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
@@ -57,7 +50,7 @@ def test_the_install_steps_match_the_set_up() -> None:
 
 @pytest.mark.usefixtures("warm_starts")
 def test_the_readme_trains_and_saves_a_model(tmp_path: Path) -> None:
-    launch = blocks(README, "sh")[1].splitlines()[-1]
+    launch = blocks(README, "sh")[2].splitlines()[-1]
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     done = run_diloco(*shlex.split(launch, comments=True)[1:], "--steps", 100, cwd=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr + logs(tmp_path / "run1")
@@ -71,51 +64,3 @@ def test_the_three_lines_of_the_readme_make_a_learner(syncer: Callable[..., Proc
     script += "optimizer.close(finish=True)\nassert optimizer.stats()['contributions_merged'] > 0"
     done = run_python("-c", script, env={"DILOCO_SYNCER": syncer().endpoint})
     assert done.returncode == 0, done.stderr
-
-
-@pytest.mark.timeout(600)  # the first run downloads the model
-@pytest.mark.frameworks
-@pytest.mark.usefixtures("warm_starts")
-def test_the_tutorial_survives_a_kill_and_ends_with_a_better_model(
-    tmp_path: Path, sized: Callable[[str, int, int], int]
-) -> None:
-    """The budget is smaller than on the page. Each learner is suspended while the other starts, or it would spend that
-    budget alone. The first one to be merged is killed, and must be merged again."""
-    _, launch, status, kill, check = (block.strip() for block in blocks(TUTORIAL, "sh"))
-    for name, script in zip(("finetune.py", "check.py"), blocks(TUTORIAL, "python"), strict=True):
-        (tmp_path / name).write_text(script)
-    assert (status, kill) == ("diloco status run1", "kill -9 PID") and " 32000 " in launch
-    arguments = shlex.split(launch.replace("32000", str(sized("tokens", 2500, 32000))))
-    out = tmp_path / "run1"
-
-    with Process([sys.executable, "-m", *arguments], name="launch", forks=forks(), cwd=tmp_path) as launcher:
-
-        def wait_for(found: Callable[[], list[Any]]) -> Any:
-            until(lambda: found() or not launcher.running, lambda: logs(out), timeout_s=500)
-            assert found(), launcher.tail() + logs(out)
-            return found()[0]
-
-        def joins(learner: str) -> list[dict[str, Any]]:
-            return list({join["pid"]: join for join in events(out, "join") if join["learner"] == learner}.values())
-
-        victim = wait_for(lambda: events(out, "merge"))["members"][0]["learner"]
-        (survivor,) = {"learner-0", "learner-1"} - {victim}
-        victim_pid = joins(victim)[0]["pid"]
-        os.kill(victim_pid, signal.SIGSTOP)
-        survivor_pid = wait_for(lambda: joins(survivor))["pid"]
-        os.kill(survivor_pid, signal.SIGSTOP)
-        shown = run_diloco("status", out).stdout
-        os.kill(victim_pid, signal.SIGKILL)
-        restarted = wait_for(lambda: joins(victim)[1:])["incarnation"]
-        wait_for(lambda: list(merged_to(out, restarted)))
-        os.kill(survivor_pid, signal.SIGCONT)
-        assert launcher.wait(500) == 0, launcher.tail() + logs(out)
-    assert re.search(rf"{victim}.*\b{victim_pid}\b", shown), shown
-    assert any(f"{victim} died; restart 1 of 3" in line for line in launcher.stdout_lines)
-
-    done = run_python(*shlex.split(check)[1:], cwd=tmp_path)
-    assert done.returncode == 0, done.stderr
-    before, after = map(float, re.findall(r"loss (\d+\.\d+)", done.stdout))
-    assert after < before
-    tuned = load_file(out / "model" / "model.safetensors")
-    assert all(tuned[name].equal(values) for name, values in load_file(out / "model.safetensors").items())
