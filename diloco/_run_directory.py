@@ -34,6 +34,11 @@ class RunDirectory:
         return self.path / "state" / "learners"
 
     @property
+    def incoming(self) -> Path:
+        """While it exists, the syncer takes supplements from learners, and keeps the unfinished ones in it."""
+        return self.parting_states / "incoming"
+
+    @property
     def origin_file(self) -> Path:
         return self.path / "state" / "went-back.json"
 

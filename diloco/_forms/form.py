@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import zipfile
 from pathlib import Path
@@ -29,21 +30,30 @@ class Form(NamedTuple):
 
 
 def write_form(file: Path, form: Form, others: Path) -> None:
-    """The folder `others` has the framework's small files."""
-    with replacing(file) as draft, zipfile.ZipFile(draft, "w", strict_timestamps=False) as archive:
-        archive.writestr(_INDEX, json.dumps({"format": _FORMAT} | form._asdict()))
-        for one in sorted(others.rglob("*")):
-            archive.write(one, one.relative_to(others))
+    """The folder `others` has the framework's small files. Equal forms have equal bytes, so a restart needs neither
+    room on the disk nor an upload."""
+    with zipfile.ZipFile(made := io.BytesIO(), "w") as archive:
+        archive.writestr(zipfile.ZipInfo(_INDEX), json.dumps({"format": _FORMAT} | form._asdict()))
+        for one in sorted(filter(Path.is_file, others.rglob("*"))):
+            archive.writestr(zipfile.ZipInfo(str(one.relative_to(others))), one.read_bytes())
+    if file.exists() and file.read_bytes() == made.getvalue():
+        file.touch()
+        return
+    with replacing(file) as draft:
+        draft.write_bytes(made.getvalue())
 
 
-def read_form(file: Path, others: Path) -> Form:
+def read_form(file: Path, others: Path | None = None) -> Form:
     """Puts the small files into the folder `others`. Raises ValueError if it is damaged or of a later version."""
     try:
         with zipfile.ZipFile(file) as archive:
             index = json.loads(archive.read(_INDEX))
             if (version := index.pop("format")) != _FORMAT:
                 raise ValueError(f"expected format {_FORMAT} in {file}, got {version!r}; use a newer version of diloco")
-            archive.extractall(others, [name for name in archive.namelist() if name != _INDEX])
+            if others:
+                archive.extractall(others, [name for name in archive.namelist() if name != _INDEX])
+        if not str.isprintable(index["load"]):
+            raise TypeError("its advice is no line of text")
         return Form(**index | {"entries": {key: Entry(*entry) for key, entry in index["entries"].items()}})
     except (zipfile.BadZipFile, KeyError, TypeError) as error:
         raise ValueError(f"{file} is damaged ({error}); a learner writes it again at its first step") from None

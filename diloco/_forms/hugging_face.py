@@ -38,7 +38,9 @@ def _whole(subject: Subject, others: Path) -> Form:
         custom_object_save(object.__new__(subject.own_class), others, config=config)
     config.save_pretrained(others)
     if model.can_generate():
-        model.generation_config.to_json_file(others / "generation_config.json", keys_to_pop=["compile_config"])
+        generation = copy.deepcopy(model.generation_config)
+        generation.compile_config = None
+        generation.to_json_file(others / "generation_config.json")
     tied = getattr(model, "all_tied_weights_keys", {})
     entries = {key: entry for key, entry in subject.entries.items() if subject.entries.get(tied.get(key, "")) != entry}
     if model._auto_class:
@@ -68,6 +70,9 @@ def _adapter(subject: Subject, others: Path) -> Form:
     entries |= {key: entry for key, entry in trained.items() if entry.source not in sources}  # of the base model
     base = config.base_model_name_or_path = config.base_model_name_or_path or getattr(model, "name_or_path", "") or None
     config.inference_mode = True
+    for key, value in vars(config).items():
+        if isinstance(value, set):  # Their order differs between processes.
+            setattr(config, key, sorted(value))
     config.save_pretrained(others)
     auto = _AUTO_CLASSES.get(config.task_type) if base else None
     load = f"peft.{auto}.from_pretrained(PATH)" if auto else "peft.PeftModel.from_pretrained(base_model, PATH)"

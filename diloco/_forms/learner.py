@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import tempfile
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import torch
@@ -13,13 +13,13 @@ from torch import Tensor, nn
 
 from diloco._dist.dtensor import is_sharded, whole
 from diloco._errors import name_list
+from diloco._forms.courier import Courier
 from diloco._forms.form import FORM, Entry, Form, write_form
 from diloco._forms.frameworks import framework_of
 from diloco._forms.hints import given_tokenizer, hints_of
 from diloco._forms.subject import Describe, Subject, saved_tensors
 from diloco._learner.context import LearnerContext
 from diloco._light import light
-from diloco._run_directory import of_this_learner
 from diloco._synced import replacing
 from diloco._values.digests import digests
 from diloco._values.untrained import is_readable
@@ -29,22 +29,23 @@ from diloco.recovery.safetensors_header import lay_out
 
 def leave_form(context: LearnerContext) -> None:
     """All ranks call it together. A failure is a warning, because the training matters more."""
-    model, run = context.model, of_this_learner()
-    if not (run and isinstance(model, nn.Module)) or (context.island and context.island.model.stages > 1):
+    model, courier = context.model, context.courier
+    if not (courier and isinstance(model, nn.Module)) or (context.island and context.island.model.stages > 1):
         return
     original = hints_of(model).original or model
     if found := framework_of(original):
         with ExitStack() as held:
-            _Writer(context, model, run.parting_states, held).write(original, *found)
+            _Writer(context, model, courier, held).write(original, *found)
 
 
 class _Writer:
     """Rank 0 writes, and the other ranks help it to gather sharded tensors."""
 
-    def __init__(self, context: LearnerContext, model: nn.Module, folder: Path, held: ExitStack) -> None:
-        self._context, self._folder, self._held = context, folder, held
+    def __init__(self, context: LearnerContext, model: nn.Module, courier: Courier, held: ExitStack) -> None:
+        self._context, self._courier, self._held = context, courier, held
+        self._folder = Path()  # of the rank that writes
         self._tensors = dict(cleanly_named(list(saved_tensors(model))))
-        self._failed = self._is_alone = False
+        self._failed = self._writes = self._is_alone = False
 
     def write(self, original: nn.Module, module: nn.Module, describe: Describe) -> None:
         context, form, lacking = self._context, None, []
@@ -60,13 +61,18 @@ class _Writer:
                 for file in [*self._folder.glob("form-*"), *self._folder.glob(f"{FORM}.*")]:
                     if file.name != untrained and self._is_alone:
                         file.unlink()
+                self._courier.send(*(self._folder / name for name in (untrained, FORM) if name))
+        if self._failed and self._writes:  # An earlier form may be that of another configuration.
+            with suppress(OSError):
+                (self._folder / FORM).unlink()
 
     def _lock(self) -> bool:
         """False if another learner is writing the same."""
+        self._folder = self._courier.folder()
         self._folder.mkdir(parents=True, exist_ok=True)
         answer = light.try_lock(self._held.enter_context((self._folder / "form.lock").open("a")).fileno())
-        self._is_alone = answer == "locked"
-        return answer != "held"
+        self._writes, self._is_alone = answer != "held", answer == "locked"
+        return self._writes
 
     def _subject(self, original: nn.Module, module: nn.Module) -> Subject:
         first = {alias: one.name for one in self._context.parameters for alias in one.aliases}

@@ -102,6 +102,10 @@ class Closing:
                     self.keeper.close()
             if first and context.figures:
                 flush_s = max(min(_GOODBYE_S, flush_s), flush_s - context.figures.close(flush_s))
+            if first and context.courier:  # The parting state needs the other half of the time.
+                begun = time.perf_counter()
+                context.courier.close(flush_s / 2)
+                flush_s -= min(flush_s / 2, time.perf_counter() - begun)
             context.native.close(flush_s)
         finally:
             if first and self.keeper:

@@ -16,9 +16,9 @@ import torch
 from torch import Tensor
 
 from diloco._errors import name_list
+from diloco._forms.courier import Courier
 from diloco._learner.context import LearnerContext
 from diloco._light import light
-from diloco._run_directory import of_this_learner
 from diloco._synced import replacing
 from diloco._values.buffers import Buffer
 from diloco._values.computed import is_computed
@@ -95,27 +95,28 @@ class Constants:
         context.described["constants"] = (
             f"changed ({zlib.crc32(str(sorted(sizes)).encode()):08x})" if sizes else "original"
         )
-        why_not = self._store(context.rank)
+        why_not = self._store(context.courier, context.rank)
         if names := [*self._changed, *self._dropped]:
             text = f"the script's constant buffers {name_list(names)} replace those that the run began with"
             remedy = f". The export keeps the old ones, because {why_not}; save learner.global_state_dict()"
             context.warn("script-changed", text + remedy * bool(why_not))
 
-    def _store(self, rank: int) -> str:
+    def _store(self, courier: Courier | None, rank: int) -> str:
         """Returns why it could not, or ""."""
-        if not (run := of_this_learner()):
+        if not courier:
             return "this learner has no directory of a launch"
-        file = run.parting_states / f"constants-{rank}.safetensors"
         tensors = {name: one.detach().cpu().contiguous().clone() for name, one in self._changed.items()}
         try:
-            if not (tensors or self._dropped):
+            file = courier.folder() / f"constants-{rank}.safetensors"
+            if tensors or self._dropped:
+                file.parent.mkdir(parents=True, exist_ok=True)
+                with replacing(file) as draft:
+                    draft.write_bytes(safetensors.torch.save(tensors, {"dropped": json.dumps(self._dropped)}))
+            else:
                 file.unlink(missing_ok=True)
-                return ""
-            file.parent.mkdir(parents=True, exist_ok=True)
-            with replacing(file) as draft:
-                draft.write_bytes(safetensors.torch.save(tensors, {"dropped": json.dumps(self._dropped)}))
         except OSError as error:
-            return f"{file} cannot be written ({error.strerror})"
+            return f"their file cannot be written ({error})"
+        courier.send(file)
         return ""
 
 

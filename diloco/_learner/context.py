@@ -19,15 +19,19 @@ from torch import Tensor
 from diloco import _shards
 from diloco._dist.dtensor import whole
 from diloco._errors import code_of, log_warning, logger
+from diloco._forms.courier import Courier
+from diloco._forms.line import Line
 from diloco._learner.figures import Figure, Figures, send_figures
 from diloco._learner.first_inputs import FirstInputs
 from diloco._learner.loss import LossMean
 from diloco._learner.timing import Timing
 from diloco._learner.watch import Watch
 from diloco._native import _C
+from diloco._run_directory import of_this_learner
 from diloco._values.buffers import Buffer, Buffers
 from diloco._values.untrained import Untrained
 from diloco._values.weights import Weights
+from diloco.config import launched
 from diloco.island import Island
 from diloco.parameters import Named, Parameter
 from diloco.recovery.state import State
@@ -114,6 +118,9 @@ class LearnerContext:
         self.figures: Figures | None = None
         if syncer and self.rank == 0:
             self.figures = Figures(self.learner_id, self._figure_sender())
+        self.courier: Courier | None = None
+        if syncer and (launched() or of_this_learner()):
+            self.courier = Courier(self.learner_id, partial(Line, syncer, keys, self.native.incarnation()))
 
     def _figure_sender(self) -> Callable[[list[Figure]], str]:
         return partial(send_figures, self.syncer, self.native.incarnation(), self.keys)
@@ -157,6 +164,8 @@ class LearnerContext:
         self.buffers.replace(self.untrained.buffers)
         if self.figures is not None:
             self.figures.send = self._figure_sender()
+        if self.courier is not None:
+            self.courier.connect = partial(Line, self.syncer, self.keys, native.incarnation())
 
     # ---- what differs in collective mode ----
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import signal
+import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -20,7 +21,7 @@ from diloco._tools.export.folder import draft_in, fill, is_free
 from diloco._tools.export.from_state import StoredWeights, UnreadableError
 from diloco._tools.export.held import Held
 from diloco._tools.export.model_file import ModelFile
-from diloco._tools.export.supplements import form_of
+from diloco._tools.export.supplements import download_constants, download_form, form_of, supplements_of
 from diloco._tools.export.to_file import drafted
 from diloco.cli.options import KeyFile, SyncerKeyFile
 from diloco.cli.target import Target, find, has_joined, is_run
@@ -63,7 +64,7 @@ def run_export(
     export = partial(_to_file, source, reach, reuse, timeout_s)
     with handling(signal.default_int_handler, signal.SIGTERM):  # SIGTERM must remove the drafts too.
         if str(file).endswith("/") or output.is_dir():
-            _to_folder(source, output, export)
+            _to_folder(source, reach, output, export)
         else:
             print(f"{output}: {export(output)}")
             if not output.suffix and _form_in(source):
@@ -71,23 +72,43 @@ def run_export(
     return 0
 
 
-def _to_folder(source: str, folder: Path, export: Callable[[Path], str]) -> None:
-    if not (form := _form_in(source)):
-        raise CommandError(
-            f"cannot write {folder}: a folder needs the --out or a snapshot of a launch whose learners have trained a "
-            f"framework's model (docs/guides/model.md), and {source} is none. Name a FILE.safetensors instead"
-        )
+def _to_folder(source: str, reach: Callable[[], Target], folder: Path, export: Callable[[Path], str]) -> None:
     if folder.is_file():
         raise CommandError(f"expected a folder, and {folder} is a file; remove it, or choose another name")
     if not is_free(folder):
         raise CommandError(f"expected a new or empty folder, or an unchanged export, and {folder} has other contents")
     with _writing(folder), draft_in(folder) as draft:
+        if not (form := _form_in(source) or _form_of_syncer(source, reach, draft)):
+            raise CommandError(
+                f"cannot write {folder}: a folder needs a launch whose learners have trained a framework's model "
+                f"(docs/guides/model.md), and {source} has none. Name a FILE.safetensors instead"
+            )
         what = export(exported := draft / "exported.safetensors")
         print(f"{folder}: {what}\n{fill(form, exported, folder, draft)}")
 
 
 def _form_in(source: str) -> Path | None:
     return form_of(folder) if (folder := _supplements_in(source)) else None
+
+
+def _form_of_syncer(source: str, reach: Callable[[], Target], draft: Path) -> Path | None:
+    if Path(source).is_dir() and not has_joined(Path(source)):
+        return None
+    target = reach()
+    if download_constants(target.address, target.keys, draft):
+        download_form(target.address, target.keys, draft)
+    return form_of(draft)
+
+
+@contextmanager
+def _constants_for(source: str, target: Target) -> Iterator[Path]:
+    """The directory that has the site's own, or else one with the syncer's."""
+    if (own := _supplements_in(source)) and supplements_of(own):
+        yield own
+        return
+    with tempfile.TemporaryDirectory() as folder:
+        download_constants(target.address, target.keys, Path(folder))
+        yield Path(folder)
 
 
 def _supplements_in(source: str) -> Path | None:
@@ -115,7 +136,7 @@ def _to_file(source: str, reach: Callable[[], Target], reuse: Path | None, timeo
     download = Download(target.address, target.keys, timeout_s)
     model = ModelFile(download.specs, download.fixed)
     held = Held(reuse, model, partial(say, "export"))
-    with _writing(file), drafted(model, file, _supplements_in(source)) as draft:
+    with _constants_for(source, target) as constants, _writing(file), drafted(model, file, constants) as draft:
         got = download.into(Sink(model.specs, held.read, draft.write, draft.flush))
     if reuse:
         print(f"reused {got.reused_bytes} bytes of {reuse}, and downloaded {got.fetched_bytes}")

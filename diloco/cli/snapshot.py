@@ -17,7 +17,7 @@ import diloco
 from diloco._errors import counted
 from diloco._light import light
 from diloco._tools.command import CommandError, exits, handling, say
-from diloco._tools.export.supplements import copy_supplements
+from diloco._tools.export.supplements import copy_supplements, download_constants, download_form
 from diloco._tools.figures import nearest_text
 from diloco.cli.options import KeyFile, Run, SyncerKeyFile
 from diloco.cli.target import find
@@ -58,7 +58,13 @@ def run_snapshot(
         raise CommandError(f"nothing was written: {error}", 1 if isinstance(error, ConnectionError) else 2) from None
     except KeyboardInterrupt:
         raise CommandError("nothing was written: interrupted", 130) from None
-    copy_supplements(Path(syncer), folder)
+    try:
+        if Path(syncer).is_dir():
+            copy_supplements(Path(syncer), folder)
+        elif download_constants(target.address, target.keys, folder):
+            download_form(target.address, target.keys, folder)
+    except (OSError, ValueError) as error:
+        say("snapshot", f"it lacks the model's configuration, frozen weights or changed constants: {error}")
     for name, why in index["missing"].items():
         say(
             "snapshot",

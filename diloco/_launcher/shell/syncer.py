@@ -26,6 +26,7 @@ from diloco._launcher.state.changes import changes, settings_at_last
 from diloco._launcher.state.event_logs import EventLog, tended
 from diloco._launcher.state.going_back import forget_if_untrained, prepare_state
 from diloco._launcher.state.model import stored_weights, write_model
+from diloco._launcher.state.model_folder import expect_supplements
 from diloco._launcher.state.presence import read_record
 from diloco._launcher.state.rescue import SparePlaces
 from diloco._launcher.state.timeline_files import enter_timeline
@@ -73,6 +74,7 @@ class Syncer:
                 if self._placement.keys:
                     make_keys(self._placement.keys)
                 self._about_the_state = prepare_state(self._options, undo)
+                expect_supplements(self._options, in_pod=self._placement.in_pod)
                 self.shards = Shards(self._options, self._placement, abandoned)
                 if self._options.listen and not self._placement.in_pod:
                     record_address(self._options.keys, self.shards.public_address)

@@ -30,6 +30,7 @@ from diloco._shelf import WEIGHTS_KEPT, Note, PartWriter, is_being_written, whol
 from diloco._tools.command import CommandError, exits
 from diloco._tools.export.download import Download, Sink
 from diloco._tools.export.model_file import ModelFile
+from diloco._tools.export.supplements import download_constants, download_form, supplements_of
 from diloco._tools.export.to_file import drafted, write_at
 
 _FETCH_S = 7 * 86400  # The launcher ends this process when the syncer is lost.
@@ -47,6 +48,8 @@ def main(out: str, address: str, key_file: str) -> int:
     for draft in site.path.glob("model.safetensors.tmp.*"):  # of a fetch that was killed
         draft.unlink()
     held = _held_in(folder.weights, len(addresses(address)))
+    source = address, line.keys, folder.parting_states
+    constants = started(lambda: not _has_own_supplements(site, folder) and download_constants(*source))
     with closing(_NewCopy(folder, download)) as copy:
         with drafted(ModelFile(download.specs, download.fixed), site.path / "model.safetensors", folder.path) as model:
 
@@ -55,10 +58,23 @@ def main(out: str, address: str, key_file: str) -> int:
                 copy.write(name, start, data)
 
             got = download.into(Sink(copy.layout.specs, held, write, model.flush))
+            needs_form = result_of(constants)
         write_record(folder.fetched_file, as_of=note["as_of"])
         print(f"reused {got.reused_bytes} bytes of this site's copy, and downloaded {got.fetched_bytes}")
         copy.keep(note | {"versions": got.versions})
+    if needs_form:
+        try:
+            download_form(*source)
+        except (OSError, ValueError) as error:
+            log_warning("no-model-folder", "this site gets only model.safetensors: %s", error)
     return 0
+
+
+def _has_own_supplements(site: RunDirectory, folder: RunDirectory) -> bool:
+    """Whether a learner of this launch has written some. Its form names a base model by this site's path."""
+    with suppress(OSError):
+        return any(file.stat().st_mtime > site.launch_file.stat().st_mtime for file in supplements_of(folder.path))
+    return False
 
 
 def _held_in(shelf: Path, shards: int) -> Callable[[str, int, int], bytes]:

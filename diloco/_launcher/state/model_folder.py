@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shlex
+import shutil
 from contextlib import suppress
 from itertools import chain, count
 from pathlib import Path
@@ -12,11 +13,22 @@ from diloco._errors import coded
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state.site_copy import learners_directory
 from diloco._tools.export.folder import draft_in, fill, is_free, is_ours
-from diloco._tools.export.supplements import form_of
+from diloco._tools.export.supplements import drop_unused, form_of
 
 
 def folders_in(out: Path) -> list[Path]:
     return [folder for folder in (out / "model", *out.glob("model-[0-9]*")) if is_ours(folder)]
+
+
+def expect_supplements(options: LaunchOptions, *, in_pod: bool) -> None:
+    """Before the syncer starts, it decides whether that takes them from learners."""
+    directory = options.directory
+    with suppress(OSError, ValueError):
+        if options.learners and (options.claim or not in_pod):
+            shutil.rmtree(directory.incoming)
+        else:
+            directory.incoming.mkdir(parents=True, exist_ok=True)
+            drop_unused(directory.parting_states)
 
 
 class ModelFolder:
@@ -40,7 +52,11 @@ class ModelFolder:
         options = self._options
         if not (form := form_of(learners_directory(options.directory))):
             call = f"safetensors.torch.load_model(model, {json.dumps(str(options.model), ensure_ascii=False)})"
-            return f"Build the model as the script does, and load it with {call}. docs/guides/model.md has the details."
+            text = f"Build the model as the script does, and load it with {call}. docs/guides/model.md has the details."
+            if any(options.directory.incoming.glob("form*")):
+                why = "Warning: the model's folder lacks files that were still arriving. The next launch gets the rest."
+                return f"{coded('no-model-folder', why)}\n{text}"
+            return text
         # The script may have saved something under the usual name.
         names = chain(["model"], (f"model-{number}" for number in count(2)))
         folder = next(filter(is_free, (Path(options.out, name) for name in names)))

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import fnmatch
 import json
 import os
 import shutil
 from pathlib import Path
 
-from diloco._forms.form import FORM
+from diloco._forms.form import FORM, read_form
+from diloco._forms.line import Line, Listed
 from diloco._run_directory import RunDirectory
+from diloco._synced import replacing
 from diloco._tools.export.splice import metadata_of, splice, tensors_in
 
 _CONSTANTS = "constants-*.safetensors"
@@ -31,6 +34,48 @@ def copy_supplements(folder: Path, target: Path) -> None:
             os.link(file, target / file.name)
         except OSError:
             shutil.copy(file, target)
+
+
+def download_constants(syncer: str, keys: tuple[str, str], target: Path) -> bool:
+    """Leaves exactly the syncer's in `target`, and returns whether that also has a form. OSError or ValueError."""
+    listed = (line := Line(syncer, keys)).listed()
+    for name in fnmatch.filter(listed, _CONSTANTS):
+        _download(line, listed[name], target)
+    for file in target.glob(_CONSTANTS):
+        if file.name not in listed:
+            file.unlink()
+    return FORM in listed
+
+
+def download_form(syncer: str, keys: tuple[str, str], target: Path) -> None:
+    """If it fails, `target` has no form, since an earlier one may be that of another configuration."""
+    try:
+        listed = (line := Line(syncer, keys)).listed()
+        _download(line, listed[FORM], target)
+        if untrained := read_form(target / FORM).untrained:
+            _download(line, listed[untrained], target)
+    except BaseException as error:
+        (target / FORM).unlink(missing_ok=True)
+        if isinstance(error, KeyError):
+            raise ValueError(f"the syncer lacks {error}; a learner writes it again at its first step") from None
+        raise
+    drop_unused(target)
+
+
+def _download(line: Line, file: Listed, target: Path) -> None:
+    if not file.is_in(target / file.name):
+        target.mkdir(parents=True, exist_ok=True)
+        with replacing(target / file.name) as draft:
+            line.get(file, draft)
+            os.utime(draft, (0, 0))  # It must not pass for one that a learner of this launch has written.
+
+
+def drop_unused(folder: Path) -> None:
+    """Removes the frozen weights of earlier forms. Those of the next one arrive before it."""
+    used = read_form(folder / FORM).untrained
+    for file in folder.glob("form-*"):
+        if file.name != used and file.stat().st_mtime <= (folder / FORM).stat().st_mtime:
+            file.unlink()
 
 
 def correct(model: Path, folder: Path) -> None:

@@ -130,6 +130,13 @@ def test_a_restart_keeps_the_frozen_file_and_an_export_keeps_the_users_files(tra
         assert_alike(loaded(said), model)
 
 
+def test_a_form_that_cannot_be_written_again_does_not_leave_the_earlier_one_in_use(train, caplog):
+    model = language_model()
+    assert train(model).returncode == 0
+    model.config.not_for_json = object()
+    assert "has none" in train(model).stderr and "[no-model-folder]" in caplog.text
+
+
 def test_a_buffer_that_the_run_lacks_is_in_the_folder(syncer, tmp_path, monkeypatch):
     run = syncer(options=["--state-dir", str(tmp_path / "state")], sync_every=4)
     monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path))
@@ -254,3 +261,45 @@ def test_every_site_has_the_folder_after_each_stage_of_a_sharded_run(program, tm
     assert "was restarted" not in "".join(first.stdout_lines)
     seen = Path("seen").read_text().split()
     assert len(set(seen)) == len(seen) > 100
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.frameworks
+@pytest.mark.usefixtures("warm_starts")
+def test_sites_that_do_not_train_get_the_folder_of_each_stage(program, tmp_path, monkeypatch):
+    """The first site has no learners, and oslo comes when the budget is spent."""
+
+    def launch(*words):
+        return program("launch", *words, "train.py", rotary_base, module="diloco", cwd=tmp_path)
+
+    def files_in(folder):
+        assert load_file(f"{folder}/model.safetensors")["angles"].equal(rotary_base ** -torch.linspace(0, 1, 16))
+        return {file.name: file.read_bytes() for file in Path(folder).iterdir()}
+
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text(ISLAND)
+    transformers.GPT2Tokenizer(vocab={"a": 0, "b": 1}, merges=[]).save_pretrained("base")
+    run = ["--preset", "pretrain", "--setting", "num_fragments=4", "--shards", 2, "--listen", "127.0.0.1:0"]
+    run += ["--learners", 0, "--out", "run"]
+    for stage, rotary_base in enumerate((1e4, 5e5), 1):  # noqa: B007
+        language_model(vocab_size=50257, intermediate_size=20000, max_position_embeddings=8 * stage).save_pretrained(
+            "base"
+        )
+        first = launch(*run, "--max-tokens", 200 * stage)
+        first.wait_line("lets another site join", stream="stdout")
+        if stage == 1:
+            assert run_diloco("invite", "run", "lyon", cwd=tmp_path).returncode == 0
+        second = launch("--join", "lyon.invite", "--learners", 1, "--out", "lyon")
+        assert [second.wait(200), first.wait(200)] == [0, 0], logs(tmp_path / "run") + logs(tmp_path / "lyon")
+        assert loaded(first.stdout_lines[-1]).config.max_position_embeddings == 8 * stage
+        assert files_in("run/model") == files_in("lyon/model")
+
+    assert run_diloco("invite", "run", "oslo", cwd=tmp_path).returncode == 0
+    first = launch(*run, "--max-tokens", 400)
+    first.wait_line("spent its budget already", stream="stdout")
+    by_address = ["--key-file=run/keys/operator.secret", "--syncer-key-file=run/keys/syncer.public"]
+    done = run_diloco("export", *by_address, Path("run/address").read_text().strip(), "exported/", cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    late = launch("--join", "oslo.invite", "--out", "oslo")
+    assert late.wait(200) == 0, late.tail()
+    assert files_in("oslo/model") == files_in("exported") == files_in("lyon/model")

@@ -1,0 +1,112 @@
+"""The files that learners add to the weights, on their way through a syncer."""
+
+import os
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+import pytest
+import torch
+from launched import until
+
+import diloco
+from diloco._forms.courier import Courier
+from diloco._forms.line import Line, Listed, NotWantedError
+from diloco._tools.export.supplements import download_constants
+
+NO_KEYS, FROZEN = ("", ""), "form-0123456789abcdef.safetensors"
+
+
+@pytest.fixture
+def stored(tmp_path):
+    (tmp_path / "state/learners/incoming").mkdir(parents=True)
+    return tmp_path / "state/learners"
+
+
+@pytest.fixture
+def run(syncer, stored):
+    return syncer(options=["--state-dir", str(stored.parent)])
+
+
+@pytest.fixture
+def connect(run):
+    with diloco.Learner(torch.nn.Linear(2, 2), run.endpoint, join_timeout_s=100) as learner:
+        yield partial(Line, run.endpoint, NO_KEYS, int(learner.incarnation, 16))
+
+
+@pytest.fixture
+def frozen(tmp_path):
+    (tmp_path / FROZEN).write_bytes(os.urandom(12_345_678))
+    return tmp_path / FROZEN
+
+
+def test_an_interrupted_upload_is_invisible_and_four_learners_send_the_rest_about_once(
+    connect, stored, frozen, monkeypatch
+):
+    with pytest.raises(ConnectionError):
+        connect(lambda: any(draft.stat().st_size > 8e6 for draft in stored.glob("incoming/*"))).put(frozen)
+    assert connect().listed() == {}
+    offsets, pread = [], os.pread
+    monkeypatch.setattr(os, "pread", lambda *given: offsets.append(given[2]) or pread(*given))
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(lambda _: connect().put(frozen), range(4)))
+    assert (stored / FROZEN).read_bytes() == frozen.read_bytes() and not any(stored.glob("incoming/*"))
+    assert min(offsets) > 8e6 and len(offsets) < 3 * len(set(offsets))
+    offsets.clear()
+    connect().put(frozen)
+    assert not offsets
+
+
+def test_a_download_follows_changes_and_removals(run, connect, tmp_path):
+    own, copy = tmp_path / "constants-0.safetensors", tmp_path / "copy/constants-0.safetensors"
+    for text in ("first", "other"):
+        earlier = connect().listed()
+        own.write_text(text)
+        connect().put(own)
+        assert not download_constants(run.endpoint, NO_KEYS, copy.parent) and copy.read_text() == text
+    with pytest.raises(ConnectionError, match="replaced"):
+        connect().get(earlier[own.name], tmp_path / "mixed")
+    connect().remove(own)
+    download_constants(run.endpoint, NO_KEYS, copy.parent)
+    assert not copy.exists()
+
+
+@pytest.mark.parametrize(
+    "name", ["../manifest.json", "own.safetensors", "form-", "form-/../own.safetensors", "form.zip"]
+)
+def test_no_other_file_is_served(connect, stored, tmp_path, name):
+    (stored / "own.safetensors").write_text("private")
+    (stored / "form-").mkdir()
+    (stored / "form.zip").symlink_to("own.safetensors")
+    assert connect().listed() == {}
+    with pytest.raises(ValueError, match="at the syncer"):
+        connect().get(Listed(name, 7, 0), tmp_path / "got")
+
+
+def test_a_site_whose_own_learners_write_them_takes_none(connect, stored, frozen):
+    (stored / "incoming").rmdir()
+    (stored / FROZEN).write_text("own")
+    for send in (connect().put, connect().remove):
+        with pytest.raises(NotWantedError):
+            send(frozen)
+    assert (stored / FROZEN).read_text() == "own"
+
+
+def test_a_form_stays_behind_if_its_frozen_weights_have_no_room(connect, stored, frozen, caplog):
+    os.truncate(frozen, os.statvfs(stored).f_bavail * os.statvfs(stored).f_frsize)
+    frozen.with_name("form.zip").write_text("form")
+    (courier := Courier("a", connect)).send(frozen, frozen.with_name("form.zip"))
+    courier.close(100)
+    frozen.unlink()
+    assert "free on the syncer's disk" in caplog.text and connect().listed() == {}
+
+
+def test_on_a_slow_link_a_learner_leaves_with_a_warning_and_the_next_goes_on(run, connect, stored, frozen, caplog):
+    diloco.ctl(run.endpoint, "set", bandwidth_cap_bytes_per_s=1_000_000)
+    (courier := Courier("a", connect)).send(frozen)
+    until(lambda: any(draft.stat().st_size for draft in stored.glob("incoming/*")))
+    courier.close(0.1)
+    assert "[no-model-folder]" in caplog.text and not (stored / FROZEN).exists()
+    diloco.ctl(run.endpoint, "set", bandwidth_cap_bytes_per_s=0)
+    (courier := Courier("a", connect)).send(frozen)
+    courier.close(100)
+    assert (stored / FROZEN).read_bytes() == frozen.read_bytes()
