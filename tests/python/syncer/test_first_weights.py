@@ -32,6 +32,17 @@ def test_an_evaluators_weights_give_way_to_a_learner_with_an_optimizer(syncer, s
     servers[0].wait_line("first-weights-replaced")
 
 
+@pytest.mark.parametrize("shards", [1, 2])
+def test_a_bare_learner_that_closes_before_the_others_come_seeds_the_run(syncer, shards):
+    servers = [syncer(options=["--shard", f"{index}/{shards}"]) for index in range(shards)]
+    address, fresh = ",".join(server.endpoint for server in servers), filled(0.0)
+    diloco.Learner(filled(1000.0), address, join_timeout_s=100).close()
+    for server in servers:
+        server.wait_for("leave")
+    with diloco.DiLoCoOptimizer(torch.optim.SGD(fresh.parameters()), fresh, syncer=address, join_timeout_s=100):
+        assert values(fresh) == {1000}
+
+
 def test_a_launched_syncer_takes_no_weights_from_an_evaluator(syncer, monkeypatch, caplog):
     server, loaded = syncer(env={"DILOCO_LAUNCHED": "1"}), filled(1000.0)
     with diloco.Learner(filled(0.0), server.endpoint, learner_id="evaluator", join_timeout_s=3):

@@ -45,6 +45,7 @@ void Bootstrap::take_up(const SavedRun& run) {
 void Bootstrap::meet_source(const Hello& hello) {
   resumed_ = resumed_ || any_trained(hello.adopted);
   if (resumed_ || context().progress().tokens > 0 || hello.source <= best_source_ || !rounds_.all_are_collecting()) return;
+  if (hello.source == Source::kOptimizer && is_seeded()) return;
   best_source_ = hello.source;
   if (options().awaits_weights || !std::ranges::all_of(hello.adopted, &Version::none)) return;
   fragments_.take_fixed(hello);
@@ -66,6 +67,13 @@ void Bootstrap::meet_source(const Hello& hello) {
   }
   outranked_epoch_ = epoch();
   context().next_epoch(0);
+}
+
+// A bare learner has brought all weights and left, which is how a program seeds a run.
+bool Bootstrap::is_seeded() const {
+  if (!bare_giver_ || fragments_.without_weights() > 0) return false;
+  const Incarnation giver = bare_giver_->first;
+  return std::ranges::none_of(sessions_.live(), [giver](const Session& session) { return session.account->incarnation == giver; });
 }
 
 Source Bootstrap::least_source() const { return std::max(best_source_, options().launched ? Source::kOptimizer : Source::kBare); }

@@ -34,6 +34,7 @@ class Bootstrap : Component {
   std::string why_no_source() const;                                   // the end of a sentence, or ""
 
  private:
+  bool is_seeded() const;
   Source least_source() const;
   bool may_give(const Session& session, FragmentId p) const;
   void drop_weights(FragmentId p);
