@@ -119,6 +119,14 @@ void bind_doctor(py::module_& m) {
       .def_readonly("comfortable", &SyncerBudget::comfortable)
       .def_readonly("retained", &SyncerBudget::retained);
   m.def("memory_budget", &memory_budget, py::arg("tensors"), py::arg("settings"), py::arg("staging_bytes"), py::arg("learners"));
+  m.def(
+      "memory_groups",
+      [](const std::string& root) {
+        py::list groups;
+        for (const MemoryGroup& one : memory_groups(root)) groups.append(py::make_tuple(one.folder, one.limit_bytes, one.used_bytes));
+        return groups;
+      },
+      py::arg("root"));
   m.def("memory_limit_bytes", &memory_limit_bytes, py::arg("root") = "/");
   m.def("allowed_keys", [](const std::string& key_file, const std::string& allow_list) {
     const auto keys = read_server_keys(link_target(key_file), link_target(allow_list));

@@ -15,7 +15,6 @@ from diloco._native import _C
 
 _SIOCGIFCONF = 0x8912
 _IFREQ = struct.Struct("16s16s8x")  # struct ifreq on 64-bit Linux: name, sockaddr, rest of the union
-_CGROUP = Path("sys/fs/cgroup")
 EVERYWHERE = ("*", "0.0.0.0", "::")  # hosts that can only be bound
 
 
@@ -37,41 +36,11 @@ def memory(root: Path = Path("/")) -> Memory:
     """The least of what the kernel says is available and of what every control group around us leaves."""
     kibibytes = (root / "proc/meminfo").read_text().partition("MemAvailable:")[2].split()[0]
     best = Memory(1024 * int(kibibytes), "the machine")
-    for folder, limit, used in _groups(root):
+    for folder, limit, used in _C.memory_groups(str(root)):
         left = max(0, limit - used)
         if left < best.available:
             best = Memory(left, f"control group {folder} (limit {limit} bytes)")
     return best
-
-
-def _groups(root: Path) -> list[tuple[Path, int, int]]:
-    """Folder, limit and use of the control groups with a limit that this process is in; version 2 and version 1.
-
-    Page cache that can be given back at once is not in use.
-    """
-    found = []
-    for line in _read(root / "proc/self/cgroup").splitlines():
-        _, controllers, path = line.split(":", 2)
-        if controllers and "memory" not in controllers.split(","):
-            continue
-        version_1 = bool(controllers)
-        top = root / _CGROUP / ("memory" if version_1 else "")
-        limit_file, used_file, cache = (
-            ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file")
-            if version_1
-            else ("memory.max", "memory.current", "inactive_file")
-        )
-        here = top / path.lstrip("/")
-        # In a container the path may be that of the host, and the group the one that is mounted.
-        folders = [here, *here.parents] if here.is_dir() else [top]
-        for folder in folders:
-            limit, used = _read(folder / limit_file).strip(), _read(folder / used_file).strip()
-            if limit.isdigit() and used.isdigit():
-                stat = dict(pair.split() for pair in _read(folder / "memory.stat").splitlines())
-                found.append((folder, int(limit), int(used) - int(stat.get(cache, 0))))
-            if folder == top:
-                break
-    return found
 
 
 def _read(path: Path) -> str:
