@@ -17,6 +17,7 @@ from diloco._light import light
 SettingValue: TypeAlias = str | int | float | bool | enum.Enum
 
 DEFAULT_SYNCER = "127.0.0.1:29400"
+GRACE_VARIABLE = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"  # the seconds that torchrun leaves between SIGTERM and SIGKILL
 STACKS_SIGNAL = signal.SIGRTMIN + 7  # makes a launched process log its stacks; scripts use SIGUSR1 and SIGUSR2
 # Variables that are no settings: the arguments of a learner, and what the build and the tests read.
 _OTHER_VARIABLES = (

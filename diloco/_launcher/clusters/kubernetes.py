@@ -20,6 +20,7 @@ from diloco._launcher.clusters import pods
 from diloco._launcher.clusters.cores import divide
 from diloco._launcher.clusters.placement import Placement, ShardHost, dialled_as, island_command, variables_of_learner
 from diloco._launcher.clusters.pods import SECRETS, Manifest
+from diloco._launcher.core import grace
 from diloco._launcher.core.events import How
 from diloco._launcher.core.process import IN_A_ROW
 from diloco._launcher.node.nodes import variables_of_nodes
@@ -32,7 +33,6 @@ from diloco._tools.command import CommandError
 _RUN = Path("/diloco/run")
 _FIRST_PORT = 29410  # clear of torchrun's defaults
 _MEETING_PORT = 29500
-_LEARNER_GRACE_S = 40  # torchrun gives its ranks 30 s
 _WARNING = "These manifests are checked by an API server of Kubernetes, and have never been run on a cluster."
 _EVICTED = {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]}
 
@@ -249,7 +249,7 @@ def _learner_job(
     pods.mount(pod, "shm", {"emptyDir": {"medium": "Memory"}}, Path("/dev/shm"))  # NCCL and DataLoader
     if options.claim:
         _mount_run(pod, options, run)
-    pod["spec"]["terminationGracePeriodSeconds"] = _LEARNER_GRACE_S
+    pod["spec"]["terminationGracePeriodSeconds"] = grace.of_pod(options.stop_s)
     container = pod["spec"]["containers"][0]
     index = {"fieldRef": {"fieldPath": "metadata.annotations['batch.kubernetes.io/job-completion-index']"}}
     container["env"].insert(0, {"name": "INDEX", "valueFrom": index})

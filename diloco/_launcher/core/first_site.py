@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from diloco._errors import counted
+from diloco._launcher.core import grace
 from diloco._launcher.core.context import Context, Phase
 from diloco._launcher.core.events import Begin, Ending, Forget, How, Open, Order, Say
 from diloco._launcher.core.guests import Guests
 from diloco._launcher.core.hang import BUSY_FACTOR
-from diloco._launcher.core.learners import AFTER_SIGTERM_S, Learners
+from diloco._launcher.core.learners import Learners
 from diloco._launcher.core.process import IN_A_ROW
 from diloco._launcher.core.safekeeping import Safekeeping
 from diloco._launcher.core.shards import Shards
@@ -157,7 +158,8 @@ class FirstSite:
         if context.stopping and not context.seen.stop_asked:
             return False
         if context.stopping or context.spent:  # a learner that hangs elsewhere must not keep the run open
-            limit_s = options.stop_s + AFTER_SIGTERM_S if context.stopping else BUSY_FACTOR * options.stop_s
+            stopped_s = options.stop_s + grace.of_learner(options.stop_s)
+            limit_s = stopped_s if context.stopping else BUSY_FACTOR * options.stop_s
             view = context.whole
             may_return = not (view and view.has_weights) and self._guests.may_train()
             present = not view or bool(view.connected) or may_return

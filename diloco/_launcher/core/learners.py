@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
+from diloco._launcher.core import grace
 from diloco._launcher.core.context import Context
 from diloco._launcher.core.events import How, Order, Say
 from diloco._launcher.core.process import IN_A_ROW, Process, State
 from diloco._launcher.core.view import Member
 
-AFTER_SIGTERM_S = 35.0  # torchrun gives its ranks 30 s
 _STEPS_PAST_BUDGET = 4  # a script that asks `optimizer.finished` has left its loop after at most two
 _DRAIN_AGAIN_S = 5.0
 
@@ -121,7 +121,7 @@ class Learners:
             finished = name in self.finished
             if not process.running or (finished and not by_user):
                 continue
-            if context.lasted((name, "terminated"), process.terminated) > AFTER_SIGTERM_S:
+            if context.lasted((name, "terminated"), process.terminated) > grace.of_learner(context.options.stop_s):
                 process.kill()
             elif overdue_s > 0 or not (finished or (reachable and process.progress)):
                 process.terminate()

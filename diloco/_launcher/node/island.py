@@ -22,6 +22,7 @@ from pathlib import Path
 from diloco import config
 from diloco._errors import log_warning
 from diloco._launcher.clusters.placement import dialled_as
+from diloco._launcher.core import grace
 from diloco._launcher.core.events import How, Silence, ending_of
 from diloco._launcher.core.process import HEALTHY_S
 from diloco._launcher.core.ranks import Ranks
@@ -188,6 +189,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="diloco-torchrun-") as scratch, lossy_output():
         listener = Listener(scratch, report)
         hang_s, stop_s, alone_s = (float(own.get(f"--{one}-s", usual)) for one, usual in _LIMITS.items())
+        os.environ[config.GRACE_VARIABLE] = str(grace.of_ranks(stop_s))
         watchdog = Watchdog(line, hang_s, stop_s, alone_s, view, listener, hosts.rank == 0)
         with closing(listener), closing(watchdog):
             _keep_a_ledger()

@@ -14,10 +14,10 @@ import time
 from contextlib import suppress
 
 from diloco._errors import log_warning
+from diloco._launcher.core import grace
 from diloco._launcher.core.contact import Contact
 from diloco._launcher.core.events import How, Silence
 from diloco._launcher.core.hang import HangJudge
-from diloco._launcher.core.learners import AFTER_SIGTERM_S
 from diloco._launcher.core.view import View, view_of
 from diloco._launcher.node.listener import Listener
 from diloco._launcher.node.processes import Activity, catches, descendants, kill_descendants
@@ -41,7 +41,7 @@ class Watchdog:
         self.verdict: How | None = None  # set when it ends the learner
         self.judge = HangJudge(os.environ["DILOCO_LEARNER_ID"], hang_s, stop_s, view)
         self._poll_s = min(_LONGEST_POLL_S, max(1.0, min(hang_s or stop_s, stop_s)) / 4)
-        self._hang_s = hang_s
+        self._hang_s, self._grace_s = hang_s, grace.of_learner(stop_s)
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._watch, args=[line], name="diloco-watchdog")
         self._thread.start()
@@ -93,7 +93,7 @@ class Watchdog:
         self.verdict = How.LOST_THE_RUN
         if callable(signal.getsignal(signal.SIGTERM)):
             os.kill(os.getpid(), signal.SIGTERM)
-            self._ended.wait(AFTER_SIGTERM_S)
+            self._ended.wait(self._grace_s)
         self._kill(How.LOST_THE_RUN, why)
 
     def _kill(self, verdict: How, why: str) -> None:

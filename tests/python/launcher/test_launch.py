@@ -169,6 +169,23 @@ def test_the_ranks_of_a_killed_launcher_have_time_to_save_however_often_its_deat
     until((tmp_path / "state").exists, lambda: logs(tmp_path / "diloco-run"), 30)
 
 
+TELLS_ITS_LIMITS = """
+import signal, diloco
+from torch.distributed.launcher import LaunchConfig
+
+leave = signal.getsignal(signal.SIGTERM)
+print("limits:", LaunchConfig(1, 1, 1).shutdown_timeout, leave._meet_s, leave._flush_s)
+"""
+
+
+@pytest.mark.usefixtures("warm_starts")
+@pytest.mark.parametrize(("stop_s", "limits"), [(5, "30 10.0 15.0"), (240, "240 40.0 60.0")])
+def test_the_time_after_sigterm_follows_the_time_that_a_stop_may_take(tmp_path, stop_s, limits):
+    (tmp_path / "train.py").write_text(TELLS_ITS_LIMITS)
+    run_diloco("launch", "--learners", 1, "--stop-s", stop_s, "train.py", cwd=tmp_path)
+    assert f"limits: {limits}" in logs(tmp_path / "diloco-run")
+
+
 @pytest.mark.parametrize(
     ("words", "said"),
     [

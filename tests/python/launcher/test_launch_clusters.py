@@ -125,14 +125,15 @@ def test_manifests_fit_the_schemas_and_restart_one_learner_alone(tmp_path: Path)
     import kubernetes_validate
 
     merging = ["--shards", 2, "--merge-device", "cuda", "--merge-threads", 6, "--run-as", 1000]
-    merging += ["--request", "storage=1Ti", "--request", "syncer-memory=200Gi", "--save-s", 900]
+    merging += ["--request", "storage=1Ti", "--request", "syncer-memory=200Gi", "--save-s", 900, "--stop-s", 200]
     merging += ["--request", "rdma/shared-ib=2"]
     manifests = write_manifests(tmp_path, "--learners", 4, "--ranks", 8, *merging, "train.py")
     (syncer,) = manifests["Job", "-syncer"]["spec"]["template"]["spec"]["containers"]
     assert syncer["resources"] == {"requests": {"cpu": "12", "memory": "200Gi"}, "limits": {"nvidia.com/gpu": "2"}}
     (claim,) = manifests["StatefulSet", ""]["spec"]["volumeClaimTemplates"]
     assert claim["spec"]["resources"]["requests"] == {"storage": "1Ti"}
-    assert manifests["Job", "-syncer"]["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] == 960
+    assert manifests["Job", "-syncer"]["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] == 1100
+    assert manifests["Job", "-learners"]["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] == 210
     assert len(manifests) == 7
     for one in manifests.values():
         kubernetes_validate.validate(one, "1.33", strict=True)
