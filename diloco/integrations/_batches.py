@@ -12,15 +12,16 @@ from diloco.integrations._share import LoaderShare, options_of, share_of
 
 
 class Batches:
-    """It replaces `plain`, the Trainer's own DataLoader.
+    """It replaces `plain`, the Trainer's own DataLoader, which gives `dataset` in the order of `sampler`.
 
     The RepeatSampler of TRL's GRPO and RLOO takes a few prompts, lays the copies of each side by side across the ranks,
     and gives that batch several times. There all ranks load the same prompts, and each cuts out its part of the copies.
     """
 
-    def __init__(self, plain: Any, share: LoaderShare, seed: int, ranks: tuple[int, int]) -> None:
-        self.plain, self._rank = plain, ranks[0]
-        sampler: Any = getattr(plain, "sampler", None)
+    def __init__(
+        self, plain: Any, dataset: Any, sampler: Any, share: LoaderShare, seed: int, ranks: tuple[int, int]
+    ) -> None:
+        self.plain, self._sampler, self._rank = plain, sampler, ranks[0]
         self.are_prompts = (type(sampler).__module__.partition(".")[0], type(sampler).__name__) == (
             "trl",
             "RepeatSampler",
@@ -28,7 +29,12 @@ class Batches:
         if self.are_prompts:
             options = options_of(plain)
             options.update(collate_fn=list, drop_last=True, shuffle=sampler.shuffle)
-            self.loader = ShareLoader(plain.dataset, share, sampler.batch_size, seed=seed, ranks=(0, 1), **options)
+            self.loader = ShareLoader(dataset, share, sampler.batch_size, seed=seed, ranks=(0, 1), **options)
+        elif sampler is not getattr(plain, "sampler", None):
+            raise ValueError(
+                "share= cannot tell how this Trainer repeats the prompts of a stream. Give each learner a dataset of "
+                "its own and pass share=False"
+            )
         else:
             self.loader = share_of(plain, share, seed, ranks)
         self.dataset = self.loader.dataset
@@ -58,6 +64,6 @@ class Batches:
             yield self._own_copies() if self.are_prompts else self._last
 
     def _own_copies(self) -> Any:
-        size, copies = self.plain.batch_size, self.plain.sampler.mini_repeat_count
+        size, copies = self.plain.batch_size, self._sampler.mini_repeat_count
         places = range(self._rank * size, (self._rank + 1) * size)
         return self.plain.collate_fn([copy.deepcopy(self._last[place // copies]) for place in places])

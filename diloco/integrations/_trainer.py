@@ -198,12 +198,6 @@ class JoinedTrainer:
         trainer, args = self.trainer, self.trainer.args
         if trainer.accelerator.split_batches:
             raise ValueError("share= expected split_batches to be off; give the batch size of one device instead")
-        # Those of TRL's Trainers that generate their text keep it there.
-        if hasattr(trainer, "_buffered_inputs") and isinstance(trainer.train_dataset, IterableDataset):
-            raise ValueError(
-                "expected a map-style dataset of prompts, got a stream, in which the copies of one prompt would go to "
-                "different learners. Load the dataset without streaming"
-            )
         # The ShareLoader divides the batches among the ranks, so it needs the DataLoader before accelerate does that.
         trainer.accelerator.prepare_data_loader = lambda loader, **_: loader
         try:
@@ -212,7 +206,13 @@ class JoinedTrainer:
             del trainer.accelerator.prepare_data_loader
         together = ranks_per_batch(trainer)
         ranks = (args.process_index // together, args.world_size // together)
-        batches = Batches(plain, share, args.seed if args.data_seed is None else args.data_seed, ranks)
+        dataset, sampler = getattr(plain, "dataset", None), getattr(plain, "sampler", None)
+        # Those of TRL's Trainers that generate their text keep it there. They put the copies into the stream itself.
+        if hasattr(trainer, "_buffered_inputs") and isinstance(trainer.train_dataset, IterableDataset):
+            dataset, sampler = trainer.train_dataset, trainer._get_train_sampler(range(0))
+            dataset = dataset.shuffle(seed=args.seed) if sampler.shuffle else dataset
+        seed = args.seed if args.data_seed is None else args.data_seed
+        batches = Batches(plain, dataset, sampler, share, seed, ranks)
         self._loader, self.generates_every = batches.loader, batches.repeats if batches.are_prompts else 0
         if self._loader.leases and args.max_steps <= 0:
             raise ValueError(

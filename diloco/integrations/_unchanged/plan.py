@@ -50,6 +50,11 @@ class Plan:
         self._first_tokens, self.budget = context.of_leader(context.budget)
         self._first_read = self._read()
         if not self.budget:
+            if self._stream is not None and self._batches.are_prompts:
+                raise ValueError(
+                    "the tokens of generated text cannot be foreseen, so a stream of prompts has no known end; "
+                    "expected --max-tokens, or a dataset that is loaded without streaming"
+                )
             context.described["planned samples"] = f"{self._total * self._samples / self._batches.repeats:,.0f}"
             self._stream_tokens = 0.0 if self._stream is None else context.of_leader(self._measure_stream)
 

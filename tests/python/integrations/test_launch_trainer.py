@@ -195,13 +195,16 @@ def test_trls_scripts_survive_a_kill(run, name, sample, lora):
     assert (run.own("learner-1") / file).exists() and {"eval_loss", "eval_mean_token_accuracy"} <= run.figures().keys()
 
 
-def test_grpo_keeps_the_copies_of_a_prompt_in_one_island(run):
+@pytest.mark.parametrize("streams", [False, True])
+def test_grpo_keeps_the_copies_of_a_prompt_in_one_island(run, streams):
     """A generation has three prompts, so the copies of one lie on both ranks."""
     (run.folder / "rewards.py").write_text("def ones(completions, **_): return [c.count('1') for c in completions]")
     config = {"num_generations": 4, "per_device_train_batch_size": 3, "steps_per_generation": 2, "eval_strategy": "no"}
-    config |= {"reward_funcs": ["rewards.ones"], "max_completion_length": 3}
+    config |= {"reward_funcs": ["rewards.ones"], "max_completion_length": 3, "dataset_streaming": streams}
     run.hold(0, *BOTH)
-    run.launch_trl("--ranks 2", "grpo", lambda n: {"prompt": f"{n} 1"}, max_steps=16, **config)
+    run.launch_trl(
+        "--ranks 2" + " --max-tokens 480" * streams, "grpo", lambda n: {"prompt": f"{n} 1"}, max_steps=16, **config
+    )
     run.release(0, *BOTH)
     run.end()
     prompts = []
@@ -320,10 +323,10 @@ def test_a_second_training_is_refused(run):
     assert "expected one call of train()" in run_text(run, "unchanged_script.make(max_steps=2).train()\n" * 2, 1)
 
 
-def test_grpo_on_a_stream_is_refused(run):
+def test_grpo_on_a_stream_needs_a_budget(run):
     config = {"reward_funcs": ["think_format_reward"], "num_generations": 4, "dataset_streaming": True, "max_steps": 2}
     run.launch_trl("--learners 1", "grpo", lambda n: {"prompt": f"{n} 1"}, **config)
-    assert "Load the dataset without streaming" in run.end(1)
+    assert "expected --max-tokens" in run.end(1)
 
 
 def test_ranks_that_would_train_on_the_same_batches_are_refused(run):
