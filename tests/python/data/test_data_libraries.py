@@ -32,11 +32,6 @@ def stream(folder):
     return datasets.IterableDataset.from_parquet(f"{folder}/*.parquet", cache_dir=str(folder / "cache"))
 
 
-@pytest.fixture(autouse=True)
-def no_pause_after_reading(monkeypatch):
-    monkeypatch.setattr(datasets.config, "SLEEP_TIME_ON_THREADS_SHUTDOWN", 0, raising=False)
-
-
 def counting(stream, read):
     return stream.map(lambda row: read.append(row["id"]) or row)
 
