@@ -8,8 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from launch import SUPPORT, forks, run_diloco, run_python
-from launched import logs
+from launch import SUPPORT, forks, run_python
 
 from diloco._learner.device_defaults import device_defaults
 from diloco.testing import LearnerProcess, SyncerProcess
@@ -134,14 +133,11 @@ def test_collective_mode_says_once_that_it_cannot_follow_the_model(job):
         assert report["log"].count("parameters have moved to mock:0, but collective mode") == 1
 
 
-def test_the_launched_accelerate_recipe_runs_the_kernels_and_never_waits(tmp_path):
-    out, file = tmp_path / "run", tmp_path / "report.json"
-    done = run_diloco("launch", "--learners", 1, "--gpus", 0, "--out", out, SUPPORT / "accelerate_on_device.py", file)
-    assert done.returncode == 0, done.stdout + done.stderr + logs(out)
-    report = json.loads(file.read_text())
-    assert report["launches"] >= report["kernel"] >= 12 and report["host"] == 0
-    assert not any(report["waits"][FIRST_STEPS:]) and not any(report["unpinned"][FIRST_STEPS:])
-    assert "slow-device-path" not in (out / "logs" / "learner-0.log").read_text()
+@pytest.mark.parametrize("device", MOCK_OR_GPU)
+def test_a_move_to_the_device_is_as_in_cuda(device, job):
+    (report,) = job("moves", device)
+    assert report["kept"] == {"parameter": True, "gradient": True, "tie": True, "strides": True, "buffer": False}
+    assert report["devices"] == [device, device, device, "cpu"] and report["mixing_raises"]
 
 
 def test_a_ring_just_above_a_power_of_two_pins_no_more_than_was_allowed(job):

@@ -1,31 +1,20 @@
-"""Every example, as its head says to run it."""
+"""The example that starts its own learners, and the form of all. The other test_example*.py launch the rest."""
 
 from __future__ import annotations
 
 import ast
 import subprocess
 import sys
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 from launch import run_program
-from launched import launch_example
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
-CHECKED = ("minimal", "hf_trainer", "lightning_trainer", "finetune_lora")
-Sized = Callable[[str, int, int], int]
 
 
 def run(*argv: object, **environment: str) -> subprocess.CompletedProcess[str]:
     return run_program(*argv, env=environment, cwd=EXAMPLES.parent, timeout_s=600)
-
-
-@pytest.mark.frameworks
-@pytest.mark.parametrize("name", CHECKED)
-@pytest.mark.usefixtures("warm_starts")
-def test_example(name: str, sized: Sized, tmp_path: Path) -> None:
-    launch_example(name, sized("steps", 60, 200), tmp_path)
 
 
 @pytest.mark.timeout(600)  # the first run downloads the model

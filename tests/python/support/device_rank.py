@@ -88,6 +88,9 @@ class Waits:
         before = self.count()
         boundary()
         self.of_steps.append(self.count() - before)
+        self.rest()
+
+    def rest(self):
         # The worker goes first. If training's stream had run already, a missing wait for it would not show.
         until(lambda: self.learner.stats()["device_backlog"] == 0)
         torch.accelerator.current_stream().synchronize()
@@ -115,6 +118,23 @@ def peaks(device):
 
 def passes(learner):
     return {place: learner.stats()[f"device_{place}_passes"] for place in ("kernel", "host")}
+
+
+def moves(device):
+    model = nn.Conv2d(2, 3, 2).to(memory_format=torch.channels_last)
+    model.tied, model.level = model.weight, nn.Buffer(torch.ones(3))
+    weight, buffer, view, strides = model.weight, model.level, model.weight.detach(), model.weight.stride()
+    weight.grad = gradient = torch.ones_like(weight)
+    model.to(device)
+    kept = {"parameter": model.weight is weight, "gradient": weight.grad is gradient, "tie": model.tied is weight}
+    kept |= {"strides": weight.stride() == strides, "buffer": model.level is buffer}
+    try:
+        weight.add(view)
+        mixing_raises = False
+    except RuntimeError:
+        mixing_raises = True
+    devices = [one.device.type for one in (weight, gradient, model.level, view)]
+    say("done", kept=kept, devices=devices, mixing_raises=mixing_raises)
 
 
 def single(device, syncer, steps, paced=True, ignored_stream=None, fault=None, **options):

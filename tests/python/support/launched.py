@@ -96,6 +96,10 @@ def launch_example(name: str, steps: int, directory: Path, ranks: int = 1) -> li
     assert load_file(out / "model.safetensors")
     texts = [(out / "logs" / f"learner-{index}.log").read_text() for index in range(2)]
     for text in texts:
-        losses = [float(loss) for loss in re.findall(r"step \d+: loss (\d+\.\d{4})", text)]
-        assert len(losses) == steps and sum(losses[-20:]) <= 0.9 * sum(losses[:20]), text
+        assert_loss_falls(text, steps)
     return texts
+
+
+def assert_loss_falls(log: str, steps: int) -> None:
+    losses = [float(loss) for loss in re.findall(r"step \d+: loss (\d+\.\d{4})", log)]
+    assert len(losses) == steps and sum(losses[-20:]) <= 0.9 * sum(losses[:20]), log

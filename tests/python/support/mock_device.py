@@ -36,6 +36,7 @@ def install():
         current_device=lambda: 0,
         set_device=lambda device: None,
         manual_seed_all=lambda seed: None,
+        get_amp_supported_dtype=lambda: [torch.bfloat16],
         _is_in_bad_fork=lambda: False,
         is_current_stream_capturing=lambda: False,
         Stream=lambda priority=0: torch.Stream("mock"),
@@ -45,6 +46,14 @@ def install():
         stream=_on_stream,
     )
     torch._register_device_module("mock", module)
+    torch.accelerator.empty_cache = lambda: None  # The device's allocator has no cache.
+    torch.library.impl("aten::mse_loss", "PrivateUse1", _mse_loss)
+
+
+def _mse_loss(values, targets, reduction=1):
+    """torch's body for the CPU resizes its result, which a queued operator cannot."""
+    squares = (values - targets).square()
+    return (squares.clone, squares.mean, squares.sum)[reduction]()
 
 
 def attach_collectives():
