@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import tempfile
 import threading
+import time
 from collections import deque
 from collections.abc import Callable
 from pathlib import Path
@@ -22,7 +24,7 @@ class Courier:
         self._learner_id, self._run = learner_id, of_this_learner()
         self.connect = connect  # A learner that joins again replaces it.
         self._temporary: tempfile.TemporaryDirectory[str] | None = None
-        self._closing, self._is_closed = threading.Event(), False
+        self._closing, self._deadline = threading.Event(), math.inf
         self._lock = threading.RLock()  # It guards the next two, and a signal handler may enter it again.
         self._waiting: deque[Path] = deque()
         self._thread: threading.Thread | None = None
@@ -45,10 +47,13 @@ class Courier:
                 self._thread.start()
 
     def close(self, within_s: float) -> None:
+        within_s = within_s if self._has_files() else min(within_s, _PAUSE_S)
+        self._deadline = time.monotonic() + within_s
         self._closing.set()
         if (thread := self._thread) and thread.is_alive():
-            thread.join(within_s if self._has_files() else min(within_s, _PAUSE_S))
-        self._is_closed = True
+            thread.join(within_s)
+        elif self._has_files():  # The thread has ended with the script, and the learner is closed at exit.
+            self._deliver_all()
         self._drop("the learner has ended first. Its next start sends the rest")
         if self._temporary:
             self._temporary.cleanup()
@@ -57,7 +62,7 @@ class Courier:
         return any(file.exists() for file in self._waiting.copy())
 
     def _gives_up(self) -> bool:
-        return self._is_closed or not threading.main_thread().is_alive()
+        return time.monotonic() >= self._deadline if self._closing.is_set() else not threading.main_thread().is_alive()
 
     def _deliver_all(self) -> None:
         is_done = False

@@ -103,7 +103,9 @@ class Forecast:
 def forecast_of(status: Status) -> Forecast | None:
     """From what a syncer has timed, which is enough before the first sync has ended."""
     timings = status["timings"]
-    rows = [row for row in status["learners"] if row["state"] == "live" and row["step"] >= _SETTLED_AFTER]
+    # In a continued run, a learner may begin by replaying the unmerged steps of a snapshot, which take no time.
+    settled = _SETTLED_AFTER + (2 * int(status["settings"]["sync_every"]) if status.get("epoch", 1) > 1 else 0)
+    rows = [row for row in status["learners"] if row["state"] == "live" and row["step"] >= settled]
     if not (rows and timings["step_s"] and timings["expected_merge_s_per_sync"]):
         return None
     links = [(row["upload_s_per_sync"], row["download_s_per_sync"]) for row in rows]

@@ -99,7 +99,11 @@ def _go_back(options: LaunchOptions, wanted: Origin, aside: Aside, undo: ExitSta
     taken = directory.taken()
     earlier = next((at + 1 for at, folder in enumerate(taken) if folder.resolve() == wanted.folder), 0)
     orders = _lost_orders(options)
+    scripts = {file: file.read_bytes() for file in directory.parting_states.glob("*.script.json")}
     _clear(options.state, aside, undo, but=[wanted.folder])
+    for file, description in scripts.items():  # By these, learners list what the user has changed.
+        file.parent.mkdir(exist_ok=True)
+        file.write_bytes(description)
     aside.move(directory.snapshots, taken[earlier:])
     aside.move(directory.learners, {file.parent for file in directory.learners.glob("*learner-*/*")})
     aside.move(directory.path, [options.model, options.outdated_model, directory.endings, *_links(options)])

@@ -15,6 +15,7 @@ import pytest
 from launch import output_of, run_diloco, run_program
 from launched import until
 from pods import write_manifests
+from walkthrough import DOCS, blocks
 
 from diloco.testing import Host, Process
 
@@ -125,3 +126,20 @@ def test_a_restricted_namespace_admits_all_pods_and_keeps_the_volume(sized, host
     for spec in nodes:
         assert f"={spec['hostname']}.{spec['subdomain']}" in str(spec["containers"][0]["env"])
         assert cluster.get("services")[spec["subdomain"]]["spec"]["clusterIP"] == "None"
+
+
+@pytest.mark.netns
+def test_the_guides_commands_make_and_remove_every_object(sized, host, process, tmp_path, monkeypatch) -> None:
+    if not sized("API servers", 0, 1):
+        pytest.skip("only `make soak` installs Kubernetes")
+    monkeypatch.chdir(tmp_path)
+    cluster = ControlPlane(tmp_path, host("cluster"), process)
+    commands = "".join(blocks(DOCS / "guides/kubernetes.md", "sh")).splitlines()
+    assert run_diloco(*commands[1].split()[1:], cwd=tmp_path).returncode == 0
+    for command in commands:
+        if command.startswith(("kubectl apply", "kubectl delete")):
+            command = command.replace("$RUN", Path("run1/keys/name").read_text()).replace("run1/", f"{tmp_path}/run1/")
+            cluster.ask(*command.split()[1:])
+            if "apply" in command:
+                cluster.pods(5 if "reader" in command else 4)
+    assert not cluster.pods(0) and not cluster.get("pvc,jobs,secrets,services")

@@ -25,7 +25,9 @@ def write_manifests(tmp_path: Path, *words: object) -> dict[tuple[str, str], Any
 
 def read_manifests(directory: Path) -> dict[tuple[str, str], Any]:
     items = [one for each in directory.glob("*.json") for one in json.loads(each.read_text())["items"]]
-    return {(one["kind"], re.sub(r"diloco-my-run(-[0-9a-f]{8})?", "", one["metadata"]["name"])): one for one in items}
+    return {
+        (one["kind"], re.sub(r"diloco-(my-run|run1)(-[0-9a-f]{8})?", "", one["metadata"]["name"])): one for one in items
+    }
 
 
 def mount_secret(secret: dict[str, Any], directory: Path, mode: int) -> None:

@@ -6,6 +6,7 @@ from functools import partial
 
 import pytest
 import torch
+from launch import run_python
 from launched import until
 
 import diloco
@@ -110,3 +111,15 @@ def test_on_a_slow_link_a_learner_leaves_with_a_warning_and_the_next_goes_on(run
     (courier := Courier("a", connect)).send(frozen)
     courier.close(100)
     assert (stored / FROZEN).read_bytes() == frozen.read_bytes()
+
+
+NEVER_CLOSES = """
+import pathlib, sys, torch, diloco
+learner = diloco.Learner(torch.nn.Linear(2, 2), sys.argv[1], join_timeout_s=100)
+learner._runtime.context.courier.send(pathlib.Path(sys.argv[2]))
+"""
+
+
+def test_a_launched_script_that_just_ends_still_sends_them(run, stored, frozen):
+    done = run_python("-c", NEVER_CLOSES, run.endpoint, frozen, env={"DILOCO_LAUNCHED": "1"}, cold=True)
+    assert done.returncode == 0 and (stored / FROZEN).read_bytes() == frozen.read_bytes(), done.stderr

@@ -61,14 +61,15 @@ def test_the_first_forecast_expects_the_codec_that_the_preset_will_choose():
 
 
 def test_the_launcher_restates_the_interval_only_after_a_lasting_change():
-    def said(merge_s, now):
+    def said(merge_s, now, epoch=1):
         learner = {"state": "live", "step": 9, "upload_s_per_sync": 1, "download_s_per_sync": 1}
-        status = {"settings": PRETRAIN, "quorum": 1, "fragments": [{"shard": 0}] * 16}
+        status = {"settings": PRETRAIN, "quorum": 1, "fragments": [{"shard": 0}] * 16, "epoch": epoch}
         status["learners"] = [learner, learner | {"upload_s_per_sync": 900}]  # rounds do not wait for that one
         status["timings"] = {"step_s": 1.0, "expected_merge_s_per_sync": merge_s}
         return [int(text.split()[4]) for text in notices.interval(status, now)]
 
     notices = Notices()
+    assert not said(3, 0, epoch=2)  # Those steps may be replayed ones.
     run = [(0, 0), (3, 1), (3, 90), (40, 91), (3, 92), (40, 93), (40, 120), (42, 900)]
     assert [said(*moment) for moment in run] == [[], [16], [], [], [], [], [40], []]
 
