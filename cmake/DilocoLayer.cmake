@@ -17,5 +17,14 @@ function(diloco_layer name)
   endforeach()
   list(TRANSFORM arg_DEPENDS PREPEND diloco::)
   target_link_libraries(diloco_${name} PUBLIC ${arg_DEPENDS} ${arg_PUBLIC_LIBS} PRIVATE diloco_flags ${arg_LIBS})
-  set_property(GLOBAL APPEND PROPERTY DILOCO_LAYERS diloco_${name})
+endfunction()
+
+# diloco_link_first(<target> <layer> ...), for a target that is less optimised than the layers.
+#
+# The linker keeps the first copy of a template that it meets. That must be the layer's, and not the target's slower one.
+function(diloco_link_first target)
+  foreach(layer IN LISTS ARGN)
+    target_link_libraries(${target} PRIVATE diloco::${layer})
+    target_link_options(${target} PRIVATE LINKER:--whole-archive,$<TARGET_FILE:diloco_${layer}>,--no-whole-archive)
+  endforeach()
 endfunction()

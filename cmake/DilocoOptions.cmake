@@ -33,6 +33,8 @@ if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
   # g++ 12 sees uninitialised members in every vector<variant> at -O3, and overlapping copies in every assignment of a
   # literal to a std::string; clang and the sanitizers look for real ones.
   target_compile_options(diloco_flags INTERFACE -Wno-maybe-uninitialized -Wno-restrict)
+  # g++ collects its garbage only beyond 1 GiB, which saves time and does not change the code.
+  target_compile_options(diloco_flags INTERFACE --param=ggc-min-heapsize=1048576)
 endif()
 
 if(DILOCO_SANITIZE STREQUAL "address")

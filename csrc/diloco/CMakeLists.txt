@@ -1,6 +1,7 @@
 # The torch-free layers, in dependency order: each may use only layers above it in this list.
 set(DILOCO_TORCH_FREE_LAYERS
   base kernels fragment codec outer wire merge quorum core storage transport sim lab client watch syncer replay learner bench)
+set(DILOCO_TORCH_FREE_LAYERS ${DILOCO_TORCH_FREE_LAYERS} PARENT_SCOPE)
 foreach(layer IN LISTS DILOCO_TORCH_FREE_LAYERS)
   add_subdirectory(${layer})
 endforeach()
@@ -8,9 +9,9 @@ if(DILOCO_BUILD_PYTHON)
   add_subdirectory(torch)
 endif()
 
-# Most of the time of these goes into the same headers (JSON, fmt, torch), so their sources are compiled ten at a time. Names in
+# Most of the time of these goes into the same headers (JSON, fmt, torch), so their sources are compiled 24 at a time. Names in
 # their anonymous namespaces must differ from file to file. Sanitizer builds are seldom incremental, and take a whole layer at a time.
-set(batch_size 10)
+set(batch_size 24)
 if(DILOCO_SANITIZE)
   set(batch_size 0)
 endif()

@@ -13,13 +13,20 @@ target_link_libraries(diloco_core_tests PRIVATE diloco_numeric_tests GTest::gtes
 target_link_libraries(diloco_numeric_tests PUBLIC
   diloco_flags diloco::merge GTest::gtest fmt::fmt nlohmann_json::nlohmann_json diloco::zmq diloco::xxhash)
 target_include_directories(diloco_numeric_tests PUBLIC ${CMAKE_CURRENT_SOURCE_DIR})
-# The tests of a layer read the same large headers: compiled as one source, in half the time.
+# The tests use the same large headers and templates, so those of several folders are compiled as one source. The groups keep apart
+# what has the same names in anonymous namespaces.
 set_target_properties(diloco_core_tests diloco_numeric_tests PROPERTIES UNITY_BUILD ON UNITY_BUILD_MODE GROUP)
-file(GLOB sources RELATIVE ${CMAKE_CURRENT_SOURCE_DIR} */*.cpp)
-foreach(source IN LISTS sources)
-  cmake_path(GET source PARENT_PATH layer)
-  set_source_files_properties(${source} PROPERTIES UNITY_GROUP ${layer})
-endforeach()
+function(diloco_test_group first)
+  foreach(folder IN LISTS ARGV)
+    file(GLOB sources ${folder}/*.cpp)
+    set_source_files_properties(${sources} PROPERTIES UNITY_GROUP ${first})
+  endforeach()
+endfunction()
+diloco_test_group(kernels)
+diloco_test_group(merge codec)
+diloco_test_group(learner client support watch wire)
+diloco_test_group(syncer base core quorum replay storage transport)
+diloco_test_group(sim fragment lab)
 add_subdirectory(support)
 # These layers start no thread, and one thread cannot race: ThreadSanitizer gets only those of their tests that start some.
 set(no_threads base kernels fragment codec outer wire merge quorum core sim lab)
@@ -40,10 +47,8 @@ foreach(layer IN LISTS layers)
   else()
     add_subdirectory(${layer})
   endif()
-  # The linker keeps the first copy of a template that it meets. That must be the layer's, and not a test's unoptimised one.
-  target_link_libraries(diloco_core_tests PRIVATE diloco::${layer})
-  target_link_options(diloco_core_tests PRIVATE LINKER:--whole-archive,$<TARGET_FILE:diloco_${layer}>,--no-whole-archive)
 endforeach()
+diloco_link_first(diloco_core_tests ${layers})
 if(DILOCO_SANITIZE STREQUAL "thread")
   target_sources(diloco_core_tests PRIVATE transport/sodium_frame.cpp)
 endif()
@@ -67,4 +72,7 @@ if(DILOCO_BUILD_PYTHON)
   add_subdirectory(mock_device)
   add_test(NAME diloco_torch_tests COMMAND diloco_torch_tests)
   set_tests_properties(diloco_torch_tests PROPERTIES TIMEOUT 300 FAIL_REGULAR_EXPRESSION "Running 0 tests")
+
+  # What `make test` needs. Only the other tests use the mock device, the replay programs and diloco-simulate.
+  add_custom_target(diloco_quick_tests DEPENDS diloco_core_tests diloco_torch_tests)
 endif()

@@ -5,5 +5,6 @@ set_source_files_properties(memory.cpp PROPERTIES COMPILE_OPTIONS "-O3;-ffp-cont
 
 # The load of `diloco bench fleet`: a program of its own, so that its learners are processes without torch.
 add_executable(diloco-fleet fleet_main.cpp fleet.cpp fleet_program.cpp)
-target_link_libraries(diloco-fleet PRIVATE
-  diloco::learner diloco::codec diloco_flags fmt::fmt nlohmann_json::nlohmann_json CLI11::CLI11)
+set_source_files_properties(fleet_program.cpp PROPERTIES COMPILE_OPTIONS -O0)  # It only parses the command line.
+target_link_libraries(diloco-fleet PRIVATE diloco_flags fmt::fmt nlohmann_json::nlohmann_json CLI11::CLI11)
+diloco_link_first(diloco-fleet base kernels fragment codec outer wire merge quorum core transport learner)

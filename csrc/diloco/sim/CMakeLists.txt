@@ -15,20 +15,20 @@ diloco_layer(sim
     invariants_rounds.cpp
     invariants_sessions.cpp
     invariants_values.cpp
-    program.cpp
     random_scenario.cpp
     run_scenario.cpp
     scenario_json.cpp
     shrink.cpp
     simulate.cpp
   DEPENDS base kernels fragment codec merge core
-  LIBS fmt::fmt nlohmann_json::nlohmann_json CLI11::CLI11)
+  LIBS fmt::fmt nlohmann_json::nlohmann_json)
 if(DILOCO_SANITIZE)
-  set_source_files_properties(program.cpp scenario_json.cpp PROPERTIES COMPILE_OPTIONS ${DILOCO_RARELY_RUN})
+  set_source_files_properties(scenario_json.cpp PROPERTIES COMPILE_OPTIONS ${DILOCO_RARELY_RUN})
 endif()
 
 # For developers, so it is built with the tests and not installed.
 if(DILOCO_BUILD_TESTS)
-  add_executable(diloco-simulate simulate_main.cpp)
-  target_link_libraries(diloco-simulate PRIVATE diloco::sim diloco_flags)
+  add_executable(diloco-simulate simulate_main.cpp program.cpp)
+  target_compile_options(diloco-simulate PRIVATE ${DILOCO_NOT_NUMERIC})
+  target_link_libraries(diloco-simulate PRIVATE diloco::sim diloco_flags fmt::fmt CLI11::CLI11)
 endif()

@@ -11,7 +11,7 @@ target_sources(diloco_numeric_tests PRIVATE
   cuda_threads_test.cpp)
 # These use names that the others have too.
 set_source_files_properties(merge_kernels_test.cpp cuda_bodies_test.cpp cuda_threads_test.cpp TARGET_DIRECTORY diloco_numeric_tests
-  PROPERTIES SKIP_UNITY_BUILD_INCLUSION ON)
+  PROPERTIES UNITY_GROUP other_kernels)
 
 # The kernels once more per instruction set, in namespaces of their own, to compare their bits.
 if(CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64")

@@ -139,7 +139,7 @@ def test_a_restart_from_each_snapshot_begins_with_its_bits_and_is_made_again(tap
 def test_replay_has_the_same_bits_with_every_instruction_set(tape: Tape, instructions: str, threads: int) -> None:
     program = BUILD / "tests" / "cpp" / "replay" / f"diloco-replay-{instructions}"
     if not program.exists():
-        assert os.environ.get("CI") != "true", f"{program} is missing; `make test` builds it"
+        assert os.environ.get("CI") != "true", f"{program} is missing; `make test-all` builds it"
         pytest.skip("the C++ tests are not built")
     flags = Path("/proc/cpuinfo").read_text()
     if {"x86-64-v3": " avx2 ", "x86-64-v4": " avx512vl "}.get(instructions, "") not in flags:
