@@ -1,5 +1,6 @@
 """Bridge from pip to CMake: configure, build, install the component `python`. How to compile is CMake's matter."""
 
+import atexit
 import importlib.util
 import os
 import shlex
@@ -35,17 +36,16 @@ ROOT = Path(__file__).resolve().parent
 class CMakeBuild(build_ext):
     def run(self) -> None:
         # Not self.build_temp: an editable install gets a fresh one each time and would compile everything again.
-        default = ROOT / "build" / str(sys.implementation.cache_tag)
-        build = Path(os.environ.get("DILOCO_BUILD_DIR", default)).resolve()
+        build = Path(os.environ.get("DILOCO_BUILD_DIR", ROOT / "build" / str(sys.implementation.cache_tag))).resolve()
         prefix = ROOT if self.inplace or self.editable_mode else Path(self.build_lib).resolve()
         configure = ["cmake", "-S", str(ROOT), "-B", str(build), f"-DPython3_EXECUTABLE={sys.executable}"]
         if shutil.which("ninja") and not (build / "CMakeCache.txt").exists():
             configure += ["-G", "Ninja"]
-        configure += ["-DDILOCO_BUILD_PYTHON=ON", *shlex.split(os.environ.get("CMAKE_ARGS", ""))]
         jobs = os.environ.get("CMAKE_BUILD_PARALLEL_LEVEL", str(len(os.sched_getaffinity(0))))
-        self._call(configure)
+        self._call([*configure, "-DDILOCO_BUILD_PYTHON=ON", *shlex.split(os.environ.get("CMAKE_ARGS", ""))])
         self._call(["cmake", "--build", str(build), "--target", "diloco_python", "--parallel", jobs])
         self._call(["cmake", "--install", str(build), "--component", "python", "--prefix", str(prefix)])
+        atexit.register(print, (build / "summary.txt").read_text(), end="")
 
     @staticmethod
     def _call(command: list[str]) -> None:

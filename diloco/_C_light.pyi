@@ -9,6 +9,7 @@ from numpy.typing import NDArray
 
 __version__: Final[str]
 BUFFER_INFINITY: Final[float]
+CUDA_KERNELS: Final[bool]
 FETCH_OPEN_PIECES: Final[int]
 FETCH_PIECE_ELEMENTS: Final[int]
 LONGEST_FIGURE_NAME: Final[int]

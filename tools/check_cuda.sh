@@ -11,25 +11,25 @@ build=build/cuda
 if ! nvcc=$(command -v nvcc); then
   env=build/cuda-packages
   [ -x $env/bin/pip ] || "$(readlink -f "$python")" -m venv $env
-  if ! $env/bin/pip install -q nvidia-cuda-nvcc==13.0.88 nvidia-cuda-crt==13.0.88 nvidia-nvvm==13.0.88 \
-    nvidia-cuda-runtime==13.0.96 nvidia-cuda-cccl==13.0.85; then
+  if ! $env/bin/pip install -q 'cuda-toolkit[nvcc,crt,nvvm,cccl]==13.0.3'; then
     why="no nvcc on PATH, and its packages cannot be installed"
     if [ "${CI:-}" = true ]; then echo "cuda: FAILED: $why"; exit 1; fi
     echo "cuda: SKIPPED: $why"
     exit 0
   fi
   nvcc=$(find "$root/$env" -path '*/bin/nvcc' | head -1)
-  export LIBRARY_PATH=$(dirname "$(find "$root/$env" -name libcudart_static.a | head -1)")
 fi
 echo "cuda: $nvcc, $("$nvcc" --version | grep -o 'release [0-9.]*')"
 
 cmake -S . -B $build -G Ninja -DPython3_EXECUTABLE="$python" -DDILOCO_USE_CUDA=ON \
   -DCMAKE_CUDA_COMPILER="$nvcc" -DCMAKE_CUDA_FLAGS="-Werror all-warnings -Xptxas --warn-on-spills,--warning-as-error" >/dev/null
 cmake --build $build --parallel "$(nproc)" --target diloco_python >$build/log || { cat $build/log; exit 1; }
+tail -n 1 $build/log | grep ' with CUDA kernels'
 rm -rf $build/package && mkdir -p $build/package
 cp -r diloco $build/package/ && rm -f $build/package/diloco/_C*.so
 cmake --install $build --component python --prefix $build/package >/dev/null
 cd $build/package  # not the checkout, whose module has no CUDA kernels
+PYTHONPATH=$PWD $python -m diloco --version | grep ' with CUDA kernels'
 PYTHONPATH=$PWD $python - <<'CHECK'
 import torch, diloco
 from diloco import _C

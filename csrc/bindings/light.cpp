@@ -15,6 +15,7 @@
 #include "bind_copies.h"
 #include "bind_fetch.h"
 #include "bindings.h"
+#include "cuda_kernels.h"
 #include "diloco/base/codes.h"
 #include "diloco/base/version.h"
 #include "diloco/client/send_figures.h"
@@ -140,6 +141,7 @@ void bind_light(py::module_& m) {
   m.attr("PROTOCOL_VERSION") = static_cast<int>(kProtocolVersion);
   m.attr("PYBIND11_INTERNALS_VERSION") = PYBIND11_INTERNALS_VERSION;
   m.attr("ZMQ_VERSION") = zmq_version_text();
+  m.attr("CUDA_KERNELS") = has_cuda_kernels();
   m.attr("MOST_FIGURE_NAMES") = kMostFigureNames;
   m.attr("LONGEST_FIGURE_NAME") = kLongestFigureName;
   m.attr("RECENT_FIGURES") = kRecentFigures;

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
-import runpy
 from pathlib import Path
 from typing import Annotated
 
@@ -12,6 +10,7 @@ import typer
 from diloco import audit
 from diloco._light import light
 from diloco._tools.command import CommandError, exits
+from diloco._tools.installed import torch_versions
 from diloco.cli.bench import app as bench_app
 from diloco.cli.chaos import chaos
 from diloco.cli.counts import CountsGroup
@@ -46,18 +45,12 @@ _UNPARSED = {"allow_extra_args": True, "ignore_unknown_options": True, "help_opt
 
 
 def version_text() -> str:
+    torch = torch_versions().get("__version__", "not installed")
     return (
-        f"diloco {light.__version__} (protocol {light.PROTOCOL_VERSION}, torch {_torch_version()}, "
-        f"libzmq {light.ZMQ_VERSION}, pybind11 internals {light.PYBIND11_INTERNALS_VERSION})"
+        f"diloco {light.__version__} (protocol {light.PROTOCOL_VERSION}, torch {torch}, "
+        f"libzmq {light.ZMQ_VERSION}, pybind11 internals {light.PYBIND11_INTERNALS_VERSION}), "
+        f"{'with' if light.CUDA_KERNELS else 'without'} CUDA kernels"
     )
-
-
-def _torch_version() -> str:
-    """As torch.__version__, which the package's metadata has without the kind of build."""
-    torch = importlib.util.find_spec("torch")
-    if torch is None or torch.origin is None:
-        return "not installed"
-    return str(runpy.run_path(str(Path(torch.origin).with_name("version.py")))["__version__"])
 
 
 def _print_version(wanted: bool) -> None:

@@ -328,6 +328,8 @@ std::span<const CodeInfo> codes_table() {
        "The merge is only slower. If it recurs, check the device and its free memory."},
       {"merge-device-lost", kOther, "The merge device keeps failing, so the shard exits for its launcher to restart it.",
        "If it recurs, check the device, or launch without `--merge-device`."},
+      {"no-cuda-kernels", kOther, "The launch uses GPUs, and diloco was built without its CUDA kernels.",
+       "[Install nvcc](install.md#install-nvcc-if-you-have-gpus), and build diloco again with the command in the warning."},
       {"slow-device-path", kOther, "A learner moves or encodes its parameters in a slower way than its device could.",
        "[Install diloco with its CUDA kernels](install.md), and move the model to its device before you wrap the optimizer."},
       {"small-device-buffer", kOther, "Training waits, because the fragments of one step do not fit into the device buffer.",

@@ -19,6 +19,7 @@ from diloco._launcher.shell import texts
 from diloco._launcher.shell.child import Child, module_child
 from diloco._launcher.shell.display import Display, rows_of
 from diloco._launcher.shell.islands import Islands
+from diloco._launcher.shell.kernels import missing_kernels
 from diloco._launcher.shell.notices import Notices
 from diloco._launcher.shell.rotation import rotate
 from diloco._launcher.shell.signals import counted_signals
@@ -40,6 +41,8 @@ def run(options: LaunchOptions, placement: Placement) -> int:
     options.make_directory()
     with presence.alone_in(options.directory), counted_signals() as signals, no_process_left(), ExitStack() as stack:
         display = stack.enter_context(closing(Display()))
+        if warning := missing_kernels(options, placement):
+            display.say(warning)
         options = take_up_role(options, display.say)
         syncer = None if options.join else stack.enter_context(closing(Syncer(options, placement, display.say)))
         options.directory.result_file.unlink(missing_ok=True)

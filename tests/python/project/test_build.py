@@ -185,6 +185,7 @@ def test_build_without_torch_stops_with_one_sentence(tmp_path: Path) -> None:
 @pytest.mark.skipif(shutil.which("nvcc", path="/usr/bin:/bin") is not None, reason="nvcc is where the compiler is")
 def test_cuda_without_nvcc_stops_with_one_sentence(tmp_path: Path) -> None:
     command = ["cmake", "-S", ROOT, "-B", tmp_path, "-DDILOCO_BUILD_PYTHON=OFF", "-DDILOCO_USE_CUDA=ON"]
+    command.append("-DCMAKE_IGNORE_PATH=/usr/local/cuda/bin")
     done = run_program("env", "-i", "PATH=/usr/bin:/bin", f"HOME={tmp_path}", *command, timeout_s=60)
     assert done.returncode != 0
     said = " ".join(done.stderr.split())
@@ -192,6 +193,27 @@ def test_cuda_without_nvcc_stops_with_one_sentence(tmp_path: Path) -> None:
     assert (
         "DILOCO_USE_CUDA=ON needs nvcc of CUDA 12.8 or newer, and none is on PATH, in CUDACXX or in CUDA_HOME" in said
     )
+
+
+def fake_nvcc(toolkit: Path, release: str) -> str:
+    nvcc = toolkit / "bin" / "nvcc"
+    nvcc.parent.mkdir(parents=True)
+    nvcc.write_text(f"#!/bin/sh\necho Cuda compilation tools, release {release}, V{release}.88\n")
+    nvcc.chmod(0o755)
+    return str(nvcc)
+
+
+def cuda_choice(root: Path, torch_cuda: str, **env: str) -> str:
+    """What CMake says on a machine whose programs and Python packages are all in `root`."""
+    script = root / "choose.cmake"
+    script.write_text(
+        f"cmake_minimum_required(VERSION 3.25)\nset(TORCH_ROOT {root}/torch)\nset(CMAKE_FIND_ROOT_PATH {root})\n"
+        f"set(CMAKE_FIND_ROOT_PATH_MODE_PROGRAM ONLY)\ninclude({ROOT}/cmake/DilocoCudaChoice.cmake)\n"
+        'message("kernels: ${DILOCO_USE_CUDA} ${CMAKE_CUDA_ARCHITECTURES} ${CMAKE_CUDA_COMPILER}")'
+    )
+    command = ["cmake", "-DDILOCO_USE_CUDA=AUTO", f"-DTORCH_CUDA_VERSION={torch_cuda}", "-P", script]
+    done = run_program("env", "-i", f"PATH={os.environ['PATH']}", *map("=".join, env.items()), *command, timeout_s=60)
+    return " ".join(done.stderr.split())
 
 
 @pytest.mark.parametrize(
@@ -206,17 +228,17 @@ def test_cuda_without_nvcc_stops_with_one_sentence(tmp_path: Path) -> None:
     ],
 )
 def test_the_kernels_are_built_for_a_cuda_torch_with_a_matching_nvcc(torch_cuda, nvcc, architectures, said, tmp_path):
-    (tmp_path / "nvcc").write_text(f"#!/bin/sh\necho Cuda compilation tools, release {nvcc}, V{nvcc}.88\n")
-    (tmp_path / "nvcc").chmod(0o755)
-    script = tmp_path / "choose.cmake"
-    script.write_text(
-        f"cmake_minimum_required(VERSION 3.25)\ninclude({ROOT}/cmake/DilocoCudaChoice.cmake)\n"
-        'message("kernels: ${DILOCO_USE_CUDA} ${CMAKE_CUDA_ARCHITECTURES}")'
-    )
-    command = ["cmake", "-DDILOCO_USE_CUDA=AUTO", f"-DTORCH_CUDA_VERSION={torch_cuda}", "-P", script]
-    env = {"PATH": os.environ["PATH"], "CUDACXX": str(tmp_path / "nvcc"), "TORCH_CUDA_ARCH_LIST": architectures}
-    done = run_program("env", "-i", *map("=".join, env.items()), *command, timeout_s=60)
-    assert re.search(said, " ".join(done.stderr.split()))
+    env = {"CUDACXX": fake_nvcc(tmp_path, nvcc), "TORCH_CUDA_ARCH_LIST": architectures}
+    assert re.search(said, cuda_choice(tmp_path, torch_cuda, **env))
+
+
+def test_an_nvcc_that_does_not_fit_gives_way_to_that_of_pip_or_of_the_usual_folder(tmp_path: Path) -> None:
+    old = fake_nvcc(tmp_path / "old", "12.9")
+    assert re.search(r"12\.9\. Run `pip install .*kernels: OFF", cuda_choice(tmp_path, "13.0", CUDA_HOME="/old"))
+    for folder in ("usr/local/cuda", "nvidia/cu13"):
+        nvcc = fake_nvcc(tmp_path / folder, "13.0")
+        assert cuda_choice(tmp_path, "13.0", CUDA_HOME="/old") == f"kernels: ON 80;90;100 {nvcc}"
+    assert cuda_choice(tmp_path, "12.8", CUDA_HOME="/old") == f"kernels: ON 80;90;100 {old}"
 
 
 def test_missing_libraries_are_named_with_the_apt_and_the_conda_line(tmp_path: Path) -> None:

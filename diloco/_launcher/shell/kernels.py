@@ -1,0 +1,40 @@
+"""The warning of a launch on GPUs with a build that lacks the CUDA kernels."""
+
+from __future__ import annotations
+
+import os
+
+from diloco._errors import coded
+from diloco._launcher.clusters.placement import Placement
+from diloco._launcher.options import LaunchOptions
+from diloco._light import light
+from diloco._tools.installed import torch_versions
+
+_NVCC = "pip install 'cuda-toolkit[nvcc,crt,nvvm,cccl]'"
+_REBUILD = "pip install --force-reinstall --no-deps --no-cache-dir ."
+
+
+def missing_kernels(options: LaunchOptions, placement: Placement) -> str:
+    """The warning, or "" if there is no reason for one."""
+    if light.CUDA_KERNELS or not (options.merge_device.startswith("cuda") or _trains_on_gpus(options, placement)):
+        return ""
+    cuda = torch_versions().get("cuda")
+    if not cuda:
+        remedy = f"install a torch for CUDA 13, and run `{_NVCC} && {_REBUILD}`"
+    elif cuda.startswith("12."):  # its pip packages have no nvcc
+        remedy = f"set CUDA_HOME to a toolkit of CUDA 12.8 or 12.9, and run `{_REBUILD}`"
+    else:
+        remedy = f"run `{_NVCC} && {_REBUILD}`"
+    return coded(
+        "no-cuda-kernels",
+        "Warning: diloco was built without its CUDA kernels, so the CPU encodes the updates of GPU learners, and no "
+        f"GPU can merge. To build them, {remedy} in diloco's clone.",
+    )
+
+
+def _trains_on_gpus(options: LaunchOptions, placement: Placement) -> bool:
+    if not options.learners or options.gpus == 0:
+        return False
+    if options.gpus or placement.in_pod or os.environ.get("SLURM_JOB_GPUS"):
+        return True
+    return any(seat.variables.get("CUDA_VISIBLE_DEVICES") for seat in placement.seats)
