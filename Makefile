@@ -1,5 +1,5 @@
 # Each target does all the set-up it needs on a fresh machine.
-.PHONY: help setup demo test test-all docs test-gpu soak soak-peers race
+.PHONY: help setup demo test test-all docs wheel test-gpu soak soak-peers race
 
 help:
 	@echo "make setup       install system packages and torch, create .venv, and build"
@@ -7,6 +7,7 @@ help:
 	@echo "make test        run the quick tests of every layer, and one real launch"
 	@echo "make test-all    run all tests; SUITE=rest leaves out those of make test"
 	@echo "make docs        build the manual in build/site/"
+	@echo "make wheel       leave a wheel in wheelhouse/ for machines without a compiler"
 	@echo "make test-gpu    run the device tests and the GPU benchmark on a machine with a GPU"
 	@echo "make soak        run the long tests; the report goes to build/soak/"
 	@echo "make race        as root, race DDP and torchft on slow links; writes docs/results/race.md"
@@ -27,6 +28,9 @@ test-all:
 
 docs:
 	@tools/check_docs.sh
+
+wheel:
+	@tools/build_wheel.sh
 
 test-gpu:
 	@tools/test_gpu.sh $(ARGS)

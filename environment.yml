@@ -9,7 +9,8 @@ channels:
 dependencies:
   - python=3.11
   - pip
-  - gxx_linux-64=12  # this and fmt are the versions that every change is tested with
+  - gxx=12  # this and fmt are the versions that every change is tested with
+  - cxx-compiler  # points CMake and the linker at this environment, on any architecture
   - cmake>=3.25
   - ninja
   - cli11=2

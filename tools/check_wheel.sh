@@ -1,23 +1,16 @@
 #!/usr/bin/env bash
-# Builds the wheel, repairs it, installs it with torch alone in an empty environment, and runs it outside the checkout.
+# Builds the wheel of `make wheel`, installs it with torch alone in an empty environment, and runs it outside the checkout.
 # Then it installs the last commit there from a git URL, and runs that; ccache has the objects of the first build.
-# The repaired wheel is left in wheelhouse/. Needs `make setup` to have run.
+# The wheel is left in wheelhouse/. Needs `make setup` to have run.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 root=$PWD
 python=$root/.venv/bin/python
-export PATH=$root/.venv/bin:$PATH  # auditwheel calls patchelf
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
-rm -rf build/lib.* build/bdist.*  # setuptools would put what an earlier build left there into the wheel
-$python -m pip wheel -q --no-deps -w "$work/raw" .
-# torch brings its own libraries; a second copy in the process would be another torch.
-auditwheel repair --exclude 'libtorch*' --exclude 'libc10*' -w "$work/repaired" "$work"/raw/diloco-*.whl >/dev/null 2>"$work/log" ||
-  { cat "$work/log"; exit 1; }
-rm -rf wheelhouse && mkdir wheelhouse && cp "$work"/repaired/*.whl wheelhouse/
+PYTHON=$python tools/build_wheel.sh
 wheel=$(echo "$root"/wheelhouse/diloco-*.whl)
-echo "wheel: $(basename "$wheel"), $(stat -c %s "$wheel") bytes"
 
 torch=$($python -c 'import torch; print(torch.__version__)')
 "$(readlink -f "$python")" -m venv "$work/venv"
@@ -50,7 +43,8 @@ if [ $status -gt 1 ] || [ ! -s "$work/bench.json" ]; then echo "wheel: diloco be
 echo "wheel: installed outside the checkout, runs"
 
 "$clean/python" -m pip uninstall -qq -y diloco
-"$clean/python" -m pip install -qq --disable-pip-version-check "git+file://$root"
+"$clean/python" -m pip install -v --disable-pip-version-check "git+file://$root" >"$work/log" 2>&1 || { cat "$work/log"; exit 1; }
+tail -n 20 "$work/log" | grep 'CUDA kernels' || { echo "wheel: the build's last lines do not mention the CUDA kernels"; exit 1; }
 cp "$root/examples/minimal.py" "$work/train.py"
 run diloco launch --learners 1 --out "$work/run" "$work/train.py" --steps 30
 [ -s "$work/run/model.safetensors" ]

@@ -17,6 +17,7 @@ from diloco.testing import Process
 
 ROOT = Path(__file__).resolve().parents[3]
 README, TUTORIAL = ROOT / "README.md", ROOT / "docs" / "tutorial.md"
+INSTALL = ROOT / "docs" / "guides" / "install.md"
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "tests" / "released" / "README.md"])
 
 AROUND_THE_README_DIFF = """\
@@ -41,11 +42,17 @@ def test_every_page_that_the_sources_name_exists() -> None:
 def test_the_install_steps_match_the_set_up() -> None:
     """They compile for minutes, so tools/check_wheel.sh runs the build, and here only the names are compared."""
     setup = (ROOT / "tools" / "setup.sh").read_text()
-    (version,) = re.findall(r"^TORCH=(.*)", setup, re.MULTILINE)
     needed = {"g++", "cmake", "ninja-build", *re.findall(r"[\w-]+-dev\b", setup)} - {"libgtest-dev"}
-    for page in (README, TUTORIAL, ROOT / "docs" / "guides" / "install.md"):
+    for page in (README, TUTORIAL, INSTALL):
         (install,) = (block for block in blocks(page, "sh") if "apt-get" in block)
-        assert needed | {f"torch=={version}"} <= set(install.split())
+        assert needed <= set(install.split())
+    assert needed <= set((ROOT / "Dockerfile").read_text().split())
+
+
+def test_users_keep_their_torch_and_the_guide_names_the_tested_one() -> None:
+    (version,) = re.findall(r"^TORCH=(.*)", (ROOT / "tools" / "setup.sh").read_text(), re.MULTILINE)
+    assert f"tests torch {version} fully" in INSTALL.read_text()
+    assert not [page for page in (README, INSTALL) if re.search(r"torch==\d", page.read_text())]
 
 
 @pytest.mark.usefixtures("warm_starts")
