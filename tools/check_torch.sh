@@ -34,7 +34,7 @@ install() {
   cp -a "$work"/venv/lib/python*/site-packages/diloco .
   # shellcheck disable=SC2086
   cmake -S . -B "$(build_dir)" -G Ninja -DPython3_EXECUTABLE="$python" -DDILOCO_BUILD_TESTS=ON ${CMAKE_ARGS:-} >/dev/null
-  cmake --build "$(build_dir)" --target diloco_mock_device diloco_torch_tests --parallel "$(nproc)" -- --quiet
+  cmake --build "$(build_dir)" --target diloco_torch_tests --parallel "$(nproc)" -- --quiet
 }
 
 run_tests() {

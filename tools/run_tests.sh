@@ -14,7 +14,8 @@ mapfile -t for_ctest <"$build/ctest.arguments"
 mapfile -t for_pytest <"$build/pytest.arguments"
 
 grep -qx DILOCO_BUILD_TESTS:BOOL=ON "$build/CMakeCache.txt" || cmake -S . -B "$build" -DDILOCO_BUILD_TESTS=ON >/dev/null || exit 1
-cmake --build "$build" --parallel "$(nproc)" || exit 1
+if [ "$suite" = quick ]; then target=diloco_quick_tests; else target=all; fi
+cmake --build "$build" --target $target --parallel "$(nproc)" || exit 1
 rm -f "$build/ctest.xml" "$build/pytest.xml"
 # The tests of the shells mostly wait for timeouts, so two run on each core.
 CTEST_PARALLEL_LEVEL=$((2 * $(nproc))) tools/ctest.sh "$build" --output-junit "$PWD/$build/ctest.xml" "${for_ctest[@]}"
