@@ -206,7 +206,8 @@ class JoinedTrainer:
             del trainer.accelerator.prepare_data_loader
         together = ranks_per_batch(trainer)
         ranks = (args.process_index // together, args.world_size // together)
-        dataset, sampler = getattr(plain, "dataset", None), getattr(plain, "sampler", None)
+        dataset: Any = getattr(plain, "dataset", None)
+        sampler = getattr(plain, "sampler", None)
         # Those of TRL's Trainers that generate their text keep it there. They put the copies into the stream itself.
         if hasattr(trainer, "_buffered_inputs") and isinstance(trainer.train_dataset, IterableDataset):
             dataset, sampler = trainer.train_dataset, trainer._get_train_sampler(range(0))
