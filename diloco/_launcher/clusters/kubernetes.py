@@ -155,7 +155,7 @@ def _advice(options: LaunchOptions, run: str, items: list[Manifest]) -> Iterator
         )
     yield (
         f"Afterwards, fetch the model with {_apply(Path(options.out, 'reader.json'))} and "
-        f"`kubectl cp {run}-reader:{_RUN}/model.safetensors model.safetensors`."
+        f"`kubectl cp {run}-reader:{_RUN}/model.safetensors model.safetensors`. A framework's folder is {_RUN}/model."
     )
 
 

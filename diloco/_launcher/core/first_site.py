@@ -120,8 +120,8 @@ class FirstSite:
         if not context.view.can_seed:
             text = (
                 "This run has lost its state, so its learners wait until one at another site brings the weights back. "
-                "If none is still running, stop this launch, and give --take-over at one of those sites. To begin anew "
-                f"instead, remove {self._options.directory.remembered_timeline} and launch again."
+                "If none is still running, stop this launch and give --take-over at one of those sites, or "
+                f"remove {self._options.directory.remembered_timeline} and launch again to begin anew."
             )
             context.say_once("awaits", text, "awaiting-weights")
             return
@@ -158,8 +158,7 @@ class FirstSite:
         if context.stopping and not context.seen.stop_asked:
             return False
         if context.stopping or context.spent:  # a learner that hangs elsewhere must not keep the run open
-            stopped_s = options.stop_s + grace.of_learner(options.stop_s)
-            limit_s = stopped_s if context.stopping else BUSY_FACTOR * options.stop_s
+            limit_s = options.stop_s + grace.WHEN_OVERDUE_S if context.stopping else BUSY_FACTOR * options.stop_s
             view = context.whole
             may_return = not (view and view.has_weights) and self._guests.may_train()
             present = not view or bool(view.connected) or may_return

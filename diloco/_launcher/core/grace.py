@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 
 _LEAST_S, _MARGIN_S = 30, 5
+WHEN_OVERDUE_S = _LEAST_S + _MARGIN_S  # Once --stop-s has passed, a longer wait would take the time for saving.
 
 
 def of_ranks(stop_s: float) -> int:

@@ -121,7 +121,7 @@ class Learners:
             finished = name in self.finished
             if not process.running or (finished and not by_user):
                 continue
-            if context.lasted((name, "terminated"), process.terminated) > grace.of_learner(context.options.stop_s):
+            if context.lasted((name, "terminated"), process.terminated) > grace.WHEN_OVERDUE_S and overdue_s > 0:
                 process.kill()
             elif overdue_s > 0 or not (finished or (reachable and process.progress)):
                 process.terminate()

@@ -10,12 +10,13 @@ from simulated_run.faults import FAULTS
 from simulated_run.rules import BrokenRuleError
 from simulated_run.world import Event, Plan, World
 
-from diloco._launcher.core.context import Phase
-from diloco._launcher.core.events import Order
+from diloco._launcher.core.context import Context, Phase
+from diloco._launcher.core.events import Observation, Order
 from diloco._launcher.core.first_site import FirstSite
 from diloco._launcher.core.hang import HangJudge
 from diloco._launcher.core.learners import Learners
 from diloco._launcher.core.process import Process
+from diloco._launcher.options import LaunchOptions
 
 BATCH, SOAK_BATCHES = 2000, 50
 PHASES = [phase for phase in Phase if phase is not Phase.ENDED]
@@ -167,3 +168,17 @@ def test_random_lives_find_a_mistake_in_the_machine(owner, method, mistake, rule
     monkeypatch.setattr(owner, method, lambda *arguments, **options: mistake(right, *arguments, **options))
     with pytest.raises(BrokenRuleError, match=f"^{rule}"):
         live(20_000, 0, only=rule)
+
+
+@pytest.mark.parametrize(("reachable", "killed_at"), [(True, 277), (False, 241)])
+def test_a_learner_that_ignores_a_long_stop_leaves_the_time_for_saving(reachable, killed_at):
+    context = Context(LaunchOptions([], "run", 1, 1, 1, None, None, stop_s=240), in_pod=False)
+    learners = Learners(context)
+    process = learners.processes["learner-0"] = Process("learner-0", context)
+    process.start()
+    process.note(1)
+    for now in range(killed_at + 1):
+        assert not process.killed
+        context.observe(Observation(), now)
+        learners.send_home(by_user=True, reachable=reachable)
+    assert process.killed
