@@ -134,7 +134,7 @@ else
   install_torch
   say "installing Python packages"
   pip install -q "setuptools>=77" wheel numpy rich typer matplotlib safetensors \
-    pytest pytest-timeout pytest-xdist hypothesis ruff mypy auditwheel patchelf
+    pytest pytest-timeout pytest-xdist hypothesis ruff mypy
   say "building (the first time takes a few minutes)"
   build configure
   pip install -q --no-build-isolation --no-deps -e .

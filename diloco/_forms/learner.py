@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import os
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -62,9 +63,6 @@ class _Writer:
                     if file.name != untrained and self._is_alone:
                         file.unlink()
                 self._courier.send(*(self._folder / name for name in (untrained, FORM) if name))
-        if self._failed and self._writes:  # An earlier form may be that of another configuration.
-            with suppress(OSError):
-                (self._folder / FORM).unlink()
 
     def _lock(self) -> bool:
         """False if another learner is writing the same."""
@@ -116,6 +114,13 @@ class _Writer:
         except Exception as error:  # of the disk, or of the framework
             self._failed = True
             advice = "Let the script save its model after close(finish=True), or use model.safetensors"
+            earlier = self._folder / FORM
+            if self._writes and os.path.exists(earlier):
+                if isinstance(error, OSError):  # A restart on a full disk must not cost the folder.
+                    advice = "The folder gets the configuration and the tokenizer of an earlier start"
+                else:
+                    with suppress(OSError):
+                        earlier.unlink()
             self._context.warn("no-model-folder", f"the launcher cannot make a folder of this model: {error}. {advice}")
 
 

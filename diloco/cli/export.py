@@ -6,6 +6,7 @@ import shutil
 import signal
 import tempfile
 from collections.abc import Callable, Iterator
+from concurrent.futures import wait
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -13,6 +14,7 @@ from typing import Annotated
 
 import typer
 
+from diloco._interruptible import result_of, started
 from diloco._run_directory import RunDirectory
 from diloco._synced import replacing
 from diloco._tools.command import CommandError, exits, handling, say
@@ -22,7 +24,7 @@ from diloco._tools.export.from_state import StoredWeights, UnreadableError
 from diloco._tools.export.held import Held
 from diloco._tools.export.model_file import ModelFile
 from diloco._tools.export.supplements import download_constants, download_form, form_of, supplements_of
-from diloco._tools.export.to_file import drafted
+from diloco._tools.export.to_file import Draft, drafted
 from diloco.cli.options import KeyFile, SyncerKeyFile
 from diloco.cli.target import Target, find, has_joined, is_run
 
@@ -101,14 +103,19 @@ def _form_of_syncer(source: str, reach: Callable[[], Target], draft: Path) -> Pa
 
 
 @contextmanager
-def _constants_for(source: str, target: Target) -> Iterator[Path]:
-    """The directory that has the site's own, or else one with the syncer's."""
-    if (own := _supplements_in(source)) and supplements_of(own):
-        yield own
+def _with_constants(source: str, target: Target, model: ModelFile, file: Path) -> Iterator[Draft]:
+    """A draft that gets the site's changed constants, or else the syncer's. Those arrive beside the weights."""
+    if (own := _supplements_in(source)) and (supplements_of(own) or not has_joined(Path(source))):
+        with drafted(model, file, own) as draft:
+            yield draft
         return
-    with tempfile.TemporaryDirectory() as folder:
-        download_constants(target.address, target.keys, Path(folder))
-        yield Path(folder)
+    with tempfile.TemporaryDirectory() as folder, drafted(model, file, Path(folder)) as draft:
+        arriving = started(partial(download_constants, target.address, target.keys, Path(folder)))
+        try:
+            yield draft
+            result_of(arriving)
+        finally:
+            wait([arriving], timeout=1.0)
 
 
 def _supplements_in(source: str) -> Path | None:
@@ -136,7 +143,7 @@ def _to_file(source: str, reach: Callable[[], Target], reuse: Path | None, timeo
     download = Download(target.address, target.keys, timeout_s)
     model = ModelFile(download.specs, download.fixed)
     held = Held(reuse, model, partial(say, "export"))
-    with _constants_for(source, target) as constants, _writing(file), drafted(model, file, constants) as draft:
+    with _writing(file), _with_constants(source, target, model, file) as draft:
         got = download.into(Sink(model.specs, held.read, draft.write, draft.flush))
     if reuse:
         print(f"reused {got.reused_bytes} bytes of {reuse}, and downloaded {got.fetched_bytes}")

@@ -148,6 +148,8 @@ def _advice(options: LaunchOptions, run: str, items: list[Manifest]) -> Iterator
         f"Fit the requests to your model with --request; they are {requests}. For each billion parameters, the volume "
         f"needs about 28 GB, and {8 + 16 * options.learners} GB more for each snapshot."
     )
+    if options.run_as is None:
+        yield "Only root can read the pods' keys. An image from diloco's Dockerfile needs --run-as 1000."
     if not options.claim:
         yield (
             "Without --claim the learners have no volume. Their ledgers and files are lost, and their optimizer state "

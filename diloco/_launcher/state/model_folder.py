@@ -39,7 +39,7 @@ class ModelFolder:
     def update(self) -> str:
         """Returns the launcher's last line, or "" if this launch has written no model."""
         if (now := self._identity()) != self._seen:
-            self._seen, self._text = now, self._write() if now else ""
+            self._seen, self._text = now, self._about_uploads() + self._write() if now else ""
         return self._text
 
     def _identity(self) -> tuple[int, int] | None:
@@ -48,15 +48,20 @@ class ModelFolder:
             return found.st_ino, found.st_mtime_ns
         return None
 
+    def _about_uploads(self) -> str:
+        directory = self._options.directory
+        with suppress(OSError):
+            since = form.stat().st_mtime if (form := form_of(directory.path)) else 0.0
+            if any(draft.stat().st_mtime > since for draft in directory.incoming.glob("form*")):
+                text = "Warning: the model's newest configuration was still arriving. The next launch gets the rest."
+                return f"{coded('no-model-folder', text)}\n"
+        return ""
+
     def _write(self) -> str:
         options = self._options
         if not (form := form_of(learners_directory(options.directory))):
             call = f"safetensors.torch.load_model(model, {json.dumps(str(options.model), ensure_ascii=False)})"
-            text = f"Build the model as the script does, and load it with {call}. docs/guides/model.md has the details."
-            if any(options.directory.incoming.glob("form*")):
-                why = "Warning: the model's folder lacks files that were still arriving. The next launch gets the rest."
-                return f"{coded('no-model-folder', why)}\n{text}"
-            return text
+            return f"Build the model as the script does, and load it with {call}. docs/guides/model.md has the details."
         # The script may have saved something under the usual name.
         names = chain(["model"], (f"model-{number}" for number in count(2)))
         folder = next(filter(is_free, (Path(options.out, name) for name in names)))

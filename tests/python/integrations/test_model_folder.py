@@ -130,9 +130,14 @@ def test_a_restart_keeps_the_frozen_file_and_an_export_keeps_the_users_files(tra
         assert_alike(loaded(said), model)
 
 
-def test_a_form_that_cannot_be_written_again_does_not_leave_the_earlier_one_in_use(train, caplog):
+def test_a_form_that_cannot_be_written_again_leaves_the_earlier_one_in_use_only_after_a_disk_error(
+    train, caplog, monkeypatch
+):
     model = language_model()
     assert train(model).returncode == 0
+    with monkeypatch.context() as full_disk:
+        full_disk.setattr("diloco._forms.learner.write_form", lambda *_: Path("/dev/full").write_text("form"))
+        assert train(model).returncode == 0 and "of an earlier start" in caplog.text
     model.config.not_for_json = object()
     assert "has none" in train(model).stderr and "[no-model-folder]" in caplog.text
 

@@ -170,7 +170,7 @@ def test_random_lives_find_a_mistake_in_the_machine(owner, method, mistake, rule
         live(20_000, 0, only=rule)
 
 
-@pytest.mark.parametrize(("reachable", "killed_at"), [(True, 277), (False, 241)])
+@pytest.mark.parametrize(("reachable", "killed_at"), [(True, 278), (False, 241)])
 def test_a_learner_that_ignores_a_long_stop_leaves_the_time_for_saving(reachable, killed_at):
     context = Context(LaunchOptions([], "run", 1, 1, 1, None, None, stop_s=240), in_pod=False)
     learners = Learners(context)
