@@ -303,7 +303,7 @@ def test_frozen_tensors_that_differ_are_named_also_after_a_restart_of_the_syncer
     with diloco.Syncer(state_dir=tmp_path) as syncer, wrap(with_frozen(2), syncer, "c", join_timeout_s=0) as late:
         until(lambda: late.stats() and "differ from those of the run's first learner: '0.weight'." in caplog.text)
     wrap_all([with_frozen(1), with_frozen(2)])
-    assert "[rank-1] frozen tensors differ from those of rank 0: '0.weight'." in caplog.text
+    assert "[rank-1] frozen tensors differ from those of rank 0: '0.weight'," in caplog.text
 
 
 def test_a_digest_depends_on_the_places_of_the_values_and_not_on_their_memory():
