@@ -20,7 +20,7 @@ std::unique_ptr<ClientTransport> client(const std::string& endpoint, const KeyFi
 
 [[noreturn]] void throw_lost(const std::string& endpoint, const Disconnected& down) {
   if (down.refused) throw TransportError(coded(down.code, down.why));
-  throw TransportError(fmt::format("no syncer answers at {}: {}; is diloco-syncer running there?", endpoint,
+  throw TransportError(fmt::format("no syncer answers at {}: {}; is its launch, or diloco-syncer, running there?", endpoint,
                                    down.why.empty() ? "connection lost" : down.why));
 }
 

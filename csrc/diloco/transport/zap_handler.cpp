@@ -60,8 +60,8 @@ void ZapHandler::answer(const Say& say) {
     const bool known = allowed(say).ids_of(key) != nullptr;
     reply(socket_.get(), question.id(), known ? "200" : "400", known ? key : "");
     if (known) continue;
-    say("rejected a connection from " + question.address() + ": its key is not on the allow-list; to admit it, add the line `" + key +
-        " LEARNER_ID`");
+    say("rejected a connection from " + question.address() + ": its key is not on the allow-list, as after a revocation. If you want " +
+        "to admit it, add the line `" + key + " LEARNER_ID`");
   }
 }
 

@@ -63,7 +63,7 @@ def test_the_tutorial_survives_a_kill_and_ends_with_a_better_model(tmp_path, siz
     out = tmp_path / "run1"
     with Walk(TUTORIAL, tmp_path) as walk:
         walk.run(walk.take("python -c"))
-        first = walk.start(walk.take("diloco launch").replace("64000", str(sized("tokens", 3000, 64000))))
+        first = walk.start(walk.take("diloco launch").replace("32000", str(sized("tokens", 3000, 32000))))
         os.kill(survivor := merged(walk, out, "learner-0"), signal.SIGSTOP)
         walk.run(walk.take("diloco invite"))
         second = walk.start(walk.take("diloco launch --join"))
@@ -132,7 +132,7 @@ def test_two_hosts_train_together_and_the_revoked_one_takes_over_when_the_first_
         walk.run("diloco stop lyon")
         walk.ends(first), walk.ends(second)
     assert_trained("run1/model", "lyon/model")
-    assert Path("run1/abandoned-1").is_dir()
+    assert list(home.glob("run1/abandoned-*/state")) and list(home.glob("lyon/abandoned-*/keys"))
 
 
 def test_a_run_goes_back_to_a_snapshot_with_a_lower_rate(home):

@@ -61,4 +61,5 @@ class Walk(ExitStack):
         super().__exit__(kind, *rest)
         if kind is None:
             said, shown = (re.sub(r"\d[\d,]*", "0", one) for one in (self.said(), "".join(blocks(self._page, "text"))))
-            assert not self._commands and not [line for line in shown.splitlines() if line not in said], self.said()
+            patterns = (".*".join(re.escape(part.strip()) for part in line.split("...")) for line in shown.splitlines())
+            assert not self._commands and not [one for one in patterns if not re.search(one, said)], self.said()
