@@ -20,7 +20,10 @@ constexpr const char* kNoStatus = "an answer is not the status of a diloco synce
 LearnerState state_of(const json& row) {
   if (row.at("state") == "gone") return row.value("finished", false) ? LearnerState::kFinished : LearnerState::kGone;
   if (row.at("step") == 0) return LearnerState::kStarting;
-  if (row.at("state") == "stalled") return row.value("finished", false) ? LearnerState::kFinished : LearnerState::kStalled;
+  if (row.at("state") == "stalled") {
+    if (row.value("finished", false)) return LearnerState::kFinished;
+    return row.at("step") == 1 ? LearnerState::kStarting : LearnerState::kStalled;  // Only the second step shows the pace.
+  }
   if (row.value("suspect", false)) return LearnerState::kOutlier;
   return row.value("in_rounds", 1.0) < 0.5 ? LearnerState::kLate : LearnerState::kTraining;
 }

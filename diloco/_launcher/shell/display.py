@@ -56,6 +56,8 @@ def _state(name: str, row: Status | None, learners: Learners) -> str:
         return "left"
     if row["incarnation"] in learners.drained_at or row["finished"]:
         return "leaving"
+    if row["state"] == "stalled" and row["step"] == 1:  # The syncer does not know yet how long its steps take.
+        return "starting"
     if row["state"] == "live" and row["suspect"]:
         return "outlier"
     return {"live": "training", "gone": "disconnected"}.get(row["state"], str(row["state"]))

@@ -63,6 +63,7 @@ OPEN = {"rounds": [{"age_s": 0.5, "waiting_for": ["a"]}, {"age_s": 30.0, "waitin
         ({}, {"state": "gone", "last_contact_s": 4000.0}, "compute", ""),
         ({}, {"state": "gone", "finished": True}, "compute", ""),
         ({}, {"state": "stalled", "step": 0}, "compute", ""),
+        ({}, {"state": "stalled", "step": 1}, "compute", ""),
     ],
 )
 def test_what_limits_the_run(status, changes, b, cause, words) -> None:
