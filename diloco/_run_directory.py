@@ -103,6 +103,11 @@ class RunDirectory:
         return self.path / "launch.json"
 
     @property
+    def lock_file(self) -> Path:
+        """Its time is the start of the last launch, by the clock of the file system."""
+        return self.path / ".lock"
+
+    @property
     def result_file(self) -> Path:
         return self.path / "result.json"
 

@@ -97,8 +97,7 @@ def _form_of_syncer(source: str, reach: Callable[[], Target], draft: Path) -> Pa
     if Path(source).is_dir() and not has_joined(Path(source)):
         return None
     target = reach()
-    if download_constants(target.address, target.keys, draft):
-        download_form(target.address, target.keys, draft)
+    download_form(target.address, target.keys, draft)
     return form_of(draft)
 
 

@@ -17,6 +17,7 @@ from functools import lru_cache, partial
 from pathlib import Path
 
 from diloco._errors import log_warning
+from diloco._forms.form import FORM
 from diloco._interruptible import result_of, started
 from diloco._launcher.core.events import Silence
 from diloco._launcher.sites.follower import FollowingLine
@@ -49,7 +50,8 @@ def main(out: str, address: str, key_file: str) -> int:
         draft.unlink()
     held = _held_in(folder.weights, len(addresses(address)))
     source = address, line.keys, folder.parting_states
-    constants = started(lambda: not _has_own_supplements(site, folder) and download_constants(*source))
+    own = _own_supplements(site, folder)
+    lacks_form = started(lambda: FORM not in own if own else download_constants(*source))
     with closing(_NewCopy(folder, download)) as copy:
         with drafted(ModelFile(download.specs, download.fixed), site.path / "model.safetensors", folder.path) as model:
 
@@ -58,7 +60,7 @@ def main(out: str, address: str, key_file: str) -> int:
                 copy.write(name, start, data)
 
             got = download.into(Sink(copy.layout.specs, held, write, model.flush))
-            needs_form = result_of(constants)
+            needs_form = result_of(lacks_form)
         write_record(folder.fetched_file, as_of=note["as_of"])
         print(f"reused {got.reused_bytes} bytes of this site's copy, and downloaded {got.fetched_bytes}")
         copy.keep(note | {"versions": got.versions})
@@ -70,11 +72,12 @@ def main(out: str, address: str, key_file: str) -> int:
     return 0
 
 
-def _has_own_supplements(site: RunDirectory, folder: RunDirectory) -> bool:
-    """Whether a learner of this launch has written some. Its form names a base model by this site's path."""
+def _own_supplements(site: RunDirectory, folder: RunDirectory) -> set[str]:
+    """The names of those that learners of this launch have written. Their form has this site's path of a base model."""
     with suppress(OSError):
-        return any(file.stat().st_mtime > site.launch_file.stat().st_mtime for file in supplements_of(folder.path))
-    return False
+        began = site.lock_file.stat().st_mtime
+        return {file.name for file in supplements_of(folder.path) if file.stat().st_mtime >= began}
+    return set()
 
 
 def _held_in(shelf: Path, shards: int) -> Callable[[str, int, int], bytes]:

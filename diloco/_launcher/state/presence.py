@@ -53,13 +53,15 @@ def alone_in(run: RunDirectory) -> Iterator[None]:
             with suppress(OSError):
                 os.utime(run.launch_file)
 
-    with (run.path / ".lock").open("a") as lock:
+    with run.lock_file.open("a") as lock:
         if light.try_lock(lock.fileno()) == "held" and not run.launch_file.exists():
             time.sleep(_BEAT_S)  # a launch that has just ended removes its record first
         if light.try_lock(lock.fileno()) == "held" or _beats(run, 3 * _BEAT_S):
             text = f"another launch is running in {run.path}; stop it, or choose another --out"
             raise CommandError(coded("launch-running", text), 1)
         run.stop_file.unlink(missing_ok=True)
+        with suppress(OSError):
+            run.lock_file.touch()
         announce(run)
         threading.Thread(target=beat, name="diloco-presence", daemon=True).start()
         try:

@@ -48,9 +48,10 @@ def download_constants(syncer: str, keys: tuple[str, str], target: Path) -> bool
 
 
 def download_form(syncer: str, keys: tuple[str, str], target: Path) -> None:
-    """If it fails, `target` has no form, since an earlier one may be that of another configuration."""
+    """Gets the syncer's, if that has one. After a failure `target` has none, since an earlier one may be outdated."""
     try:
-        listed = (line := Line(syncer, keys)).listed()
+        if FORM not in (listed := (line := Line(syncer, keys)).listed()):
+            return
         _download(line, listed[FORM], target)
         if untrained := read_form(target / FORM).untrained:
             _download(line, listed[untrained], target)
@@ -59,7 +60,8 @@ def download_form(syncer: str, keys: tuple[str, str], target: Path) -> None:
         if isinstance(error, KeyError):
             raise ValueError(f"the syncer lacks {error}; a learner writes it again at its first step") from None
         raise
-    drop_unused(target)
+    for file in set(target.glob("form-*")) - {target / untrained}:
+        file.unlink()
 
 
 def _download(line: Line, file: Listed, target: Path) -> None:

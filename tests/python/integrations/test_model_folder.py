@@ -205,6 +205,7 @@ from torch.distributed.fsdp import fully_shard
 torch.distributed.init_process_group("gloo")
 tokenizer = transformers.AutoTokenizer.from_pretrained("base")
 model = transformers.AutoModelForCausalLM.from_pretrained("base")
+model.config.local_paths = sys.argv[2:]  # They differ between sites, as that of an adapter's base model may.
 model.model.layers[0].mlp.requires_grad_(False)
 model.register_buffer("angles", float(sys.argv[1]) ** -torch.linspace(0, 1, 16))
 fully_shard(model)
@@ -246,7 +247,7 @@ def test_every_site_has_the_folder_after_each_stage_of_a_sharded_run(program, tm
             assert run_diloco("invite", "run", "lyon", cwd=tmp_path).returncode == 0
         else:
             Path("lyon/model/config.json").write_text("mine")
-        second = launch("--join", "lyon.invite", "--out", "lyon", "train.py", rotary_base)
+        second = launch("--join", "lyon.invite", "--out", "lyon", "train.py", rotary_base, "/lyon/base")
         for learner in ("learner-0", "lyon.learner-0"):
             training(tmp_path / "run", learner, life)
         if life == 1:
@@ -254,6 +255,7 @@ def test_every_site_has_the_folder_after_each_stage_of_a_sharded_run(program, tm
                 launcher.send_signal(signal.SIGINT)
                 assert launcher.wait(200) == 130, launcher.tail()
             assert weights_in("run/model").keys() == weights_in("lyon/model").keys()
+            assert AutoConfig.from_pretrained("lyon/model").local_paths == ["/lyon/base"]
     assert run_diloco("snapshot", "run", "snapshot", cwd=tmp_path).returncode == 0
     for source in ("run", "lyon", "snapshot"):
         assert run_diloco("export", source, f"of-{source}/", cwd=tmp_path).returncode == 0
@@ -294,7 +296,7 @@ def test_sites_that_do_not_train_get_the_folder_of_each_stage(program, tmp_path,
         first.wait_line("lets another site join", stream="stdout")
         if stage == 1:
             assert run_diloco("invite", "run", "lyon", cwd=tmp_path).returncode == 0
-        second = launch("--join", "lyon.invite", "--learners", 1, "--out", "lyon")
+        second = launch("--join", "lyon.invite", "--learners", 1, "--ranks", stage, "--out", "lyon")
         assert [second.wait(200), first.wait(200)] == [0, 0], logs(tmp_path / "run") + logs(tmp_path / "lyon")
         assert loaded(first.stdout_lines[-1]).config.max_position_embeddings == 8 * stage
         assert files_in("run/model") == files_in("lyon/model")

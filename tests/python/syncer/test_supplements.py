@@ -1,8 +1,10 @@
 """The files that learners add to the weights, on their way through a syncer."""
 
 import os
+import shutil
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from pathlib import Path
 
 import pytest
 import torch
@@ -11,10 +13,11 @@ from launched import until
 
 import diloco
 from diloco._forms.courier import Courier
+from diloco._forms.form import read_form
 from diloco._forms.line import Line, Listed, NotWantedError
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state.model_folder import ModelFolder
-from diloco._tools.export.supplements import download_constants
+from diloco._tools.export.supplements import download_constants, download_form
 
 NO_KEYS, FROZEN = ("", ""), "form-0123456789abcdef.safetensors"
 
@@ -71,6 +74,14 @@ def test_a_download_follows_changes_and_removals(run, connect, tmp_path):
     connect().remove(own)
     download_constants(run.endpoint, NO_KEYS, copy.parent)
     assert not copy.exists()
+
+
+def test_a_downloaded_form_replaces_the_frozen_weights_of_an_earlier_one(run, stored, frozen, tmp_path):
+    download_form(run.endpoint, NO_KEYS, tmp_path)
+    assert list(tmp_path.glob("form*")) == [frozen]
+    shutil.copytree(Path(__file__).parents[2] / "released/form-1/state/learners", stored, dirs_exist_ok=True)
+    download_form(run.endpoint, NO_KEYS, tmp_path)
+    assert {file.name for file in tmp_path.glob("form*")} == {"form.zip", read_form(stored / "form.zip").untrained}
 
 
 @pytest.mark.parametrize(
