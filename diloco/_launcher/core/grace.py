@@ -18,3 +18,8 @@ def of_learner(stop_s: float) -> int:
 
 def of_pod(stop_s: float) -> int:
     return of_learner(stop_s) + _MARGIN_S
+
+
+def of_earlier_launch(stop_s: float) -> int:
+    """The next launch waits this long for the processes of one that was killed."""
+    return of_pod(stop_s) + _MARGIN_S

@@ -39,7 +39,12 @@ _POLL_S, _FAR_POLL_S, _ENDING_POLL_S = 0.25, 0.5, 0.05
 def run(options: LaunchOptions, placement: Placement) -> int:
     """The exit status: 0, or 128 plus the signal that stopped the launch. CommandError for a failure."""
     options.make_directory()
-    with presence.alone_in(options.directory), counted_signals() as signals, no_process_left(), ExitStack() as stack:
+    with (
+        presence.alone_in(options.directory, options.stop_s),
+        counted_signals() as signals,
+        no_process_left(),
+        ExitStack() as stack,
+    ):
         display = stack.enter_context(closing(Display()))
         if warning := missing_kernels(options, placement):
             display.say(warning)

@@ -46,7 +46,7 @@ def new_keys(options: LaunchOptions) -> Iterator[Path]:
         text = f"Stopping the launch in {options.out}, which first waits up to its --stop-s for the old syncer."
         print(text, flush=True)
         presence.await_result(directory)
-    with presence.alone_in(directory):
+    with presence.alone_in(directory, options.stop_s):
         shutil.rmtree(draft, ignore_errors=True)
         yield draft
         with suppress(FileNotFoundError):

@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import Any
 
 from diloco._errors import coded
+from diloco._launcher.core import grace
 from diloco._light import light
 from diloco._run_directory import RunDirectory
 from diloco._tools.command import CommandError
 
 _BEAT_S, _DEAD_S = 1.0, 30.0
-_EARLIER_S = 45.0  # torchrun gives its ranks 30 s
 
 
 def write_record(file: Path, **record: object) -> None:
@@ -44,7 +44,7 @@ def announce(run: RunDirectory, syncer: str = "", key_file: str = "", syncer_key
 
 
 @contextmanager
-def alone_in(run: RunDirectory) -> Iterator[None]:
+def alone_in(run: RunDirectory, stop_s: float) -> Iterator[None]:
     """Not every cluster's locks reach another host, so the launcher also touches its record every second."""
     ended = threading.Event()
 
@@ -65,7 +65,7 @@ def alone_in(run: RunDirectory) -> Iterator[None]:
         announce(run)
         threading.Thread(target=beat, name="diloco-presence", daemon=True).start()
         try:
-            _outwait_earlier_launch(list(run.path.glob("logs/*.log")))
+            _outwait_earlier_launch(list(run.path.glob("logs/*.log")), grace.of_earlier_launch(stop_s))
             yield
         finally:
             ended.set()
@@ -102,9 +102,9 @@ def _beats(run: RunDirectory, within_s: float) -> bool:
     return last not in (None, first)
 
 
-def _outwait_earlier_launch(logs: list[Path]) -> None:
+def _outwait_earlier_launch(logs: list[Path], within_s: float) -> None:
     """After a launcher is killed, its processes hold the port, the state and the ids while they deliver their work."""
-    deadline = time.monotonic() + _EARLIER_S
+    deadline = time.monotonic() + within_s
     if any(map(_is_in_use, logs)):
         print("Waiting for the processes of an earlier launch to end.", flush=True)
     while any(map(_is_in_use, logs)) and time.monotonic() < deadline:

@@ -21,6 +21,9 @@ from diloco._launcher.clusters import local
 from diloco._launcher.options import LaunchOptions, checked_settings
 from diloco._launcher.shell.display import Display, Row
 from diloco._launcher.shell.texts import summary
+from diloco._launcher.state import presence
+from diloco._light import light
+from diloco._run_directory import RunDirectory
 from diloco._tools.command import CommandError
 
 
@@ -167,6 +170,16 @@ def test_the_ranks_of_a_killed_launcher_have_time_to_save_however_often_its_deat
     until((tmp_path / "ready").exists, launcher.tail)
     launcher.kill()
     until((tmp_path / "state").exists, lambda: logs(tmp_path / "diloco-run"), 30)
+
+
+def test_a_launch_outwaits_the_ranks_of_a_killed_one_for_as_long_as_they_may_take(tmp_path, monkeypatch):
+    slept = []
+    monkeypatch.setattr(presence, "time", SimpleNamespace(monotonic=lambda: sum(slept), sleep=slept.append))
+    (tmp_path / "logs").mkdir()
+    with (tmp_path / "logs/learner-0.log").open("w") as log:
+        light.try_lock(log.fileno())
+        with presence.alone_in(RunDirectory(tmp_path), stop_s=240):
+            assert 240 < sum(slept) < 300
 
 
 TELLS_ITS_LIMITS = """
