@@ -20,7 +20,7 @@ from diloco._tools.command import CommandError, exits, handling, say
 from diloco._tools.export.supplements import copy_supplements, download_constants, download_form
 from diloco._tools.figures import nearest_text
 from diloco.cli.options import KeyFile, Run, SyncerKeyFile
-from diloco.cli.target import find
+from diloco.cli.target import find, has_joined
 
 _PROGRESS_S = 5.0
 
@@ -59,7 +59,7 @@ def run_snapshot(
     except KeyboardInterrupt:
         raise CommandError("nothing was written: interrupted", 130) from None
     try:
-        if Path(syncer).is_dir():
+        if Path(syncer).is_dir() and not has_joined(Path(syncer)):
             copy_supplements(Path(syncer), folder)
         elif download_constants(target.address, target.keys, folder):
             download_form(target.address, target.keys, folder)

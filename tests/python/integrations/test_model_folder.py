@@ -257,7 +257,8 @@ def test_every_site_has_the_folder_after_each_stage_of_a_sharded_run(program, tm
             assert weights_in("run/model").keys() == weights_in("lyon/model").keys()
             assert AutoConfig.from_pretrained("lyon/model").local_paths == ["/lyon/base"]
     assert run_diloco("snapshot", "run", "snapshot", cwd=tmp_path).returncode == 0
-    for source in ("run", "lyon", "snapshot"):
+    assert run_diloco("snapshot", "--key-file=run/keys/operator.secret", "lyon", "far", cwd=tmp_path).returncode == 0
+    for source in ("run", "lyon", "snapshot", "far"):
         assert run_diloco("export", source, f"of-{source}/", cwd=tmp_path).returncode == 0
         weights_in(f"of-{source}")
     assert 'from_pretrained("run/model")' in run_diloco("stop", "run", cwd=tmp_path).stdout
