@@ -17,6 +17,7 @@ from diloco._light import light
 SettingValue: TypeAlias = str | int | float | bool | enum.Enum
 
 DEFAULT_SYNCER = "127.0.0.1:29400"
+OWN_SETTINGS = ("staging_bytes", "staging_threads", "device_buffer_bytes")  # Learners do not get them from the syncer.
 GRACE_VARIABLE = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"  # the seconds that torchrun leaves between SIGTERM and SIGKILL
 STACKS_SIGNAL = signal.SIGRTMIN + 7  # makes a launched process log its stacks; scripts use SIGUSR1 and SIGUSR2
 # Variables that are no settings: the arguments of a learner, and what the build and the tests read.
@@ -81,8 +82,7 @@ def environment_settings() -> dict[str, str]:
 
 def take_own_settings(texts: dict[str, str]) -> dict[str, int]:
     """Removes the settings that each learner chooses for itself from `texts`, and gives their values."""
-    names = ("staging_bytes", "staging_threads", "device_buffer_bytes")
-    return {name: int(texts.pop(name, setting_defaults()[name])) for name in names}
+    return {name: int(texts.pop(name, setting_defaults()[name])) for name in OWN_SETTINGS}
 
 
 def torchrun_hint(port: int) -> str:

@@ -28,6 +28,7 @@ HEADING_OF_SETTINGS = "Settings of the run"
 SETTINGS_INTRO = """\
 Settings belong to the syncer, which sends them to every learner. A learner that is given a different value is refused.
 The exceptions are `staging_bytes`, `staging_threads` and `device_buffer_bytes`, which each learner sets for itself.
+`diloco launch` passes these three to the learners of its own site. A site that joins takes them from its environment.
 
 | Source | Form |
 |---|---|

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import re
+import tomllib
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -94,6 +96,16 @@ class LaunchOptions:
     @property
     def keys(self) -> Path:
         return Path(self.out, "keys").absolute()
+
+    def given_settings(self) -> dict[str, str]:
+        """Those of --config, the environment and the command line. The syncer explains a fault in the first two."""
+        given: dict[str, str] = {}
+        with suppress(ValueError):
+            if self.config:
+                given = {name: str(one) for name, one in tomllib.loads(config.document(self.config, "file")).items()}
+        with suppress(ValueError):
+            given |= config.environment_settings()
+        return given | self.settings
 
     def log(self, name: str) -> Path:
         return Path(self.out, "logs", f"{name}.log")

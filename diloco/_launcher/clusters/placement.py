@@ -11,6 +11,7 @@ from diloco._launcher.clusters.cores import Cores
 from diloco._launcher.options import LaunchOptions, learner_name
 from diloco._launcher.sites.invitation import FIRST_SITE
 from diloco._launcher.sites.keys import LEARNER_FILES
+from diloco.config import OWN_SETTINGS
 
 
 @dataclass(frozen=True)
@@ -67,6 +68,8 @@ def variables_of_learner(
         "DILOCO_LEARNER_ID": learner_name(index, options.site),
         "DILOCO_SHARE": f"{index}/{options.learners}",
     }
+    given = options.given_settings()
+    variables |= {f"DILOCO_{name.upper()}": given[name] for name in OWN_SETTINGS if name in given}
     if options.listen or options.join:
         variables["DILOCO_SITE"] = options.site or FIRST_SITE
     if out:

@@ -95,7 +95,7 @@ class Syncer:
         self._undo.pop_all()
         self._running.enter_context(tended(self._logs))
         self.snapshots = Snapshots(options, self.shards.line.arguments, self._say)
-        changed = changes(options, self._settings_before if status["run_tokens"] else {}, status["trained"])
+        changed = changes(options, self._settings_before if status["run_tokens"] else {}, status)
         return [*self._about_the_state, *texts.opening(options, self._placement, self.shards, status, trains, changed)]
 
     def prepare(self, name: str) -> None:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import json
 import mmap
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 from diloco._errors import coded, counted
 from diloco._launcher.options import LaunchOptions, learner_name
+from diloco._shards import Status
 
 
 def settings_at_last(event: str, options: LaunchOptions) -> dict[str, str]:
@@ -30,17 +31,23 @@ def _settings_in(path: Path, event: str) -> dict[str, str]:
         return {}
 
 
-def changes(options: LaunchOptions, before: dict[str, str], trained: Collection[str]) -> Iterator[str]:
-    """`before` are the settings of the last merge, and `trained` the ids of the learners that the run has had."""
+def changes(options: LaunchOptions, before: dict[str, str], status: Status) -> Iterator[str]:
+    """`before` are the settings of the last merge."""
     now = settings_at_last("start", options)
     if names := [name for name in before if now.get(name, before[name]) != before[name]]:
         listed = ", ".join(f"{name} from '{before[name]}' to '{now[name]}'" for name in names)
         text = f"This launch changes the settings of the run: {listed}. If you forgot an option, launch again with it."
         yield coded("settings-changed", text)
-    had = sum(name.startswith(learner_name("", options.site)) for name in trained)
-    if options.learners and had not in (0, options.learners):
+    had = sum(name.startswith(learner_name("", options.site)) for name in status["trained"])
+    if options.learners and had not in (0, options.learners) and not _has_only_leases(status):
         yield coded(
             "shares-overlap",
             f"Warning: {counted(had, 'learner')} trained in this run so far, and --learners is {options.learners}. The "
             "data shares depend on that option, so changing it repeats some samples and skips others.",
         )
+
+
+def _has_only_leases(status: Status) -> bool:
+    """A run without records of its data may divide them in its script."""
+    datasets = status.get("data", ())
+    return bool(datasets) and all(one["read"] if one["kind"] == "sequence" else not one["places"] for one in datasets)

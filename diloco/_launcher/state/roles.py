@@ -9,9 +9,8 @@ import json
 import secrets
 import shlex
 import shutil
-import tomllib
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import replace
 
 from diloco import config
@@ -75,10 +74,7 @@ def with_inherited_settings(options: LaunchOptions) -> LaunchOptions:
         inherited = config.setting_texts(json.loads(config.document(file, "file")), str(file), ())
     except (ValueError, TypeError, AttributeError) as error:
         raise CommandError(f"expected the run's settings as JSON in {file}; correct that file ({error})") from None
-    given: set[str] = set()
-    with suppress(ValueError):  # the syncer explains what is wrong with these
-        given |= config.environment_settings().keys()
-        given |= tomllib.loads(config.document(options.config, "file") if options.config else "").keys()
+    given = {*options.given_settings(), *config.OWN_SETTINGS}  # The latter suited the machines of the other site.
     return replace(options, settings={name: inherited[name] for name in inherited.keys() - given} | options.settings)
 
 

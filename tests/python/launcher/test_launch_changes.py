@@ -4,6 +4,7 @@ import re
 
 import pytest
 from launch import run_diloco
+from launched import logs
 
 import diloco
 from diloco._launcher.options import LaunchOptions
@@ -35,6 +36,40 @@ def test_options_are_compared_with_the_last_launch_that_trained(tmp_path):
     assert "1 learner trained in this run so far, and --learners is 2" in second.stdout
 
 
+READS = """
+import sys, torch, diloco
+learner = diloco.Learner(torch.nn.Linear(2, 2))
+loader = diloco.data.ShareLoader(range(999), "lease" if sys.argv[1] == "True" else diloco.data.share())
+learner.recover(data=loader)
+for _ in zip(range(8), loader):
+    learner.step(tokens=1)
+learner.close(finish=True)
+"""
+
+
+@pytest.mark.usefixtures("warm_starts")
+@pytest.mark.parametrize("leases", [False, True])
+def test_the_number_of_learners_matters_only_with_fixed_shares(leases, tmp_path):
+    (tmp_path / "train.py").write_text(READS)
+    for learners in (1, 2):
+        done = run_diloco(
+            "launch", "--learners", learners, "--max-tokens", 8 * learners, "train.py", leases, cwd=tmp_path
+        )
+        assert done.returncode == 0, done.stdout + done.stderr
+    assert ("[shares-overlap]" in done.stdout) != leases
+
+
+@pytest.mark.usefixtures("warm_starts")
+def test_learners_get_their_own_settings_from_every_source_of_the_launch(tmp_path):
+    tells = "print(diloco.config.take_own_settings(diloco.config.environment_settings()))"
+    (tmp_path / "train.py").write_text(TRAINS + tells)
+    (tmp_path / "run.toml").write_text("staging_bytes = 1e6\nstaging_threads = 2\n")
+    words = ["--learners", 1, "--config", "run.toml", "--setting", "device_buffer_bytes=3MB", "train.py"]
+    run_diloco("launch", *words, cwd=tmp_path, env={"DILOCO_STAGING_THREADS": "5", "DILOCO_DEVICE_BUFFER_BYTES": "2MB"})
+    expected = {"staging_bytes": 1000000, "staging_threads": 5, "device_buffer_bytes": 3000000}
+    assert str(expected) in logs(tmp_path / "diloco-run")
+
+
 @pytest.mark.parametrize("log", [b"", b'{"event":"merge"}\n', b'{"event":"start","sett\xff{"event":"merge"}\n'])
 def test_a_damaged_event_log_does_not_prevent_a_launch(log, tmp_path):
     (tmp_path / "events.jsonl").write_bytes(log)
@@ -47,5 +82,5 @@ def test_a_forgotten_setting_is_named_even_if_it_had_the_presets_value(tmp_path)
         before = settings_at_last("start", options)
         with diloco.Syncer(preset="pretrain", event_log=tmp_path / "events.jsonl", **given) as syncer:
             syncer.status()
-    (said,) = changes(options, before, ())
+    (said,) = changes(options, before, {"trained": {}})
     assert ": sync_every from '16' to 'chosen by the preset'. " in said
