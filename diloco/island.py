@@ -26,7 +26,7 @@ from diloco._dist.island_buffers import IslandBuffers
 from diloco._dist.island_model import Box, Copy, Holding, IslandModel, Spec, collision
 from diloco._dist.parallelism import box_of, real_box_of, refuse_fsdp1, stage_indices
 from diloco._dist.rendezvous import Meeting, gather
-from diloco._dist.replicas import REMEDY, ReplicaCheck, describe
+from diloco._dist.replicas import ReplicaCheck, describe
 from diloco._dist.split import Split, split_work
 from diloco._errors import log_warning, name_list
 from diloco._native import _C
@@ -258,9 +258,8 @@ def _say_differences(copies: list[Copy], whole: IslandModel, learner_id: str) ->
         other = next(rank for rank in ranks if whole.stage_of[rank] != whole.stage_of[ranks[0]])
         raise collision(list(dict.fromkeys(copy.name for copy in between)), ranks[0], other)
     if copies:
-        log_warning(
-            "replicas-differ", "[%s] %s, which the run's weights will replace. %s", learner_id, describe(copies), REMEDY
-        )
+        text = "[%s] %s, which the run's weights will replace. If each rank is a worker of its own, pass island=False"
+        log_warning("replicas-differ", text, learner_id, describe(copies))
 
 
 def _split_or_warn(split: Split | str, learner_id: str) -> Split | None:

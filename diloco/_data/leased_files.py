@@ -204,7 +204,7 @@ class LeasedFiles(Leased[FileLease]):
         if 4 * ranks > self._files and not self._warned:
             self._warned = True
             self._learner.warn(
-                "shares-overlap",
+                "few-files",
                 f"the stream has {self._files} files for about {ranks} ranks, so some begin the next epoch long before "
                 f"the others end this one. Store it in {_FILES_PER_READER * ranks} files or more",
             )

@@ -28,7 +28,7 @@ _ROUNDING = 1e-5  # of a sketch: two ranks may add in another order
 _DRIFT = 0.1  # of the movement; kernels that are not deterministic stay far below it
 _FADING = 0.9  # of the movement, from one check of a tensor to its next
 
-REMEDY = (
+_REMEDY = (
     "Ranks with the same tensor are taken for replicas, and only the first one's values are sent. If each rank is a "
     "worker of its own, pass island=False and give each a learner_id. If they are meant to be replicas, average their "
     f"gradients (DistributedDataParallel); if you do, one rank has corrupted its weights, so test its hardware. "
@@ -92,7 +92,7 @@ class ReplicaCheck:
         allowed = self._began_apart[rows] + _DRIFT * self._moved[rows] + _ROUNDING * _size(now)
         drifted = [self._copies[row] for row, over in zip(rows, (_spread(now) > allowed).tolist(), strict=True) if over]
         if drifted:
-            raise ValueError(f"after step {step} {describe(drifted)}; expected equal ones. {REMEDY}")
+            raise ValueError(f"after step {step} {describe(drifted)}; expected equal ones. {_REMEDY}")
 
     @torch.no_grad()
     def _sums(self, rows: list[int]) -> Download:

@@ -187,8 +187,8 @@ def _say_cost(buffers: list[Buffer], parameters: list[Parameter]) -> None:
     if numel > max(_COSTLY, _COSTLY_SHARE * sum(parameter.tensor.numel() for parameter in parameters)):
         log_warning(
             "large-buffers",
-            "buffers add %.1f MB to every sync, above all '%s'. Register those that training does not change with "
-            "persistent=False, or name them in local_buffers",
+            "buffers add %.1f MB to every sync, above all '%s'. In a new run, register those that training does not "
+            "change with persistent=False, or name them in local_buffers",
             4e-6 * numel,
             max(buffers, key=lambda buffer: buffer.mirror.numel()).name,
         )

@@ -63,7 +63,9 @@ def load_own(learner: LearnerContext, ranks: list[bytes], source: str, *, insist
         elif name in saved and len(ranks) == learner.ranks:
             load_states(learner, {name: saved[name]}, source, insist=insist)
         else:
-            why = "it is not in it" if len(ranks) == learner.ranks else f"it had {counted(len(ranks), 'rank')} then"
+            why = f"the learner had {counted(len(ranks), 'rank')} then"
+            if len(ranks) == learner.ranks:
+                why = "nothing was saved under that name"
             learner.warn("state-not-restored", f"'{name}' is not restored from {source}: {why}")
 
 

@@ -73,7 +73,8 @@ std::span<const CodeInfo> codes_table() {
       {"optimizer-copies", kQuality, "The inner optimizer has copies of the initial weights that receive no adoptions.",
        "If the copies must keep the initial values, set them again after wrapping the optimizer and making one step."},
       {"replicas-differ", kQuality, "The ranks of an island start with different copies of the weights.",
-       "Build the model with the same seed on all ranks, or wrap it in DDP before you wrap the optimizer."},
+       "Build the model with the same seed on all ranks, or wrap it in DDP before you wrap the optimizer. Independent workers need "
+       "`island=False`, and [pipeline stages](islands.md#pipeline-stages) must keep the names of the whole model."},
       // The model and the script
       {"frozen-tensors-differ", kQuality, "Learners have different values in tensors that are not synchronised.",
        "Give all learners the same script and base model, or build the model with the same seed."},
@@ -121,8 +122,11 @@ std::span<const CodeInfo> codes_table() {
        "already."},
       {"shares-overlap", kQuality, "The learners' shares of the data may overlap.",
        "Use a `ShareLoader` with `diloco.data.share()`, and keep `--learners` unchanged. With `share=\"lease\"` their number may change."},
+      {"few-files", kQuality, "A leased stream has so few files that some ranks begin the next epoch long before others end this one.",
+       "Store the data in [about 20 files for each rank](../reference/datasets.md#streams-with-leases) of the run."},
       {"refused-data", kOther, "The learner's dataset is not the one that the run leases under that name.",
-       "Give all sites the same files, tokenizer and seed. If a site has other data by design, give its loader another `name=`."},
+       "Give all sites the same files, tokenizer and seed. If a site has other data by design, give its loader another `name=`, and if the "
+       "difference does not matter, give all loaders one `identity=`. To change the run's data, begin [another stage](stages.md)."},
       {"no-lease", kQuality, "A learner chooses samples itself, because it has no lease.",
        "It gets one when the syncer answers again. Until then some samples may be trained on twice."},
       {"data-position", kQuality, "The exact position in the data is not restored, so samples may be repeated or skipped.",
@@ -342,7 +346,8 @@ std::span<const CodeInfo> codes_table() {
       {"no-cuda-kernels", kOther, "The launch uses GPUs, and diloco was built without its CUDA kernels.",
        "[Install nvcc](install.md#install-nvcc-if-you-have-gpus), and build diloco again with the command in the warning."},
       {"slow-device-path", kOther, "A learner moves or encodes its parameters in a slower way than its device could.",
-       "[Install diloco with its CUDA kernels](install.md), and move the model to its device before you wrap the optimizer."},
+       "[Install diloco with its CUDA kernels](install.md), and move the model to its device before you wrap the optimizer. If the message "
+       "says that memory cannot be pinned, give the job more host memory."},
       {"small-device-buffer", kOther, "Training waits, because the fragments of one step do not fit into the device buffer.",
        "Raise `DILOCO_DEVICE_BUFFER_BYTES` in the learners' environment, or begin a new run with a larger `num_fragments`."},
       {"device-failed", kOther, "A learner's device failed during its last transfers.",

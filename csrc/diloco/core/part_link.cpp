@@ -57,9 +57,9 @@ void PartLink::lose(const std::string& why, TimePoint now, bool quietly) {
   if (quietly) return;
   retry_at_ = now + back_off_s(failures_++, options_.random());
   const std::string whom = options_.shards > 1 ? fmt::format("shard {} of the syncer", shard_) : "the syncer";
-  actions_.emplace_back(Log{LogLevel::kWarning,
-                            coded("part-disconnected", fmt::format("part {}: no connection to {} ({}); it is made again with the leader's",
-                                                                   options_.part, whom, why))});
+  actions_.emplace_back(
+      Log{LogLevel::kWarning, coded("part-disconnected", fmt::format("part {}: no connection to {} ({}); it reconnects when rank 0 does",
+                                                                     options_.part, whom, why))});
 }
 
 void PartLink::keep_up(TimePoint now) {

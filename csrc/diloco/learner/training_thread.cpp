@@ -74,7 +74,7 @@ std::uint32_t Learner::Impl::queue_on_device() {
     const std::lock_guard lock(mutex);
     keep_log({LogLevel::kWarning,
               coded("small-device-buffer", fmt::format("the fragments of one step need {} of the device buffer, which has {}, so training "
-                                                       "waits for such steps. Raise device_buffer_bytes or num_fragments",
+                                                       "waits for such steps. Raise device_buffer_bytes",
                                                        bytes_text(wanted), bytes_text(mover.device()->ring_bytes())))});
   }
   return adopted;

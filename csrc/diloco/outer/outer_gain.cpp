@@ -20,8 +20,8 @@ std::vector<std::string> outer_warnings(const Settings& s) {
   std::vector<std::string> warnings;
   const OuterGain gain = outer_gain(outer_options(s));
   if (gain.first >= 2.0) {
-    warnings.push_back(fmt::format("the first outer step goes {:.3g} times as far as the learners went; from 2 on an outer "
-                                   "step that all learners agree on makes things worse; lower outer_lr", gain.first));
+    warnings.push_back(fmt::format("the first outer step goes {:.3g} times as far as the learners went. A factor of 2 or more "
+                                   "overshoots when all learners agree, so lower outer_lr", gain.first));
   }
   if (s.outer_optimizer == OuterKind::kNesterov && s.trigger == Trigger::kArrival) {
     warnings.push_back("outer_optimizer = nesterov with trigger = arrival applies the momentum once per learner: it "

@@ -61,7 +61,7 @@ void ZapHandler::answer(const Say& say) {
     reply(socket_.get(), question.id(), known ? "200" : "400", known ? key : "");
     if (known) continue;
     say("rejected a connection from " + question.address() + ": its key is not on the allow-list, as after a revocation. If you want " +
-        "to admit it, add the line `" + key + " LEARNER_ID`");
+        "to admit it, add the line `" + key + " LEARNER_ID`, or in a launch invite its site again");
   }
 }
 

@@ -36,7 +36,7 @@ std::string untrained_shard(LinkTable& links) {
     for (const ShardLink& other : links) {
       if (untrained.session == 0 || other.session == 0 || untrained.card.outer_steps > 0 || other.card.outer_steps < kSeveral) continue;
       return fmt::format(
-          "the {} has no trained weights, while the {} has. Unless another learner brings them back, its part of the model starts anew. "
+          "{} has no trained weights, while {} has, so its part of the model starts anew unless a learner brings them back. "
           "If they are stored, stop this run and start that shard with its state directory",
           links.name_of(untrained), links.name_of(other));
     }

@@ -98,7 +98,7 @@ std::string Budget::doubt(const StepSizes& sizes, const std::string& learner, st
   const std::string why = sizes.doubt(tokens, settings(), alone, own);
   if (why.empty()) return {};
   return fmt::format(
-      "learner '{}' has counted {} tokens for one step; {}. They do not count. Count only the tokens of the step itself, or "
+      "learner '{}' has counted {} tokens for one step; {}. Count only the tokens of the step itself, or "
       "set the syncer's max_tokens_per_step to the largest real step, and start the learner again",
       learner, tokens, why);
 }

@@ -58,7 +58,7 @@ std::size_t Guard::review(Round& round, bool memory_is_scarce) {
     } else {
       lengths_.reject(p, held->incarnation);
       record_outlier(*held, "merged");
-      name(held->learner, finding_of(*held) + ". It is merged all the same; outliers = refuse would leave it out");
+      name(held->learner, finding_of(*held) + ", and it is merged because outliers is not refuse");
     }
   }
 
@@ -109,7 +109,7 @@ bool Guard::is_burst(const Contribution& contribution) const {
 void Guard::refuse(const Contribution& contribution) {
   const std::string finding = finding_of(contribution);
   record_outlier(contribution, "refused");
-  name(contribution.learner, finding + ". It is left out, and the learner is put back on the global weights");
+  name(contribution.learner, finding + ", so it is left out and the learner is put back on the global weights");
   lengths_.reject(contribution.begin.fragment, contribution.incarnation);
   lengths_.restart(contribution.incarnation);
   Account& account = ledger_.account(contribution.incarnation);
@@ -123,7 +123,7 @@ void Guard::accept(const Contribution& contribution) {
   const FragmentId p = contribution.begin.fragment;
   lengths_.accept(p, contribution.incarnation, contribution.excess > 0.0);
   if (!lengths_.strays(p, contribution.incarnation)) return;
-  name(contribution.learner, "for several syncs its updates have been much larger than the others'. They are still merged");
+  name(contribution.learner, "for several syncs its updates have been much larger than the others', but they are still merged");
 }
 
 void Guard::record_outlier(const Contribution& contribution, const char* fate) {
@@ -148,7 +148,7 @@ void Guard::name(const std::string& learner, const std::string& finding) {
   named.logged = named.outliers;
   log(LogLevel::kWarning, "outlier",
       fmt::format("learner '{}' is an outlier: {}. Check its loss, learning rate, data and hardware, and whether "
-                  "it loaded other weights; `diloco ctl drain ID --syncer ADDRESS` takes it out of the run",
+                  "it loaded other weights",
                   learner, finding));
 }
 

@@ -26,16 +26,15 @@ std::string dataset_text(const DatasetKey& key) {
 }
 
 std::string dataset_difference(const DataRecord& known, const Lease& request) {
-  const char* const remedy =
-      "Give data that differ by design their own name=. To change the run's data, stop it and start the first site with the new data";
+  const char* const otherwise = "or give data that differ by design their own name=";
   if (known.key == request.dataset) {
     return fmt::format(
         "expected the samples of the run's dataset, got samples with other contents. Give all learners the same files, tokenizer "
-        "and preprocessing, or one identity= if the difference does not matter. {}",
-        remedy);
+        "and preprocessing, {}",
+        otherwise);
   }
-  return fmt::format("expected the run's dataset of {}, got {}. Give all learners the same dataset, seed and shuffle. {}",
-                     dataset_text(known.key), dataset_text(request.dataset), remedy);
+  return fmt::format("expected the run's dataset of {}, got {}. Give all learners the same dataset, seed and shuffle, {}",
+                     dataset_text(known.key), dataset_text(request.dataset), otherwise);
 }
 
 // A share of a stream may be a range of files, so only equal counts are known to divide it.

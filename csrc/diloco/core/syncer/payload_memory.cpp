@@ -13,7 +13,7 @@ std::string PayloadMemory::shortage(std::size_t learners) const {
   if (of * fragments_.largest_contribution() <= options().payload_memory_bytes) return {};
   return fmt::format(
       "a round needs {} contributions ({}) to a fragment at once, of up to {} bytes each; this syncer may hold "
-      "{} bytes (payload_memory_bytes, by default half of its machine's memory): raise that or num_fragments",
+      "{} bytes (payload_memory_bytes, by default half of its machine's memory): raise that, or num_fragments in a new run",
       of, lockstep ? "lockstep: of all connected learners" : "min_quorum", fragments_.largest_contribution(),
       options().payload_memory_bytes);
 }

@@ -90,10 +90,9 @@ void Presence::check_lr(Session& session) {
   session.presence.lr_apart_ = nearest > 0.0 && apart > kFactor ? session.presence.lr_apart_ + 1 : 0;
   if (session.presence.lr_apart_ != kSayAt) return;
   log(LogLevel::kWarning, "learning-rates-differ",
-      fmt::format("learner '{}' trains with learning rate {:.3g}, and the nearest other with {:.3g}: does one follow "
-                  "another schedule? The run is at clock {}; with the setting max_tokens, diloco.ProgressLR gives all "
-                  "learners one schedule",
-                  session.account->learner, session.presence.lr_, nearest, session.pace.clock()));
+      fmt::format("learner '{}' trains with learning rate {:.3g}, and the nearest other with {:.3g}. "
+                  "With the setting max_tokens, diloco.ProgressLR gives all learners one schedule",
+                  session.account->learner, session.presence.lr_, nearest));
 }
 
 // A script may change its masks and constant buffers, but then all of them must.

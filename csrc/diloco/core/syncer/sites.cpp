@@ -12,7 +12,7 @@ bool Sites::keeps_out(PeerId peer, const Hello& hello) const {
   if (!timeline.empty() && named != timeline) {
     const std::string text = fmt::format(
         "learner '{}' is kept out, since it may hold weights that the run has abandoned: expected the timeline '{}', got '{}'. Its "
-        "launcher restarts it. One that you start by hand needs {}={}",
+        "launcher restarts it, and one that you start by hand needs {}={}",
         hello.learner_id, timeline, named, hello.timeline.empty() ? "DILOCO_RUN_ID" : "DILOCO_TIMELINE", timeline);
     turn_away(peer, kOtherTimeline, text);
     log(LogLevel::kWarning, "other-timeline", text);

@@ -19,7 +19,7 @@ void Verdicts::refuse(const Contribution& contribution, DiscardReason reason, co
     account.bad_until = std::max(account.clock, begin.clock);
   }
   log(reason == DiscardReason::kStale ? LogLevel::kDebug : LogLevel::kWarning, "contribution-refused",
-      fmt::format("refused learner '{}' on fragment {}, tokens [{}, {}): {}", learner, begin.fragment, begin.from, begin.to, text));
+      fmt::format("refused learner '{}' on fragment {}, tokens {} to {}: {}", learner, begin.fragment, begin.from, begin.to, text));
   const Session* session = tell(contribution, reason, text, cause.empty() ? reason_name(reason) : cause);
   if (!session || account.bad_payloads < settings().max_bad_payloads) return;
   if (settings().readmit_after_s > 0.0) sent_away_[learner] = now() + settings().readmit_after_s;
