@@ -126,8 +126,8 @@ class Closing:
             if stats.get("epoch") == 0 and context.rank == 0:  # without a syncer there are no epochs
                 context.warn(
                     "never-joined",
-                    f"closed without ever having joined the syncer at {context.syncer}, so none of its "
-                    f"{stats['steps']} steps were merged",
+                    f"closed without ever having joined the syncer at {context.syncer}"
+                    + (f", so none of its {stats['steps']} steps were merged" if stats["steps"] else ""),
                 )
             if finish and tail == 0 and (context.island is None or context.rank == 0):
                 logger.info("[%s] closed; no work is left to merge", context.learner_id)

@@ -86,7 +86,7 @@ def _to_folder(source: str, reach: Callable[[], Target], folder: Path, export: C
                 f"(docs/guides/model.md), and {source} has none. Name a FILE.safetensors instead"
             )
         what = export(exported := draft / "exported.safetensors")
-        print(f"{folder}: {what}\n{fill(form, exported, folder, draft)}")
+        print(f"The global weights for {folder}: {what}\n{fill(form, exported, folder, draft)}")
 
 
 def _form_in(source: str) -> Path | None:

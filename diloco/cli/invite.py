@@ -39,7 +39,8 @@ def invite(
         admission.invite(run / "keys", checked_site(site), public_key, file)
         own_key = ["--key-file", public_key.with_suffix(".secret").name] if public_key else []
         print(f"Wrote {file}." + ("" if public_key else " It contains a secret key, so send it privately."))
-        print(f"The site joins with `diloco launch {shlex.join(['--join', file.name, *own_key])} SCRIPT`.")
+        words = shlex.join(["--join", file.name, *own_key])
+        print(f"The site joins with `diloco launch {words} SCRIPT`, and adds --trainer if this site has that option.")
     if command := kubernetes.update_allow_list(run):
         print(f"On Kubernetes this takes effect only after {command}, within about two minutes.")
     return 0

@@ -57,7 +57,7 @@ def stop(out: Annotated[Path, typer.Argument(metavar="DIRECTORY", help="The --ou
     if result["status"]:
         raise CommandError(f"the launch has ended with status {result['status']}; its output has the reason", 1)
     model = out / "model.safetensors"
-    print(f"It has stopped, and the model is in {model}." if model.exists() else "It has stopped before it trained.")
+    print(f"It has stopped, with the weights in {model}." if model.exists() else "It has stopped before it trained.")
     if how_to_load := result.get("how_to_load"):
         print(how_to_load)
     if sites := result["sites_without_model"]:

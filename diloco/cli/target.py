@@ -107,4 +107,6 @@ def _silence(run: Path, launch: _Launch | None, error: str) -> str:
         )
     if (run / "kubernetes.json").exists():
         return f"the run in {run} is not running, or only its cluster reaches it{error}. Try in the syncer's pod"
+    if (run / "job.sh").exists():
+        return f"the run in {run} is not running{error}. Unless squeue lists its job, its launch command continues it"
     return f"the run in {run} is not running{error}. Its launch command continues it"

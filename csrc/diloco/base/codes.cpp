@@ -283,6 +283,8 @@ std::span<const CodeInfo> codes_table() {
        "Begin a new run with `--preset pretrain` and another `--out`."},
       {"settings-changed", kOther, "The launch has other settings than the one that it continues.",
        "If you forgot an option, stop the run and launch it again with that option."},
+      {"short-job", kOther, "A Slurm job's time limit leaves little or no time for training.",
+       "Raise `--time` in `--sbatch`, or lower `--stop-s` and `--save-s`."},
       {"loopback-proxy", kOther, "The nodes of a cluster may not reach a proxy at a loopback address.",
        "Give `--proxy` the name of its host, unless it runs on every node."},
       {"volume-not-kept", kOther, "Deleting the run's manifests would delete its model.",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import shlex
@@ -15,7 +16,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from diloco._errors import counted
+from diloco._errors import coded, counted
 from diloco._launcher.clusters.cores import divide
 from diloco._launcher.clusters.placement import Placement, Seat, ShardHost, dialled_as
 from diloco._launcher.node.nodes import variables_of_nodes
@@ -26,6 +27,7 @@ from diloco._launcher.state.going_back import wanted_snapshot
 from diloco._tools.command import CommandError
 
 _MEETING_PORTS = range(20000, 29000)  # below those that the kernel hands out
+_EARLY_SIGNAL_S = 60  # Slurm may send --signal this much earlier than it was asked to.
 _NAMES_GPUS = re.compile(r"-G|--gpus|--gres|--tres-per-task")
 _NAMES_MEMORY = re.compile(r"--mem($|=|-per-)")
 _SHARES_A_NODE = re.compile(r"-c|--cpus-per-|--oversubscribe|-s$")
@@ -56,7 +58,22 @@ def submit(options: LaunchOptions, sbatch: list[str]) -> int:
         f"{options.log('launch')}.\n"
         f"Once it runs, `diloco stop {shlex.quote(options.out)}` stops it and saves the model."
     )
+    reserve_s = options.stop_s + options.save_s + _EARLY_SIGNAL_S
+    if _time_limit_s(job) <= reserve_s:
+        text = (
+            f"Warning: the job may not train at all, because it begins to stop up to {reserve_s:g} s before its time "
+            "limit. Raise --time in --sbatch, or lower --stop-s and --save-s."
+        )
+        print(coded("short-job", text))
     return 0
+
+
+def _time_limit_s(job: str) -> float:
+    with suppress(CommandError):
+        if found := re.search(r"\bTimeLimit=(?:(\d+)-)?(\d+):(\d+):(\d+)", _ask("scontrol", "show", "job", job)):
+            days, hours, minutes, seconds = map(int, found.groups("0"))
+            return 60 * (60 * (24 * days + hours) + minutes) + seconds
+    return math.inf
 
 
 def _with_gpus_if_offered(options: LaunchOptions, sbatch: list[str], script: Path) -> LaunchOptions:

@@ -69,10 +69,10 @@ class Context:
     def do(self, action: Action) -> None:
         self._actions.append(action)
 
-    def say_once(self, topic: Hashable, text: str, code: str = "") -> None:
+    def say_once(self, topic: Hashable, text: str, code: str = "", log_of: str = "") -> None:
         if topic not in self._said:
             self._said.add(topic)
-            self.do(Say(text, code))
+            self.do(Say(text, code, log_of))
 
     def stop(self, why: str) -> None:
         self.stopping = True

@@ -166,7 +166,8 @@ class FirstSite:
         if self._learners.processes and not context.view.budget and context.whole and not self._guests.may_train():
             return False
         if not context.in_pod and context.whole and self._started:
-            context.say_once("open", "No learner trains at this site. The run stays open for others until you stop it.")
+            end = "its budget is spent or you stop it" if context.view.budget else "you stop it"
+            context.say_once("open", f"No learner trains at this site. The run stays open for others until {end}.")
         return True
 
     def finalise(self) -> Phase:

@@ -13,6 +13,7 @@ from diloco._launcher.core.view import Member
 
 _STEPS_PAST_BUDGET = 4  # a script that asks `optimizer.finished` has left its loop after at most two
 _DRAIN_AGAIN_S = 5.0
+_EXPLAIN_S = 15.0  # After this wait for the syncer, the same error may have ended the first site.
 
 
 class Learners:
@@ -82,6 +83,9 @@ class Learners:
             elif process.state is State.RESTARTING and context.answer and context.answer.can_seed:
                 self._disown(name)
                 process.restart_if_due()
+            if context.lasted((name, "waits"), process.state is State.RESTARTING and not context.answer) > _EXPLAIN_S:
+                text = f"{name} is restarted only when the syncer answers"
+                context.say_once((name, "waits", process.restarts), text, "restarted", log_of=name)
 
     def drain(self, names: Iterable[str]) -> None:
         """The order is repeated, since it may be lost on the way to the syncer or to the learner."""

@@ -117,7 +117,7 @@ def site_summary(options: LaunchOptions, status: Status, rows: list[Row], second
     restarts = counted(sum(row.restarts for row in rows), "learner restart")
     run = f"The run has trained on {status['run_tokens']:,} tokens, {own:,} of them at this site.\n"
     run += f"This launch took {units.duration(seconds)}, with {restarts}."
-    which = "The final model is" if end.is_over else "The run is not over. Its present weights are"
+    which = "The final weights are" if end.is_over else "The run is not over. Its present weights are"
     return run, f"{which} in {options.model} ({units.size(options.model.stat().st_size)})." if end.has_model else ""
 
 

@@ -81,4 +81,5 @@ def write_model(options: LaunchOptions, say: Callable[[str], None]) -> str:
         export(copy, file)
     except (OSError, ValueError) as error:
         return f"This site has {described(copy)}, but cannot write the model: {error}. The same command tries again."
-    return f"{file} is this site's copy of {described(copy)}."
+    is_spent = 0 < int(copy.note["settings"]["max_tokens"]) <= copy.note["tokens"]
+    return f"{file} is this site's copy of {described(copy)}." + " The run had spent its budget by then." * is_spent

@@ -240,7 +240,7 @@ def test_two_sites_share_an_epoch_and_a_wandb_group_and_only_one_pushes(run, mon
     run.end()
     assert run.seen(*names) == Counter(range(SAMPLES))
     run.assert_global(load_file("lyon/model/adapter_model.safetensors"))
-    assert "The final model is" in "".join(lyon.stdout_lines)
+    assert "The final weights are" in "".join(lyon.stdout_lines)
     assert [name for name, _ in hub.commits] == ["tuned", "tuned", "model", "tokenizer"]
     run.assert_global(load(dict(hub.commits)["tuned"]["adapter_model.safetensors"]))
     first, second = (json.loads((run.folder / f"wandb-{name}").read_text()) for name in names)

@@ -182,3 +182,15 @@ def test_a_learner_that_ignores_a_long_stop_leaves_the_time_for_saving(reachable
         context.observe(Observation(), now)
         learners.send_home(by_user=True, reachable=reachable)
     assert process.killed
+
+
+def test_the_error_of_a_learner_that_waits_for_the_syncer_is_shown_once():
+    context = Context(LaunchOptions([], "run", 1, 1, 1, None, None, 60), in_pod=False)
+    learners, actions = Learners(context), []
+    context.do = actions.append
+    learners.processes["learner-0"] = Process("learner-0", context)
+    learners.processes["learner-0"].restart_after()
+    for now in range(100):
+        context.observe(Observation(), now)
+        learners.observe(trained=False)
+    assert [action.log_of for action in actions] == ["learner-0"]

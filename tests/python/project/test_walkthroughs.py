@@ -172,7 +172,7 @@ def test_a_slurm_job_leaves_the_folder_at_its_time_limit_and_the_next_continues(
         (job,) = re.findall(r"Slurm job (\d+)", walk.run(submit := walk.take("diloco launch --slurm")))
         merged(walk, out, "learner-0"), merged(walk, out, "learner-1")
         assert "learner-1" in walk.run(walk.take("diloco status"))
-        walk.run(submit), walk.run(submit)
+        assert "[short-job]" not in walk.run(submit) and "[short-job]" in walk.run(submit.replace("8:00:00", "3"))
         cluster.ask("scontrol", "update", f"jobid={job}", "timelimit=3")
         merged(walk, out, "learner-0", life=2)
         assert "ExitCode=143:0" in cluster.ask("scontrol", "show", "job", job)
