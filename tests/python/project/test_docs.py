@@ -60,8 +60,8 @@ def test_the_readme_trains_and_saves_a_model(tmp_path: Path) -> None:
     launch = blocks(README, "sh")[2].splitlines()[-1]
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     done = run_diloco(*shlex.split(launch, comments=True)[1:], "--steps", 100, cwd=tmp_path)
-    assert done.returncode == 0, done.stdout + done.stderr + logs(tmp_path / "run1")
-    assert load_file(tmp_path / "run1" / "model.safetensors")
+    assert done.returncode == 0, done.stdout + done.stderr + logs(tmp_path / "tiny")
+    assert load_file(tmp_path / "tiny" / "model.safetensors")
 
 
 def test_the_three_lines_of_the_readme_make_a_learner(syncer: Callable[..., Process]) -> None:
