@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
+from copy import copy
+from dataclasses import dataclass
 from itertools import chain, islice
 from typing import Any, NamedTuple
 
@@ -102,7 +103,9 @@ class Strand(IterableDataset[Piece]):
 def become_worker(dataset: Any, worker: tuple[int, int], prepare: Callable[[int], None] | None) -> None:
     """In a worker process, it lets the dataset see itself in get_worker_info(), as that one of so many workers."""
     if info := get_worker_info():
-        torch_worker._worker_info = replace(info, id=worker[0], num_workers=worker[1], dataset=dataset)
+        torch_worker._worker_info = changed = copy(info)
+        for name, value in {"id": worker[0], "num_workers": worker[1], "dataset": dataset}.items():
+            object.__setattr__(changed, name, value)  # It is frozen, and in torch 2.11 it is no dataclass.
         if prepare:
             prepare(worker[0])
 

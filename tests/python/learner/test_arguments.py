@@ -12,7 +12,7 @@ import pytest
 import torch
 from odd_optimizers import HALVING, Boxed
 from torch import nn
-from toys import loss_of, small_model
+from toys import small_model
 
 import diloco
 
@@ -156,7 +156,7 @@ def test_torch_compile_stays_out_of_the_step_boundary(nobody):
 
     @torch.compile(backend="eager")
     def step():
-        loss_of(model, 0).backward()
+        model(torch.ones(3, 6)).square().mean().backward()
         opt.add_tokens(3)
         opt.step()
         other.step(3)
