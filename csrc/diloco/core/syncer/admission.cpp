@@ -87,8 +87,8 @@ void Admission::on_hello(const FrameEvent& frame) {
   if (const auto left_s = verdicts_.keeps_out(hello->learner_id)) {
     return reject(peer, "ejected",
                   fmt::format("learner '{}' was ejected and may join again in {:.0f} s (readmit_after_s), or "
-                              "after `diloco ctl DIRECTORY readmit {}`",
-                              hello->learner_id, *left_s, hello->learner_id));
+                              "as soon as you readmit it with `diloco ctl`",
+                              hello->learner_id, *left_s));
   }
   // The end of the old session must not let a newcomer in. This HELLO may be a dead process's last word, so it refuses nobody either.
   if (const Session* before = sessions_.of_peer(peer)) {

@@ -58,7 +58,7 @@ std::size_t Guard::review(Round& round, bool memory_is_scarce) {
     } else {
       lengths_.reject(p, held->incarnation);
       record_outlier(*held, "merged");
-      name(held->learner, finding_of(*held) + ", and it is merged because outliers is not refuse");
+      name(held->learner, finding_of(*held) + ", and it is merged unless you set outliers = refuse");
     }
   }
 

@@ -15,7 +15,7 @@ bool Lineage::fenced_by(PeerId peer, Incarnation incarnation, const Hello& hello
   if (!fence) return false;
   if (fenced_.size() < kKept) fenced_[incarnation] = *fence;
   const std::string text = fmt::format(
-      "the syncer is stale: {}. If the run has another syncer, stop this one, or else {}", fence->finding,
+      "the syncer is stale: {}. If the run has another syncer, stop this one, and if not, {}", fence->finding,
       fence->further && !is_unrelated(hello)
           ? "start it again while that learner can reach it: the newest version that it hears of within 3 s is kept, and all others are "
             "lost"

@@ -85,7 +85,7 @@ void Status::say_waiting() {
 std::string Status::waiting_text() const {
   const std::size_t live = sessions_.live_count();
   if (budget_.ended()) return fmt::format("the run has ended: its budget of max_tokens = {} is spent", settings().max_tokens);
-  if (context().paused()) return "merging is paused; `diloco ctl DIRECTORY resume` resumes it";
+  if (context().paused()) return "merging is paused; `diloco ctl` can resume it";
   if (!fragments_.layout()) return "no learner has joined yet";
   if (const auto missing = fragments_.without_weights(); missing > 0) {
     return fmt::format("{} of {} fragments have no weights yet{}", missing, fragments_.owned(), bootstrap_.why_no_source());
