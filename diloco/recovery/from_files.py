@@ -9,6 +9,7 @@ from typing import Any
 
 from diloco._learner.context import LearnerContext
 from diloco._run_directory import RunDirectory, of_this_learner
+from diloco._shelf import whole_copies
 from diloco.recovery.from_snapshot import choose, restore
 from diloco.recovery.load import Replay
 from diloco.recovery.parcel import unpack
@@ -71,6 +72,10 @@ class Files:
             with self._or_warning(insist=self._named is not None):
                 return restore(self._learner, self._choice)[0], f"snapshot '{self._snapshot}'"
             self._choice = None
+        is_new = self._parting is not None and not self._parting.written_at
+        if is_new and (run := of_this_learner()) and (other := self._learner.of_leader(lambda: _earlier_learner(run))):
+            with self._or_warning():
+                return PartingState(self._learner, run.parting_states, other).restore(), "an earlier launch"
         return None
 
     def restore_own(self) -> None:
@@ -113,3 +118,13 @@ class Files:
             if insist:
                 raise
             self._learner.warn("state-not-restored", f"stored state is not restored: {error}")
+
+
+def _earlier_learner(run: RunDirectory) -> str:
+    """The last one that left its state before this launch, or "". It may be starting too, and so be no donor yet."""
+    with suppress(OSError):
+        began = (RunDirectory(run.path.parent) if run.is_of_a_joined_site else run).lock_file.stat().st_mtime
+        copies = (copy for folder in run.parting_states.glob("*learner-*/") for copy in whole_copies(folder))
+        found = ((copy.files[0].stat().st_mtime, copy.folder.parent.name) for copy in copies)
+        return max((one for one in found if one[0] < began), default=(0, ""))[1]
+    return ""

@@ -31,10 +31,11 @@ _SPARED_BYTES = 12  # of the disk for each parameter, for the last versions and 
 
 
 class PartingState:
-    """All ranks make it and restore from it together."""
+    """All ranks make it and restore from it together. With `whose` it is another learner's, and only for reading."""
 
-    def __init__(self, learner: LearnerContext, folder: Path) -> None:
-        self._learner, self._folder = learner, folder / learner.learner_id
+    def __init__(self, learner: LearnerContext, folder: Path, whose: str = "") -> None:
+        self._whose = whose or learner.learner_id
+        self._learner, self._folder = learner, folder / self._whose
         self.recent = RecentState(learner, folder)
         found = learner.of_leader(self._look)
         self._life: str = found["life"]
@@ -57,8 +58,9 @@ class PartingState:
                 raise ValueError("its optimizer state contains NaN")
         load_optimizer(learner, parts, moments, parts[0]["schedule"])
         self._follow_last_step(parts[0]["steps"])
-        load_own(learner, [rank["own"] for rank in ranks], "the last stop", insist=False)
-        return Recovery("snapshot", parts[0]["steps"], (learner.learner_id,))
+        if self._whose == learner.learner_id:
+            load_own(learner, [rank["own"] for rank in ranks], "the last stop", insist=False)
+        return Recovery("snapshot", parts[0]["steps"], (self._whose,))
 
     def restore_own(self) -> None:
         with usable_on_all_ranks(self._learner, f"'{self._file(0)}' cannot be used"):

@@ -3,6 +3,7 @@
 import re
 
 import pytest
+import torch
 from launch import run_diloco
 from launched import logs
 
@@ -68,6 +69,30 @@ def test_learners_get_their_own_settings_from_every_source_of_the_launch(tmp_pat
     run_diloco("launch", *words, cwd=tmp_path, env={"DILOCO_STAGING_THREADS": "5", "DILOCO_DEVICE_BUFFER_BYTES": "2MB"})
     expected = {"staging_bytes": 1000000, "staging_threads": 5, "device_buffer_bytes": 3000000}
     assert str(expected) in logs(tmp_path / "diloco-run")
+
+
+NEWCOMER_FIRST = """
+import os, sys, time, torch, diloco
+while sys.argv[1] == "2" and os.environ["DILOCO_LEARNER_ID"] == "learner-0" and not os.path.exists("learner-1.pt"):
+    time.sleep(0.05)
+model = torch.nn.Linear(2, 2)
+optimizer = diloco.DiLoCoOptimizer(torch.optim.AdamW(model.parameters()), model, join_timeout_s=100)
+torch.save([optimizer.recover().step, optimizer.inner.state_dict()["state"]], f"{optimizer.learner.learner_id}.pt")
+model(torch.ones(2)).sum().backward()
+optimizer.step()
+optimizer.close(finish=True)
+"""
+
+
+@pytest.mark.usefixtures("warm_starts")
+def test_an_added_learner_gets_the_stored_state_of_one_that_is_still_starting(tmp_path):
+    (tmp_path / "train.py").write_text(NEWCOMER_FIRST)
+    for learners in (1, 2):
+        done = run_diloco("launch", "--learners", learners, "train.py", learners, cwd=tmp_path)
+        assert done.returncode == 0, done.stdout + done.stderr
+    old, new = (torch.load(tmp_path / f"learner-{index}.pt") for index in range(2))
+    assert new[0] == 1 and new[1][0]["exp_avg"].all()
+    torch.testing.assert_close(new, old)
 
 
 @pytest.mark.parametrize("log", [b"", b'{"event":"merge"}\n', b'{"event":"start","sett\xff{"event":"merge"}\n'])
