@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from diloco._errors import name_list
+from diloco._errors import log_warning, name_list
 from diloco._forms.form import Form
 from diloco._forms.subject import Subject
 from diloco.parameters import dtype_name
@@ -84,4 +84,7 @@ def _only_tokenizer(model: Any) -> Any:
     kind = getattr(sys.modules.get("transformers.tokenization_utils_base"), "PreTrainedTokenizerBase", None)
     found = [one for one in gc.get_objects() if kind in type(one).__mro__] if kind else []
     size = getattr(getattr(model, "config", None), "vocab_size", 0)
+    if len(found) > 1 and any(len(one) <= size for one in found):
+        text = "the model's folder gets no tokenizer, because the script has %d. Add yours with its save_pretrained()"
+        log_warning("no-model-folder", text, len(found))
     return found[0] if len(found) == 1 and len(found[0]) <= size else None

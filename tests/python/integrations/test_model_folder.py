@@ -108,6 +108,13 @@ def test_a_model_that_has_no_form_trains_with_a_warning(train, caplog, tmp_path)
     assert done.returncode == 2 and "Name a FILE.safetensors" in done.stderr and not (tmp_path / "model").exists()
 
 
+def test_a_script_with_two_tokenizers_is_told_that_the_folder_has_none(train, caplog, tmp_path):
+    tokenizers = [transformers.GPT2Tokenizer(vocab={letter: 0}, merges=[]) for letter in "ab"]
+    assert train(language_model()).returncode == 0
+    tokenizers.clear()
+    assert "gets no tokenizer" in caplog.text and not list(tmp_path.glob("model/tokenizer*"))
+
+
 def test_a_restart_keeps_the_frozen_file_and_an_export_keeps_the_users_files(train, tmp_path):
     model, folder = language_model(), tmp_path / "model"
     model.lm_head.requires_grad_(False)
