@@ -97,6 +97,7 @@ def test_a_drained_learner_brings_all_its_work_and_ends(run):
     syncer.wait_merges("a", 8)  # each fragment at least once more
     lives = run.end(syncer, stays)["learners"]["b"]["incarnations"]
     assert lives[0]["merged"] == lives[0]["processed"] > 0, lives
+    assert "[order-refused]" not in "".join(syncer.stderr_lines)
 
 
 def test_sigterm_in_mid_window_loses_no_token(run, program):

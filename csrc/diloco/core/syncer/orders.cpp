@@ -34,7 +34,9 @@ void Orders::on_ctl(const FrameEvent& frame) {
   std::string why;
   const auto order = decode_ctl(frame.payload, &why);
   const CtlReply reply = order ? answer(*order, frame) : CtlReply{false, why};
-  if (!reply.done) log(LogLevel::kWarning, "order-refused", "refused a control command: " + reply.text);
+  // A launcher's drain may arrive just after the learner has left. Only its sender needs to know that.
+  const bool drains = order && order->order == Order::kDrain && may(party_of(frame, options()), right_for(*order, frame.admitted_as));
+  if (!reply.done && !drains) log(LogLevel::kWarning, "order-refused", "refused a control command: " + reply.text);
   send(frame.peer, MessageType::kCtlReply, nullptr, encode(reply));
 }
 
