@@ -73,7 +73,8 @@ class Files:
                 return restore(self._learner, self._choice)[0], f"snapshot '{self._snapshot}'"
             self._choice = None
         is_new = self._parting is not None and not self._parting.written_at
-        if is_new and (run := of_this_learner()) and (other := self._learner.of_leader(lambda: _earlier_learner(run))):
+        run = of_this_learner()
+        if is_new and run and (other := self._learner.of_leader(lambda: _earlier_learner(run))):
             with self._or_warning():
                 return PartingState(self._learner, run.parting_states, other).restore(), "an earlier launch"
         return None
