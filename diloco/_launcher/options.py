@@ -97,6 +97,7 @@ class LaunchOptions:
     def keys(self) -> Path:
         return Path(self.out, "keys").absolute()
 
+    @cached_property
     def given_settings(self) -> dict[str, str]:
         """Those of --config, the environment and the command line. The syncer explains a fault in the first two."""
         given: dict[str, str] = {}

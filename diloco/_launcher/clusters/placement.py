@@ -68,7 +68,7 @@ def variables_of_learner(
         "DILOCO_LEARNER_ID": learner_name(index, options.site),
         "DILOCO_SHARE": f"{index}/{options.learners}",
     }
-    given = options.given_settings()
+    given = options.given_settings
     variables |= {f"DILOCO_{name.upper()}": given[name] for name in OWN_SETTINGS if name in given}
     if options.listen or options.join:
         variables["DILOCO_SITE"] = options.site or FIRST_SITE

@@ -74,7 +74,7 @@ def with_inherited_settings(options: LaunchOptions) -> LaunchOptions:
         inherited = config.setting_texts(json.loads(config.document(file, "file")), str(file), ())
     except (ValueError, TypeError, AttributeError) as error:
         raise CommandError(f"expected the run's settings as JSON in {file}; correct that file ({error})") from None
-    given = {*options.given_settings(), *config.OWN_SETTINGS}  # The latter suited the machines of the other site.
+    given = {*options.given_settings, *config.OWN_SETTINGS}  # The latter suited the machines of the other site.
     return replace(options, settings={name: inherited[name] for name in inherited.keys() - given} | options.settings)
 
 
