@@ -1,6 +1,6 @@
 """Learner.recover(): the state that this learner left off with, at a stop or in the snapshot that the run has just
-begun from; else donors; else a framework's checkpoint; else older stored state; else fresh moments. If all
-donors are at other sites, older stored moments come before theirs."""
+begun from; else donors; else a framework's checkpoint; else older stored state, its own or another learner's; else
+fresh moments. If all donors are at other sites, older stored moments come before theirs."""
 
 from __future__ import annotations
 
