@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from diloco import config
 
+RECEIVED = "received"  # While this folder exists, it has the supplements, and learners may send new ones into it.
 _SNAPSHOT = re.compile(r"(\d+)-at-\d+-tokens")
 
 
@@ -19,6 +20,7 @@ class Origin(NamedTuple):
 
     id: str
     folder: Path
+    abandons: bool = False  # False if the snapshot only begins a run in a new directory
 
 
 @dataclass(frozen=True)
@@ -34,9 +36,8 @@ class RunDirectory:
         return self.path / "state" / "learners"
 
     @property
-    def incoming(self) -> Path:
-        """While it exists, the syncer takes supplements from learners, and keeps the unfinished ones in it."""
-        return self.parting_states / "incoming"
+    def received(self) -> Path:
+        return self.parting_states / RECEIVED
 
     @property
     def origin_file(self) -> Path:
@@ -143,7 +144,7 @@ class RunDirectory:
             return None
         try:
             record = json.loads(config.document(self.origin_file, "file"))
-            return Origin(record["id"], (self.path / record["snapshot"]).resolve())
+            return Origin(record["id"], (self.path / record["snapshot"]).resolve(), any(self.path.glob("abandoned-*")))
         except (ValueError, KeyError, TypeError):
             raise ValueError(
                 f"{self.origin_file} is damaged: expected the id and the path of a snapshot. Remove it, and leave out "

@@ -1,13 +1,15 @@
-"""Brings a learner's supplements to the first site, if that has no learner to write them into its directory."""
+"""Brings a learner's supplements to the first site, unless a learner there has written its own."""
 
 from __future__ import annotations
 
 import math
+import shutil
 import tempfile
 import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 from diloco._errors import log_warning
@@ -45,6 +47,12 @@ class Courier:
             if self._thread is None:
                 self._thread = threading.Thread(target=self._deliver_all, name="diloco-courier", daemon=False)
                 self._thread.start()
+
+    def discard_received(self) -> None:
+        """At the first site, the files of its own learners count from now on, and the syncer takes no others."""
+        if self._run:
+            with suppress(OSError):
+                shutil.rmtree(self._run.received.rename(self._run.received.with_suffix(".tmp")))
 
     def close(self, within_s: float) -> None:
         within_s = within_s if self._has_files() else min(within_s, _PAUSE_S)

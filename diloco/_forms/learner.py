@@ -31,12 +31,15 @@ from diloco.recovery.safetensors_header import lay_out
 def leave_form(context: LearnerContext) -> None:
     """All ranks call it together. A failure is a warning, because the training matters more."""
     model, courier = context.model, context.courier
-    if not (courier and isinstance(model, nn.Module)) or (context.island and context.island.model.stages > 1):
+    if not courier:
         return
-    original = hints_of(model).original or model
-    if found := framework_of(original):
-        with ExitStack() as held:
-            _Writer(context, model, courier, held).write(original, *found)
+    if isinstance(model, nn.Module) and not (context.island and context.island.model.stages > 1):
+        original = hints_of(model).original or model
+        if found := framework_of(original):
+            with ExitStack() as held:
+                _Writer(context, model, courier, held).write(original, *found)
+    if context.rank == 0:
+        courier.discard_received()
 
 
 class _Writer:

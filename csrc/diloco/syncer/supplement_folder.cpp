@@ -17,6 +17,8 @@ namespace {
 
 namespace fs = std::filesystem;
 
+constexpr const char* kReceived = "received";
+
 // It follows no symbolic link, and waits for no pipe.
 class SupplementFile {
  public:
@@ -70,14 +72,14 @@ std::string list_supplements(const fs::path& folder) {
 }
 
 // The reply says how many bytes of the file are here. A piece that does not continue them is left out.
-OutFrame put_supplement(const fs::path& file, const fs::path& incoming, const Header& request, std::string_view piece) {
-  const fs::path draft = incoming / fmt::format("{}.{:x}.{}", file.filename().string(), request.transfer, request.total);
+OutFrame put_supplement(const fs::path& file, const Header& request, std::string_view piece) {
+  const fs::path draft = file.parent_path() / fmt::format("part-{}.{:x}.{}", file.filename().string(), request.transfer, request.total);
   if (!fs::exists(draft) && fs::exists(file) && supplement_stamp(file) == request.transfer) {
     return supplement_reply(SupplementOutcome::kDone, {}, request.total);
   }
   const SupplementFile out(draft, O_WRONLY | O_CREAT | O_APPEND);
   const std::uint64_t lacking = request.total - out.size();
-  if (const auto room = fs::space(incoming).available; lacking > room / 2) {  // The weights need room too.
+  if (const auto room = fs::space(draft).available; lacking > room / 2) {  // The weights need room too.
     throw StorageError(fmt::format("expected twice {} free on the syncer's disk, got {}", bytes_text(lacking), bytes_text(room)));
   }
   const bool continues = request.offset == out.size();
@@ -86,20 +88,33 @@ OutFrame put_supplement(const fs::path& file, const fs::path& incoming, const He
   return supplement_reply(SupplementOutcome::kDone, continues ? "" : "left out", out.size());
 }
 
-OutFrame serve_in(const fs::path& folder, const Header& request, std::string_view body) {
+// A learner that shares the state directory removes that folder at its first step.
+bool receives(const fs::path& learners) { return fs::is_directory(fs::symlink_status(learners / kReceived)) && !fs::is_symlink(learners); }
+
+OutFrame serve_in(const fs::path& learners, bool receiving, const Header& request, std::string_view body) {
   using enum SupplementOutcome;
+  const fs::path folder = receiving ? learners / kReceived : learners;
   const auto verb = static_cast<SupplementVerb>(request.flags);
   if (verb == SupplementVerb::kList) return supplement_reply(kDone, list_supplements(folder));
   const std::string_view name = body.substr(0, body.find('\n'));
   if (verb > SupplementVerb::kRemove || name == body || !is_supplement(name)) {
     return supplement_reply(kRefused, "expected a known request, and a line with the name of a supplement");
   }
-  const fs::path file = folder / name, incoming = folder / "incoming";
+  const fs::path file = folder / name;
   if (verb == SupplementVerb::kGet) return supplement_reply(kDone, SupplementFile(file, O_RDONLY).piece(request.offset, request.total));
-  if (!fs::is_directory(fs::symlink_status(incoming)) || fs::is_symlink(folder)) return supplement_reply(kNotWanted);
-  if (verb == SupplementVerb::kPut) return put_supplement(file, incoming, request, body.substr(name.size() + 1));
+  if (!receiving) return supplement_reply(kNotWanted);
+  if (verb == SupplementVerb::kPut) return put_supplement(file, request, body.substr(name.size() + 1));
   fs::remove(file);
   return supplement_reply(kDone);
+}
+
+OutFrame serve_in(const fs::path& learners, const Header& request, std::string_view body) {
+  try {
+    if (receives(learners)) return serve_in(learners, true, request, body);
+  } catch (const std::exception&) {
+    if (receives(learners)) throw;
+  }
+  return serve_in(learners, false, request, body);
 }
 
 }  // namespace

@@ -27,6 +27,7 @@
 #include "diloco/base/errors.h"
 #include "diloco/base/merge_rules.h"
 #include "diloco/base/log_line.h"
+#include "diloco/outer/outer.h"
 #include "diloco/syncer/descriptors.h"
 #include "diloco/syncer/event_log.h"
 #include "diloco/syncer/line_sum.h"
@@ -89,6 +90,16 @@ SyncerOptions with_stored_rule(SyncerOptions options) {
     settings.iso_floor = stored.contains("iso_floor") ? Settings::from_map({{"iso_floor", stored["iso_floor"]}}).iso_floor : 0.0;
   }
   return options;
+}
+
+// It changes the buffers in place. A trace of the momentum stays, because Fitter::has_mask() finds sparsity masks by its zeros.
+void clear_momentum(const SavedRun& run, OuterOptions outer) {
+  outer.momentum = 1e-12F;
+  outer.delay = 1;
+  for (const auto& fragment : run.fragments) {
+    if (!fragment || !fragment->state->outer_state) continue;
+    fade_outer_state(outer, 0, 1, fragment->state->outer_state->f32(), fragment->state->theta->size() / sizeof(float));
+  }
 }
 
 }  // namespace
@@ -200,6 +211,7 @@ struct Syncer::Impl {
                              "give an empty state directory", options.from_snapshot, options.state_dir));
     }
     Snapshot snapshot = read_snapshot(options.from_snapshot, options.settings, options.shard);
+    if (options.clear_momentum) clear_momentum(snapshot.run, outer_options(options.settings));
     if (stored) snapshot.run.epoch = std::max(snapshot.run.epoch, stored->epoch);
     core_options.saved = std::make_shared<SavedRun>(std::move(snapshot.run));
     core_options.from_snapshot = snapshot.id;

@@ -33,6 +33,7 @@ struct SyncerOptions {
   std::string event_log;             // file, appended; "" = none
   std::string state_dir;             // where the global weights are stored; "" = nowhere
   std::string from_snapshot;         // folder of `diloco snapshot` to begin from, unless state_dir has a run; "" = none
+  bool clear_momentum = false;       // that of the snapshot
   CaptureOptions capture;            // payloads of what the event log tells of, for `diloco replay`
   std::string endpoint_file;         // written with the real endpoint once bound; "" = none
   std::string timeline, site;        // these and the next two are as in SyncerCoreOptions

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import filecmp
 import json
 import shlex
 import shutil
@@ -10,10 +11,11 @@ from itertools import chain, count
 from pathlib import Path
 
 from diloco._errors import coded
+from diloco._forms.form import FORM
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state.site_copy import learners_directory
 from diloco._tools.export.folder import draft_in, fill, is_free, is_ours
-from diloco._tools.export.supplements import drop_unused, form_of
+from diloco._tools.export.supplements import copy_supplements, drop_unused, form_of
 
 
 def folders_in(out: Path) -> list[Path]:
@@ -21,14 +23,19 @@ def folders_in(out: Path) -> list[Path]:
 
 
 def expect_supplements(options: LaunchOptions, *, in_pod: bool) -> None:
-    """Before the syncer starts, it decides whether that takes them from learners."""
+    """Lets the syncer take them from learners elsewhere, until one that shares the directory makes a step."""
     directory = options.directory
+    if options.learners and not (options.listen or in_pod):
+        return
+    draft = directory.received.with_suffix(".tmp")
+    shutil.rmtree(draft, ignore_errors=True)
     with suppress(OSError, ValueError):
-        if options.learners and (options.claim or not in_pod):
-            shutil.rmtree(directory.incoming)
-        else:
-            directory.incoming.mkdir(parents=True, exist_ok=True)
-            drop_unused(directory.parting_states)
+        if not directory.received.exists():
+            draft.mkdir(parents=True)
+            copy_supplements(directory.parting_states, draft)
+            draft.rename(directory.received)
+        drop_unused(directory.received)
+    shutil.rmtree(draft, ignore_errors=True)
 
 
 class ModelFolder:
@@ -52,9 +59,12 @@ class ModelFolder:
         directory = self._options.directory
         with suppress(OSError):
             since = form.stat().st_mtime if (form := form_of(directory.path)) else 0.0
-            if any(draft.stat().st_mtime > since for draft in directory.incoming.glob("form*")):
+            if any(draft.stat().st_mtime > since for draft in directory.received.glob("part-form*")):
                 text = "Warning: the model's newest configuration was still arriving. The next launch gets the rest."
                 return f"{coded('no-model-folder', text)}\n"
+            own, expects_own = directory.parting_states / FORM, self._options.learners and self._options.listen
+            if form and expects_own and not (own.exists() and filecmp.cmp(form, own)):
+                return "No learner in this --out has made a step, so the model's configuration is another learner's.\n"
         return ""
 
     def _write(self) -> str:

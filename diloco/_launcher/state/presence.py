@@ -60,12 +60,12 @@ def alone_in(run: RunDirectory, stop_s: float) -> Iterator[None]:
             text = f"another launch is running in {run.path}; stop it, or choose another --out"
             raise CommandError(coded("launch-running", text), 1)
         run.stop_file.unlink(missing_ok=True)
-        with suppress(OSError):
-            run.lock_file.touch()
         announce(run)
         threading.Thread(target=beat, name="diloco-presence", daemon=True).start()
         try:
             _outwait_earlier_launch(list(run.path.glob("logs/*.log")), grace.of_earlier_launch(stop_s))
+            with suppress(OSError):
+                run.lock_file.touch()
             yield
         finally:
             ended.set()

@@ -318,3 +318,29 @@ def test_sites_that_do_not_train_get_the_folder_of_each_stage(program, tmp_path,
     late = launch("--join", "oslo.invite", "--out", "oslo")
     assert late.wait(200) == 0, late.tail()
     assert files_in("oslo/model") == files_in("exported") == files_in("lyon/model")
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.frameworks
+@pytest.mark.usefixtures("warm_starts")
+def test_a_first_site_whose_learner_never_steps_gets_the_form_of_the_new_stage(program, tmp_path, monkeypatch):
+    def launch(*words):
+        return program("launch", "--learners", 1, *words, module="diloco", cwd=tmp_path)
+
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text(ISLAND)
+    Path("loads_for_ever.py").write_text("import signal; signal.pause()")
+    transformers.GPT2Tokenizer(vocab={"a": 0, "b": 1}, merges=[]).save_pretrained("base")
+    language_model(vocab_size=50257).save_pretrained("base")
+    run = ["--preset", "pretrain", "--setting", "num_fragments=4", "--listen", "127.0.0.1:0", "--out", "run"]
+    first = launch(*run, "--max-tokens", 100, "train.py", 1e4, "first stage")
+    assert first.wait(200) == 0 and "another learner's" not in "".join(first.stdout_lines), first.tail()
+
+    first = launch(*run, "--max-tokens", 300, "--stop-s", 5, "loads_for_ever.py")
+    first.wait_line("lets another site join", stream="stdout")
+    assert run_diloco("invite", "run", "lyon", cwd=tmp_path).returncode == 0
+    second = launch("--join", "lyon.invite", "--out", "lyon", "train.py", 5e5, "second stage")
+    assert [second.wait(200), first.wait(200)] == [0, 0], first.tail() + second.tail()
+    assert loaded(first.stdout_lines[-1]).config.local_paths == ["second stage"]
+    assert "another learner's" in first.stdout_lines[-2]
+    assert Path("run/model/model.safetensors").read_bytes() == Path("lyon/model/model.safetensors").read_bytes()

@@ -95,7 +95,8 @@ def test_a_run_goes_back_once_and_then_continues(learners, ranks, shards, progra
     for name in names:
         training(run.path, name, life=2)
     said = interrupt(launcher)
-    assert_equal(first_versions(run.path / "state"), first_versions(good))
+    cleared = {name: one * 1e-12 for name, one in first_versions(good).items() if name.startswith("outer0.")}
+    assert_equal(first_versions(run.path / "state"), first_versions(good) | cleared)
     ended = noted(tmp_path, "end", learners * ranks)
     assert f"has trained on {sum(seen['loop'] for seen in ended):,} tokens" in said
 
@@ -106,6 +107,37 @@ def test_a_run_goes_back_once_and_then_continues(learners, ranks, shards, progra
     said = interrupt(launcher)
     assert "already, so it continues" in said and "is not used" not in said
     assert not (run.path / "abandoned-2").exists() and run.taken()[0] == good
+
+
+STEADY = """
+import sys, time, torch, diloco
+model = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.Linear(64, 64))
+optimizer = diloco.DiLoCoOptimizer(torch.optim.SGD(model.parameters(), float(sys.argv[1])), model)
+while True:
+    sum(one.sum() for one in model.parameters()).backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    time.sleep(0.01)
+"""
+
+
+def test_the_old_rate_moves_the_weights_no_further_after_going_back_but_a_new_out_keeps_the_momentum(program, tmp_path):
+    (tmp_path / "train.py").write_text(STEADY)
+    launch = ["launch", "--preset", "pretrain", "--learners", 1, "--setting", "keep_versions=1000"]
+    launcher = program(*launch, "--out", "run", "train.py", 0.1, module="diloco", cwd=tmp_path)
+    training(tmp_path / "run", "learner-0")
+    assert run_diloco("snapshot", "run", "kept", cwd=tmp_path).returncode == 0
+    interrupt(launcher)
+    assert run_diloco("export", "kept", "kept.safetensors", cwd=tmp_path).returncode == 0
+    before, moved = load_file(tmp_path / "kept.safetensors"), {}
+    (tmp_path / "train.py").write_text(STEADY.replace("while True", "for _ in range(100)"))
+    for out in ("run", "new"):
+        done = run_diloco(*launch, "--from-snapshot", "kept", "--out", out, "train.py", 1e-6, cwd=tmp_path)
+        assert done.returncode == 0, done.stderr
+        after = load_file(tmp_path / out / "model.safetensors")
+        moved[out] = max((after[name] - before[name]).abs().max() for name in before)
+    assert moved["run"] < moved["new"] / 10
+    assert_equal(first_versions(tmp_path / "new/state"), first_versions(tmp_path / "kept"))
 
 
 def test_a_larger_budget_continues_with_the_state_that_fits(tmp_path: Path) -> None:

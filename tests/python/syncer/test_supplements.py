@@ -16,21 +16,21 @@ from diloco._forms.courier import Courier
 from diloco._forms.form import read_form
 from diloco._forms.line import Line, Listed, NotWantedError
 from diloco._launcher.options import LaunchOptions
-from diloco._launcher.state.model_folder import ModelFolder
-from diloco._tools.export.supplements import download_constants, download_form
+from diloco._launcher.state.model_folder import ModelFolder, expect_supplements
+from diloco._tools.export.supplements import download_constants, download_form, supplements_of
 
 NO_KEYS, FROZEN = ("", ""), "form-0123456789abcdef.safetensors"
 
 
 @pytest.fixture
 def stored(tmp_path):
-    (tmp_path / "state/learners/incoming").mkdir(parents=True)
-    return tmp_path / "state/learners"
+    (tmp_path / "state/learners/received").mkdir(parents=True)
+    return tmp_path / "state/learners/received"
 
 
 @pytest.fixture
 def run(syncer, stored):
-    return syncer(options=["--state-dir", str(stored.parent)])
+    return syncer(options=["--state-dir", str(stored.parents[1])])
 
 
 @pytest.fixture
@@ -49,13 +49,13 @@ def test_an_interrupted_upload_is_invisible_and_four_learners_send_the_rest_abou
     connect, stored, frozen, monkeypatch
 ):
     with pytest.raises(ConnectionError):
-        connect(lambda: any(draft.stat().st_size > 8e6 for draft in stored.glob("incoming/*"))).put(frozen)
+        connect(lambda: any(draft.stat().st_size > 8e6 for draft in stored.glob("part-*"))).put(frozen)
     assert connect().listed() == {}
     offsets, pread = [], os.pread
     monkeypatch.setattr(os, "pread", lambda *given: offsets.append(given[2]) or pread(*given))
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(lambda _: connect().put(frozen), range(4)))
-    assert (stored / FROZEN).read_bytes() == frozen.read_bytes() and not any(stored.glob("incoming/*"))
+    assert (stored / FROZEN).read_bytes() == frozen.read_bytes() and not any(stored.glob("part-*"))
     assert min(offsets) > 8e6 and len(offsets) < 3 * len(set(offsets))
     offsets.clear()
     connect().put(frozen)
@@ -96,13 +96,31 @@ def test_no_other_file_is_served(connect, stored, tmp_path, name):
         connect().get(Listed(name, 7, 0), tmp_path / "got")
 
 
-def test_a_site_whose_own_learners_write_them_takes_none(connect, stored, frozen):
-    (stored / "incoming").rmdir()
-    (stored / FROZEN).write_text("own")
+def test_the_first_step_of_a_sites_own_learner_undoes_what_others_have_sent(
+    run, connect, stored, frozen, tmp_path, monkeypatch
+):
+    stored.rmdir()
+    own = {FROZEN: b"own", "constants-0.safetensors": b"own too"}
+    for name, content in own.items():
+        stored.with_name(name).write_bytes(content)
+    expect_supplements(LaunchOptions([], str(tmp_path), 1, 1, 1, None, None, 60, listen="127.0.0.1:0"), in_pod=False)
+
+    def in_use():
+        found = {file.name: file.read_bytes() for file in supplements_of(tmp_path)}
+        assert {name: one.size for name, one in connect().listed().items()} == {k: len(v) for k, v in found.items()}
+        return found
+
+    assert in_use() == own
+    monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path))
+    connect().put(frozen)
+    connect().remove(Path("constants-0.safetensors"))
+    with diloco.Learner(torch.nn.Linear(2, 2), run.endpoint, join_timeout_s=100) as learner:
+        assert in_use() == {FROZEN: frozen.read_bytes()}
+        learner.step()
     for send in (connect().put, connect().remove):
         with pytest.raises(NotWantedError):
             send(frozen)
-    assert (stored / FROZEN).read_text() == "own"
+    assert in_use()[FROZEN] == b"own" and not any(stored.parent.glob("received*"))
 
 
 def test_a_form_stays_behind_if_its_frozen_weights_have_no_room(connect, stored, frozen, caplog):
@@ -117,7 +135,7 @@ def test_a_form_stays_behind_if_its_frozen_weights_have_no_room(connect, stored,
 def test_on_a_slow_link_a_learner_leaves_with_a_warning_and_the_next_goes_on(run, connect, stored, frozen, caplog):
     diloco.ctl(run.endpoint, "set", bandwidth_cap_bytes_per_s=1_000_000)
     (courier := Courier("a", connect)).send(frozen)
-    until(lambda: any(draft.stat().st_size for draft in stored.glob("incoming/*")))
+    until(lambda: any(draft.stat().st_size for draft in stored.glob("part-*")))
     courier.close(0.1)
     assert "[no-model-folder]" in caplog.text and not (stored / FROZEN).exists()
     diloco.ctl(run.endpoint, "set", bandwidth_cap_bytes_per_s=0)
@@ -141,5 +159,5 @@ def test_a_launched_script_that_just_ends_still_sends_them(run, stored, frozen):
 def test_the_launcher_says_that_an_upload_is_unfinished(stored, tmp_path):
     folder = ModelFolder(LaunchOptions([], str(tmp_path), 0, 1, 1, None, None, 60))
     (tmp_path / "model.safetensors").touch()
-    (stored / "incoming/form.zip.1.2").touch()
+    (stored / "part-form.zip.1.2").touch()
     assert folder.update().splitlines()[0].endswith("[no-model-folder]")
