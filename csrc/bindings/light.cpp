@@ -27,6 +27,7 @@
 #include "diloco/syncer/descriptors.h"
 #include "diloco/syncer/link_target.h"
 #include "diloco/transport/transport.h"
+#include "diloco/watch/notes.h"
 #include "diloco/watch/run_state.h"
 #include "diloco/watch/run_view.h"
 #include "diloco/wire/header.h"
@@ -167,6 +168,7 @@ void bind_light(py::module_& m) {
         py::arg("fitted"));
   m.def("joined_status", &watch::joined_status_text, py::arg("answers"));
   py::class_<watch::RunView>(m, "RunView").def(py::init<>()).def("update", &update_view, py::arg("answers"), py::arg("now"));
+  m.def("data_notes", &watch::data_notes, py::arg("records"));
   m.def("pause_between_statuses", &watch::pause_between_statuses, py::arg("status_bytes"));
   bind_syncer_program(m, nullptr);
 }

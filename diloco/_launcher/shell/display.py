@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import time
 from collections import deque
@@ -16,9 +17,10 @@ from rich.text import Text
 
 from diloco._launcher.core.learners import Learners
 from diloco._launcher.options import LaunchOptions
+from diloco._light import light
 from diloco._shards import Status
 from diloco._tools import units
-from diloco._tools.figures import Figures, figures_text
+from diloco._tools.figures import figures_text
 from diloco._tools.terminal import LiteralConsole
 
 _RATE_WINDOW_S = 60.0
@@ -63,6 +65,13 @@ def _state(name: str, row: Status | None, learners: Learners) -> str:
     return {"live": "training", "gone": "disconnected"}.get(row["state"], str(row["state"]))
 
 
+def details_of(status: Status, budget: int) -> str:
+    """The scripts' figures. Without a budget, only the data show how far the run has come."""
+    notes = [] if budget else light.data_notes(json.dumps(status.get("data", [])))[-1:]
+    clauses = [note[0].lower() + note[1:].removesuffix(".") for note in notes]
+    return "; ".join(filter(None, [*clauses, figures_text(status.get("figures", {}))]))
+
+
 class _Console(LiteralConsole):
     def on_broken_pipe(self) -> None:
         self.quiet = True
@@ -82,8 +91,8 @@ class Display:
         with suppress(OSError):
             self._console.print(Text(_CONTROL.sub("", text)), soft_wrap=True)
 
-    def show(self, tokens: int, budget: int, waiting: str, rows: list[Row], figures: Figures | None = None) -> None:
-        headline = "; ".join(filter(None, [self._headline(tokens, budget), figures_text(figures or {})]))
+    def show(self, tokens: int, budget: int, waiting: str, rows: list[Row], details: str = "") -> None:
+        headline = "; ".join(filter(None, [self._headline(tokens, budget), details]))
         states = [row.state for row in rows]
         if self._console.is_interactive:
             with suppress(OSError):

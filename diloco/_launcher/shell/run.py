@@ -17,7 +17,7 @@ from diloco._launcher.core.view import view_of
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell import texts
 from diloco._launcher.shell.child import Child, module_child
-from diloco._launcher.shell.display import Display, rows_of
+from diloco._launcher.shell.display import Display, details_of, rows_of
 from diloco._launcher.shell.islands import Islands
 from diloco._launcher.shell.kernels import missing_kernels
 from diloco._launcher.shell.notices import Notices
@@ -177,11 +177,13 @@ class _Shell:
         if self._syncer and not (trains and away):
             self._syncer.snapshots.tend(status) if trains else self._syncer.snapshots.cancel()
         if (self._trains and before in (Phase.TRAINING, Phase.DRAINING)) or self._machine.learners.running:
-            waiting = "the syncer does not answer" if away else status["waiting"] if view.connected and trains else ""
+            rows = rows_of(self._options, status, self._machine.learners)
+            starts = view.has_weights and not view.paused and {row.state for row in rows} == {"starting"}
+            expects_rounds = view.connected and trains and not starts
+            waiting = "the syncer does not answer" if away else status["waiting"] if expects_rounds else ""
             if waiting and view.paused and not away:
                 waiting = "merging is paused; `diloco ctl DIRECTORY resume` at the first site resumes it"
-            rows = rows_of(self._options, status, self._machine.learners)
-            self._display.show(view.tokens, view.budget, waiting, rows, status.get("figures"))
+            self._display.show(view.tokens, view.budget, waiting, rows, details_of(status, view.budget))
         else:
             self._display.close()
         rotate(self._options.log("launch"))

@@ -297,7 +297,8 @@ def run_text(run, text, status, options=""):
 def test_more_epochs_continue_from_a_checkpoint_and_a_finished_run_trains_no_further(run):
     resumes = "from transformers.trainer_utils import get_last_checkpoint as last; t.train(last(t.args.output_dir))"
     for epochs in (1, 2, 2):
-        run_text(run, f"t = unchanged_script.make(num_train_epochs={epochs})\n{resumes}", 0)
+        said = run_text(run, f"t = unchanged_script.make(num_train_epochs={epochs})\n{resumes}", 0)
+        assert f"the run has read {'100.0%' if epochs == 1 else '2.00 epochs'} of the {SAMPLES} samples" in said
         assert run.seen("learner-0") == dict.fromkeys(range(SAMPLES), epochs)
     assert (run.batches()[60]["lr"], run.batches()[60]["adam_step"]) == (0.005, 60)
 

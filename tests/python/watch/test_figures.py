@@ -15,7 +15,7 @@ from launched import until
 from watching import ODD_IDS, QUICK, fetch, installed, two_shards, url_of, view_at
 
 import diloco
-from diloco._launcher.shell.display import Display
+from diloco._launcher.shell.display import Display, details_of
 from diloco._learner.figures import Figures
 from diloco._light import light
 from diloco._tools.figures import snapshot_texts
@@ -55,7 +55,7 @@ def test_figures_stay_text_wherever_a_sharded_run_shows_them(syncer, program, ca
     said = run_diloco("status", address).stdout
     assert all(f"{name} -2.5 at 7 tokens" in said for name in ODD_IDS)
     line = f"eval_loss not finite at 7 tokens, {ODD_IDS[2]} -2.5 at 7 tokens, a[/x] -2.5 at 7 tokens and 2 more"
-    Display().show(7, 0, "", [], status["figures"])
+    Display().show(7, 0, "", [], details_of(status, 0))
     assert line in capsys.readouterr().out
     program("status", "--watch", address, module="diloco").wait_line(line, stream="stdout")
 

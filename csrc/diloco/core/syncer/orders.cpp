@@ -33,9 +33,12 @@ void check_live(const std::string& name) {
 void Orders::on_ctl(const FrameEvent& frame) {
   std::string why;
   const auto order = decode_ctl(frame.payload, &why);
-  const CtlReply reply = order ? answer(*order, frame) : CtlReply{false, why};
+  const Party party = party_of(frame, options());
+  const bool allowed = order && may(party, right_for(*order, frame.admitted_as));
+  if (order && !allowed) why = refusal_of(party, right_for(*order, frame.admitted_as));
+  const CtlReply reply = allowed ? answer(*order, frame) : CtlReply{false, why};
   // A launcher's drain may arrive just after the learner has left. Only its sender needs to know that.
-  const bool drains = order && order->order == Order::kDrain && may(party_of(frame, options()), right_for(*order, frame.admitted_as));
+  const bool drains = allowed && order->order == Order::kDrain;
   if (!reply.done && !drains) log(LogLevel::kWarning, "order-refused", "refused a control command: " + reply.text);
   send(frame.peer, MessageType::kCtlReply, nullptr, encode(reply));
 }
@@ -93,7 +96,6 @@ void Orders::keep_fixed(const std::map<std::string, std::string>& wanted) {
 CtlReply Orders::answer(const Ctl& order, const FrameEvent& frame) {
   const Party party = party_of(frame, options());
   const Right right = right_for(order, frame.admitted_as);
-  if (!may(party, right)) return {false, refusal_of(party, right)};
   if (right == Right::kConfirm) return sites_.confirm(frame.admitted_as, order.weights);
   if (right == Right::kEndRun) return announce(order);
   const std::string_view sender = party == Party::kOperator ? std::string_view() : frame.admitted_as;
