@@ -41,7 +41,8 @@ std::span<const CodeInfo> codes_table() {
       {"upload-dropped", kOther, "An island's upload was given up before all of its parts had come.",
        "A single one does no harm, because the work is asked for again. If it recurs, check the links of that island's hosts."},
       {"work-dropped", kQuality, "Local work that was not merged is dropped.",
-       "The global weights are intact. To keep unmerged work, resume with the same learner id and ranks while the syncer is running."},
+       "The global weights are intact, and no action is needed if that work has been merged since. Otherwise load checkpoints with the "
+       "same learner id and ranks while the syncer is running, and give `diloco ctl run1 resume` before you stop a paused run."},
       // Weights
       {"progress-lost", kQuality, "The syncer continues from older weights than the run once had.",
        "If a snapshot or another site has newer weights, [go back](go-back.md) to it or [take the run over](take-over.md). After a crash "
@@ -118,8 +119,8 @@ std::span<const CodeInfo> codes_table() {
        "Give each learner [its own data](data.md). If they have that, the updates of 16-bit weights may all round to zero, so train with "
        "master weights."},
       {"no-share", kQuality, "A learner reads all the data instead of a share.",
-       "Use `diloco launch`, or set `DILOCO_SHARE=INDEX/COUNT`. Pass `share=False` to an integration if the learners' data differ "
-       "already."},
+       "Use `diloco launch`, or set `DILOCO_SHARE=INDEX/COUNT`. An integration also needs `share=diloco.data.share()`, or `share=False` "
+       "if the learners' data differ already."},
       {"shares-overlap", kQuality, "The learners' shares of the data may overlap.",
        "Use a `ShareLoader` with `diloco.data.share()`, and keep `--learners` unchanged. With `share=\"lease\"` their number may change."},
       {"few-files", kQuality, "A leased stream has so few files that some ranks begin the next epoch long before others end this one.",
@@ -136,7 +137,8 @@ std::span<const CodeInfo> codes_table() {
        "If the dataset divides itself by rank, pass `per_rank=True`, and if it shuffles, give all ranks one seed. Random augmentation also "
        "causes this warning, and does no harm."},
       {"slow-reading", kOther, "The dataset is read more often, or by fewer workers, than it could be.",
-       "If reading slows your steps, store the data in [more files](data.md#streams)."},
+       "If reading slows your steps, change what the message names. Most streams need [more files](data.md#streams), and no `skip()` or "
+       "`take()`."},
       // Recovery
       {"schedule-restarts", kQuality, "A learning rate schedule begins again on trained weights.",
        "Use `--max-tokens` with `diloco.ProgressLR`, or begin the loop at "
@@ -180,7 +182,7 @@ std::span<const CodeInfo> codes_table() {
        "Wrap the optimizer in `diloco.DiLoCoOptimizer`, or launch a Trainer with `--trainer`. If you did, see [No syncer "
        "answers](#no-syncer-answers)."},
       {"error-at-exit", kOther, "An error occurred while a learner was ending.",
-       "Read the error in that learner's log, and close the learner yourself before the script ends."},
+       "Correct the error in that learner's log. If it arose while closing at exit, close the learner yourself before the script ends."},
       // Connections
       {"syncer-away", kRoutine, "A learner has no connection to a shard, and keeps retrying.",
        "If it lasts, see [No syncer answers](#no-syncer-answers)."},
@@ -209,7 +211,7 @@ std::span<const CodeInfo> codes_table() {
        "Edit the file that the link led to when the syncer started."},
       {"port-in-use", kOther, "Another program listens on the syncer's port.", "Choose another port, or port 0 to have a free one chosen."},
       {"loopback-name", kOther, "The syncer's host name leads to an address that other machines cannot reach.",
-       "Give an IP address of the machine in place of its name."},
+       "Give an IP address of the machine in place of its name. The syncer then needs [keys](hosts.md#keys)."},
       // Refusals of a learner
       {"refused-protocol", kOther, "The learner and the syncer speak different versions of the protocol.",
        "Compare `diloco --version` on both machines, and install the same version."},
@@ -220,7 +222,8 @@ std::span<const CodeInfo> codes_table() {
       {"refused-shard", kOther, "The learner's addresses are not those of one run's shards in order.",
        "List every shard once, in the order of their `--shard`."},
       {"refused-key", kOther, "The learner's keys do not fit the syncer or the learner's id.",
-       "Use the learner id that the allow-list names for this key, and the syncer's present public key."},
+       "Use the learner id that the allow-list names for this key, and the syncer's present public key. If the allow-list lacks the key, "
+       "add the learner's `.public` file to it."},
       {"refused-run-id", kOther, "The learner belongs to a run with another `run_id`.", "Check the address and `run_id`."},
       {"refused-settings", kOther, "The learner needs other settings than the run has.",
        "Remove that setting from the script and its environment, because learners get it from the syncer. An island that sends parts of "
@@ -261,7 +264,7 @@ std::span<const CodeInfo> codes_table() {
        "To go back, give the syncer an empty state directory, or let [the launcher](go-back.md) do it."},
       {"snapshot-discarded", kRoutine, "A snapshot was begun and not collected.", "Take the snapshot again."},
       {"event-log-failed", kOther, "Lines of the event log are lost.",
-       "Make room on the disk. The weights are not affected, but `diloco audit` will show a gap."},
+       "Make room on the disk. The weights are not affected, but `diloco audit` will fail for this run."},
       {"capture-ended", kOther, "No more contributions are captured for a replay.",
        "The run continues, and can be replayed up to here. Give the next capture more room."},
       {"history-failed", kOther, "The history of the run's page cannot be read or kept.",
@@ -286,11 +289,11 @@ std::span<const CodeInfo> codes_table() {
       {"short-job", kOther, "A Slurm job's time limit leaves little or no time for training.",
        "Raise `--time` in `--sbatch`, or lower `--stop-s` and `--save-s`."},
       {"loopback-proxy", kOther, "The nodes of a cluster may not reach a proxy at a loopback address.",
-       "Give `--proxy` the name of its host, unless it runs on every node."},
+       "Unless the proxy runs on every node, let it listen on an address that the nodes reach, and give that address to `--proxy`."},
       {"volume-not-kept", kOther, "Deleting the run's manifests would delete its model.",
        "Delete only the Jobs until you have copied the model."},
       {"files-not-kept", kOther, "A learner has no place for its ledger or its own files.",
-       "Make `--out` writable on every node, or give Kubernetes a `--claim`."},
+       "Make room in `--out` and make it writable on every node, or give Kubernetes a `--claim`."},
       {"restarted", kOther, "A process has ended unexpectedly, and is started again.", "Read the end of its log in `run1/logs/`."},
       {"keeps-failing", kOther, "A process of a trained run keeps failing, and is started again after longer pauses.",
        "Correct the error that the launcher shows. The next restart runs the corrected script."},
@@ -348,8 +351,9 @@ std::span<const CodeInfo> codes_table() {
       {"no-cuda-kernels", kOther, "The launch uses GPUs, and diloco was built without its CUDA kernels.",
        "[Install nvcc](install.md#install-nvcc-if-you-have-gpus), and build diloco again with the command in the warning."},
       {"slow-device-path", kOther, "A learner moves or encodes its parameters in a slower way than its device could.",
-       "[Install diloco with its CUDA kernels](install.md), and move the model to its device before you wrap the optimizer. If the message "
-       "says that memory cannot be pinned, give the job more host memory."},
+       "[Install diloco with its CUDA kernels](install.md), and move the model to its device before you wrap the optimizer. The kernels "
+       "are not used with the codec `topk` or with `device_kernels=False`. If the message says that memory cannot be pinned, give the job "
+       "more host memory."},
       {"small-device-buffer", kOther, "Training waits, because the fragments of one step do not fit into the device buffer.",
        "Raise `DILOCO_DEVICE_BUFFER_BYTES` in the learners' environment, or begin a new run with a larger `num_fragments`."},
       {"device-failed", kOther, "A learner's device failed during its last transfers.",
