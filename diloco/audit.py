@@ -196,7 +196,7 @@ class EventFile:
         torn = ""
         for where, line in self._lines():
             if torn and b'"start"' not in line:
-                raise AuditError(torn)
+                raise AuditError(f"{torn}. Lines are missing or damaged there, for example because the disk was full")
             if not (event := event_in(line, where)):
                 notes.append(f"{where} is torn and was left out")
                 event = event_behind_tear(line, where)

@@ -299,8 +299,8 @@ def launch(
     else:
         options = addresses.as_first(options, listen, on_cluster, in_pods=kubernetes is not None)
     if on_cluster and any(is_loopback(host) for host, _ in endpoints(options.proxy)):
-        text = f"Warning: each node looks for the proxy on its own {options.proxy}. Name its host if it runs elsewhere."
-        print(coded("loopback-proxy", text))
+        text = f"Warning: each node looks for the proxy on its own {options.proxy}."
+        print(coded("loopback-proxy", f"{text} A proxy elsewhere must listen on an address that the nodes reach."))
     if kubernetes is not None:
         return manifests.write(options, kubernetes)
     if slurm:

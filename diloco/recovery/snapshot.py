@@ -8,6 +8,7 @@ FOLDER/manifest.json, fragment-*.safetensors      the syncer, as in a state dire
 
 from __future__ import annotations
 
+import glob
 import hashlib
 import json
 import os
@@ -77,6 +78,9 @@ def snapshot(
         sync(draft)
         draft.rename(target)
         sync(target.parent)
+        for killed in target.parent.glob(f"{glob.escape(target.name)}.partial-*"):
+            if killed.name.rpartition("-")[2].isdigit():
+                shutil.rmtree(killed, ignore_errors=True)
     finally:
         shutil.rmtree(draft, ignore_errors=True)
     return index

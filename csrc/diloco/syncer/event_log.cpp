@@ -82,7 +82,7 @@ EventLog::EventLog(const std::string& path) {
 }
 
 void EventLog::follow_rename() {
-  if (torn_ || ::access(path_.c_str(), F_OK) == 0) return;
+  if (::access(path_.c_str(), F_OK) == 0) return;
   if (const int next = ::open(path_.c_str(), O_RDWR | O_CREAT | O_APPEND | O_CLOEXEC, 0644); next >= 0) fd_.reset(next);
 }
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 
 from diloco._launcher.core.context import Context, Phase
-from diloco._launcher.core.events import Action, Exit, How, Observation
+from diloco._launcher.core.events import Action, Exit, How, Observation, Say
 from diloco._launcher.core.first_site import FirstSite
 from diloco._launcher.core.joined_site import JoinedSite
 from diloco._launcher.core.learners import Learners
@@ -23,6 +23,10 @@ class Machine:
         self._site = (JoinedSite if options.join else FirstSite)(self._context, self.learners)
         self._used_signals = 1  # the first one stops the launch, and the second may have killed its learners
         self._interrupted = False
+
+    @property
+    def failures(self) -> list[Say]:
+        return list(self._context.failures)
 
     def handle(self, seen: Observation, now: float) -> list[Action]:
         context, site = self._context, self._site

@@ -62,6 +62,7 @@ class _Shell:
         self._display, self._signals, self._notices = display, signals, Notices()
         self._machine, self._islands = Machine(options, placement.in_pod), Islands(options, placement)
         self._children: dict[str, Child] = {}
+        self._kept_texts: dict[Say, str] = {}  # They quote the log of a process that was started again afterwards.
         self._line: Line | None = None
         self._first: Status = {}  # the status with which the launch began
         self._status: Status = {}
@@ -118,6 +119,7 @@ class _Shell:
             case events.Begin(trains):
                 self._begin(trains)
             case events.Start(name):
+                self._kept_texts |= {one: self._text(one) for one in self._machine.failures if one.log_of == name}
                 self._islands.prepare(name)
                 if syncer:
                     syncer.prepare(name)
@@ -156,6 +158,8 @@ class _Shell:
             self._display.say(line)
 
     def _text(self, said: Say) -> str:
+        if said in self._kept_texts:
+            return self._kept_texts[said]
         if not (child := self._children.get(said.log_of)):
             return coded(said.code, said.text) if said.code else said.text
         return f"{coded(said.code, said.text)}. The end of {child.log}:\n{child.last_output()}"

@@ -36,9 +36,11 @@ class Tunnel:
 
     def _carry(self, near: socket.socket, host: str, port: int) -> None:
         ((proxy_host, proxy_port),) = endpoints(self._proxy)
+        fault = "cannot be reached"
         with near:
             try:
                 with socket.create_connection((proxy_host.strip("[]"), proxy_port), _CONNECT_S) as far:
+                    fault = f"gives no connection to {host}:{port}"
                     _request(far, host.strip("[]"), port)
                     self.error = ""
                     far.settimeout(None)
@@ -47,7 +49,7 @@ class Tunnel:
                     _copy(near, far)
                     back.join()
             except OSError as error:
-                self.error = f"the SOCKS proxy {self._proxy} gives no connection to {host}:{port}: {error}"
+                self.error = f"the SOCKS proxy {self._proxy} {fault}: {error}"
 
 
 def _request(proxy: socket.socket, host: str, port: int) -> None:

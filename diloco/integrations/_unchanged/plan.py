@@ -57,6 +57,8 @@ class Plan:
                 )
             context.described["planned samples"] = f"{self._total * self._samples / self._batches.repeats:,.0f}"
             self._stream_tokens = 0.0 if self._stream is None else context.of_leader(self._measure_stream)
+            if self._stream_tokens:  # Samples of another length move the end, and the launcher lists that.
+                context.described["planned tokens of the whole run"] = f"{self._stream_tokens * self._total:.3g}"
 
     def __iter__(self) -> Iterator[Any]:
         """A restart may find nothing left of its epoch, and the Trainer would take that for the end of the data."""

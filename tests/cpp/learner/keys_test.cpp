@@ -78,7 +78,7 @@ TEST_F(KeyedRun, KeysThatDoNotFitAreAnErrorAtTheStart) {
 
 TEST_F(KeyedRun, AKeyStandsForItsLearnerAlone) {
   serve();
-  expect_words(refusal("b", keys_of("a")), {"refused learner 'b' (key)", "the key of 'b' is for 'a'"});
+  expect_words(refusal("b", keys_of("a")), {"refused learner 'b' (key)", "'b', but its key is for 'a'"});
 }
 
 TEST_F(KeyedRun, AnOperatorAsksAndIsNoLearner) {

@@ -2,6 +2,7 @@
 
 #include <gtest/gtest.h>
 
+#include <cstdio>
 #include <fstream>
 #include <iterator>
 #include <string>
@@ -33,6 +34,17 @@ TEST(EventLog, AppendsAndNeverGluesALineToATornOne) {
   EXPECT_TRUE(log.append("{}"));
   EXPECT_TRUE(log.append("{}"));
   EXPECT_EQ(contents(path), "{\"event\":\"old\"}\n{\"event\":\"to\n{}\n{}\n");
+}
+
+TEST(EventLog, BeginsANewFileWhenATornOneIsMovedAway) {
+  const testing::ScratchDir dir;
+  const std::string path = dir.path() + "/events.jsonl", moved = dir.path() + "/moved";
+  std::ofstream(path) << "{";
+  EventLog log(path);
+  ASSERT_EQ(std::rename(path.c_str(), moved.c_str()), 0);
+  EXPECT_TRUE(log.append("{}"));
+  EXPECT_EQ(contents(moved), "{");
+  EXPECT_EQ(contents(path), "\n{}\n");
 }
 
 TEST(EventLog, TellsTheHighestEpochOfEarlierLives) {

@@ -303,6 +303,22 @@ def test_more_epochs_continue_from_a_checkpoint_and_a_finished_run_trains_no_fur
     assert (run.batches()[60]["lr"], run.batches()[60]["adam_step"]) == (0.005, 60)
 
 
+def test_a_stream_of_longer_samples_says_how_it_moves_the_end_unless_it_has_a_budget(run):
+    def stage(length, options=""):
+        (run.folder / "stage.py").write_text(
+            "import unchanged_script, watched_trainers\n"
+            "t = unchanged_script.make(stream=True, max_steps=10)\n"
+            f"t.train_dataset = t.train_dataset.map(lambda _: dict(input_ids=[1] * {length}))\n"
+            "t.train()"
+        )
+        run.launch(f"--learners 1 {options}", "stage.py")
+        return run.end()
+
+    stage(4)
+    assert "planned tokens of the whole run from 160 to 320" in stage(8)
+    assert "has trained on 480 tokens" in stage(4, "--max-tokens 480")
+
+
 def test_a_script_that_joins_is_not_joined_again(run):
     joins = "import diloco; diloco.integrations.transformers.join(t, share=(0, 2))"
     run_text(run, f"t = unchanged_script.make(num_train_epochs=1)\n{joins}\nt.train()", 0)

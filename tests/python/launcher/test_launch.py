@@ -291,3 +291,13 @@ def test_the_summary_mentions_earlier_launches_and_syncers_only_if_there_were_so
         "This launch added 2,000 tokens and took 12.0 s, with 0 learner restarts.",
         "The syncer was restarted, and merged 75% of the new tokens into the global weights, in 20 rounds.",
     ]
+
+
+def test_a_lost_syncer_is_quoted_from_the_life_that_failed(program, nobody, tmp_path) -> None:
+    words = ["--learners", 1, "--max-restarts", 0, "--preset", "pretrain", *SMALL, "--out", "run", SCRIPT]
+    launcher = program("launch", *words, nobody, tmp_path, module="diloco", cwd=tmp_path)
+    training(tmp_path / "run", "learner-0")
+    os.kill(*syncer_pids(tmp_path / "run"), signal.SIGKILL)
+    assert launcher.wait() == 1
+    quoted = "\n".join(launcher.stderr_lines).partition("[syncer-lost]")[2]
+    assert "weights are initialised" in quoted and "received SIGTERM" not in quoted

@@ -279,7 +279,10 @@ def test_the_example_as_its_docstring_runs_it(syncer, program, tmp_path):
     a = start(live, "a")
     live.wait_merges("a", 2, start=0)
     assert "source='donor'" in start(live, "b").wait_line("Recovery", stream="stdout")
+    for name in ("snap.partial-1", "snap.partial-mine"):
+        (tmp_path / name).mkdir()
     assert CliRunner().invoke(app, ["snapshot", live.endpoint, str(tmp_path / "snap")]).exit_code == 0
+    assert [left.name for left in tmp_path.glob("snap.*")] == ["snap.partial-mine"]
     a.kill()
     live = syncer(options=["--from-snapshot", str(tmp_path / "snap")])
     assert "source='snapshot'" in start(live, "a", tmp_path / "snap").wait_line("Recovery", stream="stdout")

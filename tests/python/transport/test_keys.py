@@ -211,7 +211,7 @@ def test_a_stranger_is_told_and_the_syncer_says_how_to_let_it_in(run: Any, keys:
     admitted = run.learner(syncer, "late", env=env)
     syncer.wait_merges("late", 1)
     impostor = run.learner(syncer, "c", env=keys.environment("b"))
-    assert "the key of 'c' is for 'b'" in impostor.wait_for("error")["text"]
+    assert "'c', but its key is for 'b'" in impostor.wait_for("error")["text"]
     assert syncer.status()["cut"]["turned_away"] >= 3
     run.end(syncer, admitted)
 

@@ -53,7 +53,7 @@ void Admission::on_hello(const FrameEvent& frame) {
   }
   if (!may_be(frame.admitted_as, hello->learner_id)) {
     return reject(peer, "key",
-                  fmt::format("learner_id: the key of '{}' is for '{}'; use that id, or have the line of this "
+                  fmt::format("learner_id: it is '{}', but its key is for '{}'; use that id, or have the line of this "
                               "key in the syncer's allow-list changed",
                               hello->learner_id, frame.admitted_as));
   }

@@ -104,7 +104,8 @@ void Fitter::choose() {
   if (changes.empty()) return;
   log(LogLevel::kInfo, "preset-choice",
       fmt::format("the preset now uses {}, for {}{} and a sync every {:.0f} steps", fmt::join(changes, ", "),
-                  count_text(run_.learners, "learner"), run_.orthogonal ? " with Muon or a relative" : "", fit_.interval));
+                  run_.learners > 0 ? count_text(run_.learners, "learner") : "learners that are starting",
+                  run_.orthogonal ? " with Muon or a relative" : "", fit_.interval));
 }
 
 // The narrow codec cannot send a zero beside other values, so it would move weights that the learners hold fixed. Those have no momentum,
