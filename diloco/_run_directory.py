@@ -20,7 +20,6 @@ class Origin(NamedTuple):
 
     id: str
     folder: Path
-    abandons: bool = False  # False if the snapshot only begins a run in a new directory
 
 
 @dataclass(frozen=True)
@@ -134,6 +133,10 @@ class RunDirectory:
     def abandoned(self) -> list[Path]:
         return [folder for _, folder in self._numbered("abandoned-*/snapshots/*")]
 
+    def has_abandoned(self) -> bool:
+        """False if a snapshot only begins a run in a new directory."""
+        return any(self.path.glob("abandoned-*"))
+
     def next_snapshot(self, tokens: int) -> Path:
         used = self._numbered("snapshots/*") + self._numbered("abandoned-*/snapshots/*")
         return self.snapshots / f"{max((number for number, _ in used), default=0) + 1:04}-at-{tokens}-tokens"
@@ -144,7 +147,7 @@ class RunDirectory:
             return None
         try:
             record = json.loads(config.document(self.origin_file, "file"))
-            return Origin(record["id"], (self.path / record["snapshot"]).resolve(), any(self.path.glob("abandoned-*")))
+            return Origin(record["id"], (self.path / record["snapshot"]).resolve())
         except (ValueError, KeyError, TypeError):
             raise ValueError(
                 f"{self.origin_file} is damaged: expected the id and the path of a snapshot. Remove it, and leave out "

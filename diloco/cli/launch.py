@@ -131,8 +131,8 @@ def launch(
         str | None,
         typer.Option(
             metavar="SNAPSHOT",
-            help="Go back to this directory, or to this name in OUT/snapshots. Later state moves to OUT/abandoned-N. "
-            "Repeating the command continues the run.",
+            help="Go back to this directory, or to the run's snapshot of this name, even an abandoned one. Later "
+            "state moves to OUT/abandoned-N. Repeating the command continues the run.",
         ),
     ] = None,
     hang_s: Annotated[

@@ -40,7 +40,8 @@ def restore(learner: LearnerContext, choice: dict[str, Any]) -> tuple[Recovery, 
         load_own(learner, leader["own"], "the snapshot", insist=choice["named"])
     replay = None
     if choice["first"]:
-        _put_back(learner, parts, choice["merged_to"])
+        if choice["keeps_work"]:
+            _put_back(learner, parts, choice["merged_to"])
         steps = steps_again(account, choice["stats"], choice["mode"])
         if "life_tokens" in leader:
             steps = _with_total(steps, leader["life_tokens"] - max(choice["merged_to"]))
@@ -91,6 +92,7 @@ def _choose(learner: LearnerContext, folder: Path, named: bool) -> dict[str, Any
     trained = any(row["id"] == whose and row["ledger"]["processed"] for row in seen["learners"])
     first = began_from == index["id"] and whose == learner.learner_id and not trained
     others = sorted({*index["learners"], *index["missing"]} - {whose})
+    entry["keeps_work"] = not seen["snapshot"].get("momentum_cleared")  # Both were made at the old learning rate.
     return entry | {"whose": whose, "others": others, "first": first, "mode": seen["mode"], "stats": stats}
 
 

@@ -78,7 +78,8 @@ std::span<const CodeInfo> codes_table() {
        "`island=False`, and [pipeline stages](islands.md#pipeline-stages) must keep the names of the whole model."},
       // The model and the script
       {"frozen-tensors-differ", kQuality, "Learners have different values in tensors that are not synchronised.",
-       "Give all learners the same script and base model, or build the model with the same seed."},
+       "Give all learners the same script and base model, or build the model with the same seed. No action is needed if a new stage "
+       "changes these tensors at every site."},
       {"parameters-local", kQuality, "Some parameters are trained by one learner alone.",
        "Give the optimizer all trainable parameters, and add or unfreeze the same ones on every learner. If the run began without them, "
        "add them with `add_param_group()` after you wrap the optimizer."},

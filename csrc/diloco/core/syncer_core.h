@@ -118,6 +118,7 @@ struct SyncerCoreOptions {
   std::shared_ptr<const SavedRun> saved;      // what an earlier life has stored; its plan is kept
   std::map<std::string, std::string> ordered;  // ordered_settings() of an earlier life: ordered again at the start
   std::string from_snapshot;                  // id of the snapshot that `saved` is, for the status; "" = it is none
+  bool momentum_cleared = false;              // of that snapshot, for the status
   std::string timeline;                       // of a run with sites (core/syncer/sites.h); "" = none
   std::string site;                           // the name in the ids of this site's learners, if it has taken the run over
   bool launched = false;                      // a bare Learner that no launcher has started gives first weights only once it trains

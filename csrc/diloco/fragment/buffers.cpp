@@ -55,8 +55,8 @@ std::string fixed_difference(const Layout& of_learner, const Layout& of_run) {
   }
   if (names.empty()) return {};
   return fmt::format(
-      "frozen tensors differ from those of the run's first learner: {}. They are not synchronised, so the learners train "
-      "different models. Load the same values everywhere, or build the model with the same seed",
+      "frozen tensors differ from those that the run began with: {}. They are not synchronised, so the learners train "
+      "different models unless you have changed them for all",
       name_list(names));
 }
 

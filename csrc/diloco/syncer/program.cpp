@@ -168,7 +168,8 @@ void describe(CLI::App& app, Arguments& arguments) {
   app.add_option("--from-snapshot", syncer.from_snapshot,
                  "Start from this snapshot, unless --state-dir has a run; the snapshot is not changed [default none]")
       ->type_name("FOLDER");
-  app.add_flag("--clear-momentum", syncer.clear_momentum, "Start without the snapshot's outer momentum, as a lower learning rate needs")
+  app.add_flag("--clear-momentum", syncer.clear_momentum,
+               "Start without the snapshot's outer momentum and unmerged updates, as a lower learning rate needs")
       ->needs("--from-snapshot");
   app.add_option("--capture", syncer.capture.folder,
                  "With --event-log: keep the merged contributions in this directory, for `diloco replay` [default none]")

@@ -215,6 +215,7 @@ struct Syncer::Impl {
     if (stored) snapshot.run.epoch = std::max(snapshot.run.epoch, stored->epoch);
     core_options.saved = std::make_shared<SavedRun>(std::move(snapshot.run));
     core_options.from_snapshot = snapshot.id;
+    core_options.momentum_cleared = options.clear_momentum;
     log(LogLevel::kInfo, fmt::format("the run begins from snapshot '{}'", options.from_snapshot));
   }
 

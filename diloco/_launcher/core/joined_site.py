@@ -50,10 +50,13 @@ class JoinedSite:
         return went_back or self._final_label not in ("", self._fetched_at.label)
 
     @property
+    def _took_part(self) -> bool:
+        """A new site whose script fails at once waits neither for the syncer nor for a download."""
+        return self._begun and (self.trained or not self._context.failures)
+
+    @property
     def _wants_model(self) -> bool:
-        """A new site whose script fails at once does not wait for a download."""
-        took_part = self._begun and (self.trained or not self._context.failures)
-        return took_part and self._run_trained and not self.is_current
+        return self._took_part and self._run_trained and not self.is_current
 
     @property
     def _can_fetch(self) -> bool:
@@ -205,7 +208,7 @@ class JoinedSite:
     def finalise(self) -> Phase:
         """If the whole run is ending, this waits until the first site has declared the weights final."""
         context, view = self._context, self._context.view
-        if self._lost or view.final or self._has_final or self._leaves_alone:
+        if self._lost or view.final or self._has_final or self._leaves_alone or not self._took_part:
             return Phase.SAVING
         # Under --trainer all scripts follow one plan, so the others are about to end too.
         has_failed = context.failures or self._learners.failed
@@ -219,7 +222,7 @@ class JoinedSite:
 
     def save(self) -> Phase:
         view = self._context.whole
-        if self._lost or (view and not self._can_fetch) or self.is_current:
+        if self._lost or (view and not self._can_fetch) or self.is_current or not self._took_part:
             return Phase.SERVING
         if view:
             self._tend_fetch(view)

@@ -69,6 +69,9 @@ def details_of(status: Status, budget: int) -> str:
     """The scripts' figures. Without a budget, only the data show how far the run has come."""
     notes = [] if budget else light.data_notes(json.dumps(status.get("data", [])))[-1:]
     clauses = [note[0].lower() + note[1:].removesuffix(".") for note in notes]
+    plans = {row.get("script", {}).get("planned epochs") for row in status["learners"] if row["state"] != "gone"}
+    if clauses and (epochs := max(filter(None, plans), default="")):
+        clauses[0] += f", and the script plans {_CONTROL.sub('', epochs)} epoch{'s' * (epochs != '1')}"
     return "; ".join(filter(None, [*clauses, figures_text(status.get("figures", {}))]))
 
 

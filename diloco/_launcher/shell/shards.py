@@ -57,7 +57,7 @@ def syncer_command(
     command += ["--endpoint-file", str(_endpoint_file(options, index))]
     if origin := options.directory.origin():  # it is read only until the state directory has the weights
         command += ["--from-snapshot", str(origin.folder)]
-        if origin.abandons:  # The momentum leads where the run went wrong, and may have built up at a far higher rate.
+        if options.directory.has_abandoned():  # The momentum may have built up at a far higher learning rate.
             command.append("--clear-momentum")
     if placement.keys:
         command += ["--key-file", str(placement.keys / "syncer.secret")]

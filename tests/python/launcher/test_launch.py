@@ -19,7 +19,7 @@ from watching import view_at
 import diloco
 from diloco._launcher.clusters import local
 from diloco._launcher.options import LaunchOptions, checked_settings
-from diloco._launcher.shell.display import Display, Row
+from diloco._launcher.shell.display import Display, Row, details_of
 from diloco._launcher.shell.texts import summary
 from diloco._launcher.state import presence
 from diloco._light import light
@@ -301,3 +301,11 @@ def test_a_lost_syncer_is_quoted_from_the_life_that_failed(program, nobody, tmp_
     assert launcher.wait() == 1
     quoted = "\n".join(launcher.stderr_lines).partition("[syncer-lost]")[2]
     assert "weights are initialised" in quoted and "received SIGTERM" not in quoted
+
+
+def test_a_run_without_a_budget_shows_its_epochs() -> None:
+    data = [{"name": "", "kind": "indexed", "size": 600, "read": [0, 900]}]
+    plans = {"gone": "9", "live": "3"}
+    status = {"data": data, "learners": [{"state": k, "script": {"planned epochs": v}} for k, v in plans.items()]}
+    shown = "the run has read 1.50 epochs of the 600 samples of its dataset, and the script plans 3 epochs"
+    assert [details_of(status, budget) for budget in (0, 100)] == [shown, ""]

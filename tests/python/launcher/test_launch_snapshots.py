@@ -113,6 +113,7 @@ STEADY = """
 import sys, time, torch, diloco
 model = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.Linear(64, 64))
 optimizer = diloco.DiLoCoOptimizer(torch.optim.SGD(model.parameters(), float(sys.argv[1])), model)
+optimizer.recover()
 while True:
     sum(one.sum() for one in model.parameters()).backward()
     optimizer.step()
@@ -134,6 +135,7 @@ def test_the_old_rate_moves_the_weights_no_further_after_going_back_but_a_new_ou
     for out in ("run", "new"):
         done = run_diloco(*launch, "--from-snapshot", "kept", "--out", out, "train.py", 1e-6, cwd=tmp_path)
         assert done.returncode == 0, done.stderr
+        assert ("keeps the snapshot's outer momentum" in done.stdout) == (out == "new")
         after = load_file(tmp_path / out / "model.safetensors")
         moved[out] = max((after[name] - before[name]).abs().max() for name in before)
     assert moved["run"] < moved["new"] / 10

@@ -11,11 +11,13 @@ from simulated_run.rules import BrokenRuleError
 from simulated_run.world import Event, Plan, World
 
 from diloco._launcher.core.context import Context, Phase
-from diloco._launcher.core.events import Observation, Order
+from diloco._launcher.core.events import Ending, Exit, How, Observation, Order, Silence
 from diloco._launcher.core.first_site import FirstSite
 from diloco._launcher.core.hang import HangJudge
 from diloco._launcher.core.learners import Learners
+from diloco._launcher.core.machine import Machine
 from diloco._launcher.core.process import Process
+from diloco._launcher.core.view import View
 from diloco._launcher.options import LaunchOptions
 
 BATCH, SOAK_BATCHES = 2000, 50
@@ -194,3 +196,13 @@ def test_the_error_of_a_learner_that_waits_for_the_syncer_is_shown_once():
         context.observe(Observation(), now)
         learners.observe(trained=False)
     assert [action.log_of for action in actions] == ["learner-0"]
+
+
+def test_a_new_site_whose_script_fails_ends_without_the_syncer_that_the_same_error_has_ended():
+    options = LaunchOptions([], "lyon", 1, 1, 1, None, None, 60, join="127.0.0.1:1", site="lyon")
+    machine, view = Machine(options, in_pod=False), View(max_learners=9)
+    seen = [Observation(answer=view), Observation({"lyon.learner-0": Ending(How.FAILED)}, answer=view)]
+    seen += [Observation(answer=Silence("no-answer", "refused"))] * 10
+    actions = (action for now, one in enumerate(seen) for action in machine.handle(one, now))
+    end = next(action for action in actions if isinstance(action, Exit))
+    assert [failure.code for failure in end.failures] == ["failed-before-training"]

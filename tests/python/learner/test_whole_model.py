@@ -301,7 +301,7 @@ def test_frozen_tensors_that_differ_are_named_also_after_a_restart_of_the_syncer
     with diloco.Syncer(state_dir=tmp_path) as syncer, wrap(with_frozen(1), syncer), wrap(with_frozen(1), syncer, "b"):
         assert "frozen" not in caplog.text
     with diloco.Syncer(state_dir=tmp_path) as syncer, wrap(with_frozen(2), syncer, "c", join_timeout_s=0) as late:
-        until(lambda: late.stats() and "differ from those of the run's first learner: '0.weight'." in caplog.text)
+        until(lambda: late.stats() and "differ from those that the run began with: '0.weight'." in caplog.text)
     wrap_all([with_frozen(1), with_frozen(2)])
     assert "[rank-1] frozen tensors differ from those of rank 0: '0.weight'," in caplog.text
 
