@@ -128,7 +128,8 @@ def method(results: Record) -> str:
         the outer step take their real time.""",
         """**Clock.** The clock starts when all learners are connected and have the initial weights. Learner 0 copies
         the global weights that it holds every few steps, and another process evaluates the copies.
-        The time to the target is the first crossing, interpolated linearly.""",
+        The time to the target is the first crossing, interpolated linearly. The curves are flat there, so 0.02 more
+        loss can cost a tenth more time.""",
         f"""**diloco** runs with `preset = {rules.PRESET}` and DDP's learning rate.
         Nothing of it is tuned on this task. The preset sends 4 bits per value, and the rivals send 16 or 32.""",
         """**DDP** runs over Gloo with `bf16_compress_hook`. The model fills less than one bucket, so the all-reduce

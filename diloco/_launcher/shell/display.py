@@ -71,7 +71,7 @@ def details_of(status: Status, budget: int) -> str:
     clauses = [note[0].lower() + note[1:].removesuffix(".") for note in notes]
     plans = {row.get("script", {}).get("planned epochs") for row in status["learners"] if row["state"] != "gone"}
     if clauses and (epochs := max(filter(None, plans), default="")):
-        clauses[0] += f", and the script plans {_CONTROL.sub('', epochs)} epoch{'s' * (epochs != '1')}"
+        clauses[0] += f", and the script plans {epochs} epoch{'s' * (epochs != '1')}"
     return "; ".join(filter(None, [*clauses, figures_text(status.get("figures", {}))]))
 
 
@@ -95,7 +95,7 @@ class Display:
             self._console.print(Text(_CONTROL.sub("", text)), soft_wrap=True)
 
     def show(self, tokens: int, budget: int, waiting: str, rows: list[Row], details: str = "") -> None:
-        headline = "; ".join(filter(None, [self._headline(tokens, budget), details]))
+        headline = "; ".join(filter(None, [self._headline(tokens, budget), _CONTROL.sub("", details)]))
         states = [row.state for row in rows]
         if self._console.is_interactive:
             with suppress(OSError):

@@ -56,7 +56,7 @@ class Plan:
                     "expected --max-tokens, or a dataset that is loaded without streaming"
                 )
             context.described["planned samples"] = f"{self._total * self._samples / self._batches.repeats:,.0f}"
-            if self._stream is None:
+            if self._stream is None and self._per_epoch:
                 context.described["planned epochs"] = f"{self._total / self._per_epoch:.3g}"
             self._stream_tokens = 0.0 if self._stream is None else context.of_leader(self._measure_stream)
             if self._stream_tokens:  # Samples of another length move the end, and the launcher lists that.
