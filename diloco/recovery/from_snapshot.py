@@ -92,7 +92,8 @@ def _choose(learner: LearnerContext, folder: Path, named: bool) -> dict[str, Any
     trained = any(row["id"] == whose and row["ledger"]["processed"] for row in seen["learners"])
     first = began_from == index["id"] and whose == learner.learner_id and not trained
     others = sorted({*index["learners"], *index["missing"]} - {whose})
-    entry["keeps_work"] = not seen["snapshot"].get("momentum_cleared")  # Both were made at the old learning rate.
+    # Like the outer momentum, the unmerged work was made at the old learning rate.
+    entry["keeps_work"] = not seen["snapshot"].get("momentum_cleared")
     return entry | {"whose": whose, "others": others, "first": first, "mode": seen["mode"], "stats": stats}
 
 

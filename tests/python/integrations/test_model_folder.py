@@ -228,10 +228,17 @@ for batch in loader:
 """
 
 
+@pytest.fixture
+def script_and_tokenizer(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text(ISLAND)
+    transformers.GPT2Tokenizer(vocab={"a": 0, "b": 1}, merges=[]).save_pretrained("base")
+
+
 @pytest.mark.timeout(600)
 @pytest.mark.frameworks
-@pytest.mark.usefixtures("warm_starts")
-def test_every_site_has_the_folder_after_each_stage_of_a_sharded_run(program, tmp_path, monkeypatch):
+@pytest.mark.usefixtures("warm_starts", "script_and_tokenizer")
+def test_every_site_has_the_folder_after_each_stage_of_a_sharded_run(program, tmp_path):
     def launch(*words):
         return program("launch", "--learners", 1, *words, module="diloco", cwd=tmp_path)
 
@@ -242,10 +249,7 @@ def test_every_site_has_the_folder_after_each_stage_of_a_sharded_run(program, tm
         assert all(weights[name].equal(first) == ("mlp" in name) for name, first in base.named_parameters())
         return weights
 
-    monkeypatch.chdir(tmp_path)
-    Path("train.py").write_text(ISLAND)
     (base := language_model(vocab_size=50257, tie_word_embeddings=True)).save_pretrained("base")
-    transformers.GPT2Tokenizer(vocab={"a": 0, "b": 1}, merges=[]).save_pretrained("base")
     run = ["--preset", "pretrain", "--setting", "num_fragments=4", "--shards", 2, "--listen", "127.0.0.1:0"]
     for life, rotary_base in enumerate((1e4, 5e5), 1):
         first = launch(*run, "--ranks", 2, "--out", "run", "train.py", rotary_base)
@@ -280,8 +284,8 @@ def test_every_site_has_the_folder_after_each_stage_of_a_sharded_run(program, tm
 
 @pytest.mark.timeout(600)
 @pytest.mark.frameworks
-@pytest.mark.usefixtures("warm_starts")
-def test_sites_that_do_not_train_get_the_folder_of_each_stage(program, tmp_path, monkeypatch):
+@pytest.mark.usefixtures("warm_starts", "script_and_tokenizer")
+def test_sites_that_do_not_train_get_the_folder_of_each_stage(program, tmp_path):
     """The first site has no learners, and oslo comes when the budget is spent."""
 
     def launch(*words):
@@ -291,9 +295,6 @@ def test_sites_that_do_not_train_get_the_folder_of_each_stage(program, tmp_path,
         assert load_file(f"{folder}/model.safetensors")["angles"].equal(rotary_base ** -torch.linspace(0, 1, 16))
         return {file.name: file.read_bytes() for file in Path(folder).iterdir()}
 
-    monkeypatch.chdir(tmp_path)
-    Path("train.py").write_text(ISLAND)
-    transformers.GPT2Tokenizer(vocab={"a": 0, "b": 1}, merges=[]).save_pretrained("base")
     run = ["--preset", "pretrain", "--setting", "num_fragments=4", "--shards", 2, "--listen", "127.0.0.1:0"]
     run += ["--learners", 0, "--out", "run"]
     for stage, rotary_base in enumerate((1e4, 5e5), 1):  # noqa: B007
@@ -322,15 +323,12 @@ def test_sites_that_do_not_train_get_the_folder_of_each_stage(program, tmp_path,
 
 @pytest.mark.timeout(600)
 @pytest.mark.frameworks
-@pytest.mark.usefixtures("warm_starts")
-def test_a_first_site_whose_learner_never_steps_gets_the_form_of_the_new_stage(program, tmp_path, monkeypatch):
+@pytest.mark.usefixtures("warm_starts", "script_and_tokenizer")
+def test_a_first_site_whose_learner_never_steps_gets_the_form_of_the_new_stage(program, tmp_path):
     def launch(*words):
         return program("launch", "--learners", 1, *words, module="diloco", cwd=tmp_path)
 
-    monkeypatch.chdir(tmp_path)
-    Path("train.py").write_text(ISLAND)
     Path("loads_for_ever.py").write_text("import signal; signal.pause()")
-    transformers.GPT2Tokenizer(vocab={"a": 0, "b": 1}, merges=[]).save_pretrained("base")
     language_model(vocab_size=50257).save_pretrained("base")
     run = ["--preset", "pretrain", "--setting", "num_fragments=4", "--listen", "127.0.0.1:0", "--out", "run"]
     first = launch(*run, "--max-tokens", 100, "train.py", 1e4, "first stage")
