@@ -10,10 +10,12 @@ import torch
 from launch import run_diloco, run_python
 
 import diloco
+from diloco._launcher.sites.invitation import read_invitation
+from diloco._launcher.sites.keys import read_public
 from diloco._native import _C
 
 RELEASED = Path(__file__).parents[2] / "released"
-COMMITS = ["521c019", "d5b3c54", "7e497f7"]
+COMMITS = ["521c019", "d5b3c54", "7e497f7", "c6fbc99"]
 
 # The program must stay as it is, and expects a merge within 40 steps of 10 ms. A starved syncer needs longer.
 WITH_LONGER_STEPS = """
@@ -60,6 +62,24 @@ def test_a_released_launch_continues_and_its_isotropic_merges_replay_bit_for_bit
 def test_a_released_run_over_two_sites_continues_and_goes_back():
     done = run_python(RELEASED / "sites.py", "read", RELEASED / "7e497f7")
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.netns
+@pytest.mark.frameworks
+@pytest.mark.usefixtures("warm_starts")
+def test_a_released_site_takes_its_run_over_and_a_released_trainer_gets_a_second_epoch(host):
+    """It opens a site's copy, learners' states, data positions and a model's form. The commands dial the stored ports,
+    which any program may have by now, so they get a host of their own."""
+    done = run_python(RELEASED / "folders.py", "read", RELEASED / "c6fbc99", place=host("lyon"), timeout_s=550)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_released_invitations_name_the_syncer_of_their_run_or_of_the_run_that_was_taken_over():
+    first = read_invitation(RELEASED / "c6fbc99/lyon.invite")
+    assert (first.site, first.syncer_key) == ("lyon", read_public(RELEASED / "c6fbc99/a/keys/syncer.public"))
+    second = read_invitation(RELEASED / "invitation-2/paris.invite")
+    assert (second.site, second.earlier) == ("paris", read_public(RELEASED / "site-copy-1/keys/syncer.public"))
 
 
 @pytest.mark.parametrize("version", [2, 3, 4])
