@@ -72,6 +72,10 @@ def live(lives, first_seed, only=""):
     return happened
 
 
+def live_stored(plan, events):
+    World(Plan(*plan), [Event(site, Phase[phase], *rest) for site, phase, *rest in events]).live()
+
+
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("batch", range(SOAK_BATCHES if os.environ.get("DILOCO_SOAK") == "1" else 1))
 def test_the_rules_hold_in_random_lives(batch, sized):
@@ -117,7 +121,7 @@ def test_the_rules_hold_in_random_lives(batch, sized):
     ],
 )
 def test_the_rules_hold_in_rare_lives(plan, events):
-    World(Plan(*plan), [Event(site, Phase[phase], *rest) for site, phase, *rest in events]).live()
+    live_stored(plan, events)
 
 
 def a_missed_answer_ends_the_rescue(save, site):
@@ -152,24 +156,75 @@ def learners_leave_without_the_syncer(hold_weights, learners):
     return False
 
 
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize(
-    ("owner", "method", "mistake", "rule"),
-    [
-        (FirstSite, "save", a_missed_answer_ends_the_rescue, "the last holder was ended"),
-        (FirstSite, "finalise", a_missed_pause_ends_the_run, "a waiting site did not get the model"),
-        (Learners, "observe", only_this_launch_counts_as_trained, "a passing error ended a trained run"),
-        (Process, "failed", three_restarts_are_the_last, "a passing error ended a trained run"),
-        (Learners, "_ended", the_way_it_ended_is_all_that_counts, "a learner trained after it had finished"),
-        (HangJudge, "verdict", idle_means_hung, "a script was cut short"),
-        (Learners, "hold_weights", learners_leave_without_the_syncer, "the last holder was ended"),
-    ],
-)
-def test_random_lives_find_a_mistake_in_the_machine(owner, method, mistake, rule, monkeypatch):
-    right = getattr(owner, method)
-    monkeypatch.setattr(owner, method, lambda *arguments, **options: mistake(right, *arguments, **options))
+# Each mistake has the method that it replaces, the rule that it breaks, and a life that shows it.
+MISTAKES = {
+    a_missed_answer_ends_the_rescue: (
+        (FirstSite, "save"),
+        "the last holder was ended",
+        (1, 2, 1, "counts", 0, False, None, True),
+        [(1, "SAVING", 11, "shard_answers_late", 3), (0, "TRAINING", 0, "all_disks_fill", 2)],
+    ),
+    a_missed_pause_ends_the_run: (
+        (FirstSite, "finalise"),
+        "a waiting site did not get the model",
+        (1, 2, 2, "ignores", 90, False, None, True),
+        [(0, "TRAINING", 1, "orders_are_lost", 2), (0, "STARTING", 3, "run_goes_back", 1)],
+    ),
+    only_this_launch_counts_as_trained: (
+        (Learners, "observe"),
+        "a passing error ended a trained run",
+        (0, 2, 2, "ignores", 90, False, None, True),
+        [(0, "TRAINING", 2, "script_fails_in_training", 1)],
+    ),
+    three_restarts_are_the_last: (
+        (Process, "failed"),
+        "a passing error ended a trained run",
+        (0, 2, 1, "ignores", 5, False, None, False),
+        [(1, "FINALISING", 0, "script_fails_before_training", 2), (1, "TRAINING", 6, "run_goes_back", 0)],
+    ),
+    the_way_it_ended_is_all_that_counts: (
+        (Learners, "_ended"),
+        "a learner trained after it had finished",
+        (1, 2, 2, "counts", 5, False, None, True),
+        [(0, "STARTING", 4, "script_fails_after_training", 2)],
+    ),
+    idle_means_hung: (
+        (HangJudge, "verdict"),
+        "a script was cut short",
+        (1, 2, 1, "counts", 90, False, None, True),
+        [],
+    ),
+    learners_leave_without_the_syncer: (
+        (Learners, "hold_weights"),
+        "the last holder was ended",
+        (1, 2, 1, "ignores", 0, False, None, True),
+        [(0, "TRAINING", 4, "run_goes_back", 0), (0, "TRAINING", 4, "shard_dies", 2)],
+    ),
+}
+
+
+def plant(mistake, method, monkeypatch):
+    right = getattr(*method)
+    monkeypatch.setattr(*method, lambda *arguments, **options: mistake(right, *arguments, **options))
+
+
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_a_stored_life_shows_a_mistake_in_the_machine(mistake, monkeypatch):
+    method, rule, *life = MISTAKES[mistake]
+    live_stored(*life)
+    plant(mistake, method, monkeypatch)
     with pytest.raises(BrokenRuleError, match=f"^{rule}"):
+        live_stored(*life)
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_random_lives_find_a_mistake_in_the_machine(mistake, monkeypatch):
+    method, rule, *_ = MISTAKES[mistake]
+    plant(mistake, method, monkeypatch)
+    with pytest.raises(BrokenRuleError, match=f"^{rule}") as found:
         live(20_000, 0, only=rule)
+    print(*found.value.__notes__[1:], sep="\n")  # Hypothesis's notes have the plan and the events, for MISTAKES.
 
 
 @pytest.mark.parametrize(("reachable", "killed_at"), [(True, 278), (False, 241)])
