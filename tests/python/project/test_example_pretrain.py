@@ -12,6 +12,7 @@ import pytest
 import torch
 from launch import run_diloco
 from launched import events, logs, training
+from quiet import assert_quiet
 from safetensors.torch import load_file
 
 SCRIPT = Path(__file__).parents[3] / "examples" / "pretrain_gpt2.py"
@@ -33,6 +34,7 @@ def test_gpt2_lowers_its_held_out_loss_through_a_kill(program, tmp_path):
     launcher = program(*words, module="diloco")
     os.kill(training(out, "learner-1")["pid"], signal.SIGKILL)
     assert launcher.wait(400) == 0, launcher.tail() + logs(out)
+    assert_quiet(tmp_path, launcher.stdout_lines)
     said = "\n".join(launcher.stdout_lines)
     assert "Expect a sync every 16 steps" in said and "with 1 learner restart." in said
     assert len({member["incarnation"] for merge in events(out, "merge") for member in merge["members"]}) == 3
@@ -64,6 +66,7 @@ def test_gpt2_trains_at_two_sites_through_a_kill_a_stop_and_a_continuation(progr
 
     def one_model(*launchers):
         assert [one.wait(400) for one in launchers] == [0, 0], "".join(one.tail() for one in launchers) + logs(here)
+        assert_quiet(tmp_path, *(one.stdout_lines for one in launchers))
         (model,) = {(site / "model.safetensors").read_bytes() for site in (out, here)}
         return model
 

@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 from launch import run_diloco
+from quiet import assert_quiet
 from safetensors.torch import load_file
 
 SCRIPT = Path(__file__).with_name("launched_script.py")
@@ -84,7 +85,7 @@ def saved_model(out: Path) -> dict[str, torch.Tensor]:
 
 def launch_example(name: str, steps: int, directory: Path, ranks: int = 1) -> list[str]:
     """A copy of it, alone in a directory. Five rounds must merge both learners, their losses must fall by a tenth, and
-    all their work must be in the model. Returns their logs."""
+    all their work must be in the model. Nothing may draw a warning. Returns their logs."""
     script = shutil.copy(Path(__file__).parents[3] / "examples" / f"{name}.py", directory)
     out = directory / "run"
     together = ["--setting", "min_quorum=2", "--setting", "mode=lockstep"]  # or one may end before the other starts
@@ -94,6 +95,7 @@ def launch_example(name: str, steps: int, directory: Path, ranks: int = 1) -> li
         assert text in done.stdout, done.stdout + logs(out)
     assert sum(len(merge["members"]) == 2 for merge in events(out, "merge")) >= 5
     assert load_file(out / "model.safetensors")
+    assert_quiet(directory, done.stdout.splitlines())
     texts = [(out / "logs" / f"learner-{index}.log").read_text() for index in range(2)]
     for text in texts:
         assert_loss_falls(text, steps)
