@@ -5,11 +5,11 @@ help:
 	@echo "make setup       install system packages and torch, create .venv, and build"
 	@echo "make demo        train four learners, kill one, and compare with data-parallel training"
 	@echo "make test        run the quick tests of every layer, and one real launch"
-	@echo "make test-all    run all tests; SUITE=rest leaves out those of make test"
+	@echo "make test-all    run all tests; SUITE=rest runs what CI adds to make test, and SUITE=slow the others"
 	@echo "make docs        build the manual in build/site/"
 	@echo "make wheel       leave a wheel in wheelhouse/ for machines without a compiler"
 	@echo "make test-gpu    run the device tests and the GPU benchmark on a machine with a GPU"
-	@echo "make soak        run the long tests; the report goes to build/soak/"
+	@echo "make soak        run what CI leaves out, and the long tests; the report goes to build/soak/"
 	@echo "make race        as root, race DDP and torchft on slow links; writes docs/results/race.md"
 	@echo "make soak-peers  the same as make race"
 
@@ -35,7 +35,8 @@ wheel:
 test-gpu:
 	@tools/test_gpu.sh $(ARGS)
 
-soak: setup
+soak:
+	@tools/setup.sh test
 	@.venv/bin/python tools/soak.py $(ARGS)
 
 soak-peers: race

@@ -42,11 +42,11 @@ run_tests() {
   local also=(test_examples_islands) selection
   if suits_torchtitan; then also+=(test_integration_torchtitan); fi
   selection=$("$python" tools/suites.py quick pytest "${also[@]}")
+  mapfile -t selection <<<"$selection"
   "$work/venv/bin/diloco" --version
   "$(build_dir)/tests/cpp/diloco_torch_tests" --gtest_brief=1
-  # shellcheck disable=SC2086
   timeout --signal=ABRT --kill-after=30 3200 "$python" -m pytest -q -n $((2 * $(nproc))) --dist loadfile --no-loadscope-reorder \
-    --basetemp "$scratch" $selection
+    --basetemp "$scratch" "${selection[@]}"
   echo "torch $(installed): passed"
   rm -rf "$work"
 }

@@ -1,9 +1,11 @@
 #!/usr/bin/env bash
 # Builds the wheel of `make wheel`, installs it with torch alone in an empty environment, and runs it outside the checkout.
 # Then it installs the last commit there from a git URL, and runs that; ccache has the objects of the first build.
+# With --quick it runs only an example and the short demo from the wheel, and leaves out the second installation.
 # The wheel is left in wheelhouse/. Needs `make setup` to have run.
 set -euo pipefail
 cd "$(dirname "$0")/.."
+case "$*" in "" | --quick) ;; *) echo "expected --quick or no argument; got '$*'" >&2 && exit 2 ;; esac
 root=$PWD
 python=$root/.venv/bin/python
 work=$(mktemp -d)
@@ -35,6 +37,17 @@ run diloco --version
 run diloco-syncer --version
 run "$package/bin/diloco-syncer" --version
 run "$package/bin/diloco-fleet" --version
+short_runs() {
+  cp "$root/examples/minimal.py" "$work/train.py"
+  run diloco launch --learners 1 --out "$work/run" "$work/train.py" --steps 30
+  [ -s "$work/run/model.safetensors" ]
+  run diloco demo --quick
+}
+if [ "$*" = --quick ]; then
+  short_runs
+  echo "wheel: installed outside the checkout, runs"
+  exit 0
+fi
 run diloco demo
 # The tests run every benchmark, so one is enough here. Status 1 is a missed goal, and goals are for a quiet machine.
 status=0
@@ -45,8 +58,5 @@ echo "wheel: installed outside the checkout, runs"
 "$clean/python" -m pip uninstall -qq -y diloco
 "$clean/python" -m pip install -v --disable-pip-version-check "git+file://$root" >"$work/log" 2>&1 || { cat "$work/log"; exit 1; }
 tail -n 20 "$work/log" | grep 'CUDA kernels' || { echo "wheel: the build's last lines do not mention the CUDA kernels"; exit 1; }
-cp "$root/examples/minimal.py" "$work/train.py"
-run diloco launch --learners 1 --out "$work/run" "$work/train.py" --steps 30
-[ -s "$work/run/model.safetensors" ]
-run diloco demo --quick
+short_runs
 echo "wheel: installed from a git URL without flags, runs"

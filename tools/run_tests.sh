@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# `tools/run_tests.sh quick|rest|all`: that suite's C++ tests by ctest, then its Python tests by pytest; both totals; fails on zero
+# `tools/run_tests.sh quick|rest|slow|all`: that suite's C++ tests by ctest, then its Python tests by pytest; both totals; fails on zero
 # tests. Further arguments go to pytest.
 set -uo pipefail
 cd "$(dirname "$0")/.."
-suite=${1:?expected quick, rest or all}
+suite=${1:?expected quick, rest, slow or all}
 shift
 if [ "$suite" = quick ]; then tools/setup.sh; else tools/setup.sh test; fi || exit 1
 unset PYTHONDONTWRITEBYTECODE  # hundreds of processes would compile the same modules
@@ -22,7 +22,8 @@ CTEST_PARALLEL_LEVEL=$((2 * $(nproc))) tools/ctest.sh "$build" --output-junit "$
 cpp=$?
 # Each worker takes a file at a time, the slowest first. There are two for each core, since many tests wait for
 # timeouts. A test whose threads hang outlives its own limit: then pytest prints the stack of each and ends.
-timeout --signal=ABRT --kill-after=30 3200 $python -m pytest -q -n $((2 * $(nproc))) --dist loadfile --no-loadscope-reorder \
+if [ "$suite" = all ]; then limit_s=6400; else limit_s=3200; fi
+timeout --signal=ABRT --kill-after=30 $limit_s $python -m pytest -q -n $((2 * $(nproc))) --dist loadfile --no-loadscope-reorder \
   --junitxml "$build/pytest.xml" "${for_pytest[@]}" "$@"
 py=$?
 $python tools/test_totals.py "C++=$build/ctest.xml" "Python=$build/pytest.xml" || exit 1

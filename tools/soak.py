@@ -1,7 +1,7 @@
-"""`make soak`: tests that are larger with DILOCO_SOAK=1, the demo's margin, long links, mutations, evidence,
-fuzzing, other versions of torch. The report goes to build/soak/<date>-<commit>.md, outside version control.
+"""`make soak`: what CI leaves out, tests that are larger with DILOCO_SOAK=1, the demo's margin, long links, mutations,
+evidence, fuzzing, other versions of torch. The report goes to build/soak/<date>-<commit>.md, outside version control.
 
-    tools/soak.py [cpp] [python] [margin] [links] [mutations] [evidence] [fleet] [donor] [fuzz] [chaos] [torch]
+    tools/soak.py [gates] [cpp] [python] [margin] [links] [mutations] [evidence] [fleet] [donor] [fuzz] [chaos] [torch]
 
 Without a name: all.
 
@@ -17,10 +17,12 @@ import datetime
 import json
 import os
 import re
+import shlex
 import subprocess
 import sys
 import tempfile
 import time
+import tomllib
 import xml.etree.ElementTree as ET
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -114,6 +116,19 @@ def run(*words: str, file: Path | None = None, more: tuple[str | Path, ...] = ()
     status = call(*python, *words, *more, *(("--json", file) if file else ()), soak=False)
     row = Row(" ".join(words), time.monotonic() - began, f"exit status {status}" if status else "passed")
     return status, row, json.loads(file.read_text()) if file and file.exists() else {}
+
+
+def gates(folder: Path) -> Part:
+    """The slow gates of tests/suites.toml. As in CI, a test that lacks root or a program fails and is not skipped."""
+    # A gate that calls make must not inherit the ARGS of `make soak`.
+    env = ["env", "-u", "MAKEFLAGS", "-u", "ARGS", "CI=true", "MPLBACKEND=Agg"]
+    rows, worst = [], 0
+    for command in tomllib.loads((ROOT / "tests" / "suites.toml").read_text())["slow"]["gates"]:
+        began = time.monotonic()
+        status = call(*env, *shlex.split(command), soak=False)
+        rows.append(Row(command, time.monotonic() - began, f"exit status {status}" if status else "passed"))
+        worst = worst or status
+    return Part("gates", rows, worst)
 
 
 def cpp(folder: Path) -> Part:
@@ -264,6 +279,7 @@ def nan_for_null(values: dict[str, object]) -> dict[str, object]:
 
 
 PARTS: dict[str, Callable[..., Part]] = {
+    "gates": gates,  # It checks the recorded evidence, so it comes before the part that rewrites that.
     "cpp": cpp,
     "python": python,
     "margin": margin,

@@ -30,6 +30,7 @@ import pytest
 import torch
 from launch import FRAMEWORKS, forks, output_of
 from recovering import Trainer
+from slow import is_slow
 from toys import dead_address
 from warm_starts import relayed_to
 
@@ -61,6 +62,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "frameworks: its warm starts have transformers, Lightning and PEFT imported")
     config.addinivalue_line("markers", "device: uses the fixture `device`; nobody writes this mark")
     config.addinivalue_line("markers", "soak: uses the fixture `sized`; nobody writes this mark")
+    config.addinivalue_line("markers", "slow: tests/suites.toml leaves it to `make soak`; nobody writes this mark")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -71,7 +73,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 def pytest_itemcollected(item: pytest.Item) -> None:
     """`-m soak` selects the tests that are larger with DILOCO_SOAK=1; their time limit is then larger too. `-m device`
-    selects those that run on every device."""
+    selects those that run on every device, and `-m slow` those that CI leaves out."""
+    if is_slow(item.path, item.name):
+        item.add_marker("slow")
     if "device" in getattr(item, "fixturenames", ()):
         item.add_marker("device")
     if "sized" in getattr(item, "fixturenames", ()):

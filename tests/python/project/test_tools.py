@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 from launch import output_of, run_program
+from slow import selects
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -99,16 +100,43 @@ def test_totals_fail_on_failures_and_on_zero_tests(tmp_path: Path, attributes: s
 def test_every_test_is_in_exactly_one_suite_and_a_stale_name_is_refused(tmp_path: Path) -> None:
     arguments = load("suites").arguments
     (tmp_path / "tests/python/folder").mkdir(parents=True)
-    (tmp_path / "tests/suites.toml").write_text('quick_python = ["test_old"]\nslow_cpp = ["^A", "B"]')
+    (tmp_path / "tests/suites.toml").write_text(
+        'quick_python = ["test_old"]\nlong_cpp = ["^A", "B"]\nslow.cpp = ["C"]\nslow.python.test_new = ["long[1]"]'
+    )
     (tmp_path / "tests/python/folder/test_new.py").touch()
     with pytest.raises(SystemExit, match="no test file test_old"):
         arguments("quick", "pytest", tmp_path)
     (tmp_path / "tests/python/test_old.py").touch()
-    assert arguments("quick", "pytest", tmp_path) == ["--ignore=tests/python/folder/test_new.py"]
-    assert arguments("rest", "pytest", tmp_path) == ["--ignore=tests/python/test_old.py"]
-    assert arguments("quick", "ctest", tmp_path) == ["--exclude-regex", "^A|B"]
-    assert arguments("rest", "ctest", tmp_path) == ["--tests-regex", "^A|B"]
+    for count in (0, 2):
+        (tmp_path / "tests/python/folder/test_new.py").write_text("def test_long(): pass\n" * count)
+        with pytest.raises(SystemExit, match=f"expected one test .* got {count}"):
+            arguments("rest", "pytest", tmp_path)
+    (tmp_path / "tests/python/folder/test_new.py").write_text("def test_long(): pass\n")
+    assert arguments("quick", "pytest", tmp_path) == ["-m", "not slow", "--ignore=tests/python/folder/test_new.py"]
+    assert arguments("rest", "pytest", tmp_path) == ["-m", "not slow", "--ignore=tests/python/test_old.py"]
+    assert arguments("slow", "pytest", tmp_path) == ["-m", "slow"]
+    assert arguments("quick", "ctest", tmp_path) == ["--exclude-regex", "^A|B|C"]
+    assert arguments("rest", "ctest", tmp_path) == ["--tests-regex", "^A|B", "--exclude-regex", "C"]
+    assert arguments("slow", "ctest", tmp_path) == ["--tests-regex", "C"]
     assert arguments("all", "pytest", tmp_path) == arguments("all", "ctest", tmp_path) == []
+
+
+def test_an_entry_of_the_slow_suite_selects_a_function_or_some_of_its_cases():
+    tests = ["test_long", "test_long[1]", "test_long[12]", "test_short[long]"]
+    assert [test for test in tests if selects("long", test)] == tests[:3]
+    assert [test for test in tests if selects("long[[12]]", test)] == ["test_long[1]"]
+
+
+def test_the_soak_runs_every_slow_gate_without_its_own_arguments_and_reports_a_failure(tmp_path, monkeypatch):
+    soak = load("soak")
+    monkeypatch.setattr(soak, "ROOT", tmp_path)
+    monkeypatch.setenv("MAKEFLAGS", " -- ARGS=gates")
+    monkeypatch.setenv("ARGS", "gates")
+    (tmp_path / "tests").mkdir()
+    (tmp_path / "tests/suites.toml").write_text('slow.gates = ["false", "make check"]')
+    (tmp_path / "Makefile").write_text('check:\n\ttest "$(ARGS)$(CI)" = true\n')
+    part = soak.PARTS["gates"](tmp_path)
+    assert not part.ok and [row.outcome for row in part.rows] == ["exit status 1", "passed"]
 
 
 def test_totals_fail_without_a_report(tmp_path: Path) -> None:

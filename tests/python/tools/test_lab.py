@@ -97,7 +97,7 @@ def without_the_cores(spec: dict[str, Any]) -> dict[str, float]:
 
 
 def test_table_11_and_the_length_of_its_cells(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its runs are a column of table 1a, which `.ci/run` gives to the cores."""
+    """Its runs are a column of table 1a, which `make soak` gives to the cores."""
 
     def run_all(specs: list[dict[str, Any]], _workers: int) -> list[dict[str, float]]:
         chips = published.CHIPS[3]
