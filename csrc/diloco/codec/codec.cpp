@@ -15,13 +15,13 @@ void encode_f32(const kernels::Values& values, std::uint64_t numel, std::byte* o
   if (values.local == nullptr) {
     std::memcpy(out, values.anchor, numel * sizeof(float));
   } else {
-    kernels::fragment_diff_f32(values.anchor, values.local, numel, out);
+    kernels::displacement(values.precision, values.anchor, values.local, numel, out);
   }
   if (values.left) std::fill_n(values.left, numel, 0.0f);
 }
 
 bool plain(const kernels::Values& values, std::uint64_t seed) {
-  return values.residual == nullptr && values.left == nullptr && seed == 0;
+  return values.residual == nullptr && values.left == nullptr && seed == 0 && values.precision == kernels::Precision::kF32;
 }
 
 }  // namespace

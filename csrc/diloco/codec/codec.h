@@ -12,6 +12,11 @@
 
 namespace diloco {
 
+// Values of f64 are read as f32.
+constexpr kernels::Precision precision_of(Dtype dtype) {
+  return dtype == Dtype::kBf16 ? kernels::Precision::kBf16 : dtype == Dtype::kF16 ? kernels::Precision::kF16 : kernels::Precision::kF32;
+}
+
 void encode(Codec codec, const float* in, std::uint64_t numel, std::byte* out);
 void decode(Codec codec, const std::byte* in, std::uint64_t numel, float* out);
 // out <- base + what `in` decodes to, each sum rounded to f32; `out` may be `base`. What a change to an image means, for who

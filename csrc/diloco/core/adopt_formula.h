@@ -20,14 +20,14 @@ struct NewValues {
 };
 
 // local <- formula(next, local, anchor, sent), and anchor <- next.
-inline void adopt_values(const NewValues& values, float* anchor, float* local, std::uint64_t n) {
+inline void adopt_values(const NewValues& values, float* anchor, float* local, std::uint64_t n, kernels::Precision precision) {
   switch (values.formula) {
     case AdoptFormula::kOverwrite:
-      return kernels::adopt_overwrite(values.next, anchor, local, n);
+      return kernels::adopt_overwrite(values.next, anchor, local, n, precision);
     case AdoptFormula::kBlend:
-      return kernels::adopt_blend(values.next, values.alpha, anchor, local, n);
+      return kernels::adopt_blend(values.next, values.alpha, anchor, local, n, precision);
     case AdoptFormula::kRebase:
-      return kernels::adopt_rebase(values.next, values.sent, anchor, local, n);
+      return kernels::adopt_rebase(values.next, values.sent, anchor, local, n, precision);
   }
 }
 

@@ -16,8 +16,16 @@ constexpr std::uint64_t kBlock = 4096;
 
 // bf16 is stored as its upper 16 bits, round to nearest even; NaN stays NaN.
 void f32_to_bf16(const float* in, std::uint64_t n, std::byte* out);
-void round_to_bf16(float* values, std::uint64_t n);
 void bf16_to_f32(const std::byte* in, std::uint64_t n, float* out);
+
+// What a parameter can hold. Its anchor has more digits than 16 bits keep, and training did not make that difference. So wherever
+// `anchor` and `next` meet local values below, they count as rounded to this precision. The anchor that is stored is never rounded.
+enum class Precision : std::uint8_t { kF32, kBf16, kF16 };
+// out <- in, rounded to nearest even. `out` may be `in`.
+void round_to(Precision precision, const float* in, std::uint64_t n, float* out);
+inline void round_to_bf16(float* values, std::uint64_t n) { round_to(Precision::kBf16, values, n, values); }
+// out <- anchor - local, as f32 bytes. `out` may be `local`.
+void displacement(Precision precision, const float* anchor, const float* local, std::uint64_t n, std::byte* out);
 
 // out = anchor - local, as f32 or bf16 bytes (displacement form: something to subtract). True if all that was written is
 // finite.
@@ -30,9 +38,11 @@ void add(const float* base, const float* change, std::uint64_t n, float* out);
 // Adoption, one formula: local <- next + beta * (local - ref); then anchor <- next. `next` may be `anchor`.
 // overwrite: beta 0. blend: ref = next. rebase: ref = anchor, and `sent` (decoded, may be null) is added once:
 // local <- next - ((anchor - local) - sent), in this order, so that sent == anchor - local gives next exactly.
-void adopt_overwrite(const float* next, float* anchor, float* local, std::uint64_t n);
-void adopt_blend(const float* next, float alpha, float* anchor, float* local, std::uint64_t n);
-void adopt_rebase(const float* next, const float* sent, float* anchor, float* local, std::uint64_t n);
+// In 16 bits, local becomes the nearest value, or the one on the side of next where the nearest would undo an approach to next.
+void adopt_overwrite(const float* next, float* anchor, float* local, std::uint64_t n, Precision precision = Precision::kF32);
+void adopt_blend(const float* next, float alpha, float* anchor, float* local, std::uint64_t n, Precision precision = Precision::kF32);
+void adopt_rebase(const float* next, const float* sent, float* anchor, float* local, std::uint64_t n,
+                  Precision precision = Precision::kF32);
 
 // Merge passes over one tensor; payload element type by `bf16`. Blocks of kBlock elements are summed in f64 in order,
 // inside a block in 16 lanes, so the bits depend neither on the instruction set nor on threads. f64 squares of f32
@@ -86,6 +96,7 @@ struct Values {
   const float* local = nullptr;
   const float* residual = nullptr;
   float* left = nullptr;
+  Precision precision = Precision::kF32;  // of `local`
 };
 
 // A tensor in bf16. With a seed rounding is stochastic: up or down with the probabilities that make the mean exact, drawn from
@@ -108,6 +119,9 @@ constexpr std::uint64_t quantised_bytes(Quantiser kind, std::uint64_t n) {
   const std::uint64_t bits = kind == Quantiser::kInt8 ? 8 : kind == Quantiser::kInt2 ? 2 : kind == Quantiser::kSign1 ? 1 : 4;
   return (n + kGroup - 1) / kGroup * (2 + kGroup * bits / 8);
 }
+// int2 and sign1 have no code for 0. Many elements of a 16-bit parameter do not move, and they are too coarse to keep the error for the
+// next round. Unless `left` keeps it, their zeros get pseudo-random signs, so that the errors do not add up to a drift.
+constexpr bool has_zero(Quantiser kind) { return kind != Quantiser::kInt2 && kind != Quantiser::kSign1; }
 void quantise(Quantiser kind, const Values& values, std::uint64_t n, std::byte* out);
 void dequantise(Quantiser kind, const std::byte* in, std::uint64_t n, float* out);
 

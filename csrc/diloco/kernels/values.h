@@ -15,13 +15,15 @@ DILOCO_INLINE void load_values(const Values& values, std::uint64_t at, std::uint
   const float* anchor = values.anchor + at;
   if (values.local == nullptr) {
     for (std::uint64_t i = 0; i < n; ++i) x[i] = anchor[i];
+  } else if (values.precision != Precision::kF32) {
+    displacement(values.precision, anchor, values.local + at, n, reinterpret_cast<std::byte*>(x));
   } else if (const float* local = values.local + at; values.residual == nullptr) {
     for (std::uint64_t i = 0; i < n; ++i) x[i] = anchor[i] - local[i];
   } else {
     const float* residual = values.residual + at;
     for (std::uint64_t i = 0; i < n; ++i) x[i] = (anchor[i] - local[i]) + residual[i];
   }
-  if (values.local == nullptr && values.residual != nullptr) {
+  if ((values.local == nullptr || values.precision != Precision::kF32) && values.residual != nullptr) {
     const float* residual = values.residual + at;
     for (std::uint64_t i = 0; i < n; ++i) x[i] += residual[i];
   }
@@ -58,6 +60,18 @@ DILOCO_INLINE std::uint32_t mixed(std::uint32_t x) {
   x = (x ^ (x >> 16)) * 0x85ebca6bu;
   x = (x ^ (x >> 13)) * 0xc2b2ae35u;
   return x ^ (x >> 16);
+}
+
+// See has_zero().
+DILOCO_INLINE bool dithers(Quantiser kind, Precision precision, const float* left) {
+  return !has_zero(kind) && precision != Precision::kF32 && left == nullptr;
+}
+
+// Replaces a zero at `place` in its group by half the scale. The sign is drawn from what changes between rounds.
+DILOCO_INLINE float dithered(float x, float anchor, std::uint16_t scale, std::uint32_t place) {
+  const std::uint32_t random = mixed(std::bit_cast<std::uint32_t>(anchor) + (place << 16 | scale) * 0x9e3779b9u);
+  const std::uint32_t bits = std::bit_cast<std::uint32_t>(x), zero = 0u - static_cast<std::uint32_t>(bits << 1 == 0);
+  return std::bit_cast<float>(bits ^ (zero & (std::bit_cast<std::uint32_t>(0.5f * bf16_value(scale)) | (random & 0x80000000u))));
 }
 
 // One of the two neighbours in bf16: the upper one if the 16 bits that are cut off are above 16 random ones.

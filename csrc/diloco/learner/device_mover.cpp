@@ -94,6 +94,8 @@ void DeviceMover::prepare(std::vector<Adoption> adoptions) {
   prepared_.clear();
   std::size_t taken = 0, wanted = 0;
   for (Adoption& adoption : adoptions) {
+    const auto correctable = [&](const Item& item) { return has_correction(adoption.action, item.piece, item.sent); };
+    if (!std::ranges::all_of(adoption.items, correctable)) continue;
     std::vector<Load> loads = loads_of(adoption.items, slabs_.elements());
     wanted += loads.size();
     if (loads.empty() || taken + loads.size() > capacity_) continue;

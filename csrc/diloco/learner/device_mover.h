@@ -50,7 +50,7 @@ class DeviceMover {
   bool under_way() const { return staging_; }
   void finish();
 
-  // Replaces all earlier preparations. It leaves out those that do not fit into the ring.
+  // Replaces all earlier preparations. It leaves out those that do not fit into the ring, or that have no correction.
   void prepare(std::vector<Adoption> adoptions);
   // Carries out the action if it was prepared, and returns it with its image decoded by `part_of_change`.
   std::optional<AdoptFragment> adopt_prepared(const AdoptFragment& action, std::size_t items);

@@ -1,5 +1,6 @@
 #include "diloco/learner/kernel_passes.h"
 
+#include <algorithm>
 #include <cstring>
 #include <stdexcept>
 
@@ -82,9 +83,10 @@ bool KernelPasses::encode(const StageInto& into, const Load& load, std::size_t s
     const cuda::In local = cuda::in_f32(slabs_.device(slab) + part.offset);
     std::byte* out = as_payload(slabs_.device(payload_) + used);
     if (const auto kind = quantiser_of(piece.codec)) {
-      quantised.push_back({part.count, anchor, local, nullptr, nullptr, out, *kind});
+      quantised.push_back({part.count, anchor, local, nullptr, nullptr, out, *kind, piece.precision});
     } else {
-      plain.push_back({part.count, anchor, local, {out, piece.codec == Codec::kBf16}, into.loss.seed, loss_of(into, piece, part.first).at});
+      const std::uint64_t index = loss_of(into, piece, part.first).at;
+      plain.push_back({part.count, anchor, local, {out, piece.codec == Codec::kBf16}, into.loss.seed, index, piece.precision});
     }
     used += slab_room(codec_bytes(piece.codec, part.count));
   }
@@ -120,7 +122,8 @@ void KernelPasses::adopt(const AdoptFragment& action, const Load& load, std::siz
 
 void KernelPasses::run_adoption(const AdoptFragment& action, const Load& load, std::size_t slab, bool correction) {
   const cuda::AdoptRule rule{kernel_formula(action.formula), action.blend_alpha, action.change, correction};
-  const bool with_anchors = rule.needs_anchor() || !action.image || action.half;
+  const auto needs_anchor = [&](const Load::Part& part) { return rule.needs_anchor(part.item.piece.precision); };
+  const bool with_anchors = std::ranges::any_of(load.parts, needs_anchor) || !action.image || action.half;
   if (with_anchors) upload_anchors(load);
   EncodedUpload next(slabs_, payload_), sent(slabs_, second_);
   std::vector<cuda::AdoptEncodedRow> rows;
@@ -128,6 +131,7 @@ void KernelPasses::run_adoption(const AdoptFragment& action, const Load& load, s
     cuda::AdoptEncodedRow& row = rows.emplace_back();
     row.numel = part.count;
     row.rounds = action.rounds() && part.item.piece.halved;
+    row.precision = part.item.piece.precision;
     row.values = slabs_.device(slab) + part.offset;
     if (with_anchors) row.anchor = slabs_.device(anchors_) + part.offset;
     row.next = action.image ? next.add(*action.image, part.item.piece, part) : cuda::EncodedIn{cuda::in_f32(row.anchor)};

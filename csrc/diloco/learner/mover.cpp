@@ -9,6 +9,7 @@
 #include <stdexcept>
 #include <utility>
 
+#include "diloco/codec/codec.h"
 #include "diloco/core/digest.h"
 
 namespace diloco {
@@ -127,7 +128,7 @@ void Mover::append_pieces(const Layout& run, const PayloadLayout& payload, std::
       throw std::logic_error(fmt::format("the run's parameter '{}' is not in this learner's model", name));
     }
     out->push_back({found->second, segment.codec, segment.numel, segment.byte_offset, segment.element_offset, segment.rows,
-                    segment.first, 0, 0, segment.buffer, segment.halved});
+                    segment.first, 0, 0, segment.buffer, segment.halved, precision_of(run.tensors[segment.tensor].dtype)});
   }
 }
 
@@ -162,7 +163,8 @@ void Mover::copy_displacement(const TensorRows& slice, float* out) {
   store_->read(slice, out);
   const auto lock = lock_anchors();
   const float* from = anchor(slice.tensor) + store_->first(slice);
-  std::transform(from, from + store_->numel(slice), out, out, std::minus<>());
+  const kernels::Precision precision = precision_of(store_->layout().tensors[slice.tensor].dtype);
+  kernels::displacement(precision, from, out, store_->numel(slice), reinterpret_cast<std::byte*>(out));
 }
 
 float* Mover::dense(const Piece& piece) {

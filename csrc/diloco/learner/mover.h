@@ -50,7 +50,7 @@ class Mover {
 
   // One tensor's anchor, dense; of shared anchors with the rows of all ranks. Any thread.
   void copy_anchor(std::uint32_t tensor, float* out);
-  // anchor - local, dense. Training thread.
+  // anchor - local in the precision of the tensor, dense. Training thread.
   void copy_displacement(const TensorRows& slice, float* out);
 
   // Training thread. Returns the bytes that had to be read and written. Of tensors on a device it only begins the copies, as the

@@ -61,6 +61,11 @@ void each_block(const AdoptFragment& action, const AdoptRun& run, bool bare_chan
   }
 }
 
+// Whether the local values move by the change as it was decoded, with no rounding in between.
+bool rebases_by_change(const AdoptFragment& action, const AdoptRun& run) {
+  return action.formula == AdoptFormula::kRebase && action.change && !run.rounds && run.precision == kernels::Precision::kF32;
+}
+
 }  // namespace
 
 Covering::Covering(const Piece& piece, std::uint64_t first, std::uint64_t count)
@@ -102,7 +107,8 @@ AdoptRun::AdoptRun(const AdoptFragment& action, const Piece& piece, const Piece*
       count(length),
       lead(piece.lead),
       encoded(Covering(piece, first, length).numel),
-      rounds(action.rounds() && piece.halved) {
+      rounds(action.rounds() && piece.halved),
+      precision(piece.precision) {
   if (action.image) next = action.image->data() + piece.byte_offset + codec_bytes(piece.codec, first);
   if (sent_piece == nullptr) return;
   sent_codec = sent_piece->codec;
@@ -116,12 +122,12 @@ void write_next(const AdoptFragment& action, const AdoptRun& run, float* out) {
 }
 
 void adopt_run(const AdoptFragment& action, const AdoptRun& run) {
-  const bool two_deltas = action.formula == AdoptFormula::kRebase && action.change && !run.rounds && run.sent != nullptr;
+  const bool two_deltas = rebases_by_change(action, run) && run.sent != nullptr;
   if (const auto kind = quantiser_of(run.next_codec); kind && two_deltas && run.sent_codec == run.next_codec && run.encoded == run.count) {
     return kernels::rebase_quantised(*kind, run.next, run.sent, run.anchor, run.local, run.count);
   }
   each_block(action, run, false, [&](std::uint64_t at, std::uint64_t n, const float* next, const float* sent) {
-    adopt_values({action.formula, next, action.blend_alpha, sent}, run.anchor + at, run.local + at, n);
+    adopt_values({action.formula, next, action.blend_alpha, sent}, run.anchor + at, run.local + at, n, run.precision);
   });
 }
 
@@ -130,13 +136,23 @@ float keep_of(const AdoptFragment& action) {
   return action.formula == AdoptFormula::kRebase ? 1.0f : 0.0f;
 }
 
+bool has_correction(const AdoptFragment& action, const Piece& piece, const std::optional<Piece>& sent) {
+  if (piece.precision == kernels::Precision::kF32 || action.formula == AdoptFormula::kOverwrite) return true;
+  const auto kind = sent && action.sent ? quantiser_of(sent->codec) : std::nullopt;
+  return action.formula == AdoptFormula::kRebase && (!kind || kernels::has_zero(*kind));
+}
+
 void write_correction(const AdoptFragment& action, const AdoptRun& run) {
-  const bool rebase = action.formula == AdoptFormula::kRebase;
-  each_block(action, run, rebase && !run.rounds, [&](std::uint64_t at, std::uint64_t n, const float* next, const float* sent) {
+  const bool rebase = action.formula == AdoptFormula::kRebase, by_change = rebases_by_change(action, run);
+  each_block(action, run, by_change, [&](std::uint64_t at, std::uint64_t n, const float* next, const float* sent) {
     float* const out = run.local + at;
     if (!rebase) return kernels::scale(next, 1.0f - keep_of(action), out, n);
-    std::copy_n(next, n, out);
-    if (!action.change || run.rounds) kernels::add_scaled(run.anchor + at, -1.0f, out, n);
+    if (by_change) {
+      std::copy_n(next, n, out);
+    } else {
+      kernels::round_to(run.precision, run.anchor + at, n, out);
+      kernels::displacement(run.precision, next, out, n, reinterpret_cast<std::byte*>(out));
+    }
     if (sent != nullptr) kernels::add_scaled(sent, 1.0f, out, n);
   });
 }

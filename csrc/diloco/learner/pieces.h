@@ -28,6 +28,7 @@ struct Piece {
   std::uint64_t lead = 0, trail = 0;  // elements of other ranks that share its first and its last block; only in a change
   bool buffer = false;                // Segment::buffer
   bool halved = false;                // Segment::halved
+  kernels::Precision precision = kernels::Precision::kF32;
   TensorRows slice() const { return {tensor, rows}; }
 };
 using Pieces = std::span<const Piece>;
@@ -67,6 +68,7 @@ struct AdoptRun {
   std::uint64_t count = 0;
   std::uint64_t lead = 0, encoded = 0;  // elements at `next`: before the run, and in all
   bool rounds = false;                  // the sum of anchor and change to bf16
+  kernels::Precision precision = kernels::Precision::kF32;
 };
 
 // out <- what the run is to be. `out` may be its anchor.
@@ -76,8 +78,12 @@ void write_next(const AdoptFragment& action, const AdoptRun& run, float* out);
 void adopt_run(const AdoptFragment& action, const AdoptRun& run);
 
 // Every formula is local <- keep * local + correction, where the correction does not depend on the local values. That form can
-// differ from adopt_run() in the last bit. Under rebase, the correction for a change depends on the anchor only if it rounds.
+// differ from adopt_run() in the last bit. Under rebase, the correction for a change depends on the anchor only if it rounds, or if
+// the parameter has 16 bits.
 float keep_of(const AdoptFragment& action);
+// False where that form would not do, because the displacement may shrink by less than 16 bits resolve. The rounding then depends on the
+// local values (kernels.h).
+bool has_correction(const AdoptFragment& action, const Piece& piece, const std::optional<Piece>& sent);
 void write_correction(const AdoptFragment& action, const AdoptRun& run);  // into run.local
 void advance_anchor(const AdoptFragment& action, const AdoptRun& run);    // anchor <- next
 

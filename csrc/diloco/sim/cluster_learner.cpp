@@ -288,7 +288,8 @@ void Cluster::Impl::stage(std::size_t i, const Stage& stage) {
     const std::vector<float> zeros(segment.buffer ? segment.numel : 0);  // a buffer travels as its value (fragment/buffers.h)
     const float* origin = segment.buffer ? zeros.data() : node.anchor[segment.tensor].data() + segment.first;
     const kernels::Values values{origin, node.local[segment.tensor].data() + segment.first,
-                                 stage.residual ? stage.residual->f32() + at : nullptr, stage.left ? stage.left->f32() + at : nullptr};
+                                 stage.residual ? stage.residual->f32() + at : nullptr, stage.left ? stage.left->f32() + at : nullptr,
+                                 precision_of(node.core->layout().tensors[segment.tensor].dtype)};
     encode(segment.codec, values, at, segment.numel, stage.seed, stage.out->bytes->data() + segment.byte_offset);
   }
   invariants.staged(i, stage, layout, node.anchor, node.local);
@@ -312,7 +313,8 @@ void Cluster::Impl::apply(std::size_t i, const AdoptFragment& adopt) {
     if (adopt.sent) decode(out.codec, adopt.sent->data() + out.byte_offset, n, sent.data());
     float* anchor = node.anchor[in.tensor].data() + in.first;
     float* local = node.local[in.tensor].data() + in.first;
-    adopt_values({adopt.formula, next.data(), adopt.blend_alpha, adopt.sent ? sent.data() : nullptr}, anchor, local, n);
+    adopt_values({adopt.formula, next.data(), adopt.blend_alpha, adopt.sent ? sent.data() : nullptr}, anchor, local, n,
+                 precision_of(node.core->layout().tensors[in.tensor].dtype));
     if (in.buffer) std::copy_n(anchor, n, local);
   }
   if (options.settings.sends_changes() || !adopt.image) {

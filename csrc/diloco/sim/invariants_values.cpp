@@ -11,6 +11,7 @@
 
 #include "diloco/codec/codec.h"
 #include "diloco/kernels/element.h"
+#include "diloco/kernels/precision.h"
 #include "diloco/core/fit.h"
 #include "diloco/sim/invariants_impl.h"
 
@@ -60,6 +61,15 @@ std::vector<double> displacement(const MergeJob& job, const MergeMember& member,
                  element(job.out.segments[s], member.base_image->data(), i);
   }
   return values;
+}
+
+kernels::Precision precision_in(const Layout& layout, const Segment& segment) {
+  return precision_of(layout.tensors.at(segment.tensor).dtype);
+}
+
+// An element of the anchor, as its parameter would hold it.
+float held_anchor(const Layout& layout, const Tensors& anchor, const Segment& segment, std::uint64_t i) {
+  return kernels::held_as(precision_in(layout, segment), anchor[segment.tensor][segment.first + i]);
 }
 
 double length(const std::vector<double>& values) {
@@ -263,12 +273,12 @@ void Invariants::staged(std::size_t learner, const Stage& stage, const PayloadLa
     double largest = 0.0;  // in a block an element may be off by as much
     for (std::uint64_t i = 0; i < segment.numel && !by_element(segment.codec); ++i) {
       const double residual = stage.residual ? stage.residual->f32()[segment.element_offset + i] : 0.0;
-      const double size = std::abs(anchor[segment.tensor][segment.first + i] - local[segment.tensor][segment.first + i] + residual);
+      const double size = std::abs(held_anchor(at.options.layout, anchor, segment, i) - local[segment.tensor][segment.first + i] + residual);
       largest = std::isnan(size) ? std::numeric_limits<double>::infinity() : std::max(largest, size);
     }
     for (std::uint64_t i = 0; i < segment.numel; ++i) {
       const double residual = stage.residual ? stage.residual->f32()[segment.element_offset + i] : 0.0;
-      const double from = segment.buffer ? 0.0 : anchor[segment.tensor][segment.first + i];
+      const double from = segment.buffer ? 0.0 : held_anchor(at.options.layout, anchor, segment, i);
       const double to = local[segment.tensor][segment.first + i], u = from - to + residual;
       const double staged = element(segment, stage.out->bytes->data(), i);
       const double allowed = (segment.codec == Codec::kBf16 ? kBf16 : kF32) * std::abs(u) + 1.01 * largest +
@@ -297,7 +307,8 @@ void RunBooks::check_feedback(const LifeBooks& life, Share& share, const Stage& 
         return fail("feedback", fmt::format("{} begins a copy of fragment {} with the residual {}, it should be {}", life.id,
                                             stage.fragment, residual[k], expected[k]));
       }
-      const float rest = ((anchor[segment.tensor][segment.first + i] - local[segment.tensor][segment.first + i]) + residual[k]) - decoded[k];
+      const float rest =
+          ((held_anchor(options.layout, anchor, segment, i) - local[segment.tensor][segment.first + i]) + residual[k]) - decoded[k];
       if (std::isfinite(rest) && segment.codec != Codec::kF32 && left[k] != rest) {
         return fail("feedback", fmt::format("{} stages fragment {} and says {} is left out, not {}", life.id, stage.fragment,
                                             left[k], rest));
@@ -326,6 +337,8 @@ void Invariants::check_adoption(const AdoptFragment& adopt, const PayloadLayout&
   std::vector<float> given;
   for (std::size_t s = 0; s < image.segments.size(); ++s) {
     const Segment& in = image.segments[s];
+    const kernels::Precision precision = precision_in(at.options.layout, in);
+    const bool wide = precision == kernels::Precision::kF32;
     given.assign(in.numel, 0.0f);
     if (adopt.image) decode(in.codec, adopt.image->data() + in.byte_offset, in.numel, given.data());
     for (std::uint64_t i = 0; i < in.numel; ++i) {
@@ -333,18 +346,20 @@ void Invariants::check_adoption(const AdoptFragment& adopt, const PayloadLayout&
       double next = (adopt.image && !adopt.change ? 0.0 : anchor_before) + given[i];
       if (adopt.rounds() && in.halved) next = kernels::bf16_value(kernels::bf16_bits(static_cast<float>(anchor_before) + given[i]));
       const double sent = adopt.sent ? element(contribution.segments[s], adopt.sent->data(), i) : 0.0;
-      double expected = next, size = std::abs(next);
+      const double base = wide ? next : kernels::held_as(precision, static_cast<float>(next));
+      double expected = base, size = std::abs(next);
       if (adopt.formula == AdoptFormula::kBlend && !in.buffer) {
         const double alpha = at.settings.blend_alpha;
-        expected = alpha * local_before + (1.0 - alpha) * next;
+        expected = alpha * local_before + (1.0 - alpha) * base;
         size += std::abs(local_before);
       } else if (adopt.formula == AdoptFormula::kRebase && !in.buffer) {
-        expected = next - ((anchor_before - local_before) - sent);
+        expected = base - ((held_anchor(at.options.layout, at.anchor_before, in, i) - local_before) - sent);
         size += std::abs(anchor_before) + std::abs(local_before) + std::abs(sent);
       }
       if (!std::isfinite(expected) || size > 1e37) continue;  // poisoned, and soon taken again
+      const double rounding = wide || expected == base ? 0.0 : kernels::spacing(precision, static_cast<float>(expected));
       if (!(std::abs(static_cast<double>(anchor[in.tensor][in.first + i]) - next) <= kF32 * std::abs(next)) ||
-          !(std::abs(static_cast<double>(local[in.tensor][in.first + i]) - expected) <= 8 * kF32 * size)) {
+          !(std::abs(static_cast<double>(local[in.tensor][in.first + i]) - expected) <= 8 * kF32 * size + rounding)) {
         return at.fail("adoption", fmt::format("fragment {}: an element becomes {} by adoption (anchor {}), it should be {} ({})",
                                                adopt.fragment, local[in.tensor][in.first + i], anchor[in.tensor][in.first + i], expected, next));
       }

@@ -56,13 +56,13 @@ float* dense_f32(const at::Tensor& tensor) {
 
 bool diff_tensor(const at::Tensor& tensor, const float* anchor, Codec codec, const Loss& loss, std::byte* out, Scratch* scratch) {
   const float* local = as_f32(tensor, scratch);
-  return encode_checked(codec, {anchor, local, loss.residual, loss.left}, loss.at, static_cast<std::uint64_t>(tensor.numel()),
-                        loss.seed, out);
+  return encode_checked(codec, {anchor, local, loss.residual, loss.left, precision_of(tensor)}, loss.at,
+                        static_cast<std::uint64_t>(tensor.numel()), loss.seed, out);
 }
 
 void adopt_tensor(const at::Tensor& tensor, const NewValues& values, float* anchor, Scratch* scratch) {
   float* local = as_f32(tensor, scratch);
-  adopt_values(values, anchor, local, static_cast<std::uint64_t>(tensor.numel()));
+  adopt_values(values, anchor, local, static_cast<std::uint64_t>(tensor.numel()), precision_of(tensor));
   if (tensor.numel() == 0 || kernels_can_use(tensor)) return;
   const at::NoGradGuard no_grad;
   tensor.copy_(view_of(local, tensor));

@@ -21,6 +21,11 @@ namespace diloco {
 // The layout's element type. Throws ConfigError naming the parameter if it is not a real floating type we carry.
 Dtype dtype_of(const at::Tensor& tensor, const std::string& name);
 
+inline kernels::Precision precision_of(const at::Tensor& tensor) {
+  if (tensor.scalar_type() == at::kBFloat16) return kernels::Precision::kBf16;
+  return tensor.scalar_type() == at::kHalf ? kernels::Precision::kF16 : kernels::Precision::kF32;
+}
+
 // Work space for tensors that cannot be handed to a kernel in place; grows to the largest one and stays.
 using Scratch = std::vector<float>;
 

@@ -13,9 +13,11 @@
   void bf16_to_f32(const std::byte*, std::uint64_t, float*);                                                    \
   bool fragment_diff_f32(const float*, const float*, std::uint64_t, std::byte*);                                \
   bool fragment_diff_bf16(const float*, const float*, std::uint64_t, std::byte*);                               \
+  enum class Precision : std::uint8_t { kF32, kBf16, kF16 };                                                    \
   struct Values {                                                                                               \
     const float *anchor, *local, *residual;                                                                     \
     float* left;                                                                                                \
+    Precision precision = Precision::kF32;                                                                      \
   };                                                                                                            \
   void encode_bf16(const Values&, std::uint64_t, std::uint64_t, std::uint64_t, std::byte*);                     \
   enum class Quantiser : std::uint8_t { kInt8, kInt4, kInt2, kSign1, kE3m0 };                                   \
@@ -26,8 +28,8 @@
   void encode_topk(const Values&, std::uint64_t, std::byte*);                                                   \
   void decode_topk(const std::byte*, std::uint64_t, float*);                                                    \
   void add_scaled(const float*, float, float*, std::uint64_t);                                                  \
-  void adopt_blend(const float*, float, float*, float*, std::uint64_t);                                         \
-  void adopt_rebase(const float*, const float*, float*, float*, std::uint64_t);                                 \
+  void adopt_blend(const float*, float, float*, float*, std::uint64_t, Precision);                              \
+  void adopt_rebase(const float*, const float*, float*, float*, std::uint64_t, Precision);                      \
   double norm_squared(const std::byte*, bool, std::uint64_t, bool*);                                            \
   struct WeightedPayload {                                                                                      \
     const std::byte* payload;                                                                                   \
@@ -101,11 +103,14 @@ Floats with_odd_values(Floats values) {
     out.arrays.push_back(wide);                                                                                 \
     ns::bf16_to_f32(in.halves.data(), n, z.data());                                                             \
     out.arrays.push_back(test::bytes_of(z));                                                                    \
-    ns::adopt_blend(in.a.data(), 0.3f, x.data(), y.data(), n);                                                  \
-    ns::adopt_rebase(in.b.data(), in.c.data(), x.data(), y.data(), n);                                          \
-    ns::adopt_rebase(in.c.data(), nullptr, x.data(), y.data(), n);                                              \
-    out.arrays.push_back(test::bytes_of(x));                                                                    \
-    out.arrays.push_back(test::bytes_of(y));                                                                    \
+    for (const auto precision : {ns::Precision::kF32, ns::Precision::kBf16, ns::Precision::kF16}) {             \
+      Bytes codes(n + 512);                                                                                     \
+      ns::adopt_blend(in.a.data(), 0.3f, x.data(), y.data(), n, precision);                                     \
+      ns::adopt_rebase(in.b.data(), in.c.data(), x.data(), y.data(), n, precision);                             \
+      ns::adopt_rebase(in.c.data(), nullptr, x.data(), y.data(), n, precision);                                 \
+      ns::quantise(ns::Quantiser::kInt2, {x.data(), y.data(), nullptr, nullptr, precision}, n, codes.data());   \
+      out.arrays.insert(out.arrays.end(), {test::bytes_of(x), test::bytes_of(y), codes});                       \
+    }                                                                                                           \
     const ns::WeightedPayload wides{wide.data(), false, 0.123f}, halves{in.halves.data(), true, -0.9f};         \
     const std::vector<ns::WeightedPayload> groups[] = {{wides, wides, wides, wides, halves, halves, halves, halves, wides}, \
                                                        {halves, halves, halves, halves, wides, wides, wides, wides, halves}, \

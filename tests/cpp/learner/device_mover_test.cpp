@@ -21,6 +21,12 @@ const std::vector<testing::NamedShape> kShapes{{"a", {300, 90}}, {"b", {130, 3}}
                                                {"d", {0, 4}},    {"e", {1, 1}},   {"host", {50}}};
 constexpr std::size_t kNoRing = 0, kSmallRing = 2, kLargeRing = 8;
 
+std::vector<testing::NamedShape> shapes_in(Dtype dtype) {
+  std::vector<testing::NamedShape> shapes = kShapes;
+  for (testing::NamedShape& shape : shapes) shape.dtype = dtype;
+  return shapes;
+}
+
 struct Side {
   std::shared_ptr<RingStore> store;
   std::vector<Piece> contribution, image;
@@ -29,8 +35,8 @@ struct Side {
   Mover mover{store};
   std::mt19937 random{3};
 
-  Side(std::size_t slabs, WireDtype up, WireDtype down = WireDtype::kF32, bool with_kernels = true)
-      : store(std::make_shared<RingStore>(kShapes, slabs, with_kernels)) {
+  Side(std::size_t slabs, WireDtype up, WireDtype down = WireDtype::kF32, bool with_kernels = true, Dtype dtype = Dtype::kF32)
+      : store(std::make_shared<RingStore>(shapes_in(dtype), slabs, with_kernels)) {
     Settings settings;
     settings.wire_dtype = up;
     settings.downlink_dtype = down;
@@ -43,9 +49,10 @@ struct Side {
     mover.append_pieces(store->layout(), image_layout, &image);
     staged.bytes = Buffer::make(sent.bytes);
   }
-  void train() {
+  void train(float rate = 1.0f) {
     for (auto& tensor : store->values) {
-      for (float& value : tensor) value += test::Normal()(random);
+      for (float& value : tensor) value += rate * test::Normal()(random);
+      kernels::round_to(store->precision(0), tensor.data(), tensor.size(), tensor.data());
     }
   }
   void stage(const Loss& loss = {}) {
@@ -206,6 +213,49 @@ TEST(DeviceMover, RebasesFromTwoPayloadsOfEveryCodec) {
   for (const WireDtype codec : kWithKernels) {
     for (const Preparation how : {Preparation::kNone, Preparation::kOfThis})
       expect_the_adoption_of_the_host(AdoptFormula::kRebase, codec, codec, how);
+  }
+}
+
+void expect_the_16_bits_of_the_host(Dtype dtype, AdoptFormula formula, WireDtype up) {
+  constexpr WireDtype kDown = WireDtype::kInt8;
+  Side host(kNoRing, up, kDown, true, dtype), without_kernels(kLargeRing, up, kDown, false, dtype),
+      ring(kLargeRing, up, kDown, true, dtype);
+  for (Side* side : {&host, &without_kernels, &ring}) {
+    const auto round = [&](AdoptFormula how) {
+      side->stage();
+      side->mover.finish();
+      AdoptFragment action = side->adoption(how, true);
+      action.blend_alpha = 0.75f;
+      if (side != &host) side->prepare(action);
+      side->mover.adopt(action, side->image, side->contribution);
+    };
+    round(AdoptFormula::kOverwrite);
+    side->stage();
+    side->mover.finish();
+    std::vector<float> sent(side->contribution[0].numel);
+    decode(side->contribution[0].codec, side->staged.bytes->data(), sent.size(), sent.data());
+    EXPECT_EQ(std::ranges::count(sent, 0.0f), std::ssize(sent));
+    side->train(1e-3f);  // Many elements do not move.
+    round(formula);
+  }
+  for (Side* side : {&without_kernels, &ring}) {
+    EXPECT_TRUE(std::ranges::equal(host.staged.bytes->bytes(), side->staged.bytes->bytes()));
+    EXPECT_EQ(host.anchors(), side->anchors());
+  }
+  EXPECT_EQ(ring.store->values, without_kernels.store->values);
+  const bool corrected = formula == AdoptFormula::kRebase && up != WireDtype::kInt2 && up != WireDtype::kSign1;
+  EXPECT_EQ(ring.store->corrected > 0, corrected);
+  const std::vector<float>&wanted = host.store->values[0], &found = ring.store->values[0];
+  std::size_t different = 0;
+  for (std::size_t i = 0; i < wanted.size(); ++i) different += wanted[i] != found[i];
+  EXPECT_LE(different, corrected ? wanted.size() / 1000 : 0);  // A correction has other roundings of f32.
+}
+
+TEST(DeviceMover, KeepsTheRoundingOf16BitParametersOutOfContributionsAsTheHostDoes) {
+  for (const Dtype dtype : {Dtype::kBf16, Dtype::kF16}) {
+    for (const WireDtype up : kWithKernels) expect_the_16_bits_of_the_host(dtype, AdoptFormula::kRebase, up);
+    expect_the_16_bits_of_the_host(dtype, AdoptFormula::kBlend, WireDtype::kBf16);
+    expect_the_16_bits_of_the_host(dtype, AdoptFormula::kOverwrite, WireDtype::kTopK);
   }
 }
 

@@ -23,7 +23,7 @@ class RingStore final : public ArrayStore, DeviceSlabs {
 
   DeviceSlabs* slabs() override { return there_.empty() ? nullptr : this; }
   bool on_device(std::uint32_t tensor) override { return !there_.empty() && tensor + 1 < values.size(); }
-  float* dense(std::uint32_t tensor) override { return on_device(tensor) ? nullptr : values[tensor].data(); }
+  float* dense(std::uint32_t tensor) override { return on_device(tensor) ? nullptr : ArrayStore::dense(tensor); }
 
   bool lost = false;
   std::atomic<std::size_t> gathered = 0, downloaded = 0, corrected = 0;
@@ -45,6 +45,8 @@ class RingStore final : public ArrayStore, DeviceSlabs {
         float& value = values[one.tensor][one.first + i];
         value = there_[slab][one.offset + i] + (keep == 0.0f ? 0.0f : keep * value);
       }
+      float* const written = &values[one.tensor][one.first];
+      kernels::round_to(precision(one.tensor), written, one.count, written);
     }
   }
   void download(std::size_t slab, std::uint64_t count) override {

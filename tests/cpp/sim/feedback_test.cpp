@@ -22,6 +22,21 @@ ClusterOptions lossy_cluster(std::uint64_t seed, const char* codec, Adopt adopt)
   return options;
 }
 
+TEST(Feedback, AndEveryAdoptionCountFromTheRoundedAnchorOf16BitParameters) {
+  for (const Dtype dtype : {Dtype::kBf16, Dtype::kF16}) {
+    for (const Adopt adopt : {Adopt::kOverwrite, Adopt::kBlend, Adopt::kRebase}) {
+      auto options = lossy_cluster(1, "int2", adopt);
+      options.settings.error_feedback = adopt != Adopt::kRebase;
+      options.settings.downlink_dtype = WireDtype::kF32;
+      for (TensorSpec& tensor : options.layout.tensors) tensor.dtype = dtype;
+      Cluster cluster(options);
+      cluster.run_until(60.0);
+      EXPECT_GT(cluster.merges().size(), 10u);
+      EXPECT_EQ(cluster.check(), std::vector<std::string>());
+    }
+  }
+}
+
 TEST(Feedback, ChangesOnlyWithWhatWasMergedOverRandomLosses) {
   std::uint64_t merged = 0;
   const std::int64_t seeds = testing::sized("seeds", 40, 1000);

@@ -58,6 +58,7 @@ def mixed_loss(model: nn.Module, step: int) -> torch.Tensor:
 
 def averaged(models: list[nn.Module], steps: int, loss: Callable[[nn.Module, int], torch.Tensor]) -> None:
     """Plain synchronous averaging every 4 steps, tensor by tensor in f32: what LOCKSTEP asks for."""
+    thetas = [p.detach().float().clone() for p in models[0].parameters()]
     optimizers = [torch.optim.SGD([p for p in m.parameters() if p.requires_grad], lr=0.1) for m in models]
     for step in range(1, steps + 1):
         for index, (model, optimizer) in enumerate(zip(models, optimizers, strict=True)):
@@ -66,10 +67,11 @@ def averaged(models: list[nn.Module], steps: int, loss: Callable[[nn.Module, int
             optimizer.step()
         if step % 4 == 0:
             with torch.no_grad():
-                for group in zip(*(m.parameters() for m in models), strict=True):
-                    mean = torch.stack([p.float() for p in group]).mean(dim=0)
+                for theta, *group in zip(thetas, *(m.parameters() for m in models), strict=True):
+                    theta -= theta.to(group[0].dtype)  # The digits that the dtype lacks stay in the global weights.
+                    theta += torch.stack([p.float() for p in group]).mean(dim=0)
                     for parameter in group:
-                        parameter.copy_(mean)
+                        parameter.copy_(theta)
 
 
 def layout_of(model: nn.Module) -> dict[str, Any]:

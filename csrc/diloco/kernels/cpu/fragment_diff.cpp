@@ -3,6 +3,7 @@
 
 #include "diloco/kernels/element.h"
 #include "diloco/kernels/kernels.h"
+#include "diloco/kernels/precision.h"
 #include "diloco/kernels/vectors.h"
 
 namespace diloco::kernels {
@@ -47,6 +48,17 @@ bool fragment_diff_f32(const float* anchor, const float* local, std::uint64_t n,
 DILOCO_CLONES
 bool fragment_diff_bf16(const float* anchor, const float* local, std::uint64_t n, std::byte* out) {
   return fragment_diff<Bf16Element>(anchor, local, n, out);
+}
+
+DILOCO_CLONES
+void displacement(Precision precision, const float* anchor, const float* local, std::uint64_t n, std::byte* out) {
+  if (precision == Precision::kF32) {
+    fragment_diff<F32Element>(anchor, local, n, out);
+    return;
+  }
+  each_in_16_bits(precision, n, [=](Precision own, std::uint64_t i) __attribute__((always_inline)) {
+    F32Element::store(out, i, held_as(own, anchor[i]) - local[i]);
+  });
 }
 
 }  // namespace diloco::kernels

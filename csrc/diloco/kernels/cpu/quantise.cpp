@@ -160,6 +160,10 @@ DILOCO_INLINE void pack_group(const float* x, std::uint64_t n, std::uint16_t bit
   for (std::uint64_t i = 0; i < n; ++i) left[i] = x[i] - decoded[i];
 }
 
+DILOCO_INLINE void dither_group(const float* anchor, std::uint64_t n, std::uint16_t scale, float* __restrict x) {
+  for (std::uint64_t i = 0; i < n; ++i) x[i] = dithered(x[i], anchor[i], scale, static_cast<std::uint32_t>(i));
+}
+
 // Where a group lies among n encoded elements.
 struct GroupPlace {
   std::uint64_t count, scale, codes;  // its elements, and two byte offsets
@@ -181,7 +185,7 @@ DILOCO_INLINE void unpack_group(const std::byte* in, const GroupPlace& place, fl
 // A scale ends a long chain of dependent operations. So each group is measured before the one in front of it is packed.
 struct QuantiseAll {
   template <typename Codes>
-  DILOCO_INLINE static void run(Values values, std::uint64_t n, std::byte* out) {
+  DILOCO_INLINE static void run(Values values, bool dither, std::uint64_t n, std::byte* out) {
     alignas(64) float x[2][kGroup];
     std::uint16_t next = 0;
     for (std::uint64_t at = 0; at < n + kGroup; at += kGroup) {
@@ -191,6 +195,7 @@ struct QuantiseAll {
       const std::uint64_t before = at - kGroup;
       const GroupPlace place = place_of_group<Codes>(before, n);
       store(bits, out + place.scale);
+      if (dither) dither_group(values.anchor + before, place.count, bits, x[before / kGroup % 2]);
       pack_group<Codes>(x[before / kGroup % 2], place.count, bits, out + place.codes, values.left ? values.left + before : nullptr);
     }
   }
@@ -266,7 +271,9 @@ DILOCO_INLINE void with_codes(Quantiser kind, Arguments... arguments) {
 }  // namespace
 
 DILOCO_CLONES
-void quantise(Quantiser kind, const Values& values, std::uint64_t n, std::byte* out) { with_codes<QuantiseAll>(kind, values, n, out); }
+void quantise(Quantiser kind, const Values& values, std::uint64_t n, std::byte* out) {
+  with_codes<QuantiseAll>(kind, values, dithers(kind, values.precision, values.left), n, out);
+}
 
 DILOCO_CLONES
 void dequantise(Quantiser kind, const std::byte* in, std::uint64_t n, float* out) { with_codes<DequantiseAll>(kind, in, n, out); }

@@ -1,9 +1,10 @@
 // Body of adoption for all tensors of a fragment: local <- formula(next, local, anchor, sent); anchor <- next. kernels.h has the
-// formulas. f32 local: bits of kernels/cpu. bf16 local: computed in f32 and rounded.
+// formulas, and the bits are those of kernels/cpu.
 #pragma once
 
 #include "diloco/kernels/cuda/piece.h"
 #include "diloco/kernels/cuda/table.h"
+#include "diloco/kernels/precision.h"
 
 namespace diloco::kernels::cuda {
 
@@ -13,9 +14,15 @@ struct AdoptRow {
   Out local;
   In next;  // may be the anchor
   In sent;  // rebase only; null: nothing of this learner's was merged
+  Precision precision = Precision::kF32;  // of the parameter, which `local` may be an f32 copy of
 };
 
 enum class Adopt : std::uint8_t { kOverwrite, kBlend, kRebase };
+
+DILOCO_INLINE float adopted(Adopt formula, float alpha, Precision precision, float next, float sent, float anchor, float local) {
+  if (formula == Adopt::kRebase) return rebased(precision, next, sent, anchor, local);
+  return formula == Adopt::kBlend ? blended(precision, next, alpha, local) : held_as(precision, next);
+}
 
 struct FragmentAdopt {
   Table<AdoptRow> table;
@@ -37,26 +44,12 @@ struct FragmentAdopt {
 
  private:
   DILOCO_INLINE void adopt(Adopt usable, const AdoptRow& row, std::uint64_t at, std::uint32_t count) const {
-    float next[kPiece], local[kPiece];
+    float next[kPiece], local[kPiece] = {}, anchor[kPiece] = {}, sent[kPiece] = {};
     load(row.next, at, count, next);
-    if (usable == Adopt::kOverwrite) {
-      store(row.local, at, count, next);
-      store(out_f32(row.anchor), at, count, next);
-      return;
-    }
-    load({row.local.data, row.local.bf16}, at, count, local);
-    if (usable == Adopt::kBlend) {
-      for (std::uint32_t i = 0; i < kPiece; ++i) local[i] = next[i] + alpha * (local[i] - next[i]);
-    } else {
-      float anchor[kPiece];
-      load(in_f32(row.anchor), at, count, anchor);
-      for (std::uint32_t i = 0; i < kPiece; ++i) anchor[i] = anchor[i] - local[i];
-      if (row.sent.data != nullptr) {
-        load(row.sent, at, count, local);
-        for (std::uint32_t i = 0; i < kPiece; ++i) anchor[i] = anchor[i] - local[i];
-      }
-      for (std::uint32_t i = 0; i < kPiece; ++i) local[i] = next[i] - anchor[i];
-    }
+    if (usable != Adopt::kOverwrite) load({row.local.data, row.local.bf16}, at, count, local);
+    if (usable == Adopt::kRebase) load(in_f32(row.anchor), at, count, anchor);
+    if (usable == Adopt::kRebase && row.sent.data != nullptr) load(row.sent, at, count, sent);
+    for (std::uint32_t i = 0; i < kPiece; ++i) local[i] = adopted(usable, alpha, row.precision, next[i], sent[i], anchor[i], local[i]);
     store(row.local, at, count, local);
     store(out_f32(row.anchor), at, count, next);
   }

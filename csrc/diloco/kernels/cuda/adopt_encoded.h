@@ -28,6 +28,7 @@ struct AdoptEncodedRow {
   EncodedIn next;
   EncodedIn sent;       // without bytes if nothing of this learner's was merged
   bool rounds = false;  // the sum of anchor and change to bf16, which needs the anchor under every rule
+  Precision precision = Precision::kF32;
 };
 
 struct AdoptRule {
@@ -36,7 +37,9 @@ struct AdoptRule {
   bool change = false;      // `next` is to be added to the anchor
   bool correction = false;  // `values` get the correction. Otherwise they are the local values, and get the adopted ones.
 
-  bool needs_anchor() const { return formula == Adopt::kRebase ? !(change && correction) : change; }
+  bool needs_anchor(Precision precision) const {
+    return formula == Adopt::kRebase ? !(change && correction && precision == Precision::kF32) : change;
+  }
 };
 
 struct AdoptEncoded {
@@ -60,24 +63,20 @@ struct AdoptEncoded {
       const bool change = rule.change && !row.rounds;
       for (std::uint32_t i = 0; i < kPiece; ++i) {
         if (row.rounds) next[i] = bf16_value(bf16_bits(anchor[i] + next[i]));
-        values[i] =
-            rule.correction ? correction(change, next[i], anchor[i], sent[i]) : adopted(change, next[i], anchor[i], sent[i], values[i]);
+        const float whole = change ? anchor[i] + next[i] : next[i];
+        const float step =
+            change && row.precision == Precision::kF32 ? next[i] : held_as(row.precision, whole) - held_as(row.precision, anchor[i]);
+        values[i] = rule.correction ? correction(whole, step, sent[i])
+                                    : adopted(rule.formula, rule.alpha, row.precision, whole, sent[i], anchor[i], values[i]);
       }
       store(out_f32(row.values), at, count, values);
     });
   }
 
  private:
-  DILOCO_INLINE float correction(bool change, float given, float anchor, float sent) const {
-    if (rule.formula == Adopt::kRebase) return (change ? given : given - anchor) + sent;
-    const float next = change ? anchor + given : given;
+  DILOCO_INLINE float correction(float next, float step, float sent) const {
+    if (rule.formula == Adopt::kRebase) return step + sent;
     return rule.formula == Adopt::kBlend ? (1.0f - rule.alpha) * next : next;
-  }
-
-  DILOCO_INLINE float adopted(bool change, float given, float anchor, float sent, float local) const {
-    const float next = change ? anchor + given : given;
-    if (rule.formula == Adopt::kRebase) return next - ((anchor - local) - sent);
-    return rule.formula == Adopt::kBlend ? next + rule.alpha * (local - next) : next;
   }
 };
 

@@ -3,6 +3,7 @@
 
 #include "diloco/kernels/cuda/piece.h"
 #include "diloco/kernels/cuda/table.h"
+#include "diloco/kernels/precision.h"
 #include "diloco/kernels/values.h"
 
 namespace diloco::kernels::cuda {
@@ -13,6 +14,7 @@ struct DiffRow {
   In local;
   Out out;
   std::uint64_t seed = 0, index = 0;  // of stochastic rounding to bf16, as `seed` and `at` of encode_bf16()
+  Precision precision = Precision::kF32;  // of the parameter, which `local` may be an f32 copy of
 };
 
 struct FragmentDiff {
@@ -30,7 +32,7 @@ struct FragmentDiff {
       float anchor[kPiece], local[kPiece];
       load(in_f32(row.anchor), place.at + at, count, anchor);
       load(row.local, place.at + at, count, local);
-      for (std::uint32_t i = 0; i < kPiece; ++i) local[i] = anchor[i] - local[i];
+      for (std::uint32_t i = 0; i < kPiece; ++i) local[i] = held_as(row.precision, anchor[i]) - local[i];
       if (row.out.bf16 && row.seed != 0) {
         const std::uint64_t first = row.index + place.at + at;
         for (std::uint32_t i = 0; i < kPiece; ++i) local[i] = bf16_value(stochastic_bits(local[i], first + i, row.seed));

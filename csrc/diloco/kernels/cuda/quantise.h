@@ -3,6 +3,7 @@
 
 #include "diloco/kernels/cuda/piece.h"
 #include "diloco/kernels/cuda/table.h"
+#include "diloco/kernels/precision.h"
 #include "diloco/kernels/values.h"
 
 namespace diloco::kernels::cuda {
@@ -74,6 +75,7 @@ struct QuantiseRow {
   float* left = nullptr;            // may be null, may be `residual`
   std::byte* out = nullptr;
   Quantiser kind = Quantiser::kInt8;
+  Precision precision = Precision::kF32;  // of the parameter, which `local` may be an f32 copy of
 };
 
 struct Quantise {
@@ -110,6 +112,13 @@ struct Quantise {
       std::memcpy(out + 2 * t, &shared.scale[t], 2);
       if (not_finite != nullptr && !decodes_finite(codes, shared, t, elements)) raise_flag(not_finite);
     });
+    if (dithers(row.kind, row.precision, row.left)) {
+      block.parallel([&](unsigned t) {
+        for (std::uint32_t i = t; i < place.count; i += kThreads) {
+          shared.value[i] = dithered(shared.value[i], row.anchor[place.at + i], shared.scale[i / kGroup], i % kGroup);
+        }
+      });
+    }
     block.parallel([&](unsigned t) {
       for (std::uint32_t k = t; k < groups * bytes; k += kThreads) {
         out[2 * groups + k] = static_cast<std::byte>(byte_of(codes, shared, k / bytes, k % bytes));
@@ -132,7 +141,7 @@ struct Quantise {
     load(in_f32(row.anchor), begin + at, count, x);
     if (row.local.data != nullptr) {
       load(row.local, begin + at, count, local);
-      for (std::uint32_t i = 0; i < kPiece; ++i) x[i] = x[i] - local[i];
+      for (std::uint32_t i = 0; i < kPiece; ++i) x[i] = held_as(row.precision, x[i]) - local[i];
     }
     if (row.residual != nullptr) {
       load(in_f32(row.residual), begin + at, count, residual);

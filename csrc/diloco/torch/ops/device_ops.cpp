@@ -10,6 +10,7 @@
 #include "diloco/kernels/cuda/passes.h"
 #include "diloco/outer/outer_factors.h"
 #include "diloco/torch/ops/checks.h"
+#include "diloco/torch/tensor_access.h"
 
 namespace diloco::device_ops {
 namespace {
@@ -106,8 +107,9 @@ void fragment_diff(Launcher& launcher, at::TensorList params, at::TensorList anc
     locals.push_back(usable(params[i]));
     const cuda::In local = in_of(locals.back());
     std::byte* const to = bytes + byte_offsets[i];
-    if (by_element(codec)) plain.push_back({numel, f32(anchors[i]), local, {to, codec == Codec::kBf16}});
-    else quantised.push_back({numel, f32(anchors[i]), local, nullptr, nullptr, to, quantiser("fragment_diff", codec)});
+    const kernels::Precision precision = precision_of(params[i]);
+    if (by_element(codec)) plain.push_back({numel, f32(anchors[i]), local, {to, codec == Codec::kBf16}, 0, 0, precision});
+    else quantised.push_back({numel, f32(anchors[i]), local, nullptr, nullptr, to, quantiser("fragment_diff", codec), precision});
   }
   cuda::fragment_diff(launcher, plain);
   cuda::quantise(launcher, quantised);
@@ -124,7 +126,7 @@ void fragment_adopt(Launcher& launcher, at::TensorList params, at::TensorList an
     locals.push_back(usable(params[i]));
     if (params[i].numel() == 0) continue;
     rows.push_back({static_cast<std::uint64_t>(params[i].numel()), f32(anchors[i]), out_of(locals.back()), in_of(next[i]),
-                    sent ? in_of((*sent)[i]) : cuda::In{}});
+                    sent ? in_of((*sent)[i]) : cuda::In{}, precision_of(params[i])});
   }
   const bool* flag = finite ? static_cast<const bool*>(finite->data_ptr()) : nullptr;
   cuda::fragment_adopt(launcher, rows, kind, static_cast<float>(alpha), flag);

@@ -18,6 +18,7 @@
 
 namespace diloco::ops {
 
+// Where they meet a 16-bit parameter, anchors[i] and next[i] count as rounded to its dtype (Precision in kernels.h).
 // out[byte_offsets[i] ...] <- encode(anchors[i] - params[i]). `out` is a payload.
 void fragment_diff(at::TensorList params, at::TensorList anchors, at::Tensor& out, at::IntArrayRef byte_offsets,
                    at::IntArrayRef codecs);
