@@ -50,6 +50,10 @@ class Parameter:
         if self.real.data_ptr() != held.data_ptr():
             self.real.data = torch.view_as_real(held.detach()) if held.is_complex() else held.detach()
 
+    def rounded(self, anchor: Tensor) -> Tensor:
+        """Returns the float32 `anchor` with only the digits that this parameter holds. Updates count from there."""
+        return anchor.to(self.real.dtype).float()
+
     def as_parameter(self, values: Tensor) -> Tensor:
         """f32 values of `real` in the parameter's own shape, dtype and sharding."""
         own = (torch.view_as_complex(values) if self.tensor.is_complex() else values).to(self.tensor.dtype)

@@ -128,7 +128,7 @@ def _put_back(learner: LearnerContext, parts: list[dict[str, Any]], merged_to: l
         if lost:
             dropped.append(parameter.name)
         if works and lost < len(works[0]):
-            parameter.real.copy_(learner.anchor(index) - part_of(joined(kept), parameter))
+            parameter.real.copy_(parameter.rounded(learner.anchor(index)) - part_of(joined(kept), parameter))
     if dropped:
         learner.warn(
             "work-dropped",

@@ -247,7 +247,7 @@ def _put_back(learner: LearnerContext, state: dict[str, Any], *, certain: bool, 
         if index in own or (certain and parameter.name not in moved):
             value = weights[index]  # to the bit
         elif certain and nothing_merged:
-            value = now[index] + (weights[index] - anchors[index])
+            value = parameter.rounded(now[index]) + (weights[index] - parameter.rounded(anchors[index]))
         else:
             value = now[index]
             if parameter.name in worked:
