@@ -283,7 +283,7 @@ class VirtualCluster:
     def __init__(
         self,
         settings: dict[str, str],
-        layout: list[tuple[str, list[int], list[str]]],
+        layout: list[tuple[str, list[int], str, list[str]]],
         learners: list[tuple[str, float, float, int, float, float, list[tuple[float, float]], tuple[float, float]]],
         seed: int,
         delay_s: float,

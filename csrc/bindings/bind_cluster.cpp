@@ -15,7 +15,7 @@ namespace diloco::bindings {
 namespace {
 
 using sim::Cluster;
-using PyTensorSpec = std::tuple<std::string, std::vector<std::int64_t>, std::vector<std::string>>;
+using PyTensorSpec = std::tuple<std::string, std::vector<std::int64_t>, std::string, std::vector<std::string>>;
 using PyLink = std::pair<double, double>;  // delay_s, bytes_per_s
 using PyLearnerSpec =
     std::tuple<std::string, double, double, std::uint64_t, double, double, std::vector<std::pair<double, double>>, PyLink>;
@@ -128,8 +128,8 @@ std::unique_ptr<PyCluster> make_cluster(const std::map<std::string, std::string>
   sim::ClusterOptions options;
   options.settings = Settings::from_map(settings);
   options.settings.validate();
-  for (const auto& [name, shape, aliases] : layout) {
-    options.layout.tensors.push_back({name, shape, Dtype::kF32, aliases});
+  for (const auto& [name, shape, dtype, aliases] : layout) {
+    options.layout.tensors.push_back({name, shape, find_dtype(dtype).value(), aliases});
   }
   check_layout(options.layout);
   for (const auto& [id, step_s, start_s, tokens, jitter, target, pauses, link] : learners) {

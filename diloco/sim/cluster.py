@@ -19,6 +19,7 @@ from diloco.sim.types import LearnerSpec, Ledger, Member, Merge
 
 Parameters = nn.Module | dict[str, Tensor]
 _ARGUMENTS = ("learners", "model", "layout", "begin", "step", "settings", "seed", "delay_s", "bytes_per_s", "merge_s")
+_DTYPES = {torch.float32: "float32", torch.bfloat16: "bfloat16", torch.float16: "float16"}
 
 
 class VirtualCluster:
@@ -28,6 +29,9 @@ class VirtualCluster:
     `begin` is called at each start of a learner, and `step` for each of its steps. Both get the learner's number and
     its module, or with `layout` its tensors by name. `step` returns the step's tokens, or None for those of the
     LearnerSpec. Without `step`, the parameters move towards the LearnerSpec's `target` at `learning_rate`.
+
+    A module's parameters may be float32, bfloat16 or float16. Those of 16 bits show an adoption at their learner's next
+    step, or when `run_until` returns.
 
     Callbacks may read the cluster but not run it. If one raises, the exception propagates, and the cluster is unusable
     afterwards.
@@ -58,9 +62,14 @@ class VirtualCluster:
             raise ValueError(f"expected learners with ids of their own, got {[spec.id for spec in learners]}")
         self.specs = tuple(learners)
         self._model, self._begin, self._step = model, begin, step
-        self._shapes = _layout_of(model(0)) if model is not None else [(n, list(s), []) for n, s in layout.items()]  # type: ignore[union-attr]
-        self._names = [name for name, _, _ in self._shapes]
+        if model is not None:
+            self._shapes = _layout_of(model(0))
+        else:
+            self._shapes = [(name, list(shape), "float32", []) for name, shape in (layout or {}).items()]
+        self._names = [name for name, *_ in self._shapes]
         self._held: list[Parameters] = [{} for _ in self.specs]
+        # The cluster's arrays are float32, so a 16-bit parameter cannot be a view of its array. These are such pairs.
+        self._copied: list[list[tuple[Tensor, Tensor]]] = [[] for _ in self.specs]
         self._traits: dict[int, Traits] = {}
         self._past: list[Ledger] = [Ledger() for _ in self.specs]
         self._fragment_count = 0  # as last known while the syncer was alive
@@ -97,7 +106,13 @@ class VirtualCluster:
         if not math.isfinite(t):
             raise ValueError(f"run_until expects a finite time, got {t}")
         self._not_in_callback()
-        self.cluster.run_until(t, self._begin_life, self._train if self._step else None)
+        for learner in range(len(self.specs)):
+            self._to_cluster(learner)
+        try:
+            self.cluster.run_until(t, self._begin_life, self._train if self._step else None)
+        finally:
+            for learner in range(len(self.specs)):
+                self._from_cluster(learner)
 
     @property
     def now(self) -> float:
@@ -262,34 +277,48 @@ class VirtualCluster:
             )
 
     @contextmanager
-    def _callback(self) -> Iterator[None]:
+    def _callback(self, learner: int) -> Iterator[None]:
+        self._from_cluster(learner)
         self._in_callback = True
         try:
             yield
         finally:
             self._in_callback = False
+        self._to_cluster(learner)
+
+    def _to_cluster(self, learner: int) -> None:
+        for parameter, array in self._copied[learner]:
+            array.copy_(parameter.data)
+
+    def _from_cluster(self, learner: int) -> None:
+        for parameter, array in self._copied[learner]:
+            parameter.data.copy_(array)
 
     def _begin_life(self, learner: int, views: list[Tensor]) -> None:
         held: Parameters
+        self._copied[learner] = []
         if self._model is not None:
             module = self._model(learner)
             with torch.no_grad():
                 for parameter, view in zip(collect(module), views, strict=True):
                     view.copy_(parameter.tensor)
-                    parameter.tensor.data = view
+                    if parameter.tensor.dtype == view.dtype:
+                        parameter.tensor.data = view
+                    else:
+                        self._copied[learner].append((parameter.tensor, view))
             held = module
         else:
             held = dict(zip(self._names, views, strict=True))
         self._held[learner] = held
         self._traits.pop(learner, None)
         if self._begin is not None:
-            with self._callback():
+            with self._callback(learner):
                 self._begin(learner, held)
 
     def _train(self, learner: int) -> int | None:
         assert self._step is not None
         held = self._held[learner]
-        with self._callback():
+        with self._callback(learner):
             tokens = self._step(learner, held)
         if isinstance(held, nn.Module):
             if learner not in self._traits:
@@ -302,7 +331,7 @@ class VirtualCluster:
         held = self._held[learner]
         for tensor in held.values() if isinstance(held, dict) else held.parameters():
             tensor.data = tensor.data.clone()
-        self._held[learner] = {}
+        self._held[learner], self._copied[learner] = {}, []
 
     def _account(self, learner: int) -> Ledger:
         """Processed and discarded, of this life and those before it."""
@@ -317,9 +346,12 @@ class VirtualCluster:
         return total
 
 
-def _layout_of(module: nn.Module) -> list[tuple[str, list[int], list[str]]]:
+def _layout_of(module: nn.Module) -> list[tuple[str, list[int], str, list[str]]]:
     parameters = collect(module)
     for parameter in parameters:
-        if parameter.tensor.dtype != torch.float32 or parameter.tensor.device.type != "cpu":
-            raise ValueError(f"parameter '{parameter.name}' is {parameter.tensor.dtype}; expected float32 on the CPU")
-    return [(p.name, list(p.tensor.shape), p.aliases) for p in parameters]
+        if parameter.tensor.dtype not in _DTYPES or parameter.tensor.device.type != "cpu":
+            raise ValueError(
+                f"parameter '{parameter.name}' is {parameter.tensor.dtype} on {parameter.tensor.device}; expected "
+                "float32, bfloat16 or float16 on the CPU"
+            )
+    return [(p.name, list(p.tensor.shape), _DTYPES[p.tensor.dtype], p.aliases) for p in parameters]
