@@ -142,10 +142,11 @@ void Invariants::progress(std::size_t learner, std::uint64_t tokens) {
 namespace {
 
 // The step after which a life had made this many tokens; nothing if no boundary lies there.
-std::optional<std::uint64_t> step_at(const LifeBooks& life, std::uint64_t tokens) {
-  const auto it = std::lower_bound(life.tokens.begin(), life.tokens.end(), tokens);
-  if (it == life.tokens.end() || *it != tokens) return std::nullopt;
-  return static_cast<std::uint64_t>(it - life.tokens.begin());
+// Steps without tokens at either end may belong to the contribution or not.
+bool has_its_steps(const LifeBooks& life, const Begin& begin) {
+  const auto first = std::ranges::equal_range(life.tokens, begin.from), last = std::ranges::equal_range(life.tokens, begin.to);
+  const auto steps = static_cast<std::ptrdiff_t>(begin.c_steps);
+  return !first.empty() && !last.empty() && steps > last.begin() - first.end() && steps < last.end() - first.begin();
 }
 
 }  // namespace
@@ -179,8 +180,7 @@ void ShardInvariants::from_learner(std::size_t learner, const OutFrame& frame) {
       if (!at.check_own(begin->fragment, "is sent")) break;
       Share& share = at.share(life, begin->fragment);
       Copy copy{begin->from, begin->to, begin->c_steps, begin->clock, begin->base, 0, 0.0};
-      const auto first = step_at(life, begin->from), last = step_at(life, begin->to);
-      if (!first || !last || *last - *first != begin->c_steps || begin->from >= begin->to) {
+      if (!has_its_steps(life, *begin) || begin->from >= begin->to) {
         at.fail("counters", fmt::format("{} sends tokens [{}, {}) of fragment {} as {} steps", life.id, begin->from,
                                         begin->to, begin->fragment, begin->c_steps));
       }

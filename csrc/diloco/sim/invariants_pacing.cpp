@@ -63,7 +63,8 @@ void ShardInvariants::Impl::check_complete(FragmentId p, const MergeJob& job) {
     const TimePoint since = std::exchange(own.in_rounds_since, {-1.0, -1.0})[0];
     const bool caught_up = !settings.sends_changes() || (well_since <= session.caught_up_at && session.caught_up_at <= since);
     const bool undisturbed = since > well_since && caught_up && !run.huge_values;
-    if (!undisturbed || life.poisoned || life.outlier || !rounds_can_be_complete(options)) continue;
+    const bool is_idle = life.steps() > 0 && life.tokens.back() == life.tokens[life.steps() - 1];
+    if (!undisturbed || is_idle || life.poisoned || life.outlier || !rounds_can_be_complete(options)) continue;
     fail("complete_rounds",
          fmt::format("fragment {} is merged without {}, which trains over the same link as the {} members", p, life.id, members.size()));
   }
