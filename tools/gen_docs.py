@@ -50,7 +50,7 @@ An empty variable counts as unset. [Files have limits](files.md#limits-on-input)
 PRESETS_INTRO = """\
 ## Presets
 
-Use `pretrain`, also [for fine-tuning](../guides/training.md#choose-a-preset).
+Use `auto`, [for fine-tuning and from scratch](../guides/training.md#choose-a-preset).
 `finetune` is a plain average, and the others reproduce papers. A preset supplies
 the values in its column for every setting that you do not set yourself. An empty cell means the default.
 """

@@ -12,6 +12,7 @@
 #include "bindings.h"
 #include "diloco/base/errors.h"
 #include "diloco/storage/inherited_run.h"
+#include "diloco/storage/shard_folders.h"
 
 namespace diloco::bindings {
 namespace {
@@ -36,6 +37,9 @@ void bind_copies(py::module_& m) {
   m.def("store_kept", &store_kept, py::arg("directory"), py::arg("outline"), py::arg("tensor_of"), py::arg("versions"), py::arg("settings"),
         py::arg("clock"), py::arg("trained"), py::arg("data"));
   m.def("chosen_settings", &chosen_settings, py::arg("settings"), py::arg("fitted"));
+  m.def("stored_settings", [](const std::string& directory) { return stored_settings(directory, {}); }, py::arg("directory"));
+  m.def(
+      "validate_settings", [](const std::map<std::string, std::string>& given) { Settings::from_map(given).validate(); }, py::arg("given"));
 }
 
 }  // namespace diloco::bindings

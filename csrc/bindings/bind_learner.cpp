@@ -319,8 +319,11 @@ void bind_learner(py::module_& m) {
            py::arg("keys"), py::arg("island"), py::arg("fixed"), py::arg("timeline"), py::arg("launched"), py::arg("has_optimizer"))
       .def("join", &join, py::arg("timeout_s"), py::arg("while_waiting"))
       .def("boundary", &boundary, py::arg("tokens"), py::arg("lr"), py::arg("while_waiting"))
-      .def("report_optimizer", [](PyLearner& self, bool orthogonal, double stride) { self.get().report_optimizer(orthogonal, stride); },
-           py::arg("orthogonal"), py::arg("stride"), GilFree())
+      .def("report_optimizer",
+           [](PyLearner& self, bool orthogonal, double stride, std::optional<double> momentum) {
+             self.get().report_optimizer(orthogonal, stride, momentum);
+           },
+           py::arg("orthogonal"), py::arg("stride"), py::arg("momentum"), GilFree())
       .def("report_loss", [](PyLearner& self, double loss) { self.get().report_loss(loss); }, py::arg("loss"), GilFree())
       .def("report_script", [](PyLearner& self, std::map<std::string, std::string> script) { self.get().report_script(std::move(script)); },
            py::arg("script"), GilFree())

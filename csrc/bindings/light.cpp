@@ -20,6 +20,7 @@
 #include "diloco/base/version.h"
 #include "diloco/client/send_figures.h"
 #include "diloco/client/status_query.h"
+#include "diloco/core/extrapolation.h"
 #include "diloco/core/fit.h"
 #include "diloco/quorum/pacing.h"
 #include "diloco/storage/file_lock.h"
@@ -164,6 +165,7 @@ void bind_light(py::module_& m) {
   m.def("send_figures", &deliver_figures, py::arg("endpoint"), py::arg("incarnation"), py::arg("figures"), py::arg("timeout_s"),
         py::arg("keys"), GilFree());
   m.def("is_narrowed", &is_narrowed, py::arg("sync_every"), py::arg("steps"));
+  m.attr("EARLY_STEPS") = kEarlySteps;
   m.def("links_keep_up", &links_keep_up, py::arg("links"), py::arg("step_s"), py::arg("sync_every"), py::arg("min_quorum"),
         py::arg("fitted"));
   m.def("joined_status", &watch::joined_status_text, py::arg("answers"));

@@ -22,6 +22,7 @@ from diloco._learner.late_load import LateLoads
 from diloco._learner.placement import Placement, RingOptions
 from diloco._learner.script import Script
 from diloco._learner.starting_over import warn_if_starting_over
+from diloco._light import light
 from diloco._optim.traits import Traits
 from diloco._rank_reports import report
 from diloco._run_directory import of_this_learner
@@ -145,9 +146,9 @@ class Runtime:
             )
         if context.steps == 0:
             self._before_first_step()
-        # Once per sync, and at the powers of two, to follow the start of a warm-up.
-        if (self.came_round or context.steps.bit_count() <= 1) and self._traits is not None and not context.closed:
-            context.native.report_optimizer(self._traits.orthogonal, self._traits.stride())
+        # The early phase needs the rate of every step. Later, once per sync is enough.
+        if (self.came_round or context.steps <= light.EARLY_STEPS) and self._traits is not None and not context.closed:
+            context.native.report_optimizer(*self._traits.report())
         step_wait_s = 0.0  # for the training's own work on its device, which is no time of ours
         # All of this runs with a cold cache, after a step of training: it costs ten times what it seems to.
         context.watch.look()

@@ -1,4 +1,4 @@
-"""What the syncer is told about the inner optimizer: whether it is a relative of Muon, and how far it moves."""
+"""What the syncer is told about the inner optimizer: whether it is a relative of Muon, its stride and momentum."""
 
 from __future__ import annotations
 
@@ -26,6 +26,14 @@ class Traits:
         ones = _search(tensors) if optimizer is None else [one for _, one in all_ones(optimizer)]
         self.orthogonal = any(_orthogonalises(one, group) for one in ones for group in one.param_groups)
         self._ones = [weakref.ref(one) for one in ones]
+
+    def report(self) -> tuple[bool, float, float | None]:
+        return self.orthogonal, self.stride(), self.momentum()
+
+    def momentum(self) -> float | None:
+        """The least momentum of any parameter group, or None if there is no optimizer."""
+        groups = [group for reference in self._ones if (one := reference()) for group in one.param_groups]
+        return min(map(_momentum_of, groups), default=None)
 
     def stride(self) -> float:
         """How far a step moves the median weight when all gradients agree; 0 if the rate does not say, as with SGD."""
@@ -60,6 +68,15 @@ def _is_named(optimizer: Optimizer, names: re.Pattern[str]) -> bool:
 
 def _orthogonalises(optimizer: Optimizer, group: Mapping[str, Any]) -> bool:
     return _is_named(optimizer, _ORTHOGONAL) or any(group.get(key) for key in _GROUP_KEYS)
+
+
+def _momentum_of(group: Mapping[str, Any]) -> float:
+    betas = group.get("betas")
+    momentum = betas[0] if isinstance(betas, Sequence) and betas else group.get("momentum", group.get("beta1"))
+    if isinstance(momentum, Tensor) and momentum.is_cpu:
+        momentum = float(momentum)
+    # A schedule-free optimizer has betas, but its weights follow each gradient at once.
+    return momentum if isinstance(momentum, float) and 0 < momentum < 1 and "train_mode" not in group else 0.0
 
 
 def _stride_of(optimizer: Optimizer, group: Mapping[str, Any]) -> float:

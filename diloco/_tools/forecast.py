@@ -29,6 +29,7 @@ class Forecast:
     down_s: float
     encode_s: float = 0.0  # on a learner's CPU, which training waits for
     on_device: bool = False  # the merge
+    is_early: bool = False  # The preset still syncs more often.
 
     def with_fitted(self, names: Container[str]) -> Forecast:
         """After the preset has chosen these codecs. The times must be those of int4."""
@@ -94,9 +95,10 @@ class Forecast:
         times = {"of merging": self.merge_s, "on the link": self.link_s, "of a learner's CPU": self.encode_s}
         *first, last = [f"{duration(seconds)} {what}" for what, seconds in times.items() if seconds] or ["no time"]
         needs = f"{', '.join(first)} and {last}" if first else last
+        early = f" The first {light.EARLY_STEPS} steps sync more often if they can." if self.is_early else ""
         return (
             f"Expect a sync every {self.steps:.0f} steps ({duration(self.seconds)}){asked}. {bound} it: a step takes "
-            f"{duration(self.step_s)}, and one sync needs {needs}. {self.remedy}."
+            f"{duration(self.step_s)}, and one sync needs {needs}. {self.remedy}.{early}"
         )
 
 
@@ -116,5 +118,7 @@ def forecast_of(status: Status) -> Forecast | None:
     merge_s, on_device = timings["expected_merge_s_per_sync"], "merge_device" in status
     chosen = {name: values.split(" or ")[0] for name, values in fitted.items()}  # shards may differ
     forecast = Forecast(status["settings"] | chosen, timings["step_s"], fragments, merge_s, up_s, down_s, 0, on_device)
+    if "sync_every" in fitted and status.get("effective", {}).get("extrapolation"):
+        forecast = replace(forecast, is_early=max(row["clock"] for row in rows) < light.EARLY_STEPS)
     in_first_sync = fitted and status["rounds_merged"] < len(status["fragments"])  # which travels in int4
     return forecast.with_fitted(fitted) if in_first_sync else forecast

@@ -27,7 +27,7 @@ def chaos(
         int, typer.Option(metavar="N", help="Shards of the syncer, at most 4; its kills and stops hit one of them.")
     ] = 1,
     preset: Annotated[
-        str | None, typer.Option(metavar="NAME", help="Train with this preset, pretrain or finetune, in 4 fragments.")
+        str | None, typer.Option(metavar="NAME", help="Train with this preset, auto or finetune, in 4 fragments.")
     ] = None,
     mtbi_chip_s: Annotated[
         float, typer.Option(metavar="S", help="Mean time between interruptions of one chip.")

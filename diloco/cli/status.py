@@ -84,6 +84,8 @@ def headlines(syncer: str, status: dict[str, Any]) -> list[str]:
     ]
     if status["fitted"]:
         lines.append("chosen by the preset: " + ", ".join(map(" = ".join, status["fitted"].items())))
+    if factor := effective.get("extrapolation"):
+        lines.append(f"extrapolation: the outer step is {factor:.2g} times the mean update, in its leading directions")
     if budget := int(status["settings"].get("max_tokens", 0)):
         lines.append(f"budget: {units.tokens_of_budget(status['run_tokens'], budget)}")
     if figures := status.get("figures"):

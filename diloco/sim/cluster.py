@@ -323,7 +323,7 @@ class VirtualCluster:
         if isinstance(held, nn.Module):
             if learner not in self._traits:
                 self._traits[learner] = Traits(list(held.parameters()))
-            self.cluster.report_optimizer(learner, self._traits[learner].orthogonal, self._traits[learner].stride())
+            self.cluster.report_optimizer(learner, *self._traits[learner].report())
         return tokens
 
     def _let_go(self, learner: int) -> None:

@@ -22,7 +22,7 @@ std::span<const CodeInfo> codes_table() {
       {"outer-step-diverges", kQuality, "The outer step on a tensor keeps overshooting.",
        "Watch the held-out loss. If it rises, [go back](go-back.md) and launch with the setting that the message names."},
       {"outer-settings", kQuality, "The settings of the outer optimizer are known to train badly.",
-       "Change the settings that the message names, or begin a new run with `--preset pretrain`. A stored run cannot change its "
+       "Change the settings that the message names, or begin a new run with `--preset auto`. A stored run cannot change its "
        "`outer_optimizer`."},
       {"unmatched-merge-rule", kQuality, "A rule of `merge_overrides` matches no parameter.",
        "Compare the rule with the names of `model.named_parameters()`, and separate several rules by semicolons."},
@@ -284,7 +284,7 @@ std::span<const CodeInfo> codes_table() {
        "Stop this site's earlier launch, or have the first site launched again with a larger `max_learners`. If the weights are lost, "
        "[take the run over](take-over.md)."},
       {"no-preset", kOther, "The run has no preset, and the default settings train worse.",
-       "Begin a new run with `--preset pretrain` and another `--out`."},
+       "Begin a new run with `--preset auto` and another `--out`."},
       {"settings-changed", kOther, "The launch has other settings than the one that it continues.",
        "If you forgot an option, stop the run and launch it again with that option."},
       {"short-job", kOther, "A Slurm job's time limit leaves little or no time for training.",

@@ -40,7 +40,7 @@ const Names<Outliers> kOutliers = {{Outliers::kWarn, "warn"}, {Outliers::kRefuse
 const Names<Preset> kPresets = {{Preset::kNone, "none"},           {Preset::kDecoupled, "decoupled"},
                                 {Preset::kStreaming, "streaming"}, {Preset::kDiloco, "diloco"},
                                 {Preset::kAsync, "async"},         {Preset::kFinetune, "finetune"},
-                                {Preset::kPretrain, "pretrain"}};
+                                {Preset::kPretrain, "pretrain"},   {Preset::kAuto, "auto"}};
 const Names<Adopt> kAdopts = {{Adopt::kRebase, "rebase"}, {Adopt::kOverwrite, "overwrite"}, {Adopt::kBlend, "blend"}};
 const Names<Rounding> kRoundings = {{Rounding::kNearest, "nearest"}, {Rounding::kStochastic, "stochastic"}};
 const Names<bool> kSwitch = {{false, "false"}, {true, "true"}};
@@ -128,11 +128,16 @@ std::vector<Field> make_fields() {
   constexpr double kMiB = 1 << 20;
   std::vector<Field> all = {
       choice("preset", &S::preset, kPresets,
-             "Supplies the settings that you do not set: pretrain for most runs, finetune for a plain average, or those of a paper. "
+             "Supplies the settings that you do not set: auto for most runs, finetune for a plain average, or those of a paper. "
              "docs/reference/settings.md has the table."),
       choice("fit", &S::fit, kSwitch,
-             "With preset = pretrain, the syncer adapts sync_every, both codecs, outer_lr, outer_momentum and iso_gain to the learners and "
+             "With preset = auto, the syncer adapts sync_every, both codecs, outer_lr, outer_momentum and iso_gain to the learners and "
              "their links, unless you set them. It needs mode = decoupled and grace = auto. A stored run keeps its value.")
+          .needs_syncer("the syncer measures the run"),
+      number("trust_radius", &S::trust_radius, "", between(0, 1e3),
+             "With fit, the syncer lengthens the outer step towards the sum of the learners' updates, as long as that moves a matrix by "
+             "less than this norm per inner step. 0 turns that and the early phase off, and so does a value of your own for outer_lr, "
+             "outer_momentum, iso_gain or iso_floor. A stored run keeps its value unless you set another.")
           .needs_syncer("the syncer measures the run"),
       number("sync_every", &S::sync_every, "steps", at_least(1), "Inner steps between two syncs of one fragment (H)."),
       number("num_fragments", &S::num_fragments, "", between(1, 65536),
@@ -198,13 +203,13 @@ std::vector<Field> make_fields() {
              "values of the weighted mean are replaced by their average (IsoLoCo). 1-D tensors are averaged."),
       text("merge_overrides", &S::merge_overrides,
            "Other rules for some tensors: REGEX=mean, REGEX=rda or REGEX=iso (ECMAScript), separated by semicolons. The first rule that "
-           "matches anywhere in the name applies, also to 1-D tensors. The rule of preset = pretrain comes after yours."),
+           "matches anywhere in the name applies, also to 1-D tensors. The rule of preset = auto comes after yours."),
       number("iso_gain", &S::iso_gain, "", {.low = 0, .high = 1e3, .low_open = true},
              "Factor on the result of the isotropic merge, which is shorter than the mean. Tensors with that merge have the outer "
              "learning rate outer_lr * iso_gain. With iso_floor, the embeddings and heads of a vocabulary have 1.5 times that."),
       number("iso_floor", &S::iso_floor, "", {.low = 0, .high = 1e3},
              "The least factor that the isotropic merge, with its gain, may give the largest directions of an update. With 0, "
-             "preset = pretrain averages all embeddings and heads. Under that preset a stored run keeps its value unless you set another."),
+             "preset = auto averages all embeddings and heads. Under that preset a stored run keeps its value unless you set another."),
       choice("outer_optimizer", &S::outer_optimizer, kOuters, "The optimizer that the syncer applies to the merged pseudo-gradient."),
       number("outer_lr", &S::outer_lr, "", {.low = 0, .high = 1e3, .low_open = true}, "Learning rate of the outer optimizer.")
           .live(),

@@ -1,6 +1,8 @@
 diloco_layer(core
   SOURCES
+    agreement.cpp
     bulk_link.cpp
+    extrapolation.cpp
     island.cpp
     learner_core.cpp
     learner/adoptions.cpp
@@ -33,6 +35,7 @@ diloco_layer(core
     syncer/budget.cpp
     syncer/collector.cpp
     syncer/context.cpp
+    syncer/extrapolator.cpp
     syncer/fetches.cpp
     syncer/figures.cpp
     syncer/supplements.cpp

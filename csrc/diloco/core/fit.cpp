@@ -36,6 +36,12 @@ bool is_fitted(const Settings& settings, const std::string& name) {
   return name == "sync_every" || name == "outer_lr" || name == "outer_momentum" || name == "iso_gain";
 }
 
+bool extrapolates(const Settings& settings) {
+  return settings.trust_radius > 0.0 && settings.trigger == Trigger::kDue && settings.iso_floor > 0.0 &&
+         !settings.given.contains("iso_floor") && is_fitted(settings, "outer_lr") && is_fitted(settings, "outer_momentum") &&
+         is_fitted(settings, "iso_gain");
+}
+
 double long_round_factor(const Settings& settings, const RunTraits& run, std::uint64_t steps) {
   constexpr double kLongestTuned = 72.0;
   const double usual = std::max({kLongestTuned, static_cast<double>(settings.sync_every), run.up_steps, run.down_steps, run.merge_steps});
@@ -69,7 +75,7 @@ Fit Fit::of(const Settings& settings) {
 Fit Fit::next(const Settings& settings, const RunTraits& run) const {
   Fit fit = of(settings);
   const double too_slow = kNarrowBeyond * settings.sync_every;
-  fit.narrow_up = is_fitted(settings, "wire_dtype") && run.up_steps * (narrow_up ? kFitMargin : 1.0) > too_slow;
+  fit.narrow_up = is_fitted(settings, "wire_dtype") && !run.has_16_bits && run.up_steps * (narrow_up ? kFitMargin : 1.0) > too_slow;
   fit.narrow_down = is_fitted(settings, "downlink_dtype") && run.down_steps * (narrow_down ? kFitMargin : 1.0) > too_slow;
 
   fit.many = static_cast<double>(run.learners) * (many ? kFitMargin : 1.0) > kFewLearners;

@@ -1,4 +1,4 @@
-// The rule by which the setting `fit` adapts the values of preset = pretrain to a run. docs/design/algorithm.md gives the reasons.
+// The rule by which the setting `fit` adapts the values of preset = auto to a run. docs/design/algorithm.md gives the reasons.
 #pragma once
 
 #include <cstddef>
@@ -18,7 +18,8 @@ struct RunTraits {
   bool orthogonal = false;                  // most of them train with Muon or a relative
   double up_steps = 0.0, down_steps = 0.0;  // in the codecs of the settings, on the slowest link that sets the pace
   double merge_steps = 0.0;
-  double interval = 0.0;  // between two rounds of a fragment
+  double interval = 0.0;     // between two rounds of a fragment
+  bool has_16_bits = false;  // Such parameters cannot keep what the narrow codec leaves out.
 };
 
 // Learners that have gone count for ten more minutes, with their optimizers, because they may only be restarting. Their links do not.
@@ -51,5 +52,7 @@ double long_round_factor(const Settings& settings, const RunTraits& run, std::ui
 
 // Whether this setting is open to fitting: the user has not set it, and the rule is made for the other settings.
 bool is_fitted(const Settings& settings, const std::string& name);
+// Whether the rule of core/extrapolation.h applies. It changes all values of the outer step, so the user must have set none of them.
+bool extrapolates(const Settings& settings);
 
 }  // namespace diloco

@@ -66,6 +66,7 @@ struct Boundary {  // one real optimizer step has been made with this many token
 struct OptimizerReported {  // as in Heartbeat
   bool orthogonal = false;
   double stride = 0.0;
+  std::optional<double> momentum = {};
 };
 struct MovedToDevice {};  // between two boundaries: the learner `prepares` from now on
 struct LossReported {  // heartbeats carry it from now on

@@ -36,14 +36,14 @@ bool is_table(const TensorSpec& tensor) {
 MergeKind without_rule(const TensorSpec& tensor, const Settings& settings, IsoVersion version) {
   const bool isotropic = settings.merge == MergeKind::kIso;
   if (tensor.shape.size() < 2 || (isotropic && is_thin(tensor, version))) return MergeKind::kMean;
-  if (settings.preset != Preset::kPretrain || !is_table(tensor)) return settings.merge;
+  if (!settings.has_auto_preset() || !is_table(tensor)) return settings.merge;
   return isotropic && is_floored_table(tensor, settings) ? MergeKind::kIso : MergeKind::kMean;
 }
 
 // The user's rules come first and those of pretrain stay behind them, or naming one more layer would give the routers iso_gain.
 std::vector<MergeRule> rules_of(const Settings& settings) {
   std::vector<MergeRule> rules = merge_rules(settings.merge_overrides);
-  if (settings.preset != Preset::kPretrain) return rules;
+  if (!settings.has_auto_preset()) return rules;
   Settings pretrain;
   pretrain.set("preset", "pretrain");
   if (pretrain.merge_overrides == settings.merge_overrides) return rules;

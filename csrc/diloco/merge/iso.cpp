@@ -34,7 +34,7 @@ bool IsoPlan::has(std::size_t segment) const { return std::ranges::binary_search
 
 IsoFactors IsoPlan::factors(const Tensor& tensor) const {
   const float own = tensor.table ? table_gain : gain;
-  return {own, std::min(floor, own), tensor.table && version >= IsoVersion::kLimitedRows};
+  return {own, std::min(tensor.table ? table_floor : floor, own), tensor.table && version >= IsoVersion::kLimitedRows};
 }
 
 double iso_operations(const MatrixStack& stack) {

@@ -25,7 +25,8 @@ struct IsoPlan {
   std::vector<Tensor> tensors;  // in the order of their segments
   float gain = 1.0F;            // settings.iso_gain, or its fitted value
   float table_gain = 1.0F;      // never fitted, because Muon does not train tables
-  float floor = 0.0F;           // settings.iso_floor
+  float floor = 0.0F;           // settings.iso_floor, or its extrapolated value
+  float table_floor = 0.0F;     // never extrapolated, so that all row ranges of a table have the same
   IsoVersion version = IsoVersion::kCurrent;
 
   bool has(std::size_t segment) const;

@@ -76,7 +76,7 @@ void NextState::sum_directions(const Part& part, const RdaMerge& rda) {
 }
 
 void NextState::finish(const Part& part, const Terms& mean, std::optional<float> gain) {
-  const bool one_pass = job_.outer.kind == OuterKind::kSgd || job_.outer.kind == OuterKind::kNesterov;
+  const bool one_pass = job_.outer.kind == OuterKind::kSgd || (job_.outer.kind == OuterKind::kNesterov && job_.retraction == 0.0f);
   const kernels::WeightedPayload directions{reinterpret_cast<const std::byte*>(theta_of(part.index)), false, gain.value_or(0.0f)};
   const std::span<const kernels::WeightedPayload> terms = gain ? std::span(&directions, 1) : mean.members();
   const bool as_they_are = one_pass && (gain || mean.by_element());
@@ -143,6 +143,7 @@ void NextState::finish_block(std::size_t index, std::uint64_t begin, std::uint64
 
   outer_step(job_.outer, job_.previous->outer_steps, scratch.gradient.data(), job_.previous->theta->f32() + at, before, theta,
              after, count);
+  if (job_.retraction != 0.0f && floats > 0) kernels::add_scaled(before.values, job_.retraction, theta, count);
   if (image_home) encode(out.codec, theta, count, image);
   delta_squares_[first_block_[index] + begin / kBlock] = kernels::norm_squared_f32(scratch.gradient.data(), count);
   // The image covers theta, and more: a large f32 can round to Inf in bf16.

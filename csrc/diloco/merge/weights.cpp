@@ -39,8 +39,8 @@ std::vector<bool> rda_segments(const Layout& layout, const PayloadLayout& payloa
 }
 
 IsoPlan iso_plan(const Layout& layout, const PayloadLayout& payload, const Settings& settings, IsoVersion version) {
-  const auto gain = static_cast<float>(settings.iso_gain);
-  IsoPlan plan{{}, gain, kTableFactor * gain, static_cast<float>(settings.iso_floor), version};
+  const auto gain = static_cast<float>(settings.iso_gain), floor = static_cast<float>(settings.iso_floor);
+  IsoPlan plan{{}, gain, kTableFactor * gain, floor, floor, version};
   const std::vector<MergeKind> kinds = kinds_by_segment(layout, payload, settings, version);
   for (std::size_t i = 0; i < kinds.size(); ++i) {
     const Segment& segment = payload.segments[i];

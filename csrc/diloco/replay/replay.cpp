@@ -231,6 +231,10 @@ Replayed Replay::take_merge(const Line& line, bool cosines) {
   job.iso = iso_plan(layout_, job.in, settings_, iso_version_);
   job.outer.momentum = line.json.value("outer_momentum", job.outer.momentum);
   job.iso.gain = line.json.value("iso_gain", job.iso.gain);
+  job.iso.floor = line.json.value("iso_floor", job.iso.floor);
+  job.iso.table_gain = line.json.value("table_gain", job.iso.table_gain);
+  job.iso.table_floor = line.json.value("table_floor", job.iso.table_floor);
+  job.retraction = line.json.value("retraction", 0.0f);
   if (job.shadow) job.change = fragment.format.change_as(line.json.value("narrow", false));
   job.share = line.json.value("share", 1.0);
   if (job.shadow && line.json.value("half", false)) job.half = fragment.format.half_layout;

@@ -57,6 +57,7 @@ struct LearnerSpec {
   std::vector<Pause> pauses = {};  // one after the other
   std::optional<Layout> layout = {};  // its own; else that of the cluster
   bool orthogonal = false;            // it reports an optimizer like Muon, which the preset is fitted to
+  double stride = 0.0;                // over 0: it reports an optimizer with this stride and a momentum of 0.9
 };
 
 using Tensors = std::vector<std::vector<float>>;  // by tensor of the layout
@@ -165,7 +166,8 @@ class Cluster {
   void partition_learner(std::size_t learner, bool cut_off);  // frames are held, nobody is told
   void kill_syncer(std::uint32_t shard = 0);
   void start_syncer(std::uint32_t shard = 0);       // without state, unless it keeps some
-  void report_optimizer(std::size_t learner, bool orthogonal, double stride);  // as Learner's; its step may call this
+  // As Learner's; its step may call this.
+  void report_optimizer(std::size_t learner, bool orthogonal, double stride, std::optional<double> momentum);
   void poison(std::size_t learner);                 // its parameters become NaN at the next step
   void poison_huge(std::size_t learner);            // finite, and larger than any sum can be
   void stop_syncer(Seconds give_up_after_s, std::uint32_t shard = 0);  // SIGTERM

@@ -99,7 +99,8 @@ void Cluster::Impl::start_learner(std::size_t i) {
   invariants.learner_starts(i, node.incarnation);
   update_well(i);
   feed_learner(i, Tick{});
-  if (node.spec.orthogonal) feed_learner(i, OptimizerReported{.orthogonal = true});
+  if (node.spec.stride > 0.0) feed_learner(i, OptimizerReported{node.spec.orthogonal, node.spec.stride, 0.9});
+  else if (node.spec.orthogonal) feed_learner(i, OptimizerReported{.orthogonal = true});
   push_step(i);
 }
 

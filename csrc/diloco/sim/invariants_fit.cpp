@@ -1,17 +1,49 @@
 // fit: what the preset may choose, and that a merge uses what the event log says. It does not judge what the core has measured.
 #include <fmt/format.h>
 
+#include <algorithm>
 #include <cmath>
 
 #include "diloco/sim/invariants_impl.h"
 
 namespace diloco::sim {
 
+void ShardInvariants::Impl::on_fit(const nlohmann::json& line) {
+  fitted = line["settings"];
+  if (early_interval == fitted_sync_every()) early_interval.reset();
+}
+
+void ShardInvariants::Impl::on_interval(const nlohmann::json& line) {
+  const std::uint32_t interval = line["sync_every"];
+  if (settings.given.contains("sync_every") || interval == 0 || interval > fitted_sync_every()) {
+    fail("fit", fmt::format("sync_every is {}, and the early phase chooses {}", fitted_sync_every(), interval));
+  }
+  early_interval = interval == fitted_sync_every() ? std::nullopt : std::optional(interval);
+  for (const FragmentId p : own) fragments[p].due = std::min<Clock>(fragments[p].due, line["due_by"]);
+}
+
+void ShardInvariants::Impl::check_extrapolation(const MergeJob& job) {
+  for (const char* name : {"outer_lr", "outer_momentum", "iso_gain", "iso_floor"}) {
+    if (settings.given.contains(name)) fail("fit", fmt::format("the user has set {}, and a merge is extrapolated", name));
+  }
+  if (job.outer.momentum < 0.01F) return;  // The rate of the early phase includes the lookahead.
+  if (job.retraction != 0.0F) fail("fit", "a merge looks ahead, and has an outer momentum too");
+  const double times_mean = job.share * job.iso.floor * job.outer.lr / (1.0 - job.outer.momentum);
+  if (times_mean > 1.001 * static_cast<double>(job.members.size())) {
+    fail("fit", fmt::format("the mean of {} members is multiplied by {}, which is more than their sum", job.members.size(), times_mean));
+  }
+}
+
 void ShardInvariants::Impl::check_fit(const MergeJob& job) {
   if (!settings.fit) return;
   for (const auto& [name, value] : fitted) {
     if (settings.given.contains(name)) fail("fit", fmt::format("the user has set {}, and the preset chooses {}", name, value));
   }
+  if (fitted_sync_every() != settings.sync_every && fitted_sync_every() != settings.sync_every / 2) {
+    fail("fit", fmt::format("sync_every = {} is fitted to {}", settings.sync_every, fitted_sync_every()));
+  }
+  const bool is_extrapolated = job.iso.floor != static_cast<float>(settings.iso_floor) || job.retraction != 0.0F;
+  if (is_extrapolated) return check_extrapolation(job);
   const auto expect_used = [this](const char* name, float used) {
     const std::string logged = fitted.contains(name) ? fitted.at(name) : settings.get(name);
     if (used != static_cast<float>(std::stod(logged)))
@@ -21,9 +53,6 @@ void ShardInvariants::Impl::check_fit(const MergeJob& job) {
   expect_used("outer_momentum", job.outer.momentum);
   expect_used("iso_gain", job.iso.gain);
 
-  if (sync_every() != settings.sync_every && sync_every() != settings.sync_every / 2) {
-    fail("fit", fmt::format("sync_every = {} is fitted to {}", settings.sync_every, sync_every()));
-  }
   if (fitted.contains("outer_momentum") && (job.outer.momentum < 0.25F || job.outer.momentum > 0.75F)) {
     fail("fit", fmt::format("outer_momentum is fitted to {}", job.outer.momentum));
   }

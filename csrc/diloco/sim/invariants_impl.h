@@ -230,7 +230,12 @@ struct ShardInvariants::Impl {
   const ClusterOptions& options = run.options;
   const Settings& settings = run.settings;
   std::map<std::string, std::string> fitted;  // as the last "fit" event said
-  std::uint32_t sync_every() const {
+  std::optional<std::uint32_t> early_interval;  // as the last "interval" event said, while it is not the fitted one
+  void on_interval(const nlohmann::json& line);
+  void on_fit(const nlohmann::json& line);
+  void check_extrapolation(const MergeJob& job);
+  std::uint32_t sync_every() const { return early_interval.value_or(fitted_sync_every()); }
+  std::uint32_t fitted_sync_every() const {
     const auto found = fitted.find("sync_every");
     return found == fitted.end() ? settings.sync_every : static_cast<std::uint32_t>(std::stoul(found->second));
   }

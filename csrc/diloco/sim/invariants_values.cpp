@@ -206,8 +206,9 @@ void ShardInvariants::Impl::check_merge(const MergeJob& job, const MergeResult& 
       const std::uint64_t at = segment.element_offset + i;
       const double before = job.previous->theta->f32()[at], after = theta[at];
       const Stepped stepped = outer_step(settings, job, at, job.share * merged.delta[i], merged.size);
-      const double expected = before - lr * stepped.step;
-      const double allowed = 16 * kF32 * (std::abs(before) + lr * 2.0 * stepped.size);
+      const double retracted = job.retraction != 0.0f ? job.retraction * job.previous->outer_state->f32()[at] : 0.0;
+      const double expected = before - lr * stepped.step + retracted;
+      const double allowed = 16 * kF32 * (std::abs(before) + std::abs(retracted) + lr * 2.0 * stepped.size);
       if (std::abs(expected - after) > allowed) {
         return fail("merge_value", fmt::format("fragment {}: element {} becomes {}, it should become {}", p, at, after, expected));
       }

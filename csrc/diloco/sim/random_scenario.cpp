@@ -182,6 +182,7 @@ void choose_fit(Scenario& s) {
     s.learners.back().id = fmt::format("learner-{}", s.learners.size() - 1);
   }
   for (LearnerSpec& learner : s.learners) learner.orthogonal = orthogonal && random.chance(0.8);
+  for (LearnerSpec& learner : s.learners) learner.stride = std::array{0.0, 0.001, 0.03}[s.seed % 3];
   s.matrices = 4;
   s.settings["num_fragments"] = "8";  // With few fragments, the preset's long interval would leave little but steps to check.
   if (!slow) return;

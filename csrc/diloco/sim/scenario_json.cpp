@@ -43,7 +43,7 @@ std::string plain(const json::exception& error) {
 json learner_json(const LearnerSpec& spec) {
   json out = {{"id", spec.id}, {"step_s", spec.step_s}, {"start_s", spec.start_s}, {"tokens_per_step", spec.tokens_per_step},
               {"target", spec.target}, {"jitter", spec.jitter}, {"token_jitter", spec.token_jitter},
-              {"late_copies", spec.late_copies}, {"orthogonal", spec.orthogonal}};
+              {"late_copies", spec.late_copies}, {"orthogonal", spec.orthogonal}, {"stride", spec.stride}};
   out["link"] = spec.link.value_or(Link{});
   return out;
 }
@@ -59,6 +59,7 @@ LearnerSpec learner_from(const json& value) {
   spec.token_jitter = value.at("token_jitter");
   spec.late_copies = value.value("late_copies", false);  // scenarios that were written without it had none
   spec.orthogonal = value.value("orthogonal", false);
+  spec.stride = value.value("stride", 0.0);
   spec.link = value.at("link").get<Link>();
   return spec;
 }

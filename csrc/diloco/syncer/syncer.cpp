@@ -80,14 +80,14 @@ CaptureOptions checked_capture(const SyncerOptions& options) {
 // A stored run keeps its rule where the preset has a newer one, unless the setting is given.
 SyncerOptions with_stored_rule(SyncerOptions options) {
   Settings& settings = options.settings;
-  if (settings.preset != Preset::kPretrain) return options;
+  if (!settings.has_auto_preset()) return options;
   std::map<std::string, std::string> stored;
   if (!options.state_dir.empty()) stored = stored_settings(options.state_dir, options.shard);
   if (stored.empty() && !options.from_snapshot.empty()) stored = stored_settings(options.from_snapshot, {});
   if (stored.empty()) return options;
   if (!settings.given.contains("fit")) settings.fit = settings.fit && stored["fit"] == "true";
-  if (!settings.given.contains("iso_floor")) {
-    settings.iso_floor = stored.contains("iso_floor") ? Settings::from_map({{"iso_floor", stored["iso_floor"]}}).iso_floor : 0.0;
+  for (const auto& [name, value] : {std::pair{"iso_floor", &Settings::iso_floor}, std::pair{"trust_radius", &Settings::trust_radius}}) {
+    if (!settings.given.contains(name)) settings.*value = stored.contains(name) ? Settings::from_map({{name, stored[name]}}).*value : 0.0;
   }
   return options;
 }

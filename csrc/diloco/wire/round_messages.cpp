@@ -135,6 +135,7 @@ std::string pack_heartbeat(const Heartbeat& m) {
   json body = map_of({{"probe", m.probe}, {"discarded", m.discarded}, {"lr", m.lr}});
   if (m.orthogonal) body["orthogonal"] = true;
   if (m.stride != 0.0) body["stride"] = m.stride;
+  if (m.momentum) body["momentum"] = *m.momentum;
   if (!m.siblings.empty()) body["siblings"] = m.siblings;
   if (!m.script.empty()) body["script"] = m.script;
   if (m.batches != 0) body["batches"] = m.batches;
@@ -154,7 +155,7 @@ const std::string& plain_heartbeat() {
 std::string encode(const Heartbeat& m) {
   const bool says =
       m.probe || !m.discarded.empty() || m.lr != 0.0 || !m.siblings.empty() || m.loss || m.batches != 0 || m.orthogonal || m.stride != 0.0;
-  return says || !m.script.empty() ? pack_heartbeat(m) : plain_heartbeat();
+  return says || m.momentum || !m.script.empty() ? pack_heartbeat(m) : plain_heartbeat();
 }
 
 std::optional<Heartbeat> decode_heartbeat(Bytes bytes, std::string* why) {
@@ -169,6 +170,8 @@ std::optional<Heartbeat> decode_heartbeat(Bytes bytes, std::string* why) {
     m.lr = map.number("lr");
     m.orthogonal = map.has("orthogonal") && map.boolean("orthogonal");
     if (map.has("stride")) m.stride = map.number("stride");
+    if (map.has("momentum")) m.momentum = map.number("momentum");
+    if (m.momentum && (*m.momentum < 0.0 || *m.momentum > 1.0)) throw Refused("momentum must be between 0 and 1");
     if (map.has("siblings")) m.siblings = read_uints(map, "siblings");
     if (map.has("script")) m.script = read_settings(map, "script");
     const auto is_unfit = [](const auto& entry) { return entry.second.size() > kMaxShort || !is_clean_text(entry.second, false); };

@@ -13,6 +13,7 @@ from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell.shards import start_shard
 from diloco._launcher.shell.signals import counted_signals
 from diloco._launcher.sites.line import FAR_S
+from diloco._launcher.state.default_preset import with_default_preset
 from diloco._launcher.state.presence import read_record
 from diloco._launcher.state.roles import with_inherited_settings
 from diloco._launcher.state.timeline_files import Timeline
@@ -25,7 +26,7 @@ _POLL_S = 0.25
 def run_shard(options: LaunchOptions, placement: Placement, index: int) -> int:
     while (status := _of_first_shard(placement)) is None:
         time.sleep(_POLL_S)
-    options, view = with_inherited_settings(options), view_of(status)
+    options, view = with_default_preset(with_inherited_settings(options)), view_of(status)
     with counted_signals() as signals:
         child, ends = start_shard(options, placement, index, (), Timeline(view.timeline, view.awaits_weights)), False
         while child.returncode is None:

@@ -21,7 +21,7 @@ from diloco._tools.figures import figures_text
 
 _NO_PRESET = (
     "This run has no preset, and the default settings give a worse model (docs/results/quality.md). Begin a run with "
-    "--preset pretrain and another --out."
+    "--preset auto and another --out."
 )
 
 

@@ -19,6 +19,7 @@ from diloco._launcher.core.timeline import taken_over
 from diloco._launcher.options import LaunchOptions, learner_name
 from diloco._launcher.sites.admission import has_joined, invited_sites
 from diloco._launcher.state.aside import Aside, entries_of
+from diloco._launcher.state.default_preset import with_default_preset
 from diloco._launcher.state.model_folder import folders_in
 from diloco._launcher.state.site_copy import best_copy, described, present_timeline
 from diloco._launcher.state.timeline_files import has_state
@@ -50,7 +51,7 @@ def take_up_role(options: LaunchOptions, say: Callable[[str], None]) -> LaunchOp
         say(f"What this site kept as a joined one is now in {aside.folder}, which you can remove.")
     if options.take_over and not (directory.inherited_file.exists() and _can_go_on(options)):
         raise _no_copy(options)
-    return with_inherited_settings(options)
+    return with_default_preset(with_inherited_settings(options))
 
 
 def _can_go_on(options: LaunchOptions) -> bool:

@@ -1,4 +1,5 @@
 target_sources(diloco_core_tests PRIVATE
+  extrapolation_test.cpp
   fit_test.cpp
   island_test.cpp
   lanes_test.cpp

@@ -59,6 +59,7 @@ def test_three_sites_end_with_one_model_after_a_cut_and_a_killed_launcher(host, 
     hosts["oslo"].iptables("-A", "INPUT", "!", "-i", "lo", "-p", "tcp", "--syn", "-j", "DROP")
     proxy = says(program(inside.address(hosts["gateway"]), public, script=PROXY, place=hosts["gateway"]), ":")
     readme = (Path(__file__).parents[3] / "README.md").read_text().replace("HOST:PORT", f"{public}:0")
+    readme = readme.replace("--trainer --listen", "--listen").replace("--out run1", "--preset auto --out run1")
     readme = readme.replace(" --trainer", "").replace("--out lyon", "--out here")  # The script has a loop of its own.
     listen, invite, join = re.findall(r"(?m)^diloco (launch --listen.*|invite.*|launch --join.*)$", readme)
     home, out = tmp_path / "first", tmp_path / "first/run1"

@@ -188,12 +188,12 @@ def test_muon_gets_its_settings_unasked(settings):
     cluster = VirtualCluster(
         [LearnerSpec("a"), LearnerSpec("b")],
         model=lambda _: nn.Linear(16, 16, bias=False),
-        begin=lambda learner, model: optimizers.update({learner: torch.optim.Muon(model.parameters())}),
+        begin=lambda learner, model: optimizers.update({learner: torch.optim.Muon(model.parameters(), lr=0.1)}),
         step=step,
         preset="pretrain",
         **settings,
     )
-    cluster.run_until(50)
+    cluster.run_until(150)  # beyond the early phase
     of_muon = {"sync_every": "8", "iso_gain": "1.4", "outer_momentum": "0.5", "outer_lr": "0.75"}
     assert in_use(cluster) == PRESET | of_muon | settings
 

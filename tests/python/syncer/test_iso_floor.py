@@ -153,7 +153,7 @@ def test_the_lower_gain_for_muon_leaves_the_tables_alone():
         cluster.run_until(50)
         return cluster.global_parameters()
 
-    fitted, fixed = trained(), trained(iso_gain=3)
+    fitted, fixed = trained(trust_radius=0), trained(iso_gain=3)
     assert fitted["wte"].equal(fixed["wte"]) and not fitted["hidden"].equal(fixed["hidden"])
 
 

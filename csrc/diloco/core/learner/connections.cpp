@@ -107,10 +107,11 @@ void Connections::on_grow(const Grow& grow) {
   }
 }
 
-// The syncer must know of Muon or a clearly longer stride before the next step, which may open a round.
+// The syncer must know of a change before the next step, which may open a round.
 void Connections::on_optimizer(const OptimizerReported& optimizer) {
-  constexpr double kClearlyLonger = 1.25;
-  const bool urgent = optimizer.orthogonal != counters().orthogonal || optimizer.stride > kClearlyLonger * counters().stride;
+  const bool urgent =
+      optimizer.orthogonal != counters().orthogonal || optimizer.stride != counters().stride || optimizer.momentum != counters().momentum;
+  counters().momentum = optimizer.momentum;
   counters().orthogonal = optimizer.orthogonal;
   counters().stride = optimizer.stride;
   if (!urgent) return;
@@ -324,6 +325,7 @@ void Connections::beat(ShardLink& link) {
   beat.lr = counters().lr;
   beat.orthogonal = counters().orthogonal;
   beat.stride = counters().stride;
+  beat.momentum = counters().momentum;
   beat.loss = counters().loss;
   beat.batches = counters().batches;
   if (!counters().script.empty() && std::exchange(link.script_told_in, link.session) != link.session) beat.script = counters().script;

@@ -22,6 +22,7 @@ class Context {
     double lr = 0.0;
     bool orthogonal = false;
     double stride = 0.0;
+    std::optional<double> momentum;
     std::optional<double> loss;
     std::uint64_t batches = 0;
     std::map<std::string, std::string> script;

@@ -59,6 +59,7 @@ struct Account : Life {
   std::optional<double> loss;                        // as in its last heartbeat
   bool orthogonal = false;                           // likewise
   double stride = 0.0;                               // likewise
+  std::optional<double> momentum;                    // likewise
   std::map<std::string, std::string> script;         // as in the last heartbeat that had it
   std::vector<Version> adopted;                      // last known
   unsigned unheard = 0;                              // sessions that ended for silence without a word after the WELCOME

@@ -8,6 +8,7 @@
 #include <utility>
 
 #include "diloco/base/amounts.h"
+#include "diloco/codec/codec.h"
 #include "diloco/core/syncer/event_line.h"
 
 namespace diloco::syncer_core {
@@ -33,6 +34,22 @@ std::uint64_t steps_as_if_complete(const Settings& settings, const RunTraits& ru
 
 }  // namespace
 
+void Fitter::follow(Clock clock) {
+  if (!settings().fit || std::exchange(followed_, clock) == clock) return;
+  std::uint32_t interval = fit_.sync_every;
+  const auto has_optimizer = [](const Session& session) { return session.account->momentum.has_value(); };
+  if (clock < kEarlySteps && extrapolates(settings()) && is_fitted(settings(), "sync_every") &&
+      std::ranges::any_of(sessions_.live(), has_optimizer)) {
+    const RunTraits run = measure();
+    interval = early_interval(clock, std::max({run.up_steps, run.down_steps, run.merge_steps}), interval);
+  }
+  if (interval == fragments_.sync_every()) return;
+  fragments_.set_sync_every(interval);
+  const Clock due_by = clock + interval - 1;
+  for (FragmentSlot& slot : fragments_) slot.due = std::min(slot.due, due_by);
+  record(nlohmann::json{{"event", "interval"}, {"sync_every", interval}, {"due_by", due_by}});
+}
+
 void Fitter::before_round(FragmentId p) {
   if (!settings().fit) return;
   if (rounds_left_ == 0) {
@@ -46,15 +63,33 @@ void Fitter::before_round(FragmentId p) {
   fragments_[p].narrow_down = may_narrow && fit_.narrow_down;
 }
 
-void Fitter::apply_to(MergeJob& job, const Round& round) {
+void Fitter::apply_to(MergeJob& job, Round& round) {
   if (!settings().fit) return;
   choose();  // an order may have set a value since the round opened
   job.outer.lr = static_cast<float>(fit_.outer_lr);
   job.outer.momentum = static_cast<float>(fit_.outer_momentum);
   job.iso.gain = static_cast<float>(fit_.iso_gain);
-  job.share *= long_round_factor(settings(), run_, steps_as_if_complete(settings(), run_, job, round));
+  const double shortened = long_round_factor(settings(), run_, steps_as_if_complete(settings(), run_, job, round));
+  job.share *= shortened;
+  const auto learners = std::ranges::count_if(sessions_.live(), [](const Session& session) { return session.pace.steps() > 0; });
+  extrapolator_.apply_to(job, round, static_cast<std::size_t>(learners), shortened < 1.0);
   const FragmentSlot& slot = fragments_[round.fragment];
   if (job.shadow) job.change = slot.change_as(slot.narrow_down);
+}
+
+void Fitter::describe(const Round& round, nlohmann::json& line) const {
+  const auto add = [&line](const char* name, float used, float usual) {
+    if (used != usual) line[name] = used;
+  };
+  const IsoPlan& iso = fragments_[round.fragment].iso;
+  add("outer_momentum", round.outer.momentum, outer_options(settings()).momentum);
+  add("iso_gain", round.iso.gain, iso.gain);
+  add("iso_floor", round.iso.floor, iso.floor);
+  add("table_gain", round.iso.table_gain, iso.table_gain);
+  add("table_floor", round.iso.table_floor, iso.table_floor);
+  add("retraction", round.retraction, 0.0F);
+  if (round.extrapolation) line["extrapolation"] = *round.extrapolation;
+  if (round.agreement) line["agreement"] = *round.agreement;
 }
 
 RunTraits Fitter::measure() {
@@ -68,6 +103,9 @@ RunTraits Fitter::measure() {
     model.down += fragments_[p].change_layout.bytes;
   }
   RunTraits run{.merge_steps = in_steps(rate_.merge_s_per_sync()), .interval = rate_.effective_sync_every()};
+  run.has_16_bits = std::ranges::any_of(fragments_.layout()->tensors, [](const TensorSpec& tensor) {
+    return !tensor.buffer && precision_of(tensor.dtype) != kernels::Precision::kF32;
+  });
   std::size_t orthogonal = 0;
   for (const Session& session : sessions_.live()) {
     if (session.pace.steps() == 0) continue;
@@ -84,7 +122,7 @@ RunTraits Fitter::measure() {
 void Fitter::choose() {
   const Fit before = std::exchange(fit_, fit_.next(settings(), run_));
   if (fit_.sync_every != before.sync_every) {
-    fragments_.set_sync_every(fit_.sync_every);
+    if (fragments_.sync_every() == before.sync_every) fragments_.set_sync_every(fit_.sync_every);  // or the early phase has a shorter one
     run_.interval = fit_.sync_every;  // what was measured was the other schedule
   }
   if (values() == recorded_) return;

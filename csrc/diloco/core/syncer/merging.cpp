@@ -15,8 +15,12 @@ namespace diloco::syncer_core {
 void Merging::open_rounds(std::optional<Clock> clock, Seconds step) {
   pacer_.look_again();
   if (context().shutdown_at() || context().paused() || budget_.run_is_ending() || !fragments_.layout()) return;
+  if (clock) fitter_.follow(*clock);
   const double faster = static_cast<double>(settings().sync_every) / fragments_.sync_every();
-  const std::uint32_t limit = inflight_limit(settings(), fragments_.owned(), faster * round_s_.value_or(0.0), step);
+  // A round takes about a step, and the early phase cannot wait until that has been measured.
+  const bool all_at_once = fragments_.sync_every() <= 2 && faster > 1.0 && settings().max_inflight == 0;
+  const std::uint32_t limit =
+      all_at_once ? fragments_.owned() : inflight_limit(settings(), fragments_.owned(), faster * round_s_.value_or(0.0), step);
   while (true) {
     FragmentSlot* earliest = nullptr;
     FragmentId p = 0;
@@ -168,8 +172,7 @@ void Merging::on_merge_done(const MergeDone& done) {
                       {"outer_lr", round.outer.lr},
                       {"share", round.share},
                       {"delta_norm", round.result.delta_norm}};
-  if (round.outer.momentum != outer_options(settings()).momentum) line["outer_momentum"] = round.outer.momentum;
-  if (round.iso_gain != fragments_[p].iso.gain) line["iso_gain"] = round.iso_gain;
+  fitter_.describe(round, line);
   if (round.narrow) line["narrow"] = true;
   if (round.as_sent) line["as_sent"] = true;
   if (round.result.half.bytes) line["half"] = true;
@@ -247,7 +250,8 @@ void Merging::close_round(Round& round, const std::string& reason) {
   normalise(round.weights);
   say_same_data(round);
   round.outer = job.outer;
-  round.iso_gain = job.iso.gain;
+  round.iso = job.iso;
+  round.retraction = job.retraction;
   round.narrow = slot.narrow_down;
   emit(RunMerge{rounds_.start_job({p, round.id, {}}), std::move(job), round.fragment});
 }

@@ -70,6 +70,7 @@ std::string Orders::settings_difference(const std::map<std::string, std::string>
       copy.set(name, value);
       // auto extends adaptive, and a learner may name adaptive as the default that it once was.
       if (name == "grace" && copy.grace == Grace::kAdaptive && settings().grace == Grace::kAuto) continue;
+      if (name == "preset" && copy.has_auto_preset() && settings().has_auto_preset()) continue;
       const auto began = began_with_.find(name);  // an order since then is nothing a learner could know of
       if (copy.get(name) != settings().get(name) && (began == began_with_.end() || copy.get(name) != began->second)) {
         return fmt::format(
@@ -88,7 +89,7 @@ std::string Orders::settings_difference(const std::map<std::string, std::string>
 void Orders::keep_fixed(const std::map<std::string, std::string>& wanted) {
   Settings next = settings();
   for (const auto& [name, value] : wanted) {
-    if (is_fitted(next, name)) next.given.insert(name);
+    if (is_fitted(next, name) || name == "iso_floor") next.given.insert(name);
   }
   context().exchange_settings(std::move(next));
 }

@@ -40,8 +40,10 @@ struct Round {
   bool as_sent = false;  // MergeJob::as_sent
   // What it is merged with. An order or the Fitter may change these meanwhile.
   OuterOptions outer;
-  float iso_gain = 1.0F;
-  bool narrow = false;  // its change
+  IsoPlan iso;
+  float retraction = 0.0F;
+  std::optional<double> extrapolation, agreement;  // what the Extrapolator has chosen and measured
+  bool narrow = false;                             // its change
   MergeResult result;
 };
 

@@ -61,7 +61,7 @@ Settings collective_settings(const std::map<std::string, std::string>& given) {
     throw ConfigError(name + " means nothing without a syncer, " + setting.needs_syncer + "; got " + name + " = " +
                       settings.get(name) + ", leave it out, as an argument and as " + variable);
   }
-  const bool any_mode = settings.preset == Preset::kNone || settings.preset == Preset::kPretrain;
+  const bool any_mode = settings.preset == Preset::kNone || settings.has_auto_preset();
   if (!given.contains("mode") && any_mode) settings.set("mode", "lockstep");
   if (settings.mode != Mode::kLockstep) {
     const std::string from = given.contains("mode") ? "mode = decoupled" : "preset = " + settings.get("preset");
@@ -111,7 +111,7 @@ std::vector<std::vector<std::string>> names_by_fragment(const Plan& plan, const 
 
 CollectivePlan plan_for_state(const CollectivePlan& current, const std::vector<std::vector<std::string>>& names, double iso_floor) {
   Settings settings = current.settings;
-  if (settings.preset == Preset::kPretrain && !settings.given.contains("iso_floor")) settings.iso_floor = iso_floor;
+  if (settings.has_auto_preset() && !settings.given.contains("iso_floor")) settings.iso_floor = iso_floor;
   Plan plan = resume_plan(current.layout, plan_named(names, current.layout), settings);
   return make_collective_plan(current.layout, std::move(plan), settings, current.rank, current.ranks);
 }

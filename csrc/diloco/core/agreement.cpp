@@ -1,0 +1,118 @@
+#include "diloco/core/agreement.h"
+
+#include <algorithm>
+#include <array>
+#include <cmath>
+#include <numeric>
+#include <utility>
+
+#include "diloco/merge/segment_merge.h"
+
+namespace diloco {
+namespace {
+
+using kernels::kBlock;
+
+// A codec decodes whole blocks, so a sample consists of a few blocks, each with some of its values.
+constexpr std::uint64_t kSampledBlocks = 16, kValuesOfBlock = 256;
+constexpr std::size_t kSampledMembers = 16;
+constexpr unsigned kRoundsKept = 4;
+
+struct SampledBlock {
+  std::size_t segment;
+  std::uint64_t begin, count;
+};
+
+std::vector<SampledBlock> evenly_spread_blocks(const PayloadLayout& layout, std::span<const std::size_t> segments) {
+  const auto blocks_of = [&](std::size_t segment) { return (layout.segments[segment].numel + kBlock - 1) / kBlock; };
+  const std::uint64_t all = std::transform_reduce(segments.begin(), segments.end(), std::uint64_t{0}, std::plus<>(), blocks_of);
+  const std::uint64_t apart = (all + kSampledBlocks - 1) / kSampledBlocks;
+  std::vector<SampledBlock> blocks;
+  std::uint64_t next = apart / 2;
+  for (const std::size_t segment : segments) {
+    for (; next < blocks_of(segment); next += apart) {
+      blocks.push_back({segment, next * kBlock, std::min(kBlock, layout.segments[segment].numel - next * kBlock)});
+    }
+    next -= blocks_of(segment);
+  }
+  return blocks;
+}
+
+// The values of each block have a mean square of 1, so that neither a learner's speed nor a tensor's learning rate matters.
+std::vector<float> sample_of(const MergeJob& job, const MergeMember& member, std::span<const SampledBlock> blocks) {
+  constexpr std::uint64_t kPrime = 2654435761;  // a stride that visits all rows and columns
+  std::vector<float> sample;
+  std::array<float, kBlock> decoded{};
+  for (const SampledBlock& block : blocks) {
+    const Segment& segment = job.layout_of(member).segments[block.segment];
+    const std::byte* payload = member.payload->data() + (member.parted ? 0 : segment.byte_offset);
+    Terms alone;
+    alone.add({.codec = segment.codec, .payload = payload, .parted = member.parted.get(), .segment = block.segment}, 1.0F);
+    alone.sum(block.begin, block.count, decoded.data());
+    const double rms = std::sqrt(kernels::norm_squared_f32(decoded.data(), block.count) / static_cast<double>(block.count));
+    for (std::uint64_t i = 0; i < std::min(block.count, kValuesOfBlock); ++i) {
+      sample.push_back(rms > 0.0 ? static_cast<float>(decoded[i * kPrime % block.count] / rms) : 0.0F);
+    }
+  }
+  return sample;
+}
+
+class Cosine {
+ public:
+  void add(double a, double b) {
+    product_ += a * b;
+    first_ += a * a;
+    second_ += b * b;
+  }
+  std::optional<double> value() const {
+    return first_ > 0.0 && second_ > 0.0 ? std::optional(product_ / std::sqrt(first_ * second_)) : std::nullopt;
+  }
+
+ private:
+  double product_ = 0.0, first_ = 0.0, second_ = 0.0;
+};
+
+struct SuccessiveSamples {
+  std::vector<float> before, now;
+};
+
+// The angle in radians by which the mean has turned less than the deviations from it.
+std::optional<double> agreement_of(const std::vector<SuccessiveSamples>& members) {
+  if (members.size() < 2) return std::nullopt;
+  Cosine of_mean, of_deviations;
+  for (std::size_t i = 0; i < members.front().now.size(); ++i) {
+    double before = 0.0, now = 0.0;
+    for (const SuccessiveSamples& member : members) {
+      before += member.before[i];
+      now += member.now[i];
+    }
+    before /= static_cast<double>(members.size());
+    now /= static_cast<double>(members.size());
+    of_mean.add(before, now);
+    for (const SuccessiveSamples& member : members) of_deviations.add(member.before[i] - before, member.now[i] - now);
+  }
+  const std::optional<double> common = of_mean.value();
+  if (!common) return std::nullopt;
+  const auto angle = [](double cosine) { return std::acos(std::clamp(cosine, -1.0, 1.0)); };
+  // A mean that reverses has overshot, even if the deviations reverse too. Learners with the same data have no deviations.
+  const double baseline = std::max(0.0, of_deviations.value().value_or(0.0));
+  return std::clamp(angle(baseline) - angle(*common), -1.0, 1.0);
+}
+
+}  // namespace
+
+std::optional<double> Agreement::next(const MergeJob& job, std::span<const std::size_t> segments) {
+  for (auto& [learner, sample] : last_) ++sample.rounds_ago;
+  std::erase_if(last_, [](const auto& entry) { return entry.second.rounds_ago > kRoundsKept; });
+  const std::vector<SampledBlock> blocks = evenly_spread_blocks(job.in, segments);
+  std::vector<SuccessiveSamples> compared;
+  for (const MergeMember& member : job.members) {
+    if (!has_weight(member) || (last_.size() == kSampledMembers && !last_.contains(member.learner))) continue;
+    std::vector<float> now = sample_of(job, member, blocks);
+    Sample before = std::exchange(last_[member.learner], {now});
+    if (before.values.size() == now.size()) compared.push_back({std::move(before.values), std::move(now)});
+  }
+  return agreement_of(compared);
+}
+
+}  // namespace diloco

@@ -1,0 +1,92 @@
+#include "diloco/core/extrapolation.h"
+
+#include <algorithm>
+#include <bit>
+#include <cmath>
+
+namespace diloco {
+namespace {
+
+// Changes the rate of averaged tensors, and keeps the steps of all others.
+void set_rate_of_averaged(MergeJob& job, double rate) {
+  const auto ratio = static_cast<float>(job.outer.lr / rate);
+  for (float* factor : {&job.iso.gain, &job.iso.floor, &job.iso.table_gain, &job.iso.table_floor}) *factor *= ratio;
+  job.outer.lr = static_cast<float>(rate);
+}
+
+}  // namespace
+
+std::uint32_t early_interval(Clock clock, double busy_steps, std::uint32_t usual) {
+  constexpr Clock kSyncsPerDoubling = 8;
+  constexpr double kHeadroom = 1.25;
+  if (clock >= kEarlySteps) return usual;
+  const auto by_age = static_cast<double>(std::bit_floor(clock / kSyncsPerDoubling));
+  return static_cast<std::uint32_t>(std::min<double>(std::max({1.0, by_age, std::ceil(kHeadroom * busy_steps)}), usual));
+}
+
+void Extrapolation::bound(const Bounds& bounds, bool is_new_run) {
+  const bool was_sum = wanted_ >= static_cast<double>(bounds_.learners);
+  bounds_ = bounds;
+  if (syncs_ == 0.0) {
+    wanted_ = is_new_run ? std::max(1.0, expected()) : 1.0;
+  } else if (was_sum) {
+    wanted_ = std::max(wanted_, std::min(expected(), most()));  // A sum goes on with those who join.
+  }
+}
+
+void Extrapolation::observe(double agreement, double steps, double share) {
+  constexpr double kWindup = 1.3, kQuickest = 8.0, kMostNeeded = 0.1;
+  syncs_ += share;
+  // A long round shows more of the curvature, so it gets less weight, except while the factor has yet to find its level.
+  const double response = kQuickest / std::clamp(std::min(steps / 2.0, syncs_), 1.0, kQuickest);
+  const double needed = kMostNeeded * std::clamp(std::log(factor() / expected()), -1.0, 1.0);
+  wanted_ = std::clamp(wanted_, bounds_.least / kWindup, most() * kWindup) * std::exp(share * response * (agreement - needed));
+}
+
+double Extrapolation::factor() const { return std::clamp(wanted_, bounds_.least, most()); }
+
+double Extrapolation::expected() const {
+  constexpr double kOfTrustRegion = 0.1;
+  return kOfTrustRegion * bounds_.trusted;
+}
+
+double Extrapolation::most() const { return std::max(bounds_.least, std::min(bounds_.trusted, static_cast<double>(bounds_.learners))); }
+
+double leading_factor(const MergeJob& job) { return outer_gain(job.outer).long_run * job.iso.floor; }
+
+void drop_momentum(MergeJob& job, std::size_t learners) {
+  constexpr double kOfOneLearner = 0.7, kMostLearners = 8.0;
+  constexpr float kTrace = 1e-6F;  // Fitter::has_mask() finds the weights that have never moved by the zeros of the momentum.
+  const auto gain = static_cast<float>(kOfOneLearner * std::sqrt(std::min(static_cast<double>(learners), kMostLearners)));
+  job.iso.floor = job.iso.table_floor = static_cast<float>(leading_factor(job));
+  job.iso.gain *= gain;
+  job.iso.table_gain *= gain;
+  job.outer.lr = 1.0F;
+  job.outer.momentum = kTrace;
+}
+
+void extrapolate(MergeJob& job, double factor) {
+  constexpr float kGainOverFloor = 2.0F;  // The other directions are flatter than the leading ones, and bear a longer step.
+  if (factor <= leading_factor(job)) return;
+  const double of_averaged = outer_gain(job.outer).long_run;
+  job.iso.floor = static_cast<float>(factor / of_averaged);
+  job.iso.gain = std::max(job.iso.gain, kGainOverFloor * job.iso.floor);
+  job.iso.table_gain = std::max(job.iso.table_gain, job.iso.gain);
+  if (factor > of_averaged) set_rate_of_averaged(job, job.outer.lr * factor / of_averaged);
+}
+
+void look_ahead(MergeJob& job, const RoundMotion& before, const RoundMotion& now, double lag_steps) {
+  constexpr double kSteepestWarmUp = 2.0;
+  // A change of velocity that the schedule has caused says nothing about the gradients.
+  const double schedule = before.stride > 0.0 ? std::min(now.stride / before.stride, kSteepestWarmUp) : 1.0;
+  job.outer.lr += static_cast<float>(now.rate * lag_steps / now.steps);
+  job.retraction = static_cast<float>(before.rate * schedule * lag_steps / before.steps);
+}
+
+double lag_steps(double momentum, double age, std::size_t learners) {
+  constexpr double kLongestTuned = 0.9;
+  const double beta = std::min(momentum, kLongestTuned);
+  return beta / (1.0 - beta) * (1.0 - std::pow(beta, age)) * (1.0 - 1.0 / static_cast<double>(learners));
+}
+
+}  // namespace diloco

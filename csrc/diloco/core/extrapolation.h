@@ -1,0 +1,61 @@
+// The rule by which preset = auto chooses the length of an outer step. docs/design/algorithm.md gives the reasons.
+//
+// One process would have made the learners' steps one after the other. While the weights move little, that is the sum of their updates.
+// So the mean is multiplied by up to the number of learners, within a trust region, and by less once the updates turn back.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+
+#include "diloco/fragment/schedule.h"
+#include "diloco/merge/merge.h"
+
+namespace diloco {
+
+// Until this clock a run is in its early phase. It syncs more often, and looks ahead instead of having an outer momentum.
+constexpr Clock kEarlySteps = 128;
+
+// The interval of the early phase at this clock, if one sync keeps the links or the merger busy for so many steps.
+std::uint32_t early_interval(Clock clock, double busy_steps, std::uint32_t usual);
+
+// The factor on the leading directions of the mean pseudo-gradient, in the long run.
+class Extrapolation {
+ public:
+  struct Bounds {
+    double least = 0.0;    // what the preset gives those directions anyway
+    double trusted = 0.0;  // the edge of the trust region
+    std::size_t learners = 0;
+  };
+  // Call it before the other functions. A run that continues begins with the mean, since it may have found longer steps too long.
+  void bound(const Bounds& bounds, bool is_new_run);
+  // Takes the result of Agreement for a round of so many steps, which is this share of one sync of the model.
+  void observe(double agreement, double steps, double share);
+  double factor() const;
+
+ private:
+  double expected() const;  // where the factor settles on pure noise
+  double most() const;
+
+  Bounds bounds_;
+  double wanted_ = 0.0;  // It may pass the bounds a little, so that noise does not pull the factor away from them.
+  double syncs_ = 0.0;   // that have been observed
+};
+
+// What one round of a fragment held, and how its merged pseudo-gradient was applied.
+struct RoundMotion {
+  double steps = 0.0;   // of the weighted mean, times the round's share
+  double stride = 0.0;  // of the inner optimizers; 0 if it is not known
+  double rate = 0.0;    // the outer learning rate without the lookahead
+};
+
+// The factor that a job gives the leading directions in the long run.
+double leading_factor(const MergeJob& job);
+// Each of these changes a job that has the fitted values of the preset. The early phase calls all three, in this order.
+void drop_momentum(MergeJob& job, std::size_t learners);
+void extrapolate(MergeJob& job, double factor);
+// Adds the change of velocity since the fragment's last round, times the steps by which the inner momentum lags behind the gradients.
+void look_ahead(MergeJob& job, const RoundMotion& before, const RoundMotion& now, double lag_steps);
+// The steps to look ahead, after so many steps of optimizers with this momentum.
+double lag_steps(double momentum, double age, std::size_t learners);
+
+}  // namespace diloco

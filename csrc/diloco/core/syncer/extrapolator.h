@@ -1,0 +1,56 @@
+// Applies the rule of core/extrapolation.h to every round. It owns the factor and what it has seen of each fragment, and calls no
+// component.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <map>
+#include <optional>
+#include <vector>
+
+#include "diloco/core/agreement.h"
+#include "diloco/core/extrapolation.h"
+#include "diloco/core/syncer/component.h"
+
+namespace diloco::syncer_core {
+
+class Extrapolator : Component {
+ public:
+  explicit Extrapolator(const Component& base) : Component(base) {}
+
+  // Changes a job that has the fitted values, and notes the reasons in the round. `is_long` says that it follows an outage.
+  void apply_to(MergeJob& job, Round& round, std::size_t learners, bool is_long);
+  // That of the last round, if the rule applied to it.
+  std::optional<double> factor() const { return factor_; }
+
+ private:
+  struct Track {
+    std::vector<std::size_t> sampled;  // segments
+    Agreement agreement;
+    std::optional<RoundMotion> motion;  // of the round that made `version`, if that was in the early phase
+    Version version;
+    double withheld_steps = 0.0;       // by which its first round, which had no measurement, fell short of the sum
+    std::vector<double> first_speeds;  // by segment, in strides
+    bool given_up = false;
+  };
+  // Weighted means over the members of a round.
+  struct Members {
+    double count = 0.0;  // of as many equal ones as have the same sum
+    double steps = 0.0, momentum = 0.0;
+    double stride = 0.0, measured_stride = 0.0;
+  };
+  std::optional<Members> members_of(const Round& round) const;
+  static void make_up_for_first_round(MergeJob& job, const Round& round, Track& track, double steps, double sum);
+  bool gives_up(const Round& round, Track& track, double stride) const;
+  void follow_model();
+
+  Extrapolation extrapolation_;
+  std::optional<double> factor_;
+  std::map<FragmentId, Track> tracks_;
+  Plan plan_;            // that the tracks were made for
+  double width_ = 0.0;   // the root of the mean size of a matrix
+  double stride_ = 0.0;  // the longest so far, since the extrapolation must not undo a schedule's decay
+  std::size_t sampled_fragments_ = 0;
+};
+
+}  // namespace diloco::syncer_core

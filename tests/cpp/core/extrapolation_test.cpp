@@ -1,0 +1,79 @@
+#include "diloco/core/extrapolation.h"
+
+#include <gtest/gtest.h>
+
+#include <utility>
+
+#include "diloco/core/fit.h"
+
+namespace diloco {
+namespace {
+
+MergeJob job_of_the_preset() {
+  MergeJob job;
+  job.outer = outer_options(Settings::from_map({{"preset", "auto"}}));
+  job.iso = {.tensors = {}, .gain = 3.0F, .table_gain = 4.5F, .floor = 0.35F, .table_floor = 0.35F};
+  return job;
+}
+
+double factor_after(Extrapolation& rule, double agreement, int syncs) {
+  for (int round = 0; round < 16 * syncs; ++round) rule.observe(agreement, 2.0, 1.0 / 16.0);
+  return rule.factor();
+}
+
+TEST(ExtrapolationRule, TheEarlyIntervalGrowsWithTheRunAndLeavesLinksRoom) {
+  for (const auto& [clock, steps] : {std::pair{0U, 1U}, {15, 1}, {16, 2}, {63, 4}, {127, 8}, {128, 16}}) {
+    EXPECT_EQ(early_interval(clock, 0.0, 16), steps) << clock;
+  }
+  EXPECT_EQ(early_interval(1, 4.0, 16), 5U);
+  EXPECT_EQ(early_interval(1, 1e30, 16), 16U);
+}
+
+TEST(ExtrapolationRule, TheFactorStopsAtTheSumAndAtTheTrustRegionAndFallsAtOnce) {
+  for (const auto& [trusted, most] : {std::pair{100.0, 8.0}, {3.0, 3.0}, {0.1, 0.6}}) {
+    Extrapolation rule;
+    rule.bound({.least = 0.6, .trusted = trusted, .learners = 8}, true);
+    EXPECT_EQ(factor_after(rule, 0.5, 100), most);
+    EXPECT_EQ(factor_after(rule, -0.5, 1), 0.6);
+  }
+}
+
+TEST(ExtrapolationRule, ARunThatContinuesBeginsWithTheMeanAndNoiseLeadsToATenthOfTheTrustRegion) {
+  Extrapolation rule;
+  rule.bound({.least = 0.6, .trusted = 30.0, .learners = 8}, false);
+  EXPECT_EQ(rule.factor(), 1.0);
+  EXPECT_NEAR(factor_after(rule, 0.0, 20), 3.0, 0.01);
+}
+
+TEST(ExtrapolationRule, AveragedTensorsAndLeadingDirectionsGetTheFactorAndTablesKeepTheirFloor) {
+  for (const bool early : {false, true}) {
+    MergeJob job = job_of_the_preset();
+    const double usual = leading_factor(job);
+    if (early) drop_momentum(job, 4);
+    extrapolate(job, 4.0);
+    EXPECT_NEAR(leading_factor(job), 4.0, 1e-4);
+    EXPECT_NEAR(outer_gain(job.outer).long_run, 4.0, 1e-4);
+    EXPECT_NEAR(outer_gain(job.outer).long_run * job.iso.table_floor, usual, 1e-4);
+  }
+}
+
+TEST(ExtrapolationRule, TheLookaheadAddsNothingWhileTheGradientsStayTheSame) {
+  const RoundMotion before{.steps = 2.0, .stride = 0.4, .rate = 3.0}, now{.steps = 5.0, .stride = 0.1, .rate = 3.0};
+  MergeJob job;
+  job.outer.lr = 3.0F;
+  look_ahead(job, before, now, 6.0);
+  EXPECT_GT(job.retraction, 0.0F);
+  EXPECT_NEAR(job.outer.lr * now.steps * now.stride - job.retraction * before.steps * before.stride, 3.0 * now.steps * now.stride, 1e-5);
+  EXPECT_EQ(lag_steps(0.9, 100.0, 1), 0.0);
+  EXPECT_NEAR(lag_steps(0.9, 100.0, 2), 4.5, 0.01);
+}
+
+TEST(FitRule, ParametersOf16BitsKeepTheirUplinkCodec) {
+  const Settings settings = Settings::from_map({{"preset", "auto"}});
+  const Fit fit = Fit::of(settings).next(settings, {.learners = 2, .up_steps = 99.0, .down_steps = 99.0, .has_16_bits = true});
+  EXPECT_FALSE(fit.narrow_up);
+  EXPECT_TRUE(fit.narrow_down);
+}
+
+}  // namespace
+}  // namespace diloco

@@ -1,0 +1,194 @@
+"""preset = auto measures how long an outer step can be. Most tests run in simulated time, on made-up gradients."""
+
+import json
+import shutil
+from pathlib import Path
+from statistics import fmean
+
+import pytest
+import torch
+from launch import run_diloco
+from launched import until
+from torch import nn
+
+import diloco
+from diloco._launcher.options import LaunchOptions
+from diloco._launcher.state.default_preset import with_default_preset
+from diloco._light import light
+from diloco._optim.traits import Traits
+from diloco.sim import LearnerSpec, VirtualCluster
+
+RELEASED = Path(__file__).parents[2] / "released"
+WIDTH, RATE = 64, 1e-4
+FOUR = [LearnerSpec(f"l{i}") for i in range(4)]
+
+
+def slope(weight):
+    return torch.ones_like(weight)
+
+
+def run(steps, gradient=slope, learners=FOUR, inner=torch.optim.Adam, options=None, **settings):
+    optimizers = {}
+
+    def begin(learner, model):
+        optimizers[learner] = inner(model.parameters(), **{"lr": RATE} | (options or {}))
+
+    def step(learner, model):
+        for weight in model.parameters():
+            weight.grad = gradient(weight.detach())
+        optimizers[learner].step()
+
+    def model(_):
+        return nn.ParameterList(torch.zeros(WIDTH, WIDTH) for _ in range(4))
+
+    torch.manual_seed(0)
+    cluster = VirtualCluster(learners, model=model, begin=begin, step=step, settings={"preset": "auto"} | settings)
+    cluster.run_until(steps + 0.9)
+    assert cluster.check() == []
+    return cluster
+
+
+def logged(cluster, key, kind="merge"):
+    return [event[key] for event in map(json.loads, cluster.records()) if event["event"] == kind and key in event]
+
+
+@pytest.mark.parametrize("options", [{"lr": RATE}, {"lr": 5 * RATE}], ids=str)
+@pytest.mark.parametrize(
+    "learners",
+    [FOUR, FOUR[:1], [*FOUR[:2], LearnerSpec("slow", 2.0)], [*FOUR[:2], LearnerSpec("late", start_s=20)]],
+    ids=["equal", "alone", "unequal", "late"],
+)
+def test_on_a_slope_the_run_goes_as_far_as_one_process_with_all_steps(learners, options):
+    cluster = run(120, learners=learners, options=options, merge_overrides=".=mean")
+    steps = sum(member.steps for merge in cluster.merges() if merge.fragment == 0 for member in merge.members)
+    (name,), _ = cluster.fragments()[0]
+    assert -cluster.global_parameters()[name].mean().item() == pytest.approx(steps * options["lr"], rel=0.05)
+
+
+@pytest.mark.parametrize("codec", ["f32", "int4", "int2"])
+@pytest.mark.parametrize("momentum", [0.5, 0.9])
+def test_noise_neither_agrees_nor_reverses(momentum, codec):
+    cluster = run(60, torch.randn_like, options={"betas": (momentum, 0.99)}, wire_dtype=codec)
+    assert abs(fmean(logged(cluster, "agreement"))) < 0.02
+
+
+def test_in_a_sharp_valley_a_long_step_gives_way_before_it_diverges():
+    def valley(weight):
+        return weight - RATE + 0.01 * RATE * torch.randn_like(weight)
+
+    cluster = run(100, valley, inner=torch.optim.SGD, options={"lr": 0.5}, merge_overrides=".=mean")
+    factors = logged(cluster, "extrapolation")
+    assert factors[0] > 2 > fmean(factors[8:])
+    assert all((weight - RATE).abs().max() < 0.1 * RATE for weight in cluster.global_parameters().values())
+
+
+def test_a_tensor_that_the_script_projects_is_given_up_and_the_others_go_on():
+    def projecting(parameters, **options):
+        first, *others = parameters
+        optimizer = torch.optim.Adam([first, *others], **options)
+        optimizer.register_step_post_hook(lambda *_: first.data[0].fill_(RATE))
+        return optimizer
+
+    cluster = run(200, inner=projecting, merge_overrides=".=mean")
+    (line,) = (line for line in cluster.log_lines() if "no longer extrapolates" in line)
+    assert "'0'" in line and logged(cluster, "extrapolation")[-1] == 4
+    assert (cluster.global_parameters()["0"][0] - RATE).abs().max() < 10 * RATE
+
+
+def test_the_trust_region_bounds_the_factor():
+    cluster = run(40, options={"lr": 0.1 / WIDTH})
+    assert max(logged(cluster, "extrapolation")) == pytest.approx(2) == cluster.status()["effective"]["extrapolation"]
+
+
+def test_at_the_rates_of_pretraining_the_fitted_values_follow_the_early_phase():
+    cluster = run(200, options={"lr": 1 / WIDTH})
+    assert logged(cluster, "sync_every", "interval") == [1, 2, 4, 8, 16]
+    last = [event for event in map(json.loads, cluster.records()) if event["event"] == "merge"][-1]
+    assert last["outer_lr"] == pytest.approx(0.7)
+    assert not last.keys() & {"outer_momentum", "iso_gain", "iso_floor", "retraction"}
+
+
+@pytest.mark.parametrize("name", ["outer_lr", "outer_momentum", "iso_gain", "iso_floor"])
+def test_an_outer_step_that_the_user_sets_stays_fixed(name):
+    ours, fixed = (run(40, **{name: 0.5}, **more).global_parameters() for more in ({}, {"trust_radius": 0}))
+    torch.testing.assert_close(ours, fixed, rtol=0, atol=0)
+
+
+def test_an_interval_that_the_user_sets_stays_fixed():
+    cluster = run(40, sync_every=8)
+    assert cluster.status()["effective"]["sync_every"] == 8 and logged(cluster, "extrapolation")[-1] == 4
+
+
+def test_pretrain_is_another_name():
+    ours, other = (run(20, preset=name).global_parameters() for name in ("auto", "pretrain"))
+    torch.testing.assert_close(ours, other, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(
+    ("inner", "options", "momentum"),
+    [(torch.optim.AdamW, {}, 0.9), (torch.optim.SGD, {"momentum": 0.8}, 0.8), (torch.optim.Adafactor, {}, 0.0)],
+)
+def test_the_inner_momentum_is_found(inner, options, momentum):
+    weights = [nn.Parameter(torch.zeros(2, 2))]
+    assert Traits(weights).momentum() is None
+    optimizer = inner(weights, **options)
+    assert Traits(weights, optimizer).momentum() == momentum
+
+
+def test_real_learners_are_extrapolated_and_their_merges_replay(tmp_path):
+    log, capture = tmp_path / "events.jsonl", tmp_path / "capture"
+    models = [nn.ParameterDict({"embed": torch.zeros(1024, 2), "up": torch.zeros(16, 16)}) for _ in range(2)]
+    settings = {"preset": "auto", "num_fragments": 1, "merge_overrides": "embed=iso", "shutdown_s": 0.1}
+    with diloco.Syncer(event_log=log, capture=capture, **settings) as syncer:
+        optimizers = [
+            diloco.DiLoCoOptimizer(
+                torch.optim.Adam(model.parameters(), RATE), model, syncer.endpoint, learner_id=name, preset=name
+            )
+            for name, model in zip(("auto", "pretrain"), models, strict=True)
+        ]
+
+        def step():
+            for model, optimizer in zip(models, optimizers, strict=True):
+                for weight in model.parameters():
+                    weight.grad = 1 + torch.randn_like(weight)
+                optimizer.step()
+            return syncer.status()["effective"]["extrapolation"] > 1.5 and "retraction" in log.read_text()
+
+        until(step)
+        assert "extrapolation: the outer step is " in run_diloco("status", syncer.endpoint).stdout
+        for optimizer in optimizers:
+            optimizer.close()
+    assert run_diloco("replay", log, "--capture", capture).returncode == 0
+
+
+def test_a_released_run_keeps_its_rule_until_the_radius_is_given(tmp_path):
+    state = shutil.copytree(RELEASED / "c6fbc99" / "a" / "state", tmp_path / "state")
+    stored = light.stored_settings(str(state))
+
+    def radius(**given):
+        with diloco.Syncer(preset="auto", num_fragments=stored["num_fragments"], state_dir=state, **given) as syncer:
+            return syncer.status()["settings"]["trust_radius"]
+
+    assert [radius(), radius(), radius(trust_radius=0.2), radius()] == ["0", "0", "0.2", "0.2"]
+    assert light.chosen_settings(stored, set())["trust_radius"] == "0"  # as a take-over has them
+
+
+def preset_of(out, trainer=True, **options):
+    options = LaunchOptions(["train.py"], str(out), 2, 1, 1, 0, 0, 60, trainer=trainer, **options)
+    return with_default_preset(options).settings.get("preset")
+
+
+def test_auto_is_the_default_of_a_new_run_under_trainer(tmp_path):
+    assert preset_of(tmp_path) == preset_of(tmp_path, settings={"sync_every": "4"}) == "auto"
+    assert preset_of(tmp_path, settings={"preset": "none"}) == "none"
+    assert preset_of(tmp_path, trainer=False) is None
+    assert preset_of(tmp_path, settings={"trigger": "arrival"}) is None  # The preset's codecs would be refused.
+
+
+def test_a_stored_run_under_trainer_keeps_its_preset(tmp_path):
+    out = shutil.copytree(RELEASED / "c6fbc99" / "t", tmp_path / "run")
+    assert preset_of(out) == preset_of(tmp_path / "new", from_snapshot=str(out / "state")) == "pretrain"
+    shutil.rmtree(out / "state")
+    assert preset_of(out) == "pretrain"
+    shutil.copytree(RELEASED / "521c019" / "state", out / "state")
+    assert preset_of(out) == "none"
