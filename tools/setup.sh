@@ -146,5 +146,8 @@ if [ "${1:-}" = test ]; then
   test_packages
   prometheus_programs
 fi
-if [ "${1:-}" = quality ]; then test_packages; fi
+if [ "${1:-}" = quality ]; then
+  test_packages
+  pip install -q --no-deps bitsandbytes
+fi
 say "ready; .venv/bin/diloco --help"

@@ -10,14 +10,20 @@ from dataclasses import asdict, fields, replace
 from pathlib import Path
 
 from benchmarks.quality.run import Outcome, Run, train
+from benchmarks.quality.script_run import ScriptRun, train_script
 
 FILE = Path(__file__).with_name("results.json")
+AnyRun = Run | ScriptRun
 
 
-def name_of(run: Run) -> str:
+def name_of(run: AnyRun) -> str:
     """The method, and what differs from the defaults."""
     changed = [f"{f.name}={getattr(run, f.name)}" for f in fields(run)[1:] if getattr(run, f.name) != f.default]
     return "; ".join([run.method, *changed])
+
+
+def outcome_of(run: AnyRun) -> Outcome:
+    return train(run) if isinstance(run, Run) else train_script(run)
 
 
 def present_commit() -> str:
@@ -33,20 +39,20 @@ class Results:
         self._commit = present_commit() if executor else ""
         recorded = json.loads(file.read_text()) if file.exists() else {}
         self._outcomes = {name: Outcome(**values) for name, values in recorded.items()}
-        self._training: dict[Run, Future[Outcome]] = {}
+        self._training: dict[AnyRun, Future[Outcome]] = {}
         self._lock = threading.Lock()
 
-    def of(self, *runs: Run) -> list[Outcome]:
+    def of(self, *runs: AnyRun) -> list[Outcome]:
         with self._lock:
             missing = [run for run in runs if self._executor and self._lacks(run)]
             for run in missing:
                 if self._executor and run not in self._training:
-                    self._training[run] = self._executor.submit(train, run)
+                    self._training[run] = self._executor.submit(outcome_of, run)
         for run in missing:
             self._keep(run, self._training[run].result())
         return [self._outcomes[name_of(run)] for run in runs]
 
-    def losses(self, *runs: Run) -> list[float]:
+    def losses(self, *runs: AnyRun) -> list[float]:
         return [outcome.loss for outcome in self.of(*runs)]
 
     def at_best(self, run: Run, rate: str = "lr") -> Run:
@@ -59,11 +65,11 @@ class Results:
                 return run
             run = best
 
-    def _lacks(self, run: Run) -> bool:
+    def _lacks(self, run: AnyRun) -> bool:
         known = self._outcomes.get(name_of(run))
         return known is None or (self._fresh and known.commit != self._commit)
 
-    def _keep(self, run: Run, outcome: Outcome) -> None:
+    def _keep(self, run: AnyRun, outcome: Outcome) -> None:
         figures = {name: round(value, 4) for name, value in asdict(outcome).items() if name != "commit"}
         with self._lock:
             print(f"{name_of(run)}: {figures}", flush=True)

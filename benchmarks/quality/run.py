@@ -24,6 +24,10 @@ STEP_JITTER = 0.05
 CHECKS = (0.5, 0.75, 1.0)  # shares of a run; a pretrained model, which is slow to evaluate, has only the last
 
 
+def settings_in(method: str) -> dict[str, Any]:
+    return dict(word.split("=", 1) for word in method.split() if "=" in word)
+
+
 @dataclass(frozen=True)
 class Run:
     """Time is counted in steps of the fastest learner."""
@@ -42,7 +46,7 @@ class Run:
     table_rate: float = 1.0  # the factor on the rate of embeddings and heads
 
     def settings(self) -> dict[str, Any]:
-        return dict(word.split("=", 1) for word in self.method.split() if "=" in word)
+        return settings_in(self.method)
 
     def step_time(self, learner: int) -> float:
         return self.step_times[learner] if self.step_times else 1.0
