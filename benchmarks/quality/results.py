@@ -70,7 +70,7 @@ class Results:
         return known is None or (self._fresh and known.commit != self._commit)
 
     def _keep(self, run: AnyRun, outcome: Outcome) -> None:
-        figures = {name: round(value, 4) for name, value in asdict(outcome).items() if name != "commit"}
+        figures = {name: round(value, 6) for name, value in asdict(outcome).items() if name != "commit"}
         with self._lock:
             print(f"{name_of(run)}: {figures}", flush=True)
             self._outcomes[name_of(run)] = Outcome(**figures, commit=self._commit)

@@ -21,7 +21,7 @@ from diloco.sim import LearnerSpec, VirtualCluster
 
 DATA_PARALLEL, TORCHFT = "data-parallel", "torchft"
 STEP_JITTER = 0.05
-CHECKS = (0.5, 0.75, 1.0)  # shares of a run; a pretrained model, which is slow to evaluate, has only the last
+CHECKS = (0.5, 0.75, 1.0)  # shares of a run
 
 
 def settings_in(method: str) -> dict[str, Any]:
@@ -66,7 +66,6 @@ class Outcome:
     steps_between_syncs: float = 1.0
     less_traffic: float = 0.0  # times, than the whole model in bf16 both ways at every step; 0: not recorded
     trails: float = 0.0  # the largest share by which that loss exceeded a learner's, at CHECKS
-    original_loss: float = 0.0  # of a pretrained model, on the kind of data that it knew
     commit: str = ""
 
 
@@ -83,7 +82,7 @@ def data_parallel(run: Run) -> Outcome:
     trainer = run.trainer(0, model)
     for step in range(run.steps):
         trainer.step(batch(), step / run.steps)
-    return Outcome(workload.held_out_loss(model), less_traffic=1.0, original_loss=workload.original_loss(model))
+    return Outcome(workload.held_out_loss(model), less_traffic=1.0)
 
 
 def torchft(run: Run) -> Outcome:
@@ -123,7 +122,7 @@ def decoupled(run: Run) -> Outcome:
         return workload.held_out_loss(model)
 
     trails = []
-    for share in CHECKS[-1:] if workload.original else CHECKS:
+    for share in CHECKS:
         cluster.run_until(share * run.steps)
         own, loss = loss_of(cluster.parameters(0)), loss_of(cluster.global_parameters())
         trails.append(loss / own - 1)
@@ -133,7 +132,6 @@ def decoupled(run: Run) -> Outcome:
     merges = [event for event in map(json.loads, cluster.records()) if event["event"] == "merge"]
     return Outcome(
         loss=loss,
-        original_loss=workload.original_loss(model),
         trails=max(trails),
         complete_rounds=sum(len(merge["members"]) == run.learners for merge in merges) / len(merges),
         merged=min(cluster.merged_fraction(spec.id) for spec in specs),

@@ -30,7 +30,7 @@ def python_manual() -> list[bytes]:
 
 
 def quotations() -> list[bytes]:
-    """General English, which stands in for the web text that GPT-2 was trained on."""
+    """General English, from Debian's fortunes."""
     files = b"\n%\n".join(_installed("/usr/share/games/fortunes", "*.u8"))
     return [b" ".join(one.split()) for one in files.split(b"\n%\n")]
 
@@ -89,16 +89,3 @@ def three_layers_of_gpt2() -> nn.Module:
     from transformers import AutoConfig, AutoModelForCausalLM
 
     return AutoModelForCausalLM.from_config(AutoConfig.from_pretrained(PRETRAINED, n_layer=3))
-
-
-def pretrained() -> nn.Module:
-    from transformers import AutoModelForCausalLM
-
-    return AutoModelForCausalLM.from_pretrained(PRETRAINED)
-
-
-def with_lora(rank: int) -> nn.Module:
-    from peft import LoraConfig, get_peft_model
-
-    config = LoraConfig(r=rank, lora_alpha=2 * rank, target_modules="all-linear", fan_in_fan_out=True)
-    return get_peft_model(pretrained(), config)

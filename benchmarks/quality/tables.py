@@ -9,6 +9,7 @@ from dataclasses import replace
 from benchmarks.quality.faults import FAULTS
 from benchmarks.quality.results import Results
 from benchmarks.quality.run import DATA_PARALLEL, TORCHFT, Run
+from benchmarks.quality.script_tables import held_out_scripts, own_scripts, script_conditions
 from benchmarks.quality.workloads import WORKLOADS
 
 PRETRAIN, NO_FLOOR, NO_PRESET = "preset=pretrain", "preset=pretrain iso_floor=0", "preset=none"
@@ -151,28 +152,6 @@ def by_fit(results: Results) -> Table:
         yield [name, f"{baseline:.3f}", *(beside(loss, baseline) for loss in ours)]
 
 
-def fine_tuning(results: Results) -> Table:
-    yield ["trained", "method", "learning rate", "loss", "share of the gain", "general English", "times less traffic"]
-    (before,) = results.of(Run(DATA_PARALLEL, "pretrained", steps=0))
-    yield ["nothing", "", "", f"{before.loss:.3f}", "", f"{before.original_loss:.3f}", ""]
-    for task, lr, our_lr, intervals in (("pretrained", 0.0004, 0.0004, (16, 4)), ("lora", 0.0064, 0.0016, (16, 4, 3))):
-        baseline = results.at_best(Run(DATA_PARALLEL, task, lr=lr, steps=96))
-        ours = results.at_best(replace(baseline, method=syncing_every(4), lr=our_lr))
-        averaged = (replace(baseline, method="preset=finetune", lr=factor * baseline.lr) for factor in (1, 2))
-        runs = {
-            "one learner alone": results.at_best(replace(baseline, learners=1, lr=baseline.lr / 2)),
-            "data-parallel": baseline,
-            "`finetune`": min(averaged, key=results.losses),
-            **{f"`pretrain`, H = {h}": replace(ours, method=syncing_every(h)) for h in intervals},
-        }
-        alone, together, *_ = outcomes = results.of(*runs.values())
-        for (name, run), one in zip(runs.items(), outcomes, strict=True):
-            share = (alone.loss - one.loss) / (alone.loss - together.loss)
-            losses = [f"{one.loss:.3f}", f"{100 * share:.0f} %", f"{one.original_loss:.3f}"]
-            traffic = "" if one is alone else f"{one.less_traffic:.0f}"
-            yield [WORKLOADS[task].description, name, f"{run.lr:g}", *losses, traffic]
-
-
 def short_run(results: Results) -> Table:
     yield ["AdamW alone", "`preset = pretrain`", "global weights trail by", "with `iso_floor = 0`"]
     methods = DATA_PARALLEL, PRETRAIN, NO_FLOOR
@@ -210,10 +189,6 @@ def by_wire(results: Results) -> Table:
         yield [f"{steps:g}", f"{baseline:.3f}", *(beside(loss, baseline) for loss in rest)]
 
 
-def syncing_every(steps: int) -> str:
-    return PRETRAIN if steps == 16 else f"{PRETRAIN} sync_every={steps}"
-
-
 def on_wire(codec: str) -> str:
     return f"{PRETRAIN} wire_dtype={codec} downlink_dtype={codec}"
 
@@ -221,6 +196,9 @@ def on_wire(codec: str) -> str:
 TABLES: dict[str, Callable[[Results], Table]] = {
     table.__name__: table
     for table in (
+        own_scripts,
+        held_out_scripts,
+        script_conditions,
         language_models,
         stronger_baselines,
         long_run,
@@ -231,7 +209,6 @@ TABLES: dict[str, Callable[[Results], Table]] = {
         one_slow_link,
         by_traffic,
         by_fit,
-        fine_tuning,
         short_run,
         by_fault,
         by_grace,

@@ -1,4 +1,4 @@
-"""What the study trains: language models with subwords or bytes, a pretrained model, mixed text and images."""
+"""What the study trains: language models with subwords or bytes, mixed text and images."""
 
 from __future__ import annotations
 
@@ -28,7 +28,6 @@ class Workload:
     held_out_rows: int = task.HELD_OUT_SEQUENCES
     kinds: int = 1  # of data, one after the other in the rows; a learner gets one of them
     recipe: Recipe = task.RECIPE
-    original: Workload | None = None  # the kind of data that a pretrained model knows
 
     def batches(self, seed: int, size: int, learner: int | None = None) -> Callable[[], Tensor]:
         rows = self.rows(False)
@@ -40,9 +39,6 @@ class Workload:
         rows = draw(self.rows(True), self.held_out_rows, torch.Generator().manual_seed(0))
         parts = rows.split(8) if isinstance(model, LanguageModel) else [rows]  # its logits are large
         return sum(float(model(part)) * len(part) for part in parts) / len(rows)
-
-    def original_loss(self, model: nn.Module) -> float:
-        return self.original.held_out_loss(model) if self.original else 0.0
 
 
 def draw(rows: Tensor, count: int, generator: torch.Generator) -> Tensor:
@@ -128,11 +124,6 @@ def _of_gpt2(description: str, make: Callable[[], nn.Module], files: Files) -> W
     return Workload(description, partial(LanguageModel, make), rows, batch=1, held_out_rows=96)
 
 
-def _fine_tuning(description: str, make: Callable[[], nn.Module]) -> Workload:
-    new, original = (_of_gpt2(description, make, files) for files in (task.torch_docstrings, subwords.quotations))
-    return replace(new, original=original)
-
-
 WORKLOADS = {name: _language(one) for name, one in TASKS.items()} | {
     "gpt2-2k": from_scratch("gpt2", 2048),
     "llama-4k": from_scratch("llama", 4096, task.python_sources, tied=False),
@@ -144,7 +135,5 @@ WORKLOADS = {name: _language(one) for name, one in TASKS.items()} | {
         "one learner each on Python, docstrings, C++ and YAML", partial(task.Model, TASKS["gpt"]), _four_texts, kinds=4
     ),
     "vision": Workload("residual network, on Fashion-MNIST", ResidualNetwork, _images, batch=16, held_out_rows=10_000),
-    "pretrained": _fine_tuning("all weights", subwords.pretrained),
-    "lora": _fine_tuning("LoRA of rank 16", partial(subwords.with_lora, 16)),
     "gpt2": _of_gpt2("three layers of GPT-2", subwords.three_layers_of_gpt2, task.python_sources),
 }
