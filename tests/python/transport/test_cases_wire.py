@@ -150,7 +150,7 @@ DAMAGED: dict[str, tuple[Callable[[dict[str, int]], bytes], str]] = {
     ),
     "other_protocol_after_hello": (
         lambda s: frame(header("step", STEP, protocol=1, **s), True) + frame(STEP),
-        "protocol version 1, expected 9",
+        "protocol version 1, expected 10",
     ),
 }
 
@@ -313,7 +313,7 @@ def test_another_protocol_is_refused_naming_both(cluster: Cluster, protocol: int
         peer.send("hello", b"whatever that version says", incarnation=5, protocol=protocol)
         refused = refusal(peer.rest())
     assert refused["code"] == "protocol"
-    assert f"this syncer speaks protocol 9, the learner speaks {protocol}" in refused["text"]
+    assert f"this syncer speaks protocol 10, the learner speaks {protocol}" in refused["text"]
     assert "install the same diloco version on both sides" in refused["text"]
 
 
