@@ -2,7 +2,7 @@
 
     .venv/bin/python -m benchmarks.quality.study [--fresh] [--workers N] [TABLE ...]
 
-All runs take about eleven hours of one core, and a worker needs up to 10 GB.
+All runs take about eleven hours of one core.
 An interrupted study continues where it was.
 """
 
