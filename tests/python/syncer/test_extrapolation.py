@@ -95,6 +95,19 @@ def test_a_tensor_that_the_script_projects_is_given_up_and_the_others_go_on():
     assert (cluster.global_parameters()["0"][0] - RATE).abs().max() < 10 * RATE
 
 
+@pytest.mark.parametrize(("peak", "factors"), [(RATE, [4]), (1 / WIDTH, [])])
+def test_a_warm_up_is_extrapolated_only_once_it_has_ended_within_the_trust_region(peak, factors):
+    def warming_up(parameters, lr):
+        optimizer = torch.optim.Adam(parameters, lr / 20)
+        (group,) = optimizer.param_groups
+        optimizer.register_step_post_hook(lambda *_: group.update(lr=min(lr, group["lr"] + lr / 20)))
+        return optimizer
+
+    during, after = (logged(run(steps, inner=warming_up, options={"lr": peak}), "extrapolation") for steps in (18, 40))
+    assert len(during) == 4  # The first round of each fragment cannot know of it.
+    assert after[4:][-1:] == factors
+
+
 def test_the_trust_region_bounds_the_factor():
     cluster = run(40, options={"lr": 0.1 / WIDTH})
     assert max(logged(cluster, "extrapolation")) == pytest.approx(2) == cluster.status()["effective"]["extrapolation"]

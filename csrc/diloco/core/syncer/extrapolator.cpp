@@ -44,6 +44,11 @@ void Extrapolator::apply_to(MergeJob& job, Round& round, std::size_t learners, b
 
   stride_ = std::max(stride_, members->stride > 0.0 ? members->stride : members->measured_stride);
   const double speed = width_ * stride_;
+  // A warm-up does not tell where it will end. One that ends beyond the trust region is that of pretraining, which the fitted values suit.
+  const bool warms_up = track.peak_stride > 0.0 && members->stride > 1.001 * track.peak_stride;
+  track.peak_stride = std::max(track.peak_stride, members->stride);
+  has_warm_up_ = has_warm_up_ || warms_up;
+  if (warms_up || (has_warm_up_ && speed > settings().trust_radius)) return;
   const double least = leading_factor(job), trusted = speed > 0.0 && sampled_fragments_ > 0 ? settings().trust_radius / speed : least;
   extrapolation_.bound({least, trusted, learners}, early);
   round.agreement = track.agreement.next(job, track.sampled);

@@ -32,6 +32,7 @@ class Extrapolator : Component {
     double withheld_steps = 0.0;       // by which its first round, which had no measurement, fell short of the sum
     std::vector<double> first_speeds;  // by segment, in strides
     bool given_up = false;
+    double peak_stride = 0.0;
   };
   // Weighted means over the members of a round.
   struct Members {
@@ -51,6 +52,7 @@ class Extrapolator : Component {
   double width_ = 0.0;   // the root of the mean size of a matrix
   double stride_ = 0.0;  // the longest so far, since the extrapolation must not undo a schedule's decay
   std::size_t sampled_fragments_ = 0;
+  bool has_warm_up_ = false;
 };
 
 }  // namespace diloco::syncer_core
