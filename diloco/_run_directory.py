@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from diloco import config
+from diloco._checkpoint.atomic import replace_text
 
 RECEIVED = "received"  # While this folder exists, it has the supplements, and learners may send new ones into it.
 _SNAPSHOT = re.compile(r"(\d+)-at-\d+-tokens")
@@ -31,12 +32,12 @@ class RunDirectory:
         return self.path / "snapshots"
 
     @property
-    def parting_states(self) -> Path:
+    def learner_states(self) -> Path:
         return self.path / "state" / "learners"
 
     @property
     def received(self) -> Path:
-        return self.parting_states / RECEIVED
+        return self.learner_states / RECEIVED
 
     @property
     def origin_file(self) -> Path:
@@ -63,7 +64,7 @@ class RunDirectory:
 
     @property
     def weights(self) -> Path:
-        """In a joined site's directory of a timeline, the shelf with its copies of the global weights."""
+        """In a joined site's directory of a timeline, the store with its copies of the global weights."""
         return self.path / "weights"
 
     @property
@@ -115,6 +116,11 @@ class RunDirectory:
     def stop_file(self) -> Path:
         return self.path / ".stop"
 
+    def launch_id(self) -> int:
+        """Returns a number that differs between the launches of a learner's site, or 0 without a launcher."""
+        file = (RunDirectory(self.path.parent) if self.is_of_a_joined_site else self).lock_file
+        return file.stat().st_mtime_ns if file.exists() else 0
+
     def stop_asked(self) -> bool:
         return os.path.exists(self.stop_file)
 
@@ -158,9 +164,7 @@ class RunDirectory:
         """A path inside the directory is stored as a relative one, so that the directory can be moved."""
         root = self.path.resolve()
         folder = origin.folder.relative_to(root) if origin.folder.is_relative_to(root) else origin.folder
-        draft = self.origin_file.with_suffix(".new")
-        draft.write_text(json.dumps({"id": origin.id, "snapshot": str(folder)}) + "\n")
-        draft.replace(self.origin_file)
+        replace_text(self.origin_file, json.dumps({"id": origin.id, "snapshot": str(folder)}) + "\n")
 
     def _numbered(self, pattern: str) -> list[tuple[int, Path]]:
         return sorted((int(name[1]), one) for one in self.path.glob(pattern) if (name := _SNAPSHOT.fullmatch(one.name)))

@@ -160,7 +160,7 @@ class Learner:
                 schedulers or a GradScaler. What training has changed in them and in the optimizer's groups is
                 restored, and the script's settings stay. A `ProgressLR` need not be among them.
             own: Such objects that belong to this process, such as another kind of loader. No donor supplies them.
-                Under `diloco launch`, those of up to 1 MiB are also kept once in every sync.
+                Under `diloco launch`, they are also stored once in every sync, or less often if they exceed 1 MiB.
             snapshot: A directory from `diloco snapshot`. It is used at this learner's first start under a syncer that
                 began from it, and later if there is no donor. A warning names its learners that have not joined after
                 `patience_s`.

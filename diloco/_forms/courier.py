@@ -34,7 +34,7 @@ class Courier:
     def folder(self) -> Path:
         """Where the learner writes them. A pod may lack the run's directory. Raises OSError."""
         if self._run:
-            return self._run.parting_states
+            return self._run.learner_states
         self._temporary = self._temporary or tempfile.TemporaryDirectory(prefix="diloco-", ignore_cleanup_errors=True)
         return Path(self._temporary.name)
 

@@ -8,7 +8,7 @@ import zipfile
 from pathlib import Path
 from typing import NamedTuple
 
-from diloco._synced import replacing
+from diloco._checkpoint.atomic import replacing
 
 FORM = "form.zip"
 _INDEX, _FORMAT = "form.json", 1

@@ -12,6 +12,7 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
+from diloco._checkpoint.atomic import replacing
 from diloco._dist.dtensor import is_sharded, whole
 from diloco._errors import name_list
 from diloco._forms.courier import Courier
@@ -21,7 +22,6 @@ from diloco._forms.hints import given_tokenizer, hints_of
 from diloco._forms.subject import Describe, Subject, saved_tensors
 from diloco._learner.context import LearnerContext
 from diloco._light import light
-from diloco._synced import replacing
 from diloco._values.digests import digests
 from diloco._values.untrained import is_readable
 from diloco.parameters import Parameter, cleanly_named, without_wrappers

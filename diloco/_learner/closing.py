@@ -19,8 +19,8 @@ from diloco._learner.late_load import LateLoads
 from diloco._rank_reports import report
 from diloco.config import launched
 from diloco.island import Island
+from diloco.recovery.checkpointer import Checkpointer
 from diloco.recovery.keeper import Keeper
-from diloco.recovery.parting import PartingState
 
 EXIT_FLUSH_S = 1.0
 _GOODBYE_S = 0.5  # kept for it, however long finishing took
@@ -33,15 +33,20 @@ class Closing:
         self._leave_within_s: float | None = None  # it is being sent away, or this rank has asked the others to finish
         self._waited_s = 0.0  # in the native learner, while finishing
         self.at_close = ExitStack()  # what recover() leaves to do
-        self.parting: PartingState | None = None  # of a launched learner that has called recover()
+        self.checkpointer: Checkpointer | None = None  # of a launched learner that has called recover()
         self.keeper: Keeper | None = None  # at a joined site
         exit.close_learner_at_exit(self)
 
     def close(self, flush_s: float, finish: bool) -> None:
         if self._leave_within_s is not None:
             flush_s, finish = self._leave_within_s, True
+        checkpointer = None if self._context.closed else self.checkpointer
         with exit.closing():
-            self._close(flush_s, finish)
+            try:
+                self._close(flush_s, finish)
+            finally:
+                if checkpointer:
+                    checkpointer.close(save=not (self.keeper and self.keeper.is_alone))
 
     def close_as_asked(self, flush_s: float, finish: bool) -> None:
         """By the script. It has finished training, unless an error or a signal makes it leave. Before the end of a
@@ -102,7 +107,7 @@ class Closing:
                     self.keeper.close()
             if first and context.figures:
                 flush_s = max(min(_GOODBYE_S, flush_s), flush_s - context.figures.close(flush_s))
-            if first and context.courier:  # The parting state needs the other half of the time.
+            if first and context.courier:  # The exit checkpoint needs the other half of the time.
                 begun = time.perf_counter()
                 context.courier.close(flush_s / 2)
                 flush_s -= min(flush_s / 2, time.perf_counter() - begun)
@@ -119,8 +124,6 @@ class Closing:
             self._loads.close()
             context.untrained.look(context.warn, at_values=finish)
             self.at_close.close()
-            if self.parting and not (self.keeper and self.keeper.is_alone):
-                self.parting.write()
             stats = context.counts()
             tail = stats["tokens_outstanding"]
             if stats.get("epoch") == 0 and context.rank == 0:  # without a syncer there are no epochs

@@ -15,11 +15,11 @@ import safetensors.torch
 import torch
 from torch import Tensor
 
+from diloco._checkpoint.atomic import replacing
 from diloco._errors import name_list
 from diloco._forms.courier import Courier
 from diloco._learner.context import LearnerContext
 from diloco._light import light
-from diloco._synced import replacing
 from diloco._values.buffers import Buffer
 from diloco._values.computed import is_computed
 from diloco._values.digests import digests

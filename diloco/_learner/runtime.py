@@ -192,9 +192,9 @@ class Runtime:
             if self.giver is not None and (news or self.giver.kept or self.giver.pool.active):
                 self.giver.after_step(context.total_steps(), lambda settled: account_of_rank(context, settled))
             if self.closing.keeper is not None:
-                self.closing.keeper.after_step(self.closing.parting)
-            if self.closing.parting is not None:
-                self.closing.parting.recent.after_step()
+                self.closing.keeper.after_step(self.closing.checkpointer)
+            if self.closing.checkpointer is not None:
+                self.closing.checkpointer.after_step()
             if self._script.is_due and not context.weights.replays:
                 self._script.after_step()
         finally:
@@ -289,7 +289,9 @@ class Runtime:
         try:
             self.loads.settle()
             with context.adopting():
-                result, replay, self.closing.at_close, self.closing.parting = recover(context, snapshot, patience_s)
+                result, replay, self.closing.at_close, self.closing.checkpointer = recover(
+                    context, snapshot, patience_s
+                )
             if self._constants is not None:
                 self._constants.look(context, for_the_last_time=False)
             self.loads.accept()

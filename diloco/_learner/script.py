@@ -67,7 +67,7 @@ class Script:
         now.pop("constants", "")  # They have a message of their own.
         if not (run := of_this_learner()):
             return
-        file, before = run.parting_states / f"{self._context.learner_id}.script.json", {}
+        file, before = run.learner_states / f"{self._context.learner_id}.script.json", {}
         with suppress(OSError, ValueError, TypeError):
             before = dict(json.loads(file.read_text()))
         if changed := [

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import torch
 
-from diloco._synced import replacing
+from diloco._checkpoint.atomic import replacing
 from diloco._values.forms import Stored, restored
 from diloco.recovery.safetensors_header import lay_out
 

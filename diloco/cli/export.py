@@ -14,9 +14,9 @@ from typing import Annotated
 
 import typer
 
+from diloco._checkpoint.atomic import replacing
 from diloco._interruptible import result_of, started
 from diloco._run_directory import RunDirectory
-from diloco._synced import replacing
 from diloco._tools.command import CommandError, exits, handling, say
 from diloco._tools.export.download import Download, Sink
 from diloco._tools.export.folder import draft_in, fill, is_free

@@ -6,16 +6,23 @@ from torch import nn
 
 from diloco._arguments import seconds
 from diloco._dist.dtensor import reshard
+from diloco.learner import runtime_of
 from diloco.optimizer import DiLoCoOptimizer
+from diloco.recovery.state import FrameworkState
 
 
 def checked_limit(finish_s: float | None) -> float | None:
     return None if finish_s is None else seconds("finish_s", finish_s)
 
 
-def finish(optimizer: DiLoCoOptimizer, model: nn.Module, finish_s: float | None) -> None:
+def finish(
+    optimizer: DiLoCoOptimizer, model: nn.Module, finish_s: float | None, *, is_interrupted: bool = False
+) -> None:
     """Waits until the learner's work is merged and the model has the global weights. A second call does nothing."""
     if optimizer.learner.closed:
         return
+    for holder in runtime_of(optimizer.learner).context.state.own.values():
+        if isinstance(holder, FrameworkState):
+            holder.has_ended = not is_interrupted
     reshard(model)
     optimizer.close(finish_s, finish=True)

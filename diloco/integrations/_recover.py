@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from diloco.data import ShareLoader
 from diloco.learner import runtime_of
 from diloco.optimizer import DiLoCoOptimizer
 from diloco.recovery.schedules import SCHEDULED
-from diloco.recovery.state import Stateful
+from diloco.recovery.state import FrameworkState, Stateful
 
 
 def scheduled_values(groups: list[dict[str, Any]]) -> list[dict[str, Any]]:
@@ -35,17 +35,25 @@ def recover_unasked(
         )
 
 
+def save_now(optimizer: DiLoCoOptimizer, name: str) -> None:
+    """Stores one own object ahead of the next sync. All ranks call it together."""
+    runtime = runtime_of(optimizer.learner)
+    if runtime.closing.checkpointer and name in runtime.context.state.own and not runtime.context.closed:
+        runtime.closing.checkpointer.save_own([name])
+
+
 def first_step(
     optimizer: DiLoCoOptimizer,
     schedulers: Sequence[Stateful],
     data: Sequence[ShareLoader],
+    framework: Mapping[str, FrameworkState],
     resumed_at: int,
     patience_s: float,
 ) -> int:
     """Where training goes on. A learner that has resumed from a checkpoint takes nothing, and is a donor as any."""
     shared = {f"scheduler {number}": scheduler for number, scheduler in enumerate(schedulers)}
     if resumed_at == 0:
-        return optimizer.recover(data=data, shared=shared, patience_s=patience_s).step
+        return optimizer.recover(data=data, shared=shared, own=framework, patience_s=patience_s).step
     runtime = runtime_of(optimizer.learner)
     runtime.context.state.shared = shared
     runtime.resumed(resumed_at)  # a checkpoint from before it was a learner does not say

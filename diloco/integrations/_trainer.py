@@ -19,6 +19,7 @@ from diloco.integrations._around import around
 from diloco.integrations._batches import Batches
 from diloco.integrations._recover import first_step, recover_unasked
 from diloco.integrations._share import LoaderShare, Share, warn_of_equal_batches
+from diloco.integrations._trainer_state import PROGRESS, TrainerLog, TrainerProgress
 from diloco.optimizer import DiLoCoOptimizer
 
 _OUTER_STATE = "diloco_outer_state"  # a directory of torch.distributed.checkpoint
@@ -108,7 +109,9 @@ class JoinedTrainer:
         if self._recovers_unasked and not state.global_step:
             recover_unasked(optimizer, [trainer.lr_scheduler], data, self._patience_s)
         elif self._recover:
-            state.global_step = first_step(optimizer, [trainer.lr_scheduler], data, state.global_step, self._patience_s)
+            own = {PROGRESS: TrainerProgress(trainer), "trainer log": TrainerLog(trainer)}
+            step = first_step(optimizer, [trainer.lr_scheduler], data, own, state.global_step, self._patience_s)
+            state.global_step = max(step, state.best_global_step or 0)  # or it would overwrite its best checkpoint
             # The Trainer divides the losses that it reports by the steps since these.
             trainer._globalstep_last_logged = trainer._initial_global_step = state.global_step
         if self._share is None:

@@ -22,6 +22,7 @@ from diloco._learner.loss import is_loss
 from diloco.config import launched
 from diloco.data import ShareLoader, expect_read_ahead
 from diloco.integrations._finish import checked_limit, finish
+from diloco.integrations._lightning_state import CallbackStates
 from diloco.integrations._missing import missing
 from diloco.integrations._output import warn_if_shared
 from diloco.integrations._recover import first_step, recover_unasked
@@ -175,9 +176,8 @@ class DiLoCoCallback(Callback):
 
     def _take_donors_step(self, trainer: Trainer, pl_module: LightningModule, data: list[ShareLoader]) -> None:
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
-        skipped = (
-            first_step(self.optimizer, schedulers, data, trainer.global_step, self._patience_s) - trainer.global_step
-        )
+        own, resumed_at = {"trainer callbacks": CallbackStates(trainer)}, trainer.global_step
+        skipped = first_step(self.optimizer, schedulers, data, own, resumed_at, self._patience_s) - resumed_at
         loop = trainer.fit_loop.epoch_loop  # global_step is read from these, and has no setter
         loop._batches_that_stepped += skipped
         if pl_module.automatic_optimization:
@@ -274,7 +274,8 @@ class DiLoCoCallback(Callback):
 
     def _finish(self, trainer: Trainer, pl_module: LightningModule) -> None:
         with _ended_by_sigterm():
-            finish(self.optimizer, pl_module, _AFTER_SIGTERM_S if trainer.received_sigterm else self._finish_s)
+            within_s = _AFTER_SIGTERM_S if trainer.received_sigterm else self._finish_s
+            finish(self.optimizer, pl_module, within_s, is_interrupted=trainer.received_sigterm)
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """A fit() that has no step left to make does not call on_train_end()."""

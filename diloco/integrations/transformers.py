@@ -22,8 +22,10 @@ from diloco.integrations._evaluation import on_global_weights
 from diloco.integrations._finish import checked_limit, finish
 from diloco.integrations._missing import missing
 from diloco.integrations._output import warn_if_shared
+from diloco.integrations._recover import save_now
 from diloco.integrations._share import Share, checked
 from diloco.integrations._trainer import JoinedTrainer, ranks_per_batch, refuse_unsupported, unwrapped
+from diloco.integrations._trainer_state import PROGRESS
 from diloco.metrics import flatten
 from diloco.optimizer import DiLoCoOptimizer
 
@@ -160,6 +162,7 @@ class DiLoCoCallback(TrainerCallback):
             self._ranks_per_batch = getattr(model, "tp_size", None) or 1
             return
         self._optimizer, self._has_run_weights = self.joined.begin(state), True
+        self._counted = state.num_input_tokens_seen  # It may have been recovered.
         warn_if_shared(self._optimizer.learner, None if args.save_strategy == "no" else args.output_dir, "output_dir")
         self._ranks_per_batch = ranks_per_batch(self.joined.trainer)
         for other in self.joined.trainer.callback_handler.callbacks:
@@ -210,6 +213,11 @@ class DiLoCoCallback(TrainerCallback):
     def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         if control.should_training_stop:
             self._finish()
+
+    def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+        """Stores which checkpoint is the best, since the Trainer may just have deleted the one that was."""
+        if self._optimizer is not None:
+            save_now(self._optimizer, PROGRESS)
 
     def on_log(
         self,

@@ -1,7 +1,8 @@
-"""State that only learners have (moments, schedulers, positions in the data), to a learner that returns and into
-snapshots. docs/guides/recovery.md has it for users.
+"""Stores and restores the state that only learners have: moments, schedules, and the script's own objects.
 
-    state ─┬► giver ──► parcel ══ syncer ══► line ─┬► from_donor ───────────────────────────────┬► recover ──► state
-           │                                       └► snapshot ──► from_snapshot ─┬► from_files ┘
-           └► parting ────────────────────────────────────────────────────────────┘
+Begin with recover.py. docs/guides/recovery.md describes it for users.
+
+    state ─┬► checkpointer ──► the learner's checkpoints ─┬► candidates ──► plan ──► recover ─┬► stored ─────┬► state
+           └► giver ══ syncer ═╦► snapshot ───────────────┘                                   └► from_donor ─┘
+                               ╚═══════════════════════════════════════════════════════════════════╝
 """

@@ -1,5 +1,5 @@
 """The receiving side of learner recovery (Decoupled DiLoCo, App. E.3): moments from healthy learners, parameter by
-parameter, then their schedule. Runs on rank 0, before its first step."""
+parameter, then their schedule. Rank 0 receives them, before its first step."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from diloco._errors import counted
 from diloco._learner.context import LearnerContext
@@ -17,7 +17,7 @@ from diloco._shards import addresses
 from diloco.config import variable
 from diloco.recovery.brief import BRIEF, chunk_budget, restored
 from diloco.recovery.line import Line, chunks
-from diloco.recovery.parcel import joined, unpack
+from diloco.recovery.parcel import as_tensor, joined, pack, unpack
 from diloco.recovery.state import RESETS, Moments
 
 Item = tuple[str, list[str], int]  # a parameter, keys of its state, their bytes
@@ -25,6 +25,47 @@ Item = tuple[str, list[str], int]  # a parameter, keys of its state, their bytes
 _BESIDE_BYTES = 64 << 20  # a parcel may have so many more than its tensors were said to have
 _LOOK_AGAIN_S = 0.05
 _PROGRESS_S = 10.0
+
+
+class Donated(NamedTuple):
+    donors: tuple[str, ...] = ()
+    parameters: int = 0  # whose moments have come
+    step: int | None = None  # None if no donor has got as far as its schedule
+    trouble: str = ""
+
+
+def load_from_donors(learner: LearnerContext, patience_s: float, *, with_moments: bool) -> Donated:
+    """Loads as much as donors give. All ranks call it together."""
+    moments: Moments = {}
+    donors: list[str] = []
+    for news in _on_all_ranks(learner, patience_s, with_moments=with_moments):
+        learner.weights.copies.expect(news.get("masters", ()))
+        moments |= learner.state.fitted(news.get("moments", {}))
+        if (news.get("moments") or "schedule" in news) and news["learner"] not in donors:
+            donors.append(news["learner"])
+    learner.state.load_moments(moments)
+    learner.join(0.0)  # the versions that have come meanwhile
+    if "schedule" not in news:
+        return Donated(tuple(donors), len(moments), trouble=news["trouble"])
+    if news["schedule"]["step"] > 0 and with_moments and (shortfall := learner.state.shortfall(moments)):
+        learner.warn("state-not-restored", shortfall)
+    learner.state.load_schedule(news["schedule"])
+    return Donated(tuple(donors), len(moments), news["schedule"]["step"])
+
+
+def _on_all_ranks(learner: LearnerContext, patience_s: float, *, with_moments: bool) -> Iterator[dict[str, Any]]:
+    """Yields what rank 0 receives, because replicas must have the same moments to the bit."""
+    island = learner.island
+    if island is None or island.rank == 0:
+        for news in Donations(learner, patience_s, with_moments=with_moments):
+            if island is not None:
+                island.broadcast(as_tensor(pack(news)))
+            yield news
+        return
+    while True:
+        yield (news := unpack(island.broadcast(None).numpy().tobytes()))
+        if "moments" not in news:
+            return
 
 
 def all_are_far(learner: LearnerContext, patience_s: float) -> bool:

@@ -14,12 +14,14 @@ from typing import Any
 
 import torch
 
+from diloco._checkpoint.manifest import Metadata
+from diloco._checkpoint.store import Store, Writer
+from diloco._checkpoint.weights import commit_copy
 from diloco._learner.context import LearnerContext
 from diloco._run_directory import RunDirectory
-from diloco._shelf import WEIGHTS_KEPT, Note, PartWriter
 from diloco.island import all_come
+from diloco.recovery.checkpointer import Checkpointer
 from diloco.recovery.giver import Giver
-from diloco.recovery.parting import PartingState
 from diloco.recovery.safetensors_header import lay_out
 
 AWAY_S = 8.0  # A syncer that only restarts is back sooner.
@@ -44,7 +46,7 @@ class Keeper:
         self._due_at = self._seen_at + _EVERY_S
         self._snapshot = 0
         self._alone_with: int | None = None  # the weights at which the state was kept in the present outage
-        self._word: tuple[Any, torch.Tensor] | None = None  # rank 0's decision, on its way to the others
+        self._decision: tuple[Any, torch.Tensor] | None = None  # rank 0's decision, on its way to the others
         arguments = weakref.WeakMethod(self._tend), self._jobs  # a learner that is dropped must close at once
         self._thread = threading.Thread(target=_serve, args=arguments, name="diloco-keeper", daemon=True)
         self._thread.start()
@@ -54,21 +56,21 @@ class Keeper:
         """Steps without the syncer are lost with the process, so the state from before them is the one to keep."""
         return self._alone_with == self._learner.native.anchor_changes()
 
-    def after_step(self, parting: PartingState | None) -> None:
+    def after_step(self, checkpointer: Checkpointer | None) -> None:
         colour = self._giver.kept.colour if self._giver.kept else 0
         if self._snapshot not in (0, colour):  # The snapshot has freed its memory.
             self._due_at = 0.0
         self._snapshot = colour
         if self._learner.steps % _AGREE_EVERY or self._learner.weights.replays:
             return
-        due, away = self._agree()
+        due, away = self._agree(is_busy=bool(checkpointer and checkpointer.holds_a_copy))
         if not away:
             self._alone_with = None
         if due and not self.is_alone:
             if job := self._weights.copied(again=True):
                 self._jobs.put(job)
-            if parting and (job := parting.copied()):
-                self._jobs.put(job)
+            if checkpointer:
+                checkpointer.save_all()
             self._alone_with = self._learner.native.anchor_changes() if away else None
 
     def close(self) -> None:
@@ -77,24 +79,25 @@ class Keeper:
         if job := self._weights.copied(again=True):
             job()
 
-    def _decide(self) -> list[bool]:
+    def _decide(self, is_busy: bool) -> list[bool]:
         """Whether a copy is due, and whether the syncer is away."""
         away, now = self._away, time.monotonic()
-        due = (now >= self._due_at or (away and not self._kept_away)) and not self._writes and self._jobs.empty()
+        is_busy = is_busy or self._writes or not self._jobs.empty()
+        due = (now >= self._due_at or (away and not self._kept_away)) and not is_busy
         if due:
             self._due_at = now + _EVERY_S
         self._kept_away = away and (due or self._kept_away)
         return [due, away]
 
-    def _agree(self) -> list[bool]:
+    def _agree(self, is_busy: bool) -> list[bool]:
         """An island acts on the decision of the call before, so that no rank waits for it."""
         if (island := self._learner.island) is None:
-            return self._decide()
+            return self._decide(is_busy)
         with all_come("step"):
-            if earlier := self._word:
+            if earlier := self._decision:
                 earlier[0].wait()
-            word = torch.tensor(self._decide(), dtype=torch.uint8, device="cpu")
-            self._word = island.talk.broadcast([word]), word
+            decision = torch.tensor(self._decide(is_busy), dtype=torch.uint8, device="cpu")
+            self._decision = island.talk.broadcast([decision]), decision
         return earlier[1].bool().tolist() if earlier else [False, False]
 
     def _tend(self, job: Job | None) -> None:
@@ -125,14 +128,16 @@ class _Weights:
 
     def __init__(self, learner: LearnerContext, run: RunDirectory) -> None:
         self._learner, self._record_file = learner, run.record_file
-        life, holders = learner.of_leader(lambda: uuid.uuid4().hex), learner.island.holders if learner.island else [0]
-        self._writer: PartWriter | None = None
+        incarnation = learner.of_leader(lambda: uuid.uuid4().hex)
+        holders = learner.island.holders if learner.island else [0]
+        self._writer: Writer | None = None
         if learner.rank in holders:
-            part, name = holders.index(learner.rank), learner.learner_id
-            self._writer = PartWriter(run.weights, name, life, part=part, parts=len(holders), keep=WEIGHTS_KEPT)
+            self._writer = Writer(
+                Store(run.weights), learner.learner_id, incarnation, holders.index(learner.rank), len(holders)
+            )
         self._changes = self._taken = 0
         self._changed_at = time.monotonic()
-        self._record: Note = {}
+        self._record: Metadata = {}
 
     def follow(self) -> float:
         """Notes the run's counts whenever the weights have changed. Returns the time since then."""
@@ -147,18 +152,18 @@ class _Weights:
         """What writes them, or None if there is nothing new to keep. `again` repeats an attempt that has failed."""
         self.follow()
         changes, writer = self._changes, self._writer
-        if writer is None or changes == (writer.last if again else self._taken):
+        if writer is None or changes == (writer.committed if again else self._taken):
             return None
         self._taken, tensors = changes, None
         with self._or_warning():
-            note = self._note()
-            tensors = None if note is None else self._tensors()
-        if tensors is None or note is None:
+            metadata = self._metadata()
+            tensors = None if metadata is None else self._tensors()
+        if tensors is None or metadata is None:
             return None
 
         def write() -> None:
             with self._or_warning():
-                writer.put(changes, _pieces_of(tensors), note)
+                commit_copy(writer, changes, _pieces_of(tensors), metadata)
 
         return write
 
@@ -168,19 +173,19 @@ class _Weights:
             return dict(anchors)
         return {name: values.view(island.places[name][0][1]) for name, values in anchors if name in island.places}
 
-    def _note(self) -> Note | None:
+    def _metadata(self) -> Metadata | None:
         """None if the weights are untrained."""
         learner = self._learner
         places = learner.island.places.items() if learner.island else ()
-        note = {"places": {name: [offset, whole] for name, ((offset, shape), whole) in places if shape != whole}}
+        metadata = {"places": {name: [offset, whole] for name, ((offset, shape), whole) in places if shape != whole}}
         if learner.rank > 0:
-            return note
+            return metadata
         versions = learner.native.stats()["versions"]
         if not (learner.ever_adopted() and any(steps for _, steps in versions)):
             return None
         if not self._record:
             raise OSError(f"{self._record_file} cannot be read")
-        return self._record | note | {"versions": versions, "outline": learner.native.outline()}
+        return self._record | metadata | {"versions": versions, "outline": learner.native.outline()}
 
     @contextmanager
     def _or_warning(self) -> Iterator[None]:
@@ -191,8 +196,8 @@ class _Weights:
 
 
 def _pieces_of(tensors: dict[str, torch.Tensor]) -> Iterator[bytes | memoryview]:
-    """Those of a safetensors file."""
-    head, places = lay_out({name: (tensor.dtype, tensor.shape) for name, tensor in tensors.items()}, {})
+    """Yields a safetensors file. The names are sorted, so that equal weights give equal objects."""
+    head, places = lay_out({name: (tensor.dtype, tensor.shape) for name, tensor in sorted(tensors.items())}, {})
     yield head
     for name in places:
         yield tensors[name].reshape(-1).numpy().data

@@ -1,84 +1,166 @@
-"""Learner.recover(): the state that this learner left off with, at a stop or in the snapshot that the run has just
-begun from; else donors; else a framework's checkpoint; else older stored state, its own or another learner's; else
-fresh moments. If all donors are at other sites, older stored moments come before theirs."""
+"""Learner.recover(): it surveys the sources, lets plan_restore() choose among them, and loads what that has chosen."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from diloco._learner.context import LearnerContext
+from diloco._run_directory import RunDirectory, of_this_learner
 from diloco.config import launched
-from diloco.recovery.from_donor import Donations, all_are_far
-from diloco.recovery.from_files import Files
+from diloco.recovery import candidates
+from diloco.recovery.checkpointer import Checkpointer
+from diloco.recovery.from_donor import Donated, all_are_far, load_from_donors
 from diloco.recovery.load import Replay, wait_for_weights
-from diloco.recovery.parcel import as_tensor, pack, unpack
-from diloco.recovery.parting import PartingState
-from diloco.recovery.state import Moments, Recovery
+from diloco.recovery.parcel import pack
+from diloco.recovery.plan import Live, RestorePlan, Situation, Stored, plan_restore
+from diloco.recovery.roll_call import RollCall
+from diloco.recovery.snapshot import learner_checkpoint, read_index, verify
+from diloco.recovery.state import Recovery
+from diloco.recovery.stored import StateLoader, UnusableError, place_of
+from diloco.recovery.trained import tokens_of_earlier_lives
+from diloco.recovery.unmerged import restore_unmerged
 
 
 class Recovered(NamedTuple):
     result: Recovery
     replay: Replay | None
     at_close: ExitStack
-    parting: PartingState | None
+    checkpointer: Checkpointer | None
 
 
-def recover(learner: LearnerContext, snapshot: Path | None, patience_s: float) -> Recovered:
+class _Snapshots(NamedTuple):
+    """What rank 0 finds out about the snapshots, and about the syncer that may have begun from one."""
+
+    stored: list[Stored]
+    fault: str = ""  # of the one that the script has named
+    mode: str = ""
+    momentum_cleared: bool = False
+
+
+def recover(learner: LearnerContext, named: Path | None, patience_s: float) -> Recovered:
+    """Restores the learner's state. All ranks call it together. `named` is the script's `snapshot=`."""
     _check_stages(learner)
     wait_for_weights(learner, patience_s)
-    files = Files(learner, snapshot, patience_s)
-    result, replay = files.restore_current() or (_from_others(learner, files, patience_s), None)
-    return Recovered(result, replay, files.at_close, files.parting)
+    run = of_this_learner()
+    trained, checkpoints = learner.of_leader(lambda: _find_checkpoints(learner, run))
+    if any(Stored(*one).is_current for one in checkpoints):
+        named = None  # It may stay in a job script when the snapshot is long gone.
+    snapshots = _Snapshots(*learner.of_leader(lambda: _find_snapshots(learner, run, named)))
+    if snapshots.fault:
+        raise ValueError(snapshots.fault)
+    stored = [Stored(*one) for one in (*checkpoints, *snapshots.stored)]
+    situation = Situation(
+        learner.learner_id,
+        stored,
+        run_is_new=learner.of_leader(lambda: _run_is_new(learner)),
+        resumed_at=learner.state.resumed_at,
+        donors_are_far=bool(stored) and learner.of_leader(lambda: all_are_far(learner, patience_s)),
+    )
+    plan, donated = _load(learner, situation, patience_s)
+    source, replay, at_close = plan.optimizer, None, ExitStack()
+    if isinstance(source, Stored) and source.is_snapshot and source.is_current:
+        checkpoint = learner_checkpoint(Path(source.path), source.learner)
+        # Like the outer momentum, the unmerged work was made at the old learning rate.
+        replay = restore_unmerged(learner, checkpoint, snapshots.mode, keeps_work=not snapshots.momentum_cleared)
+        index = read_index(checkpoint.path)
+        if learner.rank == 0 and (others := sorted({*index["learners"], *index["missing"]} - {source.learner})):
+            at_close.callback(RollCall(learner, others, checkpoint.path, patience_s).close)
+    checkpointer = Checkpointer(learner, run, trained) if run else None
+    return Recovered(_report(learner, plan, donated), replay, at_close, checkpointer)
 
 
-def _from_others(learner: LearnerContext, files: Files, patience_s: float) -> Recovery:
-    resumed_at = learner.state.resumed_at
-    resumed = Recovery("snapshot", resumed_at, (learner.learner_id,)) if resumed_at else None
-    if not files.has_snapshot and learner.of_leader(lambda: _run_is_new(learner)):
-        return resumed or Recovery("fresh", 0, ())
-    learner.state.restored = files.parting.recent.restore() if files.parting else set()
-    moments: Moments = {}
-    donors: list[str] = []
-    spares_the_link = files.has_older and not resumed and learner.of_leader(lambda: all_are_far(learner, patience_s))
-    older = files.restore_older() if spares_the_link else None
-    for news in _on_all_ranks(learner, patience_s, with_moments=not older):
-        learner.weights.copies.expect(news.get("masters", ()))
-        moments |= learner.state.fitted(news.get("moments", {}))
-        if (news.get("moments") or "schedule" in news) and news["learner"] not in donors:
-            donors.append(news["learner"])
-    learner.state.load_moments(moments)
-    learner.join(0.0)  # the versions that have come meanwhile
-    if "schedule" in news:
-        if news["schedule"]["step"] > 0 and not older and (shortfall := learner.state.shortfall(moments)):
-            learner.warn("state-not-restored", shortfall)
-        learner.state.load_schedule(news["schedule"])
-        if not older:
-            files.restore_own()
-        return Recovery("donor", news["schedule"]["step"], (*(older[0].learners if older else ()), *donors))
-    if resumed:
-        return resumed
-    if older := older or files.restore_older():
-        restored, where = older
+def _load(learner: LearnerContext, situation: Situation, patience_s: float) -> tuple[RestorePlan, Donated]:
+    """Carries out the best plan, and plans again without each source that fails."""
+    loader = StateLoader(learner.state, learner.rank, learner.ranks, learner.gather, learner.warn)
+    donated, schedule = Donated(), {}
+    while True:
+        plan = plan_restore(situation)
+        try:
+            if isinstance(plan.optimizer, Stored):
+                schedule = loader.load_optimizer(plan.optimizer)
+        except UnusableError as error:
+            if error.source.is_named:
+                raise
+            candidates.warn_of_unusable(learner.warn, error)
+            situation = situation._replace(stored=[one for one in situation.stored if not error.rules_out(one)])
+            continue
+        if isinstance(plan.schedule, Stored):
+            loader.load_schedule(plan.schedule, schedule)
+        elif plan.schedule is Live.DONORS:
+            donated = load_from_donors(learner, patience_s, with_moments=plan.optimizer is Live.DONORS)
+            if donated.step is None:
+                situation = situation._replace(may_have_donors=False)
+                continue
+        loader.load_own(plan.own)
+        return plan, donated
+
+
+def _report(learner: LearnerContext, plan: RestorePlan, donated: Donated) -> Recovery:
+    """Says where the state has come from, and warns if a donor would have had a better one."""
+    source = plan.optimizer
+    if donated.step is not None:
+        return Recovery(
+            "donor", donated.step, ((source.learner,) if isinstance(source, Stored) else ()) + donated.donors
+        )
+    if isinstance(source, Stored):
+        if not source.is_current:
+            learner.warn(
+                "no-donor",
+                f"no donor ({donated.trouble}): the optimizer state and schedule are those of '{source.learner}' at "
+                f"step {source.step} in {place_of(source)}, and may be outdated",
+            )
+        return Recovery("snapshot", source.step, (source.learner,))
+    if learner.state.resumed_at:
+        return Recovery("snapshot", learner.state.resumed_at, (learner.learner_id,))
+    if donated.trouble:
         learner.warn(
             "no-donor",
-            f"no donor ({news['trouble']}): the optimizer state and schedule are those of '{restored.learners[0]}' at "
-            f"step {restored.step} in {where}, and may be outdated",
+            f"no donor ({donated.trouble}): the optimizer state of {len(learner.parameters) - donated.parameters} of "
+            f"{len(learner.parameters)} parameters starts fresh, as does a schedule that counts steps"
+            + ("" if launched() else ". If this run has a snapshot, pass it as snapshot="),
         )
-        return restored
-    learner.warn(
-        "no-donor",
-        f"no donor ({news['trouble']}): the optimizer state of {len(learner.parameters) - len(moments)} of "
-        f"{len(learner.parameters)} parameters starts fresh, as does a schedule that counts steps"
-        + ("" if launched() else ". If this run has a snapshot, pass it as snapshot="),
-    )
-    return Recovery("fresh", 0, tuple(donors))
+    return Recovery("fresh", 0, donated.donors)
+
+
+def _find_checkpoints(learner: LearnerContext, run: RunDirectory | None) -> tuple[int, list[Stored]]:
+    """Returns the tokens of the learner's earlier incarnations, and the checkpoints that it could use."""
+    if run is None:
+        return 0, []
+    trained = None
+    with suppress(ConnectionError, ValueError):
+        trained = tokens_of_earlier_lives(learner)
+    return trained or 0, candidates.in_checkpoints(run, learner.learner_id, trained, learner.warn)
+
+
+def _find_snapshots(learner: LearnerContext, run: RunDirectory | None, named: Path | None) -> _Snapshots:
+    folders, is_named = candidates.snapshot_folders(run, named, learner.warn)
+    if not folders:
+        return _Snapshots([])
+    try:
+        if not learner.has_global_weights():
+            raise ValueError(
+                f"snapshot '{folders[0]}' needs the run's weights, and they have not arrived; start the syncer at "
+                f"{learner.syncer} with --from-snapshot, or raise patience_s"
+            )
+        status = learner.status()
+        stored = [
+            one._replace(is_named=is_named) for one in candidates.in_snapshots(folders, learner.learner_id, status)
+        ]
+        if is_named:
+            candidates.check_named(folders[0], learner.syncer, status, learner.native.stats()["versions"], learner.warn)
+            for one in stored:
+                verify(folders[0], one.learner)
+    except (ValueError, ConnectionError) as error:
+        if not is_named:
+            candidates.warn_of_unusable(learner.warn, error)
+        return _Snapshots([], str(error) if is_named else "")
+    return _Snapshots(stored, mode=status["mode"], momentum_cleared=bool(status["snapshot"].get("momentum_cleared")))
 
 
 def check_travels(name: str, holder: Any) -> None:
-    """Now, and not when somebody needs it."""
+    """Raises TypeError unless the object's state can be serialised, so that this shows before anybody needs it."""
     if not (hasattr(holder, "state_dict") and hasattr(holder, "load_state_dict")):
         raise TypeError(f"recover: expected state_dict() and load_state_dict() of '{name}', a {type(holder).__name__}")
     try:
@@ -102,18 +184,3 @@ def _check_stages(learner: LearnerContext) -> None:
 
 def _run_is_new(learner: LearnerContext) -> bool:
     return learner.has_global_weights() and not any(n for _, n in learner.native.stats()["versions"])
-
-
-def _on_all_ranks(learner: LearnerContext, patience_s: float, *, with_moments: bool) -> Iterator[dict[str, Any]]:
-    """What Donations gives to rank 0: replicas must have the same moments to the bit."""
-    island = learner.island
-    if island is None or island.rank == 0:
-        for news in Donations(learner, patience_s, with_moments=with_moments):
-            if island is not None:
-                island.broadcast(as_tensor(pack(news)))
-            yield news
-        return
-    while True:
-        yield (news := unpack(island.broadcast(None).numpy().tobytes()))
-        if "moments" not in news:
-            return

@@ -22,7 +22,8 @@ from typing import Any
 
 from diloco import _shards, config
 from diloco._arguments import address, path, seconds, text
-from diloco._synced import fault_of, sync, write_synced
+from diloco._checkpoint.atomic import replace_text, sync, write_hashed
+from diloco._checkpoint.manifest import OPTIMIZER, OWN, SCHEDULE, Checkpoint, Manifest, Object
 from diloco.config import document
 from diloco.recovery.line import Line, chunks
 
@@ -74,8 +75,7 @@ def snapshot(
             index = _collect(lines, draft, patience_s, progress, text("learners", learners))
         for name in ("lock", "manifest.before.json"):
             (draft / name).unlink(missing_ok=True)
-        write_synced(draft / _INDEX, [json.dumps(index | {"sha256": _digest(index)}, indent=1).encode()])
-        sync(draft)
+        replace_text(draft / _INDEX, json.dumps(index | {"sha256": _digest(index)}, indent=1))
         draft.rename(target)
         sync(target.parent)
         for killed in target.parent.glob(f"{glob.escape(target.name)}.partial-*"):
@@ -99,11 +99,18 @@ def read_index(folder: Path) -> dict[str, Any]:
     return index
 
 
-def verify(folder: Path, files: dict[str, str]) -> None:
-    """ValueError naming the first file that is missing or not as it was written."""
-    for name, written in files.items():
-        if fault := fault_of(folder / name, written):
-            raise ValueError(f"{fault}; restore it from a copy, or take an older snapshot")
+def learner_checkpoint(folder: Path, learner: str) -> Checkpoint:
+    """Returns a learner's files in a snapshot. The first part has the own objects of all ranks. Raises ValueError."""
+    entry = read_index(folder)["learners"][learner]
+    first, *others, schedule = (Object(folder / name, sha256) for name, sha256 in entry["files"].items())
+    parts = [{OPTIMIZER: first, OWN: first, SCHEDULE: schedule}, *({OPTIMIZER: part} for part in others)]
+    return Checkpoint(folder, [Manifest(objects, entry, len(parts)) for objects in parts])
+
+
+def verify(folder: Path, learner: str) -> None:
+    """Raises ValueError for the first of a learner's files that is missing or not as it was written."""
+    if fault := learner_checkpoint(folder, learner).fault():
+        raise ValueError(f"{fault}; restore it from a copy, or take an older snapshot")
 
 
 def _collect(
@@ -132,7 +139,8 @@ def _collect(
             for stem, (part, parcel) in wanted.items():
                 line.ask(incarnation, part, parcel)
                 file = draft / f"learner-{number}-{stem}.safetensors"
-                files[file.name] = write_synced(file, chunks(line, patience_s))
+                files[file.name] = write_hashed(file, chunks(line, patience_s))
+                sync(file)
             learners[name] = {"files": files, "merged_to": [table.get(incarnation, 0) for table in merged]}
         except ConnectionError as error:
             missing[name] = str(error)

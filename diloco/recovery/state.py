@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple, Protocol
@@ -13,12 +14,12 @@ from torch.optim import Optimizer
 from diloco._dist.dtensor import is_sharded, like, local
 from diloco._dist.parallelism import part_of
 from diloco._dist.span import Span
-from diloco._errors import Warn, name_list
+from diloco._errors import Warn, log_warning, name_list
 from diloco._optim.combined import inner_ones
 from diloco._optim.inner_checkpoint import load_keeping_precision
 from diloco._optim.nested import all_ones, is_torchs, local_ones, tensors_of
 from diloco._values.copies import Copies
-from diloco.parameters import Parameter
+from diloco.parameters import Parameter, has_plain_storage
 from diloco.recovery.parcel import Wrapped, tensors_in
 from diloco.recovery.placing import strided_like
 from diloco.recovery.schedules import SCHEDULED, has_stepped, plain, restore
@@ -33,6 +34,32 @@ _ELEMENTWISE = ("exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer", "s
 class Stateful(Protocol):
     def state_dict(self) -> Any: ...
     def load_state_dict(self, state: Any, /) -> Any: ...
+
+
+class FrameworkState(ABC):
+    """An own object that an integration adds. It is alike on all ranks, and never makes a script fail."""
+
+    has_ended = False  # Once the framework has finished its training, a later launch begins a new stage.
+    _has_warned = False
+
+    @abstractmethod
+    def capture(self) -> Any: ...
+
+    @abstractmethod
+    def restore(self, saved: Any, /) -> None: ...
+
+    def state_dict(self) -> Any:
+        try:
+            return None if self.has_ended else self.capture()
+        except Exception as error:  # of the script's callbacks
+            if not self._has_warned:
+                self._has_warned = True
+                log_warning("state-not-kept", "a part of the Trainer's state is not kept for a restart: %s", error)
+            return None
+
+    def load_state_dict(self, state: Any, /) -> None:
+        if state is not None:
+            self.restore(state)
 
 
 class Recovery(NamedTuple):
@@ -56,7 +83,6 @@ class State:
     optimizer: Optimizer | None = None
     shared: Mapping[str, Stateful] = field(default_factory=dict)  # alike on all learners: schedulers
     own: Mapping[str, Stateful] = field(default_factory=dict)  # this process's alone: the position in its data
-    restored: set[str] = field(default_factory=set)  # names in `own` that have a later state than any snapshot
     waiting: Moments = field(default_factory=dict)  # for nested optimizers that are made at the first step
     foreign: frozenset[str] = frozenset()  # names of the parameters of other pipeline stages
     resumed_at: int = 0  # the step of a framework's checkpoint that the optimizer has loaded
@@ -243,6 +269,10 @@ class State:
 
 def states_of(holders: Mapping[str, Stateful]) -> dict[str, Any]:
     return {name: holder.state_dict() for name, holder in holders.items()}
+
+
+def has_nan(moments: Moments) -> bool:
+    return any(local(one).isnan().any() for one in tensors_in(moments) if has_plain_storage(local(one)))
 
 
 def _label(group: dict[str, Any], names: dict[Tensor, str]) -> str:

@@ -72,7 +72,7 @@ def _enter_timeline(timeline: str, joined: bool) -> None:
     if joined and (run := of_this_learner()):
         os.environ["DILOCO_RUN_DIR"] = str(run.of_timeline(timeline).path)
         with suppress(OSError):  # the learner reports what it cannot keep
-            run.of_timeline(timeline).parting_states.parent.mkdir(parents=True, exist_ok=True)
+            run.of_timeline(timeline).learner_states.parent.mkdir(parents=True, exist_ok=True)
 
 
 def _with_own_directory(program: list[str]) -> list[str]:

@@ -25,7 +25,7 @@ _UNFINISHED = "unfinished-snapshot"
 _RETRY_S = 300.0
 # Bytes for each parameter, if the learners use Adam.
 _OF_SYNCER = {"sgd": 4, "nesterov": 8}
-_MOST_OF_SYNCER, _OF_LEARNER, _OF_PARTING, _OF_MODEL = 12, 16, 8, 4
+_MOST_OF_SYNCER, _OF_LEARNER, _OF_CHECKPOINT, _OF_MODEL = 12, 16, 8, 4
 
 
 class Snapshots:
@@ -160,10 +160,10 @@ class Snapshots:
         return self._size or _bytes(status, _OF_LEARNER * max(self._options.learners, connected))
 
     def _reserve(self, status: Status) -> int:
-        """For new versions in the state directory, the model, its folder and the learners' parting states."""
+        """For new versions in the state directory, the model, its folder and the learners' exit checkpoints."""
         models = 2 if form_of(self._directory.path) else 1
         frozen = sum(file.stat().st_size for file in supplements_of(self._directory.path))
-        return frozen + _bytes(status, _OF_MODEL * models + _OF_PARTING * self._options.learners)
+        return frozen + _bytes(status, _OF_MODEL * models + _OF_CHECKPOINT * self._options.learners)
 
 
 def _bytes(status: Status, more_per_parameter: int) -> int:

@@ -9,11 +9,11 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from diloco._checkpoint.atomic import sync
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.sites.keys import read_public, write_private
 from diloco._launcher.state import presence
 from diloco._launcher.state.aside import Aside
-from diloco._synced import sync
 
 
 class Membership(NamedTuple):

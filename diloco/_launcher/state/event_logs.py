@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import gzip
-import os
 import shutil
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from diloco._checkpoint.atomic import replacing
 from diloco.audit import earlier_pieces, parse_event
 
 PIECE_BYTES = 256 << 20
@@ -66,17 +66,16 @@ class EventLog:
 
 
 def _compress(piece: Path) -> None:
-    partial = Path(f"{piece}.new")
-    try:
-        with piece.open("rb") as source, partial.open("wb") as target:
-            with gzip.GzipFile(piece.name, "wb", 6, target) as packed:
-                shutil.copyfileobj(source, packed)
-            target.flush()
-            os.fsync(target.fileno())
-        partial.rename(f"{piece}.gz")
-        piece.unlink()
-    finally:
-        partial.unlink(missing_ok=True)
+    for draft in piece.parent.glob(f"{piece.name}.gz.tmp.*"):  # of a launcher that was killed
+        draft.unlink()
+    with (
+        replacing(Path(f"{piece}.gz")) as draft,
+        piece.open("rb") as source,
+        draft.open("wb") as target,
+        gzip.GzipFile(piece.name, "wb", 6, target) as packed,
+    ):
+        shutil.copyfileobj(source, packed)
+    piece.unlink()
 
 
 @contextmanager

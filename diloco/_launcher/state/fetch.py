@@ -9,13 +9,15 @@ from __future__ import annotations
 import logging
 import shutil
 import sys
-import time
 import uuid
 from collections.abc import Callable
 from contextlib import closing, suppress
 from functools import lru_cache, partial
 from pathlib import Path
 
+from diloco._checkpoint.manifest import Metadata
+from diloco._checkpoint.store import Store, Writer
+from diloco._checkpoint.weights import commit_copy, ranked_copies
 from diloco._errors import log_warning
 from diloco._forms.form import FORM
 from diloco._interruptible import result_of, started
@@ -27,7 +29,6 @@ from diloco._launcher.state.site_copy import record_of
 from diloco._log_lines import print_lines
 from diloco._run_directory import RunDirectory
 from diloco._shards import addresses
-from diloco._shelf import WEIGHTS_KEPT, Note, PartWriter, is_being_written, whole_copies
 from diloco._tools.command import CommandError, exits
 from diloco._tools.export.download import Download, Sink
 from diloco._tools.export.model_file import ModelFile
@@ -44,12 +45,12 @@ def main(out: str, address: str, key_file: str) -> int:
     asking, download = started(line.status), Download(address, line.keys, _FETCH_S)
     if isinstance(status := result_of(asking), Silence):
         raise CommandError(status.text, 1)
-    note: Note = record_of(status) | {"outline": download.outline}
-    folder = site.of_timeline(note["timeline"])
+    metadata: Metadata = record_of(status) | {"outline": download.outline}
+    folder = site.of_timeline(metadata["timeline"])
     for draft in site.path.glob("model.safetensors.tmp.*"):  # of a fetch that was killed
         draft.unlink()
-    held = _held_in(folder.weights, len(addresses(address)))
-    source = address, line.keys, folder.parting_states
+    held = _held_in(Store(folder.weights), len(addresses(address)))
+    source = address, line.keys, folder.learner_states
     own = _own_supplements(site, folder)
     lacks_form = started(lambda: FORM not in own if own else download_constants(*source))
     with closing(_NewCopy(folder, download)) as copy:
@@ -61,9 +62,9 @@ def main(out: str, address: str, key_file: str) -> int:
 
             got = download.into(Sink(copy.layout.specs, held, write, model.flush))
             needs_form = result_of(lacks_form)
-        write_record(folder.fetched_file, as_of=note["as_of"])
+        write_record(folder.fetched_file, as_of=metadata["as_of"])
         print(f"reused {got.reused_bytes} bytes of this site's copy, and downloaded {got.fetched_bytes}")
-        copy.keep(note | {"versions": got.versions})
+        copy.keep(metadata | {"versions": got.versions})
     if needs_form:
         try:
             download_form(*source)
@@ -80,12 +81,11 @@ def _own_supplements(site: RunDirectory, folder: RunDirectory) -> set[str]:
     return set()
 
 
-def _held_in(shelf: Path, shards: int) -> Callable[[str, int, int], bytes]:
+def _held_in(store: Store, shards: int) -> Callable[[str, int, int], bytes]:
     """The syncer compares the checksum of each piece, so damage only costs a download."""
-    while is_being_written(shelf):
-        time.sleep(0.1)
+    store.await_writers()
     try:
-        tensor = lru_cache(shards)(KeptWeights(whole_copies(shelf)[0]).tensor)
+        tensor = lru_cache(shards)(KeptWeights(ranked_copies(store)[0]).tensor)
     except (OSError, ValueError, LookupError, TypeError):
         return lambda *_: b""
 
@@ -102,16 +102,17 @@ class _NewCopy:
     """On a full disk it gives its room to the model."""
 
     def __init__(self, folder: RunDirectory, download: Download) -> None:
-        self.layout = ModelFile((spec._replace(dtype="float32", buffer=False) for spec in download.specs), {})
-        self._shelf, self._file, self._failed = folder.weights, folder.path / "fetched.partial", False
+        specs = (spec._replace(dtype="float32", aliases=[], buffer=False) for spec in sorted(download.specs))
+        self.layout = ModelFile(specs, {})  # as a learner lays its copy out, so that equal ones are stored once
+        self._store, self._file, self._failed = Store(folder.weights), folder.path / "fetched.partial", False
         self._try(self._begin)
 
     def write(self, name: str, start: int, data: bytes) -> None:
         self._try(partial(write_at, self._file, self.layout.starts[name] + start, data))
 
-    def keep(self, note: Note) -> None:
-        writer = PartWriter(self._shelf, "fetched", uuid.uuid4().hex, keep=WEIGHTS_KEPT)
-        self._try(partial(writer.put, 1, self._file, note))
+    def keep(self, metadata: Metadata) -> None:
+        writer = Writer(self._store, "fetched", uuid.uuid4().hex)
+        self._try(partial(commit_copy, writer, 1, self._file, metadata))
 
     def close(self) -> None:
         with suppress(OSError):

@@ -92,14 +92,14 @@ def _go_back(options: LaunchOptions, wanted: Origin, aside: Aside, undo: ExitSta
 
     directory = options.directory
     try:  # the syncer checks the weights
-        for learner in read_index(wanted.folder)["learners"].values():
-            verify(wanted.folder, learner["files"])
+        for learner in read_index(wanted.folder)["learners"]:
+            verify(wanted.folder, learner)
     except ValueError as error:
         raise CommandError(f"--from-snapshot: {error}") from None
     taken = directory.taken()
     earlier = next((at + 1 for at, folder in enumerate(taken) if folder.resolve() == wanted.folder), 0)
     orders = _lost_orders(options)
-    scripts = {file: file.read_bytes() for file in directory.parting_states.glob("*.script.json")}
+    scripts = {file: file.read_bytes() for file in directory.learner_states.glob("*.script.json")}
     _clear(options.state, aside, undo, but=[wanted.folder])
     for file, description in scripts.items():  # By these, learners list what the user has changed.
         file.parent.mkdir(exist_ok=True)
@@ -108,7 +108,7 @@ def _go_back(options: LaunchOptions, wanted: Origin, aside: Aside, undo: ExitSta
     aside.move(directory.learners, {file.parent for file in directory.learners.glob("*learner-*/*")})
     aside.move(directory.path, [options.model, options.outdated_model, directory.endings, *_links(options)])
     aside.move(directory.path, folders_in(directory.path))
-    copy_supplements(wanted.folder, directory.parting_states)
+    copy_supplements(wanted.folder, directory.learner_states)
     directory.record_origin(wanted)
     kept = f" What it abandons is kept in {aside.folder} until you remove it." if aside.folder.exists() else ""
     yield f"The run goes back to the snapshot {options.from_snapshot}.{kept}"
@@ -135,7 +135,7 @@ def _take_rescued(options: LaunchOptions, aside: Aside, undo: ExitStack) -> Iter
         try:
             (source / "manifest.json").stat()
             if not _is_ahead(options.state, source if target == options.state else source.parent):
-                _clear(target, aside, undo, [directory.origin_file, directory.parting_states, directory.timeline_file])
+                _clear(target, aside, undo, [directory.origin_file, directory.learner_states, directory.timeline_file])
                 for file in [*source.glob("fragment-*"), source / "manifest.json"]:
                     with shutil.copyfile(file, target / file.name).open("rb") as copy:
                         os.fsync(copy.fileno())

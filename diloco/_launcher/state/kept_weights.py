@@ -9,9 +9,9 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
+from diloco._checkpoint.manifest import WEIGHTS, Checkpoint
 from diloco._light import light
 from diloco._safetensors import read_head
-from diloco._shelf import Copy
 from diloco._tools.export.model_file import ModelFile, Spec
 from diloco._tools.export.to_file import drafted
 
@@ -21,11 +21,11 @@ Values = NDArray[np.float32]
 class KeptWeights:
     """The files are mapped, so it outlasts their removal. ValueError or LookupError if they are damaged."""
 
-    def __init__(self, copy: Copy) -> None:
+    def __init__(self, copy: Checkpoint) -> None:
         self._parts: dict[str, list[tuple[Values, list[list[int]] | None]]] = {}
-        for file, note in zip(copy.files, copy.notes, strict=True):
-            for name, values in _mapped(file):
-                self._parts.setdefault(name, []).append((values, note.get("places", {}).get(name)))
+        for manifest in copy.manifests:
+            for name, values in _mapped(manifest.objects[WEIGHTS].file):
+                self._parts.setdefault(name, []).append((values, manifest.metadata.get("places", {}).get(name)))
 
     def tensor(self, name: str) -> Values:
         """It is flat, and in the form in which it travels."""
@@ -42,11 +42,11 @@ class KeptWeights:
         return whole.ravel()
 
 
-def export(copy: Copy, file: Path) -> None:
+def export(copy: Checkpoint, file: Path) -> None:
     """Writes the file that `diloco export` would have got from the syncer."""
-    tensors, fixed, _ = light.model_in(copy.note["outline"])
+    tensors, fixed, _ = light.model_in(copy.metadata["outline"])
     model, kept = ModelFile([Spec(*one) for one in tensors], fixed), KeptWeights(copy)
-    with drafted(model, file, copy.folder.parents[1]) as draft:
+    with drafted(model, file, copy.path.parents[1]) as draft:
         for name in model.specs:
             draft.write_f32(name, 0, kept.tensor(name).tobytes())
 

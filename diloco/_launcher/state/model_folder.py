@@ -32,7 +32,7 @@ def expect_supplements(options: LaunchOptions, *, in_pod: bool) -> None:
     with suppress(OSError, ValueError):
         if not directory.received.exists():
             draft.mkdir(parents=True)
-            copy_supplements(directory.parting_states, draft)
+            copy_supplements(directory.learner_states, draft)
             draft.rename(directory.received)
         drop_unused(directory.received)
     shutil.rmtree(draft, ignore_errors=True)
@@ -62,7 +62,7 @@ class ModelFolder:
             if any(draft.stat().st_mtime > since for draft in directory.received.glob("part-form*")):
                 text = "Warning: the model's newest configuration was still arriving. The next launch gets the rest."
                 return f"{coded('no-model-folder', text)}\n"
-            own, expects_own = directory.parting_states / FORM, self._options.learners and self._options.listen
+            own, expects_own = directory.learner_states / FORM, self._options.learners and self._options.listen
             if form and expects_own and not (own.exists() and filecmp.cmp(form, own)):
                 return "No learner in this --out has made a step, so the model's configuration is another learner's.\n"
         return ""

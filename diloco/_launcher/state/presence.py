@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from diloco._checkpoint.atomic import replace_text
 from diloco._errors import coded
 from diloco._launcher.core import grace
 from diloco._light import light
@@ -22,14 +23,9 @@ _BEAT_S, _DEAD_S = 1.0, 30.0
 
 
 def write_record(file: Path, **record: object) -> None:
-    """On a full disk the run matters more."""
-    draft = file.with_name(f".{file.name}.{socket.gethostname()}.{os.getpid()}")
+    """Replaces a JSON file, unless the disk is full. The run matters more than its records."""
     with suppress(OSError):
-        try:
-            draft.write_text(json.dumps(record) + "\n")
-            draft.replace(file)
-        finally:
-            draft.unlink(missing_ok=True)
+        replace_text(file, json.dumps(record) + "\n", durable=False)
 
 
 def read_record(file: Path) -> dict[str, Any]:

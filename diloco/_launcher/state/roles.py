@@ -14,6 +14,8 @@ from contextlib import ExitStack
 from dataclasses import replace
 
 from diloco import config
+from diloco._checkpoint.atomic import replace_text
+from diloco._checkpoint.manifest import Checkpoint
 from diloco._errors import coded
 from diloco._launcher.core.timeline import taken_over
 from diloco._launcher.options import LaunchOptions, learner_name
@@ -25,8 +27,6 @@ from diloco._launcher.state.site_copy import best_copy, described, present_timel
 from diloco._launcher.state.timeline_files import has_state
 from diloco._light import light
 from diloco._run_directory import RunDirectory
-from diloco._shelf import Copy
-from diloco._synced import replace_synced
 from diloco._tools.command import CommandError
 from diloco._tools.export.supplements import copy_supplements
 
@@ -61,7 +61,7 @@ def _can_go_on(options: LaunchOptions) -> bool:
     return bool(has_weights or has_state(options) or invited_sites(options.keys))
 
 
-def copy_to_take_over(options: LaunchOptions, say: Callable[[str], None]) -> Copy:
+def copy_to_take_over(options: LaunchOptions, say: Callable[[str], None]) -> Checkpoint:
     if copy := best_copy(options.directory, say):
         return copy
     raise _no_copy(options)
@@ -84,18 +84,25 @@ def _no_copy(options: LaunchOptions) -> CommandError:
     return CommandError(coded("take-over-refused", f"{text}. Take the run over at a site that has trained in it"), 1)
 
 
-def _make_state(options: LaunchOptions, copy: Copy) -> str:
+def _make_state(options: LaunchOptions, copy: Checkpoint) -> str:
     from diloco._launcher.state.kept_weights import KeptWeights
 
-    note, directory = copy.note, options.directory
-    trained = note["trained"] | {"": max(0, note["tokens"] - sum(note["trained"].values()))}
-    settings = light.chosen_settings(note["settings"], set(note["fitted"]))
-    values, data = KeptWeights(copy).tensor, json.dumps(note["data"]) if "data" in note else ""
+    metadata, directory = copy.metadata, options.directory
+    trained = metadata["trained"] | {"": max(0, metadata["tokens"] - sum(metadata["trained"].values()))}
+    settings = light.chosen_settings(metadata["settings"], set(metadata["fitted"]))
+    values, data = KeptWeights(copy).tensor, json.dumps(metadata["data"]) if "data" in metadata else ""
     light.store_kept(
-        str(options.state), note["outline"], values, note["versions"], settings, note["clock"], trained, data
+        str(options.state),
+        metadata["outline"],
+        values,
+        metadata["versions"],
+        settings,
+        metadata["clock"],
+        trained,
+        data,
     )
-    replace_synced(directory.inherited_file, json.dumps(settings, indent=1) + "\n")
-    replace_synced(directory.timeline_file, taken_over(secrets.token_hex(4), note["timeline"]) + "\n")
+    replace_text(directory.inherited_file, json.dumps(settings, indent=1) + "\n")
+    replace_text(directory.timeline_file, taken_over(secrets.token_hex(4), metadata["timeline"]) + "\n")
     return (
         f"This site takes the run over with {described(copy)}. The outer momentum, all work that those weights lack, "
         "and the old first site's snapshots and logs are not carried over. The keys are new, so every other site needs "
@@ -115,8 +122,8 @@ def _step_down(options: LaunchOptions) -> str:
 
 def _move_learners(source: RunDirectory, target: RunDirectory, site: str) -> None:
     """Their state and their own files. Those of a run's original first site get the site's name."""
-    copy_supplements(source.path, target.parting_states)
-    for old, new in ((source.parting_states, target.parting_states), (source.learners, target.learners)):
+    copy_supplements(source.path, target.learner_states)
+    for old, new in ((source.learner_states, target.learner_states), (source.learners, target.learners)):
         for entry in list(old.glob("*learner-*")):
             new.mkdir(parents=True, exist_ok=True)
             shutil.move(entry, new / learner_name(entry.name.rpartition("learner-")[2], site))

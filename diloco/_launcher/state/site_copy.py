@@ -6,17 +6,19 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from diloco._checkpoint.manifest import Checkpoint, Metadata
+from diloco._checkpoint.store import Store
+from diloco._checkpoint.weights import ranked_copies
 from diloco._errors import coded
 from diloco._launcher.core.view import Steps
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state.presence import read_record
 from diloco._run_directory import RunDirectory
 from diloco._shards import Status
-from diloco._shelf import Copy, Note, whole_copies
 from diloco._tools import units
 
 
-def record_of(status: Status) -> Note:
+def record_of(status: Status) -> Metadata:
     """What a take-over needs beside the weights. Tokens that are not in them yet are left to be trained again."""
     pending = {row["id"]: row["pending_tokens"] for row in status["learners"]}
     return {
@@ -40,18 +42,18 @@ def learners_directory(site: RunDirectory) -> Path:
     return (present_timeline(site) or site).path
 
 
-def copies_in(site: RunDirectory) -> list[Copy]:
+def copies_in(site: RunDirectory) -> list[Checkpoint]:
     """The best comes first. Those that the run has abandoned do not count."""
-    return whole_copies(folder.weights) if (folder := present_timeline(site)) else []
+    return ranked_copies(Store(folder.weights)) if (folder := present_timeline(site)) else []
 
 
 def kept_steps(site: RunDirectory) -> dict[str, Steps]:
     """Those of the best copy, by its timeline."""
-    notes = (copy.note for copy in copies_in(site)[:1])
-    return {note["timeline"]: {index: steps for index, (_, steps) in enumerate(note["versions"])} for note in notes}
+    best = (copy.metadata for copy in copies_in(site)[:1])
+    return {one["timeline"]: {index: steps for index, (_, steps) in enumerate(one["versions"])} for one in best}
 
 
-def best_copy(site: RunDirectory, say: Callable[[str], None]) -> Copy | None:
+def best_copy(site: RunDirectory, say: Callable[[str], None]) -> Checkpoint | None:
     for copy in copies_in(site):
         if not (fault := copy.fault()):
             return copy
@@ -59,15 +61,15 @@ def best_copy(site: RunDirectory, say: Callable[[str], None]) -> Copy | None:
     return None
 
 
-def described(copy: Copy) -> str:
-    age = units.duration(max(0.0, time.time() - copy.note["as_of"]))
-    return f"the global weights after {copy.note['tokens']:,} tokens, which are {age} old"
+def described(copy: Checkpoint) -> str:
+    age = units.duration(max(0.0, time.time() - copy.metadata["as_of"]))
+    return f"the global weights after {copy.metadata['tokens']:,} tokens, which are {age} old"
 
 
-def has_newer_model(site: RunDirectory, copy: Copy) -> bool:
+def has_newer_model(site: RunDirectory, copy: Checkpoint) -> bool:
     """The disk may have had room for a fetched model, and none for its copy."""
-    fetched_at: float = read_record(site.of_timeline(copy.note["timeline"]).fetched_file).get("as_of", 0)
-    return (site.path / "model.safetensors").exists() and fetched_at > float(copy.note["as_of"])
+    fetched_at: float = read_record(site.of_timeline(copy.metadata["timeline"]).fetched_file).get("as_of", 0)
+    return (site.path / "model.safetensors").exists() and fetched_at > float(copy.metadata["as_of"])
 
 
 def write_model(options: LaunchOptions, say: Callable[[str], None]) -> str:
@@ -81,5 +83,5 @@ def write_model(options: LaunchOptions, say: Callable[[str], None]) -> str:
         export(copy, file)
     except (OSError, ValueError) as error:
         return f"This site has {described(copy)}, but cannot write the model: {error}. The same command tries again."
-    is_spent = 0 < int(copy.note["settings"]["max_tokens"]) <= copy.note["tokens"]
+    is_spent = 0 < int(copy.metadata["settings"]["max_tokens"]) <= copy.metadata["tokens"]
     return f"{file} is this site's copy of {described(copy)}." + " The run had spent its budget by then." * is_spent

@@ -8,10 +8,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from diloco._checkpoint.atomic import replace_text
 from diloco._launcher.core.timeline import gone_back
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.sites.admission import invited_sites
-from diloco._synced import replace_synced
 
 
 class Timeline(NamedTuple):
@@ -34,10 +34,10 @@ def enter_timeline(options: LaunchOptions) -> Timeline:
         else:
             name = before if before and has_state(options) else secrets.token_hex(8)
         options.state.mkdir(exist_ok=True)
-        replace_synced(directory.timeline_file, f"{name}\n")
+        replace_text(directory.timeline_file, f"{name}\n")
     if name != before:
         with suppress(OSError):  # a pod's keys are a Secret
-            replace_synced(directory.remembered_timeline, f"{name}\n")
+            replace_text(directory.remembered_timeline, f"{name}\n")
     return Timeline(name)
 
 

@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from diloco._checkpoint.atomic import replace_text, sync
 from diloco._forms.form import Entry, read_form
-from diloco._synced import replace_synced, sync
 from diloco._tools.export.splice import Stored, metadata_of, splice, tensors_in
 
 _LIST = ".diloco-files"  # It names the files that the next export may replace or remove.
@@ -107,7 +107,7 @@ def _move(made: Path, folder: Path) -> None:
     for one in _listed(folder):
         if one.is_dir() or one.name not in new:
             shutil.rmtree(one) if one.is_dir() else one.unlink()
-    replace_synced(folder / _LIST, "".join(f"{name}\n" for name in sorted(new)))
+    replace_text(folder / _LIST, "".join(f"{name}\n" for name in sorted(new)))
     for name in new:
         (made / name).replace(folder / name)
     sync(folder)

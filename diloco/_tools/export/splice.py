@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from safetensors import SafetensorError, safe_open
 
+from diloco._checkpoint.atomic import replacing
 from diloco._safetensors import DTYPES, lay_out, read_head
-from diloco._synced import replacing
 
 _PIECE = 4 << 20
 _NAMES = {dtype.code: name for name, dtype in DTYPES.items()}

@@ -8,10 +8,10 @@ import os
 import shutil
 from pathlib import Path
 
+from diloco._checkpoint.atomic import replacing
 from diloco._forms.form import FORM, read_form
 from diloco._forms.line import Line, Listed
 from diloco._run_directory import RECEIVED, RunDirectory
-from diloco._synced import replacing
 from diloco._tools.export.splice import metadata_of, splice, tensors_in
 
 _CONSTANTS = "constants-*.safetensors"
@@ -90,6 +90,6 @@ def correct(model: Path, folder: Path) -> None:
 
 def _found(folder: Path, pattern: str) -> list[Path]:
     """In a snapshot, a state directory, or the directory that learners are given."""
-    places = folder, folder / "learners", RunDirectory(folder).parting_states
+    places = folder, folder / "learners", RunDirectory(folder).learner_states
     current = (place / RECEIVED if (place / RECEIVED).is_dir() else place for place in places)
     return sorted(file for place in current for file in place.glob(pattern))

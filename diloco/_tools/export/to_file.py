@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from diloco._synced import replacing, sync
+from diloco._checkpoint.atomic import replacing, sync
 from diloco._tools.export.model_file import ModelFile
 from diloco._tools.export.supplements import correct
 

@@ -16,6 +16,7 @@ import pytest
 import torch
 from framework_learner import BATCH, data
 from lightning.pytorch import Callback, LightningModule, Trainer
+from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger
 from recovering import while_it_stands
 from torch.utils.data import DataLoader
@@ -73,6 +74,25 @@ def test_wraps_counts_and_leaves() -> None:
     stats = callback.optimizer.stats()
     assert (stats["state"], stats["steps"], stats["tokens"]) == ("closed", 20, 80 * BATCH)
     assert callback.optimizer.param_groups[0]["lr"] == pytest.approx(0.0, abs=1e-9)
+
+
+def test_the_best_checkpoint_outlives_an_error_but_not_the_end_of_training(syncer, tmp_path, monkeypatch) -> None:
+    class Worsens(Module):
+        def training_step(self, batch: Any, index: int) -> torch.Tensor:
+            self.log("badness", float(self.global_step))
+            return super().training_step(batch, index)
+
+    def best_of(*more: Callback, **options: Any) -> str:
+        saver = ModelCheckpoint(tmp_path / "saved", "{step}", monitor="badness", every_n_train_steps=4)
+        joined = DiLoCoCallback(run.endpoint, learner_id="a", recover=True, join_timeout_s=100)
+        fit(joined, saver, *more, module=Worsens(), enable_checkpointing=True, **options)
+        return Path(saver.best_model_path).stem
+
+    run = syncer(mode="lockstep", sync_every=4)
+    monkeypatch.setenv("DILOCO_RUN_DIR", str(tmp_path))
+    with pytest.raises(ZeroDivisionError):
+        best_of(Ends(10, lambda: 1 / 0))
+    assert (best_of(), best_of(max_steps=30)) == ("step=4", "step=24")
 
 
 def test_trains_as_a_bare_trainer_does(nobody: str) -> None:

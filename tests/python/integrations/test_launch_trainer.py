@@ -18,6 +18,8 @@ from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM, PreTraine
 from unchanged_script import SAMPLES, make
 from warm_starts import relayed_to
 
+from diloco._checkpoint.store import Store
+
 SCRIPT = SUPPORT / "unchanged_script.py"
 SMALL = "--preset finetune --setting sync_every=4 --setting num_fragments=2"
 BOTH = ("learner-0", "learner-1")
@@ -286,6 +288,42 @@ def test_a_stopped_island_leaves_its_model_with_frozen_weights_and_tokenizer(run
     assert all(loaded.state_dict()[name].equal(merged[name]) for name in merged if "rotary" not in name)
     assert loaded.get_input_embeddings().weight.equal(load_file("base/model.safetensors")["model.embed_tokens.weight"])
     assert AutoTokenizer.from_pretrained("run/model").encode("7 9") == [7, 9] and run.figures()["eval_loss"]
+
+
+WORSENS = """
+import transformers, unchanged_script
+every = {"eval_strategy": "steps", "eval_steps": 4, "save_steps": 4, "save_total_limit": 1}
+t = unchanged_script.make(**every, load_best_model_at_end=True, metric_for_best_model="loss", greater_is_better=True)
+t.add_callback(transformers.EarlyStoppingCallback(6))
+t.train()
+t.save_model()
+t.save_state()
+"""
+
+
+@pytest.mark.parametrize("how", ["stop", "kill"])
+def test_a_trainer_remembers_its_best_checkpoint_and_its_patience(run, how):
+    """The loss falls and a higher one counts as better, so the first evaluation stays the best."""
+    (run.folder / "train.py").write_text(WORSENS)
+    run.hold(13, "learner-0")
+    run.launch(options := "--learners 1 --setting mode=lockstep", "train.py")
+    store = Store(run.out / "state/learners/learner-0")
+    run.until(lambda: len(run.batches()) > 13)
+    run.until(lambda: [(one.metadata["step"], len(one.names)) for one in store.checkpoints()[:1]] == [(12, 1)])
+    best = load((run.own() / "checkpoint-4/model.safetensors").read_bytes())
+    if how == "stop":
+        run.launcher.send_signal(signal.SIGINT)
+        run.until(lambda: events(run.out, "ctl"))
+        run.release(13, "learner-0")
+        run.end(130)
+        run.launch(options, "train.py")
+    else:
+        os.kill(run.batches()[-1]["pid"], signal.SIGKILL)
+        run.release(13, "learner-0")
+    run.end()
+    torch.testing.assert_close(load_file(run.own() / "model.safetensors"), best, rtol=0, atol=0)
+    assert (run.out / "logs/learner-0.log").read_text().count("{'eval_loss'") == 7
+    assert how == "kill" or len(run.logged("eval_loss")) == 7
 
 
 def run_text(run, text, status, options=""):

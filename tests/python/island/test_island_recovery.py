@@ -11,9 +11,10 @@ import torch
 from launched import until
 
 import diloco
+from diloco._checkpoint.store import Store
+from diloco._checkpoint.weights import ranked_copies
 from diloco._launcher.state.kept_weights import KeptWeights
 from diloco._launcher.state.site_copy import record_of
-from diloco._shelf import whole_copies
 
 SETTINGS = {"sync_every": 4, "num_fragments": 3, "outer_optimizer": "sgd", "outer_lr": 1, "max_carry_steps": 10**6}
 
@@ -100,12 +101,13 @@ def test_an_island_of_any_shape_keeps_the_global_weights_and_its_state(syncer, j
     job = joined(live, how, size)
     live.wait_merges("lyon.learner-0", 6, start=0)
     diloco.snapshot(live.endpoint, tmp_path / "s", learners="learner-*")
-    (state,) = until(lambda: whole_copies(tmp_path / "timeline-a/state/learners/lyon.learner-0"))
-    assert len(state.files) == size and whole_copies(tmp_path / "timeline-a/weights")
+    states, weights = (Store(tmp_path / "timeline-a" / name) for name in ("state/learners/lyon.learner-0", "weights"))
+    (state,) = until(lambda: weights.checkpoints() and states.checkpoints())
+    assert len(state.objects("optimizer")) == size
     diloco.ctl(live.endpoint, "drain", "lyon.learner-0")
-    held, copy = job.finish()[0]["sums"], whole_copies(tmp_path / "timeline-a/weights")[0]
+    held, copy = job.finish()[0]["sums"], ranked_copies(weights)[0]
     assert {name: zlib.crc32(KeptWeights(copy).tensor(name)) for name in held} == held and len(held) == 6
-    assert len(copy.files) == parts
+    assert len(copy.manifests) == parts
 
 
 def test_brief_moments_pass_between_sharded_islands(syncer, joined):

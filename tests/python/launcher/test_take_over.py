@@ -157,6 +157,7 @@ def test_a_sharded_site_takes_a_lost_run_over_and_the_others_follow_with_their_s
     assert [one.wait(200) for one in (new, *others)] == [0, 0, 0], sites.logs()
     assert len({(tmp_path / site / "model.safetensors").read_bytes() for site in ("lyon", "oslo", "paris")}) == 1
     assert (tmp_path / "oslo/logs/fetch.log").read_text().endswith("and downloaded 0\n")
+    assert len({copy.objects("weights")[0].file.stat().st_ino for copy in sites.copies("oslo")}) == 1
     assert "exact" in sites.do("audit", "lyon", "oslo", "paris")
     again = sites.launch("lyon", *take_over)
     assert again.wait(200) == 0 and says(again, "has spent its budget already")
@@ -169,7 +170,7 @@ def test_a_killed_learner_prefers_its_own_disk_and_a_stopped_run_moves_without_l
     lyon = sites.join("paris", "lyon")
     assert sites.seen("lyon.learner-0.start")["donors"] == ("learner-0",)
     sites.do("snapshot", "paris", "snapshot", "--learners", "learner-*")
-    until(lambda: list(tmp_path.glob("lyon/timeline-*/state/learners/*/*/part-0.json")), sites.logs)
+    until(lambda: list(tmp_path.glob("lyon/timeline-*/state/learners/*/*/manifest-0.json")), sites.logs)
     sites.train("paris", 2)
     os.kill(events(tmp_path / "paris", "join")[-1]["pid"], signal.SIGKILL)
     assert sites.seen("lyon.learner-0.start")["donors"] == ("lyon.learner-0", "learner-0")
@@ -243,7 +244,7 @@ def test_no_learner_starts_while_a_rebuilt_site_lacks_the_weights(sites, tmp_pat
     sites.seen("lyon.learner-0.start")
     sites.train("paris", 2)
     sites.rebuild("paris", paris, "lost")
-    until(lambda: list(tmp_path.glob("lyon/timeline-*/state/learners/*/*/part-0.json")), sites.logs)
+    until(lambda: list(tmp_path.glob("lyon/timeline-*/state/learners/*/*/manifest-0.json")), sites.logs)
     os.kill(events(tmp_path / "lost", "join")[-1]["pid"], signal.SIGKILL)
     paris = sites.first("paris", *LISTEN, *RUN)
     says(lyon, "No learner starts")
@@ -332,7 +333,8 @@ def stored_site(out):
 def test_a_stored_site_is_taken_over_from_its_intact_copy_and_refused_without_one(tmp_path):
     def take_over(out, damaged):
         for copy in copies_in(RunDirectory(stored_site(out)))[:damaged]:
-            copy.files[-1].write_bytes(copy.files[-1].read_bytes()[:-1] + b"x")
+            file = copy.objects("weights")[-1].file
+            file.write_bytes(file.read_bytes()[:-1] + b"x")
         words = ["--learners", 1, "--max-tokens", 230, "--out", out, SUPPORT / "recovering_script.py"]
         return run_diloco("launch", "--take-over", *LISTEN, *words, cwd=tmp_path)
 
@@ -354,9 +356,9 @@ def test_a_busy_port_is_refused_before_the_keys_change(tmp_path):
 
 
 def test_a_copy_whose_parts_leave_a_gap_gives_no_model(tmp_path):
-    (sharded,) = (copy for copy in copies_in(RunDirectory(RELEASED / "site-copy-1")) if len(copy.notes) == 2)
+    (sharded,) = (copy for copy in copies_in(RunDirectory(RELEASED / "site-copy-1")) if len(copy.manifests) == 2)
     with pytest.raises(ValueError, match="do not cover"):
-        kept_weights.export(sharded._replace(notes=sharded.notes[:1]), tmp_path / "model")
+        kept_weights.export(sharded._replace(manifests=sharded.manifests[:1]), tmp_path / "model")
     assert not list(tmp_path.iterdir())
 
 

@@ -109,28 +109,6 @@ def test_a_shared_progress_schedule_keeps_the_scripts_rate(start, monkeypatch, r
         optimizer.close(finish=True)
 
 
-def test_own_objects_outlive_a_kill_and_a_damaged_file_is_named(start, tmp_path, caplog):
-    def life():
-        counter = Halving(optimizer := start(), 0)
-        optimizer.recover(own={"counter": counter})
-        return optimizer, counter
-
-    optimizer, counter = life()
-    closing = runtime_of(optimizer.learner).closing
-    for _ in range(10):
-        train(optimizer, 4, counter.step)
-        closing.parting.recent._writer.join()
-    train(optimizer, 2, counter.step)
-    closing.parting = None
-    optimizer.close(finish=True)
-    optimizer, restored = life()
-    assert restored.values["steps"] == 39
-    optimizer.close()
-    file = tmp_path / "state/learners/a.recent.safetensors"
-    file.write_bytes(file.read_bytes()[:-30] + b"AAAA" + file.read_bytes()[-26:])
-    assert life()[1].values["steps"] == 0 and "is damaged" in caplog.text
-
-
 def long_model(length, base, kind):
     model, frequencies = nn.Linear(4, 4), base ** -torch.linspace(0, 1, 16)
     values = torch.outer(torch.arange(length), frequencies).cos() if kind == "table" else frequencies

@@ -1,0 +1,6 @@
+"""Checkpoints on a disk: manifests that name immutable, checksummed objects. Nothing here needs torch.
+
+    weights ──► store ──► released ──► manifest ──► atomic
+
+docs/reference/files.md describes the format.
+"""

@@ -1,0 +1,59 @@
+"""Writes files so that a crash of the machine leaves either the old content or the new one."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import secrets
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+Chunks = Iterable[bytes | memoryview]
+
+
+@contextmanager
+def replacing(target: Path, *, durable: bool = True) -> Iterator[Path]:
+    """Yields the name of a draft, which replaces the target if the block succeeds.
+
+    Without `durable` it does not wait for the disk. That suits a file that is soon written again.
+    """
+    draft = target.with_name(f"{target.name}.tmp.{secrets.token_hex(4)}")  # Hosts may have equal process ids.
+    try:
+        yield draft
+        if durable:
+            sync(draft)
+        draft.replace(target)
+        if durable and os.access(target.parent, os.R_OK):
+            sync(target.parent)
+    finally:
+        draft.unlink(missing_ok=True)
+
+
+def replace_text(target: Path, text: str, *, durable: bool = True) -> None:
+    with replacing(target, durable=durable) as draft:
+        draft.write_bytes(text.encode())
+
+
+def sync(target: Path) -> None:
+    """Waits until a file's content or a directory's entries are on the disk."""
+    descriptor = os.open(target, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def write_hashed(draft: Path, chunks: Chunks) -> str:
+    """Writes the chunks, and returns their SHA-256."""
+    digest = hashlib.sha256()
+    with draft.open("wb") as file:
+        for chunk in chunks:
+            file.write(chunk)
+            digest.update(chunk)
+    return digest.hexdigest()
+
+
+def sha256_of(file: Path) -> str:
+    with file.open("rb") as opened:
+        return hashlib.file_digest(opened, "sha256").hexdigest()

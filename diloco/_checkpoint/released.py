@@ -1,0 +1,83 @@
+"""Reads what earlier releases have stored as checkpoints. Nothing writes these formats any more.
+
+0.2.0   STORE-rank-R.safetensors                    a learner's state
+0.3.0   STORE/NAME/part-R.safetensors and .json     a learner's state, or a site's copy of the weights
+0.3.0   STORE.recent.safetensors                    a learner's own objects at its last sync
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+import sys
+import zlib
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from diloco._checkpoint.manifest import OPTIMIZER, OWN, SCHEDULE, WEIGHTS, Checkpoint, Manifest, Object, read_fields
+from diloco._safetensors import read_head
+
+_RECENT = ".recent.safetensors"
+
+
+def files_beside(store: Path) -> list[Path]:
+    """Lists the checkpoints of a store that lie outside its directory."""
+    return [file for ending in (_RECENT, "-rank-0.safetensors") if os.path.exists(file := Path(f"{store}{ending}"))]
+
+
+def is_released(path: Path) -> bool:
+    return path.suffix == ".safetensors" or (path / "part-0.json").exists()
+
+
+def read(path: Path) -> Checkpoint:
+    """Raises FileNotFoundError if the checkpoint is incomplete, and ValueError if it is damaged."""
+    try:
+        if path.name.endswith(_RECENT):  # It names no step, and was removed when a later state was stored.
+            return Checkpoint(path, [Manifest({OWN: Object(path, None)}, {"step": sys.maxsize}, 1)])
+        return Checkpoint(path, _of_single_files(path) if path.is_file() else _of_parts(path))
+    except (LookupError, TypeError, ValueError, OverflowError) as error:
+        raise ValueError(f"'{path}' cannot be used: {error}") from None
+
+
+def own_states(content: Any, rank: int, unpack: Callable[[bytes], Any]) -> tuple[dict[str, Any], int]:
+    """Decodes a file with all own objects. Returns their states for this rank, and how many ranks have stored some."""
+    if isinstance(content, dict):
+        return unpack(content["own"]), content["ranks"]
+    try:
+        texts = content[rank % len(content)]
+        return {name: unpack(zlib.decompress(base64.b64decode(text))) for name, text in texts.items()}, len(content)
+    except zlib.error as error:
+        raise ValueError(f"it is damaged ({error})") from None
+
+
+def _of_parts(folder: Path) -> list[Manifest]:
+    ranks, manifests = max(1, read_fields(folder / "part-0.json", 1)["parts"]), []
+    for rank in range(ranks):
+        fields = read_fields(folder / f"part-{rank}.json", 1)
+        part = Object(folder / f"part-{rank}.safetensors", str(fields["sha256"]))
+        manifest = _of_learner(part) if folder.name.startswith("state@") else Manifest({WEIGHTS: part}, fields, ranks)
+        manifests.append(
+            manifest._replace(generation=round(1000 * float(fields["time"])))
+        )  # That time never went back.
+    return manifests
+
+
+def _of_single_files(first: Path) -> list[Manifest]:
+    stem, ranks = first.name.removesuffix("0.safetensors"), _of_learner(Object(first, None)).ranks
+    manifests = [_of_learner(Object(first.with_name(f"{stem}{rank}.safetensors"), None)) for rank in range(ranks)]
+    if len({(one.metadata["incarnation"], one.metadata["step"]) for one in manifests}) > 1:
+        raise ValueError("its ranks did not stop at the same step")
+    return manifests
+
+
+def _of_learner(state: Object) -> Manifest:
+    """Takes the metadata from the plain values at the top of a serialised state."""
+    head, start = read_head(state.file)
+    begin, end = head["tree"]["data_offsets"]
+    with state.file.open("rb") as file:
+        file.seek(start + begin)
+        top = {key: value for _, key, value in json.loads(file.read(end - begin))[1:]}
+    metadata = {"step": top["steps"], "trained": top["trained"], "incarnation": top["life"]}
+    return Manifest(dict.fromkeys((OPTIMIZER, SCHEDULE, OWN), state), metadata, top["ranks"])

@@ -1,0 +1,94 @@
+"""Chooses where each part of a learner's state comes from. It uses no file, socket or clock."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Sequence
+from typing import NamedTuple
+
+
+class Stored(NamedTuple):
+    """The state of one learner, in a checkpoint of its own or in a snapshot. All fields are plain JSON."""
+
+    path: str
+    learner: str
+    step: int
+    version: Sequence[int] | None = None  # the weights' epoch and outer steps, which release 0.3.0 did not record
+    of_this_timeline: bool = True
+    of_this_launch: bool = False
+    has_optimizer: bool = True  # Otherwise it has only own objects.
+    is_current: bool = False  # whether its learner has not trained since
+    is_snapshot: bool = False
+    is_named: bool = False  # whether the script has asked for this snapshot
+
+
+class Live(enum.Enum):
+    DONORS = enum.auto()
+    SCRIPT = enum.auto()  # The state stays as the script has made or loaded it.
+
+
+Source = Stored | Live
+
+
+class Situation(NamedTuple):
+    learner: str
+    stored: Sequence[Stored] = ()  # Of two that are equally far, the earlier in this list counts.
+    run_is_new: bool = False
+    resumed_at: int = 0  # the step of a checkpoint that the script's framework has loaded
+    may_have_donors: bool = True
+    donors_are_far: bool = False  # whether all are at other sites
+
+
+class RestorePlan(NamedTuple):
+    optimizer: Source
+    schedule: Source  # The step and the `shared` objects come with it.
+    own: Sequence[Stored]  # Each own object, such as a framework's state, comes from the first of these that has it.
+
+
+def plan_restore(situation: Situation) -> RestorePlan:
+    """Returns the best sources. If one of them fails, the caller takes it out of the situation and asks again."""
+    stored = _ranked(situation)
+    optimizers = [one for one in stored if one.has_optimizer]
+    own = [one for one in stored if one.learner == situation.learner and one.step >= situation.resumed_at]
+
+    def plan(optimizer: Source, schedule: Source) -> RestorePlan:
+        if isinstance(optimizer, Stored) and optimizer.is_named:
+            return RestorePlan(optimizer, schedule, [one for one in own if one.is_named or not one.has_optimizer])
+        # A job script may go on naming a snapshot that is long outdated.
+        return RestorePlan(optimizer, schedule, [one for one in own if not one.is_named])
+
+    if current := next((one for one in optimizers if one.is_current), None):
+        return RestorePlan(current, current, [current]) if current.is_snapshot else plan(current, current)
+    if situation.run_is_new and not any(one.is_snapshot for one in stored):
+        return RestorePlan(Live.SCRIPT, Live.SCRIPT, [])
+    older = None if situation.resumed_at else max(optimizers, key=lambda one: one.is_named, default=None)
+    if not situation.may_have_donors:
+        return plan(older or Live.SCRIPT, older or Live.SCRIPT)
+    if situation.donors_are_far and older and (older.is_snapshot or older.learner == situation.learner):
+        return plan(older, Live.DONORS)  # That spares the link between the sites.
+    return plan(Live.DONORS, Live.DONORS)
+
+
+def _ranked(situation: Situation) -> list[Stored]:
+    """Sorts the best to the front: the learner's own, and then by timeline, by the run's step and by the learner's.
+
+    The run's step comes first, because a learner's own count can go back when it takes a donor's.
+    """
+    own = [one for one in situation.stored if one.learner == situation.learner]
+    # Another learner that has ended in this launch may be at the end of its loop, where this one would do nothing.
+    others = [one for one in situation.stored if one not in own and not one.of_this_launch]
+    return _newest_first(own) + _newest_first(others)
+
+
+def _newest_first(stored: list[Stored]) -> list[Stored]:
+    has_versions = all(one.version for one in stored)
+
+    def rank(one: Stored) -> tuple[object, ...]:
+        return one.is_current, one.of_this_timeline, has_versions and one.version, one.step
+
+    return sorted(stored, key=rank, reverse=True)
+
+
+def run_version(versions: Sequence[Sequence[int]]) -> list[int]:
+    """Sums the fragments' versions up to one, which rises as the run goes on."""
+    return [max((epoch for epoch, _ in versions), default=0), sum(steps for _, steps in versions)]

@@ -1,0 +1,130 @@
+"""Checkpoints outlast a crash or a full disk at any moment, and damage is noticed."""
+
+import contextlib
+import errno
+import itertools
+import json
+import os
+import zlib
+from unittest.mock import Mock
+
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from diloco._checkpoint.manifest import WEIGHTS
+from diloco._checkpoint.store import Store, Writer
+from diloco._checkpoint.weights import commit_copy, ranked_copies
+
+
+def ranks(store, incarnation="one"):
+    return [Writer(Store(store), "a", incarnation, rank, 2) for rank in range(2)]
+
+
+def put(writers, sequence, **metadata):
+    for rank, writer in enumerate(writers):
+        commit_copy(writer, sequence, [b"%d" % sequence, b" " * rank], {"timeline": "a", "versions": []} | metadata)
+
+
+def contents(store):
+    intact = (copy for copy in ranked_copies(Store(store)) if not copy.fault())
+    return [[int(one.file.read_bytes()) for one in copy.objects(WEIGHTS)] for copy in intact]
+
+
+@pytest.mark.parametrize("fault", [KeyboardInterrupt(), OSError(errno.ENOSPC, "full")], ids=["crash", "full disk"])
+def test_a_fault_at_any_call_leaves_one_whole_copy_and_the_next_life_cleans_up(fault, tmp_path, monkeypatch):
+    def failing(function):
+        def call(*arguments, **options):
+            if next(calls) == at:
+                raise fault
+            return function(*arguments, **options)
+
+        return call
+
+    found = []
+    for at in range(40):
+        put(writers := ranks(store := tmp_path / str(at)), 1)
+        put(writers, 2)
+        calls = itertools.count()
+        with monkeypatch.context() as patch, contextlib.suppress(type(fault)):
+            for name in ("mkdir", "fsync", "replace", "unlink", "rmdir"):
+                patch.setattr(os, name, failing(getattr(os, name)))
+            put(writers, 3)
+        found.append(contents(store)[0])
+        put(ranks(store, "two"), 4)
+        assert contents(store) == [[4, 4], found[-1]] and len(list(store.iterdir())) == 2
+    assert next(calls) < at and set(map(tuple, found)) == {(2, 2), (3, 3)}
+
+
+def test_a_rank_that_never_writes_costs_neither_the_whole_copy_nor_ever_more_room(tmp_path):
+    put(writers := ranks(tmp_path), 1)
+    for count in range(2, 10):
+        put(writers[:1], count)
+    assert contents(tmp_path) == [[1, 1]] and len(list(tmp_path.iterdir())) == 3
+
+
+def test_a_changed_byte_in_any_file_gives_the_copy_before(tmp_path):
+    writers = ranks(tmp_path)
+    for count in (1, 2):
+        put(writers, count, tokens=1234)
+    for file in list(Store(tmp_path).checkpoints()[0].path.iterdir()):
+        intact = file.read_bytes()
+        file.write_bytes(intact.replace(b"2", b"3", 1))
+        assert contents(tmp_path) == [[1, 1]]
+        file.write_bytes(intact)
+    assert contents(tmp_path) == [[2, 2], [1, 1]]
+
+
+def test_less_trained_weights_replace_a_copy_only_after_a_take_over(tmp_path):
+    writers = ranks(tmp_path)
+    put(writers, 1, timeline="a", versions=[[1, 9]])
+    put(writers, 2, timeline="a", versions=[[2, 5]])
+    assert contents(tmp_path) == [[1, 1], [2, 2]]
+    put(writers, 3, timeline="a.b", versions=[[2, 5]])
+    assert contents(tmp_path) == [[3, 3], [1, 1]]
+
+
+def test_equal_objects_are_stored_once_unless_the_first_is_damaged(tmp_path):
+    def files(sequence):
+        for writer in writers:
+            writer.commit(sequence, {"one": [b"same"], "other": [b"sa", b"me"]}, {})
+        assert not Store(tmp_path).checkpoints()[0].fault()
+        return {file.stat().st_ino: file for file in tmp_path.glob("*/*.safetensors")}
+
+    writers = ranks(tmp_path)
+    first, stored = files(1), files(2)
+    assert len(first) == len(stored) == 1
+    stored.popitem()[1].write_bytes(b"sane")
+    assert len(files(3)) == 2
+
+
+def test_a_disk_without_hard_links_gets_copies(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "link", Mock(side_effect=PermissionError))
+    for sequence in (1, 2):
+        Writer(Store(tmp_path), "a", "one").commit(sequence, {"one": [b"same"]}, {})
+    assert [one.fault() for one in Store(tmp_path).checkpoints()] == ["", ""]
+
+
+SCALARS = st.none() | st.integers() | st.floats() | st.text() | st.sampled_from([1, 2, "../other", "0" * 64])
+JSON = st.recursive(SCALARS, lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner), max_leaves=4)
+VALID = {
+    "manifest-0.json": {"format": 2, "objects": {"a": "0" * 64}, "metadata": {}, "ranks": 1, "generation": 1},
+    "part-0.json": {"format": 1, "parts": 1, "time": 1.5, "sha256": "0" * 64},
+}
+
+
+@pytest.mark.parametrize("name", VALID)
+@settings(max_examples=500, deadline=None, database=None, suppress_health_check=list(HealthCheck))
+@given(st.data())
+def test_any_manifest_is_read_or_refused_and_names_no_file_elsewhere(tmp_path, name, data):
+    """The fields are changed under a right checksum, and then the bytes."""
+    fields = VALID[name] | data.draw(st.dictionaries(st.sampled_from(list(VALID[name])), JSON, max_size=2))
+    text = json.dumps(fields | {"crc": zlib.crc32(json.dumps(fields).encode())}).encode()
+    at, noise = data.draw(st.integers(0, len(text))), data.draw(st.just(b"") | st.binary() | st.just(b"[" * 9999))
+    (folder := tmp_path / "a@one@1").mkdir(exist_ok=True)
+    (folder / name).write_bytes(text[:at] + noise + text[at + len(noise) :])
+    found = Store(tmp_path).checkpoints()
+    assert found or noise or repr(fields) != repr(VALID[name])
+    for (manifest,) in (checkpoint.manifests for checkpoint in found):
+        assert isinstance(manifest.generation, int) and isinstance(manifest.metadata, dict)
+        assert all(one.file.parent == folder and one.fault() for one in manifest.objects.values())

@@ -1,0 +1,58 @@
+"""plan_restore() chooses a source for each part of a learner's state."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from diloco.recovery.plan import Live, Situation, Stored, plan_restore
+
+DONORS, SCRIPT = Live.DONORS, Live.SCRIPT
+EXIT = Stored("exit", "a", 100, [1, 20])
+CURRENT = EXIT._replace(is_current=True)
+SNAPSHOT = Stored("snapshot", "a", 200, [2, 40], is_snapshot=True)
+NAMED = SNAPSHOT._replace(is_named=True, version=[1, 5])
+ORIGIN = SNAPSHOT._replace(is_current=True)
+SYNC = Stored("sync", "a", 150, [2, 50], has_optimizer=False)  # It has taken the step of a slower donor.
+PEER = Stored("peer", "b", 300, [2, 60])
+PAST = Stored("from before a take-over", "a", 900, [7, 90], of_this_timeline=False)
+RELEASED = Stored("released", "a", 250)
+ALONE, FAR = {"may_have_donors": False}, {"donors_are_far": True}
+
+
+@pytest.mark.parametrize(
+    ("stored", "facts", "plan"),
+    [
+        ([], {}, (DONORS, DONORS, [])),
+        ([], ALONE, (SCRIPT, SCRIPT, [])),
+        ([EXIT], {"run_is_new": True}, (SCRIPT, SCRIPT, [])),
+        ([CURRENT, PEER], {}, (CURRENT, CURRENT, [CURRENT])),
+        ([ORIGIN, SYNC], {}, (ORIGIN, ORIGIN, [ORIGIN])),
+        ([EXIT, SNAPSHOT, SYNC], {}, (DONORS, DONORS, [SYNC, SNAPSHOT, EXIT])),
+        ([EXIT, SNAPSHOT, SYNC], ALONE, (SNAPSHOT, SNAPSHOT, [SYNC, SNAPSHOT, EXIT])),
+        ([EXIT, SYNC], FAR, (EXIT, DONORS, [SYNC, EXIT])),
+        ([PEER], FAR, (DONORS, DONORS, [])),
+        ([PEER, SYNC], ALONE, (PEER, PEER, [SYNC])),
+        ([PEER._replace(of_this_launch=True)], ALONE, (SCRIPT, SCRIPT, [])),
+        ([PAST, SNAPSHOT], ALONE, (SNAPSHOT, SNAPSHOT, [SNAPSHOT, PAST])),
+        ([RELEASED, SNAPSHOT], ALONE, (RELEASED, RELEASED, [RELEASED, SNAPSHOT])),
+        ([NAMED], {}, (DONORS, DONORS, [])),
+        ([NAMED, EXIT, SYNC], ALONE, (NAMED, NAMED, [SYNC, NAMED])),
+        ([EXIT, SYNC], ALONE | {"resumed_at": 120}, (SCRIPT, SCRIPT, [SYNC])),
+    ],
+)
+def test_each_part_comes_from_its_best_source(stored, facts, plan):
+    assert plan_restore(Situation("a", stored, **facts)) == plan_restore(Situation("a", stored[::-1], **facts)) == plan
+
+
+@given(
+    st.lists(st.sampled_from([EXIT, CURRENT, SNAPSHOT, NAMED, ORIGIN, SYNC, PEER, PAST, RELEASED]), unique_by=id),
+    st.booleans(),
+)
+def test_failures_lead_through_every_source_before_the_state_stays_fresh(stored, far):
+    situation, tried = Situation("a", stored, donors_are_far=far), []
+    while (plan := plan_restore(situation)).optimizer is not SCRIPT:
+        assert plan.optimizer not in tried and PEER not in plan.own
+        tried.append(plan.optimizer)
+        left = [one for one in stored if one not in tried]
+        situation = situation._replace(stored=left, may_have_donors=DONORS not in tried)
+    assert len(tried) == 1 + sum(one.has_optimizer for one in stored) and SYNC not in tried
