@@ -47,13 +47,30 @@ def read_form(file: Path, others: Path | None = None) -> Form:
     """Puts the small files into the folder `others`. Raises ValueError if it is damaged or of a later version."""
     try:
         with zipfile.ZipFile(file) as archive:
+            _check_size(archive, file.stat().st_size)
             index = json.loads(archive.read(_INDEX))
             if (version := index.pop("format")) != _FORMAT:
                 raise ValueError(f"expected format {_FORMAT} in {file}, got {version!r}; use a newer version of diloco")
             if others:
                 archive.extractall(others, [name for name in archive.namelist() if name != _INDEX])
+        if not (isinstance(index["entries"], dict) and isinstance(index.get("untrained", ""), str)):
+            raise TypeError("expected its entries by name, and the name of a file")
         if not str.isprintable(index["load"]):
             raise TypeError("its advice is no line of text")
-        return Form(**index | {"entries": {key: Entry(*entry) for key, entry in index["entries"].items()}})
-    except (zipfile.BadZipFile, KeyError, TypeError) as error:
+        return Form(**index | {"entries": {key: _checked(Entry(*entry)) for key, entry in index["entries"].items()}})
+    except (zipfile.BadZipFile, EOFError, KeyError, TypeError, AttributeError, RuntimeError) as error:
         raise ValueError(f"{file} is damaged ({error}); a learner writes it again at its first step") from None
+
+
+def _check_size(archive: zipfile.ZipFile, size: int) -> None:
+    """Refuses an archive that would grow when it is unpacked. A learner compresses nothing."""
+    members = archive.infolist()
+    if any(one.compress_type != zipfile.ZIP_STORED for one in members) or sum(one.file_size for one in members) > size:
+        raise zipfile.BadZipFile("expected files that are not compressed")
+
+
+def _checked(entry: Entry) -> Entry:
+    counts = [*entry.shape, *(entry.part or ())]
+    if not (isinstance(entry.source, str) and all(isinstance(count, int) and count >= 0 for count in counts)):
+        raise TypeError("expected a name and whole numbers in each entry")
+    return entry

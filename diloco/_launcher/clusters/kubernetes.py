@@ -21,7 +21,7 @@ from diloco._launcher.clusters.cores import divide
 from diloco._launcher.clusters.placement import Placement, ShardHost, dialled_as, island_command, variables_of_learner
 from diloco._launcher.clusters.pods import SECRETS, Manifest
 from diloco._launcher.core import grace
-from diloco._launcher.core.events import How
+from diloco._launcher.core.events import Outcome
 from diloco._launcher.core.process import IN_A_ROW
 from diloco._launcher.node.nodes import variables_of_nodes
 from diloco._launcher.options import LaunchOptions, endpoints
@@ -256,7 +256,11 @@ def _learner_job(
     index = {"fieldRef": {"fieldPath": "metadata.annotations['batch.kubernetes.io/job-completion-index']"}}
     container["env"].insert(0, {"name": "INDEX", "valueFrom": index})
     container["resources"] = pods.resources(options, "learner", options.ranks if options.gpus is None else options.gpus)
-    actions = {NEVER_AGAIN: "FailIndex", STATUS_OF[How.LOST_THE_RUN]: "FailIndex", STATUS_OF[How.WENT_BACK]: "Ignore"}
+    actions = {
+        NEVER_AGAIN: "FailIndex",
+        STATUS_OF[Outcome.LOST_THE_RUN]: "FailIndex",
+        STATUS_OF[Outcome.WENT_BACK]: "Ignore",
+    }
     if options.max_restarts is None:
         actions[ALWAYS_AGAIN] = "Ignore"
     rules = [{"action": do, "onExitCodes": {"operator": "In", "values": [code]}} for code, do in actions.items()]

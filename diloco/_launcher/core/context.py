@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import enum
-import math
 from collections.abc import Hashable
 
 from diloco._launcher.core.events import Action, Observation, Say
+from diloco._launcher.core.timer import Timer
 from diloco._launcher.core.view import View
 from diloco._launcher.options import LaunchOptions
 
@@ -19,6 +19,7 @@ class Phase(enum.Enum):
     SAVING = enum.auto()  # until they are on a disk of this site
     SERVING = enum.auto()  # until the other sites have them, and the scripts have ended
     CLOSING = enum.auto()  # until the shards have ended, and the model is written
+    EXPORTING = enum.auto()  # until the model's folder is written
     ENDED = enum.auto()
 
 
@@ -28,43 +29,39 @@ class Context:
     def __init__(self, options: LaunchOptions, in_pod: bool) -> None:
         self.options, self.in_pod = options, in_pod
         self.late_s = 5 * options.stop_s  # for which a site or a pod that has vanished is awaited
-        self.now = self.elapsed_s = 0.0
+        self.now = 0.0
         self.seen = Observation()
         self.answer: View | None = None  # of this moment
         self.view = View()  # the last answer
         self.spent = False  # it stays so, although a restarted shard may know fewer tokens
         self.stopping = False
         self.failures: list[Say] = []
+        self.failure_status = 1
         self._actions: list[Action] = []
         self._said: set[Hashable] = set()
-        self._since: dict[Hashable, float] = {}
+        self.without_merge = self.timer()  # since a round was last seen to be merged
+        self.without_weights = self.timer()  # while all shards answer, and some have no weights yet
 
     def observe(self, seen: Observation, now: float) -> None:
         seen = seen._replace(stop_asked=True) if self.seen.stop_asked else seen
-        self.seen, self.elapsed_s, self.now = seen, now - self.now, now
+        self.seen, self.now = seen, now
         self.answer = seen.answer if isinstance(seen.answer, View) else None
         if answer := self.answer:
             same_run = (answer.timeline, answer.budget) == (self.view.timeline, self.view.budget)
             self.spent = answer.spent or (self.spent and same_run)
-            self.lasted("no merge", answer.rounds_merged == self.view.rounds_merged)
+            if answer.rounds_merged != self.view.rounds_merged:
+                self.without_merge.stop()
             self.view = answer
+        self.without_merge.start()
+        self.without_weights.run_while(bool(self.full_answer and not self.full_answer.has_weights))
 
     @property
-    def whole(self) -> View | None:
+    def full_answer(self) -> View | None:
         """The answer of this moment, if it comes from all shards."""
         return self.answer if self.answer and not self.answer.silent else None
 
-    @property
-    def unmerged_s(self) -> float:
-        """The time since a round was last seen to be merged."""
-        return self.lasted("no merge")
-
-    def lasted(self, what: Hashable, holds: bool = True) -> float:
-        """For how long every call about `what` has said that it holds, or minus infinity."""
-        if holds:
-            return self.now - self._since.setdefault(what, self.now)
-        self._since.pop(what, None)
-        return -math.inf
+    def timer(self) -> Timer:
+        return Timer(lambda: self.now)
 
     def do(self, action: Action) -> None:
         self._actions.append(action)

@@ -14,7 +14,7 @@ FETCH = "fetch"  # the process that downloads the model at a joined site
 LEFT = "left"  # what a site confirms when it does not wait for the final model
 
 
-class How(enum.StrEnum):
+class Outcome(enum.StrEnum):
     FINISHED = "finished"
     STOPPED = "stopped"  # it was drained
     FAILED = "failed"  # by an error of its own
@@ -26,7 +26,7 @@ class How(enum.StrEnum):
 
 
 class Ending(NamedTuple):
-    how: How
+    outcome: Outcome
     text: str = ""
     status: int = 1  # with which a launch ends if this ends it
 
@@ -34,8 +34,8 @@ class Ending(NamedTuple):
 def ending_of(returncode: int) -> Ending:
     """Of a process that leaves no report."""
     if returncode < 0:
-        return Ending(How.KILLED, f"was killed by signal {-returncode} ({signal.strsignal(-returncode)})")
-    return Ending(How.FAILED if returncode else How.FINISHED, f"exited with status {returncode}")
+        return Ending(Outcome.KILLED, f"was killed by signal {-returncode} ({signal.strsignal(-returncode)})")
+    return Ending(Outcome.FAILED if returncode else Outcome.FINISHED, f"exited with status {returncode}")
 
 
 class Silence(NamedTuple):
@@ -46,13 +46,50 @@ class Silence(NamedTuple):
 
 
 @dataclass(frozen=True)
+class TakeOver:
+    """Make a state directory on a new timeline from the copy that this site kept as a joined one."""
+
+
+@dataclass(frozen=True)
+class StepDown:
+    """Set aside the state that this site kept as the first one."""
+
+
+@dataclass(frozen=True)
+class GoBack:
+    """Set the state aside, and continue from the snapshot that the user has named."""
+
+
+@dataclass(frozen=True)
+class RestoreRescued:
+    """Copy weights that had no room in the state directory back into it."""
+
+
+@dataclass(frozen=True)
 class Open:
-    """Prepare the state directory, and start all shards."""
+    """Start all shards, without any state that was never trained. The result comes when they listen or have failed."""
+
+
+@dataclass(frozen=True)
+class AnnounceSnapshots:
+    """Say how much of the disk they will need."""
+
+
+@dataclass(frozen=True)
+class TakeSnapshot:
+    """Make room for one and begin it. The result comes when it is complete or has failed."""
+
+
+@dataclass(frozen=True)
+class Cancel:
+    """End an action whose result has not come yet."""
+
+    action: Action
 
 
 @dataclass(frozen=True)
 class Begin:
-    """The syncer suits this launch, so what `Open` has moved stays moved."""
+    """The syncer suits this launch, so what has been set aside stays there."""
 
     trains: bool
 
@@ -99,6 +136,11 @@ class ModelFromCopy:
 
 
 @dataclass(frozen=True)
+class WriteFolder:
+    """Make the framework's folder from model.safetensors."""
+
+
+@dataclass(frozen=True)
 class Forget:
     """Remove a state that was never trained. The corrected script may have another model or other first weights."""
 
@@ -124,7 +166,18 @@ class Exit:
     sites: Mapping[str, bool]  # whether each invited site has this site's model
 
 
-Action = Open | Begin | Start | Terminate | Kill | Order | Rescue | WriteModel | ModelFromCopy | Forget | Say | Exit
+_OfState = TakeOver | StepDown | GoBack | RestoreRescued | AnnounceSnapshots | TakeSnapshot | Rescue | Forget
+_OfModel = WriteModel | ModelFromCopy | WriteFolder
+Action = _OfState | _OfModel | Open | Begin | Start | Terminate | Kill | Order | Cancel | Say | Exit
+
+
+class Found(NamedTuple):
+    """What the site's directory held when the launch began."""
+
+    first_state: bool = False  # of a site that had the syncer
+    joined_state: bool = False
+    rescued_weights: bool = False
+    wants_snapshot: bool = False  # whether --from-snapshot names one that the run has not gone back to yet
 
 
 class Observation(NamedTuple):
@@ -133,7 +186,7 @@ class Observation(NamedTuple):
     ended: Mapping[str, Ending] = {}  # each end of a process is observed once
     answer: View | Silence = Silence("no-answer", "")
     stored: Steps | None = None  # None if the state directory was not read
-    results: Mapping[Action, Ending] = {}  # of the last Open, Order, Rescue and WriteModel actions
+    results: Mapping[Action, Ending] = {}  # of the actions that have ended since the last observation
     finished: Collection[str] = ()  # the learners that have finished training, whose scripts may still run
     signals: Sequence[int] = ()  # all so far
     stop_asked: bool = False
@@ -141,6 +194,9 @@ class Observation(NamedTuple):
     served: Collection[str] = ()  # the sites that got the stored weights from an earlier launch
     displaced: bool = False  # whether a shard stores its weights outside --out
     kept: Mapping[str, Steps] = {}  # of a joined site's copy from before this launch, by its timeline
+    found: Found = Found()
+    snapshot_age_s: float = 0.0  # of the newest one, while the launch is starting
+    new_model: object = None  # It identifies model.safetensors, if this launch has written that.
 
     def succeeded(self, action: Action) -> bool:
-        return action in self.results and self.results[action].how is How.FINISHED
+        return action in self.results and self.results[action].outcome is Outcome.FINISHED

@@ -5,16 +5,16 @@ from __future__ import annotations
 from diloco._errors import counted
 from diloco._launcher.core import grace
 from diloco._launcher.core.context import Context, Phase
-from diloco._launcher.core.events import Begin, Ending, Forget, How, Open, Order, Say
+from diloco._launcher.core.events import Begin, Forget, Open, Order, Say
 from diloco._launcher.core.guests import Guests
 from diloco._launcher.core.hang import BUSY_FACTOR
 from diloco._launcher.core.learners import Learners
-from diloco._launcher.core.process import IN_A_ROW
+from diloco._launcher.core.opening import Opening
 from diloco._launcher.core.safekeeping import Safekeeping
 from diloco._launcher.core.shards import Shards
+from diloco._launcher.core.snapshots import SnapshotSchedule
 from diloco._launcher.core.view import Steps, View, lacking
 
-_OPEN_AGAIN_S = 3.0
 _FIRST_ANSWER_S, _SHARD_PODS_S = 60.0, 3600.0
 _LAST_ROUNDS_S = 3.0  # without a merge for this long, and some round times, the rest cannot be merged
 _WORTH_A_WORD_S = 10.0
@@ -26,9 +26,10 @@ class FirstSite:
         self._shards, self._guests = Shards(context), Guests(context)
         self._safe = Safekeeping(context, self._shards)
         self.trained = self.merged = False  # whether a round has been merged in the run, and in this launch
-        self.failure_status = 1
-        self._opened = self._begun = self._started = False
-        self._open_at, self._open_errors = 0.0, 0
+        self._opening, self._snapshots = Opening(context), SnapshotSchedule(context)
+        self._begun = self._started = False
+        self._since_open, self._held, self._unheard = context.timer(), context.timer(), context.timer()
+        self._others_leave, self._last_rounds, self._away_at_end = context.timer(), context.timer(), context.timer()
         self._rounds_at_end: int | None = None
 
     @property
@@ -57,59 +58,66 @@ class FirstSite:
 
     def observe(self, phase: Phase) -> None:
         context, shards = self._context, self._shards
-        if result := context.seen.results.get(Open()):
-            self._after_open(result)
+        self._opening.observe(self.trained)
+        if context.seen.succeeded(Open()):
+            shards.started()
+            self._since_open.start()
         self._safe.observe()
         shards.observe(trains_on=phase is Phase.TRAINING and not (context.spent or context.stopping))
         self._guests.observe({**shards.stored, **context.view.steps})
         self.trained = self.trained or any(shards.stored.values()) or any(shards.newest.values())
         self.merged = self.merged or context.view.rounds_merged > 0
         trains = phase in (Phase.STARTING, Phase.TRAINING, Phase.DRAINING)
-        shards.tend(
+        self._away_at_end.run_while(not (trains or context.full_answer))
+        shards.supervise(
             wanted=trains or (self._serves and phase is not Phase.CLOSING),
-            patient=trains and self.trained,
+            patient=self.trained and self._away_at_end.elapsed_s < context.late_s,  # Other sites wait so long.
             needed=trains and self.trained and self._learners.hold_weights(),
         )
-        if self._opened and trains and shards.lost:
+        if self._opening.is_done and trains and shards.lost:
             context.fail("syncer-lost", "the syncer has no restart left", shards.lost[0])
             context.stop("the syncer is lost")
+        self._snapshots.advance(trains=phase is Phase.TRAINING and not (context.spent or context.stopping))
 
     def send_home(self) -> None:
         context = self._context
         held = not self._shards.lost and self._learners.hold_weights()
-        if context.lasted("held", held) > _WORTH_A_WORD_S:
+        self._held.run_while(held)
+        if self._held.elapsed_s > _WORTH_A_WORD_S:
             text = "The learners may have newer weights than the syncer, so they stay until it has taken those."
             context.say_once("held", f"{text} Pressing Ctrl-C twice gives them up.", "waiting-for-syncer")
         if held:
+            self._learners.hold_back()
             return
         by_user = bool(context.seen.signals or context.seen.stop_asked)
         self._learners.send_home(by_user=by_user, reachable=not self._shards.lost)
-        if context.seen.stop_asked and (view := context.whole):
+        if context.seen.stop_asked and (view := context.full_answer):
             if not view.stopping:  # so that other sites and pods know why their learners leave
                 context.do(Order("stop"))
             elif view.has_weights:
                 self._learners.drain(name for name in view.connected if name not in self._learners.processes)
 
     def start(self) -> Phase:
-        context, view = self._context, self._context.whole
+        context, view = self._context, self._context.full_answer
         if context.failures or context.seen.signals:
-            others_may_have_trained = self._opened and (context.seen.invited or context.in_pod)
+            self._opening.cancel()
+            others_may_have_trained = self._opening.is_done and (context.seen.invited or context.in_pod)
             return Phase.FINALISING if others_may_have_trained else Phase.CLOSING
-        if not self._opened:
-            if context.now >= self._open_at:
-                context.do(Open())
+        if not self._opening.is_done:
+            self._opening.advance(self.trained)
         elif view is None:
-            if context.lasted("first answer") > (_SHARD_PODS_S if context.answer or self.trained else _FIRST_ANSWER_S):
+            if self._since_open.elapsed_s > (_SHARD_PODS_S if context.answer or self.trained else _FIRST_ANSWER_S):
                 why = getattr(context.seen.answer, "text", "a shard has not started")
                 context.fail("no-answer", f"the syncer does not answer: {why}")
         elif not (0 if self._options.listen else view.quorum) <= self._options.learners <= view.max_learners:
-            self.failure_status = 2
+            context.failure_status = 2
             limits = f"from min_quorum = {view.quorum} to max_learners = {view.max_learners}"
             text = f"--learners: expected {limits}, got {self._options.learners}; change it, or that setting"
             context.fail("learner-count", text)
         else:
             self._begun = True
             self._guests.begin(self._shards.stored if not view.steps else {}, context.spent)
+            self._snapshots.begin()
             context.do(Begin(trains=not context.spent))
             self._start_learners()
             return Phase.TRAINING
@@ -133,7 +141,7 @@ class FirstSite:
         context, learners = self._context, self._learners
         if not self._started:
             self._start_learners()
-        if context.spent and context.whole and context.whole.has_weights:
+        if context.spent and context.full_answer and context.full_answer.has_weights:
             learners.drain_past_budget(context.view.connected if self._options.listen else self._options.names)
         left, quorum = len(learners.processes) - len(learners.failed), context.view.quorum
         # Other sites can make up the quorum at any time.
@@ -159,13 +167,19 @@ class FirstSite:
             return False
         if context.stopping or context.spent:  # a learner that hangs elsewhere must not keep the run open
             limit_s = options.stop_s + grace.WHEN_OVERDUE_S if context.stopping else BUSY_FACTOR * options.stop_s
-            view = context.whole
+            view = context.full_answer
             may_return = not (view and view.has_weights) and self._guests.may_train()
             present = not view or bool(view.connected) or may_return
-            return context.lasted("others end") < limit_s and present
-        if self._learners.processes and not context.view.budget and context.whole and not self._guests.may_train():
+            self._others_leave.start()
+            return self._others_leave.elapsed_s < limit_s and present
+        if (
+            self._learners.processes
+            and not context.view.budget
+            and context.full_answer
+            and not self._guests.may_train()
+        ):
             return False
-        if not context.in_pod and context.whole and self._started:
+        if not context.in_pod and context.full_answer and self._started:
             end = "its budget is spent or you stop it" if context.view.budget else "you stop it"
             context.say_once("open", f"No learner trains at this site. The run stays open for others until {end}.")
         return True
@@ -187,8 +201,10 @@ class FirstSite:
         context = self._context
         if self._rounds_at_end is None:
             self._rounds_at_end = view.rounds_merged
-        waited_s = context.lasted("last rounds")
-        if min(waited_s, context.unmerged_s) > _LAST_ROUNDS_S + 3 * view.merge_s or len(context.seen.signals) > 1:
+            self._last_rounds.start()
+        waited_s = self._last_rounds.elapsed_s
+        quiet_s = min(waited_s, context.without_merge.elapsed_s)
+        if quiet_s > _LAST_ROUNDS_S + 3 * view.merge_s or len(context.seen.signals) > 1:
             return False
         if view.paused:
             return view.rounds_open and bool(view.in_flight or view.connected)
@@ -198,7 +214,8 @@ class FirstSite:
     def _hears_syncer(self) -> bool:
         """A silent syncer may hold the only copy of the newest weights, so it is awaited for as long as it lives."""
         heard = self._shards.are_heard()
-        if self._context.lasted("unheard", not heard) > _WORTH_A_WORD_S:
+        self._unheard.run_while(not heard)
+        if self._unheard.elapsed_s > _WORTH_A_WORD_S:
             text = "The syncer does not answer, and may have the newest weights, so the launcher waits for it."
             self._context.say_once("unheard", f"{text} Pressing Ctrl-C twice gives them up.", "waiting-for-syncer")
         return heard
@@ -232,6 +249,7 @@ class FirstSite:
 
     def close(self, at_once: bool) -> Phase:
         context = self._context
+        self._opening.cancel()
         self._shards.end(at_once)
         if self._shards.running or self._learners.running or self._write_model():
             return Phase.CLOSING
@@ -242,18 +260,7 @@ class FirstSite:
         if context.spent and not (self.is_current or context.failures or context.seen.signals):
             text = "the budget is spent, and no update was merged; expected close(finish=True) at the end of the script"
             context.fail("nothing-merged", text)
-        return Phase.ENDED
+        return Phase.EXPORTING
 
     def _write_model(self) -> bool:
         return self.trained and (self._begun or self.merged) and self._safe.write_model()
-
-    def _after_open(self, result: Ending) -> None:
-        if result.how is How.FINISHED:
-            self._opened = True
-            self._shards.started()
-        elif result.how is not How.STOPPED:
-            self._open_at, self._open_errors = self._context.now + _OPEN_AGAIN_S, self._open_errors + 1
-            may_pass = result.how is How.KILLED or (result.how is How.FAILED and self.trained)
-            if not may_pass or self._open_errors > IN_A_ROW:
-                self.failure_status = result.status
-                self._context.fail("start-refused", result.text)

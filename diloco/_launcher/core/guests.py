@@ -21,6 +21,7 @@ class Guests:
         self._vanished_at: dict[str, float] = {}  # by learner of another site that has not delivered its work
         self._left_early: set[str] = set()  # incarnations that were gone before the budget was spent
         self._came: set[str] = set()  # learners that have learnt of the end
+        self._serving, self._awaiting_pods = context.timer(), context.timer()
 
     def begin(self, stored: Steps, over: bool) -> None:
         """A run that is over is launched for the sites that lack its model. In another, some may still be training."""
@@ -30,7 +31,7 @@ class Guests:
 
     def observe(self, view_holds: Steps) -> None:
         context = self._context
-        if not (view := context.whole):
+        if not (view := context.full_answer):
             return
         self._expected |= view.asked_s.keys()
         for site, label in view.confirmed.items():
@@ -63,12 +64,14 @@ class Guests:
         if late := sorted(set(context.options.names) - self._came) if context.in_pod and context.spent else []:
             text = f"The syncer stays for {context.late_s:g} s, in case {', '.join(late)} should still start."
             context.say_once("late pods", text)
-        return bool(late) and context.lasted("late pods") < context.late_s
+            self._awaiting_pods.start()
+        return bool(late) and self._awaiting_pods.elapsed_s < context.late_s
 
     def await_sites(self, model: Steps) -> bool:
         """Those that still ask, and for a while those that were cut off."""
         context, view = self._context, self._context.view
-        waited_s, limit_s = context.lasted("serving"), context.late_s + view.size / _SLOWEST_BYTES_PER_S
+        self._serving.start()
+        waited_s, limit_s = self._serving.elapsed_s, context.late_s + view.size / _SLOWEST_BYTES_PER_S
         awaited = []
         for site, has_it in self.having(model).items():
             asks = view.asked_s.get(site, view.uptime_s) < _QUIET_S

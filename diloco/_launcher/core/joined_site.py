@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from diloco._launcher.core.contact import TAKE_OVER, Contact, reason
 from diloco._launcher.core.context import Context, Phase
-from diloco._launcher.core.events import FETCH, LEFT, Begin, How, ModelFromCopy, Order, Say, Silence
+from diloco._launcher.core.events import FETCH, LEFT, Begin, ModelFromCopy, Order, Outcome, Say, Silence, StepDown
 from diloco._launcher.core.learners import Learners
 from diloco._launcher.core.process import Process, State
 from diloco._launcher.core.view import View, lacking
@@ -21,12 +21,14 @@ class JoinedSite:
     def __init__(self, context: Context, learners: Learners) -> None:
         self._context, self._learners, self._options = context, learners, context.options
         self.trained = self.merged = False  # whether this site has been merged in the run, and in this launch
-        self.failure_status = 1
         self.sites: dict[str, bool] = {}
         self._contact = Contact()
         self._begun = self._lost = self._told_to_stop = self._has_model = False
         self._run_trained = False  # whether it has had a model, which a restarted syncer may have lost
-        self._away_s = -1.0
+        self._has_stepped_down = False
+        self._away, self._no_holder, self._obstructed = context.timer(), context.timer(), context.timer()
+        self._pods_leave, self._confirming = context.timer(), context.timer()
+        self._others_finish, self._no_end = context.timer(), context.timer()
         self._fetch, self._fetch_errors = Process(FETCH, context), 0
         self._fetched_at = View()  # the answer with which the last fetch began
         self._final_label = self._confirmed = ""
@@ -68,7 +70,7 @@ class JoinedSite:
         return bool(seen.signals or (seen.stop_asked and not self._told_to_stop))
 
     def observe(self, phase: Phase) -> None:
-        context, view = self._context, self._context.whole
+        context, view = self._context, self._context.full_answer
         self._follow_contact(phase)
         members = filter(None, map(self._learners.member, self._options.names))
         self.merged = self.merged or (self._begun and any(member.merged for member in members))
@@ -78,7 +80,7 @@ class JoinedSite:
             if isinstance(action, Order) and action.verb == "confirm" and context.seen.succeeded(action):
                 self._confirmed = action.subject
         if ending := context.seen.ended.get(FETCH):
-            self._fetch_ended(ending.how)
+            self._fetch_ended(ending.outcome)
         if not view or phase is Phase.CLOSING:
             return
         self._has_model = view.has_model
@@ -94,9 +96,9 @@ class JoinedSite:
         elif view.final and self._learners.training:
             context.stop("the run is over")
         if view.final:  # the scripts may go on for longer than the syncer stays
-            self._tend_fetch(view)
-        if view.confirmed.get(self._options.site, "") != (word := self._word(phase)):
-            context.do(Order("confirm", word))
+            self._advance_fetch(view)
+        if view.confirmed.get(self._options.site, "") != (label := self._confirmation(phase)):
+            context.do(Order("confirm", label))
 
     def _compare_with_copy(self, view: View) -> None:
         """A syncer that crashes may lose its last versions, but one that lacks more was restored from a backup."""
@@ -111,23 +113,24 @@ class JoinedSite:
     def _await_a_holder(self, view: View) -> None:
         """Only a learner that has kept running can bring the weights back, and another site may still have one."""
         context = self._context
-        waited_s = context.lasted("no holder", view.awaits_weights and not view.connected) - _BRIEF_S
+        self._no_holder.run_while(view.awaits_weights and not view.connected)
+        waited_s = self._no_holder.elapsed_s - _BRIEF_S
         if waited_s > 0:
             context.say_once("no holder", f"No learner starts, because {_WEIGHTS_LOST}.", "awaiting-weights")
         if waited_s > self._options.alone_s:
             context.fail("awaiting-weights", _WEIGHTS_LOST)
             context.stop("this site has lost the run")
 
-    def _word(self, phase: Phase) -> str:
+    def _confirmation(self, phase: Phase) -> str:
         """What the first site should know. It keeps waiting for a site whose learners have failed."""
         if self._has_final:
             return self._fetched_at.label
         return LEFT if phase is Phase.SERVING and not (self._learners.failed or self._lost) else ""
 
     def _follow_contact(self, phase: Phase) -> None:
-        context, answer, was_away = self._context, self._context.seen.answer, self._away_s >= 0
-        self._away_s = context.lasted("away", not context.whole)
-        if context.whole:
+        context, answer, was_away = self._context, self._context.seen.answer, self._away.is_running
+        self._away.run_while(not context.full_answer)
+        if context.full_answer:
             self._contact.answered()
             if was_away and self._begun:
                 context.do(Say("The syncer answers again."))
@@ -153,23 +156,33 @@ class JoinedSite:
 
     def send_home(self) -> None:
         """This site cannot bring the syncer back, so its learners wait only for one that is there."""
-        seen, away = self._context.seen, self._lost or self._away_s > _BRIEF_S
+        seen, away = self._context.seen, self._lost or self._away.elapsed_s > _BRIEF_S
         if not self._learners.hold_weights() or away:
             by_user = bool(seen.signals or seen.stop_asked or self._told_to_stop)
             self._learners.send_home(by_user=by_user, reachable=not away)
             if self._context.in_pod and seen.stop_asked:
                 self._learners.drain(self._options.names)
+        else:
+            self._learners.hold_back()
 
     def start(self) -> Phase:
-        context, options, view = self._context, self._options, self._context.whole
+        context, options, view = self._context, self._options, self._context.full_answer
+        if (result := context.seen.results.get(StepDown())) and result.outcome is not Outcome.FINISHED:
+            context.fail("start-refused", result.text)
         if context.failures or context.seen.signals:
             return Phase.CLOSING
+        if context.seen.found.first_state and not self._has_stepped_down:
+            self._has_stepped_down = True
+            context.do(StepDown())
+            return Phase.STARTING
         over = bool(view and (view.spent or view.final or view.stopping))
         obstacle = self._obstacle(view) if view and not (context.in_pod or over) else ""
         if not view or obstacle:
             text = f"Waiting up to {units.duration(options.stop_s)} for the syncer at {options.join}."
             context.say_once("first answer", text)
-            if obstacle and context.lasted("obstacle") > options.stop_s:
+            if obstacle:
+                self._obstructed.start()
+            if obstacle and self._obstructed.elapsed_s > options.stop_s:
                 context.fail("cannot-join", obstacle)
                 if obstacle == _WEIGHTS_LOST:
                     context.do(Order("confirm", LEFT))
@@ -193,7 +206,7 @@ class JoinedSite:
 
     def trains(self) -> bool:
         context, names = self._context, self._options.names
-        if context.spent and context.whole and context.whole.has_weights:
+        if context.spent and context.full_answer and context.full_answer.has_weights:
             self._learners.drain_past_budget(names)
         if not self._fetched_at.final:
             self._fetched_at = View()
@@ -201,7 +214,8 @@ class JoinedSite:
             return self._learners.training
         if context.seen.signals or self._lost or context.view.final:
             return False
-        if context.lasted("pods leave", context.stopping) > self._options.stop_s:
+        self._pods_leave.run_while(context.stopping)
+        if self._pods_leave.elapsed_s > self._options.stop_s:
             return False
         return not (context.spent or context.stopping) or any(map(self._learners.is_connected, names))
 
@@ -217,24 +231,27 @@ class JoinedSite:
             context.say_once("others", "Waiting for the other sites to finish. Ctrl-C fetches the model as it is now.")
         may_end = context.spent or self._told_to_stop or not (view.budget or view.connected or context.failures)
         limit_s = context.late_s if ends_soon else self._options.stop_s if may_end else 0
-        waits = context.lasted(("no end", ends_soon), bool(context.whole) and not ends) < limit_s
-        return Phase.FINALISING if waits else Phase.SAVING
+        timer = self._others_finish if ends_soon else self._no_end
+        timer.run_while(bool(context.full_answer) and not ends)
+        return Phase.FINALISING if timer.elapsed_s < limit_s else Phase.SAVING
 
     def save(self) -> Phase:
-        view = self._context.whole
+        view = self._context.full_answer
         if self._lost or (view and not self._can_fetch) or self.is_current or not self._took_part:
             return Phase.SERVING
         if view:
-            self._tend_fetch(view)
+            self._advance_fetch(view)
         return Phase.SAVING
 
     def serve(self) -> Phase:
         """The first site learns what this one has, so that it need not wait."""
-        context, word = self._context, self._word(Phase.SERVING)
+        context, label = self._context, self._confirmation(Phase.SERVING)
         if self._can_fetch and not self._lost:
             return Phase.SAVING
-        known = word in (self._confirmed, context.view.confirmed.get(self._options.site, ""))
-        waits = not (known or self._lost) and context.lasted("confirming") < 2 * _BRIEF_S
+        known = label in (self._confirmed, context.view.confirmed.get(self._options.site, ""))
+        if not known:
+            self._confirming.start()
+        waits = not (known or self._lost) and self._confirming.elapsed_s < 2 * _BRIEF_S
         return Phase.SERVING if waits or self._learners.running else Phase.CLOSING
 
     def close(self, at_once: bool) -> Phase:
@@ -246,9 +263,9 @@ class JoinedSite:
             self._context.fail("model-not-fetched", text, FETCH if self._fetch.state is State.FAILED else "")
         if (self._wants_model or self._lost) and not (self.is_current or at_once):
             self._context.do(ModelFromCopy())
-        return Phase.ENDED
+        return Phase.EXPORTING
 
-    def _tend_fetch(self, view: View) -> None:
+    def _advance_fetch(self, view: View) -> None:
         fetch = self._fetch
         if fetch.running or not self._can_fetch:
             if view.final and not self._is_outdated:
@@ -258,9 +275,9 @@ class JoinedSite:
         self._fetched_at = view
         fetch.restart_if_due() if fetch.active else fetch.start()
 
-    def _fetch_ended(self, how: How) -> None:
-        self._fetch_errors += how is How.FAILED
-        if how is How.FINISHED:
+    def _fetch_ended(self, outcome: Outcome) -> None:
+        self._fetch_errors += outcome is Outcome.FAILED
+        if outcome is Outcome.FINISHED:
             self._fetch.state = State.DONE
         elif self._fetch_errors >= _FETCHES:
             self._fetch.state = State.FAILED

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from diloco._launcher.core import grace
 from diloco._launcher.core.context import Context
-from diloco._launcher.core.events import How, Order, Say
+from diloco._launcher.core.events import Order, Outcome, Say
 from diloco._launcher.core.process import IN_A_ROW, Process, State
 from diloco._launcher.core.view import Member
 
@@ -29,7 +29,7 @@ class Learners:
         self._step_at_budget: dict[str, int] = {}  # by incarnation
         self._given: set[str] = set()  # the learners whose process may have been sent trained weights
         self._repeats: Counter[str] = Counter()
-        self._stopping_s = 0.0
+        self._stopping = context.timer()
 
     def member(self, name: str) -> Member | None:
         """What the syncer knows of the learner's present process."""
@@ -73,17 +73,18 @@ class Learners:
         for name, process in self.processes.items():
             if process.running and context.answer and (member := self.member(name)):
                 process.note(member.step)
-            if process.running and (not context.whole or any(context.view.steps.values())):
+            if process.running and (not context.full_answer or any(context.view.steps.values())):
                 self._given.add(name)
             if ending := context.seen.ended.get(name):
                 self._given.discard(name)
-                self._ended(process, ending.how, trained)
+                self._ended(process, ending.outcome, trained)
             if context.stopping or context.spent:
                 process.cancel_restart()
             elif process.state is State.RESTARTING and context.answer and context.answer.can_seed:
                 self._disown(name)
                 process.restart_if_due()
-            if context.lasted((name, "waits"), process.state is State.RESTARTING and not context.answer) > _EXPLAIN_S:
+            process.awaits_syncer.run_while(process.state is State.RESTARTING and not context.answer)
+            if process.awaits_syncer.elapsed_s > _EXPLAIN_S:
                 text = f"{name} is restarted only when the syncer answers"
                 context.say_once((name, "waits", process.restarts), text, "restarted", log_of=name)
 
@@ -108,29 +109,35 @@ class Learners:
     def hold_weights(self) -> bool:
         """Whether they may have newer weights than the syncer, which can still take those from them."""
         context = self._context
-        waited_s = context.lasted("no weights", bool(context.whole and not context.whole.has_weights))
-        if context.whole and context.whole.has_weights:
+        waited_s = context.without_weights.elapsed_s
+        if context.full_answer and context.full_answer.has_weights:
             return False
         holders = [
-            name for name, one in self.processes.items() if one.running and (name in self._given or not context.whole)
+            name
+            for name, one in self.processes.items()
+            if one.running and (name in self._given or not context.full_answer)
         ]
         return any(self.is_connected(name) or waited_s < context.options.stop_s for name in holders)
 
     def send_home(self, *, by_user: bool, reachable: bool) -> None:
         """Only a user ends a script that has finished training. A learner also delivers its work on SIGTERM."""
         context = self._context
-        self._stopping_s += min(context.elapsed_s, context.lasted("sending home"))
-        overdue_s = self._stopping_s - context.options.stop_s
+        self._stopping.start()
+        overdue_s = self._stopping.elapsed_s - context.options.stop_s
         for name, process in self.processes.items():
             finished = name in self.finished
             if not process.running or (finished and not by_user):
                 continue
-            if context.lasted((name, "terminated"), process.terminated) > grace.WHEN_OVERDUE_S and overdue_s > 0:
+            if process.since_terminated.elapsed_s > grace.WHEN_OVERDUE_S and overdue_s > 0:
                 process.kill()
             elif overdue_s > 0 or not (finished or (reachable and process.progress)):
                 process.terminate()
             else:
                 self.drain([name])
+
+    def hold_back(self) -> None:
+        """Suspends send_home(). This time does not count towards --stop-s."""
+        self._stopping.pause()
 
     def kill(self) -> None:
         for process in self.processes.values():
@@ -140,27 +147,27 @@ class Learners:
         if member := self._context.view.members.get(name):
             self._earlier[name] = member.incarnation
 
-    def _ended(self, process: Process, how: How, trained: bool) -> None:
+    def _ended(self, process: Process, outcome: Outcome, trained: bool) -> None:
         context, name = self._context, process.name
-        finished, own_fault = name in self.finished, how in (How.FAILED, How.HUNG)
-        if how in (How.FINISHED, How.STOPPED):
-            process.state = State.STOPPED if context.stopping and how is How.STOPPED else State.DONE
+        finished, own_fault = name in self.finished, outcome in (Outcome.FAILED, Outcome.HUNG)
+        if outcome in (Outcome.FINISHED, Outcome.STOPPED):
+            process.state = State.STOPPED if context.stopping and outcome is Outcome.STOPPED else State.DONE
             self.nothing_to_do |= bool(trained and self.member(name) and not process.progress)
-            if context.whole and not (self.member(name) or process.progress or context.stopping):
+            if context.full_answer and not (self.member(name) or process.progress or context.stopping):
                 advice = "It needs a diloco.DiLoCoOptimizer, or for a Hugging Face Trainer a launch with --trainer."
                 context.do(Say(f"Warning: the script of {name} has ended without joining. {advice}", "never-joined"))
-        elif how is How.WENT_BACK:
+        elif outcome is Outcome.WENT_BACK:
             context.do(Say(f"The run has gone back to earlier weights, so {name} is restarted on them."))
             process.restart_after(0)
         elif process.terminated or context.seen.signals or (context.stopping and not finished):
             process.state = State.FAILED if process.killed or finished else State.STOPPED
             self.cut_short |= finished
         elif finished or context.spent:
-            why = f"{how} after " + ("the budget was spent" if context.spent else "it had finished training")
+            why = f"{outcome} after " + ("the budget was spent" if context.spent else "it had finished training")
             process.give_up(why)
-            if finished or how is How.FAILED:
+            if finished or outcome is Outcome.FAILED:
                 context.fail("failed-after-training", f"{name} {why}", name)
-        elif how is How.FAILED and not trained and context.whole:
+        elif outcome is Outcome.FAILED and not trained and context.full_answer:
             process.state = State.FAILED
             context.fail("failed-before-training", f"{name} failed before the first round", name)
             context.stop(f"{name} failed")
@@ -168,6 +175,6 @@ class Learners:
             # Without a budget, a script that fails behind its loop, with its learner open, would train for ever.
             self._repeats[name] += bool(own_fault and process.progress and not context.view.budget)
             if self._repeats[name] > IN_A_ROW and context.options.max_restarts is None:
-                process.give_up(f"{how}, and without a budget its script is repeated only {IN_A_ROW} times")
+                process.give_up(f"{outcome}, and without a budget its script is repeated only {IN_A_ROW} times")
             else:
-                process.failed(how, patient=trained or not context.whole)
+                process.failed(outcome, patient=trained or not context.full_answer)

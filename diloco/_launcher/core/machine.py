@@ -5,7 +5,8 @@ from __future__ import annotations
 import signal
 
 from diloco._launcher.core.context import Context, Phase
-from diloco._launcher.core.events import Action, Exit, How, Observation, Say
+from diloco._launcher.core.events import Action, Exit, Observation, Outcome, Say
+from diloco._launcher.core.export import FolderExport
 from diloco._launcher.core.first_site import FirstSite
 from diloco._launcher.core.joined_site import JoinedSite
 from diloco._launcher.core.learners import Learners
@@ -21,6 +22,7 @@ class Machine:
         self._context = Context(options, in_pod)
         self.learners = Learners(self._context)
         self._site = (JoinedSite if options.join else FirstSite)(self._context, self.learners)
+        self._folder = FolderExport(self._context)
         self._used_signals = 1  # the first one stops the launch, and the second may have killed its learners
         self._interrupted = False
 
@@ -29,8 +31,17 @@ class Machine:
         return list(self._context.failures)
 
     def handle(self, seen: Observation, now: float) -> list[Action]:
+        self._context.observe(seen, now)
+        self._folder.observe()
+        if self.phase is not Phase.EXPORTING:
+            self._supervise(seen)
+        elif self._folder.finish():
+            self.phase = Phase.ENDED
+            self._context.do(self._conclude())
+        return self._context.take_actions()
+
+    def _supervise(self, seen: Observation) -> None:
         context, site = self._context, self._site
-        context.observe(seen, now)
         if (seen.signals or seen.stop_asked) and not context.stopping:
             self._interrupted = not seen.stop_asked and self.phase in (Phase.STARTING, Phase.TRAINING)
             hint = ". Press Ctrl-C again to save the model without waiting" if signal.SIGINT in seen.signals else ""
@@ -43,16 +54,16 @@ class Machine:
         elif context.stopping:
             site.send_home()
         self.phase = self._next_phase(insists=len(seen.signals) > self._used_signals)
-        if self.phase is Phase.ENDED:
-            context.do(self._conclude())
-        return context.take_actions()
+        # A time limit may come while other sites fetch the model. A script may still save under the folder's name.
+        if self.phase is Phase.SERVING and not (context.options.join or self.learners.running):
+            self._folder.update()
 
     def _next_phase(self, insists: bool) -> Phase:
         """A user who `insists` gives up whatever is not saved."""
         site = self._site
         if insists:
             return site.close(at_once=True)
-        if any(ending.how is How.WENT_BACK for ending in self._context.seen.ended.values()):
+        if any(ending.outcome is Outcome.WENT_BACK for ending in self._context.seen.ended.values()):
             return Phase.TRAINING
         match self.phase:
             case Phase.STARTING:
@@ -67,7 +78,7 @@ class Machine:
                 return site.save()
             case Phase.SERVING:
                 return site.serve()
-            case Phase.CLOSING | Phase.ENDED:
+            case Phase.CLOSING | Phase.EXPORTING | Phase.ENDED:
                 return site.close(at_once=False)
 
     def _conclude(self) -> Exit:
@@ -84,7 +95,7 @@ class Machine:
                 context.fail("nothing-merged", text, next(iter(learners.processes)))
         status, signals = 0, context.seen.signals
         if context.failures:
-            status = site.failure_status
+            status = context.failure_status
         elif signals and (learners.cut_short or not site.is_current or (self._interrupted and not site.is_over)):
             status = 128 + signals[0]
         return Exit(

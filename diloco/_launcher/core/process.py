@@ -30,6 +30,8 @@ class Process:
         self.restarts = 0
         self.progress = 0.0  # of this life
         self.terminated = self.killed = False
+        self.since_terminated = context.timer()
+        self.awaits_syncer = context.timer()  # while its restart waits for an answer
         self._failures = self._in_a_row = 0
         self._due_at = self._first_work_at = 0.0
 
@@ -43,6 +45,7 @@ class Process:
 
     def start(self) -> None:
         self.state, self.progress, self.terminated, self.killed = State.RUNNING, 0.0, False, False
+        self.since_terminated.stop()
         self._context.do(Start(self.name))
 
     def note(self, progress: float) -> None:
@@ -62,7 +65,7 @@ class Process:
         if used <= limit:
             row = " in a row" if most is None else ""
             context.do(Say(f"{self.name} {how}; restart {used} of {limit}{row}; see {log}", "restarted"))
-        elif most is None and patient and context.unmerged_s < HOPELESS_S:
+        elif most is None and patient and context.without_merge.elapsed_s < HOPELESS_S:
             text = f"{self.name} {how} again. The run has trained, so it is restarted in {units.duration(pause_s)}"
             context.do(Say(text, "keeps-failing", self.name if used == limit + 1 else ""))
         else:
@@ -96,6 +99,7 @@ class Process:
         """Only once, since a second signal would cut the delivery short."""
         if self.running and not self.terminated:
             self.terminated = True
+            self.since_terminated.start()
             self._context.do(Terminate(self.name))
 
     def kill(self) -> None:

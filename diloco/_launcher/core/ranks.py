@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 
-from diloco._launcher.core.events import How
+from diloco._launcher.core.events import Outcome
 
 
 class Ranks:
@@ -35,8 +35,12 @@ class Ranks:
         """Whether the others would wait for a dead rank. After SIGTERM they deliver their work instead."""
         return bool(self.first_failure and self.first_failure[1] != -signal.SIGTERM and not self._signalled)
 
-    def how(self, succeeded: bool) -> How:
+    def how(self, succeeded: bool) -> Outcome:
         """The errors of later ranks are only consequences of the first."""
         if succeeded:
-            return How.STOPPED if "stopped" in self._learners.values() else How.FINISHED
-        return How.FAILED if self.first_failure and self.first_failure[1] > 0 and not self._signalled else How.KILLED
+            return Outcome.STOPPED if "stopped" in self._learners.values() else Outcome.FINISHED
+        return (
+            Outcome.FAILED
+            if self.first_failure and self.first_failure[1] > 0 and not self._signalled
+            else Outcome.KILLED
+        )

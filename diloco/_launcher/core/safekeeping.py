@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from diloco._errors import counted
 from diloco._launcher.core.context import Context
-from diloco._launcher.core.events import How, Rescue, WriteModel
+from diloco._launcher.core.events import Outcome, Rescue, WriteModel
 from diloco._launcher.core.shards import Shards
 from diloco._launcher.core.view import Steps, View, lacking
 
@@ -19,12 +19,13 @@ class Safekeeping:
         self._rescued: Steps = {}
         self._rescuing: Steps = {}
         self._rescue_at = 0.0
+        self._not_storing = context.timer()  # while weights lack on the disk, and no shard is writing
 
     def observe(self) -> None:
         context = self._context
         if result := context.seen.results.get(self._write):
             self._write_error = result.text
-        if (result := context.seen.results.get(Rescue())) and result.how is How.FINISHED:
+        if (result := context.seen.results.get(Rescue())) and result.outcome is Outcome.FINISHED:
             self._rescued = self._rescuing
         elif result:
             self._rescue_at = context.now + _RESCUE_AGAIN_S
@@ -35,7 +36,8 @@ class Safekeeping:
         context = self._context
         if not (lacking(self._shards.stored, view.steps) and lacking(self._rescued, view.steps)):
             return not view.storing or bool(view.storage_error)
-        stuck = context.lasted("not stored", not view.storing) > _RESCUE_AGAIN_S
+        self._not_storing.run_while(not view.storing)
+        stuck = self._not_storing.elapsed_s > _RESCUE_AGAIN_S
         if (view.storage_error or context.seen.displaced or stuck) and context.now >= self._rescue_at:
             self._rescuing = {**self._shards.stored, **view.steps}
             context.do(Rescue())

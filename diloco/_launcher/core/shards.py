@@ -20,6 +20,7 @@ class Shards:
         self.stored: Steps = {}
         self.unsure = False  # whether a shard may have taken newer weights than those with it
         self.settled = False  # whether merging has been seen to stand still at `newest`
+        self._silent_pod, self._closing = context.timer(), context.timer()
 
     @property
     def running(self) -> bool:
@@ -55,8 +56,8 @@ class Shards:
                 if process.running and index not in answer.silent:
                     process.note(process.progress + 1)
 
-    def tend(self, *, wanted: bool, patient: bool, needed: bool) -> None:
-        """A shard that is `needed` to take the weights from the learners is restarted beyond any limit."""
+    def supervise(self, *, wanted: bool, patient: bool, needed: bool) -> None:
+        """Restarts shards that have ended. One that is `needed` to take the learners' weights has no limit."""
         context = self._context
         for process in self._processes:
             if ending := context.seen.ended.get(process.name):
@@ -78,16 +79,18 @@ class Shards:
         context = self._context
         silent = context.answer.silent if context.answer else range(context.options.shards)
         of_others = any(index >= len(self._processes) for index in silent)
-        if 0 <= context.lasted("silent pod", of_others) <= context.options.stop_s:
+        self._silent_pod.run_while(of_others)
+        if of_others and self._silent_pod.elapsed_s <= context.options.stop_s:
             return False
         heard = not any(one.active and index in silent for index, one in enumerate(self._processes))
         self.unsure |= heard and of_others and not self.settled
         return heard
 
     def end(self, at_once: bool) -> None:
+        self._closing.start()
         for index, process in enumerate(self._processes):
             if at_once:
                 self.unsure |= process.running and not self.settled
                 process.kill()
-            elif self._context.lasted("closing") >= (_LAST_LOOK_S if index else 0):
+            elif self._closing.elapsed_s >= (_LAST_LOOK_S if index else 0):
                 process.terminate()

@@ -5,6 +5,42 @@ From two names a site can tell whether a user has decided that its own weights a
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from typing import NamedTuple
+
+
+class Timeline(NamedTuple):
+    name: str = ""
+    awaits_weights: bool = False  # The state is lost, and only other sites can bring it back.
+
+
+def choose_timeline(
+    remembered: str, unused: str, unix_time: float, *, went_back: bool, has_state: bool, has_invited: bool
+) -> Timeline:
+    """Returns that of a first site whose state names none. Its keys may have `remembered` one."""
+    if went_back:
+        return Timeline(gone_back(unused, unix_time, remembered))
+    if remembered and (has_state or has_invited):
+        return Timeline(remembered, awaits_weights=not has_state)
+    return Timeline(unused)
+
+
+class Lineage:
+    """Keeps a joined site away from a syncer whose weights would replace trained ones, unless a user has decided so."""
+
+    def __init__(self) -> None:
+        self.timeline = self._trained_in = ""
+
+    def accepts(self, timeline: str, is_trained: bool, kept: Iterable[str]) -> bool:
+        """`kept` are the timelines of the site's copies, which matter only when the syncer's has changed."""
+        if timeline != self.timeline:
+            if not all(follows(timeline, old) for old in [self._trained_in, *kept] if old):
+                return False
+            self.timeline, self._trained_in = timeline, ""
+        if is_trained:
+            self._trained_in = timeline
+        return True
+
 
 def gone_back(name: str, unix_time: float, before: str) -> str:
     return f"{name}-{max(int(unix_time), _went_back_at(before) + 1)}"

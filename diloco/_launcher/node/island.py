@@ -23,7 +23,7 @@ from diloco import config
 from diloco._errors import log_warning
 from diloco._launcher.clusters.placement import dialled_as
 from diloco._launcher.core import grace
-from diloco._launcher.core.events import How, Silence, ending_of
+from diloco._launcher.core.events import Outcome, Silence, ending_of
 from diloco._launcher.core.process import HEALTHY_S
 from diloco._launcher.core.ranks import Ranks
 from diloco._launcher.core.view import site_of, view_of
@@ -170,7 +170,7 @@ def main() -> int:
     line = FollowingLine(address, None, own.get("--proxy", ""), of_this_learner()) if joined else Line(address, None)
     status = _wait_for_syncer(line, in_pod and not joined)
     if status is None:
-        return STATUS_OF[How.LOST_THE_RUN] if joined else 1
+        return STATUS_OF[Outcome.LOST_THE_RUN] if joined else 1
     view, reports = view_of(status), Reports(_run_directory(), name, len(hosts.hosts) or 1)
     task, failed_at = task_of(program, view), 0.0
     has_finished = of_this_learner() and any(one.task == task for one in reports.read())
@@ -178,11 +178,11 @@ def main() -> int:
         _say("the run is ending or this learner has finished, so the script is not started")
         return 0
 
-    def report(ranks: Ranks, how: How | None = None) -> None:
+    def report(ranks: Ranks, how: Outcome | None = None) -> None:
         nonlocal failed_at
         if ranks.first_failure and not failed_at:  # at once, since srun kills this process when another host fails
             failed_at, how = time.time(), watchdog.verdict or ranks.how(succeeded=False)
-        finished = ranks.finished or how is How.FINISHED
+        finished = ranks.finished or how is Outcome.FINISHED
         done = task if finished and not ranks.saw_the_budget else ""
         reports.write(hosts.rank, Report(finished, done, how or "", failed_at or time.time()))
 
@@ -203,7 +203,7 @@ def main() -> int:
             _say(f"{who} {ending_of(ranks.first_failure[1]).text}")
     report(ranks, how)
     code = STATUS_OF.get(how, code)
-    if how not in (How.FAILED, How.KILLED, How.HUNG):
+    if how not in (Outcome.FAILED, Outcome.KILLED, Outcome.HUNG):
         return code
     return NEVER_AGAIN if ranks.finished else _status_of_pod(code, name, watchdog) if in_pod else code
 

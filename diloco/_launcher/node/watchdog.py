@@ -16,7 +16,7 @@ from contextlib import suppress
 from diloco._errors import log_warning
 from diloco._launcher.core import grace
 from diloco._launcher.core.contact import Contact
-from diloco._launcher.core.events import How, Silence
+from diloco._launcher.core.events import Outcome, Silence
 from diloco._launcher.core.hang import HangJudge
 from diloco._launcher.core.view import View, view_of
 from diloco._launcher.node.listener import Listener
@@ -38,7 +38,7 @@ class Watchdog:
         self, line: Line, hang_s: float, stop_s: float, alone_s: float, view: View, listener: Listener, leads: bool
     ) -> None:
         self.view, self._alone_s, self._listener, self._leads = view, alone_s, listener, leads
-        self.verdict: How | None = None  # set when it ends the learner
+        self.verdict: Outcome | None = None  # set when it ends the learner
         self.judge = HangJudge(os.environ["DILOCO_LEARNER_ID"], hang_s, stop_s, view)
         self._poll_s = min(_LONGEST_POLL_S, max(1.0, min(hang_s or stop_s, stop_s)) / 4)
         self._hang_s, self._grace_s = hang_s, grace.of_learner(stop_s)
@@ -61,7 +61,7 @@ class Watchdog:
                     return self._send_home(why)
             elif (view := view_of(answer)).timeline != self.view.timeline:
                 return self._kill(
-                    How.WENT_BACK, "the run has gone back to earlier weights, so this learner must restart"
+                    Outcome.WENT_BACK, "the run has gone back to earlier weights, so this learner must restart"
                 )
             else:
                 self.view = view
@@ -78,7 +78,7 @@ class Watchdog:
                 )
 
     def _end_learner(self, why: str) -> None:
-        self.verdict = How.HUNG
+        self.verdict = Outcome.HUNG
         print(f"diloco launch: the learner hangs: {why}. If it did not, raise --hang-s and --stop-s.", file=sys.stderr)
         for pid in descendants():
             with suppress(OSError):
@@ -86,17 +86,17 @@ class Watchdog:
                     print(f"diloco launch: the stacks of process {pid}:", file=sys.stderr)
                     os.kill(pid, STACKS_SIGNAL)
                     time.sleep(_STACKS_S)
-        self._kill(How.HUNG, "the learner is ended")
+        self._kill(Outcome.HUNG, "the learner is ended")
 
     def _send_home(self, why: str) -> None:
         """torchrun passes the signal on, and the ranks keep what they hold."""
-        self.verdict = How.LOST_THE_RUN
+        self.verdict = Outcome.LOST_THE_RUN
         if callable(signal.getsignal(signal.SIGTERM)):
             os.kill(os.getpid(), signal.SIGTERM)
             self._ended.wait(self._grace_s)
-        self._kill(How.LOST_THE_RUN, why)
+        self._kill(Outcome.LOST_THE_RUN, why)
 
-    def _kill(self, verdict: How, why: str) -> None:
+    def _kill(self, verdict: Outcome, why: str) -> None:
         self.verdict = verdict
         print(f"diloco launch: {why}", file=sys.stderr)
         deadline = time.monotonic() + _KILL_S

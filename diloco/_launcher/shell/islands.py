@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import sys
+from collections.abc import Iterable
 from pathlib import Path
 
 from diloco._launcher.clusters.placement import Placement, island_command, variables_of_learner
@@ -23,10 +24,10 @@ class Islands:
         self._returncodes: dict[str, int | None] = {}  # of those that this launch has started
         self._task: str | None = None
 
-    def children(self, syncer: str) -> dict[str, Child]:
+    def children(self, syncer: str, settings: Iterable[str]) -> dict[str, Child]:
         options, children = self._options, {}
         # A learner whose variables disagree with the syncer's settings or keys would be refused.
-        replaced = {f"DILOCO_{name.upper()}" for name in [*options.settings, "key_file", "syncer_key_file", "site"]}
+        replaced = {f"DILOCO_{name.upper()}" for name in [*settings, "key_file", "syncer_key_file", "site"]}
         inherited = {name: value for name, value in os.environ.items() if name not in replaced}
         for index, (name, seat) in enumerate(self._seats.items()):
             own = variables_of_learner(options, index, syncer, self._placement.keys, Path(options.out).absolute())
@@ -41,7 +42,7 @@ class Islands:
             self._returncodes[name] = None
 
     def ending(self, name: str, returncode: int) -> Ending:
-        """Of any process."""
+        """Returns how a process has ended. For a learner, its reports count before its exit status."""
         if name not in self._reports:
             return ending_of(returncode)
         self._returncodes[name] = returncode

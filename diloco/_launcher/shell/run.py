@@ -11,7 +11,7 @@ from diloco._errors import coded
 from diloco._launcher.clusters.placement import Placement
 from diloco._launcher.core import events
 from diloco._launcher.core.context import Phase
-from diloco._launcher.core.events import Action, Ending, How, Observation, Say, Silence
+from diloco._launcher.core.events import Action, Ending, Observation, Outcome, Say, Silence
 from diloco._launcher.core.machine import Machine
 from diloco._launcher.core.view import view_of
 from diloco._launcher.options import LaunchOptions
@@ -25,11 +25,12 @@ from diloco._launcher.shell.rotation import rotate
 from diloco._launcher.shell.signals import counted_signals
 from diloco._launcher.shell.strays import no_process_left
 from diloco._launcher.shell.syncer import Syncer
+from diloco._launcher.shell.tasks import Task, Tasks
 from diloco._launcher.sites.follower import FollowingLine
 from diloco._launcher.sites.line import Line
 from diloco._launcher.state import presence, site_copy
-from diloco._launcher.state.model_folder import ModelFolder
-from diloco._launcher.state.roles import take_up_role
+from diloco._launcher.state.model_folder import write_folder
+from diloco._launcher.state.roles import check_role, step_down
 from diloco._shards import Status
 from diloco._tools.command import CommandError
 
@@ -48,7 +49,7 @@ def run(options: LaunchOptions, placement: Placement) -> int:
         display = stack.enter_context(closing(Display()))
         if warning := missing_kernels(options, placement):
             display.say(warning)
-        options = take_up_role(options, display.say)
+        check_role(options)
         syncer = None if options.join else stack.enter_context(closing(Syncer(options, placement, display.say)))
         options.directory.result_file.unlink(missing_ok=True)
         return _Shell(options, placement, syncer, display, signals).run()
@@ -68,7 +69,9 @@ class _Shell:
         self._status: Status = {}
         self._trains = False
         self._kept, self._about_the_copy = site_copy.kept_steps(options.directory), ""
-        self._folder = ModelFolder(options)
+        self._found = events.Found(first_state=options.directory.timeline_file.exists())
+        self._earlier_model, self._how_to_load = _identity(options.model), ""
+        self._tasks = Tasks()
         self._began = time.monotonic()
 
     def run(self) -> int:
@@ -78,41 +81,43 @@ class _Shell:
             line = self._connect(FollowingLine(options.join, key_file, options.proxy, options.directory))
             words = ["diloco._launcher.state.fetch", options.out, line.address, str(key_file)]
             self._children[events.FETCH] = module_child(events.FETCH, words, options)
-        results: dict[Action, Ending] = {}
-        while True:
-            before, seen, results = self._machine.phase, self._observe(results), {}
-            for action in self._machine.handle(seen, time.monotonic() - self._began):
-                if isinstance(action, events.Exit):
-                    return self._conclude(action)
-                if result := self._carry_out(action):
-                    results[action] = result
-            self._show(seen, before)
-            if self._machine.phase is before:
-                ends = before in (Phase.STARTING, Phase.FINALISING, Phase.SAVING, Phase.CLOSING)
-                time.sleep(_ENDING_POLL_S if ends and self._syncer else _POLL_S if self._syncer else _FAR_POLL_S)
+        with closing(self._tasks):
+            while True:
+                before, seen = self._machine.phase, self._observe()
+                for action in self._machine.handle(seen, time.monotonic() - self._began):
+                    if isinstance(action, events.Exit):
+                        return self._conclude(action)
+                    self._carry_out(action)
+                self._show(seen, before)
+                if self._machine.phase is before is not Phase.EXPORTING:
+                    ends = before in (Phase.STARTING, Phase.FINALISING, Phase.SAVING, Phase.CLOSING)
+                    time.sleep(_ENDING_POLL_S if ends and self._syncer else _POLL_S if self._syncer else _FAR_POLL_S)
 
     def _connect(self, line: Line) -> Line:
         self._line = line
         presence.announce(self._options.directory, line.address, **line.key_files)
         return line
 
-    def _observe(self, results: dict[Action, Ending]) -> Observation:
+    def _observe(self) -> Observation:
+        results = self._tasks.poll()
         codes = {name: code for name, child in self._children.items() if (code := child.take_end()) is not None}
         if codes and not self._signals and self._placement.preempted():
             self._display.say("The job is being preempted.")
             self._signals.append(signal.SIGTERM)
         seen = Observation({name: self._islands.ending(name, code) for name, code in codes.items()}, results=results)
-        if self._line and self._machine.phase is not Phase.CLOSING:
+        if self._line and self._machine.phase not in (Phase.CLOSING, Phase.EXPORTING):
             if isinstance(status := self._line.status(), Silence):
                 seen = seen._replace(answer=status)
             else:
                 self._status, seen = status, seen._replace(answer=view_of(status))
         finished, asked = self._islands.finished(seen.answer), self._options.directory.stop_asked()
         seen = seen._replace(finished=finished, signals=tuple(self._signals), stop_asked=asked, kept=self._kept)
+        model = _identity(self._options.model)
+        seen = seen._replace(found=self._found, new_model=None if model == self._earlier_model else model)
         return self._syncer.add_to(seen, self._machine.phase) if self._syncer else seen
 
-    def _carry_out(self, action: Action) -> Ending | None:
-        syncer = self._syncer
+    def _carry_out(self, action: Action) -> None:
+        syncer, tasks = self._syncer, self._tasks
         match action:
             case Say():
                 self._display.say(self._text(action))
@@ -129,28 +134,54 @@ class _Shell:
             case events.Kill(name):
                 self._children[name].kill()
             case events.Order() if self._line:
-                return Ending(How.FINISHED if self._line.give(action, self._options.stop_s) else How.FAILED)
-            case events.Open() if syncer:
-                if (result := syncer.open(lambda: bool(self._signals))).how is How.FINISHED:
-                    self._children |= {child.name: child for child in syncer.shards.children}
-                    self._connect(syncer.shards.line)
-                return result
-            case events.Rescue() if syncer:
-                return syncer.rescue()
-            case events.WriteModel() if syncer:
-                result = syncer.write_model(action, tell=self._machine.learners.running)
-                if not self._machine.learners.running:  # A time limit may come while other sites fetch the model.
-                    self._folder.update()
-                return result
+                obeyed = self._line.give(action, self._options.stop_s)
+                tasks.report(action, Ending(Outcome.FINISHED if obeyed else Outcome.FAILED))
+            case events.Cancel(other):
+                tasks.cancel(other)
+            case events.StepDown():
+                tasks.run(action, lambda: self._display.say(step_down(self._options)))
             case events.ModelFromCopy():
                 self._about_the_copy = site_copy.write_model(self._options, self._display.say)
-            case events.Forget(timeline) if syncer:
+            case events.WriteFolder():
+                tasks.run(action, self._write_folder)
+            case _ if syncer:
+                self._carry_out_at_first_site(action, syncer)
+
+    def _carry_out_at_first_site(self, action: Action, syncer: Syncer) -> None:
+        tasks = self._tasks
+        match action:
+            case events.TakeOver():
+                tasks.run(action, syncer.take_over)
+            case events.GoBack():
+                tasks.run(action, syncer.go_back)
+            case events.RestoreRescued():
+                tasks.run(action, syncer.restore_rescued)
+            case events.Open():
+                tasks.start(action, self._open(syncer))
+            case events.AnnounceSnapshots():
+                tasks.run(action, lambda: self._display.say(syncer.snapshots.announcement(self._status)))
+            case events.TakeSnapshot():
+                tasks.start(action, syncer.snapshots.take(lambda: self._status))
+            case events.Rescue():
+                tasks.report(action, syncer.rescue())
+            case events.WriteModel():
+                tasks.report(action, syncer.write_model(action, tell=self._machine.learners.running))
+            case events.Forget(timeline):
                 syncer.forget(timeline)
-        return None
+
+    def _open(self, syncer: Syncer) -> Task:
+        yield from syncer.open()
+        self._children |= {child.name: child for child in syncer.shards.children}
+        self._connect(syncer.shards.line)
+
+    def _write_folder(self) -> None:
+        self._how_to_load = ""  # An earlier advice does not outlast a failure.
+        self._how_to_load = write_folder(self._options)
 
     def _begin(self, trains: bool) -> None:
         options, syncer, self._first, self._trains = self._options, self._syncer, self._status, trains
-        self._children |= self._islands.children(syncer.shards.address if syncer else options.join)
+        address, settings = (syncer.shards.address, syncer.settings) if syncer else (options.join, options.settings)
+        self._children |= self._islands.children(address, settings)
         lines = syncer.begin(self._status, trains) if syncer else [texts.joining(options, self._status, trains)]
         with suppress(OSError):
             Path(options.out, "address").write_text(f"{syncer.shards.public_address if syncer else options.join}\n")
@@ -175,11 +206,11 @@ class _Shell:
             read = notices.of_learner if name in self._options.names else notices.warnings
             lines += read(name, child.new_lines(), now)
             if ending := seen.ended.get(name):
-                lines += notices.of_ending(name, now, has_died=trains and ending.how in (How.KILLED, How.FAILED))
+                lines += notices.of_ending(
+                    name, now, has_died=trains and ending.outcome in (Outcome.KILLED, Outcome.FAILED)
+                )
         for line in lines:
             self._display.say(line)
-        if self._syncer and not (trains and away):
-            self._syncer.snapshots.tend(status) if trains else self._syncer.snapshots.cancel()
         if (self._trains and before in (Phase.TRAINING, Phase.DRAINING)) or self._machine.learners.running:
             rows = rows_of(self._options, status, self._machine.learners)
             starts = view.has_weights and not view.paused and {row.state for row in rows} == {"starting"}
@@ -207,7 +238,7 @@ class _Shell:
             say(self._about_the_copy)
         if without := [site for site, has_it in end.sites.items() if not has_it]:
             say(texts.without_model(options, without, end.status))
-        how_to_load = self._folder.update()
+        how_to_load = self._how_to_load if options.model.exists() else ""
         presence.write_record(
             options.directory.result_file,
             status=end.status,
@@ -225,3 +256,11 @@ class _Shell:
         if end.failures:
             raise CommandError("\n".join(map(self._text, end.failures)), end.status)
         return end.status
+
+
+def _identity(file: Path) -> tuple[int, int] | None:
+    """Returns a value that changes whenever the file is replaced."""
+    with suppress(OSError):
+        found = file.stat()
+        return found.st_ino, found.st_mtime_ns
+    return None

@@ -8,6 +8,7 @@ from contextlib import suppress
 
 from diloco import config
 from diloco._launcher.clusters.placement import Placement, dialled_as
+from diloco._launcher.core.timeline import Timeline
 from diloco._launcher.core.view import view_of
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell.shards import start_shard
@@ -16,7 +17,6 @@ from diloco._launcher.sites.line import FAR_S
 from diloco._launcher.state.default_preset import with_default_preset
 from diloco._launcher.state.presence import read_record
 from diloco._launcher.state.roles import with_inherited_settings
-from diloco._launcher.state.timeline_files import Timeline
 from diloco._light import light
 from diloco._shards import Status
 

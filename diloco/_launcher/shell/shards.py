@@ -8,7 +8,7 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Generator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
@@ -16,12 +16,13 @@ from urllib.parse import urlsplit
 
 import diloco
 from diloco._launcher.clusters.placement import Placement
-from diloco._launcher.core.events import Ending, How, ending_of
+from diloco._launcher.core.events import Ending, Outcome, ending_of
+from diloco._launcher.core.timeline import Timeline
 from diloco._launcher.node.tied import ended_by_sigint
 from diloco._launcher.options import LaunchOptions, endpoints
 from diloco._launcher.shell.child import Child
 from diloco._launcher.sites.line import NEAR_S, Line
-from diloco._launcher.state.timeline_files import Timeline, enter_timeline
+from diloco._launcher.state.timeline_files import enter_timeline
 
 _PROGRAM = Path(diloco.__file__).parent / "bin" / "diloco-syncer"
 _LOOPBACK_OF = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}
@@ -87,19 +88,25 @@ def _endpoint_file(options: LaunchOptions, index: int) -> Path:
 
 
 class Shards:
-    """Starts all shards and returns when they listen. A shard that is restarted takes its first port again."""
+    """A shard that is restarted takes its first port again."""
 
-    def __init__(self, options: LaunchOptions, placement: Placement, abandoned: Callable[[], bool]) -> None:
+    def __init__(self, options: LaunchOptions, placement: Placement) -> None:
+        self._options, self._placement, self.timeline = options, placement, enter_timeline(options)
+
+    def start(self) -> Generator[None, None, None]:
+        """Starts all shards, and yields until they listen. Raises StartError."""
+        options, placement, timeline = self._options, self._placement, self.timeline
         # Shard 0 serves the page of the whole run, so it starts when the ports of the others are known.
-        timeline, later = enter_timeline(options), range(1, options.shards)
-        self.timeline = timeline
+        later, others = range(1, options.shards), []
         in_pods = {index for index, one in placement.shard_hosts.items() if one.prefix is None}
         rest = {index: start_shard(options, placement, index, (), timeline) for index in later if index not in in_pods}
-        bound = {index: _ports(child, _endpoint_file(options, index), abandoned) for index, child in rest.items()}
-        others = [bound.get(index) or _wanted_ports(options, placement, index) for index in later]
+        for index in later:
+            if index in rest:
+                others.append((yield from _ports(rest[index], _endpoint_file(options, index))))
+            else:
+                others.append(_wanted_ports(options, placement, index))
         self.children = [start_shard(options, placement, 0, others, timeline), *rest.values()]
-        ports = [_ports(self.children[0], _endpoint_file(options, 0), abandoned), *others]
-        self._options, self._placement, self._ports = options, placement, ports
+        self._ports = ports = [(yield from _ports(self.children[0], _endpoint_file(options, 0))), *others]
         for index, child in enumerate(self.children):
             child.command = self._command(options, index)
         self.address = self._at(_hosts(options, placement, placement.host))  # for this site's learners
@@ -150,16 +157,14 @@ def start_shard(
     return child
 
 
-def _ports(child: Child, file: Path, abandoned: Callable[[], bool]) -> Ports:
+def _ports(child: Child, file: Path) -> Generator[None, None, Ports]:
     while not file.exists():
         if (code := child.returncode) is not None:
-            how, said, _ = ending_of(code)
+            outcome, said, _ = ending_of(code)
             said = re.sub(r"(?m)^diloco.syncer: error: ", "", child.last_output()) or f"it {said}"
-            how, status = (How.REFUSED, 2) if code == 2 else (how if code else How.KILLED, 1)
-            raise StartError(Ending(how, f"the syncer did not start: {said}", status))
-        if abandoned():
-            raise StartError(Ending(How.STOPPED))
-        time.sleep(0.01)
+            outcome, status = (Outcome.REFUSED, 2) if code == 2 else (outcome if code else Outcome.KILLED, 1)
+            raise StartError(Ending(outcome, f"the syncer did not start: {said}", status))
+        yield
     syncer, http = (urlsplit(path.read_text().strip()).port for path in (file, Path(f"{file}.http")))
     assert syncer and http
     return Ports(syncer, http)

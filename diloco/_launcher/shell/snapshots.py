@@ -1,10 +1,9 @@
-"""Takes snapshots of a launched run at an interval, as far as its disk allows."""
+"""Takes snapshots of a launched run and removes old ones, as far as its disk allows."""
 
 from __future__ import annotations
 
 import shutil
-import time
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from contextlib import suppress
 from pathlib import Path
 
@@ -12,7 +11,7 @@ from diloco._errors import coded, counted
 from diloco._launcher.core import retention
 from diloco._launcher.core.events import ending_of
 from diloco._launcher.options import LaunchOptions, learner_name
-from diloco._launcher.shell.child import Child, module_child
+from diloco._launcher.shell.child import module_child
 from diloco._launcher.state.presence import read_record
 from diloco._light import light
 from diloco._shards import Status
@@ -22,7 +21,6 @@ from diloco._tools.figures import nearest_text
 
 _PATIENCE_S = 600.0  # for a learner that evaluates or writes a checkpoint
 _UNFINISHED = "unfinished-snapshot"
-_RETRY_S = 300.0
 # Bytes for each parameter, if the learners use Adam.
 _OF_SYNCER = {"sgd": 4, "nesterov": 8}
 _MOST_OF_SYNCER, _OF_LEARNER, _OF_CHECKPOINT, _OF_MODEL = 12, 16, 8, 4
@@ -37,46 +35,36 @@ class Snapshots:
         self._own = learner_name("*", options.site) if options.listen else "*"  # other sites keep their own state
         origin = self._directory.origin()
         self._pinned = origin.folder if origin else None
-        self._child: Child | None = None
         self._target = self._directory.snapshots / _UNFINISHED
-        self._tokens = self._size = 0  # of the last one
-        self._announced = False
-        self._due_at = time.monotonic() + options.snapshot_every_s
-        for newest in self._directory.taken()[-1:]:  # each launch of a run may be shorter than the interval
-            self._due_at -= min(options.snapshot_every_s, max(0.0, time.time() - newest.stat().st_mtime))
-        self.cancel()
+        self._size = 0  # of the last one
+        self._remove_drafts()
 
-    def tend(self, status: Status) -> None:
-        """It waits for no learner, and reports trouble instead of raising it."""
-        if not (self._options.snapshot_every_s and status["rounds_merged"]):
-            return
+    def take(self, status: Callable[[], Status]) -> Generator[None, None, None]:
+        """Yields until the snapshot is complete. Raises OSError. If it is cancelled, it leaves no unfinished one."""
+        self._make_room(self._expected(status()), self._reserve(status()))
+        words = [f"--patience-s={_PATIENCE_S}", f"--learners={self._own}", *self._syncer, str(self._target.absolute())]
+        child = module_child("snapshot", ["diloco", "snapshot", *words], self._options)
+        child.start()
         try:
-            if not self._announced:
-                self._announced = True
-                self._say(self._plan(status))
-            if self._child is not None:
-                self._watch(self._child, status)
-            elif self._is_due(status):
-                self._begin(status)
-        except OSError as error:
-            self.cancel()
-            pause_s = min(_RETRY_S, self._options.snapshot_every_s)
-            self._due_at = time.monotonic() + pause_s
-            text = f"Warning: no snapshot was taken: {error}. The next try is in {units.duration(pause_s)}."
-            self._say(coded("no-snapshot", text))
-
-    def cancel(self) -> None:
-        """Ends the one that is being taken, and removes unfinished ones."""
-        child, self._child = self._child, None
-        if child is not None:
+            while (code := child.returncode) is None:
+                self._check_room(status())
+                yield
+            if not self._target.exists():
+                said = child.last_output().rpartition("\n")[2]
+                raise OSError(f"its process {ending_of(code).text} ({said}); see {child.log}")
+            self._keep(status())
+        finally:
             child.kill()
-            if self._target.exists():
+            if self._target.exists():  # It has become complete at the last moment.
                 with suppress(OSError):
                     self._keep({})
+            self._remove_drafts()
+
+    def _remove_drafts(self) -> None:
         for draft in self._directory.snapshots.glob(f"{self._target.name}*"):
             shutil.rmtree(draft, ignore_errors=True)
 
-    def _plan(self, status: Status) -> str:
+    def announcement(self, status: Status) -> str:
         options, each = self._options, self._expected(status)
         held, count = sum(map(_size_of, self._rotating())), options.keep_snapshots or retention.MOST_KEPT
         needed, free = (count + 1) * each, self._free()
@@ -87,20 +75,6 @@ class Snapshots:
             f"{units.size(needed)}. The disk has {units.size(free)} free"
             + (", which is too little beside the run's own files, so fewer or none are kept." if short else ".")
         )
-
-    def _is_due(self, status: Status) -> bool:
-        """Learners that are starting would not be in it, so it waits a while for them."""
-        training = sum(row["state"] != "gone" and row["step"] > 0 for row in status["learners"])
-        wait_s = 0.0 if training >= self._options.learners else min(_RETRY_S, self._options.snapshot_every_s)
-        return training > 0 and status["run_tokens"] != self._tokens and time.monotonic() >= self._due_at + wait_s
-
-    def _begin(self, status: Status) -> None:
-        self._make_room(self._expected(status), self._reserve(status))
-        self._tokens = status["run_tokens"]
-        own = f"--learners={self._own}"
-        words = ["snapshot", f"--patience-s={_PATIENCE_S}", own, *self._syncer, str(self._target.absolute())]
-        self._child = module_child("snapshot", ["diloco", *words], self._options)
-        self._child.start()
 
     def _make_room(self, size: int, reserve: int) -> None:
         """Older ones give way if that is enough. The newest stays until it has a successor."""
@@ -118,21 +92,13 @@ class Snapshots:
                 _remove(folder)
                 self._say(f"{folder} was removed early, to make room for the next snapshot.")
 
-    def _watch(self, child: Child, status: Status) -> None:
-        if (code := child.returncode) is None:
-            if self._free() < self._reserve(status) and not self._target.exists():
-                drafts = self._directory.snapshots.glob(f"{self._target.name}.partial-*")
-                self._size = max(self._expected(status), sum(map(_size_of, drafts)))
-                raise OSError("it would have taken the disk space that the run needs")
-        elif self._target.exists():
-            self._child = None
-            self._keep(status)
-        else:
-            said = child.last_output().rpartition("\n")[2]
-            raise OSError(f"its process {ending_of(code).text} ({said}); see {child.log}")
+    def _check_room(self, status: Status) -> None:
+        if self._free() < self._reserve(status) and not self._target.exists():
+            drafts = self._directory.snapshots.glob(f"{self._target.name}.partial-*")
+            self._size = max(self._expected(status), sum(map(_size_of, drafts)))
+            raise OSError("it would have taken the disk space that the run needs")
 
     def _keep(self, status: Status) -> None:
-        self._due_at = time.monotonic() + self._options.snapshot_every_s
         copy_supplements(self._directory.path, self._target)
         self._size = _size_of(self._target)
         tokens = light.stored_state(str(self._target))[1]

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Generator
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
@@ -12,26 +13,33 @@ import diloco
 from diloco._errors import coded
 from diloco._launcher.clusters.placement import Placement
 from diloco._launcher.core.context import Phase
-from diloco._launcher.core.events import Ending, How, Observation, WriteModel
+from diloco._launcher.core.events import Ending, Found, Observation, Outcome, WriteModel
 from diloco._launcher.core.view import View
 from diloco._launcher.options import LaunchOptions, learner_name
 from diloco._launcher.shell import texts
 from diloco._launcher.shell.display import Row
-from diloco._launcher.shell.shards import Shards, StartError, event_log
+from diloco._launcher.shell.shards import Shards, event_log
 from diloco._launcher.shell.snapshots import Snapshots
 from diloco._launcher.shell.strays import no_process_left
 from diloco._launcher.sites.admission import invited_sites, record_address
 from diloco._launcher.sites.keys import make_keys
 from diloco._launcher.state.changes import changes, settings_at_last
 from diloco._launcher.state.event_logs import EventLog, tended
-from diloco._launcher.state.going_back import forget_if_untrained, prepare_state
+from diloco._launcher.state.going_back import (
+    clear_untrained,
+    forget_if_untrained,
+    go_back,
+    rescue_links,
+    restore_rescued,
+    wanted_snapshot,
+)
 from diloco._launcher.state.model import stored_weights, write_model
 from diloco._launcher.state.model_folder import expect_supplements
 from diloco._launcher.state.presence import read_record
 from diloco._launcher.state.rescue import SparePlaces
+from diloco._launcher.state.roles import take_over_state, with_run_settings
 from diloco._launcher.state.timeline_files import enter_timeline
 from diloco._shards import Status
-from diloco._tools.command import CommandError
 
 
 class Syncer:
@@ -39,7 +47,13 @@ class Syncer:
     snapshots: Snapshots  # from begin() on
 
     def __init__(self, options: LaunchOptions, placement: Placement, say: Callable[[str], None]) -> None:
-        self._options, self._placement, self._say = options, placement, say
+        self._placement, self._say, self._origin = placement, say, wanted_snapshot(options)
+        self._found = Found(
+            joined_state=bool(options.site and options.directory.timelines()),
+            rescued_weights=bool(rescue_links(options)),
+            wants_snapshot=self._origin is not None,
+        )
+        self._options = options if self._found.joined_state else with_run_settings(options)
         self._places = SparePlaces(options, lasting_host=not placement.in_pod)
         self._logs = [EventLog(event_log(options, index)) for index in range(options.shards)]
         self._settings_before = settings_at_last("merge", options)
@@ -66,28 +80,42 @@ class Syncer:
         if self._awaits_weights and isinstance(seen.answer, View) and seen.answer.has_weights:
             with suppress(OSError):
                 self._awaits_weights = enter_timeline(self._options).awaits_weights
-        return seen._replace(invited=self._invited, served=self._served, displaced=bool(self._places.moved))
+        if phase is Phase.STARTING and (taken := self._options.directory.taken()):
+            with suppress(OSError):
+                seen = seen._replace(snapshot_age_s=max(0.0, time.time() - taken[-1].stat().st_mtime))
+        displaced = bool(self._places.moved)
+        return seen._replace(found=self._found, invited=self._invited, served=self._served, displaced=displaced)
 
-    def open(self, abandoned: Callable[[], bool]) -> Ending:
-        try:
-            with ExitStack() as undo, no_process_left(only_after_error=True):
-                if self._placement.keys:
-                    make_keys(self._placement.keys)
-                self._about_the_state = prepare_state(self._options, undo)
-                expect_supplements(self._options, in_pod=self._placement.in_pod)
-                self.shards = Shards(self._options, self._placement, abandoned)
-                if self._options.listen and not self._placement.in_pod:
-                    record_address(self._options.keys, self.shards.public_address)
-                self._undo = undo.pop_all()
-        except StartError as error:
-            return error.ending
-        except (CommandError, OSError) as error:
-            return Ending(How.REFUSED, str(error), getattr(error, "status", 1))
+    @property
+    def settings(self) -> dict[str, str]:
+        return self._options.settings
+
+    def take_over(self) -> None:
+        take_over_state(self._options, self._say)
+        self._options = with_run_settings(self._options)
+
+    def go_back(self) -> None:
+        assert self._origin
+        self._about_the_state += go_back(self._options, self._origin, self._undo)
+
+    def restore_rescued(self) -> None:
+        self._about_the_state += restore_rescued(self._options, self._undo)
+
+    def open(self) -> Generator[None, None, None]:
+        """Yields until the shards listen. If it fails or is cancelled, it leaves none of them running."""
+        with no_process_left(only_after_error=True):
+            if self._placement.keys:
+                make_keys(self._placement.keys)
+            self._about_the_state += clear_untrained(self._options, self._undo)
+            expect_supplements(self._options, in_pod=self._placement.in_pod)
+            self.shards = Shards(self._options, self._placement)
+            yield from self.shards.start()
+            if self._options.listen and not self._placement.in_pod:
+                record_address(self._options.keys, self.shards.public_address)
         self._running.callback(self.shards.stop)
         self._awaits_weights = self.shards.timeline.awaits_weights
         if not self._options.model.exists():  # the run has gone back, or that model is of other weights
             self._served = []
-        return Ending(How.FINISHED)
 
     def begin(self, status: Status, trains: bool) -> list[str]:
         """Returns the opening lines."""
@@ -95,6 +123,11 @@ class Syncer:
         self._undo.pop_all()
         self._running.enter_context(tended(self._logs))
         self.snapshots = Snapshots(options, self.shards.line.arguments, self._say)
+        if options.from_snapshot is not None and not self._origin:
+            self._about_the_state.append(
+                f"The run has gone back to {options.from_snapshot} already, so it continues. To go back to it once "
+                f"more, remove {options.directory.origin_file} and launch again."
+            )
         changed = changes(options, self._settings_before if status["run_tokens"] else {}, status)
         return [*self._about_the_state, *texts.opening(options, self._placement, self.shards, status, trains, changed)]
 
@@ -109,9 +142,9 @@ class Syncer:
     def rescue(self) -> Ending:
         line, own = self.shards.line, learner_name("*", self._options.site)
         if not (faults := self._places.rescue(partial(diloco.snapshot, line.address, learners=own, **line.key_files))):
-            return Ending(How.FINISHED)
+            return Ending(Outcome.FINISHED)
         return Ending(
-            How.FAILED,
+            Outcome.FAILED,
             f"Error: the newest weights cannot be stored anywhere ({'; '.join(faults)}). The syncer keeps them and "
             f"waits until you make room for {self._options.state}. `diloco export {shlex.join(line.arguments)} FILE` "
             "copies them to another disk, and pressing Ctrl-C twice gives them up.",
@@ -124,7 +157,7 @@ class Syncer:
             self._undo.callback(self._places.drop_moved)
         if tell and not faults:
             self._say("The model is saved, and the launcher waits until the scripts have ended.")
-        return Ending(How.FAILED if faults else How.FINISHED, "\n".join(faults))
+        return Ending(Outcome.FAILED if faults else Outcome.FINISHED, "\n".join(faults))
 
     def forget(self, timeline: bool) -> None:
         self.close()

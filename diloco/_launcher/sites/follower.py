@@ -7,7 +7,7 @@ from pathlib import Path
 
 from diloco._launcher.core.contact import TAKE_OVER
 from diloco._launcher.core.events import Silence
-from diloco._launcher.core.timeline import follows
+from diloco._launcher.core.timeline import Lineage
 from diloco._launcher.core.view import view_of
 from diloco._launcher.sites.line import Line
 from diloco._launcher.state.presence import write_record
@@ -27,20 +27,16 @@ class FollowingLine(Line):
     def __init__(self, address: str, key_file: Path | str | None, proxy: str, site: RunDirectory | None) -> None:
         super().__init__(address, key_file, proxy=proxy)
         self._site = site
-        self._timeline = self._trained_in = ""
+        self._lineage = Lineage()
 
     def status(self) -> Status | Silence:
         """A syncer whose weights would replace trained ones counts as silent, unless a user has decided that."""
         if isinstance(status := super().status(), Silence):
             return status
         view = view_of(status)
-        if view.timeline != self._timeline:
-            kept = kept_steps(self._site) if self._site else {}
-            if not all(follows(view.timeline, old) for old in [self._trained_in, *kept] if old):
-                return Silence("other-history", _OTHER_HISTORY)
-            self._timeline, self._trained_in = view.timeline, ""
-        if any(view.steps.values()):
-            self._trained_in = view.timeline
+        kept = kept_steps(self._site) if self._site and view.timeline != self._lineage.timeline else {}
+        if not self._lineage.accepts(view.timeline, any(view.steps.values()), kept):
+            return Silence("other-history", _OTHER_HISTORY)
         if self._site and not view.silent:
             folder = self._site.of_timeline(view.timeline)
             with suppress(OSError):  # the learners report what they cannot keep

@@ -12,12 +12,19 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from diloco._launcher.core.events import How
+from diloco._launcher.core.events import Outcome
 from diloco._launcher.core.view import View
 from diloco._run_directory import RunDirectory
 
 # A Job of Kubernetes sees only the exit status, and stored manifests name these numbers.
-STATUS_OF = {How.FINISHED: 0, How.STOPPED: 0, How.FAILED: 70, How.HUNG: 71, How.WENT_BACK: 74, How.LOST_THE_RUN: 75}
+STATUS_OF = {
+    Outcome.FINISHED: 0,
+    Outcome.STOPPED: 0,
+    Outcome.FAILED: 70,
+    Outcome.HUNG: 71,
+    Outcome.WENT_BACK: 74,
+    Outcome.LOST_THE_RUN: 75,
+}
 NEVER_AGAIN, ALWAYS_AGAIN = 72, 73
 _BYTES = 256
 
@@ -57,17 +64,17 @@ class Reports:
     def read(self) -> list[Report]:
         return [report for report in map(_read, self._files) if report]
 
-    def how(self, returncode: int) -> How:
+    def how(self, returncode: int) -> Outcome:
         """The host that failed first decides. srun kills the others, and ends with status 0 if a host is lost."""
         reports = sorted(self.read(), key=lambda report: report.time)
-        hows = [How(report.how) for report in reports if report.how]
+        hows = [Outcome(report.how) for report in reports if report.how]
         if failures := [how for how in hows if STATUS_OF.get(how) != 0]:
-            return How.WENT_BACK if How.WENT_BACK in failures else failures[0]
+            return Outcome.WENT_BACK if Outcome.WENT_BACK in failures else failures[0]
         if len(hows) == len(self._files):
-            return How.STOPPED if How.STOPPED in hows else How.FINISHED
+            return Outcome.STOPPED if Outcome.STOPPED in hows else Outcome.FINISHED
         if returncode == 0 and len(hows) < len(reports):
-            return How.KILLED
-        return next((how for how, status in STATUS_OF.items() if status == returncode), How.KILLED)
+            return Outcome.KILLED
+        return next((how for how, status in STATUS_OF.items() if status == returncode), Outcome.KILLED)
 
 
 def _read(file: Path) -> Report | None:

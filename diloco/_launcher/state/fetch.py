@@ -69,7 +69,7 @@ def main(out: str, address: str, key_file: str) -> int:
         try:
             download_form(*source)
         except (OSError, ValueError) as error:
-            log_warning("no-model-folder", "this site gets only model.safetensors: %s", error)
+            write_record(folder.fetched_file, as_of=metadata["as_of"], form_error=str(error))
     return 0
 
 

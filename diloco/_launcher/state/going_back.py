@@ -1,7 +1,7 @@
-"""Chooses the state that a launch starts from: the stored one, rescued weights, or a snapshot.
+"""Replaces the stored state by a snapshot or by rescued weights, and removes one that was never trained.
 
 Nothing that was trained is deleted. Each change is recorded by its last step, so the same command repeats one that a
-crash has interrupted.
+crash has interrupted. The functions yield sentences for the user, and `undo` returns all files to their places.
 """
 
 from __future__ import annotations
@@ -50,22 +50,12 @@ def wanted_snapshot(options: LaunchOptions) -> Origin | None:
     return None if origin and origin.id == wanted.id else wanted
 
 
-def prepare_state(options: LaunchOptions, undo: ExitStack) -> list[str]:
-    """Returns sentences for the user. `undo` returns all files to their places."""
-    directory, wanted, aside = options.directory, wanted_snapshot(options), Aside(options, undo)
-    if wanted:
-        return list(_go_back(options, wanted, aside, undo))
-    texts = list(_take_rescued(options, aside, undo))
+def clear_untrained(options: LaunchOptions, undo: ExitStack) -> Iterator[str]:
+    directory, aside = options.directory, Aside(options, undo)
     # Other sites may hold trained weights of this timeline that were never stored here.
     if forget_if_untrained(options, but=[directory.timeline_file]) and directory.taken():
         aside.move(directory.snapshots, directory.taken())
-        texts.append(f"The run has no state. Its earlier snapshots are now in {aside.folder}.")
-    if options.from_snapshot is not None:
-        texts.append(
-            f"The run has gone back to {options.from_snapshot} already, so it continues. To go back to it once "
-            f"more, remove {directory.origin_file} and launch again."
-        )
-    return texts
+        yield f"The run has no state. Its earlier snapshots are now in {aside.folder}."
 
 
 def forget_if_untrained(options: LaunchOptions, but: Sequence[Path]) -> bool:
@@ -75,7 +65,7 @@ def forget_if_untrained(options: LaunchOptions, but: Sequence[Path]) -> bool:
         trained = any(light.stored_state(options.state)[0].values())
     except OSError:
         trained = not begun.exists()
-    if trained or directory.origin_file.exists() or _links(options) or any(options.state.rglob("set-aside-*")):
+    if trained or directory.origin_file.exists() or rescue_links(options) or any(options.state.rglob("set-aside-*")):
         return False
     shutil.rmtree(directory.endings, ignore_errors=True)
     with suppress(OSError):
@@ -87,10 +77,10 @@ def forget_if_untrained(options: LaunchOptions, but: Sequence[Path]) -> bool:
     return True
 
 
-def _go_back(options: LaunchOptions, wanted: Origin, aside: Aside, undo: ExitStack) -> Iterator[str]:
+def go_back(options: LaunchOptions, wanted: Origin, undo: ExitStack) -> Iterator[str]:
     from diloco.recovery.snapshot import read_index, verify
 
-    directory = options.directory
+    directory, aside = options.directory, Aside(options, undo)
     try:  # the syncer checks the weights
         for learner in read_index(wanted.folder)["learners"]:
             verify(wanted.folder, learner)
@@ -106,7 +96,7 @@ def _go_back(options: LaunchOptions, wanted: Origin, aside: Aside, undo: ExitSta
         file.write_bytes(description)
     aside.move(directory.snapshots, taken[earlier:])
     aside.move(directory.learners, {file.parent for file in directory.learners.glob("*learner-*/*")})
-    aside.move(directory.path, [options.model, options.outdated_model, directory.endings, *_links(options)])
+    aside.move(directory.path, [options.model, options.outdated_model, directory.endings, *rescue_links(options)])
     aside.move(directory.path, folders_in(directory.path))
     copy_supplements(wanted.folder, directory.learner_states)
     directory.record_origin(wanted)
@@ -121,16 +111,16 @@ def _go_back(options: LaunchOptions, wanted: Origin, aside: Aside, undo: ExitSta
     yield from orders
 
 
-def _links(options: LaunchOptions) -> list[Path]:
-    """To weights that had no room in the state directory."""
+def rescue_links(options: LaunchOptions) -> list[Path]:
+    """Lists the links to weights that had no room in the state directory."""
     directory = options.directory
     return [one for one in [*directory.path.glob(directory.moved("*").name), directory.rescued] if one.is_symlink()]
 
 
-def _take_rescued(options: LaunchOptions, aside: Aside, undo: ExitStack) -> Iterator[str]:
+def restore_rescued(options: LaunchOptions, undo: ExitStack) -> Iterator[str]:
     directory = options.directory
-    for link in _links(options):
-        source, orders = link.resolve(), _lost_orders(options)
+    for link in rescue_links(options):
+        source, orders, aside = link.resolve(), _lost_orders(options), Aside(options, undo)
         target = options.state / source.name if source.name.startswith("shard-") else options.state
         try:
             (source / "manifest.json").stat()
@@ -148,7 +138,6 @@ def _take_rescued(options: LaunchOptions, aside: Aside, undo: ExitStack) -> Iter
             ) from None
         yield f"The rescued weights are back in {options.state}. You can remove {source} and {aside.folder}."
         yield from orders if link == directory.rescued else ()
-        aside = Aside(options, undo)
 
 
 def _is_ahead(state: Path, source: Path) -> bool:

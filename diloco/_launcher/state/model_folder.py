@@ -6,6 +6,7 @@ import filecmp
 import json
 import shlex
 import shutil
+from collections.abc import Iterator
 from contextlib import suppress
 from itertools import chain, count
 from pathlib import Path
@@ -13,7 +14,10 @@ from pathlib import Path
 from diloco._errors import coded
 from diloco._forms.form import FORM
 from diloco._launcher.options import LaunchOptions
+from diloco._launcher.state.presence import read_record
 from diloco._launcher.state.site_copy import learners_directory
+from diloco._run_directory import RunDirectory
+from diloco._tools.command import CommandError
 from diloco._tools.export.folder import draft_in, fill, is_free, is_ours
 from diloco._tools.export.supplements import copy_supplements, drop_unused, form_of
 
@@ -38,47 +42,43 @@ def expect_supplements(options: LaunchOptions, *, in_pod: bool) -> None:
     shutil.rmtree(draft, ignore_errors=True)
 
 
-class ModelFolder:
-    def __init__(self, options: LaunchOptions) -> None:
-        self._options = options
-        self._seen, self._text = self._identity(), ""
-
-    def update(self) -> str:
-        """Returns the launcher's last line, or "" if this launch has written no model."""
-        if (now := self._identity()) != self._seen:
-            self._seen, self._text = now, self._about_uploads() + self._write() if now else ""
-        return self._text
-
-    def _identity(self) -> tuple[int, int] | None:
-        with suppress(OSError):
-            found = self._options.model.stat()
-            return found.st_ino, found.st_mtime_ns
-        return None
-
-    def _about_uploads(self) -> str:
-        directory = self._options.directory
-        with suppress(OSError):
-            since = form.stat().st_mtime if (form := form_of(directory.path)) else 0.0
-            if any(draft.stat().st_mtime > since for draft in directory.received.glob("part-form*")):
-                text = "Warning: the model's newest configuration was still arriving. The next launch gets the rest."
-                return f"{coded('no-model-folder', text)}\n"
-            own, expects_own = directory.learner_states / FORM, self._options.learners and self._options.listen
-            if form and expects_own and not (own.exists() and filecmp.cmp(form, own)):
-                return "No learner in this --out has made a step, so the model's configuration is another learner's.\n"
-        return ""
-
-    def _write(self) -> str:
-        options = self._options
-        if not (form := form_of(learners_directory(options.directory))):
-            call = f"safetensors.torch.load_model(model, {json.dumps(str(options.model), ensure_ascii=False)})"
-            return f"Build the model as the script does, and load it with {call}. docs/guides/model.md has the details."
-        # The script may have saved something under the usual name.
-        names = chain(["model"], (f"model-{number}" for number in count(2)))
-        folder = next(filter(is_free, (Path(options.out, name) for name in names)))
+def write_folder(options: LaunchOptions) -> str:
+    """Returns the launcher's last lines. Raises CommandError if the model has a folder, and that is not current."""
+    learners, usual = RunDirectory(learners_directory(options.directory)), Path(options.out, "model")
+    # The script may have saved something under the usual name.
+    folder = next(filter(is_free, chain([usual], (usual.with_name(f"model-{number}") for number in count(2)))))
+    state = f"{folder} keeps older weights" if is_ours(folder) else f"{folder} was not written"
+    if form := form_of(learners.path):
         try:
             with draft_in(folder) as draft:
-                return fill(form, options.model, folder, draft)
+                how_to_load = fill(form, options.model, folder, draft)
         except (OSError, ValueError) as error:
-            state = "keeps older weights" if is_ours(folder) else "was not written"
             again = shlex.join(["diloco", "export", options.out, f"{folder}/"])
-            return coded("no-model-folder", f"Error: {folder} {state}: {error}. `{again}` tries again.")
+            raise CommandError(f"{state}: {error}. `{again}` tries again", 1) from None
+        state = f"{folder} has the new weights with an earlier configuration"
+    if _is_arriving(options.directory, form):
+        raise CommandError(f"{state}, because the model's files were still arriving. The next launch gets the rest", 1)
+    if form:
+        return "\n".join([*_remarks(options, form, folder), how_to_load])
+    if why := read_record(learners.fetched_file).get("form_error"):
+        raise CommandError(f"{state}: {why}. The same command tries again while the syncer runs", 1)
+    if is_ours(folder):
+        text = f"{state}, because no learner has left the model's configuration. Remove it, and use {options.model}"
+        raise CommandError(text, 1)
+    call = f"safetensors.torch.load_model(model, {json.dumps(str(options.model), ensure_ascii=False)})"
+    return f"Build the model as the script does, and load it with {call}. docs/guides/model.md has the details."
+
+
+def _is_arriving(directory: RunDirectory, form: Path | None) -> bool:
+    with suppress(OSError):
+        since = form.stat().st_mtime if form else 0.0
+        return any(draft.stat().st_mtime > since for draft in directory.received.glob("part-form*"))
+    return False
+
+
+def _remarks(options: LaunchOptions, form: Path, folder: Path) -> Iterator[str]:
+    own, usual = options.directory.learner_states / FORM, folder.with_name("model")
+    if options.learners and options.listen and not (own.exists() and filecmp.cmp(form, own)):
+        yield "No learner in this --out has made a step, so the model's configuration is another learner's."
+    if folder != usual and is_ours(usual):
+        yield coded("no-model-folder", f"Warning: {usual} has been changed since its export, so it was not renewed.")

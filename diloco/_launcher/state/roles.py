@@ -33,15 +33,15 @@ from diloco._tools.export.supplements import copy_supplements
 _OF_A_FIRST_SITE = ("events*", "history.json", "report.html", "*.safetensors", "rescued", "moved-*", "inherited.json")
 
 
-def take_up_role(options: LaunchOptions, say: Callable[[str], None]) -> LaunchOptions:
-    directory = options.directory
+def check_role(options: LaunchOptions) -> None:
     if options.keys.exists() and has_joined(options) != bool(options.join):
         raise CommandError(f"this job is from before a take-over, and no longer fits {options.out}; launch it again")
-    if options.join:
-        if directory.timeline_file.exists():
-            say(_step_down(options))
-        return options
-    if options.site and (joined := present_timeline(directory)):
+
+
+def take_over_state(options: LaunchOptions, say: Callable[[str], None]) -> None:
+    """Turns what the site has kept as a joined one into the state of a first site."""
+    directory = options.directory
+    if joined := present_timeline(directory):
         if not directory.timeline_file.exists():
             say(_make_state(options, copy_to_take_over(options, say)))
         aside = Aside(options, ExitStack())
@@ -49,7 +49,11 @@ def take_up_role(options: LaunchOptions, say: Callable[[str], None]) -> LaunchOp
         _move_learners(joined, directory, options.site)
         aside.move(directory.path, [joined.path])
         say(f"What this site kept as a joined one is now in {aside.folder}, which you can remove.")
-    if options.take_over and not (directory.inherited_file.exists() and _can_go_on(options)):
+
+
+def with_run_settings(options: LaunchOptions) -> LaunchOptions:
+    """Adds the settings that a first site's stored run implies."""
+    if options.take_over and not (options.directory.inherited_file.exists() and _can_go_on(options)):
         raise _no_copy(options)
     return with_default_preset(with_inherited_settings(options))
 
@@ -110,7 +114,8 @@ def _make_state(options: LaunchOptions, copy: Checkpoint) -> str:
     )
 
 
-def _step_down(options: LaunchOptions) -> str:
+def step_down(options: LaunchOptions) -> str:
+    """Sets the files of a former first site aside, and returns a sentence about that."""
     directory, aside = options.directory, Aside(options, ExitStack())
     _move_learners(directory, directory.of_timeline(directory.timeline_file.read_text().strip()), options.site)
     aside.move(directory.path, [one for pattern in _OF_A_FIRST_SITE for one in directory.path.glob(pattern)])

@@ -6,17 +6,11 @@ import secrets
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
 
 from diloco._checkpoint.atomic import replace_text
-from diloco._launcher.core.timeline import gone_back
+from diloco._launcher.core.timeline import Timeline, choose_timeline
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.sites.admission import invited_sites
-
-
-class Timeline(NamedTuple):
-    name: str = ""
-    awaits_weights: bool = False  # The state is lost, and only other sites can bring it back.
 
 
 def enter_timeline(options: LaunchOptions) -> Timeline:
@@ -27,12 +21,16 @@ def enter_timeline(options: LaunchOptions) -> Timeline:
     directory = options.directory
     name, before = _read(directory.timeline_file), _read(directory.remembered_timeline)
     if not name:
-        if directory.origin_file.exists():
-            name = gone_back(secrets.token_hex(8), time.time(), before)
-        elif before and invited_sites(options.keys) and not has_state(options):
-            return Timeline(before, awaits_weights=True)
-        else:
-            name = before if before and has_state(options) else secrets.token_hex(8)
+        name, awaits_weights = choose_timeline(
+            before,
+            secrets.token_hex(8),
+            time.time(),
+            went_back=directory.origin_file.exists(),
+            has_state=has_state(options),
+            has_invited=bool(before and invited_sites(options.keys)),
+        )
+        if awaits_weights:
+            return Timeline(name, awaits_weights)
         options.state.mkdir(exist_ok=True)
         replace_text(directory.timeline_file, f"{name}\n")
     if name != before:

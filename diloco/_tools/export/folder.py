@@ -78,7 +78,10 @@ def _part_of(stored: Stored | None, entry: Entry) -> Stored:
     if not entry.part:
         return stored
     (whole,) = stored.ranges
-    first, length, block = (count * len(whole) // math.prod(stored.shape) for count in entry.part)
+    (first, length, block), numel = entry.part, math.prod(stored.shape)
+    if not 0 < first + length <= block <= numel or numel % block or numel // block * length != math.prod(entry.shape):
+        raise ValueError(f"expected a part of '{entry.source}' with the shape {entry.shape}, got {entry.part}")
+    first, length, block = (count * len(whole) // numel for count in entry.part)
     return stored._replace(shape=entry.shape, ranges=[range(at, at + length) for at in whole[first::block]])
 
 
@@ -90,13 +93,23 @@ def _to_checkpoint(kind: str, weights: Path, made: Path) -> None:
 
     try:
         if kind == "lightning":
-            rest = torch.load(made / "model.ckpt", map_location="cpu", weights_only=True)
+            rest = _hyperparameters(made / "model.ckpt")
             torch.save(rest | {"state_dict": load_file(weights)}, made / "model.ckpt")
         else:
             with warnings.catch_warnings(action="ignore"):  # torch remarks that this is one process.
                 save(load_file(weights), checkpoint_id=made, no_dist=True)
     except (RuntimeError, CheckpointException) as error:  # That is how torch reports a full disk.
         raise ValueError(f"torch could not write the checkpoint ({str(error).strip().splitlines()[-1]})") from None
+
+
+def _hyperparameters(file: Path) -> dict[str, object]:
+    """Reads Lightning's checkpoint without weights, and accepts only plain values and tensors."""
+    import torch
+
+    try:
+        return {**torch.load(file, map_location="cpu", weights_only=True)}
+    except Exception as error:  # The file may come from another site, and torch's reader raises errors of any kind.
+        raise ValueError(f"expected a dictionary of plain values in {file.name} ({type(error).__name__})") from None
 
 
 def _move(made: Path, folder: Path) -> None:

@@ -76,6 +76,7 @@ class ModelFile:
                     raise _unknown_form(name, repr(error)) from None
                 tensors[name], constants[name] = (mask.dtype, mask.shape), mask.data.tobytes()
                 aliases |= dict.fromkeys(mask.aliases, name)
+        self.frozen = fixed.keys() - tensors.keys()  # The run knows only their digests.
         head, places = lay_out(tensors, aliases)
         self.starts = {name: len(head) + place.start for name, place in places.items()}
         self.known = [(0, head), *((self.starts[name], data) for name, data in constants.items())]  # with their starts

@@ -34,6 +34,8 @@ def metadata_of(file: Path) -> dict[str, str]:
 def tensors_in(file: Path) -> dict[str, Stored]:
     metadata_of(file)
     head, begin = read_head(file)
+    if unknown := {one["dtype"] for one in head.values()} - _NAMES.keys():
+        raise ValueError(f"expected the dtypes of a model in {file}, got {min(unknown)}")
     return {
         name: Stored(_NAMES[one["dtype"]], one["shape"], file, [range(*(begin + at for at in one["data_offsets"]))])
         for name, one in head.items()

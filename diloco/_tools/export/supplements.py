@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import fnmatch
-import json
 import os
 import shutil
 from pathlib import Path
@@ -12,13 +11,16 @@ from diloco._checkpoint.atomic import replacing
 from diloco._forms.form import FORM, read_form
 from diloco._forms.line import Line, Listed
 from diloco._run_directory import RECEIVED, RunDirectory
-from diloco._tools.export.splice import metadata_of, splice, tensors_in
 
 _CONSTANTS = "constants-*.safetensors"
 
 
 def form_of(folder: Path) -> Path | None:
     return next(iter(_found(folder, FORM)), None)
+
+
+def constants_of(folder: Path) -> list[Path]:
+    return _found(folder, _CONSTANTS)
 
 
 def supplements_of(folder: Path) -> list[Path]:
@@ -78,14 +80,6 @@ def drop_unused(folder: Path) -> None:
     for file in folder.glob("form-*"):
         if file.name != used and file.stat().st_mtime <= (folder / FORM).stat().st_mtime:
             file.unlink()
-
-
-def correct(model: Path, folder: Path) -> None:
-    """Rewrites an export if `folder` has changed constants. OSError or ValueError if that fails."""
-    if files := _found(folder, _CONSTANTS):
-        dropped = {name for file in files for name in json.loads(metadata_of(file).get("dropped", "[]"))}
-        kept = {name: one for file in (model, *files) for name, one in tensors_in(file).items() if name not in dropped}
-        splice(model, kept, {alias: name for alias, name in metadata_of(model).items() if name in kept})
 
 
 def _found(folder: Path, pattern: str) -> list[Path]:

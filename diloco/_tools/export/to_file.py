@@ -8,8 +8,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from diloco._checkpoint.atomic import replacing, sync
+from diloco._tools.export.constants import apply_constants
 from diloco._tools.export.model_file import ModelFile
-from diloco._tools.export.supplements import correct
+from diloco._tools.export.supplements import constants_of
 
 
 class Draft(NamedTuple):
@@ -39,7 +40,7 @@ def drafted(model: ModelFile, file: Path, supplements: Path | None) -> Iterator[
             write_at(draft, start, data)
         yield Draft(model, draft)
         if supplements:
-            correct(draft, supplements)
+            apply_constants(draft, model, constants_of(supplements))
 
 
 def write_at(file: Path, start: int, data: bytes) -> None:

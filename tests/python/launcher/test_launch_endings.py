@@ -10,7 +10,7 @@ from launch import run_diloco
 from launched import SCRIPT, SMALL, events, logs, training, until
 from safetensors.torch import load_file
 
-from diloco._launcher.core.events import How
+from diloco._launcher.core.events import Outcome
 from diloco._launcher.core.view import View
 from diloco._launcher.state.endings import Report, Reports, task_of
 from diloco._launcher.state.presence import await_result
@@ -132,12 +132,12 @@ def test_the_rank_that_ends_first_decides_and_takes_the_others_along(end, code, 
 @pytest.mark.parametrize(
     ("hosts", "returncode", "how"),
     [
-        ([(How.FAILED, 2), (How.KILLED, 1)], 70, How.KILLED),
-        ([("", 0), (How.FAILED, 1)], 137, How.FAILED),
-        ([(How.FAILED, 1), (How.WENT_BACK, 2)], 70, How.WENT_BACK),
-        ([(How.FINISHED, 1), ("", 0)], 0, How.KILLED),
-        ([(How.FINISHED, 1), (How.FINISHED, 2)], 0, How.FINISHED),
-        ([], 71, How.HUNG),
+        ([(Outcome.FAILED, 2), (Outcome.KILLED, 1)], 70, Outcome.KILLED),
+        ([("", 0), (Outcome.FAILED, 1)], 137, Outcome.FAILED),
+        ([(Outcome.FAILED, 1), (Outcome.WENT_BACK, 2)], 70, Outcome.WENT_BACK),
+        ([(Outcome.FINISHED, 1), ("", 0)], 0, Outcome.KILLED),
+        ([(Outcome.FINISHED, 1), (Outcome.FINISHED, 2)], 0, Outcome.FINISHED),
+        ([], 71, Outcome.HUNG),
     ],
 )
 def test_the_host_that_ends_first_decides(hosts, returncode, how, tmp_path):
@@ -160,5 +160,5 @@ def test_a_launch_that_ends_while_merging_is_paused_says_what_the_model_lacks(pr
 def test_stored_records_of_a_launch_are_still_read():
     run = RunDirectory(Path(__file__).parents[2] / "released/records-1")
     reports = Reports(run, "learner-0", 1)
-    assert reports.how(0) is How.FAILED and await_result(run)["codes"] == ["failed-after-training"]
+    assert reports.how(0) is Outcome.FAILED and await_result(run)["codes"] == ["failed-after-training"]
     assert [report.task for report in reports.read()] == [task_of(["-m", "train"], View())]

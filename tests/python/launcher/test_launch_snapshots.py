@@ -22,7 +22,7 @@ import diloco
 from diloco._launcher.core import retention
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell.snapshots import Snapshots
-from diloco._launcher.state.going_back import prepare_state, wanted_snapshot
+from diloco._launcher.state.going_back import clear_untrained, go_back, wanted_snapshot
 from diloco._run_directory import RunDirectory
 from diloco.recovery.parcel import unpack
 from diloco.recovery.snapshot import read_index
@@ -208,13 +208,16 @@ def test_snapshots_leave_room_for_the_run_and_a_failed_one_leaves_nothing(monkey
     taken, said, disk = options.directory.taken(), [], SimpleNamespace(free=23_000)  # it needs 24,000 and spares 20,000
     monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
     snapshots = Snapshots(options, ["no address"], said.append)
-    snapshots.tend(status)
-    assert "too little" in said[0] and "no snapshot was taken: it needs 23.4 KiB" in said[1]
+    assert "too little" in snapshots.announcement(status)
+    with pytest.raises(OSError, match=r"it needs 23\.4 KiB"):
+        next(snapshots.take(lambda: status))
     assert options.directory.taken() == taken
 
     disk.free = 40_000
-    until(lambda: snapshots.tend(status) or "no address" in said[-1], lambda: str(said))
-    assert "removed early" in said[2]
+    task = snapshots.take(lambda: status)
+    with pytest.raises(OSError, match="no address"):
+        until(lambda: next(task))
+    assert "removed early" in said[0]
     assert sorted(options.directory.snapshots.iterdir()) == taken[::2]
 
 
@@ -254,8 +257,9 @@ def test_going_back_is_completed_by_the_same_command_wherever_a_crash_has_left_i
 
         with monkeypatch.context() as patch, suppress(CrashError):
             patch.setattr(Path, "rename", rename)
-            prepare_state(options, ExitStack())
-        prepare_state(options, ExitStack())
+            list(go_back(options, wanted_snapshot(options), ExitStack()))
+        if wanted := wanted_snapshot(options):
+            list(go_back(options, wanted, ExitStack()))
         files = contents(out)
         return len(moves), [file for file in sorted(files) if "abandoned" not in str(file)], sorted(files.values())
 
@@ -271,5 +275,5 @@ def test_a_damaged_state_is_not_taken_for_an_untrained_one(sample, pattern, harm
     for file in list((out / "state").rglob(pattern)):
         harm(file)
     before = contents(out)
-    prepare_state(LaunchOptions([], str(out), 1, 1, 1, None, 0, 1.0), ExitStack())
+    list(clear_untrained(LaunchOptions([], str(out), 1, 1, 1, None, 0, 1.0), ExitStack()))
     assert contents(out) == before

@@ -136,3 +136,21 @@ def test_a_rank_that_spins_is_idle_and_one_that_computes_on_one_line_is_not(prog
     launcher = program("launch", *words, module="diloco", cwd=tmp_path)
     assert launcher.wait(250) == 1 and (tmp_path / "evaluated").exists(), launcher.tail()
     assert "has neither computed nor used a disk" in logs(tmp_path / "diloco-run")
+
+
+STUCK = """
+import sys
+from diloco._launcher.clusters.placement import Placement, ShardHost
+from diloco._launcher.options import LaunchOptions
+from diloco._launcher.shell import run
+handle = run.Machine.handle
+run.Machine.handle = lambda machine, seen, now: handle(machine, seen, 1000 * now)
+never = ShardHost("127.0.0.1", [sys.executable, "-c", "import signal; signal.pause()"])
+run.run(LaunchOptions([], sys.argv[1], 1, 1, 1, 0, None, 60), Placement([], shard_hosts={0: never}))
+"""
+
+
+def test_a_shard_whose_start_is_stuck_ends_the_launch(program, tmp_path):
+    """The command before the shard stands for an srun that never gets its step, and the machine's clock runs fast."""
+    launcher = program(tmp_path, code=STUCK)
+    assert launcher.wait(30) == 1 and "has not started within" in launcher.tail()

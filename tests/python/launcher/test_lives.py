@@ -6,18 +6,32 @@ import pytest
 from hypothesis import HealthCheck, given, seed, settings
 from hypothesis import Phase as Stage
 from hypothesis import strategies as st
+from simulated_run import directory
 from simulated_run.faults import FAULTS
 from simulated_run.rules import BrokenRuleError
 from simulated_run.world import Event, Plan, World
 
 from diloco._launcher.core.context import Context, Phase
-from diloco._launcher.core.events import Ending, Exit, How, Observation, Order, Silence
+from diloco._launcher.core.events import (
+    Cancel,
+    Ending,
+    Exit,
+    Observation,
+    Order,
+    Outcome,
+    Silence,
+    TakeOver,
+    TakeSnapshot,
+)
+from diloco._launcher.core.export import FolderExport
 from diloco._launcher.core.first_site import FirstSite
 from diloco._launcher.core.hang import HangJudge
 from diloco._launcher.core.learners import Learners
 from diloco._launcher.core.machine import Machine
+from diloco._launcher.core.opening import Opening
 from diloco._launcher.core.process import Process
-from diloco._launcher.core.view import View
+from diloco._launcher.core.snapshots import SnapshotSchedule
+from diloco._launcher.core.view import Member, View
 from diloco._launcher.options import LaunchOptions
 
 BATCH, SOAK_BATCHES = 2000, 50
@@ -81,7 +95,7 @@ def live_stored(plan, events):
 def test_the_rules_hold_in_random_lives(batch, sized):
     lives = live(sized("lives", BATCH, BATCH), batch)
     met = {one for life in lives for one in life}
-    assert len(lives) >= BATCH and {fault for fault, _ in met} == set(FAULTS)
+    assert len(lives) >= BATCH and {fault for fault, _ in met} == {*FAULTS, "a site takes over"}
     assert all(sum(phase is met_in for _, met_in in met) > len(FAULTS) / 2 for phase in PHASES)
 
 
@@ -118,6 +132,10 @@ def test_the_rules_hold_in_random_lives(batch, sized):
             (2, 0, 2, "asks", 90, False, 1, True),
             [(1, "SERVING", 3, "shards_cannot_start", 2), (2, "SAVING", 1, "run_goes_back", 0)],
         ),
+        (
+            (2, 1, 1, "ignores", 0, False, None, True),
+            [(2, "SAVING", 6, "shards_cannot_start", 3), (0, "TRAINING", 5, "links_are_cut_for_long", 0)],
+        ),
     ],
 )
 def test_the_rules_hold_in_rare_lives(plan, events):
@@ -131,7 +149,7 @@ def a_missed_answer_ends_the_rescue(save, site):
 def a_missed_pause_ends_the_run(finalise, site):
     seen, pause = site._context.seen, Order("pause")
     missed = pause in seen.results and not seen.succeeded(pause)
-    stored = site._context.whole and not site._context.view.storing and not site._context.view.in_flight
+    stored = site._context.full_answer and not site._context.view.storing and not site._context.view.in_flight
     return Phase.CLOSING if missed and stored and not site._context.view.connected else finalise(site)
 
 
@@ -156,8 +174,49 @@ def learners_leave_without_the_syncer(hold_weights, learners):
     return False
 
 
+def a_failed_folder_is_only_printed(observe, export):
+    pass
+
+
+def a_take_over_is_skipped(steps, opening):
+    return [step for step in steps(opening) if step != TakeOver()]
+
+
+def a_start_is_awaited_for_ever(advance, opening, trained):
+    opening._starting.stop()
+    return advance(opening, trained)
+
+
+def other_sites_are_forgotten_with_the_state(choose, *arguments, **facts):
+    return choose(*arguments, **facts | {"has_invited": False})
+
+
 # Each mistake has the method that it replaces, the rule that it breaks, and a life that shows it.
 MISTAKES = {
+    a_failed_folder_is_only_printed: (
+        (FolderExport, "observe"),
+        "status 0 with an old folder",
+        (1, 1, 1, "asks", 0, False, None, True),
+        [(1, "TRAINING", 0, "folder_has_no_room", 3)],
+    ),
+    a_take_over_is_skipped: (
+        (Opening, "_steps"),
+        "the site's copy was not taken over",
+        (1, 1, 1, "asks", 0, False, None, True),
+        [(0, "TRAINING", 6, "run_is_taken_over", 0)],
+    ),
+    a_start_is_awaited_for_ever: (
+        (Opening, "advance"),
+        "the launch neither ends nor trains",
+        (0, 1, 1, "asks", 0, False, None, True),
+        [(0, "TRAINING", 6, "shard_start_is_stuck", 0)],
+    ),
+    other_sites_are_forgotten_with_the_state: (
+        (directory, "choose_timeline"),
+        "a run that lost its state began anew",
+        (1, 1, 1, "asks", 0, False, None, True),
+        [(0, "TRAINING", 6, "first_site_loses_its_state", 0)],
+    ),
     a_missed_answer_ends_the_rescue: (
         (FirstSite, "save"),
         "the last holder was ended",
@@ -227,7 +286,23 @@ def test_random_lives_find_a_mistake_in_the_machine(mistake, monkeypatch):
     print(*found.value.__notes__[1:], sep="\n")  # Hypothesis's notes have the plan and the events, for MISTAKES.
 
 
-@pytest.mark.parametrize(("reachable", "killed_at"), [(True, 278), (False, 241)])
+def test_snapshots_keep_their_interval_across_launches_and_a_failed_one_is_soon_tried_again():
+    context, taken = Context(LaunchOptions([], "run", 1, 1, 1, None, None, 60), in_pod=False), []
+    context.observe(Observation(snapshot_age_s=3000), 0)
+    (schedule := SnapshotSchedule(context)).begin()
+    results = {700: Outcome.REFUSED, 1100: Outcome.FINISHED}
+    for now in range(100, 5100, 100):
+        view = View({"learner-0": Member("1", now, True, False, True)}, tokens=now, rounds_merged=now)
+        context.observe(
+            Observation(answer=view, results={TakeSnapshot(): Ending(results[now])} if now in results else {}), now
+        )
+        schedule.advance(trains=now < 5000)
+        actions = context.take_actions()
+        taken += [now] * actions.count(TakeSnapshot())
+    assert taken == [600, 1000, 4700] and actions == [Cancel(TakeSnapshot())]
+
+
+@pytest.mark.parametrize(("reachable", "killed_at"), [(True, 277), (False, 241)])
 def test_a_learner_that_ignores_a_long_stop_leaves_the_time_for_saving(reachable, killed_at):
     context = Context(LaunchOptions([], "run", 1, 1, 1, None, None, stop_s=240), in_pod=False)
     learners = Learners(context)
@@ -256,7 +331,7 @@ def test_the_error_of_a_learner_that_waits_for_the_syncer_is_shown_once():
 def test_a_new_site_whose_script_fails_ends_without_the_syncer_that_the_same_error_has_ended():
     options = LaunchOptions([], "lyon", 1, 1, 1, None, None, 60, join="127.0.0.1:1", site="lyon")
     machine, view = Machine(options, in_pod=False), View(max_learners=9)
-    seen = [Observation(answer=view), Observation({"lyon.learner-0": Ending(How.FAILED)}, answer=view)]
+    seen = [Observation(answer=view), Observation({"lyon.learner-0": Ending(Outcome.FAILED)}, answer=view)]
     seen += [Observation(answer=Silence("no-answer", "refused"))] * 10
     actions = (action for now, one in enumerate(seen) for action in machine.handle(one, now))
     end = next(action for action in actions if isinstance(action, Exit))

@@ -29,7 +29,7 @@ from diloco._launcher.sites import addresses, membership
 from diloco._launcher.sites.invitation import read_invitation
 from diloco._launcher.sites.keys import read_public
 from diloco._launcher.state import kept_weights
-from diloco._launcher.state.roles import take_up_role
+from diloco._launcher.state.roles import check_role, take_over_state, with_run_settings
 from diloco._launcher.state.site_copy import copies_in, record_of
 from diloco._light import light
 from diloco._run_directory import RunDirectory
@@ -373,7 +373,8 @@ def test_the_same_command_finishes_a_take_over_that_a_crash_has_interrupted(tmp_
 
     def take_over():
         options = LaunchOptions([], str(tmp_path / str(at)), 1, 1, 1, 0, None, 1, take_over=True)
-        return take_up_role(addresses.as_first(options, "127.0.0.1:0", on_cluster=False), print)
+        take_over_state(options := addresses.as_first(options, "127.0.0.1:0", on_cluster=False), print)
+        return with_run_settings(options)
 
     for at in range(14):
         out, calls = stored_site(tmp_path / str(at)), itertools.count()
@@ -388,7 +389,7 @@ def test_the_same_command_finishes_a_take_over_that_a_crash_has_interrupted(tmp_
         assert (out / "state/learners/lyon.learner-0").is_dir() and (out / "keys/syncer.secret").exists()
     assert next(calls) < at
     with pytest.raises(CommandError, match="from before a take-over"):  # as if Slurm had requeued the old job
-        take_up_role(replace(options, join="a:1"), print)
+        check_role(replace(options, join="a:1"))
     shutil.rmtree(options.state)
     with pytest.raises(CommandError, match="none that is intact"):  # No invited site could bring the weights back.
         take_over()
@@ -405,7 +406,7 @@ def joining(versions):
     """What a site does whose copy has nine outer steps."""
     machine = Machine(LaunchOptions([], "", 1, 1, 1, 0, None, 1, join="a:1", site="lyon"), in_pod=False)
     seen = Observation(answer=View(timeline="a", versions=versions, max_learners=9), kept={"a": {0: 9}})
-    return [action for now in (0, 2, 4, 6) for action in machine.handle(seen, now)]
+    return [action for now in range(0, 12, 2) for action in machine.handle(seen, now)]
 
 
 def test_a_site_stays_out_of_a_syncer_without_the_weights_and_names_one_that_is_far_behind():

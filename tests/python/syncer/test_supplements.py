@@ -16,7 +16,7 @@ from diloco._forms.courier import Courier
 from diloco._forms.form import read_form
 from diloco._forms.line import Line, Listed, NotWantedError
 from diloco._launcher.options import LaunchOptions
-from diloco._launcher.state.model_folder import ModelFolder, expect_supplements
+from diloco._launcher.state.model_folder import expect_supplements
 from diloco._tools.export.supplements import download_constants, download_form, supplements_of
 
 NO_KEYS, FROZEN = ("", ""), "form-0123456789abcdef.safetensors"
@@ -154,10 +154,3 @@ learner._runtime.context.courier.send(pathlib.Path(sys.argv[2]))
 def test_a_launched_script_that_just_ends_still_sends_them(run, stored, frozen):
     done = run_python("-c", NEVER_CLOSES, run.endpoint, frozen, env={"DILOCO_LAUNCHED": "1"}, cold=True)
     assert done.returncode == 0 and (stored / FROZEN).read_bytes() == frozen.read_bytes(), done.stderr
-
-
-def test_the_launcher_says_that_an_upload_is_unfinished(stored, tmp_path):
-    folder = ModelFolder(LaunchOptions([], str(tmp_path), 0, 1, 1, None, None, 60))
-    (tmp_path / "model.safetensors").touch()
-    (stored / "part-form.zip.1.2").touch()
-    assert folder.update().splitlines()[0].endswith("[no-model-folder]")

@@ -2,7 +2,7 @@
 
 import signal
 
-from diloco._launcher.core.events import FETCH, How
+from diloco._launcher.core.events import FETCH, Outcome
 
 FAULTS = {}
 _SECONDS = (2, 15, 70, 400)
@@ -34,13 +34,26 @@ def shard_answers_late(site, size):
 
 @fault
 def link_is_cut(site, size):
-    site.world.begin(("cut", site.name or site.world.sites[-1].name), _SECONDS[size])
+    site.world.begin(("cut", (site if site.joins else site.world.sites[-1]).name), _SECONDS[size])
+
+
+@fault
+def links_are_cut_for_long(site, size):
+    """For longer than a site trains alone."""
+    for other in site.world.sites[1 : 2 + size % 2]:
+        site.world.begin(("cut", other.name), 700 + 100 * size)
+
+
+@fault
+def shard_start_is_stuck(site, size):
+    site.world.losses["starts"] = 1
+    launcher_dies(site.world.first, size)
 
 
 @fault
 def shard_dies(site, size):
     for index in _one_of(site.syncer.shards, size):
-        site.world.first.end(site.options.shard_names[index], How.KILLED)
+        site.world.first.end(site.options.shard_names[index], Outcome.KILLED)
 
 
 @fault
@@ -64,7 +77,7 @@ def learner_hangs(site, size):
 @fault
 def fetch_dies(site, _):
     if site.fetch is not None:
-        site.end(FETCH, How.KILLED)
+        site.end(FETCH, Outcome.KILLED)
 
 
 @fault
@@ -81,6 +94,17 @@ def script_fails_in_training(site, size):
 @fault
 def script_fails_after_training(site, size):
     site.world.begin(("error", site.name, "afterwards"), _SECONDS[size])
+
+
+@fault
+def script_fails_everywhere(site, size):
+    for other in site.world.sites:
+        script_fails_in_training(other, size)
+
+
+@fault
+def folder_has_no_room(site, size):
+    site.world.losses["folders", site.name] += 1 + size
 
 
 @fault
@@ -109,8 +133,28 @@ def launcher_dies(site, size):
 @fault
 def host_dies(site, size):
     launcher_dies(site, size)
-    for name in [*site.learners, *(site.options.shard_names[at] for at in site.syncer.shards if not site.name)]:
-        site.end(name, How.KILLED)
+    for name in [*site.learners, *(site.options.shard_names[at] for at in site.syncer.shards if not site.joins)]:
+        site.end(name, Outcome.KILLED)
+
+
+@fault
+def everything_dies(site, size):
+    for other in site.world.sites:
+        host_dies(other, size)
+
+
+@fault
+def first_site_loses_its_state(site, size):
+    host_dies(site.world.first, size)
+    site.world.directory.lose()
+
+
+@fault
+def run_is_taken_over(site, size):
+    """The first site is lost, or is stopped in order to move the syncer."""
+    if site.world.invited:
+        (run_is_stopped if size % 2 else host_dies)(site.world.first, 0)
+        site.world.changes_hands = True
 
 
 @fault

@@ -1,6 +1,6 @@
 """One life of a learner: its script, and the process around it. It makes one step of one token at each tick."""
 
-from diloco._launcher.core.events import How
+from diloco._launcher.core.events import Outcome
 from diloco._launcher.core.hang import HangJudge
 from diloco._launcher.core.ranks import Ranks
 
@@ -16,6 +16,7 @@ class Learner:
         self.incarnation, self.ranks, self.judge = str(next(self.world.numbers)), Ranks(), None
         self.stage, self.since = "starting", self.world.now  # then training, leaving and afterwards
         self.step, self.held, self.sent, self.timeline = 0, {}, {}, None
+        self.tokens = 0  # of the run, in the weights that it holds
         self.hangs = self.drained = self.terminated = self.done = False
 
     @property
@@ -36,10 +37,10 @@ class Learner:
         """How it has ended, or None. `view` is None while the syncer is out of reach."""
         if self.judge:
             if view and view.timeline != self.timeline:
-                return How.WENT_BACK
+                return Outcome.WENT_BACK
             if self.judge.verdict(view, self.world.now - self.began, busy=False, finished=self.ranks.finished):
                 rules.afterwork_is_spared(self)
-                return How.HUNG
+                return Outcome.HUNG
         if self.hangs:
             return self.crash(-9) if self.terminated and self.world.now > self.terminated + TORCHRUN_S else None
         if self.world.has(("error", self.site.name, self.stage)):
@@ -54,10 +55,10 @@ class Learner:
             self.ranks.take(1, word, 0)
 
     def _starting(self, view, waited_s):
-        if not view or view.silent:
-            return How.KILLED if waited_s > WAIT_FOR_SYNCER_S else None
+        if not (view and view.can_seed):
+            return Outcome.KILLED if waited_s > WAIT_FOR_SYNCER_S else None
         if self.site.in_pod and (view.spent or view.stopping or view.final):
-            return How.FINISHED
+            return Outcome.FINISHED
         options, self.timeline, self.began = self.site.options, view.timeline, self.world.now
         self.judge = HangJudge(self.name, options.hang_s, options.stop_s, view)
         self.task = view.budget, view.timeline

@@ -1,5 +1,6 @@
 """What always holds. The rules judge by the world's own facts, and not by what the machine believes."""
 
+from diloco._launcher.core.events import GoBack
 from diloco._launcher.core.view import lacking
 
 
@@ -30,7 +31,7 @@ def learner_is_not_the_last_holder(site, learner):
     shown = any(site.answered.values()) or any(site.syncer.stored.values())
     if not shown and len(site.syncer.shards) < site.syncer.count:
         return
-    if not (site.name or _insists(site) or learner.terminated) and learner.connected:
+    if not (site.joins or _insists(site) or learner.terminated) and learner.connected:
         weights = site.syncer.weights
         newer = any(steps > weights.get(index, 0) for index, steps in learner.held.items())
         check(not newer, "the last holder was ended")
@@ -38,6 +39,22 @@ def learner_is_not_the_last_holder(site, learner):
 
 def only_an_untrained_run_is_forgotten(world):
     check(not any(world.syncer.stored.values()), "a trained run was removed")
+
+
+def the_shards_start_on_the_wanted_state(site):
+    check(not site.copy, "the site's copy was not taken over")
+    check(not site.syncer.rescued, "rescued weights were left behind")
+    check((GoBack() in site.done) == site.found.wants_snapshot, "the run did not go back as asked")
+
+
+def a_former_first_site_has_stepped_down(site):
+    check(not site.was_first, "a joined site has the state of a first one")
+
+
+def a_lost_run_does_not_begin_anew(world, learners):
+    is_trained = any(any(steps.values()) for steps in (world.syncer.weights, *(one.held for one in learners)))
+    check(is_trained or not world.directory.was_lost, "a run that lost its state began anew")
+    world.directory.was_lost = False
 
 
 def finished_learner_stays_finished(learner):
@@ -53,38 +70,44 @@ def success_means_a_current_model(site):
     syncer = site.syncer
     if site.exit.status:
         return
-    if site.name:
+    if site.joins:
         check(site.model or not any(site.answered.values()), "status 0 without a model")
         check(not any((site.final or {}).values()) or site.model == site.final, "status 0 with an old model")
     elif any(syncer.stored.values()) or any(site.answered.values()):
         check(site.model == syncer.stored and not lacking(site.model, site.answered), "status 0 with an old model")
 
 
+def success_means_a_current_folder(site):
+    check(site.exit.status or not site.new_model or site.folder == site.model, "status 0 with an old folder")
+
+
 def a_site_without_the_model_is_named(site):
-    for other in site.world.sites[1:] if not site.name and site.model and not site.exit.status else ():
+    for other in site.world.sites[1:] if not site.joins and site.model and not site.exit.status else ():
         check(
             other.model == site.model or site.exit.sites[other.name] is False, "a site without the model is not named"
         )
 
 
 def a_waiting_site_gets_the_model(site):
-    """Lost answers and orders, and a syncer that may be restarted, are no excuse."""
-    if site.options.max_restarts is not None:
+    """The manual has two limits: the syncer waits five times --stop-s, and --max-restarts may end it for good."""
+    most = site.options.max_restarts
+    if most is not None and max(site.shard_deaths.values(), default=0) > most:
         return
-    if site.name or site.signals or site.exit.status or not site.model or site.world.was_disrupted:
+    if site.joins or site.signals or site.exit.status or not site.model:
         return
     for other in site.world.sites[1:]:
         waits = (
             other.machine and other.began <= site.began and other.answered and not (other.signals or other.stop_asked)
         )
         waits = waits and other.name in site.heard_of and (site.syncer.budget or site.stop_asked)
+        waits = waits and site.unreachable_s[other.name] < 5 * site.options.stop_s
         check(not waits or other.model == site.model, "a waiting site did not get the model")
 
 
 def no_passing_error_ends_a_trained_run(site):
     """Without a budget, errors in training always count."""
     codes = {failure.code for failure in site.exit.failures}
-    if not site.name and site.had_trained and site.options.max_restarts is None:
+    if not site.joins and site.had_trained and site.options.max_restarts is None:
         fatal = {"failed-before-training", "syncer-lost", "no-answer"}
         fatal |= {"too-few-learners", "learner-unfinished"} if site.syncer.budget else set()
         check(not codes & fatal, "a passing error ended a trained run")
@@ -92,17 +115,18 @@ def no_passing_error_ends_a_trained_run(site):
 
 def an_untrained_start_leaves_no_run(site):
     stored = site.syncer.stored
-    untrained = not (site.name or any(stored.values()) or site.world.merged_at > site.began or site.syncer.rescued)
+    untrained = not (site.joins or any(stored.values()) or site.world.merged_at > site.began or site.syncer.rescued)
     check(not (untrained and stored), "an untrained run was left behind")
 
 
 def no_process_is_left(site):
-    left = (site.learners and not site.in_pod) or (site.syncer.shards and not site.name) or site.fetch is not None
-    check(not left, "a process outlives its launcher")
+    left = (site.learners and not site.in_pod) or (site.syncer.shards and not site.joins) or site.fetch is not None
+    check(not (left or site.pending), "a process outlives its launcher")
 
 
 AT_EXIT = [
     success_means_a_current_model,
+    success_means_a_current_folder,
     a_site_without_the_model_is_named,
     a_waiting_site_gets_the_model,
     no_passing_error_ends_a_trained_run,

@@ -1,9 +1,15 @@
 """A site: its directory, its processes, and the shell around the launcher's machine."""
 
+import math
+from collections import Counter
+from typing import NamedTuple
+
 from diloco._launcher.core import events
+from diloco._launcher.core.contact import TAKE_OVER
 from diloco._launcher.core.context import Phase
-from diloco._launcher.core.events import FETCH, Ending, How, Observation
+from diloco._launcher.core.events import FETCH, Ending, Found, Observation, Outcome, Silence
 from diloco._launcher.core.machine import Machine
+from diloco._launcher.core.timeline import Lineage
 from diloco._launcher.core.view import site_of
 from diloco._launcher.options import LaunchOptions
 
@@ -11,29 +17,44 @@ from . import rules
 from .learner import Learner
 from .syncer import NO_ANSWER, Shard
 
-DONE, FAILED = Ending(How.FINISHED), Ending(How.FAILED, "no space left")
+DONE, FAILED = Ending(Outcome.FINISHED), Ending(Outcome.FAILED, "no space left")
+REFUSED, OTHER_HISTORY = Ending(Outcome.REFUSED, "no space left"), Silence("other-history", TAKE_OVER)
+LIMITS = {"stop_s": 20, "hang_s": 40, "alone_s": 600, "snapshot_every_s": 5}
+
+
+class Copy(NamedTuple):
+    timeline: str
+    weights: dict
+    tokens: int
 
 
 class Site:
     def __init__(self, world, name):
-        plan = world.plan
-        self.world, self.syncer, self.name, self.in_pod = world, world.syncer, name, plan.pods
-        role = {"join": "a:1", "site": name} if name else {"listen": "a:1" if plan.sites else ""}
-        count = 1 if name else plan.learners
-        self.options = LaunchOptions([], "run", count, 2, plan.shards, 0, plan.max_restarts, 20, hang_s=40, **role)
-        self.machine = self.exit = self.model = self.fetch = None
+        self.world, self.syncer, self.in_pod = world, world.syncer, world.plan.pods
+        self.take_role(name, joins=bool(name))
+        self.machine = self.exit = self.model = self.folder = self.fetch = self.copy = None
+        self.new_model, self.was_first, self.lineage = None, False, Lineage()
+        self.pending = {}  # by action, when its result comes
         self.learners, self.ended, self.signals, self.served = {}, {}, [], ()
         self.reports, self.has_finished = {}, {}  # the files, and the truth
         self.wanted = False  # whether somebody has given its command
         self.stop_asked, self.pods = False, set()
 
+    def take_role(self, name, joins):
+        plan, self.name, self.joins = self.world.plan, name, joins
+        role = {"join": "a:1"} if joins else {"listen": "a:1" if plan.sites else ""}
+        count = 1 if joins else plan.learners
+        self.options = LaunchOptions(
+            [], "run", count, 2, plan.shards, 0, plan.max_restarts, site=name, **LIMITS, **role
+        )
+
     @property
     def cut(self):
-        return bool(self.name) and self.world.has(("cut", self.name))
+        return self.joins and self.world.has(("cut", self.name))
 
     @property
     def idle(self):
-        return not (self.machine or (self.learners and not self.in_pod) or (self.syncer.shards and not self.name))
+        return not (self.machine or (self.learners and not self.in_pod) or (self.syncer.shards and not self.joins))
 
     def launch(self):
         self.machine, self.exit, self.wanted, self.began = (
@@ -44,16 +65,20 @@ class Site:
         )
         self.ended, self.results, self.signals, self.stop_asked, self.started = {}, {}, [], False, set()
         self.had_trained, self.answered, self.final = any(self.syncer.stored.values()), {}, None
-        self.heard_of = set()
+        self.heard_of, self.new_model, self.lineage = set(), None, Lineage()
+        self.kept = {self.copy.timeline: self.copy.weights} if self.copy and self.joins else {}
+        goes_back = self.world.goes_back and self.had_trained
+        self.found = Found(self.was_first, bool(self.copy), bool(self.syncer.rescued), goes_back)
+        self.done, self.shard_deaths, self.unreachable_s = set(), Counter(), Counter()
         self.pods = set(self.options.names if self.in_pod else ())
         self.world.progress_at = self.world.now
 
     def crash(self):
         """The kernel sends SIGTERM to the launcher's children."""
-        self.machine, self.fetch, self.served = None, None, ()
+        self.machine, self.fetch, self.served, self.pending = None, None, (), {}
         for learner in () if self.in_pod else self.learners.values():
             learner.terminate()
-        for shard in () if self.name else self.syncer.shards.values():
+        for shard in () if self.joins else self.syncer.shards.values():
             shard.terminated = True
 
     def end(self, name, how):
@@ -61,63 +86,123 @@ class Site:
         if name in self.options.shard_names:
             del self.syncer.shards[self.options.shard_names.index(name)]
             self.syncer.view = None
+            self.shard_deaths[name] += how is not Outcome.FINISHED
         elif name == FETCH:
             self.fetch = None
-        elif self.learners.pop(name).ranks.finished or how in (How.FINISHED, How.STOPPED):
+        elif self.learners.pop(name).ranks.finished or how in (Outcome.FINISHED, Outcome.STOPPED):
             self.pods.discard(name)
         if not (self.in_pod and name in self.options.names):
             self.ended[name] = Ending(how, "ended")
 
     def tick_processes(self):
-        view = None if self.cut else self.syncer.view
+        view = self.syncer.view if self.syncer.view and not self.cut and self._accepts(self.syncer.view) else None
         for name in sorted(self.pods - self.learners.keys()):
             self.learners[name] = Learner(self, name)
         for name, learner in list(self.learners.items()):
             how = learner.tick(view)
+            if self.joins and (not view or learner.stage == "leaving") and not learner.hangs:
+                self._keep(Copy(learner.timeline, dict(learner.held), learner.tokens))
             if learner.ranks.finished:
                 self.reports[name] = None if learner.ranks.saw_the_budget else learner.task
             if how:
                 self.end(name, how)
-        for shard in () if self.name else self.syncer.awake:
+        for shard in () if self.joins else self.syncer.awake:
             if shard.terminated:
                 shard.store()
-                self.end(self.options.shard_names[shard.index], How.FINISHED)
+                self.end(self.options.shard_names[shard.index], Outcome.FINISHED)
         if self.fetch is not None:
             self._fetch_a_fragment(view)
+
+    def _keep(self, copy):
+        is_whole = len(copy.weights) == self.syncer.count and any(copy.weights.values())
+        rival = self.copy.weights if self.copy and self.copy.timeline == copy.timeline else {}
+        if is_whole and copy.timeline == self.lineage.timeline and sum(copy.weights.values()) > sum(rival.values()):
+            self.copy = copy
+
+    def _accepts(self, view):
+        if not self.joins:
+            return True
+        if not self.lineage.accepts(view.timeline, any(view.steps.values()), self.copy[:1] if self.copy else ()):
+            return False
+        if self.copy and self.copy.timeline.partition(".")[0] != view.timeline.partition(".")[0]:
+            self.copy = None  # The run has gone back.
+        return True
+
+    def _ask(self):
+        answer = self.syncer.ask(self.name if self.joins else "")
+        return answer if answer is NO_ANSWER or self._accepts(answer) else OTHER_HISTORY
+
+    def _write_model(self, weights):
+        self.model, self.new_model = weights, weights and next(self.world.numbers)
 
     def _fetch_a_fragment(self, view):
         index, weights = len(self.fetch), self.syncer.weights
         if index == self.syncer.count:
-            self.model = self.fetch
-            self.end(FETCH, How.FINISHED)
+            self._write_model(self.fetch)
+            self._keep(Copy(self.lineage.timeline, self.fetch, self.syncer.stored_tokens))
+            self.end(FETCH, Outcome.FINISHED)
         elif view and not view.silent and index in weights:
             self.fetch[index] = weights[index]
         else:
-            self.end(FETCH, How.FAILED)
+            self.end(FETCH, Outcome.FAILED)
 
     def tick_launcher(self):
+        for action in [action for action, due in self.pending.items() if due <= self.world.now]:
+            del self.pending[action]
+            self.results[action] = self._complete(action)
         for action in self.machine.handle(self._observe(), self.world.now - self.began):
             self.world.note(self, action)
             if result := self._carry_out(action):
                 self.results[action] = result
 
+    def _complete(self, action):
+        world, syncer = self.world, self.syncer
+        if world.has("full disk") or (action == events.Open() and world.has("bad syncer")):
+            return FAILED
+        if action == events.Open():
+            world.directory.open()
+        elif not (syncer.view and syncer.view.has_weights):
+            return FAILED
+        elif all(syncer.weights.values()):
+            world.directory.snapshot = syncer.weights, syncer.view.tokens
+        return DONE
+
+    def _prepare(self, action, work):
+        assert action not in self.done and not self.syncer.shards
+        if self.world.has("full disk"):
+            return REFUSED
+        work()
+        self.done.add(action)
+        return DONE
+
+    def _take_over(self):
+        self.world.directory.take_over(self.copy)
+        self.copy = None
+
     def _observe(self):
-        lost = self.cut or self.machine.phase is Phase.CLOSING or self.world.loses(("answers", self.name))
-        answer, task = NO_ANSWER if lost else self.syncer.ask(self.name), (self.syncer.budget, self.syncer.timeline)
-        if answer is not NO_ANSWER:
+        lost = (
+            self.cut
+            or self.machine.phase in (Phase.CLOSING, Phase.EXPORTING)
+            or self.world.loses(("answers", self.name))
+        )
+        answer, task = NO_ANSWER if lost else self._ask(), (self.syncer.budget, self.syncer.timeline)
+        if not isinstance(answer, Silence):
             self.answered |= answer.steps
             self.heard_of |= set() if answer.silent else {*answer.asked_s, *map(site_of, answer.trained)}
             self.final = self.final if answer.silent else self.syncer.weights if answer.final else None
         seen = Observation(
             ended=self.ended,
             answer=answer,
-            stored=None if self.name else dict(self.syncer.stored),
+            stored=None if self.joins else dict(self.syncer.stored),
             results=self.results,
             finished=[name for name, done in self.reports.items() if name in self.started or done == task],
             signals=self.signals,
             stop_asked=self.stop_asked,
             invited=self.world.invited,
             served=self.served,
+            kept=self.kept,
+            found=self.found,
+            new_model=self.new_model,
         )
         self.ended, self.results = {}, {}
         return seen
@@ -128,12 +213,37 @@ class Site:
             case events.Order():
                 return self._give(action)
             case events.Open():
-                return world.open_syncer()
+                world.directory.forget(timeline=False)
+                self.pending[action] = math.inf if world.loses("starts") else world.now
+            case events.TakeOver():
+                return self._prepare(action, self._take_over)
+            case events.GoBack():
+                return self._prepare(action, world.directory.go_back)
+            case events.RestoreRescued():
+                return self._prepare(action, world.directory.restore_rescued)
+            case events.StepDown():
+                self.was_first, self.model, self.folder = False, None, None
+                return DONE
+            case events.Begin():
+                rules.a_former_first_site_has_stepped_down(self)
+            case events.TakeSnapshot():
+                assert action not in self.pending
+                self.pending[action] = world.now + (300 if world.has("slow disk") else 3)
+            case events.Cancel(other):
+                del self.pending[other]
+                world.progress_at = world.now
+            case events.ModelFromCopy() if self.copy:
+                self._write_model(self.copy.weights)
+            case events.WriteFolder():
+                if world.loses(("folders", self.name)) or (world.has("full disk") and not self.joins):
+                    return FAILED
+                self.folder = self.model
+                return DONE
             case events.Start(name) if name in shards:
                 assert shards.index(name) not in syncer.shards
                 syncer.shards[shards.index(name)] = Shard(syncer, shards.index(name))
                 if world.has("bad syncer"):
-                    self.end(name, How.FAILED)
+                    self.end(name, Outcome.FAILED)
             case events.Start(events.FETCH):
                 self.fetch = {}
             case events.Start(name):
@@ -144,20 +254,20 @@ class Site:
             case events.Terminate(name) | events.Kill(name):
                 self._end_process(name, isinstance(action, events.Kill))
             case events.Rescue():
-                if world.has("no spare disk") or len(syncer.awake) < syncer.count or world.loses(("orders", "")):
+                if world.has("no spare disk") or len(syncer.awake) < syncer.count or world.loses(("orders", self.name)):
                     return FAILED
                 syncer.rescued, syncer.rescued_tokens = syncer.weights, max(one.tokens for one in syncer.awake)
                 return DONE
             case events.WriteModel(current, rescued):
                 syncer.rescued = syncer.rescued if rescued else {}
                 weights = dict(syncer.rescued or syncer.stored)
-                self.model = (
+                self._write_model(
                     weights if current and len(weights) == syncer.count and not world.has("full disk") else None
                 )
                 return DONE if self.model and not rescued else FAILED
             case events.Forget(timeline):
                 rules.only_an_untrained_run_is_forgotten(world)
-                world.forget(timeline)
+                world.directory.forget(timeline)
             case events.Exit():
                 self.exit = action
                 for rule in rules.AT_EXIT:
@@ -175,7 +285,7 @@ class Site:
             rules.shard_is_not_the_last_holder(self, shard)
             shard.terminated = True
         if at_once and name not in self.ended:
-            self.end(name, How.KILLED)
+            self.end(name, Outcome.KILLED)
 
     def _give(self, order):
         """An order that is lost reaches only the later shards."""

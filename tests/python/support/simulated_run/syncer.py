@@ -3,6 +3,8 @@
 from diloco._launcher.core.events import Silence
 from diloco._launcher.core.view import Member, View
 
+from . import rules
+
 NO_ANSWER = Silence("no-answer", "nobody answers")
 
 
@@ -19,6 +21,10 @@ class Shard:
     def unstored(self):
         return self.steps is not None and self.steps != self.syncer.stored.get(self.index)
 
+    @property
+    def awaits_weights(self):
+        return self.syncer.awaits_weights and self.steps is None and self.index not in self.syncer.stored
+
     def store(self):
         if self.unstored and not self.world.has("full disk"):
             self.syncer.stored[self.index], self.syncer.stored_tokens = self.steps, self.tokens
@@ -32,7 +38,10 @@ class Shard:
                 self.members[name] = member._replace(connected=False)
         self.gathered = self.gathered + 1 if learners else 0
         if self.steps is None and self.gathered > 1:
-            self.steps = max(held.get(self.index, 0) for held in [self.syncer.stored, *(one.held for one in learners)])
+            steps = max(held.get(self.index, 0) for held in [self.syncer.stored, *(one.held for one in learners)])
+            if steps or not self.awaits_weights or any(any(one.held.values()) for one in learners):
+                self.steps = steps
+                rules.a_lost_run_does_not_begin_anew(self.world, learners)
         if self.in_flight and not self.paused:
             self.in_flight, self.steps, self.rounds = False, self.steps + 1, self.rounds + 1
             self.world.progress_at = self.world.merged_at = self.world.now
@@ -43,6 +52,7 @@ class Shard:
                 self.in_flight |= one.step > one.sent.get(self.index, 0)
                 self.tokens += one.step - one.sent.get(self.index, 0)
                 one.sent[self.index], one.held[self.index] = one.step, self.steps
+                one.tokens = self.tokens
             merged = bool(before and before.step and self.rounds)
             self.members[one.name] = Member(one.incarnation, one.step, True, one.stage == "leaving", merged)
             self.heard_at[one.name] = self.world.now
@@ -54,6 +64,7 @@ class Syncer:
         self.shards = {}  # those that run
         self.stored, self.stored_tokens, self.rescued, self.rescued_tokens = {}, 0, {}, 0
         self.budget, self.timeline, self.trained = 0, "", frozenset()
+        self.awaits_weights = False
         self.view = None  # what the shards that are awake would answer
 
     @property
@@ -107,6 +118,7 @@ class Syncer:
             storage_error="no space left" if storing and self.world.has("full disk") else "",
             uptime_s=now - max(one.started_at for one in shards),
             timeline=self.timeline,
+            awaits_weights=any(one.awaits_weights for one in shards),
             stopping=any(one.stopping for one in shards),
             final=all(one.final for one in shards),
             asked_s=asked,

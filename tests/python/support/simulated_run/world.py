@@ -4,13 +4,16 @@ from collections import Counter
 from itertools import count
 from typing import NamedTuple
 
+from diloco._launcher.core.contact import TAKE_OVER
 from diloco._launcher.core.context import Phase
-from diloco._launcher.core.events import Ending, How
+from diloco._launcher.core.events import Open
+from diloco._launcher.core.opening import START_TRAINED_S
 
+from .directory import Directory
 from .faults import FAULTS
 from .rules import check
-from .site import DONE, Site
-from .syncer import Shard, Syncer
+from .site import Site
+from .syncer import Syncer
 
 STANDSTILL_S = 1500  # longer than the longest pause between restarts, and the longest wait for others
 MOST_TICKS = 5000
@@ -43,10 +46,10 @@ class World:
         self.now = self.progress_at = self.merged_at = 0.0
         self.until, self.losses = {}, Counter()
         self.budget, self.goes_back = 0 if plan.script == "counts" else 16, False
-        self.was_stopped = self.was_disrupted = False
+        self.was_stopped = self.changes_hands = False
         self.syncer, self.invited = Syncer(self, plan.shards), ["lyon", "oslo"][: plan.sites]
         self.sites = [Site(self, name) for name in ["", *self.invited]]
-        self.first = self.sites[0]
+        self.first, self.directory = self.sites[0], Directory(self)
         if plan.continued:
             self.syncer.stored, self.syncer.stored_tokens = dict.fromkeys(range(plan.shards), 2), 2
         self._waiting, self._armed, self._ticks = list(events), [], 0
@@ -56,7 +59,6 @@ class World:
 
     def begin(self, trouble, seconds):
         self.until[trouble] = max(self.until.get(trouble, 0), self.now + seconds)
-        self.was_disrupted |= trouble == "bad syncer" or (trouble[0] in ("cut", "frozen") and seconds > 15)
 
     def has(self, trouble):
         return self.until.get(trouble, 0) > self.now
@@ -70,41 +72,47 @@ class World:
     def connected(self):
         return [one for site in self.sites if not site.cut for one in site.learners.values() if one.connected]
 
-    def open_syncer(self):
-        syncer = self.syncer
-        self.forget(timeline=False)
-        if self.has("bad syncer") or self.has("full disk"):
-            return Ending(How.FAILED, "the syncer did not start")
-        if self.goes_back and any(syncer.stored.values()):
-            syncer.stored, syncer.stored_tokens, syncer.timeline = dict.fromkeys(range(syncer.count), 1), 1, ""
-            self.first.model = None
-        elif syncer.rescued:
-            syncer.stored = max(syncer.rescued, syncer.stored, key=lambda steps: sum(steps.values()))
-            syncer.stored_tokens = max(syncer.stored_tokens, syncer.rescued_tokens)
-        self.first.served = self.first.served if self.first.model else ()
-        self.goes_back, syncer.rescued, syncer.budget = False, {}, self.budget
-        syncer.timeline = syncer.timeline or str(next(self.numbers))
-        syncer.shards = {index: Shard(syncer, index) for index in range(syncer.count)}
-        return DONE
-
-    def forget(self, timeline):
-        if not (self.syncer.rescued or any(self.syncer.stored.values())):
-            self.syncer.stored, self.syncer.stored_tokens, self.syncer.trained = {}, 0, frozenset()
-            self.syncer.timeline = "" if timeline else self.syncer.timeline
-            self.first.reports, self.first.has_finished = {}, {}
-
     def live(self):
         self._launch_all()
         if 0 < len(self.syncer.rescued or self.syncer.stored) < self.plan.shards:
             return  # No command brings back a fragment that died before any disk had room for it.
         if self.happened:
             self._waiting, self._armed, self.until, self.losses = [], [], {}, Counter()
-            self.was_stopped = self.was_disrupted = False
+            self.was_stopped = False
             self._launch_all()
+            self._follow_the_advice()
         check(all(site.exit.status == 0 for site in self.sites), "the same commands did not continue the run")
         if self.budget:
             check(self.first.model and not self.was_stopped, "the run did not reach its budget")
             check(all(site.model == self.first.model for site in self.sites), "the sites have different models")
+
+    def _follow_the_advice(self):
+        """A run whose syncer lacks the trained weights is taken over, or begins anew if no site has a copy."""
+        advised = any(TAKE_OVER in failure.text for site in self.sites for failure in site.exit.failures)
+        has_copy = any(site.copy for site in self.sites)
+        is_lost = self.syncer.awaits_weights and not self.syncer.stored
+        if is_lost or (advised and self.directory.has_lost_merges):
+            self.changes_hands, self.was_stopped = has_copy, False
+            self.directory.remembered, self.directory.was_lost = "", False
+            self._launch_all()
+
+    def _change_hands(self):
+        """The new keys stop all launches, and the other sites then join with new invitations."""
+        for site in self.sites:
+            site.stop_asked, site.wanted = site.stop_asked or not self.first.machine, True
+        if not all(site.idle for site in self.sites):
+            return
+        self.changes_hands, old = False, self.first
+        if heirs := [site for site in self.sites[1:] if site.copy]:
+            self.directory.lose()
+            self.first = heirs[0]
+            old.take_role(old.name or "paris", joins=True)
+            self.first.take_role(self.first.name, joins=False)
+            self.sites.sort(key=lambda site: site.joins)
+            old.was_first, self.invited = True, [site.name for site in self.sites[1:]]
+            for site in self.sites:
+                site.learners = {}
+            self.happened.append(("a site takes over", None))
 
     def _launch_all(self):
         """Time passes faster while nothing happens."""
@@ -114,14 +122,25 @@ class World:
         while not all(site.idle and not site.wanted for site in self.sites):
             told, self.now, self._ticks = len(self.story), self.now + pause_s, self._ticks + 1
             self._tick()
+            self._count_outages(pause_s)
             pause_s = 1.0 if len(self.story) > told or self.progress_at == self.now else min(8.0, 1.5 * pause_s)
             quiet_s = self.now - max([self.progress_at, *self.until.values()])
-            check(quiet_s < STANDSTILL_S and self._ticks < MOST_TICKS, "the launch neither ends nor trains")
+            limit_s = STANDSTILL_S + START_TRAINED_S * (Open() in self.first.pending)
+            check(quiet_s < limit_s and self._ticks < MOST_TICKS, "the launch neither ends nor trains")
             self._stop_what_waits_for_a_person(quiet_s)
 
+    def _count_outages(self, seconds):
+        """Adds up for how long each site cannot reach the syncer after the training."""
+        first = self.first
+        if first.machine and first.machine.phase not in (Phase.STARTING, Phase.TRAINING):
+            for site in self.sites[1:]:
+                first.unreachable_s[site.name] += seconds * (site.cut or len(self.syncer.awake) < self.syncer.count)
+
     def _tick(self):
+        if self.changes_hands:
+            self._change_hands()
         for site in self.sites:
-            if site.wanted and site.idle:
+            if site.wanted and site.idle and not self.changes_hands:
                 site.launch()
         self._let_faults_happen()
         self.was_stopped |= self.first.stop_asked
@@ -153,4 +172,5 @@ class World:
         elif quiet_s > 150 and first.machine and first.machine.phase is Phase.TRAINING:
             has_learners = any(site.pods or (site.machine and site.machine.learners.running) for site in self.sites)
             is_open = self.syncer.stored_tokens < self.syncer.budget or not (self.budget or self.plan.learners)
+            first.stop_asked |= bool(self.syncer.view and self.syncer.view.awaits_weights)
             first.stop_asked |= bool((self.plan.sites or self.plan.pods) and is_open and not has_learners)

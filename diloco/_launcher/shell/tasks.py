@@ -1,0 +1,57 @@
+"""Collects the results of actions for the machine, and drives those that take longer than one turn of its loop."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from functools import partial
+
+from diloco._launcher.core.events import Action, Ending, Outcome
+from diloco._launcher.shell.shards import StartError
+from diloco._tools.command import CommandError
+
+Task = Generator[None, None, None]  # It yields while it waits, and cleans up when it is closed.
+
+
+class Tasks:
+    def __init__(self) -> None:
+        self._running: dict[Action, Task] = {}
+        self._results: dict[Action, Ending] = {}
+
+    def report(self, action: Action, result: Ending) -> None:
+        self._results[action] = result
+
+    def run(self, action: Action, work: Callable[[], None]) -> None:
+        """Does the work at once."""
+        self.report(action, _ending_of(work) or Ending(Outcome.FINISHED))
+
+    def start(self, action: Action, task: Task) -> None:
+        self._running[action] = task
+
+    def cancel(self, action: Action) -> None:
+        self._running.pop(action).close()
+
+    def poll(self) -> dict[Action, Ending]:
+        """Advances all tasks, and returns the results since the last call."""
+        for action, task in list(self._running.items()):
+            if result := _ending_of(partial(next, task)):
+                del self._running[action]
+                self.report(action, result)
+        results, self._results = self._results, {}
+        return results
+
+    def close(self) -> None:
+        for action in list(self._running):
+            self.cancel(action)
+
+
+def _ending_of(step: Callable[[], object]) -> Ending | None:
+    """Makes one step. Returns the result if that has ended a task or has failed."""
+    try:
+        step()
+    except StopIteration:
+        return Ending(Outcome.FINISHED)
+    except StartError as error:
+        return error.ending
+    except (CommandError, OSError) as error:
+        return Ending(Outcome.REFUSED, str(error), getattr(error, "status", 1))
+    return None
