@@ -44,7 +44,7 @@ class Manifest(NamedTuple):
     objects: Mapping[str, Object]
     metadata: Metadata
     ranks: int
-    generation: int = 0  # It is higher than that of any checkpoint which the store had before.
+    generation: int = 0  # That of rank 0 is higher than that of any checkpoint which the store had before.
 
 
 class Checkpoint(NamedTuple):

@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 import shutil
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -48,8 +48,15 @@ class Store:
                 on_damage(str(error))
         return sorted(found, key=lambda checkpoint: -checkpoint.generation)
 
-    def incomplete(self) -> set[Path]:
-        return set(self.path.glob("*@*@*")) - {checkpoint.path for checkpoint in self.checkpoints()}
+    def incomplete(self) -> Iterator[Path]:
+        """Yields the checkpoints that lack a manifest. One that cannot be read may yet be repaired, and is not such."""
+        for path in list(self.path.glob("*@*@*")):
+            try:
+                read_checkpoint(path)
+            except FileNotFoundError:
+                yield path
+            except (OSError, ValueError):
+                continue
 
     def remove(self, checkpoint: Checkpoint) -> None:
         """Deletes a checkpoint. Its first manifest goes first, so a crash leaves none that only looks complete."""
@@ -80,8 +87,11 @@ class Writer:
         """
         if sequence <= self.committed:
             return
-        self._remove_abandoned()
-        generation = 1 + max((one.generation for one in self.store.checkpoints()), default=0)
+        generation = 0
+        if self._rank == 0:  # A large island would otherwise read every manifest once for each rank.
+            self._remove_abandoned()
+            # The clock covers a checkpoint that is unreadable for now, and the count a host whose clock is behind.
+            generation = max([time.time_ns() // 1000, *(one.generation + 1 for one in self.store.checkpoints())])
         folder, objects = self.store.path / f"{self._name}@{self._incarnation}@{sequence}", {}
         file = _manifest_file(folder, self._rank)
         folder.mkdir(parents=True, exist_ok=True)

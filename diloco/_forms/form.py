@@ -9,9 +9,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from diloco._checkpoint.atomic import replacing
+from diloco._checkpoint.manifest import Object
 
 FORM = "form.zip"
-_INDEX, _FORMAT = "form.json", 1
+_INDEX, _FORMAT = "form.json", 2
 
 
 class Entry(NamedTuple):
@@ -27,6 +28,7 @@ class Form(NamedTuple):
     entries: dict[str, Entry]
     load: str  # how to load it, with PATH in place of the path
     untrained: str = ""  # the file beside this one that has the tensors which the syncer lacks
+    sha256: str | None = None  # of that file, since format 2
 
 
 def write_form(file: Path, form: Form, others: Path) -> None:
@@ -49,7 +51,7 @@ def read_form(file: Path, others: Path | None = None) -> Form:
         with zipfile.ZipFile(file) as archive:
             _check_size(archive, file.stat().st_size)
             index = json.loads(archive.read(_INDEX))
-            if (version := index.pop("format")) != _FORMAT:
+            if (version := index.pop("format")) not in (1, _FORMAT):
                 raise ValueError(f"expected format {_FORMAT} in {file}, got {version!r}; use a newer version of diloco")
             if others:
                 archive.extractall(others, [name for name in archive.namelist() if name != _INDEX])
@@ -60,6 +62,14 @@ def read_form(file: Path, others: Path | None = None) -> Form:
         return Form(**index | {"entries": {key: _checked(Entry(*entry)) for key, entry in index["entries"].items()}})
     except (zipfile.BadZipFile, EOFError, KeyError, TypeError, AttributeError, RuntimeError) as error:
         raise ValueError(f"{file} is damaged ({error}); a learner writes it again at its first step") from None
+
+
+def untrained_file(file: Path, form: Form) -> Path:
+    """Returns the file of frozen weights that the form names. Raises ValueError unless that is as it was written."""
+    untrained = Object(file.with_name(form.untrained), form.sha256)
+    if fault := untrained.fault():
+        raise ValueError(f"{fault}; remove it, and the next training writes it again")
+    return untrained.file
 
 
 def _check_size(archive: zipfile.ZipFile, size: int) -> None:

@@ -7,16 +7,17 @@ import os
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from itertools import chain
 from pathlib import Path
 
 import torch
 from torch import Tensor, nn
 
-from diloco._checkpoint.atomic import replacing
+from diloco._checkpoint.atomic import replacing, sha256_of, write_hashed
 from diloco._dist.dtensor import is_sharded, whole
 from diloco._errors import name_list
 from diloco._forms.courier import Courier
-from diloco._forms.form import FORM, Entry, Form, write_form
+from diloco._forms.form import FORM, Entry, Form, read_form, write_form
 from diloco._forms.frameworks import framework_of
 from diloco._forms.hints import given_tokenizer, hints_of
 from diloco._forms.subject import Describe, Subject, saved_tensors
@@ -50,6 +51,7 @@ class _Writer:
         self._folder = Path()  # of the rank that writes
         self._tensors = dict(cleanly_named(list(saved_tensors(model))))
         self._failed = self._writes = self._is_alone = False
+        self._written_sha256 = ""
 
     def write(self, original: nn.Module, module: nn.Module, describe: Describe) -> None:
         context, form, lacking = self._context, None, []
@@ -61,7 +63,8 @@ class _Writer:
         untrained = self._store(context.of_leader(lambda: lacking))
         if form and not self._failed:
             with self._or_warning():
-                write_form(self._folder / FORM, form._replace(untrained=untrained), others)
+                sha256 = (self._written_sha256 or _stored_sha256(self._folder / untrained)) if untrained else None
+                write_form(self._folder / FORM, form._replace(untrained=untrained, sha256=sha256), others)
                 for file in [*self._folder.glob("form-*"), *self._folder.glob(f"{FORM}.*")]:
                     if file.name != untrained and self._is_alone:
                         file.unlink()
@@ -105,7 +108,7 @@ class _Writer:
             gathered = (whole(one) if is_sharded(one) else one for one in tensors.values())
             if context.rank == 0:
                 with self._or_warning():
-                    _write_tensors(file, tensors, gathered)
+                    self._written_sha256 = _write_tensors(file, tensors, gathered)
             for _ in gathered:  # The ranks stay in step, also when the disk is full.
                 pass
         return file.name
@@ -131,7 +134,16 @@ def _laid_out(tensors: dict[str, Tensor]) -> tuple[bytes, dict[str, slice]]:
     return lay_out({name: (one.dtype, one.shape) for name, one in tensors.items()}, {})
 
 
-def _write_tensors(file: Path, tensors: dict[str, Tensor], values: Iterator[Tensor]) -> None:
-    with replacing(file) as draft, draft.open("wb") as out:
-        out.write(_laid_out(tensors)[0])
-        out.writelines(one.cpu().contiguous().view(-1).view(torch.uint8).numpy().data for one in values)
+def _write_tensors(file: Path, tensors: dict[str, Tensor], values: Iterator[Tensor]) -> str:
+    """Writes a safetensors file, and returns its SHA-256."""
+    data = (one.cpu().contiguous().view(-1).view(torch.uint8).numpy().data for one in values)
+    with replacing(file) as draft:
+        return write_hashed(draft, chain([_laid_out(tensors)[0]], data))
+
+
+def _stored_sha256(file: Path) -> str:
+    """Returns the checksum of frozen weights from an earlier start. A new one would hide any damage since then."""
+    with suppress(OSError, ValueError):
+        if (earlier := read_form(file.with_name(FORM))).untrained == file.name and earlier.sha256:
+            return earlier.sha256
+    return sha256_of(file)

@@ -88,6 +88,11 @@ class Closing:
     def close_at_exit(self) -> None:
         self.close(EXIT_FLUSH_S, finish=False)
 
+    def __del__(self) -> None:
+        """Stores the state of a learner that is dropped while it is open, as when a script's main() returns."""
+        if self.checkpointer and not self._context.closed:
+            self.close_at_exit()
+
     def after_fork(self) -> None:
         self._context.closed = True
 

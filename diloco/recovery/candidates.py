@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from diloco._checkpoint.manifest import OPTIMIZER, Checkpoint
+from diloco._checkpoint.snapshot import learner_checkpoint, read_index
 from diloco._checkpoint.store import Store
 from diloco._errors import Warn
 from diloco._run_directory import RunDirectory
@@ -15,7 +16,6 @@ from diloco._shards import Status
 from diloco.config import variable
 from diloco.recovery.parcel import unpack
 from diloco.recovery.plan import Stored, run_version
-from diloco.recovery.snapshot import learner_checkpoint, read_index
 
 
 def in_checkpoints(run: RunDirectory, learner: str, trained: int | None, warn: Warn) -> list[Stored]:

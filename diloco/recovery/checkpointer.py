@@ -97,7 +97,7 @@ class Checkpointer:
         is_intact = not has_failed or all(watch.is_between_steps for watch in self._watches)
         for watch in self._watches:
             watch.close()
-        if save and is_intact and self._learner.steps and (contents := self._copy_all()):
+        if save and is_intact and self._learner.steps and (contents := self._copy_all(has_failed)):
             with self._or_warning("the optimizer state"):
                 self._write(self._sequence(), contents, self._metadata(contents))
             if has_failed and self._learner.ranks > 1:  # The launcher kills the other ranks when this one has ended.
@@ -130,14 +130,14 @@ class Checkpointer:
                     self._due_at[name] = start + pause_s
         return contents
 
-    def _copy_all(self) -> Contents:
+    def _copy_all(self, has_failed: bool = False) -> Contents:
         learner, state = self._learner, self._learner.state
         with self._or_warning("the optimizer state"):
             if not learner.native.anchor_changes() and self._store.checkpoints():
                 return {}  # It has never had the run's weights, to which the stored state belongs.
             moments = state.moments() if learner.rank == 0 or self._ranks_differ() else {}
-            if has_nan(moments):
-                raise ValueError("it contains NaN")
+            if has_nan(moments, or_infinity=has_failed):  # The script may have failed because it diverged.
+                raise ValueError("it is not finite")
             return self._copy_own(state.own) | {
                 OPTIMIZER: _serialised({"outline": state.outline(), "moments": moments}),
                 SCHEDULE: _serialised({"schedule": state.schedule()}),
@@ -175,9 +175,14 @@ class Checkpointer:
     # ---- on any thread ----
 
     def _write(self, sequence: int, contents: Contents, metadata: Metadata) -> None:
-        if (size := sum(map(len, contents.values()))) > _SMALL_BYTES or OPTIMIZER in contents:
+        size = sum(map(len, contents.values()))
+        if is_large := size > _SMALL_BYTES or OPTIMIZER in contents:
             self._check_room(size)
         self._writer.commit(sequence, {name: [content] for name, content in contents.items()}, metadata)
+        if is_large or self._learner.rank == 0:  # Any rank may be the one that completes it.
+            self._remove_replaced()
+
+    def _remove_replaced(self) -> None:
         wanted = set(self._parts)
         for checkpoint in self._store.checkpoints():
             if not wanted & checkpoint.names:

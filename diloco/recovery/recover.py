@@ -6,6 +6,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from diloco._checkpoint.snapshot import learner_checkpoint, read_index, verify
 from diloco._learner.context import LearnerContext
 from diloco._run_directory import RunDirectory, of_this_learner
 from diloco.config import launched
@@ -16,7 +17,6 @@ from diloco.recovery.load import Replay, wait_for_weights
 from diloco.recovery.parcel import pack
 from diloco.recovery.plan import Live, RestorePlan, Situation, Stored, plan_restore
 from diloco.recovery.roll_call import RollCall
-from diloco.recovery.snapshot import learner_checkpoint, read_index, verify
 from diloco.recovery.state import Recovery
 from diloco.recovery.stored import StateLoader, UnusableError, place_of
 from diloco.recovery.trained import tokens_of_earlier_lives

@@ -1,15 +1,8 @@
-"""diloco.snapshot(): collects a coloured cut of a running system into a folder, and the index of such a folder.
-
-FOLDER/manifest.json, fragment-*.safetensors      the syncer, as in a state directory
-       learner-N-part-R.safetensors               unmerged work, moments, own state
-       learner-N-schedule.safetensors             shared state
-       snapshot.json                              who is in it, and the SHA-256 of their files and of itself
-"""
+"""diloco.snapshot(): collects a coloured cut of a running system into a folder."""
 
 from __future__ import annotations
 
 import glob
-import hashlib
 import json
 import os
 import shutil
@@ -22,13 +15,9 @@ from typing import Any
 
 from diloco import _shards, config
 from diloco._arguments import address, path, seconds, text
-from diloco._checkpoint.atomic import replace_text, sync, write_hashed
-from diloco._checkpoint.manifest import OPTIMIZER, OWN, SCHEDULE, Checkpoint, Manifest, Object
-from diloco.config import document
+from diloco._checkpoint.atomic import sync, write_hashed
+from diloco._checkpoint.snapshot import FORMAT, write_index
 from diloco.recovery.line import Line, chunks
-
-FORMAT = 1
-_INDEX = "snapshot.json"
 
 
 def snapshot(
@@ -75,7 +64,7 @@ def snapshot(
             index = _collect(lines, draft, patience_s, progress, text("learners", learners))
         for name in ("lock", "manifest.before.json"):
             (draft / name).unlink(missing_ok=True)
-        replace_text(draft / _INDEX, json.dumps(index | {"sha256": _digest(index)}, indent=1))
+        write_index(draft, index)
         draft.rename(target)
         sync(target.parent)
         for killed in target.parent.glob(f"{glob.escape(target.name)}.partial-*"):
@@ -84,33 +73,6 @@ def snapshot(
     finally:
         shutil.rmtree(draft, ignore_errors=True)
     return index
-
-
-def read_index(folder: Path) -> dict[str, Any]:
-    """ValueError if it is no snapshot, of a newer format, or damaged."""
-    try:
-        index: dict[str, Any] = dict(json.loads(document(folder / _INDEX, "index", 256)))
-    except (OSError, ValueError, TypeError) as error:
-        raise ValueError(f"'{folder}' is no snapshot: expected a directory of `diloco snapshot` ({error})") from error
-    if index.pop("sha256", None) != _digest(index):
-        raise ValueError(f"'{folder / _INDEX}' is damaged; restore it from a copy, or take an older snapshot")
-    if index["format"] != FORMAT:
-        raise ValueError(f"snapshot '{folder}' has format {index['format']}, expected {FORMAT}; use a newer diloco")
-    return index
-
-
-def learner_checkpoint(folder: Path, learner: str) -> Checkpoint:
-    """Returns a learner's files in a snapshot. The first part has the own objects of all ranks. Raises ValueError."""
-    entry = read_index(folder)["learners"][learner]
-    first, *others, schedule = (Object(folder / name, sha256) for name, sha256 in entry["files"].items())
-    parts = [{OPTIMIZER: first, OWN: first, SCHEDULE: schedule}, *({OPTIMIZER: part} for part in others)]
-    return Checkpoint(folder, [Manifest(objects, entry, len(parts)) for objects in parts])
-
-
-def verify(folder: Path, learner: str) -> None:
-    """Raises ValueError for the first of a learner's files that is missing or not as it was written."""
-    if fault := learner_checkpoint(folder, learner).fault():
-        raise ValueError(f"{fault}; restore it from a copy, or take an older snapshot")
 
 
 def _collect(
@@ -148,7 +110,3 @@ def _collect(
                 file.unlink()
     index = {"format": FORMAT, "id": uuid.uuid4().hex, "colour": cut["colour"], "versions": cut["versions"]}
     return index | {"learners": learners, "missing": missing}
-
-
-def _digest(index: dict[str, Any]) -> str:
-    return hashlib.sha256(json.dumps(index).encode()).hexdigest()

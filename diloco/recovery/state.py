@@ -271,8 +271,9 @@ def states_of(holders: Mapping[str, Stateful]) -> dict[str, Any]:
     return {name: holder.state_dict() for name, holder in holders.items()}
 
 
-def has_nan(moments: Moments) -> bool:
-    return any(local(one).isnan().any() for one in tensors_in(moments) if has_plain_storage(local(one)))
+def has_nan(moments: Moments, *, or_infinity: bool = False) -> bool:
+    tensors = (local(one) for one in tensors_in(moments) if has_plain_storage(local(one)) and one.element_size() > 1)
+    return any(one.isnan().any() or (or_infinity and one.isinf().any()) for one in tensors)
 
 
 def _label(group: dict[str, Any], names: dict[Tensor, str]) -> str:

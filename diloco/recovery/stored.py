@@ -9,6 +9,7 @@ from typing import Any
 
 from diloco._checkpoint import released
 from diloco._checkpoint.manifest import OPTIMIZER, OWN, SCHEDULE, Checkpoint, Object
+from diloco._checkpoint.snapshot import learner_checkpoint
 from diloco._checkpoint.store import read_checkpoint
 from diloco._errors import Warn, counted
 from diloco.recovery.candidates import warn_of_unusable
@@ -17,7 +18,6 @@ from diloco.recovery.placing import placed_like
 from diloco.recovery.plan import Stored
 from diloco.recovery.positions import KeptPosition
 from diloco.recovery.schedules import step_counter
-from diloco.recovery.snapshot import learner_checkpoint
 from diloco.recovery.state import FrameworkState, Moments, State, has_nan
 
 
@@ -29,8 +29,8 @@ class UnusableError(ValueError):
         self.source, self._is_intact = source, is_intact
 
     def rules_out(self, other: Stored) -> bool:
-        """Whether to skip that source. If the best snapshot does not suit the script, older ones are not read."""
-        return other == self.source or (self._is_intact and self.source.is_snapshot and other.is_snapshot)
+        """Whether to skip that source. If a better one does not suit the script, snapshots are of an earlier stage."""
+        return other == self.source or (self._is_intact and other.is_snapshot and not other.is_named)
 
 
 def place_of(source: Stored) -> str:

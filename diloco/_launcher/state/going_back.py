@@ -6,12 +6,13 @@ crash has interrupted. The functions yield sentences for the user, and `undo` re
 
 from __future__ import annotations
 
-import os
 import shutil
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from diloco._checkpoint.atomic import sync
+from diloco._checkpoint.snapshot import read_index, verify
 from diloco._launcher.core.view import lacking
 from diloco._launcher.options import LaunchOptions
 from diloco._launcher.state.aside import Aside, entries_of
@@ -34,8 +35,6 @@ def wanted_snapshot(options: LaunchOptions) -> Origin | None:
         raise CommandError(str(error), 1) from None
     if options.from_snapshot is None:
         return None
-    from diloco.recovery.snapshot import read_index
-
     own = sorted(index.parent for index in directory.snapshots.glob("[!.]*/snapshot.json"))
     known, given = own + directory.abandoned(), Path(options.from_snapshot)
     named = [folder for folder in known if given == Path(folder.name) and not given.exists()]
@@ -78,8 +77,6 @@ def forget_if_untrained(options: LaunchOptions, but: Sequence[Path]) -> bool:
 
 
 def go_back(options: LaunchOptions, wanted: Origin, undo: ExitStack) -> Iterator[str]:
-    from diloco.recovery.snapshot import read_index, verify
-
     directory, aside = options.directory, Aside(options, undo)
     try:  # the syncer checks the weights
         for learner in read_index(wanted.folder)["learners"]:
@@ -127,8 +124,8 @@ def restore_rescued(options: LaunchOptions, undo: ExitStack) -> Iterator[str]:
             if not _is_ahead(options.state, source if target == options.state else source.parent):
                 _clear(target, aside, undo, [directory.origin_file, directory.learner_states, directory.timeline_file])
                 for file in [*source.glob("fragment-*"), source / "manifest.json"]:
-                    with shutil.copyfile(file, target / file.name).open("rb") as copy:
-                        os.fsync(copy.fileno())
+                    sync(shutil.copyfile(file, target / file.name))
+                sync(target)
             aside.move(directory.path, [link])
         except OSError as error:
             raise CommandError(

@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from diloco._checkpoint.atomic import replace_text, sync
-from diloco._forms.form import Entry, read_form
+from diloco._forms.form import Entry, read_form, untrained_file
 from diloco._tools.export.splice import Stored, metadata_of, splice, tensors_in
 
 _LIST = ".diloco-files"  # It names the files that the next export may replace or remove.
@@ -60,7 +60,7 @@ def fill(form_file: Path, exported: Path, folder: Path, draft: Path) -> str:
     form = read_form(form_file, made)
     held = tensors_in(exported)
     held |= {alias: held[name] for alias, name in metadata_of(exported).items() if name in held}
-    held = (tensors_in(form_file.with_name(form.untrained)) if form.untrained else {}) | held
+    held = (tensors_in(untrained_file(form_file, form)) if form.untrained else {}) | held
     weights = made / ("adapter_model.safetensors" if form.kind == "peft" else "model.safetensors")
     splice(weights, {key: _part_of(held.get(entry.source), entry) for key, entry in form.entries.items()}, {})
     if form.kind in ("lightning", "dcp"):

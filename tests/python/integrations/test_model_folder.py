@@ -133,7 +133,7 @@ def test_a_restart_keeps_the_frozen_file_and_an_export_keeps_the_users_files(tra
     for damaged in (frozen, frozen.with_name("form.zip")):
         os.truncate(damaged, 200)
         done = run_diloco("export", tmp_path / "state", folder)
-        assert done.returncode == 2 and f"{damaged} is damaged" in done.stderr
+        assert done.returncode == 2 and f"{damaged} is damaged" in done.stderr.replace("'", "")
         assert_alike(loaded(said), model)
 
 
@@ -175,12 +175,24 @@ def test_a_parameter_that_is_added_later_is_in_the_folder(syncer, tmp_path, monk
     assert load_file(tmp_path / "model/model.safetensors")["gate"].equal(model.gate)
 
 
-def test_a_stored_form_opens_and_a_later_one_is_named(tmp_path):
+def test_a_changed_bit_in_the_frozen_weights_is_noticed_even_after_a_restart(train, tmp_path):
+    (model := language_model()).lm_head.requires_grad_(False)
+    train(model)
+    (frozen,) = tmp_path.glob("state/learners/form-*")
+    frozen.write_bytes((intact := frozen.read_bytes())[:-1] + bytes([intact[-1] ^ 1]))
+    assert "is damaged; remove it" in train(model).stderr
+    frozen.unlink()
+    assert_alike(loaded(train(model).stdout), model)
+
+
+@pytest.mark.parametrize("form", ["form-1/state/learners/form.zip", "form-2/form.zip"])
+def test_a_stored_form_opens_and_a_later_one_is_named(tmp_path, form):
     state = shutil.copytree(RELEASED / "state", tmp_path / "state")
+    shutil.copy(RELEASED.parent / form, state / "learners")
     model = loaded(run_diloco("export", state, f"{tmp_path}/model/").stdout)
     torch.testing.assert_close(dict(model.state_dict()), load_file(RELEASED / "whole.safetensors"))
     with zipfile.ZipFile(state / "learners/form.zip", "w") as later:
-        later.writestr("form.json", '{"format": 2}')
+        later.writestr("form.json", '{"format": 3}')
     assert "use a newer version" in run_diloco("export", state, tmp_path / "model").stderr
 
 

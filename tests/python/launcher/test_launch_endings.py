@@ -162,3 +162,29 @@ def test_stored_records_of_a_launch_are_still_read():
     reports = Reports(run, "learner-0", 1)
     assert reports.how(0) is Outcome.FAILED and await_result(run)["codes"] == ["failed-after-training"]
     assert [report.task for report in reports.read()] == [task_of(["-m", "train"], View())]
+
+
+FAILS_ONCE = """
+import os, time, torch, diloco
+from torch.distributed.fsdp import fully_shard
+torch.distributed.init_process_group("gloo")
+model = fully_shard(torch.nn.Linear(4, 4))
+optimizer = diloco.DiLoCoOptimizer(torch.optim.Adam(model.parameters()), model, tokens=lambda: 1)
+steps = {"made": 0}
+optimizer.recover(own={"steps": type("Steps", (), {"state_dict": steps.copy, "load_state_dict": steps.update})})
+found = [steps["made"], *(int(state["step"]) for state in optimizer.state.values())]
+print(found, file=open(f"found-{os.environ['RANK']}", "a"), flush=True)
+for _ in range(42):
+    model(torch.ones(4)).sum().backward()
+    steps["made"] += 1
+    optimizer.step()
+    time.sleep(0.02)
+assert found[0], "a bad batch"
+optimizer.close(finish=True)
+"""
+
+
+def test_an_island_whose_script_fails_is_restarted_with_its_state(launch, tmp_path):
+    (tmp_path / "train.py").write_text(FAILS_ONCE)
+    assert launch("", "--ranks", 2, "--setting", "sync_every=4").wait(200) == 0, logs(tmp_path / "run")
+    assert [(tmp_path / f"found-{rank}").read_text() for rank in range(2)] == ["[0]\n[42, 42, 42]\n"] * 2

@@ -20,6 +20,7 @@ from launched import events, logs, syncer_pids, until
 from safetensors.torch import load_file
 
 import diloco
+from diloco._checkpoint.snapshot import read_index
 from diloco._launcher.core.events import LEFT, Observation, Order, Say, Start, Terminate
 from diloco._launcher.core.machine import Machine
 from diloco._launcher.core.timeline import follows, gone_back, taken_over
@@ -34,7 +35,6 @@ from diloco._launcher.state.site_copy import copies_in, record_of
 from diloco._light import light
 from diloco._run_directory import RunDirectory
 from diloco._tools.command import CommandError
-from diloco.recovery.snapshot import read_index
 from diloco.testing import Host, connect
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.usefixtures("warm_starts")]

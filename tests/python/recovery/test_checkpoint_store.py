@@ -98,6 +98,16 @@ def test_equal_objects_are_stored_once_unless_the_first_is_damaged(tmp_path):
     assert len(files(3)) == 2
 
 
+def test_a_checkpoint_that_cannot_be_read_is_named_and_not_removed(tmp_path):
+    put(ranks(tmp_path), 1)
+    intact, faults = (file := tmp_path / "a@one@1/manifest-1.json").read_bytes(), []
+    file.write_bytes(intact[:-9])
+    put(ranks(tmp_path, "two"), 2)
+    assert len(Store(tmp_path).checkpoints(faults.append)) == 1 and str(file) in faults[0]
+    file.write_bytes(intact)
+    assert contents(tmp_path) == [[2, 2], [1, 1]]
+
+
 def test_a_disk_without_hard_links_gets_copies(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "link", Mock(side_effect=PermissionError))
     for sequence in (1, 2):

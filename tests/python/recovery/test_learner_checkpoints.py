@@ -1,5 +1,6 @@
 """What a launched learner stores, and what its next incarnation gets back."""
 
+import gc
 import os
 import shutil
 from pathlib import Path
@@ -52,7 +53,7 @@ def start(syncer, tmp_path, monkeypatch, cleanup):
         cleanup.callback((learner := Incarnation(run)).opt.close)
         return learner
 
-    start.store = Store(tmp_path / "state/learners/a")
+    start.run, start.store = run, Store(tmp_path / "state/learners/a")
     return start
 
 
@@ -80,6 +81,20 @@ def test_an_object_that_was_once_large_or_has_raised_is_stored_again(start, extr
     assert caplog.text.count("[state-not-kept]") == isinstance(extra, Exception)
 
 
+def test_a_learner_that_is_dropped_without_close_stores_its_state(start):
+    moments = Incarnation(start.run).train(6).moments()
+    gc.collect()
+    assert_equal(start().moments(), moments)
+
+
+def test_a_compiled_step_is_known_to_have_ended(start):
+    learner = start()
+    learner.opt.step = torch.compile(learner.opt.step, backend="eager")
+    with pytest.raises(ZeroDivisionError), learner.train(2).opt:
+        raise ZeroDivisionError
+    assert_equal(start().moments(), learner.moments())
+
+
 def test_a_large_object_is_stored_less_often_and_does_not_hold_the_others_back(start, monkeypatch):
     monkeypatch.setattr(checkpointer, "_BYTES_PER_S", 1)
     (learner := start()).other.extra = torch.zeros(1 << 19)
@@ -88,15 +103,15 @@ def test_a_large_object_is_stored_less_often_and_does_not_hold_the_others_back(s
     assert (learner.data.at, learner.other.at, len(start.store.checkpoints())) == (16, 4, 2)
 
 
-@pytest.mark.parametrize("error", ["between steps", "in an own object", "in the optimizer", "nan"])
+@pytest.mark.parametrize("error", ["between steps", "in an own object", "in the optimizer", "nan", "inf"])
 def test_a_learner_that_fails_stores_its_state_if_that_is_intact(start, error):
     (learner := start().train(4)).opt.close(finish=True)
     moments = learner.moments()
     with pytest.raises(ZeroDivisionError), (learner := start().train(6)).opt:
         if error == "in the optimizer":
             learner.opt.step(lambda: 1 / 0)
-        elif error == "nan":
-            next(iter(learner.opt.state.values()))["exp_avg"].fill_(torch.nan)
+        elif error in ("nan", "inf"):
+            next(iter(learner.opt.state.values()))["exp_avg"].fill_(float(error))
         else:
             moments, learner.other.extra = learner.moments(), KeyError() if "own" in error else None
         raise ZeroDivisionError
