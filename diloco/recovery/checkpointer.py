@@ -12,7 +12,7 @@ import sys
 import threading
 import time
 import uuid
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -82,11 +82,11 @@ class Checkpointer:
             self._saves += 1
             self._start({name: contents[name] for name in contents.keys() - failed})
 
-    def save_all(self) -> None:
-        """Copies the whole state to host memory, and writes it in the background."""
+    def save_all(self, after: Callable[[], None]) -> None:
+        """Copies the whole state to host memory, and writes it in the background once `after` has returned there."""
         self._saves += 1
         if contents := self._copy_all():
-            self._start(contents)
+            self._start(contents, after)
             self._thread_of_all = self._thread
 
     def close(self, *, save: bool) -> None:
@@ -160,10 +160,11 @@ class Checkpointer:
         trained = {"trained": self._trained + tokens_of_this_life(learner)} if OPTIMIZER in contents else {}
         return {**self._origin, **position, **trained}
 
-    def _start(self, contents: Contents) -> None:
+    def _start(self, contents: Contents, after: Callable[[], None] = lambda: None) -> None:
         earlier, sequence, metadata = self._thread, self._sequence(), self._metadata(contents)
 
         def write() -> None:
+            after()
             if earlier:
                 earlier.join()
             with self._or_warning("the optimizer state" if OPTIMIZER in contents else "the state of its own objects"):

@@ -9,6 +9,7 @@ import uuid
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any
 
@@ -70,7 +71,8 @@ class Keeper:
             if job := self._weights.copied(again=True):
                 self._jobs.put(job)
             if checkpointer:
-                checkpointer.save_all()
+                self._jobs.put((written := threading.Event()).set)
+                checkpointer.save_all(after=partial(_await, written, self._thread))  # The weights matter more.
             self._alone_with = self._learner.native.anchor_changes() if away else None
 
     def close(self) -> None:
@@ -109,6 +111,11 @@ class Keeper:
             self._writes = True
             job()
             self._writes = False
+
+
+def _await(event: threading.Event, setter: threading.Thread) -> None:
+    while setter.is_alive() and not event.wait(_LOOK_S):
+        pass
 
 
 def _serve(tend: weakref.WeakMethod[Callable[[Job | None], None]], jobs: SimpleQueue[Job | None]) -> None:

@@ -1,4 +1,4 @@
-"""Keeps the model's folder as new as model.safetensors, or makes the launch fail."""
+"""Keeps the model's folder as new as model.safetensors."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ class FolderExport:
     def __init__(self, context: Context) -> None:
         self._context = context
         self._exported: object = None  # the model that the last try began with
-        self._error = ""
+        self.error = ""
         self._is_last_try = False
 
     def observe(self) -> None:
         if result := self._context.seen.results.get(WriteFolder()):
-            self._error = "" if result.outcome is Outcome.FINISHED else result.text
+            self.error = "" if result.outcome is Outcome.FINISHED else result.text
 
     def update(self) -> None:
         """Writes the folder if this launch has written a model since the last try."""
@@ -26,9 +26,7 @@ class FolderExport:
     def finish(self) -> bool:
         """Returns whether the outcome is known. An earlier failure gets one more try, since room may have been made."""
         if not self._is_last_try:
-            self._is_last_try, self._exported = True, None if self._error else self._exported
+            self._is_last_try, self._exported = True, None if self.error else self._exported
             self.update()
             return False
-        if self._error:
-            self._context.fail("no-model-folder", self._error)
         return True

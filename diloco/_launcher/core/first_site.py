@@ -172,12 +172,8 @@ class FirstSite:
             present = not view or bool(view.connected) or may_return
             self._others_leave.start()
             return self._others_leave.elapsed_s < limit_s and present
-        if (
-            self._learners.processes
-            and not context.view.budget
-            and context.full_answer
-            and not self._guests.may_train()
-        ):
+        ends_with_scripts = self._learners.processes and not context.view.budget
+        if ends_with_scripts and context.full_answer and not self._guests.may_train():
             return False
         if not context.in_pod and context.full_answer and self._started:
             end = "its budget is spent or you stop it" if context.view.budget else "you stop it"

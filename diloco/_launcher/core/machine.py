@@ -83,6 +83,14 @@ class Machine:
 
     def _conclude(self) -> Exit:
         context, learners, site = self._context, self.learners, self._site
+        signals = context.seen.signals
+        is_cut_short = signals and (
+            learners.cut_short or not site.is_current or (self._interrupted and not site.is_over)
+        )
+        if self._folder.error and is_cut_short:  # A preempted job must keep the status by which it is requeued.
+            context.do(Say(f"Error: {self._folder.error}.", "no-model-folder"))
+        elif self._folder.error:
+            context.fail("no-model-folder", self._folder.error)
         complete = not (context.stopping or context.failures or (learners.failed and not context.spent))
         if not (context.stopping or context.spent or context.failures):
             if failed := learners.failed:
@@ -93,10 +101,10 @@ class Machine:
                     "diloco.DiLoCoOptimizer, and close(finish=True) where the script closes it"
                 )
                 context.fail("nothing-merged", text, next(iter(learners.processes)))
-        status, signals = 0, context.seen.signals
+        status = 0
         if context.failures:
             status = context.failure_status
-        elif signals and (learners.cut_short or not site.is_current or (self._interrupted and not site.is_over)):
+        elif is_cut_short:
             status = 128 + signals[0]
         return Exit(
             status, context.failures, complete and not learners.skipped, site.is_current, site.is_over, site.sites

@@ -39,8 +39,5 @@ class Ranks:
         """The errors of later ranks are only consequences of the first."""
         if succeeded:
             return Outcome.STOPPED if "stopped" in self._learners.values() else Outcome.FINISHED
-        return (
-            Outcome.FAILED
-            if self.first_failure and self.first_failure[1] > 0 and not self._signalled
-            else Outcome.KILLED
-        )
+        has_raised = self.first_failure and self.first_failure[1] > 0 and not self._signalled
+        return Outcome.FAILED if has_raised else Outcome.KILLED

@@ -30,7 +30,7 @@ from diloco._launcher.sites.follower import FollowingLine
 from diloco._launcher.sites.line import Line
 from diloco._launcher.state import presence, site_copy
 from diloco._launcher.state.model_folder import write_folder
-from diloco._launcher.state.roles import check_role, step_down
+from diloco._launcher.state.roles import check_role, step_down, survey
 from diloco._shards import Status
 from diloco._tools.command import CommandError
 
@@ -50,9 +50,10 @@ def run(options: LaunchOptions, placement: Placement) -> int:
         if warning := missing_kernels(options, placement):
             display.say(warning)
         check_role(options)
-        syncer = None if options.join else stack.enter_context(closing(Syncer(options, placement, display.say)))
+        found = survey(options)
+        syncer = None if options.join else stack.enter_context(closing(Syncer(options, placement, found, display.say)))
         options.directory.result_file.unlink(missing_ok=True)
-        return _Shell(options, placement, syncer, display, signals).run()
+        return _Shell(options, placement, syncer, display, signals).run(found)
 
 
 class _Shell:
@@ -69,12 +70,11 @@ class _Shell:
         self._status: Status = {}
         self._trains = False
         self._kept, self._about_the_copy = site_copy.kept_steps(options.directory), ""
-        self._found = events.Found(first_state=options.directory.timeline_file.exists())
         self._earlier_model, self._how_to_load = _identity(options.model), ""
         self._tasks = Tasks()
         self._began = time.monotonic()
 
-    def run(self) -> int:
+    def run(self, found: events.Found) -> int:
         options = self._options
         if options.join and self._placement.keys:
             key_file = self._placement.keys / "learner.secret"
@@ -83,13 +83,13 @@ class _Shell:
             self._children[events.FETCH] = module_child(events.FETCH, words, options)
         with closing(self._tasks):
             while True:
-                before, seen = self._machine.phase, self._observe()
+                before, seen = self._machine.phase, self._observe()._replace(found=found)
                 for action in self._machine.handle(seen, time.monotonic() - self._began):
                     if isinstance(action, events.Exit):
                         return self._conclude(action)
                     self._carry_out(action)
                 self._show(seen, before)
-                if self._machine.phase is before is not Phase.EXPORTING:
+                if self._machine.phase is before and before is not Phase.EXPORTING:
                     ends = before in (Phase.STARTING, Phase.FINALISING, Phase.SAVING, Phase.CLOSING)
                     time.sleep(_ENDING_POLL_S if ends and self._syncer else _POLL_S if self._syncer else _FAR_POLL_S)
 
@@ -113,7 +113,7 @@ class _Shell:
         finished, asked = self._islands.finished(seen.answer), self._options.directory.stop_asked()
         seen = seen._replace(finished=finished, signals=tuple(self._signals), stop_asked=asked, kept=self._kept)
         model = _identity(self._options.model)
-        seen = seen._replace(found=self._found, new_model=None if model == self._earlier_model else model)
+        seen = seen._replace(new_model=None if model == self._earlier_model else model)
         return self._syncer.add_to(seen, self._machine.phase) if self._syncer else seen
 
     def _carry_out(self, action: Action) -> None:
@@ -206,9 +206,8 @@ class _Shell:
             read = notices.of_learner if name in self._options.names else notices.warnings
             lines += read(name, child.new_lines(), now)
             if ending := seen.ended.get(name):
-                lines += notices.of_ending(
-                    name, now, has_died=trains and ending.outcome in (Outcome.KILLED, Outcome.FAILED)
-                )
+                has_died = trains and ending.outcome in (Outcome.KILLED, Outcome.FAILED)
+                lines += notices.of_ending(name, now, has_died=has_died)
         for line in lines:
             self._display.say(line)
         if (self._trains and before in (Phase.TRAINING, Phase.DRAINING)) or self._machine.learners.running:

@@ -29,7 +29,6 @@ from diloco._launcher.state.going_back import (
     clear_untrained,
     forget_if_untrained,
     go_back,
-    rescue_links,
     restore_rescued,
     wanted_snapshot,
 )
@@ -46,13 +45,8 @@ class Syncer:
     shards: Shards  # from open() on
     snapshots: Snapshots  # from begin() on
 
-    def __init__(self, options: LaunchOptions, placement: Placement, say: Callable[[str], None]) -> None:
-        self._placement, self._say, self._origin = placement, say, wanted_snapshot(options)
-        self._found = Found(
-            joined_state=bool(options.site and options.directory.timelines()),
-            rescued_weights=bool(rescue_links(options)),
-            wants_snapshot=self._origin is not None,
-        )
+    def __init__(self, options: LaunchOptions, placement: Placement, found: Found, say: Callable[[str], None]) -> None:
+        self._placement, self._say, self._found = placement, say, found
         self._options = options if self._found.joined_state else with_run_settings(options)
         self._places = SparePlaces(options, lasting_host=not placement.in_pod)
         self._logs = [EventLog(event_log(options, index)) for index in range(options.shards)]
@@ -84,7 +78,7 @@ class Syncer:
             with suppress(OSError):
                 seen = seen._replace(snapshot_age_s=max(0.0, time.time() - taken[-1].stat().st_mtime))
         displaced = bool(self._places.moved)
-        return seen._replace(found=self._found, invited=self._invited, served=self._served, displaced=displaced)
+        return seen._replace(invited=self._invited, served=self._served, displaced=displaced)
 
     @property
     def settings(self) -> dict[str, str]:
@@ -95,8 +89,8 @@ class Syncer:
         self._options = with_run_settings(self._options)
 
     def go_back(self) -> None:
-        assert self._origin
-        self._about_the_state += go_back(self._options, self._origin, self._undo)
+        if wanted := wanted_snapshot(self._options):
+            self._about_the_state += go_back(self._options, wanted, self._undo)
 
     def restore_rescued(self) -> None:
         self._about_the_state += restore_rescued(self._options, self._undo)
@@ -123,7 +117,7 @@ class Syncer:
         self._undo.pop_all()
         self._running.enter_context(tended(self._logs))
         self.snapshots = Snapshots(options, self.shards.line.arguments, self._say)
-        if options.from_snapshot is not None and not self._origin:
+        if options.from_snapshot is not None and not self._found.wants_snapshot:
             self._about_the_state.append(
                 f"The run has gone back to {options.from_snapshot} already, so it continues. To go back to it once "
                 f"more, remove {options.directory.origin_file} and launch again."

@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from diloco import config
+from diloco._checkpoint.atomic import replacing
 from diloco._launcher.options import learner_name
 from diloco._light import light
 from diloco._tools.command import CommandError
@@ -18,13 +19,11 @@ LEARNER_FILES = ("learner.secret", "syncer.public")
 
 
 def write_private(file: Path, text: str) -> None:
-    """Readers see the old text or the new one."""
+    """Replaces a file by one that only its owner can read."""
     try:
-        with tempfile.TemporaryDirectory(dir=file.parent) as scratch:
-            draft = Path(scratch, "draft")
-            draft.touch(mode=0o600)
+        with replacing(file) as draft:
+            draft.touch(mode=0o600, exist_ok=False)
             draft.write_text(text)
-            draft.replace(file)
     except OSError as error:
         raise OSError(f"cannot write {file}: {error.strerror}") from None
 

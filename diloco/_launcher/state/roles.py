@@ -17,11 +17,13 @@ from diloco import config
 from diloco._checkpoint.atomic import replace_text
 from diloco._checkpoint.manifest import Checkpoint
 from diloco._errors import coded
+from diloco._launcher.core.events import Found
 from diloco._launcher.core.timeline import taken_over
 from diloco._launcher.options import LaunchOptions, learner_name
 from diloco._launcher.sites.admission import has_joined, invited_sites
 from diloco._launcher.state.aside import Aside, entries_of
 from diloco._launcher.state.default_preset import with_default_preset
+from diloco._launcher.state.going_back import rescue_links, wanted_snapshot
 from diloco._launcher.state.model_folder import folders_in
 from diloco._launcher.state.site_copy import best_copy, described, present_timeline
 from diloco._launcher.state.timeline_files import has_state
@@ -36,6 +38,20 @@ _OF_A_FIRST_SITE = ("events*", "history.json", "report.html", "*.safetensors", "
 def check_role(options: LaunchOptions) -> None:
     if options.keys.exists() and has_joined(options) != bool(options.join):
         raise CommandError(f"this job is from before a take-over, and no longer fits {options.out}; launch it again")
+
+
+def survey(options: LaunchOptions) -> Found:
+    """Looks at what the site's directory holds, for the machine to decide on."""
+    try:
+        wants_snapshot = wanted_snapshot(options) is not None
+    except CommandError:  # Going back then fails with it, so that the launch leaves its result.
+        wants_snapshot = True
+    return Found(
+        first_state=options.directory.timeline_file.exists(),
+        joined_state=bool(options.site and options.directory.timelines()),
+        rescued_weights=bool(rescue_links(options)),
+        wants_snapshot=wants_snapshot,
+    )
 
 
 def take_over_state(options: LaunchOptions, say: Callable[[str], None]) -> None:
@@ -95,16 +111,8 @@ def _make_state(options: LaunchOptions, copy: Checkpoint) -> str:
     trained = metadata["trained"] | {"": max(0, metadata["tokens"] - sum(metadata["trained"].values()))}
     settings = light.chosen_settings(metadata["settings"], set(metadata["fitted"]))
     values, data = KeptWeights(copy).tensor, json.dumps(metadata["data"]) if "data" in metadata else ""
-    light.store_kept(
-        str(options.state),
-        metadata["outline"],
-        values,
-        metadata["versions"],
-        settings,
-        metadata["clock"],
-        trained,
-        data,
-    )
+    outline, versions, clock = metadata["outline"], metadata["versions"], metadata["clock"]
+    light.store_kept(str(options.state), outline, values, versions, settings, clock, trained, data)
     replace_text(directory.inherited_file, json.dumps(settings, indent=1) + "\n")
     replace_text(directory.timeline_file, taken_over(secrets.token_hex(4), metadata["timeline"]) + "\n")
     return (

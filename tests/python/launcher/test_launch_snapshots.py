@@ -193,6 +193,7 @@ def test_a_snapshot_that_cannot_be_used_changes_nothing(linked: bool, tmp_path: 
     for name, why in {"typo": "no snapshot", "other": "a run with", "weights": "whole", "moments": "damaged"}.items():
         done = run_diloco(*LAUNCH, "--from-snapshot", name, SCRIPT, cwd=tmp_path)
         assert done.returncode != 0 and why in done.stderr, done.stderr
+        assert "start-refused" in (out / "result.json").read_text()
         assert (contents(out / "state"), (out / "model.safetensors").read_bytes()) == before
         assert not list(tmp_path.rglob("abandoned-*"))
 

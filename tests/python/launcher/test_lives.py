@@ -286,6 +286,12 @@ def test_random_lives_find_a_mistake_in_the_machine(mistake, monkeypatch):
     print(*found.value.__notes__[1:], sep="\n")  # Hypothesis's notes have the plan and the events, for MISTAKES.
 
 
+def test_a_preempted_launch_keeps_its_status_when_its_folder_fails():
+    events = [Event(0, Phase.TRAINING, 6, fault, 3) for fault in ("folder_has_no_room", "job_is_requeued")]
+    (world := World(Plan(0, 1, 1, "asks", 0, False, None, True), events)).live()
+    assert [line[-1].status for line in world.story if isinstance(line[-1], Exit)] == [143, 1, 0]
+
+
 def test_snapshots_keep_their_interval_across_launches_and_a_failed_one_is_soon_tried_again():
     context, taken = Context(LaunchOptions([], "run", 1, 1, 1, None, None, 60), in_pod=False), []
     context.observe(Observation(snapshot_age_s=3000), 0)
