@@ -91,6 +91,7 @@ nav:
   - Design:
       - docs/design/algorithm.md
       - docs/design/failures.md
+      - docs/design/ledger.md
       - docs/design/compression.md
       - docs/design/memory.md
       - docs/design/decisions.md

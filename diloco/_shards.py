@@ -81,3 +81,8 @@ def joined(answers: Sequence[Answer]) -> Status:
     """The status of the whole run, by the rules of csrc/diloco/watch/joined_status.cpp."""
     rows = [{"index": index, **answer._asdict()} for index, answer in enumerate(answers)]
     return dict(json.loads(light.joined_status(json.dumps(rows))))
+
+
+def written_off(status: Status) -> int:
+    """Returns the tokens that were trained on and do not count, because their updates are lost."""
+    return int(sum(status["trained"][name] - tokens for name, tokens in status.get("counted_tokens", {}).items()))

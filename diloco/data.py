@@ -9,6 +9,7 @@ import operator
 import os
 import re
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from functools import partial
 from typing import Any, Literal
 
@@ -62,7 +63,7 @@ class ShareLoader(Loader):
     no set_epoch() call is needed. An epoch's last two batches may be smaller.
 
     Call `optimizer.recover(data=loader)` before the loop. The run then stores the position with its weights, for each
-    dataset apart, and the loader continues from there.
+    dataset apart, and the loader continues from there. Batches whose updates are dropped or lost come again.
 
     With `share="lease"` the syncer hands out the samples, or the files of a stream, to whichever learners there are. A
     loop then ends with the run's epoch, and there is no len(). Every batch is full, except the last one of a file
@@ -141,7 +142,9 @@ class ShareLoader(Loader):
 
     def __len__(self) -> int:
         """The number of batches in a whole epoch. TypeError with leases, or for a dataset that has no length."""
-        return self._source.length(self._cutter())
+        length = self._source.length(self._cutter())
+        self._source.has_told_length = True
+        return length
 
     def __iter__(self) -> Iterator[Any]:
         yield from self._source.batches(self._cutter())
@@ -157,13 +160,13 @@ class ShareLoader(Loader):
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """The next loop starts at the saved position. ValueError if that is a position in another share or order.
 
-        A loader that recover() continues still skips what the run has trained on since then. A position does not
-        name its dataset, so a restarted learner that has also read other data continues at the run's place alone.
+        A loader in the `data=` of recover() still skips what the run has merged since then, as do leases and a later
+        resume(). A position does not name its dataset, so such a loader ignores it in a run that has read other data.
         """
         self._source.load(state_dict)
 
     def attach(self, learner: DiLoCoOptimizer | Learner) -> None:
-        """Does for this loader alone what `recover(data=loader)` does, also after the first step.
+        """Continues this loader at the run's position unless you load another, also after the first step.
 
         All ranks of an island call it. ValueError if the run leases another dataset under this name.
         """
@@ -189,7 +192,8 @@ class ShareLoader(Loader):
             raise ValueError("resume: collective mode has no syncer that counts tokens; load the loader's state_dict()")
         return self._attach(_context_of(learner), tokens, {})
 
-    def _kept_position(self) -> KeptPosition:
+    def _kept_position(self, *, follows_run: bool) -> KeptPosition:
+        self._source.follows_run |= follows_run
         return KeptPosition(
             self._source.trained_state, lambda learner, kept: self._attach(learner, 0, kept), self.load_state_dict
         )
@@ -226,6 +230,7 @@ def _source_of(data: Data, share: tuple[int, int] | Literal["lease"], per_rank: 
             "leases, which share() stands for in a run with several sites, expected the whole stream on every rank. "
             "Leave out per_rank=True and split_dataset_by_node(), since the loader divides the stream itself"
         )
+    data = replace(data, files_end=not stream_traits.has_endless_part(data.dataset))
     return LeasedFiles(data) if data.kind is Kind.FILES else LeasedSequence(data)
 
 
@@ -236,3 +241,9 @@ def _context_of(learner: DiLoCoOptimizer | Learner) -> LearnerContext:
 def expect_read_ahead(loader: ShareLoader) -> None:
     """For the integrations, if their loop holds one batch that it has not trained on."""
     loader._source.reads_ahead = True
+
+
+def follow_run(loader: ShareLoader, *, tolerant: bool = True) -> ShareLoader:
+    """For the integrations: lets the run's position outrank that of a framework's checkpoint."""
+    loader._source.follows_run, loader._source.tolerant = True, tolerant
+    return loader

@@ -121,9 +121,10 @@ class Learner:
     def progress(self) -> float:
         """The share of `max_tokens` that all learners together have spent, from 0 to 1.
 
-        It is 0 without a budget and never decreases. Between two steps it is the same on all ranks of an island.
+        It is 0 without a budget and never decreases, so it stands still while lost work is made up for. Between two
+        steps it is the same on all ranks of an island.
         """
-        tokens, budget = self._runtime.context.budget()
+        tokens, budget = self._runtime.scheduled_tokens()
         if budget:  # A schedule that follows the budget is not repeated after a restart.
             self._runtime.tokens_to_repeat = 0
         return min(1.0, tokens / budget) if budget else 0.0

@@ -7,6 +7,7 @@
 #include <algorithm>
 #include <utility>
 
+#include "bind_leases.h"
 #include "bindings.h"
 #include "diloco/sim/cluster.h"
 #include "named_weights.h"
@@ -124,7 +125,7 @@ std::unique_ptr<PyCluster> make_cluster(const std::map<std::string, std::string>
                                         const std::vector<PyTensorSpec>& layout,
                                         const std::vector<PyLearnerSpec>& learners, std::uint64_t seed, double delay_s,
                                         double bytes_per_s, double merge_s, std::uint64_t payload_memory_bytes,
-                                        double learning_rate, bool with_training) {
+                                        double learning_rate, bool with_training, bool keeps_state) {
   sim::ClusterOptions options;
   options.settings = Settings::from_map(settings);
   options.settings.validate();
@@ -138,6 +139,7 @@ std::unique_ptr<PyCluster> make_cluster(const std::map<std::string, std::string>
     for (const auto& [from_s, to_s] : pauses) options.learners.back().pauses.push_back({from_s, to_s});
   }
   options.seed = seed;
+  options.keeps_state = keeps_state;
   options.delay_s = delay_s;
   options.bytes_per_s = bytes_per_s;
   options.merge_s = merge_s;
@@ -193,7 +195,7 @@ void bind_cluster(py::module_& m) {
   py::class_<PyCluster>(m, "VirtualCluster")
       .def(py::init(&make_cluster), py::arg("settings"), py::arg("layout"), py::arg("learners"), py::arg("seed"),
            py::arg("delay_s"), py::arg("bytes_per_s"), py::arg("merge_s"), py::arg("payload_memory_bytes"),
-           py::arg("learning_rate"), py::arg("with_training"))
+           py::arg("learning_rate"), py::arg("with_training"), py::arg("keeps_state"))
       .def("run_until", &PyCluster::run_until, py::arg("t"), py::arg("begin"), py::arg("step"))
       .def("now", [](PyCluster& self) { return self.get().now(); })
       .def("kill_learner", on_learner(&Cluster::kill_learner), py::arg("learner"))
@@ -201,6 +203,11 @@ void bind_cluster(py::module_& m) {
       .def("freeze_learner", on_learner_switch(&Cluster::freeze_learner), py::arg("learner"), py::arg("frozen"))
       .def("partition_learner", on_learner_switch(&Cluster::partition_learner), py::arg("learner"), py::arg("cut_off"))
       .def("report_optimizer", report_optimizer, py::arg("learner"), py::arg("orthogonal"), py::arg("stride"), py::arg("momentum"))
+      .def("lease",
+           [](PyCluster& self, std::size_t learner, const py::dict& request) {
+             return self.get().lease(self.index(learner), lease_in(request));
+           },
+           py::arg("learner"), py::arg("request"))
       .def("poison", on_learner(&Cluster::poison), py::arg("learner"))
       .def("kill_syncer", [](PyCluster& self) { self.get().kill_syncer(); })
       .def("start_syncer", [](PyCluster& self) { self.get().start_syncer(); })

@@ -15,14 +15,33 @@ namespace {
 
 using PyMark = std::tuple<std::uint64_t, std::uint64_t, std::uint64_t, std::string, std::string>;
 
-// The keys are those of the message, and any may be left out.
 void ask_for_lease(LeaseLine& self, const py::dict& given) {
+  const Lease request = lease_in(given);
+  const py::gil_scoped_release release;
+  self.ask(request);
+}
+
+std::vector<PyMark> marks_of(const LeaseGrant& grant) {
+  std::vector<PyMark> marks;
+  marks.reserve(grant.marks.size());
+  for (const Mark& mark : grant.marks) marks.emplace_back(mark.at, mark.epoch, mark.taken, mark.state, mark.name);
+  return marks;
+}
+
+std::unique_ptr<LeaseLine> open_lease_line(const std::string& endpoint, double patience_s, const PyKeys& keys, Incarnation incarnation) {
+  const py::gil_scoped_release release;
+  return std::make_unique<LeaseLine>(endpoint, patience_s, key_files(keys), incarnation);
+}
+
+}  // namespace
+
+Lease lease_in(const py::dict& given) {
   const auto take = [&]<typename T>(const char* key, T& into) {
     if (given.contains(key)) into = given[key].cast<T>();
   };
   Lease request;
   std::uint8_t kind = 0;
-  std::vector<PyMark> marks;
+  std::vector<std::tuple<std::uint64_t, std::uint64_t, SpanEdges, std::vector<PyMark>>> batches;
   take("name", request.name);
   take("samples", request.dataset.samples);
   take("order", request.dataset.order);
@@ -36,27 +55,19 @@ void ask_for_lease(LeaseLine& self, const py::dict& given) {
   take("digests", request.digests);
   take("from", request.from);
   take("share", request.share);
-  take("marks", marks);
+  take("batches", batches);
+  take("after", request.after);
+  take("rewinds", request.rewinds);
+  take("file", request.file);
+  take("tolerant", request.tolerant);
   take("recalls", request.recalls);
   request.dataset.kind = static_cast<DatasetKind>(kind);
-  for (const auto& [at, epoch, taken, state, learner] : marks) request.marks.push_back({at, epoch, taken, state, learner});
-  const py::gil_scoped_release release;
-  self.ask(request);
+  for (const auto& [id, token, read, marks] : batches) {
+    Batch& batch = request.batches.emplace_back(Batch{id, token, read});
+    for (const auto& [at, epoch, taken, state, name] : marks) batch.marks.push_back({at, epoch, taken, state, name});
+  }
+  return request;
 }
-
-std::vector<PyMark> marks_of(const LeaseGrant& grant) {
-  std::vector<PyMark> marks;
-  marks.reserve(grant.marks.size());
-  for (const Mark& mark : grant.marks) marks.emplace_back(mark.at, mark.epoch, mark.taken, mark.state, mark.learner);
-  return marks;
-}
-
-std::unique_ptr<LeaseLine> open_lease_line(const std::string& endpoint, double patience_s, const PyKeys& keys, Incarnation incarnation) {
-  const py::gil_scoped_release release;
-  return std::make_unique<LeaseLine>(endpoint, patience_s, key_files(keys), incarnation);
-}
-
-}  // namespace
 
 void bind_leases(py::module_& m) {
   py::class_<LeaseGrant>(m, "LeaseGrant")
@@ -70,6 +81,11 @@ void bind_leases(py::module_& m) {
       .def_readonly("overrules", &LeaseGrant::overrules)
       .def_readonly("lost", &LeaseGrant::lost)
       .def_property_readonly("marks", &marks_of)
+      .def_readonly("known", &LeaseGrant::known)
+      .def_readonly("merged", &LeaseGrant::merged)
+      .def_readonly("heard", &LeaseGrant::heard)
+      .def_readonly("settled", &LeaseGrant::settled)
+      .def_readonly("rewinds", &LeaseGrant::rewinds)
       .def_readonly("sync_every", &LeaseGrant::sync_every)
       .def_readonly("other_data", &LeaseGrant::other_data);
   py::class_<LeaseLine>(m, "LeaseLine")

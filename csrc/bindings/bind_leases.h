@@ -3,8 +3,12 @@
 
 #include <pybind11/pybind11.h>
 
+#include "diloco/wire/lease_messages.h"
+
 namespace diloco::bindings {
 
+// The keys are those of the message, and any may be left out.
+Lease lease_in(const pybind11::dict& given);
 void bind_leases(pybind11::module_& m);
 
 }  // namespace diloco::bindings

@@ -1,4 +1,4 @@
-"""A fixed share. Its learner reports the position after every step, and the run stores it with the weights."""
+"""A fixed share. Its learner reports the position after every step, and the run stores that of the merged steps."""
 
 from __future__ import annotations
 
@@ -9,24 +9,30 @@ from typing import Any
 
 from diloco._data import unattached
 from diloco._data.cutter import Cutter, Position
-from diloco._data.lease_line import LeaseLine, Mark
-from diloco._data.source import LAG_BATCHES, Data, Kind, Record, Source
+from diloco._data.journal import Mark
+from diloco._data.lease_line import LeaseLine, next_token
+from diloco._data.share_reports import ShareReports, mark_of_share
+from diloco._data.source import Data, Record, Source
 from diloco.recovery.trained import tokens_of_earlier_lives, tokens_of_this_life
 
-_STATE_EVERY = 8  # steps
+_AGREE_EVERY = 16  # steps, after which the ranks of an island hear whether they must go back
+_NOT_REPEATED = (
+    "updates were lost, and their samples wait for the next epoch, because the script relies on len(loader). With a "
+    'token budget or share="lease" they are read again'
+)
 
 
 class FixedShare(Source):
     def __init__(self, data: Data, share: tuple[int, int]) -> None:
         super().__init__(data)
         self._share, self._number = share, share[1] << 32 | share[0]
-        self._line: LeaseLine | None = None
+        self._reports: ShareReports | None = None
         self._of_run: Mark | None = None  # until the first step
-        self._mark: Mark | None = None  # as of the last step
-        self._state_due_in = 0
+        self._start: Mark | None = None  # where the loader was put, until the next step
+        self._target: Mark | None = None  # where it goes before the next batch
 
     def __getstate__(self) -> dict[str, Any]:
-        return super().__getstate__() | {"_line": None}
+        return super().__getstate__() | {"_reports": None}
 
     @abstractmethod
     def _point(self) -> Position: ...
@@ -49,20 +55,51 @@ class FixedShare(Source):
         return self._point()[0]
 
     def batches(self, cutter: Cutter) -> Iterator[Any]:
-        for batch in super().batches(cutter):
-            if not (self.moved or self.attached):
-                unattached.note_start()
-            yield batch
+        """A loop that goes back for dropped work still ends with the epoch in which it began."""
+        epoch, has_jumped = self.epoch, False
+        while True:
+            if target := self._target:
+                self._target, self._untrained, has_jumped = None, False, True
+                self._go_to(target)
+            for batch in super().batches(cutter):
+                if not (self.moved or self.attached):
+                    unattached.note_start()
+                yield batch
+                if self._target:
+                    break
+            if not (self._target or (has_jumped and self.epoch <= epoch)):
+                return
+
+    def after_step(self) -> None:
+        super().after_step()
+        if not self.attached:  # Another loader has just taken its place.
+            return
+        learner = self._learner
+        if learner.island is None or learner.steps % _AGREE_EVERY == _AGREE_EVERY - 1:
+            target = learner.of_leader(self._take_target)
+            self._target = Mark(*target) if target else self._target
+
+    def _take_target(self) -> Mark | None:
+        target = self._reports.take_target() if self._reports else None
+        if target and target[1:3] < self._point() and self._has_counted_steps():
+            self._learner.warn("data-position", _NOT_REPEATED)
+            return None
+        return target
 
     def load(self, saved: Mapping[str, Any]) -> None:
         super().load(saved)
-        self._catch_up()
+        if self.follows_run:
+            self._catch_up()
+        self._start, self._target = self._mark(), None
 
     def close(self) -> None:
-        if self._line is not None:
-            self._line.close({"marks": [self._mark]} if self._mark else None)
-        self._line = self._mark = self._of_run = None
+        if self._reports is not None:
+            self._reports.close()
+        self._reports = self._of_run = None
         super().close()
+
+    def _mark(self) -> Mark:
+        return Mark(self._number, *self._point(), self._state_text())
 
     def _describe(self) -> dict[str, Any]:
         return super()._describe() | {"share": self._number}
@@ -74,38 +111,31 @@ class FixedShare(Source):
         return id(self)
 
     def _continue(self, line: LeaseLine | None, record: Record, cutter: Cutter, kept: Mapping[str, Any]) -> None:
-        learner, self._line = self._learner, line
-        if self._share[1] == 1:  # Other learners may have their own pass through a dataset that looks the same.
-            own = [mark for mark in record.marks if mark.at != self._number or mark.learner == learner.learner_id]
-            record = record._replace(marks=own)
-        self._of_run = mark = next((mark for mark in record.marks if mark.at == self._number), None)
-        self._take_if_near(kept, cutter)
+        name, is_obeyed = self._learner.learner_id, self._is_loaded
+        self._reports = ShareReports(line, name, knows_record=record.answered or is_obeyed) if line else None
+        self._of_run = mark_of_share(record.marks, self._number, name)
+        self._take_if_ahead(kept)
+        self._is_loaded = is_obeyed
+        if not is_obeyed:
+            self._go_to_record(record, cutter)
+        self._start = self._mark()
+
+    def _go_to_record(self, record: Record, cutter: Cutter) -> None:
         self._catch_up()
         if part := self._part_of(record):
-            if part > self.samples_read(cutter) and (record.read or not mark):
+            if part > self.samples_read(cutter) and (record.read or not self._of_run):
                 self._start_after(part, cutter)
-        elif record.other_data:
-            return  # The learner's tokens say nothing about this dataset.
-        elif mark:
-            self._refine_by_tokens(cutter)
-        else:
+        elif not (self._of_run or record.other_data):  # Otherwise the learner's tokens add nothing about this dataset.
             self._continue_by_tokens(cutter, answered=record.answered)
 
-    def _take_if_near(self, kept: Mapping[str, Any], cutter: Cutter) -> None:
-        """A kept position may add the last few batches, of which the run has not heard."""
-        mark, before, saved = self._of_run, self._point(), self.state()
+    def _take_if_ahead(self, kept: Mapping[str, Any]) -> None:
+        before, saved = self._point(), self.state()
         with suppress(ValueError, LookupError):
             super().load(kept)
-            is_far = mark and self._point() > (mark.epoch, mark.taken + LAG_BATCHES * cutter.step)
-            if is_far or self._point() < before:
+            if self._point() < before:
                 self._load(saved)
-
-    def _refine_by_tokens(self, cutter: Cutter) -> None:
-        """A mark may lag by a step, so tokens that nearly agree with it are more exact."""
-        if self._data.kind is Kind.INDEXED and self._tokens and not callable(self._tokens):
-            samples = self._learner.of_leader(lambda: self._samples_trained(cutter))
-            if samples and abs(samples - self.samples_read(cutter)) <= 2 * LAG_BATCHES * cutter.step:
-                self._start_after(samples, cutter)
+            elif self._of_run and self._point() > self._of_run[1:3] and not self._learner.crossed.tokens:
+                self._news = "data-position", _NOT_REPEATED
 
     def _catch_up(self) -> None:
         """The run has trained on what lies between a checkpoint and its own mark."""
@@ -114,7 +144,7 @@ class FixedShare(Source):
 
     def _continue_by_tokens(self, cutter: Cutter, *, answered: bool) -> None:
         if not (self._tokens or answered or self.moved):
-            self._begins_again("the syncer does not answer")
+            self._begins_again("the syncer does not answer. It goes to the run's position when it hears of one")
         elif not self._tokens:
             self._lacks_record()
         elif samples := self._learner.of_leader(lambda: self._samples_trained(cutter)):
@@ -123,7 +153,7 @@ class FixedShare(Source):
     def _samples_trained(self, cutter: Cutter) -> int:
         learner = self._learner
         try:
-            learner.trained_before = tokens_of_earlier_lives(learner)
+            learner.trained_before = tokens_of_earlier_lives(learner, "counted_tokens")
         except ConnectionError as error:
             learner.warn(
                 "data-position",
@@ -135,21 +165,21 @@ class FixedShare(Source):
         return round(trained / self._tokens_of_a_sample(cutter)) if trained else 0
 
     def _trained(self) -> None:
-        self._of_run, readers = None, self._learner.readers
+        of_run, start, readers = self._of_run, self._start, self._learner.readers
+        self._of_run = self._start = None
         for slot, other in list(readers.items()):  # A script may make a new loader for each epoch.
             if other is not self and isinstance(other, FixedShare) and other.described == self.described:
                 readers.pop(slot).close()
-        if (line := self._line) is None:
+        if (reports := self._reports) is None or self._target:
             return
-        (epoch, taken), last = self._point(), self._mark
-        self._state_due_in = self._state_due_in - 1 if last and last.epoch == epoch else 0
-        self._mark = Mark(self._number, epoch, taken, self._state_text())
-        if (reply := line.reply()) and reply.learners:
+        if start and not (of_run and of_run[:3] == start[:3]):
+            reports.add(0, start)
+        reports.add(next_token(self._learner), self._mark())
+        for other_learner in reports.take_reply():
             self._learner.warn(
                 "shares-overlap",
-                f"its share {self._share} overlaps that of '{reply.learners[0]}'. Give all learners one count and each "
+                f"its share {self._share} overlaps that of '{other_learner}'. Give all learners one count and each "
                 'its own index, or share="lease"',
             )
-        if line.is_ready(self._learner):
-            line.ask({"marks": [self._mark if self._state_due_in <= 0 else self._mark._replace(state="")]})
-            self._state_due_in = _STATE_EVERY if self._state_due_in <= 0 else self._state_due_in
+        if reports.line.is_ready(self._learner):
+            reports.ask()

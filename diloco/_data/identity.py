@@ -8,6 +8,7 @@ import zlib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from hashlib import blake2b
 from itertools import cycle, islice
 from numbers import Number
 from typing import Any
@@ -21,6 +22,7 @@ from diloco._data.strand import become_worker
 from diloco._errors import log_warning
 
 _SAMPLES = _FIELDS = 8  # These are the protocol's numbers.
+_SAMPLES_OF_A_FILE = 4
 _FLOATS = 256  # of one field
 _FOLDER = re.compile(r"\A(?:\w+://|/|\./|\.\./|~/)[^\n]{0,1000}/(?=[^\n/]+\Z)|\A\S{1,1000}/(?=[^\s/]+\.\w+\Z)")
 
@@ -29,17 +31,33 @@ def digests_of(dataset: Any, given: str | None, options: dict[str, Any]) -> list
     """A dataset that is meant for workers is read by one, since it may open files that must not be inherited."""
     if given is not None:
         return [_digest(given.encode(errors="replace"))] * _SAMPLES
-    probe = _Probe(dataset, options.get("worker_init_fn"))
     try:
         with _random_states_kept():
-            if not options.get("num_workers"):
-                return list(probe)
-            context = options.get("multiprocessing_context")
-            return list(DataLoader(probe, None, num_workers=1, multiprocessing_context=context))
+            return _read(_Probe(dataset, options.get("worker_init_fn")), options)
     except Exception as error:  # of the script's own dataset
         text = "the dataset's samples cannot be compared with the run's (%s); give ShareLoader an identity="
         log_warning("data-position", text, repr(error))
         return []
+
+
+def name_of_file(file: Any, identity: str | None, of_dataset: list[int], options: dict[str, Any]) -> str:
+    """Names a file of a stream by its first samples, without the dataset's random fields. "" if they tell nothing."""
+    try:
+        digests = _read(_FileProbe(file, options.get("worker_init_fn")), options)
+    except Exception:  # The file's reader will raise it.
+        return ""
+    if identity is None:
+        digests = [digest if steady else 0 for digest, steady in zip(digests, of_dataset, strict=False)]
+    if all(len(set(digests[at : at + _SAMPLES])) == 1 for at in range(0, len(digests), _SAMPLES)):
+        return ""
+    return blake2b(repr((identity, digests)).encode(), digest_size=8).hexdigest()
+
+
+def _read(probe: _Probe, options: dict[str, Any]) -> list[int]:
+    if not options.get("num_workers"):
+        return list(probe)
+    context = options.get("multiprocessing_context")
+    return list(DataLoader(probe, None, num_workers=1, multiprocessing_context=context, generator=torch.Generator()))
 
 
 @dataclass
@@ -61,6 +79,9 @@ class _Probe(IterableDataset[int]):
         torch.default_generator.manual_seed(seed)
         random.seed(seed)
         np.random.seed(seed)
+        return self._digests()
+
+    def _digests(self) -> dict[str, list[int]]:
         samples = list(islice(cycle([_by_field(sample) for sample in self._samples()]), _SAMPLES))
         return {name: [sample.get(name, 0) for sample in samples] for name in (samples[0] if samples else ())}
 
@@ -78,6 +99,19 @@ class _Probe(IterableDataset[int]):
                 yield from islice(iterator, _SAMPLES)
             if state:
                 dataset.load_state_dict(*traits.unpacked_states(state))
+
+
+class _FileProbe(_Probe):
+    """It reads the samples once and seeds nothing, because training is under way."""
+
+    def __iter__(self) -> Iterator[int]:
+        become_worker(self.dataset, (0, 1), self.prepare)
+        with traits.without_pause():
+            fields = self._digests()
+        return (digest for name in sorted(fields)[:_FIELDS] for digest in fields[name])
+
+    def _samples(self) -> Iterator[Any]:
+        return islice(self.dataset, _SAMPLES_OF_A_FILE)
 
 
 def _listed(samples: Any) -> list[Any]:

@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader, Sampler
 
 from diloco._data.cutter import Cutter, Position
 from diloco._data.fixed import FixedShare
-from diloco._data.lease_line import Mark
+from diloco._data.journal import Mark
 from diloco._data.leased_steps import LeasedSteps
 from diloco._data.order import permutation
 from diloco._data.source import Data, Record

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterable
 from typing import Any
 
-from diloco._data.lease_line import LeaseLine, Mark, is_connected
+from diloco._data.journal import Mark
+from diloco._data.lease_line import LeaseLine, is_connected, next_token
 from diloco._data.spans import Spans
 from diloco._data.spare import spare, spare_ahead
 from diloco._learner.context import LearnerContext
@@ -23,23 +25,31 @@ _MOST_READ_SPANS, _MOST_HELD_SPANS = 8192, 1024  # These are the protocol's limi
 
 class Lease:
     def __init__(self, line: LeaseLine, read: Spans) -> None:
-        self.read = read  # The whole run has read these, as far as this learner knows.
+        self.read = read  # These are merged or under way in the whole run, as far as this learner knows.
+        self._merged = read  # Requests repeat these, which completes the record of a restarted syncer.
         self.refusal = ""
         self.connected = 0  # learners with leases
         self._line = line
-        self._own = Spans()  # This process has read these, and no reply has named them yet.
+        self._own = Spans()  # This process has passed over these, and no reply has named them yet.
         self._stock = Spans()
         self._drawn = Spans()  # The loader has these, and no step has trained on them yet.
         self._taken = Spans()  # These were read or leased at the last reply.
         self._others: frozenset[str] = frozenset()
-        self._marks: tuple[Mark, ...] = ()
-        self._sent_states: set[tuple[int, str]] = set()
         self._due_at, self._batches, self._sync_every = 0.0, 0, 0
         self._warned = False
 
-    def mark_read(self, positions: Spans) -> None:
+    def mark_trained(self, learner: LearnerContext, positions: Spans, marks: Iterable[Mark] = ()) -> None:
+        """Records what the coming step trains on. It is read for good once that step is merged."""
+        self._line.journal.add(next_token(learner), positions, marks)
+        self._take_out(positions)
+
+    def mark_loaded(self, positions: Spans) -> None:
+        """Records what a checkpoint has read. The syncer may overrule that."""
+        self._merged |= positions
+        self._take_out(positions)
+
+    def _take_out(self, positions: Spans) -> None:
         self.read |= positions
-        self._own |= positions - (positions - self._drawn)  # A loaded checkpoint has positions that were not drawn.
         self._drawn -= positions
         self._stock -= positions
 
@@ -47,10 +57,6 @@ class Lease:
         """They count as read, although nobody has leased them."""
         self.read |= positions
         self._own |= positions
-
-    def note(self, *marks: Mark) -> None:
-        """The next reports carry them."""
-        self._marks = marks
 
     def put_back(self) -> None:
         """The loader has dropped what it had drawn."""
@@ -65,21 +71,18 @@ class Lease:
 
     def close(self) -> None:
         """Returns what has not been read to the run."""
-        self._line.close(self._request(Spans(), 0) | {"marks": self._marks})
+        self._line.close(self._request(Spans(), 0))
 
     def _wanted(self) -> int:
         return 0
 
     def _ask(self, learner: LearnerContext, want: int) -> None:
         if not self.refusal and self._line.is_ready(learner):
-            known = set() if self._line.trouble else self._sent_states
-            marks = [mark._replace(state="") if (mark.at, mark.state) in known else mark for mark in self._marks]
-            self._sent_states = {(mark.at, mark.state) for mark in self._marks}
-            self._line.ask(self._request(self._stock | self._drawn, want) | {"marks": marks})
+            self._line.ask(self._request(self._stock | self._drawn, want) | self._line.journal.report())
             self._due_at, self._batches = time.monotonic() + _REPORT_EVERY_S, 0
 
     def _request(self, held: Spans, want: int) -> dict[str, Any]:
-        spans = {"read": self.read.edges[: 2 * _MOST_READ_SPANS], "held": held.edges[: 2 * _MOST_HELD_SPANS]}
+        spans = {"read": self._merged.edges[: 2 * _MOST_READ_SPANS], "held": held.edges[: 2 * _MOST_HELD_SPANS]}
         return spans | {"own": self._own.edges[: 2 * _MOST_READ_SPANS], "want": want, "connected": self.connected}
 
     def _take_reply(self, learner: LearnerContext) -> None:
@@ -91,20 +94,26 @@ class Lease:
     def _take_grant(self, learner: LearnerContext, reply: _C.LeaseGrant) -> None:
         self._warned, self._sync_every = False, reply.sync_every
         if reply.overrules:
-            self.read = self._own
+            self._merged = Spans()
             learner.warn(
                 "data-position",
                 "its position in the data is far ahead of the run's, as in a checkpoint from before the run went back. "
                 "It continues from the run's position",
             )
-        self.read |= Spans(reply.read)
-        self._own -= Spans(reply.read)
+        settled = self._line.journal.acknowledge(reply.heard, reply.settled, reply.rewinds)
+        self._merged |= Spans(reply.merged)
+        self._own -= self._merged
+        self.read = self._merged | Spans(reply.read) | self._own | self._line.journal.unheard()
+        self._note_given_back(settled - self.read)
         self._stock = (self._stock | Spans(reply.granted)) - self.read - self._drawn
         if not reply.waits:  # Otherwise the syncer has restarted, and has not heard from all learners yet.
             self._taken, self._others, self.connected = Spans(), frozenset(), 0
         self._taken |= Spans(reply.taken)
         self._others |= set(reply.learners) - {learner.learner_id}
         self.connected = max(self.connected, reply.connected)
+
+    def _note_given_back(self, positions: Spans) -> None:
+        """Its own work on these was dropped. The syncer leases them again."""
 
     def _draw(self, learner: LearnerContext, count: int) -> Spans:
         if (lacking := count - len(self._stock)) > 0:
@@ -154,16 +163,23 @@ class SampleLease(Lease):
         return max(_PORTIONS, min(_MOST_STEPS, steps))
 
     def _wanted(self) -> int:
-        return max(0, (self._steps() + self._ahead) * self._step - len(self._stock))
+        """A stock of the next epoch must not keep it from asking for samples that were given back in this one."""
+        size = self._line.dataset["samples"]
+        later = self._stock - Spans.below(((self._taken | self._stock).first_missing() // size + 1) * size)
+        return max(0, (self._steps() + self._ahead) * self._step - len(self._stock - later))
 
     def _request(self, held: Spans, want: int) -> dict[str, Any]:
         return super()._request(held, want) | {"tokens": self._tokens}
 
 
 class SequenceLease(SampleLease):
-    """Its positions only rise. It is short, because the others have passed what a lost learner leaves unread."""
+    """It only goes back for its own dropped work. It is short, because the others pass what a lost learner leaves."""
 
-    _floor = 0
+    _floor, _given_back = 0, Spans()
+
+    def _note_given_back(self, positions: Spans) -> None:
+        self._given_back |= positions
+        self._stock |= positions
 
     def put_back(self) -> None:
         self._floor = min([self._floor, *self._drawn.edges])
@@ -176,9 +192,9 @@ class SequenceLease(SampleLease):
         return super()._request(held, want) | {"from": self._floor}
 
     def _draw(self, learner: LearnerContext, count: int) -> Spans:
-        self._stock -= Spans.below(self._floor)
+        self._stock -= Spans.below(self._floor) - self._given_back
         portion = super()._draw(learner, count)
-        self._floor = portion.edges[-1]
+        self._floor, self._given_back = max(self._floor, portion.edges[-1]), self._given_back - portion
         return portion
 
     def _spare(self, count: int, taken: Spans, learner: str) -> Spans:
@@ -192,6 +208,23 @@ class FileLease(Lease):
     def __init__(self, line: LeaseLine, read: Spans) -> None:
         super().__init__(line, read)
         self._begun: dict[int, Mark] = {}
+
+    def rewind_if_due(self) -> bool:
+        """Gives up all files if work on them was dropped. They come back with the marks of the merged work."""
+        if is_due := self._line.journal.must_rewind:
+            self._line.journal.restart()
+            self.read, self._drawn, self._stock, self._begun = self._merged, Spans(), Spans(), {}
+        return is_due
+
+    def earlier_marks(self, learner: LearnerContext, name: str) -> list[Mark]:
+        """Returns how far the run has read the named file in streams that had other files."""
+        reply = self._line.recall(learner, name) if name and self._line.is_ready(learner) else None
+        return [Mark(*mark) for mark in reply.marks] if reply else []
+
+    def pass_over(self, mark: Mark) -> None:
+        """Counts a drawn file as read."""
+        self._line.journal.add(0, file := Spans([mark.at, mark.at + 1]), [mark])
+        self._take_out(file)
 
     def holds(self, file: int) -> bool:
         return file in self._drawn and not self.refusal
@@ -210,6 +243,7 @@ class FileLease(Lease):
 
     def _take_grant(self, learner: LearnerContext, reply: _C.LeaseGrant) -> None:
         super()._take_grant(learner, reply)
+        self._begun = {file: mark for file, mark in self._begun.items() if file not in Spans(reply.granted)}
         self._begun |= {mark[0]: Mark(*mark) for mark in reply.marks}
         self._drawn -= Spans(reply.lost) | self.read
         self._stock -= Spans(reply.lost)

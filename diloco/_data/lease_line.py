@@ -8,8 +8,9 @@ from collections.abc import Callable
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, TypeAlias
 
+from diloco._data.journal import Journal
 from diloco._learner.context import LearnerContext
 from diloco._native import _C
 from diloco._shards import addresses
@@ -19,30 +20,24 @@ _Answer: TypeAlias = tuple[_C.LeaseGrant, _C.LeaseLine]
 _CONNECT_S = 10.0
 _ANSWER_S = 30.0  # The weights may fill a slow link.
 _LAST_REPORT_S = 1.0
-_RECALL_S = 30.0
-_MOST_STATE_BYTES = 512 << 10  # of one request
+_RECALL_S, _RECALLS = 30.0, 3
 _SLICE_S = 0.2
-
-
-class Mark(NamedTuple):
-    """How far a file or a share has come, as in wire/lease_messages.h."""
-
-    at: int = 0
-    epoch: int = 0
-    taken: int = 0
-    state: str = ""
-    learner: str = ""
 
 
 def is_connected(learner: LearnerContext) -> bool:
     return bool(learner.native.stats()["state"] == "training")
 
 
+def next_token(learner: LearnerContext) -> int:
+    """Returns the number of the first token that travels with the coming step's update."""
+    return int(learner.native.stats()["tokens"]) + 1
+
+
 class LeaseLine:
     """It carries one request at a time. `dataset` has the fields that all requests share."""
 
     def __init__(self, learner: LearnerContext, dataset: dict[str, Any]) -> None:
-        self.dataset = dataset
+        self.dataset, self.journal = dataset, Journal()
         self.trouble = ""  # why the last request has failed
         self._address, self._keys = addresses(learner.syncer)[0], learner.keys
         self._incarnation = learner.native.incarnation()
@@ -58,6 +53,7 @@ class LeaseLine:
         stats, self._incarnation = learner.native.stats(), learner.native.incarnation()  # new if it has joined again
         if stats["reconnects"] != self._reconnects:
             self._reconnects, self._reply, self._line = stats["reconnects"], None, None
+            self.journal.acknowledge(heard=0)  # It may be a new syncer.
         return self._reply is None and stats["state"] == "training"
 
     def ask(self, request: dict[str, Any]) -> None:
@@ -70,7 +66,7 @@ class LeaseLine:
 
         def run() -> None:
             try:
-                reply.set_result(self._reply_to(self._whole(request), line, is_wanted))
+                reply.set_result(self._reply_to(self.dataset | request, line, is_wanted))
             except Exception as error:
                 reply.set_exception(error)
 
@@ -96,13 +92,16 @@ class LeaseLine:
             return None
         return grant
 
-    def recall(self, learner: LearnerContext) -> _C.LeaseGrant | None:
-        """Waits for the run's record of the dataset. A learner that is still receiving the weights gets it too."""
-        if learner.native.stats()["state"] in ("training", "joining"):
-            self.ask({"recalls": True})
-            wait(filter(None, [self._reply]), _RECALL_S)
-        reply, self._reply = self.reply(), None
-        return reply
+    def recall(self, learner: LearnerContext, file: str = "") -> _C.LeaseGrant | None:
+        """Waits for the run's record of the dataset, or of one file. A learner that is still joining gets it too."""
+        for _ in range(_RECALLS):
+            if learner.native.stats()["state"] in ("training", "joining"):
+                self.ask({"recalls": True, "file": file})
+                wait(filter(None, [self._reply]), _RECALL_S)
+                reply, self._reply = self.reply(), None
+                if reply:
+                    return reply
+        return None
 
     def close(self, last_report: dict[str, Any] | None) -> None:
         """If the report does not arrive soon, the learner tries once more when it has delivered its work."""
@@ -115,17 +114,9 @@ class LeaseLine:
     def _report(self, report: dict[str, Any], line: _C.LeaseLine | None) -> bool:
         with suppress(ConnectionError):
             line = line or _C.LeaseLine(self._address, 2 * _LAST_REPORT_S, self._keys, self._incarnation)
-            line.ask(self._whole(report))
+            line.ask(self.dataset | report | self.journal.report())
             return line.reply(_LAST_REPORT_S) is not None
         return False
-
-    def _whole(self, request: dict[str, Any]) -> dict[str, Any]:
-        """A mark whose state does not fit is only slower to reach."""
-        marks, room = [], _MOST_STATE_BYTES
-        for mark in request.get("marks", ()):
-            marks.append(mark if len(mark.state) <= room else mark._replace(state=""))
-            room -= len(marks[-1].state)
-        return self.dataset | request | {"marks": marks}
 
     def _reply_to(self, request: dict[str, Any], line: _C.LeaseLine | None, is_wanted: Callable[[], bool]) -> _Answer:
         if line is not None:

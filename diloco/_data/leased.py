@@ -41,10 +41,6 @@ class Leased(Source, Generic[_L]):
     def _begin(self, record: Record, cutter: Cutter) -> None:
         """Draws for the first time."""
 
-    @abstractmethod
-    def _is_near(self, record: Record, cutter: Cutter) -> bool:
-        """Whether the position only adds what the run may not have heard of yet."""
-
     def _read_in_shares(self, record: Record) -> Spans:
         self._begins_again("the run has read this stream in fixed shares so far, which leases cannot continue")
         return Spans()
@@ -111,7 +107,7 @@ class Leased(Source, Generic[_L]):
         self._epoch, self._read = epoch, Spans(saved["read"])
         if self._lease is not None:
             self._lease.put_back()
-            self._lease.mark_read(self._read)
+            self._lease.mark_loaded(self._read)
 
     def _continue(self, line: LeaseLine | None, record: Record, cutter: Cutter, kept: Mapping[str, Any]) -> None:
         if cutter.ranks > self._learner.ranks:
@@ -119,12 +115,11 @@ class Leased(Source, Generic[_L]):
                 f"the loader has ranks={cutter.rank, cutter.ranks}; expected at most the learner's "
                 f"{self._learner.ranks}. Pass ranks=(rank, count) among the data-parallel ranks of this learner"
             )
-        self._previews, self._thread_id, before = 0, threading.get_ident(), self.state()
+        self._previews, self._thread_id = 0, threading.get_ident()
         in_shares = not record.read and record.marks and all(mark.at >> 32 for mark in record.marks)
         with suppress(ValueError, LookupError):
-            self.load(kept)
-            if in_shares or not (record.is_empty or self._is_near(record, cutter)):
-                self._load(before)
+            self.load({} if in_shares else kept)
+        self._read -= record.read  # Only the rest is news to the run. Work that is under way may yet be lost.
         if line is not None:
             self._lease = self._new_lease(line, record, cutter)
             self._lease.claim(self._read_in_shares(record) if in_shares else Spans())

@@ -16,16 +16,20 @@ from torch.utils.data import default_collate
 
 from diloco._data import stream_traits as traits
 from diloco._data.cutter import Cutter
+from diloco._data.identity import name_of_file
+from diloco._data.journal import Mark
 from diloco._data.lease import FileLease
-from diloco._data.lease_line import LeaseLine, Mark
+from diloco._data.lease_line import LeaseLine
 from diloco._data.leased import Leased
 from diloco._data.order import permutation
-from diloco._data.source import LAG_BATCHES, Data, Record
+from diloco._data.source import Data, Record
 from diloco._data.spans import Spans
 from diloco._data.strand import Piece, Strand, collated
 from diloco._data.stream_position import Place
 
 _FILES_PER_READER = 20  # Then at most 5 % of an epoch is unfinished when the first reader begins the next one.
+_PROBED_FILES = 4
+_WHOLE_FILE = 1 << 60  # `taken` of a finished file, as in the protocol
 
 
 @dataclass
@@ -36,10 +40,14 @@ class _Rest:
 
 
 class LeasedFiles(Leased[FileLease]):
-    """A file is named by its position, which counts through all epochs."""
+    """A file has a position, which counts through all passes over the files. An epoch has one, unless it is repeated.
+
+    The run also keeps each file's name, so that a stream with other files can continue this one.
+    """
 
     def __init__(self, data: Data) -> None:
-        super().__init__(data)
+        once, self._passes = traits.without_repetition(data.dataset)
+        super().__init__(replace(data, dataset=once))
         self._files = traits.files_of(data.dataset)
         self._exact = not traits.has_unsaved_buffer(data.dataset)  # Otherwise a state would lose samples.
         self._marks: dict[int, Mark] = {}  # of the files that are begun
@@ -48,6 +56,10 @@ class LeasedFiles(Leased[FileLease]):
         self._turns: list[deque[int]] = []  # by rank, the files that it reads
         self._readers: dict[int, Iterator[Piece]] = {}
         self._rest: list[Any] = []
+        self._told: dict[int, Mark] = {}  # the marks as the journal has them
+        self._names: dict[int, str] = {}  # on rank 0, by index in the dataset
+        self._drawn_names: dict[int, str] = {}  # by position, until the journal has them
+        self._may_inherit = False  # whether the run has read other data, which may have had some of these files
         self._per_rank, self._warned = 1, False
 
     def __getstate__(self) -> dict[str, Any]:
@@ -71,20 +83,20 @@ class LeasedFiles(Leased[FileLease]):
         self._marks, self._ended = self._before = marks, Spans()
         self._turns, self._readers = [deque() for _ in self._turns], {}
 
-    def _is_near(self, record: Record, cutter: Cutter) -> bool:
-        taken = {mark.at: mark.taken for mark in record.marks}
-        ahead = (mark.taken - taken.get(file, 0) for file, mark in self._marks.items() if file not in record.read)
-        return not self._read - record.read and max(ahead, default=0) <= LAG_BATCHES * cutter.batch_size
-
     def _new_lease(self, line: LeaseLine, record: Record, cutter: Cutter) -> FileLease:
         self._expect_record(record)
         return FileLease(line, self._read)
 
     def _begin(self, record: Record, cutter: Cutter) -> None:
         self._turns, self._readers, self._per_rank = [deque() for _ in range(cutter.ranks)], {}, 1
-        self._tell_lease()
+        self._may_inherit, self._told = record.other_data, {}
+        if self._lease is not None:
+            self._lease.mark_loaded(self._ended)
+            if record.other_data and record.is_empty:
+                self._inherit_pass(self._lease)
+        self._ended = Spans()
         self._draw()
-        self._epoch = max(self._epoch, self._lowest_epoch())
+        self._epoch = max(self._epoch, self._lowest_pass() // self._passes)
 
     def _preview(self, cutter: Cutter) -> Iterator[tuple[int, Any]]:
         whole = self._data.dataset.shard(1, 0)
@@ -110,20 +122,22 @@ class LeasedFiles(Leased[FileLease]):
     def _next_batch(self, cutter: Cutter, *, may_end: bool) -> list[Any]:
         """It returns the batch in a list, which is empty at the end of the epoch."""
         batch: list[Any] = []
-        waiting, marks, first_epoch = set(range(cutter.ranks)), dict(self._marks), None
+        waiting, marks, first_pass = set(range(cutter.ranks)), dict(self._marks), None
         while waiting:
             self._draw()
-            lowest = self._lowest_epoch()
-            if lowest > (first_epoch := lowest if first_epoch is None else first_epoch) + 1:
+            lowest = self._lowest_pass()
+            if lowest > (first_pass := lowest if first_pass is None else first_pass) + 1:
                 raise cutter.no_batch(len(self._rest))
-            if len(waiting) == cutter.ranks and lowest > self._epoch:
-                self._epoch = lowest
+            if len(waiting) == cutter.ranks and lowest // self._passes > self._epoch:
+                self._epoch = lowest // self._passes
                 if may_end:
                     return []
             place = None
             if cutter.rank in waiting:
                 batch, place = self._read_piece(cutter)
-            waiting -= self._exchange(cutter.rank, place, bool(batch))
+            if (served := self._exchange(cutter.rank, place, bool(batch))) is None:
+                return self._next_batch(cutter, may_end=may_end)
+            waiting -= served
         self._before = marks, self._ended
         return batch
 
@@ -140,10 +154,12 @@ class LeasedFiles(Leased[FileLease]):
         samples, self._rest = self._rest[: cutter.batch_size], self._rest[cutter.batch_size :]
         return [collated(samples, self._data.options)], piece.after
 
+    def _index(self, file: int) -> int:
+        number, index = divmod(file, self._files)
+        return int(permutation(self._files, number)[index]) if number else index
+
     def _strand(self, file: int, cutter: Cutter) -> Strand:
-        (epoch, index), mark, options = divmod(file, self._files), self._marks[file], self._data.options
-        if epoch:
-            index = int(permutation(self._files, epoch)[index])
+        epoch, mark, options = file // self._files, self._marks[file], self._data.options
         if not self._exact:  # The epoch seeds the shuffle buffer, which would put all files into one order.
             epoch = file
         if cutter.drop_last:
@@ -151,15 +167,21 @@ class LeasedFiles(Leased[FileLease]):
             options = options | {"collate_fn": partial(_whole_batch, collate, cutter.batch_size)}
         state_at, _, state = mark.state.partition(" ")
         start, own = Place(mark.taken, False, state, int(state_at or 0)), Cutter(cutter.batch_size, 0, 1, False)
-        return Strand(self._data.dataset.shard(self._files, index), (0, 1), (0, 1), own, epoch, start, options)
+        return Strand(
+            self._data.dataset.shard(self._files, self._index(file)), (0, 1), (0, 1), own, epoch, start, options
+        )
 
-    def _exchange(self, rank: int, place: Place | None, has_batch: bool) -> set[int]:
-        """Returns the ranks that have a batch."""
+    def _exchange(self, rank: int, place: Place | None, has_batch: bool) -> set[int] | None:
+        """Returns the ranks that have a batch, or None if dropped work has made all give up their files."""
         self._check_thread()
         lease = self._lease
         held = [file for turn in self._turns for file in turn]
         own = rank, place, has_batch, [file for file in held if lease and not lease.holds(file)]
-        told = self._learner.gather(own)
+        told = self._learner.gather((*own, bool(lease and lease.rewind_if_due())))
+        if told[0][4]:
+            self._marks, self._told, self._ended, self._rest = {}, {}, Spans(), []
+            self._turns, self._readers = [deque() for _ in self._turns], {}
+            return None
         for reader, after in {one[0]: Place(*one[1]) for one in told if one[1]}.items():
             self._advance(reader, after)
         for turn in self._turns:
@@ -185,21 +207,29 @@ class LeasedFiles(Leased[FileLease]):
     def _due(self, rank: int) -> int:
         return min(self._turns[rank], key=lambda file: file // self._files)
 
-    def _lowest_epoch(self) -> int:
+    def _lowest_pass(self) -> int:
         return min(map(min, self._turns)) // self._files
 
     def _draw(self) -> None:
         while lacking := [turn for turn in self._turns for _ in range(self._per_rank - len(turn))]:
             marks, self._per_rank = self._from_lease(partial(self._draw_files, len(lacking)))
-            for turn, mark in zip(lacking, (Mark(*one) for one in marks), strict=True):
+            for turn, mark in zip(lacking, (Mark(*one) for one in marks), strict=False):
                 turn.append(mark.at)
                 self._marks[mark.at] = max(mark, self._marks.get(mark.at, mark))
             held = {file for turn in self._turns for file in turn}
             self._marks = {file: mark for file, mark in self._marks.items() if file in held or file not in self._read}
 
     def _draw_files(self, count: int, lease: FileLease) -> tuple[list[Mark], int]:
-        """It also returns how many files a rank reads at a time from now on."""
-        marks = lease.draw(self._learner, count)
+        """Returns up to `count` files, and how many a rank reads at a time from now on."""
+        marks = []
+        for drawn in lease.draw(self._learner, count):
+            name = self._name(self._index(drawn.at)) if self._may_inherit or not drawn.taken else ""
+            mark = max([drawn, *self._inherited(lease, drawn.at, name)])
+            if mark.taken == _WHOLE_FILE:
+                lease.pass_over(Mark(mark.at, name=name))
+            else:
+                self._drawn_names[mark.at] = name
+                marks.append(mark)
         ranks = max(1, lease.connected) * len(self._turns)
         if 4 * ranks > self._files and not self._warned:
             self._warned = True
@@ -211,17 +241,44 @@ class LeasedFiles(Leased[FileLease]):
         most = self._files // (_FILES_PER_READER * ranks)
         return marks, max(1, min(self._data.options.get("num_workers", 0), most))
 
-    def _tell_lease(self) -> None:
-        ended, self._ended = self._ended, Spans()
-        self._read |= ended
-        if self._lease is not None:
-            self._lease.mark_read(ended)
-            self._lease.note(*(mark for mark in self._marks.values() if mark.taken))
+    def _name(self, index: int) -> str:
+        if index not in self._names:
+            data, digests = self._data, self.described["digests"]
+            self._names[index] = name_of_file(
+                data.dataset.shard(self._files, index), data.identity, digests, data.options
+            )
+        return self._names[index]
+
+    def _inherit_pass(self, lease: FileLease) -> None:
+        """Begins in the pass that an earlier stream with some of these files has left unfinished."""
+        for index in range(0, self._files, self._files // _PROBED_FILES):
+            if marks := lease.earlier_marks(self._learner, self._name(index)):
+                lease.claim(Spans.below(marks[-1].epoch * self._files))
+                return
+
+    def _inherited(self, lease: FileLease, file: int, name: str) -> Iterator[Mark]:
+        """Yields how far earlier streams have read this file in the same pass."""
+        for mark in lease.earlier_marks(self._learner, name) if self._may_inherit else ():
+            if self._news:
+                text = "its stream has other files, and goes on with the unread ones. Another name= reads all again"
+                self._news = "script-changed", text
+            # A shuffle buffer gives the file another order at another position.
+            if mark.epoch == file // self._files and (self._exact or mark.taken == _WHOLE_FILE):
+                yield Mark(file, 0, mark.taken)
 
     def _trained(self) -> None:
-        self._tell_lease()
-        if self._lease is not None:
-            self._lease.renew(self._learner)
+        ended, self._ended = self._ended, Spans()
+        self._read |= ended
+        if self._lease is None:
+            return
+        marks = [Mark(file, taken=_WHOLE_FILE) for file in ended]
+        for file, mark in self._marks.items():
+            if mark.taken != (told := self._told.get(file, Mark())).taken:
+                marks.append(mark._replace(state="") if mark.state == told.state else mark)
+        self._told = dict(self._marks)
+        named = [mark._replace(name=self._drawn_names.pop(mark.at, "")) for mark in marks]
+        self._lease.mark_trained(self._learner, ended, named)
+        self._lease.renew(self._learner)
 
 
 def _whole_batch(collate: Callable[[list[Any]], Any], size: int, samples: list[Any]) -> Any:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from itertools import chain, count
+from itertools import chain, count, pairwise
 from typing import Any
 
 from diloco._data import stream_traits as traits
 from diloco._data.cutter import Cutter
+from diloco._data.journal import Mark
 from diloco._data.lease import SampleLease, SequenceLease
-from diloco._data.lease_line import LeaseLine, Mark
+from diloco._data.lease_line import LeaseLine
 from diloco._data.leased_steps import LeasedSteps
 from diloco._data.source import FEWEST_LEASED_FILES, Data, Record
 from diloco._data.spans import Spans
@@ -21,7 +22,7 @@ _REACH_STEPS = 256  # A learner that starts reads at most this many steps of eac
 
 
 class _Cursor:
-    """It reads the stream epoch after epoch, and only forwards."""
+    """Reads the stream epoch after epoch. To go back, it starts again at one of its earlier marks."""
 
     def __init__(self, data: Data) -> None:
         workers = min(1, data.options.get("num_workers", 0))
@@ -30,6 +31,7 @@ class _Cursor:
         self._exact = not traits.has_unsaved_buffer(data.dataset)  # Otherwise a state leads to other samples.
         self._chunk: list[Any] = []
         self.mark = Mark()  # at the start of the chunk
+        self._earlier: list[Mark] = []  # The older they are, the further apart.
 
     def go_to(self, mark: Mark) -> None:
         self._chunk, self.mark = [], mark if mark.state else Mark()
@@ -40,17 +42,27 @@ class _Cursor:
 
     def sample(self, position: int) -> Any:
         if position < self.mark.taken:
-            self.go_to(Mark())
+            self._earlier = [mark for mark in self._earlier if mark.taken <= position]
+            self.go_to(self._earlier[-1] if self._earlier else Mark())
         while position >= (end := self.mark.taken + len(self._chunk)):
             mark = Mark(0, self.stream.position.epoch, end, self.stream.as_text(with_states=self._exact))
             self._chunk, self.mark = next(self.stream.rest_of_epoch(_CHUNKS)), mark
+            self._remember(mark)
         return self._chunk[position - self.mark.taken]
+
+    def _remember(self, mark: Mark) -> None:
+        """Keeps one or two marks for each doubling of their distance."""
+        kept = [mark]
+        for older, one in reversed(list(pairwise(self._earlier))):
+            if kept[-1].taken - older.taken > mark.taken - kept[-1].taken:
+                kept.append(one)
+        self._earlier = self._earlier[:1] + kept[::-1]
 
 
 class LeasedSequence(LeasedSteps):
     def __init__(self, data: Data) -> None:
         super().__init__(data)
-        self._cursor, self._warned = _Cursor(data), False
+        self._cursor, self._told, self._warned = _Cursor(data), Mark(), False
 
     def order(self) -> dict[str, Any]:
         return {"share": "lease", "samples": None, "files": 0}
@@ -88,7 +100,7 @@ class LeasedSequence(LeasedSteps):
         if start != self._cursor.mark:
             self._cursor.go_to(start)
         if self._lease is not None:
-            self._lease.claim(Spans.below(max(first, start.taken)))
+            self._lease.claim(Spans.below(max(first, start.taken)) - record.read)
         super()._begin(record, cutter)
 
     def _epoch_of(self, at: int) -> int:
@@ -103,14 +115,16 @@ class LeasedSequence(LeasedSteps):
         steps = (list(range(at, at + size)) for at in count(self._cursor.mark.taken, size))
         return ((size, batch) for batch in self._loaded(steps))
 
+    def _new_marks(self) -> list[Mark]:
+        told, self._told = self._told, self._cursor.mark
+        return [] if told == self._told else [self._told]
+
     def _trained(self) -> None:
-        if (lease := self._lease) is not None:
-            lease.note(self._cursor.mark)
-            if lease.connected > 1 and not self._warned:
-                self._warned = True
-                self._learner.warn(
-                    "slow-reading",
-                    "each rank reads as much of this stream as the whole run trains on. A stream of at least "
-                    f"{FEWEST_LEASED_FILES} files without skip() and take() is leased by file",
-                )
+        if self._lease is not None and self._lease.connected > 1 and not self._warned:
+            self._warned = True
+            self._learner.warn(
+                "slow-reading",
+                "each rank reads as much of this stream as the whole run trains on. A stream of at least "
+                f"{FEWEST_LEASED_FILES} files without skip() and take() is leased by file",
+            )
         super()._trained()

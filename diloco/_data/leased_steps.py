@@ -9,10 +9,11 @@ from itertools import count
 from typing import Any
 
 from diloco._data.cutter import Cutter
+from diloco._data.journal import Mark
 from diloco._data.lease import SampleLease
 from diloco._data.lease_line import LeaseLine
 from diloco._data.leased import Leased
-from diloco._data.source import LAG_BATCHES, Data, Record
+from diloco._data.source import Data, Record
 from diloco._data.spans import Spans
 
 
@@ -34,6 +35,9 @@ class LeasedSteps(Leased[SampleLease]):
     def _prefetched_steps(self) -> int:
         return 0
 
+    def _new_marks(self) -> list[Mark]:
+        return []
+
     def _position(self, *, before_last: bool) -> dict[str, Any]:
         read = self._read - self._last if before_last else self._read | self._last
         return {"epoch": self._epoch, "read": read.edges}
@@ -42,9 +46,6 @@ class LeasedSteps(Leased[SampleLease]):
         super()._load(saved)
         self._last = Spans()
         self._drawn.clear()
-
-    def _is_near(self, record: Record, cutter: Cutter) -> bool:
-        return len(self._read - record.read) <= LAG_BATCHES * cutter.step
 
     def _new_lease(self, line: LeaseLine, record: Record, cutter: Cutter) -> SampleLease:
         tokens = self._tokens_of_a_sample(cutter) if record.knows_no_data or not callable(self._tokens) else 0.0
@@ -78,7 +79,7 @@ class LeasedSteps(Leased[SampleLease]):
     def _trained(self) -> None:
         self._read |= self._last
         if self._lease is not None:
-            self._lease.mark_read(self._last)
+            self._lease.mark_trained(self._learner, self._last, self._new_marks())
             self._lease.renew(self._learner)
 
     def _step_at(self, at: int) -> Spans:

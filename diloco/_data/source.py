@@ -15,13 +15,13 @@ from torch.utils.data import IterableDataset
 from diloco._data import stream_traits as traits
 from diloco._data.cutter import Cutter
 from diloco._data.identity import digests_of
-from diloco._data.lease_line import LeaseLine, Mark
+from diloco._data.journal import Mark
+from diloco._data.lease_line import LeaseLine
 from diloco._data.spans import Spans
 from diloco._learner.context import LearnerContext
 
 Tokens: TypeAlias = float | Callable[[Any], int]  # of a sample, or a function of a batch; 0 if they are unknown
 
-LAG_BATCHES = 16  # A stored position may be this far ahead of the run's record, and is then the more exact one.
 FEWEST_LEASED_FILES = 16
 _ENDLESS = 1 << 56
 _MEASURED_BATCHES = 32
@@ -45,13 +45,14 @@ class Data:
     shuffle: bool
     seed: int
     options: dict[str, Any]
+    files_end: bool = True
 
     @property
     def kind(self) -> Kind:
         if not isinstance(self.dataset, IterableDataset):
             return Kind.INDEXED
         by_file = traits.divides_by_file(self.dataset) and traits.files_of(self.dataset) >= FEWEST_LEASED_FILES
-        return Kind.FILES if by_file else Kind.SEQUENCE
+        return Kind.FILES if by_file and self.files_end else Kind.SEQUENCE
 
     def described(self) -> dict[str, Any]:
         """The fields that all requests about this dataset share."""
@@ -65,16 +66,13 @@ class Data:
 
 
 class Record(NamedTuple):
-    """What the run knows of a dataset. `other_data` says that the learner has trained on another one."""
+    """What is merged or under way of a dataset. `other_data` says that the learner has trained on another one."""
 
     read: Spans
     marks: list[Mark]
     other_data: bool
+    is_empty: bool
     answered: bool
-
-    @property
-    def is_empty(self) -> bool:
-        return not (self.read or self.marks)
 
     @property
     def knows_no_data(self) -> bool:
@@ -98,6 +96,9 @@ class Source(ABC):
     def __init__(self, data: Data) -> None:
         self._data = data
         self.reads_ahead = False  # whether the loop takes a batch before it trains on the one before
+        self.follows_run = False  # whether the run's record outranks a position that the script loads
+        self.tolerant: bool | None = None  # of samples that differ from the run's; by default unless it follows the run
+        self.has_told_length = False
         self.described: dict[str, Any] = {}
         self._member: weakref.ref[LearnerContext] | None = None  # A learner that is dropped must close at once.
         self._tokens: Tokens = 0
@@ -199,23 +200,37 @@ class Source(ABC):
             self._is_loaded = True
 
     def attach(self, learner: LearnerContext, cutter: Cutter, tokens: Tokens, kept: Mapping[str, Any]) -> None:
-        """`kept` is a position that was stored for this learner, which may be outdated or of another dataset."""
+        """Continues at the run's position. `kept` was stored with this learner's state, perhaps of another dataset."""
         self._tokens, self.described = tokens or self._tokens, self.described or learner.of_leader(self._describe)
         for former in dict.fromkeys([self, learner.readers.get(self._slot(), self)]):
             former.close()
         learner.readers[self._slot()], self._member = self, weakref.ref(learner)
-        line = LeaseLine(learner, self.described) if learner.rank == 0 else None
-        read, marks, other_data, answered = learner.of_leader(lambda: _recall(line, learner))
-        record, self._news = Record(Spans(read), [Mark(*mark) for mark in marks], other_data, answered), None
+        line = LeaseLine(learner, self.described | {"tolerant": self._is_tolerant()}) if learner.rank == 0 else None
+        read, marks, other_data, *rest = learner.of_leader(lambda: _recall(line, learner))
+        record, self._news = Record(Spans(read), [Mark(*mark) for mark in marks], other_data, *rest), None
         if record.is_empty and other_data and learner.trained_before and not learner.steps:
             self._news = "script-changed", "its dataset is new to the run, and is read from its beginning"
         self._untrained = False
         # A position does not name its dataset. Where there have been several, only the run's record can be trusted.
         learner.began_without_record |= record.knows_no_data
-        self._takes_positions = learner.began_without_record or not other_data
-        if self._is_loaded and not self._takes_positions:
-            self._go_to_start()
-        self._continue(line, record, cutter, kept)
+        is_only_dataset = learner.began_without_record or not other_data
+        self._takes_positions = is_only_dataset or not self.follows_run
+        if self._is_loaded and (self.follows_run or tokens):
+            self._is_loaded = False
+            if not is_only_dataset:
+                self._go_to_start()
+        # A stored position includes unmerged work, so it holds only if recovery has brought that work back.
+        holds = learner.of_leader(lambda: record.is_empty or learner.crossed.tokens > 0 or self._has_counted_steps())
+        self._continue(line, record, cutter, kept if holds and is_only_dataset else {})
+
+    def _is_tolerant(self) -> bool:
+        """Version 0.2 compared no samples. Its programs have no identity=, recover(data=) or leased streams."""
+        tolerant = not self.follows_run if self.tolerant is None else self.tolerant
+        return tolerant and self.leases and self._data.kind is Kind.INDEXED and self._data.identity is None
+
+    def _has_counted_steps(self) -> bool:
+        """Whether the script may have planned its schedule by len(), so that further batches could overrun it."""
+        return self.has_told_length and not self._learner.budget()[1]
 
     def after_step(self) -> None:
         if not self.reads_ahead:
@@ -256,6 +271,8 @@ class Source(ABC):
             self._begins_again("the run has no record of them. loader.resume(optimizer, tokens=...) derives one")
 
 
-def _recall(line: LeaseLine | None, learner: LearnerContext) -> tuple[list[int], list[Any], bool, bool]:
-    reply = line.recall(learner) if line else None
-    return (reply.read, reply.marks, reply.other_data, True) if reply else ([], [], False, False)
+def _recall(line: LeaseLine | None, learner: LearnerContext) -> tuple[list[int], list[Any], bool, bool, bool]:
+    if line is None or (reply := line.recall(learner)) is None:
+        return [], [], False, True, False
+    line.journal.restart(reply.rewinds)
+    return reply.read, reply.marks, reply.other_data, not reply.known, True

@@ -7,7 +7,7 @@ from typing import Any
 
 from diloco._data.cutter import Cutter, Position
 from diloco._data.fixed import FixedShare
-from diloco._data.lease_line import Mark
+from diloco._data.journal import Mark
 from diloco._data.source import Data
 from diloco._data.stream import Stream
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import copy
 import hashlib
 import sys
 from collections.abc import Iterator, Mapping
@@ -15,6 +16,7 @@ from diloco.recovery.parcel import as_bytes, pack, unpack
 
 _FIELDS = ("_ex_iterable", "_distributed", "_starting_state_dict")
 _CUTS, _BUFFER = ("SkipExamplesIterable", "TakeExamplesIterable"), "BufferShuffledExamplesIterable"
+_REPEAT = "RepeatExamplesIterable"
 
 
 def files_of(dataset: Any) -> int:
@@ -34,6 +36,7 @@ def check_readable(dataset: Any) -> None:
         return
     missing = [name for name in _FIELDS if not hasattr(dataset, name)]
     missing += [name for name in (*_CUTS, _BUFFER) if not hasattr(module, name)]
+    missing += [_REPEAT] * (hasattr(dataset, "repeat") and not hasattr(module, _REPEAT))
     if missing or not is_cut(dataset.take(1).shuffle(0)):
         raise RuntimeError(
             f"datasets {sys.modules['datasets'].__version__} does not show whether this stream holds samples out "
@@ -83,11 +86,34 @@ def has_unsaved_buffer(dataset: Any) -> bool:
     return _BUFFER in _stages(dataset)
 
 
+def without_repetition(dataset: Any) -> tuple[Any, int]:
+    """Returns one pass of a stream and the number of its passes. After shard(), repeat() would repeat each file."""
+    if _REPEAT not in _stages(dataset) or has_own_files(dataset):
+        return dataset, 1
+    once, passes = dataset.shard(1, 0), 1  # copy.copy() would share its attributes.
+    stage = vars(once)["_ex_iterable"] = copy.copy(_pipeline(dataset)[0])
+    while hasattr(stage, "ex_iterable"):
+        if type(stage).__name__ == _REPEAT and (stage.num_times is None or stage.num_times > 1):
+            passes, stage.num_times = passes * (stage.num_times or sys.maxsize), 1
+        stage.ex_iterable = copy.copy(stage.ex_iterable)
+        stage = stage.ex_iterable
+    return once, passes
+
+
+def has_endless_part(dataset: Any) -> bool:
+    """Whether repeat(None) applies to a part of a mixture, from which it cannot be taken off."""
+    return any(getattr(stage, "num_times", 1) is None for stage in _pipeline(without_repetition(dataset)[0]))
+
+
 def _stages(dataset: Any) -> set[str]:
+    return {type(stage).__name__ for stage in _pipeline(dataset)}
+
+
+def _pipeline(dataset: Any) -> list[Any]:
     stages = [getattr(dataset, "_ex_iterable", None)]
     for stage in stages:
         stages += [stage.ex_iterable] if stage and hasattr(stage, "ex_iterable") else getattr(stage, "ex_iterables", [])
-    return {type(stage).__name__ for stage in stages}
+    return stages
 
 
 def packed_states(*holders: Any) -> str:

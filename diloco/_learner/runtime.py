@@ -81,6 +81,7 @@ class Runtime:
         if giver and (run := of_this_learner()) and run.is_of_a_joined_site:
             self.closing.keeper = Keeper(context, giver, run)
         self._script, self._constants = Script(context), constants
+        self._scheduled_tokens = 0
         self.came_round = False  # at the last step
         self.tokens_to_repeat = 0  # of earlier lives, until the script shows that it knows where it was
         self._views = [parameter for parameter in context.parameters if parameter.real is not parameter.tensor]
@@ -96,6 +97,12 @@ class Runtime:
         self.context.state.optimizer = optimizer
         self.context.weights.attach(optimizer, masters)
         self._script.attach(optimizer)
+
+    def scheduled_tokens(self) -> tuple[int, int]:
+        """Returns the run's highest count that the schedule has seen, and the budget."""
+        tokens, budget = self.context.budget()
+        self._scheduled_tokens = max(self._scheduled_tokens, tokens)
+        return self._scheduled_tokens, budget
 
     def resumed(self, step: int) -> None:
         """A framework has loaded the optimizer's state from its own checkpoint of that step."""

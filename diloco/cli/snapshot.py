@@ -16,6 +16,7 @@ import typer
 import diloco
 from diloco._errors import counted
 from diloco._light import light
+from diloco._shards import written_off
 from diloco._tools.command import CommandError, exits, handling, say
 from diloco._tools.export.supplements import copy_supplements, download_constants, download_form
 from diloco._tools.figures import nearest_text
@@ -76,6 +77,6 @@ def run_snapshot(
     )
     with suppress(OSError):  # The run may have ended since.
         status = diloco.status(target.address, key_file=target.key_file, syncer_key_file=target.syncer_key_file)
-        if nearest := nearest_text(status, light.stored_state(folder)[1]):
+        if nearest := nearest_text(status, light.stored_state(folder)[1] - written_off(status)):
             print(f"nearest figures: {nearest}")
     return 3 if index["missing"] else 0

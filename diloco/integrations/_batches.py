@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from itertools import chain, islice, repeat
 from typing import Any
 
-from diloco.data import ShareLoader
+from diloco.data import ShareLoader, follow_run
 from diloco.integrations._share import LoaderShare, options_of, share_of
 
 
@@ -30,6 +30,7 @@ class Batches:
             options = options_of(plain)
             options.update(collate_fn=list, drop_last=True, shuffle=sampler.shuffle)
             self.loader = ShareLoader(dataset, share, sampler.batch_size, seed=seed, ranks=(0, 1), **options)
+            follow_run(self.loader)
         elif sampler is not getattr(plain, "sampler", None):
             raise ValueError(
                 "share= cannot tell how this Trainer repeats the prompts of a stream. Give each learner a dataset of "

@@ -16,7 +16,7 @@ from torch.utils.data import (
 
 from diloco._data.sites import fixed_or_leased
 from diloco._errors import log_warning
-from diloco.data import ShareLoader
+from diloco.data import ShareLoader, follow_run
 from diloco.optimizer import DiLoCoOptimizer
 
 LoaderShare: TypeAlias = tuple[int, int] | Literal["lease"]
@@ -44,7 +44,9 @@ def share_of(loader: Any, share: LoaderShare, seed: int, ranks: tuple[int, int])
         )
     shuffle = _plain_type(loader.sampler) is RandomSampler or getattr(loader.sampler, "shuffle", False)
     options = options_of(loader)
-    return ShareLoader(loader.dataset, share, loader.batch_size, shuffle=shuffle, seed=seed, ranks=ranks, **options)
+    return follow_run(
+        ShareLoader(loader.dataset, share, loader.batch_size, shuffle=shuffle, seed=seed, ranks=ranks, **options)
+    )
 
 
 def options_of(loader: Any) -> dict[str, Any]:

@@ -20,7 +20,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from diloco._dist.dtensor import reshard
 from diloco._learner.loss import is_loss
 from diloco.config import launched
-from diloco.data import ShareLoader, expect_read_ahead
+from diloco.data import ShareLoader, expect_read_ahead, follow_run
 from diloco.integrations._finish import checked_limit, finish
 from diloco.integrations._lightning_state import CallbackStates
 from diloco.integrations._missing import missing
@@ -203,7 +203,7 @@ class DiLoCoCallback(Callback):
     def _continue_shares(self, trainer: Trainer, loaders: list[ShareLoader], *, placed: bool) -> None:
         for loader in loaders:
             if placed or len(trainer.fit_loop._combined_loader.flattened) > 1:
-                loader.attach(self.optimizer)
+                follow_run(loader).attach(self.optimizer)
             else:
                 loader.resume(self.optimizer, self._tokens)
         if loaders:

@@ -29,13 +29,14 @@ class Loader(ABC):
     """The base of ShareLoader."""
 
     @abstractmethod
-    def _kept_position(self) -> KeptPosition: ...
+    def _kept_position(self, *, follows_run: bool) -> KeptPosition: ...
 
 
 def with_positions(own: Mapping[str, Stateful], data: Loader | Sequence[Loader]) -> dict[str, Stateful]:
     """The first loader of `data` is stored as "data", the name that scripts commonly give it in `own`."""
     holders: dict[str, Any] = dict(own)
-    for loader in data if isinstance(data, list | tuple) else [data]:
+    loaders = data if isinstance(data, list | tuple) else [data]
+    for loader in loaders:
         if not isinstance(loader, Loader):
             raise TypeError(
                 f"data: expected a ShareLoader or a list of them, got {type(loader).__name__}. Give another loader "
@@ -43,7 +44,10 @@ def with_positions(own: Mapping[str, Stateful], data: Loader | Sequence[Loader])
             )
         if not any(loader is holder for holder in holders.values()):
             holders[f"data #{len(holders)}" if "data" in holders else "data"] = loader
-    return {name: one._kept_position() if isinstance(one, Loader) else one for name, one in holders.items()}
+    return {
+        name: one._kept_position(follows_run=one in loaders) if isinstance(one, Loader) else one
+        for name, one in holders.items()
+    }
 
 
 def continue_loaders(learner: LearnerContext) -> None:

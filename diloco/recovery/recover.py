@@ -17,9 +17,10 @@ from diloco.recovery.load import Replay, wait_for_weights
 from diloco.recovery.parcel import pack
 from diloco.recovery.plan import Live, RestorePlan, Situation, Stored, plan_restore
 from diloco.recovery.roll_call import RollCall
+from diloco.recovery.schedules import advance
 from diloco.recovery.state import Recovery
 from diloco.recovery.stored import StateLoader, UnusableError, place_of
-from diloco.recovery.trained import tokens_of_earlier_lives
+from diloco.recovery.trained import counted_steps, tokens_of_earlier_lives
 from diloco.recovery.unmerged import restore_unmerged
 
 
@@ -37,6 +38,7 @@ class _Snapshots(NamedTuple):
     fault: str = ""  # of the one that the script has named
     mode: str = ""
     momentum_cleared: bool = False
+    written_off: int = 0  # tokens of this learner's id
 
 
 def recover(learner: LearnerContext, named: Path | None, patience_s: float) -> Recovered:
@@ -58,21 +60,32 @@ def recover(learner: LearnerContext, named: Path | None, patience_s: float) -> R
         resumed_at=learner.state.resumed_at,
         donors_are_far=bool(stored) and learner.of_leader(lambda: all_are_far(learner, patience_s)),
     )
-    plan, donated = _load(learner, situation, patience_s)
+    plan, donated, stored_offset = _load(learner, situation, patience_s)
     source, replay, at_close = plan.optimizer, None, ExitStack()
     if isinstance(source, Stored) and source.is_snapshot and source.is_current:
         checkpoint = learner_checkpoint(Path(source.path), source.learner)
         # Like the outer momentum, the unmerged work was made at the old learning rate.
-        replay = restore_unmerged(learner, checkpoint, snapshots.mode, keeps_work=not snapshots.momentum_cleared)
+        replay = restore_unmerged(
+            learner, checkpoint, snapshots.mode, snapshots.written_off, keeps_work=not snapshots.momentum_cleared
+        )
         index = read_index(checkpoint.path)
         if learner.rank == 0 and (others := sorted({*index["learners"], *index["missing"]} - {source.learner})):
             at_close.callback(RollCall(learner, others, checkpoint.path, patience_s).close)
     checkpointer = Checkpointer(learner, run, trained) if run else None
-    return Recovered(_report(learner, plan, donated), replay, at_close, checkpointer)
+    result = _report(learner, plan, donated)
+    if (counted := learner.of_leader(lambda: counted_steps(learner))) is not None:
+        # A snapshot that the script names gives it the `own` objects of that step too.
+        if isinstance(old := plan.schedule, Stored) and not (old.is_current or old.is_named or stored_offset is None):
+            step = max(result.step, counted.get(old.learner, 0) + stored_offset)
+            advance(learner.state.shared, result.step, step)
+            result = result._replace(step=step)
+        replayed = len(replay.steps) if replay else 0
+        learner.state.step_offset = result.step - replayed - counted.get(learner.learner_id, 0)
+    return Recovered(result, replay, at_close, checkpointer)
 
 
-def _load(learner: LearnerContext, situation: Situation, patience_s: float) -> tuple[RestorePlan, Donated]:
-    """Carries out the best plan, and plans again without each source that fails."""
+def _load(learner: LearnerContext, situation: Situation, patience_s: float) -> tuple[RestorePlan, Donated, int | None]:
+    """Carries out the best plan, and plans again without each source that fails. It adds the stored step offset."""
     loader = StateLoader(learner.state, learner.rank, learner.ranks, learner.gather, learner.warn)
     donated, schedule = Donated(), {}
     while True:
@@ -94,7 +107,7 @@ def _load(learner: LearnerContext, situation: Situation, patience_s: float) -> t
                 situation = situation._replace(may_have_donors=False)
                 continue
         loader.load_own(plan.own)
-        return plan, donated
+        return plan, donated, schedule.get("step_offset")
 
 
 def _report(learner: LearnerContext, plan: RestorePlan, donated: Donated) -> Recovery:
@@ -108,7 +121,7 @@ def _report(learner: LearnerContext, plan: RestorePlan, donated: Donated) -> Rec
         if not source.is_current:
             learner.warn(
                 "no-donor",
-                f"no donor ({donated.trouble}): the optimizer state and schedule are those of '{source.learner}' at "
+                f"no donor ({donated.trouble}): the optimizer state is that of '{source.learner}' at "
                 f"step {source.step} in {place_of(source)}, and may be outdated",
             )
         return Recovery("snapshot", source.step, (source.learner,))
@@ -156,7 +169,8 @@ def _find_snapshots(learner: LearnerContext, run: RunDirectory | None, named: Pa
         if not is_named:
             candidates.warn_of_unusable(learner.warn, error)
         return _Snapshots([], str(error) if is_named else "")
-    return _Snapshots(stored, mode=status["mode"], momentum_cleared=bool(status["snapshot"].get("momentum_cleared")))
+    written_off = status["trained"].get(learner.learner_id, 0) - status["counted_tokens"].get(learner.learner_id, 0)
+    return _Snapshots(stored, "", status["mode"], bool(status["snapshot"].get("momentum_cleared")), written_off)
 
 
 def check_travels(name: str, holder: Any) -> None:

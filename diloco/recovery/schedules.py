@@ -62,6 +62,22 @@ def restore(shared: Mapping[str, Any], groups: list[Group], schedule: dict[str, 
         shared[name].load_state_dict(placed_like(state, shared[name].state_dict()))
 
 
+def advance(shared: Mapping[str, Any], stored_step: int, step: int) -> None:
+    """Moves restored schedulers on to a later step. One that is not stepped at every step keeps its own pace."""
+    counters = [one for one in map(step_counter, shared.values()) if one and not hasattr(one, "_follows_the_run")]
+    made = [getattr(one, "last_epoch", stored_step) for one in counters]
+    more = [step - stored_step if abs(n - stored_step) <= 1 else n * step // max(1, stored_step) - n for n in made]
+    _step_together(list(zip(counters, more, strict=True)))
+
+
+def _step_together(counts: list[tuple[Any, int]]) -> None:
+    with warnings.catch_warnings(action="ignore"):  # about steps before the optimizer's first
+        for step in range(max((count for _, count in counts), default=0)):
+            for scheduler, count in counts:
+                if step < count:
+                    scheduler.step()
+
+
 def _rates(holder: Any) -> bool:
     return hasattr(getattr(holder, "scheduler", holder), "optimizer")
 
@@ -85,12 +101,7 @@ def _replay(schedulers: dict[str, Any], theirs: dict[str, Any]) -> bool:
     """Most of torch's schedulers derive a rate from the last one, so changed ones make their steps again."""
     if any(getattr(one, "last_epoch", None) != 0 or hasattr(one, "_follows_the_run") for one in schedulers.values()):
         return False
-    steps = {name: theirs[name].get("last_epoch", 0) for name in schedulers}
-    with warnings.catch_warnings(action="ignore"):  # about steps before the optimizer's first
-        for step in range(max(steps.values())):
-            for name, scheduler in schedulers.items():
-                if step < steps[name]:
-                    scheduler.step()
+    _step_together([(one, theirs[name].get("last_epoch", 0)) for name, one in schedulers.items()])
     return True
 
 

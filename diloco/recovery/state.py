@@ -85,6 +85,7 @@ class State:
     own: Mapping[str, Stateful] = field(default_factory=dict)  # this process's alone: the position in its data
     waiting: Moments = field(default_factory=dict)  # for nested optimizers that are made at the first step
     foreign: frozenset[str] = frozenset()  # names of the parameters of other pipeline stages
+    step_offset: int | None = None  # the script's step minus the steps that the run counts for this learner's id
     resumed_at: int = 0  # the step of a framework's checkpoint that the optimizer has loaded
     given: dict[str, Any] = field(default_factory=dict)  # schedule() as the script made it, unless it loaded another
 
@@ -204,6 +205,7 @@ class State:
             "groups": [{key: group[key] for key in SCHEDULED if key in group} for group in self._groups],
             "counters": self._counters(),
             "given": self.given,
+            "step_offset": self.step_offset,
         }
 
     def _counters(self) -> dict[str, dict[str, Any]]:

@@ -15,7 +15,9 @@ from diloco.recovery.load import Replay, steps_again
 from diloco.recovery.parcel import Shard, joined, unpack
 
 
-def restore_unmerged(learner: LearnerContext, checkpoint: Checkpoint, mode: str, *, keeps_work: bool) -> Replay:
+def restore_unmerged(
+    learner: LearnerContext, checkpoint: Checkpoint, mode: str, written_off: int, *, keeps_work: bool
+) -> Replay:
     """Returns the steps that count again. All ranks call it together, and only in the learner's first incarnation
     since the snapshot, because only then is it certain that this work has not been merged."""
     parts, merged_to = [unpack(one.file) for one in checkpoint.objects(OPTIMIZER)], checkpoint.metadata["merged_to"]
@@ -23,12 +25,13 @@ def restore_unmerged(learner: LearnerContext, checkpoint: Checkpoint, mode: str,
         _put_back(learner, parts, merged_to)
     steps = steps_again(parts[0]["account"], learner.of_leader(learner.native.stats), mode)
     if "life_tokens" in parts[0]:
-        steps = _with_total(steps, parts[0]["life_tokens"] - max(merged_to))
+        counted = max(min(merged_to), max(merged_to) - written_off)
+        steps = _with_total(steps, parts[0]["life_tokens"] - counted if keeps_work else 0)
     return Replay(parts[0]["account"], steps)
 
 
 def _with_total(steps: list[int], tokens: int) -> list[int]:
-    """The run has counted the tokens that any fragment contains, so only the last `tokens` count again."""
+    """Keeps the last `tokens` of the steps. The run has counted the earlier ones."""
     counts = []
     for step in reversed(steps):
         counts.append(min(step, max(0, tokens)))

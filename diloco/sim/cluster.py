@@ -52,6 +52,7 @@ class VirtualCluster:
         merge_s: float = 0.01,
         payload_memory_bytes: int = 1 << 30,
         learning_rate: float = 0.05,
+        keeps_state: bool = False,
         **more_settings: SettingValue,
     ) -> None:
         if (model is None) == (layout is None):
@@ -97,6 +98,7 @@ class VirtualCluster:
             payload_memory_bytes,
             learning_rate,
             step is not None,
+            keeps_state,
         )
 
     # ---- time and faults ----
@@ -156,7 +158,7 @@ class VirtualCluster:
         self.cluster.kill_syncer()
 
     def start_syncer(self) -> None:
-        """Starts a new syncer without state."""
+        """Starts a new syncer. It has no state, unless the cluster was made with `keeps_state`."""
         self._not_in_callback()
         self.cluster.start_syncer()
 

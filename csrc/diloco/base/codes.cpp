@@ -40,6 +40,9 @@ std::span<const CodeInfo> codes_table() {
       {"learner-late", kOther, "A learner keeps missing rounds.", "Its work is merged later and counts less. Give it a faster link."},
       {"upload-dropped", kOther, "An island's upload was given up before all of its parts had come.",
        "A single one does no harm, because the work is asked for again. If it recurs, check the links of that island's hosts."},
+      {"work-keeps-dropping", kQuality, "Updates were lost so often that the run no longer trains their samples or tokens again.",
+       "`diloco audit run1` gives the causes. Look for samples that make the loss infinite, and for a learner with a poor link or frequent "
+       "restarts."},
       {"work-dropped", kQuality, "Local work that was not merged is dropped.",
        "The global weights are intact, and no action is needed if that work has been merged since. Otherwise load checkpoints with the "
        "same learner id and ranks while the syncer is running, and give `diloco ctl run1 resume` before you stop a paused run."},
@@ -104,7 +107,7 @@ std::span<const CodeInfo> codes_table() {
        "For a file that loads strictly, save `optimizer.learner.global_state_dict()` in the script."},
       {"tokens-not-counted", kQuality, "Steps or samples are counted in place of tokens.",
        "Call `optimizer.add_tokens()` for every batch. In a Trainer, set the model's `main_input_name`."},
-      {"tokens-rising", kQuality, "A learner counts more tokens at every step, as a running total does.",
+      {"tokens-rising", kQuality, "A learner counts more tokens at every step, as a running total does, or far more than any step before.",
        "Unless the batches really grow, pass only the tokens of the present batch to `add_tokens()`."},
       {"inner-step", kQuality, "The inner optimizer was stepped directly, so nothing was synchronised.",
        "Give the `DiLoCoOptimizer` to whatever calls `step()`."},
@@ -131,6 +134,8 @@ std::span<const CodeInfo> codes_table() {
        "difference does not matter, give all loaders one `identity=`. To change the run's data, begin [another stage](stages.md)."},
       {"no-lease", kQuality, "A learner chooses samples itself, because it has no lease.",
        "It gets one when the syncer answers again. Until then some samples may be trained on twice."},
+      {"data-differ", kQuality, "Learners lease one dataset, and its samples differ between them.",
+       "Give all sites the same files and tokenizer. If the difference is intended, give all loaders one `identity=`."},
       {"data-position", kQuality, "The exact position in the data is not restored, so samples may be repeated or skipped.",
        "Call `optimizer.recover(data=loader)` on all ranks before the loop. [Datasets](../reference/datasets.md) says what each kind "
        "repeats after a restart."},

@@ -59,11 +59,13 @@ diloco_layer(core
     syncer/session_table.cpp
     syncer/state_relay.cpp
     syncer/data_record.cpp
+    syncer/journal.cpp
     syncer/leases.cpp
     syncer/status.cpp
     syncer/sync_rate.cpp
     syncer/uploads.cpp
     syncer/verdicts.cpp
+    syncer/write_offs.cpp
     syncer/buffer_check.cpp
     syncer/lineage.cpp
     syncer/permissions.cpp

@@ -282,7 +282,7 @@ class LearnerCore {
   const Settings& settings() const;
   const PayloadLayout& payload(FragmentId fragment, PayloadKind kind) const;
   LearnerStats stats() const;
-  RunProgress progress() const;  // what the syncer has told of the others, and this learner's own; it never goes back
+  RunProgress progress() const;  // what the syncer has told of the others, and this learner's own
 
   bool busy() const;  // leader of an island: something is to be staged or adopted now
   // Leader of an island, after AdoptsDone: what goes into the next exchange. What orders() says is kept as it is until the

@@ -71,6 +71,7 @@ std::shared_ptr<const IslandPlan> Learner::Impl::end_exchange(const std::functio
   incarnation = orders.incarnation;
   RunProgress progress = orders.progress;
   progress.add(plan_now->tokens);
+  if (!island_progress.reached(island_budget)) island_progress.tokens = progress.tokens;  // It falls when work is lost.
   island_progress.raise_to(progress);
   island_budget = orders.max_tokens;
   if (!result.blob.empty()) {

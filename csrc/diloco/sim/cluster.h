@@ -16,6 +16,7 @@
 
 #include "diloco/core/learner_core.h"
 #include "diloco/core/syncer_core.h"
+#include "diloco/wire/lease_messages.h"
 
 namespace diloco::sim {
 
@@ -168,6 +169,8 @@ class Cluster {
   void start_syncer(std::uint32_t shard = 0);       // without state, unless it keeps some
   // As Learner's; its step may call this.
   void report_optimizer(std::size_t learner, bool orthogonal, double stride, std::optional<double> momentum);
+  // Shard 0 answers at once. There is no reply if it cannot be reached, or if the learner has no session.
+  std::optional<LeaseGrant> lease(std::size_t learner, const Lease& request);
   void poison(std::size_t learner);                 // its parameters become NaN at the next step
   void poison_huge(std::size_t learner);            // finite, and larger than any sum can be
   void stop_syncer(Seconds give_up_after_s, std::uint32_t shard = 0);  // SIGTERM

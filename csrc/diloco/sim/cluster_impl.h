@@ -167,6 +167,7 @@ struct Cluster::Impl {
   TimePoint learner_now(const LearnerNode& node) const { return now + node.clock_ahead; }
 
   // cluster_leases.cpp
+  std::optional<LeaseGrant> exchange_lease(Incarnation incarnation, const Lease& body);
   void read_sample(std::size_t i);
   std::optional<LeaseReply> ask_for_lease(Incarnation incarnation, const LeaseRequest& request);
   void take_lease(std::size_t i, const std::optional<LeaseReply>& reply);

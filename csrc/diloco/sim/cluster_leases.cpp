@@ -50,10 +50,15 @@ void Cluster::Impl::read_sample(std::size_t i) {
   });
 }
 
-std::optional<LeaseReply> Cluster::Impl::ask_for_lease(Incarnation incarnation, const LeaseRequest& request) {
+std::optional<LeaseGrant> Cluster::lease(std::size_t learner, const Lease& request) {
+  const LearnerNode& node = impl_->nodes.at(learner);
+  auto reply = node.cut_off ? std::nullopt : impl_->exchange_lease(node.incarnation, request);
+  if (reply && reply->outcome == LeaseGrant::Outcome::kNotConnected) reply.reset();
+  return reply;
+}
+
+std::optional<LeaseGrant> Cluster::Impl::exchange_lease(Incarnation incarnation, const Lease& body) {
   if (!syncers[0].core || syncers[0].frozen || syncers[0].stopped) return std::nullopt;
-  const Lease body{
-      "data", {options.leased_samples, "seed 0"}, 0.0, request.want, request.connected, edges_of(request.read), {}, edges_of(request.held)};
   Event event;
   event.kind = EventKind::kFrameUp;
   event.frame.body = encode(body);
@@ -62,11 +67,16 @@ std::optional<LeaseReply> Cluster::Impl::ask_for_lease(Incarnation incarnation, 
   header.incarnation = incarnation;
   count(event);
   answers.clear();
-  const std::set<Incarnation> connected = invariants.shard(0).connected();
   feed_syncer(0, FrameEvent{0, header, event.frame.payload()});
+  return decode_lease_grant(answers.empty() ? Bytes() : answers.front().payload(), nullptr);
+}
 
-  const Bytes bytes = answers.empty() ? Bytes() : answers.front().payload();
-  const auto answer = decode_lease_grant(bytes, nullptr);
+std::optional<LeaseReply> Cluster::Impl::ask_for_lease(Incarnation incarnation, const LeaseRequest& request) {
+  if (!syncers[0].core || syncers[0].frozen || syncers[0].stopped) return std::nullopt;
+  const Lease body{
+      "data", {options.leased_samples, "seed 0"}, 0.0, request.want, request.connected, edges_of(request.read), {}, edges_of(request.held)};
+  const std::set<Incarnation> connected = invariants.shard(0).connected();
+  const auto answer = exchange_lease(incarnation, body);
   std::optional<LeaseReply> reply;
   if (answer && answer->outcome == LeaseGrant::Outcome::kGranted) {
     reply = LeaseReply{positions_of(answer->read), positions_of(answer->granted), answer->connected, answer->waits};

@@ -148,6 +148,7 @@ void Cluster::Impl::store(std::uint32_t shard, const Persist& version) {
   run.model = *version.model;
   run.fragments.resize(run.model.plan.size());
   run.fragments[version.fragment] = version;
+  run.data = syncers[shard].core->data_records();
 }
 
 void Cluster::Impl::on_record(std::uint32_t shard, const std::string& line) {

@@ -4,6 +4,7 @@
 
 #include <algorithm>
 #include <chrono>
+#include <set>
 #include <utility>
 
 #include <fmt/format.h>
@@ -28,7 +29,7 @@ Keeper::Keeper(std::unique_ptr<StateDirectory> directory, const Settings& settin
 
 Keeper::~Keeper() { stop(); }
 
-void Keeper::put(Persist version) {
+void Keeper::put(Persist version, std::optional<std::string> records) {
   {
     const std::lock_guard lock(mutex_);
     const FragmentId fragment = version.fragment;
@@ -38,6 +39,7 @@ void Keeper::put(Persist version) {
       for (auto& [other, waits] : waiting_) waits.model = version.model;
     }
     replaced_ += !waiting_.insert_or_assign(fragment, std::move(version)).second;
+    if (records) data_ = std::move(records);
   }
   changed_.notify_all();
 }
@@ -71,15 +73,23 @@ void Keeper::run() {
   TimePoint say_at = 0.0;
   FragmentId next = 0;  // in turn: a fragment that is merged often does not keep others from the disk
   bool budget_said = false;
+  // The records of the data must not be newer than the stored weights, so they wait for the versions that came before them.
+  std::optional<std::string> records;
+  std::set<FragmentId> before_records;
   std::unique_lock lock(mutex_);
   while (true) {
     changed_.wait(lock, [this] { return stopping_ || ordered_ || !waiting_.empty(); });
     if (pause > 0.0) changed_.wait_for(lock, std::chrono::duration<double>(pause), [this] { return stopping_; });
     while (ordered_) store_ordered(lock);
-    if (data_) directory_->set_data(*std::exchange(data_, std::nullopt));
+    std::erase_if(before_records, [this](FragmentId p) { return !waiting_.contains(p); });
+    if (before_records.empty() && data_) {
+      records = std::exchange(data_, std::nullopt);
+      for (const auto& [fragment, waits] : waiting_) before_records.insert(fragment);
+    }
     if (waiting_.empty() && stopping_) {
       const bool has_newest = error_.empty();
       lock.unlock();
+      if (has_newest && records) directory_->set_data(*records);
       if (has_newest) store_last_data();
       return;
     }
@@ -91,6 +101,9 @@ void Keeper::run() {
     next = version.fragment + 1;
     const bool last_try = stopping_;
     writing_ = true;
+    if (records && before_records.size() == before_records.count(version.fragment)) {
+      directory_->set_data(*std::exchange(records, std::nullopt));
+    }
     lock.unlock();
 
     if (!std::exchange(budget_said, true)) say_budget(*version.model, version.model->plan.fragments[version.fragment].shard);
@@ -114,6 +127,7 @@ void Keeper::run() {
     lock.lock();
     writing_ = false;
     if (error.empty()) {
+      before_records.erase(version.fragment);
       ++stored_;
       pause = say_at = 0.0;
     } else {

@@ -28,7 +28,7 @@ class Keeper {
   ~Keeper();  // stop()
 
   // Never waits.
-  void put(Persist version);
+  void put(Persist version, std::optional<std::string> records = {});
   void put_ordered(std::map<std::string, std::string> settings);  // SyncerCore::ordered_settings()
   void put_data(std::string records);                             // SyncerCore::data_records(), for the next version or the stop
   // Writes what is waiting, once; what fails now is lost, and said. Idempotent.

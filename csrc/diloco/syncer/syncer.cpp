@@ -391,8 +391,7 @@ struct Syncer::Impl {
     if (!keeper || options.settings.durability == Durability::kAsync) {
       queue.push_back(Persisted{action.fragment, action.state->version});
     }
-    if (keeper) keeper->put_data(core->data_records());
-    if (keeper) keeper->put(std::move(action));
+    if (keeper) keeper->put(std::move(action), core->data_records());
   }
   void execute(Record& action) {
     if (!std::exchange(start_recorded, true)) action.line = with_wall_time(action.line);

@@ -23,7 +23,7 @@ SpanEdges read_spans(const Map& map, const char* key, std::size_t most) {
 
 json marks_to_json(const std::vector<Mark>& marks) {
   json rows = json::array();
-  for (const Mark& mark : marks) rows.push_back({mark.at, mark.epoch, mark.taken, mark.state, mark.learner});
+  for (const Mark& mark : marks) rows.push_back({mark.at, mark.epoch, mark.taken, mark.state, mark.name});
   return rows;
 }
 
@@ -31,11 +31,28 @@ std::vector<Mark> read_marks(const Map& map) {
   if (map.list("marks").size() > kMostMarks) throw Refused("marks has more than " + std::to_string(kMostMarks) + " entries");
   std::vector<Mark> marks;
   map.each("marks", [&](const Value& value, const std::string& what) {
-    const auto row = as_tuple(value, what, 5, "[at, epoch, taken, state, learner]");
+    const auto row = as_tuple(value, what, 5, "[at, epoch, taken, state, name]");
     marks.push_back({as_uint(row[0], what), as_uint(row[1], what, kLastPosition), as_uint(row[2], what, kLastPosition),
                      as_text(row[3], what, kLongestState), as_text(row[4], what, kMaxLearnerId)});
   });
   return marks;
+}
+
+json batches_to_json(const std::vector<Batch>& batches) {
+  json rows = json::array();
+  for (const Batch& one : batches)
+    rows.push_back({{"id", one.id}, {"token", one.token}, {"read", one.read}, {"marks", marks_to_json(one.marks)}});
+  return rows;
+}
+
+std::vector<Batch> read_batches(const Map& map) {
+  if (map.list("batches").size() > kMostBatches) throw Refused("batches has more than " + std::to_string(kMostBatches) + " entries");
+  std::vector<Batch> batches;
+  map.each("batches", [&](const Value& value, const std::string& what) {
+    const Map one(value, what);
+    batches.push_back({one.uint("id"), one.uint("token"), read_spans(one, "read", kMostReadSpans), read_marks(one)});
+  });
+  return batches;
 }
 
 }  // namespace
@@ -54,8 +71,12 @@ std::string encode(const Lease& m) {
                {"digests", m.digests},
                {"from", m.from},
                {"share", m.share},
-               {"marks", marks_to_json(m.marks)},
-               {"recalls", m.recalls}});
+               {"batches", batches_to_json(m.batches)},
+               {"recalls", m.recalls},
+               {"after", m.after},
+               {"rewinds", m.rewinds},
+               {"file", m.file},
+               {"tolerant", m.tolerant}});
 }
 
 std::optional<Lease> decode_lease(Bytes bytes, std::string* why) {
@@ -74,7 +95,11 @@ std::optional<Lease> decode_lease(Bytes bytes, std::string* why) {
     m.from = map.uint("from", kLastPosition / 2);
     m.share = map.uint("share");
     if (m.share != 0 && index_of_share(m.share) >= shares_of(m.share)) throw Refused("share must have an index below its count");
-    m.marks = read_marks(map);
+    m.batches = read_batches(map);
+    m.after = map.uint("after");
+    m.rewinds = map.uint("rewinds");
+    m.file = map.text("file", kMaxLearnerId);
+    m.tolerant = map.boolean("tolerant");
     m.recalls = map.boolean("recalls");
   });
 }
@@ -92,7 +117,12 @@ std::string encode(const LeaseGrant& m) {
                {"lost", m.lost},
                {"marks", marks_to_json(m.marks)},
                {"sync_every", m.sync_every},
-               {"other_data", m.other_data}});
+               {"other_data", m.other_data},
+               {"known", m.known},
+               {"merged", m.merged},
+               {"heard", m.heard},
+               {"settled", m.settled},
+               {"rewinds", m.rewinds}});
 }
 
 std::optional<LeaseGrant> decode_lease_grant(Bytes bytes, std::string* why) {
@@ -110,6 +140,11 @@ std::optional<LeaseGrant> decode_lease_grant(Bytes bytes, std::string* why) {
     m.marks = read_marks(map);
     m.sync_every = map.uint("sync_every");
     m.other_data = map.boolean("other_data");
+    m.known = map.boolean("known");
+    m.merged = read_spans(map, "merged", kMostReadSpans);
+    m.heard = map.uint("heard");
+    m.settled = map.uint("settled");
+    m.rewinds = map.uint("rewinds");
   });
 }
 

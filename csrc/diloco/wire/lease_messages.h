@@ -14,6 +14,7 @@ namespace diloco {
 using SpanEdges = std::vector<std::uint64_t>;
 
 constexpr std::size_t kMostReadSpans = 8192, kMostHeldSpans = 1024, kMostMarks = 4096, kLongestState = std::size_t{512} << 10;
+constexpr std::size_t kMostBatches = 1024;
 constexpr std::uint64_t kLastPosition = std::uint64_t{1} << 60;
 
 // A position is a sample of a map-style dataset, a file of a stream, or a sample of a stream that is repeated without end.
@@ -32,7 +33,15 @@ struct Mark {
   std::uint64_t at = 0;  // It is the position of the file, the share, or 0.
   std::uint64_t epoch = 0, taken = 0;
   std::string state;  // Only learners read it. It may lag behind, and an empty one leaves the last in place.
-  std::string learner;
+  std::string name;   // It is that of the file, or of the learner.
+};
+
+// What a step has trained on. It is read for good once that step is merged.
+struct Batch {
+  std::uint64_t id = 0;     // Ids rise within an incarnation.
+  std::uint64_t token = 0;  // It is the step's first token, counted from 1. With 0, the batch needs no merge.
+  SpanEdges read = {};
+  std::vector<Mark> marks = {};
 };
 
 // All learners that lease under one name must agree on this.
@@ -49,14 +58,18 @@ struct Lease {
   double tokens = 0.0;  // One sample counts this many, or 0 if that is unknown.
   std::uint64_t want = 0;
   std::uint64_t connected = 0;  // It repeats the learner's last reply, and is 0 before the first.
-  SpanEdges read;               // The run has read these, by the learner's checkpoint and its earlier replies.
-  SpanEdges own;                // This process has read these itself, and no reply has named them yet.
+  SpanEdges read;               // The weights have these, by the learner's checkpoint and its earlier replies.
+  SpanEdges own;                // This process has passed over these, and no reply has named them yet.
   SpanEdges held;
   SampleDigests digests = {};
   std::uint64_t from = 0;   // Lower positions are not wanted.
   std::uint64_t share = 0;  // A learner with a fixed share leases nothing, and only reports its mark.
-  std::vector<Mark> marks = {};
-  bool recalls = false;  // It only asks for the run's record.
+  std::vector<Batch> batches = {};
+  bool recalls = false;       // It only asks for the run's record.
+  std::uint64_t after = 0;    // The batches follow the one with this id, or are the oldest that the learner has.
+  std::uint64_t rewinds = 0;  // The learner has obeyed this many.
+  std::string file = {};      // With `recalls`, it asks how far this file was read as a part of other streams.
+  bool tolerant = false;      // Samples that differ from the run's are no reason to refuse it.
 };
 
 struct LeaseGrant {
@@ -73,7 +86,11 @@ struct LeaseGrant {
   SpanEdges lost = {};                     // Others read these files of the request's `held`.
   std::vector<Mark> marks = {};
   std::uint64_t sync_every = 0;
-  bool other_data = false;  // The learner has trained on another dataset, so its tokens say nothing about this one.
+  bool other_data = false;               // The learner has trained on another dataset, so its tokens say nothing about this one.
+  bool known = false;                    // Somebody has trained on this dataset.
+  SpanEdges merged = {};                 // It is `read` without the work under way.
+  std::uint64_t heard = 0, settled = 0;  // Up to these ids, the learner's batches have arrived, and may be forgotten.
+  std::uint64_t rewinds = 0;             // When it rises, the learner must go back to the run's marks.
 };
 
 std::string encode(const Lease&);

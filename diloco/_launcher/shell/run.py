@@ -225,7 +225,7 @@ class _Shell:
     def _conclude(self, end: events.Exit) -> int:
         options, say, seconds = self._options, self._display.say, time.monotonic() - self._began
         self._display.close()
-        if self._first and self._status["run_tokens"]:
+        if self._first and (self._status["run_tokens"] or self._status["trained"]):
             rows = rows_of(options, self._status, self._machine.learners)
             if self._syncer:
                 summary, model = self._syncer.summary(self._first, self._status, rows, seconds)

@@ -14,7 +14,7 @@ from diloco._launcher.options import LaunchOptions, learner_name
 from diloco._launcher.shell.child import module_child
 from diloco._launcher.state.presence import read_record
 from diloco._light import light
-from diloco._shards import Status
+from diloco._shards import Status, written_off
 from diloco._tools import units
 from diloco._tools.export.supplements import copy_supplements, form_of, supplements_of
 from diloco._tools.figures import nearest_text
@@ -101,7 +101,7 @@ class Snapshots:
     def _keep(self, status: Status) -> None:
         copy_supplements(self._directory.path, self._target)
         self._size = _size_of(self._target)
-        tokens = light.stored_state(str(self._target))[1]
+        tokens = max(0, light.stored_state(str(self._target))[1] - written_off(status))
         taken = self._target.rename(self._directory.next_snapshot(tokens))
         learners, rotating = _learners_in(taken), self._rotating()
         last_with_learners = list(filter(_learners_in, rotating))[-1:]

@@ -15,7 +15,7 @@ from diloco._launcher.options import LaunchOptions
 from diloco._launcher.shell.display import Row
 from diloco._launcher.shell.shards import Shards
 from diloco._launcher.state.event_logs import EventLog
-from diloco._shards import Status
+from diloco._shards import Status, written_off
 from diloco._tools import units
 from diloco._tools.figures import figures_text
 
@@ -89,7 +89,8 @@ def summary(
         rounds, merged, processed = last["rounds_merged"], ledger["merged"], ledger["processed"]
         if logs is not None:
             rounds, merged = sum(log.rounds for log in logs), sum(log.merged_tokens for log in logs)
-            processed = max(1, merged, (tokens - first["run_tokens"]) * len(last["fragments"]))
+            trained = tokens + written_off(last) - first["run_tokens"] - written_off(first)
+            processed = max(1, merged, trained * len(last["fragments"]))
         who = "The syncer was restarted, and" if logs is not None and restarted else "The syncer"
         share = 1000 * merged // processed / 10
         if logs is None or all(log.rounds for log in logs):
@@ -113,7 +114,7 @@ def summary(
 
 def site_summary(options: LaunchOptions, status: Status, rows: list[Row], seconds: float, end: Exit) -> tuple[str, str]:
     """The lines about the run, and the one about the model."""
-    own = sum(tokens for name, tokens in status["trained"].items() if name.startswith(f"{options.site}."))
+    own = sum(tokens for name, tokens in status["counted_tokens"].items() if name.startswith(f"{options.site}."))
     restarts = counted(sum(row.restarts for row in rows), "learner restart")
     run = f"The run has trained on {status['run_tokens']:,} tokens, {own:,} of them at this site.\n"
     run += f"This launch took {units.duration(seconds)}, with {restarts}."

@@ -26,7 +26,7 @@ def record_of(status: Status) -> Metadata:
         "settings": status["settings"],
         "fitted": sorted(status["fitted"]),
         "tokens": max(0, status["run_tokens"] - sum(pending.values())),
-        "trained": {name: max(0, tokens - pending.get(name, 0)) for name, tokens in status["trained"].items()},
+        "trained": {name: max(0, tokens - pending.get(name, 0)) for name, tokens in status["counted_tokens"].items()},
         "clock": max((row["clock"] for row in status["learners"]), default=0),
         "data": {"format": 1, "datasets": status.get("data", [])},
         "as_of": time.time(),

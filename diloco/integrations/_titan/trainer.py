@@ -118,7 +118,7 @@ class LearnerTrainer(Trainer):
 
     def _scheduled_step(self) -> int:
         """The step of the configuration that the run has reached. It is the same on all ranks."""
-        tokens, budget = self._context.budget()
+        tokens, budget = runtime_of(self.optimizers.learner).scheduled_tokens()
         return int(self.config.training.steps * tokens // (budget or self._configured_tokens))
 
     def should_continue_training(self) -> bool:

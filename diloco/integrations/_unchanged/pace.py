@@ -80,8 +80,7 @@ class Pace(TrainerCallback):
 
     def _follow(self, state: Any) -> None:
         plan, scheduler = self._plan, self._joined.trainer.lr_scheduler
-        progress = plan.progress
-        self._progress = max(self._progress, progress)
+        progress = self._progress = max(self._progress, plan.progress)  # It waits while lost work is made up for.
         state.epoch, state.max_steps = plan.epoch, max(plan.steps, state.global_step + 1)
         if isinstance(scheduler, Stretched):
             step = round(progress * plan.steps, 6)

@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from diloco._data.spans import Spans
 from diloco._learner.context import LearnerContext
+from diloco.data import follow_run
 from diloco.integrations._batches import Batches
 from diloco.integrations._trainer import JoinedTrainer
 
@@ -26,7 +27,7 @@ class Plan:
     """
 
     def __init__(self, joined: JoinedTrainer, batches: Batches, max_steps: int) -> None:
-        args, loader = joined.trainer.args, batches.loader
+        args, loader = joined.trainer.args, follow_run(batches.loader, tolerant=False)
         self._joined, self._batches, self.dataset = joined, batches, batches.dataset
         self._samples = loader.batch_size * loader.ranks[1]  # of a batch
         self._stream = copy.copy(self.dataset) if isinstance(self.dataset, IterableDataset) else None  # at its start

@@ -21,6 +21,8 @@ struct SiteLeases : ::testing::Test, KeyedShard {
   }
   LeaseGrant ask(Incarnation who, const Lease& request) { return lease({prefix_of(who) + "*"}, who, request); }
   bool refuses(Incarnation who, const Lease& request) { return ask(who, request).outcome == LeaseGrant::Outcome::kRefused; }
+
+  std::uint64_t batches = 0;
 };
 
 TEST_F(SiteLeases, ClaimingEarlierLeasesReplacesNoDataset) {
@@ -100,7 +102,7 @@ TEST_F(SiteLeases, AFileHasOneReaderAndIsHandedOnWithItsMark) {
   begin(false);
   const auto report = [&](Incarnation who, const SpanEdges& held, std::uint64_t want, const std::vector<Mark>& marks) {
     Lease request{"data", {40, "40 files", DatasetKind::kFiles}, 0.0, want, 0, {}, {}, held};
-    request.marks = marks;
+    request.batches = {{++batches, 0, {}, marks}};
     return ask(who, request);
   };
   report(kHome, {0, 1}, 0, {{0, 0, 7, "state", ""}});
@@ -110,10 +112,16 @@ TEST_F(SiteLeases, AFileHasOneReaderAndIsHandedOnWithItsMark) {
   const Mark mark = report(kLyon, {}, 1, {}).marks.at(0);
   EXPECT_EQ(std::pair(mark.taken, mark.state), std::pair(std::uint64_t{9}, std::string("state")));
 
-  const auto stored = syncer_core::decode_data_records(core.data_records());
-  EXPECT_EQ(syncer_core::encode_data_records({&stored.at(0)}), core.data_records());
+  const auto stored = nlohmann::json::parse(core.data_records()).at("datasets").at(0);
+  EXPECT_EQ(syncer_core::DataRecord::from_json(stored).to_json(true), stored);
   EXPECT_EQ(status().at("data").at(0).at("files").dump(), R"([[0,0,9,"",""]])");
-  EXPECT_THROW(syncer_core::decode_data_records(R"({"format":2,"datasets":[]})"), ConfigError);
+}
+
+TEST(StoredPositions, ALaterFormatIsRefused) {
+  SyncerCoreOptions options;
+  options.random = std::mt19937_64(1);
+  options.saved = std::make_shared<SavedRun>(SavedRun{0, {}, {}, R"({"format":2,"datasets":[]})"});
+  EXPECT_THROW(SyncerCore{options}, ConfigError);
 }
 
 TEST(SampleSpans, SubtractLikeSets) {

@@ -10,7 +10,8 @@ struct CountingShard : KeyedShard {
 
   // Returns the code of the refusal, or "".
   std::string step(Incarnation who, std::uint64_t tokens) {
-    if (!sessions.contains(who)) join({}, who, hello_of(std::to_string(who)));
+    if (!sessions.contains(who))
+      join({is_invited ? std::to_string(who) + ".learner-*" : ""}, who, hello_of(std::to_string(who) + ".learner-0"));
     Step& counts = steps[who];
     counts = {counts.clock + 1, counts.steps + 1, counts.tokens + tokens, {}};
     return code_of(say({}, {.type = MessageType::kStep, .incarnation = who}, encode(counts)));
@@ -21,12 +22,13 @@ struct CountingShard : KeyedShard {
   std::uint64_t tokens() const { return status()["run_tokens"]; }
 
   std::map<Incarnation, Step> steps;
+  bool is_invited = true;
 };
 
 TEST(TokenReports, TheVeryFirstStepIsCheckedToo) {
   for (const std::uint64_t budget : {1'000'000ULL, 1'000'000'000'000ULL}) {
     CountingShard shard(budget);
-    EXPECT_EQ(shard.step(1, 1'000'000'000), "tokens");
+    EXPECT_EQ(shard.step(1, 1'000'000'000), budget == 1'000'000 ? "tokens" : "");
     EXPECT_EQ(shard.tokens(), 0U);
   }
 }
@@ -47,29 +49,39 @@ TEST(TokenReports, ACommonBatchIsBelievedInAShortTrialAndALargerOneIsNot) {
   EXPECT_EQ(shard.step(3, 2'000'000), "");
 }
 
+TEST(TokenReports, ALearnerOfTheFirstSiteMayLeapToAnyRealBatch) {
+  CountingShard shard;
+  shard.is_invited = false;
+  shard.step(1, 1);
+  EXPECT_EQ(shard.step(2, 500'000), "");
+  EXPECT_EQ(shard.step(3, 1'000'000'000), "tokens");
+  EXPECT_EQ(shard.tokens(), 500'001U);
+}
+
 TEST(TokenReports, AGivenLimitReplacesTheComparison) {
   CountingShard usual, limited(1'000'000, 500'000);
   usual.step(1, 10);
   limited.step(1, 10);
   EXPECT_EQ(usual.step(2, 500'000), "tokens");
   EXPECT_EQ(limited.step(2, 500'000), "");
-  EXPECT_EQ(limited.step(2, 500'001), "tokens");
   EXPECT_EQ(limited.tokens(), 500'010U);
+  EXPECT_EQ(limited.step(2, 500'001), "tokens");
+  EXPECT_EQ(limited.tokens(), 10U);
 }
 
 TEST(TokenReports, HelloCannotHideAStepInALongAbsenceOrInItsMergedTokens) {
   CountingShard shard;
   shard.step(1, 10);
-  Hello away = shard.hello_of("away"), merged = shard.hello_of("merged");
+  Hello away = shard.hello_of("a.learner-0"), merged = shard.hello_of("a.learner-1");
   away.steps = 10'000;
   away.tokens = 600'000;
   away.largest_step = 500'000;
   merged.adopted = {{1, 1}};
   merged.merged_to = {500'000};
-  EXPECT_EQ(shard.join({}, 2, away), "tokens");
-  EXPECT_EQ(shard.join({}, 3, merged), "tokens");
+  EXPECT_EQ(shard.join({"a.learner-*"}, 2, away), "tokens");
+  EXPECT_EQ(shard.join({"a.learner-*"}, 3, merged), "tokens");
   away.largest_step = 60;
-  EXPECT_EQ(shard.join({}, 4, away), "");
+  EXPECT_EQ(shard.join({"a.learner-*"}, 4, away), "");
   EXPECT_EQ(shard.tokens(), 600'010U);
 }
 

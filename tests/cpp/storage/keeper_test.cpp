@@ -80,6 +80,24 @@ TEST(Keeper, StoresWhatIsWaitingBeforeItEnds) {
   EXPECT_EQ(t.lines_with("takes at most"), 1u);
 }
 
+TEST(Keeper, TheRecordsOfTheDataAreNeverNewerThanTheStoredWeights) {
+  testing::ScratchDir folder;
+  Disk disk;
+  Settings settings = stored_settings();
+  settings.durability = Durability::kMerge;
+  const auto model = stored_model();
+  const auto check = [&](const Persisted&) {
+    const SavedRun run = *read_state(folder.path())->run;
+    for (const auto& fragment : run.fragments) EXPECT_LE(std::stoull("0" + run.data), fragment ? fragment->state->version.n : 0);
+  };
+  Keeper keeper(std::make_unique<StateDirectory>(folder.path(), settings, disk), settings, {check, [](LogLevel, const std::string&) {}});
+  for (std::uint64_t n = 1; n <= 50; ++n) {
+    for (FragmentId p = 0; p < 2; ++p) keeper.put({stored_version(*model, p, {1, n}), p, model}, std::to_string(n - 1 + p));
+  }
+  keeper.stop();
+  EXPECT_EQ(read_state(folder.path())->run->data, "50");
+}
+
 TEST(Keeper, ADiskThatIsFullIsSaidAndTriedAgainAndNewerVersionsReplaceOlderOnes) {
   for (const Durability durability : {Durability::kAsync, Durability::kMerge}) {
     Kept t(durability);

@@ -144,6 +144,7 @@ def test_a_learner_without_a_checkpoint_continues_where_the_syncer_saw_it_last(
                 for batch in take(loader, steps):
                     learner.step(10 * len(batch))
                     seen.append(batch)
+                learner.close(finish=True)
     assert seen == take(make(), 9)
     assert "estimated" not in caplog.text
 
@@ -156,6 +157,7 @@ def test_resume_warns_when_it_estimates_or_cannot_ask(nobody: str, caplog: pytes
     with diloco.Syncer(shutdown_s=0.1) as syncer:
         with diloco.Learner(small_model(), syncer.endpoint, learner_id="a") as learner:
             learner.step(14)
+            learner.close(finish=True)
         with diloco.Learner(small_model(), syncer.endpoint, learner_id="a") as learner:
             assert loader.resume(learner, lambda batch: int(batch.sum())) == 4
             with pytest.raises(ValueError, match="expected more than 0 tokens per sample"):

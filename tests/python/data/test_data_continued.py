@@ -14,7 +14,7 @@ import pytest
 import torch
 from launch import run_diloco
 from launched import events, logs, until
-from readers import Life, covered, one_call
+from readers import Life, covered, one_call, written_off
 from streams import Files, Remembering
 
 import diloco
@@ -55,7 +55,7 @@ def stored(syncer, tmp_path):
     return lambda *more: syncer(options=["--state-dir", str(tmp_path / "state"), *more], sync_every=SYNC)
 
 
-def test_a_kill_in_the_second_epoch_repeats_little_and_reads_little(syncer, life, loader, caplog):
+def test_a_kill_in_the_second_epoch_repeats_the_lost_steps_and_reads_little(syncer, life, loader, caplog):
     run = syncer(sync_every=SYNC)
     first = life(run, "a", loader(), one_call)
     epoch = first.train(200 if first.loader.leases else 100)
@@ -67,7 +67,7 @@ def test_a_kill_in_the_second_epoch_repeats_little_and_reads_little(syncer, life
     seen += second.train(1)
     assert len(getattr(second.loader.dataset, "read", ())) < 200
     seen += second.train(1000)
-    assert len(set(seen)) == len(set(epoch)) == len(epoch) >= len(seen) - BATCH * SYNC / 4
+    assert len(set(seen)) == len(set(epoch)) == len(epoch) >= len(seen) - written_off(run) - BATCH * SYNC / 4
     assert "[data-position]" not in caplog.text and "read again" not in caplog.text
 
 
@@ -89,7 +89,7 @@ def test_a_checkpoint_of_other_data_moves_no_position(syncer, life, loader, load
     for first, steps in ((0, 5), (1000, 12), (0, 5)):
         own = loader(first)
         own.load_state_dict(checkpoint if loads_first else own.state_dict())
-        one = life(run, "a", own)
+        one = life(run, "a", own, one_call)
         own.load_state_dict(own.state_dict() if loads_first else checkpoint)
         seen.append([sample - first for sample in one.train(steps)])
         checkpoint = own.state_dict()
@@ -121,10 +121,11 @@ def test_the_last_report_arrives_although_its_connection_is_stuck(syncer, tap, l
 def test_going_back_repeats_what_came_after_the_snapshot(syncer, life, loader, tmp_path):
     run = syncer(sync_every=4)
     first = life(run, "a", loader())
-    first.train(33)
+    seen = first.train(33)
     diloco.snapshot(run.endpoint, tmp_path / "snapshot", learners="nobody")
     back = syncer(options=["--from-snapshot", str(tmp_path / "snapshot")], sync_every=4)
-    assert first.train(30) == life(back, "a", loader()).train(30)
+    merged = back.status()["run_tokens"]
+    assert (seen + first.train(30))[merged : merged + 60] == life(back, "a", loader()).train(30)
 
 
 @pytest.mark.parametrize("kind", KINDS[:4], ids=str)
@@ -133,7 +134,7 @@ def test_the_released_calls_agree_in_any_order_and_with_an_old_checkpoint(syncer
     one = life(run, "a", loader())
     seen, checkpoint = one.train(3), one.loader.state_dict()
     calls = [
-        lambda learner, loader: learner.recover(own={"data": loader}),
+        lambda learner, loader: learner.recover(data=loader),
         lambda learner, loader: loader.resume(learner),
         lambda learner, loader: loader.load_state_dict(checkpoint),
     ]
@@ -211,7 +212,7 @@ class Augmented:
 @pytest.mark.parametrize("workers", [0, 1])
 def test_another_tokenizer_is_refused_and_random_augmentation_is_not(syncer, life, workers):
     def join(name, /, *arguments, **options):
-        return life(run, name, ShareLoader(Augmented(*arguments), "lease", num_workers=workers, **options))
+        return life(run, name, ShareLoader(Augmented(*arguments), "lease", num_workers=workers, **options), one_call)
 
     run, private = syncer(), random.Random(0)
     join("first", lambda: False, "a")
@@ -281,9 +282,10 @@ def test_a_stream_is_covered_through_a_kill_and_an_outage(stored, syncer, life, 
     train_up_to(0.4)
     run.kill()
     train_up_to(0.55, "away")
-    syncer(bind=run.endpoint, options=["--state-dir", str(tmp_path / "state")], sync_every=SYNC)
+    run = syncer(bind=run.endpoint, options=["--state-dir", str(tmp_path / "state")], sync_every=SYNC)
     train_up_to(1.02)
-    assert covered(seen, 6000) >= 0.95
+    train_up_to(1.02 + written_off(run) / 6000)
+    assert covered(seen, 6000, written_off(run)) >= 0.95
 
 
 def test_workers_read_several_files_and_a_loop_ends_with_the_epoch(syncer, life):

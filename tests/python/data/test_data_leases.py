@@ -16,7 +16,7 @@ import pytest
 import torch
 from launch import SUPPORT, run_diloco
 from launched import logs, until
-from readers import covered, let_replies_arrive
+from readers import covered, let_replies_arrive, written_off
 from test_data import Stream
 from toys import small_model
 
@@ -93,17 +93,20 @@ def test_an_epoch_is_covered_with_three_speeds_a_joiner_a_kill_and_a_syncer_rest
     cable.close()  # The learner says nothing more, as after SIGKILL.
     del speeds[killed]
     train_up_to(0.45)
+    lost = written_off(first) / TOKENS
     first.kill()
     for one in speeds:
         one.becomes("away")
     train_up_to(0.6)
-    syncer(bind=first.endpoint, preset="pretrain")
+    second = syncer(bind=first.endpoint, preset="pretrain")
     for one in speeds:
         one.becomes("training")
     train_up_to(1.02)
+    lost += written_off(second) / TOKENS
+    train_up_to(1.02 + lost / samples)
 
-    record_property("covered", covered(seen, samples))
-    assert covered(seen, samples) >= 0.95
+    record_property("covered", covered(seen, samples, lost))
+    assert covered(seen, samples, lost) >= 0.95
 
 
 def test_the_lease_of_a_lost_learner_is_read_before_the_next_epoch(syncer, reader, tap) -> None:

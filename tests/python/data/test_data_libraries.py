@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 from launch import run_diloco
 from launched import logs
-from readers import Life, covered
+from readers import Life, covered, written_off
 from stream_ranks import continued, island, job, samples
 
 from diloco.data import ShareLoader
@@ -151,14 +151,14 @@ def test_leased_files_are_covered_with_three_speeds_a_late_site_kills_and_a_stop
         start(killed)
     train_up_to(0.6)
     for one in lives.values():
-        one.learner.close()
+        one.stop()
     run.stop()
     run = syncer(options=["--state-dir", str(tmp_path)], preset="pretrain")
     start(2, 3, 1)
-    train_up_to(1.02)
-    record_property("covered", covered(seen, len(ALL)))
+    train_up_to(1.02 + written_off(run) / len(ALL))
+    record_property("covered", covered(seen, len(ALL), written_off(run)))
     record_property("read over trained", most := max(len(read[speed]) / trained[speed] for speed in read))
-    assert covered(seen, len(ALL)) >= 0.95 and 1 < most <= 1.2
+    assert covered(seen, len(ALL), written_off(run)) >= 0.95 and 1 < most <= 1.2
 
 
 def test_shuffled_files_have_orders_of_their_own_and_no_pause_between_them(stream, syncer, cleanup, monkeypatch):

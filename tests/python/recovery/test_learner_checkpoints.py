@@ -70,6 +70,14 @@ def test_own_objects_outlive_a_kill_whatever_the_file_times_and_damage_gives_the
     assert start().data.at == 8 and "is damaged" in caplog.text
 
 
+def test_the_step_and_the_schedule_follow_the_merged_steps_although_the_moments_are_older(start):
+    start().train(4).die()  # The next one begins at step 0 again.
+    start().train(8).opt.close(finish=True)
+    (killed := start()).train(12).die()
+    learner = start()
+    assert learner.first == 20 and learner.scheduler.state_dict() == killed.scheduler.state_dict()
+
+
 @pytest.mark.parametrize("extra", [torch.zeros(1 << 19), RuntimeError("not now")], ids=["large", "raises"])
 def test_an_object_that_was_once_large_or_has_raised_is_stored_again(start, extra, caplog, monkeypatch):
     for limit in ("_SHARE_OF_TIME", "_BYTES_PER_S"):

@@ -163,7 +163,7 @@ def test_the_same_command_lines_later_do_not_go_back_to_it(of_four, run, trainer
     new.wait_line("is not used: the run in")
     later_life(new)
     assert f"the syncer did not start from snapshot '{folder}'" in caplog.text
-    assert caplog.text.count(f"state and schedule are those of 'a' at step {first.step} in snapshot") == 2
+    assert caplog.text.count(f"state is that of 'a' at step {first.step} in snapshot") == 2
 
 
 def test_a_learner_refuses_a_snapshot_that_the_run_does_not_come_from(of_four, syncer, trainer):

@@ -6,6 +6,7 @@ from itertools import chain, islice, repeat
 from toys import small_model
 
 import diloco
+from diloco import _shards
 
 
 def let_replies_arrive():
@@ -47,11 +48,16 @@ class Life:
         self.learner.close(0.1)
 
 
-def covered(seen, samples):
-    """The share of the samples that were trained on before more than 1 % were repeated."""
+def written_off(run):
+    """Returns the tokens that the run has given back, whose samples must come again."""
+    return _shards.written_off(run.status())
+
+
+def covered(seen, samples, given_back):
+    """The share of the samples that were trained on before more than 1 % were repeated without need."""
     distinct = set()
     for count, sample in enumerate(seen, 1):
         distinct.add(sample)
-        if count - len(distinct) > 0.01 * samples:
+        if count - len(distinct) > 0.01 * samples + given_back:
             break
     return len(distinct) / samples

@@ -257,8 +257,10 @@ class World:
             end.published = dict(self.published)
             end.stored, end.stored_model = self.stored()
             for file in site.out.glob("state/shard-0-*/manifest.json"):
-                if data := json.loads(file.read_text())["manifest"].get("data"):
-                    self.seen.read = json.loads(data)["datasets"][0]["read"]
+                for dataset in json.loads(json.loads(file.read_text())["manifest"].get("data", "{}")).get(
+                    "datasets", ()
+                ):
+                    self.seen.read = dataset["read"]
         self.tell(f"{site.name} has ended with status {end.status}")
         self.seen.endings.append(end)
         self._keep_output(site)

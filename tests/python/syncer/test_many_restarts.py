@@ -23,6 +23,7 @@ def test_retired_incarnations_count_once_through_restarts_and_snapshots(syncer, 
             return answer
 
     def counts(of):
+        """None of the visitors' tokens is merged, so they stay written off when their incarnations are retired."""
         status = of.status()
         return status["run_tokens"] // TOKENS, status["trained"]["restless"] / TOKENS
 
@@ -43,10 +44,10 @@ def test_retired_incarnations_count_once_through_restarts_and_snapshots(syncer, 
         retired = set(range(1, LIVES + 1)) - {row[0] for row in json.loads(file.metadata()["trained"])}
     assert len(retired) == LIVES - 1024
     assert visit(min(retired), TOKENS).body()["code"] == "superseded"
-    assert counts(running) == counts(syncer(from_snapshot=tmp_path / "snapshot")) == (LIVES, LIVES)
+    assert counts(running) == counts(syncer(from_snapshot=tmp_path / "snapshot")) == (0, LIVES)
     assert light.stored_state(tmp_path / "snapshot")[1] // TOKENS == LIVES
     running.stop()
 
     running = syncer(bind=running.endpoint, state_dir=tmp_path / "state")
     running.wait_merges(FIRST, 4)
-    assert counts(running) == (LIVES, LIVES)
+    assert counts(running) == (0, LIVES)

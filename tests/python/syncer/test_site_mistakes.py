@@ -7,6 +7,7 @@ from itertools import islice
 import pytest
 import torch
 from launched import until
+from readers import let_replies_arrive
 
 import diloco
 from diloco.data import ShareLoader
@@ -67,6 +68,19 @@ def test_its_abandoned_checkpoint_makes_nobody_skip_data(join, caplog):
     ours.attach(join("home"))
     assert max(int(batch.max()) for loader in (ours, theirs) for batch in islice(loader, 2)) < 100
     assert "far ahead of the run's" in caplog.text and theirs.state_dict()["read"][-1] < 100
+
+
+def test_its_report_does_not_move_the_share_of_another_learner(join):
+    def train(site, steps):
+        learner, loader = join(site), ShareLoader(range(1000), (0, 2), shuffle=False)
+        loader.attach(learner)
+        seen = [(int(batch), learner.step(), let_replies_arrive())[0] for batch in islice(loader, steps)]
+        learner.close(finish=True)
+        return seen
+
+    assert train("home", 3) == [0, 2, 4]
+    last = train("oslo", 50)[-1]
+    assert train("home", 1) == [6] and train("oslo", 1) == [last + 2]
 
 
 def test_it_is_no_operator(server):

@@ -27,6 +27,8 @@ OF_THE_RUN: dict[str, tuple[Any, Any, Any]] = {
     "stale": ("", "b", "b"),
     "run_tokens": (700, 800, 800),
     "trained": ({"a": 5, "b": 2}, {"a": 4, "c": 1}, {"a": 5, "b": 2, "c": 1}),
+    "counted_tokens": ({"a": 3}, {"a": 4}, {"a": 4}),
+    "counted_steps": ({"a": 2}, {"a": 1}, {"a": 2}),
     "sent_away": ({"x": 1.0}, {"x": 2.0, "y": 3.0}, {"x": 2.0, "y": 3.0}),
     "refused": ({"stale": 1}, {"stale": 2, "nonfinite": 4}, {"stale": 3, "nonfinite": 4}),
     "last_refused.a": ([9, "norm"], [5, "outlier"], [9, "norm"]),

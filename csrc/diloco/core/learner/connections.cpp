@@ -80,7 +80,7 @@ void Connections::on_welcome(ShardLink& link, const Header& header, Bytes payloa
     if (auto text = untrained_shard(links_); !text.empty() && !std::exchange(said_untrained_, true))
       log(LogLevel::kWarning, "shard-untrained", text);
   }
-  context().hear_progress({header.others_tokens, header.run_clock});
+  context().hear_progress(link.shard, header);
   context().set_settings(from_syncer);
   fragments_.take_plan(*welcome);
   welcome_body_.assign(reinterpret_cast<const char*>(payload.data()), payload.size());

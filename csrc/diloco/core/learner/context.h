@@ -4,7 +4,9 @@
 
 #include <algorithm>
 #include <cstdint>
+#include <map>
 #include <optional>
+#include <ranges>
 #include <string>
 #include <utility>
 #include <vector>
@@ -43,11 +45,17 @@ class Context {
   void set_time(TimePoint now) { now_ = now; }
 
   Counters& counters() { return counters_; }
-  void hear_progress(const RunProgress& others) { counters_.others.raise_to(others); }
+  // The shard that counts most decides, and a spent budget stays spent.
+  void hear_progress(std::uint32_t shard, const Header& header) {
+    std::int64_t& told = told_[shard];
+    told =
+        budget_spent() ? std::max(told, static_cast<std::int64_t>(header.others_tokens)) : static_cast<std::int64_t>(header.others_tokens);
+    counters_.others = {static_cast<std::uint64_t>(std::ranges::max(told_ | std::views::values)),
+                        std::max(counters_.others.clock, header.run_clock)};
+  }
   RunProgress progress() const {
-    RunProgress all = counters_.others;
-    all.add(counters_.tokens);
-    all.clock = std::max(all.clock, counters_.clock);
+    RunProgress all = RunProgress::of(counters_.tokens, counters_.others.tokens);
+    all.clock = std::max(counters_.others.clock, counters_.clock);
     return all;
   }
   bool budget_spent() const { return progress().reached(settings_.max_tokens); }
@@ -73,6 +81,7 @@ class Context {
   Settings settings_;
   TimePoint now_ = 0.0;
   Counters counters_;
+  std::map<std::uint32_t, std::int64_t> told_;  // by shard, its last others_tokens
   Seconds asked_to_finish_ = 0.0;
   std::optional<TimePoint> finish_by_, closing_;
   bool stays_ = false, closed_ = false, out_ = false;

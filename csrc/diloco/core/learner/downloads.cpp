@@ -33,10 +33,6 @@ void Downloads::on_transfer(ShardLink& link, Reassembly::Outcome outcome) {
   const Begin& begin = *outcome.complete;
   if (!outcome.bytes || !fragments_[begin.fragment].is_news(begin.base)) return;  // with several lanes a newer one may have been faster
   if (const auto text = unfit(begin); !text.empty()) return connections_.broken(link, MessageType::kChunk, text);
-  // After a restart the syncer learns the run's tokens with the weights. These can get here before its next heartbeat does.
-  RunProgress contained;
-  for (const auto& [incarnation, to] : begin.merged) contained.add(incarnation == options().incarnation ? 0 : to);
-  context().hear_progress(contained);
   fragments_[begin.fragment].ready = ReadyImage{begin.base, std::move(outcome.bytes), begin.kind, begin.clock, begin.merged, begin.digest};
 }
 

@@ -134,7 +134,9 @@ void Machine::on_frame(const ChannelFrame& frame) {
   if (header.session != link.session || link.session == 0) return;  // of an earlier session
   link.epoch = std::max(link.epoch, header.epoch);                  // another learner may have forced a later one
   counters().colour_met = std::max(counters().colour_met, header.colour);
-  context().hear_progress({header.others_tokens, header.run_clock});
+  // A restarted syncer learns the run's tokens with the weights, which can overtake its heartbeat. Later, bulk frames may be outdated.
+  if (frame.channel == Channel::kControl || (header.type == MessageType::kBegin && steps() == 0))
+    context().hear_progress(link.shard, header);
   on_message(link, frame);
 }
 

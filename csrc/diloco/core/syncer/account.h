@@ -64,6 +64,9 @@ struct Account : Life {
   std::vector<Version> adopted;                      // last known
   unsigned unheard = 0;                              // sessions that ended for silence without a word after the WELCOME
   bool finished = false;                             // has said FINISH: no more steps come
+  bool invited = false;                              // its key is that of an invited site
+  bool rereads = false;                              // it reports its batches, so refused ones come once more
+  std::uint64_t miscounted_to = 0;                   // the end of its last step whose token count was not believed
 
   // The mailbox has a copy that reaches to the last token that the learner has reported.
   bool has_delivered_all(FragmentId p) const { return mailbox[p] && mailbox[p]->begin.to >= tokens; }

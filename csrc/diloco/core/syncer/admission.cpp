@@ -8,6 +8,7 @@
 
 #include "diloco/core/admission.h"
 #include "diloco/core/syncer/event_line.h"
+#include "diloco/core/syncer/permissions.h"
 
 namespace diloco::syncer_core {
 
@@ -90,6 +91,7 @@ void Admission::on_hello(const FrameEvent& frame) {
                               "as soon as you readmit it with `diloco ctl`",
                               hello->learner_id, *left_s));
   }
+  const bool invited = party_of(frame, options()) == Party::kInvitedSite;
   // The end of the old session must not let a newcomer in. This HELLO may be a dead process's last word, so it refuses nobody either.
   if (const Session* before = sessions_.of_peer(peer)) {
     if (before->account->incarnation == header.incarnation) put_off_newcomer(before->id);
@@ -106,11 +108,11 @@ void Admission::on_hello(const FrameEvent& frame) {
       send(peer, MessageType::kRehello, nullptr, {});
       return;
     }
-    pending_hellos_[session.id] = {peer, header, *hello, ++probes_, now() + kProbeS};
+    pending_hellos_[session.id] = {peer, header, *hello, ++probes_, now() + kProbeS, invited};
     send(session.control, MessageType::kHeartbeat, &session, encode(Heartbeat{true, {}, 0.0})).transfer = probes_;
     return;
   }
-  admit(peer, header, *hello);
+  admit(peer, header, *hello, invited);
 }
 
 void Admission::on_lane(const FrameEvent& frame) {
@@ -164,7 +166,7 @@ void Admission::admit_successor(SessionId holder) {
                                         there->account->learner, pending.hello.host, pending.hello.pid);
     verdicts_.expel(*there, {"superseded", why}, "superseded");
   }
-  admit(pending.peer, pending.header, pending.hello);
+  admit(pending.peer, pending.header, pending.hello, pending.invited);
 }
 
 void Admission::put_off_newcomer(SessionId holder) {
@@ -190,7 +192,7 @@ TimePoint Admission::probes_end_at() const {
   return at;
 }
 
-void Admission::admit(PeerId peer, const Header& header, const Hello& hello) {
+void Admission::admit(PeerId peer, const Header& header, const Hello& hello, bool invited) {
   if (sessions_.live_count() >= settings().max_learners) {
     return reject(peer, "full",
                   fmt::format("max_learners = {} learners are here already; let one leave, or start the syncer with a larger max_learners",
@@ -202,7 +204,9 @@ void Admission::admit(PeerId peer, const Header& header, const Hello& hello) {
                               "try again in ten minutes, when those that are gone have been retired",
                               ledger_.incarnations(), kMaxIncarnations));
   }
-  if (const auto text = budget_.check_tokens(header.incarnation, hello); !text.empty()) return reject(peer, "tokens", text);
+  const std::uint64_t counted = ledger_.counted_tokens(header.incarnation);
+  const Budget::Doubt doubt = budget_.check_tokens(header.incarnation, hello, invited);
+  if (doubt.is_fatal) return reject(peer, "tokens", doubt.why);
   bool first = !fragments_.layout();
   try {
     check_layout(hello.layout);
@@ -236,6 +240,14 @@ void Admission::admit(PeerId peer, const Header& header, const Hello& hello) {
   if (!known) fragments_.compare_fixed(hello);
   orders_.keep_fixed(hello.settings);
   Session& session = open_session(peer, header, hello, fits);
+  Account& account = *session.account;
+  account.invited = invited;
+  if (!doubt.why.empty()) {
+    log(LogLevel::kWarning, "refused-tokens", doubt.why);
+    account.miscounted_to = account.tokens;
+    write_offs_.on_refused(account, std::max(counted, account.tokens - std::min(account.tokens, hello.largest_step)), account.tokens);
+  }
+  write_offs_.on_joined(account);
   greet(peer, session, fits);
 }
 
@@ -352,6 +364,7 @@ void Admission::forget_run() {
   fragments_.clear();
   sessions_.sweep();  // they point into the accounts
   ledger_.clear();
+  write_offs_.clear();
   publisher_.forget_deliveries();
   bootstrap_.forget_election();
   context().leave_epochs(0);  // versions of the two models never share a name

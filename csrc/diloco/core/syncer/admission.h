@@ -40,9 +40,10 @@ class Admission : Component {
     Hello hello;
     std::uint64_t probe = 0;  // the number that the answer repeats
     TimePoint deadline = 0.0;
+    bool invited = false;
   };
   void put_off_newcomer(SessionId holder);
-  void admit(PeerId peer, const Header& header, const Hello& hello);
+  void admit(PeerId peer, const Header& header, const Hello& hello, bool invited);
   Session& open_session(PeerId peer, const Header& header, const Hello& hello, Growth::Fit& fits);
   void greet(PeerId peer, Session& session, const Growth::Fit& fits);
   ShardCard card();

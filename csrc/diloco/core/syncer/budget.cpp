@@ -12,11 +12,11 @@ std::uint64_t increase(std::uint64_t from, std::uint64_t to) { return to - std::
 
 }  // namespace
 
-bool Budget::spent() const { return context().progress().reached(settings().max_tokens); }
+bool Budget::spent() const { return context().counted().reached(settings().max_tokens); }
 
 // A contribution can arrive before the STEP that counts its tokens.
 bool Budget::spent_with(const std::vector<Contribution>& members) const {
-  RunProgress with_members = context().progress();
+  RunProgress with_members = context().counted();
   for (const Contribution& member : members) {
     with_members.add(member.begin.to - std::min(member.begin.to, ledger_.account(member.incarnation).tokens));
   }
@@ -26,8 +26,9 @@ bool Budget::spent_with(const std::vector<Contribution>& members) const {
 // Every control message tells the progress. With a budget, a heartbeat goes out for each thousandth of it, and at its end.
 bool Budget::progress_is_news(const Session& session, std::uint64_t told_tokens) const {
   constexpr std::uint64_t kParts = 1000;
-  if (settings().max_tokens == 0 || told_tokens + session.account->tokens >= settings().max_tokens) return false;
-  return spent() || context().tokens_of_others(session) > told_tokens + (settings().max_tokens / kParts);
+  const std::uint64_t told = RunProgress::of(session.account->tokens, told_tokens).tokens, counted = context().counted().tokens;
+  if (settings().max_tokens == 0 || told >= settings().max_tokens) return false;
+  return spent() || counted < told || counted - told > settings().max_tokens / kParts;
 }
 
 // At the end of the budget: until when learners that have not finished yet are waited for, or 0 if none is. They get the time of
@@ -52,7 +53,7 @@ TimePoint Budget::awaited_until() const {
 bool Budget::run_is_ending() const { return ended_ || (spent() && sessions_.somebody_stays() && now() >= awaited_until()); }
 
 // One outsized step would vanish in the mean of a long absence, so HELLO names the largest.
-std::string Budget::check_tokens(Incarnation incarnation, const Hello& hello) {
+Budget::Doubt Budget::check_tokens(Incarnation incarnation, const Hello& hello, bool invited) {
   std::uint64_t tokens = hello.tokens;
   for (const std::uint64_t to : hello.merged_to) tokens = std::max(tokens, to);
   const std::uint64_t counted = ledger_.counted_tokens(incarnation);
@@ -60,26 +61,34 @@ std::string Budget::check_tokens(Incarnation incarnation, const Hello& hello) {
   StepSizes sizes = sizes_;
   for (const std::uint64_t step : {increase(hello.largest_step, tokens) / other_steps, hello.largest_step}) {
     const bool may_be_new = step <= increase(counted, tokens);
-    if (std::string text = may_be_new ? doubt(sizes, hello.learner_id, step) : ""; !text.empty()) return text;
+    const std::string why = sizes.doubt(step, settings(), invited);
+    if (may_be_new && !why.empty()) return doubt(hello.learner_id, std::max(step, hello.largest_step), why);
     sizes.believe(step);
   }
   sizes_ = sizes;
   return {};
 }
 
-std::string Budget::check_tokens(Session& session, const Step& step) {
+Budget::Doubt Budget::check_tokens(Session& session, const Step& step) {
   const std::uint64_t steps = std::max<std::uint64_t>(1, increase(session.pace.steps(), step.steps));
   const std::uint64_t tokens = increase(session.pace.tokens(), step.tokens) / steps;
   if (tokens == 0) return {};
   RisingSteps& own = session.budget.steps_;
   own.add(tokens);
-  if (std::string text = doubt(sizes_, session.account->learner, tokens, own); !text.empty()) return text;
+  const std::string& learner = session.account->learner;
+  if (const auto why = sizes_.doubt(tokens, settings(), session.account->invited); !why.empty()) return doubt(learner, tokens, why);
+  if (const auto why = sizes_.doubt_rise(tokens, settings(), own); !why.empty() && !is_alone(learner)) {
+    return {doubt(learner, tokens, why).why, true};
+  }
+  if (const auto why = sizes_.doubt(tokens, settings(), true); !why.empty() && options().shard == 0 && !is_alone(learner)) {
+    log(LogLevel::kWarning, "tokens-rising", doubt(learner, tokens, why).why + ". The count is believed, and spends the budget");
+  }
   sizes_.believe(tokens, own);
   if (own.rises() == RisingSteps::kTelling && options().shard == 0) {
     log(LogLevel::kWarning, "tokens-rising",
         fmt::format("learner '{}' has counted more tokens at each of {} steps, and now {}. Unless its batches grow, count only the tokens "
                     "of the step itself and not a running total",
-                    session.account->learner, own.rises(), tokens));
+                    learner, own.rises(), tokens));
   }
   return {};
 }
@@ -89,18 +98,23 @@ std::string Budget::check_tokens(const Contribution& contribution) const {
   const Account& account = ledger_.account(contribution.incarnation);
   const Begin& begin = contribution.begin;
   const std::uint64_t unreported_steps = std::clamp<std::uint64_t>(increase(account.clock, begin.clock), 1, begin.c_steps);
-  return doubt(sizes_, account.learner, increase(account.tokens, begin.to) / unreported_steps);
+  if (begin.from < account.miscounted_to && account.miscounted_to <= begin.to) return "it has a step with an implausible token count";
+  const std::uint64_t tokens = increase(account.tokens, begin.to) / unreported_steps;
+  return doubt(account.learner, tokens, sizes_.doubt(tokens, settings(), account.invited)).why;
 }
 
-std::string Budget::doubt(const StepSizes& sizes, const std::string& learner, std::uint64_t tokens, const RisingSteps& own) const {
-  const bool alone = options().timeline.empty() &&
-                     std::ranges::all_of(ledger_.accounts(), [&](const auto& entry) { return entry.second.learner == learner; });
-  const std::string why = sizes.doubt(tokens, settings(), alone, own);
+bool Budget::is_alone(const std::string& learner) const {
+  return options().timeline.empty() &&
+         std::ranges::all_of(ledger_.accounts(), [&](const auto& entry) { return entry.second.learner == learner; });
+}
+
+Budget::Doubt Budget::doubt(const std::string& learner, std::uint64_t tokens, const std::string& why) const {
+  constexpr std::uint64_t kHarmlessPart = 100, kSafeToSum = std::uint64_t{1} << 48;
   if (why.empty()) return {};
-  return fmt::format(
-      "learner '{}' has counted {} tokens for one step; {}. Count only the tokens of the step itself, or "
-      "set the syncer's max_tokens_per_step to the largest real step, and start the learner again",
-      learner, tokens, why);
+  return {fmt::format("learner '{}' has counted {} tokens for one step; {}. Count only the tokens of the step itself, or "
+                      "set the syncer's max_tokens_per_step to the largest real step",
+                      learner, tokens, why),
+          tokens > kSafeToSum || (settings().max_tokens > 0 && tokens > settings().max_tokens / kHarmlessPart)};
 }
 
 }  // namespace diloco::syncer_core

@@ -22,14 +22,19 @@ class Budget : InContext {
   TimePoint awaited_until() const;
   bool run_is_ending() const;
 
-  // Counts only grow and reach all learners, so each report is checked before it is counted. These return why it is not believed, or "".
-  std::string check_tokens(Incarnation incarnation, const Hello& hello);
-  std::string check_tokens(Session& session, const Step& step);
+  struct Doubt {
+    std::string why;        // It is empty if the count is believed.
+    bool is_fatal = false;  // The count has spoilt the learner's own schedule, so this incarnation cannot go on.
+  };
+  // Counts reach all learners, so each report is checked before it is counted.
+  Doubt check_tokens(Incarnation incarnation, const Hello& hello, bool invited);
+  Doubt check_tokens(Session& session, const Step& step);
   std::string check_tokens(const Contribution& contribution) const;
   bool is_leap(std::uint64_t tokens) const { return sizes_.is_leap(tokens, settings()); }
 
  private:
-  std::string doubt(const StepSizes& sizes, const std::string& learner, std::uint64_t tokens, const RisingSteps& own = {}) const;
+  Doubt doubt(const std::string& learner, std::uint64_t tokens, const std::string& why) const;
+  bool is_alone(const std::string& learner) const;
 
   Ledger& ledger_;
   SessionTable& sessions_;

@@ -14,6 +14,7 @@ bool Collector::eligible(const Session& session, FragmentId p, Clock clock) cons
   const Account& account = *session.account;
   const Version adopted = session.adopted[p];
   if (adopted.epoch != epoch() || adopted < account.merged_in[p] || fragments_.too_stale(adopted, p)) return false;
+  if (write_offs_.must_adopt_first(session, p)) return false;
   // In lockstep who is ahead of a round (late weights, a restart) and has no work left makes a step for it: it may hold for
   // another round, which waits for one who holds for this one.
   const bool ahead = settings().mode == Mode::kLockstep && session.pace.steps() > 0 && session.pace.clock() >= clock;

@@ -5,7 +5,7 @@
 #include <string>
 #include <utility>
 
-#include "diloco/core/syncer/round_table.h"
+#include "diloco/core/syncer/write_offs.h"
 
 namespace diloco::syncer_core {
 
@@ -19,6 +19,7 @@ struct Tables {
   SessionTable sessions{context, fragments};
   Budget budget{context, ledger, sessions};
   RoundTable rounds{context, fragments, ledger, sessions, budget};
+  WriteOffs write_offs{context, fragments, ledger, sessions, rounds};
 };
 
 // The one way upwards: any component may find that a session must end, which concerns most of the others.
@@ -43,6 +44,7 @@ class Component : protected InContext {
         sessions_(tables.sessions),
         budget_(tables.budget),
         rounds_(tables.rounds),
+        write_offs_(tables.write_offs),
         evictions_(evictions) {}
 
   void violation(const Session& session, const std::string& text) const {
@@ -55,6 +57,7 @@ class Component : protected InContext {
   SessionTable& sessions_;
   Budget& budget_;
   RoundTable& rounds_;
+  WriteOffs& write_offs_;
   Evictions& evictions_;
 };
 

@@ -21,9 +21,9 @@ void Context::next_epoch(std::uint64_t at_least) {
 
 void Context::leave_epochs(std::uint64_t used) { options_.epoch_floor = std::max({options_.epoch_floor, used, std::exchange(epoch_, 0)}); }
 
-std::uint64_t Context::tokens_of_others(const Session& session) const {
-  return progress_.tokens - std::min(progress_.tokens, session.account->tokens);
-}
+RunProgress Context::counted() const { return {progress_.tokens - std::min(progress_.tokens, written_off_), progress_.clock}; }
+
+std::uint64_t Context::tokens_of_others(const Session& session) const { return counted().beyond(session.account->tokens); }
 
 Header& Context::send(PeerId peer, MessageType type, const Session* session, std::string body, FragmentId fragment, std::uint64_t offset) {
   OutFrame frame;

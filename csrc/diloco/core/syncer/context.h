@@ -42,7 +42,9 @@ class Context {
   void set_paused(bool paused) { paused_ = paused; }
   std::optional<TimePoint> shutdown_at() const { return shutdown_at_; }
   void shut_down_at(TimePoint at) { shutdown_at_ = at; }
-  RunProgress& progress() { return progress_; }
+  RunProgress& progress() { return progress_; }  // all that was trained
+  RunProgress counted() const;                   // what is merged or under way, and so spends the budget
+  void write_off(std::uint64_t tokens) { written_off_ = tokens; }
   std::uint64_t tokens_of_others(const Session& session) const;
   TokenBucket& up_cap() { return up_cap_; }  // bandwidth_cap_bytes_per_s
   TokenBucket& down_cap() { return down_cap_; }
@@ -60,6 +62,7 @@ class Context {
   std::uint64_t epoch_ = 0;
   bool paused_ = false;
   RunProgress progress_;
+  std::uint64_t written_off_ = 0;
   TokenBucket up_cap_, down_cap_;
   std::vector<SyncerAction> actions_;
 };

@@ -3,12 +3,15 @@
 #pragma once
 
 #include <cstdint>
+#include <list>
 #include <map>
 #include <nlohmann/json_fwd.hpp>
+#include <optional>
 #include <string>
 #include <utility>
 #include <vector>
 
+#include "diloco/core/syncer/journal.h"
 #include "diloco/core/syncer/read_record.h"
 
 namespace diloco::syncer_core {
@@ -20,22 +23,31 @@ struct DataRecord {
   std::string name;
   DatasetKey key;
   SampleDigests digests;
-  bool leased = false;  // It is the dataset that is leased under its name at present.
-  bool local = false;   // The first site has leased it.
+  std::vector<SampleDigests> variants;  // Tolerant learners have leased it with these.
+  bool leased = false;                  // It is the dataset that is leased under its name at present.
+  bool local = false;                   // The first site has leased it.
+  bool trained = false;                 // A batch has been reported, although it may not be merged.
   ReadRecord read;
-  std::map<std::uint64_t, Mark> files;                           // These are begun and not finished.
-  std::map<std::pair<std::uint64_t, std::string>, Mark> places;  // The key is the share, and the learner unless others can continue it.
+  std::map<std::uint64_t, Mark> files;              // These are begun and not finished.
+  std::map<std::uint64_t, std::string> file_names;  // by position, of the epoch that is open and of the one before
+  using Places =
+      std::map<std::pair<std::uint64_t, std::string>, Mark>;  // The key is the share, and the learner unless others can continue it.
+  Places places, invited_places;
+  std::list<Journal> journals;  // The oldest comes first.
 
   bool is_of(const Lease& request) const;
-  bool is_begun() const;
-  // Without `room`, it keeps no new state.
-  void take_marks(const Lease& report, const std::string& learner, bool room);
-  std::size_t state_bytes() const;
-  nlohmann::json to_json(bool with_states) const;
+  bool is_begun() const { return trained || !read.all().empty(); }
+  Journal& journal_of(Incarnation incarnation, const std::string& learner, std::uint64_t share, bool invited);
+  // Counts a batch of that journal as read.
+  void add(const Batch& batch, const Journal& journal);
+  // Returns the places that the learner may continue from. The word of another, invited site counts only where there is no better one.
+  Places places_for(const std::string& learner) const;
+  // Returns how far the named file has come in an unfinished epoch. `taken` is kLastPosition at its end.
+  std::optional<Mark> mark_of_file(const std::string& file) const;
+  std::size_t bytes() const;  // of the states and the journals
+  // Unless it is `whole`, it has only the merged positions, without their states.
+  nlohmann::json to_json(bool whole) const;
+  static DataRecord from_json(const nlohmann::json& row);
 };
-
-std::string encode_data_records(const std::vector<const DataRecord*>& records);
-// Throws ConfigError.
-std::vector<DataRecord> decode_data_records(const std::string& text);
 
 }  // namespace diloco::syncer_core

@@ -13,9 +13,9 @@ void Finishing::on_finish(Session& session, const Header& header) {
   session.account->finished = true;
   session.finish.announced_ = true;
   session.finish.owed_.clear();
-  RunProgress claim{header.others_tokens};
-  claim.add(session.account->tokens);
-  if (options().shards > 1 || claim.reached(settings().max_tokens)) session.finish.claim_ = claim.tokens;
+  const Account& account = *session.account;
+  const RunProgress claim = RunProgress::of(account.tokens - write_offs_.overdue_tokens(account), header.others_tokens);
+  if (claim.reached(settings().max_tokens)) session.finish.claim_ = claim.tokens;
   if ((header.flags & kFinishStays) != 0) session.finish.stay_ = {now(), static_cast<double>(header.offset) / 1000.0};
   for (FragmentId p = 0; p < session.fragments() && !budget_.ended(); ++p) {
     if (fragments_.owns(p)) session.finish.owed_.insert(p);
@@ -25,14 +25,14 @@ void Finishing::on_finish(Session& session, const Header& header) {
 // Another shard, or an earlier life of this one, may have heard more of a learner that was killed. The budget must be spent here if
 // the learners find it so. One learner's word is enough for a small difference, and a leap needs that of all who have trained.
 void Finishing::count_claims() {
-  RunProgress& progress = context().progress();
+  const auto lacking = [this](std::uint64_t claim) { return claim - std::min(claim, context().counted().tokens); };
   std::optional<std::uint64_t> agreed;
   for (const Session& session : sessions_.live()) {
     const std::uint64_t claim = session.finish.claim_;
-    if (claim > progress.tokens && !budget_.is_leap(claim - progress.tokens)) progress.raise_to({claim});
+    if (!budget_.is_leap(lacking(claim))) context().progress().add(lacking(claim));
     if (session.account->tokens > 0) agreed = std::min(agreed.value_or(claim), claim);
   }
-  progress.raise_to({agreed.value_or(0)});
+  context().progress().add(lacking(agreed.value_or(0)));
 }
 
 // If its claim is right, the others finish within a step, and it should get the final weights with them.
@@ -226,9 +226,9 @@ bool Finishing::work_is_moving() const {
 void Finishing::end_run() {
   budget_.end();
   rounds_.clear();  // they hold nothing
-  record(nlohmann::json{{"event", "end"}, {"tokens", context().progress().tokens}});
+  record(nlohmann::json{{"event", "end"}, {"tokens", context().counted().tokens}});
   log(LogLevel::kInfo, fmt::format("the run has ended after {} tokens (max_tokens = {}), and its weights are final",
-                                   context().progress().tokens, settings().max_tokens));
+                                   context().counted().tokens, settings().max_tokens));
   for (const Session& session : sessions_.live()) {
     if (session.finish.announced() || session.pace.steps() == 0) continue;
     log(LogLevel::kWarning, "finished-late",

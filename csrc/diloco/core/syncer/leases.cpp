@@ -7,6 +7,7 @@
 #include <numeric>
 #include <utility>
 
+#include "diloco/base/errors.h"
 #include "diloco/core/admission.h"
 #include "diloco/core/syncer/permissions.h"
 
@@ -14,7 +15,8 @@ namespace diloco::syncer_core {
 
 namespace {
 
-constexpr std::size_t kMostLeasedNames = 16, kMostDatasets = 1024;
+constexpr std::size_t kMostLeasedNames = 16, kMostDatasets = 1024, kMostVariants = 1024;
+constexpr int kDataFormat = 1;
 constexpr std::size_t kMostStateBytes = std::size_t{32} << 20, kMostStateBytesOfReply = std::size_t{2} << 20;
 constexpr Seconds kHoldersAwaitedS = 30.0;
 
@@ -63,12 +65,59 @@ void Leases::on_request(const FrameEvent& frame) {
   send(frame.peer, MessageType::kLeaseReply, nullptr, encode(reply));
 }
 
+std::string Leases::stored() const {
+  auto all = nlohmann::json::object();
+  write_offs_.store_in(all, budget_.ended() || context().shutdown_at());
+  if (all.empty() && begun().empty()) return {};
+  all["format"] = kDataFormat;
+  all["datasets"] = nlohmann::json::array();
+  for (const DataRecord* record : begun()) all["datasets"].push_back(record->to_json(true));
+  return all.dump();
+}
+
 void Leases::take_up(const std::string& stored) {
-  for (DataRecord& record : decode_data_records(stored)) {
-    Dataset& dataset = datasets_.emplace_back();
-    dataset.vouched.local = record.local;
-    static_cast<DataRecord&>(dataset) = std::move(record);
+  if (stored.empty()) return;
+  try {
+    const auto all = nlohmann::json::parse(stored);
+    if (all.at("format") != kDataFormat) throw ConfigError(fmt::format("expected format {}, got {}", kDataFormat, all.at("format").dump()));
+    write_offs_.take_up(all);
+    if (options().shard != 0) return;
+    for (const auto& row : all.at("datasets")) {
+      Dataset& dataset = datasets_.emplace_back();
+      static_cast<DataRecord&>(dataset) = DataRecord::from_json(row);
+      dataset.vouched.local = dataset.local;
+    }
+  } catch (const std::exception& error) {
+    throw ConfigError(
+        fmt::format("the run's positions in its data cannot be read ({}); use the version of diloco that stored them", error.what()));
   }
+  settle();
+}
+
+// The journal of an incarnation that is gone stays until it has a successor or is retired.
+void Leases::settle() {
+  for (Dataset& dataset : datasets_) {
+    std::map<std::string_view, Incarnation> newest;
+    for (Journal& journal : dataset.journals) {
+      settle(dataset, journal);
+      newest[journal.learner] = journal.incarnation;
+    }
+    std::set<Incarnation> over;
+    for (const Journal& one : dataset.journals) {
+      const bool may_return = newest[one.learner] == one.incarnation && ledger_.counted_tokens(one.incarnation) > 0;
+      if (!may_return && write_offs_.is_over(one.incarnation)) over.insert(one.incarnation);
+    }
+    std::erase_if(dataset.journals, [&](const Journal& one) { return over.contains(one.incarnation); });
+  }
+}
+
+void Leases::settle(Dataset& dataset, Journal& journal) {
+  if (!journal.settle(write_offs_.fates_of(journal.incarnation), dataset.retries, [&](const Batch& batch) { dataset.add(batch, journal); }))
+    return;
+  log(LogLevel::kWarning, "work-keeps-dropping",
+      fmt::format("the updates of learner '{}' were refused or dropped on samples that had been given back before, so this epoch goes on "
+                  "without those samples",
+                  journal.learner));
 }
 
 void Leases::add_to(nlohmann::json& status) const {
@@ -94,7 +143,8 @@ LeaseGrant Leases::answer(const FrameEvent& frame) {
     take_last_report(*request, frame);
     return {LeaseGrant::Outcome::kNotConnected, "only a learner that is connected may lease data, with its own key"};
   }
-  if (request->recalls) return recall(*request, session->account->learner);
+  if (request->recalls) return request->file.empty() ? recall(*request, *session->account) : recall_file(*request);
+  session->account->rereads |= !request->batches.empty();
   if (request->share != 0) return follow_share(*request, *session);
   const Standing standing = standing_of(*request, frame);
   why = make_way(*request, session->account->learner, standing);
@@ -129,9 +179,7 @@ Leases::Dataset& Leases::find_or_add(const Lease& request) {
     datasets_.erase(std::ranges::min_element(datasets_, {}, [](const Dataset& one) { return std::pair(one.leased, one.local); }));
   }
   RunProgress trained;  // The tokens of a run without a record are all that tells how far it has read.
-  if (begun().empty()) {
-    for (const auto& [incarnation, row] : ledger_.trained()) trained.add(row.tokens);
-  }
+  if (begun().empty()) trained = context().counted();
   Dataset& dataset = datasets_.emplace_back();
   dataset.name = request.name;
   dataset.key = request.dataset;
@@ -140,27 +188,82 @@ Leases::Dataset& Leases::find_or_add(const Lease& request) {
   return dataset;
 }
 
-bool Leases::has_room_for_states(const Lease& request) const {
-  if (std::ranges::all_of(request.marks, [](const Mark& mark) { return mark.state.empty(); })) return true;
+// When memory runs short, states are left out. After that, batches wait at their learner until its earlier ones are settled.
+void Leases::take_batches(Dataset& dataset, const Lease& request, Journal& journal, LeaseGrant& reply) {
   std::size_t bytes = 0;
-  for (const Dataset& dataset : datasets_) bytes += dataset.state_bytes();
-  return bytes < kMostStateBytes;
+  for (const Dataset& one : datasets_) bytes += one.bytes();
+  if (bytes < 2 * kMostStateBytes || (journal.batches.empty() && !journal.invited)) journal.take(request, bytes < kMostStateBytes);
+  dataset.trained = dataset.trained || !request.batches.empty();
+  settle(dataset, journal);
+  reply.heard = journal.heard;
+  reply.settled = journal.settled();
+  reply.rewinds = journal.rewinds;
 }
 
-LeaseGrant Leases::recall(const Lease& request, const std::string& learner) {
+DataRecord Leases::with_work_under_way(const Dataset& dataset) const {
+  DataRecord record = static_cast<const DataRecord&>(dataset);
+  for (const Journal& journal : dataset.journals) {
+    journal.for_each_expected(write_offs_.fates_of(journal.incarnation), [&](const Batch& batch) { record.add(batch, journal); });
+  }
+  return record;
+}
+
+SampleSpans Leases::read_or_under_way(const Dataset& dataset) const {
+  SampleSpans all = dataset.read.all();
+  for (const Journal& journal : dataset.journals) {
+    journal.for_each_expected(write_offs_.fates_of(journal.incarnation), [&](const Batch& batch) { all.add(SampleSpans(batch.read)); });
+  }
+  all.keep_lowest(kMostReadSpans);
+  return all;
+}
+
+// Dropped samples are free for the others at once, and for their own learner when its work is merged again. The rest of a journal stands
+// as long as its lease.
+SampleSpans Leases::taken_for(const Dataset& dataset, Incarnation asker) const {
+  SampleSpans all = read_or_under_way(dataset);
+  for (const auto& [learner, holder] : dataset.holders) all.add(holder.held);
+  for (const Journal& journal : dataset.journals) {
+    const auto holder = dataset.holders.find(journal.learner);
+    if (holder == dataset.holders.end() || holder->second.incarnation != journal.incarnation) continue;
+    const SampleSpans& dropped = write_offs_.fates_of(journal.incarnation).dropped;
+    for (const Batch& batch : journal.batches) {
+      const SampleSpans samples(batch.read);
+      all.add(journal.incarnation != asker && dropped.contains(batch.token) ? dataset.retries.used_up_among(samples) : samples);
+    }
+  }
+  return all;
+}
+
+LeaseGrant Leases::recall(const Lease& request, const Account& account) {
   const Dataset* dataset = find(request);
-  const auto is_own = [&](const auto& place) { return place.second.learner == learner; };
+  const auto is_own = [&](const auto& place) { return place.second.name == account.learner; };
   LeaseGrant reply;
   reply.other_data = std::ranges::any_of(begun(), [&](const DataRecord* other) {
-    return other != dataset && (other->leased || other->places.empty() || std::ranges::any_of(other->places, is_own));
+    const DataRecord::Places places = other->places_for(account.learner);
+    return other != dataset && (other->leased || places.empty() || std::ranges::any_of(places, is_own));
   });
   if (!dataset) return reply;
-  reply.read = dataset->read.all().edges();
-  for (const auto& [key, mark] : dataset->places) {
+  const DataRecord record = with_work_under_way(*dataset);
+  reply.known = record.is_begun();
+  reply.read = record.read.all().edges();
+  for (const auto& [key, mark] : record.places_for(account.learner)) {
     reply.marks.push_back(mark);
     if (mark.at != request.share) reply.marks.back().state.clear();
   }
-  for (const auto& [file, mark] : dataset->files) reply.marks.push_back({file, 0, mark.taken, "", ""});
+  for (const auto& [file, mark] : record.files) reply.marks.push_back({file, 0, mark.taken, "", ""});
+  for (const Journal& journal : record.journals) {
+    if (journal.incarnation == account.incarnation && journal.share == request.share) reply.rewinds = journal.rewinds;
+  }
+  return reply;
+}
+
+// A stream with other files is another dataset, which takes over what the earlier ones of its name have read of each file.
+LeaseGrant Leases::recall_file(const Lease& request) {
+  LeaseGrant reply;
+  for (const Dataset& other : datasets_) {
+    if (other.name != request.name || other.is_of(request)) continue;
+    if (auto mark = other.mark_of_file(request.file)) reply.marks.push_back(*std::move(mark));
+  }
   return reply;
 }
 
@@ -168,10 +271,10 @@ LeaseGrant Leases::recall(const Lease& request, const std::string& learner) {
 LeaseGrant Leases::follow_share(const Lease& request, const Session& session) {
   Dataset& dataset = find_or_add(request);
   const std::string& learner = session.account->learner;
-  dataset.take_marks(request, learner, has_room_for_states(request));
+  LeaseGrant reply;
+  take_batches(dataset, request, dataset.journal_of(session.account->incarnation, learner, request.share, session.account->invited), reply);
   if (dataset.share_readers.size() >= most_holders()) dataset.share_readers.clear();
   ShareReader& own = dataset.share_readers[learner];
-  LeaseGrant reply;
   if (own.session == session.id && own.share == request.share) return reply;
   own = {session.account->incarnation, request.share, session.id};
   // Learners that each read all of their dataset may have different ones whose digests cannot show that.
@@ -204,9 +307,13 @@ std::string Leases::make_way(const Lease& request, const std::string& learner, S
     return one.first == learner || (one.second.held.empty() && !sessions_.of_incarnation(one.second.incarnation));
   };
   const bool is_decided = known->local && known->opened_at && !standing.local;  // At a new stage, another site may start sooner.
-  if (!outranks && (is_decided || !std::ranges::all_of(known->holders, is_idle))) {
-    return dataset_difference(*known, request);
+  const bool is_in_use = is_decided || !std::ranges::all_of(known->holders, is_idle);
+  if (is_in_use && request.tolerant && known->key == request.dataset && known->variants.size() < kMostVariants) {
+    known->variants.push_back(request.digests);
+    log(LogLevel::kWarning, "data-differ", fmt::format("learner '{}': {}", learner, dataset_difference(*known, request)));
+    return {};
   }
+  if (is_in_use && !outranks) return dataset_difference(*known, request);
   known->leased = false;
   known->holders.clear();
   return {};
@@ -230,8 +337,8 @@ LeaseGrant Leases::grant(const Lease& request, const Account& account, Standing 
   LeaseGrant reply;
   reply.overrules = !dataset.read.take(request, standing.is_witness(), is_early(dataset));
   dataset.holders[account.learner] = {account.incarnation, SampleSpans(request.held)};  // This frees what it held before.
-  dataset.take_marks(request, account.learner, has_room_for_states(request));
-  release_absent(dataset);
+  take_batches(dataset, request, dataset.journal_of(account.incarnation, account.learner, 0, account.invited), reply);
+  release_absent(dataset, account.incarnation);
   if (dataset.key.kind == DatasetKind::kFiles) {
     SampleSpans& held = dataset.holders.at(account.learner).held;
     SampleSpans lost = held.without(held.without(held_by_others(dataset, account.learner)));
@@ -242,17 +349,21 @@ LeaseGrant Leases::grant(const Lease& request, const Account& account, Standing 
 
   // After a restart, the lowest positions that seem free are those that the learners who have not reported yet were reading.
   reply.waits = dataset.arrived.size() < dataset.awaited && is_early(dataset);
-  SampleSpans taken = dataset.taken();
+  SampleSpans taken = taken_for(dataset, account.incarnation);
   taken.add(0, request.from);
   SampleSpans granted = taken.lowest_missing(reply.waits ? 0 : request.want);
   granted.keep_lowest(kMostHeldSpans);
   taken.keep_lowest(kMostReadSpans);
   dataset.holders.at(account.learner).held.add(granted);
   reply.granted = granted.edges();
-  reply.read = dataset.read.all().edges();
+  reply.read = read_or_under_way(dataset).edges();
+  reply.merged = dataset.read.all().edges();
   reply.taken = taken.edges();
-  for (const auto& [file, mark] : dataset.files) {
-    if (granted.contains(file)) reply.marks.push_back(mark);
+  if (dataset.key.kind == DatasetKind::kFiles && !granted.empty()) {
+    const DataRecord record = with_work_under_way(dataset);
+    for (const auto& [file, mark] : record.files) {
+      if (granted.contains(file)) reply.marks.push_back(mark);
+    }
   }
   for (const auto& [learner, holder] : dataset.holders) {
     reply.learners.push_back(learner);
@@ -273,11 +384,17 @@ SampleSpans Leases::held_by_others(const Dataset& dataset, const std::string& le
 }
 
 // A learner that is only cut off goes on reading its lease, so the lease stands until the rest of its epoch has been given out.
-void Leases::release_absent(Dataset& dataset) const {
-  const std::uint64_t open_epoch = dataset.taken().lowest_missing(1).first() / dataset.key.samples;
+void Leases::release_absent(Dataset& dataset, Incarnation asker) const {
+  const std::uint64_t open_epoch = taken_for(dataset, asker).end_of(0) / dataset.key.samples;
   std::erase_if(dataset.holders, [&](const auto& one) {
     const Holder& holder = one.second;
-    return (holder.held.empty() || holder.held.first() / dataset.key.samples < open_epoch) && !sessions_.of_incarnation(holder.incarnation);
+    if (sessions_.of_incarnation(holder.incarnation)) return false;
+    SampleSpans stands = holder.held;
+    for (const Journal& journal : dataset.journals) {
+      if (journal.incarnation != holder.incarnation) continue;
+      for (const Batch& batch : journal.batches) stands.add(SampleSpans(batch.read));
+    }
+    return holder.held.empty() || stands.first() / dataset.key.samples < open_epoch;
   });
 }
 
@@ -291,13 +408,9 @@ void Leases::take_last_report(const Lease& request, const FrameEvent& frame) {
   };
   if ((request.share == 0 ? std::erase_if(dataset->holders, is_sender) : std::erase_if(dataset->share_readers, is_sender)) == 0) return;
   if (request.share == 0) dataset->read.take(request, standing_of(request, frame).is_witness(), is_early(*dataset));
-  dataset->take_marks(request, life->learner, has_room_for_states(request));
-}
-
-SampleSpans Leases::Dataset::taken() const {
-  SampleSpans all = read.all();
-  for (const auto& [learner, holder] : holders) all.add(holder.held);
-  return all;
+  LeaseGrant unsent;
+  const bool invited = !may(party_of(frame, options()), Right::kDefineData);
+  take_batches(*dataset, request, dataset->journal_of(frame.header.incarnation, life->learner, request.share, invited), unsent);
 }
 
 }  // namespace diloco::syncer_core

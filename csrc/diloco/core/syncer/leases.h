@@ -1,6 +1,6 @@
 // Leases the samples or files of a dataset to learners, lowest positions first, and follows those who read fixed shares
 // (docs/reference/protocol.md). It owns the records of the datasets and knows who holds what, and it calls no component.
-// Every reply carries what has been read and every request brings it back, so the learners complete an outdated record after a restart.
+// Every reply carries what has been merged and every request brings it back, so the learners complete an outdated record after a restart.
 #pragma once
 
 #include <cstdint>
@@ -21,8 +21,11 @@ class Leases : Component {
   explicit Leases(const Component& base) : Component(base) {}
 
   void on_request(const FrameEvent& frame);
-  std::string stored() const { return encode_data_records(begun()); }
-  void take_up(const std::string& stored);
+  // Moves the batches whose steps are merged into the records, and frees those whose steps are lost.
+  void settle();
+  // Returns the records and the write-offs that they are judged by. They fit the present weights and any later ones.
+  std::string stored() const;
+  void take_up(const std::string& stored);  // It throws ConfigError.
   void add_to(nlohmann::json& status) const;
 
  private:
@@ -48,8 +51,7 @@ class Leases : Component {
     std::set<std::string> arrived;
     std::map<std::string, Holder> holders;  // The keys of these two are learner ids.
     std::map<std::string, ShareReader> share_readers;
-
-    SampleSpans taken() const;
+    Retries retries;
   };
 
   std::size_t most_holders() const;
@@ -58,14 +60,19 @@ class Leases : Component {
   Standing standing_of(const Lease& request, const FrameEvent& frame) const;
   Dataset* find(const Lease& request);
   Dataset& find_or_add(const Lease& request);
-  bool has_room_for_states(const Lease& request) const;
-  LeaseGrant recall(const Lease& request, const std::string& learner);
+  void take_batches(Dataset& dataset, const Lease& request, Journal& journal, LeaseGrant& reply);
+  void settle(Dataset& dataset, Journal& journal);
+  DataRecord with_work_under_way(const Dataset& dataset) const;
+  SampleSpans read_or_under_way(const Dataset& dataset) const;
+  SampleSpans taken_for(const Dataset& dataset, Incarnation asker) const;
+  LeaseGrant recall_file(const Lease& request);
+  LeaseGrant recall(const Lease& request, const Account& account);
   LeaseGrant follow_share(const Lease& request, const Session& session);
   std::string make_way(const Lease& request, const std::string& learner, Standing standing);
   LeaseGrant grant(const Lease& request, const Account& account, Standing standing);
   SampleSpans held_by_others(const Dataset& dataset, const std::string& learner) const;
   bool is_early(const Dataset& dataset) const;
-  void release_absent(Dataset& dataset) const;
+  void release_absent(Dataset& dataset, Incarnation asker) const;
   void take_last_report(const Lease& request, const FrameEvent& frame);
 
   std::list<Dataset> datasets_;  // The oldest comes first.

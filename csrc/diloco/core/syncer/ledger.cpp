@@ -193,6 +193,12 @@ void Ledger::settle_superseded(const std::set<Incarnation>& used) {
   });
 }
 
+std::uint64_t Ledger::merged_to(Incarnation incarnation, FragmentId p) const {
+  if (const auto it = accounts_.find(incarnation); it != accounts_.end()) return it->second.merged_to[p];
+  const auto row = settled_.find(incarnation);
+  return row == settled_.end() ? 0 : row->second[p];
+}
+
 MergedTable Ledger::merged_table(FragmentId p) const {
   MergedTable table;
   for (const auto& [incarnation, account] : accounts_) {

@@ -43,6 +43,7 @@ class Ledger : InContext {
   void take_up(const std::vector<const TrainedTable*>& stored);
   TrainedTable trained() const;
   std::uint64_t counted_tokens(Incarnation incarnation) const;
+  std::uint64_t merged_to(Incarnation incarnation, FragmentId p) const;
   MergedTable merged_table(FragmentId p) const;
   std::size_t incarnations() const;
   std::size_t incarnations_with(const MergedTable& table) const;

@@ -56,7 +56,10 @@ std::vector<SyncerAction> Machine::handle(const SyncerEvent& event, TimePoint ti
   }
   sessions_.sweep();
   if (ledger_.has_superseded()) ledger_.settle_superseded(rounds_.incarnations_in_use());
-  if (ledger_.retiring_is_due()) ledger_.retire_oldest(rounds_.incarnations_in_use());
+  if (ledger_.retiring_is_due()) {
+    ledger_.retire_oldest(rounds_.incarnations_in_use());
+    write_offs_.retire();
+  }
   return context().take_actions(relay_.held_colour());
 }
 
@@ -207,6 +210,7 @@ void Machine::end_session(SessionId id, const std::string& why, bool cut) {
   if (!found) return;
   Session& session = *found;
   sessions_.close(session, why, cut);
+  write_offs_.on_left(*session.account);
   relay_.on_donor_gone(id, why);
   for (auto& [number, round] : rounds_.all()) {
     // What was not delivered is gone with the connection; if the learner returns in time it is asked again.
@@ -224,6 +228,7 @@ void Machine::end_session(SessionId id, const std::string& why, bool cut) {
 // Everything that depends on time or on what just changed. Idempotent.
 void Machine::on_tick() {
   if (stopped_) return;
+  if (write_offs_.review()) leases_.settle();
   presence_.watch();
   admission_.expire_probes();
   if (settings().bandwidth_cap_bytes_per_s > 0) serve_cap();
@@ -232,6 +237,7 @@ void Machine::on_tick() {
   fetches_.serve();
   growth_.grow_if_agreed(0);
   finishing_.count_claims();
+  if (write_offs_.review()) leases_.settle();  // Silence may have ended sessions, and claims may have spent the budget.
   bootstrap_.watch();
 
   const auto clock = sessions_.clock_now();

@@ -133,6 +133,7 @@ void Merging::on_merge_done(const MergeDone& done) {
   for (std::size_t i = 0; i < round.members.size(); ++i) {
     const Contribution& member = round.members[i];
     Account& account = ledger_.account(member.incarnation);
+    write_offs_.on_merged(account, member.begin);
     account.merged_to[p] = member.begin.to;
     account.merged_in[p] = round.result.next->version;
     account.merged_tokens += member.begin.to - member.begin.from;

@@ -7,13 +7,14 @@
 namespace diloco::syncer_core {
 
 void Presence::on_step(Session& session, const Step& step) {
-  // The learner's own count stays wrong, and with it its schedule, so this incarnation cannot go on.
-  if (const std::string text = budget_.check_tokens(session, step); !text.empty()) {
-    log(LogLevel::kWarning, "refused-tokens", text);
-    return verdicts_.expel(session, {"tokens", text}, "ejected: it counts too many tokens");
+  Account& account = *session.account;
+  if (const auto doubt = budget_.check_tokens(session, step); !doubt.why.empty()) {
+    log(LogLevel::kWarning, "refused-tokens", doubt.why);
+    if (doubt.is_fatal) return verdicts_.expel(session, {"tokens", doubt.why}, "ejected: it counts too many tokens");
+    account.miscounted_to = step.tokens;
+    write_offs_.on_refused(account, session.pace.tokens(), step.tokens);
   }
   session.pace.on_step(step, now());
-  Account& account = *session.account;
   account.steps = session.pace.steps();
   ledger_.count_tokens(account, session.pace.tokens());
   account.clock = session.pace.clock();

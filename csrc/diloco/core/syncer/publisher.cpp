@@ -295,6 +295,7 @@ std::uint64_t Publisher::send_images(Session& session, std::uint64_t at_most) {
     for (auto& frame : batch.frames) {
       bytes += frame.slice.size;
       const PeerId peer = lane.peers[frame.header.lane];
+      frame.header.others_tokens = context().tokens_of_others(session);
       emit(SendTo{peer, std::move(frame)});
     }
     if (part > 0) continue;

@@ -1,4 +1,4 @@
-// Which samples of a dataset the run has read, by the learners' reports. It is a value, and calls nothing in the core.
+// Which samples of a dataset are in the run's weights. It is a value, and calls nothing in the core.
 //
 // A learner knows what it has read itself. The rest of its report may come from a checkpoint of a history that the run has abandoned,
 // and would make everybody skip data. So that rest counts only from a witness, or for as long as no witness knows better.
@@ -20,6 +20,10 @@ class ReadRecord {
 
   // Returns whether all of the report was believed. `early` says that the learners are still gathering after a start of the syncer.
   bool take(const Lease& report, bool witness, bool early);
+  void add(const SampleSpans& merged) {
+    certain_.add(merged);
+    certain_.keep_lowest(kMostReadSpans);
+  }
   SampleSpans all() const;
 
  private:

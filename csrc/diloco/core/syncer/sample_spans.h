@@ -1,4 +1,4 @@
-// A set of positions in the endless order of a dataset's samples, in which epoch e begins at e times the dataset's length.
+// A set of tokens, or of positions in the endless order of a dataset's samples, in which epoch e begins at e times the dataset's length.
 #pragma once
 
 #include <algorithm>
@@ -17,6 +17,7 @@ class SampleSpans {
   }
 
   bool empty() const { return ends_.empty(); }
+  std::size_t size() const { return ends_.size(); }             // in spans
   std::uint64_t first() const { return ends_.begin()->first; }  // The set must not be empty.
 
   std::uint64_t samples() const {
@@ -47,10 +48,12 @@ class SampleSpans {
     for (const auto& [begin, end] : other.ends_) add(begin, end);
   }
 
-  bool contains(std::uint64_t position) const {
+  // The first position from this one on that is not in the set.
+  std::uint64_t end_of(std::uint64_t position) const {
     const auto after = ends_.upper_bound(position);
-    return after != ends_.begin() && position < std::prev(after)->second;
+    return after == ends_.begin() ? position : std::max(position, std::prev(after)->second);
   }
+  bool contains(std::uint64_t position) const { return end_of(position) > position; }
 
   SampleSpans without(const SampleSpans& other) const {
     SampleSpans rest;

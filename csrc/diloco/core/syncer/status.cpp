@@ -37,11 +37,12 @@ std::string Status::json_text() const {
   const Completeness& merged = merging_.completeness();
   out["completeness"] = {
       {"complete_rounds", merged.complete_rounds}, {"expected", merged.expected}, {"contributions", merged.contributions}};
-  out["run_tokens"] = context().progress().tokens;
+  out["run_tokens"] = context().counted().tokens;
   std::map<std::string, std::uint64_t> trained;
   for (const auto& [incarnation, row] : ledger_.trained()) trained[row.learner] += row.tokens;
   trained.erase("");
   out["trained"] = trained;
+  write_offs_.add_to(out);
   out["ended"] = budget_.ended();
   out["paused"] = context().paused();
   out["snapshot"] = {{"began_from", bootstrap_.from_snapshot()}, {"held", relay_.held_colour()}};

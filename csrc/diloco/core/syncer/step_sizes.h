@@ -29,8 +29,10 @@ class RisingSteps {
 
 class StepSizes {
  public:
-  // Why a step of so many tokens is not believed, or "". `alone` says that its learner can spoil nobody else's run.
-  std::string doubt(std::uint64_t tokens, const Settings& settings, bool alone, const RisingSteps& own = {}) const;
+  // Why a step of so many tokens is not believed, or "". Only an `invited` site is held to the size of the steps so far.
+  std::string doubt(std::uint64_t tokens, const Settings& settings, bool invited) const;
+  // Why a count that has risen at every step is taken for a running total, or "".
+  std::string doubt_rise(std::uint64_t tokens, const Settings& settings, const RisingSteps& own) const;
   void believe(std::uint64_t tokens, const RisingSteps& own = {});
   // Whether so many tokens at once would be out of proportion to both the steps and the budget.
   bool is_leap(std::uint64_t tokens, const Settings& settings) const;

@@ -21,7 +21,8 @@ void Verdicts::refuse(const Contribution& contribution, DiscardReason reason, co
   log(reason == DiscardReason::kStale ? LogLevel::kDebug : LogLevel::kWarning, "contribution-refused",
       fmt::format("refused learner '{}' on fragment {}, tokens {} to {}: {}", learner, begin.fragment, begin.from, begin.to, text));
   const Session* session = tell(contribution, reason, text, cause.empty() ? reason_name(reason) : cause);
-  if (!session || account.bad_payloads < settings().max_bad_payloads) return;
+  const std::uint32_t accidents = account.rereads ? (account.bad_payloads + 1) / 2 : account.bad_payloads;  // A bad batch strikes twice.
+  if (!session || accidents < settings().max_bad_payloads) return;
   if (settings().readmit_after_s > 0.0) sent_away_[learner] = now() + settings().readmit_after_s;
   const std::string why =
       fmt::format("learner '{}' sent {} contributions that {} (max_bad_payloads); look at its loss, then start it again", learner,
@@ -35,7 +36,11 @@ Session* Verdicts::tell(const Contribution& contribution, DiscardReason reason, 
   const Begin& begin = contribution.begin;
   const bool readopt = reason != DiscardReason::kStale;
   ++refusals_[cause];
-  if (readopt) last_refused_[learner] = {context().progress().tokens, cause};
+  if (readopt) {
+    last_refused_[learner] = {context().counted().tokens, cause};
+    const Account& account = ledger_.account(contribution.incarnation);
+    write_offs_.on_refused(account, begin.from, std::min(begin.to, account.tokens));
+  }
   if (constexpr std::size_t kMostNamed = 64; last_refused_.size() > kMostNamed) {
     last_refused_.erase(std::ranges::min_element(last_refused_, {}, [](const auto& one) { return one.second.first; }));
   }

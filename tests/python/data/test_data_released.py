@@ -1,0 +1,84 @@
+"""What programs of earlier releases did with their data and their token counts."""
+
+from functools import partial
+
+import pytest
+from launched import until
+from readers import Life, attach, one_call
+from streams import Files
+from toys import small_model
+
+import diloco
+from diloco.data import ShareLoader
+
+CALLS = {
+    "attach": attach,
+    "resume": lambda learner, loader: loader.resume(learner),
+    "own": lambda learner, loader: learner.recover(own={"data": loader}, patience_s=0.5),
+    "data": one_call,
+}
+
+
+@pytest.fixture
+def life(cleanup):
+    return partial(Life, cleanup)
+
+
+@pytest.mark.parametrize("has_other_data", [False, True])
+@pytest.mark.parametrize(
+    ("calls", "following"),
+    [(calls, 3) for calls in ("load attach", "attach load", "resume load", "own load", "load own")]
+    + [(calls, 20) for calls in ("load resume", "load data", "data load")],
+)
+def test_a_loaded_position_holds_unless_a_call_asks_for_the_runs(syncer, life, calls, following, has_other_data):
+    run, loader = syncer(), partial(ShareLoader, share=(0, 1), shuffle=False)
+    for size in [50] * has_other_data + [99]:
+        first = life(run, "a", loader(range(size)))
+        _, position, _ = first.train(3), first.loader.state_dict(), first.train(17)
+        first.stop()
+    known = CALLS | {"load": lambda _, loader: loader.load_state_dict(position)}
+    second = life(run, "a", loader(range(99)), lambda *both: [known[call](*both) for call in calls.split()])
+    assert second.train(1) == [following]
+    second.stop()
+    assert life(run, "a", loader(range(99))).train(1) == [following + 1]
+
+
+@pytest.mark.parametrize("call", ["attach", "resume", "own"])
+def test_learners_whose_samples_differ_share_their_leases_with_a_warning(syncer, life, tmp_path, call):
+    seen = []
+    for firsts in ((0, 1000), (1000, 0)):
+        run = syncer(options=["--state-dir", str(tmp_path)])
+        lives = [life(run, f"l{at}", ShareLoader(range(at, at + 1000), "lease"), CALLS[call]) for at in firsts]
+        if not seen:
+            run.wait_line("[data-differ]")
+        seen += [sample % 1000 for one in lives for sample in one.train(10)]
+        for one in lives:
+            one.stop()
+        run.stop()
+    assert len(set(seen)) == 40
+
+
+def test_a_stream_is_divided_by_sample_after_a_position_of_version_0_1():
+    loader = ShareLoader(Files([3] * 4), (1, 2))
+    assert [int(batch) for batch in loader] == [3, 4, 5, 9, 10, 11]
+    loader.load_state_dict({"share": [1, 2], "samples": None, "epoch": 0, "position": 0})
+    assert [int(batch) for batch in loader] == [1, 3, 5, 7, 9, 11]
+
+
+def test_an_honest_leap_of_the_tokens_is_merged(syncer):
+    run = syncer(max_tokens=10**6)
+    for name, tokens in (("a", 1), ("b", 400_000)):
+        with diloco.Learner(small_model(), run.endpoint, learner_id=name) as learner:
+            learner.step(tokens)
+            learner.close(finish=True)
+    assert run.status()["run_tokens"] == 400_001
+
+
+@pytest.mark.parametrize("budget", [0, 10**9])
+def test_one_bad_token_count_costs_only_its_contribution(syncer, budget):
+    run = syncer(max_tokens=budget, max_tokens_per_step=100, sync_every=4)
+    with diloco.Learner(small_model(), run.endpoint) as learner:
+        learner.step(10**6)
+        until(lambda: (learner.step(10), learner.stats()["contributions_merged"] > 8)[1])
+        learner.close(finish=True)
+    assert run.status()["refused"]["tokens"] and 0 < run.status()["run_tokens"] <= 10 * learner.stats()["steps"]
