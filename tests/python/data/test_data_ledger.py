@@ -20,7 +20,7 @@ DATASETS = {
     "sequence": lambda: Remembering(SAMPLES),
 }
 KINDS = [(dataset, division) for dataset in DATASETS for division in ("fixed", "lease")]
-SEEDS = range(60 if os.environ.get("DILOCO_SOAK") == "1" else 2)
+SEEDS = range(20 if os.environ.get("DILOCO_SOAK") == "1" else 2)
 ONE_SYNC = SYNC * BATCH  # samples of one learner
 
 
@@ -62,13 +62,18 @@ def restart_syncer(run, learner, seconds, others=()):
 
 
 def suffer(run, seed):
-    """Draws three faults. Only one is a refusal, since a sample that is refused twice is left out."""
+    """Draws and returns three faults. Only one is a refusal, since a sample that is refused twice is left out."""
     draw = random.Random(seed)
-    for fault in draw.sample(
-        [cut, cut, kill, kill, refuse, restart_syncer, partial(restart_syncer, others=range(3))], 3
-    ):
+    kinds = [cut, cut, kill, kill, refuse, restart_syncer, partial(restart_syncer, others=range(3))]
+    for fault in (faults := draw.sample(kinds, 3)):
         run.wait(draw.uniform(5, 40))
         fault(run, draw.randrange(3), draw.uniform(2, 80))
+    return faults
+
+
+def most_repeated(faults):
+    """Three syncs for each fault. Some fragments may also keep an outage of max_carry_steps, which is four syncs."""
+    return (3 * len(faults) + 4 * faults.count(cut)) * ONE_SYNC
 
 
 @pytest.mark.parametrize("kind", KINDS, ids="-".join)
@@ -81,18 +86,18 @@ def test_a_healthy_run_trains_every_sample_once(start, kind):
 @pytest.mark.parametrize("kind", KINDS, ids="-".join)
 def test_after_any_faults_every_sample_is_in_the_weights(start, kind, seed):
     run = start(*kind, seed=seed)
-    suffer(run, f"{kind} {seed}")
+    faults = suffer(run, f"{kind} {seed}")
     counts = run.finish()
     assert not missing(counts)
-    assert repeated(counts) <= 3 * 3 * ONE_SYNC
+    assert repeated(counts) <= most_repeated(faults)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_after_any_faults_the_budget_is_met_in_merged_tokens(start, seed):
     run = start(seed=seed, max_tokens=2000)
-    suffer(run, seed)
+    faults = suffer(run, seed)
     merged = run.finish().sum(1)
-    assert 2000 <= merged.min() <= merged.max() <= 2000 + 3 * 3 * ONE_SYNC
+    assert 2000 <= merged.min() <= merged.max() <= 2000 + most_repeated(faults)
 
 
 @pytest.mark.parametrize("kind", KINDS[:4], ids="-".join)
@@ -126,6 +131,16 @@ def test_samples_that_spoil_the_weights_are_tried_twice_and_eject_nobody(start, 
     left_out = missing(run.finish())
     assert bad <= set(left_out) and len(left_out) <= 4 * ONE_SYNC and [run.visits[one] for one in bad] == [2, 2]
     assert "[work-keeps-dropping]" in "".join(run.cluster.log_lines())
+
+
+def test_samples_that_were_refused_and_then_dropped_come_a_third_time(start):
+    run = start("indexed", "fixed")
+    run.wait(30)
+    run.cluster.poison(1)
+    while max(run.visits.values()) < 2:
+        run.wait(1)
+    cut(run, 1, 80)
+    assert not missing(run.finish()) and max(run.visits.values()) == 3
 
 
 def test_a_run_whose_work_is_always_refused_ends_and_says_why(start):

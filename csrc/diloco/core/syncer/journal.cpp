@@ -21,13 +21,19 @@ SampleSpans numbers_of_marks(const Batch& batch) {
 
 void Retries::count(const SampleSpans& samples, bool refused) {
   constexpr std::size_t kMostSpans = 1 << 16;
-  if (at_least_.front().size() > kMostSpans) at_least_ = {};
+  if (at_least_.front().size() + refused_.size() > kMostSpans) *this = {};
+  if (refused) refused_.add(samples);
   SampleSpans again = samples;
   for (SampleSpans& level : at_least_) {
     const SampleSpans fresh = again.without(level);
     level.add(fresh);
-    if (!refused) again = again.without(fresh);
+    again = again.without(fresh);
   }
+}
+
+SampleSpans Retries::used_up_among(const SampleSpans& samples, bool refused) const {
+  const SampleSpans retried = samples.without(at_least_.back());
+  return samples.without(refused ? retried.without(refused_) : retried);
 }
 
 void Journal::take(const Lease& report, bool room) {
@@ -47,14 +53,15 @@ bool Journal::settle(const TokenFates& fates, Retries& retries, const Visit& rea
   bool gave_up = false;
   for (; !batches.empty() && fates.is_settled(batches.front().token); batches.pop_front()) {
     const Batch& batch = batches.front();
+    const bool refused = fates.is_refused(batch.token);
     if (!fates.is_lost(batch.token)) {
       read(batch);
     } else if (!in_order) {
-      const SampleSpans samples(batch.read), abandoned = retries.used_up_among(samples);
-      retries.count(samples, fates.is_refused(batch.token));
+      const SampleSpans samples(batch.read), abandoned = retries.used_up_among(samples, refused);
+      retries.count(samples, refused);
       read({.read = abandoned.edges()});
       gave_up = gave_up || !abandoned.empty();
-    } else if (!retries.used_up_among(numbers_of_marks(batch)).empty()) {
+    } else if (!retries.used_up_among(numbers_of_marks(batch), refused).empty()) {
       read(batch);
       gave_up = true;
     } else {

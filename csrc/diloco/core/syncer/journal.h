@@ -16,12 +16,13 @@ namespace diloco::syncer_core {
 // Counts how often samples were given back, so that a loop over the data ends.
 class Retries {
  public:
-  // A sample may be the cause of a refusal, so that uses up all of its retries.
   void count(const SampleSpans& samples, bool refused);
-  SampleSpans used_up_among(const SampleSpans& samples) const { return samples.without(samples.without(at_least_.back())); }
+  // Returns those that are not given back again. A sample that is refused a second time has probably caused that.
+  SampleSpans used_up_among(const SampleSpans& samples, bool refused) const;
 
  private:
   std::array<SampleSpans, 3> at_least_;  // once, twice and three times
+  SampleSpans refused_;
 };
 
 struct Journal {

@@ -225,10 +225,11 @@ SampleSpans Leases::taken_for(const Dataset& dataset, Incarnation asker) const {
   for (const Journal& journal : dataset.journals) {
     const auto holder = dataset.holders.find(journal.learner);
     if (holder == dataset.holders.end() || holder->second.incarnation != journal.incarnation) continue;
-    const SampleSpans& dropped = write_offs_.fates_of(journal.incarnation).dropped;
+    const TokenFates& fates = write_offs_.fates_of(journal.incarnation);
     for (const Batch& batch : journal.batches) {
       const SampleSpans samples(batch.read);
-      all.add(journal.incarnation != asker && dropped.contains(batch.token) ? dataset.retries.used_up_among(samples) : samples);
+      const bool is_free = journal.incarnation != asker && fates.dropped.contains(batch.token);
+      all.add(is_free ? dataset.retries.used_up_among(samples, fates.is_refused(batch.token)) : samples);
     }
   }
   return all;
